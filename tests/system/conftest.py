@@ -23,6 +23,12 @@ sys.path.insert(0, str(Path(__file__).parent))
 PATIENCE = 45.0
 PAUSE = 0.02
 COMMAND = (sys.executable, "-m", "shoal.agent.cli")
+# The same command, which loads the agent's modules, says so, and waits for the end of its standard input.
+PRELOADED = (
+    sys.executable,
+    "-c",
+    "import sys, shoal.agent.daemon.process, shoal.agent.cli as cli; print(flush=True); sys.stdin.read(); cli.main()",
+)
 # Fixtures that take up to a minute.
 SHARED = ("debian_tree", "debian_package", "wheel")
 FOREIGN = ("SHOAL_", "NOTIFY_SOCKET", "WATCHDOG_", "RUNTIME_DIRECTORY", "XDG_RUNTIME_DIR")
@@ -83,6 +89,23 @@ class AgentProcess:
                 stderr=log,
                 env=environment(**extra),
             )
+        return self
+
+    def restart_after(self, seconds):
+        """Kills the agent, and starts it again after this time. Its modules are loaded before the kill.
+
+        On a busy machine, loading them takes several seconds, so the test could not choose how long the node is away.
+        """
+        arguments = [*self.within, *PRELOADED, "run", "--config", str(self.config)]
+        with self.log.open("ab") as log:
+            successor = subprocess.Popen(
+                arguments, stdin=subprocess.PIPE, stdout=subprocess.PIPE, stderr=log, env=environment()
+            )
+        with successor.stdin, successor.stdout:
+            successor.stdout.readline()
+            self.kill()
+            self.process = successor
+            time.sleep(seconds)
         return self
 
     def ready(self, within=PATIENCE):

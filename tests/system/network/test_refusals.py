@@ -41,10 +41,9 @@ def test_one_that_its_supervisor_starts_again_is_never_dead(lan, watch, througho
     *others, victim = lan
     node_id = victim.node_id
     watching = [watch(agent) for agent in others]
-    for _ in range(2):
-        victim.kill()
-        throughout(1.0, lambda: True, "no failure before the restart")
-        victim.start().ready()
+    for restarts in (1, 2):
+        victim.restart_after(1.0).ready()
+        eventually(lambda count=restarts: all(len(seen.at("replaced", node_id)) == count for seen in watching))
         eventually(
             lambda: all(agent.states() == dict.fromkeys(NAMES, "alive") for agent in others),
             "the restarted agent to be alive",
