@@ -22,6 +22,8 @@ from .rules.spread import take
 
 # Cost of fetching and sorting one node, relative to stepping over one in the stored order.
 _SORT_COST = 6
+# Limit of answers kept with one view. Without it, a client that asks ever new questions would fill the memory.
+_KEPT = 64
 
 
 @attrs.frozen(kw_only=True)
@@ -62,6 +64,21 @@ def find_suitable_nodes(
     """
     if limit is not None and (type(limit) is not int or limit < 1):
         raise OptionRefused("limit", "a whole number from 1, or none", limit)
+    if options is not NO_OPTIONS or requirement.node_keys:
+        return _search(view, requirement, limit, now, options)
+    # A runtime asks the same question for each of its actors. Without options and `node.age`, the time matters only
+    # through the set of fresh nodes. The answer is kept with the view, so any change of the cluster drops it.
+    kept: dict[object, Found] = view.derived.setdefault(Found, {})
+    question = requirement, limit, view.index.fresh(now)
+    found = kept.get(question)
+    if found is None:
+        if len(kept) >= _KEPT:
+            kept.clear()
+        found = kept[question] = _search(view, requirement, limit, now, options)
+    return found
+
+
+def _search(view: View, requirement: PlacementRequirement, limit: int | None, now: float, options: Options) -> Found:
     found = [0] * (1 + len(options.fallbacks))
     for place, asked in enumerate((requirement, *options.fallbacks)):
         situation = Situation(

@@ -159,6 +159,8 @@ class Pool(Sequence[NodeFacts]):
         usual_nodes = fleet.by_task_points(mask & ~single, unremarkable)
         best = fleet.best_score(usual_nodes)
         facts = [member.facts for member in fleet.members.chosen(fleet.reaching(best, usual_nodes))]
+        if not single:
+            return facts
         for member in fleet.members.chosen(fleet.reaching(best, fleet.by_task_points(single, scorer.points_of))):
             score = scorer.score_with(member.points, member.facts)
             if score >= best:

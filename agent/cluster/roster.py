@@ -19,7 +19,7 @@ from ...gossip.values.effects import Change, Changed
 from ...gossip.values.member import Member, SectionKind, State
 from ...placement.experience.history import History
 from ...placement.index.view import View
-from ...placement.nodes.derive import usable_milli
+from ...placement.nodes.derive import inventory_of
 from ...placement.nodes.node_record import NO_NOTE, NodeRecord, NodeState
 from ..node.clock import ClockReading, shift
 from ..node.sections import LabelSource
@@ -216,7 +216,7 @@ class Roster:
         """Tell of a node whose load came into another band. Bands are followed only while somebody listens."""
         held = self._view.get(node_id)
         if held is not None and member.vitals is not None and self.watchers.is_needed:
-            band = self._bands.moved(node_id, member.vitals.load1_centi, usable_milli(held.capabilities))
+            band = self._bands.moved(node_id, member.vitals.load1_centi, inventory_of(held.capabilities).usable_milli)
             if band:
                 self._tell("load", node_id, detail=band)
 

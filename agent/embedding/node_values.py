@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from operator import attrgetter
 from types import MappingProxyType
+from typing import Any
 
 from ...capabilities.values.values import CapValue
 from ...placement.index.ages import ages_of
@@ -13,48 +14,62 @@ from ...placement.nodes.facts import NodeFacts
 from ...placement.nodes.node_record import NodeRecord
 from ..client.values import Node, Picture, Runtime, Vitals
 
-_Lasting = tuple[
-    tuple[str, str, str, str, int, int],
-    tuple[str, int, bool, bool, str | None],
-    Vitals | None,
-    tuple[Runtime, ...],
-]
 _NO_LABELS: Mapping[str, CapValue] = MappingProxyType({})
 _vitals = attrgetter(*Vitals._fields)
 _runtime = attrgetter("name", *Runtime._fields[1:])
+_HERE, _SINCE, _AGE, _LABELS = map(Node._fields.index, ("here", "since_s", "age_s", "labels"))
+
+
+def node_values(
+    records: Iterable[NodeRecord], now: float, here: str, *, labels: bool | tuple[str, ...] = True
+) -> tuple[Node, ...]:
+    """Converts records to the same nodes that the socket would return.
+
+    This takes most of the time of a query. So the fields are kept with the record, and each answer sets only the four
+    that can differ. `Node._replace` would do the same in three times as long.
+    """
+    nodes: list[Node] = []
+    for record in records:
+        fields: list[Any] = (record.derived.get(Node) or _lasting(record)).copy()
+        fields[_HERE] = record.node_id == here
+        if (since := record.since) is not None:
+            fields[_SINCE] = now - since if now > since else 0.0
+        if (measured := record.vitals_at) is not None and record.vitals is not None:
+            fields[_AGE] = now - measured if now > measured else 0.0
+        if labels is not True:
+            fields[_LABELS] = _chosen(fields[_LABELS], labels) if labels else _NO_LABELS
+        nodes.append(Node._make(fields))
+    return tuple(nodes)
 
 
 def node_value(record: NodeRecord, now: float, here: str, *, labels: bool | tuple[str, ...] = True) -> Node:
-    """Converts a record to the same node that the socket would return."""
-    capabilities, vitals = record.capabilities, record.vitals
-    held = _NO_LABELS if capabilities is None or labels is False else capabilities.labels
-    if labels is not True and held:
-        held = MappingProxyType({key: held[key] for key in labels or () if key in held})
-    lasting: _Lasting | None = record.derived.get(Node)
-    if lasting is None:
-        lasting = record.derived[Node] = _lasting(record)
-    before, after, load, runtimes = lasting
-    return Node(
-        *before,
-        record.node_id == here,
-        *after,
-        None if record.since is None else max(0.0, now - record.since),
-        None if vitals is None else record.age(now),
-        load,
-        held,
-        runtimes,
-        record.gpus_taken,
-    )
+    return node_values((record,), now, here, labels=labels)[0]
 
 
-def _lasting(record: NodeRecord) -> _Lasting:
-    """Returns the fields that depend only on the record: those before and after `here`, vitals, and runtimes."""
-    return (
-        (record.node_id, record.name, record.addr, record.state.value, record.generation, record.incarnation),
-        (record.schedulable.value, record.weight, record.udp_broken, record.unreachable, record.error),
-        None if record.vitals is None else Vitals._make(_vitals(record.vitals)),
-        tuple(map(Runtime._make, map(_runtime, record.runtimes))),
+def _chosen(labels: Mapping[str, CapValue], keys: tuple[str, ...]) -> Mapping[str, CapValue]:
+    return MappingProxyType({key: labels[key] for key in keys if key in labels})
+
+
+def _lasting(record: NodeRecord) -> list[Any]:
+    """Returns the fields of a node as far as they depend only on the record, and keeps them with it."""
+    node = Node(
+        node_id=record.node_id,
+        name=record.name,
+        addr=record.addr,
+        state=record.state.value,
+        generation=record.generation,
+        incarnation=record.incarnation,
+        schedulable=record.schedulable.value,
+        weight=record.weight,
+        udp_broken=record.udp_broken,
+        unreachable=record.unreachable,
+        error=record.error,
+        vitals=None if record.vitals is None else Vitals._make(_vitals(record.vitals)),
+        labels=_NO_LABELS if record.capabilities is None else record.capabilities.labels,
+        runtimes=tuple(map(Runtime._make, map(_runtime, record.runtimes))),
+        gpus_taken=record.gpus_taken,
     )
+    return record.derived.setdefault(Node, list(node))
 
 
 def chosen_value(node: NodeFacts, fit_score: int, now: float, here: str, *, labels: bool | tuple[str, ...]) -> Node:

@@ -31,7 +31,7 @@ from ..api.node_maps import NODE, named, resolve
 from ..client import questions
 from ..client.values import Decision, Explanation, Found, Node, Picture
 from .arguments import asked_options, find_options, label_keys, policy_of, requirement_of
-from .node_values import chosen_value, node_value, picture_value
+from .node_values import chosen_value, node_values, picture_value
 
 if TYPE_CHECKING:
     from ..client.questions import AnyNode, Labels
@@ -87,7 +87,7 @@ class PictureQueries(ABC):
         is_empty = not found.nodes
         is_told = explain and is_empty
         return Found(
-            nodes=tuple([node_value(record, now, view.here, labels=keys) for record in found.nodes]),
+            nodes=node_values(found.nodes, now, view.here, labels=keys),
             matching=found.matching,
             fallback=found.fallback,
             warnings=tuple(likely_mistakes(view, wanted, chosen, most=REVIEWED)) if review or is_empty else (),

@@ -1,29 +1,21 @@
 """The capability record of one machine: immutable, sorted, hashable, with a canonical digest."""
 
-from collections.abc import Iterable, Mapping
+import hashlib
+import re
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from types import MappingProxyType
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any, TypeVar
 
 import attrs
+import msgpack  # pyright: ignore[reportMissingTypeStubs]
 
 from ..values.devices import MAX_GROUPS, DeviceGroup, group_devices
-from ..values.errors import ValueRefused
-from ..values.labels import BY_CODE, MAX_CODE
-from ..values.values import CapValue, check_int, check_key, check_value, same, typed
+from ..values.errors import RecordError, ValueRefused, shown
+from ..values.labels import BY_CODE, LABELS, MAX_CODE
+from ..values.values import STR_BYTES, CapValue, check_int, check_key, check_value, same, typed
 
 if TYPE_CHECKING:
     from ..requirement.requirement import PlacementRequirement
-
-import hashlib
-import re
-from collections.abc import Callable, Iterator
-from typing import Any, TypeVar
-
-import msgpack  # pyright: ignore[reportMissingTypeStubs]
-
-from ..values.errors import RecordError, shown
-from ..values.labels import LABELS
-from ..values.values import STR_BYTES
 
 DIGEST_BYTES = 8
 

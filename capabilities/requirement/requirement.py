@@ -1,18 +1,19 @@
 """`PlacementRequirement`: terms that must all hold, with builder methods and the check of a record."""
 
-from collections.abc import Iterable, Iterator
-from typing import TYPE_CHECKING
+from collections.abc import Callable, Iterable, Iterator, Mapping
+from typing import TYPE_CHECKING, Any, TypeVar, cast
 
 import attrs
 
-from ..values.errors import RequirementError
+from ..values.errors import RequirementError, RequirementWireError, ValueRefused, shown
 from ..values.labels import is_node_key
 from ..values.values import CapValue
-from .failing import FailingTerm, explain
+from .failing import FailingTerm, explain, explain_labels, wanted
 from .faults import FailKind
 from .matching import MAX_DEVICE_TERMS, fits
 from .patterns import Glob
 from .terms import (
+    MAX_DEPTH,
     AnyOf,
     Constraint,
     Devices,
@@ -36,15 +37,6 @@ from .versions import AboveVersion, BelowVersion, MaxVersion, MinVersion
 
 if TYPE_CHECKING:
     from ..record.record import NodeCapabilities
-
-from collections.abc import Callable, Mapping
-from typing import Any, TypeVar, cast
-
-from ..values.errors import RequirementWireError, ValueRefused, shown
-from .failing import wanted
-from .terms import (
-    MAX_DEPTH,
-)
 
 # Limit of terms, terms in alternatives, and listed values together. It limits the work that one request causes on every
 # node.
@@ -94,6 +86,8 @@ class PlacementRequirement:
 
     def check(self, record: "NodeCapabilities | None") -> tuple[FailingTerm, ...]:
         """Returns the terms that do not hold, in order; empty if the record satisfies the requirement."""
+        if record is not None and not self.joint:
+            return explain_labels(self.plain, record)
         if self.satisfied_by(record):
             return ()
         if record is None:

@@ -96,7 +96,7 @@ def list_of(check_item: Check, *, most: int, least: int = 0) -> Check:
 
 def by_text(value: Any, path: str) -> Mapping[str, Any]:
     """Checks a map whose keys are text."""
-    pairs: Mapping[Any, Any] = _of_kind(value, path, "a map", Mapping)
+    pairs: Mapping[Any, Any] = _of_kind(value, path, "a map", dict, Mapping)
     for key in pairs:
         if type(key) is not str:
             raise ValueRefused(path, "text for a key", key)

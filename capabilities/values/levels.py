@@ -1,5 +1,7 @@
 """Words of the vitals that have levels, least first: probes tell them, gossip numbers them, placement reads them."""
 
+from bisect import bisect_right
+
 THERMAL_STATES = ("nominal", "fair", "serious", "critical")
 POWER_SOURCES = ("ac", "battery")
 PRESSURES = ("none", "low", "medium", "high")
@@ -10,4 +12,4 @@ _PRESSURE_BOUNDS = (100, 500, 1500)
 
 def pressure_level(some_centi: int | None) -> str | None:
     """The level of memory pressure on Linux; None when unknown."""
-    return None if some_centi is None else PRESSURES[sum(some_centi >= bound for bound in _PRESSURE_BOUNDS)]
+    return None if some_centi is None else PRESSURES[bisect_right(_PRESSURE_BOUNDS, some_centi)]

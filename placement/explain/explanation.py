@@ -29,13 +29,13 @@ from ..rules.score import Scorer
 from ..rules.select import Decision, Line
 from ..rules.situation import Situation
 from .feasibility import (
-    Excluded,
     Item,
     NearMiss,
     Relax,
     Verdict,
     WouldFit,
-    items_of,
+    failing_once,
+    names_by_item,
     near_misses,
     relax_hints,
     verdict_of,
@@ -131,7 +131,7 @@ def explain_decision(decision: Decision, view: View, *, node: str | None = None,
         ordered=decision.ranking.first(cap) if node is None else decision.eligible,
         chosen=decision.chosen,
         fallback=decision.fallback,
-        lines=decision_lines(decision),
+        lines=decision_lines(decision, 2 * cap),
     )
     return _told(answer, view, node, cap)
 
@@ -175,19 +175,20 @@ class _Answer:
 def _told(answer: _Answer, view: View, node: str | None, cap: int) -> Explanation:
     situation, excluded = answer.situation, answer.filtered.excluded
     # Nodes that are gone explain nothing, so they are only counted.
-    there = [(held, reasons) for held, reasons in excluded if not held.state.is_gone]
-    misses = near_misses(there)
+    is_anyone_gone = view.index.present.bit_count() < len(view)
+    there = [one for one in excluded if not one[0].state.is_gone] if is_anyone_gone else excluded
+    misses = failing_once(there)
     return Explanation(
         verdict=verdict_of(answer.chosen, answer.filtered.eligible, excluded, situation),
         chosen=answer.chosen[:cap] if situation.query else answer.chosen,
-        lines=answer.lines[: 2 * cap],
-        eligible=tuple(_eligible(answer, answer.ordered[:cap])),
+        lines=answer.lines,
+        eligible=tuple(_eligible(answer.ordered[:cap], view, situation)),
         eligible_count=len(answer.filtered.eligible),
         excluded=tuple(sorted(there, key=lambda pair: len(pair[1]))[:cap]),
         excluded_count=len(excluded),
-        totals=_totals(there),
-        near_misses=tuple(misses[:cap]),
-        would_fit=would_fit(excluded)[:cap],
+        totals=tuple(Total(item, len(names), tuple(names[:_NAMES_PER_TOTAL])) for item, names in names_by_item(there)),
+        near_misses=near_misses(misses, cap),
+        would_fit=would_fit(excluded)[:cap] if is_anyone_gone else (),
         places={label: _places(answer.filtered.eligible, label)[:cap] for label in situation.options.labels_needed},
         relax=relax_hints(misses)[:cap],
         hints=likely_mistakes(view, situation.task.requirement, situation.options, of_task=not situation.query),
@@ -207,11 +208,10 @@ def _places(eligible: Iterable[NodeFacts], label: str) -> tuple[tuple[CapValue, 
     return tuple(sorted(((value, count) for (_, value), count in counts.items()), key=lambda at: (-at[1], str(at[0]))))
 
 
-def _eligible(answer: _Answer, nodes: Sequence[NodeFacts]) -> Iterator[Eligible]:
-    situation = answer.situation
+def _eligible(nodes: Sequence[NodeFacts], view: View, situation: Situation) -> Iterator[Eligible]:
     scorer = Scorer(situation, situation.policy.score)
-    judged = [*answer.filtered.eligible, *(node for node, _ in answer.filtered.excluded)]
-    reserved = reserved_by_all(judged)
+    fleet = view.index.fleet(view.here)
+    reserved = reserved_by_all(member.facts for member in fleet.members.chosen(fleet.reserving))
     for node in nodes:
         yield Eligible(
             node=node,
@@ -219,18 +219,6 @@ def _eligible(answer: _Answer, nodes: Sequence[NodeFacts]) -> Iterator[Eligible]
             headroom_mb=headroom(node, situation.task, reserved),
             tier=tier_of(node.state, node.vitals_at, situation.now),
         )
-
-
-def _totals(excluded: Sequence[Excluded]) -> tuple[Total, ...]:
-    """Returns for each condition the nodes that it excludes. A node counts for each of its reasons."""
-    names: dict[Item, list[str]] = {}
-    for node, reasons in excluded:
-        for item in items_of(reasons):
-            names.setdefault(item, []).append(node.name)
-    return tuple(
-        Total(item, len(held), tuple(held[:_NAMES_PER_TOTAL]))
-        for item, held in sorted(names.items(), key=lambda pair: (-len(pair[1]), pair[0]))
-    )
 
 
 def _why_not(answer: _Answer, view: View, node: str) -> WhyNot:

@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import enum
+import heapq
+from collections import defaultdict
 from collections.abc import Iterable, Sequence
 
 import attrs
@@ -127,15 +129,22 @@ class Item:
         return _NAMES[self.kind] if self.failing is None else self.failing.text
 
 
-def items_of(reasons: Iterable[Reason]) -> tuple[Item, ...]:
-    """Returns every condition that excluded the node."""
-    items: list[Item] = []
-    for reason in reasons:
-        if reason.kind is ReasonKind.CONSTRAINT:
-            items += [Item(reason.kind, term.term, term) for term in reason.terms]
-        else:
-            items.append(_RULES[reason.kind])
-    return tuple(items)
+def _item(reason: Reason, term: FailingTerm | None) -> Item:
+    return Item(reason.kind) if term is None else Item(reason.kind, term.term, term)
+
+
+def names_by_item(excluded: Iterable[Excluded]) -> list[tuple[Item, list[str]]]:
+    """Returns each condition with the names of the nodes that it excludes, most nodes first."""
+    names: defaultdict[int | str, list[str]] = defaultdict(list)
+    found: list[tuple[Item, list[str]]] = []
+    for node, reasons in excluded:
+        for reason in reasons:
+            for term in reason.terms or (None,):
+                held = names[reason.kind if term is None else term.term]
+                if not held:
+                    found.append((_item(reason, term), held))
+                held.append(node.name)
+    return sorted(found, key=lambda pair: (-len(pair[1]), pair[0]))
 
 
 _NAMES = {
@@ -163,7 +172,6 @@ _NAMES = {
     ReasonKind.MISSING_TOOLS: "the required tools",
 }
 """What would be given up; it completes the sentence `without ...`."""
-_RULES = {kind: Item(kind) for kind in _NAMES}
 
 
 @attrs.frozen
@@ -181,20 +189,26 @@ class NearMiss:
         return f"only {_missed_term(self.reason.terms[0]) if is_term else reason_text(self.reason)}"
 
 
-def near_misses(excluded: Iterable[Excluded]) -> list[NearMiss]:
-    """Returns the nodes that fail exactly one condition, the closest first, without nodes that are gone."""
-    misses: list[NearMiss] = []
-    for node, reasons in excluded:
-        if len(reasons) == 1 and node.status == Status.COMPLETE and len(items := items_of(reasons)) == 1:
-            misses.append(NearMiss(node, items[0], reasons[0], _missed_by(reasons[0])))
-    return sorted(misses, key=lambda miss: (miss.short, miss.node.name, miss.node.node_id))
+def failing_once(excluded: Iterable[Excluded]) -> list[Excluded]:
+    """Returns the nodes with complete facts that fail exactly one condition."""
+    complete = Status.COMPLETE
+    return [one for one in excluded if len(one[1]) == 1 and len(one[1][0].terms) <= 1 and one[0].status == complete]
+
+
+def near_misses(failing: Iterable[Excluded], most: int) -> tuple[NearMiss, ...]:
+    """Returns the closest of the nodes that are `failing_once`, closest first."""
+    closest = heapq.nsmallest(most, failing, key=lambda one: (_missed_by(one[1][0]), one[0].name, one[0].node_id))
+    return tuple(
+        NearMiss(node, _item(reason, next(iter(reason.terms), None)), reason, _missed_by(reason))
+        for node, (reason,) in closest
+    )
 
 
 def _missed_by(reason: Reason) -> float:
-    if reason.kind is not ReasonKind.CONSTRAINT:
+    if not reason.terms:
         return _short(reason.wanted, reason.actual)
     asked, actual = reason.terms[0].constraint, reason.terms[0].actual
-    if isinstance(asked, MinInt | MaxInt) and type(actual) is int:
+    if type(actual) is int and isinstance(asked, (MinInt, MaxInt)):
         return _short(asked.bound, actual)
     return _short(asked.count, actual or 0) if isinstance(asked, Devices) else 1.0
 
@@ -207,7 +221,7 @@ def _missed_term(term: FailingTerm) -> str:
 
 
 def _short(wanted: object, actual: object) -> float:
-    if isinstance(wanted, int | float) and isinstance(actual, int | float) and wanted:
+    if isinstance(wanted, (int, float)) and isinstance(actual, (int, float)) and wanted:
         return min(1.0, abs(wanted - actual) / abs(wanted))
     return 1.0
 
@@ -226,9 +240,6 @@ class Relax:
         return f"without {what}: {self.nodes} more node{'' if self.nodes == 1 else 's'}"
 
 
-def relax_hints(misses: Iterable[NearMiss]) -> tuple[Relax, ...]:
-    """Returns for each condition how many nodes fail only this one, the most helpful first."""
-    counts: dict[Item, int] = {}
-    for miss in misses:
-        counts[miss.item] = counts.get(miss.item, 0) + 1
-    return tuple(Relax(item, count) for item, count in sorted(counts.items(), key=lambda pair: (-pair[1], pair[0])))
+def relax_hints(failing: Iterable[Excluded]) -> tuple[Relax, ...]:
+    """Returns for each condition how many of the nodes that are `failing_once` fail it, the most helpful first."""
+    return tuple(Relax(item, len(names)) for item, names in names_by_item(failing))

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator
+from itertools import islice
 
 from ..nodes.facts import NodeFacts, Resources, Status
 from ..nodes.node_record import USUAL_WEIGHT, Tier
@@ -17,10 +18,10 @@ from .wording import gib, reason_text
 _MODELS_NAMED = 3
 
 
-def decision_lines(decision: Decision) -> tuple[Line, ...]:
-    """Returns the reasons for the chosen node, or the reasons against each node when none was chosen."""
+def decision_lines(decision: Decision, most: int | None = None) -> tuple[Line, ...]:
+    """Returns the reasons for the chosen node, or against each node when none was chosen; at `most` this many."""
     node = decision.node
-    return tuple(_failure(decision) if node is None else _success(decision, node))
+    return tuple(islice(_failure(decision) if node is None else _success(decision, node), most))
 
 
 def _success(decision: Decision, node: NodeFacts) -> Iterator[Line]:

@@ -3,15 +3,13 @@
 from __future__ import annotations
 
 from collections.abc import Iterable
-
-import attrs
+from typing import NamedTuple
 
 from .sorted_blocks import Block
 from .view import View
 
 
-@attrs.frozen(kw_only=True)
-class Ages:
+class Ages(NamedTuple):
     """Ages of the vitals in seconds, over all alive and suspect nodes; None when no node has sent any.
 
     `stale`: number of nodes with vitals that are too old. `unknown`: number of nodes without vitals.
@@ -27,17 +25,16 @@ def ages_of(view: View, now: float) -> Ages:
     """Returns the ages at `now`, a time of the same clock as `NodeRecord.vitals_at`."""
     index = view.index
     timed = index.present & index.timed
-    blocks = index.by_age.blocks
-    oldest = _first(blocks, timed)
-    youngest = _first((block[::-1] for block in reversed(blocks)), timed)
-    return Ages(
-        youngest=None if youngest is None else max(0.0, now - youngest),
-        oldest=None if oldest is None else max(0.0, now - oldest),
-        stale=(timed & ~index.fresh(now)).bit_count(),
-        unknown=(index.present & ~index.timed).bit_count(),
-    )
+    unknown = (index.present & ~timed).bit_count()
+    if not timed:
+        return Ages(None, None, 0, unknown)
+    if Ages not in view.derived:
+        blocks = index.by_age.blocks
+        view.derived[Ages] = _first((block[::-1] for block in reversed(blocks)), timed), _first(blocks, timed)
+    youngest, oldest = view.derived[Ages]
+    return Ages(max(0.0, now - youngest), max(0.0, now - oldest), (timed & ~index.fresh(now)).bit_count(), unknown)
 
 
-def _first(blocks: Iterable[Block], slots: int) -> float | None:
+def _first(blocks: Iterable[Block], slots: int) -> float:
     """Returns the time of the first entry whose slot is in the set."""
-    return next((entry[0] for block in blocks for entry in block if slots >> entry[-1] & 1), None)
+    return next(entry[0] for block in blocks for entry in block if slots >> entry[-1] & 1)

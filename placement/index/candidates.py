@@ -9,13 +9,12 @@ from __future__ import annotations
 import operator
 from collections.abc import Callable, Mapping, Sequence
 from itertools import islice
-from typing import TYPE_CHECKING, TypeVar
+from typing import TYPE_CHECKING, NamedTuple, TypeVar
 
 import attrs
 
-from ...capabilities.values.labels import tool_label
 from ..nodes.derive import facts_of
-from ..nodes.facts import MadeOf, NodeFacts
+from ..nodes.facts import MadeOf, NodeFacts, as_in_labels
 from ..nodes.node_record import USUAL_WEIGHT, NodeRecord
 from ..request.policy import FilterPolicy, ScorePolicy
 from ..request.task import OLLAMA, Task
@@ -36,8 +35,7 @@ _MOVE_COST = 16
 _ANY_AMOUNT: Entry = (float("-inf"),)
 
 
-@attrs.frozen(eq=False)
-class Candidate:
+class Candidate(NamedTuple):
     """The facts of the node in a slot, with values that are needed often."""
 
     slot: int
@@ -148,7 +146,9 @@ class Candidates:
         So the order is the same on every node with the same data, and does not depend on when nodes were added.
         """
         held = [member.facts for member in self.members if member is not None]
-        return tuple(sorted(held, key=operator.attrgetter("name", "node_id")))
+        # Two stable sorts by text take half the time of one by pairs.
+        held.sort(key=operator.attrgetter("node_id"))
+        return tuple(sorted(held, key=operator.attrgetter("name")))
 
     def fitting(self, task: Task) -> int:
         """Returns the nodes with the required tools and memory; for a heavy task, without those that a guard excludes.
@@ -192,7 +192,7 @@ class Candidates:
         return reached
 
     def _having(self, tool: str) -> int:
-        return self.tools.get(tool, 0) | self.tools.get(tool_label(tool).removeprefix("tool_"), 0)
+        return self.tools.get(tool, 0) | self.tools.get(as_in_labels(tool), 0)
 
     def _with_memory(self, task: Task) -> int:
         floor = max(0, task.min_free_ram_mb)

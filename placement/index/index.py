@@ -13,7 +13,7 @@ import attrs
 
 from ...capabilities.record.record import NodeCapabilities
 from ..nodes import memory_budget as memory
-from ..nodes.derive import total_mb, usable_milli
+from ..nodes.derive import inventory_of
 from ..nodes.node_record import STALE_AFTER_SECONDS, USUAL_WEIGHT, NodeRecord, NodeState
 from .bits import wide_mask, with_bit
 from .candidates import Candidates, LatestCandidates
@@ -33,7 +33,7 @@ def load_eighths(record: NodeRecord) -> int:
     A node with half the default weight counts as twice as loaded.
     """
     load = None if record.vitals is None else record.vitals.load1_centi
-    milli = usable_milli(record.capabilities)
+    milli = inventory_of(record.capabilities).usable_milli
     # 8 x (centi / 100) / (milli / 1000), in whole numbers.
     if load is None or milli <= 0:
         return UNKNOWN_LOAD
@@ -43,7 +43,7 @@ def load_eighths(record: NodeRecord) -> int:
 def load_order(record: NodeRecord) -> tuple[int, int, int, str, str]:
     """Returns the sort key within a tier: least loaded, greatest weight, most GiB for new work, name, id."""
     free = None if record.vitals is None else record.vitals.ram_available_mb
-    allocatable = 0 if free is None else memory.allocatable(total_mb(record.capabilities), free, record.reserved)
+    allocatable = memory.allocatable(inventory_of(record.capabilities).total_mb, free or 0, record.reserved)
     return load_eighths(record), -record.weight, -(allocatable // _MIB_PER_GIB), record.name, record.node_id
 
 
@@ -110,7 +110,10 @@ class Index:
 
     def fresh(self, now: float) -> int:
         """Returns the nodes with fresh vitals."""
-        return self.timed & ~self.by_age.before((now - STALE_AFTER_SECONDS,))
+        blocks, limit = self.by_age.blocks, now - STALE_AFTER_SECONDS
+        if not blocks or blocks[0][0][0] >= limit:  # even the oldest are fresh
+            return self.timed
+        return self.timed & ~self.by_age.before((limit,))
 
     def fleet(self, here: str) -> Candidates:
         """Returns the candidates for placements."""

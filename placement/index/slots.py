@@ -33,6 +33,8 @@ class Slots(Generic[T]):
 
     def chosen(self, mask: int) -> list[T]:
         """Returns the items in a set of slots (see `bits`), ascending by slot."""
+        if not mask:
+            return []
         if is_sparse(mask, self.size):
             found = [self[slot] for slot in slots_of(mask)]
         else:

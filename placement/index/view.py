@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator
-from difflib import get_close_matches
+from typing import Any
 
 import attrs
 
@@ -27,6 +27,8 @@ class View:
     isolated: bool = False
     _by_name: dict[str, list[NodeRecord]] = attrs.field(factory=dict[str, list[NodeRecord]], init=False, repr=False)
     """The nodes by name, built at the first lookup by name."""
+    derived: dict[object, Any] = attrs.field(factory=dict[object, Any], init=False, repr=False)
+    """Values that callers computed from this view and keep with it; each caller has its own key."""
 
     @classmethod
     def of(cls, records: Iterable[NodeRecord] = (), here: str = "", *, isolated: bool = False) -> View:
@@ -59,6 +61,8 @@ class View:
         matches = names.get(node, ())
         if len(matches) == 1:
             return matches[0]
+        from difflib import get_close_matches  # late, because only mistakes need it
+
         close = get_close_matches(node, names, n=1)
         raise UnknownNode(node, close[0] if close else None, len(matches))
 

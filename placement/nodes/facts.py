@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import enum
 import functools
+from typing import NamedTuple
 
 import attrs
 
@@ -19,12 +20,15 @@ from .node_record import USUAL_WEIGHT, NodeRecord, NodeState, ResidentModel, Sch
 UNIFIED = "unified"
 """Memory topology where GPU and CPU share the memory."""
 
+# Sources of the memory pressure.
+LINUX_PSI = "linux-psi"
+DARWIN_PRESSURE = "darwin-vm-pressure"
 
 NO_SHORTAGE_MB = 1 << 40
 """Free MiB assumed for a node whose total and free memory are unknown."""
 
-# Limit of remembered lists of tools. Clusters have few kinds of machine; without it, hostile records fill the memory.
-_TOOL_LISTS = 1024
+# Limit of remembered kinds of hardware and lists of tools. Clusters have few; hostile records would fill the memory.
+MACHINE_KINDS = 1024
 
 
 class Status(enum.StrEnum):
@@ -36,7 +40,7 @@ class Status(enum.StrEnum):
     ERROR = "error"
 
 
-@attrs.frozen(kw_only=True)
+@attrs.frozen(kw_only=True, cache_hash=True)
 class Gpu:
     """One GPU or group of equal GPUs. `capabilities`: its programming interfaces (cuda, metal, rocm, vulkan)."""
 
@@ -70,8 +74,7 @@ class Ollama:
     running: bool = False
 
 
-@attrs.frozen(kw_only=True)
-class Resources:
+class Resources(NamedTuple):
     """Amounts and load of a node. Memory in MiB; PSI, stall and battery in percent; None is unknown."""
 
     cpu_cores: int = 0
@@ -95,28 +98,27 @@ class Resources:
 
 
 def _allocatable(node: NodeFacts) -> int:
-    if node.resources is None:
+    have = node.resources
+    if have is None:
         return 0
-    return node.allocatable_mb_cached if node.allocatable_mb_cached > 0 else _computed(node, node.resources.ram_free_mb)
+    if node.allocatable_mb_cached > 0:
+        return node.allocatable_mb_cached
+    return memory.allocatable(have.ram_total_mb, have.ram_free_mb, node.reserved_mb, node.system_reserve_mb)
 
 
 def _allocatable_at_best(node: NodeFacts) -> int:
     if node.resources is None or node.resources.free_known or node.allocatable_mb_cached > 0:
         return node.allocatable_mb
     total = node.resources.ram_total_mb
-    return _computed(node, total) if total > 0 else NO_SHORTAGE_MB
+    return memory.allocatable(total, total, node.reserved_mb, node.system_reserve_mb) if total > 0 else NO_SHORTAGE_MB
 
 
-def _computed(node: NodeFacts, free_mb: int) -> int:
-    total = 0 if node.resources is None else node.resources.ram_total_mb
-    return memory.allocatable(total, free_mb, node.reserved_mb, node.system_reserve_mb)
-
-
-@attrs.frozen(cache_hash=True)
+@attrs.frozen(eq=False)
 class MadeOf:
     """The hardware facts that task scores use.
 
-    Equal for equal machines, whatever their load, so scores can be cached.
+    Equal machines share one object, whatever their load, so scores can be cached by its identity. Beyond
+    `MACHINE_KINDS`, equal machines may have two objects; this costs time and changes no answer.
     """
 
     gpus: tuple[Gpu, ...] = ()
@@ -126,24 +128,34 @@ class MadeOf:
     turboquant: TurboQuant | None = None
 
 
+_shared = functools.lru_cache(MACHINE_KINDS)(MadeOf)
+
+
 def _made_of(node: NodeFacts) -> MadeOf:
     have = node.resources
     if have is None:
-        return MadeOf(turboquant=node.turboquant)
-    return MadeOf(have.gpus, have.memory_topology, have.memory_class, have.storage_class, node.turboquant)
+        return _shared(turboquant=node.turboquant)
+    return _shared(have.gpus, have.memory_topology, have.memory_class, have.storage_class, node.turboquant)
 
 
-@functools.lru_cache(_TOOL_LISTS)
+@functools.lru_cache(MACHINE_KINDS)
 def _lower(tools: tuple[str, ...]) -> frozenset[str]:
     """Returns the names in lower case. Machines with the same tools share one set."""
     return frozenset(map(str.lower, tools))
+
+
+@functools.lru_cache(MACHINE_KINDS)
+def as_in_labels(tool: str) -> str:
+    """Returns the name of a tool as labels spell it."""
+    return tool_label(tool).removeprefix("tool_")
 
 
 def _lower_tools(node: NodeFacts) -> frozenset[str]:
     return _lower(node.tools)
 
 
-@attrs.frozen(kw_only=True)
+# Without slots, because a frozen class with slots takes three times as long to set its fields.
+@attrs.frozen(slots=False)
 class NodeFacts:
     """A node as filter, rank and score see it.
 
@@ -157,7 +169,7 @@ class NodeFacts:
     is_local: bool = False
     resources: Resources | None = None
     reserved_mb: int = 0
-    allocatable_mb_cached: int = 0
+    allocatable_mb_cached: int = attrs.field(default=0, kw_only=True)
     """MiB computed by the caller. A positive value replaces the computed one."""
     system_reserve_mb: int = 0
     tools: tuple[str, ...] = ()
@@ -227,11 +239,4 @@ class NodeFacts:
 
         The label name for `llama-server` is `llama_server`.
         """
-        wanted = tool.lower()
-        if wanted in self.lower_tools:
-            return True
-        return self.record is not None and tool_label(wanted).removeprefix("tool_") in self.lower_tools
-
-
-LINUX_PSI = "linux-psi"
-DARWIN_PRESSURE = "darwin-vm-pressure"
+        return tool.lower() in self.lower_tools or (self.record is not None and as_in_labels(tool) in self.lower_tools)

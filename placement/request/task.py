@@ -34,7 +34,7 @@ _HEAVY_BACKENDS = frozenset({LLAMA_CPP, MLX, APPLE_TOOL})
 _RUNTIMES = {MLX: MLX, OLLAMA: OLLAMA, LLAMA_CPP: LLAMA_CPP, LLAMA_SERVER: LLAMA_CPP}
 
 
-@attrs.frozen(kw_only=True)
+@attrs.frozen(kw_only=True, slots=False)
 class Task:
     """A unit of work to place. Memory in MiB; lists keep the caller's order.
 
@@ -71,7 +71,7 @@ class Task:
             or not _HEAVY_BACKENDS.isdisjoint(self.lower_backends)
         )
 
-    @property
+    @cached_property
     def is_apple(self) -> bool:
         """True if the task needs the on-device model of Apple, which works only on the deciding node itself."""
         return APPLE_TOOL in self.lower_tools or APPLE_TOOL in self.lower_backends

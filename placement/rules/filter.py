@@ -8,12 +8,12 @@ from __future__ import annotations
 
 import enum
 from collections.abc import Iterable, Iterator
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, NamedTuple
 
 import attrs
 
 from ..experience.failures import FailureRecord
-from ..nodes.facts import NodeFacts, Resources, Status
+from ..nodes.facts import DARWIN_PRESSURE, LINUX_PSI, NodeFacts, Resources, Status
 from ..nodes.judged import judged_by
 from ..nodes.node_record import NO_NOTE, NodeRecord, NodeState, Schedulable
 from ..request.policy import FilterPolicy
@@ -23,7 +23,6 @@ from .situation import Situation
 
 if TYPE_CHECKING:
     from ...capabilities.requirement.failing import FailingTerm
-from ..nodes.facts import DARWIN_PRESSURE, LINUX_PSI
 
 # Percent of the time in which all work waited for memory. Above this, a heavy task would make the node unusable.
 PSI_FULL_LIMIT = 70.0
@@ -65,8 +64,7 @@ class ReasonKind(enum.StrEnum):
 Kind = ReasonKind
 
 
-@attrs.frozen
-class Reason:
+class Reason(NamedTuple):
     """One reason against one node. `wanted` and `actual` are in the units of its kind.
 
     `terms`: the failing terms of the requirement, for `constraint`. For a cordon or drain, `wanted` is the number of
@@ -107,10 +105,9 @@ def filter_candidates(nodes: Iterable[NodeFacts], situation: Situation) -> Filte
 def reasons_against(node: NodeFacts, situation: Situation) -> tuple[Reason, ...]:
     """Returns all reasons why the node cannot take the task; empty when it can."""
     task, policy = situation.task, situation.policy.filter
-    reasons: list[Reason] = []
-    if task.is_apple:
-        reasons += _apple(node)
-    reasons += _status(node, situation)
+    reasons = _apple(node) if task.is_apple else []
+    if node.status != Status.COMPLETE:
+        reasons += _incomplete(node, situation)
     reasons += standing_against(node, situation)
     resources = node.resources
     if resources is not None and task.is_heavy:
@@ -119,9 +116,9 @@ def reasons_against(node: NodeFacts, situation: Situation) -> tuple[Reason, ...]
         failure = situation.failure(node)
         if failure is not None and failure.is_blocking:
             reasons.append(Reason(Kind.FAILURE_MEMORY, None, failure))
-    reasons += _amounts(node, situation)
-    missing = [tool for tool in task.required_tools if not provides(node, tool)]
-    if missing:
+    if task.min_free_ram_mb or task.memory_request_mb or situation.observed:
+        reasons += _amounts(node, situation)
+    if task.required_tools and (missing := [tool for tool in task.required_tools if not provides(node, tool)]):
         reasons.append(Reason(Kind.MISSING_TOOLS, tuple(missing)))
     return tuple(reasons)
 
@@ -137,14 +134,12 @@ def _apple(node: NodeFacts) -> list[Reason]:
     return [] if node.apple_ready else [Reason(Kind.APPLE_FM_NOT_READY)]
 
 
-def _status(node: NodeFacts, situation: Situation) -> list[Reason]:
-    """Checks that the node's facts are complete. With incomplete facts, only a task for an installed ollama is allowed.
+def _incomplete(node: NodeFacts, situation: Situation) -> list[Reason]:
+    """Refuses a node whose facts are incomplete, except for a task that needs only an installed ollama.
 
     Unlike in the original program, this exception does not apply to an unreachable node. A query only needs a reachable
     node; its requirement decides whether the record suffices.
     """
-    if node.status == Status.COMPLETE:
-        return []
     reachable = node.status != Status.UNREACHABLE
     installed = node.ollama is not None and node.ollama.installed
     if reachable and (situation.query or (situation.task.bootstraps_ollama and installed)):
@@ -170,7 +165,7 @@ def standing_against(node: NodeRecord | NodeFacts, situation: Situation) -> list
     if requirement is not None:
         seen = record if not requirement.node_keys else judged_by(node, requirement, situation.now)
         if failing := requirement.check(seen):
-            reasons.append(Reason(Kind.CONSTRAINT, terms=failing))
+            reasons.append(Reason(Kind.CONSTRAINT, None, None, failing))
     if situation.avoided and not situation.avoided.isdisjoint((node.node_id, node.name)):
         reasons.append(Reason(Kind.AVOIDED))
     for label in situation.labels_needed:

@@ -25,10 +25,10 @@ def min_free_ram_for_node(node: NodeFacts, task: Task) -> int:
 
     Unlike in the original program, the reduction never increases the value.
     """
-    floor = max(0, task.min_free_ram_mb)
-    if floor and task.prefers_turboquant and node.turboquant_verified:
-        return reduced_floor(floor)
-    return floor
+    floor = task.min_free_ram_mb
+    if floor <= 0:
+        return 0
+    return reduced_floor(floor) if task.prefers_turboquant and node.turboquant_verified else floor
 
 
 def reduced_floor(floor_mb: int) -> int:
@@ -51,11 +51,10 @@ def headroom(node: NodeFacts, task: Task, reserved_total_mb: int) -> int:
     free = node.free_mb
     if free < need:
         return NOT_MET
-    penalty = 0
     if need > 0 and node.reserved_mb > 0 and reserved_total_mb > 0:
         share = node.reserved_mb / reserved_total_mb
-        penalty = rounded(need * share * _SHARE_PENALTY)
-    return max(0, free - penalty) - need
+        free = max(0, free - rounded(need * share * _SHARE_PENALTY))
+    return free - need
 
 
 def rounded(value: float) -> int:

@@ -66,7 +66,7 @@ class Ranking:
         self.scorer: Scorer = Scorer(situation, situation.policy.score)
         self._reserved: int | None = None
         self._rivals: tuple[NodeFacts, Sequence[NodeFacts], int] | None = None
-        """The best candidate, those that tied with it until one key decided, and the place of that key."""
+        """The best candidate, the next best by the key that decided, and the place after that key."""
         self.keys: tuple[RankKey, ...] = self._keys()
 
     @property
@@ -119,23 +119,25 @@ class Ranking:
         if len(self.candidates) <= len(chosen):
             return None
         taken = set(map(id, chosen))
-        if self._rivals is not None and taken == {id(self._rivals[0])} and len(self._rivals[1]) > 1:
-            _, rivals, decided = self._rivals
-            return self._best([node for node in rivals if id(node) not in taken], decided)[0]
+        if self._rivals is not None and taken == {id(self._rivals[0])} and self._rivals[1]:
+            return self._best(*self._rivals[1:])[0]
         if self._leaders is not None:
             return self._best(*self._leaders.leading(self, chosen))[0]
         return self._best([node for node in self.candidates if id(node) not in taken], 0)[0]
 
     def _best(self, among: Sequence[NodeFacts], decided: int) -> tuple[NodeFacts, Sequence[NodeFacts], int]:
         """Returns the best of nodes that are equal in the first `decided` keys, with its rivals: see `_rivals`."""
-        rivals: Sequence[NodeFacts] = among
-        left: list[NodeFacts] = list(among)
-        for place in range(decided, len(self.keys)):
-            if len(left) <= 1:
-                break
-            rivals, decided = left, place
-            left = _least(left, self.keys[place].of)
-        return left[0], rivals, decided
+        tied = list(among)
+        for place in range(decided, len(self.keys) if len(tied) > 1 else 0):
+            key = self.keys[place].of
+            values: list[Any] = [key(node) for node in tied]
+            least = min(values)
+            if values.count(least) == 1:
+                at = values.index(least)
+                del values[at]
+                return tied.pop(at), _with_value(tied, values, min(values)), place + 1
+            tied = _with_value(tied, values, least)
+        return tied[0], (), len(self.keys)
 
     def local_over(self, chosen: NodeFacts) -> NodeFacts:
         """Returns the deciding node if the call prefers it, it is eligible, and nearly as good as the chosen one."""
@@ -157,6 +159,8 @@ class Ranking:
 
     def deciding_key(self, better: NodeFacts, worse: NodeFacts) -> str:
         """Returns the name of the first key in which the two nodes differ, or ""."""
+        if self._rivals is not None and better is self._rivals[0] and any(worse is node for node in self._rivals[1]):
+            return self.keys[self._rivals[2] - 1].name
         return next((key.name for key in self.keys if key.of(better) != key.of(worse)), "")
 
     def ran_better(self, node: NodeFacts, other: NodeFacts) -> bool:
@@ -241,11 +245,11 @@ class Ranking:
         ]
 
 
-def _least(nodes: Sequence[NodeFacts], function: KeyFunction) -> list[NodeFacts]:
-    """Returns the nodes with the least value of a key."""
-    values = [function(node) for node in nodes]
-    least = min(values)  # pyright: ignore[reportArgumentType] - one key gives one type
-    return [node for node, value in zip(nodes, values, strict=True) if value == least]
+def _with_value(nodes: list[NodeFacts], values: list[Any], wanted: object) -> list[NodeFacts]:
+    """Returns the nodes whose value of a key is the wanted one."""
+    if values.count(wanted) == len(nodes):
+        return nodes
+    return [node for node, value in zip(nodes, values, strict=True) if value == wanted]
 
 
 def rank_candidates(candidates: Iterable[NodeFacts], situation: Situation) -> tuple[NodeFacts, ...]:
@@ -271,5 +275,7 @@ def _pressure(node: NodeFacts) -> int:
 
 def _reservation_ratio(node: NodeFacts) -> float:
     """Returns the reserved share of the memory for work; 1 when the node has none."""
+    if not node.reserved_mb and node.allocatable_mb > 0 >= node.allocatable_mb_cached:
+        return 0.0
     reservable = node.reservable_mb
     return node.reserved_mb / reservable if reservable > 0 else 1.0

@@ -6,11 +6,12 @@ only on the node (an index stores their sum), then those of the task, then those
 
 from __future__ import annotations
 
+import functools
 import math
 from collections.abc import Mapping
 
 from ..experience.cluster_state import NO_STATE, ClusterState
-from ..nodes.facts import LINUX_PSI, UNIFIED, Gpu, MadeOf, NodeFacts, Resources
+from ..nodes.facts import LINUX_PSI, MACHINE_KINDS, UNIFIED, Gpu, MadeOf, NodeFacts, Resources
 from ..nodes.node_record import USUAL_WEIGHT
 from ..request.policy import ScorePolicy
 from ..request.task import Task
@@ -32,6 +33,8 @@ _PSI_SHARE, _MOST_PSI = 0.25, 25
 _EASY_LOAD, _LOAD_SCALE, _MOST_LOAD = 1.5, 10, 15
 _HDD = 15
 _SOFT_FAILURE = 10
+# Limit of kinds of task whose hardware points are kept. Programs place few kinds; each may take 100 KB.
+_TASK_KINDS = 16
 
 
 def compute_fit_score(node: NodeFacts, policy: ScorePolicy = ScorePolicy.documented) -> int:
@@ -51,17 +54,24 @@ def compute_task_fit_score(
     return Scorer(Situation(task, state, now=now), policy).score(node)
 
 
+@functools.lru_cache(_TASK_KINDS)
+def _known_points(*_task_kind: object) -> dict[MadeOf, tuple[int, int]]:
+    """Returns the table that all scorers share whose policy and task are equal in what `Scorer._computed` reads."""
+    return {}
+
+
 class Scorer:
     """Scores many nodes for one situation. Points that depend only on the hardware are computed once."""
 
-    __slots__ = ("_interfaces", "_kinds", "_policy", "_situation", "_skew", "_task", "is_stateful")
+    __slots__ = ("_kinds", "_policy", "_situation", "_skew", "_task", "is_stateful")
 
     def __init__(self, situation: Situation, policy: ScorePolicy) -> None:
         self._situation = situation
         self._policy = policy
-        self._task = situation.task
-        self._interfaces = [_INTERFACE_OF[name] for name in self._task.lower_backends if name in _INTERFACE_OF]
-        self._kinds: dict[MadeOf, tuple[int, int]] = {}
+        self._task = task = situation.task
+        self._kinds = _known_points(
+            policy, task.lower_backends, task.prefers_turboquant, task.context_tokens, task.is_heavy
+        )
         """For each kind of machine, `points_of` and `gpu_points`."""
         reservations = situation.state.reservations
         self._skew = Skew(reservations, self._task.memory_request_mb) if policy.skew and len(reservations) > 1 else None
@@ -89,7 +99,8 @@ class Scorer:
 
     def _computed(self, made_of: MadeOf) -> tuple[int, int]:
         task, policy = self._task, self._policy
-        gpu = max([_gpu_points(gpu, self._interfaces) for gpu in made_of.gpus], default=0)
+        interfaces = [_INTERFACE_OF[name] for name in task.lower_backends if name in _INTERFACE_OF]
+        gpu = max([_gpu_points(gpu, interfaces) for gpu in made_of.gpus], default=0)
         points = min(_MOST_GPU, gpu if policy.weighted_gpu else _MOST_GPU * len(made_of.gpus))
         if task.prefers_turboquant:
             points += _turboquant(made_of, task, policy)
@@ -97,6 +108,8 @@ class Scorer:
             points += _unified(made_of, policy)
         if task.is_heavy and policy.storage and made_of.storage_class.lower() == "hdd":
             points -= _HDD
+        if len(self._kinds) >= MACHINE_KINDS:
+            self._kinds.clear()
         self._kinds[made_of] = points, gpu
         return points, gpu
 

@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING
 
 import attrs
 
+from ..experience.cluster_state import NO_STATE, ClusterState
 from ..experience.failures import Deciding, FailureRecord
 from ..experience.observations import Observation, observation_scope_for_requirements
 from ..nodes.facts import NodeFacts
@@ -18,7 +19,6 @@ from ..request.task import Task
 if TYPE_CHECKING:
     from ...capabilities.record.record import NodeCapabilities
     from ...capabilities.requirement.requirement import PlacementRequirement
-from ..experience.cluster_state import NO_STATE, ClusterState
 
 Value = tuple[type, object]
 CapabilitiesOf = Callable[[str], "NodeCapabilities | None"]

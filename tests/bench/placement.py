@@ -158,9 +158,14 @@ def find_figures(chance, view):
     devices = PlacementRequirement().devices("gpu", 2, PlacementRequirement().min_int("vram_mb", 20_000))
     patterned = PlacementRequirement().glob("hostname", "node1*").min_int("ram_mb", 64_000)
     versioned = PlacementRequirement().above_version("build", "4.18.0-372.9").not_one_of("region", ["us"])
+
+    def searched(wanted, now=NOW):
+        """Asks a new view each time, because a view keeps its answers."""
+        return microseconds([lambda: find_suitable_nodes(View(view.index), wanted, 10, now=now)] * ROUNDS)
+
     return {
-        "find_pattern_us": microseconds([lambda: find_suitable_nodes(view, patterned, 10, now=NOW)] * ROUNDS),
-        "find_version_us": microseconds([lambda: find_suitable_nodes(view, versioned, 10, now=NOW)] * ROUNDS),
+        "find_pattern_us": searched(patterned),
+        "find_version_us": searched(versioned),
         "find_new_patterns_us": microseconds(
             lambda one=one: find_suitable_nodes(view, one, 10, now=NOW)
             for one in [PlacementRequirement().glob("hostname", f"node{number}*") for number in range(ROUNDS)]
@@ -171,9 +176,10 @@ def find_figures(chance, view):
         ),
         "find_best_10_us": microseconds(lambda one=one: find_suitable_nodes(view, one, 10, now=NOW) for one in asked),
         "find_repeated_us": microseconds([lambda: find_suitable_nodes(view, same, 10, now=NOW)] * ROUNDS),
-        "find_rare_us": microseconds([lambda: find_suitable_nodes(view, rare, 10, now=NOW)] * ROUNDS),
-        "find_devices_us": microseconds([lambda: find_suitable_nodes(view, devices, 10, now=NOW)] * ROUNDS),
-        "find_partly_stale_us": microseconds([lambda: find_suitable_nodes(view, same, 10, now=NOW + 90)] * ROUNDS),
+        "find_after_change_us": searched(same),
+        "find_rare_us": searched(rare),
+        "find_devices_us": searched(devices),
+        "find_partly_stale_us": searched(same, NOW + 90),
     }
 
 

@@ -247,7 +247,7 @@ def test_memory_model(case):
     given = case["input"]
     total, free, override = given["ram_total_mb"], given["ram_free_mb"], given["system_reserve_mb"]
     assert {
-        "system_reserve_mb": memory.system_reserve(total, override),
+        "system_reserve_mb": max(0, total) - memory.reservable(total, total, override),
         "reservable_mb": memory.reservable(total, free, override),
         "allocatable_mb": memory.allocatable(total, free, given["reserved_mb"], override),
     } == case["expected"]

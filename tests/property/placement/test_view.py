@@ -68,6 +68,7 @@ from shoal.placement.index.index import load_order
 from shoal.placement.index.label_facet import Facet
 from shoal.placement.index.sorted_blocks import Order
 from shoal.placement.nodes.node_record import Engines, Tier
+from shoal.placement.rules import score
 from shoal.placement.rules.rank import Ranking
 
 NOW = 1000.0
@@ -528,3 +529,16 @@ def test_a_facet_of_many_values_answers_as_the_term_does(held, moves, term):
 
 def labelled(current):
     return [(slot, NodeCapabilities({} if value is None else {"k": value})) for slot, value in current.items()]
+
+
+@given(clusters, st.lists(st.tuples(tasks, policies), min_size=2, max_size=8))
+def test_a_score_does_not_depend_on_the_tasks_before_it(cluster, asked):
+    facts = [facts_of(record, "") for record in cluster]
+
+    def scores(task, policy):
+        return [score.compute_task_fit_score(node, task, policy=policy.score) for node in facts]
+
+    after_others = [scores(*one) for one in asked]
+    for one, expected in zip(asked, after_others, strict=True):
+        score._known_points.cache_clear()
+        assert scores(*one) == expected

@@ -249,3 +249,24 @@ def test_a_set_that_the_first_node_blocks_is_found_all_the_same(node, now, in_ea
     assert (len(found), counts["d"]) == (7, 1)
     assert max(counts.values()) - min(counts.values()) <= 2
     assert len({record.capabilities.get("rack") for record in found}) == 7
+
+
+def test_a_repeated_query_follows_the_time_and_each_change(node, now):
+    view = View.of([node("idle", {}, age=100), node("busy", {}, load=900)])
+    young = PlacementRequirement().max_int("node.age", 105)
+
+    def found(view, wanted, at):
+        return [record.name for record in find_suitable_nodes(view, wanted, now=at).nodes]
+
+    assert find_suitable_nodes(view, ANY, now=now) is find_suitable_nodes(view, ANY, now=now + 1)
+    assert found(view, ANY, now) == found(view, young, now) == ["idle", "busy"]
+    assert found(view, young, now + 10) == ["busy"]
+    assert found(view, ANY, now + 30) == ["busy", "idle"], "the vitals of idle are stale now"
+    assert found(view.remove("idle"), ANY, now) == ["busy"]
+    assert find_suitable_nodes(view.with_isolated(isolated=True), ANY, now=now).isolated
+
+
+def test_the_answer_for_true_is_not_given_for_one(node, now):
+    view = View.of([node("a", {"flag": True})])
+    assert [find_suitable_nodes(view, ANY.equals("flag", value), now=now).matching for value in (True, 1)] == [1, 0]
+    assert [find_suitable_nodes(view, ANY.one_of("flag", [value]), now=now).matching for value in (True, 1)] == [1, 0]
