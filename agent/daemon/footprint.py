@@ -4,12 +4,14 @@
 An embedded agent calls neither, because modules and garbage collector belong to the host program.
 """
 
+import contextlib
 import gc
 import importlib
 import importlib.util
 import linecache
 import sys
 import types
+from collections.abc import Generator
 from typing import Any
 
 # Modules that trio, structlog, attrs and the agent import for functions that many agents never call. They need 4 MiB
@@ -22,6 +24,9 @@ DEFERRED = ("asyncio", "ssl", "idna", "h11", "uuid")
 # Optional libraries that structlog would use for tracebacks on a terminal; they need 40 ms at the start. And OpenSSL,
 # 3.3 MiB: `hashlib` and `hmac` work without it, and `cryptography`, which seals gossip, has its own.
 UNWANTED = ("rich", "better_exceptions", "_hashlib")
+
+# New objects between two garbage collections during the start. With fewer, more half-made objects are frozen.
+_START_THRESHOLD = 5000
 
 
 class _Deferred(types.ModuleType):
@@ -55,6 +60,28 @@ def defer_imports() -> None:
     for name in UNWANTED:
         # With None, `import NAME` raises ImportError, as if the optional library was not installed.
         sys.modules.setdefault(name, None)  # pyright: ignore[reportArgumentType]
+
+
+@contextlib.contextmanager
+def collecting_once() -> Generator[None]:
+    """Lets the garbage collector read each new object only once, for a block that imports modules.
+
+    Nearly all objects of a module stay for ever, and the generations of the collector would read each about five times.
+    Without any collection the process would stay larger, because attrs makes every class twice.
+    """
+
+    def freeze(phase: str, _info: object) -> None:
+        if phase == "stop":
+            gc.freeze()
+
+    thresholds = gc.get_threshold()
+    gc.set_threshold(_START_THRESHOLD)
+    gc.callbacks.append(freeze)
+    try:
+        yield
+    finally:
+        gc.callbacks.remove(freeze)
+        gc.set_threshold(*thresholds)
 
 
 def release_startup_memory() -> None:

@@ -1,8 +1,13 @@
-"""HTTP as a protocol for `socket.server.Server`."""
+"""HTTP as a protocol for `socket.server.Server`.
+
+The modules that speak HTTP are loaded for the first client, because many agents never have one.
+"""
 
 from __future__ import annotations
 
+import functools
 import socket
+from typing import TYPE_CHECKING
 
 import trio
 
@@ -10,23 +15,32 @@ from ...errors import ShoalError
 from ..caller import Caller
 from ..registry import Api
 from ..socket.server import ServerProtocol
-from .connection import HttpConnection
-from .dispatch import HttpDispatch
-from .faults import PROBLEM, fault_of, problem
-from .message import Exchange
+
+if TYPE_CHECKING:
+    from .dispatch import HttpDispatch
 
 
 def http(api: Api, *, loopback: bool) -> ServerProtocol:
     """Returns the protocol for a Unix socket, or for a loopback port."""
-    dispatch = HttpDispatch(api, loopback=loopback)
+
+    @functools.cache
+    def dispatch() -> HttpDispatch:
+        from .dispatch import HttpDispatch
+
+        return HttpDispatch(api, loopback=loopback)
 
     async def serve(sock: socket.socket, _api: Api, caller: Caller, thinking: trio.CapacityLimiter) -> None:
-        await HttpConnection(sock, dispatch, caller, thinking).run()
+        from .connection import HttpConnection
+
+        await HttpConnection(sock, dispatch(), caller, thinking).run()
 
     return ServerProtocol("tcp" if loopback else "http", serve, _refusal)
 
 
 def _refusal(error: ShoalError) -> bytes:
     """Returns the answer to a client whose request is not read."""
+    from .faults import PROBLEM, fault_of, problem
+    from .message import Exchange
+
     fault = fault_of(error)
     return Exchange().whole(fault.status, {"content-type": PROBLEM, **fault.headers}, problem(fault), close=True)

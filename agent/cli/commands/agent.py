@@ -31,7 +31,10 @@ _SOURCES = {"environment": "SHOAL_ variables", "credential": "systemd credential
 def run(options: argparse.Namespace) -> int:
     import functools
 
-    from ...daemon.process import main
+    from ...daemon.footprint import collecting_once
+
+    with collecting_once():
+        from ...daemon.process import main
 
     config = _load(options)
     for warning in config.warnings:
@@ -227,11 +230,12 @@ def _default(section: str, key: str) -> str:
 
 
 def _run(parser: Parser) -> None:
-    from ...daemon.footprint import defer_imports
+    from ...daemon.footprint import collecting_once, defer_imports
 
     # Before the settings: their defaults load half of what the agent needs.
     defer_imports()
-    _settings(parser)
+    with collecting_once():
+        _settings(parser)
     parser.add_argument(
         "--until-eof",
         action="store_true",

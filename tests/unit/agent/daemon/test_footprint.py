@@ -5,7 +5,8 @@ import subprocess
 import sys
 
 CODE = """
-import sys
+import gc, sys
+thresholds = gc.get_threshold()
 from shoal.agent.cli.commands.agent import COMMANDS
 COMMANDS["run"].parser("run")
 import shoal.agent.daemon.process
@@ -19,6 +20,7 @@ with socket.socket() as nobody:
         pass
 loaded = {name for name in sys.modules if getattr(sys.modules[name], '__file__', None)}
 print(*sorted(loaded & set(sys.argv[1].split(','))))
+assert gc.get_threshold() == thresholds and not gc.callbacks, 'garbage is collected as usual after the imports'
 import asyncio
 assert asyncio.run(asyncio.sleep(0, 'slept')) == 'slept', 'a deferred module works when it is used'
 from ssl import SSLContext
@@ -28,6 +30,7 @@ NEVER = (
     "_hashlib", "_ssl", "asyncio.base_events", "asyncio.events", "concurrent.futures", "cryptography", "email",
     "h11._connection", "http.client", "multiprocessing", "pynvml", "rich", "shoal.agent.cli.demo.demo",
     "shoal.agent.cluster.doctor", "shoal.agent.daemon.examine", "shoal.gossip.simulator.cluster", "unittest", "uuid",
+    "difflib", "shoal.agent.api.http.connection",
 )  # fmt: skip
 
 
