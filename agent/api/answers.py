@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import gc
 from collections.abc import Callable, Iterator, Sequence
-from typing import Any, Protocol, TypeVar
+from typing import Any, NamedTuple, Protocol, TypeVar
 
 import attrs
 
@@ -22,8 +22,7 @@ class RowWriter(Protocol):
     def packed(self, item: Any, /) -> bytes: ...
 
 
-@attrs.frozen
-class Part:
+class Part(NamedTuple):
     """One reply of an answer in pages: the fields of `head`, and the items as the list `name`.
 
     All parts but the last say that `more` follow.

@@ -44,7 +44,7 @@ def check_arguments(declared: Sequence[Argument], given: object) -> dict[str, An
         if argument.name in found:
             used += 1
             checked[argument.name] = taken(argument.check, found[argument.name], argument.name)
-        elif argument.is_required:
+        elif argument.default is _REQUIRED:
             raise refuse(argument.name, "it must be given")
         else:
             checked[argument.name] = argument.default
@@ -65,7 +65,7 @@ def taken(check: Check, value: object, path: str) -> Any:
         BadArgument: it is invalid.
     """
     try:
-        return check(value, path)
+        return check.run(value, path)
     except ValueRefused as error:
         if isinstance(error.__cause__, CapabilityError):
             raise bad_requirement(error.__cause__, error.path) from error

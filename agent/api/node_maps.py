@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Iterator
 from itertools import islice
-from typing import Any, Literal
+from typing import Any, Literal, NamedTuple
 
 import attrs
 
@@ -16,7 +16,7 @@ from ...placement.index.view import View
 from ...placement.nodes.node_record import Engines, NodeRecord, NodeVitals
 from ...placement.nodes.runtimes import Runtime
 from ...placement.request.options import Options
-from ..client.frames import pack_fields
+from ..client.frames import join_maps, pack_fields
 from ..config.node_name import ID_PREFIX
 from ..errors import UnknownNode, UsageError, nearest
 from .answers import Answer, Pages, Part, RowWriter
@@ -29,6 +29,7 @@ _KEYS_MOST = 256
 _VITALS = tuple(field.name for field in attrs.fields(NodeVitals))
 _ENGINES = ("ollama_running", "llama_server_running", "llama_server_port")
 _DEVICE = tuple(field.name for field in attrs.fields(DeviceGroup) if field.init)
+_Passing = tuple[bool, int | None, int | None, int | None, int | None]
 
 # Selects the labels in the rows: all, none, or these keys.
 Labels = bool | tuple[str, ...]
@@ -42,7 +43,7 @@ def node_row(record: NodeRecord, *, labels: Labels, now: float, here: str) -> di
     Only `labels` can be absent, if not requested. `vitals_age_ms`: since the vitals were measured. `since_ms`: since
     the answering node shows this state.
     """
-    row = {**_lasting(record), **_passing(record, now, here)}
+    row = _lasting(record) | _passing_map(_passing(record, now, here))
     return row if labels is False else {**row, **_labels(record.capabilities, labels)}
 
 
@@ -68,23 +69,26 @@ def _lasting(record: NodeRecord) -> dict[str, Any]:
     }
 
 
-def _passing(record: NodeRecord, now: float, here: str) -> dict[str, Any]:
-    """Returns the fields of a row that change between answers: ages, and whether it is the answering node.
-
-    `schedule_deadline_s` is the time that is left; it is negative when the deadline has passed.
-    """
-    since, note, age = record.since, record.schedule_note, record.age(now)
-    return {
-        "here": record.node_id == here,
-        "since_ms": None if since is None else max(0, int((now - since) * 1000)),
-        "schedule_since_s": None if note.since is None else max(0, int(now - note.since)),
-        "schedule_deadline_s": None if note.deadline is None else int(note.deadline - now),
-        "vitals_age_ms": None if record.vitals is None or age is None else int(age * 1000),
-    }
+def _passing(record: NodeRecord, now: float, here: str) -> _Passing:
+    """Returns the values that change between answers: whether it is the answering node, and ages."""
+    since, note, measured = record.since, record.schedule_note, record.vitals_at
+    return (
+        record.node_id == here,
+        None if since is None else int((now - since) * 1000) if now > since else 0,
+        None if note.since is None else max(0, int(now - note.since)),
+        None if note.deadline is None else int(note.deadline - now),
+        None if measured is None or record.vitals is None else int((now - measured) * 1000) if now > measured else 0,
+    )
 
 
-@attrs.frozen(kw_only=True)
-class NodeRows:
+def _passing_map(values: _Passing) -> dict[str, Any]:
+    """Names the values of `_passing`. `schedule_deadline_s` is negative when the deadline has passed."""
+    row: dict[str, Any] = {}
+    row["here"], row["since_ms"], row["schedule_since_s"], row["schedule_deadline_s"], row["vitals_age_ms"] = values
+    return row
+
+
+class NodeRows(NamedTuple):
     """Writes the records of one answer as rows; see `node_row`.
 
     Most of a row follows from its record alone. That part is packed once and kept with the record, so that it is
@@ -101,23 +105,26 @@ class NodeRows:
         return node_row(record, labels=self.labels, now=self.now, here=self.here)
 
     def packed(self, record: NodeRecord) -> bytes:
-        passing, labelled = _passing(record, self.now, self.here), self.labels is not False
-        lasting = record.derived.get((NodeRows, labelled))
-        if lasting is None:
-            fields = _lasting(record)
-            lasting = pack_fields(fields, of=len(fields) + len(passing) + labelled)
-            record.derived[NodeRows, labelled] = lasting
-        return lasting + pack_fields(passing) + self._packed_labels(record.capabilities)
+        lasting, values, labels = self.compact(record)
+        passing = pack_fields(_passing_map(values))
+        return join_maps(lasting, passing) if labels is None else join_maps(lasting, passing, labels)
 
-    def _packed_labels(self, capabilities: NodeCapabilities | None) -> bytes:
-        if self.labels is False:
-            return b""
-        if capabilities is None or self.labels is not True:
-            return pack_fields(_labels(capabilities, self.labels))
-        packed = capabilities.derived.get(NodeRows)
-        if packed is None:
-            packed = capabilities.derived[NodeRows] = pack_fields(_labels(capabilities, self.labels))
-        return packed
+    def compact(self, record: NodeRecord) -> tuple[bytes, _Passing, bytes | None]:
+        """Returns the row in the form of `client.compact_rows`."""
+        lasting = record.derived.get(NodeRows)
+        if lasting is None:
+            lasting = record.derived[NodeRows] = pack_fields(_lasting(record))
+        labels = None if self.labels is False else _packed_labels(record.capabilities, self.labels)
+        return lasting, _passing(record, self.now, self.here), labels
+
+
+def _packed_labels(capabilities: NodeCapabilities | None, keys: Literal[True] | tuple[str, ...]) -> bytes:
+    if capabilities is None or keys is not True:
+        return pack_fields(_labels(capabilities, keys))
+    packed = capabilities.derived.get(NodeRows)
+    if packed is None:
+        packed = capabilities.derived[NodeRows] = pack_fields(_labels(capabilities, keys))
+    return packed
 
 
 def runtime_map(runtime: Runtime) -> dict[str, Any]:
@@ -173,7 +180,7 @@ class _Maps:
         return item
 
     def packed(self, item: Answer) -> bytes:
-        return pack_fields(item, of=len(item))
+        return pack_fields(item)
 
 
 MAPS = _Maps()

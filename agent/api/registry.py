@@ -8,7 +8,7 @@ use the same registry.
 from __future__ import annotations
 
 import enum
-from collections import Counter
+from collections import Counter, defaultdict
 from collections.abc import Awaitable, Callable, Iterable, Mapping
 from typing import Any, Protocol, cast
 
@@ -151,7 +151,7 @@ class Api:
         self.counters: dict[str, int] = {}
         self.memory: Shares = Shares(HELD_BYTES)
         self.turns: Turns = Turns()
-        self.seconds: dict[str, Histogram] = {}
+        self.seconds: dict[str, Histogram] = defaultdict(Histogram)
         """Duration of queries and commands, by call."""
         self.connections: Counter[str] = Counter()
         """Number of connected clients, by kind of socket."""
@@ -188,7 +188,7 @@ class Api:
 
     def took(self, call: str, began: float) -> None:
         """Records the duration of a call that began at this time of `now`."""
-        self.seconds.setdefault(call, Histogram()).observe(self.agent.now() - began)
+        self.seconds[call].observe(self.agent.now() - began)
 
     def count(self, what: str) -> None:
         self.counters[what] = self.counters.get(what, 0) + 1

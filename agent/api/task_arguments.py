@@ -101,11 +101,12 @@ def _fields(value: object) -> Mapping[str, Any]:
 
 
 _TASK_FIELDS = tuple(field.name for field in attrs.fields(Task) if field.name != "requirement")
+_written = functools.lru_cache(_PARSED)(PlacementRequirement.__str__)
 
 
 def task_map(asked: Task) -> dict[str, Any]:
     """Returns what a task needs, explicit or inferred, as plain values."""
     fields = {name: value for name in _TASK_FIELDS if (value := getattr(asked, name))}
     if asked.requirement is not None and not asked.requirement.is_empty():
-        fields["requirement"] = str(asked.requirement)
+        fields["requirement"] = _written(asked.requirement)
     return fields

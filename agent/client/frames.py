@@ -22,8 +22,8 @@ REPLY_BYTES = 16 << 20
 LENGTH_BYTES = 4
 # Consumed bytes are removed from the buffer in steps of this size. Otherwise each of many small frames would copy it.
 _CUT_BYTES = 64 << 10
-# The header of a map with fewer entries takes one byte, otherwise three.
-_SMALL_MAP = 16
+# The first byte of a msgpack map: plus the number of its entries if there are up to 15, else followed by that number.
+_FIXMAP, _MAP_16 = 0x80, 0xDE
 # msgpack has no type annotations.
 _codec: Any = msgpack
 
@@ -49,14 +49,20 @@ def encode(message: Mapping[str, Any], limit: int, rows: Sequence[bytes] | None 
     return len(payload).to_bytes(LENGTH_BYTES, "little") + payload
 
 
-def pack_fields(fields: Mapping[str, Any], of: int = 0) -> bytes:
-    """Encodes some entries of a map, at most 65 535, so that a map can be joined from parts.
+def pack_fields(fields: Mapping[str, Any]) -> bytes:
+    """Encodes a map."""
+    return _codec.packb(fields)
 
-    `of`: the number of all entries, for the part that begins the map; 0 for the others.
-    """
-    payload: bytes = _codec.packb(fields)
-    entries = payload[1 if len(fields) < _SMALL_MAP else 3 :]
-    return _codec.Packer().pack_map_header(of) + entries if of else entries
+
+def join_maps(*maps: bytes) -> bytes:
+    """Joins encoded maps with different keys, at most 65 535 in all, without decoding them."""
+    count, entries = 0, b""
+    for packed in maps:
+        if packed[0] == _MAP_16:
+            count, entries = count + int.from_bytes(packed[1:3]), entries + packed[3:]
+        else:
+            count, entries = count + packed[0] - _FIXMAP, entries + packed[1:]
+    return (_MAP_16 << 16 | count).to_bytes(3) + entries
 
 
 class FrameReader:
@@ -103,7 +109,7 @@ class FrameReader:
         end = begin + length
         if len(self._buffer) < end:
             return None
-        message = _decode(self._buffer[begin:end])
+        message = decode(self._buffer[begin:end])
         self._start = end
         if end == len(self._buffer) or end > _CUT_BYTES:
             del self._buffer[:end]
@@ -111,7 +117,8 @@ class FrameReader:
         return message
 
 
-def _decode(payload: bytearray) -> dict[str, Any]:
+def decode(payload: bytes | bytearray) -> dict[str, Any]:
+    """Returns the map in `payload`. Raises BadFrame."""
     try:
         message = _codec.unpackb(payload, ext_hook=_no_extension)
     except (ValueError, TypeError, RecursionError) as error:

@@ -6,6 +6,7 @@ import os
 import stat
 
 from ..errors import BadFrame, NoPermission, Refused, ShoalError, Unreachable, from_wire
+from . import compact_rows
 from .frames import REQUEST_BYTES, encode
 
 TYPE_CHECKING = False
@@ -55,9 +56,13 @@ class Pages:
 
     def add(self, reply: Mapping[str, Any]) -> bool:
         """Adds one reply. Returns True if it was the last one."""
-        for key, value in answer_of(reply).items():
-            before = self.answer.get(key)
-            self.answer[key] = before + value if isinstance(value, list) and isinstance(before, list) else value
+        page = answer_of(reply)
+        if "compact" in reply:
+            page["nodes"] = compact_rows.expand(reply["compact"])
+        for key, before in self.answer.items():
+            if isinstance(before, list) and isinstance(page.get(key), list):
+                page[key] = before + page[key]
+        self.answer |= page
         return not reply.get("more")
 
 
@@ -82,7 +87,7 @@ class Events:
 
 def request(number: int, call: str, args: Mapping[str, Any], **fields: int) -> bytes:
     """Returns the frame of one request."""
-    return encode({"id": number, "call": call, "args": args, **fields}, REQUEST_BYTES)
+    return encode({"id": number, "call": call, "args": args, "compact": compact_rows.VERSION, **fields}, REQUEST_BYTES)
 
 
 def milliseconds(timeout: float) -> int:

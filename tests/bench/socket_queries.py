@@ -1,11 +1,12 @@
 """Measures queries over the local socket: three constraints on 64 nodes with 60 labels each. Prints JSON.
 
-Run: `python tests/bench/socket_queries.py [queries]`.
+Run: `python tests/bench/socket_queries.py [queries]`. The view does not change, as between two packets of gossip.
 """
 
 import itertools
 import json
 import multiprocessing
+import random
 import statistics
 import sys
 import tempfile
@@ -80,13 +81,14 @@ def serve(path):
 def measure(client, server, queries):
     """Returns the microseconds of each call, in wall-clock and CPU time.
 
-    The kinds alternate, so that all meet the same load.
+    The kinds alternate, so that all meet the same load. Their order is random, because a call after a long one finds
+    the caches of the CPU cold.
     """
     # The id of the CPU clock of another process, as clock_getcpuclockid(3) makes it.
     of_server = ~server.pid << 3 | 2
-    times = {name: [] for name in CALLS}
+    times, chance = {name: [] for name in CALLS}, random.Random(1)
     for _ in range(queries):
-        for name, args in CALLS.items():
+        for name, args in chance.sample(list(CALLS.items()), len(CALLS)):
             begun, ran = time.perf_counter(), time.process_time() + time.clock_gettime(of_server)
             client.call(name.split("_")[0], args)
             ended = time.process_time() + time.clock_gettime(of_server)

@@ -22,7 +22,7 @@ from ..task_arguments import REQUIREMENT_BYTES, parse
 from .labels import sources_map
 
 # Features of the protocol that clients can rely on. A name never changes its meaning.
-FEATURES = ("pages", "credit", "cancel", "deadline", "resync")
+FEATURES = ("pages", "credit", "cancel", "deadline", "resync", "compact")
 # A limit above the size of any cluster.
 _MANY = 1_000_000
 # Limit of nodes that one call can name.

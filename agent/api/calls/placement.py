@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import Any
+from typing import Any, NamedTuple
 
 import attrs
 
@@ -101,8 +101,7 @@ def explain(request: Request) -> Answer | Later:
     return Later(work)
 
 
-@attrs.frozen(kw_only=True)
-class _Placement:
+class _Placement(NamedTuple):
     """One placement with all its data, so that it can run in a thread."""
 
     view: View
@@ -145,7 +144,7 @@ class _Placement:
         row = node_map(node) if record is None else self._whole_row(record)
         return {
             **row,
-            "fit_score": decision.ranking.scorer.score(node),
+            "fit_score": decision.ranking.scorer.score(node) if place else decision.fit_score,
             "is_local": node.is_local,
             "tier": None if record is None else record.tier(self.now).name.lower(),
             "age_s": None if record is None else _seconds(record.age(self.now)),

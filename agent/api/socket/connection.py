@@ -12,6 +12,7 @@ import structlog
 import trio
 
 from ....capabilities.values.errors import shown
+from ...client import compact_rows
 from ...client.frames import REPLY_BYTES, REQUEST_BYTES, FrameReader, encode
 from ...errors import (
     BadArgument,
@@ -27,6 +28,7 @@ from ...errors import (
 from ..answers import Later, Pages, Part
 from ..caller import Caller
 from ..calls.nodes import greeting
+from ..node_maps import NodeRows
 from ..registry import Api, Command, Query, Stream
 from ..shares import Hold
 from ..turns import SLICE_SECONDS
@@ -57,6 +59,8 @@ class ServerConnection:
         self._outbox = Outbox(sock, self._broken, Hold(api.memory, caller.uid))
         self._held = Hold(api.memory, caller.uid)
         self._requests = 0
+        self._is_compact = False
+        """True if the current query asked for compact rows. Queries are answered one after the other."""
         self._in_flight: dict[RequestId, RequestInFlight] = {}
         self._scope = trio.CancelScope()
 
@@ -159,6 +163,7 @@ class ServerConnection:
                 self._start(call, asked, message, nursery)
                 return None
             began = self._api.agent.now()
+            self._is_compact = message.get("compact") == compact_rows.VERSION
             answer = call.answer(self._api.request(call, arguments, self._caller))
             if isinstance(answer, Later):
                 return functools.partial(self._put_long, asked, call, answer)
@@ -271,8 +276,10 @@ class ServerConnection:
     def _put_part(self, asked: RequestId, part: Part) -> bool:
         """Sends one part. Returns True when more follow."""
         message = {"id": asked, "more": True} if part.more else {"id": asked}
-        rows = [part.writer.packed(item) for item in part.items]
-        self._put({**message, "ok": {**part.head, part.name: []}}, rows)
+        if self._is_compact and isinstance(part.writer, NodeRows):
+            self._put({**message, "ok": part.head, "compact": list(map(part.writer.compact, part.items))})
+        else:
+            self._put({**message, "ok": {**part.head, part.name: []}}, list(map(part.writer.packed, part.items)))
         return part.more
 
     def _put(self, message: dict[str, Any], rows: Sequence[bytes] | None = None) -> None:

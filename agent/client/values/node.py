@@ -35,7 +35,7 @@ class Vitals(NamedTuple):
     @classmethod
     def of(cls, plain: Mapping[str, Any]) -> Vitals:
         """Reads the vitals of a node's map."""
-        return cls(*map(plain.get, cls._fields))
+        return cls._make(map(plain.get, cls._fields))
 
 
 class Runtime(NamedTuple):
@@ -117,27 +117,28 @@ class Node(NamedTuple):
         if type(row.get("node_id")) is not str:
             raise BadFrame("a node without an id")
         vitals, since, age = row.get("vitals"), row.get("since_ms"), row.get("vitals_age_ms")
+        # By position: twenty keywords would double the time.
         return cls(
-            node_id=row["node_id"],
-            name=row.get("name") or "",
-            addr=row.get("addr") or "",
-            state=row.get("state") or "",
-            generation=row.get("generation") or 0,
-            incarnation=row.get("incarnation") or 0,
-            here=bool(row.get("here", row.get("is_local", False))),
-            schedulable=row.get("schedulable") or "yes",
-            weight=row.get("weight", 100),
-            udp_broken=bool(row.get("udp_broken")),
-            unreachable=bool(row.get("unreachable")),
-            error=row.get("error"),
-            since_s=None if since is None else since / 1000,
-            age_s=row.get("age_s") if age is None else age / 1000,
-            vitals=None if vitals is None else Vitals.of(vitals),
-            labels=MappingProxyType(row.get("labels") or {}),
-            runtimes=tuple(map(Runtime.of, row.get("runtimes") or ())),
-            gpus_taken=tuple(row.get("gpus_taken") or ()),
-            fit_score=row.get("fit_score"),
-            tier=row.get("tier"),
+            row["node_id"],
+            row.get("name") or "",
+            row.get("addr") or "",
+            row.get("state") or "",
+            row.get("generation") or 0,
+            row.get("incarnation") or 0,
+            bool(row.get("here", row.get("is_local", False))),
+            row.get("schedulable") or "yes",
+            row.get("weight", 100),
+            bool(row.get("udp_broken")),
+            bool(row.get("unreachable")),
+            row.get("error"),
+            None if since is None else since / 1000,
+            row.get("age_s") if age is None else age / 1000,
+            None if vitals is None else Vitals.of(vitals),
+            MappingProxyType(row.get("labels") or {}),
+            tuple(map(Runtime.of, row.get("runtimes") or ())),
+            tuple(row.get("gpus_taken") or ()),
+            row.get("fit_score"),
+            row.get("tier"),
         )
 
 

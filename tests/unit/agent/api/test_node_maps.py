@@ -3,9 +3,12 @@ import msgpack
 import pytest
 from shoal.agent.api import node_maps
 from shoal.agent.api.node_maps import NodeRows, node_row
+from shoal.agent.client.compact_rows import expand
 from shoal.agent.client.frames import LENGTH_BYTES, REPLY_BYTES, encode, pack_fields
+from shoal.agent.errors import BadFrame
 from shoal.capabilities import NodeCapabilities
-from shoal.placement import NodeRecord, NodeVitals
+from shoal.placement import NodeRecord, NodeVitals, ScheduleNote
+from shoal.placement.nodes.runtimes import Runtime
 
 NODE = NodeRecord(
     node_id="a" * 32,
@@ -25,6 +28,32 @@ def test_a_packed_row_is_the_plain_one_at_each_time(labels, here):
         assert msgpack.unpackb(packed) == node_row(NODE, labels=labels, now=now, here=here)
 
 
+def emptied(value):
+    """Empties all lists and maps in a value, as a careless caller might."""
+    if isinstance(value, (list, dict)):
+        for inner in value.values() if isinstance(value, dict) else value:
+            emptied(inner)
+        value.clear()
+
+
+@pytest.mark.parametrize("labels", [True, False, ("arch",), ()])
+def test_compact_rows_expand_to_the_plain_ones_whatever_a_caller_did_to_earlier_ones(labels):
+    runtime = Runtime(name="ray", instance="1", handle="h", roles=("worker",))
+    busy = attrs.evolve(NODE, runtimes=(runtime,), gpus_taken=(1,), schedule_note=ScheduleNote(since=2, deadline=30))
+    records = [NODE, busy, NodeRecord(node_id="b" * 32)]
+    for now in (11.0, 12.5):
+        writer = NodeRows(labels=labels, now=now, here=NODE.node_id)
+        rows = expand(msgpack.unpackb(msgpack.packb([writer.compact(record) for record in records])))
+        assert [list(row.items()) for row in rows] == [list(writer.as_map(record).items()) for record in records]
+        emptied(rows)
+
+
+@pytest.mark.parametrize("junk", [None, [1], [[]], [["text", [], None]], [[[], [], None]], [[b"\x80", [0] * 5, None]]])
+def test_junk_in_place_of_compact_rows_is_a_bad_frame(junk):
+    with pytest.raises(BadFrame):
+        expand(junk)
+
+
 def test_a_changed_record_is_packed_anew():
     rows = NodeRows(labels=True, now=11.0, here="")
     rows.packed(NODE)
@@ -34,7 +63,7 @@ def test_a_changed_record_is_packed_anew():
 
 def test_new_vitals_do_not_pack_the_labels_again(monkeypatch):
     packed = []
-    monkeypatch.setattr(node_maps, "pack_fields", lambda fields, of=0: packed.append(fields) or pack_fields(fields, of))
+    monkeypatch.setattr(node_maps, "pack_fields", lambda fields: packed.append(fields) or pack_fields(fields))
     rows = NodeRows(labels=True, now=11.0, here="")
     first = attrs.evolve(NODE, capabilities=NodeCapabilities({"arch": "arm64"}))
     for record in (first, attrs.evolve(first, vitals=NodeVitals(load1_centi=6))):
