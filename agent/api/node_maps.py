@@ -233,13 +233,18 @@ def resolve(view: View, wanted: str, *, gone: bool = False) -> NodeRecord:
     if candidates:
         ids = ", ".join(record.node_id for record in by_name(candidates)[:5])
         raise UsageError(f"{len(candidates)} nodes are called {wanted!r}", hint=f"give the id of one of them: {ids}")
-    close = nearest(wanted, [record.name for record in view.records])
-    hint = f"did you mean {close}?" if close else None
-    if hint is None and any(record.node_id.startswith(wanted.lower()) for record in view.records):
-        hint = f"an id prefix needs at least {ID_PREFIX} characters"
+    raise UnknownNode(f"no node is called {wanted!r}", hint=_hint(view, wanted))
+
+
+def _hint(view: View, wanted: str) -> str | None:
+    """Returns what a caller probably meant by a word that names no node."""
     if any(sign in wanted for sign in "=<>!"):
-        hint = "this is a requirement, not a node: shoal find takes one, and shoal explain takes it before the node"
-    raise UnknownNode(f"no node is called {wanted!r}", hint=hint)
+        return "this is a requirement, not a node: shoal find takes one, and shoal explain takes it before the node"
+    if close := nearest(wanted, [record.name for record in view]):
+        return f"did you mean {close}?"
+    if any(record.node_id.startswith(wanted.lower()) for record in view):
+        return f"an id prefix needs at least {ID_PREFIX} characters"
+    return None
 
 
 def named(view: View, options: Options) -> Options:

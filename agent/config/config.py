@@ -186,17 +186,7 @@ def build(
     given: Iterable[Given], *, environ: Mapping[str, str] | None = None, warnings: tuple[str, ...] = ()
 ) -> Config:
     """Checks the values, which are in order of rising precedence, and builds the configuration."""
-    values: dict[str, dict[str, Any]] = {section: {} for section in _ALL_SECTIONS}
-    origins: dict[str, Origin] = {}
-    problems: dict[str, str] = {}
-    for item in map(_api_none, given):
-        try:
-            key, value = _checked(item)
-        except kinds.UnfitValue as error:
-            problems.setdefault(str(error), item.where)
-            continue
-        values[item.section][key] = value
-        origins[f"{item.section}.{key}"] = Origin(item.source, item.where)
+    values, origins, problems = _collect(given)
     if environ is not None and "key_file" not in values["gossip"] and (keys := credential(environ)):
         values["gossip"]["key_file"] = keys
         origins["gossip.key_file"] = Origin("credential", f"${CREDENTIALS_VARIABLE}/{CREDENTIAL}")
@@ -204,17 +194,7 @@ def build(
         # A simulated node does not use the real machine's label files unless they are set.
         values["detect"].setdefault("labels_dir", "")
     _take_bound_port(values["gossip"])
-    api = values["api"]
-    api["socket"] = api.get("socket") or serving_path(os.environ if environ is None else environ, os.getuid())
-    if api["socket"] == NO_SOCKET:
-        api["socket"] = ""
-        api.setdefault("http_socket", NO_SOCKET)
-    elif not api.get("http_socket"):
-        # If the default path for HTTP would be too long, this socket is not opened.
-        beside = http_beside(api["socket"])
-        api["http_socket"] = beside if len(os.fsencode(beside)) <= _LONGEST_PATH else NO_SOCKET
-    if api["http_socket"] == NO_SOCKET:
-        api["http_socket"] = ""
+    _complete_sockets(values["api"], os.environ if environ is None else environ)
     config = Config(
         node=NodeConfig(**values["node"]),
         gossip=GossipConfig(**values["gossip"]),
@@ -232,6 +212,36 @@ def build(
         lines = (p if p.startswith(f"{where}:") else f"{where}: {p}" for p, where in problems.items())
         raise BadConfiguration("\n".join(lines))
     return config
+
+
+def _collect(given: Iterable[Given]) -> tuple[dict[str, dict[str, Any]], dict[str, Origin], dict[str, str]]:
+    """Returns the valid values by section, their origins by path, and each problem with its place."""
+    values: dict[str, dict[str, Any]] = {section: {} for section in _ALL_SECTIONS}
+    origins: dict[str, Origin] = {}
+    problems: dict[str, str] = {}
+    for item in map(_api_none, given):
+        try:
+            key, value = _checked(item)
+        except kinds.UnfitValue as error:
+            problems.setdefault(str(error), item.where)
+            continue
+        values[item.section][key] = value
+        origins[f"{item.section}.{key}"] = Origin(item.source, item.where)
+    return values, origins, problems
+
+
+def _complete_sockets(api: dict[str, Any], environ: Mapping[str, str]) -> None:
+    """Sets both socket paths: the default for one that is not given, "" for one that is switched off."""
+    api["socket"] = api.get("socket") or serving_path(environ, os.getuid())
+    if api["socket"] == NO_SOCKET:
+        api["socket"] = ""
+        api.setdefault("http_socket", NO_SOCKET)
+    elif not api.get("http_socket"):
+        # If the default path for HTTP would be too long, this socket is not opened.
+        beside = http_beside(api["socket"])
+        api["http_socket"] = beside if len(os.fsencode(beside)) <= _LONGEST_PATH else NO_SOCKET
+    if api["http_socket"] == NO_SOCKET:
+        api["http_socket"] = ""
 
 
 def _take_bound_port(gossip: dict[str, Any]) -> None:

@@ -1,11 +1,11 @@
 """Constructs the parts of one agent from its configuration. Starts nothing and sends nothing."""
 
-import functools
 import os
 import random
 import socket
 import time
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
+from functools import partial
 
 import attrs
 import trio
@@ -17,11 +17,10 @@ from ...gossip.values.member import Address, Identity, SectionKind
 from ...gossip.values.vitals import Vitals
 from .. import __version__
 from ..cluster.events import NodeObserver
-from ..cluster.key_holders import KeyHolders
 from ..cluster.known_peers import PeerMemory
 from ..cluster.roster import Roster
 from ..cluster.unreachable import unreachable_text
-from ..config.config import Config
+from ..config.config import Config, GossipConfig
 from ..config.node_name import name_of_host
 from ..config.profiles import settings_of
 from ..errors import Refused, ShoalError
@@ -98,79 +97,23 @@ def assemble(
     Raises:
         BadConfiguration: an unusable key file.
     """
-    gossip = config.gossip
     name = config.node.name or name_of_host(socket.gethostname(), identity.node_id.hex())
-
-    address, (udp, tcp) = (
-        (endpoint.address, (endpoint.udp, endpoint.tcp))
-        if isinstance(endpoint, Endpoint)
-        else (NOWHERE, unbound_pair())
-    )
-    # Unpredictable: the random request id proves that an answer comes from the pinged address.
-    chance = random.SystemRandom()
-    file = ring_of(gossip.key_file, state, os.environ, where=config.origin("gossip.key_file").where)
-
-    def publish_keys(payload: bytes) -> None:
-        driver.publish(SectionKind.KEYS, payload)
-
-    keys = None
-    if file is not None:
-        # The keys come before the node, which encrypts with them. They get the node later.
-        keys = KeyManager(
-            file,
-            gossip.cluster,
-            chance,
-            state=state,
-            here=lambda: node.identity.node_id,
-            members=lambda: iter(node.members()),
-            publish=publish_keys,
-        )
-    node = Node(
-        identity,
-        settings_of(
-            gossip.profile,
-            cluster=gossip.cluster,
-            max_members=gossip.max_members,
-            refused_timeout=float(gossip.refused_timeout),
-        ),
-        chance,
-        advertise=address,
-        seal=None if keys is None else keys.seal,
-        remembered=known,
-        now=trio.current_time(),
-    )
-    clock = Clock()
-    links = Links()
-    roster = Roster(
-        identity.node_id,
-        node.member,
-        epoch=lambda: clock.unix() - trio.current_time(),
-        unix=clock.unix,
-        link=links.to,
-    )
+    clock, links = Clock(), Links()
+    is_bound = isinstance(endpoint, Endpoint)
+    address, udp, tcp = (endpoint.address, endpoint.udp, endpoint.tcp) if is_bound else (NOWHERE, *unbound_pair())
+    # The only cycle: the node encrypts with the keys, and the keys are spread by the node. So they get it late.
+    keys: KeyManager | None = _keys(config, state, lambda: node, lambda: driver)
+    node = _node(config.gossip, identity, address, keys, known)
+    roster = _roster(node, clock, links)
     peers = None if state is None else PeerMemory(state, address, node, lambda: roster.view)
     if keys is not None:
-        keys.name_of = roster.name_of
-        if peers is not None:
-            _remember_keys(keys, peers.holders)
+        _connect_keys(keys, roster, peers)
     observer = NodeObserver(roster, keys, state, identity, node.member)
-    driver = Driver(node, udp, tcp, seeds=gossip.seeds, observer=observer)
-    own_record = OwnRecord(
-        name, __version__, config.detect, config.labels, state, send=functools.partial(_send_record, driver)
-    )
-    own_record.may_override = functools.partial(_may_override, config.api.group_calls)
-    own_record.read_clock = functools.partial(_read_clock, clock, node)
-    claims = Claims(state, clock)
-    own_record.reserved = lambda: claims.reserved_mb
-    claims.changed = lambda: driver.set_vitals(own_record.vitals())
-    claims.lost = lambda claim_id: roster.claim_lost(claim_id, roster.view.here)
-    told = driver.publish
-    claims.publish = functools.partial(told, SectionKind.CLAIMS)
-
-    def sampled(vitals: Vitals) -> None:
-        driver.set_vitals(vitals)
-        own_record.keep_clock()
-
+    driver = Driver(node, udp, tcp, seeds=config.gossip.seeds, observer=observer)
+    own_record = OwnRecord(name, __version__, config.detect, config.labels, state, send=partial(_send_record, driver))
+    own_record.may_override = partial(_may_override, config.api.group_calls)
+    own_record.read_clock = partial(_read_clock, clock, node)
+    publish = {kind: partial(driver.publish, kind) for kind in SectionKind}
     return Parts(
         name=name,
         clock=clock,
@@ -182,31 +125,85 @@ def assemble(
         observer=observer,
         driver=driver,
         own_record=own_record,
-        sampler=VitalsSampler(own_record.vitals, sampled, driver.timers.near),
-        schedule=Schedule(state, functools.partial(told, SectionKind.SCHEDULE), clock),
-        histories=Histories(state, functools.partial(told, SectionKind.HISTORY), lambda: roster.histories, clock),
-        claims=claims,
-        runtimes=Runtimes(functools.partial(told, SectionKind.RUNTIMES)),
-        engines=EngineMonitor(
-            functools.partial(told, SectionKind.ENGINES), clock, config.detect, lambda: own_record.warnings
-        ),
+        sampler=VitalsSampler(own_record.vitals, partial(_send_vitals, driver, own_record), driver.timers.near),
+        schedule=Schedule(state, publish[SectionKind.SCHEDULE], clock),
+        histories=Histories(state, publish[SectionKind.HISTORY], lambda: roster.histories, clock),
+        claims=_claims(state, clock, own_record, driver, roster),
+        runtimes=Runtimes(publish[SectionKind.RUNTIMES]),
+        engines=EngineMonitor(publish[SectionKind.ENGINES], clock, config.detect, lambda: own_record.warnings),
         peers=peers,
-        addresses=AddressWatch(gossip, driver, endpoint, known),
+        addresses=AddressWatch(config.gossip, driver, endpoint, known),
         links=links,
     )
 
 
-def _remember_keys(keys: KeyManager, holders: KeyHolders) -> None:
-    """Lets the keys count nodes that were there in an earlier run, and may come back."""
-    name_of = keys.name_of
+def _keys(
+    config: Config, state: StateDirectory | None, node: Callable[[], Node], driver: Callable[[], Driver]
+) -> KeyManager | None:
+    """Returns the keys; None for gossip without encryption."""
+    file = ring_of(config.gossip.key_file, state, os.environ, where=config.origin("gossip.key_file").where)
+    if file is None:
+        return None
+    return KeyManager(
+        file,
+        config.gossip.cluster,
+        random.SystemRandom(),
+        state=state,
+        here=lambda: node().identity.node_id,
+        members=lambda: iter(node().members()),
+        publish=lambda payload: driver().publish(SectionKind.KEYS, payload),
+    )
+
+
+def _node(
+    gossip: GossipConfig, identity: Identity, address: Address, keys: KeyManager | None, known: Sequence[Address]
+) -> Node:
+    settings = settings_of(
+        gossip.profile,
+        cluster=gossip.cluster,
+        max_members=gossip.max_members,
+        refused_timeout=float(gossip.refused_timeout),
+    )
+    # Unpredictable: the random request id proves that an answer comes from the pinged address.
+    chance = random.SystemRandom()
+    seal = None if keys is None else keys.seal
+    return Node(identity, settings, chance, advertise=address, seal=seal, remembered=known, now=trio.current_time())
+
+
+def _roster(node: Node, clock: Clock, links: Links) -> Roster:
+    here = node.identity.node_id
+    return Roster(here, node.member, epoch=lambda: clock.unix() - trio.current_time(), unix=clock.unix, link=links.to)
+
+
+def _connect_keys(keys: KeyManager, roster: Roster, peers: PeerMemory | None) -> None:
+    """Lets the keys name nodes, and count those that were there in an earlier run and may come back."""
+    if peers is None:
+        keys.name_of = roster.name_of
+        return
+    holders = peers.holders
 
     def name(node_id: str) -> str:
         absent = holders.absent().get(node_id)
-        return name_of(node_id) if absent is None else absent.name
+        return roster.name_of(node_id) if absent is None else absent.name
 
     holders.keys = keys.reports.by_node
     keys.reports.absent = lambda: {bytes.fromhex(node): holder.keys for node, holder in holders.absent().items()}
     keys.name_of = name
+
+
+def _claims(state: StateDirectory | None, clock: Clock, record: OwnRecord, driver: Driver, roster: Roster) -> Claims:
+    """Returns the claims on this node. They count as reservations in its vitals."""
+    claims = Claims(state, clock)
+    record.reserved = lambda: claims.reserved_mb
+    claims.changed = lambda: driver.set_vitals(record.vitals())
+    claims.lost = lambda claim_id: roster.claim_lost(claim_id, roster.view.here)
+    claims.publish = partial(driver.publish, SectionKind.CLAIMS)
+    return claims
+
+
+def _send_vitals(driver: Driver, record: OwnRecord, vitals: Vitals) -> None:
+    driver.set_vitals(vitals)
+    record.keep_clock()
 
 
 def _send_record(driver: Driver, payload: bytes) -> None:

@@ -111,10 +111,24 @@ def _label_slips(term: Constraint, known: _Known) -> Iterator[RequirementWarning
         yield from _node_slips(term, NODE_FACTS[key].kind)
         return
     types = known.types.get(key)
-    if types is None and (key in VITALS or key in ENGINES):
+    if types is None:
+        yield from _unknown_key(key, known)
+    asked = asked_types(term)
+    if types and asked and not asked & types:
+        text = f"{key} is {_names(types)} on every node that has it; {write_term(term)} asks for {_names(asked)}"
+        text += _in_type(term, types)
+        yield RequirementWarning(slip=Slip.OTHER_TYPE, key=key, text=text)
+    yield from _unit_slips(term, key)
+    yield from _foreign_values(term)
+    yield from _absence_slips(term, known)
+
+
+def _unknown_key(key: str, known: _Known) -> Iterator[RequirementWarning]:
+    """Yields the warning about a key that no record has."""
+    if key in VITALS or key in ENGINES:
         text = f"{key} changes all the time, so it is not a label that a requirement can use"
         yield RequirementWarning(slip=Slip.NOT_A_LABEL, key=key, text=text)
-    elif types is None and known.records:
+    elif known.records:
         names = {*LABELS, *NODE_FACTS, *(name for record in known.records for name in record.labels)} - {key}
         text = f"no known node has {key}"
         # A well-known key is no typing error: a cluster without GPUs has no `gpu_vram_mb`.
@@ -124,13 +138,11 @@ def _label_slips(term: Constraint, known: _Known) -> Iterator[RequirementWarning
         elif closest is None and key.startswith("node.") and "/" not in key:
             text += f"; facts about nodes are {', '.join(NODE_FACTS)}"
         yield RequirementWarning(slip=Slip.UNKNOWN_KEY, key=key, text=text, nearest=closest)
-    asked = asked_types(term)
-    if types and asked and not asked & types:
-        text = f"{key} is {_names(types)} on every node that has it; {write_term(term)} asks for {_names(asked)}"
-        text += _in_type(term, types)
-        yield RequirementWarning(slip=Slip.OTHER_TYPE, key=key, text=text)
-    yield from _unit_slips(term, key)
-    yield from _foreign_values(term)
+
+
+def _absence_slips(term: Constraint, known: _Known) -> Iterator[RequirementWarning]:
+    """Yields warnings about terms that treat false or missing labels differently than people expect."""
+    key = term.key
     label = LABELS.get(key)
     may_be_false = label is not None and label.kind is Kind.BOOL and not label.only_true
     if isinstance(term, HasLabel) and (may_be_false or key in known.false_somewhere):

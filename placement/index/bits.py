@@ -11,7 +11,8 @@ from collections.abc import Iterable
 _WORD_BITS = 64
 # With at least one bit in this many set, `itertools.compress` over all slots is faster than finding each bit.
 _DENSE = 32
-_DIGITS = bytes(1 if code == ord("1") else 0 for code in range(256))
+_AS_FLAGS = bytes.maketrans(b"01", b"\0\1")
+_AS_DIGITS = bytes.maketrans(b"\0\1", b"01")
 
 
 def mask_of(slots: Iterable[int]) -> int:
@@ -28,6 +29,11 @@ def wide_mask(slots: Iterable[int], size: int) -> int:
     for slot in slots:
         data[slot >> 3] |= 1 << (slot & 7)
     return int.from_bytes(data, "little")
+
+
+def mask_where(flags: Iterable[bool]) -> int:
+    """Returns the set of the slots whose flag is true, from one flag for each slot."""
+    return int(bytes(flags).translate(_AS_DIGITS)[::-1] or b"0", 2)
 
 
 def with_bit(mask: int, slot: int, *, on: bool) -> int:
@@ -59,4 +65,4 @@ def is_sparse(mask: int, size: int) -> bool:
 
 def selectors(mask: int) -> bytes:
     """Returns a byte of 0 or 1 for each slot up to the highest in the set, for `itertools.compress`."""
-    return bin(mask)[:1:-1].encode().translate(_DIGITS)
+    return bin(mask)[:1:-1].encode().translate(_AS_FLAGS)

@@ -7,8 +7,9 @@ nodes that changed since the last one.
 from __future__ import annotations
 
 import operator
-from collections.abc import Callable, Mapping, Sequence
-from itertools import islice
+from collections import defaultdict
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from itertools import chain, repeat
 from typing import TYPE_CHECKING, NamedTuple, TypeVar
 
 import attrs
@@ -21,7 +22,7 @@ from ..request.task import OLLAMA, Task
 from ..rules.filter import guards_against
 from ..rules.headroom import reduced_floor
 from ..rules.score import clamped, node_points
-from .bits import wide_mask, with_bit
+from .bits import mask_where, wide_mask, with_bit
 from .slots import Slots, in_slots
 from .sorted_blocks import Entry, Order
 
@@ -32,6 +33,9 @@ K = TypeVar("K")
 
 # Moving one node in all sets takes as long as putting this many into new ones.
 _MOVE_COST = 16
+# The masks of `Candidates` that follow from one fact each.
+_FLAGS = ("suffering", "proved", "ollama", "weighed", "reserving")
+_NO_FLAGS = (False,) * len(_FLAGS)
 _ANY_AMOUNT: Entry = (float("-inf"),)
 
 
@@ -42,8 +46,8 @@ class Candidate(NamedTuple):
     facts: NodeFacts
     points: int
     """The part of the weighted fit score that depends only on the node."""
-    suffers: bool
-    """True if a guard excludes the node from heavy tasks."""
+    flags: tuple[bool, ...]
+    """For each name in `_FLAGS`, True if the node is in that mask."""
 
     @property
     def memory(self) -> Entry:
@@ -53,10 +57,31 @@ class Candidate(NamedTuple):
 def _candidate(record: NodeRecord, here: str, slot: int) -> Candidate:
     facts = facts_of(record, here)
     have = facts.resources
-    if have is None:
-        return Candidate(slot, facts, 0, suffers=False)
-    suffers = bool(guards_against(have, FilterPolicy.default))
-    return Candidate(slot, facts, node_points(facts, have, ScorePolicy.weighted), suffers)
+    suffers = have is not None and bool(guards_against(have, FilterPolicy.default))
+    flags = suffers, facts.turboquant_verified, facts.ollama_usable, facts.weight < USUAL_WEIGHT, facts.reserved_mb != 0
+    return Candidate(slot, facts, 0 if have is None else node_points(facts, have, ScorePolicy.weighted), flags)
+
+
+def _by_slot(rows: Slots[IndexedNode], here: str, known: Iterable[Candidate | None]) -> Iterator[Candidate | None]:
+    """Yields the candidate of each slot. Reuses those of `known` whose record has not changed."""
+    for slot, (row, old) in enumerate(zip(rows, chain(known, repeat(None)), strict=False)):
+        if row is None:
+            yield None
+        else:
+            yield old if old is not None and old.facts.record is row.record else _candidate(row.record, here, slot)
+
+
+def _masks(groups: Mapping[K, list[int]], size: int) -> dict[K, int]:
+    return {key: wide_mask(slots, size) for key, slots in groups.items()}
+
+
+def _by_each(groups: Mapping[frozenset[str], list[int]], size: int) -> dict[str, int]:
+    """Returns a mask for each name, from the slots that have each set of names."""
+    masks: dict[str, int] = {}
+    for names, mask in _masks(groups, size).items():
+        for name in names:
+            masks[name] = masks.get(name, 0) | mask
+    return masks
 
 
 @attrs.frozen(kw_only=True, eq=False)
@@ -66,6 +91,7 @@ class Candidates:
     here: str
     members: Slots[Candidate]
     suffering: int = 0
+    """Nodes that a guard excludes from heavy tasks."""
     proved: int = 0
     """Nodes with verified TurboQuant, which need less memory."""
     ollama: int = 0
@@ -83,41 +109,26 @@ class Candidates:
     @classmethod
     def of(cls, rows: Slots[IndexedNode], here: str, known: Candidates | None = None) -> Candidates:
         """Returns the candidates for these rows. Reuses those of `known` whose record has not changed."""
-        size = rows.size
-        by_slot: list[Candidate | None] = [None] * size
-        if known is not None:
-            by_slot[: known.members.size] = islice(known.members, size)
-        for slot, row in enumerate(rows):
-            held = by_slot[slot]
-            if row is None:
-                by_slot[slot] = None
-            elif held is None or held.facts.record is not row.record:
-                by_slot[slot] = _candidate(row.record, here, slot)
-        held = [member for member in by_slot if member is not None]
-        equipped: dict[frozenset[str], list[int]] = {}
-        kinds: dict[MadeOf, list[int]] = {}
-        points: dict[int, list[int]] = {}
-        for member in held:
-            kinds.setdefault(member.facts.made_of, []).append(member.slot)
-            points.setdefault(member.points, []).append(member.slot)
-            equipped.setdefault(member.facts.lower_tools, []).append(member.slot)
-        tools: dict[str, int] = {}
-        for names, slots in equipped.items():
-            mask = wide_mask(slots, size)
-            for tool in names:
-                tools[tool] = tools.get(tool, 0) | mask
+        members = in_slots(_by_slot(rows, here, () if known is None else known.members))
+        equipped: dict[frozenset[str], list[int]] = defaultdict(list)
+        kinds: dict[MadeOf, list[int]] = defaultdict(list)
+        levels: dict[int, list[int]] = defaultdict(list)
+        memory: list[Entry] = []
+        for member in filter(None, members):
+            slot, facts, points, _ = member
+            equipped[facts.lower_tools].append(slot)
+            kinds[facts.made_of].append(slot)
+            levels[points].append(slot)
+            memory.append(member.memory)
+        columns = zip(*[_NO_FLAGS if member is None else member.flags for member in members], strict=True)
         return cls(
             here=here,
-            members=in_slots(by_slot),
-            suffering=wide_mask((member.slot for member in held if member.suffers), size),
-            proved=wide_mask((member.slot for member in held if member.facts.turboquant_verified), size),
-            ollama=wide_mask((member.slot for member in held if member.facts.ollama_usable), size),
-            weighed=wide_mask((member.slot for member in held if member.facts.weight < USUAL_WEIGHT), size),
-            reserving=wide_mask((member.slot for member in held if member.facts.reserved_mb), size),
-            tools=tools,
-            kinds={made_of: wide_mask(slots, size) for made_of, slots in kinds.items()},
-            by_points={amount: wide_mask(slots, size) for amount, slots in points.items()},
-            by_memory=Order.of(member.memory for member in held),
+            members=members,
+            tools=_by_each(equipped, rows.size),
+            kinds=_masks(kinds, rows.size),
+            by_points=_masks(levels, rows.size),
+            by_memory=Order.of(memory),
+            **dict(zip(_FLAGS, map(mask_where, columns), strict=False)),
         )
 
     def moved(self, slot: int, record: NodeRecord | None) -> Candidates:
@@ -126,18 +137,15 @@ class Candidates:
         new = None if record is None else _candidate(record, self.here, slot)
         before = None if old is None else old.facts
         after = None if new is None else new.facts
+        flags = zip(_FLAGS, _NO_FLAGS if new is None else new.flags, strict=True)
         return Candidates(
             here=self.here,
             members=self.members.set(slot, new),
-            suffering=with_bit(self.suffering, slot, on=new is not None and new.suffers),
-            proved=with_bit(self.proved, slot, on=after is not None and after.turboquant_verified),
-            ollama=with_bit(self.ollama, slot, on=after is not None and after.ollama_usable),
-            weighed=with_bit(self.weighed, slot, on=after is not None and after.weight < USUAL_WEIGHT),
-            reserving=with_bit(self.reserving, slot, on=after is not None and after.reserved_mb != 0),
             tools=_moved(self.tools, slot, _tools(before), _tools(after)),
             kinds=_moved(self.kinds, slot, _make(before), _make(after)),
             by_points=_moved(self.by_points, slot, _points(old), _points(new)),
             by_memory=self.by_memory.moved(None if old is None else old.memory, None if new is None else new.memory),
+            **{name: with_bit(getattr(self, name), slot, on=flag) for name, flag in flags},
         )
 
     def by_name(self) -> tuple[NodeFacts, ...]:

@@ -6,8 +6,9 @@ prefixes) are filled later, which does not change any answer.
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from types import MappingProxyType
+from typing import Any
 
 import attrs
 
@@ -15,7 +16,7 @@ from ...capabilities.record.record import NodeCapabilities
 from ..nodes import memory_budget as memory
 from ..nodes.derive import inventory_of
 from ..nodes.node_record import STALE_AFTER_SECONDS, USUAL_WEIGHT, NodeRecord, NodeState
-from .bits import wide_mask, with_bit
+from .bits import mask_where, with_bit
 from .candidates import Candidates, LatestCandidates
 from .facets import Facets
 from .key_orders import KeyOrders
@@ -61,6 +62,15 @@ def _indexed(record: NodeRecord, slot: int) -> IndexedNode:
     return IndexedNode(record, (*load_order(record), slot), age)
 
 
+# The masks of `Index`, each with the test for its nodes.
+_MASKS: Mapping[str, Callable[[NodeRecord], bool]] = {
+    "present": lambda record: record.state.is_living,
+    "suspect": lambda record: record.state is NodeState.SUSPECT,
+    "schedulable": lambda record: record.takes_work,
+    "timed": lambda record: record.vitals_at is not None,
+}
+
+
 @attrs.frozen(kw_only=True, eq=False)
 class Index:
     """All records and the sets and sequences over them. Masks are sets of slots."""
@@ -83,21 +93,17 @@ class Index:
 
     @classmethod
     def of(cls, records: Iterable[NodeRecord]) -> Index:
-        rows = in_slots(_indexed(record, slot) for slot, record in enumerate({r.node_id: r for r in records}.values()))
-        size = rows.size
-        held = [(slot, row.record) for slot, row in enumerate(rows) if row is not None]
-        gone = (NodeState.DEAD, NodeState.LEFT)
-        everyone = wide_mask((slot for slot, record in held if record.capabilities is not None), size)
+        unique = {record.node_id: record for record in records}
+        nodes = [_indexed(record, slot) for slot, record in enumerate(unique.values())]
+        rows = in_slots(nodes)
+        masks: dict[str, Any] = {name: mask_where(map(test, unique.values())) for name, test in _MASKS.items()}
         return cls(
             rows=rows,
-            slot_of=MappingProxyType({record.node_id: slot for slot, record in held}),
-            present=wide_mask((slot for slot, record in held if record.state not in gone), size),
-            suspect=wide_mask((slot for slot, record in held if record.state is NodeState.SUSPECT), size),
-            schedulable=wide_mask((slot for slot, record in held if record.takes_work), size),
-            timed=wide_mask((slot for slot, record in held if record.vitals_at is not None), size),
-            by_load=Order.of(row.load for row in rows if row is not None),
-            by_age=Order.of(row.age for row in rows if row is not None and row.age is not None),
-            facets=Facets(lambda: _labelled(rows), everyone),
+            slot_of=MappingProxyType({node_id: slot for slot, node_id in enumerate(unique)}),
+            by_load=Order.of(node.load for node in nodes),
+            by_age=Order.of(node.age for node in nodes if node.age is not None),
+            facets=Facets(lambda: _labelled(rows), mask_where(node.record.capabilities is not None for node in nodes)),
+            **masks,
         )
 
     def records(self) -> Iterator[NodeRecord]:
@@ -154,16 +160,15 @@ class Index:
     ) -> Index:
         rows = self.rows.set(slot, new)
         record = None if new is None else new.record
-        state = None if record is None else record.state
+        masks = {
+            name: with_bit(getattr(self, name), slot, on=record is not None and test(record))
+            for name, test in _MASKS.items()
+        }
         keeps_keys = old is not None and record is not None and old.record.weight == record.weight
         return Index(
             rows=rows,
             slot_of=slot_of,
             unused=unused,
-            present=with_bit(self.present, slot, on=state in (NodeState.ALIVE, NodeState.SUSPECT)),
-            suspect=with_bit(self.suspect, slot, on=state is NodeState.SUSPECT),
-            schedulable=with_bit(self.schedulable, slot, on=record is not None and record.takes_work),
-            timed=with_bit(self.timed, slot, on=new is not None and new.age is not None),
             by_load=self.by_load.moved(None if old is None else old.load, None if new is None else new.load),
             by_age=self.by_age.moved(None if old is None else old.age, None if new is None else new.age),
             facets=self.facets.moved(
@@ -174,6 +179,7 @@ class Index:
             ),
             fleet=self._fleet,
             key_orders=self._key_orders if keeps_keys else KeyOrders(),
+            **masks,
         )
 
 

@@ -6,9 +6,10 @@ from typing import Any
 
 from ..experience.failures import FailureRecord
 from ..experience.observations import Observation
-from ..explain.explanation import Eligible, Explanation, Total
+from ..explain.explanation import Eligible, Explanation, Total, WhyNot
 from ..explain.feasibility import NearMiss, Relax, WouldFit
 from ..explain.wording import reason_text
+from ..index.ages import Ages
 from ..nodes.facts import NodeFacts
 from ..rules.filter import Reason
 from ..rules.select import Decision, Line
@@ -38,18 +39,13 @@ def decision_map(decision: Decision) -> Plain:
 
 def explanation_map(explanation: Explanation) -> Plain:
     """Returns the whole explanation."""
-    ages = explanation.ages
-    why_not = explanation.why_not
     return {
         "verdict": explanation.verdict.value,
         "chosen": [node_map(node) for node in explanation.chosen],
         "lines": [_line(line) for line in explanation.lines],
         "eligible": [_eligible(node) for node in explanation.eligible],
         "eligible_count": explanation.eligible_count,
-        "excluded": [
-            {**node_map(node), "reasons": [reason_map(reason) for reason in reasons]}
-            for node, reasons in explanation.excluded
-        ],
+        "excluded": [_with_reasons(node, reasons) for node, reasons in explanation.excluded],
         "excluded_count": explanation.excluded_count,
         "totals": [_total(total) for total in explanation.totals],
         "near_misses": [_near_miss(miss) for miss in explanation.near_misses],
@@ -61,23 +57,24 @@ def explanation_map(explanation: Explanation) -> Plain:
         "relax": [_relax(hint) for hint in explanation.relax],
         "hints": list(explanation.hints),
         "mistyped": explanation.mistyped,
-        "ages": {
-            "youngest_s": ages.youngest,
-            "oldest_s": ages.oldest,
-            "stale": ages.stale,
-            "unknown": ages.unknown,
-        },
+        "ages": _ages(explanation.ages),
         "seed": explanation.seed,
         "fallback": explanation.fallback,
         "isolated": explanation.isolated,
-        "node": None
-        if why_not is None
-        else {
-            **node_map(why_not.node),
-            "rank": why_not.rank,
-            "reasons": [reason_map(reason) for reason in why_not.reasons],
-        },
+        "node": None if explanation.why_not is None else _why_not(explanation.why_not),
     }
+
+
+def _ages(ages: Ages) -> Plain:
+    return {"youngest_s": ages.youngest, "oldest_s": ages.oldest, "stale": ages.stale, "unknown": ages.unknown}
+
+
+def _with_reasons(node: NodeFacts, reasons: tuple[Reason, ...], **more: object) -> Plain:
+    return {**node_map(node), **more, "reasons": [reason_map(reason) for reason in reasons]}
+
+
+def _why_not(why_not: WhyNot) -> Plain:
+    return _with_reasons(why_not.node, why_not.reasons, rank=why_not.rank)
 
 
 def node_map(node: NodeFacts) -> Plain:

@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+from collections.abc import Mapping
 from typing import Any, NamedTuple
 
 import attrs
 
+from ....capabilities.requirement.requirement import PlacementRequirement
 from ....capabilities.values.checks import flag, integer, text
 from ....placement.experience.cluster_state import ClusterState
 from ....placement.explain.explanation import DEFAULT_CAP, explain_decision, explain_find
@@ -45,9 +47,37 @@ def find(request: Request) -> Pages | Later:
     options = named(view, arguments["options"])
     if arguments["strict"]:
         options = attrs.evolve(options, strict=True)
+    query = _Query(view, wanted, options, now, token, arguments)
+    if len(view) > AT_ONCE_EACH and query.reads_each_node:
+        return Later(lambda: query.answer(query.search()))
+    found = query.search()
+    is_slow = not found.nodes and (arguments["explain"] or len(view) > _AT_ONCE)
+    return Later(lambda: query.answer(found)) if is_slow else query.answer(found)
 
-    def decide() -> tuple[Answer, Found]:
-        found = find_suitable_nodes(view, wanted, arguments["limit"], now=now, options=options)
+
+class _Query(NamedTuple):
+    """One call of `find` with all its data, so that it can run in a thread."""
+
+    view: View
+    wanted: PlacementRequirement
+    options: Options
+    now: float
+    token: str
+    arguments: Mapping[str, Any]
+
+    @property
+    def reads_each_node(self) -> bool:
+        """True if the index alone cannot answer."""
+        asked = self.options
+        return any(
+            (asked.names_nodes, asked.prefer, asked.asks_for_a_set, asked.fallbacks, asked.key, self.wanted.node_keys)
+        )
+
+    def search(self) -> Found:
+        return find_suitable_nodes(self.view, self.wanted, self.arguments["limit"], now=self.now, options=self.options)
+
+    def answer(self, found: Found) -> Pages:
+        view, wanted, options, now, token, arguments = self
         head: Answer = {
             "total": found.matching,
             "known": len(view),
@@ -57,21 +87,11 @@ def find(request: Request) -> Pages | Later:
             "warnings": [],
             "explanation": None,
         }
-        return head, found
-
-    def answer_of(head: Answer, found: Found) -> Pages:
         if arguments["review"] or not found.nodes:
             head["warnings"] = list(likely_mistakes(view, wanted, options, most=REVIEWED))
         if arguments["explain"] and not found.nodes:
             head["explanation"] = explanation_map(explain_find(view, wanted, now=now, options=options))
-        return in_pages(found.nodes, head, NodeRows(labels=arguments["labels"], now=now, here=view.here))
-
-    each = options.names_nodes or options.prefer or options.asks_for_a_set or options.fallbacks or options.key
-    if (each or wanted.node_keys) and len(view) > AT_ONCE_EACH:
-        return Later(lambda: answer_of(*decide()))
-    head, found = decide()
-    is_slow = not found.nodes and (arguments["explain"] or len(view) > _AT_ONCE)
-    return Later(lambda: answer_of(head, found)) if is_slow else answer_of(head, found)
+        return in_pages(found.nodes, head, NodeRows(arguments["labels"], now, view.here))
 
 
 def place(request: Request) -> Answer | Later:

@@ -179,7 +179,8 @@ def _joined(answer: dict[str, Any]) -> str | None:
     return f"yes, {count}" if joined else f"no, {count}: {', '.join(seeds)}"
 
 
-def _write_node(node: dict[str, Any]) -> None:
+def _summary(node: dict[str, Any]) -> list[tuple[str, object]]:
+    """Returns the first lines about a node: identity, state, and anything unusual."""
     facts: list[tuple[str, object]] = [(key, node.get(key)) for key in ("name", "node_id", "addr", "state")]
     facts += [("since", f"{output.age(node['since_ms'])} ago")] if node.get("since_ms") is not None else []
     facts += [("seen", f"{output.age(node['vitals_age_ms'])} ago")] if node.get("vitals_age_ms") is not None else []
@@ -194,7 +195,11 @@ def _write_node(node: dict[str, Any]) -> None:
         facts.append(("gpus_taken", ", ".join(map(str, node["gpus_taken"]))))
     if node["network_class"] or node["fast_link"]:
         facts.append(("link", node["network_class"] or "a fast cable"))
-    output.write_pairs(facts)
+    return facts
+
+
+def _details(node: dict[str, Any]) -> list[tuple[str, dict[str, Any]]]:
+    """Returns labels, vitals, devices, engines and models of a node, each with its title."""
     sections: list[tuple[str, dict[str, Any]]] = [
         ("labels", _labels(node)),
         (f"vitals, {output.age(node.get('vitals_age_ms'))} old", node.get("vitals") or {}),
@@ -203,7 +208,12 @@ def _write_node(node: dict[str, Any]) -> None:
     engines: dict[str, Any] = node.get("engines") or {}
     sections += [("engines", {key: value for key, value in engines.items() if key != "models"})]
     sections += [(f"model {place}", model) for place, model in enumerate(engines.get("models") or [], 1)]
-    for title, held in sections:
+    return sections
+
+
+def _write_node(node: dict[str, Any]) -> None:
+    output.write_pairs(_summary(node))
+    for title, held in _details(node):
         if held:
             output.write(f"\n{title}")
             output.write_pairs((f"  {key}", value) for key, value in held.items())

@@ -25,8 +25,14 @@ def summarise(findings: Findings, gpus: Sequence[Gpu], *, hidden: bool = False) 
     if not counted and hidden:
         return
     findings.label("gpu_count", len(counted), source)
-    if not counted:
-        return
+    if counted:
+        _common_traits(findings, counted, source)
+        _models(findings, [gpu.group() for gpu in counted], source)
+        _memory(findings, counted, source)
+
+
+def _common_traits(findings: Findings, counted: Sequence[Gpu], source: str) -> None:
+    """Sets the most frequent name, and the traits that are known of every GPU."""
     names = Counter(gpu.name for gpu in counted if gpu.name is not None)
     if names:
         most = max(names.values())
@@ -37,8 +43,6 @@ def summarise(findings: Findings, gpus: Sequence[Gpu], *, hidden: bool = False) 
     ):
         if None not in answers:
             findings.label(key, True in answers, source)
-    _models(findings, [gpu.group() for gpu in counted], source)
-    _memory(findings, counted, source)
 
 
 def _models(findings: Findings, groups: Sequence[DeviceGroup], source: str) -> None:

@@ -108,7 +108,11 @@ def _firmware(look: Look) -> dict[str, str]:
 
 
 def _virt(look: Look, firmware: dict[str, str], arch: str) -> tuple[str | None, str]:
-    """Returns the hypervisor's name and its source."""
+    """Returns the hypervisor's name and its source.
+
+    The order matters. Xen, the device tree and IBM Z name the hypervisor themselves, so they come first. All other
+    machines give only hints, which `_by_hints` weighs.
+    """
     xen = look.line("/sys/hypervisor/type")
     if xen == "xen":
         # Domain 0 runs on Xen, but it is the host.
@@ -118,21 +122,31 @@ def _virt(look: Look, firmware: dict[str, str], arch: str) -> tuple[str | None, 
         return tree, "/proc/device-tree"
     if arch == "s390x":
         return _by_sysinfo(look), "/proc/sysinfo"
+    return _by_hints(look, firmware, arch)
+
+
+def _by_hints(look: Look, firmware: dict[str, str], arch: str) -> tuple[str | None, str]:
+    """Returns the hypervisor and its source by the processor's flag, then the clock source, then the firmware.
+
+    The firmware comes last, because clouds give their physical and virtual machines the same vendor.
+    """
     blocks = processors(look)
     virtual = hypervisor_flag(blocks)
     text = " ".join(firmware.get(name, "") for name in ("sys_vendor", "product_name", "board_vendor", "bios_vendor"))
-    named = next((name for word, name in FIRMWARE if word in text), None)
+    named = _first_named(FIRMWARE, text)
     if arch in ("amd64", "386") and not virtual and any("flags" in block.fields for block in blocks):
         return (named, DMI) if named in ONLY_VIRTUAL else (None, "/proc/cpuinfo")
-    clocks = look.line(CLOCKS) or ""
-    for word, name in GUEST_CLOCKS if virtual else ():
-        if word in clocks:
-            return name, CLOCKS
+    if virtual and (by_clock := _first_named(GUEST_CLOCKS, look.line(CLOCKS) or "")):
+        return by_clock, CLOCKS
     if _BARE_METAL.search(firmware.get("product_name", "")):
         return None, DMI
     if "Microsoft Corporation" in text and "Virtual Machine" in text:
         return "hyperv", DMI
-    return named or ("vm-other" if virtual else None), DMI if named else "/proc/cpuinfo"
+    return (named, DMI) if named else ("vm-other" if virtual else None, "/proc/cpuinfo")
+
+
+def _first_named(table: Iterable[tuple[str, str]], text: str) -> str | None:
+    return next((name for word, name in table if word in text), None)
 
 
 def _by_tree(look: Look) -> str | None:
