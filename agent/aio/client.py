@@ -121,7 +121,7 @@ class Client(Queries):
         return await self.call("hello")
 
     def replica(self) -> AsyncReplica:
-        """A client of the same agent that answers `find`, `place` and `explain` from a copy of the agent's picture."""
+        """Returns a client of the same agent that answers `find`, `place` and `explain` from a copy of its view."""
         from .. import AsyncReplica
 
         return AsyncReplica(self.socket_path, self.timeout)

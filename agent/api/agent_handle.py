@@ -67,7 +67,7 @@ class AgentHandle(Protocol):
 
     @property
     def schedule(self) -> Schedule:
-        """Whether this node takes new work."""
+        """The schedule of this node, which says if it takes new work."""
         ...
 
     @property

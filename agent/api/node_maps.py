@@ -91,10 +91,10 @@ def _passing_map(values: _Passing) -> dict[str, Any]:
 class NodeRows(NamedTuple):
     """Writes the records of one answer as rows; see `node_row`.
 
-    Most of a row follows from its record alone. That part is packed once and kept with the record, so that it is
-    dropped with it: a cache by node id would need a bound, and word of each change. All labels are kept with the
-    capabilities, which outlive many records, because new vitals arrive every second. Chosen labels are packed each
-    time, because each caller may choose others.
+    Most of a row follows from its record alone. That part is packed once and kept with the record, and is dropped with
+    it. A cache by node id would need a limit, and a notice of each change. All labels are kept with the capabilities,
+    which outlive many records, because new vitals arrive every second. Chosen labels are packed each time, because each
+    caller may choose others.
     """
 
     labels: Labels

@@ -80,7 +80,7 @@ class Query:
 
 
 class Reach(enum.Enum):
-    """Who may make a call besides users of this machine."""
+    """The callers that a call accepts besides users of this machine."""
 
     HERE = "here"
     SEALED = "sealed"

@@ -174,7 +174,7 @@ class Client(Queries):
         return self.call("hello")
 
     def replica(self) -> Replica:
-        """A client of the same agent that answers `find`, `place` and `explain` from a copy of the agent's picture."""
+        """Returns a client of the same agent that answers `find`, `place` and `explain` from a copy of its view."""
         from .. import Replica
 
         return Replica(self.socket_path, self.timeout)

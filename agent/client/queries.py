@@ -50,8 +50,8 @@ class Queries(ABC):
         spread, prefer, prefer_local and fallbacks. `explain`: an empty answer says why. `review`: `warnings` contains
         probable mistakes.
 
-        `key`: the identity of the work, such as an actor's id. It orders the nodes instead of the load: the first node
-        is the key's home on all nodes with the same view, and the next one replaces it when it leaves.
+        `key`: the identity of the work, such as an actor's id. It orders the nodes instead of the load. The first node
+        is the key's home on all nodes with the same view. The next one replaces it when it leaves.
         """
         options = questions.with_choice(options, key=key)
         asked = questions.find(requirement, limit, labels=labels, options=options, explain=explain, review=review)

@@ -1,7 +1,7 @@
 """Shapes: descriptions of plain values, to check an answer before it is read.
 
 A shape describes the allowed types at every position. Values without a shape must still be plain (text, numbers, Bools,
-None, lists and maps with text keys) within `DEPTH`, so that they can be shown and written as JSON.
+None, lists and maps with text keys) within `DEPTH`. Then they can be shown and written as JSON.
 """
 
 from __future__ import annotations

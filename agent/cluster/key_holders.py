@@ -1,7 +1,7 @@
 """Remembers which keys each node had, also when all agents restart at the same time.
 
 Then a node that stays away is in no member table. Without this memory a rotation would end with "the only key of all
-nodes", and that node would come back with an old key and be alone for ever. `PeerMemory` stores the table.
+nodes". That node would come back with an old key and be alone for ever. `PeerMemory` stores the table.
 """
 
 from __future__ import annotations

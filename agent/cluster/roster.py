@@ -213,7 +213,7 @@ class Roster:
         self._tell("name-conflict", record.node_id, other)
 
     def _tell_load(self, node_id: str, member: Member) -> None:
-        """Tell of a node whose load came into another band. Bands are followed only while somebody listens."""
+        """Reports a node whose load moved into another band. Bands are followed only while somebody listens."""
         held = self._view.get(node_id)
         if held is not None and member.vitals is not None and self.watchers.is_needed:
             band = self._bands.moved(node_id, member.vitals.load1_centi, inventory_of(held.capabilities).usable_milli)
@@ -221,7 +221,7 @@ class Roster:
                 self._tell("load", node_id, detail=band)
 
     def claim_lost(self, claim_id: str, node_id: str) -> None:
-        """Tell that a claim on this node ended without its claimer's doing."""
+        """Reports that a claim on this node ended although its owner did not release it."""
         self._tell("claim-lost", node_id, detail=claim_id)
 
     def _tell(

@@ -148,7 +148,7 @@ class Subscription:
 
 
 class Watchers:
-    """All subscriptions. Call `publish` after the view was replaced, so that readers see the change that they are told.
+    """The subscriptions. Call `publish` after the view was replaced, so that readers find the change in the view.
 
     After the first `watch`, the latest changes are kept, so that clients can resume after a lost connection. Their
     position is the token `BOOT-REVISION`. `boot` is different in each run of the agent.

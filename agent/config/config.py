@@ -110,7 +110,7 @@ class Origin:
 
 @attrs.frozen(kw_only=True)
 class Config:
-    """All settings of one agent. `origins` has the source of each value that is not a default, by `section.key`."""
+    """The settings of one agent. `origins` has the source of each value that is not a default, by `section.key`."""
 
     node: NodeConfig = NodeConfig()
     gossip: GossipConfig = GossipConfig()

@@ -1,6 +1,6 @@
 """The rules for names of nodes and clusters, and the default name of a node.
 
-The same rule applies to the configuration, the host name, and names that other nodes send, because names appear in file
+The same rule applies to the configuration, the host name, and names that other nodes send. Names appear in file
 names, terminals, shell commands and logs on every node. The configuration refuses an invalid name. An invalid host name
 is converted. A member with an invalid name is shown by its id.
 """

@@ -78,7 +78,7 @@ class Parts:
 
     @property
     def unreachable(self) -> str:
-        """Why other nodes cannot reach this one: it has no address yet, or they do not get there; else empty."""
+        """The reason why other nodes cannot reach this one; empty if they can."""
         missing = self.addresses.missing
         return f"no gossip yet: {missing}" if missing else unreachable_text(self.node)
 

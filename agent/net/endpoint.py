@@ -37,7 +37,7 @@ NOWHERE: Address = ("0.0.0.0", 0)  # noqa: S104 - nothing is bound to it
 
 @attrs.frozen
 class Endpoint:
-    """Where gossip is bound and the address that others are told, each with its reason ("" if it is configured)."""
+    """The bound and the advertised address of gossip, each with its reason ("" if it is configured)."""
 
     udp: UdpSocket
     tcp: socket.socket
@@ -150,7 +150,7 @@ class AddressWatch:
     def _bind_again(self, choice: Choice) -> None:
         """Binds the address that the rule selects now, for example after a new DHCP lease, on the same port.
 
-        Also binds a link-local address again when its interface was made anew, because the kernel has then given it
+        Also binds a link-local address again when its interface was created again, because the kernel has then given it
         another number, and the old sockets reach nobody.
         """
         if choice.host != self._choice.host or self._is_stale(choice.host):

@@ -32,7 +32,7 @@ PIECE = 1 << 16
 
 
 def _unbounded(_count: int) -> None:
-    """No limit for our own requests: there are few at a time, and each has the limit of a frame."""
+    """Sets no limit for our own requests: there are few at a time, and each has the limit of a frame."""
 
 
 class _Full(Exception):

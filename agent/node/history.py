@@ -70,7 +70,7 @@ class Histories:
 
     @property
     def own(self) -> History:
-        """What was recorded on this node."""
+        """The history that was recorded on this node."""
         with self._lock:
             return self._folded()
 

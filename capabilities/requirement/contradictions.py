@@ -1,8 +1,8 @@
 """Finds terms that no record can satisfy together, by trying values.
 
-All terms about one label are tested with a few candidates: listed values, bounds and their neighbours, a true and a
-false value of each type, and no value. If any value satisfies all terms, one of these does, because every other term
-excludes only few neighbours. Texts are handled without trying (`_some_text`).
+All terms about one label are tested with a few candidates. These are listed values, bounds and their neighbours, a true
+and a false value of each type, and no value. If any value satisfies all terms, one of these does, because every other
+term excludes only few neighbours. Texts are handled without trying (`_some_text`).
 """
 
 from collections.abc import Collection, Iterator, Sequence

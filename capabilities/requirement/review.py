@@ -56,7 +56,7 @@ class RequirementWarning:
 
 @attrs.define
 class _Known:
-    """Which of the requested keys and kinds of devices the records have."""
+    """The requested keys and kinds of devices that the records have."""
 
     records: list[NodeCapabilities]
     types: dict[str, set[Kind]] = attrs.field(factory=dict[str, set[Kind]])

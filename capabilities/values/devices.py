@@ -107,7 +107,7 @@ class DeviceGroup:
 
 
 def _order(group: DeviceGroup) -> tuple[object, ...]:
-    """Sort key by kind and fields; unknown fields come first."""
+    """Returns the sort key by kind and fields; unknown fields come first."""
     facts = group.facts
     return (group.kind, *((name in facts, facts.get(name, 0)) for name in DEVICE_FIELDS))
 

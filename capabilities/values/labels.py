@@ -24,7 +24,7 @@ _TOOLS_HELD = 256
 
 
 class Form(enum.Enum):
-    """How people write an Int of a label: plain, as an amount of memory (24GB), or as a version (12.4)."""
+    """Ways to write the Int of a label: plain, as an amount of memory (24GB), or as a version (12.4)."""
 
     PLAIN = "a number"
     MEBIBYTES = "MiB, or an amount with a unit"
@@ -33,7 +33,7 @@ class Form(enum.Enum):
 
 
 class Role(enum.Enum):
-    """What a name is. Only labels, devices and node facts can be used in a requirement."""
+    """Kinds of well-known names. Only labels, devices and node facts can be used in a requirement."""
 
     LABEL = "label"
     VITAL = "vital"

@@ -1,4 +1,4 @@
-"""Words of the vitals that have levels, least first: probes tell them, gossip numbers them, placement reads them."""
+"""Names of the levels of vitals, lowest first. Probes report them, gossip sends their index, placement reads them."""
 
 from bisect import bisect_right
 
@@ -11,5 +11,5 @@ _PRESSURE_BOUNDS = (100, 500, 1500)
 
 
 def pressure_level(some_centi: int | None) -> str | None:
-    """The level of memory pressure on Linux; None when unknown."""
+    """Returns the level of memory pressure on Linux; None when unknown."""
     return None if some_centi is None else PRESSURES[bisect_right(_PRESSURE_BOUNDS, some_centi)]

@@ -1,8 +1,8 @@
 """One probe round: what was asked, what was answered, and what a failure says about the target.
 
-A failed round counts as **refused** when the target's machine answered that no agent listens there: it reset the TCP
-connection of the fallback, and nothing in the round contradicts it. A reset must carry the sequence number of the
-connection, so it comes from the target or from a filter on the way. These contradict it:
+A failed round counts as **refused** when the target's machine answered that no agent listens there. This means that it
+reset the TCP connection of the fallback, and nothing in the round contradicts it. A reset must carry the sequence
+number of the connection, so it comes from the target or from a filter on the way. These contradict it:
 
     a packet from the target since the ping      the target lives, whatever the filter says
     an ICMP message from another machine         a router or a filter on the way refuses, not the target

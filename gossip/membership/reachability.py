@@ -4,7 +4,7 @@ This happens with a wrong advertised address, or behind a filter that lets only 
 the node, and the node refutes. It stays alive in every view, but clients sent to it cannot connect.
 
 The node itself detects this best: it refuted several times, and no ping arrived in that time. It then publishes a
-section, which spreads with its own packets. Other members could not decide it: they see the same refutations from a
+section, which spreads with its own packets. Other members could not decide it. They see the same refutations from a
 node on a lossy line, and each of them probes it only once in N intervals. The first ping that arrives withdraws the
 section.
 

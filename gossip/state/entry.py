@@ -100,7 +100,7 @@ class Entry:
 
     @property
     def pending(self) -> bool:
-        """Whether others claim the member dead while it still has time to refute. Such a claim is not passed on."""
+        """True if others claim the member dead while it still has time to refute. Such a claim is not passed on."""
         return self.row.claim.rank is Rank.DEAD and self.shown is State.SUSPECT
 
     def head(self, kind: int) -> Head | None:

@@ -60,8 +60,8 @@ class Newcomers:
     """Limits of new ids in the member table, in number and per second, and of the bytes of their sections.
 
     One member that has the cluster's key can invent ids, and each costs memory on every node until it is reaped. Honest
-    nodes stay far below the limits: a joiner learns of all members in its first sync (no rate), a sync brings what
-    gossip missed (the total rate), and gossip of one member brings the few that joined recently.
+    nodes stay far below the limits. A joiner learns of all members in its first sync (no rate). A sync brings what
+    gossip missed (the total rate). Gossip of one member brings the few that joined recently.
     """
 
     def __init__(self, most_members: int) -> None:

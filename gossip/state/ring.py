@@ -19,7 +19,7 @@ def following(ids: list[bytes], node_id: bytes) -> Iterator[bytes]:
 class Ring:
     """A sorted set of node ids.
 
-    It is a sorted list: a look-up costs O(log N), and a change moves at most 160 kB of references in a table of 20 000,
+    It is a sorted list: a look-up costs O(log N). A change moves at most 160 kB of references in a table of 20 000,
     which takes a few microseconds.
     """
 

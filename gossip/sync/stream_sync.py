@@ -6,8 +6,8 @@ A sync starts when the hashes differ and
     (c) one of the tables gained a member in the last seconds (many nodes start), at most once a second, or
     (d) all hashes have differed for a whole sync interval.
 
-It exchanges all bucket hashes, then the rows of the buckets that differ, then the sections that one node lacks: one
-Sync, and if needed one Push and one Pull. Equal tables cost nothing. `sync_server` answers the requests.
+It exchanges all bucket hashes, then the rows of the buckets that differ, then the sections that one node lacks. This
+takes one Sync, and if needed one Push and one Pull. Equal tables cost nothing. `sync_server` answers the requests.
 Where TCP is blocked, see `datagram_sync`.
 
 Tables always differ while news spreads by gossip, which is cheaper than a sync. So rules (a) and (b) wait until they

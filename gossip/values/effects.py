@@ -12,7 +12,7 @@ from .member import Address, Identity
 
 
 class Purpose(enum.Enum):
-    """What a timer or a TCP request was started for."""
+    """The purpose of a timer or a TCP request."""
 
     PROBE = "probe"
     DIRECT = "direct deadline"

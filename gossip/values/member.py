@@ -1,4 +1,4 @@
-"""Who a node is, what is claimed about it, and how this node shows it.
+"""The identity of a node, the claims about its liveness, and the member that this node shows.
 
 A **claim** is sent between nodes: (generation, incarnation, rank) of one node. A **member** is what this node shows of
 another one: it follows from the claim and this node's clock, and is never sent. `precedence` merges claims.

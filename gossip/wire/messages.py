@@ -110,7 +110,7 @@ class Place(NamedTuple):
 
 
 class View(NamedTuple):
-    """How the sender of an ack sees the receiver, so that a suspected node learns of the suspicion. 16 bytes."""
+    """The claim of an ack's sender about its receiver. A suspected node learns of the suspicion from it. 16 bytes."""
 
     generation: int
     incarnation: int

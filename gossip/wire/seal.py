@@ -3,7 +3,7 @@
     magic 2 | version u8 | key id u8 | salt 8 | counter u32 | sealed payload | tag 16
 
 Header and cluster name are associated data. The salt is random for each process; with the counter it makes every nonce
-unique. A new salt is drawn when the counter is used up, and after a pause of the process, because a restored snapshot
+unique. A new salt is drawn when the counter is used up, and after a pause of the process. Otherwise a restored snapshot
 of a machine would repeat its nonces. Datagrams and streams count separately, because a stream can take long.
 
 A key rotation installs the new key on all nodes, then uses it, then removes the old one. A node that missed the first

@@ -59,7 +59,7 @@ def backoff_seconds(count: int) -> float:
 
 @attrs.frozen(kw_only=True)
 class FailureScope:
-    """What a failure is about. An empty field matches anything."""
+    """The scope of a failure. An empty field matches anything."""
 
     node: str = ""
     workload_class: str = ""
@@ -132,12 +132,12 @@ class FailureRecord:
         return attrs.evolve(self, overridden=True, expires_at=expires, recorded_by="", uid=uid)
 
     def order(self) -> tuple[int, int, int, tuple[str, ...]]:
-        """Sort key: the record that decides comes first."""
+        """Returns the sort key: the record that decides comes first."""
         return -self.scope.narrowness, -severity(self.failure_class), -self.count, self.scope.fields
 
 
 class Failures:
-    """All remembered failures, immutable. True if there are any."""
+    """The remembered failures, immutable. True if there are any."""
 
     __slots__ = ("_by_scope", "_records")
 

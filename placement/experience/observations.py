@@ -35,7 +35,7 @@ ScopeKey = tuple[str, str, str, str, str]
 
 @attrs.frozen(kw_only=True)
 class ObservationScope:
-    """What a run is about. Two scopes are equal when all five fields are, after trimming and in lower case."""
+    """The scope of a run. Two scopes are equal when all five fields are, after trimming and in lower case."""
 
     node: str = ""
     workload_class: str = ""
@@ -132,7 +132,7 @@ def _scope_tool(task: Task) -> str:
 
 
 class Observations:
-    """All remembered observations, immutable. True if there are any."""
+    """The remembered observations, immutable. True if there are any."""
 
     __slots__ = ("_by_key",)
 

@@ -1,4 +1,4 @@
-"""When no node fits: whether any known node ever could, which nearly fit, and which condition to give up."""
+"""Finds out if any known node could ever fit, which nodes nearly fit, and which condition to give up."""
 
 from __future__ import annotations
 

@@ -86,7 +86,7 @@ def _by_each(groups: Mapping[frozenset[str], list[int]], size: int) -> dict[str,
 
 @attrs.frozen(kw_only=True, eq=False)
 class Candidates:
-    """All nodes with sets of their slots, for placements."""
+    """The nodes with sets of their slots, for placements."""
 
     here: str
     members: Slots[Candidate]
@@ -217,10 +217,10 @@ class Candidates:
 
 
 class LatestCandidates:
-    """The fleet that was last asked for, of whichever view. All views that come from each other share this object.
+    """The candidates of the latest placement. A view shares this object with all views that are made from it.
 
-    A fleet that every update carried along would cost each of them as much as the rest of the index. One that belonged
-    to its view alone would be out of date when a thread has built it, and the next placement would build another.
+    Updating the candidates with each view would double the cost of an update. Building them for each view would never
+    end, because the view is out of date when a thread has built them.
     """
 
     def __init__(self) -> None:

@@ -66,7 +66,7 @@ class DeviceFacet:
 
 
 class Facets:
-    """All facets of one set of records. Each is built at the first query for it, and updated from then on."""
+    """The facets of one set of records. Each is built at the first query for it, and updated from then on."""
 
     __slots__ = ("_answers", "_by_key", "_devices", "_nodes", "everyone")
 

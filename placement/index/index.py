@@ -73,7 +73,7 @@ _MASKS: Mapping[str, Callable[[NodeRecord], bool]] = {
 
 @attrs.frozen(kw_only=True, eq=False)
 class Index:
-    """All records and the sets and sequences over them. Masks are sets of slots."""
+    """The records, and the sets and sequences over them. Masks are sets of slots."""
 
     rows: Slots[IndexedNode]
     slot_of: Mapping[str, int]

@@ -1,12 +1,12 @@
 """Orders of nodes by a key: weighted rendezvous hashing over a set of slots, remembered.
 
 Each node has a number for each key, made of both alone, and the nodes come in the order of their numbers (Thaler and
-Ravishankar 1998). So whoever knows the same nodes has the same order without asking anybody; when a node leaves, only
-its keys move, each to the next node of its own order. A ring of hashes (Karger et al. 1997) would answer in log N steps
-instead of N, but needs hundreds of points a node to be even, and a second ring for each requirement.
+Ravishankar 1998). So agents that know the same nodes compute the same order. When a node leaves, only its keys move,
+each to the next node in that key's order. A ring of hashes (Karger et al. 1997) would answer in log N steps instead of
+N, but needs hundreds of points a node to be even, and a second ring for each requirement.
 
-N steps are 0.7 ms for 1000 nodes. So an order is kept while no node comes, goes or gets another weight: load, labels
-and records, which change by the second, do not matter to it but by the set of slots.
+N steps are 0.7 ms for 1000 nodes. So an order is kept while no node comes, goes or gets another weight. Load and labels
+change often, but they affect only the set of slots.
 """
 
 from __future__ import annotations
@@ -28,7 +28,7 @@ _BYTES_EACH = 256
 
 
 class KeyOrders:
-    """The orders that were asked for lately. Any thread may ask."""
+    """A cache of orders, up to `_MOST_BYTES`. Any thread may ask."""
 
     def __init__(self) -> None:
         self._held: dict[tuple[int, int], Sequence[int]] = {}

@@ -15,7 +15,7 @@ from .index import Index
 
 @attrs.frozen(eq=False)
 class View:
-    """All known nodes, the deciding node (`here`, a node id), and whether it is cut off from most others.
+    """The known nodes, the deciding node (`here`, a node id), and whether it is cut off from most others.
 
     A change returns a new view. The time for this does not depend on the number of nodes, unless a node is added or
     removed. Readers of the old view are not disturbed. Dead and left nodes can be in the view, to explain answers; they

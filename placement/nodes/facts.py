@@ -32,7 +32,7 @@ MACHINE_KINDS = 1024
 
 
 class Status(enum.StrEnum):
-    """How much is known about a node."""
+    """Degrees of knowledge about a node."""
 
     COMPLETE = "complete"
     PARTIAL = "partial"
@@ -68,7 +68,7 @@ class AppleModel:
 
 @attrs.frozen(kw_only=True)
 class Ollama:
-    """Whether ollama is installed and running on the node."""
+    """The state of ollama on a node."""
 
     installed: bool = False
     running: bool = False

@@ -44,7 +44,7 @@ class NodeState(enum.StrEnum):
 
 
 class Schedulable(enum.StrEnum):
-    """Whether an operator allows new work on the node. Cordoned and draining nodes get none."""
+    """An operator's decision about new work on a node. Cordoned and draining nodes get none."""
 
     YES = "yes"
     CORDONED = "cordoned"
@@ -53,7 +53,7 @@ class Schedulable(enum.StrEnum):
 
 @attrs.frozen(kw_only=True)
 class ScheduleNote:
-    """What an operator said about a schedule or weight: the reason, its start, and its deadline (seconds of `now`).
+    """An operator's note on a schedule or weight: the reason, its start, and its deadline (seconds of `now`).
 
     At the deadline of a drain, the work on the node should have ended. A cordon should be lifted at its deadline. The
     agent does nothing at that time; the operator or the runtime decides.
@@ -183,7 +183,7 @@ class NodeRecord:
 
     @property
     def gone_at(self) -> float | None:
-        """When the deciding node began to show it as dead or left, in seconds of `now`; None for other states."""
+        """The time since which it is shown as dead or left, in seconds of `now`; None for other states."""
         return self.since if self.state.is_gone else None
 
     @property

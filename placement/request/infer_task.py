@@ -56,7 +56,7 @@ _BACKENDS = (
 
 @attrs.frozen
 class Profile:
-    """What a class of work needs: tools, minimum and typical peak memory in MiB, backends."""
+    """The needs of a class of work: tools, minimum and typical peak memory in MiB, backends."""
 
     tools: tuple[str, ...] = ()
     floor_mb: int = 0

@@ -91,10 +91,10 @@ class Options:
     """Options of a call besides its task or requirement. The defaults change nothing.
 
     `avoid`: nodes (id or name) that must not be chosen. `prefer_local`: choose the deciding node if it is worse than
-    the best one by at most this much, in points of the fit score (placement) or eighths of a CPU's load (find).
-    `fallbacks`: other requirements to try in order when no node fits. `seed`: decides between equal nodes and in random
-    picks; 0 gives the same order on all nodes. `key`: the identity of the work, such as an actor's id; it orders the
-    nodes by `rules.chance.rendezvous`, not by load.
+    the best one by at most this much. The unit is points of the fit score (placement) or eighths of a CPU's load
+    (find). `fallbacks`: other requirements to try in order when no node fits. `seed`: decides between equal nodes and
+    in random picks; 0 gives the same order on all nodes. `key`: the identity of the work, such as an actor's id; it
+    orders the nodes by `rules.chance.rendezvous`, not by load.
     """
 
     count: int = 1
@@ -132,7 +132,7 @@ class Options:
 
     @property
     def nodes_named(self) -> tuple[str, ...]:
-        """All nodes (id or name) that the options name."""
+        """The nodes (id or name) that the options name."""
         apart = () if self.anti_affinity is None else self.anti_affinity.apart_from
         placed = () if self.spread is None else self.spread.placed
         return tuple(dict.fromkeys((*self.avoid, *apart, *placed)))

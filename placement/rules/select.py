@@ -62,7 +62,7 @@ class Decision:
 
     @cached_property
     def nodes(self) -> tuple[NodeFacts, ...]:
-        """All nodes that were considered."""
+        """The nodes that were considered."""
         return tuple(self._everyone())
 
     @cached_property

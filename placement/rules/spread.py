@@ -103,7 +103,7 @@ def _value(node: NodeFacts | NodeRecord, label: str) -> Value:
 def _greedy(ordered: Sequence[Node], state: SpreadState, count: int) -> tuple[Node, ...]:
     """Takes the first allowed node in each step.
 
-    With only one of the two options this finds a set if there is one, because taking a node never excludes a value that
+    With only one of the two options this finds a set if there is one. Taking a node never excludes a value that
     another choice would have left open.
     """
     left = list(ordered)

@@ -222,7 +222,7 @@ def _check_owner(request: Request, held: Claim | None) -> None:
     """Raises NoPermission unless the caller made the claim, on the same node, or is an administrator.
 
     In a cluster with encryption, administrators of all nodes may end it. Otherwise administrators of this node may, and
-    root of the node where it was made: that node tells which of its users calls, so this gives it no new power.
+    root of the node where it was made. That node tells which of its users calls, so this gives it no new power.
     """
     caller = request.caller
     here = caller.node or request.agent.node_id

@@ -43,7 +43,7 @@ class HandedListener:
         return self.sock.fileno() >= 0 and _identity(self.path) != self._file
 
     def identify(self, sock: socket.socket, group_calls: frozenset[str]) -> Caller:
-        """The caller of a connection that came in here; raises OSError when the system does not say."""
+        """Returns the caller of a connection. Raises OSError when the system does not name it."""
         return identify(sock, agent_uid=os.getuid(), group=self.group, group_calls=group_calls)
 
     def find_group(self) -> bool:
@@ -62,12 +62,12 @@ class HandedListener:
         """Does nothing: there is never a successor."""
 
     def close(self) -> None:
-        """Close this process's descriptor; systemd keeps the socket and its file."""
+        """Closes this process's descriptor; systemd keeps the socket and its file."""
         self.sock.close()
 
 
 def take_handed(environment: MutableMapping[str, str] = os.environ) -> socket.socket | None:
-    """Take the socket that systemd handed to this process, if any; child processes see no sign of it.
+    """Takes the socket that systemd handed to this process, if any; child processes see no sign of it.
 
     Raises:
         BadConfiguration: it is not one listening Unix stream socket.
@@ -91,7 +91,7 @@ def take_handed(environment: MutableMapping[str, str] = os.environ) -> socket.so
 
 
 def handed_listener(sock: socket.socket, path: str, group: str) -> HandedListener:
-    """Serve `path` on a duplicate of what `take_handed` gave: the socket outlives an agent that could not start.
+    """Serves `path` on a duplicate of the handed socket, so that the socket outlives an agent that cannot start.
 
     Raises:
         BadConfiguration: clients that look for `path` do not come to this socket.

@@ -97,7 +97,7 @@ def take_credit(arguments: Any) -> tuple[Any, int | None]:
 
 
 def add_credit(flights: Mapping[RequestId, RequestInFlight], arguments: object) -> Answer:
-    """The call `credit`: allows a stream to send more answers. Ignored for a stream that has ended."""
+    """Answers `credit`: allows a stream to send more answers. Ignored for a stream that has ended."""
     checked = check_arguments(_CREDIT_ARGUMENTS, arguments)
     request_in_flight = flights.get(checked["stream"])
     if request_in_flight is not None:
@@ -106,7 +106,7 @@ def add_credit(flights: Mapping[RequestId, RequestInFlight], arguments: object) 
 
 
 def cancel(flights: Mapping[RequestId, RequestInFlight], arguments: object) -> Answer:
-    """The call `cancel`: ends a command or stream. Returns whether there was one."""
+    """Answers `cancel`: ends a command or stream. Returns whether there was one."""
     checked = check_arguments(_CANCEL_ARGUMENTS, arguments)
     request_in_flight = flights.get(checked["id"])
     if request_in_flight is not None:

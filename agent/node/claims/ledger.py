@@ -138,8 +138,8 @@ class Ledger:
     def grant(self, asked: Asked, devices: Sequence[Device], now: float) -> Claim:
         """Chooses GPUs and adds the claim. The rules of placement have checked the memory before.
 
-        A user must hold fewer claims than are free. So one gets half of them, and a second one, who may be the same
-        person on another node, half of the rest: there is space for others until many users have filled it together.
+        A user must hold fewer claims than are free. So one user gets half of them, and a second user half of the rest.
+        Both may be the same person on two nodes. Others find space until many users have filled it together.
 
         Raises:
             Denied: a GPU does not exist or is reserved, or the ledger or the user's part of it is full.

@@ -71,9 +71,8 @@ def prove(document: Document, key: bytes) -> Document:
 def proved(document: Document, held: Stored, keys: Iterable[bytes]) -> Stored:
     """Returns the state of a document's issuer: the document with a proof that all nodes can check.
 
-    The proving key is one of `keys` (those before and after the change) that is not sent in the document, because a
-    node that was down has no other. It has the current rank, or that of the new key if this is installed on each
-    machine.
+    The proving key is one of `keys` (those before and after the change) that is not sent in the document. A node that
+    was down has no other. It has the current rank, or that of the new key if this is installed on each machine.
     """
     leads_to = document.target if document.target in map(key_id, held.own) else document.ids[0]
     wanted = max(held.authority, held.rank(leads_to))

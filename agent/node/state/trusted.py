@@ -1,6 +1,6 @@
 """Opens the state directory and the socket's directory so that no other user can redirect the agent elsewhere.
 
-Checking a path and then using it leaves a gap (TOCTOU): the owner of a parent directory can put a link there in
+Checking a path and then using it leaves a gap (TOCTOU). The owner of a parent directory can put a link there in
 between, and root writes where the link leads. Therefore each component of the path is opened, then checked by its
 descriptor, and the caller uses the last one. `openat2(RESOLVE_NO_SYMLINKS)` would need one call, but also refuses
 links of root, such as /var/run, and Python lacks it.
@@ -47,7 +47,7 @@ def is_own(facts: os.stat_result) -> bool:
 
 
 def _open_by_path(path: Path, mode: int | None) -> int:
-    """For systems that cannot open a link itself. A rename between check and use remains possible there."""
+    """Opens by path, on systems that cannot open a link itself. A rename between check and use remains possible."""
     if mode is not None:
         path.mkdir(mode, parents=True, exist_ok=True)
     _check_owner(path.lstat())

@@ -1,1 +1,1 @@
-"""How probes access the machine (files, programs, HTTP, NVML, deadlines), and what they return."""
+"""The probes' access to the machine (files, programs, HTTP, NVML, deadlines), and their results."""

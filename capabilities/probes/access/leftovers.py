@@ -1,8 +1,8 @@
 """Finds and kills processes that a program left behind, by the output pipe that they still hold open.
 
-Killing the process group misses children that called setsid(2). The alternatives were: becoming a subreaper (prctl(2)),
-which would also adopt the orphans of the embedding program; a control group, which needs permissions; or a mark in the
-environment, which services started on purpose also inherit. A proper service closes the inherited pipe, so it is not
+Killing the process group misses children that called setsid(2). There were three alternatives. A subreaper (prctl(2))
+would also adopt the orphans of the embedding program. A control group needs permissions. A mark in the environment is
+also inherited by services that were started on purpose. A proper service closes the inherited pipe, so it is not
 killed. Works on Linux only; elsewhere nothing is found.
 """
 

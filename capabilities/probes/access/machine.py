@@ -1,4 +1,4 @@
-"""What probes use of the machine besides files. Tests and simulations can replace each part."""
+"""The parts of the machine that probes use besides files. Tests and simulations can replace each part."""
 
 import os
 import platform
