@@ -78,7 +78,9 @@ class Claims:
             raise
         if known is not None:
             await self._write()
-            return known
+            # The first request takes the claim back when it is cancelled, or its write fails, during this wait.
+            held = self.ledger.get(asked.claim_id)
+            return held if held is not None and held.fence == known.fence else await self.claim(asked, devices, against)
         await self._keep(claim, None)
         self.outcomes["granted"] += 1
         log.info("claim.granted", **_told(claim))

@@ -214,8 +214,10 @@ class Ledger:
         return self._claims.pop(claim_id, None)
 
     def take_back(self, claim: Claim, before: Claim | None) -> None:
-        """Undoes a change that could not be stored."""
+        """Undoes a change that could not be stored, unless the claim was renewed or has ended since."""
+        if self._claims.get(claim.claim_id) is not claim:
+            return
         if before is None:
-            self._claims.pop(claim.claim_id, None)
+            del self._claims[claim.claim_id]
         else:
             self._claims[before.claim_id] = before

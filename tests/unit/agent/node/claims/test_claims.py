@@ -1,3 +1,4 @@
+import contextlib
 import errno
 import threading
 
@@ -262,3 +263,43 @@ async def test_what_became_of_claims_is_counted(claims, times):
     times.now = 10.0
     assert await claims.renew("b", None) is None
     assert claims.outcomes == {"granted": 3, "denied": 1, "released": 1, "expired": 2}
+
+
+@pytest.fixture
+def slow_disk(claims, state, monkeypatch):
+    """Returns a block in which a write is under way, so that all further writes wait. The block gets a nursery."""
+    save, done = state.save, threading.Event()
+
+    @contextlib.asynccontextmanager
+    async def slow_disk():
+        monkeypatch.setattr(state, "save", lambda *args: done.wait(20) and save(*args))
+        async with trio.open_nursery() as nursery:
+            await begin(nursery, claims.claim, asked("other"), (), fits)
+            yield nursery
+            done.set()
+
+    return slow_disk
+
+
+async def begin(nursery, call, *args):
+    nursery.start_soon(call, *args)
+    await trio.testing.wait_all_tasks_blocked()
+
+
+async def test_a_repeated_claim_holds_its_gpu_although_the_first_request_is_cancelled(claims, slow_disk):
+    async with slow_disk() as others, trio.open_nursery() as killed:
+        await begin(killed, claims.claim, asked(any_gpus=1), gpus(1), fits)
+        await begin(others, claims.claim, asked(any_gpus=1), gpus(1), fits)
+        killed.cancel_scope.cancel()
+    with pytest.raises(Denied):
+        await claims.claim(asked("b", any_gpus=1), gpus(1), fits)
+
+
+async def test_a_cancelled_renewal_does_not_revive_a_released_claim(claims, slow_disk):
+    await claims.claim(asked(any_gpus=1), gpus(1), fits)
+    async with slow_disk() as others, trio.open_nursery() as killed:
+        await begin(killed, claims.renew, "a", None)
+        await begin(others, claims.release, "a")
+        await begin(others, claims.claim, asked("b", any_gpus=1), gpus(1), fits)
+        killed.cancel_scope.cancel()
+    assert [claim.claim_id for claim in claims.ledger if claim.gpus] == ["b"]
