@@ -1,8 +1,9 @@
-"""Closes the agent's descriptors in forked child processes.
+"""Closes the descriptors of agents and clients in forked child processes.
 
-A forked child has copies of all sockets and locks. Without this, ports and locks would stay in use after the agent's
-process has died, until the last child ends. Each part registers its descriptors here, and `os.register_at_fork` closes
-the copies in the child. Executed programs do not inherit them, because Python opens all with O_CLOEXEC.
+A forked child has copies of all sockets and locks. Without this, an agent's ports and locks would stay in use after its
+process has died, until the last child ends. So would the claims and runtimes that a client holds by a connection. Each
+part registers its descriptors here, and `os.register_at_fork` closes the copies in the child. Executed programs do not
+inherit them, because Python opens all with O_CLOEXEC.
 """
 
 from __future__ import annotations
@@ -57,6 +58,9 @@ def _in_child() -> None:
     for sock in list(_sockets):
         with contextlib.suppress(OSError):
             sock.close()
+            if sock.fileno() >= 0:  # uvloop defers the close, and still owns the number
+                with socket.socket(socket.AF_UNIX) as unconnected:
+                    os.dup2(unconnected.fileno(), sock.fileno(), inheritable=False)
     for descriptor in _descriptors:
         with contextlib.suppress(OSError):
             os.close(descriptor)

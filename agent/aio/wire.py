@@ -10,6 +10,7 @@ from collections import deque
 from ..client import protocol
 from ..client.frames import REPLY_BYTES, FrameReader
 from ..errors import AgentClosed, ShoalError, Unreachable, UsageError, from_wire
+from ..forks import guard_socket
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -187,7 +188,7 @@ async def connect(path: str, until: float) -> Wire:
     """
     loop = asyncio.get_running_loop()
     while True:
-        sock = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM)
+        sock = guard_socket(socket.socket(socket.AF_UNIX, socket.SOCK_STREAM))
         try:
             sock.setblocking(False)
             sock.connect(path)

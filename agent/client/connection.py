@@ -48,6 +48,9 @@ class ClientConnection:
         return pages.answer
 
     def stream(self, call: str, args: Mapping[str, Any], timeout: float) -> Iterator[dict[str, Any]]:
+        from ..forks import guard_socket  # imported late, because most commands have no stream
+
+        guard_socket(self._socket)
         request = self._send(call, {**args, "credit": protocol.CREDIT}, timeout)
         used = 0
         events = protocol.Events()

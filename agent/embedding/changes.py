@@ -6,6 +6,7 @@ import threading
 from collections.abc import AsyncIterator, Callable
 from typing import Self
 
+from .. import forks
 from ..client.values import Change
 from ..cluster.subscriptions import QUEUE, Missed, NodeEvent, Subscription, Watchers
 
@@ -83,6 +84,11 @@ class PolledQueue(Subscription):
         self._changed = threading.Condition()
         self._must_run = must_run
         self._ended = False
+        forks.tell_child(self._in_child)
+
+    def _in_child(self) -> None:
+        self._changed = threading.Condition()  # the agent's thread may have held the old one at the fork
+        self._ended = True
 
     def offer(self, event: NodeEvent) -> None:
         with self._changed:

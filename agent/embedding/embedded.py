@@ -129,13 +129,13 @@ class EmbeddedAgent(PictureQueries, Queries, ClaimCalls):
         self._must_run()
         call = self._agent.api.call("publish_runtime")
         shown = runtime_of(self._agent.api.request(call, given, self._caller).arguments)
-        held = self._handle.runtimes.published(shown)
-        self._in_loop(held.__enter__)
+        held = self._in_loop(self._handle.runtimes.published, shown)
         try:
             yield
         finally:
-            if not self._agent.ending.is_set():  # an ending agent withdraws all of its sections
-                self._in_loop(held.__exit__, None, None, None)
+            # An ending agent withdraws all of its sections. In a forked child, the runtime belongs to the parent.
+            if not self._agent.ending.is_set() and not self._is_child:
+                self._in_loop(held.close)
 
     def changes(self, *, vitals: bool = False) -> Changes:
         """Returns the changes from now on, in a limited queue: `with agent.changes() as changes`.
@@ -211,6 +211,8 @@ class EmbeddedAgent(PictureQueries, Queries, ClaimCalls):
 
         After AgentClosed or UsageError, nothing was done.
         """
+        if self._is_child:
+            self._must_run()  # the child has no agent's thread, and would wait without end
         if threading.get_ident() == self._thread:
             return run(*args)
         try:

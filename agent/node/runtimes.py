@@ -7,7 +7,7 @@ stored: after a restart of the agent, runtimes publish themselves again.
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Callable, Generator
+from collections.abc import Callable
 
 import structlog
 
@@ -37,9 +37,8 @@ class Runtimes:
     def current(self) -> tuple[Runtime, ...]:
         return tuple(self._held.values())
 
-    @contextlib.contextmanager
-    def published(self, runtime: Runtime, uid: int | None = None) -> Generator[None]:
-        """Publishes the runtime for the duration of the block. `uid`: its user; None for administrators.
+    def published(self, runtime: Runtime, uid: int | None = None) -> contextlib.ExitStack:
+        """Publishes the runtime until the end of the returned block. `uid`: its user; None for administrators.
 
         Raises:
             Refused: this instance is published already, or there are too many for the section or for one user.
@@ -59,12 +58,16 @@ class Runtimes:
         self._held[number], self._owners[number] = runtime, uid
         self._publish(payload)
         log.info("runtime.published", runtime=runtime.name, instance=runtime.instance, handle=runtime.handle)
-        try:
-            yield
-        finally:
-            del self._held[number], self._owners[number]
-            log.info("runtime.withdrawn", runtime=runtime.name, instance=runtime.instance)
-            self._publish(RuntimesPayload(self.current).encode())
+        # A generator would also withdraw when it is garbage-collected, in any thread or in a forked child.
+        block = contextlib.ExitStack()
+        block.callback(self._withdraw, number)
+        return block
+
+    def _withdraw(self, number: int) -> None:
+        runtime = self._held.pop(number)
+        del self._owners[number]
+        log.info("runtime.withdrawn", runtime=runtime.name, instance=runtime.instance)
+        self._publish(RuntimesPayload(self.current).encode())
 
     def _check_share(self, runtime: Runtime, uid: int) -> None:
         own = [*(held for number, held in self._held.items() if self._owners[number] == uid), runtime]

@@ -218,3 +218,53 @@ def test_the_others_see_an_interrupted_host_leave(host, tmp_path):
     assert process.stdout.readline() == "left\n"
     assert process.wait(PATIENCE) == 0
     assert time.monotonic() - began < PATIENCE
+
+
+def test_a_forked_child_can_leave_the_blocks_of_an_agent_thread(host):
+    process = host(
+        """
+        from shoal.agent import AgentThread
+
+        with AgentThread(CONFIG) as agent, agent.published("r", "1", "h"), agent.hold("a"), agent.changes() as changes:
+            if not (child := os.fork()):
+                try:
+                    changes.poll(None)
+                except AgentClosed:
+                    sys.exit()
+            say(os.waitpid(child, 0)[1], len(agent.show().runtimes), len(agent.claims()))
+        """,
+        stderr=subprocess.PIPE,
+    )
+    out, log = process.communicate(timeout=PATIENCE)
+    assert out == "0 1 1\n"
+    assert "Traceback" not in log
+
+
+HOLDING = """
+import asyncio, importlib
+from shoal.agent import Client, aio
+
+def fork():
+    if not os.fork():
+        say("forked")
+    time.sleep(60)
+
+async def main(api):
+    async with aio.Client(api) as shoal, shoal.published("r", "aio", "h"), shoal.hold("aio"):
+        with Client(api) as blocking, blocking.published("r", "blocking", "h"), blocking.hold("blocking"):
+            fork()
+
+importlib.import_module({loop!r}).run(main({api!r}))
+"""
+
+
+@pytest.mark.parametrize("loop", ["asyncio", "uvloop"])
+def test_runtimes_and_claims_end_with_their_process_although_its_child_lives(host, agents, eventually, loop):
+    pytest.importorskip(loop)
+    agent = agents("one").start().ready()
+    process = host(HOLDING.format(loop=loop, api=str(agent.socket)))
+    assert process.stdout.readline() == "forked\n"
+    with agent.client() as client:
+        assert len(client.show().runtimes) == len(client.claims()) == 2
+        process.kill()
+        eventually(lambda: not client.show().runtimes and not client.claims(), "their end", within=10)
