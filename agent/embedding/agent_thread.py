@@ -25,7 +25,7 @@ from ..client.values import Change
 from ..config.config import Config
 from ..errors import AgentClosed, AgentStopped, DeadlinePassed, ShoalError, UsageError
 from .changes import PolledChanges, PolledQueue
-from .claims import TTL_SECONDS, ClaimCalls
+from .claims import ClaimCalls
 from .embed import open_as
 from .embedded import EmbeddedAgent
 
@@ -104,22 +104,21 @@ class ThreadedAgent(EmbeddedAgent):
 
     @contextlib.contextmanager
     def hold(  # pyright: ignore[reportIncompatibleMethodOverride]
-        self, claim_id: str, *, node: AnyNode | None = None, ttl_s: int | None = None, **wanted: Any
+        self, claim_id: str, *, node: AnyNode | None = None, **wanted: Any
     ) -> Generator[Answer]:
         """Claims for the duration of the block: renews the claim, and releases it at the end."""
-        ttl = TTL_SECONDS if ttl_s is None else ttl_s
-        claim = self.claim(claim_id, node=node, ttl_s=ttl, **wanted)
+        claim = self.claim(claim_id, node=node, **wanted)
         if claim["granted"] is not True:
             yield claim
             return
-        stop = self._in_loop(self._start, self._keep, claim_id, node, ttl)
+        stop = self._in_loop(self._start, self._keep, claim)
         try:
             yield claim
         finally:
             # an agent that is ending cannot release it; the claim expires
             with contextlib.suppress(ShoalError):
                 stop()
-                self.release(claim_id, node=node)
+                self.release(claim_id, node=claim)
 
     def end_queues(self) -> None:
         """Wakes all threads that poll, when the agent ends."""

@@ -9,8 +9,11 @@ from typing import TYPE_CHECKING, Any
 
 import trio
 
+from ..api.agent_handle import AgentHandle
+from ..api.calls.claims import renew_until_lost
 from ..api.registry import Answer
 from ..client import questions
+from ..daemon.exception_groups import raise_as_it_was
 from ..errors import ShoalError
 
 if TYPE_CHECKING:
@@ -18,7 +21,6 @@ if TYPE_CHECKING:
 
 # Limit in seconds to release a claim at the end of a cancelled block.
 _RELEASE_SECONDS = 2.0
-TTL_SECONDS = 60
 
 
 class ClaimCalls(ABC):
@@ -27,6 +29,8 @@ class ClaimCalls(ABC):
     Raises (each method):
         ShoalError: the error of the claimed node's agent, or no answer.
     """
+
+    _handle: AgentHandle
 
     @abstractmethod
     async def _awaited(self, call: str, args: dict[str, Any]) -> Answer:
@@ -53,29 +57,24 @@ class ClaimCalls(ABC):
         return await self._awaited("place_claim", questions.place_claim(task, claim_id, **more))
 
     @trio.lowlevel.enable_ki_protection
-    async def _keep(self, claim_id: str, node: AnyNode | None, ttl: int) -> None:
-        """Renews a claim until cancelled, three times in each `ttl`, so that single failures do no harm."""
-        while True:
-            await trio.sleep(ttl / 3)
-            with contextlib.suppress(ShoalError):
-                await self._awaited("renew", questions.given(claim_id=claim_id, node=node, ttl_s=ttl))
+    async def _keep(self, claim: Answer) -> None:
+        """Renews a claim until it is lost, which is reported as the change `claim-lost`."""
+        await renew_until_lost(self._handle, claim, lambda: ClaimCalls.renew(self, claim["claim_id"], node=claim))
 
     @contextlib.asynccontextmanager
-    async def hold(
-        self, claim_id: str, *, node: AnyNode | None = None, ttl_s: int | None = None, **wanted: Any
-    ) -> AsyncGenerator[Answer]:
+    async def hold(self, claim_id: str, *, node: AnyNode | None = None, **wanted: Any) -> AsyncGenerator[Answer]:
         """Claims for the duration of the block: renews the claim, and releases it at the end."""
-        ttl = TTL_SECONDS if ttl_s is None else ttl_s
-        claim = await self.claim(claim_id, node=node, ttl_s=ttl, **wanted)
+        claim = await self.claim(claim_id, node=node, **wanted)
         if claim["granted"] is not True:
             yield claim
             return
-
-        async with trio.open_nursery() as nursery:
-            nursery.start_soon(self._keep, claim_id, node, ttl)
-            try:
+        try:
+            async with trio.open_nursery() as nursery:
+                nursery.start_soon(self._keep, claim)
                 yield claim
-            finally:
                 nursery.cancel_scope.cancel()
-                with trio.move_on_after(_RELEASE_SECONDS, shield=True), contextlib.suppress(ShoalError):
-                    await self.release(claim_id, node=node)
+        except BaseExceptionGroup as group:
+            raise_as_it_was(group.exceptions[0] if len(group.exceptions) == 1 else group)
+        finally:
+            with trio.move_on_after(_RELEASE_SECONDS, shield=True), contextlib.suppress(ShoalError):
+                await self.release(claim_id, node=claim)

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import contextlib
 import re
+from collections.abc import Awaitable, Callable
 from typing import Any
 
 import attrs
@@ -26,7 +27,6 @@ from ...cluster.subscriptions import NodeEvent
 from ...errors import NoPermission, Refused, ShoalError, TryAgain
 from ...node.claims.ledger import (
     GROUP_TTL_SECONDS,
-    HOLD_SECONDS,
     LONGEST_TTL_SECONDS,
     MOST_CLAIMS,
     Asked,
@@ -110,30 +110,31 @@ async def claim_held(request: Request, outlet: StreamSender) -> None:
         return
     about = {"node": granted["node_id"], "claim_id": request.arguments["claim_id"]}
     try:
-        lost = await _kept(request, about)
-        if about["node"] != request.agent.node_id:  # of the claims on its own node each agent tells by itself
-            _tell_lost(request.agent, **about)
+        renewal = request.api.request(request.api.call("renew"), about, request.caller)
+        lost = await renew_until_lost(request.agent, granted, lambda: renew(renewal))
         await outlet.send({"lost": lost, "claim_id": about["claim_id"]})
     finally:
         with trio.move_on_after(_RELEASE_SECONDS, shield=True), contextlib.suppress(ShoalError):
             await release(request.api.request(request.api.call("release"), about, request.caller))
 
 
-def _tell_lost(agent: AgentHandle, node: str, claim_id: str) -> None:
-    at = agent.unix() + agent.wall_step
-    event = NodeEvent(kind="claim-lost", node_id=node, record=agent.view.get(node), at=at, detail=claim_id)
-    agent.watchers.publish(event)
+async def renew_until_lost(agent: AgentHandle, granted: Answer, renew_once: Callable[[], Awaitable[Answer]]) -> str:
+    """Renews a claim until that fails. Then tells the watchers of this agent, and returns the reason."""
+    reason, node = await _kept(granted, renew_once), granted["node_id"]
+    if node != agent.node_id:  # the ledger reports the claims on this node
+        at, record = agent.unix() + agent.wall_step, agent.view.get(node)
+        event = NodeEvent(kind="claim-lost", node_id=node, record=record, at=at, detail=granted["claim_id"])
+        agent.watchers.publish(event)
+    return reason
 
 
-async def _kept(request: Request, about: dict[str, Any]) -> str:
+async def _kept(granted: Answer, renew_once: Callable[[], Awaitable[Answer]]) -> str:
     """Renews a claim until that fails, and returns the reason. A single failed renewal is repeated in time."""
-    ttl = float(request.arguments["ttl_s"])
-    ends = trio.current_time() + (min(HOLD_SECONDS, ttl) if request.arguments["hold"] else ttl)
+    ends: float = trio.current_time() + granted["expires_s"]
     while True:
         await trio.sleep(min(max(0.0, ends - trio.current_time()) / 3, _RENEW_SECONDS))
         try:
-            await renew(request.api.request(request.api.call("renew"), about, request.caller))
-            ends = trio.current_time() + ttl
+            ends = trio.current_time() + (await renew_once())["expires_s"]
         except TryAgain as error:
             if trio.current_time() + _RELEASE_SECONDS >= ends:
                 return error.message
