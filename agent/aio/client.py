@@ -135,14 +135,14 @@ class Client(Queries):
         Raises:
             NoPermission: `ttl_s` is over 3600, and the user is not an administrator. Renew the claim, or use `hold`.
         """
-        return await self.call("claim", questions.given(claim_id=claim_id, node=node, **wanted))
+        return await self.call("claim", questions.claim(claim_id, node, wanted))
 
     @contextlib.asynccontextmanager
     async def hold(
         self, claim_id: str, *, node: AnyNode | None = None, **wanted: Any
     ) -> AsyncGenerator[dict[str, Any]]:
         """Claims for the duration of the block. The agent renews the claim, and releases it when this process ends."""
-        given = questions.given(claim_id=claim_id, node=node, **wanted)
+        given = questions.claim(claim_id, node, wanted)
         async with contextlib.aclosing(self._stream("claim_held", given)) as answers:
             yield await anext(answers)
 

@@ -191,12 +191,12 @@ class Client(Queries):
         Raises:
             NoPermission: `ttl_s` is over 3600, and the user is not an administrator. Renew the claim, or use `hold`.
         """
-        return self.call("claim", questions.given(claim_id=claim_id, node=node, **wanted))
+        return self.call("claim", questions.claim(claim_id, node, wanted))
 
     @contextlib.contextmanager
     def hold(self, claim_id: str, *, node: AnyNode | None = None, **wanted: Any) -> Generator[dict[str, Any]]:
         """Claims for the duration of the block. The agent renews the claim, and releases it when this process ends."""
-        given = questions.given(claim_id=claim_id, node=node, **wanted)
+        given = questions.claim(claim_id, node, wanted)
         with contextlib.closing(self._stream("claim_held", given)) as answers:
             yield next(answers)
 

@@ -183,6 +183,12 @@ def members(requirement: object, *, labels: Labels, states: Iterable[str] | None
     return "members", args, _nodes
 
 
+def claim(claim_id: str, node: AnyNode | None, wanted: Mapping[str, Any]) -> dict[str, Any]:
+    """Returns the arguments of a claim. A `Node` adds its generation, so the node refuses if it was restarted since."""
+    shown = {"generation": getattr(node, "generation", None) or None}
+    return given(claim_id=claim_id, node=node, **{**shown, **wanted})
+
+
 def place_claim(
     task: object, claim_id: str, key: str | None = None, options: Mapping[str, Any] | None = None, **more: Any
 ) -> dict[str, Any]:

@@ -38,7 +38,7 @@ class ClaimCalls(ABC):
 
     async def claim(self, claim_id: str, *, node: AnyNode | None = None, **wanted: Any) -> Answer:
         """Reserves `memory_mb` and `gpus` of a node for `ttl_s` seconds. If `granted` is false, `reason` says why."""
-        return await self._awaited("claim", questions.given(claim_id=claim_id, node=node, **wanted))
+        return await self._awaited("claim", questions.claim(claim_id, node, wanted))
 
     async def renew(self, claim_id: str, *, node: AnyNode | None = None, ttl_s: int | None = None) -> Answer:
         """Extends a claim. Raises Refused when it has ended."""

@@ -100,6 +100,9 @@ async def test_a_restarted_target_refuses_what_was_decided_about_its_last_run(pa
         (seen,) = (record for record in first.view if record.name == "two")
         denied = await ask(lambda one: one.claim("a", node="two", generation=seen.generation - 1))
         assert (denied["granted"], "restarted" in denied["reason"]) == (False, True)
+        earlier = first.show("two")._replace(generation=seen.generation - 1)
+        assert "restarted" in (await ask(lambda one: one.claim("a", node=earlier)))["reason"]
+        assert "restarted" in (await first.claim("a", node=earlier))["reason"]
         assert second.view.get(seen.node_id).state is NodeState.ALIVE
 
 
