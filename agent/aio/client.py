@@ -41,8 +41,8 @@ class Client(Queries):
     been executed. Cancelling a task cancels its call at the agent. `timeout`: default limit in seconds for every call.
     """
 
-    def __init__(self, socket_path: str | None = None, timeout: float = 10.0) -> None:
-        self.socket_path: str = socket_path or asking_path(os.environ, os.getuid())
+    def __init__(self, socket_path: str | os.PathLike[str] | None = None, timeout: float = 10.0) -> None:
+        self.socket_path: str = os.fspath(socket_path or asking_path(os.environ, os.getuid()))
         self.timeout = timeout
         self._home: tuple[int, asyncio.AbstractEventLoop] | None = None
         self._wire: Wire | None = None
@@ -191,7 +191,7 @@ class Client(Queries):
         await self.call("leave", {}, timeout)
 
     async def forget(self, node: AnyNode) -> dict[str, Any]:
-        return await self.call("forget", {"node": node})
+        return await self.call("forget", questions.given(node=node))
 
     async def labels_list(self) -> dict[str, bool | int | str]:
         return field(await self.call("labels_list"), "labels", dict)

@@ -54,8 +54,8 @@ class Client(Queries):
         ShoalError: the error of the agent; see `errors`.
     """
 
-    def __init__(self, socket_path: str | None = None, timeout: float = 10.0) -> None:
-        self.socket_path: str = socket_path or asking_path(os.environ, os.getuid())
+    def __init__(self, socket_path: str | os.PathLike[str] | None = None, timeout: float = 10.0) -> None:
+        self.socket_path: str = os.fspath(socket_path or asking_path(os.environ, os.getuid()))
         self.timeout = timeout
         self._has_met = False
         self._closed = False
@@ -250,7 +250,7 @@ class Client(Queries):
         self.call("leave", {}, timeout)
 
     def forget(self, node: AnyNode) -> dict[str, Any]:
-        return self.call("forget", {"node": node})
+        return self.call("forget", questions.given(node=node))
 
     def labels_list(self) -> dict[str, bool | int | str]:
         return field(self.call("labels_list"), "labels", dict)

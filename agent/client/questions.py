@@ -77,7 +77,8 @@ def given(**arguments: Any) -> dict[str, Any]:
 def with_choice(options: Mapping[str, Any] | None, **chosen: Any) -> Mapping[str, Any] | None:
     """Adds options that a method takes as separate arguments, such as `key` and `seed`."""
     chosen = given(**chosen)
-    return {**(options or {}), **chosen} if chosen else options
+    is_map = options is None or hasattr(options, "keys")  # the check of the call refuses anything else
+    return {**(options or {}), **chosen} if chosen and is_map else options
 
 
 def address_texts(addresses: Any) -> list[str]:

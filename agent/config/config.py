@@ -130,6 +130,8 @@ class Config:
         Raises:
             BadConfiguration: as for a file.
         """
+        if not hasattr(settings, "items"):
+            raise BadConfiguration(f"expected a map of settings, got {type(settings).__name__}")
         return build(_from_code(settings))
 
     @property

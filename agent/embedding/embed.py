@@ -20,7 +20,7 @@ from ..config.config import Config
 from ..daemon.agent import Agent
 from ..daemon.exception_groups import raise_as_it_was
 from ..daemon.logs import configure_unless_host_did
-from ..errors import AddressInUse, AgentStopped, SocketInUse, Unreachable
+from ..errors import AddressInUse, AgentStopped, BadConfiguration, SocketInUse, Unreachable
 from .embedded import EmbeddedAgent
 
 # Tries to find or start an agent. Another program may start one in between.
@@ -52,7 +52,7 @@ def open_agent(config: Config | None = None) -> contextlib.AbstractAsyncContextM
 @trio.lowlevel.enable_ki_protection
 async def open_as(kind: type[Kind], config: Config | None) -> AsyncGenerator[Kind]:
     """Does the same as `open_agent`, for a subclass of `EmbeddedAgent`."""
-    chosen = config or Config()
+    chosen = _checked(config)
     configure_unless_host_did(chosen.log.level, chosen.log.format)
     agent = Agent(chosen)
     scope, body = trio.CancelScope(), trio.CancelScope()
@@ -110,8 +110,9 @@ async def open_local_agent(config: Config | None = None) -> AsyncGenerator[Embed
     Raises:
         ShoalError: none answers, and none could be started; see `open_agent`.
     """
+    config = _checked(config)
     for last in range(_LOCAL_TRIES):
-        client = Client(config.api.socket if config is not None and config.names_socket else None, _ANSWER_SECONDS)
+        client = Client(config.api.socket if config.names_socket else None, _ANSWER_SECONDS)
         if await trio.to_thread.run_sync(_answers, client):
             with client:
                 yield client
@@ -125,6 +126,12 @@ async def open_local_agent(config: Config | None = None) -> AsyncGenerator[Embed
         except (SocketInUse, AddressInUse):
             if has_begun or last == _LOCAL_TRIES - 1:
                 raise
+
+
+def _checked(config: object) -> Config:
+    if config is not None and not isinstance(config, Config):
+        raise BadConfiguration(f"expected a Config, got {type(config).__name__}", hint="use Config.of(settings)")
+    return config or Config()
 
 
 def _answers(client: Client) -> bool:

@@ -15,8 +15,10 @@ from shoal.agent import AgentThread, Client, Config
 from shoal.agent.errors import (
     AgentClosed,
     AgentStopped,
+    BadConfiguration,
     BadRequirement,
     DeadlinePassed,
+    Refused,
     ShoalError,
     SocketInUse,
     UsageError,
@@ -313,3 +315,18 @@ def test_claims_are_made_and_held_through_the_thread(config):
         placed = agent.place_claim("run a job", "job-3", ttl_s=30)
         assert placed["ok"], placed["denied"]
         assert [claim["claim_id"] for claim in agent.claims()] == ["job-3"]
+
+
+def test_settings_of_a_wrong_type_are_a_bad_configuration():
+    with pytest.raises(BadConfiguration, match="expected a Config, got dict"):
+        AgentThread({"api": "none"}).start()
+    with pytest.raises(BadConfiguration, match="got str"):
+        Config.of("shoal.toml")
+
+
+def test_a_client_takes_a_path_and_a_node_and_refuses_options_that_are_no_map(config, tmp_path):
+    with AgentThread(config()), Client(tmp_path / "one.sock") as client:
+        with pytest.raises(Refused):
+            client.forget(client.show())
+        with pytest.raises(UsageError, match="expected a map"):
+            client.find(key="user-42", options=3)
