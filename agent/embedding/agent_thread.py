@@ -111,7 +111,7 @@ class ThreadedAgent(EmbeddedAgent):
         if claim["granted"] is not True:
             yield claim
             return
-        stop = self._in_loop(self._start, self._keep, claim)
+        stop = self._in_loop(self._start, self._keep, claim_id, claim, wanted)
         try:
             yield claim
         finally:

@@ -57,9 +57,10 @@ class ClaimCalls(ABC):
         return await self._awaited("place_claim", questions.place_claim(task, claim_id, **more))
 
     @trio.lowlevel.enable_ki_protection
-    async def _keep(self, claim: Answer) -> None:
+    async def _keep(self, claim_id: str, claim: Answer, wanted: dict[str, Any]) -> None:
         """Renews a claim until it is lost, which is reported as the change `claim-lost`."""
-        await renew_until_lost(self._handle, claim, lambda: ClaimCalls.renew(self, claim["claim_id"], node=claim))
+        asked = questions.claim(claim_id, claim, wanted)
+        await renew_until_lost(self._handle, asked, lambda: ClaimCalls.renew(self, claim_id, node=claim))
 
     @contextlib.asynccontextmanager
     async def hold(self, claim_id: str, *, node: AnyNode | None = None, **wanted: Any) -> AsyncGenerator[Answer]:
@@ -70,7 +71,7 @@ class ClaimCalls(ABC):
             return
         try:
             async with trio.open_nursery() as nursery:
-                nursery.start_soon(self._keep, claim)
+                nursery.start_soon(self._keep, claim_id, claim, wanted)
                 yield claim
                 nursery.cancel_scope.cancel()
         except BaseExceptionGroup as group:

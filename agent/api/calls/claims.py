@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import contextlib
 import re
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Mapping
 from typing import Any
 
 import attrs
@@ -27,6 +27,7 @@ from ...cluster.subscriptions import NodeEvent
 from ...errors import NoPermission, Refused, ShoalError, TryAgain
 from ...node.claims.ledger import (
     GROUP_TTL_SECONDS,
+    HOLD_SECONDS,
     LONGEST_TTL_SECONDS,
     MOST_CLAIMS,
     Asked,
@@ -111,30 +112,37 @@ async def claim_held(request: Request, outlet: StreamSender) -> None:
     about = {"node": granted["node_id"], "claim_id": request.arguments["claim_id"]}
     try:
         renewal = request.api.request(request.api.call("renew"), about, request.caller)
-        lost = await renew_until_lost(request.agent, granted, lambda: renew(renewal))
+        lost = await renew_until_lost(request.agent, {**request.arguments, **about}, lambda: renew(renewal))
         await outlet.send({"lost": lost, "claim_id": about["claim_id"]})
     finally:
         with trio.move_on_after(_RELEASE_SECONDS, shield=True), contextlib.suppress(ShoalError):
             await release(request.api.request(request.api.call("release"), about, request.caller))
 
 
-async def renew_until_lost(agent: AgentHandle, granted: Answer, renew_once: Callable[[], Awaitable[Answer]]) -> str:
-    """Renews a claim until that fails. Then tells the watchers of this agent, and returns the reason."""
-    reason, node = await _kept(granted, renew_once), granted["node_id"]
+async def renew_until_lost(
+    agent: AgentHandle, asked: Mapping[str, Any], renew_once: Callable[[], Awaitable[Answer]]
+) -> str:
+    """Renews a claim until that fails. Then tells the watchers of this agent, and returns the reason.
+
+    `asked`: the arguments of the granted claim, with the id of its node.
+    """
+    reason, node = await _kept(asked, renew_once), asked["node"]
     if node != agent.node_id:  # the ledger reports the claims on this node
         at, record = agent.unix() + agent.wall_step, agent.view.get(node)
-        event = NodeEvent(kind="claim-lost", node_id=node, record=record, at=at, detail=granted["claim_id"])
+        event = NodeEvent(kind="claim-lost", node_id=node, record=record, at=at, detail=asked["claim_id"])
         agent.watchers.publish(event)
     return reason
 
 
-async def _kept(granted: Answer, renew_once: Callable[[], Awaitable[Answer]]) -> str:
+async def _kept(asked: Mapping[str, Any], renew_once: Callable[[], Awaitable[Answer]]) -> str:
     """Renews a claim until that fails, and returns the reason. A single failed renewal is repeated in time."""
-    ends: float = trio.current_time() + granted["expires_s"]
+    ttl = float(asked.get("ttl_s", _TTL_S))
+    ends = trio.current_time() + (min(HOLD_SECONDS, ttl) if asked.get("hold") else ttl)
     while True:
         await trio.sleep(min(max(0.0, ends - trio.current_time()) / 3, _RENEW_SECONDS))
         try:
-            ends = trio.current_time() + (await renew_once())["expires_s"]
+            await renew_once()
+            ends = trio.current_time() + ttl
         except TryAgain as error:
             if trio.current_time() + _RELEASE_SECONDS >= ends:
                 return error.message
