@@ -50,3 +50,10 @@ def test_the_client_in_javascript_finds_watches_and_cancels(agents, clean_enviro
         client.drain()
         assert run.stdout.read().endswith("schedule gpu-box\n")
     assert run.returncode == 0
+
+
+def test_the_lines_for_real_runtimes_are_those_that_their_tests_run():
+    rows = re.findall(r"(tests/system/runtimes/\w+\.py)\) \| `(.+)` \|", README)
+    assert len(rows) == 5
+    for path, line in rows:
+        assert line in (TREE / path).read_text(encoding="utf-8")

@@ -42,11 +42,11 @@ async def main(api):
                 (nearest, *_) = found.explanation.near_misses
                 print(f"nothing, but {nearest.node.name}: {nearest.text}", flush=True)
                 continue
-            place = {"workers": [found[0].runtimes[0].handle], "resources": {"GPU": 1}}
-            counter = await dask.submit(Counter, actor=True, **place)
+            handle = found[0].runtimes[0].handle
+            counter = await dask.submit(Counter, actor=True, workers=[handle], resources={"GPU": 1})
             await counter.add(1)
             count, process = await counter.add(1)
-            assert await dask.submit(os.getpid, pure=False, **place) == process
+            assert await dask.submit(os.getpid, pure=False, workers=[handle], resources={"GPU": 1}) == process
             print(found[0].name, count, process, flush=True)
 
 asyncio.run(main(sys.argv[1]))

@@ -58,6 +58,10 @@ async def main():
                         nursery.start_soon(supervise, agent, actor, running[actor])
                     elif not (home and home[0].here) and actor in running:
                         running.pop(actor).cancel()
+                if agent.show().schedulable == "draining" and len(agent.show().runtimes) == 1:  # no actor is left
+                    with agent.published("troupe-host", "report", name, roles=["drained"]):
+                        while agent.show().schedulable == "draining":
+                            await changes.next_change()
                 await changes.next_change()
 
 
@@ -122,6 +126,7 @@ def test_actors_have_one_home_each_and_move_only_when_it_goes(hosts, eventually)
     hosts["three"][0].kill()
     second = spread_over("one", "two")
     hosts["two"][1].call("drain")
+    assert one.wait(1, 20, requirement="runtime(troupe-host, role=drained)") == 1
     third = spread_over("one")
     for before, after, gone in ((first, second, "three"), (second, third, "two")):
         moved = {actor for actor in ACTORS if before[actor][0] != after[actor][0]}

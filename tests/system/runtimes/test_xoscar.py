@@ -38,9 +38,8 @@ from worker import Worker
 async def main(api):
     async with aio.Client(api) as shoal:
         (node, *_) = await shoal.find("gpu_nvidia, runtime(xoscar, actor=Worker)")
-        worker = await xoscar.create_actor(
-            Worker, address=node.runtimes[0].handle, allocate_strategy=xoscar.allocate_strategy.RandomSubPool()
-        )
+        anywhere = xoscar.allocate_strategy.RandomSubPool()
+        worker = await xoscar.create_actor(Worker, address=node.runtimes[0].handle, allocate_strategy=anywhere)
         print(node.name, await worker.where(), flush=True)
         await xoscar.destroy_actor(worker)
 
