@@ -3,6 +3,7 @@
 import contextlib
 import os
 import signal
+import time
 
 import pytest
 
@@ -81,8 +82,10 @@ def test_an_actor_is_created_on_the_node_that_suits_and_never_on_a_dead_one(
         assert placed("gpu_vram_mb>=20GiB") == ["two", str(systems["two"])]
         os.killpg(os.getpgid(systems["two"]), signal.SIGKILL)
         nodes[1].kill()
+        killed = time.monotonic()
         eventually(lambda: one.states()["two"] == "dead", "the failure of two")
         assert placed("gpu_vram_mb>=8GiB") == ["three", str(systems["three"])]
+        assert time.monotonic() - killed < 15, "Thespian alone waits 50 s for the dead system"
     finally:
         for process in systems.values():
             with contextlib.suppress(ProcessLookupError):
