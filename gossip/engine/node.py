@@ -189,7 +189,7 @@ class Node:
 
     def leave(self, now: float) -> list[Effect]:
         """Leaves the cluster. The effect `Left` follows; pass inputs to the node until then."""
-        self._parts.leave.begin(now)
+        self._parts.leave.begin(now, is_joining=self._parts.joiner.is_asking)
         return self._core.taken()
 
     def move(self, address: Address, now: float) -> list[Effect]:

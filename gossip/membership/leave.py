@@ -24,8 +24,12 @@ class Leave:
         self._core = core
         self._broadcast = broadcast
 
-    def begin(self, now: float) -> None:
-        """Tells others that this node leaves; the effect `Left` follows. Further calls do nothing."""
+    def begin(self, now: float, *, is_joining: bool) -> None:
+        """Tells others that this node leaves; the effect `Left` follows. Further calls do nothing.
+
+        `is_joining`: a seed may know this node already, although its reply has not arrived. It would suspect a node
+        that ends at once, so the node waits for one repetition.
+        """
         core = self._core
         if core.leaving:
             return
@@ -36,7 +40,7 @@ class Leave:
         core.table.touch(core.me, now)
         self._broadcast.row(core.me.node_id, now, first=True)
         self._broadcast.burst(_BURSTS * core.settings.fanout, now)
-        if core.table.live:
+        if core.table.live or is_joining:
             core.wake(Purpose.LEAVE, _SECONDS / _TIMES, number=_TIMES - 1)
         else:
             core.wake(Purpose.LEAVE, 0.0)
@@ -44,7 +48,7 @@ class Leave:
     def again(self, left: int) -> None:
         """Repeats the message; `left`: repetitions that remain."""
         core = self._core
-        if not left:
+        if not left or not (core.table.live or core.table.gone):
             core.emit(Left())
             return
         core.wake(Purpose.LEAVE, _SECONDS / _TIMES, number=left - 1)

@@ -76,6 +76,11 @@ class Joiner:
         self._remembered_at: float | None = None
         self._paging: list[Session] = []
 
+    @property
+    def is_asking(self) -> bool:
+        """True while the reply of a seed is awaited or merged."""
+        return bool(self._asked or self._absorbing)
+
     def remember(self, addresses: Iterable[Address]) -> None:
         """Stores the addresses that answered in an earlier run."""
         self.remembered = list(addresses)

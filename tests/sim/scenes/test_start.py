@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import pytest
-from shoal.gossip import SectionKind, Settings
+from shoal.gossip import SectionKind, Settings, State
 from shoal.gossip.simulator.cluster import Cluster, Network
 
 
@@ -72,3 +72,15 @@ def test_a_cluster_that_went_down_comes_up_without_seeds():
 def test_1000_at_once_under_loss():
     cluster = started(1000, 1, loss=0.05)
     assert cluster.run_until(cluster.complete, 30.0), sorted(m.node.alive for m in cluster.machines)[:10]
+
+
+@pytest.mark.parametrize("after_ms", [0.1, 0.3, 0.6, 1, 1.5, 2, 3, 5, 10, 50])
+def test_a_node_that_leaves_in_the_middle_of_its_join_is_not_taken_for_dead(after_ms):
+    cluster = Cluster(4, Settings.lan(), seed=1)
+    cluster.start(range(3))
+    cluster.run(5.0)
+    cluster.start([3])
+    cluster.run(after_ms / 1000)
+    cluster.leave(3)
+    cluster.run(30.0)
+    assert {cluster.shown(other, 3) for other in range(3)} <= {None, State.LEFT}
