@@ -18,7 +18,7 @@ import os
 
 from ..client import questions
 from ..client.protocol import GRACE_S, PAUSE_SECONDS, REPEATABLE, RESTART_SECONDS, Gone, NotThere, field
-from ..client.socket_path import asking_path
+from ..client.socket_path import client_path
 from ..errors import Cancelled, Unreachable
 from .queries import Queries
 from .wire import Wire, closed, connect, within
@@ -42,8 +42,8 @@ class Client(Queries):
     """
 
     def __init__(self, socket_path: str | os.PathLike[str] | None = None, timeout: float = 10.0) -> None:
-        self.socket_path: str = os.fspath(socket_path or asking_path(os.environ, os.getuid()))
-        self.timeout = timeout
+        self.socket_path: str = client_path(socket_path)
+        self.timeout: float = questions.seconds(timeout)
         self._home: tuple[int, asyncio.AbstractEventLoop] | None = None
         self._wire: Wire | None = None
         self._connecting = asyncio.Lock()
@@ -69,7 +69,7 @@ class Client(Queries):
     ) -> dict[str, Any]:
         """Returns the answer to one call as a plain map. Answers in parts are joined."""
         loop = asyncio.get_running_loop()
-        seconds = self.timeout if timeout is None else timeout
+        seconds = self.timeout if timeout is None else questions.seconds(timeout)
         ends = loop.time() + seconds
         async with within(seconds + GRACE_S, self.socket_path):
             while True:
@@ -224,10 +224,12 @@ class Client(Queries):
         """Removes the key with this id on all nodes."""
         await self.call("keys_remove", {"id": key, "force": force})
 
-    async def watch(self, *, labels: Labels = True, vitals: bool = False, resume: str = "") -> AsyncIterator[Change]:
+    async def watch(
+        self, *, labels: Labels = True, vitals: bool = False, bookmarks: bool = False, resume: str = ""
+    ) -> AsyncIterator[Change]:
         """Yields changes without end (see `watch` of the blocking client)."""
         token = resume
-        args = {"labels": questions.labels_argument(labels), "vitals": vitals}
+        args = questions.watch(labels, vitals=vitals, bookmarks=bookmarks)
         async with contextlib.aclosing(self._followed("watch", args, resume)) as events:
             async for event in events:
                 change = questions.disconnected(token) if event is None else questions.read(questions.change, event)

@@ -13,7 +13,7 @@ if TYPE_CHECKING:
     from typing import Any
 
     from ..client.questions import AnyNode, Labels, Question
-    from ..client.values import Decision, Explanation, Found, Label, Node
+    from ..client.values import Decision, Explanation, Found, Label, Members, Node
 
 
 class Queries(ABC):
@@ -61,10 +61,12 @@ class Queries(ABC):
         seed: int | None = None,
         explain: str = "never",
         labels: Labels = True,
+        claim: bool | Mapping[str, Any] = False,
     ) -> Decision:
         """Chooses the node, or nodes, for a task. If none fits, `ok` is False."""
         options = questions.with_choice(options, key=key, seed=seed)
-        return await self._ask(questions.place(task, options=options, policy=policy, explain=explain, labels=labels))
+        asked = questions.place(task, options=options, policy=policy, explain=explain, labels=labels, claim=claim)
+        return await self._ask(asked)
 
     async def explain(
         self,
@@ -80,7 +82,7 @@ class Queries(ABC):
 
     async def members(
         self, requirement: object = "", *, labels: Labels = True, states: Iterable[str] | None = None
-    ) -> tuple[Node, ...]:
+    ) -> Members:
         """Returns all known nodes by name, also dead and cordoned ones. `states`: alive, suspect, dead or left."""
         return await self._ask(questions.members(requirement, labels=labels, states=states))
 

@@ -12,6 +12,7 @@ from ...capabilities.record.record import NodeCapabilities
 from ...capabilities.values.checks import Check, either, flag, list_of, text
 from ...capabilities.values.devices import DeviceGroup
 from ...capabilities.values.values import CapValue
+from ...placement.index.ages import ages_of
 from ...placement.index.view import View
 from ...placement.nodes.node_record import Engines, NodeRecord, NodeVitals
 from ...placement.nodes.runtimes import Runtime
@@ -171,6 +172,28 @@ def _engines(engines: Engines, now: float) -> dict[str, Any]:
         for model in engines.models
     ]
     return {**_fields(engines, _ENGINES), "models": models}
+
+
+def view_map(view: View, now: float, token: str) -> dict[str, Any]:
+    """Describes the view behind an answer: number of nodes, age, and whether this node is isolated.
+
+    `token`: the position in the changes, read before the view, so that a watch from there misses nothing.
+    """
+    ages = ages_of(view, now)
+    return {
+        "known": len(view),
+        "isolated": view.isolated,
+        "token": token,
+        "youngest_s": seconds(ages.youngest),
+        "oldest_s": seconds(ages.oldest),
+        "stale": ages.stale,
+        "unknown": ages.unknown,
+    }
+
+
+def seconds(age: float | None) -> float | None:
+    """Rounds an age to milliseconds."""
+    return None if age is None else round(age * 1000) / 1000
 
 
 class _Maps:

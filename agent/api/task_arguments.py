@@ -31,6 +31,11 @@ why: Check = one_of(NEVER, FAILURE, ALWAYS)
 most_rows: Check = integer(1, _ROWS)
 
 
+def is_explained(when: str, *, ok: bool) -> bool:
+    """Returns True if a placement with this outcome gets an explanation."""
+    return when == ALWAYS or (when == FAILURE and not ok)
+
+
 @functools.lru_cache(_PARSED)
 def parse(requirement: str, selector: str = "") -> PlacementRequirement:
     """Parses a requirement, and a Kubernetes label selector that must hold too.

@@ -146,7 +146,7 @@ _SCHEDULED = Fields(
 )
 _LABELS = Fields({"labels": MapOf(SCALAR)}, {"sources": MapOf(SOURCE)})
 _EVENT = Either(
-    Fields({"event": one_of("resumed"), "token": TEXT}),
+    Fields({"event": one_of("resumed", "bookmark"), "token": TEXT}),
     Fields({"event": TEXT, "nodes": ListOf(ROW)}),
     Fields(
         {
@@ -178,8 +178,8 @@ _ANSWERS: dict[str, Shape | Callable[[Mapping[str, Any]], Shape]] = {
         {"name": TEXT, "node_id": TEXT, "members": MapOf(INT)},
         {"isolated": FLAG, "joined": FLAG, "seeds": TEXTS, "warnings": TEXTS, "missed": ListOf(PEER)},
     ),
-    "members": Fields({"nodes": ListOf(ROW), "isolated": FLAG, "warnings": TEXTS}),
-    "show": Fields({"node": WHOLE_ROW}),
+    "members": Fields({"nodes": ListOf(ROW), "isolated": FLAG, "warnings": TEXTS}, {"view": VIEW}),
+    "show": Fields({"node": WHOLE_ROW}, {"view": VIEW}),
     "find": _find,
     "place": _place,
     "explain": Fields({"explanation": EXPLANATION, "view": VIEW}),
@@ -204,16 +204,11 @@ _ANSWERS: dict[str, Shape | Callable[[Mapping[str, Any]], Shape]] = {
     "renew": _CLAIM,
     "release": Fields({"claim_id": TEXT, "node_id": TEXT, "name": TEXT, "released": FLAG}),
     "claims": Fields({"node_id": TEXT, "name": TEXT, "reserved_mb": INT, "claims": ListOf(_CLAIM)}),
-    "place_claim": Fields(
+    "place_claim": _PLACED.also(
         {
-            "ok": FLAG,
             "node": Either(NOTHING, NAMED),
             "claim": Either(NOTHING, _CLAIMED),
             "denied": ListOf(NAMED.also({"reason": TEXT})),
-            "eligible": INT,
-            "seed": INT,
-            "task": TASK,
-            "view": VIEW,
         }
     ),
     "labels_list": _LABELS,

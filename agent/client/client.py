@@ -20,7 +20,7 @@ from . import questions
 from .connection import ClientConnection
 from .protocol import PAUSE_SECONDS, PROTOCOL, REPEATABLE, RESTART_SECONDS, Gone, NotThere, field
 from .queries import Queries
-from .socket_path import asking_path
+from .socket_path import client_path
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -55,8 +55,8 @@ class Client(Queries):
     """
 
     def __init__(self, socket_path: str | os.PathLike[str] | None = None, timeout: float = 10.0) -> None:
-        self.socket_path: str = os.fspath(socket_path or asking_path(os.environ, os.getuid()))
-        self.timeout = timeout
+        self.socket_path: str = client_path(socket_path)
+        self.timeout: float = questions.seconds(timeout)
         self._has_met = False
         self._closed = False
         self._start()
@@ -86,7 +86,7 @@ class Client(Queries):
 
     def call(self, call: str, args: Mapping[str, Any] | None = None, timeout: float | None = None) -> dict[str, Any]:
         """Returns the answer to one call as a plain map. Answers in parts are joined."""
-        ends = time.monotonic() + (self.timeout if timeout is None else timeout)
+        ends = time.monotonic() + (self.timeout if timeout is None else questions.seconds(timeout))
         patience = RESTART_SECONDS if self._has_met and call in REPEATABLE else 0.0
         while True:
             connection, kept = self._take(ends, patience)
@@ -286,18 +286,20 @@ class Client(Queries):
         """Removes the key with this id on all nodes."""
         self.call("keys_remove", {"id": key, "force": force})
 
-    def watch(self, *, labels: Labels = True, vitals: bool = False, resume: str = "") -> Iterator[Change]:
+    def watch(
+        self, *, labels: Labels = True, vitals: bool = False, bookmarks: bool = False, resume: str = ""
+    ) -> Iterator[Change]:
         """Yields changes without end, on a separate connection.
 
         First comes a `snapshot` with all nodes, then each change. A `resync` has all nodes again, because this reader
         was too slow. When the agent goes away, `disconnected` comes once; when it is back, `resumed` or `resync`.
-        `resume`: the `token` of a change, to continue after it.
+        `resume`: the `token` of a change, to continue after it. `bookmarks`: a `bookmark` after 5 s without a change.
 
         Raises:
             NotThere: no agent answers at the beginning.
         """
         token = resume
-        for event in self._followed("watch", {"labels": questions.labels_argument(labels), "vitals": vitals}, resume):
+        for event in self._followed("watch", questions.watch(labels, vitals=vitals, bookmarks=bookmarks), resume):
             change = questions.disconnected(token) if event is None else questions.read(questions.change, event)
             token = change.token or token
             yield change
@@ -326,10 +328,7 @@ class Client(Queries):
 
     def events(self, *, labels: Labels = True, vitals: bool = False, resume: str = "") -> Iterator[dict[str, Any]]:
         """Yields the changes of `watch` as plain maps."""
-        args: dict[str, Any] = {"labels": questions.labels_argument(labels), "vitals": vitals}
-        if resume:
-            args["resume"] = resume
-        yield from self._stream("watch", args)
+        yield from self._stream("watch", questions.watch(labels, vitals=vitals, resume=resume))
 
     def _stream(self, call: str, args: Mapping[str, Any]) -> Generator[dict[str, Any]]:
         """Yields the answers of a call on a separate connection, until the generator is closed."""

@@ -12,7 +12,7 @@ if TYPE_CHECKING:
     from typing import Any
 
     from .questions import AnyNode, Labels, Question
-    from .values import Decision, Explanation, Found, Label, Node
+    from .values import Decision, Explanation, Found, Label, Members, Node
 
 
 class Queries(ABC):
@@ -73,6 +73,7 @@ class Queries(ABC):
         seed: int | None = None,
         explain: str = "never",
         labels: Labels = True,
+        claim: bool | Mapping[str, Any] = False,
     ) -> Decision:
         """Chooses the node, or nodes, for a task. If none fits, `ok` is False.
 
@@ -80,9 +81,13 @@ class Queries(ABC):
         memory_request_mb, context_tokens, prefers_turboquant, preferred_backends and requirement. `options`: those of
         `find`, and seed and pick. `key`: as in `find`. `seed`: decides between equal nodes. `explain`: add an
         `explanation` on "failure" or "always".
+
+        `claim`: also claim the task's memory; nodes are asked in pick order until one grants it. A map adds `gpus`,
+        `ttl_s` (60 by default), `hold`, `note` or `claim_id` (random by default). See `Decision.claim`.
         """
         options = questions.with_choice(options, key=key, seed=seed)
-        return self._ask(questions.place(task, options=options, policy=policy, explain=explain, labels=labels))
+        asked = questions.place(task, options=options, policy=policy, explain=explain, labels=labels, claim=claim)
+        return self._ask(asked)
 
     def explain(
         self,
@@ -95,13 +100,13 @@ class Queries(ABC):
     ) -> Explanation:
         """Explains the answer of a find, or with `task` of a placement. `node`: also explain this node.
 
-        `limit`: of the lists; the counts are of all nodes. In a large cluster this takes seconds.
+        `limit`: of the lists; the counts are of all nodes.
         """
         return self._ask(questions.explain(requirement, task=task, node=node, options=options, limit=limit))
 
     def members(
         self, requirement: object = "", *, labels: Labels = True, states: Iterable[str] | None = None
-    ) -> tuple[Node, ...]:
+    ) -> Members:
         """Returns all known nodes by name, also dead and cordoned ones. `states`: alive, suspect, dead or left."""
         return self._ask(questions.members(requirement, labels=labels, states=states))
 

@@ -6,6 +6,8 @@ anything is sent.
 
 from __future__ import annotations
 
+import os
+
 from ..errors import BadArgument, BadFrame
 
 TYPE_CHECKING = False
@@ -13,13 +15,15 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Mapping
     from typing import Any
 
-    from .values import Change, Decision, Explanation, Found, Node
+    from .values import Change, Decision, Explanation, Found, Members, Node
 
     Labels = bool | Iterable[str]
     AnyAddress = str | tuple[str, int]
     AnyNode = str | Node | Mapping[str, Any]
     Question = tuple[str, dict[str, Any], Callable[[Mapping[str, Any]], Any]]
 
+# Limit of a timeout: a day, as for the deadline of a request.
+_LONGEST_SECONDS = 86400
 # Types whose text is not a requirement. `None` would be read as a label with this name.
 _NO_TEXT = frozenset({"NoneType", "bool", "int", "float", "bytes", "bytearray", "list", "tuple", "dict", "set"})
 
@@ -78,6 +82,8 @@ def with_choice(options: Mapping[str, Any] | None, **chosen: Any) -> Mapping[str
     """Adds options that a method takes as separate arguments, such as `key` and `seed`."""
     chosen = given(**chosen)
     is_map = options is None or hasattr(options, "keys")  # the check of the call refuses anything else
+    if chosen and options is not None and not hasattr(options, "keys"):
+        raise BadArgument(f"argument options: expected a map, got {type(options).__name__}", path="options")
     return {**(options or {}), **chosen} if chosen and is_map else options
 
 
@@ -124,6 +130,18 @@ def labels_argument(labels: Labels) -> bool | list[str]:
     return list(labels)
 
 
+def seconds(timeout: object) -> float:
+    """Returns a timeout, at most the longest that an agent accepts. Raises BadArgument if it is not a number."""
+    if not isinstance(timeout, (int, float)) or timeout != timeout:  # noqa: PLR0124 - NaN
+        raise BadArgument(f"argument timeout: expected a number of seconds, got {timeout!r}", path="timeout")
+    return max(0, min(timeout, _LONGEST_SECONDS))
+
+
+def watch(labels: Labels, **switches: object) -> dict[str, Any]:
+    """Returns the arguments of the stream `watch`, without the switches that are off."""
+    return {"labels": labels_argument(labels), **{name: value for name, value in switches.items() if value}}
+
+
 def label_keys(keys: str | Iterable[str]) -> dict[str, Any]:
     """Returns the arguments of the call `labels_unset`, for one key or several."""
     return given(keys=[keys] if isinstance(keys, str) else keys)
@@ -154,16 +172,22 @@ def find(  # noqa: PLR0913 - the arguments of the call, each with a default
     return "find", args, _found
 
 
-def place(
+def place(  # noqa: PLR0913 - the arguments of the call
     task: str | Mapping[str, Any],
     *,
     options: Mapping[str, Any] | None,
     policy: Mapping[str, Any] | None,
     explain: str,
     labels: Labels,
+    claim: Any,
 ) -> Question:
     args = given(task=task, options=options, policy=policy, explain=explain, labels=labels_argument(labels))
-    return "place", args, _decision
+    if claim is False:
+        return "place", args, _decision
+    if claim is not True and not hasattr(claim, "keys"):
+        raise BadArgument("argument claim: expected true, false or a map such as {'gpus': 1}", path="claim")
+    wanted = {} if claim is True else given(**plain(claim))
+    return "place_claim", {"claim_id": os.urandom(8).hex(), **wanted, **args}, _decision
 
 
 def explain(
@@ -181,7 +205,7 @@ def explain(
 def members(requirement: object, *, labels: Labels, states: Iterable[str] | None) -> Question:
     args = given(requirement=requirement_text(requirement), states=states)
     args["labels"] = labels_argument(labels)
-    return "members", args, _nodes
+    return "members", args, _members
 
 
 def claim(claim_id: str, node: AnyNode | None, wanted: Mapping[str, Any]) -> dict[str, Any]:
@@ -233,10 +257,10 @@ def _explanation(answer: Mapping[str, Any]) -> Explanation:
     return Explanation.of(answer["explanation"], Picture.of(answer.get("view") or {}))
 
 
-def _nodes(answer: Mapping[str, Any]) -> tuple[Node, ...]:
-    from .values import nodes_of
+def _members(answer: Mapping[str, Any]) -> Members:
+    from .values import Members
 
-    return nodes_of(answer["nodes"])
+    return Members.of(answer)
 
 
 def _node(answer: Mapping[str, Any]) -> Node:

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import os
 
+from ..errors import BadArgument
+
 TYPE_CHECKING = False
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping
@@ -81,3 +83,11 @@ def _configured(path: str) -> str | None:
     except (OSError, ValueError, AttributeError, RecursionError):
         return None
     return value if isinstance(value, str) and value else None
+
+
+def client_path(given: str | os.PathLike[str] | None) -> str:
+    """Returns the socket of a client: the given one, or the usual one. Raises BadArgument if it is not a path."""
+    try:
+        return os.fspath(given or asking_path(os.environ, os.getuid()))
+    except TypeError as error:
+        raise BadArgument(f"argument socket_path: expected a path, got {given!r}", path="socket_path") from error

@@ -15,7 +15,7 @@ import os
 import threading
 import weakref
 from collections.abc import Awaitable, Callable, Generator, Iterable
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import TYPE_CHECKING, Any
 
 import structlog
 import trio
@@ -23,24 +23,20 @@ import trio
 from ..api.registry import Answer
 from ..client.values import Change
 from ..config.config import Config
-from ..errors import AgentClosed, AgentStopped, DeadlinePassed, ShoalError, UsageError
+from ..errors import AgentClosed, AgentStopped, ShoalError, UsageError
 from .changes import PolledChanges, PolledQueue
 from .claims import ClaimCalls
 from .embed import open_as
-from .embedded import EmbeddedAgent
+from .embedded import CALL_SECONDS, EmbeddedAgent
 
 if TYPE_CHECKING:
     from ..client.questions import AnyAddress, AnyNode
 
 log: structlog.typing.FilteringBoundLogger = structlog.get_logger("shoal.agent")
 
-Result = TypeVar("Result")
-
 # Limit in seconds for a stop, which normally takes 2 to 5 s.
 _STOP_SECONDS = 10.0
 _LOOK_SECONDS = 1.0
-# Longer than the agent itself waits for another node.
-_CALL_SECONDS = 60.0
 
 
 class ThreadedAgent(EmbeddedAgent):
@@ -88,19 +84,19 @@ class ThreadedAgent(EmbeddedAgent):
         return self._waited(timeout, lambda: awaited(members, float("inf"), requirement=requirement))
 
     def claim(self, claim_id: str, *, node: AnyNode | None = None, **wanted: Any) -> Answer:  # pyright: ignore[reportIncompatibleMethodOverride]
-        return self._waited(_CALL_SECONDS, lambda: ClaimCalls.claim(self, claim_id, node=node, **wanted))
+        return self._waited(CALL_SECONDS, lambda: ClaimCalls.claim(self, claim_id, node=node, **wanted))
 
     def renew(self, claim_id: str, *, node: AnyNode | None = None, ttl_s: int | None = None) -> Answer:  # pyright: ignore[reportIncompatibleMethodOverride]
-        return self._waited(_CALL_SECONDS, lambda: ClaimCalls.renew(self, claim_id, node=node, ttl_s=ttl_s))
+        return self._waited(CALL_SECONDS, lambda: ClaimCalls.renew(self, claim_id, node=node, ttl_s=ttl_s))
 
     def release(self, claim_id: str, *, node: AnyNode | None = None) -> bool:  # pyright: ignore[reportIncompatibleMethodOverride]
-        return self._waited(_CALL_SECONDS, lambda: ClaimCalls.release(self, claim_id, node=node))
+        return self._waited(CALL_SECONDS, lambda: ClaimCalls.release(self, claim_id, node=node))
 
     def claims(self, node: AnyNode | None = None) -> list[Answer]:  # pyright: ignore[reportIncompatibleMethodOverride]
-        return self._waited(_CALL_SECONDS, lambda: ClaimCalls.claims(self, node))
+        return self._waited(CALL_SECONDS, lambda: ClaimCalls.claims(self, node))
 
     def place_claim(self, task: Any, claim_id: str, **more: Any) -> Answer:  # pyright: ignore[reportIncompatibleMethodOverride]
-        return self._waited(_CALL_SECONDS, lambda: ClaimCalls.place_claim(self, task, claim_id, **more))
+        return self._waited(CALL_SECONDS, lambda: ClaimCalls.place_claim(self, task, claim_id, **more))
 
     @contextlib.contextmanager
     def hold(  # pyright: ignore[reportIncompatibleMethodOverride]
@@ -162,28 +158,6 @@ class ThreadedAgent(EmbeddedAgent):
 
         trio.lowlevel.spawn_system_task(run)
         return lambda: self._in_loop(scope.cancel)
-
-    def _waited(self, timeout: float, wait: Callable[..., Awaitable[Result]], *args: Any) -> Result:
-        """Runs `wait` in the agent's loop, and blocks the caller's thread until it ends.
-
-        Raises:
-            DeadlinePassed: it took longer than `timeout`.
-            AgentClosed: the agent ended meanwhile.
-        """
-        self._must_run()
-        if threading.get_ident() == self._thread:
-            raise UsageError("this method waits for the agent, and must not be called in the agent's thread")
-
-        async def bounded() -> Result:
-            with trio.fail_after(timeout):
-                return await wait(*args)
-
-        try:
-            return trio.from_thread.run(bounded, trio_token=self._loop)
-        except trio.TooSlowError:
-            raise DeadlinePassed(f"not within {timeout:g} s") from None
-        except (trio.Cancelled, trio.RunFinishedError):
-            raise AgentClosed("this agent has ended, or is leaving the cluster") from None
 
 
 class AgentThread:

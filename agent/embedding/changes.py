@@ -7,6 +7,7 @@ from collections.abc import AsyncIterator, Callable
 from typing import Self
 
 from .. import forks
+from ..client.questions import seconds
 from ..client.values import Change
 from ..cluster.subscriptions import QUEUE, Missed, NodeEvent, Subscription, Watchers
 
@@ -71,7 +72,7 @@ class PolledChanges:
         Raises:
             AgentClosed: the agent has ended, and all earlier changes were read.
         """
-        event = self._queue.poll(timeout)
+        event = self._queue.poll(None if timeout is None else seconds(timeout))
         return None if event is None else self._change_of(event)
 
 

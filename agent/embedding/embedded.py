@@ -5,7 +5,7 @@ from __future__ import annotations
 import contextlib
 import os
 import threading
-from collections.abc import Callable, Coroutine, Generator, Iterable, Mapping
+from collections.abc import Awaitable, Callable, Coroutine, Generator, Iterable, Mapping
 from typing import TYPE_CHECKING, Any, Self, TypeVar
 
 import trio
@@ -34,6 +34,8 @@ if TYPE_CHECKING:
 
 Result = TypeVar("Result")
 
+# Limit in seconds of a call that waits; longer than the agent itself waits for another node.
+CALL_SECONDS = 60.0
 # Commands that never wait, so they can be plain function calls.
 _AT_ONCE = frozenset(
     {"labels_set", "labels_unset", "cordon", "uncordon", "drain", "weight", "observe", "fail", "override", "forget"}
@@ -81,22 +83,27 @@ class EmbeddedAgent(PictureQueries, Queries, ClaimCalls):
         self._must_run()
         return self._handle.histories
 
-    def call(self, call: str, args: Mapping[str, Any] | None = None, timeout: float | None = None) -> Answer:  # noqa: ARG002
-        """Returns the answer to one call as a plain map. `timeout` has no effect, because the call never waits.
+    def call(self, call: str, args: Mapping[str, Any] | None = None, timeout: float | None = None) -> Answer:
+        """Returns the answer to one call as a plain map. A call that waits for other nodes blocks this thread.
 
         Raises:
-            UsageError: this call must wait. Use the async method for it.
+            UsageError: the call waits, and this is the agent's thread; or it is a stream, or `leave`.
         """
         self._must_run()
         found = self._agent.api.call(call)
         if isinstance(found, Query):
             return _whole(found.answer(self._agent.api.request(found, questions.plain(args or {}), self._caller)))
-        if not isinstance(found, Command) or call not in _AT_ONCE:
-            raise UsageError(f"{call} has to wait: it is not a plain call", hint="see join, joined and changes")
+        if not isinstance(found, Command) or found.then is not None:
+            raise UsageError(
+                f"{call} has to wait: it is not a plain call", hint="use a block: changes, hold, published"
+            )
         given = questions.plain(args or {})
-        if found.reach is not Reach.HERE and self._is_other(given.get("node")):
-            raise UsageError(f"{call} of another node waits for that one's agent, so it is no plain call")
-        return self._in_loop(self._command, found, given)
+        if call in _AT_ONCE and (found.reach is Reach.HERE or not self._is_other(given.get("node"))):
+            return self._in_loop(self._command, found, given)
+        if threading.get_ident() == self._thread:
+            hint = "use a thread: await trio.to_thread.run_sync(...)"
+            raise UsageError(f"this {call} has to wait, which would stop the agent's event loop", hint=hint)
+        return self._waited(CALL_SECONDS if timeout is None else timeout, self._awaited, call, given)
 
     def _is_other(self, node: object) -> bool:
         return isinstance(node, str) and resolve(self._handle.view, node).node_id != self._handle.node_id
@@ -192,7 +199,7 @@ class EmbeddedAgent(PictureQueries, Queries, ClaimCalls):
             DeadlinePassed: there were fewer after `timeout` seconds.
         """
         asked = {"members": members, "requirement": questions.requirement_text(requirement)}
-        with trio.move_on_after(timeout):
+        with trio.move_on_after(questions.seconds(timeout)):
             return (await self._awaited("wait", asked))["alive"]
         raise DeadlinePassed(f"not within {timeout:g} s")
 
@@ -215,19 +222,45 @@ class EmbeddedAgent(PictureQueries, Queries, ClaimCalls):
             self._must_run()  # the child has no agent's thread, and would wait without end
         if threading.get_ident() == self._thread:
             return run(*args)
-        try:
-            trio.lowlevel.current_task()
-        except RuntimeError:
-            pass
-        else:
-            raise UsageError("another trio loop runs in this thread, and would stand still", hint="use a thread")
+        _must_be_outside_trio()
         try:
             return trio.from_thread.run_sync(run, *args, trio_token=self._loop)
         except trio.RunFinishedError as error:
             raise AgentClosed("this agent has ended") from error
 
+    def _waited(self, timeout: float, wait: Callable[..., Awaitable[Result]], *args: Any) -> Result:
+        """Runs `wait` in the agent's loop, and blocks the caller's thread until it ends.
+
+        Raises:
+            DeadlinePassed: it took longer than `timeout`.
+            AgentClosed: the agent ended meanwhile.
+        """
+        self._must_run()
+        if threading.get_ident() == self._thread:
+            raise UsageError("this method waits for the agent, and must not be called in the agent's thread")
+        _must_be_outside_trio()
+
+        async def bounded() -> Result:
+            with trio.fail_after(questions.seconds(timeout)):
+                return await wait(*args)
+
+        try:
+            return trio.from_thread.run(bounded, trio_token=self._loop)
+        except trio.TooSlowError:
+            raise DeadlinePassed(f"not within {timeout:g} s") from None
+        except (trio.Cancelled, trio.RunFinishedError):
+            raise AgentClosed("this agent has ended, or is leaving the cluster") from None
+
     def _in_child(self) -> None:
         self._is_child = True
+
+
+def _must_be_outside_trio() -> None:
+    try:
+        trio.lowlevel.current_task()
+    except RuntimeError:
+        return
+    raise UsageError("another trio loop runs in this thread, and would stand still", hint="use a thread")
 
 
 def _whole(answer: Answer | Pages | Later) -> Answer:

@@ -17,7 +17,9 @@ from ..client.values import Node, Picture, Runtime, Vitals
 _NO_LABELS: Mapping[str, CapValue] = MappingProxyType({})
 _vitals = attrgetter(*Vitals._fields)
 _runtime = attrgetter("name", *Runtime._fields[1:])
-_HERE, _SINCE, _AGE, _LABELS = map(Node._fields.index, ("here", "since_s", "age_s", "labels"))
+_HERE, _SINCE, _AGE, _DEADLINE, _LABELS = map(
+    Node._fields.index, ("here", "since_s", "age_s", "schedule_deadline_s", "labels")
+)
 
 
 def node_values(
@@ -25,7 +27,7 @@ def node_values(
 ) -> tuple[Node, ...]:
     """Converts records to the same nodes that the socket would return.
 
-    This takes most of the time of a query. So the fields are kept with the record, and each answer sets only the four
+    This takes most of the time of a query. So the fields are kept with the record, and each answer sets only the five
     that can differ. `Node._replace` would do the same in three times as long.
     """
     nodes: list[Node] = []
@@ -36,6 +38,8 @@ def node_values(
             fields[_SINCE] = now - since if now > since else 0.0
         if (measured := record.vitals_at) is not None and record.vitals is not None:
             fields[_AGE] = now - measured if now > measured else 0.0
+        if (deadline := record.schedule_note.deadline) is not None:
+            fields[_DEADLINE] = int(deadline - now)
         if labels is not True:
             fields[_LABELS] = _chosen(fields[_LABELS], labels) if labels else _NO_LABELS
         nodes.append(Node._make(fields))
@@ -68,6 +72,7 @@ def _lasting(record: NodeRecord) -> list[Any]:
         labels=_NO_LABELS if record.capabilities is None else record.capabilities.labels,
         runtimes=tuple(map(Runtime._make, map(_runtime, record.runtimes))),
         gpus_taken=record.gpus_taken,
+        schedule_reason=record.schedule_note.reason or None,
     )
     return record.derived.setdefault(Node, list(node))
 

@@ -111,12 +111,16 @@ class PictureQueries(ABC):
         seed: int | None = None,
         explain: str = checks.NEVER,
         labels: Labels = True,
+        claim: bool | Mapping[str, Any] = False,
     ) -> Decision:
-        """See `Queries.place`."""
+        """See `Queries.place`. With `claim`, the agent decides, so the arguments must be text and maps."""
+        if claim is not False:
+            asking: Any = super()  # `Queries`, which follows in the bases of every agent and replica
+            return asking.place(task, options, policy, key=key, seed=seed, explain=explain, labels=labels, claim=claim)
         held, why = self._held(), taken(checks.why, explain, "explain")
         asked, keys = _task(task), label_keys(labels)
         placed = self._placed(held, asked, asked_options(options, key=key, seed=seed), policy_of(policy))
-        is_told = why == checks.ALWAYS or (why == checks.FAILURE and not placed.ok)
+        is_told = checks.is_explained(why, ok=placed.ok)
         other = placed.runner_up
 
         def value(node: Any) -> Node:

@@ -17,21 +17,20 @@ import trio
 from ....capabilities.values.checks import flag, text
 from ....placement.index.view import View
 from ....placement.nodes.node_record import NodeRecord
-from ....placement.place import place
 from ....placement.request.options import MAX_NAMED, Options, Pick
 from ....placement.request.policy import Policy
 from ....placement.request.task import Task
 from ....placement.rules.select import Decision
-from ....placement.wire.replies import decision_map, node_map
+from ....placement.wire.replies import node_map
 from ...errors import Refused, ShoalError, StateUnusable
 from .. import task_arguments as checks
 from ..arguments import Argument, refuse
 from ..caller import Level
-from ..node_maps import named
+from ..node_maps import LABELS, named
 from ..registry import Answer, Call, Command, Request
 from ..task_arguments import Asked
 from .claims import CLAIM_ID, GPUS, NOTE_BYTES, TTL, check_ttl
-from .placement import view_map
+from .placement import Placement
 
 # Limit of nodes to ask. Each refusal takes a round trip, and shows that the view is out of date.
 _TRIES = 8
@@ -45,6 +44,8 @@ _NODE_SECONDS = 3.0
 _GIVE_BACK_SECONDS = 1.0
 # MiB that a task without a memory request uses above its minimum.
 _BESIDE_FLOOR_MB = 1024
+# Fields of the answer that are None without a granted claim.
+_OF_THE_CHOSEN = ("node", "claim", "fit_score", "is_local", "tool", "runner_up", "decided_by")
 
 
 async def place_claim(request: Request) -> Answer:
@@ -56,7 +57,9 @@ async def place_claim(request: Request) -> Answer:
     denied: list[dict[str, Any]] = []
     full = _without_gpus(request.agent.view, request.arguments["gpus"])
     while True:
-        decision = await _decide(request, task, attrs.evolve(options, avoid=(*options.avoid, *full)))
+        placement = Placement.of(request, attrs.evolve(options, avoid=(*options.avoid, *full)))
+        # In a thread, because many nodes take some ms.
+        decision, answer = await trio.to_thread.run_sync(_decide, placement, request.arguments["explain"])
         if not decision.ok and full:
             full = ()  # as the view has it; a GPU may have come free since
             continue
@@ -66,10 +69,10 @@ async def place_claim(request: Request) -> Answer:
         node = decision.chosen[0]
         outcome = await _ask(request, task, node.node_id, min(left, _NODE_SECONDS))
         if outcome.get("granted") is True:
-            return _answer(request, decision, task, outcome, denied)
+            return {**answer, "node": node_map(node), "claim": outcome, "denied": denied}
         denied.append({**node_map(node), "reason": outcome["reason"]})
         options = attrs.evolve(options, avoid=(*options.avoid, node.node_id))
-    return _answer(request, decision, task, None, denied)
+    return {**answer, **dict.fromkeys(_OF_THE_CHOSEN), "ok": False, "nodes": [], "denied": denied}
 
 
 def _without_gpus(view: View, wanted: int | tuple[int | str, ...]) -> tuple[str, ...]:
@@ -96,13 +99,10 @@ def _options(request: Request) -> Options:
     return named(request.agent.view, attrs.evolve(options, seed=seed, pick=pick))
 
 
-async def _decide(request: Request, task: Task, options: Options) -> Decision:
-    """Chooses by the current view, in a thread, because many nodes take some ms."""
-    agent, policy = request.agent, request.arguments["policy"]
-    view, now, unix, histories = agent.view, agent.now(), agent.unix(), agent.histories
-    return await trio.to_thread.run_sync(
-        lambda: place(view, task, histories.state(now, unix), policy, now=now, options=options)
-    )
+def _decide(placement: Placement, when: str) -> tuple[Decision, Answer]:
+    """Returns the decision and its answer. The answer is made first, so that nothing delays it after a grant."""
+    decision = placement.decide()
+    return decision, placement.explained(decision, when)
 
 
 async def _ask(request: Request, task: Task, node_id: str, within: float) -> Answer:
@@ -150,22 +150,6 @@ async def _give_back(request: Request, node_id: str) -> None:
         await release.run(request.api.request(release, about, request.caller))
 
 
-def _answer(
-    request: Request, decision: Decision, task: Task, claim: Answer | None, denied: list[dict[str, Any]]
-) -> Answer:
-    told = decision_map(decision)
-    return {
-        "ok": claim is not None,
-        "node": told["nodes"][0] if claim is not None else None,
-        "claim": claim,
-        "denied": denied,
-        "eligible": told["eligible"],
-        "seed": told["seed"],
-        "task": checks.task_map(task),
-        "view": view_map(request.agent.view, request.agent.now(), request.agent.watchers.token),
-    }
-
-
 CALLS: tuple[Call, ...] = (
     Command(
         name="place_claim",
@@ -180,6 +164,8 @@ CALLS: tuple[Call, ...] = (
             Argument("note", text(NOTE_BYTES, empty=True), default=""),
             Argument("options", checks.options, default=Asked()),
             Argument("policy", checks.policy, default=Policy.agent),
+            Argument("explain", checks.why, default=checks.NEVER),
+            attrs.evolve(LABELS, default=False),
         ),
     ),
 )

@@ -16,7 +16,7 @@ from ... import __version__
 from ..answers import AT_ONCE_EACH, REVIEWED, Answer, Later, Pages
 from ..arguments import Argument
 from ..caller import Level
-from ..node_maps import LABELS, NODE, NodeRows, by_name, in_pages, matching, resolve, whole_row
+from ..node_maps import LABELS, NODE, NodeRows, by_name, in_pages, matching, resolve, view_map, whole_row
 from ..registry import PROTOCOL, Call, Command, Query, Request
 from ..task_arguments import REQUIREMENT_BYTES, parse
 from .labels import sources_map
@@ -73,7 +73,8 @@ def members(request: Request) -> Pages | Later:
 
     Unlike `find`, it also returns dead, left and cordoned nodes. `warnings`: probable mistakes in the requirement.
     """
-    arguments, view, now = request.arguments, request.agent.view, request.agent.now()
+    arguments, token = request.arguments, request.agent.watchers.token
+    view, now = request.agent.view, request.agent.now()
     wanted, named = parse(arguments["requirement"]), arguments["nodes"]
     ids = {record.node_id for node in named for record in matching(view, node) or [resolve(view, node)]}
     states = arguments["states"]
@@ -84,7 +85,8 @@ def members(request: Request) -> Pages | Later:
             for record in nodes_that_satisfy(view, wanted, now=now)
             if (not states or record.state.value in states) and (not named or record.node_id in ids)
         )
-        head: Answer = {"isolated": view.isolated, "warnings": list(likely_mistakes(view, wanted, most=REVIEWED))}
+        warnings = list(likely_mistakes(view, wanted, most=REVIEWED))
+        head: Answer = {"isolated": view.isolated, "view": view_map(view, now, token), "warnings": warnings}
         return in_pages(chosen, head, NodeRows(labels=arguments["labels"], now=now, here=view.here))
 
     return Later(work) if wanted.node_keys and len(view) > AT_ONCE_EACH else work()
@@ -92,12 +94,13 @@ def members(request: Request) -> Pages | Later:
 
 def show(request: Request) -> Answer:
     """Returns everything about one node; without a name, about this one. Only its own agent knows its warnings."""
-    view, wanted = request.agent.view, request.arguments["node"]
+    token, view, now = request.agent.watchers.token, request.agent.view, request.agent.now()
+    wanted = request.arguments["node"]
     record = resolve(view, request.agent.node_id if wanted is None else wanted)
-    row = whole_row(record, now=request.agent.now(), here=view.here)
+    row = whole_row(record, now=now, here=view.here)
     sources = sources_map(request.agent.label_sources(record.node_id))
     warnings = list(request.agent.warnings) if row["here"] else None
-    return {"node": {**row, "label_sources": sources, "warnings": warnings}}
+    return {"node": {**row, "label_sources": sources, "warnings": warnings}, "view": view_map(view, now, token)}
 
 
 async def wait(request: Request) -> Answer:

@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+import functools
+from collections.abc import Callable, Mapping
 from typing import Any, NamedTuple
 
 import attrs
@@ -13,7 +14,6 @@ from ....placement.experience.cluster_state import ClusterState
 from ....placement.explain.explanation import DEFAULT_CAP, explain_decision, explain_find
 from ....placement.explain.warnings import likely_mistakes, unknown_nodes
 from ....placement.find import Found, find_suitable_nodes
-from ....placement.index.ages import ages_of
 from ....placement.index.view import View
 from ....placement.nodes.node_record import NodeRecord
 from ....placement.place import place as place_task
@@ -25,9 +25,9 @@ from ....placement.wire.replies import decision_map, explanation_map, node_map
 from .. import task_arguments as checks
 from ..answers import AT_ONCE_EACH, REVIEWED, Answer, Later, Pages
 from ..arguments import Argument
-from ..node_maps import LABELS, NODE, NodeRows, in_pages, named, node_row, resolve
+from ..node_maps import LABELS, NODE, NodeRows, in_pages, named, node_row, resolve, seconds, view_map
 from ..registry import Call, Query, Request
-from ..task_arguments import ALWAYS, FAILURE, NEVER, REQUIREMENT_BYTES, Asked, parse
+from ..task_arguments import ALWAYS, NEVER, REQUIREMENT_BYTES, Asked, parse
 
 # A limit above the size of any cluster.
 _MANY = 1_000_000
@@ -99,7 +99,7 @@ def place(request: Request) -> Answer | Later:
 
     `explain`: add reasons. `review`: add warnings about probable mistakes.
     """
-    return _placed(request, request.arguments["task"], request.arguments["explain"])
+    return _placed(request, request.arguments["explain"])
 
 
 def explain(request: Request) -> Answer | Later:
@@ -108,7 +108,7 @@ def explain(request: Request) -> Answer | Later:
     is_of_task = arguments["task"] is not None
     checks.must_explain_one(is_of_task=is_of_task, requirement=arguments["requirement"], seeded=asked.seeded)
     if is_of_task:
-        return _placed(request, arguments["task"], ALWAYS)
+        return _placed(request, ALWAYS)
     agent = request.agent
     token, view, now = agent.watchers.token, agent.view, agent.now()
     wanted, node = parse(arguments["requirement"]), _node_id(view, arguments["node"])
@@ -121,12 +121,12 @@ def explain(request: Request) -> Answer | Later:
     return Later(work)
 
 
-class _Placement(NamedTuple):
+class Placement(NamedTuple):
     """One placement with all its data, so that it can run in a thread."""
 
     view: View
     task: Task
-    state: ClusterState
+    state: Callable[[], ClusterState]
     policy: Policy
     options: Options
     now: float
@@ -134,8 +134,17 @@ class _Placement(NamedTuple):
     labels: bool | tuple[str, ...]
     review: bool
 
+    @classmethod
+    def of(cls, request: Request, options: Options) -> Placement:
+        """Returns the placement of a request's task on the current view."""
+        agent, arguments = request.agent, request.arguments
+        token, now = agent.watchers.token, agent.now()
+        state = functools.partial(agent.histories.state, now, agent.unix())
+        labels, review = arguments.get("labels", False), arguments.get("review", False)
+        return cls(agent.view, arguments["task"], state, arguments["policy"], options, now, token, labels, review)
+
     def decide(self) -> Decision:
-        return place_task(self.view, self.task, self.state, self.policy, now=self.now, options=self.options)
+        return place_task(self.view, self.task, self.state(), self.policy, now=self.now, options=self.options)
 
     def answer(self, decision: Decision) -> Answer:
         """Returns the outcome, the task, and the age of the data."""
@@ -150,6 +159,13 @@ class _Placement(NamedTuple):
         other = decision.runner_up
         if answer["runner_up"] is not None and other is not None:
             answer["runner_up"]["fit_score"] = decision.ranking.scorer.score(other)
+        return answer
+
+    def explained(self, decision: Decision, when: str, node: str | None = None, cap: int = DEFAULT_CAP) -> Answer:
+        """Returns `answer`, with the explanation if `when` asks for one."""
+        answer = self.answer(decision)
+        if checks.is_explained(when, ok=decision.ok):
+            answer["explanation"] = explanation_map(explain_decision(decision, self.view, node=node, cap=cap))
         return answer
 
     def _warnings(self) -> list[str]:
@@ -167,68 +183,25 @@ class _Placement(NamedTuple):
             "fit_score": decision.ranking.scorer.score(node) if place else decision.fit_score,
             "is_local": node.is_local,
             "tier": None if record is None else record.tier(self.now).name.lower(),
-            "age_s": None if record is None else _seconds(record.age(self.now)),
+            "age_s": None if record is None else seconds(record.age(self.now)),
         }
 
     def _whole_row(self, record: NodeRecord) -> dict[str, Any]:
         return node_row(record, labels=self.labels, now=self.now, here=self.view.here)
 
 
-def _placed(request: Request, task: Task, explain: str) -> Answer | Later:
-    arguments, agent, token = request.arguments, request.agent, request.agent.watchers.token
-    view, now, unix, histories = agent.view, agent.now(), agent.unix(), agent.histories
+def _placed(request: Request, when: str) -> Answer | Later:
+    arguments, view = request.arguments, request.agent.view
     asked: Asked = arguments["options"]
-    seed = asked.options.seed if asked.seeded else agent.next_seed()
-    options = named(view, attrs.evolve(asked.options, seed=seed))
-    node, cap = _node_id(view, arguments.get("node")), arguments.get("limit", DEFAULT_CAP)
-
-    def decide() -> tuple[_Placement, Decision]:
-        placement = _Placement(
-            view=view,
-            task=task,
-            state=histories.state(now, unix),
-            policy=arguments["policy"],
-            options=options,
-            now=now,
-            token=token,
-            labels=arguments.get("labels", False),
-            review=arguments.get("review", False),
-        )
-        return placement, placement.decide()
-
-    def answer_of(placement: _Placement, decision: Decision) -> Answer:
-        answer = placement.answer(decision)
-        if explain == ALWAYS or (explain == FAILURE and not decision.ok):
-            answer["explanation"] = explanation_map(explain_decision(decision, view, node=node, cap=cap))
-        return answer
-
+    seed = asked.options.seed if asked.seeded else request.agent.next_seed()
+    placement = Placement.of(request, named(view, attrs.evolve(asked.options, seed=seed)))
+    node, cap = _node_id(view, arguments["node"]), arguments["limit"]
     if len(view) > _AT_ONCE:
-        return Later(lambda: answer_of(*decide()))
-    placement, decision = decide()
-    if explain == NEVER or (explain == FAILURE and decision.ok):
-        return placement.answer(decision)
-    return Later(lambda: answer_of(placement, decision))
-
-
-def view_map(view: View, now: float, token: str) -> dict[str, Any]:
-    """Describes the view behind an answer: number of nodes, age, and whether this node is isolated.
-
-    `token`: the position in the changes, read before the view, so that a watch from there misses nothing.
-    """
-    ages = ages_of(view, now)
-    return {
-        "known": len(view),
-        "isolated": view.isolated,
-        "token": token,
-        "youngest_s": _seconds(ages.youngest),
-        "oldest_s": _seconds(ages.oldest),
-        "stale": ages.stale,
-        "unknown": ages.unknown,
-    }
-
-
-def _seconds(age: float | None) -> float | None:
-    return None if age is None else round(age, 3)
+        return Later(lambda: placement.explained(placement.decide(), when, node, cap))
+    decision = placement.decide()
+    if checks.is_explained(when, ok=decision.ok):
+        return Later(lambda: placement.explained(decision, when, node, cap))
+    return placement.answer(decision)
 
 
 def _node_id(view: View, node: str | None) -> str | None:

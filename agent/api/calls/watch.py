@@ -2,8 +2,11 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Iterator
 from typing import Any
+
+import trio
 
 from ....capabilities.values.checks import flag, text
 from ...cluster.subscriptions import VITALS, Missed, NodeEvent, Subscription
@@ -13,6 +16,8 @@ from ..registry import Answer, Call, Pages, Request, Stream, StreamSender
 
 # Limit of a token in bytes. Valid ones have about 30.
 _TOKEN_BYTES = 64
+# Seconds without a change after which a bookmark is sent. As in Kubernetes, it shows that the reader is up to date.
+BOOKMARK_SECONDS = 5.0
 RESUME = Argument("resume", text(_TOKEN_BYTES, empty=True), default="")
 
 
@@ -20,7 +25,8 @@ async def watch(request: Request, outlet: StreamSender) -> None:
     """Sends a snapshot of the nodes, then every change, until the client cancels. Parts of a snapshot have `partial`.
 
     Each complete answer has a `token`. A new watch with the last one as `resume` begins with `resumed` and the missed
-    changes. If they are no longer kept, it begins with a snapshot named `resync`.
+    changes. If they are no longer kept, it begins with a snapshot named `resync`. With `bookmarks`, a `bookmark` with
+    the token comes after each 5 s without a change.
     """
     watchers, vitals, token = request.agent.watchers, request.arguments["vitals"], request.arguments["resume"]
     resumed = watchers.resume(token, _vitals(request) if vitals else None) if token else None
@@ -43,8 +49,15 @@ def _vitals(request: Request) -> Iterator[NodeEvent]:
 
 async def _changes(subscription: Subscription, request: Request, outlet: StreamSender) -> None:
     while True:
-        change = await subscription.next_change()
-        if isinstance(change, Missed):
+        change = None
+        with trio.move_on_after(BOOKMARK_SECONDS if request.arguments["bookmarks"] else math.inf):
+            change = await subscription.next_change()
+        # A change may have come together with the timeout. The token of a bookmark must not skip it.
+        change = change or subscription.take()
+        if change is None:
+            agent = request.agent
+            await outlet.send({"event": "bookmark", "isolated": agent.view.isolated, "token": agent.watchers.token})
+        elif isinstance(change, Missed):
             request.api.count("resync")
             await _snapshot("resync", request, outlet)
         else:
@@ -93,6 +106,7 @@ CALLS: tuple[Call, ...] = (
         arguments=(
             LABELS,
             Argument("vitals", flag, default=False),
+            Argument("bookmarks", flag, default=False),
             RESUME,
         ),
     ),

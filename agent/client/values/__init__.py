@@ -8,7 +8,7 @@ missing ones are None or empty.
 from .change import Change
 from .explanation import Excluded, Explanation, Line, NearMiss, Total
 from .node import Label, Node, Runtime, Vitals, nodes_of
-from .outcome import Decision, Found
+from .outcome import Decision, Found, Members
 from .picture import Picture
 
 __all__ = [
@@ -19,6 +19,7 @@ __all__ = [
     "Found",
     "Label",
     "Line",
+    "Members",
     "NearMiss",
     "Node",
     "Picture",

@@ -14,7 +14,7 @@ class Change(NamedTuple):
     `kind` is joined, suspected, refuted (alive again), failed, left, replaced, forgotten, address, record, schedule,
     runtimes, engines, history, keys, claims, vitals, load, claim-lost, udp-broken, udp-works, name-conflict, isolated,
     connected or conflict. `snapshot` and `resync` have all `nodes`, and replace everything before. `resumed`: no change
-    was lost. `disconnected` comes from the client: it waits for the agent.
+    was lost. `bookmark`: nothing changed. `disconnected` comes from the client: it waits for the agent.
 
     `token`: the position after this change, for `resume`. `keys`: the labels that a `record` changed, or each
     `name/instance` that `runtimes` published, changed or withdrew. `detail`: the new band of a `load` (light, busy or

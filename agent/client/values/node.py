@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from types import MappingProxyType
 from typing import Any, NamedTuple
 
@@ -12,6 +12,16 @@ Label = bool | int | str
 """A fact of a node with its type. Types are never converted."""
 
 _NO_LABELS: Mapping[str, Label] = MappingProxyType({})
+
+
+def reduced(kind: type, fields: Mapping[str, Any]) -> tuple[Any, ...]:
+    """Returns the `__reduce__` of a value, so that it can go into an actor's message. Pickle refuses read-only maps."""
+    maps = {name: dict(fields[name]) for name in fields if isinstance(fields[name], MappingProxyType)}
+    return _restored, (kind, {**fields, **maps}, tuple(maps))
+
+
+def _restored(kind: Callable[..., Any], fields: dict[str, Any], maps: tuple[str, ...]) -> Any:
+    return kind(**fields | {name: MappingProxyType(fields[name]) for name in maps})
 
 
 class Vitals(NamedTuple):
@@ -49,6 +59,9 @@ class Runtime(NamedTuple):
     labels: Mapping[str, Label] = _NO_LABELS
     slots: int | None = None
 
+    def __reduce__(self) -> tuple[Any, ...]:
+        return reduced(Runtime, self._asdict())
+
     @classmethod
     def of(cls, plain: Mapping[str, Any]) -> Runtime:
         """Reads the map of a runtime."""
@@ -63,7 +76,8 @@ class Node(NamedTuple):
     `addr`: its gossip address as text. `state`: alive, suspect, dead or left. `schedulable`: yes, cordoned or draining.
     `since_s`: how long the answering agent has shown this state. `age_s`: age of the vitals. `unreachable`: the node
     reports that others cannot reach it. `gpus_taken`: indices of the claimed GPUs. In a placement, `fit_score` is 0 to
-    100, and `tier` fresh, stale or suspect.
+    100, and `tier` fresh, stale or suspect. `schedule_reason` and `schedule_deadline_s` (seconds left, negative when
+    overdue) belong to a cordon or drain.
     """
 
     node_id: str
@@ -86,6 +100,14 @@ class Node(NamedTuple):
     gpus_taken: tuple[int, ...] = ()
     fit_score: int | None = None
     tier: str | None = None
+    schedule_reason: str | None = None
+    schedule_deadline_s: int | None = None
+
+    def __hash__(self) -> int:
+        return hash(self.token)
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        return reduced(Node, self._asdict())
 
     def __repr__(self) -> str:
         """Shows which node this is, without its hundred facts, so that an answer can be printed and logged."""
@@ -139,6 +161,8 @@ class Node(NamedTuple):
             tuple(row.get("gpus_taken") or ()),
             row.get("fit_score"),
             row.get("tier"),
+            row.get("schedule_reason"),
+            row.get("schedule_deadline_s"),
         )
 
 

@@ -3,13 +3,35 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Mapping
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, fields
+from functools import partial
 from types import MappingProxyType
 from typing import Any
 
-from .explanation import Explanation
-from .node import Node, nodes_of
+from .explanation import Excluded, Explanation, Line
+from .node import Node, nodes_of, reduced
 from .picture import OfPicture, Picture
+
+
+class Members(tuple[Node, ...], OfPicture):  # noqa: SLOT001 - a tuple cannot have a slot
+    """The known nodes, as a tuple with the `picture` of their view."""
+
+    _picture = Picture()
+
+    @property
+    def picture(self) -> Picture:
+        return self._picture
+
+    @classmethod
+    def of(cls, answer: Mapping[str, Any]) -> Members:
+        """Reads the answer of the call `members`."""
+        members = cls(nodes_of(answer["nodes"]))
+        members._picture = Picture.of(answer.get("view") or {})
+        return members
+
+
+def _as_map(value: Found | Decision) -> dict[str, Any]:
+    return {each.name: getattr(value, each.name) for each in fields(value)}
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -31,6 +53,9 @@ class Found(OfPicture):
     @property
     def picture(self) -> Picture:
         return self._picture()
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        return reduced(Found, _as_map(self) | {"_picture": partial(Picture, *self.picture)})
 
     def __iter__(self) -> Iterator[Node]:
         return iter(self.nodes)
@@ -61,6 +86,9 @@ class Decision(OfPicture):
 
     `node`: the best one. `seed`: decides between equal nodes; the same seed on the same view gives the same answer.
     `decided_by`: the rank key in which it differs from the `runner_up`. `task`: including what was inferred.
+
+    After `place(..., claim=True)`, `ok` means that the node granted the `claim`, which has `claim_id`, `fence`,
+    `memory_mb`, `gpus` and `expires_s`. `denied`: the nodes that refused before.
     """
 
     ok: bool
@@ -75,6 +103,8 @@ class Decision(OfPicture):
     task: Mapping[str, Any] = field(default_factory=dict[str, Any])
     warnings: tuple[str, ...] = ()
     explanation: Explanation | None = None
+    claim: Mapping[str, Any] | None = None
+    denied: tuple[Excluded, ...] = ()
 
     @property
     def node(self) -> Node | None:
@@ -90,12 +120,15 @@ class Decision(OfPicture):
         """True if the chosen node is that of the deciding agent."""
         return bool(self.nodes) and self.nodes[0].here
 
+    def __reduce__(self) -> tuple[Any, ...]:
+        return reduced(Decision, _as_map(self))
+
     def __bool__(self) -> bool:
         return self.ok
 
     @classmethod
     def of(cls, answer: Mapping[str, Any]) -> Decision:
-        """Reads the answer of the call `place`."""
+        """Reads the answer of the call `place` or `place_claim`."""
         other, told = answer.get("runner_up"), answer.get("explanation")
         picture = Picture.of(answer.get("view") or {})
         return cls(
@@ -108,6 +141,8 @@ class Decision(OfPicture):
             tool=answer.get("tool"),
             decided_by=answer.get("decided_by"),
             runner_up=None if other is None else Node.of(other),
+            claim=MappingProxyType(answer["claim"]) if answer.get("claim") else None,
+            denied=tuple(Excluded(Node.of(row), (Line("denied", row["reason"]),)) for row in answer.get("denied", ())),
             task=MappingProxyType(answer.get("task") or {}),
             warnings=tuple(answer.get("warnings") or ()),
             explanation=None if told is None else Explanation.of(told, picture),

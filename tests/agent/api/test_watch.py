@@ -1,6 +1,7 @@
 """The watch stream over a real socket: snapshot, changes, credit and resync."""
 
 import trio
+from shoal.agent.api.calls import watch
 from shoal.agent.cluster import subscriptions as watchers
 from shoal.placement import NodeState
 
@@ -92,6 +93,20 @@ async def watched(connect, **args):
     async with connect() as wire:
         await wire.send({"id": 7, "call": "watch", "args": args})
         return (await wire.receive())["ok"]
+
+
+async def test_a_quiet_watch_gets_bookmarks_if_it_asks_for_them(connect, backend, make_node, monkeypatch):
+    monkeypatch.setattr(watch, "BOOKMARK_SECONDS", 0.01)
+    async with connect() as marked, connect() as plain:
+        await plain.ask("watch")
+        token = (await marked.ask("watch", {"bookmarks": True}))["ok"]["token"]
+        bookmark = {"event": "bookmark", "isolated": False, "token": token}
+        assert (await marked.receive())["ok"] == bookmark
+        backend.change(make_node(2, state=NodeState.DEAD), "failed")
+        while (event := (await marked.receive())["ok"]) == bookmark:
+            pass
+        assert event["event"] == (await plain.receive())["ok"]["event"] == "failed"
+        assert (await marked.receive())["ok"] == bookmark | {"token": event["token"]}
 
 
 async def test_a_watch_resumes_by_its_token(connect, backend, make_node):

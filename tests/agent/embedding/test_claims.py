@@ -1,15 +1,18 @@
 """Claims and schedule changes between two complete agents in this process."""
 
+import asyncio
 import contextlib
+import pickle
 
 import attrs
 import pytest
 import trio
+from shoal.agent import aio
 from shoal.agent.client.client import Client
 from shoal.agent.config.config import Config
 from shoal.agent.daemon.handle import RunningAgent
 from shoal.agent.embedding.embed import open_agent
-from shoal.agent.errors import Refused, TryAgain
+from shoal.agent.errors import BadArgument, Refused, TryAgain, UsageError
 from shoal.gossip.values.address import address_text
 from shoal.placement import NodeState
 
@@ -93,6 +96,81 @@ async def test_place_claim_takes_what_it_shows(pair):
         assert (placed["ok"], placed["node"]["name"], placed["claim"]["gpus"]) == (True, "two", [0, 1])
         full = await ask(lambda one: one.place_claim(task, "b", gpus=1))
         assert (full["ok"], full["claim"], [node["name"] for node in full["denied"]]) == (False, None, ["two"])
+
+
+async def test_place_claims_in_each_way_in(pair):
+    task = {"requirement": "gpu_nvidia", "memory_request_mb": "1GiB"}
+
+    def by_replica(client, **asked):
+        with client.replica() as replica:
+            return replica.place(task, **asked)
+
+    async def by_asyncio(client, **asked):
+        async with aio.Client(client.socket_path).replica() as replica:
+            return await replica.place(task, **asked)
+
+    async with pair() as (ask, first, second):
+        ways = (
+            lambda client, **asked: client.place(task, **asked),
+            lambda client, **asked: asyncio.run(by_asyncio(client, **asked)),
+            lambda _, **asked: first.place(task, **asked),
+            by_replica,
+        )
+        with second.published("ray", "main", "10.0.0.2:6379"):
+            await until(lambda: first.find("runtime(ray)"))
+            for way in ways:
+                placed = await ask(lambda one, way=way: way(one, claim={"gpus": 2}))
+                assert (placed.node.runtimes[0].handle, placed.claim["gpus"]) == ("10.0.0.2:6379", [0, 1])
+                full = await ask(lambda one, way=way: way(one, claim={"gpus": 1}, explain="failure"))
+                assert (full.ok, full.node, full.claim, full.explanation.fits) == (False, None, None, False)
+                assert [(node.name, why.text) for node, (why,) in full.denied] == [
+                    ("two", "GPUs wanted 1, free 0 of 2")
+                ]
+                assert await first.release(placed.claim["claim_id"], node=placed.node)
+                assert (await ask(lambda one, way=way: way(one, claim=True))).claim["memory_mb"] == 1024
+        assert len(await second.claims()) == len(ways), "each claim has its own id"
+        with pytest.raises(UsageError, match="has to wait"):
+            first.place(task, claim=True)
+
+
+async def test_an_embedded_agent_drains_another_node_which_learns_reason_and_deadline(pair):
+    async with pair(sealed=True) as (_, first, second):
+        with second.changes() as changes, trio.fail_after(20):
+            await trio.to_thread.run_sync(lambda: first.drain("two", reason="new kernel", deadline_s=600))
+            async for change in changes:
+                if change.kind == "schedule":
+                    break
+        for node in (change.node, second.show()):
+            assert (node.schedulable, node.schedule_reason) == ("draining", "new kernel")
+            assert 500 < node.schedule_deadline_s <= 601
+
+
+async def test_answers_describe_their_view_and_can_be_pickled(pair):
+    def answers(shoal):
+        return shoal.find(), shoal.place("a job", claim=True), shoal.place("x"), shoal.explain("a"), shoal.members()
+
+    async with pair() as (ask, first, _):
+        with first.published("ray", "main", "here", labels={"a": 1}):
+            for answer in (*await ask(answers), *await trio.to_thread.run_sync(answers, first)):
+                copy = pickle.loads(pickle.dumps(answer))
+                assert (copy, copy.picture) == (answer, answer.picture)
+                assert (answer.picture.known, answer.isolated, answer.revision > 0) == (2, False, True)
+            assert len({*copy, *answer}) == 2
+            with pytest.raises(TypeError):
+                copy[0].labels["a"] = 1
+
+
+async def test_a_wrong_timeout_or_path_is_a_bad_argument(pair):
+    async with pair() as (ask, first, _):
+        assert await ask(lambda one: one.wait(2, float("inf"))) == 2
+        for wrong in ("3", float("nan")):
+            with pytest.raises(BadArgument, match="timeout"):
+                await ask(lambda one, wrong=wrong: one.wait(2, wrong))
+            with pytest.raises(BadArgument, match="timeout"):
+                await first.wait(2, wrong)
+        for kind in (Client, aio.Client):
+            with pytest.raises(BadArgument, match="socket_path"):
+                kind(3)
 
 
 async def test_a_restarted_target_refuses_what_was_decided_about_its_last_run(pair):

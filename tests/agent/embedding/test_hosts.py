@@ -331,7 +331,7 @@ async def test_what_another_nodes_agent_answers_is_no_plain_call(config):
         with trio.fail_after(20):
             await agent.joined()
         for call in ("cordon", "uncordon", "drain", "weight"):
-            with pytest.raises(UsageError, match="of another node waits"):
+            with pytest.raises(UsageError, match="cordon has to wait"):
                 agent.call(call, {"node": "two", "weight": 50} if call == "weight" else {"node": "two"})
         with pytest.raises(UnknownNode):
             agent.call("cordon", {"node": "nobody"})
