@@ -141,7 +141,9 @@ def adopt(document: Document, held: Stored, proven: int) -> Stored:
     gone = [key for key in document.removed if held.rank(key) <= proven]
     removed = tuple(dict.fromkeys((*held.removed, *gone)))[-MOST_REMEMBERED:]
     present = {*document.ids, *held.document.ids, *held.file, *map(key_id, held.own)}
-    latest_first = {**dict.fromkeys(map(key_id, document.carried), proven), **held.ranks}
+    # A rotation to a key that an operator brought still carries the earlier keys, and an attacker may know those.
+    sent = held.authority if document.prover == document.target else proven
+    latest_first = {**dict.fromkeys(map(key_id, document.carried), sent), **held.ranks}
     ranks = {
         key: rank for place, (key, rank) in enumerate(latest_first.items()) if place < MOST_REMEMBERED or key in present
     }

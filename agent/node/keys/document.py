@@ -83,7 +83,8 @@ class Document:
         When there are too many, the key in use and the latest of `own` stay. Otherwise somebody with a leaked key could
         fill the ring, and no operator could bring a new key.
         """
-        held = {key_id(key): key for key in (*known.keys, *own, *self.carried)}
+        # An attacker can find another key with the same 32 bits of id. So a sent key never replaces one that is here.
+        held = {key_id(key): key for key in (*self.carried, *known.keys, *own)}
         told, mine = ([i for i in ids if i in held and i not in removed] for ids in (self.ids, [*map(key_id, own)]))
         wanted = [*dict.fromkeys((*told, *mine))]
         kept = [*dict.fromkeys((*wanted[:1], *reversed(mine), *told))][:MOST_KEYS]

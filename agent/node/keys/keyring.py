@@ -89,7 +89,7 @@ class KeyManager:
             if stored is not None:
                 log.warning("keys.file_changed", keys=", ".join(file.ids))
                 ring = _with(file, stored.document.ring(file, stored.own, stored.removed).keys)
-                ranks = {**stored.ranks, **dict.fromkeys(file.ids, stored.above())}
+                ranks = {**dict.fromkeys(stored.file, 0), **stored.ranks, **dict.fromkeys(file.ids, stored.above())}
                 removed = tuple(key for key in stored.removed if key not in file.ids)
                 self._held = attrs.evolve(self._held, ranks=ranks, removed=removed)
             self._held.save_or_keep(state)
@@ -226,22 +226,30 @@ class KeyManager:
 
     def install(self, text: str, *, everywhere: bool = True) -> str:
         """Installs a key for decryption, on all nodes or only here. Returns its id."""
-        key = _checked(parse_key, text)
-        if key_id(key) in self._held.removed:
-            raise Refused(
-                f"key {key_id(key)} was removed from this cluster, and removed keys do not come back",
-                hint="shoal keys gen makes a new one",
-            )
+        key, held = _checked(parse_key, text), self._held
+        # An attacker sees the id of a new key in the report of the first node, and can remove it on all others. So the
+        # removal of a key that this node never had does not stop an operator who brings it.
+        if everywhere or key_id(key) in {*held.file, *held.ranks}:
+            self._refuse_removed(key)
         if everywhere:
             ring = _checked(self._wanted.install, key)
             if key not in self._held.document.carried:
                 self._issue(ring, install=key)
         elif key not in self._wanted.keys:
             # Only keys that operators brought count here: those that members sent give way (see `Document.ring`).
-            _checked(KeyRing.of, [*dict.fromkeys((*self._own, key))])
-            ranks = {**self._held.ranks, key_id(key): self._held.above()}
-            self._change(attrs.evolve(self._held, own=(*self._held.own, key), ranks=ranks))
+            own = (*(other for other in held.own if key_id(other) not in held.removed), key)
+            _checked(KeyRing.of, [*dict.fromkeys((*self._file.keys, *own))])
+            ranks = {**held.ranks, key_id(key): held.above()}
+            removed = tuple(other for other in held.removed if other != key_id(key))
+            self._change(attrs.evolve(held, own=own, ranks=ranks, removed=removed))
         return key_id(key)
+
+    def _refuse_removed(self, key: bytes) -> None:
+        if key_id(key) in self._held.removed:
+            raise Refused(
+                f"key {key_id(key)} was removed from this cluster, and removed keys do not come back",
+                hint="shoal keys gen makes a new one",
+            )
 
     def rotate(self, text: str | None, wanted: str | None) -> str:
         """Starts or resumes a rotation to a new or installed key. Returns the id of this key.
@@ -253,7 +261,9 @@ class KeyManager:
         new = key_id(_checked(parse_key, text)) if text is not None else wanted
         if new is None and not target:
             raise Refused("no rotation is running", hint="give the new key: shoal keys rotate FILE")
-        if target and new not in {None, target}:
+        # A key that an operator brought goes first, because an attacker may have started the running rotation.
+        brought = wanted is not None and self._held.rank(wanted) > self._held.authority
+        if target and new not in {None, target} and not brought:
             raise Refused(
                 f"a rotation to key {target} is running",
                 hint=f"finish it: shoal keys rotate; or cancel it before the key is in use: shoal keys remove {target}",
@@ -265,6 +275,7 @@ class KeyManager:
             self._issue(self._wanted, target=new)
         else:
             key = _checked(parse_key, text)
+            self._refuse_removed(key)
             self._issue(_checked(self._wanted.install, key), install=key, target=new)
         return new
 

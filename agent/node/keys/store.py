@@ -88,7 +88,8 @@ class Stored:
             proof = [bytes.fromhex(value.get(name, "")) for name in ("prover", "proof")]
             document = Document.from_plain([*fields, bytes.fromhex(value["target"]), *proof])
         ranks = {str(key): int(rank) for key, rank in dict(value.get("ranks", {})).items()}
-        removed = (*document.removed, *map(str, value.get("gone", ())))
+        # The document may name keys that it had no right to remove. It counts only in files of older agents.
+        removed = map(str, value.get("gone", document.removed))
         own = tuple(parse_key(key) for key in value["own"])
         return cls(
             document=document,

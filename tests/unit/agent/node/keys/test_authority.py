@@ -1,5 +1,7 @@
 """Which key documents a node accepts: attacks by somebody who has a key of the cluster, and normal rotations."""
 
+from itertools import pairwise
+
 import attrs
 import pytest
 from shoal.agent.errors import Refused
@@ -181,3 +183,65 @@ def test_removed_keys_do_not_come_back(cluster):
     assert cluster.rings() == [(NEW,)] * 2
     with pytest.raises(Refused, match="do not come back"):
         two.install(key_text(OLD))
+    with pytest.raises(Refused, match="do not come back"):
+        two.install(key_text(OLD), everywhere=False)
+    with pytest.raises(Refused, match="do not come back"):
+        two.rotate(key_text(OLD), None)
+
+
+def test_an_attacker_cannot_remove_a_key_before_an_operator_brings_it(cluster):
+    """The report of the first node shows the id of the new key, while the operator walks to the second one."""
+    one, two, attacker = (cluster.add(number) for number in (1, 2, 3))
+    one.install(key_text(NEW), everywhere=False)
+    attacker.remove(key_id(NEW))
+    cluster.spread()
+    two.install(key_text(NEW), everywhere=False)
+    two.use(key_id(NEW), force=True)
+    assert cluster.rings() == [(NEW, OLD), (NEW, OLD), (OLD,)]
+
+
+def test_a_refused_removal_stays_refused_after_a_restart(cluster, state):
+    cluster.add(1, state=state).install(key_text(NEW), everywhere=False)
+    forged(cluster, 1, (OLD,), removed=(NEW,))
+    assert cluster.add(1, state=state).ring.keys == (OLD, NEW)
+
+
+def test_a_rotation_to_the_key_of_an_operator_replaces_that_of_an_attacker(cluster):
+    one, two, attacker = (cluster.add(number) for number in (1, 2, 3))
+    attacker.rotate(key_text(EVIL), None)
+    cluster.spread()
+    for node in (one, two):
+        node.install(key_text(NEW), everywhere=False)
+    one.rotate(None, key_id(NEW))
+    cluster.spread()
+    assert two.facts().target == key_id(NEW)
+
+
+def test_a_key_of_an_attacker_gains_no_rank_from_the_rotation_that_removes_it(cluster):
+    """Only the first node has heard the attacker. The second one gets the attacker's key with the rotation."""
+    one = cluster.add(1)
+    forged(cluster, 1, (OLD, EVIL), (EVIL,))
+    two = cluster.add(2)
+    for node in (one, two):
+        node.install(key_text(NEW), everywhere=False)
+    one.rotate(None, key_id(NEW))
+    cluster.spread()
+    forged(cluster, 3, (EVIL,), (EVIL,), (NEW,), key=EVIL)
+    assert cluster.rings() == [(OLD, EVIL, NEW)] * 2
+
+
+def test_a_sent_key_with_the_same_id_does_not_replace_that_of_an_operator(cluster):
+    """An id has 32 bits, so an attacker can search for another key that has it."""
+    ours, twin = (number.to_bytes(32, "big") for number in (15617, 118855))
+    assert key_id(ours) == key_id(twin)
+    cluster.add(1).install(key_text(ours), everywhere=False)
+    forged(cluster, 1, (OLD, twin), (twin,))
+    assert cluster.rings() == [(OLD, ours)]
+
+
+def test_keys_can_be_replaced_by_hand_more_often_than_a_ring_has_places(cluster):
+    one = cluster.add(1)
+    for old, new in pairwise(KEYS):
+        one.use(one.install(key_text(new), everywhere=False))
+        one.remove(key_id(old))
+        assert cluster.rings() == [(new,)]
