@@ -46,7 +46,10 @@ class UnknownSenders:
         """
         claimed = message.items.address
         entry = self._core.table.get(message.sender.node_id)
-        if claimed is None or claimed[0] == source[0]:
+        if claimed is None:
+            # Every agent names its address in a stream. An unknown sender must not skip the proof by leaving it out.
+            return entry is not None
+        if claimed[0] == source[0]:
             return True
         if entry is not None and claimed in {entry.claim.address, entry.validated}:
             return True

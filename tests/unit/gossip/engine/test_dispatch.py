@@ -243,6 +243,17 @@ def test_a_stream_that_claims_a_third_address_is_ignored(kit, told, kind):
     assert all(len(e.data) <= len(payloads[kind]) + 60 for e in sent)
 
 
+@pytest.mark.parametrize("kind", [wire.SYNC, wire.PUSH])
+def test_a_stream_of_an_unknown_sender_without_an_address_is_ignored(kit, told, kind):
+    """Seen with real agents: the sender skipped the proof by naming the third address only in its row."""
+    node = kit.node(1)
+    told(node, kit.row(2))
+    rows = [items.pack_hashes([0] * items.BUCKETS), *map(items.pack_row, (kit.row(66), kit.row(2, Rank.LEFT)))]
+    node.serve(kit.frames.wrap(wire.message(kind, kit.speaker(66), rows)), ("198.51.100.7", 5000), 1.0)
+    assert node.member(kit.id(66)) is None
+    assert node.member(kit.id(2)).state is State.ALIVE
+
+
 # Keys
 
 
