@@ -1,7 +1,8 @@
 """Checks the owner of an inference engine. Any local user can start a fake one, and its facts would attract work.
 
 The process, or the listener on its port, must belong to root, to the agent's user, or to a configured user. If the
-system does not report the owner (other than Linux), the engine is trusted.
+system does not report the owner (other than Linux), the engine is trusted. On Linux an engine without an owner is not
+trusted: a fake one can exit, or close its port, just before the check.
 """
 
 from __future__ import annotations
@@ -20,7 +21,10 @@ _LOCAL, _STATE, _USER = 1, 3, 7
 
 def is_trusted_process(look: Look, facades: Facades, pid: str, name: str) -> bool:
     """Returns True if the users of the process are trusted; otherwise adds a warning."""
-    foreign = [uid for uid in _users_of(look, pid) if uid not in facades.engine_users]
+    users = _users_of(look, pid)
+    if not users:
+        return not look.exists("/proc/self/status")
+    foreign = [uid for uid in users if uid not in facades.engine_users]
     if foreign:
         look.findings.warn(name, _foreign(foreign[0]))
     return not foreign
@@ -30,7 +34,11 @@ def is_trusted_server(look: Look, facades: Facades, url: str, name: str) -> bool
     """Returns True if the server that answers at this URL is trusted; otherwise adds a warning."""
     parts = urllib.parse.urlsplit(url)
     host, port = parts.hostname or "", parts.port or 80
-    foreign = sorted(uid for uid in _listeners(look, host, port) if uid not in facades.engine_users)
+    users = _listeners(look, host, port)
+    if not users and look.exists("/proc/net/tcp"):
+        look.findings.warn(f"{name} on port {port}", "not trusted: /proc/net/tcp does not show which user listens")
+        return False
+    foreign = sorted(uid for uid in users if uid not in facades.engine_users)
     for uid in foreign:
         look.findings.warn(f"{name} on port {port}", _foreign(uid))
     return not foreign
@@ -58,13 +66,14 @@ def _listeners(look: Look, host: str, port: int) -> set[int]:
     """
     exact, everywhere = set[int](), set[int]()
     written = _as_written(host)
+    wildcards = (*_as_written("0.0.0.0"), *_as_written("::"))  # noqa: S104 - read, not bound
     for path in ("/proc/net/tcp", "/proc/net/tcp6"):
         for line in (look.text(path, quiet=range(1, 256)) or "").splitlines()[1:]:
             fields = line.split()
             if len(fields) <= _USER or fields[_STATE] != _LISTENING or not fields[_USER].isdecimal():
                 continue
             address, _, number = fields[_LOCAL].rpartition(":")
-            if number == f"{port:04X}" and (address in written or not address.strip("0")):
+            if number == f"{port:04X}" and (address in written or address in wildcards):
                 (exact if address in written else everywhere).add(int(fields[_USER]))
     return exact or everywhere
 

@@ -92,3 +92,21 @@ def test_where_the_system_does_not_say_who_listens_it_is_believed(engines):
         ).facts["ollama_running"]
         is True
     )
+
+
+@pytest.mark.parametrize(
+    "lines",
+    ["", listening(11434, STRANGER, address="0000000000000000FFFF000000000000")],
+    ids=["closed before it answered", "bound to ::ffff:0.0.0.0"],
+)
+def test_a_listener_that_hides_is_no_fact(engines, lines):
+    given = {VERSION: {"status": 200, "json": {"version": "0.6.2"}}, PS: {"status": 200, "json": {"models": []}}}
+    found = engines({**given, "/proc/net/tcp": HEAD, "/proc/net/tcp6": HEAD + lines})
+    assert found.facts["ollama_running"] is False
+    assert "not trusted" in str(found.warnings[0])
+
+
+def test_a_process_that_ends_before_its_user_is_read_is_no_fact(engines):
+    given = process("llama-server", STRANGER)
+    given["/proc/self/status"] = given.pop("/proc/4242/status")
+    assert engines(given).facts["llama_server_running"] is False
