@@ -71,7 +71,7 @@ class Facts:
     unresolved: Mapping[str, str] = attrs.field(factory=dict[str, str])
     peers: tuple[PeerFacts, ...] = ()
     listening: tuple[str, ...] = ()
-    """Seeds and earlier addresses that accept a connection. Tested when no member is known."""
+    """Addresses of missed nodes that accept a connection; when no member is known, of seeds too."""
     missed: tuple[str, ...] = ()
     """Nodes that answered in the last run, and are unknown in this one."""
     is_starting: bool = False
@@ -230,12 +230,12 @@ def _cure(reason: str) -> str:
 def _other_key(facts: Facts) -> Iterator[tuple[str, str, str]]:
     """Detects that this node missed a rotation of the keys: it receives packets but cannot decrypt them."""
     met = [refusal.source for refusal in facts.refusals if refusal.reason.startswith(WRONG_KEY)]
-    if facts.peers or facts.no_address:
-        return
-    if met or facts.listening:
-        places = [*dict.fromkeys((*facts.listening, *met))]
+    # Anybody can send a packet with another key, so it counts only for a node without peers.
+    places = [*dict.fromkeys(facts.listening if facts.peers else (*facts.listening, *met))]
+    if places and not facts.no_address:
         named = ", ".join(places[:_NAMED]) + _and_more(len(places))
-        what = f"this node is alone; an agent with another key or cluster name is at {named}"
+        alone = "" if facts.peers else "this node is alone; "
+        what = f"{alone}an agent with another key or cluster name is at {named}"
         todo = "were the keys rotated while this node was away? Write the key in use into gossip.key_file and restart"
         yield PROBLEM, what, f"{todo}; else compare gossip.cluster there and here"
 

@@ -47,8 +47,9 @@ async def examine(agent: Parts, config: Config) -> Facts:
     async def look_up() -> None:
         nonlocal unresolved
         found, unresolved = await resolve(gossip.seeds)
-        if not peers:
-            listening.extend(await _listening((*found, *node.snapshot()), agent.address))
+        # Nodes that missed a rotation together have each other as peers, and miss the rest of the cluster.
+        absent = _missed_addresses(agent) if peers else (*found, *node.snapshot())
+        listening.extend(await _listening(absent, agent.address))
 
     async with trio.open_nursery() as nursery:
         nursery.start_soon(look_up)
@@ -91,6 +92,11 @@ def _missed(agent: Parts) -> tuple[str, ...]:
     if agent.peers is None:
         return ()
     return tuple(f"{peer.name} at {peer.address}" if peer.name else peer.address for peer in agent.peers.missed())
+
+
+def _missed_addresses(agent: Parts) -> list[Address]:
+    missed = () if agent.peers is None else {peer.address for peer in agent.peers.missed()}
+    return [address for address in agent.node.unheard_of() if address_text(address) in missed]
 
 
 def _clocks_ahead(agent: Parts) -> Mapping[str, float]:

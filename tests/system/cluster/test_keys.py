@@ -300,6 +300,21 @@ def test_a_node_that_missed_a_rotation_says_so_itself(sealed, eventually, shoal,
     eventually(lambda: three.states() == dict.fromkeys(("one", "two", "three"), "alive"), "the return of the node")
 
 
+def test_two_nodes_that_missed_a_rotation_together_say_so(sealed, eventually):
+    """They find each other, so neither is alone. Their doctor once said that the key agrees with the peers'."""
+    one, two, three = sealed("one", "two", "three")
+    peers = three.state / "peers.json"
+    eventually(lambda: peers.exists() and one.address in peers.read_text(), "the address of one on disk")
+    assert (three.stop(), two.stop()) == (0, 0)
+    one.call("keys_install", {"key": NEW})
+    one.call("keys_use", {"id": ID[NEW], "force": True})
+    one.call("keys_remove", {"id": ID[OLD], "force": True, "now": True})
+    two.start().ready().call("join", {"addresses": [three.start().ready().address]})
+    eventually(lambda: three.states() == {"two": "alive", "three": "alive"}, "a cluster of the two")
+    (found,) = [f for f in three.call("doctor", {}, 60)["findings"] if f["check"] == "cluster key"]
+    assert found["what"] == f"an agent with another key or cluster name is at {one.address}"
+
+
 def test_an_interrupted_rotation_says_how_far_it_came(sealed, shoal, key_file, eventually):
     one, two = sealed("one", "two")
     two.kill()
