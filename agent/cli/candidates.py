@@ -30,7 +30,9 @@ WORDS = "words"
 _ANSWER_SECONDS = 2.0
 _LEADING = {"--socket": "PATH", "-o": "FORMAT", "--output": "FORMAT"}
 # Names of arguments in the help, by the kind of their values.
-_FILE_NAMES = frozenset({"PATH", "FILE", "SOCKET", "STATE_DIR", "KEY_FILE", "LABELS_DIR", "PROBES_DIR", "DISK_PATHS"})
+_FILE_NAMES = frozenset(
+    {"PATH", "FILE", "SOCKET", "HTTP_SOCKET", "STATE_DIR", "KEY_FILE", "LABELS_DIR", "PROBES_DIR", "DISK_PATHS"}
+)
 _NODE_NAMES = frozenset({"NODE"})
 _LABEL_NAMES = frozenset({"KEY", "LABEL", "LABEL[:SKEW]", "REQ", "REQUIREMENT", "SEL", "[WEIGHT:]REQ"})
 # Arguments that are a list with commas.

@@ -302,7 +302,7 @@ def _install(parser: Parser) -> None:
 
 def _rotate(parser: Parser) -> None:
     _file(parser, None)
-    about = "a key that was installed on each node before [default: that of FILE, else a new one]"
+    about = "a key that was installed on each node before [default: that of FILE, else of the running rotation]"
     offer(parser.add_argument("--to", metavar="ID", help=about), ask=_IDS)
     parser.add_argument(
         "--timeout", type=seconds, default=_PATIENCE_S, metavar="TIME", help="such as 30s or 1h [default: 5m]"

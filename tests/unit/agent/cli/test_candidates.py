@@ -58,6 +58,7 @@ def words(line):
         ("-o w", ["wide"]),
         ("--socket _", FILES),
         ("run --config _", FILES),
+        ("run --http-socket _", FILES),
         ("run --profile l", ["lan", "local"]),
         ("keys install _", FILES),
         ("completion z", ["zsh"]),
