@@ -106,9 +106,20 @@ def judge(document: Document, held: Stored, keys: Iterable[bytes], epochs: Seque
         return Verdict.FOLLOW if proven > held.authority else Verdict.OUTRANKED
     if held.document.epoch:
         return _judge_epoch(document.order, held.document.order)
-    # A node without a document accepts any epoch near those that members report.
-    known = _median([epoch for epoch in epochs if epoch])
-    near = min(ahead(document.epoch, known), ahead(known, document.epoch)) <= EPOCH_STEP
+    return _judge_first(document.epoch, epochs)
+
+
+def _judge_first(epoch: int, reported: Sequence[int]) -> Verdict:
+    """Judges the epoch of a node's first document: it must be near the median of those that members report.
+
+    Members without a document do not count, because many new nodes may join a small old cluster. Then a forger in a
+    cluster that never changed its keys is the only one who counts. So an epoch that no real cluster reaches also needs
+    a majority of all members.
+    """
+    if epoch > MOST_BEHIND and 2 * sum(other > MOST_BEHIND for other in reported) <= len(reported):
+        return Verdict.FAR
+    known = _median([other for other in reported if other])
+    near = min(ahead(epoch, known), ahead(known, epoch)) <= EPOCH_STEP
     return Verdict.FOLLOW if near or not known else Verdict.FAR
 
 

@@ -51,6 +51,8 @@ def test_a_node_without_a_document_follows_the_majority_of_reports():
     nothing = Stored()
     assert judge(document(700), nothing, [OLD], [700, 700, 699]) is Verdict.FOLLOW
     assert judge(document(LAST), nothing, [OLD], [700, 700, LAST]) is Verdict.FAR
+    assert judge(document(700), nothing, [OLD], [0, 0, 0, 700]) is Verdict.FOLLOW
+    assert judge(document(LAST), nothing, [OLD], [0, LAST, LAST]) is Verdict.FOLLOW
     assert judge(document(5), nothing, [OLD], []) is Verdict.FOLLOW
 
 
@@ -169,6 +171,15 @@ def test_an_epoch_at_the_end_of_the_field_blocks_no_rotation(cluster):
     assert cluster.rings() == [(NEW,)] * 2
     assert one.refused
     assert two.refused
+
+
+@pytest.mark.parametrize("epoch", [10**6, 2**31 - 1, LAST])
+def test_a_cluster_that_never_changed_its_keys_refuses_an_epoch_far_ahead(cluster, epoch):
+    one, two = cluster.add(1), cluster.add(2)
+    forged(cluster, epoch, (OLD, EVIL), (EVIL,))
+    cluster.spread()
+    assert cluster.rings() == [(OLD,)] * 2
+    assert set(one.refused.values()) == set(two.refused.values()) == {Verdict.FAR.value}
 
 
 def test_removed_keys_do_not_come_back(cluster):
