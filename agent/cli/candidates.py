@@ -35,6 +35,8 @@ _FILE_NAMES = frozenset(
 )
 _NODE_NAMES = frozenset({"NODE"})
 _LABEL_NAMES = frozenset({"KEY", "LABEL", "LABEL[:SKEW]", "REQ", "REQUIREMENT", "SEL", "[WEIGHT:]REQ"})
+# The keys of `capabilities.values.labels.NODE_FACTS`, whose import would delay each Tab.
+_NODE_FACTS = ("node.address", "node.age", "node.id", "node.name", "node.state")
 # Arguments that are a list with commas.
 _LISTS = frozenset({"KEYS", "GROUP_CALLS"})
 # The part of a requirement before its last term, whose key is completed.
@@ -152,16 +154,17 @@ def _values(action: argparse.Action, current: str, before: Sequence[str]) -> tup
         return _of(_ask(before, call, {}, rows, lambda found: (row[field] for row in found)), current)
     names = {*name.split("|")}
     found = _asked_nodes(before, _node_names) if names & _NODE_NAMES else ()
-    return WORDS, [*_of(found, current)[1], *(_label_candidates(before, current) if names & _LABEL_NAMES else ())]
+    keys = _label_candidates(before, current, _NODE_FACTS if "REQ" in name else ()) if names & _LABEL_NAMES else ()
+    return WORDS, [*_of(found, current)[1], *keys]
 
 
-def _label_candidates(before: Sequence[str], current: str) -> list[str]:
-    """Returns the requirement with each key that its last term can have."""
+def _label_candidates(before: Sequence[str], current: str, more: Iterable[str]) -> list[str]:
+    """Returns the requirement with each key that its last term can have: a known label, or one of `more`."""
     start = _BEFORE_TERM.match(current)
     done = start[0] if start is not None else ""
     if not _KEY_START.fullmatch(current[len(done) :]):
         return []
-    return [done + key for key in _of(_asked_nodes(before, _label_keys), current[len(done) :])[1]]
+    return [done + key for key in _of((*_asked_nodes(before, _label_keys), *more), current[len(done) :])[1]]
 
 
 def _asked_nodes(before: Sequence[str], read: Callable[[Sequence[dict[str, Any]]], Iterable[str]]) -> Iterable[str]:

@@ -3,12 +3,15 @@
 from __future__ import annotations
 
 import argparse
+import contextlib
+import io
 import os
 import sys
 from importlib import import_module
 
 from ..client.answers import CheckedClient
 from ..errors import UsageError
+from .output import write_json
 from .table import COMMANDS
 
 TYPE_CHECKING = False
@@ -132,7 +135,10 @@ def offer(action: argparse.Action, words: Iterable[str] = (), *, ask: tuple[str,
 
 
 class Command:
-    """One command. `declare` adds its arguments to a parser; `run` executes it and returns the exit code."""
+    """One command. `declare` adds its arguments to a parser; `run` executes it and returns the exit code.
+
+    A command without `formats` prints only text. With `-o json`, that text becomes the field `text` of one object.
+    """
 
     def __init__(
         self,
@@ -156,10 +162,8 @@ class Command:
                 metavar="PATH",
                 help="socket of the agent [SHOAL_API_SOCKET; default: the user's own, else /run/shoal/api.sock]",
             )
-        if self.formats:
-            parser.add_argument(
-                "-o", "--output", choices=self.formats, help=f"form of the output [default: {self.formats[0]}]"
-            )
+        formats = self.formats or ("text", "json")
+        parser.add_argument("-o", "--output", choices=formats, help=f"form of the output [default: {formats[0]}]")
         parser.tell_defaults()
         return parser
 
@@ -168,6 +172,11 @@ class Command:
         if self.formats:
             options.output_given = options.output is not None
             options.output = options.output or self.formats[0]
+        elif options.output == "json":
+            with contextlib.redirect_stdout(io.StringIO()) as printed:
+                code = self.run(options)
+            write_json({"text": printed.getvalue()})
+            return code
         return self.run(options)
 
 
@@ -201,11 +210,6 @@ def nothing(_parser: Parser) -> None:
 def agent(options: argparse.Namespace) -> CheckedClient:
     """Returns a client of the agent that checks the form of all answers."""
     return CheckedClient(options.socket or None, timeout=TIMEOUT_S)
-
-
-def colours() -> bool:
-    """Returns True if stdout is a terminal that shows colours, and the user wants them."""
-    return sys.stdout.isatty() and not os.environ.get("NO_COLOR") and os.environ.get("TERM") != "dumb"
 
 
 def label(text: str) -> tuple[str, bool | int | str]:

@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
+import os
 import re
 import sys
 
-from .command import colours
 from .text import printable
 
 TYPE_CHECKING = False
@@ -25,6 +25,11 @@ _UNITS = ((1 << 20, "T"), (1 << 10, "G"))
 _TIMES = ((86400, "d"), (3600, "h"), (60, "m"))
 # A spreadsheet interprets text with such a beginning as a formula (CWE-1236).
 _FORMULA = ("=", "+", "-", "@")
+
+
+def colours() -> bool:
+    """Returns True if stdout is a terminal that shows colours, and the user wants them."""
+    return sys.stdout.isatty() and not os.environ.get("NO_COLOR") and os.environ.get("TERM") != "dumb"
 
 
 def write(text: str) -> None:

@@ -19,7 +19,7 @@ from .versions import VersionBound
 
 # The states of a node in `node.state`. The enumeration is in placement, which this package must not import.
 STATE, STATES = "node.state", ("alive", "suspect", "dead", "left")
-
+_ID_DIGITS = 32
 
 # Words that people write for a Bool.
 _TRUTH = {"true": True, "yes": True, "on": True, "1": True, "false": False, "no": False, "off": False, "0": False}
@@ -200,6 +200,9 @@ def _node_slips(term: Constraint, kind: Kind) -> Iterator[RequirementWarning]:
         yield RequirementWarning(slip=Slip.OTHER_TYPE, key=term.key, text=text)
         return
     values = (term.value,) if isinstance(term, Equals) else term.values if isinstance(term, OneOf) else ()
+    for short in (str(value) for value in values if term.key == "node.id" and len(str(value)) < _ID_DIGITS):
+        text = f"node.id has {_ID_DIGITS} digits, and = compares all of them"
+        yield RequirementWarning(slip=Slip.NO_SUCH_VALUE, key=term.key, text=text, nearest=f"node.id={short}*")
     wrong = [str(value) for value in values if value not in STATES] if term.key == STATE else []
     if wrong:
         text = f"no node is ever {wrong[0]!r}: {STATE} is {', '.join(STATES)}"

@@ -12,7 +12,8 @@ import time
 from ...client.answers import CheckedClient
 from ...errors import BadRequirement, NoPermission, ShoalError, UsageError
 from ..columns import column_named
-from ..command import Command, Parser, colours, offer, seconds
+from ..command import Command, Parser, offer, seconds
+from ..output import colours
 from ..text import pointed
 from ..top.frame import frame
 from ..top.screen import Screen

@@ -6,6 +6,7 @@ from shoal.agent.cli.command import command_of
 from shoal.agent.cli.entry import main
 from shoal.agent.cli.table import COMMANDS
 from shoal.agent.errors import ShoalError
+from shoal.capabilities.values.labels import NODE_FACTS
 
 NODES = [
     {"name": "web-1", "node_id": "1" * 32, "labels": {"gpu_count": 1, "zone": "a"}},
@@ -94,6 +95,8 @@ def test_words_that_need_no_agent(line, found):
         ("find gpu_", ["gpu_count", "gpu_name"]),
         ("find zone=a,gpu_c", ["zone=a,gpu_count"]),
         ("find zone = a,gpu_c", ["a,gpu_count"]),  # bash splits the words in this way
+        ("find node.", sorted(NODE_FACTS)),
+        ("labels unset node.", []),
         ("find zone=$(id)", []),
         ("place x --require zo", ["zone"]),
         ("find --spread zo", ["zone"]),

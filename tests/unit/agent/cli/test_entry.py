@@ -17,6 +17,7 @@ from shoal.agent import __version__
 from shoal.agent.cli import entry as cli
 from shoal.agent.cli import output as cli_output
 from shoal.agent.cli.command import FORMATS, command_of, seconds
+from shoal.agent.cli.table import COMMANDS
 from shoal.agent.config.label_text import label_from_text
 from shoal.agent.config.settings import SETTINGS, flag_of
 from shoal.agent.errors import StateUnusable, from_wire
@@ -521,3 +522,12 @@ def test_a_narrow_terminal_gets_narrow_rows(monkeypatch, capsys):
     monkeypatch.setattr(cli_output, "_terminal_width", lambda: 80)
     cli_output.write_table([{"name": "n1"}], columns)
     assert capsys.readouterr().out.splitlines()[1] == "n1    alive  10.0.0.7:7931"
+
+
+def test_every_command_has_json_output(shoal):
+    for name in COMMANDS.keys() - {"run"}:  # the parser of run defers imports in this process
+        assert "json" in command_of(name).parser(name).options_by_word()["-o"].choices, name
+    for words in (("config", "example"), ("completion", "bash")):
+        assert json.loads(shoal(*words, "-o", "json")[1]) == {"text": shoal(*words)[1]}
+    done = subprocess.run([*SHOAL, "run", "--profile", "x", "-o", "json"], capture_output=True, check=False)
+    assert "profile" in json.loads(done.stdout)["error"]["message"]

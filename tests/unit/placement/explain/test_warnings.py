@@ -60,3 +60,8 @@ def test_a_task_may_have_meant_a_backend_and_a_query_never(view):
     assert likely_mistakes(view, ANY.is_true("mlxx"), of_task=True) == ("no known node has mlxx",), (
         "the option needs a label"
     )
+
+
+def test_a_prefix_of_an_id_in_a_requirement_gets_the_pattern(view):
+    (warning,) = likely_mistakes(view, PlacementRequirement().equals("node.id", "5a60"))
+    assert warning.endswith("did you mean node.id=5a60*?")
