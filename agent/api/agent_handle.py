@@ -23,7 +23,7 @@ from .answers import Answer
 from .caller import Caller
 
 if TYPE_CHECKING:
-    from ..cluster.doctor import Facts
+    from ..cluster.doctor_facts import Facts
     from .metrics.metric import Family
 
 

@@ -14,7 +14,8 @@ from ...gossip.values.effects import Note
 from ...gossip.values.member import Address, Member, SectionKind, State
 from ...placement.index.view import View
 from .. import __version__
-from ..cluster.doctor import REFUSED_SECONDS, Facts, PeerFacts, Refusal
+from ..cluster.doctor import REFUSED_SECONDS
+from ..cluster.doctor_facts import Facts, PeerFacts, Refusal
 from ..cluster.known_peers import MISSED_SECONDS
 from ..cluster.roster import Roster
 from ..cluster.unreachable import unreachable_text

@@ -40,7 +40,7 @@ from .metrics import METRICS
 from .parts import Parts
 
 if TYPE_CHECKING:
-    from ..cluster.doctor import Facts
+    from ..cluster.doctor_facts import Facts
 
 log: structlog.typing.FilteringBoundLogger = structlog.get_logger("shoal.agent")
 

@@ -4,7 +4,6 @@ Everything runs in trio's thread, and nothing awaits between an input and its la
 node half-changed. Three tasks wait: for datagrams, for the earliest timer, and for TCP connections.
 """
 
-import contextlib
 import socket
 import time
 from collections import Counter, deque
@@ -36,7 +35,7 @@ from ...gossip.values.vitals import Vitals
 from ..config.seed_sources import Seed
 from .seeds import resolve
 from .stream import StreamServer, ask
-from .timers import Timers
+from .timers import Timers, suspended_seconds
 from .udp import Traffic, UdpSocket
 
 log: structlog.typing.FilteringBoundLogger = structlog.get_logger("shoal.gossip")
@@ -95,7 +94,7 @@ class Driver:
         self._told_at_once = 0
         self._observer = observer
         self._awake_at = 0.0
-        self._ahead = _boottime_ahead()
+        self._ahead = suspended_seconds()
         self._nursery: trio.Nursery | None = None
         self._left = trio.Event()
         self.answer_call: Callable[[bytes, bytes], Awaitable[bytes]] | None = None
@@ -275,7 +274,7 @@ class Driver:
 
     def _notice_gap(self, now: float) -> None:
         """Tells the node about a pause of this process, before it concludes anything from missing packets."""
-        ahead = _boottime_ahead()
+        ahead = suspended_seconds()
         slept, self._ahead = ahead - self._ahead, ahead
         late = now - max(self.timers.first, self._awake_at)
         if max(slept, late) > OLD_SECONDS:
@@ -342,13 +341,3 @@ class Driver:
             log.warning("seed.unresolved", seed=name, error=failures[name])
         self._unresolved = dict.fromkeys(failures, now) | told
         self.obey(self.node.resolved(addresses, now))
-
-
-def _boottime_ahead() -> float:
-    """Returns the seconds of suspend since the boot: CLOCK_BOOTTIME minus CLOCK_MONOTONIC; 0 without such a clock."""
-    boottime = getattr(time, "CLOCK_BOOTTIME", None)
-    if boottime is None:
-        return 0.0
-    with contextlib.suppress(OSError):
-        return time.clock_gettime(boottime) - time.clock_gettime(time.CLOCK_MONOTONIC)
-    return 0.0

@@ -4,7 +4,9 @@ A timer is never cancelled: the core ignores a token that no longer matters. One
 them cost less than a task for each timer, because most pings are answered before their deadline.
 """
 
+import contextlib
 import heapq
+import time
 from collections.abc import Callable
 
 import trio
@@ -64,3 +66,13 @@ class Timers:
         now = trio.current_time()
         low, high = now + 0.75 * seconds, now + 1.25 * seconds
         return min((when for when, _, _ in self._heap if low <= when <= high), default=now + seconds)
+
+
+def suspended_seconds() -> float:
+    """Returns the seconds of suspend since the boot: CLOCK_BOOTTIME minus CLOCK_MONOTONIC; 0 without such a clock."""
+    boottime = getattr(time, "CLOCK_BOOTTIME", None)
+    if boottime is None:
+        return 0.0
+    with contextlib.suppress(OSError):
+        return time.clock_gettime(boottime) - time.clock_gettime(time.CLOCK_MONOTONIC)
+    return 0.0

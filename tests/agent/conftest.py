@@ -8,7 +8,7 @@ from shoal.agent.api.calls.table import api_for
 from shoal.agent.api.socket.listener import open_listener
 from shoal.agent.api.socket.server import Server
 from shoal.agent.client.frames import REPLY_BYTES, REQUEST_BYTES, FrameReader, encode
-from shoal.agent.cluster.doctor import Facts
+from shoal.agent.cluster.doctor_facts import Facts
 from shoal.agent.cluster.subscriptions import NodeEvent, Watchers
 from shoal.agent.errors import Refused
 from shoal.agent.node.claims.claims import Claims

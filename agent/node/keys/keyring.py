@@ -33,7 +33,7 @@ from .authority import Verdict, adopt, checkable, judge, next_epoch, proved, ran
 from .document import MOST_REMOVED, Document, Order, Report
 from .facts import KeyFacts, RingFacts, ring_facts
 from .reports import Reports
-from .store import Stored, stored_keys, warn_if_exposed
+from .store import Stored, keys_at_start, warn_if_exposed, with_keys
 
 log: structlog.typing.FilteringBoundLogger = structlog.get_logger("shoal.agent")
 
@@ -79,20 +79,7 @@ class KeyManager:
         self._stir = trio.Event()
         self._removals = trio.Event()
         self._leaving: tuple[bytes, ...] = ()
-        stored = stored_keys(state)
-        ring = file
-        if stored is not None and stored.file == file.ids:
-            self._held = stored
-            ring = stored.document.ring(file, self._own, stored.removed)
-        else:
-            self._held = Stored(file=file.ids)
-            if stored is not None:
-                log.warning("keys.file_changed", keys=", ".join(file.ids))
-                ring = _with(file, stored.document.ring(file, stored.own, stored.removed).keys)
-                ranks = {**dict.fromkeys(stored.file, 0), **stored.ranks, **dict.fromkeys(file.ids, stored.above())}
-                removed = tuple(key for key in stored.removed if key not in file.ids)
-                self._held = attrs.evolve(self._held, ranks=ranks, removed=removed)
-            self._held.save_or_keep(state)
+        self._held, ring = keys_at_start(file, state)
         self._wanted = ring
         self.seal: Seal = Seal(ring, cluster, chance)
         self._exposed = warn_if_exposed(state, ring)
@@ -195,7 +182,7 @@ class KeyManager:
     def _apply(self) -> None:
         before = self.ring
         self._leaving = tuple(key for key in self._leaving if key not in self._wanted.keys)
-        ring = _with(self._wanted, self._leaving)
+        ring = with_keys(self._wanted, self._leaving)
         # Assign even when unchanged: the setter clears the record of which peer used which key.
         self.seal.ring = ring
         self._note_holders()
@@ -340,16 +327,6 @@ class KeyManager:
     def _change(self, held: Stored) -> None:
         held.save(self._state)
         self._take(held)
-
-
-def _with(ring: KeyRing, others: Iterable[bytes]) -> KeyRing:
-    """Returns the ring with additional keys, up to its limit."""
-    for key in others:
-        try:
-            ring = ring.install(key)
-        except KeyRefused:
-            break
-    return ring
 
 
 def _checked(change: Callable[[Any], Any], argument: object) -> Any:

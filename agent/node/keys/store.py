@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from base64 import b64decode, b64encode
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from typing import Any
 
 import attrs
@@ -119,3 +119,28 @@ def warn_if_exposed(state: StateDirectory | None, ring: KeyRing) -> tuple[str, .
         return ()
     log.warning("keys.exposed", file=str(state.file(KEYS)), keys=", ".join(ring.ids), hint=REPLACE)
     return ring.ids
+
+
+def keys_at_start(file: KeyRing, state: StateDirectory | None) -> tuple[Stored, KeyRing]:
+    """Returns the state and the ring with which a node starts. A changed key file outranks all stored keys."""
+    stored = stored_keys(state)
+    if stored is not None and stored.file == file.ids:
+        return stored, stored.document.ring(file, (*file.keys, *stored.own), stored.removed)
+    fresh, ring = Stored(file=file.ids), file
+    if stored is not None:
+        log.warning("keys.file_changed", keys=", ".join(file.ids))
+        ring = with_keys(file, stored.document.ring(file, stored.own, stored.removed).keys)
+        ranks = {**dict.fromkeys(stored.file, 0), **stored.ranks, **dict.fromkeys(file.ids, stored.above())}
+        fresh = attrs.evolve(fresh, ranks=ranks, removed=tuple(key for key in stored.removed if key not in file.ids))
+    fresh.save_or_keep(state)
+    return fresh, ring
+
+
+def with_keys(ring: KeyRing, others: Iterable[bytes]) -> KeyRing:
+    """Returns the ring with additional keys, up to its limit."""
+    for key in others:
+        try:
+            ring = ring.install(key)
+        except KeyRefused:
+            break
+    return ring

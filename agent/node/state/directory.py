@@ -25,10 +25,10 @@ from pathlib import Path
 from typing import Any
 
 from ... import forks
-from ...errors import NoPermission, ShoalError, StateInUse, StateUnusable
+from ...errors import StateInUse, StateUnusable
+from .files import FILE_MODE, ForeignFile, open_lock, open_own, state_error, write_file
 from .trusted import is_own, open_directory
 
-_FILE_MODE = 0o600
 _DIRECTORY_MODE = 0o750
 _WRITABLE_BY_OTHERS = 0o022
 _OTHERS = 0o077
@@ -71,7 +71,7 @@ class StateDirectory:
         try:
             self._take()
         except OSError as error:
-            unusable = _unusable(path, error)
+            unusable = state_error(path, error)
             if not unusable.passes:
                 raise unusable from error
             self.failed["lock"] = error.strerror or str(error)
@@ -87,7 +87,7 @@ class StateDirectory:
             return
         with _opened(self.path, _DIRECTORY_MODE) as inside:
             self._close_to_others(inside)
-            lock = _open_lock(self.path, inside)
+            lock = open_lock(self.path, inside)
         try:
             fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
             if not os.access(self.path, os.W_OK | os.X_OK, effective_ids=True) and not _is_read_only(self.path):
@@ -112,11 +112,11 @@ class StateDirectory:
         except FileNotFoundError:
             self._absent.add(name)
             return None
-        except _Planted as planted:
+        except ForeignFile as planted:
             self.set_aside(name, str(planted))
             return None
         except OSError as error:
-            raise _unusable(file, error) from error
+            raise state_error(file, error) from error
         try:
             document = json.loads(content)
             if document["sum"] == _sum(document["value"]):
@@ -164,7 +164,7 @@ class StateDirectory:
         try:
             self._take()
             with _opened(self.path) as inside:
-                _write(inside, name, {"sum": _sum(value), "value": value})
+                write_file(inside, name, {"sum": _sum(value), "value": value})
         except StateInUse as error:
             self.writes[False] += 1
             self.failed[name] = error.message
@@ -241,27 +241,19 @@ class StateDirectory:
     def _read(self, file: Path) -> bytes:
         """Returns the content of a file. Removes permissions of others, with a warning."""
         with _opened(self.path) as inside:
-            handle = _open_own(file.name, inside)
+            handle = open_own(file.name, inside)
         with os.fdopen(handle, "rb") as content:
             mode = os.fstat(handle).st_mode
             if mode & _OTHERS:
                 self.exposed.add(file.stem)
                 self._mended(file, mode)
                 with contextlib.suppress(OSError):  # a file of root, or a read-only disk: see `load`
-                    os.fchmod(handle, _FILE_MODE)
+                    os.fchmod(handle, FILE_MODE)
             return content.read()
 
     def _mended(self, path: Path, mode: int) -> None:
         fields = {"path": str(path), "was": f"{stat.S_IMODE(mode):04o}"}
         self.warnings.append(("state.mode_mended", fields))
-
-
-def _unusable(path: Path, error: OSError) -> ShoalError:
-    why = error.strerror or str(error)
-    if isinstance(error, PermissionError):
-        hint = "choose another --state-dir, or run as its owner"
-        return NoPermission(f"the state directory cannot be used: {path}: {why}", hint=hint)
-    return StateUnusable(str(path), why, error.errno)
 
 
 @contextlib.contextmanager
@@ -272,76 +264,6 @@ def _opened(path: Path, mode: int | None = None) -> Generator[int]:
         yield handle
     finally:
         os.close(handle)
-
-
-class _Planted(Exception):
-    """A file that this agent did not write. While the directory was open to all, any user could put it there."""
-
-
-def _open_own(name: str, inside: int) -> int:
-    """Opens a file for reading. Raises `_Planted` if it is a link, no regular file, or of another user.
-
-    Also if this user may not read it, for example because root restored it from a backup.
-    """
-    try:
-        # Without O_NONBLOCK, opening a named pipe would wait for ever.
-        handle = os.open(name, os.O_RDONLY | os.O_CLOEXEC | os.O_NOFOLLOW | os.O_NONBLOCK, dir_fd=inside)
-    except OSError as error:
-        if error.errno == errno.ELOOP:
-            raise _Planted("it is a link") from error
-        if error.errno == errno.EACCES:
-            raise _Planted("this user may not read it") from error
-        raise
-    facts = os.fstat(handle)
-    if is_own(facts):
-        return handle
-    os.close(handle)
-    owner = f"it belongs to the user with id {facts.st_uid}"
-    raise _Planted(owner if stat.S_ISREG(facts.st_mode) else "it is no regular file")
-
-
-def _open_lock(path: Path, inside: int) -> int:
-    """Opens the file to lock. If the disk is read-only: an existing file, or the directory itself."""
-    flags = os.O_CLOEXEC | os.O_NOFOLLOW
-    with contextlib.suppress(OSError):
-        facts = os.stat("lock", dir_fd=inside, follow_symlinks=False)
-        if not is_own(facts):
-            os.unlink("lock", dir_fd=inside)  # its owner could keep it locked
-    try:
-        return os.open("lock", flags | os.O_RDWR | os.O_CREAT, _FILE_MODE, dir_fd=inside)
-    except OSError as error:
-        if not _unusable(path, error).passes:
-            raise
-    try:
-        return os.open("lock", flags | os.O_RDONLY, dir_fd=inside)
-    except FileNotFoundError:
-        return os.open(".", os.O_CLOEXEC | os.O_RDONLY | os.O_DIRECTORY, dir_fd=inside)
-
-
-def _write(inside: int, name: str, document: dict[str, Any]) -> None:
-    """Replaces a file of the directory. Removes the temporary file if it cannot be completed."""
-    draft = f".{name}.draft"
-    _remove(inside, draft)
-    try:
-        # O_EXCL: a link that somebody planted there is not followed.
-        flags = os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC
-        handle = os.open(draft, flags, _FILE_MODE, dir_fd=inside)
-        with os.fdopen(handle, "w", encoding="utf-8") as out:
-            os.fchmod(handle, _FILE_MODE)
-            json.dump(document, out)
-            out.flush()
-            os.fsync(handle)
-        os.replace(draft, f"{name}.json", src_dir_fd=inside, dst_dir_fd=inside)
-        os.fsync(inside)
-    except OSError:
-        with contextlib.suppress(OSError):
-            _remove(inside, draft)  # half a file takes the space that the next try needs
-        raise
-
-
-def _remove(inside: int, name: str) -> None:
-    with contextlib.suppress(FileNotFoundError):
-        os.unlink(name, dir_fd=inside)
 
 
 def _is_read_only(path: Path) -> bool:

@@ -4,7 +4,7 @@ from random import Random
 
 import pytest
 from shoal.agent.api.caller import Level
-from shoal.agent.cluster.doctor import Facts
+from shoal.agent.cluster.doctor_facts import Facts
 from shoal.agent.node.keys.keyring import KeyManager
 from shoal.gossip import KeyRing, Member, State, key_id, key_text
 

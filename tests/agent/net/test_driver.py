@@ -300,7 +300,7 @@ async def test_a_long_quiet_time_is_no_gap(start, make, node, peer, autojump_clo
 async def test_a_suspend_is_told_once_by_its_length(start, node, autojump_clock, monkeypatch):
     """CLOCK_MONOTONIC, which the timers use, stops during a suspend, so no timer is late."""
     ahead = [100.0]
-    monkeypatch.setattr(driver_module, "_boottime_ahead", lambda: ahead[0])
+    monkeypatch.setattr(driver_module, "suspended_seconds", lambda: ahead[0])
     node.script["wake"] = lambda woken: [Wake(woken, 1.0)]
     await start(Wake(token(1), 1.0))
     await trio.sleep(1.5)
@@ -312,7 +312,7 @@ async def test_a_suspend_is_told_once_by_its_length(start, node, autojump_clock,
 
 async def test_a_suspend_that_also_made_timers_late_is_told_as_one_gap(start, node, mock_clock, monkeypatch):
     ahead = [0.0]
-    monkeypatch.setattr(driver_module, "_boottime_ahead", lambda: ahead[0])
+    monkeypatch.setattr(driver_module, "suspended_seconds", lambda: ahead[0])
     driver = await start(Wake(token(1), 1.0), Wake(token(2), 2.0))
     await trio.testing.wait_all_tasks_blocked()
     ahead[0] = 50.0
@@ -323,8 +323,8 @@ async def test_a_suspend_that_also_made_timers_late_is_told_as_one_gap(start, no
 
 
 def test_without_such_a_clock_nothing_is_ever_suspended(monkeypatch):
-    monkeypatch.delattr(driver_module.time, "CLOCK_BOOTTIME", raising=False)
-    assert driver_module._boottime_ahead() == 0.0
+    monkeypatch.delattr("time.CLOCK_BOOTTIME", raising=False)
+    assert driver_module.suspended_seconds() == 0.0
 
 
 # Datagrams

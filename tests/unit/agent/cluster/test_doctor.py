@@ -2,7 +2,8 @@ import time
 
 import attrs
 import pytest
-from shoal.agent.cluster.doctor import OK, PROBLEM, WARNING, Facts, PeerFacts, Refusal, diagnose
+from shoal.agent.cluster.doctor import OK, PROBLEM, WARNING, diagnose
+from shoal.agent.cluster.doctor_facts import Facts, PeerFacts, Refusal
 from shoal.agent.daemon.examine import refusals
 from shoal.agent.node.keys.facts import KeyFacts, RingFacts
 from shoal.gossip import Note

@@ -1,0 +1,77 @@
+"""The input of the doctor's checks. `daemon.examine` collects it, so that `doctor` needs no I/O."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+
+import attrs
+
+from ..node.keys.facts import RingFacts
+
+
+@attrs.frozen(kw_only=True)
+class PeerFacts:
+    """Another live member. `udp`, `udp_full` and `tcp`: whether it answered; None: not asked."""
+
+    name: str
+    addr: str
+    version: str | None = None
+    udp_broken: bool = False
+    udp: bool | None = None
+    udp_full: bool | None = None
+    tcp: bool | None = None
+
+
+@attrs.frozen(kw_only=True)
+class Refusal:
+    """Refused packets with one reason, and their latest source."""
+
+    reason: str
+    source: str
+    age_s: float
+
+
+@attrs.frozen(kw_only=True)
+class Facts:
+    """The facts for the checks. Times in seconds.
+
+    `clocks_ahead`: for each peer, by how much its wall clock is ahead of ours.
+    """
+
+    clocks_ahead: Mapping[str, float] = attrs.field(factory=dict[str, float])
+    name: str
+    version: str
+    bound: str
+    loopback: bool
+    no_address: str = ""
+    """Why gossip has no address yet."""
+    health: int = 0
+    isolated: bool = False
+    unreachable: str = ""
+    joined: bool = True
+    state_dir: str = ""
+    state_warnings: tuple[tuple[str, Mapping[str, str]], ...] = ()
+    state_trouble: str = ""
+    conflicts: tuple[str, ...] = ()
+    seeds: tuple[str, ...] = ()
+    unresolved: Mapping[str, str] = attrs.field(factory=dict[str, str])
+    peers: tuple[PeerFacts, ...] = ()
+    listening: tuple[str, ...] = ()
+    """Addresses of missed nodes that accept a connection; when no member is known, of seeds too."""
+    missed: tuple[str, ...] = ()
+    """Nodes that answered in the last run, and are unknown in this one."""
+    is_starting: bool = False
+    """True in the first minute of the agent: the missed nodes may be starting too."""
+    refusals: tuple[Refusal, ...] = ()
+    refused: int = 0
+    """Packets refused within `doctor.REFUSED_SECONDS`."""
+    refused_seconds: int = 0
+    """Seconds of that time in which packets were refused."""
+    dead: tuple[tuple[str, float], ...] = ()
+    """Name of each dead member, and the seconds since it is shown dead."""
+    refused_keys: tuple[str, ...] = ()
+    """Why key documents of other members were refused."""
+    ring: RingFacts | None = None
+    file_keys: tuple[str, ...] = ()
+    exposed_keys: tuple[str, ...] = ()
+    """Current keys that other users could read in the state directory at the start."""

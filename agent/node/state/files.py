@@ -1,0 +1,92 @@
+"""Opens and replaces single files of the state directory, by the directory's descriptor. Never follows a link."""
+
+import contextlib
+import errno
+import json
+import os
+import stat
+from pathlib import Path
+from typing import Any
+
+from ...errors import NoPermission, ShoalError, StateUnusable
+from .trusted import is_own
+
+FILE_MODE = 0o600
+
+
+def state_error(path: Path, error: OSError) -> ShoalError:
+    why = error.strerror or str(error)
+    if isinstance(error, PermissionError):
+        hint = "choose another --state-dir, or run as its owner"
+        return NoPermission(f"the state directory cannot be used: {path}: {why}", hint=hint)
+    return StateUnusable(str(path), why, error.errno)
+
+
+class ForeignFile(Exception):
+    """A file that this agent did not write. While the directory was open to all, any user could put it there."""
+
+
+def open_own(name: str, inside: int) -> int:
+    """Opens a file for reading. Raises `ForeignFile` if it is a link, no regular file, or of another user.
+
+    Also if this user may not read it, for example because root restored it from a backup.
+    """
+    try:
+        # Without O_NONBLOCK, opening a named pipe would wait for ever.
+        handle = os.open(name, os.O_RDONLY | os.O_CLOEXEC | os.O_NOFOLLOW | os.O_NONBLOCK, dir_fd=inside)
+    except OSError as error:
+        if error.errno == errno.ELOOP:
+            raise ForeignFile("it is a link") from error
+        if error.errno == errno.EACCES:
+            raise ForeignFile("this user may not read it") from error
+        raise
+    facts = os.fstat(handle)
+    if is_own(facts):
+        return handle
+    os.close(handle)
+    owner = f"it belongs to the user with id {facts.st_uid}"
+    raise ForeignFile(owner if stat.S_ISREG(facts.st_mode) else "it is no regular file")
+
+
+def open_lock(path: Path, inside: int) -> int:
+    """Opens the file to lock. If the disk is read-only: an existing file, or the directory itself."""
+    flags = os.O_CLOEXEC | os.O_NOFOLLOW
+    with contextlib.suppress(OSError):
+        facts = os.stat("lock", dir_fd=inside, follow_symlinks=False)
+        if not is_own(facts):
+            os.unlink("lock", dir_fd=inside)  # its owner could keep it locked
+    try:
+        return os.open("lock", flags | os.O_RDWR | os.O_CREAT, FILE_MODE, dir_fd=inside)
+    except OSError as error:
+        if not state_error(path, error).passes:
+            raise
+    try:
+        return os.open("lock", flags | os.O_RDONLY, dir_fd=inside)
+    except FileNotFoundError:
+        return os.open(".", os.O_CLOEXEC | os.O_RDONLY | os.O_DIRECTORY, dir_fd=inside)
+
+
+def write_file(inside: int, name: str, document: dict[str, Any]) -> None:
+    """Replaces a file of the directory. Removes the temporary file if it cannot be completed."""
+    draft = f".{name}.draft"
+    remove_file(inside, draft)
+    try:
+        # O_EXCL: a link that somebody planted there is not followed.
+        flags = os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC
+        handle = os.open(draft, flags, FILE_MODE, dir_fd=inside)
+        with os.fdopen(handle, "w", encoding="utf-8") as out:
+            os.fchmod(handle, FILE_MODE)
+            json.dump(document, out)
+            out.flush()
+            os.fsync(handle)
+        os.replace(draft, f"{name}.json", src_dir_fd=inside, dst_dir_fd=inside)
+        os.fsync(inside)
+    except OSError:
+        with contextlib.suppress(OSError):
+            remove_file(inside, draft)  # half a file takes the space that the next try needs
+        raise
+
+
+def remove_file(inside: int, name: str) -> None:
+    with contextlib.suppress(FileNotFoundError):
+        os.unlink(name, dir_fd=inside)
