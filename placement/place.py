@@ -15,7 +15,7 @@ from .experience.cluster_state import NO_STATE, ClusterState
 from .index.bits import wide_mask
 from .index.candidates import Candidates
 from .index.view import View
-from .nodes.facts import MadeOf, NodeFacts
+from .nodes.facts import HardwareKind, NodeFacts
 from .request.options import NO_OPTIONS, Options
 from .request.policy import FilterPolicy, Policy, ScorePolicy
 from .request.task import Task
@@ -40,13 +40,13 @@ def place(  # noqa: PLR0913 - what a placement is made of, each with a default
     A suspect node can be chosen unless `options.strict` is set. See `Decision`.
     """
     situation = Situation(task, state, policy, now=now, options=options, capabilities_of=view.capabilities_of)
-    fleet = view.index.fleet(view.here)
+    candidates = view.index.candidates(view.here)
 
     def everyone() -> Sequence[NodeFacts]:
-        return fleet.by_name()
+        return candidates.by_name()
 
     def judged(asked: Situation) -> Decision:
-        pool = Pool(view, fleet, asked)
+        pool = Pool(view, candidates, asked)
         decision = Decision(asked, pool, everyone, leaders=pool)
         if any(reasons_against(node, asked) for node in decision.chosen):
             return Decision(asked, filter_candidates(pool, asked).eligible, everyone)
@@ -58,13 +58,15 @@ def place(  # noqa: PLR0913 - what a placement is made of, each with a default
 class Pool(Sequence[NodeFacts]):
     """The eligible nodes of a view as a set of slots. Their facts are fetched when they are read."""
 
-    def __init__(self, view: View, fleet: Candidates, situation: Situation) -> None:
+    def __init__(self, view: View, candidates: Candidates, situation: Situation) -> None:
         self._index = view.index
-        self._fleet = fleet
+        self._candidates = candidates
         self._situation = situation
         mask, exact = self._preselected()
         if not exact:
-            eligible = filter_candidates((member.facts for member in fleet.members.chosen(mask)), situation).eligible
+            eligible = filter_candidates(
+                (member.facts for member in candidates.members.chosen(mask)), situation
+            ).eligible
             mask = self._slots(node.node_id for node in eligible)
         self.mask = mask
 
@@ -83,7 +85,7 @@ class Pool(Sequence[NodeFacts]):
 
     @cached_property
     def _nodes(self) -> tuple[NodeFacts, ...]:
-        return tuple(member.facts for member in self._fleet.members.chosen(self.mask))
+        return tuple(member.facts for member in self._candidates.members.chosen(self.mask))
 
     def _preselected(self) -> tuple[int, bool]:
         """Returns the nodes that may be eligible, and True if all of them are."""
@@ -98,12 +100,12 @@ class Pool(Sequence[NodeFacts]):
             mask &= satisfying
         if asked.options.strict:
             mask &= ~index.suspect
-        mask &= self._fleet.fitting(asked.task)
+        mask &= self._candidates.fitting(asked.task)
         if asked.deciding is not None and asked.deciding.anywhere is not None:
             return mask, False
-        return mask & ~self._burnt() & ~self._too_small(), exact
+        return mask & ~self._blocked_by_failure() & ~self._too_small(), exact
 
-    def _burnt(self) -> int:
+    def _blocked_by_failure(self) -> int:
         """Returns the nodes with a recent blocking failure of this class of work."""
         deciding = self._situation.deciding
         if deciding is None:
@@ -115,7 +117,7 @@ class Pool(Sequence[NodeFacts]):
         mask = 0
         for node, seen in self._situation.observed.items():
             if seen.peak_ram_mb > 0:
-                mask |= self._slots((node,)) & ~self._fleet.at_least(seen.peak_ram_mb)
+                mask |= self._slots((node,)) & ~self._candidates.at_least(seen.peak_ram_mb)
         return mask
 
     def _slots(self, nodes: Iterable[str]) -> int:
@@ -129,16 +131,16 @@ class Pool(Sequence[NodeFacts]):
         if options.key:
             order = self._index.by_key(options.key, self.mask)
             home = next(slot for slot in order if not taken >> slot & 1)
-            return [member.facts for member in self._fleet.members.chosen(1 << home)], 1
+            return [member.facts for member in self._candidates.members.chosen(1 << home)], 1
         tier = self._best_tier(self.mask & ~taken)
         by_score = policy.rank.by_score and not options.prefer and policy.score == ScorePolicy.weighted
         if not by_score:
-            return [member.facts for member in self._fleet.members.chosen(tier)], 1
+            return [member.facts for member in self._candidates.members.chosen(tier)], 1
         return self._best_scored(tier, ranking.scorer), 2
 
     def reserving(self) -> Iterator[NodeFacts]:
         """Returns the eligible nodes with reservations."""
-        return (member.facts for member in self._fleet.members.chosen(self.mask & self._fleet.reserving))
+        return (member.facts for member in self._candidates.members.chosen(self.mask & self._candidates.reserving))
 
     def _best_tier(self, mask: int) -> int:
         alive, fresh = mask & ~self._index.suspect, self._index.fresh(self._situation.now)
@@ -150,18 +152,20 @@ class Pool(Sequence[NodeFacts]):
         Nodes with reservations, failures or less than the default weight are scored one by one. These things only lower
         a score, so that few of the nodes can be the best.
         """
-        fleet, usual = self._fleet, scorer.unremarkable_points
-        single = mask & (self._remarkable | fleet.weighed)
+        candidates, usual = self._candidates, scorer.unremarkable_points
+        single = mask & (self._remarkable | candidates.weighed)
 
-        def unremarkable(made_of: MadeOf) -> int:
-            return scorer.points_of(made_of) + usual
+        def unremarkable(hardware_kind: HardwareKind) -> int:
+            return scorer.points_of(hardware_kind) + usual
 
-        usual_nodes = fleet.by_task_points(mask & ~single, unremarkable)
-        best = fleet.best_score(usual_nodes)
-        facts = [member.facts for member in fleet.members.chosen(fleet.reaching(best, usual_nodes))]
+        usual_nodes = candidates.by_task_points(mask & ~single, unremarkable)
+        best = candidates.best_score(usual_nodes)
+        facts = [member.facts for member in candidates.members.chosen(candidates.reaching(best, usual_nodes))]
         if not single:
             return facts
-        for member in fleet.members.chosen(fleet.reaching(best, fleet.by_task_points(single, scorer.points_of))):
+        for member in candidates.members.chosen(
+            candidates.reaching(best, candidates.by_task_points(single, scorer.points_of))
+        ):
             score = scorer.score_with(member.points, member.facts)
             if score >= best:
                 facts = [*(facts if score == best else ()), member.facts]
@@ -176,7 +180,7 @@ class Pool(Sequence[NodeFacts]):
             return 0
         mask = self._slots(state.reservations)
         if len(state.reservations) > 1:
-            mask |= self._fleet.reserving
+            mask |= self._candidates.reserving
         if deciding is not None:
             if deciding.anywhere is not None:
                 return self.mask

@@ -59,7 +59,7 @@ class Client(Queries):
     async def close(self) -> None:
         """Ends all running calls with AgentClosed. Later calls raise it too."""
         self._closed = True
-        self._at_home()
+        self._drop_foreign_connection()
         if self._wire is not None:
             self._wire.end(closed())
             await asyncio.sleep(0)  # the loop closes the socket in its next turn
@@ -83,7 +83,7 @@ class Client(Queries):
 
     async def _connected(self, ends: float, patience: float) -> Wire:
         """Returns the connection, connecting if needed. `patience`: seconds to wait for an agent that is restarted."""
-        self._at_home()
+        self._drop_foreign_connection()
         async with self._connecting:
             self._must_be_open()
             if self._wire is None or not self._wire.is_open:
@@ -107,7 +107,7 @@ class Client(Queries):
         if self._closed:
             raise closed()
 
-    def _at_home(self) -> None:
+    def _drop_foreign_connection(self) -> None:
         """Drops the connection of another event loop or of the parent process.
 
         It is not closed, because its loop may have ended, and an inherited socket belongs to the parent.
@@ -249,7 +249,7 @@ class Client(Queries):
                 if not token or self._closed:
                     raise
             yield None
-            await self._back()
+            await self._wait_until_back()
 
     async def events(
         self, *, labels: Labels = True, vitals: bool = False, resume: str = ""
@@ -260,7 +260,7 @@ class Client(Queries):
             async for event in events:
                 yield event
 
-    async def _back(self) -> None:
+    async def _wait_until_back(self) -> None:
         """Waits until the agent answers again."""
         while True:
             await asyncio.sleep(PAUSE_SECONDS * 5)

@@ -23,7 +23,7 @@ from .answers import Answer
 from .caller import Caller
 
 if TYPE_CHECKING:
-    from ..cluster.doctor_facts import Facts
+    from ..cluster.doctor_facts import DoctorFacts
     from .metrics.metric import Family
 
 
@@ -150,7 +150,7 @@ class AgentHandle(Protocol):
         """Repeats the detection, reads the labels of the configuration again, and publishes the changes."""
         ...
 
-    async def examine(self) -> Facts:
+    async def examine(self) -> DoctorFacts:
         """Returns the facts for the doctor. Asks peers and the resolver, which can take seconds."""
         ...
 

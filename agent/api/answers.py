@@ -64,7 +64,7 @@ class Later:
 
     work: Callable[[], Answer | Pages]
 
-    def worked_out(self) -> Answer | Pages:
+    def compute(self) -> Answer | Pages:
         """Returns the answer. Must be called in a thread."""
         return uncollected(self.work)
 

@@ -94,7 +94,7 @@ class _Late(Refused):
     """The call is too old, or the caller has a wrong reading of our clock."""
 
 
-def clock_told(body: bytes) -> float | None:
+def reported_clock(body: bytes) -> float | None:
     """Returns the target's clock, if it refused the call because of a wrong one."""
     clock = _message(body).get("clock")
     return clock if isinstance(clock, float) else None

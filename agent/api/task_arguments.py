@@ -56,7 +56,7 @@ def parse(requirement: str, selector: str = "") -> PlacementRequirement:
 
 
 @attrs.frozen
-class Asked:
+class CallOptions:
     """The options of a call. `seeded`: they contain a seed."""
 
     options: Options = NO_OPTIONS
@@ -73,8 +73,8 @@ def task(value: object, path: str) -> Task:
 
 
 @checked(options_from_map.schema)
-def options(value: object, path: str) -> Asked:
-    return Asked(options_from_map(value, path), seeded=_fields(value).get("seed") is not None)
+def options(value: object, path: str) -> CallOptions:
+    return CallOptions(options_from_map(value, path), seeded=_fields(value).get("seed") is not None)
 
 
 # A query is ordered by load alone.

@@ -65,11 +65,11 @@ def _candidates(before: Sequence[str], current: str) -> tuple[str, list[str]]:
     if not name:
         return _of(_first_words(given), current)
     parser = command_of(name).parser(name)
-    if given and (action := _valued(parser, given[-1])) is not None:
+    if given and (action := _option_with_value(parser, given[-1])) is not None:
         return _values(action, current, before)
     if current.startswith("-"):
         option, equals, value = current.partition("=")
-        action = _valued(parser, option) if equals else None
+        action = _option_with_value(parser, option) if equals else None
         if action is None:
             return _of(parser.option_words(), current)
         kind, found = _values(action, value, before)
@@ -121,7 +121,7 @@ def _first_words(given: Sequence[str]) -> list[str]:
     return [*dict.fromkeys(name.partition(" ")[0] for name in COMMANDS), "--socket", "--output", "--help"]
 
 
-def _valued(parser: Parser, word: str) -> argparse.Action | None:
+def _option_with_value(parser: Parser, word: str) -> argparse.Action | None:
     """Returns the option that `word` names, if it takes a value."""
     action = parser.options_by_word().get(word)
     return action if action is not None and action.nargs != 0 else None
@@ -132,7 +132,7 @@ def _positional(parser: Parser, given: Iterable[str]) -> argparse.Action | None:
     taken, skip = 0, False
     for word in given:
         if skip or word.startswith("-"):
-            skip = not skip and _valued(parser, word) is not None
+            skip = not skip and _option_with_value(parser, word) is not None
         else:
             taken += 1
     arguments = parser.positionals()

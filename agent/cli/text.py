@@ -8,7 +8,7 @@ from ..errors import BadRequirement
 _SHOWN_CHARACTERS = 100
 
 
-def pointed(error: BadRequirement, text: str) -> BadRequirement:
+def with_caret(error: BadRequirement, text: str) -> BadRequirement:
     """Returns the error with the text and a caret under the column."""
     column = error.details.get("column")
     if not isinstance(column, int):

@@ -11,7 +11,7 @@ from ...gossip.wire.frames import WRONG_KEY
 from ...placement.explain.wording import duration
 from ..node.clock import ahead_of_peers, apart
 from ..node.keys.facts import REPLACE
-from .doctor_facts import Facts, PeerFacts
+from .doctor_facts import DoctorFacts, PeerFacts
 
 OK, WARNING, PROBLEM = "ok", "warning", "problem"
 # Seconds in which refused packets count. The core reports them once a minute.
@@ -34,7 +34,7 @@ class Finding:
     todo: str = ""
 
 
-def diagnose(facts: Facts) -> tuple[Finding, ...]:
+def diagnose(facts: DoctorFacts) -> tuple[Finding, ...]:
     """Returns the findings of all checks in a fixed order. A check without a problem returns what it saw."""
     return tuple(finding for check in _CHECKS for finding in check(facts))
 
@@ -49,12 +49,14 @@ def _well(check: str, what: str, found: Iterable[Finding]) -> Iterator[Finding]:
 
 
 def _check(
-    name: str, well: Callable[[Facts], str]
-) -> Callable[[Callable[[Facts], Iterator[tuple[str, str, str]]]], Callable[[Facts], Iterator[Finding]]]:
+    name: str, well: Callable[[DoctorFacts], str]
+) -> Callable[[Callable[[DoctorFacts], Iterator[tuple[str, str, str]]]], Callable[[DoctorFacts], Iterator[Finding]]]:
     """Makes a check of a function that yields (level, what, todo) for each problem."""
 
-    def wrap(look: Callable[[Facts], Iterator[tuple[str, str, str]]]) -> Callable[[Facts], Iterator[Finding]]:
-        def check(facts: Facts) -> Iterator[Finding]:
+    def wrap(
+        look: Callable[[DoctorFacts], Iterator[tuple[str, str, str]]],
+    ) -> Callable[[DoctorFacts], Iterator[Finding]]:
+        def check(facts: DoctorFacts) -> Iterator[Finding]:
             found = (Finding(check=name, level=level, what=what, todo=todo) for level, what, todo in look(facts))
             return _well(name, well(facts), found)
 
@@ -63,17 +65,17 @@ def _check(
     return wrap
 
 
-def _known(facts: Facts) -> str:
+def _known(facts: DoctorFacts) -> str:
     known = f"{_nodes(len(facts.peers), 'other ')} known" if facts.peers else "no other node is known to be up"
     return f"{known}; of the last run, not seen yet: {_missed_names(facts)}" if facts.missed else known
 
 
-def _missed_names(facts: Facts) -> str:
+def _missed_names(facts: DoctorFacts) -> str:
     return ", ".join(facts.missed[:_NAMED]) + _and_more(len(facts.missed))
 
 
 @_check("membership", _known)
-def _membership(facts: Facts) -> Iterator[tuple[str, str, str]]:
+def _membership(facts: DoctorFacts) -> Iterator[tuple[str, str, str]]:
     if facts.no_address:
         todo = "connect the network; or correct gossip.bind or gossip.advertise, and reload"
         yield PROBLEM, f"no gossip yet: {facts.no_address}", todo
@@ -103,13 +105,13 @@ def _membership(facts: Facts) -> Iterator[tuple[str, str, str]]:
 
 
 @_check("seeds", lambda facts: f"{len(facts.seeds)} given, all names resolve" if facts.seeds else "none given")
-def _seeds(facts: Facts) -> Iterator[tuple[str, str, str]]:
+def _seeds(facts: DoctorFacts) -> Iterator[tuple[str, str, str]]:
     for seed, why in facts.unresolved.items():
         yield PROBLEM, f"the seed {seed} does not resolve: {why}", "correct gossip.seeds, or the DNS settings"
 
 
 @_check("udp", lambda facts: f"{_nodes(_asked(facts))} asked, all answer" if _asked(facts) else "no nodes to ask")
-def _udp(facts: Facts) -> Iterator[tuple[str, str, str]]:
+def _udp(facts: DoctorFacts) -> Iterator[tuple[str, str, str]]:
     silent = [peer for peer in facts.peers if peer.udp is False]
     broken = [peer for peer in facts.peers if peer.tcp or (peer.udp_broken and not peer.udp)]
     gone = [peer for peer in silent if peer not in broken]
@@ -123,7 +125,7 @@ def _udp(facts: Facts) -> Iterator[tuple[str, str, str]]:
 
 
 @_check("mtu", lambda _facts: "the largest datagrams get through")
-def _mtu(facts: Facts) -> Iterator[tuple[str, str, str]]:
+def _mtu(facts: DoctorFacts) -> Iterator[tuple[str, str, str]]:
     short = [peer for peer in facts.peers if peer.udp and peer.udp_full is False]
     if short:
         what = f"small datagrams arrive and those of 1200 bytes do not: {_names(short)}"
@@ -135,19 +137,19 @@ def _mtu(facts: Facts) -> Iterator[tuple[str, str, str]]:
 
 
 @_check("packets", lambda _facts: f"no packets refused in the last {REFUSED_SECONDS:.0f} s")
-def _packets(facts: Facts) -> Iterator[tuple[str, str, str]]:
+def _packets(facts: DoctorFacts) -> Iterator[tuple[str, str, str]]:
     for refusal in facts.refusals:
         if refusal.age_s > REFUSED_SECONDS:
             continue
         last = f"last from {refusal.source} {refusal.age_s:.0f} s ago: {refusal.reason}"
         if facts.refused_seconds >= MANY_SECONDS:
             what = f"{facts.refused} packets were refused within {REFUSED_SECONDS:.0f} s, {last}"
-            yield PROBLEM, what, _cure(refusal.reason)
+            yield PROBLEM, what, _remedy(refusal.reason)
         else:
             yield OK, f"{facts.refused} refused within {REFUSED_SECONDS:.0f} s, {last}", ""
 
 
-def _cure(reason: str) -> str:
+def _remedy(reason: str) -> str:
     if reason.startswith("frame version"):
         return "an agent of another protocol version is there: update it, or this one"
     if reason.startswith("frame magic"):
@@ -160,7 +162,7 @@ def _cure(reason: str) -> str:
 
 
 @_check("cluster key", lambda facts: "agrees with the peers'" if facts.peers else "no packets with another key")
-def _other_key(facts: Facts) -> Iterator[tuple[str, str, str]]:
+def _other_key(facts: DoctorFacts) -> Iterator[tuple[str, str, str]]:
     """Detects that this node missed a rotation of the keys: it receives packets but cannot decrypt them."""
     met = [refusal.source for refusal in facts.refusals if refusal.reason.startswith(WRONG_KEY)]
     # Anybody can send a packet with another key, so it counts only for a node without peers.
@@ -174,7 +176,7 @@ def _other_key(facts: Facts) -> Iterator[tuple[str, str, str]]:
 
 
 @_check("encryption", lambda facts: f"key {facts.ring.in_use}" if facts.ring else "none, on loopback only")
-def _encryption(facts: Facts) -> Iterator[tuple[str, str, str]]:
+def _encryption(facts: DoctorFacts) -> Iterator[tuple[str, str, str]]:
     ring = facts.ring
     if ring is None:
         if not facts.loopback:
@@ -201,7 +203,7 @@ def _encryption(facts: Facts) -> Iterator[tuple[str, str, str]]:
 
 
 @_check("names", lambda _facts: "no two nodes share one")
-def _names_check(facts: Facts) -> Iterator[tuple[str, str, str]]:
+def _names_check(facts: DoctorFacts) -> Iterator[tuple[str, str, str]]:
     places: dict[str, list[str]] = {facts.name: ["this node"]}
     for peer in facts.peers:
         places.setdefault(peer.name, []).append(peer.addr)
@@ -211,7 +213,7 @@ def _names_check(facts: Facts) -> Iterator[tuple[str, str, str]]:
 
 
 @_check("identity", lambda _facts: "this node's id is its own")
-def _identity(facts: Facts) -> Iterator[tuple[str, str, str]]:
+def _identity(facts: DoctorFacts) -> Iterator[tuple[str, str, str]]:
     for event, fields in facts.state_warnings:
         if event == "state.copied":
             what = (
@@ -224,7 +226,7 @@ def _identity(facts: Facts) -> Iterator[tuple[str, str, str]]:
 
 
 @_check("state", lambda facts: f"kept in {facts.state_dir}")
-def _state(facts: Facts) -> Iterator[tuple[str, str, str]]:
+def _state(facts: DoctorFacts) -> Iterator[tuple[str, str, str]]:
     if not facts.state_dir:
         yield WARNING, "there is no state directory: each start is a new node", "set node.state_dir"
     if facts.state_trouble:
@@ -247,7 +249,7 @@ def _state(facts: Facts) -> Iterator[tuple[str, str, str]]:
 
 
 @_check("clock", lambda facts: "agrees with the peers'" if facts.clocks_ahead else "no peer to compare with")
-def _clock(facts: Facts) -> Iterator[tuple[str, str, str]]:
+def _clock(facts: DoctorFacts) -> Iterator[tuple[str, str, str]]:
     # The median decides which clock is wrong. If only two differ, both nodes report it.
     middle = -ahead_of_peers([*facts.clocks_ahead.values()])
     todo = "set it by NTP; shoal itself compares no wall clocks, but logs, certificates and leases do"
@@ -264,7 +266,7 @@ def _clock(facts: Facts) -> Iterator[tuple[str, str, str]]:
 
 
 @_check("versions", lambda facts: f"all run {facts.version}" if facts.peers else f"this node runs {facts.version}")
-def _versions(facts: Facts) -> Iterator[tuple[str, str, str]]:
+def _versions(facts: DoctorFacts) -> Iterator[tuple[str, str, str]]:
     known = [peer for peer in facts.peers if peer.version is not None]
     newest = max([facts.version, *(peer.version or "" for peer in known)], key=_order)
     old = [peer for peer in known if _order(peer.version or "") < _order(newest)]
@@ -286,7 +288,7 @@ def _and_more(count: int) -> str:
     return f" and {count - _NAMED} more" if count > _NAMED else ""
 
 
-def _asked(facts: Facts) -> int:
+def _asked(facts: DoctorFacts) -> int:
     return sum(peer.udp is not None for peer in facts.peers)
 
 

@@ -32,7 +32,7 @@ class Refusal:
 
 
 @attrs.frozen(kw_only=True)
-class Facts:
+class DoctorFacts:
     """The facts for the checks. Times in seconds.
 
     `clocks_ahead`: for each peer, by how much its wall clock is ahead of ours.

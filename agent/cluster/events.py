@@ -47,7 +47,7 @@ class NodeObserver:
 
     def _changed_keys(self, keys: KeyManager, change: Changed) -> None:
         if change.what is not Change.SECTION:
-            keys.stir()
+            keys.wake()
         elif change.section == SectionKind.KEYS and (member := self._member(change.node_id)) is not None:
             keys.heard(member)
 

@@ -93,7 +93,7 @@ class PeerMemory:
     def missed(self) -> tuple[KnownPeer, ...]:
         """Returns the nodes that answered in an earlier run and are unknown in this one, at any address."""
         view = self._view()
-        places = map(address_text, self._node.unheard_of())
+        places = map(address_text, self._node.missing_addresses())
         peers = (self._before.get(place, KnownPeer(place)) for place in places)
         return tuple(peer for peer in peers if not peer.node_id or view.get(peer.node_id) is None)
 

@@ -19,7 +19,7 @@ class Names:
         node, name = record.node_id, record.name if record.state.is_living else ""
         if self._name_of.get(node, "") == name:
             return None
-        self._let_go(node)
+        self._remove_name(node)
         if not name:
             return None
         self._name_of[node] = name
@@ -35,11 +35,11 @@ class Names:
 
     def forget(self, node: str) -> None:
         """Removes a node."""
-        self._let_go(node)
+        self._remove_name(node)
         if self._told:
             self._told = {pair: None for pair in self._told if node not in pair}
 
-    def _let_go(self, node: str) -> None:
+    def _remove_name(self, node: str) -> None:
         name = self._name_of.pop(node, None)
         if name is not None:
             holders = self._holders[name]

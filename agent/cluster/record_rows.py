@@ -48,20 +48,20 @@ _RUNTIME = _usual(Runtime, without=("roles", "actors", "labels"))
 
 def record_row(record: NodeRecord, *, with_capabilities: bool) -> Row:
     """Returns the row of a record, without capabilities if the reader has them already."""
-    row = _told(record, _RECORD)
+    row = _unusual_fields(record, _RECORD)
     if record.state is not NodeState.ALIVE:
         row["state"] = record.state.value
     if record.schedulable is not Schedulable.YES:
         row["schedulable"] = record.schedulable.value
     if record.vitals is not None:
-        row["vitals"] = _told(record.vitals, _USUAL[NodeVitals])
+        row["vitals"] = _unusual_fields(record.vitals, _USUAL[NodeVitals])
     if record.schedule_note != NO_NOTE:
-        row["schedule_note"] = _told(record.schedule_note, _USUAL[ScheduleNote])
+        row["schedule_note"] = _unusual_fields(record.schedule_note, _USUAL[ScheduleNote])
     if record.runtimes:
         row["runtimes"] = [_runtime_row(runtime) for runtime in record.runtimes]
     if record.engines is not None:
-        models = [_told(model, _USUAL[ResidentModel]) for model in record.engines.models]
-        row["engines"] = {**_told(record.engines, _ENGINES), "models": models}
+        models = [_unusual_fields(model, _USUAL[ResidentModel]) for model in record.engines.models]
+        row["engines"] = {**_unusual_fields(record.engines, _ENGINES), "models": models}
     if with_capabilities:
         row["capabilities"] = None if record.capabilities is None else _capabilities_row(record.capabilities)
     return row
@@ -88,7 +88,7 @@ def record_of(row: Mapping[str, Any], held: NodeRecord | None) -> NodeRecord:
     )
 
 
-def _told(value: object, usual: Iterable[tuple[str, Any]]) -> Row:
+def _unusual_fields(value: object, usual: Iterable[tuple[str, Any]]) -> Row:
     return {name: held for name, default in usual if (held := getattr(value, name)) != default}
 
 
@@ -104,7 +104,7 @@ def _made(kind: type[Value], row: Mapping[str, Any]) -> Value:
 def _capabilities_row(have: NodeCapabilities) -> Row:
     return {
         "labels": dict(have.labels),
-        "devices": [_told(group, _USUAL[DeviceGroup]) for group in have.devices],
+        "devices": [_unusual_fields(group, _USUAL[DeviceGroup]) for group in have.devices],
         "unlisted": [list(item) for item in have.unlisted],
     }
 
@@ -116,7 +116,7 @@ def _capabilities_of(row: Mapping[str, Any]) -> NodeCapabilities:
 
 def _runtime_row(runtime: Runtime) -> Row:
     names = {"roles": list(runtime.roles), "actors": list(runtime.actors)}
-    return {**_told(runtime, _RUNTIME), **names, "labels": dict(runtime.labels)}
+    return {**_unusual_fields(runtime, _RUNTIME), **names, "labels": dict(runtime.labels)}
 
 
 def _runtime_of(row: Mapping[str, Any]) -> Runtime:

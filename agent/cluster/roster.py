@@ -194,11 +194,11 @@ class Roster:
         with self._swapping:
             for record in self.view.records:
                 member = self._member(bytes.fromhex(record.node_id))
-                way = {} if member is None else self._way(record.node_id, member)
+                way = {} if member is None else self._link_to(record.node_id, member)
                 if any(getattr(record, name) != value for name, value in way.items()):
                     self._view = self.view.replace(attrs.evolve(record, **way))
 
-    def _way(self, node_id: str, member: Member) -> dict[str, Any]:
+    def _link_to(self, node_id: str, member: Member) -> dict[str, Any]:
         """Returns the link from this node to another one."""
         if member.address is None or node_id == self._view.here:
             return {"network_class": "", "fast_link": False}
@@ -281,7 +281,7 @@ class Roster:
         history, engines = fields.pop("history", None), fields.pop("engines", None)
         note = fields.pop("schedule_note", NO_NOTE)
         clock.states_times = history is not None or engines is not None or note != NO_NOTE
-        self._remember(node_id, None if history is None else clock.in_ours(history, self._unix(), node_id))
+        self._remember(node_id, None if history is None else clock.in_own_clock(history, self._unix(), node_id))
         return NodeRecord(
             node_id=node_id,
             # Without a port, this node has no address yet.
@@ -292,7 +292,7 @@ class Roster:
             unreachable=member.unreachable,
             schedule_note=note_here(note, self._epoch() - clock.shift),
             engines=None if engines is None else here_and_now(engines, self._epoch() - clock.shift),
-            **self._way(node_id, member),
+            **self._link_to(node_id, member),
             **passing_fields(member),
             **fields,
         )

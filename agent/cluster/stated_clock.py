@@ -30,7 +30,7 @@ class StatedClock:
         if abs(seconds - self.shift) > SHIFT_SECONDS:
             self.shift, self._ours = seconds, None
 
-    def in_ours(self, stated: History, unix: float, node_id: str) -> History:
+    def in_own_clock(self, stated: History, unix: float, node_id: str) -> History:
         """Returns the node's history in our clock, with impossible times corrected."""
         if stated is not self._stated:
             self._stated, self._heard_at, self._ours = stated, unix, None

@@ -207,7 +207,7 @@ def build(
         origins=MappingProxyType(origins),
         warnings=warnings,
     )
-    config = attrs.evolve(config, warnings=(*warnings, *_vain(config)))
+    config = attrs.evolve(config, warnings=(*warnings, *_warnings(config)))
     for path, problem in _contradictions(config):
         problems.setdefault(f"{path}: {problem}", config.origin(path).where or "default")
     if problems:
@@ -253,7 +253,7 @@ def _take_bound_port(gossip: dict[str, Any]) -> None:
         gossip["advertise"] = (told[0], bound[1] if isinstance(bound, tuple) else bound.port)
 
 
-def _vain(config: Config) -> Iterator[str]:
+def _warnings(config: Config) -> Iterator[str]:
     """Yields warnings about settings that have no effect, or another one than was probably meant."""
     yield from filter(None, (small_amount(key, value) for key, value in config.labels.items()))
     if not config.detect.enabled and "detect.probes_dir" in config.origins:

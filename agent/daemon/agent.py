@@ -29,10 +29,10 @@ from ..net.endpoint import Endpoint, open_endpoint
 from ..net.seeds import check_seeds
 from ..node.identity import take_identity
 from ..node.state.directory import RETRY_SECONDS, StateDirectory
-from .exception_groups import lone, raise_as_it_was
+from .exception_groups import raise_as_it_was, sole_exception
 from .handle import RunningAgent
 from .listeners import open_listeners
-from .parts import Parts, assemble
+from .parts import AgentParts, assemble
 
 log: structlog.typing.FilteringBoundLogger = structlog.get_logger("shoal.agent")
 
@@ -79,7 +79,7 @@ class Agent:
             endpoint = _endpoint(config, known, waits=waits)
             if isinstance(endpoint, Endpoint):
                 undo.callback(endpoint.close)
-            self.parts: Parts = assemble(config, state, identity, endpoint, known)
+            self.parts: AgentParts = assemble(config, state, identity, endpoint, known)
             undo.callback(self.parts.driver.close)
             self.handle: RunningAgent = RunningAgent(
                 config, self.parts, reread=reread or (lambda: config), stop=self.stop, http=listeners.http_places
@@ -110,7 +110,7 @@ class Agent:
             else:
                 await self._serve(task_status)
         except BaseExceptionGroup as group:
-            raise_as_it_was(lone(group))
+            raise_as_it_was(sole_exception(group))
         finally:
             self.ending.set()
             self._closing.close()

@@ -15,7 +15,7 @@ from ...gossip.values.member import Address, Member, SectionKind, State
 from ...placement.index.view import View
 from .. import __version__
 from ..cluster.doctor import REFUSED_SECONDS
-from ..cluster.doctor_facts import Facts, PeerFacts, Refusal
+from ..cluster.doctor_facts import DoctorFacts, PeerFacts, Refusal
 from ..cluster.known_peers import MISSED_SECONDS
 from ..cluster.roster import Roster
 from ..cluster.unreachable import unreachable_text
@@ -25,7 +25,7 @@ from ..config.seed_sources import seed_text
 from ..net.driver import Driver
 from ..net.seeds import resolve
 from ..node.sections import agent_version
-from .parts import Parts
+from .parts import AgentParts
 
 # Limit of peers to ask: all of a small cluster, a sample of a large one.
 PEERS_ASKED = 64
@@ -36,7 +36,7 @@ _TCP_SECONDS = 2.0
 _LIVE = (State.ALIVE, State.SUSPECT)
 
 
-async def examine(agent: Parts, config: Config) -> Facts:
+async def examine(agent: AgentParts, config: Config) -> DoctorFacts:
     """Pings up to `PEERS_ASKED` peers by UDP, silent ones by TCP, and resolves the seeds."""
     gossip, node, state, keys = config.gossip, agent.node, agent.state, agent.keys
     peers = {m.node_id: m for m in node.members() if m.state in _LIVE and m.node_id != node.identity.node_id}
@@ -56,7 +56,7 @@ async def examine(agent: Parts, config: Config) -> Facts:
         nursery.start_soon(look_up)
         nursery.start_soon(_ask, agent.driver, peers, answers)
     bound = gossip.bind if agent.addresses.missing else agent.driver.bound
-    return Facts(
+    return DoctorFacts(
         clocks_ahead=_clocks_ahead(agent),
         name=agent.name,
         version=__version__,
@@ -88,19 +88,19 @@ async def examine(agent: Parts, config: Config) -> Facts:
     )
 
 
-def _missed(agent: Parts) -> tuple[str, ...]:
+def _missed(agent: AgentParts) -> tuple[str, ...]:
     """Returns the nodes that answered in the last run and not in this one."""
     if agent.peers is None:
         return ()
     return tuple(f"{peer.name} at {peer.address}" if peer.name else peer.address for peer in agent.peers.missed())
 
 
-def _missed_addresses(agent: Parts) -> list[Address]:
+def _missed_addresses(agent: AgentParts) -> list[Address]:
     missed = () if agent.peers is None else {peer.address for peer in agent.peers.missed()}
-    return [address for address in agent.node.unheard_of() if address_text(address) in missed]
+    return [address for address in agent.node.missing_addresses() if address_text(address) in missed]
 
 
-def _clocks_ahead(agent: Parts) -> Mapping[str, float]:
+def _clocks_ahead(agent: AgentParts) -> Mapping[str, float]:
     """Returns for each peer by how many seconds its wall clock is ahead of ours."""
     here = agent.node.identity.node_id.hex()
     ahead = agent.roster.clocks_ahead(agent.clock.step)

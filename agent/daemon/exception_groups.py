@@ -3,12 +3,12 @@
 from typing import NoReturn, cast
 
 
-def lone(error: BaseException) -> BaseException:
+def sole_exception(error: BaseException) -> BaseException:
     """Returns the only exception in nested groups. A group with several is returned as it is."""
     if isinstance(error, BaseExceptionGroup):
         group = cast("BaseExceptionGroup[BaseException]", error)
         if len(group.exceptions) == 1:
-            return lone(group.exceptions[0])
+            return sole_exception(group.exceptions[0])
         return group
     return error
 

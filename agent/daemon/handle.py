@@ -20,7 +20,7 @@ from ...placement.nodes.node_record import NodeRecord
 from ...placement.rules.chance import request_seed
 from ..api.caller import Caller
 from ..api.metrics.metric import Family, read_all
-from ..api.remote import ANSWER_SECONDS, Question, answer_of, clock_told
+from ..api.remote import ANSWER_SECONDS, Question, answer_of, reported_clock
 from ..cluster.known_peers import KnownPeer
 from ..cluster.subscriptions import Watchers
 from ..config.config import Config
@@ -37,10 +37,10 @@ from ..node.runtimes import Runtimes
 from ..node.schedule import Schedule
 from ..node.sections import LabelSource
 from .metrics import METRICS
-from .parts import Parts
+from .parts import AgentParts
 
 if TYPE_CHECKING:
-    from ..cluster.doctor_facts import Facts
+    from ..cluster.doctor_facts import DoctorFacts
 
 log: structlog.typing.FilteringBoundLogger = structlog.get_logger("shoal.agent")
 
@@ -63,7 +63,7 @@ class RunningAgent:
     def __init__(
         self,
         config: Config,
-        parts: Parts,
+        parts: AgentParts,
         *,
         reread: Callable[[], Config],
         stop: Callable[[], None],
@@ -157,7 +157,7 @@ class RunningAgent:
             clock=self._clock_of(node),
         )
         body = await self._answered(node, question)
-        if (clock := clock_told(body)) is not None:
+        if (clock := reported_clock(body)) is not None:
             body = await self._answered(node, attrs.evolve(question, clock=clock))
         return answer_of(body, question)
 
@@ -258,7 +258,7 @@ class RunningAgent:
         log.info("agent.reloaded", labels=changes.labels_changed, needs_restart=waiting)
         return attrs.evolve(changes, needs_restart=waiting)
 
-    async def examine(self) -> Facts:
+    async def examine(self) -> DoctorFacts:
         # Only the doctor needs these modules, and most agents are never asked for it.
         from .examine import examine
 

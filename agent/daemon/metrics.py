@@ -11,7 +11,7 @@ from ...placement.nodes.node_record import NodeState
 from .. import __version__
 from ..api.metrics.metric import Kind, Metric, Reading, by_key, one
 from . import process_facts
-from .parts import Parts
+from .parts import AgentParts
 
 COUNTER, GAUGE, HISTOGRAM = Kind.COUNTER, Kind.GAUGE, Kind.HISTOGRAM
 
@@ -35,24 +35,24 @@ _SYNCS = {
 }
 
 
-def _members(parts: Parts) -> Iterator[Reading]:
+def _members(parts: AgentParts) -> Iterator[Reading]:
     states = Counter(record.state for record in parts.roster.view)
     return (((state.value,), states[state]) for state in NodeState)
 
 
-def _changes(parts: Parts) -> Iterator[Reading]:
+def _changes(parts: AgentParts) -> Iterator[Reading]:
     return (((change.value,), parts.node.changes.get(change, 0)) for change in Change)
 
 
-def _counted(name: str, parts: Parts) -> tuple[Reading]:
+def _counted(name: str, parts: AgentParts) -> tuple[Reading]:
     return one(parts.node.counters.get(name, 0))
 
 
-def _traffic(parts: Parts, what: str) -> Iterator[Reading]:
+def _traffic(parts: AgentParts, what: str) -> Iterator[Reading]:
     return ((way, getattr(traffic, what)) for way, traffic in parts.driver.traffic.items())
 
 
-def _counters(parts: Parts) -> dict[str, int]:
+def _counters(parts: AgentParts) -> dict[str, int]:
     return {**parts.node.counters, **parts.driver.counters}
 
 
@@ -63,7 +63,7 @@ def _drop_reason(counter: str) -> str:
     return counter[len(_REFUSED) :] if counter.startswith(_REFUSED) else _DROPS.get(counter, "")
 
 
-def _drops(parts: Parts) -> Iterator[Reading]:
+def _drops(parts: AgentParts) -> Iterator[Reading]:
     dropped: Counter[str] = Counter()
     for counter, count in _counters(parts).items():
         if reason := _drop_reason(counter):
@@ -71,7 +71,7 @@ def _drops(parts: Parts) -> Iterator[Reading]:
     return by_key(dropped)
 
 
-def _others(parts: Parts) -> Iterator[Reading]:
+def _others(parts: AgentParts) -> Iterator[Reading]:
     known = _OWN | _SYNCS.keys()
     return by_key(
         {
@@ -82,27 +82,27 @@ def _others(parts: Parts) -> Iterator[Reading]:
     )
 
 
-def _streams(parts: Parts) -> Iterator[Reading]:
+def _streams(parts: AgentParts) -> Iterator[Reading]:
     counters = parts.driver.counters.items()
     return by_key({name[len(_STREAMS) :]: count for name, count in counters if name.startswith(_STREAMS)})
 
 
-def _writes(parts: Parts) -> Iterator[Reading]:
+def _writes(parts: AgentParts) -> Iterator[Reading]:
     if parts.state is not None:
         yield ("ok",), parts.state.writes[True]
         yield ("failed",), parts.state.writes[False]
 
 
-def _unwritten(parts: Parts) -> Iterator[Reading]:
+def _unwritten(parts: AgentParts) -> Iterator[Reading]:
     if parts.state is not None:
         yield (), len(parts.state.failed)
 
 
-def _claim_outcomes(parts: Parts) -> Iterator[Reading]:
+def _claim_outcomes(parts: AgentParts) -> Iterator[Reading]:
     return (((outcome,), parts.claims.outcomes[outcome]) for outcome in ("granted", "denied", "released", "expired"))
 
 
-def _start_time(parts: Parts) -> tuple[Reading]:
+def _start_time(parts: AgentParts) -> tuple[Reading]:
     # Uses the agent's clock, because a change of the wall clock would look like a restart.
     return one(round(parts.clock.unix() - (time.monotonic() - parts.started_at), 3))
 
@@ -117,12 +117,12 @@ def _descriptors(found: int | None) -> Iterator[Reading]:
 
 
 def _metric(
-    name: str, kind: Kind, about: str, read: Callable[[Parts], Iterable[Reading]], *labels: str, unit: str = ""
-) -> Metric[Parts]:
+    name: str, kind: Kind, about: str, read: Callable[[AgentParts], Iterable[Reading]], *labels: str, unit: str = ""
+) -> Metric[AgentParts]:
     return Metric(name=name, kind=kind, help=about, labels=labels, unit=unit, read=read)
 
 
-METRICS: tuple[Metric[Parts], ...] = (
+METRICS: tuple[Metric[AgentParts], ...] = (
     _metric("shoal_build_info", GAUGE, "Version of the agent; always 1.", lambda _: (((__version__,), 1),), "version"),
     _metric("shoal_members", GAUGE, "Nodes in this node's view, itself included, by state.", _members, "state"),
     _metric("shoal_member_changes_total", COUNTER, "Changes of members in this node's view.", _changes, "change"),

@@ -43,7 +43,7 @@ from ..node.vitals import VitalsSampler
 
 
 @attrs.frozen(kw_only=True)
-class Parts:
+class AgentParts:
     """The parts of an agent. `state`, `keys` and `peers` are None if the configuration does not need them."""
 
     name: str
@@ -89,7 +89,7 @@ def assemble(
     identity: Identity,
     endpoint: Endpoint | ShoalError,
     known: Sequence[Address],
-) -> Parts:
+) -> AgentParts:
     """Constructs all parts. The caller owns the endpoint and the state directory.
 
     `endpoint`: an error if this machine has no address yet. `known`: addresses of nodes that an earlier run stored.
@@ -114,7 +114,7 @@ def assemble(
     own_record.may_override = partial(_may_override, config.api.group_calls)
     own_record.read_clock = partial(_read_clock, clock, node)
     publish = {kind: partial(driver.publish, kind) for kind in SectionKind}
-    return Parts(
+    return AgentParts(
         name=name,
         clock=clock,
         started_at=time.monotonic(),

@@ -17,7 +17,7 @@ from ..errors import ShoalError, TryAgain
 from . import logs
 from .agent import Agent
 from .descriptors import raise_descriptor_limit
-from .exception_groups import lone
+from .exception_groups import sole_exception
 from .footprint import release_startup_memory
 from .systemd import Notifier
 
@@ -50,9 +50,9 @@ def main(config: Config, reread: Callable[[], Config] | None = None, *, lifeline
     raise_descriptor_limit()
     sys.setswitchinterval(SWITCH_SECONDS)
     try:
-        trio.run(_until_told, config, reread, lifeline)
+        trio.run(_run_until_stopped, config, reread, lifeline)
     except BaseExceptionGroup as group:
-        error = lone(group)
+        error = sole_exception(group)
         if isinstance(error, ShoalError):
             raise error from None
         log.exception("agent.crashed")
@@ -60,7 +60,7 @@ def main(config: Config, reread: Callable[[], Config] | None = None, *, lifeline
     return 0
 
 
-async def _until_told(config: Config, reread: Callable[[], Config] | None, lifeline: int | None) -> None:
+async def _run_until_stopped(config: Config, reread: Callable[[], Config] | None, lifeline: int | None) -> None:
     # Under nohup, the end of the terminal must not stop the agent.
     stays = signal.getsignal(signal.SIGHUP) is signal.SIG_IGN or not has_terminal()
     with trio.open_signal_receiver(signal.SIGTERM, signal.SIGINT, signal.SIGHUP) as signals:
@@ -71,7 +71,7 @@ async def _until_told(config: Config, reread: Callable[[], Config] | None, lifel
             return
         ask, asked = trio.open_memory_channel[None](1)
         async with trio.open_nursery() as nursery:
-            nursery.start_soon(functools.partial(_obey_signals, signals, agent, notifier, ask, stays=stays))
+            nursery.start_soon(functools.partial(_handle_signals, signals, agent, notifier, ask, stays=stays))
             if lifeline is not None:
                 nursery.start_soon(_hold, lifeline, agent, notifier)
             await nursery.start(agent.run)
@@ -132,7 +132,7 @@ def _read_again(config: Config, reread: Callable[[], Config] | None) -> Config:
         return config
 
 
-async def _obey_signals(
+async def _handle_signals(
     signals: AsyncIterator[int],
     agent: Agent,
     notifier: Notifier,

@@ -45,9 +45,9 @@ def find_options(options: Mapping[str, Any] | Options | None, key: str | None) -
 
 def asked_options(
     options: Mapping[str, Any] | Options | None, *, key: str | None = None, seed: int | None = None
-) -> checks.Asked:
+) -> checks.CallOptions:
     if isinstance(options, Options):
-        return checks.Asked(_with_choice(options, key=key, seed=seed), seeded=seed is not None)
+        return checks.CallOptions(_with_choice(options, key=key, seed=seed), seeded=seed is not None)
     chosen = questions.with_choice(options, key=key, seed=seed)
     return taken(checks.options, {} if chosen is None else questions.plain(chosen), "options")
 

@@ -27,7 +27,7 @@ from ..node.history import Histories
 from .changes import Changes
 from .claims import ClaimCalls
 from .node_values import node_value
-from .queries import Held, PictureQueries
+from .queries import PictureQueries, Snapshot
 
 if TYPE_CHECKING:
     from ..client.questions import AnyAddress
@@ -112,11 +112,11 @@ class EmbeddedAgent(PictureQueries, Queries, ClaimCalls):
     def _command(self, command: Command, args: Mapping[str, Any]) -> Answer:
         return _at_once(command.run(self._agent.api.request(command, args, self._caller)))
 
-    def _held(self) -> Held:
+    def _held(self) -> Snapshot:
         self._must_run()
         handle, now = self._handle, self._clock.current_time()
         token = handle.watchers.token
-        return Held(handle.view, now, token, lambda: handle.histories.state(now, handle.unix()))
+        return Snapshot(handle.view, now, token, lambda: handle.histories.state(now, handle.unix()))
 
     def _next_seed(self) -> int:
         return self._handle.next_seed()

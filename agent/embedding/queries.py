@@ -37,7 +37,7 @@ if TYPE_CHECKING:
     from ..client.questions import AnyNode, Labels
 
 
-class Held(NamedTuple):
+class Snapshot(NamedTuple):
     """A view in memory, and the other data for placements.
 
     `token`: read before the view. `cut_off_s`: None unless the view is no longer updated.
@@ -57,7 +57,7 @@ class PictureQueries(ABC):
     """
 
     @abstractmethod
-    def _held(self) -> Held:
+    def _held(self) -> Snapshot:
         """Returns the current view. Raises AgentClosed when there is none any more."""
 
     @abstractmethod
@@ -91,7 +91,9 @@ class PictureQueries(ABC):
             matching=found.matching,
             fallback=found.fallback,
             warnings=tuple(likely_mistakes(view, wanted, chosen, most=REVIEWED)) if review or is_empty else (),
-            explanation=_told(held, lambda: explain_find(view, wanted, now=now, options=chosen)) if is_told else None,
+            explanation=_explanation(held, lambda: explain_find(view, wanted, now=now, options=chosen))
+            if is_told
+            else None,
             _picture=lambda: _picture(held),
         )
 
@@ -138,7 +140,7 @@ class PictureQueries(ABC):
             runner_up=None if other is None else value(other),
             task=checks.task_map(asked),
             warnings=tuple(unknown_nodes(held.view, placed.situation.options)),
-            explanation=_told(held, lambda: explain_decision(placed, held.view)) if is_told else None,
+            explanation=_explanation(held, lambda: explain_decision(placed, held.view)) if is_told else None,
         )
 
     def explain(
@@ -158,11 +160,13 @@ class PictureQueries(ABC):
         cap = DEFAULT_CAP if limit is None else taken(checks.most_rows, limit, "limit")
         if task is not None:
             placed = self._placed(held, _task(task), asked, Policy.agent)
-            return _told(held, lambda: explain_decision(placed, held.view, node=about, cap=cap))
+            return _explanation(held, lambda: explain_decision(placed, held.view, node=about, cap=cap))
         wanted, chosen = requirement_of(requirement), named(held.view, asked.options)
-        return _told(held, lambda: explain_find(held.view, wanted, now=held.now, options=chosen, node=about, cap=cap))
+        return _explanation(
+            held, lambda: explain_find(held.view, wanted, now=held.now, options=chosen, node=about, cap=cap)
+        )
 
-    def _placed(self, held: Held, task: Task, asked: checks.Asked, policy: Policy) -> Placed:
+    def _placed(self, held: Snapshot, task: Task, asked: checks.CallOptions, policy: Policy) -> Placed:
         seed = asked.options.seed if asked.seeded else self._next_seed()
         options = named(held.view, attrs.evolve(asked.options, seed=seed))
         state = held.state()
@@ -173,9 +177,9 @@ def _task(task: str | Mapping[str, Any] | Task) -> Task:
     return task if isinstance(task, Task) else taken(checks.task, questions.plain(task), "task")
 
 
-def _picture(held: Held) -> Picture:
+def _picture(held: Snapshot) -> Picture:
     return picture_value(held.view, held.now, held.token, held.cut_off_s)
 
 
-def _told(held: Held, explain: Callable[[], Reasons]) -> Explanation:
+def _explanation(held: Snapshot, explain: Callable[[], Reasons]) -> Explanation:
     return Explanation.of(explanation_map(uncollected(explain)), _picture(held))

@@ -22,7 +22,7 @@ from ..aio.wire import silent, within
 from ..client.client import Client
 from ..client.protocol import GRACE_S
 from ..errors import ShoalError
-from .queries import Held, PictureQueries
+from .queries import PictureQueries, Snapshot
 from .replica_state import ReplicaState
 
 if TYPE_CHECKING:
@@ -50,7 +50,7 @@ class Replica(PictureQueries, Client):
         super()._start()
         self._beginning = threading.Lock()
 
-    def _held(self) -> Held:
+    def _held(self) -> Snapshot:
         self._must_be_open()
         if not self._thread.is_alive() or not self._state.token:
             self._begin()

@@ -16,7 +16,7 @@ from ...placement.request.errors import PlacementError
 from ..client.protocol import field
 from ..cluster.record_rows import record_of
 from ..errors import BadFrame
-from .queries import Held, PictureQueries
+from .queries import PictureQueries, Snapshot
 
 # Seconds of silence after which the copy counts as cut off. The agent sends something every second.
 SILENT_SECONDS = 3.0
@@ -92,14 +92,14 @@ class ReplicaState(PictureQueries):
         """Notes the end of the stream. Answers report it until the next message."""
         self._is_connected = False
 
-    def held(self) -> Held:
+    def held(self) -> Snapshot:
         """Returns the current copy; empty before the first message."""
         copy, now = self._copy or _NOTHING, self._clock()
         silent = max(0.0, now - self._heard_at)
         is_following = self._is_connected and silent < SILENT_SECONDS
-        return Held(copy.view, now + copy.ahead, copy.token, lambda: copy.state, None if is_following else silent)
+        return Snapshot(copy.view, now + copy.ahead, copy.token, lambda: copy.state, None if is_following else silent)
 
-    def _held(self) -> Held:
+    def _held(self) -> Snapshot:
         return self.held()
 
     def _next_seed(self) -> int:

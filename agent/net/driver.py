@@ -108,9 +108,9 @@ class Driver:
                 self._nursery = nursery
                 now = trio.current_time()
                 self._awake_at = now
-                self.obey(self.node.start(now))
+                self.execute(self.node.start(now))
                 if self._seeds:
-                    self.obey(self.node.join(now))
+                    self.execute(self.node.join(now))
                 nursery.start_soon(self._read_datagrams)
                 nursery.start_soon(self._run_timers)
                 nursery.start_soon(self._streams.run)
@@ -137,14 +137,14 @@ class Driver:
         """Asks the seeds until one answers, now also these. Keeps the latest `MOST_NAMED`."""
         latest = dict.fromkeys(seeds)
         self._named = (*(seed for seed in self._named if seed not in latest), *latest)[-MOST_NAMED:]
-        self.obey(self.node.join(trio.current_time()))
+        self.execute(self.node.join(trio.current_time()))
 
     def publish(self, kind: int, payload: bytes) -> None:
         """Publishes a section of this node. Raises SectionTooLarge, without a change."""
-        self.obey(self.node.publish(kind, payload, trio.current_time()))
+        self.execute(self.node.publish(kind, payload, trio.current_time()))
 
     def set_vitals(self, vitals: Vitals) -> None:
-        self.obey(self.node.set_vitals(vitals, trio.current_time()))
+        self.execute(self.node.set_vitals(vitals, trio.current_time()))
 
     def bind(self, udp: UdpSocket, tcp: socket.socket) -> None:
         """Replaces the sockets. Requests on open connections are still answered."""
@@ -159,26 +159,26 @@ class Driver:
 
     def move(self, address: Address) -> None:
         """Changes the address of this node, and tells the others."""
-        self.obey(self.node.move(address, trio.current_time()))
+        self.execute(self.node.move(address, trio.current_time()))
 
     def forget(self, node_id: bytes) -> None:
         """Makes a tombstone of a member. Raises gossip's UnknownNode."""
-        self.obey(self.node.forget(node_id, trio.current_time()))
+        self.execute(self.node.forget(node_id, trio.current_time()))
 
     def echo(self, node_id: bytes, *, full: bool) -> int | None:
         """Pings a member outside the probe rounds (see `gossip.Node.echo`)."""
         number, effects = self.node.echo(node_id, trio.current_time(), full=full)
-        self.obey(effects)
+        self.execute(effects)
         return number
 
     async def leave(self) -> None:
         """Leaves the cluster. Returns when others had time to hear it; the caller sets a deadline."""
         if self._nursery is None:
             return  # gossip has not started, for lack of an address: nobody knows this node
-        self.obey(self.node.leave(trio.current_time()))
+        self.execute(self.node.leave(trio.current_time()))
         await self._left.wait()
 
-    def obey(self, effects: list[Effect]) -> None:
+    def execute(self, effects: list[Effect]) -> None:
         """Carries out effects in order. Effects of a failed send come after those that are already waiting."""
         pending, self._told_at_once = effects, 0
         while pending:
@@ -190,10 +190,10 @@ class Driver:
                 elif type(effect) is Wake:
                     self.timers.set(effect.token, effect.after)
                 else:
-                    self._obey_rare(effect)
+                    self._execute_rare(effect)
             pending = more
 
-    def _obey_rare(self, effect: Effect) -> None:
+    def _execute_rare(self, effect: Effect) -> None:
         match effect:
             case Ask():
                 self._start(self._ask, effect)
@@ -251,7 +251,7 @@ class Driver:
             now = trio.current_time()
             self._notice_gap(now)
             for token in self.timers.due(now):
-                self.obey(self.node.wake(token, now))
+                self.execute(self.node.wake(token, now))
             await self.timers.sleep()
 
     @trio.lowlevel.enable_ki_protection
@@ -267,7 +267,7 @@ class Driver:
             now = trio.current_time()
             self._notice_gap(now)
             for data, source in self._udp.drain():
-                self.obey(self.node.receive(data, source, now))
+                self.execute(self.node.receive(data, source, now))
             for to, closed in self._udp.returned():
                 self.node.returned(to, closed=closed)
             self.timers.drop(self.node.is_obsolete)
@@ -281,10 +281,10 @@ class Driver:
             self.counters["datagrams dropped after an absence"] += self._udp.discard()
         if slept > SUSPEND_SECONDS:
             self._awake_at = now
-            self.obey(self.node.resumed(slept, now))
+            self.execute(self.node.resumed(slept, now))
         elif late > LAG_SECONDS:
             self._awake_at = now
-            self.obey(self.node.lagged(late, now))
+            self.execute(self.node.lagged(late, now))
 
     @property
     def traffic(self) -> Mapping[tuple[str, str], Traffic]:
@@ -305,7 +305,7 @@ class Driver:
 
     async def _serve(self, payload: bytes, source: Address) -> bytes | None:
         reply, effects = self.node.serve(payload, source, trio.current_time())
-        self.obey(effects)
+        self.execute(effects)
         for effect in effects:
             if type(effect) is AnswerCall and self.answer_call is not None:
                 return self.node.reply(effect.number, await self.answer_call(effect.sender, effect.body), source)
@@ -330,7 +330,7 @@ class Driver:
     @trio.lowlevel.enable_ki_protection
     async def _ask(self, effect: Ask) -> None:
         outcome = await self._asked(effect.to, effect.payload, effect.within)
-        self.obey(self.node.answered(effect.token, outcome, trio.current_time()))
+        self.execute(self.node.answered(effect.token, outcome, trio.current_time()))
 
     @trio.lowlevel.enable_ki_protection
     async def _resolve(self) -> None:
@@ -340,4 +340,4 @@ class Driver:
         for name in failures.keys() - told.keys():
             log.warning("seed.unresolved", seed=name, error=failures[name])
         self._unresolved = dict.fromkeys(failures, now) | told
-        self.obey(self.node.resolved(addresses, now))
+        self.execute(self.node.resolved(addresses, now))

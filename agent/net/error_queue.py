@@ -23,7 +23,7 @@ _MOST_ANCILLARY = 512
 MOST_RETURNED = 64
 
 
-class Returned(NamedTuple):
+class Undelivered(NamedTuple):
     """A packet that could not be delivered."""
 
     to: Address
@@ -46,7 +46,7 @@ def report_errors(sock: socket.socket, *, on: bool = True) -> bool:
     return on
 
 
-def returned(sock: socket.socket) -> Iterator[Returned]:
+def returned(sock: socket.socket) -> Iterator[Undelivered]:
     """Yields the errors in the queue, at most `MOST_RETURNED`, without local ones.
 
     Raises:
@@ -63,7 +63,7 @@ def returned(sock: socket.socket) -> Iterator[Returned]:
                 yield found
 
 
-def _parsed(data: bytes, to: tuple[str, int] | tuple[str, int, int, int] | None) -> Returned | None:
+def _parsed(data: bytes, to: tuple[str, int] | tuple[str, int, int, int] | None) -> Undelivered | None:
     """Parses one error; None if it does not come from the network.
 
     `to`: the destination. A TCP socket has only one peer, and may not report it.
@@ -74,10 +74,10 @@ def _parsed(data: bytes, to: tuple[str, int] | tuple[str, int, int, int] | None)
     if origin not in _FROM_NETWORK:
         return None
     if not to:
-        return Returned(("", 0), closed=False)
+        return Undelivered(("", 0), closed=False)
     host = canonical(to[0])
     offender = _host(data[_EXTENDED.size :])
-    return Returned((host, to[1]), closed=code == errno.ECONNREFUSED and offender == host)
+    return Undelivered((host, to[1]), closed=code == errno.ECONNREFUSED and offender == host)
 
 
 def _host(sockaddr: bytes) -> str | None:

@@ -80,7 +80,7 @@ async def ask(to: Address, payload: bytes, within: float, zone: int = 0) -> Outc
 
 
 @attrs.define(eq=False)
-class _Visit:
+class _OpenStream:
     """One open connection, and the bytes that it holds."""
 
     host: str
@@ -107,7 +107,7 @@ class StreamServer:
         self._sock = trio.socket.from_stdlib_socket(sock)
         self._serve = serve
         self._count = count
-        self._visits: dict[_Visit, None] = {}
+        self._visits: dict[_OpenStream, None] = {}
         """The open connections, oldest first."""
         self.received: Traffic = Traffic()
         self.sent: Traffic = Traffic()
@@ -157,7 +157,7 @@ class StreamServer:
         finally:
             await trio.aclose_forcefully(stream)
 
-    async def _exchange(self, stream: trio.SocketStream, source: Address, visit: _Visit) -> None:
+    async def _exchange(self, stream: trio.SocketStream, source: Address, visit: _OpenStream) -> None:
         try:
             request = await _receive(stream, lambda count: self._hold(visit, count))
         except NoFrame as refusal:
@@ -175,24 +175,24 @@ class StreamServer:
             await _until_closed(stream)
 
     @contextlib.contextmanager
-    def _place(self, host: str, scope: trio.CancelScope) -> Generator[_Visit]:
+    def _place(self, host: str, scope: trio.CancelScope) -> Generator[_OpenStream]:
         """Holds one of the `SERVED_AT_ONCE` places for the duration of the connection."""
-        visit = _Visit(host, scope)
+        visit = _OpenStream(host, scope)
         if len(self._visits) >= SERVED_AT_ONCE:
-            self._make_way(visit, lambda _: 1)
+            self._evict_idle(visit, lambda _: 1)
         self._visits[visit] = None
         try:
             yield visit
         finally:
             self._visits.pop(visit, None)
 
-    def _hold(self, visit: _Visit, count: int) -> None:
+    def _hold(self, visit: _OpenStream, count: int) -> None:
         """Adds `count` bytes to a connection. Raises _Full."""
         visit.held += count
         while self.held > HELD_BYTES:
-            self._make_way(visit, lambda visit: visit.held)
+            self._evict_idle(visit, lambda visit: visit.held)
 
-    def _make_way(self, newcomer: _Visit, weigh: Callable[[_Visit], int]) -> None:
+    def _evict_idle(self, newcomer: _OpenStream, weigh: Callable[[_OpenStream], int]) -> None:
         """Closes an idle connection to make space for `newcomer`.
 
         It is one of the host with the most, and there the largest, or the oldest of equal ones.
@@ -204,7 +204,7 @@ class StreamServer:
         for visit in self._visits:
             shares[visit.host] += weigh(visit)
 
-        def rank(visit: _Visit) -> tuple[int, int]:
+        def rank(visit: _OpenStream) -> tuple[int, int]:
             return shares[visit.host], weigh(visit)
 
         others = [visit for visit in self._visits if not visit.answering and visit is not newcomer]
@@ -228,7 +228,7 @@ async def _connect(to: Address, zone: int) -> trio.SocketStream:
     try:
         await sock.connect((*to, 0, zone) if family == socket.AF_INET6 else to)
     except ConnectionRefusedError as error:
-        reset = not (reports and _came_back(raw))
+        reset = not (reports and _got_icmp_error(raw))
         sock.close()
         raise _Closed(reset=reset) from error
     except BaseException:
@@ -239,7 +239,7 @@ async def _connect(to: Address, zone: int) -> trio.SocketStream:
     return trio.SocketStream(sock)
 
 
-def _came_back(sock: socket.socket) -> bool:
+def _got_icmp_error(sock: socket.socket) -> bool:
     """Returns True if an ICMP message ended the connection attempt."""
     try:
         return any(True for _ in returned(sock))

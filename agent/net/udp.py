@@ -15,7 +15,7 @@ from ...gossip.values.address import canonical as canonical_host
 from ...gossip.values.member import Address
 from ..errors import AddressInUse, AddressUnusable
 from ..forks import guard_socket
-from .error_queue import Returned, report_errors, returned
+from .error_queue import Undelivered, report_errors, returned
 
 # Limit of datagrams in one turn, so that timers and queries are not blocked in a flood.
 DRAIN = 64
@@ -71,7 +71,7 @@ class UdpSocket:
             self.received.add(len(data))
             yield data, canonical(source)
 
-    def returned(self) -> list[Returned]:
+    def returned(self) -> list[Undelivered]:
         """Returns the delivery errors since the last call; none if the system does not report them.
 
         An unread error keeps the socket readable. So if the errors cannot be read, reporting is switched off.

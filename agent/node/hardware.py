@@ -32,7 +32,7 @@ _REAL = ("arch", "os")
 
 
 @attrs.frozen(kw_only=True)
-class Known:
+class Detected:
     """The record without operator labels, the warnings, and the vitals from GPU drivers.
 
     `checked`: the warnings of the last GPU check. `gpus`: the devices that answered it.
@@ -51,7 +51,7 @@ class Known:
         return survey.distinct((*self.detected, *self.checked))
 
 
-async def detected(config: DetectConfig) -> Known:
+async def detected(config: DetectConfig) -> Detected:
     """Detects the machine. A simulated node takes only architecture and system from it, and runs no hooks.
 
     Files of `labels_dir` still count, because they contain an operator's labels.
@@ -61,7 +61,7 @@ async def detected(config: DetectConfig) -> Known:
     found = await trio.to_thread.run_sync(work, abandon_on_cancel=True)
     if not config.enabled:
         return _pretended(found, config.labels_dir)
-    return Known(
+    return Detected(
         record=found.record,
         detected=found.warnings,
         vitals=_gpu_vitals(found.vitals),
@@ -79,14 +79,14 @@ def machine(config: DetectConfig) -> Facades:
     return attrs.evolve(system_facades(), engine_users=frozenset(found))
 
 
-def _pretended(found: survey.Detection, labels_dir: str) -> Known:
+def _pretended(found: survey.Detection, labels_dir: str) -> Detected:
     def is_given(source: str) -> bool:
         return bool(labels_dir) and source.startswith(labels_dir)
 
     labels = found.record.labels.items()
     kept = {key: value for key, value in labels if key in _REAL or is_given(found.sources.get(key, ""))}
     warnings = tuple(warning for warning in found.warnings if warning.probe in survey.ADDED or is_given(warning.source))
-    return Known(record=NodeCapabilities(labels=kept), detected=warnings, seconds=found.seconds)
+    return Detected(record=NodeCapabilities(labels=kept), detected=warnings, seconds=found.seconds)
 
 
 def pretended_gpus(labels: Mapping[str, CapValue]) -> tuple[DeviceGroup, ...]:
@@ -109,7 +109,7 @@ def _amount(value: CapValue | None) -> int | None:
     return value if type(value) is int and value >= 0 else None
 
 
-async def checked(known: Known) -> Known:
+async def checked(known: Detected) -> Detected:
     """Runs the GPU check: removes GPUs that no longer respond and refreshes free GPU memory."""
     work = functools.partial(gpu_check.check_gpus, known.record)
     found = await trio.to_thread.run_sync(work, abandon_on_cancel=True)

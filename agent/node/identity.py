@@ -19,7 +19,7 @@ MACHINE_ID_FILES = ("/etc/machine-id", "/var/lib/dbus/machine-id")
 
 
 @attrs.frozen
-class Remembered:
+class StoredIdentity:
     """The content of `identity.json`. `machine` shows whether the directory was copied from another machine."""
 
     node_id: bytes
@@ -41,7 +41,7 @@ def take_identity(state: StateDirectory | None, unix_ms: int) -> Identity:
         state.warnings.append(("state.copied", {"from_machine": stored.machine, "old_node": stored.node_id.hex()}))
         stored = None
     if stored is None or stored.generation >= GENERATION_CAP:
-        stored = Remembered(node_id=secrets.token_bytes(16), generation=0, machine=machine)
+        stored = StoredIdentity(node_id=secrets.token_bytes(16), generation=0, machine=machine)
     identity = Identity(
         node_id=stored.node_id,
         generation=max(stored.generation + 1, min(unix_ms, GENERATION_CAP)),
@@ -75,7 +75,7 @@ def machine_id() -> str:
     return ""
 
 
-def _stored_identity(state: StateDirectory | None) -> Remembered | None:
+def _stored_identity(state: StateDirectory | None) -> StoredIdentity | None:
     value = state.load(IDENTITY) if state is not None else None
     if state is None or value is None:
         return None
@@ -88,4 +88,4 @@ def _stored_identity(state: StateDirectory | None) -> Remembered | None:
     if len(node_id) != 16 or type(generation) is not int or not 0 <= generation <= GENERATION_CAP:
         state.set_aside(IDENTITY, "a node id or generation out of range")
         return None
-    return Remembered(node_id=node_id, generation=generation, machine=str(machine))
+    return StoredIdentity(node_id=node_id, generation=generation, machine=str(machine))

@@ -15,7 +15,7 @@ _BY_PATH = "/usr/bin/env shoal "
 
 
 @attrs.frozen
-class Places:
+class InstallPaths:
     """The directories of one kind of installation, relative to the root."""
 
     units: str
@@ -36,14 +36,14 @@ class Places:
 
 
 # Of an installation by an administrator; these files have priority over those of a package.
-LOCAL = Places(
+LOCAL = InstallPaths(
     units="etc/systemd/system",
     sysusers="etc/sysusers.d",
     tmpfiles="etc/tmpfiles.d",
     share="usr/local/share",
     zsh="usr/local/share/zsh/site-functions",
 )
-PACKAGE = Places(
+PACKAGE = InstallPaths(
     units="usr/lib/systemd/system",
     sysusers="usr/lib/sysusers.d",
     tmpfiles="usr/lib/tmpfiles.d",
@@ -61,7 +61,7 @@ class File:
     is_config: bool = False
 
 
-def service_files(program: Path, documents: Mapping[str, str], places: Places = LOCAL) -> list[File]:
+def service_files(program: Path, documents: Mapping[str, str], places: InstallPaths = LOCAL) -> list[File]:
     """Returns all files. `program`: the `shoal` to run. `documents`: manual pages and completions."""
     return [
         *(

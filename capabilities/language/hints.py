@@ -94,7 +94,7 @@ _KEY = re.compile(r"[A-Za-z][A-Za-z0-9_.\-/]{0,127}")
 _REFERENCE = re.compile(r"\$\{([A-Za-z0-9_.\-/]{1,128})\}")
 
 
-def strange_in(value: str) -> tuple[int, str] | None:
+def invalid_character(value: str) -> tuple[int, str] | None:
     """Returns the place of a character that an unquoted value cannot have, and a hint; None if there is none."""
     found = _NOT_BARE.search(value)
     if found is None:

@@ -4,7 +4,7 @@ import re
 from typing import NoReturn
 
 from ..values.errors import RequirementSyntaxError, shown
-from .hints import EXAMPLES, OPERATORS, hint_at, hint_for, operator_hint, strange_in
+from .hints import EXAMPLES, OPERATORS, hint_at, hint_for, invalid_character, operator_hint
 
 _WORD = re.compile(r"[A-Za-z][A-Za-z0-9_.\-/]*")
 _OPERATOR = re.compile(r"=\?=|[<>=!~:≥≤≠]+")
@@ -119,7 +119,7 @@ class Scanner:
         found = (_VALUE if wild else _BARE).match(self.text, self.skip())
         if found is None:
             self.unexpected(wanted)
-        strange = strange_in(found[0])
+        strange = invalid_character(found[0])
         if strange is not None:
             character = found[0][strange[0]]
             self.fail(f"{character} in a value without quotes", at=self.at + strange[0], hint=strange[1])

@@ -121,7 +121,7 @@ def explain(
         elif not isinstance(term, Devices):
             kind = term.fault(record.labels)
             if kind is not None:
-                failing.append(_unheld(place, term, kind, record))
+                failing.append(_failing_term(place, term, kind, record))
     return tuple(failing)
 
 
@@ -130,11 +130,11 @@ def explain_labels(terms: Sequence[Term], record: "NodeCapabilities") -> tuple[F
     failing: tuple[FailingTerm, ...] = ()
     for place, term in enumerate(terms):
         if (kind := term.fault(record.labels)) is not None:
-            failing += (_unheld(place, term, kind, record),)
+            failing += (_failing_term(place, term, kind, record),)
     return failing
 
 
-def _unheld(place: int, term: Constraint, kind: FailKind, record: "NodeCapabilities") -> FailingTerm:
+def _failing_term(place: int, term: Constraint, kind: FailKind, record: "NodeCapabilities") -> FailingTerm:
     if isinstance(term, AnyOf):
         inside = tuple(explain(terms, record) for terms in term.alternatives)
         return FailingTerm(term=place, constraint=term, actual=None, kind=kind, alternatives=inside)

@@ -25,7 +25,7 @@ def _pattern(text: object) -> str:
     return check_str(text, "pattern")
 
 
-def _stands(piece: str, text: str, at: int) -> bool:
+def _matches_at(piece: str, text: str, at: int) -> bool:
     """Returns True if the piece matches at this position. `text` must be long enough."""
     if "?" not in piece:
         return text.startswith(piece, at)
@@ -37,7 +37,7 @@ def _find(piece: str, text: str, start: int, end: int) -> int:
     if "?" not in piece:
         return text.find(piece, start, end)
     places = range(start, end - len(piece) + 1)
-    return next((at for at in places if _stands(piece, text, at)), -1)
+    return next((at for at in places if _matches_at(piece, text, at)), -1)
 
 
 @attrs.frozen
@@ -73,10 +73,10 @@ class Glob:
     def _matches(self, text: str) -> bool:
         first, *middle = self._pieces
         if not middle:
-            return len(text) == len(first) and _stands(first, text, 0)
+            return len(text) == len(first) and _matches_at(first, text, 0)
         last = middle.pop()
         at, end = len(first), len(text) - len(last)
-        if at > end or not _stands(first, text, 0) or not _stands(last, text, end):
+        if at > end or not _matches_at(first, text, 0) or not _matches_at(last, text, end):
             return False
         for piece in middle:
             place = _find(piece, text, at, end)

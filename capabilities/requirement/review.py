@@ -28,7 +28,7 @@ _TRUTH = {"true": True, "yes": True, "on": True, "1": True, "false": False, "no"
 _BARE_MB = 64
 
 
-class Slip(enum.StrEnum):
+class WarningKind(enum.StrEnum):
     """Kinds of warning."""
 
     UNKNOWN_KEY = "unknown_key"
@@ -45,7 +45,7 @@ class Slip(enum.StrEnum):
 class RequirementWarning:
     """One warning. `nearest`: the closest known key or kind of device, or None."""
 
-    slip: Slip
+    kind: WarningKind
     key: str
     text: str
     nearest: str | None = None
@@ -72,10 +72,10 @@ def review(requirement: PlacementRequirement, records: Iterable[NodeCapabilities
     """
     terms = list(_all_terms(requirement.constraints))
     known = _survey({term.key for term in terms if not isinstance(term, Devices)}, list(records))
-    found: dict[tuple[Slip, str], RequirementWarning] = {}
+    found: dict[tuple[WarningKind, str], RequirementWarning] = {}
     for term in terms:
-        for warning in _device_slips(term, known) if isinstance(term, Devices) else _label_slips(term, known):
-            found.setdefault((warning.slip, warning.key), warning)
+        for warning in _device_warnings(term, known) if isinstance(term, Devices) else _label_warnings(term, known):
+            found.setdefault((warning.kind, warning.key), warning)
     return tuple(found.values())
 
 
@@ -103,12 +103,12 @@ def _survey(keys: set[str], records: list[NodeCapabilities]) -> _Known:
     return known
 
 
-def _label_slips(term: Constraint, known: _Known) -> Iterator[RequirementWarning]:
+def _label_warnings(term: Constraint, known: _Known) -> Iterator[RequirementWarning]:
     key = term.key
     if key.startswith(RUNTIME_PREFIX):
         return
     if key in NODE_FACTS:
-        yield from _node_slips(term, NODE_FACTS[key].kind)
+        yield from _node_warnings(term, NODE_FACTS[key].kind)
         return
     types = known.types.get(key)
     if types is None:
@@ -117,17 +117,17 @@ def _label_slips(term: Constraint, known: _Known) -> Iterator[RequirementWarning
     if types and asked and not asked & types:
         text = f"{key} is {_names(types)} on every node that has it; {write_term(term)} asks for {_names(asked)}"
         text += _in_type(term, types)
-        yield RequirementWarning(slip=Slip.OTHER_TYPE, key=key, text=text)
-    yield from _unit_slips(term, key)
+        yield RequirementWarning(kind=WarningKind.OTHER_TYPE, key=key, text=text)
+    yield from _unit_warnings(term, key)
     yield from _foreign_values(term)
-    yield from _absence_slips(term, known)
+    yield from _absence_warnings(term, known)
 
 
 def _unknown_key(key: str, known: _Known) -> Iterator[RequirementWarning]:
     """Yields the warning about a key that no record has."""
     if key in VITALS or key in ENGINES:
         text = f"{key} changes all the time, so it is not a label that a requirement can use"
-        yield RequirementWarning(slip=Slip.NOT_A_LABEL, key=key, text=text)
+        yield RequirementWarning(kind=WarningKind.NOT_A_LABEL, key=key, text=text)
     elif known.records:
         names = {*LABELS, *NODE_FACTS, *(name for record in known.records for name in record.labels)} - {key}
         text = f"no known node has {key}"
@@ -137,22 +137,22 @@ def _unknown_key(key: str, known: _Known) -> Iterator[RequirementWarning]:
             closest = "runtime(NAME)"
         elif closest is None and key.startswith("node.") and "/" not in key:
             text += f"; facts about nodes are {', '.join(NODE_FACTS)}"
-        yield RequirementWarning(slip=Slip.UNKNOWN_KEY, key=key, text=text, nearest=closest)
+        yield RequirementWarning(kind=WarningKind.UNKNOWN_KEY, key=key, text=text, nearest=closest)
 
 
-def _absence_slips(term: Constraint, known: _Known) -> Iterator[RequirementWarning]:
+def _absence_warnings(term: Constraint, known: _Known) -> Iterator[RequirementWarning]:
     """Yields warnings about terms that treat false or missing labels differently than people expect."""
     key = term.key
     label = LABELS.get(key)
     may_be_false = label is not None and label.kind is Kind.BOOL and not label.only_true
     if isinstance(term, HasLabel) and (may_be_false or key in known.false_somewhere):
         text = f"has({key}) also matches nodes where it is false; write {key} for those where it is true"
-        yield RequirementWarning(slip=Slip.ALSO_FALSE, key=key, text=text)
+        yield RequirementWarning(kind=WarningKind.ALSO_FALSE, key=key, text=text)
 
     if isinstance(term, NotEquals) and key in known.missing_somewhere:
         other = f"{key} not in ({write_value(key, term.value)})"
         text = f"{write_term(term)} does not hold on nodes without {key}; write {other} for those too"
-        yield RequirementWarning(slip=Slip.NOT_WHERE_MISSING, key=key, text=text)
+        yield RequirementWarning(kind=WarningKind.NOT_WHERE_MISSING, key=key, text=text)
 
 
 def _in_type(term: Constraint, types: set[Kind]) -> str:
@@ -177,50 +177,52 @@ def _foreign_values(term: Constraint) -> Iterator[RequirementWarning]:
         ours = known_value(term.key, value) if isinstance(value, str) else value
         if ours != value:
             text = f"{term.key} is never {value!r}"
-            yield RequirementWarning(slip=Slip.NO_SUCH_VALUE, key=term.key, text=text, nearest=str(ours))
+            yield RequirementWarning(kind=WarningKind.NO_SUCH_VALUE, key=term.key, text=text, nearest=str(ours))
         elif isinstance(value, str) and "*" in value:
             text = f"{term.key}: {write_value(term.key, value)} is compared as it is, because it is quoted"
             yield RequirementWarning(
-                slip=Slip.NO_SUCH_VALUE, key=term.key, text=text, nearest=f"{term.key}=glob({quote(value)})"
+                kind=WarningKind.NO_SUCH_VALUE, key=term.key, text=text, nearest=f"{term.key}=glob({quote(value)})"
             )
 
 
-def _unit_slips(term: Constraint, key: str, written: str = "") -> Iterator[RequirementWarning]:
+def _unit_warnings(term: Constraint, key: str, written: str = "") -> Iterator[RequirementWarning]:
     """Yields a warning about a lower bound such as `ram_mb>=4`, which is 4 MiB."""
     if isinstance(term, MinInt) and form_for(term.key) is Form.MEBIBYTES and 1 < term.bound < _BARE_MB:
         text = f"{written or write_term(term)} means {term.bound} MiB; write {term.key}>={term.bound}GiB for GiB"
-        yield RequirementWarning(slip=Slip.NO_UNIT, key=key, text=text)
+        yield RequirementWarning(kind=WarningKind.NO_UNIT, key=key, text=text)
 
 
-def _node_slips(term: Constraint, kind: Kind) -> Iterator[RequirementWarning]:
+def _node_warnings(term: Constraint, kind: Kind) -> Iterator[RequirementWarning]:
     """Yields warnings about a node fact, such as a wrong type or an unknown state."""
     asked = asked_types(term)
     if asked and kind not in asked:
         text = f"{term.key} is {kind.value}; {write_term(term)} asks for {_names(asked)}"
-        yield RequirementWarning(slip=Slip.OTHER_TYPE, key=term.key, text=text)
+        yield RequirementWarning(kind=WarningKind.OTHER_TYPE, key=term.key, text=text)
         return
     values = (term.value,) if isinstance(term, Equals) else term.values if isinstance(term, OneOf) else ()
     for short in (str(value) for value in values if term.key == "node.id" and len(str(value)) < _ID_DIGITS):
         text = f"node.id has {_ID_DIGITS} digits, and = compares all of them"
-        yield RequirementWarning(slip=Slip.NO_SUCH_VALUE, key=term.key, text=text, nearest=f"node.id={short}*")
+        yield RequirementWarning(kind=WarningKind.NO_SUCH_VALUE, key=term.key, text=text, nearest=f"node.id={short}*")
     wrong = [str(value) for value in values if value not in STATES] if term.key == STATE else []
     if wrong:
         text = f"no node is ever {wrong[0]!r}: {STATE} is {', '.join(STATES)}"
-        yield RequirementWarning(slip=Slip.NO_SUCH_VALUE, key=STATE, text=text, nearest=nearest(wrong[0], STATES))
+        yield RequirementWarning(
+            kind=WarningKind.NO_SUCH_VALUE, key=STATE, text=text, nearest=nearest(wrong[0], STATES)
+        )
 
 
-def _device_slips(term: Devices, known: _Known) -> Iterator[RequirementWarning]:
+def _device_warnings(term: Devices, known: _Known) -> Iterator[RequirementWarning]:
     if known.records and term.kind not in known.devices:
         closest = nearest(term.kind, known.devices)
         text = f"no known node has a device of kind {term.kind}"
-        yield RequirementWarning(slip=Slip.UNKNOWN_DEVICE, key=term.kind, text=text, nearest=closest)
+        yield RequirementWarning(kind=WarningKind.UNKNOWN_DEVICE, key=term.kind, text=text, nearest=closest)
     for inside in _all_terms(term.where):
-        yield from _unit_slips(inside, f"{term.kind}.{inside.key}", write_term(inside, in_device=True))
+        yield from _unit_warnings(inside, f"{term.kind}.{inside.key}", write_term(inside, in_device=True))
         asked, field = asked_types(inside), DEVICE_FIELDS[inside.key]
         if asked and field.kind not in asked:
             written = write_term(inside, in_device=True)
             text = f"{inside.key} of a device is {field.kind.value}; {written} asks for {_names(asked)}"
-            yield RequirementWarning(slip=Slip.OTHER_TYPE, key=f"{term.kind}.{inside.key}", text=text)
+            yield RequirementWarning(kind=WarningKind.OTHER_TYPE, key=f"{term.kind}.{inside.key}", text=text)
 
 
 def asked_types(term: Constraint) -> set[Kind]:

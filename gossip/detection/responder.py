@@ -14,7 +14,7 @@ from ..values.effects import Purpose
 from ..values.member import ACCUSER_BYTES, Address, Claim, Rank
 from ..wire import codec as wire
 from ..wire import items
-from ..wire.messages import ANYONE, Ack, Flag, Ping, PingRequest, Speaker
+from ..wire.messages import ANYONE, Ack, Flag, Ping, PingRequest, SenderClaim
 from ..wire.packing import fitting
 from .round_trip import patience
 
@@ -94,7 +94,7 @@ class Responder:
         room -= sum(map(len, news))
         return b"".join((opening, vitals, *body, *news, *self._relay.fill(room, now)))
 
-    def _first(self, sender: Speaker, outdated: tuple[bytes, ...], room: int) -> list[bytes]:
+    def _first(self, sender: SenderClaim, outdated: tuple[bytes, ...], room: int) -> list[bytes]:
         """Returns this node's own row while it leaves, and the rows that the sender has in an older version.
 
         If this node suspects the sender and has no room for the sender's row, a short item says so, so that the sender

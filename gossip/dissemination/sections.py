@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from ..state.core import Core
 from ..state.entry import Entry
-from ..state.rate_limits import Allowance
+from ..state.rate_limits import RateLimit
 from ..values.effects import Change, Outcome, Purpose, Token
 from ..values.errors import SectionTooLarge
 from ..values.member import SECTION_LIMIT, Section
@@ -57,7 +57,7 @@ class Sections:
         self._asks: dict[int, list[tuple[bytes, int]]] = {}
         self._next_ask = 0
         self._look_at = float("inf")
-        self._served = Allowance(_SERVED_A_SECOND)
+        self._served = RateLimit(_SERVED_A_SECOND)
         self.held_back = False
         """True during a join: its sync will bring most of the missing sections."""
 
@@ -72,7 +72,7 @@ class Sections:
         self._put(kind, payload, 1 if held is None else held.version + 1, now)
         return True
 
-    def outdo(self, kind: int, version: int, now: float) -> None:
+    def supersede(self, kind: int, version: int, now: float) -> None:
         """Publishes a section of this node again, above a version that somebody else made up.
 
         If this node never published this kind, the payload is empty, which readers treat as no section.

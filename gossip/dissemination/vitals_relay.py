@@ -9,9 +9,9 @@ import attrs
 from ..state.core import Core
 from ..state.entry import NEVER, Entry
 from ..values.effects import Change
-from ..values.vitals import COUNTER_BYTES, PACKED_BYTES, TICK, Vitals, worth_telling
+from ..values.vitals import COUNTER_BYTES, PACKED_BYTES, TICK, Vitals, is_significant
 from ..wire import items
-from ..wire.messages import Speaker
+from ..wire.messages import SenderClaim
 
 # Seconds: this node's vitals change at most once in the first, and are renewed at least once in the second; for some
 # seconds after a new member, once in the first.
@@ -40,7 +40,7 @@ class VitalsRelay:
             held = Vitals.unpack(me.vitals)
             pause = now - me.vitals_at
             # A ping does not say how old its vitals are, so a new member would take our clock to be late by their age.
-            is_due = pause >= LONGEST_PAUSE or self._core.young(now) or worth_telling(held, vitals)
+            is_due = pause >= LONGEST_PAUSE or self._core.young(now) or is_significant(held, vitals)
             if pause < SHORTEST_PAUSE or not is_due:
                 return False
             # After a forgery, the counter stays ahead of the clock: see `refutation`.
@@ -83,7 +83,7 @@ class VitalsRelay:
         if len(self._fresh) > _MOST_FRESH:
             del self._fresh[next(iter(self._fresh))]
 
-    def correction(self, speaker: Speaker, packed: bytes) -> bytes:
+    def correction(self, speaker: SenderClaim, packed: bytes) -> bytes:
         """Returns the stored vitals of a sender when they are newer than those it sends; otherwise nothing.
 
         Only a forger can have made them, because the owner only counts up. The owner then publishes above them.

@@ -9,7 +9,7 @@ from collections.abc import Iterable
 
 from ..state.core import Core
 from ..state.entry import NEVER
-from ..state.rate_limits import Allowance, BusySeconds, Refusals, SourceLimit
+from ..state.rate_limits import BusySeconds, RateLimit, Refusals, SourceLimit
 from ..values.address import address_text
 from ..values.effects import AnswerCall, Isolation
 from ..values.errors import FrameRefused, FrameReplayed, KeyUnknown, TypeUnknown, WireError
@@ -54,9 +54,9 @@ class Dispatch:
         self._core = core
         self._parts = parts
         self._sources = SourceLimit()
-        self._not_me = Allowance(_NOT_ME_A_SECOND)
-        self._pushes = Allowance(_PUSHES_A_SECOND)
-        self._key_pings = Allowance(_KEY_PINGS_A_SECOND)
+        self._not_me = RateLimit(_NOT_ME_A_SECOND)
+        self._pushes = RateLimit(_PUSHES_A_SECOND)
+        self._key_pings = RateLimit(_KEY_PINGS_A_SECOND)
         self._corrected: dict[bytes, float] = {}
         self._refused: dict[str, Refusals] = {}
         self.refused_seconds: BusySeconds = BusySeconds()

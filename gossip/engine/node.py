@@ -20,7 +20,7 @@ from ..values.vitals import Vitals
 from ..wire import codec as wire
 from ..wire.frames import Frames, PlainFrames
 from ..wire.items import pack_body
-from ..wire.messages import Called
+from ..wire.messages import CallReply
 from .dispatch import Dispatch
 from .parts import NodeParts
 
@@ -139,9 +139,9 @@ class Node:
         """Returns addresses for the state file. The next run asks them in addition to its seeds."""
         return self._parts.joiner.snapshot()
 
-    def unheard_of(self) -> tuple[Address, ...]:
+    def missing_addresses(self) -> tuple[Address, ...]:
         """Returns addresses that answered in an earlier run, and where no member is known in this one."""
-        return tuple(self._parts.joiner.unheard_of())
+        return tuple(self._parts.joiner.missing_addresses())
 
     # Commands
 
@@ -234,7 +234,7 @@ class Node:
     def called(self, node_id: bytes, number: int, outcome: Outcome) -> bytes | None:
         """Returns the body of the answer to a call; None when this member did not answer it."""
         reply = self._core.reply(outcome)
-        if not isinstance(reply, Called) or (reply.sender.node_id, reply.request) != (node_id, number):
+        if not isinstance(reply, CallReply) or (reply.sender.node_id, reply.request) != (node_id, number):
             return None
         return reply.items.body
 

@@ -8,15 +8,15 @@ from typing import NamedTuple
 from ..dissemination.sections import Sections
 from ..dissemination.vitals_relay import VitalsRelay
 from ..state.core import Core
-from ..state.rate_limits import Origin
+from ..state.rate_limits import NewsSource
 from ..values.member import Address, Rank, SectionKind
-from ..wire.messages import Ack, Head, Items, Ping, Row, Speaker, VitalsItem
+from ..wire.messages import Ack, Head, Items, Ping, Row, SenderClaim, VitalsItem
 from .backlog import Backlog, Job
-from .liveness import Liveness, Verdict
+from .liveness import Liveness, RowVerdict
 from .refutation import Refutation
 
 
-class Taken(NamedTuple):
+class MergeResult(NamedTuple):
     """The result of merging a message."""
 
     taught: bool
@@ -24,7 +24,7 @@ class Taken(NamedTuple):
     """Ids of nodes about which the sender has older claims than this node."""
 
 
-NOTHING_TAKEN = Taken(taught=False, outdated=())
+NOTHING_TAKEN = MergeResult(taught=False, outdated=())
 
 
 class Apply:
@@ -46,7 +46,7 @@ class Apply:
         self._refutation = refutation
         self._backlog = backlog
 
-    def hear(self, speaker: Speaker, address: Address | None, items: Items, now: float) -> Taken:
+    def hear(self, speaker: SenderClaim, address: Address | None, items: Items, now: float) -> MergeResult:
         """Merges a message: the sender's own claim, then its items.
 
         `address`: where the sender can be reached, or None when that is unknown.
@@ -58,22 +58,24 @@ class Apply:
             self._core.counters["items of unknown type"] += items.unknown
         taken = self.take(items, speaker.node_id, now) if items else NOTHING_TAKEN
         if items.bulk:
-            self.take_slices(items.bulk, Origin.GOSSIP, lambda found, later: self.take(found, speaker.node_id, later))
-        if verdict is Verdict.OUTDATED:
-            return Taken(taken.taught, (speaker.node_id, *taken.outdated))
+            self.take_slices(
+                items.bulk, NewsSource.GOSSIP, lambda found, later: self.take(found, speaker.node_id, later)
+            )
+        if verdict is RowVerdict.OUTDATED:
+            return MergeResult(taken.taught, (speaker.node_id, *taken.outdated))
         return taken
 
     def take_slices(
         self,
         slices: tuple[bytes, ...],
-        origin: Origin,
+        origin: NewsSource,
         merge: Callable[[Items, float], object],
         end: Callable[[float], None] = lambda _: None,
     ) -> None:
         """Merges the slices of a long message one after the other in later turns. `end` is called after the last."""
         self._backlog.add(Job(slices, origin, merge, end))
 
-    def take(self, items: Items, sender: bytes, now: float) -> Taken:
+    def take(self, items: Items, sender: bytes, now: float) -> MergeResult:
         """Merges all items of a message or slice."""
         taught = False
         outdated: list[bytes] = []
@@ -89,12 +91,12 @@ class Apply:
                 self._core.count("rows of the dead ignored")
                 continue
             verdict = self._liveness.accept(row, sender, now, ages.get(node_id))
-            taught = taught or verdict is Verdict.NEWER
-            if verdict is Verdict.OUTDATED and (node_id == mine or not self._core.stale):
+            taught = taught or verdict is RowVerdict.NEWER
+            if verdict is RowVerdict.OUTDATED and (node_id == mine or not self._core.stale):
                 outdated.append(node_id)
         if trusted:
             taught = self._take_sections(items, now) or taught
-        return Taken(taught, tuple(outdated))
+        return MergeResult(taught, tuple(outdated))
 
     def _take_sections(self, items: Items, now: float) -> bool:
         """Merges the sections and vitals of a message. Those in this node's own name go to the refutation."""

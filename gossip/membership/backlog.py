@@ -12,7 +12,7 @@ from collections.abc import Callable, Generator
 
 from ..dissemination.broadcast import Broadcast
 from ..state.core import Core
-from ..state.rate_limits import Origin
+from ..state.rate_limits import NewsSource
 from ..values.effects import Purpose
 from ..values.errors import WireError
 from ..wire.item_parser import parse
@@ -24,14 +24,14 @@ MOST_WAITING_BYTES = 8 << 20
 
 
 @contextlib.contextmanager
-def arriving(core: Core, broadcast: Broadcast, origin: Origin) -> Generator[None]:
+def arriving(core: Core, broadcast: Broadcast, origin: NewsSource) -> Generator[None]:
     """Sets the limits for news of this origin while it is merged.
 
     News of a first sync is not passed on: others know it.
     """
-    core.newcomers.origin, broadcast.muted = origin, origin is Origin.JOIN
+    core.newcomers.origin, broadcast.muted = origin, origin is NewsSource.JOIN
     yield
-    core.newcomers.origin, broadcast.muted = Origin.GOSSIP, False
+    core.newcomers.origin, broadcast.muted = NewsSource.GOSSIP, False
 
 
 class Job:
@@ -42,12 +42,12 @@ class Job:
     def __init__(
         self,
         slices: tuple[bytes, ...],
-        origin: Origin,
+        origin: NewsSource,
         merge: Callable[[Items, float], object],
         end: Callable[[float], None],
     ) -> None:
         self.slices: deque[bytes] = deque(slices)
-        self.origin: Origin = origin
+        self.origin: NewsSource = origin
         self.merge: Callable[[Items, float], object] = merge
         self.end: Callable[[float], object] = end
 

@@ -19,14 +19,14 @@ from ..dissemination.broadcast import Broadcast
 from ..dissemination.sections import Sections
 from ..state.core import Core
 from ..state.entry import Entry
-from ..state.rate_limits import Allowance
+from ..state.rate_limits import RateLimit
 from ..values.effects import Change
 from ..values.member import ACCUSER_BYTES, Address, Claim, Rank, State
 from ..values.precedence import capped, join, outdated, same_version
 from ..values.timing import most_unconfirmed
 from ..wire import codec as wire
 from ..wire.items import pack_row
-from ..wire.messages import Head, Row, Speaker
+from ..wire.messages import Head, Row, SenderClaim
 from .refutation import Refutation
 from .shown_state import ShownState
 from .suspicion import Suspicions
@@ -36,7 +36,7 @@ from .suspicion import Suspicions
 _WARNINGS_A_SECOND = 50
 
 
-class Verdict(enum.Enum):
+class RowVerdict(enum.Enum):
     """Results of merging a row."""
 
     NEWER = "taught something"
@@ -63,9 +63,11 @@ class Liveness:
         self._refutation = refutation
         self._shown = shown
         self._suspicions = suspicions
-        self._warnings = Allowance(_WARNINGS_A_SECOND)
+        self._warnings = RateLimit(_WARNINGS_A_SECOND)
 
-    def hear(self, speaker: Speaker, address: Address | None, now: float, said: Address | None = None) -> Verdict:
+    def hear(
+        self, speaker: SenderClaim, address: Address | None, now: float, said: Address | None = None
+    ) -> RowVerdict:
         """Merges the claim that the sender of a packet makes about itself.
 
         `address`: where the sender can be reached, or None when unknown. `said`: the address that the sender itself
@@ -74,29 +76,29 @@ class Liveness:
         entry = self._core.table.get(speaker.node_id)
         if entry is None:
             if address is None:
-                return Verdict.IGNORED
+                return RowVerdict.IGNORED
             verdict = self.accept(Row(Claim(*speaker, Rank.ALIVE, address)), speaker.node_id, now)
         else:
             claim = entry.row.claim
             if claim.generation == speaker.generation and claim.incarnation == speaker.incarnation:
-                verdict = Verdict.KNOWN if claim.rank is Rank.ALIVE else Verdict.OUTDATED
+                verdict = RowVerdict.KNOWN if claim.rank is Rank.ALIVE else RowVerdict.OUTDATED
                 if said not in {None, claim.address}:
                     verdict = self._hear_of_address(speaker, said, now)
             elif address is None and speaker[1:] > (claim.generation, claim.incarnation):
                 # A new incarnation may have a new address, which this packet does not tell. The sender's row will.
-                return Verdict.IGNORED
+                return RowVerdict.IGNORED
             else:
                 row = Row(Claim(*speaker, Rank.ALIVE, address or claim.address))
                 verdict = self.accept(row, speaker.node_id, now)
         if self._core.table.get(speaker.node_id) is None:
-            return Verdict.IGNORED  # the limit of new ids refused it
+            return RowVerdict.IGNORED  # the limit of new ids refused it
         entry = self._core.table.edit(speaker.node_id)
         entry.heard_at = now
         entry.hearsay = False
         self._core.heard_from(speaker.node_id)
         return verdict
 
-    def _hear_of_address(self, speaker: Speaker, said: Address | None, now: float) -> Verdict:
+    def _hear_of_address(self, speaker: SenderClaim, said: Address | None, now: float) -> RowVerdict:
         """Handles a member that claims another address than the one stored, for example IPv6 instead of IPv4.
 
         Both addresses have the same version, so a comparison of tables shows no difference. All nodes choose the same
@@ -105,9 +107,9 @@ class Liveness:
         """
         verdict = self.accept(Row(Claim(*speaker, Rank.ALIVE, said)), speaker.node_id, now)
         entry = self._core.table.get(speaker.node_id)
-        return verdict if entry is not None and entry.claim.address == said else Verdict.OUTDATED
+        return verdict if entry is not None and entry.claim.address == said else RowVerdict.OUTDATED
 
-    def accept(self, row: Row, via: bytes, now: float, age: int | None = None) -> Verdict:
+    def accept(self, row: Row, via: bytes, now: float, age: int | None = None) -> RowVerdict:
         """Merges a row received from `via`. `age`: seconds since the end of a dead or left node."""
         claim = row.claim
         if claim.node_id == self._core.identity.node_id:
@@ -115,29 +117,29 @@ class Liveness:
             # A claim about this node goes to the refutation. A sender with an older claim about this node is corrected.
             changed = self._refutation.about_me(claim, now)
             changed = self._refutation.about_my_sections(claim.generation, row.heads, now) or changed
-            return Verdict.OUTDATED if changed or behind else Verdict.KNOWN
+            return RowVerdict.OUTDATED if changed or behind else RowVerdict.KNOWN
         entry = self._core.table.get(claim.node_id)
         if entry is None:
             return self._admit(row, via, now, age or 0)
         if row == entry.row:
             self._shown.keep_age(entry, now, age)
-            verdict = Verdict.KNOWN
+            verdict = RowVerdict.KNOWN
         else:
             verdict = self._merge(entry, row, via, now, age)
         if entry.hearsay:
             self._core.table.edit(claim.node_id).hearsay = False
         return verdict
 
-    def _admit(self, row: Row, via: bytes, now: float, age: int) -> Verdict:
+    def _admit(self, row: Row, via: bytes, now: float, age: int) -> RowVerdict:
         core = self._core
         if age > core.settings.forget_after:
-            return Verdict.IGNORED
+            return RowVerdict.IGNORED
         refusal = core.newcomers.refusal(len(core.table), via, now)
         if refusal is not None:
             core.count(f"new ids refused: {refusal}")
             if refused := core.newcomers.to_note(now):
                 core.note("members.refused", sender=via.hex(), reasons=refused)
-            return Verdict.IGNORED
+            return RowVerdict.IGNORED
         claim = capped(row.claim, core.settings.most_accusers)
         ended = claim.rank in {Rank.DEAD, Rank.LEFT}
         shown = State.ALIVE if not ended else State.DEAD if claim.rank is Rank.DEAD else State.LEFT
@@ -158,16 +160,16 @@ class Liveness:
                 self._shown.report(entry, State.ALIVE)
             self._sections.noticed(entry, via, now)
         self._broadcast.row(claim.node_id, now)
-        return Verdict.NEWER
+        return RowVerdict.NEWER
 
-    def _merge(self, entry: Entry, row: Row, via: bytes, now: float, age: int | None) -> Verdict:
+    def _merge(self, entry: Entry, row: Row, via: bytes, now: float, age: int | None) -> RowVerdict:
         core = self._core
         held = entry.row
         claim = join(held.claim, row.claim, core.settings.most_accusers)
         heads = _newest(held, row, claim.generation)
         if claim is held.claim and heads == held.heads:
             self._shown.keep_age(entry, now, age)
-            return Verdict.OUTDATED if outdated(row.claim, held.claim) else Verdict.KNOWN
+            return RowVerdict.OUTDATED if outdated(row.claim, held.claim) else RowVerdict.KNOWN
         entry = core.table.edit(entry.node_id)
         was_reaped = entry.reaped
         entry.row = Row(claim, heads)
@@ -181,7 +183,7 @@ class Liveness:
         else:
             # A refutation is sent before other news, because every delay can let the node be declared dead.
             self._broadcast.row(entry.node_id, now, first=claim.rank is Rank.ALIVE)
-        return Verdict.NEWER
+        return RowVerdict.NEWER
 
     def _settle(self, entry: Entry, before: Claim, now: float, age: int | None) -> None:
         """Updates the shown state after the claim changed."""

@@ -24,7 +24,7 @@ from ..dissemination.broadcast import Broadcast
 from ..dissemination.sections import Sections
 from ..state.core import Core
 from ..state.entry import NEVER
-from ..state.rate_limits import NOTE_SECONDS, Allowance
+from ..state.rate_limits import NOTE_SECONDS, RateLimit
 from ..values.effects import Change, Conflict, Persist, Purpose
 from ..values.member import (
     BOOT_ID_BYTES,
@@ -59,10 +59,10 @@ class Refutation:
         self._broadcast = broadcast
         self._sections = sections
         self._reachability = reachability
-        self._defences = Allowance(_DEFENCES_A_SECOND)
-        self._renewals = Allowance(_RENEWALS_A_SECOND)
+        self._defences = RateLimit(_DEFENCES_A_SECOND)
+        self._renewals = RateLimit(_RENEWALS_A_SECOND)
         self._noted: dict[str, float] = {}
-        self._bursts = Allowance(_BURSTS_A_SECOND)
+        self._bursts = RateLimit(_BURSTS_A_SECOND)
         self._doubted: Claim | None = None
         self._check_request = 0
 
@@ -81,7 +81,7 @@ class Refutation:
         if (of_another_run or at_end) and not self._renewals.take(now):
             return False
         if of_another_run:
-            return self._doubt(claim, now)
+            return self._start_identity_check(claim, now)
         if claim.rank is not Rank.ALIVE:
             if not claim.refused:
                 # Only silence suggests that this node is slow. A refusal comes from a packet filter, and a worse health
@@ -90,11 +90,11 @@ class Refutation:
             core.count("refuted")
             if at_end:
                 core.note("identity.doubted", generation=claim.generation, incarnation=claim.incarnation)
-            self._outdo(claim, now)
+            self._supersede(claim, now)
             self._reachability.refuted(now)
             return True
         if claim.incarnation > mine.incarnation or claim.address not in {mine.address, None}:
-            return self._doubt(claim, now)
+            return self._start_identity_check(claim, now)
         return False
 
     def about_my_sections(self, generation: int, heads: Iterable[Head], now: float) -> bool:
@@ -111,7 +111,7 @@ class Refutation:
             self.renew(generation + 1, now)
         else:
             for head in forged:
-                self._sections.outdo(head.kind, head.version, now)
+                self._sections.supersede(head.kind, head.version, now)
             self._broadcast.burst(core.settings.fanout, now)
         return True
 
@@ -136,14 +136,14 @@ class Refutation:
             self._noted[event] = now
             self._core.note(event, hint="a member, or another holder of the key, forges values of this node", **fields)
 
-    def _doubt(self, claim: Claim, now: float) -> bool:
+    def _start_identity_check(self, claim: Claim, now: float) -> bool:
         """Starts the identity check: pings the address of a claim that only a process with our id can have made."""
         core = self._core
         if self._doubted is not None:
             return False
         core.note("identity.doubted", generation=claim.generation, incarnation=claim.incarnation)
         if claim.address is None:
-            self._outdo(claim, now)
+            self._supersede(claim, now)
             return True
         self._doubted = claim
         core.paused = True
@@ -187,9 +187,9 @@ class Refutation:
             # A node took the source address of our packets (other family, a router) for our address. Send our address
             # in each packet from now on. Otherwise the same misunderstanding follows every new incarnation.
             self._core.observed(claim.address)
-        self._outdo(claim, now)
+        self._supersede(claim, now)
 
-    def _outdo(self, claim: Claim, now: float) -> None:
+    def _supersede(self, claim: Claim, now: float) -> None:
         """Publishes a claim about this node that is greater than `claim`."""
         mine = self._core.me.claim
         if claim.generation > mine.generation or claim.rank is Rank.LEFT:

@@ -35,7 +35,7 @@ class Suspicions:
         """Shows a member as suspect and sets its deadline. A dead claim of another node sets the shortest one."""
         settings, size = self._core.settings, self._core.table.size
         if entry.shown is State.ALIVE and self._core.chance.random() < _SECOND_OPINIONS / size:
-            self._core.table.live.hasten(entry.node_id)
+            self._core.table.live.probe_next(entry.node_id)
         self._shown.show(entry, State.SUSPECT, now)
         if entry.row.claim.rank is Rank.DEAD:
             patience = shortest(settings, size)

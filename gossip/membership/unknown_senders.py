@@ -9,7 +9,7 @@ it comes from.
 from __future__ import annotations
 
 from ..state.core import Core
-from ..state.rate_limits import Allowance
+from ..state.rate_limits import RateLimit
 from ..values.member import Address, Rank
 from ..wire import codec as wire
 from ..wire.messages import ANYONE, Ack, Flag, Message, NotMe, PingRequest
@@ -25,7 +25,7 @@ class UnknownSenders:
     def __init__(self, core: Core) -> None:
         self._core = core
         self._asked: dict[int, Address] = {}
-        self._proofs_asked = Allowance(_PROOFS_A_SECOND)
+        self._proofs_asked = RateLimit(_PROOFS_A_SECOND)
 
     def expect(self, request: int, address: Address) -> None:
         """Remembers a ping: a sender that answers with this number received it."""

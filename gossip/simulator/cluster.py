@@ -24,10 +24,10 @@ from ..values.settings import Settings
 from ..wire.frames import Frames
 from .machine import Clock, Machine
 from .network import Network, simulated_address
-from .shared_tables import Base, SharingNode
-from .shell import Happening, Shell
+from .shared_tables import BaseTable, SharingNode
+from .shell import Shell, ShownChange
 
-__all__ = ["Cluster", "Happening", "Machine", "Network"]
+__all__ = ["Cluster", "Machine", "Network", "ShownChange"]
 
 _EPOCH_MS = 1_700_000_000_000  # the wall clock at the start of a run
 # The monotonic clock of machine n starts at n times this. Real machines ran for days before their agent starts, so a
@@ -58,12 +58,12 @@ class Cluster(Shell):
         for _ in range(count):
             cluster.add()
         section: dict[int, bytes] = {SectionKind.RECORD: record} if record else {}
-        base = Base((machine.identity, machine.address, section) for machine in cluster.machines)
+        base = BaseTable((machine.identity, machine.address, section) for machine in cluster.machines)
         cluster.seeds = []
         for machine in cluster.machines:
             chance = Random(cluster.chance.getrandbits(64))
             machine.node = SharingNode(machine.identity, settings, chance, base, advertise=machine.address)
-            cluster.obey(machine, machine.node.start(machine.clock.at(0.0)))
+            cluster.execute(machine, machine.node.start(machine.clock.at(0.0)))
         return cluster
 
     # Building
@@ -124,9 +124,9 @@ class Cluster(Shell):
 
     def _start(self, machine: Machine, join: bool) -> None:  # noqa: FBT001 - passed on by the heap
         local = machine.clock.at(self.now)
-        self.obey(machine, machine.node.start(local))
+        self.execute(machine, machine.node.start(local))
         if join:
-            self.obey(machine, machine.node.join(local))
+            self.execute(machine, machine.node.join(local))
 
     def crash(self, index: int) -> None:
         """Kills the process. The machine continues to run, and answers that no process listens."""
@@ -170,7 +170,7 @@ class Cluster(Shell):
 
     def leave(self, index: int) -> None:
         machine = self.machines[index]
-        self.obey(machine, machine.node.leave(machine.clock.at(self.now)))
+        self.execute(machine, machine.node.leave(machine.clock.at(self.now)))
 
     # Faults
 
@@ -212,7 +212,7 @@ class Cluster(Shell):
     def publish(self, index: int, payload: bytes, kind: int = SectionKind.RECORD) -> None:
         """Publishes a section of a node."""
         machine = self.machines[index]
-        self.obey(machine, machine.node.publish(kind, payload, machine.clock.at(self.now)))
+        self.execute(machine, machine.node.publish(kind, payload, machine.clock.at(self.now)))
 
     def section(self, observer: int, subject: int, kind: int = SectionKind.RECORD) -> Section | None:
         """Returns the section of `subject` that `observer` has."""
@@ -228,8 +228,8 @@ class Cluster(Shell):
         running = self.running()
         return all(machine.node.alive == len(running) for machine in running)
 
-    def of(self, *what: Change) -> list[Happening]:
-        return [happening for happening in self.happenings if happening.what in what]
+    def of(self, *what: Change) -> list[ShownChange]:
+        return [shown_change for shown_change in self.shown_changes if shown_change.what in what]
 
     def index_of(self, node_id: bytes) -> int | None:
         return self._index_of.get(node_id)
@@ -238,7 +238,7 @@ class Cluster(Shell):
         """Returns for each observer the time when it first showed this change of `subject`."""
         node_id = self.machines[subject].identity.node_id
         seen: defaultdict[int, float] = defaultdict(lambda: float("inf"))
-        for happening in self.happenings:
-            if happening.what is what and happening.subject == node_id:
-                seen[happening.observer] = min(seen[happening.observer], happening.at)
+        for shown_change in self.shown_changes:
+            if shown_change.what is what and shown_change.subject == node_id:
+                seen[shown_change.observer] = min(seen[shown_change.observer], shown_change.at)
         return dict(seen)

@@ -50,7 +50,7 @@ class Network:
 _TRACKED_SECONDS = 30.0
 
 
-class Cuts:
+class Partitions:
     """Blocked connections between machines, which are named by their index. At first, all are open."""
 
     def __init__(self) -> None:

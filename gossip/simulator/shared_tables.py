@@ -21,7 +21,7 @@ from ..wire.messages import Head, Row
 _FIRST_VERSION = 1
 
 
-class Base:
+class BaseTable:
     """The table of all nodes in a cluster at rest: every node alive, in its first incarnation, with its sections."""
 
     def __init__(self, nodes: Iterable[tuple[Identity, Address, Mapping[int, bytes]]]) -> None:
@@ -53,7 +53,7 @@ def _copy(entry: Entry) -> Entry:
 class SharedRing(Ring):
     """The ids of a base without this node, with the ids that were added and removed since."""
 
-    def __init__(self, base: Base, me: bytes) -> None:
+    def __init__(self, base: BaseTable, me: bytes) -> None:
         super().__init__()
         self._base = base
         self._gone = {me}
@@ -100,7 +100,7 @@ class SharedRing(Ring):
 class SharedTable(Table):
     """A table over a base. It stores only the entries that this node changed."""
 
-    def __init__(self, base: Base, me: Entry, reap_after: float) -> None:
+    def __init__(self, base: BaseTable, me: Entry, reap_after: float) -> None:
         super().__init__(reap_after)
         self._base = base
         self._removed: set[bytes] = set()
@@ -147,7 +147,7 @@ class SharingNode(Node):
     """A node that starts as a member of a cluster at rest."""
 
     def __init__(
-        self, identity: Identity, settings: Settings, chance: Random, base: Base, *, advertise: Address
+        self, identity: Identity, settings: Settings, chance: Random, base: BaseTable, *, advertise: Address
     ) -> None:
         super().__init__(identity, settings, chance, advertise=advertise)
         core = self._core

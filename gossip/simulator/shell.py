@@ -34,7 +34,7 @@ from ..values.effects import (
 )
 from ..values.member import Address
 from .machine import Machine
-from .network import UDP_HEADERS, Cuts, Network
+from .network import UDP_HEADERS, Network, Partitions
 
 # A timer this late counts as a pause, which the node is told, as in the agent's driver.
 _LAG_SECONDS = 1.0
@@ -46,7 +46,7 @@ _ROUNDING = 1e-6
 
 
 @attrs.frozen
-class Happening:
+class ShownChange:
     """One change that one node showed."""
 
     at: float
@@ -62,9 +62,9 @@ class Shell(ABC):
     def __init__(self, *, seed: int, network: Network | None = None) -> None:
         self.chance: Random = Random(seed)
         self.network: Network = network or Network()
-        self.cuts: Cuts = Cuts()
+        self.cuts: Partitions = Partitions()
         self.now: float = 0.0
-        self.happenings: list[Happening] = []
+        self.shown_changes: list[ShownChange] = []
         self.recorded: frozenset[Change] = frozenset(Change)
         """Kinds of change that are recorded. With many nodes, fewer kinds save memory."""
         self.conflicts: list[tuple[int, Conflict]] = []
@@ -107,7 +107,7 @@ class Shell(ABC):
 
     # Obeying
 
-    def obey(self, machine: Machine, effects: list[Effect]) -> None:
+    def execute(self, machine: Machine, effects: list[Effect]) -> None:
         """Executes effects in order, as the agent's driver does."""
         for effect in effects:
             if type(effect) is Send:
@@ -118,11 +118,11 @@ class Shell(ABC):
             elif type(effect) is Changed:
                 if effect.what in self.recorded:
                     what, section = effect.what, effect.section
-                    self.happenings.append(Happening(self.now, machine.index, effect.node_id, what, section))
+                    self.shown_changes.append(ShownChange(self.now, machine.index, effect.node_id, what, section))
             else:
-                self._obey_rare(machine, effect)
+                self._execute_rare(machine, effect)
 
-    def _obey_rare(self, machine: Machine, effect: Effect) -> None:
+    def _execute_rare(self, machine: Machine, effect: Effect) -> None:
         match effect:
             case Ask():
                 self._ask(machine, effect)
@@ -160,7 +160,7 @@ class Shell(ABC):
         if local < due - _ROUNDING:
             self.after((due - local) / machine.clock.rate, self._fire, machine, life, token, due)
             return
-        self.obey(machine, machine.node.wake(token, local))
+        self.execute(machine, machine.node.wake(token, local))
 
     def _give(self, machine: Machine, life: int, act: Callable[[float], list[Effect]]) -> None:
         """Passes an input to this run of a machine's process. A stopped process gets it when it resumes."""
@@ -169,7 +169,7 @@ class Shell(ABC):
         if machine.held_until > self.now:
             self.after(machine.held_until - self.now, self._give, machine, life, act)
             return
-        self.obey(machine, act(machine.clock.at(self.now)))
+        self.execute(machine, act(machine.clock.at(self.now)))
 
     def _resolved(self, machine: Machine, life: int, found: list[Address]) -> None:
         self._give(machine, life, lambda now: machine.node.resolved(found, now))
@@ -178,18 +178,18 @@ class Shell(ABC):
         """Stops a process, or the whole machine, for a time."""
         machine.held_until = max(machine.held_until, self.now + seconds)
         machine.asleep = machine.asleep or asleep
-        self.after(machine.held_until - self.now, self._go_on, machine, machine.life, self.now)
+        self.after(machine.held_until - self.now, self._continue, machine, machine.life, self.now)
 
-    def _go_on(self, machine: Machine, life: int, since: float) -> None:
+    def _continue(self, machine: Machine, life: int, since: float) -> None:
         if machine.life != life or machine.held_until > self.now:
             return
         seconds, machine.kept = self.now - since, 0
         if machine.asleep:
             machine.asleep = False
             machine.clock.lose(seconds, self.now)
-            self.obey(machine, machine.node.resumed(seconds, machine.clock.at(self.now)))
+            self.execute(machine, machine.node.resumed(seconds, machine.clock.at(self.now)))
         elif seconds > _LAG_SECONDS:
-            self.obey(machine, machine.node.lagged(seconds, machine.clock.at(self.now)))
+            self.execute(machine, machine.node.lagged(seconds, machine.clock.at(self.now)))
 
     # The network
 
@@ -241,7 +241,7 @@ class Shell(ABC):
             if target.accepts():
                 self.after(target.held_until - self.now + _WAKING, self._arrive, target, life, data, source)
             return
-        self.obey(target, target.node.receive(data, source, target.clock.at(self.now)))
+        self.execute(target, target.node.receive(data, source, target.clock.at(self.now)))
 
     def _ask(self, machine: Machine, effect: Ask) -> None:
         """Simulates a TCP request: one frame each way. It is refused without a process, and silent when cut off."""
@@ -269,7 +269,7 @@ class Shell(ABC):
         target.stream_bytes_out += len(reply or b"")
         if not self.cuts.blocked(target.index, machine.index, stream=True):
             self.after(self.network.delay(self.chance), self._settle, asked, Refused() if reply is None else reply)
-        self.obey(target, effects)
+        self.execute(target, effects)
 
     def _settle(self, asked: _Asked, outcome: Outcome) -> None:
         if not asked.settled:

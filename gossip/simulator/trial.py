@@ -101,7 +101,7 @@ def run(trial: Trial, progress: Progress = _silent) -> Report:
 def _measure(cluster: Cluster, trial: Trial, complete_after: float | None, progress: Progress) -> Report:
     """Measures everything after the start."""
     early = _false(cluster, {}, Change.SUSPECTED), _false(cluster, {}, Change.FAILED)
-    cluster.happenings.clear()
+    cluster.shown_changes.clear()
     phase = _tick(cluster, "change", progress)
     change_known = _change(cluster)
     phase.name = "rest"
@@ -217,7 +217,7 @@ def _change(cluster: Cluster) -> tuple[float, ...]:
     """Changes the record of one node, and returns when the others have it."""
     at = cluster.now
     changer = cluster.machines[-1]
-    cluster.obey(changer, changer.node.publish(SectionKind.RECORD, _RECORD, at))
+    cluster.execute(changer, changer.node.publish(SectionKind.RECORD, _RECORD, at))
 
     def known() -> dict[int, float]:
         return cluster.first_seen(Change.SECTION, changer.index)
@@ -264,7 +264,7 @@ def _after(
 def _false(cluster: Cluster, crashed: dict[int, float], what: Change) -> int:
     """Returns how often a running node was shown like this."""
     count = 0
-    for happening in cluster.of(what):
-        index = cluster.index_of(happening.subject)
-        count += index is None or happening.at < crashed.get(index, float("inf"))
+    for shown_change in cluster.of(what):
+        index = cluster.index_of(shown_change.subject)
+        count += index is None or shown_change.at < crashed.get(index, float("inf"))
     return count

@@ -19,10 +19,10 @@ from ..values.timing import spread_time
 from ..wire import codec as wire
 from ..wire import items
 from ..wire.frames import Frames
-from ..wire.messages import Flag, Message, Row, Speaker, Summary
+from ..wire.messages import Flag, Message, Row, SenderClaim, Summary
 from .entry import NEVER, Entry
 from .local_health import LocalHealth
-from .rate_limits import Newcomers
+from .rate_limits import NewMemberLimits
 from .table import Table
 
 # Seconds after a new member in which each packet compares tables. When many nodes start at once, this completes their
@@ -56,7 +56,7 @@ class Core:
         self.frames = frames
         self.table: Table = Table(settings.reap_after)
         self.health: LocalHealth = LocalHealth()
-        self.newcomers: Newcomers = Newcomers(settings.max_members)
+        self.newcomers: NewMemberLimits = NewMemberLimits(settings.max_members)
         self.counters: Counter[str] = Counter()
         self.changes: Counter[Change] = Counter()
         """Number of changes in how members are shown, by kind; changes of this node included."""
@@ -93,9 +93,9 @@ class Core:
         self.table.changed_at = now
 
     @property
-    def speaker(self) -> Speaker:
+    def speaker(self) -> SenderClaim:
         claim = self.me.row.claim
-        return Speaker(claim.node_id, claim.generation, claim.incarnation)
+        return SenderClaim(claim.node_id, claim.generation, claim.incarnation)
 
     @property
     def address(self) -> Address:
@@ -185,7 +185,7 @@ class Core:
         """Returns a message that consists of the common header and items."""
         return wire.message(kind, self.speaker, (self.origin(), *body), request, flags)
 
-    def tellable(self) -> Iterable[Entry]:
+    def shareable(self) -> Iterable[Entry]:
         """Returns the entries that this node may tell others."""
         return (self.me,) if self.stale else self.table
 

@@ -32,7 +32,7 @@ _SECONDS_KEPT = 256
 _MOST_NAMED = 8
 
 
-class Allowance:
+class RateLimit:
     """A limit per second, for all callers together."""
 
     def __init__(self, a_second: int) -> None:
@@ -48,7 +48,7 @@ class Allowance:
         return self._taken <= self._most
 
 
-class Origin(enum.Enum):
+class NewsSource(enum.Enum):
     """The ways in which news about others arrives. Each has its own limit of new ids."""
 
     GOSSIP = "told unasked, by gossip, a push or a request"
@@ -56,7 +56,7 @@ class Origin(enum.Enum):
     JOIN = "told in answer to its first sync"
 
 
-class Newcomers:
+class NewMemberLimits:
     """Limits of new ids in the member table, in number and per second, and of the bytes of their sections.
 
     One member that has the cluster's key can invent ids, and each costs memory on every node until it is reaped. Honest
@@ -73,14 +73,14 @@ class Newcomers:
         self._section_bytes = 0
         """Since the last count only what was added, so it may be too high."""
         self._refused: Counter[str] = Counter()
-        self.origin = Origin.GOSSIP
+        self.origin = NewsSource.GOSSIP
         """How the news that is being merged arrived. Whoever merges a reply sets it for that time."""
 
     def refusal(self, held: int, sender: bytes, now: float) -> str | None:
         """Counts a new id that `sender` brings. Returns why it may not enter a table of `held` entries, or None."""
         if held >= self._most_members:
             return self._count("table full", now)
-        if self.origin is Origin.JOIN:
+        if self.origin is NewsSource.JOIN:
             return None
         if now - self._second >= 1:
             self._second, self._total = now, 0
@@ -88,7 +88,7 @@ class Newcomers:
         if self._total >= NEW_IDS_A_SECOND:
             return self._count("too many a second", now)
         of_sender = self._by_sender.get(sender, 0)
-        if self.origin is Origin.GOSSIP and of_sender >= NEW_IDS_A_SECOND_OF_ONE:
+        if self.origin is NewsSource.GOSSIP and of_sender >= NEW_IDS_A_SECOND_OF_ONE:
             return self._count("too many a second from one member", now)
         self._total += 1
         self._by_sender[sender] = of_sender + 1

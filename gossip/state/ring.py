@@ -53,7 +53,7 @@ class Ring:
         """Returns every id once, from the one that follows `node_id`."""
         return following(self._ids, node_id)
 
-    def hasten(self, node_id: bytes) -> None:
+    def probe_next(self, node_id: bytes) -> None:
         """Requests that this member is probed next, in addition to its turn."""
         if len(self._hastened) < _MOST_HASTENED:
             self._hastened.append(node_id)

@@ -19,14 +19,14 @@ from ..membership.apply import Apply
 from ..membership.backlog import arriving
 from ..state.core import Core
 from ..state.entry import Entry
-from ..state.rate_limits import Origin
+from ..state.rate_limits import NewsSource
 from ..state.table import bucket_of, differing_buckets
 from ..values.effects import Purpose
 from ..values.member import Address
 from ..wire import codec as wire
 from ..wire import items
 from ..wire.frames import PAYLOAD_BYTES
-from ..wire.messages import Flag, Page, Paged, Place
+from ..wire.messages import Flag, Page, Paged, SyncPosition
 from ..wire.packing import fitting_prefix
 
 _AGAIN_SECONDS = 0.5
@@ -37,10 +37,10 @@ _MOST_SESSIONS = 4
 # Limit of pages in one sync, against a node that never ends. A table of 10 000 nodes needs fewer.
 _MOST_PAGES = 20_000
 _ROWS, _SECTIONS, _END = range(3)
-BEGIN, END = Place(), Place(_END)
+BEGIN, END = SyncPosition(), SyncPosition(_END)
 
 
-class Ending(Enum):
+class SyncOutcome(Enum):
     """Ways in which a sync by pages ends."""
 
     COMPLETE = "complete"
@@ -66,15 +66,15 @@ class Session:
         """Bucket hashes of the other node's table at the start."""
         self.sender: bytes = b""
         self.unequal: AbstractSet[int] = frozenset()
-        self.theirs: Place = BEGIN
-        self.mine: Place = BEGIN
-        self.reached: Place = BEGIN
+        self.theirs: SyncPosition = BEGIN
+        self.mine: SyncPosition = BEGIN
+        self.reached: SyncPosition = BEGIN
         """Position in our table after the page that is on its way."""
         self.tries: int = 0
         self.pages: int = 0
         self.taught: bool = False
         self.stale: bool = False
-        self.ending: Ending | None = None
+        self.ending: SyncOutcome | None = None
         self.busy: tuple[Address, ...] = ()
         """Members to ask instead."""
 
@@ -122,7 +122,7 @@ class DatagramSync:
             return None
         session.tries += 1
         if session.tries > _MOST_TRIES or session.pages >= _MOST_PAGES:
-            return self._end(session, Ending.SILENT)
+            return self._end(session, SyncOutcome.SILENT)
         self._send(session, now)
         return None
 
@@ -135,8 +135,8 @@ class DatagramSync:
         session.sender = reply.sender.node_id
         if reply.flags & Flag.BUSY:
             session.busy = tuple(row.claim.address for row in reply.items.rows if row.claim.address is not None)
-            return self._end(session, Ending.BUSY)
-        with arriving(self._core, self._broadcast, Origin.JOIN if session.joining else Origin.SYNC):
+            return self._end(session, SyncOutcome.BUSY)
+        with arriving(self._core, self._broadcast, NewsSource.JOIN if session.joining else NewsSource.SYNC):
             taken = self._apply.hear(reply.sender, reply.items.address, reply.items, now)
         session.taught = taken.taught or session.taught
         if reply.items.hashes:
@@ -146,7 +146,7 @@ class DatagramSync:
         session.theirs, session.mine = reply.items.place or END, session.reached
         session.tries, session.pages = 0, session.pages + 1
         if session.theirs == END and (session.mine == END or not session.unequal):
-            return self._end(session, Ending.COMPLETE if session.partner else Ending.SILENT)
+            return self._end(session, SyncOutcome.COMPLETE if session.partner else SyncOutcome.SILENT)
         # This request is answered. The next one gets a new number, after the pause.
         del self._sessions[session.number]
         session.number = self._core.request_id()
@@ -154,7 +154,7 @@ class DatagramSync:
         self._core.wake(Purpose.PAGE, _PAUSE_SECONDS, number=session.number)
         return None
 
-    def _end(self, session: Session, ending: Ending) -> Session:
+    def _end(self, session: Session, ending: SyncOutcome) -> Session:
         del self._sessions[session.number]
         session.ending = ending
         return session
@@ -187,10 +187,12 @@ class DatagramSync:
 
     # Both ends
 
-    def _page(self, after: Place, buckets: Container[int], room: int, now: float) -> tuple[list[bytes], Place]:
+    def _page(
+        self, after: SyncPosition, buckets: Container[int], room: int, now: float
+    ) -> tuple[list[bytes], SyncPosition]:
         """Returns the rows and sections after a position within these buckets, as many as fit, and the new position."""
         body: list[bytes] = []
-        entries = [e for e in self._core.tellable() if bucket_of(e.node_id) in buckets and not e.reaped]
+        entries = [e for e in self._core.shareable() if bucket_of(e.node_id) in buckets and not e.reaped]
         entries.sort(key=_order)
         for phase in range(after.phase, _END):
             done = (bucket_of(after.node_id), after.node_id) if phase == after.phase else (-1, b"")
@@ -207,7 +209,7 @@ class DatagramSync:
                         continue  # larger than a page: it needs TCP
                     room -= len(part)
                     body.append(part)
-                    after = Place(phase, entry.node_id, kind)
+                    after = SyncPosition(phase, entry.node_id, kind)
         return body, END
 
     def _parts(self, entry: Entry, phase: int, now: float) -> Iterable[tuple[int, bytes]]:

@@ -14,12 +14,12 @@ from ..dissemination.sections import Sections
 from ..membership.unknown_senders import UnknownSenders
 from ..state.core import Core
 from ..state.entry import Entry
-from ..state.rate_limits import Origin
+from ..state.rate_limits import NewsSource
 from ..values.address import address_text
 from ..values.effects import Outcome, Purpose, ResolveSeeds, TimedOut, Token
 from ..values.member import Address, State
 from ..wire.messages import Busy, Flag, Synced
-from .datagram_sync import DatagramSync, Ending, Session
+from .datagram_sync import DatagramSync, Session, SyncOutcome
 from .stream_sync import StreamSync
 
 _AT_ONCE = 3  # seeds asked in parallel
@@ -121,7 +121,9 @@ class Joiner:
     def unreached(self) -> list[Address]:
         """Returns the seeds where no live member is known, and the remembered addresses where no member was found."""
         there = {entry.claim.address for entry in self._core.table if entry.live}
-        return list(dict.fromkeys([address for address in self.seeds if address not in there] + self.unheard_of()))
+        return list(
+            dict.fromkeys([address for address in self.seeds if address not in there] + self.missing_addresses())
+        )
 
     def forget(self, address: Address) -> bool:
         """Forgets an address of an earlier run. Returns False when it was not remembered."""
@@ -129,7 +131,7 @@ class Joiner:
         self.remembered = [other for other in self.remembered if other != address]
         return known
 
-    def unheard_of(self) -> list[Address]:
+    def missing_addresses(self) -> list[Address]:
         """Returns the remembered addresses of no known member. Dead members are looked for separately."""
         if not self.remembered:
             return []
@@ -154,7 +156,7 @@ class Joiner:
         gone = [entry for entry in map(table.get, table.gone) if entry is not None]
         dead = [entry for entry in gone if entry.shown is State.DEAD and self._answered_at(entry)]
         dead.sort(key=lambda entry: -entry.ended_at)
-        lost = [*(entry.claim.address for entry in dead), *self.unheard_of()]
+        lost = [*(entry.claim.address for entry in dead), *self.missing_addresses()]
         lost = lost[: max(_FEWEST_LOST, len(entries))]
         places = dict.fromkeys([*(entry.claim.address for entry in entries), *lost])
         return tuple(address for address in places if address is not None)
@@ -169,7 +171,7 @@ class Joiner:
         if self._remembered_at is None:
             self._remembered_at = now
         lost = now - self._remembered_at >= self._core.settings.forget_after
-        self.remembered = [] if lost else self.unheard_of()
+        self.remembered = [] if lost else self.missing_addresses()
 
     def heal_seed(self) -> None:
         """Resolves the seeds again and pings an address that has not answered."""
@@ -246,13 +248,13 @@ class Joiner:
         if ended not in self._paging:
             return
         self._paging.remove(ended)
-        if ended.ending is Ending.COMPLETE:
+        if ended.ending is SyncOutcome.COMPLETE:
             self._complete(now, stale=ended.stale)
-        elif ended.ending is Ending.BUSY:
+        elif ended.ending is SyncOutcome.BUSY:
             self._redirect(ended.busy)
 
     def _take(self, reply: Synced, address: Address, cursor: int, now: float) -> None:
-        origin = Origin.SYNC if self.joined else Origin.JOIN
+        origin = NewsSource.SYNC if self.joined else NewsSource.JOIN
         self._absorbing += 1
 
         def then(later: float, *, taught: bool) -> None:

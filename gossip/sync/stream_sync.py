@@ -26,16 +26,16 @@ from ..membership.apply import Apply
 from ..membership.backlog import arriving
 from ..state.core import Core
 from ..state.entry import NEVER, Entry
-from ..state.rate_limits import Origin
+from ..state.rate_limits import NewsSource
 from ..state.table import bucket_of, differing_buckets
 from ..values.effects import Outcome, Purpose, Token
 from ..values.member import State
 from ..values.precedence import join
 from ..wire import codec as wire
 from ..wire import items
-from ..wire.messages import Flag, Items, Row, Speaker, Summary, Synced
+from ..wire.messages import Flag, Items, Row, SenderClaim, Summary, Synced
 from ..wire.packing import fitting_prefix
-from .datagram_sync import DatagramSync, Ending, Session
+from .datagram_sync import DatagramSync, Session, SyncOutcome
 from .pause import Pause
 from .sync_server import BODY_BYTES
 
@@ -43,7 +43,7 @@ _YOUNG_PAUSE = 1.0  # seconds between two syncs by rule (c)
 _ASK_SECONDS = 5.0
 
 
-class Absorbed(Protocol):
+class OnMerged(Protocol):
     """Called after a reply was merged. `taught`: the sync brought or sent news."""
 
     def __call__(self, now: float, /, *, taught: bool) -> None: ...
@@ -76,7 +76,7 @@ class StreamSync:
         self._differs_since: float | None = None
         self._barren: dict[bytes, float] = {}
 
-    def compare(self, speaker: Speaker, flags: int, summary: Summary, now: float) -> None:
+    def compare(self, speaker: SenderClaim, flags: int, summary: Summary, now: float) -> None:
         """Compares the hashes in a ping or ack with our table, and starts a sync by the rules above."""
         table = self._core.table
         if summary.table_hash == table.hash:
@@ -156,7 +156,7 @@ class StreamSync:
             return
         reply = self._core.reply(outcome)
         if isinstance(reply, Synced):
-            self.absorb(reply, self._cursor, now, Origin.SYNC, functools.partial(self._absorbed, partner, reply))
+            self.absorb(reply, self._cursor, now, NewsSource.SYNC, functools.partial(self._absorbed, partner, reply))
         elif isinstance(outcome, bytes) or not self._page(partner, now):
             self._partner = None
 
@@ -187,7 +187,7 @@ class StreamSync:
         if ended is not self._paging or partner is None:
             return
         self._paging = self._partner = None
-        if ended.ending is Ending.COMPLETE:
+        if ended.ending is SyncOutcome.COMPLETE:
             self._taught = ended.taught
             if not ended.stale:
                 self._pause.confirmed(ended.partner)
@@ -205,7 +205,7 @@ class StreamSync:
         """Records a complete sync of any kind."""
         self._pause.informed(now, stale=stale)
 
-    def absorb(self, reply: Synced, start: int, now: float, origin: Origin, then: Absorbed) -> None:
+    def absorb(self, reply: Synced, start: int, now: float, origin: NewsSource, then: OnMerged) -> None:
         """Merges a reply, sends what its sender lacks, and pulls missing sections; then calls `then`.
 
         `start`: the bucket from which the request asked. A long reply is merged in later turns; a short one at once.
@@ -252,7 +252,7 @@ class StreamSync:
         differing = differing_buckets(core.table.buckets, reply.items.hashes)
         rows: list[bytes] = []
         sections: list[bytes] = []
-        for entry in core.tellable():
+        for entry in core.shareable():
             node_id = entry.node_id
             bucket = bucket_of(node_id)
             if bucket not in differing or bucket not in covered or entry.reaped:

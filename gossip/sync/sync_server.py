@@ -86,7 +86,7 @@ class SyncServer:
     def _reply(self, differing: set[int], message: Sync, now: float) -> list[bytes]:
         core = self._core
         start = message.items.cursor
-        wanted = [entry for entry in core.tellable() if start <= bucket_of(entry.node_id) in differing]
+        wanted = [entry for entry in core.shareable() if start <= bucket_of(entry.node_id) in differing]
         wanted.sort(key=lambda entry: bucket_of(entry.node_id))
         body = [items.pack_hashes(core.table.buckets)]
         size, last, count = 0, start, 0

@@ -130,7 +130,7 @@ _QUANTA: tuple[tuple[str, int, float], ...] = (
 )
 
 
-def worth_telling(old: Vitals, new: Vitals) -> bool:
+def is_significant(old: Vitals, new: Vitals) -> bool:
     """Returns True when a field differs by at least its step (see `_QUANTA`)."""
     for name, step, share in _QUANTA:
         before, after = getattr(old, name), getattr(new, name)

@@ -24,7 +24,7 @@ from .messages import (
     Ack,
     Busy,
     Call,
-    Called,
+    CallReply,
     Flag,
     Gossip,
     Items,
@@ -39,7 +39,7 @@ from .messages import (
     Pulled,
     Push,
     Pushed,
-    Speaker,
+    SenderClaim,
     Summary,
     Sync,
     Synced,
@@ -68,7 +68,7 @@ STREAM_BYTES = 1 << 20
 BODY_BYTES = 32 * 1024
 
 _RANKS = tuple(Rank)
-_PLAIN: dict[int, type[Nack | NotMe | Call | Called]] = {NACK: Nack, NOT_ME: NotMe, CALL: Call, CALLED: Called}
+_PLAIN: dict[int, type[Nack | NotMe | Call | CallReply]] = {NACK: Nack, NOT_ME: NotMe, CALL: Call, CALLED: CallReply}
 _STREAMED: dict[int, type[Gossip | Busy | Pushed | Pull | Pulled]] = {
     GOSSIP: Gossip,
     BUSY: Busy,
@@ -78,7 +78,7 @@ _STREAMED: dict[int, type[Gossip | Busy | Pushed | Pull | Pulled]] = {
 }
 
 
-def opening(kind: int, request: int, sender: Speaker, flags: int, summary: Summary) -> bytes:
+def opening(kind: int, request: int, sender: SenderClaim, flags: int, summary: Summary) -> bytes:
     """Packs the fixed part that pings and acks share. An ack has vitals (if flagged) and items after it."""
     return _HEADER.pack(kind, flags, request, *sender) + _SUMMARY.pack(*summary)
 
@@ -93,13 +93,13 @@ def aim(target: bytes, generation: int, view_rank: int, view_incarnation: int) -
     return _PING.pack(target, generation, view_rank, view_incarnation)
 
 
-def ping_request(request: int, sender: Speaker, target: tuple[bytes, int, int], to: Address) -> bytes:
+def ping_request(request: int, sender: SenderClaim, target: tuple[bytes, int, int], to: Address) -> bytes:
     """Packs a ping request. `target`: id, generation, and how many milliseconds the relay may wait."""
     said = b"".join((_HEADER.pack(PING_REQUEST, 0, request, *sender), _REQUEST.pack(*target), tail.pack_address(to)))
     return said + tail.pack_padding(LEAST_REQUEST_BYTES - len(said))
 
 
-def message(kind: int, sender: Speaker, extra: Iterable[bytes] = (), request: int = 0, flags: int = 0) -> bytes:
+def message(kind: int, sender: SenderClaim, extra: Iterable[bytes] = (), request: int = 0, flags: int = 0) -> bytes:
     """Packs a message that has only the common header and items."""
     return b"".join((_HEADER.pack(kind, flags, request, *sender), *extra))
 
@@ -111,7 +111,7 @@ def decode(data: bytes) -> Message:
     kind, flags, request, node_id, made, incarnation = _HEADER.unpack_from(data)
     if node_id == ANYONE:
         raise WireError("sender", "a node id", node_id)
-    sender = Speaker(
+    sender = SenderClaim(
         node_id,
         tail.generation(made, "sender generation"),
         tail.incarnation(incarnation, "sender incarnation"),
@@ -129,7 +129,7 @@ def decode(data: bytes) -> Message:
     raise TypeUnknown("message type", "a known one", kind)
 
 
-def _ping(data: bytes, request: int, sender: Speaker, flags: int) -> Ping:
+def _ping(data: bytes, request: int, sender: SenderClaim, flags: int) -> Ping:
     if len(data) < PING_BYTES:
         raise WireError("ping", f"at least {PING_BYTES} bytes", len(data))
     target, made, rank, incarnation = _PING.unpack_from(data, ACK_BYTES)
@@ -142,14 +142,14 @@ def _ping(data: bytes, request: int, sender: Speaker, flags: int) -> Ping:
     return Ping(request, sender, flags, _summary(data), target, made, _RANKS[rank], view, vitals, items)
 
 
-def _ack(data: bytes, request: int, sender: Speaker, flags: int) -> Ack:
+def _ack(data: bytes, request: int, sender: SenderClaim, flags: int) -> Ack:
     if len(data) < ACK_BYTES:
         raise WireError("ack", f"at least {ACK_BYTES} bytes", len(data))
     vitals, items = _vitals_and_items(data, ACK_BYTES, flags)
     return Ack(request, sender, flags, _summary(data), vitals, items)
 
 
-def _ping_request(data: bytes, request: int, sender: Speaker, _flags: int) -> PingRequest:
+def _ping_request(data: bytes, request: int, sender: SenderClaim, _flags: int) -> PingRequest:
     if len(data) < LEAST_REQUEST_BYTES:
         raise WireError("ping request", f"at least {LEAST_REQUEST_BYTES} bytes", len(data))
     target, made, wait_ms = _REQUEST.unpack_from(data, HEADER_BYTES)
@@ -160,28 +160,28 @@ def _ping_request(data: bytes, request: int, sender: Speaker, _flags: int) -> Pi
     return PingRequest(request, sender, target, made, items.address, wait_ms, items)
 
 
-def _sync(data: bytes, _request: int, sender: Speaker, flags: int) -> Sync:
+def _sync(data: bytes, _request: int, sender: SenderClaim, flags: int) -> Sync:
     items = parse_long(data, HEADER_BYTES)
     if not items.hashes:
         raise WireError("sync", "bucket hashes", None)
     return Sync(sender, flags, items)
 
 
-def _synced(data: bytes, _request: int, sender: Speaker, flags: int) -> Synced:
+def _synced(data: bytes, _request: int, sender: SenderClaim, flags: int) -> Synced:
     items = parse_long(data, HEADER_BYTES)
     if not items.hashes:
         raise WireError("sync reply", "bucket hashes", None)
     return Synced(sender, flags, items)
 
 
-def _page(data: bytes, request: int, sender: Speaker, flags: int) -> Page:
+def _page(data: bytes, request: int, sender: SenderClaim, flags: int) -> Page:
     items = parse(data, HEADER_BYTES)
     if not items.hashes or items.place is None:
         raise WireError("page", "bucket hashes and a place", None)
     return Page(request, sender, flags, items)
 
 
-def _paged(data: bytes, request: int, sender: Speaker, flags: int) -> Paged:
+def _paged(data: bytes, request: int, sender: SenderClaim, flags: int) -> Paged:
     return Paged(request, sender, flags, parse(data, HEADER_BYTES))
 
 
@@ -201,7 +201,7 @@ def _vitals_and_items(data: bytes, start: int, flags: int) -> tuple[bytes, Items
     return data[start:stop], parse(data, stop)
 
 
-_SPECIAL: dict[int, Callable[[bytes, int, Speaker, int], Message]] = {
+_SPECIAL: dict[int, Callable[[bytes, int, SenderClaim, int], Message]] = {
     PING: _ping,
     ACK: _ack,
     PING_REQUEST: _ping_request,

@@ -27,7 +27,7 @@ from ..values.member import (
     Section,
 )
 from ..values.vitals import PACKED_BYTES as VITALS_BYTES
-from .messages import Head, Place, Row, SectionItem, View, VitalsItem, Want
+from .messages import Head, ReceiverClaim, Row, SectionItem, SyncPosition, VitalsItem, Want
 
 BUCKETS = 64
 ROW, SECTION, VITALS, WANT, HASHES, ADDRESS, BOOT, CURSOR, PLACE, OBSERVED, PADDING, BODY, VIEW = range(1, 14)
@@ -109,7 +109,7 @@ def pack_observed(address: Address) -> bytes:
     return pack_item(OBSERVED, addresses.pack(address)[1])
 
 
-def pack_place(place: Place) -> bytes:
+def pack_place(place: SyncPosition) -> bytes:
     return pack_item(PLACE, _PLACE.pack(*place))
 
 
@@ -255,11 +255,11 @@ def parse_vitals(body: bytes) -> VitalsItem:
     return VitalsItem(node_id, generation(made, "vitals generation"), tenths / 10, packed)
 
 
-def parse_view(body: bytes) -> View:
+def parse_view(body: bytes) -> ReceiverClaim:
     _need("view", body, _VIEW.size)
     made, raised, flags = _VIEW.unpack_from(body)
     refused = bool(flags & _VIEW_REFUSED)
-    return View(
+    return ReceiverClaim(
         generation(made, "view generation"), incarnation(raised, "view incarnation"), _RANKS[flags & 3], refused
     )
 
@@ -285,6 +285,6 @@ def parse_cursor(body: bytes) -> int:
     return body[0] % BUCKETS
 
 
-def parse_place(body: bytes) -> Place:
+def parse_place(body: bytes) -> SyncPosition:
     _need("place", body, _PLACE.size)
-    return Place(*_PLACE.unpack_from(body))
+    return SyncPosition(*_PLACE.unpack_from(body))

@@ -1,7 +1,8 @@
 """Messages between nodes, as values. `codec` decodes them, so every field has its type and range.
 
 Over UDP: Ping, Ack, PingRequest, Nack, NotMe, Gossip, and Page -> Paged where TCP is blocked. Over TCP, one request and
-one reply per connection: Sync -> Synced or Busy, Push -> Pushed, Pull -> Pulled or Busy, Ping -> Ack, Call -> Called.
+one reply per connection: Sync -> Synced or Busy, Push -> Pushed, Pull -> Pulled or Busy, Ping -> Ack,
+Call -> CallReply.
 """
 
 from __future__ import annotations
@@ -51,7 +52,7 @@ class Row(NamedTuple):
     """Sorted by kind."""
 
 
-class Speaker(NamedTuple):
+class SenderClaim(NamedTuple):
     """The sender's claim about itself, less the address."""
 
     node_id: bytes
@@ -97,7 +98,7 @@ class Want(NamedTuple):
     version: int
 
 
-class Place(NamedTuple):
+class SyncPosition(NamedTuple):
     """The position that a sync by pages has reached: after this row or section of this node (see `datagram_sync`)."""
 
     phase: int = 0
@@ -109,7 +110,7 @@ class Place(NamedTuple):
         return not self.phase and self.node_id == ANYONE
 
 
-class View(NamedTuple):
+class ReceiverClaim(NamedTuple):
     """The claim of an ack's sender about its receiver. A suspected node learns of the suspicion from it. 16 bytes."""
 
     generation: int
@@ -135,11 +136,11 @@ class Items(NamedTuple):
     boot_id: bytes = b""
     cursor: int = 0
     """In a reply: the bucket where the next request continues. In a request: the bucket to begin with."""
-    place: Place | None = None
+    place: SyncPosition | None = None
     """The same for a sync by pages."""
     observed: Address | None = None
     """The source address of the receiver's packets, when it differs from the address that the receiver claims."""
-    view: View | None = None
+    view: ReceiverClaim | None = None
     unknown: int = 0
     """Number of items with a type that this version does not know."""
     body: bytes = b""
@@ -155,7 +156,7 @@ class Ping(NamedTuple):
     """Asks a node for an ack, and tells it how the sender sees it."""
 
     request: int
-    sender: Speaker
+    sender: SenderClaim
     flags: int
     summary: Summary
     target: bytes
@@ -170,7 +171,7 @@ class Ack(NamedTuple):
     """Answers a ping, with the sender's generation and incarnation."""
 
     request: int
-    sender: Speaker
+    sender: SenderClaim
     flags: int
     summary: Summary
     vitals: bytes
@@ -181,7 +182,7 @@ class PingRequest(NamedTuple):
     """Asks a relay to ping another node, and to answer within `wait_ms`."""
 
     request: int
-    sender: Speaker
+    sender: SenderClaim
     target: bytes
     target_generation: int
     to: Address
@@ -193,7 +194,7 @@ class Nack(NamedTuple):
     """A relay's answer: the target did not answer me."""
 
     request: int
-    sender: Speaker
+    sender: SenderClaim
     items: Items
 
 
@@ -201,21 +202,21 @@ class NotMe(NamedTuple):
     """Answers a ping for another node id at this address."""
 
     request: int
-    sender: Speaker
+    sender: SenderClaim
     items: Items
 
 
 class Gossip(NamedTuple):
     """Carries only news."""
 
-    sender: Speaker
+    sender: SenderClaim
     items: Items
 
 
 class Sync(NamedTuple):
     """Compares tables by bucket hashes. With the flag JOINING, asks for everything."""
 
-    sender: Speaker
+    sender: SenderClaim
     flags: int
     items: Items
 
@@ -223,7 +224,7 @@ class Sync(NamedTuple):
 class Synced(NamedTuple):
     """The rows of the buckets that differ; for a joining node also sections and vitals."""
 
-    sender: Speaker
+    sender: SenderClaim
     flags: int
     items: Items
 
@@ -235,7 +236,7 @@ class Page(NamedTuple):
     """
 
     request: int
-    sender: Speaker
+    sender: SenderClaim
     flags: int
     items: Items
 
@@ -244,7 +245,7 @@ class Paged(NamedTuple):
     """The next rows and sections. Without a place, the reply is the last one."""
 
     request: int
-    sender: Speaker
+    sender: SenderClaim
     flags: int
     items: Items
 
@@ -252,35 +253,35 @@ class Paged(NamedTuple):
 class Busy(NamedTuple):
     """Refuses a sync or pull, and names members to ask instead."""
 
-    sender: Speaker
+    sender: SenderClaim
     items: Items
 
 
 class Push(NamedTuple):
     """Sends rows and sections that the receiver lacks, as a sync has shown."""
 
-    sender: Speaker
+    sender: SenderClaim
     items: Items
 
 
 class Pushed(NamedTuple):
     """Confirms a push."""
 
-    sender: Speaker
+    sender: SenderClaim
     items: Items
 
 
 class Pull(NamedTuple):
     """Asks for sections."""
 
-    sender: Speaker
+    sender: SenderClaim
     items: Items
 
 
 class Pulled(NamedTuple):
     """The sections asked for, as far as the sender has them."""
 
-    sender: Speaker
+    sender: SenderClaim
     items: Items
 
 
@@ -288,15 +289,15 @@ class Call(NamedTuple):
     """A call of the sender's agent to the receiver's agent, in `items.body`."""
 
     request: int
-    sender: Speaker
+    sender: SenderClaim
     items: Items
 
 
-class Called(NamedTuple):
+class CallReply(NamedTuple):
     """The answer to a call, with its number."""
 
     request: int
-    sender: Speaker
+    sender: SenderClaim
     items: Items
 
 
@@ -317,5 +318,5 @@ Message = (
     | Page
     | Paged
     | Call
-    | Called
+    | CallReply
 )

@@ -89,12 +89,12 @@ class Seal:
     @ring.setter
     def ring(self, ring: KeyRing) -> None:
         self._ring = ring
-        self._lids = {key: _Lid(self._make(key), _wire_id(key), self._cluster) for key in ring.keys}
+        self._lids = {key: _ReadyKey(self._make(key), _wire_id(key), self._cluster) for key in ring.keys}
         self._mine = self._lids[ring.keys[0]]
-        self._by_wire_id: dict[int, list[_Lid]] = {}
+        self._by_wire_id: dict[int, list[_ReadyKey]] = {}
         for lid in self._lids.values():
             self._by_wire_id.setdefault(lid.header[-1], []).append(lid)
-        self._old_speakers: OrderedDict[Address, _Lid] = OrderedDict()
+        self._old_speakers: OrderedDict[Address, _ReadyKey] = OrderedDict()
 
     @property
     def holders(self) -> frozenset[Address]:
@@ -148,7 +148,7 @@ class Seal:
         if not self._windows.fresh(salt, counter):
             raise FrameReplayed("replayed", "a new packet", counter)
 
-    def _remember(self, source: Address, lid: _Lid) -> None:
+    def _remember(self, source: Address, lid: _ReadyKey) -> None:
         if lid is self._mine or source in self._holders:
             self._old_speakers.pop(source, None)
             return
@@ -163,7 +163,7 @@ class Seal:
         self._streams.renew()
 
 
-class _Lid:
+class _ReadyKey:
     """One key, ready for use."""
 
     __slots__ = ("associated", "cipher", "header")

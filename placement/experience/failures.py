@@ -193,9 +193,9 @@ class Failures:
         active = (record for record in self._records if record.is_active(now) and record.scope.matches(target))
         return min(active, key=FailureRecord.order, default=None)
 
-    def deciding(self, workload_class: str, now: float) -> Deciding:
+    def deciding(self, workload_class: str, now: float) -> DecidingFailures:
         """Prepares `narrowest` for many nodes and one class of work."""
-        return Deciding(self._records, workload_class, now)
+        return DecidingFailures(self._records, workload_class, now)
 
     def merged(self, other: Iterable[FailureRecord]) -> Failures:
         """Merges two sets: of each scope, the record that expires later. Merging again changes nothing."""
@@ -230,7 +230,7 @@ def _holds(record: FailureRecord) -> tuple[float, bool, int, int, str]:
     )
 
 
-class Deciding:
+class DecidingFailures:
     """The deciding failure of each node for one class of work, computed once."""
 
     __slots__ = ("_anywhere", "_by_node")

@@ -133,7 +133,7 @@ def explain_decision(decision: Decision, view: View, *, node: str | None = None,
         fallback=decision.fallback,
         lines=decision_lines(decision, 2 * cap),
     )
-    return _told(answer, view, node, cap)
+    return _explanation(answer, view, node, cap)
 
 
 def explain_find(  # noqa: PLR0913 - the arguments of a find, and how much to tell
@@ -150,14 +150,16 @@ def explain_find(  # noqa: PLR0913 - the arguments of a find, and how much to te
     situation = Situation(
         Task(requirement=requirement), now=now, options=options, query=True, capabilities_of=view.capabilities_of
     )
-    facts = {node.node_id: node for node in view.index.fleet(view.here).by_name()}
+    facts = {node.node_id: node for node in view.index.candidates(view.here).by_name()}
     filtered = filter_candidates(facts.values(), situation)
     found = find_suitable_nodes(view, requirement, now=now, options=options)
     chosen = tuple(facts[record.node_id] for record in found.nodes)
     ordered = chosen
     if options.asks_for_a_set:
         ordered = tuple(facts[record.node_id] for record in suitable_in_order(view, situation))
-    return _told(_Answer(situation=situation, filtered=filtered, ordered=ordered, chosen=chosen), view, node, cap)
+    return _explanation(
+        _Answer(situation=situation, filtered=filtered, ordered=ordered, chosen=chosen), view, node, cap
+    )
 
 
 @attrs.frozen(kw_only=True)
@@ -172,7 +174,7 @@ class _Answer:
     lines: tuple[Line, ...] = ()
 
 
-def _told(answer: _Answer, view: View, node: str | None, cap: int) -> Explanation:
+def _explanation(answer: _Answer, view: View, node: str | None, cap: int) -> Explanation:
     situation, excluded = answer.situation, answer.filtered.excluded
     # Nodes that are gone explain nothing, so they are only counted.
     is_anyone_gone = view.index.present.bit_count() < len(view)
@@ -210,8 +212,8 @@ def _places(eligible: Iterable[NodeFacts], label: str) -> tuple[tuple[CapValue, 
 
 def _eligible(nodes: Sequence[NodeFacts], view: View, situation: Situation) -> Iterator[Eligible]:
     scorer = Scorer(situation, situation.policy.score)
-    fleet = view.index.fleet(view.here)
-    reserved = reserved_by_all(member.facts for member in fleet.members.chosen(fleet.reserving))
+    candidates = view.index.candidates(view.here)
+    reserved = reserved_by_all(member.facts for member in candidates.members.chosen(candidates.reserving))
     for node in nodes:
         yield Eligible(
             node=node,

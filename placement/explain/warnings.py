@@ -9,7 +9,7 @@ import attrs
 
 from ...capabilities.record.record import NodeCapabilities
 from ...capabilities.requirement.requirement import PlacementRequirement
-from ...capabilities.requirement.review import RequirementWarning, Slip, review
+from ...capabilities.requirement.review import RequirementWarning, WarningKind, review
 from ...capabilities.values.labels import lookup, nearest
 from ..index.view import View
 from ..request.errors import UnknownNode
@@ -34,9 +34,9 @@ def likely_mistakes(
     found = list(unknown_nodes(view, options))
     if wanted or wishes or options.labels_needed:
         records = _records(view, most)
-        found += (str(slip) for one in wanted for slip in _review(view, one, records))
-        missed = [slip for one in wishes for slip in review(one, records)]
-        found += (str(_or_backend(slip) if of_task else slip) for slip in missed)
+        found += (str(warning) for one in wanted for warning in _review(view, one, records))
+        missed = [warning for one in wishes for warning in review(one, records)]
+        found += (str(_or_backend(warning) if of_task else warning) for warning in missed)
         found += _unknown_labels(options, records)
     return tuple(dict.fromkeys(found))
 
@@ -48,27 +48,27 @@ def has_mistyped_key(view: View, requirement: PlacementRequirement | None) -> bo
     """
     if requirement is None or requirement.is_empty():
         return False
-    unknown = (Slip.UNKNOWN_KEY, Slip.UNKNOWN_DEVICE)
-    slips = _review(view, requirement, _records(view, None))
-    return any(slip.slip in unknown and slip.nearest and lookup(slip.key) is None for slip in slips)
+    unknown = (WarningKind.UNKNOWN_KEY, WarningKind.UNKNOWN_DEVICE)
+    warnings = _review(view, requirement, _records(view, None))
+    return any(warning.kind in unknown and warning.nearest and lookup(warning.key) is None for warning in warnings)
 
 
 def _review(
     view: View, requirement: PlacementRequirement, records: Sequence[NodeCapabilities]
 ) -> Iterator[RequirementWarning]:
     """Yields the warnings for a requirement. An unknown key that is the name of a node was meant as one."""
-    for slip in review(requirement, records):
-        is_node = slip.slip is Slip.UNKNOWN_KEY and any(record.name == slip.key for record in view.records)
-        yield attrs.evolve(slip, nearest=f"node.name={slip.key}") if is_node else slip
+    for warning in review(requirement, records):
+        is_node = warning.kind is WarningKind.UNKNOWN_KEY and any(record.name == warning.key for record in view.records)
+        yield attrs.evolve(warning, nearest=f"node.name={warning.key}") if is_node else warning
 
 
-def _or_backend(slip: RequirementWarning) -> RequirementWarning:
+def _or_backend(warning: RequirementWarning) -> RequirementWarning:
     """Suggests a backend for an unknown key under `prefer`. A task names backends in its own field."""
-    if slip.slip is not Slip.UNKNOWN_KEY or slip.nearest is not None:
-        return slip
-    backend = nearest(slip.key, BACKENDS)
-    alone = ", without a weight" if backend == slip.key else ""
-    return attrs.evolve(slip, nearest=backend and f"the backend {backend}{alone}")
+    if warning.kind is not WarningKind.UNKNOWN_KEY or warning.nearest is not None:
+        return warning
+    backend = nearest(warning.key, BACKENDS)
+    alone = ", without a weight" if backend == warning.key else ""
+    return attrs.evolve(warning, nearest=backend and f"the backend {backend}{alone}")
 
 
 def unknown_nodes(view: View, options: Options) -> Iterator[str]:
@@ -82,9 +82,9 @@ def unknown_nodes(view: View, options: Options) -> Iterator[str]:
 
 def _unknown_labels(options: Options, records: Sequence[NodeCapabilities]) -> Iterator[str]:
     for label in options.labels_needed:
-        for slip in review(PlacementRequirement().has(label), records):
-            if slip.slip in (Slip.UNKNOWN_KEY, Slip.NOT_A_LABEL):
-                yield str(slip)
+        for warning in review(PlacementRequirement().has(label), records):
+            if warning.kind in (WarningKind.UNKNOWN_KEY, WarningKind.NOT_A_LABEL):
+                yield str(warning)
 
 
 def _records(view: View, most: int | None) -> list[NodeCapabilities]:

@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, NamedTuple, TypeVar
 import attrs
 
 from ..nodes.derive import facts_of
-from ..nodes.facts import MadeOf, NodeFacts, as_in_labels
+from ..nodes.facts import HardwareKind, NodeFacts, as_in_labels
 from ..nodes.node_record import USUAL_WEIGHT, NodeRecord
 from ..request.policy import FilterPolicy, ScorePolicy
 from ..request.task import OLLAMA, Task
@@ -34,7 +34,7 @@ K = TypeVar("K")
 # Moving one node in all sets takes as long as putting this many into new ones.
 _MOVE_COST = 16
 # The masks of `Candidates` that follow from one fact each.
-_FLAGS = ("suffering", "proved", "ollama", "weighed", "reserving")
+_FLAGS = ("guarded", "turboquant", "ollama", "weighed", "reserving")
 _NO_FLAGS = (False,) * len(_FLAGS)
 _ANY_AMOUNT: Entry = (float("-inf"),)
 
@@ -57,8 +57,14 @@ class Candidate(NamedTuple):
 def _candidate(record: NodeRecord, here: str, slot: int) -> Candidate:
     facts = facts_of(record, here)
     have = facts.resources
-    suffers = have is not None and bool(guards_against(have, FilterPolicy.default))
-    flags = suffers, facts.turboquant_verified, facts.ollama_usable, facts.weight < USUAL_WEIGHT, facts.reserved_mb != 0
+    is_guarded = have is not None and bool(guards_against(have, FilterPolicy.default))
+    flags = (
+        is_guarded,
+        facts.turboquant_verified,
+        facts.ollama_usable,
+        facts.weight < USUAL_WEIGHT,
+        facts.reserved_mb != 0,
+    )
     return Candidate(slot, facts, 0 if have is None else node_points(facts, have, ScorePolicy.weighted), flags)
 
 
@@ -90,9 +96,9 @@ class Candidates:
 
     here: str
     members: Slots[Candidate]
-    suffering: int = 0
+    guarded: int = 0
     """Nodes that a guard excludes from heavy tasks."""
-    proved: int = 0
+    turboquant: int = 0
     """Nodes with verified TurboQuant, which need less memory."""
     ollama: int = 0
     weighed: int = 0
@@ -101,7 +107,7 @@ class Candidates:
     """Nodes with reservations."""
     tools: Mapping[str, int]
     """Tool in lower case -> the nodes that have it."""
-    kinds: Mapping[MadeOf, int]
+    kinds: Mapping[HardwareKind, int]
     by_points: Mapping[int, int]
     """The part of the fit score that depends on the node alone -> the nodes with it."""
     by_memory: Order
@@ -111,13 +117,13 @@ class Candidates:
         """Returns the candidates for these rows. Reuses those of `known` whose record has not changed."""
         members = in_slots(_by_slot(rows, here, () if known is None else known.members))
         equipped: dict[frozenset[str], list[int]] = defaultdict(list)
-        kinds: dict[MadeOf, list[int]] = defaultdict(list)
+        kinds: dict[HardwareKind, list[int]] = defaultdict(list)
         levels: dict[int, list[int]] = defaultdict(list)
         memory: list[Entry] = []
         for member in filter(None, members):
             slot, facts, points, _ = member
             equipped[facts.lower_tools].append(slot)
-            kinds[facts.made_of].append(slot)
+            kinds[facts.hardware_kind].append(slot)
             levels[points].append(slot)
             memory.append(member.memory)
         columns = zip(*[_NO_FLAGS if member is None else member.flags for member in members], strict=True)
@@ -166,18 +172,18 @@ class Candidates:
         mask = self._with_memory(task)
         for tool in task.lower_tools:
             mask &= self.ollama if tool == OLLAMA else self._having(tool)
-        return mask & ~self.suffering if task.is_heavy else mask
+        return mask & ~self.guarded if task.is_heavy else mask
 
-    def by_task_points(self, mask: int, task_points: Callable[[MadeOf], int]) -> Mapping[int, int]:
+    def by_task_points(self, mask: int, task_points: Callable[[HardwareKind], int]) -> Mapping[int, int]:
         """Returns the nodes of the mask by the points that a task gives to their hardware.
 
         The fit score is the sum of these and the node's own points. Many nodes share both, so sets of such nodes are
         compared instead of single nodes.
         """
         found: dict[int, int] = {}
-        for made_of, slots in self.kinds.items():
+        for hardware_kind, slots in self.kinds.items():
             if held := slots & mask:
-                points = task_points(made_of)
+                points = task_points(hardware_kind)
                 found[points] = found.get(points, 0) | held
         return found
 
@@ -205,8 +211,8 @@ class Candidates:
     def _with_memory(self, task: Task) -> int:
         floor = max(0, task.min_free_ram_mb)
         mask = self.at_least(floor)
-        if floor and task.prefers_turboquant and self.proved:
-            mask |= self.proved & self.at_least(reduced_floor(floor))
+        if floor and task.prefers_turboquant and self.turboquant:
+            mask |= self.turboquant & self.at_least(reduced_floor(floor))
         if task.memory_request_mb > 0:
             mask &= self.at_least(task.memory_request_mb)
         return mask
@@ -230,22 +236,22 @@ class LatestCandidates:
         """Returns the candidates for these rows. Can be called in any thread."""
         latest = self._latest
         if latest is None or latest[1].here != here:
-            fleet = Candidates.of(rows, here)
+            candidates = Candidates.of(rows, here)
         elif latest[0] is rows:
             return latest[1]
         else:
-            fleet = _up_to_date(latest[1], rows, rows.changed_since(latest[0]))
-        self._latest = rows, fleet
-        return fleet
+            candidates = _up_to_date(latest[1], rows, rows.changed_since(latest[0]))
+        self._latest = rows, candidates
+        return candidates
 
 
-def _up_to_date(fleet: Candidates, rows: Slots[IndexedNode], changed: Sequence[int]) -> Candidates:
+def _up_to_date(candidates: Candidates, rows: Slots[IndexedNode], changed: Sequence[int]) -> Candidates:
     if len(changed) * _MOVE_COST > rows.size:
-        return Candidates.of(rows, fleet.here, fleet)
+        return Candidates.of(rows, candidates.here, candidates)
     for slot in changed:
         row = rows[slot] if slot < rows.size else None
-        fleet = fleet.moved(slot, None if row is None else row.record)
-    return fleet
+        candidates = candidates.moved(slot, None if row is None else row.record)
+    return candidates
 
 
 def _points(member: Candidate | None) -> frozenset[int]:
@@ -256,8 +262,8 @@ def _tools(facts: NodeFacts | None) -> frozenset[str]:
     return frozenset() if facts is None else facts.lower_tools
 
 
-def _make(facts: NodeFacts | None) -> frozenset[MadeOf]:
-    return frozenset() if facts is None else frozenset((facts.made_of,))
+def _make(facts: NodeFacts | None) -> frozenset[HardwareKind]:
+    return frozenset() if facts is None else frozenset((facts.hardware_kind,))
 
 
 def _moved(sets: Mapping[K, int], slot: int, old: frozenset[K], new: frozenset[K]) -> Mapping[K, int]:

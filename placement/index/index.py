@@ -88,7 +88,7 @@ class Index:
     by_load: Order
     by_age: Order
     facets: Facets
-    _fleet: LatestCandidates = attrs.field(factory=LatestCandidates, alias="fleet", repr=False)
+    _candidates: LatestCandidates = attrs.field(factory=LatestCandidates, alias="candidates", repr=False)
     _key_orders: KeyOrders = attrs.field(factory=KeyOrders, alias="key_orders", repr=False)
 
     @classmethod
@@ -121,9 +121,9 @@ class Index:
             return self.timed
         return self.timed & ~self.by_age.before((limit,))
 
-    def fleet(self, here: str) -> Candidates:
+    def candidates(self, here: str) -> Candidates:
         """Returns the candidates for placements."""
-        return self._fleet.of(self.rows, here)
+        return self._candidates.of(self.rows, here)
 
     def by_key(self, key: str, mask: int) -> Sequence[int]:
         """Returns the slots of the mask in the order of a key, regardless of load (see `key_orders`)."""
@@ -177,7 +177,7 @@ class Index:
                 None if old is None else old.record.capabilities,
                 None if record is None else record.capabilities,
             ),
-            fleet=self._fleet,
+            candidates=self._candidates,
             key_orders=self._key_orders if keeps_keys else KeyOrders(),
             **masks,
         )

@@ -114,7 +114,7 @@ def _allocatable_at_best(node: NodeFacts) -> int:
 
 
 @attrs.frozen(eq=False)
-class MadeOf:
+class HardwareKind:
     """The hardware facts that task scores use.
 
     Equal machines share one object, whatever their load, so scores can be cached by its identity. Beyond
@@ -128,10 +128,10 @@ class MadeOf:
     turboquant: TurboQuant | None = None
 
 
-_shared = functools.lru_cache(MACHINE_KINDS)(MadeOf)
+_shared = functools.lru_cache(MACHINE_KINDS)(HardwareKind)
 
 
-def _made_of(node: NodeFacts) -> MadeOf:
+def _hardware_kind(node: NodeFacts) -> HardwareKind:
     have = node.resources
     if have is None:
         return _shared(turboquant=node.turboquant)
@@ -190,7 +190,9 @@ class NodeFacts:
     """MiB that new work can get: the first documented rank key."""
     allocatable_at_best_mb: int = attrs.field(init=False, default=attrs.Factory(_allocatable_at_best, takes_self=True))
     """The same for the filter: when free memory is unknown, all memory counts as free."""
-    made_of: MadeOf = attrs.field(init=False, eq=False, repr=False, default=attrs.Factory(_made_of, takes_self=True))
+    hardware_kind: HardwareKind = attrs.field(
+        init=False, eq=False, repr=False, default=attrs.Factory(_hardware_kind, takes_self=True)
+    )
     lower_tools: frozenset[str] = attrs.field(init=False, default=attrs.Factory(_lower_tools, takes_self=True))
 
     @property

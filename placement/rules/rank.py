@@ -219,7 +219,7 @@ class Ranking:
         return -sum(wish.weight for wish in wishes if meets(node, wish.requirement, now))
 
     def _gpu(self, node: NodeFacts) -> int:
-        return -self.scorer.gpu_points(node.made_of)
+        return -self.scorer.gpu_points(node.hardware_kind)
 
     def _reservation_share(self, node: NodeFacts) -> float:
         return node.reserved_mb / self.reserved_total_mb if node.reserved_mb > 0 else 0.0

@@ -11,7 +11,7 @@ import math
 from collections.abc import Mapping
 
 from ..experience.cluster_state import NO_STATE, ClusterState
-from ..nodes.facts import LINUX_PSI, MACHINE_KINDS, UNIFIED, Gpu, MadeOf, NodeFacts, Resources
+from ..nodes.facts import LINUX_PSI, MACHINE_KINDS, UNIFIED, Gpu, HardwareKind, NodeFacts, Resources
 from ..nodes.node_record import USUAL_WEIGHT
 from ..request.policy import ScorePolicy
 from ..request.task import Task
@@ -55,7 +55,7 @@ def compute_task_fit_score(
 
 
 @functools.lru_cache(_TASK_KINDS)
-def _known_points(*_task_kind: object) -> dict[MadeOf, tuple[int, int]]:
+def _known_points(*_task_kind: object) -> dict[HardwareKind, tuple[int, int]]:
     """Returns the table that all scorers share whose policy and task are equal in what `Scorer._computed` reads."""
     return {}
 
@@ -84,33 +84,33 @@ class Scorer:
 
     def score_with(self, points: int, node: NodeFacts) -> int:
         """Returns the score of a node whose `node_points` are known."""
-        points += self.points_of(node.made_of)
+        points += self.points_of(node.hardware_kind)
         if self.is_stateful:
             points += self.state_points(node)
         return weighed(clamped(points), node.weight)
 
-    def points_of(self, made_of: MadeOf) -> int:
+    def points_of(self, hardware_kind: HardwareKind) -> int:
         """Returns the points that depend on the task and the node's hardware, not on its load."""
-        return (self._kinds.get(made_of) or self._computed(made_of))[0]
+        return (self._kinds.get(hardware_kind) or self._computed(hardware_kind))[0]
 
-    def gpu_points(self, made_of: MadeOf) -> int:
+    def gpu_points(self, hardware_kind: HardwareKind) -> int:
         """Returns the points of the best GPU for the task, without an upper limit; 0 without a GPU."""
-        return (self._kinds.get(made_of) or self._computed(made_of))[1]
+        return (self._kinds.get(hardware_kind) or self._computed(hardware_kind))[1]
 
-    def _computed(self, made_of: MadeOf) -> tuple[int, int]:
+    def _computed(self, hardware_kind: HardwareKind) -> tuple[int, int]:
         task, policy = self._task, self._policy
         interfaces = [_INTERFACE_OF[name] for name in task.lower_backends if name in _INTERFACE_OF]
-        gpu = max([_gpu_points(gpu, interfaces) for gpu in made_of.gpus], default=0)
-        points = min(_MOST_GPU, gpu if policy.weighted_gpu else _MOST_GPU * len(made_of.gpus))
+        gpu = max([_gpu_points(gpu, interfaces) for gpu in hardware_kind.gpus], default=0)
+        points = min(_MOST_GPU, gpu if policy.weighted_gpu else _MOST_GPU * len(hardware_kind.gpus))
         if task.prefers_turboquant:
-            points += _turboquant(made_of, task, policy)
+            points += _turboquant(hardware_kind, task, policy)
         if task.wants_unified_memory:
-            points += _unified(made_of, policy)
-        if task.is_heavy and policy.storage and made_of.storage_class.lower() == "hdd":
+            points += _unified(hardware_kind, policy)
+        if task.is_heavy and policy.storage and hardware_kind.storage_class.lower() == "hdd":
             points -= _HDD
         if len(self._kinds) >= MACHINE_KINDS:
             self._kinds.clear()
-        self._kinds[made_of] = points, gpu
+        self._kinds[hardware_kind] = points, gpu
         return points, gpu
 
     @property
@@ -171,19 +171,23 @@ def _load(resources: Resources) -> int:
     return min(_MOST_LOAD, int(_LOAD_SCALE * over)) if over > 0 else 0
 
 
-def _turboquant(made_of: MadeOf, task: Task, policy: ScorePolicy) -> int:
+def _turboquant(hardware_kind: HardwareKind, task: Task, policy: ScorePolicy) -> int:
     """Returns the points for TurboQuant. It counts less when not verified, unless the documented policy is used."""
-    if made_of.turboquant is None or not made_of.turboquant.supported:
+    if hardware_kind.turboquant is None or not hardware_kind.turboquant.supported:
         return 0
-    full = made_of.turboquant.verified or not policy.weighted_turboquant
+    full = hardware_kind.turboquant.verified or not policy.weighted_turboquant
     return next((points if full else lesser) for tokens, points, lesser in _TURBOQUANT if task.context_tokens >= tokens)
 
 
-def _unified(made_of: MadeOf, policy: ScorePolicy) -> int:
-    if made_of.memory_topology != UNIFIED:
+def _unified(hardware_kind: HardwareKind, policy: ScorePolicy) -> int:
+    if hardware_kind.memory_topology != UNIFIED:
         return 0
-    points = _UNIFIED + min(_MOST_CLASS, 2 * max(0, made_of.memory_class))
-    proved = made_of.turboquant is not None and made_of.turboquant.supported and made_of.turboquant.verified
+    points = _UNIFIED + min(_MOST_CLASS, 2 * max(0, hardware_kind.memory_class))
+    proved = (
+        hardware_kind.turboquant is not None
+        and hardware_kind.turboquant.supported
+        and hardware_kind.turboquant.verified
+    )
     return points + (_VERIFIED if policy.verified_unified_bonus and proved else 0)
 
 

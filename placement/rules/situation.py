@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING
 import attrs
 
 from ..experience.cluster_state import NO_STATE, ClusterState
-from ..experience.failures import Deciding, FailureRecord
+from ..experience.failures import DecidingFailures, FailureRecord
 from ..experience.observations import Observation, observation_scope_for_requirements
 from ..nodes.facts import NodeFacts
 from ..request.folding import folded
@@ -71,7 +71,7 @@ class Situation:
         self.placed_values: tuple[tuple[type, object], ...] = _placed_values(options, capabilities_of)
         self._capabilities_of = capabilities_of
         self.observed: Mapping[str, Observation] = {}
-        self.deciding: Deciding | None = None
+        self.deciding: DecidingFailures | None = None
         if query:
             return
         then = now + state.epoch

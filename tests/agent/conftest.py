@@ -8,7 +8,7 @@ from shoal.agent.api.calls.table import api_for
 from shoal.agent.api.socket.listener import open_listener
 from shoal.agent.api.socket.server import Server
 from shoal.agent.client.frames import REPLY_BYTES, REQUEST_BYTES, FrameReader, encode
-from shoal.agent.cluster.doctor_facts import Facts
+from shoal.agent.cluster.doctor_facts import DoctorFacts
 from shoal.agent.cluster.subscriptions import NodeEvent, Watchers
 from shoal.agent.errors import Refused
 from shoal.agent.node.claims.claims import Claims
@@ -103,7 +103,7 @@ class FakeBackend:
         return gone
 
     async def examine(self):
-        return Facts(name="n1", version="1.0", bound="127.0.0.1:7931", loopback=True)
+        return DoctorFacts(name="n1", version="1.0", bound="127.0.0.1:7931", loopback=True)
 
     async def reload(self):
         self.log.append("reload")

@@ -20,7 +20,7 @@ from shoal.gossip.values.member import Rank
 from shoal.gossip.wire import codec as wire
 from shoal.gossip.wire import items
 from shoal.gossip.wire.frames import Frames, PlainFrames
-from shoal.gossip.wire.messages import ANYONE, Speaker, Summary
+from shoal.gossip.wire.messages import ANYONE, SenderClaim, Summary
 
 KEY = bytes(range(32))
 GENERATION = 1_700_000_000_000
@@ -47,7 +47,7 @@ def settled(kind: str, nodes: int) -> tuple[Node, Frames]:
     frames = frames_of(kind, 2)
     for number in range(2, nodes + 1):
         # Uses a stream, which proves the sender's address. After a datagram, the node would first ask for that proof.
-        speaker = Speaker(node_id(number), GENERATION, 0)
+        speaker = SenderClaim(node_id(number), GENERATION, 0)
         hello = wire.opening(wire.PING, 0, speaker, 0, Summary(0, bytes(8), 0, 0, 0)) + wire.aim(ANYONE, 0, 0, 0)
         node.serve(frames.wrap_stream(hello + items.pack_address(place(number)), place(1)), place(number), number / 400)
     for turn in range(100):
@@ -58,7 +58,7 @@ def settled(kind: str, nodes: int) -> tuple[Node, Frames]:
 def opening(node: Node, kind: int, request: int, sender: int) -> bytes:
     table = node._core.table
     summary = (0, bytes(8), table.hash, 0, table.buckets[0])
-    return wire.opening(kind, request, Speaker(node_id(sender), GENERATION, 0), 16, summary) + _plus(kind)
+    return wire.opening(kind, request, SenderClaim(node_id(sender), GENERATION, 0), 16, summary) + _plus(kind)
 
 
 def _plus(kind: int) -> bytes:

@@ -83,7 +83,7 @@ def explaining(nodes):
     """Returns a function that explains one placement after the other, as the API does in a thread."""
     chance = random.Random(nodes)
     view, tasks = View.of(cluster(chance, nodes)), itertools.cycle([task(chance) for _ in range(20)])
-    work = Later(lambda: explain_placement(view, next(tasks), now=NOW)).worked_out
+    work = Later(lambda: explain_placement(view, next(tasks), now=NOW)).compute
     work()
     return work
 

@@ -139,14 +139,14 @@ def build_figures(records):
         find_suitable_nodes(view, PlacementRequirement().has(key), 1, now=NOW)
     facets, _ = tracemalloc.get_traced_memory()
     place(view, Task(), now=NOW)
-    fleet, _ = tracemalloc.get_traced_memory()
+    candidates, _ = tracemalloc.get_traced_memory()
     tracemalloc.stop()
     return {
         "build_ms": round((built - start) * 1e3, 1),
         "first_place_ms": round((placed - built) * 1e3, 1),
         "index_bytes_per_node": round(index / len(records)),
         "three_facets_bytes_per_node": round((facets - index) / len(records)),
-        "fleet_bytes_per_node": round((fleet - facets) / len(records)),
+        "candidates_bytes_per_node": round((candidates - facets) / len(records)),
     }
 
 

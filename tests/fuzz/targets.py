@@ -50,9 +50,9 @@ def gossip_messages() -> list[bytes]:
     from shoal.gossip.values.member import Claim, Section
     from shoal.gossip.wire import codec as wire
     from shoal.gossip.wire import items
-    from shoal.gossip.wire.messages import Flag, Head, Row, Speaker, Summary, Want
+    from shoal.gossip.wire.messages import Flag, Head, Row, SenderClaim, Summary, Want
 
-    me, other = Speaker(b"a" * 16, 1000, 3), b"b" * 16
+    me, other = SenderClaim(b"a" * 16, 1000, 3), b"b" * 16
     section = Section(1000, 2, items.digest_of(b"payload"), b"payload")
     rows = [
         items.pack_row(Row(Claim(other, 1000, 1, Rank.ALIVE, ("10.0.0.7", 7931)), (Head(1, 2, b"d" * 8),))),

@@ -28,7 +28,7 @@ from ..arguments import Argument, refuse
 from ..caller import Level
 from ..node_maps import LABELS, named
 from ..registry import Answer, Call, Command, Request
-from ..task_arguments import Asked
+from ..task_arguments import CallOptions
 from .claims import CLAIM_ID, GPUS, NOTE_BYTES, TTL, check_ttl
 from .placement import Placement
 
@@ -90,7 +90,7 @@ def _free_gpus(record: NodeRecord) -> int:
 
 
 def _options(request: Request) -> Options:
-    asked: Asked = request.arguments["options"]
+    asked: CallOptions = request.arguments["options"]
     options = asked.options
     if options.count != 1:
         raise refuse("options.count", "a call claims only one node", "call it once for each")
@@ -162,7 +162,7 @@ CALLS: tuple[Call, ...] = (
             Argument("ttl_s", TTL, default=60),
             Argument("hold", flag, default=False),
             Argument("note", text(NOTE_BYTES, empty=True), default=""),
-            Argument("options", checks.options, default=Asked()),
+            Argument("options", checks.options, default=CallOptions()),
             Argument("policy", checks.policy, default=Policy.agent),
             Argument("explain", checks.why, default=checks.NEVER),
             attrs.evolve(LABELS, default=False),

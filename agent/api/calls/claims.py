@@ -30,8 +30,8 @@ from ...node.claims.ledger import (
     HOLD_SECONDS,
     LONGEST_TTL_SECONDS,
     MOST_CLAIMS,
-    Asked,
     Claim,
+    ClaimRequest,
     Denied,
 )
 from ..agent_handle import AgentHandle
@@ -76,7 +76,7 @@ async def claim(request: Request) -> Answer:
     arguments, agent = request.arguments, request.agent
     gpus: int | tuple[int | str, ...] = arguments["gpus"]
     requirement = parse(arguments["requirement"])
-    asked = Asked(
+    asked = ClaimRequest(
         claim_id=arguments["claim_id"],
         holder=request.caller.node or agent.node_id,
         uid=request.caller.uid,

@@ -27,7 +27,7 @@ from ..answers import AT_ONCE_EACH, REVIEWED, Answer, Later, Pages
 from ..arguments import Argument
 from ..node_maps import LABELS, NODE, NodeRows, in_pages, named, node_row, resolve, seconds, view_map
 from ..registry import Call, Query, Request
-from ..task_arguments import ALWAYS, NEVER, REQUIREMENT_BYTES, Asked, parse
+from ..task_arguments import ALWAYS, NEVER, REQUIREMENT_BYTES, CallOptions, parse
 
 # A limit above the size of any cluster.
 _MANY = 1_000_000
@@ -192,7 +192,7 @@ class Placement(NamedTuple):
 
 def _placed(request: Request, when: str) -> Answer | Later:
     arguments, view = request.arguments, request.agent.view
-    asked: Asked = arguments["options"]
+    asked: CallOptions = arguments["options"]
     seed = asked.options.seed if asked.seeded else request.agent.next_seed()
     placement = Placement.of(request, named(view, attrs.evolve(asked.options, seed=seed)))
     node, cap = _node_id(view, arguments["node"]), arguments["limit"]
@@ -209,7 +209,7 @@ def _node_id(view: View, node: str | None) -> str | None:
 
 
 _REQUIREMENT = Argument("requirement", text(REQUIREMENT_BYTES, empty=True), default="")
-_OPTIONS = Argument("options", checks.options, default=Asked())
+_OPTIONS = Argument("options", checks.options, default=CallOptions())
 _POLICY = Argument("policy", checks.policy, default=Policy.agent)
 _REVIEW = Argument("review", flag, default=False)
 _ONE_NODE = Argument("node", NODE, default=None)

@@ -22,7 +22,7 @@ from ..registry import Answer, Call, Command, Later, Query, Request, Stream
 from ..shares import Hold
 from ..socket.outbox import Outbox
 from .bodies import JSON, JsonLines, ServerSentEvents, StreamText, pieces
-from .dispatch import Asked, Document, HttpDispatch
+from .dispatch import HttpDispatch, RoutedCall, StaticAnswer
 from .faults import PROBLEM, HttpFault, fault_of, malformed, problem
 from .loopback import UNKNOWN_UID
 from .message import Exchange, HttpRequest, header_list
@@ -59,13 +59,13 @@ class HttpConnection:
     """One client: a task that reads and answers, and one that writes what the socket did not accept at once."""
 
     def __init__(
-        self, sock: socket.socket, dispatch: HttpDispatch, caller: Caller, thinking: trio.CapacityLimiter
+        self, sock: socket.socket, dispatch: HttpDispatch, caller: Caller, thread_limit: trio.CapacityLimiter
     ) -> None:
         self._sock = sock
         self._dispatch = dispatch
         self._api = dispatch.api
         self._caller = caller
-        self._thinking = thinking
+        self._thread_limit = thread_limit
         self._exchange = Exchange()
         self._outbox = Outbox(sock, self._broken, Hold(dispatch.api.memory, caller.uid))
         self._held = Hold(dispatch.api.memory, caller.uid)
@@ -117,7 +117,7 @@ class HttpConnection:
                 if self._exchange.ended:
                     return None
                 if self._exchange.wants_continue:
-                    self._outbox.put(self._exchange.go_ahead())
+                    self._outbox.put(self._exchange.send_continue())
                 if self._exchange.stage != stage:
                     stage = self._exchange.stage
                     waiting.deadline = trio.current_time() + _LIMITS[stage]
@@ -143,7 +143,7 @@ class HttpConnection:
     async def _answer(self, request: HttpRequest) -> None:
         try:
             asked = self._dispatch.asked(request)
-            if isinstance(asked, Document):
+            if isinstance(asked, StaticAnswer):
                 self._send(asked.status, asked.headers, asked.body)
                 return
             await self._answer_call(asked, request)
@@ -155,7 +155,7 @@ class HttpConnection:
             log.exception("api.call_failed", path="/".join(request.path)[:200])
             self._fail(fault_of(Internal(_OUR_FAULT)))
 
-    async def _answer_call(self, asked: Asked, http: HttpRequest) -> None:
+    async def _answer_call(self, asked: RoutedCall, http: HttpRequest) -> None:
         call = asked.call
         self._api.count(call.name)
         try:
@@ -177,7 +177,7 @@ class HttpConnection:
         began = self._api.agent.now()
         answer = await self._api.turns.take(self._caller.uid, lambda: call.answer(request))
         if isinstance(answer, Later):
-            answer = await trio.to_thread.run_sync(answer.worked_out, abandon_on_cancel=True, limiter=self._thinking)
+            answer = await trio.to_thread.run_sync(answer.compute, abandon_on_cancel=True, limiter=self._thread_limit)
         parts = pieces(answer)
         body, following = await self._api.turns.take(self._caller.uid, lambda: (next(parts), next(parts, None)))
         if following is None:
@@ -194,7 +194,7 @@ class HttpConnection:
         self._end()
         self._api.took(call.name, began)
 
-    async def _answer_command(self, call: Command, request: Request, asked: Asked) -> None:
+    async def _answer_command(self, call: Command, request: Request, asked: RoutedCall) -> None:
         """Runs a command, answers it, and writes the audit log.
 
         `then` also runs if the client or deadline ended the command, because it had started.

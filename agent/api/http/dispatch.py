@@ -30,7 +30,7 @@ _LAST_EVENT_ID, _RESUME = "last-event-id", "resume"
 
 
 @attrs.frozen
-class Asked:
+class RoutedCall:
     """The call of a request, with unchecked arguments and the deadline of the caller."""
 
     call: Call
@@ -39,7 +39,7 @@ class Asked:
 
 
 @attrs.frozen(kw_only=True)
-class Document:
+class StaticAnswer:
     """A static answer."""
 
     body: bytes
@@ -62,7 +62,7 @@ class HttpDispatch:
         self._openapi: bytes | None = None
         # The status page is only for browsers, which use TCP.
         pages = {("",): self._page} if loopback else {}
-        self._documents: dict[tuple[str, ...], Callable[[HttpRequest], Document]] = {
+        self._documents: dict[tuple[str, ...], Callable[[HttpRequest], StaticAnswer]] = {
             **pages,
             ("healthz",): self._health,
             ("readyz",): self._readiness,
@@ -70,7 +70,7 @@ class HttpDispatch:
             ("v1", "openapi.json"): self._description,
         }
 
-    def asked(self, request: HttpRequest) -> Asked | Document:
+    def asked(self, request: HttpRequest) -> RoutedCall | StaticAnswer:
         """Returns the call or document of a request.
 
         Raises:
@@ -86,7 +86,7 @@ class HttpDispatch:
             return _options(self._routes.methods(request.path))
         return self._call(request)
 
-    def _call(self, request: HttpRequest) -> Asked:
+    def _call(self, request: HttpRequest) -> RoutedCall:
         route, in_path = self._routes.find(request.method, request.path)
         call, wait = route.call, trio.CancelScope()
         pairs = request.query
@@ -98,30 +98,30 @@ class HttpDispatch:
             arguments = joined(from_body(request.body, request.headers.get("content-type", "")), arguments)
         if isinstance(call, Stream) and request.headers.get(_LAST_EVENT_ID):
             arguments.setdefault(_RESUME, request.headers[_LAST_EVENT_ID])
-        return Asked(call, arguments, wait)
+        return RoutedCall(call, arguments, wait)
 
-    def _page(self, _request: HttpRequest) -> Document:
-        return Document(body=page()[0], media_type=MEDIA_TYPE, extra=headers())
+    def _page(self, _request: HttpRequest) -> StaticAnswer:
+        return StaticAnswer(body=page()[0], media_type=MEDIA_TYPE, extra=headers())
 
-    def _health(self, _request: HttpRequest) -> Document:
-        return Document(body=b"ok\n", media_type=TEXT)
+    def _health(self, _request: HttpRequest) -> StaticAnswer:
+        return StaticAnswer(body=b"ok\n", media_type=TEXT)
 
-    def _readiness(self, _request: HttpRequest) -> Document:
+    def _readiness(self, _request: HttpRequest) -> StaticAnswer:
         why = why_not_ready(self.api.agent)
         if not why:
-            return Document(body=b"ready\n", media_type=TEXT)
-        return Document(body=f"not ready: {why}\n".encode(), media_type=TEXT, status=HTTPStatus.SERVICE_UNAVAILABLE)
+            return StaticAnswer(body=b"ready\n", media_type=TEXT)
+        return StaticAnswer(body=f"not ready: {why}\n".encode(), media_type=TEXT, status=HTTPStatus.SERVICE_UNAVAILABLE)
 
-    def _metrics(self, request: HttpRequest) -> Document:
+    def _metrics(self, request: HttpRequest) -> StaticAnswer:
         openmetrics = wants_openmetrics(request.headers.get("accept", ""))
         families = (*self.api.agent.metrics(), *read_all(METRICS, self.api))
         media_type = OPENMETRICS if openmetrics else PROMETHEUS
-        return Document(body=written(families, openmetrics=openmetrics), media_type=media_type)
+        return StaticAnswer(body=written(families, openmetrics=openmetrics), media_type=media_type)
 
-    def _description(self, _request: HttpRequest) -> Document:
+    def _description(self, _request: HttpRequest) -> StaticAnswer:
         if self._openapi is None:
             self._openapi = text_of(document(self._routes.routes)) + b"\n"
-        return Document(body=self._openapi, media_type=JSON)
+        return StaticAnswer(body=self._openapi, media_type=JSON)
 
 
 def _scope(given: Sequence[tuple[str, str]]) -> trio.CancelScope:
@@ -130,5 +130,5 @@ def _scope(given: Sequence[tuple[str, str]]) -> trio.CancelScope:
     return trio.CancelScope(deadline=trio.current_time() + checked[DEADLINE.name] / 1000)
 
 
-def _options(methods: Iterable[str]) -> Document:
-    return Document(body=b"", media_type=TEXT, extra={"allow": allow(methods)})
+def _options(methods: Iterable[str]) -> StaticAnswer:
+    return StaticAnswer(body=b"", media_type=TEXT, extra={"allow": allow(methods)})

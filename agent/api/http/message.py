@@ -105,7 +105,7 @@ class Exchange:
         """True if the client waits for "100 Continue" before it sends the body. Ask only once."""
         return self._http.they_are_waiting_for_100_continue
 
-    def go_ahead(self) -> bytes:
+    def send_continue(self) -> bytes:
         return self._sent(h11.InformationalResponse(status_code=HTTPStatus.CONTINUE, headers=[]))
 
     def feed(self, data: bytes) -> None:

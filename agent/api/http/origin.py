@@ -43,7 +43,7 @@ def check_origin(authority: str, headers: Mapping[str, str], *, loopback: bool) 
     if origin is not None and not (loopback and origin.lower() == f"http://{authority.lower()}"):
         raise _foreign(f"a page of {origin[:100]!r}")
     site = headers.get("sec-fetch-site", "none")
-    if site not in _OWN_SITES and not _is_visit(headers):
+    if site not in _OWN_SITES and not _is_navigation(headers):
         raise _foreign(f"a page of another site ({site[:20]})")
 
 
@@ -67,7 +67,7 @@ def _has_port(authority: str) -> bool:
     return ":" in authority.rpartition("]")[2]
 
 
-def _is_visit(headers: Mapping[str, str]) -> bool:
+def _is_navigation(headers: Mapping[str, str]) -> bool:
     """Returns True if a person followed a link to a page. The other site cannot read that answer."""
     return headers.get("sec-fetch-mode") == "navigate" and headers.get("sec-fetch-dest") == "document"
 

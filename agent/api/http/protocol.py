@@ -29,10 +29,10 @@ def http(api: Api, *, loopback: bool) -> ServerProtocol:
 
         return HttpDispatch(api, loopback=loopback)
 
-    async def serve(sock: socket.socket, _api: Api, caller: Caller, thinking: trio.CapacityLimiter) -> None:
+    async def serve(sock: socket.socket, _api: Api, caller: Caller, thread_limit: trio.CapacityLimiter) -> None:
         from .connection import HttpConnection
 
-        await HttpConnection(sock, dispatch(), caller, thinking).run()
+        await HttpConnection(sock, dispatch(), caller, thread_limit).run()
 
     return ServerProtocol("tcp" if loopback else "http", serve, _refusal)
 

@@ -28,7 +28,7 @@ SETTLED_SECONDS = 1.0
 
 
 @attrs.define(eq=False)
-class Seat:
+class AdmittedClient:
     """One accepted connection.
 
     `scope` ends it; `since`: trio's time. `is_ended`: it was closed for an administrator.
@@ -46,7 +46,7 @@ class Admission:
     def __init__(self, limit: int | None = None) -> None:
         """`limit`: total of connections; by default as many as the descriptors of this process allow."""
         self._shares = Shares(connection_limit() if limit is None else limit)
-        self._seats: dict[int, dict[Seat, None]] = {}
+        self._seats: dict[int, dict[AdmittedClient, None]] = {}
 
     @property
     def limit(self) -> int:
@@ -56,7 +56,7 @@ class Admission:
     def count(self) -> int:
         return self._shares.held
 
-    def admit(self, caller: Caller, now: float) -> Seat | None:
+    def admit(self, caller: Caller, now: float) -> AdmittedClient | None:
         """Returns a place for the connection, or None. Give it back with `leave`.
 
         An administrator always gets one. If even the reserve is used, a connection of the user with the most is closed.
@@ -71,21 +71,21 @@ class Admission:
             victim.is_ended = True
             victim.scope.cancel()
             self._shares.take(caller.uid, beyond=RESERVED)
-        seat = Seat(caller.uid, now)
+        seat = AdmittedClient(caller.uid, now)
         self._seats.setdefault(caller.uid, {})[seat] = None
         return seat
 
-    def leave(self, seat: Seat) -> None:
+    def leave(self, seat: AdmittedClient) -> None:
         """Gives back the place of a connection. Does nothing if it was closed for an administrator."""
         if seat in self._seats.get(seat.uid, ()):
             self._remove(seat)
 
-    def _least_missed(self, now: float) -> Seat:
+    def _least_missed(self, now: float) -> AdmittedClient:
         most = max(self._seats.values(), key=len)
         settled = (seat for seat in reversed(most) if now - seat.since >= SETTLED_SECONDS)
         return next(settled, next(iter(most)))
 
-    def _remove(self, seat: Seat) -> None:
+    def _remove(self, seat: AdmittedClient) -> None:
         seats = self._seats[seat.uid]
         del seats[seat]
         if not seats:

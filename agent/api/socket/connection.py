@@ -50,9 +50,9 @@ _OUR_FAULT = "the agent failed at this call; its log has the details"
 class ServerConnection:
     """One client: a task that reads, one that writes the buffer, and one for each command or stream."""
 
-    def __init__(self, sock: socket.socket, api: Api, caller: Caller, thinking: trio.CapacityLimiter) -> None:
+    def __init__(self, sock: socket.socket, api: Api, caller: Caller, thread_limit: trio.CapacityLimiter) -> None:
         self._sock = sock
-        self._thinking = thinking
+        self._thread_limit = thread_limit
         self._api = api
         self._caller = caller
         self._reader = FrameReader(REQUEST_BYTES)
@@ -252,7 +252,9 @@ class ServerConnection:
         began = self._api.agent.now()
         try:
             if isinstance(answer, Later):
-                found = await trio.to_thread.run_sync(answer.worked_out, abandon_on_cancel=True, limiter=self._thinking)
+                found = await trio.to_thread.run_sync(
+                    answer.compute, abandon_on_cancel=True, limiter=self._thread_limit
+                )
             else:
                 found = answer
             if isinstance(found, Pages):

@@ -26,7 +26,7 @@ from ...net.stream import EXHAUSTED_SECONDS, is_exhaustion
 from ..caller import Caller
 from ..registry import Api
 from ..turns import ByUser
-from .admission import Admission, Seat
+from .admission import Admission, AdmittedClient
 from .connection import ServerConnection
 
 log: structlog.typing.FilteringBoundLogger = structlog.get_logger("shoal.api")
@@ -73,8 +73,8 @@ class ServerProtocol:
     refusal: Callable[[ShoalError], bytes]
 
 
-async def _serve_frames(sock: socket.socket, api: Api, caller: Caller, thinking: trio.CapacityLimiter) -> None:
-    await ServerConnection(sock, api, caller, thinking).run()
+async def _serve_frames(sock: socket.socket, api: Api, caller: Caller, thread_limit: trio.CapacityLimiter) -> None:
+    await ServerConnection(sock, api, caller, thread_limit).run()
 
 
 FRAMES = ServerProtocol("socket", _serve_frames, lambda error: encode({"err": error.to_wire()}, REPLY_BYTES))
@@ -104,9 +104,11 @@ class Server:
         self._full_at = float("-inf")
         self._is_first = beside is None
         self._waiting = trio.CancelScope()
-        self._accepted: ByUser[tuple[socket.socket, Caller, Seat]] = ByUser()
+        self._accepted: ByUser[tuple[socket.socket, Caller, AdmittedClient]] = ByUser()
         self._lost_told = ""
-        self.thinking: trio.CapacityLimiter = trio.CapacityLimiter(THINKING) if beside is None else beside.thinking
+        self.thread_limit: trio.CapacityLimiter = (
+            trio.CapacityLimiter(THINKING) if beside is None else beside.thread_limit
+        )
         self.admission: Admission = Admission() if beside is None else beside.admission
 
     @trio.lowlevel.enable_ki_protection
@@ -209,16 +211,16 @@ class Server:
         seat = self.admission.admit(caller, trio.current_time())
         if seat is None:
             self._api.count("connections turned away")
-            self._turn_away(sock, caller)
+            self._refuse_client(sock, caller)
             return
         self._accepted.put(caller.uid, (sock, caller, seat))
 
     @trio.lowlevel.enable_ki_protection
-    async def _serve(self, sock: socket.socket, caller: Caller, seat: Seat) -> None:
+    async def _serve(self, sock: socket.socket, caller: Caller, seat: AdmittedClient) -> None:
         self._api.connections[self._protocol.name] += 1
         try:
             with seat.scope:
-                await self._protocol.serve(sock, self._api, caller, self.thinking)
+                await self._protocol.serve(sock, self._api, caller, self.thread_limit)
             if seat.is_ended:
                 self._api.count("connections ended for an administrator")
         except Exception:
@@ -230,7 +232,7 @@ class Server:
             trio.lowlevel.notify_closing(sock)
             sock.close()
 
-    def _turn_away(self, sock: socket.socket, caller: Caller) -> None:
+    def _refuse_client(self, sock: socket.socket, caller: Caller) -> None:
         self._tell_full(caller)
         error = Busy("this user has as many connections as the agent allows", retry_ms=1000)
         with sock:

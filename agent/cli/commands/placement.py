@@ -14,7 +14,7 @@ from ..command import FORMATS, Command, Parser, agent, positive
 from ..explanation import explanation_lines, ranked_by, reason_lines, task_text, view_text
 from ..listing import LIST_FORMATS, Listing, declare_listing, repeated
 from ..tasks import declare_options, declare_task, option_arguments, task_arguments
-from ..text import pointed
+from ..text import with_caret
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -112,7 +112,7 @@ def _ask(options: argparse.Namespace, call: str, args: dict[str, Any]) -> dict[s
     try:
         return agent(options).call(call, args, _PATIENCE_S)
     except BadRequirement as error:
-        raise pointed(error, _text_at(args, str(error.details.get("path", "")))) from None
+        raise with_caret(error, _text_at(args, str(error.details.get("path", "")))) from None
 
 
 def _text_at(args: object, path: str) -> str:

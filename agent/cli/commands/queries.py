@@ -12,7 +12,7 @@ from .. import output
 from ..columns import MEMBERS_KEYS, schedule_text
 from ..command import FORMATS, OUTCOME_FORMATS, Command, Parser, agent, nothing, positive, seconds
 from ..listing import LIST_FORMATS, Listing, declare_listing, repeated
-from ..text import pointed, printable
+from ..text import printable, with_caret
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -51,7 +51,7 @@ def members(options: argparse.Namespace) -> int:
         try:
             answer = shoal.call("members", args)
         except BadRequirement as error:
-            raise pointed(error, requirement) from None
+            raise with_caret(error, requirement) from None
         except UnknownNode as error:
             hint = f"a requirement of one word goes with --filter: members --filter {names[0]}"
             raise UnknownNode(error.message, hint=error.hint or hint) from None
@@ -119,7 +119,7 @@ def wait(options: argparse.Namespace) -> int:
                 time.sleep(_LOOK_AGAIN_S)
             continue
         except BadRequirement as error:
-            raise pointed(error, options.matching) from None
+            raise with_caret(error, options.matching) from None
         output.write_outcome(answer, f"{answer['alive']} alive", options.output)
         return 0
 

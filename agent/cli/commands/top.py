@@ -14,11 +14,11 @@ from ...errors import BadRequirement, NoPermission, ShoalError, UsageError
 from ..columns import column_named
 from ..command import Command, Parser, offer, seconds
 from ..output import colours
-from ..text import pointed
+from ..text import with_caret
 from ..top.frame import frame
 from ..top.screen import Screen
 from ..top.state import LABELS, SHOWN, TopState
-from .watch import Picture
+from .watch import LastSeen
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -45,7 +45,7 @@ def top(options: argparse.Namespace) -> int:
     try:
         _ask(client, state)
     except BadRequirement as error:
-        raise pointed(error, state.wanted) from None
+        raise with_caret(error, state.wanted) from None
     events: queue.Queue[str] = queue.Queue(_WAITING)
     # A daemon thread, because it waits for events without end and must not delay the exit.
     threading.Thread(target=_listen, args=(options.socket or None, events), daemon=True).start()
@@ -100,7 +100,7 @@ def _ask(client: CheckedClient, state: TopState) -> None:
 
 def _listen(socket: str | None, events: queue.Queue[str]) -> None:
     """Puts each change into the queue as a line. Connects again when the connection is lost."""
-    picture = Picture(painted=False)
+    picture = LastSeen(painted=False)
     while True:
         try:
             for event in CheckedClient(socket, timeout=_PATIENCE_S).events():

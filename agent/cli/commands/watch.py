@@ -24,7 +24,7 @@ _NAMED = 8
 
 def watch(options: argparse.Namespace) -> int:
     form = options.output
-    picture = Picture(painted=output.colours())
+    picture = LastSeen(painted=output.colours())
     for event in agent(options).events(labels=form != "name", vitals=options.vitals):
         if form in ("json", "jsonl"):
             output.write_json(event, indent=None)
@@ -37,7 +37,7 @@ def watch(options: argparse.Namespace) -> int:
     return 0
 
 
-class Picture:
+class LastSeen:
     """The last known state of the nodes, to show differences: an event contains only the new state."""
 
     def __init__(self, *, painted: bool) -> None:
@@ -57,7 +57,7 @@ class Picture:
         node = event.get("node")
         if node is not None:
             self._rows[event["node_id"]] = node
-        yield self._line(event, node or before or {"node_id": event["node_id"]}, _told(event, before, node))
+        yield self._line(event, node or before or {"node_id": event["node_id"]}, _change_line(event, before, node))
 
     def _line(self, event: Row, node: Row, told: str) -> str:
         stamp = time.strftime("%H:%M:%S", time.localtime(event.get("at")))
@@ -67,7 +67,7 @@ class Picture:
         return f"{stamp}  {output.paint(word) if self._painted else word}  {rest}"
 
 
-def _told(event: Row, before: Row | None, node: Row | None) -> str:
+def _change_line(event: Row, before: Row | None, node: Row | None) -> str:
     """Returns what changed, as one line for people."""
     kind, was = event["event"], before or {}
     if node is None:

@@ -71,7 +71,7 @@ class Cluster:
         process = self._processes[name]
         process.kill()
         process.wait()
-        self._let_go(process)
+        self._close_lifeline(process)
         self._clients.pop(name).close()
 
     def stop(self) -> None:
@@ -87,15 +87,15 @@ class Cluster:
             except subprocess.TimeoutExpired:
                 process.kill()
                 process.wait()
-            self._let_go(process)
+            self._close_lifeline(process)
 
     def stay(self) -> None:
         """Lets the processes continue after this one."""
         for process in self._processes.values():
-            self._let_go(process, b"stay")
+            self._close_lifeline(process, b"stay")
 
     @staticmethod
-    def _let_go(process: subprocess.Popen[bytes], last_word: bytes = b"") -> None:
+    def _close_lifeline(process: subprocess.Popen[bytes], last_word: bytes = b"") -> None:
         """Closes our end of a process's lifeline. May be called again."""
         if process.stdin is not None and not process.stdin.closed:
             with contextlib.suppress(BrokenPipeError), process.stdin as lifeline:

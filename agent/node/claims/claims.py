@@ -19,7 +19,7 @@ from ...errors import StateUnusable
 from ..clock import Clock, boot_id
 from ..state.directory import StateDirectory
 from .devices import Device
-from .ledger import LONGEST_TTL_SECONDS, MOST_CLAIMS, Asked, Claim, Denied, Ledger
+from .ledger import LONGEST_TTL_SECONDS, MOST_CLAIMS, Claim, ClaimRequest, Denied, Ledger
 from .payload import encode_taken
 
 log: structlog.typing.FilteringBoundLogger = structlog.get_logger("shoal.claims")
@@ -42,7 +42,7 @@ class Claims:
         self.ledger: Ledger = self._stored()
         self.changed: Callable[[], None] = lambda: None
         self.publish: Callable[[bytes], None] = lambda _: None
-        self._told: frozenset[int] = frozenset()
+        self._log_fields: frozenset[int] = frozenset()
         self.lost: Callable[[str], None] = lambda _claim_id: None
         self.outcomes: Counter[str] = Counter[str]()
         """Number of granted, denied, released and expired claims in this run."""
@@ -57,7 +57,7 @@ class Claims:
         """MiB reserved by the active claims."""
         return self.ledger.reserved_mb
 
-    async def claim(self, asked: Asked, devices: Sequence[Device], against: Callable[[int], str]) -> Claim:
+    async def claim(self, asked: ClaimRequest, devices: Sequence[Device], against: Callable[[int], str]) -> Claim:
         """Grants a claim, or returns the one that was granted for the same request before.
 
         `devices`: the GPUs of this node. `against`: takes the reserved MiB, and returns why the node cannot take the
@@ -83,10 +83,12 @@ class Claims:
             return held if held is not None and held.fence == known.fence else await self.claim(asked, devices, against)
         await self._keep(claim, None)
         self.outcomes["granted"] += 1
-        log.info("claim.granted", **_told(claim))
+        log.info("claim.granted", **_log_fields(claim))
         return claim
 
-    def _grant(self, asked: Asked, devices: Sequence[Device], against: Callable[[int], str], now: float) -> Claim:
+    def _grant(
+        self, asked: ClaimRequest, devices: Sequence[Device], against: Callable[[int], str], now: float
+    ) -> Claim:
         if why := against(self.ledger.reserved_mb):
             raise Denied(why)
         return self.ledger.grant(asked, devices, now)
@@ -106,7 +108,7 @@ class Claims:
         claim = self.ledger.release(claim_id)
         if claim is not None:
             self.outcomes["released"] += 1
-            log.info("claim.released", **_told(claim))
+            log.info("claim.released", **_log_fields(claim))
             self._tell()
             await self._write_or_tell()
         return claim
@@ -128,7 +130,7 @@ class Claims:
         over = self.ledger.expire(now)
         for claim in over:
             self.outcomes["expired"] += 1
-            log.info("claim.expired", **_told(claim))
+            log.info("claim.expired", **_log_fields(claim))
             self.lost(claim.claim_id)
         if over:
             self._revision += 1  # the next write removes them from the disk
@@ -160,9 +162,9 @@ class Claims:
 
     def tell(self) -> None:
         """Publishes the claimed GPUs if they have changed, and at the start."""
-        if self.ledger.gpus != self._told:
-            self._told = self.ledger.gpus
-            self.publish(encode_taken(self._told))
+        if self.ledger.gpus != self._log_fields:
+            self._log_fields = self.ledger.gpus
+            self.publish(encode_taken(self._log_fields))
 
     @property
     def _is_behind(self) -> bool:
@@ -229,7 +231,7 @@ def _from_plain(row: Any, now: float, shift: float) -> Claim:
     )
 
 
-def _told(claim: Claim) -> dict[str, Any]:
+def _log_fields(claim: Claim) -> dict[str, Any]:
     """Returns the log fields of a claim."""
     return {
         "claim": claim.claim_id,

@@ -58,7 +58,7 @@ def still_there(devices: Sequence[Device], answering: Sequence[Gpu]) -> tuple[De
     return tuple(found)
 
 
-def suiting(requirement: PlacementRequirement | None, devices: Sequence[Device]) -> tuple[Device, ...]:
+def suitable_devices(requirement: PlacementRequirement | None, devices: Sequence[Device]) -> tuple[Device, ...]:
     """Returns the devices that satisfy a `gpu[...]` term of the requirement, smallest first; without such a term, all.
 
     The smallest ones go first, so that larger ones stay free for work that needs them. Devices that share the machine's

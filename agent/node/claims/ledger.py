@@ -15,7 +15,7 @@ from collections.abc import Iterable, Iterator, Sequence
 import attrs
 
 from ....capabilities.requirement.requirement import PlacementRequirement
-from .devices import Device, suiting
+from .devices import Device, suitable_devices
 
 # Seconds after which a claim with `hold` expires unless it is renewed, because its caller died before starting.
 HOLD_SECONDS = 15.0
@@ -29,7 +29,7 @@ MOST_CLAIMS = 1024
 
 
 @attrs.frozen(kw_only=True)
-class Asked:
+class ClaimRequest:
     """A request for a claim. Memory in MiB. `gpus`: indices or uuids; `any_gpus`: a number of GPUs for the requirement.
 
     `claim_id` is chosen by the caller; the same request with the same id gets the same claim. With `hold`, the claim
@@ -116,7 +116,7 @@ class Ledger:
             del self._claims[claim.claim_id]
         return over
 
-    def known(self, asked: Asked) -> Claim | None:
+    def known(self, asked: ClaimRequest) -> Claim | None:
         """Returns the claim that was granted for this request before, or None.
 
         Raises:
@@ -135,7 +135,7 @@ class Ledger:
             raise Conflict("this claim id is used for a claim on other GPUs")
         return held
 
-    def grant(self, asked: Asked, devices: Sequence[Device], now: float) -> Claim:
+    def grant(self, asked: ClaimRequest, devices: Sequence[Device], now: float) -> Claim:
         """Chooses GPUs and adds the claim. The rules of placement have checked the memory before.
 
         A user must hold fewer claims than are free. So one user gets half of them, and a second user half of the rest.
@@ -168,14 +168,14 @@ class Ledger:
         self._claims[claim.claim_id] = claim
         return claim
 
-    def _choose(self, asked: Asked, devices: Sequence[Device]) -> Sequence[Device]:
+    def _choose(self, asked: ClaimRequest, devices: Sequence[Device]) -> Sequence[Device]:
         if asked.gpus:
             named = {device.index: device for device in (self._named(name, devices) for name in asked.gpus)}
             if len(named) < len(asked.gpus):
                 raise Denied("one GPU is named twice, by its index and its uuid")
             return [*named.values()]
         free = [device for device in devices if not self._holds(device)]
-        suited = suiting(asked.requirement, free)
+        suited = suitable_devices(asked.requirement, free)
         if len(suited) < asked.any_gpus:
             unfit = f", of which {len(suited)} satisfy the requirement" if len(suited) < len(free) else ""
             raise Denied(f"GPUs wanted {asked.any_gpus}, free {len(free)} of {len(devices)}{unfit}")

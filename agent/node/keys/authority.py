@@ -26,7 +26,7 @@ import attrs
 
 from ....gossip.wire.keyring import KeyRing, key_id
 from .document import EPOCH_LIMIT, PROOF_BYTES, Document, Order
-from .store import MOST_REMEMBERED, Stored
+from .store import MOST_REMEMBERED, StoredKeys
 
 # Limit of epochs that a document may be ahead. A rotation needs three. A node that missed twenty rotations needs a new
 # key file.
@@ -36,7 +36,7 @@ MOST_BEHIND = 1 << 16
 _PERSON = b"shoal-keys"
 
 
-class Verdict(enum.Enum):
+class DocumentVerdict(enum.Enum):
     """Results of checking a member's document."""
 
     FOLLOW = "later than the one held"
@@ -47,7 +47,7 @@ class Verdict(enum.Enum):
 
     @property
     def is_refusal(self) -> bool:
-        return self in {Verdict.UNPROVEN, Verdict.OUTRANKED, Verdict.FAR}
+        return self in {DocumentVerdict.UNPROVEN, DocumentVerdict.OUTRANKED, DocumentVerdict.FAR}
 
 
 def next_epoch(epoch: int) -> int:
@@ -68,7 +68,7 @@ def prove(document: Document, key: bytes) -> Document:
     return attrs.evolve(document, prover=key_id(key), proof=_code(document, key))
 
 
-def proved(document: Document, held: Stored, keys: Iterable[bytes]) -> Stored:
+def proved(document: Document, held: StoredKeys, keys: Iterable[bytes]) -> StoredKeys:
     """Returns the state of a document's issuer: the document with a proof that all nodes can check.
 
     The proving key is one of `keys` (those before and after the change) that is not sent in the document. A node that
@@ -97,19 +97,19 @@ def _code(document: Document, key: bytes) -> bytes:
     return blake2b(document.packed(), key=key, person=_PERSON, digest_size=PROOF_BYTES).digest()
 
 
-def judge(document: Document, held: Stored, keys: Iterable[bytes], epochs: Sequence[int]) -> Verdict:
+def judge(document: Document, held: StoredKeys, keys: Iterable[bytes], epochs: Sequence[int]) -> DocumentVerdict:
     """Checks a document. `keys`: those of this node. `epochs`: those that members report."""
     proven = rank_of_proof(document, held, keys)
     if proven is None:
-        return Verdict.UNPROVEN
+        return DocumentVerdict.UNPROVEN
     if proven != held.authority:
-        return Verdict.FOLLOW if proven > held.authority else Verdict.OUTRANKED
+        return DocumentVerdict.FOLLOW if proven > held.authority else DocumentVerdict.OUTRANKED
     if held.document.epoch:
         return _judge_epoch(document.order, held.document.order)
     return _judge_first(document.epoch, epochs)
 
 
-def _judge_first(epoch: int, reported: Sequence[int]) -> Verdict:
+def _judge_first(epoch: int, reported: Sequence[int]) -> DocumentVerdict:
     """Judges the epoch of a node's first document: it must be near the median of those that members report.
 
     Members without a document do not count, because many new nodes may join a small old cluster. Then a forger in a
@@ -117,23 +117,23 @@ def _judge_first(epoch: int, reported: Sequence[int]) -> Verdict:
     a majority of all members.
     """
     if epoch > MOST_BEHIND and 2 * sum(other > MOST_BEHIND for other in reported) <= len(reported):
-        return Verdict.FAR
+        return DocumentVerdict.FAR
     known = _median([other for other in reported if other])
     near = min(ahead(epoch, known), ahead(known, epoch)) <= EPOCH_STEP
-    return Verdict.FOLLOW if near or not known else Verdict.FAR
+    return DocumentVerdict.FOLLOW if near or not known else DocumentVerdict.FAR
 
 
-def _judge_epoch(order: Order, held: Order) -> Verdict:
+def _judge_epoch(order: Order, held: Order) -> DocumentVerdict:
     """Compares epochs. For equal ones (two operators at the same time) the greater digest counts."""
     step = ahead(order[0], held[0])
     if step == 0:
-        return Verdict.FOLLOW if order[1] > held[1] else Verdict.KNOWN
+        return DocumentVerdict.FOLLOW if order[1] > held[1] else DocumentVerdict.KNOWN
     if step <= EPOCH_STEP:
-        return Verdict.FOLLOW
-    return Verdict.KNOWN if ahead(held[0], order[0]) <= MOST_BEHIND else Verdict.FAR
+        return DocumentVerdict.FOLLOW
+    return DocumentVerdict.KNOWN if ahead(held[0], order[0]) <= MOST_BEHIND else DocumentVerdict.FAR
 
 
-def rank_of_proof(document: Document, held: Stored, keys: Iterable[bytes]) -> int | None:
+def rank_of_proof(document: Document, held: StoredKeys, keys: Iterable[bytes]) -> int | None:
     """Returns the rank of the proving key; 0 without a proof (older agents); None for a false one."""
     if not document.prover:
         return 0
@@ -143,7 +143,7 @@ def rank_of_proof(document: Document, held: Stored, keys: Iterable[bytes]) -> in
     return held.rank(document.prover)
 
 
-def adopt(document: Document, held: Stored, proven: int) -> Stored:
+def adopt(document: Document, held: StoredKeys, proven: int) -> StoredKeys:
     """Returns the state of a node that follows the document.
 
     Removed keys never come back, and a proof cannot remove a key with a higher rank. The ranks of present keys and the

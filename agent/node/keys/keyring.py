@@ -29,11 +29,11 @@ from ....gossip.wire.keyring import KeyRing, key_id, parse_key
 from ....gossip.wire.seal import Seal
 from ...errors import Refused
 from ..state.directory import StateDirectory
-from .authority import Verdict, adopt, checkable, judge, next_epoch, proved, rank_of_proof
+from .authority import DocumentVerdict, adopt, checkable, judge, next_epoch, proved, rank_of_proof
 from .document import MOST_REMOVED, Document, Order, Report
 from .facts import KeyFacts, RingFacts, ring_facts
 from .reports import Reports
-from .store import Stored, keys_at_start, warn_if_exposed, with_keys
+from .store import StoredKeys, keys_at_start, warn_if_exposed, with_keys
 
 log: structlog.typing.FilteringBoundLogger = structlog.get_logger("shoal.agent")
 
@@ -76,7 +76,7 @@ class KeyManager:
         """Refused documents by member and order, with the reason, for the doctor."""
         self.name_of: Callable[[str], str] = lambda node: node[:12]
         """Returns the name of a node by its id in hex, for messages."""
-        self._stir = trio.Event()
+        self._wake = trio.Event()
         self._removals = trio.Event()
         self._leaving: tuple[bytes, ...] = ()
         self._held, ring = keys_at_start(file, state)
@@ -117,13 +117,13 @@ class KeyManager:
         report = self.reports.of(member)
         if report is not None and report.document is not None and member.node_id != self._here():
             self._weigh(report.document, member)
-        self.stir()
+        self.wake()
 
     def _weigh(self, document: Document, member: Member) -> None:
         """Follows a member's document, or logs once that it is refused."""
         known = (*self._wanted.keys, *self._own, *self._leaving)
         verdict = judge(document, self._held, known, self.reports.epochs())
-        if verdict is Verdict.FOLLOW:
+        if verdict is DocumentVerdict.FOLLOW:
             self._follow(document, rank_of_proof(document, self._held, known) or 0)
         elif verdict.is_refusal and (refused := (member.node_id, document.order)) not in self.refused:
             self.refused[refused] = verdict.value
@@ -133,15 +133,15 @@ class KeyManager:
                 "keys.document_refused", member=member.node_id.hex(), epoch=document.epoch, reason=verdict.value
             )
 
-    def stir(self) -> None:
+    def wake(self) -> None:
         """Wakes the check who carries the document, after a change of members."""
-        self._stir.set()
+        self._wake.set()
 
     @trio.lowlevel.enable_ki_protection
     async def run(self) -> None:
         while True:
-            await self._stir.wait()
-            self._stir = trio.Event()
+            await self._wake.wait()
+            self._wake = trio.Event()
             self._note_holders()
             self.tell()
             await trio.sleep(CARRIER_SECONDS)
@@ -167,7 +167,7 @@ class KeyManager:
         held.save_or_keep(self._state)
         self._take(held)
 
-    def _take(self, held: Stored) -> None:
+    def _take(self, held: StoredKeys) -> None:
         before = self._wanted
         self._held = held
         self._wanted = held.document.ring(before, self._own, held.removed)
@@ -324,7 +324,7 @@ class KeyManager:
         )
         self._change(proved(document, self._held, (*ring.keys, *self._wanted.keys)))
 
-    def _change(self, held: Stored) -> None:
+    def _change(self, held: StoredKeys) -> None:
         held.save(self._state)
         self._take(held)
 

@@ -25,7 +25,7 @@ MOST_REMEMBERED = 64
 
 
 @attrs.frozen(kw_only=True)
-class Stored:
+class StoredKeys:
     """The stored state of the keys. `file`: ids of the keys in the key file at that time."""
 
     document: Document = attrs.field(factory=Document)
@@ -78,7 +78,7 @@ class Stored:
                 state.keep(KEYS, self.plain())
 
     @classmethod
-    def from_plain(cls, value: Mapping[str, Any]) -> Stored:
+    def from_plain(cls, value: Mapping[str, Any]) -> StoredKeys:
         """Raises ValueError, KeyError, TypeError, KeyRefused or ValueRefused when it makes no sense."""
         document = Document()
         if value["epoch"]:
@@ -101,13 +101,13 @@ class Stored:
         )
 
 
-def stored_keys(state: StateDirectory | None) -> Stored | None:
+def stored_keys(state: StateDirectory | None) -> StoredKeys | None:
     """Returns the stored state. An invalid file is set aside, and the key file is used."""
     value = state.load(KEYS) if state is not None else None
     if state is None or value is None:
         return None
     try:
-        return Stored.from_plain(value)
+        return StoredKeys.from_plain(value)
     except (ValueError, KeyError, TypeError, KeyRefused, ValueRefused) as error:
         state.set_aside(KEYS, type(error).__name__)
         return None
@@ -121,12 +121,12 @@ def warn_if_exposed(state: StateDirectory | None, ring: KeyRing) -> tuple[str, .
     return ring.ids
 
 
-def keys_at_start(file: KeyRing, state: StateDirectory | None) -> tuple[Stored, KeyRing]:
+def keys_at_start(file: KeyRing, state: StateDirectory | None) -> tuple[StoredKeys, KeyRing]:
     """Returns the state and the ring with which a node starts. A changed key file outranks all stored keys."""
     stored = stored_keys(state)
     if stored is not None and stored.file == file.ids:
         return stored, stored.document.ring(file, (*file.keys, *stored.own), stored.removed)
-    fresh, ring = Stored(file=file.ids), file
+    fresh, ring = StoredKeys(file=file.ids), file
     if stored is not None:
         log.warning("keys.file_changed", keys=", ".join(file.ids))
         ring = with_keys(file, stored.document.ring(file, stored.own, stored.removed).keys)

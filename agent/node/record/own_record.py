@@ -22,7 +22,7 @@ from ...config.config import DetectConfig
 from ...errors import Refused, ShoalError
 from ..claims.devices import Device, devices_in
 from ..clock import ClockReading
-from ..hardware import Known, checked, detected, disk_warnings, free_mib, pretended_gpus
+from ..hardware import Detected, checked, detected, disk_warnings, free_mib, pretended_gpus
 from ..sections import CONFIGURED, UNKNOWN_USER, LabelSource, RecordPayload
 from ..state.directory import StateDirectory
 from ..vitals import pretended, row
@@ -63,7 +63,7 @@ class OwnRecord:
         self._set: RuntimeLabels = RuntimeLabels.stored(state)
         self._aside: frozenset[str] = frozenset()
         """Keys that do not fit into the record (see `fit`)."""
-        self._known = Known()
+        self._known = Detected()
         self._is_partial = False
         self._logged: set[DetectWarning] = set()
         # Without the lock, a check that began before a detection could restore old data.

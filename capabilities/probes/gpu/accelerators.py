@@ -25,7 +25,7 @@ NO_NPUS = frozenset({0x09C4, 0x09C5, 0x0B2B, 0x0B2C, 0x0B30, 0xBCBD, 0xBCC0, 0xB
 
 
 @attrs.frozen
-class Maker:
+class Vendor:
     """A vendor of accelerators: its name, the kind of its devices, and their device numbers.
 
     Without numbers, its devices are those of the accelerator and co-processor classes.
@@ -37,44 +37,44 @@ class Maker:
 
 
 MAKERS = {
-    GOOGLE: Maker("google", "tpu"),
-    0x1AC1: Maker("coral", "accelerator", frozenset({0x089A})),
-    0x8086: Maker("intel", "npu"),
-    0x1022: Maker("amd", "npu", frozenset({0x1502, 0x17F0, 0x17F1, 0x17F2})),
-    0x1DA3: Maker("habana", "accelerator"),
-    0x19E5: Maker("huawei", "npu"),
-    0xCABC: Maker("cambricon", "accelerator"),
-    0x1E52: Maker("tenstorrent", "accelerator"),
-    0x1D95: Maker("graphcore", "accelerator"),
-    0x1ED2: Maker("furiosa", "npu"),
-    0x17CB: Maker("qualcomm", "accelerator", frozenset({0xA080, 0xA100, 0xA110})),
-    0x1D0F: Maker("amazon", "accelerator", frozenset({0x7064, 0x7065, 0x7066, 0x7067, 0x7164, 0x7264, 0x7364})),
-    0x1EFF: Maker("rebellions", "npu"),
-    0x1E60: Maker("hailo", "npu"),
-    0x10EE: Maker("xilinx", "accelerator"),
-    0x1DE0: Maker("groq", "accelerator"),
-    0x1E36: Maker("enflame", "accelerator"),
-    0x9999: Maker("metax", "accelerator"),
-    0x1D94: Maker("hygon", "accelerator"),
-    0x1D22: Maker("kunlun", "accelerator"),
-    0x1E3E: Maker("iluvatar", "accelerator"),
-    0x1F9D: Maker("axelera", "npu"),
-    0x1FE9: Maker("memryx", "npu"),
+    GOOGLE: Vendor("google", "tpu"),
+    0x1AC1: Vendor("coral", "accelerator", frozenset({0x089A})),
+    0x8086: Vendor("intel", "npu"),
+    0x1022: Vendor("amd", "npu", frozenset({0x1502, 0x17F0, 0x17F1, 0x17F2})),
+    0x1DA3: Vendor("habana", "accelerator"),
+    0x19E5: Vendor("huawei", "npu"),
+    0xCABC: Vendor("cambricon", "accelerator"),
+    0x1E52: Vendor("tenstorrent", "accelerator"),
+    0x1D95: Vendor("graphcore", "accelerator"),
+    0x1ED2: Vendor("furiosa", "npu"),
+    0x17CB: Vendor("qualcomm", "accelerator", frozenset({0xA080, 0xA100, 0xA110})),
+    0x1D0F: Vendor("amazon", "accelerator", frozenset({0x7064, 0x7065, 0x7066, 0x7067, 0x7164, 0x7264, 0x7364})),
+    0x1EFF: Vendor("rebellions", "npu"),
+    0x1E60: Vendor("hailo", "npu"),
+    0x10EE: Vendor("xilinx", "accelerator"),
+    0x1DE0: Vendor("groq", "accelerator"),
+    0x1E36: Vendor("enflame", "accelerator"),
+    0x9999: Vendor("metax", "accelerator"),
+    0x1D94: Vendor("hygon", "accelerator"),
+    0x1D22: Vendor("kunlun", "accelerator"),
+    0x1E3E: Vendor("iluvatar", "accelerator"),
+    0x1F9D: Vendor("axelera", "npu"),
+    0x1FE9: Vendor("memryx", "npu"),
 }
 
 
 # Drivers of neural processors on a chip, which are on no bus with vendor numbers. The last one is Rockchip's own, which
 # makes a graphics device.
 ON_CHIP = {
-    "rocket": Maker("rockchip", "npu"), "ethosu": Maker("arm", "npu"), "RKNPU": Maker("rockchip", "npu"),
+    "rocket": Vendor("rockchip", "npu"), "ethosu": Vendor("arm", "npu"), "RKNPU": Vendor("rockchip", "npu"),
 }  # fmt: skip
 
 
 @attrs.frozen
-class Found:
+class Accelerator:
     """One accelerator, and its NUMA node."""
 
-    maker: Maker
+    maker: Vendor
     numa: int | None
 
 
@@ -104,37 +104,37 @@ def probe(reader: Reader, facades: Facades) -> Findings:
     return findings
 
 
-def _on_bus(look: Look) -> list[Found] | None:
+def _on_bus(look: Look) -> list[Accelerator] | None:
     devices = pci_devices(look)
     if devices is None:
         return None
-    found: list[Found] = []
+    found: list[Accelerator] = []
     for device in devices:
         maker = _maker(device.vendor, device.kind, device.device)
         # Google's virtual machines use TPUs through vfio. For other vendors, vfio means that a guest has the device.
         if maker is not None and (device.vendor == GOOGLE or not device.passed_through):
-            found.append(Found(maker, device.numa))
+            found.append(Accelerator(maker, device.numa))
     return found
 
 
-def _by_class(look: Look) -> list[Found] | None:
+def _by_class(look: Look) -> list[Accelerator] | None:
     """Returns the devices in the kernel's accelerator class; each names its vendor, or is on a chip."""
     names = look.listing(ACCEL)
-    found: list[Found] = []
+    found: list[Accelerator] = []
     for name in names or ():
         base = f"{ACCEL}/{name}/device"
         vendor = hexadecimal(look, f"{base}/vendor") if re.fullmatch(r"accel[0-9]+", name) else None
         maker = MAKERS.get(vendor) if vendor is not None else ON_CHIP.get(look.link_name(f"{base}/driver") or "")
         if maker is not None:
-            found.append(Found(maker, None))
+            found.append(Accelerator(maker, None))
     for name in look.listing(DRM) or ():
         maker = ON_CHIP.get(look.link_name(f"{DRM}/{name}/device/driver") or "") if name.startswith("render") else None
         if maker is not None:
-            found.append(Found(maker, None))
+            found.append(Accelerator(maker, None))
     return found if found or names is not None else None
 
 
-def _maker(vendor: int, kind: int, number: int | None) -> Maker | None:
+def _maker(vendor: int, kind: int, number: int | None) -> Vendor | None:
     maker = MAKERS.get(vendor)
     if maker is None:
         return None

@@ -10,7 +10,7 @@ from ..access.reader import Look, Reader
 from ..host.platform import container_kind
 from ..host.system import architecture
 from . import jetson
-from .nvml_session import Garbled, Session, called
+from .nvml_session import NvmlDecodeError, Session, called
 from .pci import NVIDIA, pci_devices
 
 # Limit in seconds. Initialising eight GPUs without the persistence daemon takes several seconds.
@@ -94,7 +94,7 @@ def _by_nvml(reader: Reader, facades: Facades) -> Findings:
         if fault.code != LIBRARY_NOT_FOUND or has_card(session.look):
             session.refused("nvmlInit", fault)
         return findings
-    except Garbled as garbled:
+    except NvmlDecodeError as garbled:
         findings.warn("NVML nvmlInit", garbled)
         session.refused("nvmlInit", NvmlFault(UNKNOWN))
         return findings

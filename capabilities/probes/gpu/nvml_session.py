@@ -49,7 +49,7 @@ BRANDS = {
 }  # fmt: skip
 
 
-class Garbled(Exception):
+class NvmlDecodeError(Exception):
     """The module failed on data from the library: text that is not UTF-8, or an unknown number."""
 
 
@@ -62,13 +62,13 @@ class _Unusable(Exception):
 
 
 def called(nvml: Nvml, name: str, *arguments: object, version: str | None = None) -> object:
-    """Calls one function. Raises NvmlFault, or Garbled for any other exception of the module."""
+    """Calls one function. Raises NvmlFault, or NvmlDecodeError for any other exception of the module."""
     try:
         return nvml.call(name, *arguments, version=version)
     except NvmlFault:
         raise
     except Exception as error:
-        raise Garbled(f"{type(error).__name__}: {error}") from error
+        raise NvmlDecodeError(f"{type(error).__name__}: {error}") from error
 
 
 @attrs.frozen
@@ -97,7 +97,7 @@ class Session:
         if count == 0:
             return count
         handles: list[object] = []
-        facts: list[Facts] = []
+        facts: list[DeviceFacts] = []
         failed = sum(not self._looked_at(index, handles, facts) for index in range(count))
         findings.label("gpu_physical_count", count, "NVML")
         findings.label("gpu_failed_count", failed, "NVML")
@@ -116,14 +116,14 @@ class Session:
         except NvmlFault as fault:
             self.refused("nvmlDeviceGetCount", fault)
             return None
-        except Garbled as garbled:
+        except NvmlDecodeError as garbled:
             count = garbled
         if type(count) is not int or not 0 <= count <= MOST_GPUS:
             self.look.findings.warn("NVML nvmlDeviceGetCount", f"not a number of GPUs: {count!r}"[:80])
             return None
         return count
 
-    def _looked_at(self, index: int, handles: list[object], facts: "list[Facts]") -> bool:
+    def _looked_at(self, index: int, handles: list[object], facts: "list[DeviceFacts]") -> bool:
         """Adds one device. Returns False when it is lost. A device of another user is no error."""
         try:
             handle = self._handle(index)
@@ -138,7 +138,7 @@ class Session:
     def _ids(self, handles: Sequence[object]) -> list[str | None]:
         return [text(self.ask("nvmlDeviceGetUUID", handle)) for handle in handles]
 
-    def _shared_labels(self, facts: "Sequence[Facts]") -> None:
+    def _shared_labels(self, facts: "Sequence[DeviceFacts]") -> None:
         findings = self.look.findings
         for fact in facts:
             findings.gpus.extend(fact.gpus)
@@ -166,10 +166,10 @@ class Session:
                 self.look.findings.warn(f"NVML device {index}", fault)
                 return None
             raise _Unusable(fault) from fault
-        except Garbled as garbled:
+        except NvmlDecodeError as garbled:
             raise _Unusable(NvmlFault(UNKNOWN)) from garbled
 
-    def _device(self, handle: object) -> "Facts":
+    def _device(self, handle: object) -> "DeviceFacts":
         """Returns all facts about one device. Raises _Unusable if an answer says that it is lost."""
         asked = _Asked(self)
         name = readable(text(asked("nvmlDeviceGetName", handle)))
@@ -196,7 +196,7 @@ class Session:
             gpus = [self._instance(asked, instance, parent) for instance in instances]
         else:
             gpus = [self._whole(parent, memory, refused=NOT_SUPPORTED in asked.codes_of("nvmlDeviceGetMemoryInfo"))]
-        return Facts(
+        return DeviceFacts(
             gpus=gpus,
             instances=instances,
             divided=divided,
@@ -250,13 +250,13 @@ class Session:
         except NvmlFault as fault:
             if fault.code not in ORDINARY:
                 self.look.findings.warn(f"NVML {name}", fault)
-        except Garbled as garbled:
+        except NvmlDecodeError as garbled:
             self.look.findings.warn(f"NVML {name}", garbled)
         return None
 
 
 @attrs.frozen
-class Facts:
+class DeviceFacts:
     """One physical device: its usable GPUs or MIG instances, and the values for the summary."""
 
     gpus: list[Gpu]
@@ -293,7 +293,7 @@ class _Asked:
             if fault.code not in ORDINARY and name != "nvmlDeviceGetMigDeviceHandleByIndex":
                 self._session.look.findings.warn(f"NVML {name}", fault)
             return None
-        except Garbled as garbled:
+        except NvmlDecodeError as garbled:
             self.answers += 1
             self._session.look.findings.warn(f"NVML {name}", garbled)
             return None

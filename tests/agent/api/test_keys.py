@@ -4,7 +4,7 @@ from random import Random
 
 import pytest
 from shoal.agent.api.caller import Level
-from shoal.agent.cluster.doctor_facts import Facts
+from shoal.agent.cluster.doctor_facts import DoctorFacts
 from shoal.agent.node.keys.keyring import KeyManager
 from shoal.gossip import KeyRing, Member, State, key_id, key_text
 
@@ -86,7 +86,7 @@ async def test_keys_are_for_admins(serving):
 
 
 async def test_the_doctor_answers_findings(answer, backend):
-    facts = Facts(
+    facts = DoctorFacts(
         name="n1",
         version="1.0",
         bound="0.0.0.0:7931",

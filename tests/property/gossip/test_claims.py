@@ -14,11 +14,11 @@ from shoal.gossip.values.precedence import capped, join, standing
 from shoal.gossip.wire import codec as wire
 from shoal.gossip.wire.frames import PlainFrames
 from shoal.gossip.wire.items import pack_address, pack_row
-from shoal.gossip.wire.messages import ANYONE, Row, Speaker, Summary
+from shoal.gossip.wire.messages import ANYONE, Row, SenderClaim, Summary
 
 MOST = 3
 SUBJECT = b"s" * 16
-FRAMES, TELLER, THERE = PlainFrames("shoal"), Speaker(b"t" * 16, 1, 0), ("10.2.0.1", 1)
+FRAMES, TELLER, THERE = PlainFrames("shoal"), SenderClaim(b"t" * 16, 1, 0), ("10.2.0.1", 1)
 
 
 def place(generation: int, incarnation: int) -> tuple[str, int]:

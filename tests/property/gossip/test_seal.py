@@ -13,7 +13,7 @@ from shoal.gossip.values.errors import FrameRefused
 from shoal.gossip.values.member import Claim, Rank
 from shoal.gossip.wire import codec as wire
 from shoal.gossip.wire.items import pack_row
-from shoal.gossip.wire.messages import Row, Speaker
+from shoal.gossip.wire.messages import Row, SenderClaim
 from shoal.gossip.wire.replay import WINDOW, ReplayWindows
 
 KEY = b"\x01" * 32
@@ -75,7 +75,9 @@ def test_no_flipped_bit_opens(payload: bytes, data: st.DataObject):
 @given(news, st.randoms(use_true_random=False))
 def test_repeated_packets_change_nothing(told: list[list[Row]], chance: Random):
     sender, node = seal(1), sealed_node()
-    frames = [sender.wrap(wire.message(wire.GOSSIP, Speaker(b"s" * 16, 1, 0), map(pack_row, each))) for each in told]
+    frames = [
+        sender.wrap(wire.message(wire.GOSSIP, SenderClaim(b"s" * 16, 1, 0), map(pack_row, each))) for each in told
+    ]
     for frame in frames:
         node.receive(frame, HERE, 1.0)
     before = state(node)
@@ -89,7 +91,7 @@ def test_the_order_of_packets_changes_no_claim(told: list[list[Row]], chance: Ra
     def held(order: list[int]) -> dict[bytes, object]:
         sender, node = seal(1), sealed_node()
         frames = [
-            sender.wrap(wire.message(wire.GOSSIP, Speaker(b"s" * 16, 1, 0), map(pack_row, each))) for each in told
+            sender.wrap(wire.message(wire.GOSSIP, SenderClaim(b"s" * 16, 1, 0), map(pack_row, each))) for each in told
         ]
         for index in order:
             node.receive(frames[index], HERE, 1.0)

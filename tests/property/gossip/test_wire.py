@@ -17,7 +17,7 @@ from shoal.gossip.values.member import SECTION_KIND_LIMIT, Claim, Rank, Section
 from shoal.gossip.wire import codec as wire
 from shoal.gossip.wire import item_parser, items
 from shoal.gossip.wire.frames import PlainFrames
-from shoal.gossip.wire.messages import Head, Row, Speaker, Summary, Want
+from shoal.gossip.wire.messages import Head, Row, SenderClaim, Summary, Want
 
 ids = st.binary(min_size=16, max_size=16).filter(any)
 generations = st.integers(1, (1 << 63) - 1)
@@ -44,7 +44,7 @@ def rows(draw: st.DrawFn) -> Row:
     return Row(Claim(draw(ids), draw(generations), draw(incarnations), rank, place, accusers), draw(heads))
 
 
-speakers = st.builds(Speaker, ids, generations, incarnations)
+speakers = st.builds(SenderClaim, ids, generations, incarnations)
 summaries = st.builds(
     Summary,
     st.integers(0, (1 << 32) - 1),
@@ -80,7 +80,7 @@ def test_every_thirty_bytes_are_vitals(data: bytes):
 
 
 @given(speakers, summaries, st.integers(0, (1 << 64) - 1), st.lists(rows(), max_size=4))
-def test_acks_round_trip(speaker: Speaker, summary: Summary, request: int, carried: list[Row]):
+def test_acks_round_trip(speaker: SenderClaim, summary: Summary, request: int, carried: list[Row]):
     frames = PlainFrames("blue")
     data = wire.opening(wire.ACK, request, speaker, 0, summary) + b"".join(map(items.pack_row, carried))
     found = wire.decode(frames.unwrap(frames.wrap(data)))
@@ -97,7 +97,7 @@ def test_junk_gives_a_typed_error_or_a_message(data: bytes):
 
 @given(st.integers(1, 13), st.integers(0, 255), st.binary(max_size=200))
 def test_junk_behind_a_good_header_too(kind: int, flags: int, data: bytes):
-    head = wire.message(kind, Speaker(b"x" * 16, 1, 0), flags=flags)
+    head = wire.message(kind, SenderClaim(b"x" * 16, 1, 0), flags=flags)
     with contextlib.suppress(WireError):
         wire.decode(head + data)
 
@@ -121,7 +121,7 @@ def test_a_node_takes_any_bytes_on_both_ports(data: bytes):
 @given(st.integers(1, 13), st.integers(0, 255), st.binary(max_size=300))
 def test_a_node_takes_any_well_framed_message(kind: int, flags: int, data: bytes):
     node = probing_node()
-    frame = PlainFrames("shoal").wrap(wire.message(kind, Speaker(b"x" * 16, 1, 0), flags=flags) + data)
+    frame = PlainFrames("shoal").wrap(wire.message(kind, SenderClaim(b"x" * 16, 1, 0), flags=flags) + data)
     try:
         node.receive(frame, ("10.2.0.1", 1), 0.0)
         node.serve(frame, ("10.2.0.1", 1), 0.0)
@@ -132,7 +132,7 @@ def test_a_node_takes_any_well_framed_message(kind: int, flags: int, data: bytes
 @given(st.lists(rows(), max_size=3), st.data())
 def test_no_flipped_bit_passes(carried: list[Row], data: st.DataObject):
     frames = PlainFrames("blue")
-    frame = frames.wrap(wire.message(wire.GOSSIP, Speaker(b"x" * 16, 1, 0), map(items.pack_row, carried)))
+    frame = frames.wrap(wire.message(wire.GOSSIP, SenderClaim(b"x" * 16, 1, 0), map(items.pack_row, carried)))
     bit = data.draw(st.integers(0, 8 * len(frame) - 1))
     flipped = bytearray(frame)
     flipped[bit // 8] ^= 1 << bit % 8

@@ -6,7 +6,7 @@ candidates spreads them (Mitzenmacher 2001).
 
 from random import Random
 
-from shoal.agent.node.claims.ledger import Asked, Denied, Ledger
+from shoal.agent.node.claims.ledger import ClaimRequest, Denied, Ledger
 from shoal.capabilities import NodeCapabilities
 from shoal.placement import NodeRecord, NodeState, NodeVitals, Options, Pick, Task, View, place
 
@@ -75,7 +75,9 @@ class Herd:
             return False
         ttl = self.chance.expovariate(1.0 / STAY_S)
         try:
-            ledger.grant(Asked(claim_id=str(number), holder="", uid=0, memory_mb=ACTOR_MB, ttl=max(ttl, 0.05)), (), now)
+            ledger.grant(
+                ClaimRequest(claim_id=str(number), holder="", uid=0, memory_mb=ACTOR_MB, ttl=max(ttl, 0.05)), (), now
+            )
         except Denied:
             return False
         assert ledger.reserved_mb <= NODE_MB - RESERVE_MB, "over-committed"

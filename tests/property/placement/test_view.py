@@ -283,7 +283,7 @@ option_sets = st.builds(
 def changed_views(draw):
     """Returns a view after random changes, and the records that it should contain.
 
-    Some of the changes cause the view to build its facets and its fleet.
+    Some of the changes cause the view to build its facets and its candidates.
     """
     held = {record.node_id: record for record in draw(clusters)}
     here = draw(st.sampled_from(IDS[:3]))

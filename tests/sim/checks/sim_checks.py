@@ -200,7 +200,7 @@ def pauses_and_wrong_clocks_are_harmless(seed, *, count=32):
     demand(not cluster.of(Change.FAILED), "P9 clock steps make no node dead", cluster.of(Change.FAILED)[:3])
     for away, stop in ((2, cluster.freeze), (3, cluster.suspend), (4, cluster.freeze), (5, cluster.suspend)):
         seconds = 3.0 if away < 4 else 30.0
-        cluster.happenings.clear()
+        cluster.shown_changes.clear()
         stop(away, seconds)
         cluster.run(seconds + 25.0)
         returned = cluster.now - 25.0
@@ -223,7 +223,7 @@ def spread_is_quick(seed, *, count=200, loss=0.0, news=8):
     cluster.run(5.0)
     took = []
     for number in range(news):
-        cluster.happenings.clear()
+        cluster.shown_changes.clear()
         index = cluster.chance.randrange(count)
         at = cluster.now
         cluster.publish(index, bytes([number]), SectionKind.SCHEDULE)

@@ -11,7 +11,7 @@ from shoal.gossip.values.member import GENERATION_LIMIT, INCARNATION_LIMIT, Clai
 from shoal.gossip.wire import codec as wire
 from shoal.gossip.wire import items
 from shoal.gossip.wire.frames import PlainFrames
-from shoal.gossip.wire.messages import Head, Row, Speaker
+from shoal.gossip.wire.messages import Head, Row, SenderClaim
 from sim_checks import demand, rest
 
 _FRAMES = PlainFrames("shoal")
@@ -50,7 +50,7 @@ class Liar:
 
     def _say(self, victim, *parts):
         me = self._me.node.identity
-        data = _FRAMES.wrap(wire.message(wire.GOSSIP, Speaker(me.node_id, me.generation, 0), parts))
+        data = _FRAMES.wrap(wire.message(wire.GOSSIP, SenderClaim(me.node_id, me.generation, 0), parts))
         self._cluster.inject(victim.index, data, self._me.address)
 
     def _about(self):
@@ -109,17 +109,17 @@ class Liar:
         me = self._me.node.identity
         rows = [self._invented() for _ in range(_PUSHED_ROWS)]
         body = [*rows, items.pack_address(self._me.address)]
-        frame = _FRAMES.wrap(wire.message(wire.PUSH, Speaker(me.node_id, me.generation, 0), body))
+        frame = _FRAMES.wrap(wire.message(wire.PUSH, SenderClaim(me.node_id, me.generation, 0), body))
         _, effects = victim.node.serve(frame, self._me.address, victim.clock.at(self._cluster.now))
         self.peak = max(self.peak, len(effects))
-        self._cluster.obey(victim, effects)
+        self._cluster.execute(victim, effects)
 
 
 def a_liar_changes_nothing_for_long(seed, *, count=8, seconds=12.0, afterwards=60.0):
     """Within 60 s after the liar stops, the honest nodes have correct tables. None of them was shown dead."""
     cluster = rest(count, seed, record=b"true")
     for machine in cluster.machines:
-        cluster.obey(machine, machine.node.set_vitals(Vitals(load1_centi=100 + machine.index), 0.5))
+        cluster.execute(machine, machine.node.set_vitals(Vitals(load1_centi=100 + machine.index), 0.5))
     liar = Liar(cluster, count - 1, seed, until=cluster.now + seconds)
     honest = cluster.machines[:-1]
     liar.begin()

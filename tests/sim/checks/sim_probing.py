@@ -32,7 +32,7 @@ def crash_once(count, seed):
     """Returns the probe intervals from a crash to the first ping at that node, and to the first suspicion."""
     cluster = rest(count, seed)
     cluster.run(3.0 + 7.0 * cluster.chance.random())
-    cluster.happenings.clear()
+    cluster.shown_changes.clear()
     seen = pings(cluster)
     cluster.crash(0)
     at, target = cluster.now, cluster.machines[0].identity.node_id

@@ -12,7 +12,7 @@ from shoal.gossip.values.timing import most_unconfirmed, shortest
 from shoal.gossip.wire import codec as wire
 from shoal.gossip.wire.frames import PlainFrames
 from shoal.gossip.wire.items import pack_row
-from shoal.gossip.wire.messages import Row, Speaker
+from shoal.gossip.wire.messages import Row, SenderClaim
 from sim_checks import demand, equal_tables, false_deaths, meshed, rest
 
 FRAMES = PlainFrames("shoal")
@@ -25,7 +25,7 @@ def claim_of(cluster, index):
 
 def forged(sender, *claims, frames=FRAMES):
     """Returns a gossip packet in the name of a node, with these claims."""
-    speaker = Speaker(sender.node_id, sender.generation, sender.incarnation)
+    speaker = SenderClaim(sender.node_id, sender.generation, sender.incarnation)
     return frames.wrap(wire.message(wire.GOSSIP, speaker, [pack_row(Row(claim)) for claim in claims]))
 
 
@@ -50,7 +50,7 @@ def claims_of_dead_nodes_are_ignored(seed, *, count=16):
     cluster.run(5.0)
     cluster.crash(1)
     cluster.run(40.0)
-    cluster.happenings.clear()
+    cluster.shown_changes.clear()
     for observer in range(2, count):
         dead = [claim_of(cluster, i)._replace(rank=Rank.DEAD) for i in range(2, count) if i != observer]
         inject(cluster, observer, 1, *dead)
@@ -116,7 +116,7 @@ def restart_is_one_replacement(seed, *, count=16):
     cluster.restart(5, moved=True)
     at = cluster.now
     cluster.run(20.0)
-    events = sorted((h.observer, h.what.value) for h in cluster.happenings if h.observer != 5)
+    events = sorted((h.observer, h.what.value) for h in cluster.shown_changes if h.observer != 5)
     expected = sorted((i, what) for i in range(count) if i != 5 for what in ("address", "replaced"))
     demand(events == expected, "consul#733 one replacement for everybody", events[:4])
     return max(cluster.first_seen(Change.REPLACED, 5).values()) - at
@@ -158,10 +158,10 @@ def duplicate_takes_a_new_id(seed, *, count=12):
     ids = {m.identity.node_id for m in cluster.running()}
     demand(len(ids) == count + 1, "two nodes have different ids", len(ids))
     demand(cluster.conflicts, "the conflict is reported")
-    cluster.happenings.clear()
+    cluster.shown_changes.clear()
     conflicts = len(cluster.conflicts)
     cluster.run(60.0)
-    flapping = [h for h in cluster.happenings if h.what in {Change.SUSPECTED, Change.REPLACED, Change.ADDRESS}]
+    flapping = [h for h in cluster.shown_changes if h.what in {Change.SUSPECTED, Change.REPLACED, Change.ADDRESS}]
     demand(not flapping and len(cluster.conflicts) == conflicts, "the ids change only once", flapping[:3])
     demand(meshed(cluster), "all nodes know each other", [m.node.alive for m in cluster.running()])
 
@@ -185,7 +185,11 @@ def spoofed_flood_is_not_amplified(seed, *, count=8, packets=200, unknown_sender
     cluster.tap = tap
     claim = claim_of(cluster, 5)
     for number in range(packets):
-        speaker = Speaker(cluster.chance.randbytes(16), claim.generation, 0) if unknown_senders else Speaker(*claim[:3])
+        speaker = (
+            SenderClaim(cluster.chance.randbytes(16), claim.generation, 0)
+            if unknown_senders
+            else SenderClaim(*claim[:3])
+        )
         aim = wire.aim(claim_of(cluster, 1).node_id, claim_of(cluster, 1).generation, Rank.ALIVE, 0)
         opening = wire.opening(wire.PING, number, speaker, 0, (0, bytes(8), 1, 0, 1))
         data = FRAMES.wrap(opening + aim)
@@ -207,7 +211,7 @@ def dead_stay_dead(seed, *, count=24):
     stale = claim_of(cluster, 6)
     cluster.crash(6)
     cluster.run(60.0)
-    cluster.happenings.clear()
+    cluster.shown_changes.clear()
     for observer in (1, 2, 3):
         inject(cluster, observer, 9, stale, stale._replace(rank=Rank.SUSPECT, accusers=(bytes(8),)))
     cluster.run(30.0)
@@ -228,7 +232,7 @@ def limits_are_refused(seed, *, count=12):
             for observer in range(count):
                 inject(cluster, observer, 9, claim)
     cluster.run(30.0)
-    demand(not cluster.happenings, "memberlist#358 refused", cluster.happenings[:3])
+    demand(not cluster.shown_changes, "memberlist#358 refused", cluster.shown_changes[:3])
     refused = sum(v for m in cluster.machines for k, v in m.node.counters.items() if k.startswith("malformed"))
     demand(refused >= 9 * count, "counted", refused)
     # With the largest valid values, the owner refutes or takes another id, and is alive on all nodes.

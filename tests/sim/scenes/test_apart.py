@@ -90,7 +90,7 @@ def test_a_join_between_two_attempts_does_not_end_the_attempts(seed):
     cluster.crash(0)
     cluster.run(4.0)
     for _ in range(3):
-        cluster.obey(cluster.machines[1], cluster.machines[1].node.join(cluster.now))
+        cluster.execute(cluster.machines[1], cluster.machines[1].node.join(cluster.now))
         cluster.run(0.5)
     cluster.run(60.0)
     cluster.restart(0)

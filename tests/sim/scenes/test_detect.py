@@ -53,13 +53,13 @@ def test_a_kill_among_64_is_known_to_the_last_survivor_in_time():
 @pytest.mark.parametrize("seed", range(3))
 def test_a_restart_is_one_replacement_for_everybody(seed):
     cluster = grown(16, seed)
-    cluster.happenings.clear()
+    cluster.shown_changes.clear()
     cluster.crash(5)
     cluster.run(0.1)
     cluster.restart(5)
     cluster.run(20.0)
     assert cluster.complete()
-    others = [h for h in cluster.happenings if h.observer != 5 and h.what is not Change.VITALS]
+    others = [h for h in cluster.shown_changes if h.observer != 5 and h.what is not Change.VITALS]
     assert sorted((h.observer, h.what) for h in others) == [(i, Change.REPLACED) for i in range(16) if i != 5]
 
 

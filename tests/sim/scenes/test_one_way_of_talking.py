@@ -51,7 +51,7 @@ def test_halves_that_forgot_each_other_find_each_other_by_datagrams_alone(seed):
     cluster = grown(6, seed, reap_after=60.0, forget_after=120.0)
     cluster.seeds = [0, 3]
     for machine in cluster.machines:
-        cluster.obey(machine, machine.node.join(cluster.now))
+        cluster.execute(machine, machine.node.join(cluster.now))
     cluster.partition(range(3), range(3, 6))
     cluster.run(400.0)
     assert {len(machine.node._core.table) for machine in cluster.machines} == {3}

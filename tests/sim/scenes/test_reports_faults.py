@@ -128,7 +128,7 @@ def test_consul_1440_a_reaped_node_never_comes_back(seed, fast, stop):
     getattr(cluster, stop)(8, 3 * day)
     cluster.crash(4)
     cluster.run(1.5 * day)
-    cluster.happenings.clear()
+    cluster.shown_changes.clear()
     cluster.run(1.6 * day)
     back = [h for h in cluster.of(Change.JOINED, Change.REFUTED) if cluster.index_of(h.subject) == 4]
     assert not back
@@ -158,7 +158,7 @@ def test_akka_30335_frozen_for_30_s(seed, stop):
     cluster.run(5.0)
     getattr(cluster, stop)(6, 30.0)
     cluster.run(30.0)
-    cluster.happenings.clear()
+    cluster.shown_changes.clear()
     # A ping reaches the node within a period. Its packets contain the refutation, which spreads in one gossip tick.
     assert cluster.run_until(lambda: checks.meshed(cluster), 2.0), checks.holes(cluster)
     cluster.run(60.0)

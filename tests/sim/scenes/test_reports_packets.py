@@ -30,7 +30,7 @@ def recorded(cluster):
 
 def calm(cluster):
     """Returns True when all nodes are alive on all nodes, and there were only events of vitals."""
-    return not [h for h in cluster.happenings if h.what is not Change.VITALS] and checks.meshed(cluster)
+    return not [h for h in cluster.shown_changes if h.what is not Change.VITALS] and checks.meshed(cluster)
 
 
 def test_serf_336_every_single_bit_of_frames_flipped():
@@ -42,7 +42,7 @@ def test_serf_336_every_single_bit_of_frames_flipped():
     cluster.tap = None
     kinds = {frame[0][4]: frame for frame in seen}
     cluster.run(10.0)
-    cluster.happenings.clear()
+    cluster.shown_changes.clear()
     tables = [checks.table_of(m) for m in cluster.machines]
     flips = 0
     for data, source, to in kinds.values():
@@ -52,7 +52,7 @@ def test_serf_336_every_single_bit_of_frames_flipped():
             cluster.inject(to, bytes(flipped), source)
             flips += 1
     assert flips > 2000
-    assert not cluster.happenings
+    assert not cluster.shown_changes
     assert tables == [checks.table_of(m) for m in cluster.machines]
     refused = sum(n for m in cluster.machines for what, n in m.node.counters.items() if what.startswith("refused"))
     assert refused == flips
@@ -237,11 +237,11 @@ def test_replayed_packets_change_nothing():
     cluster.leave(3)
     cluster.run(30.0)
     cluster.tap = None
-    cluster.happenings.clear()
+    cluster.shown_changes.clear()
     before = [checks.table_of(m) for m in cluster.running()]
     for data, source, to in seen:
         cluster.inject(to, data, source)
         cluster.run(0.001)
     cluster.run(30.0)
-    assert not [h for h in cluster.happenings if h.what is not Change.VITALS]
+    assert not [h for h in cluster.shown_changes if h.what is not Change.VITALS]
     assert before == [checks.table_of(m) for m in cluster.running()]

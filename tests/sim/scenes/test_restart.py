@@ -17,8 +17,8 @@ def test_a_quick_restart_is_not_suspected_for_the_silence_of_the_run_before(coun
         back = cluster.now
         cluster.run(4.0)
         returned = cluster.machines[1].identity.node_id
-        late = [happening for happening in cluster.of(Change.SUSPECTED) if happening.at > back + 0.05]
-        assert not [happening for happening in late if happening.subject == returned], f"seed {seed}"
+        late = [shown_change for shown_change in cluster.of(Change.SUSPECTED) if shown_change.at > back + 0.05]
+        assert not [shown_change for shown_change in late if shown_change.subject == returned], f"seed {seed}"
 
 
 def test_the_last_node_after_a_leave_is_not_isolated():

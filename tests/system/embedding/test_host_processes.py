@@ -172,7 +172,7 @@ PLACES = {
         "UdpSocket.drain",
         "socket.socket(socket.AF_INET, socket.SOCK_DGRAM).sendto(b'x', agent.address)",
     ),
-    "timers": ("net.driver", "Driver.obey", "pass"),
+    "timers": ("net.driver", "Driver.execute", "pass"),
     "accepting": ("api.socket.server", "Server._admit", "open = await trio.open_unix_socket(WHERE + '/api.sock')"),
     "a call": ("api.socket.connection", "greeting", "open = await trio.open_unix_socket(WHERE + '/api.sock')"),
     "http": ("api.http.connection", "Exchange", "open = await trio.open_unix_socket(WHERE + '/http.sock')"),

@@ -11,7 +11,7 @@ from shoal.gossip.values.member import Claim
 from shoal.gossip.wire import codec as wire
 from shoal.gossip.wire.frames import PlainFrames
 from shoal.gossip.wire.items import pack_row
-from shoal.gossip.wire.messages import Row, Speaker
+from shoal.gossip.wire.messages import Row, SenderClaim
 
 pytestmark = pytest.mark.root
 
@@ -35,7 +35,7 @@ def forgeries(agent, victim, chance):
     target, generation = bytes.fromhex(status["node_id"]), status["generation"]
     place = (victim.v4, PORT)
     while True:
-        speaker = Speaker(chance.randbytes(16), generation, 0)
+        speaker = SenderClaim(chance.randbytes(16), generation, 0)
         opening = wire.opening(wire.PING, chance.getrandbits(64), speaker, 0, (0, bytes(8), 1, 0, 1))
         yield opening + wire.aim(target, generation, Rank.ALIVE, 0)
         yield opening + wire.aim(chance.randbytes(16), generation, Rank.ALIVE, 0)

@@ -18,7 +18,7 @@ from shoal.gossip.values.member import Claim
 from shoal.gossip.wire import codec as wire
 from shoal.gossip.wire.frames import PlainFrames
 from shoal.gossip.wire.items import pack_address, pack_row
-from shoal.gossip.wire.messages import Row, Speaker
+from shoal.gossip.wire.messages import Row, SenderClaim
 
 FRAMES = PlainFrames("shoal")
 ADDRESS = ("127.0.0.1", 9)
@@ -31,7 +31,7 @@ SLOWEST_ANSWER = 0.5
 def push(count, seed):
     chance = Random(seed)
     rows = [pack_row(Row(Claim(chance.randbytes(16), 5, 0, Rank.ALIVE, ("127.0.0.1", 1 + n)))) for n in range(count)]
-    sender = Speaker(b"\7" * 16, 1, 0)
+    sender = SenderClaim(b"\7" * 16, 1, 0)
     return FRAMES.wrap_stream(wire.message(wire.PUSH, sender, [*rows, pack_address(ADDRESS)]), ADDRESS)
 
 

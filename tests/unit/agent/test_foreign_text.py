@@ -12,7 +12,7 @@ import pytest
 import structlog
 from shoal.agent.cli import columns, entry, output
 from shoal.agent.cli.candidates import candidates
-from shoal.agent.cli.text import pointed, printable
+from shoal.agent.cli.text import printable, with_caret
 from shoal.agent.daemon import logs
 from shoal.agent.errors import BadRequirement, ShoalError
 
@@ -124,7 +124,7 @@ PLACES = {
     "names": lambda text, capsys: _shown(lambda: output.write_words([_row(text)]), capsys),
     "completion": lambda text, capsys: _completed(text),
     "error": lambda text, capsys: _shown(lambda: entry.report(ShoalError(text, hint=text)), capsys),
-    "caret": lambda text, capsys: pointed(BadRequirement("wrong", column=2), text).message,
+    "caret": lambda text, capsys: with_caret(BadRequirement("wrong", column=2), text).message,
     "message": lambda text, capsys: printable(text),
     "log for people": lambda text, capsys: _log("human", text),
     "log without the journal": lambda text, capsys: _log("auto", text),

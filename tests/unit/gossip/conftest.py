@@ -11,12 +11,12 @@ from shoal.gossip.values.member import Claim, Section
 from shoal.gossip.wire import codec as wire
 from shoal.gossip.wire.frames import PlainFrames
 from shoal.gossip.wire.items import digest_of, pack_address
-from shoal.gossip.wire.messages import ANYONE, Head, Row, Speaker, Summary
+from shoal.gossip.wire.messages import ANYONE, Head, Row, SenderClaim, Summary
 
 GENERATION = 1000
 
 
-def greeting(speaker: Speaker, address: Address) -> bytes:
+def greeting(speaker: SenderClaim, address: Address) -> bytes:
     """Returns a ping for a stream. The receiver then knows the sender as a member."""
     opening = wire.opening(wire.PING, 0, speaker, 0, Summary(0, bytes(8), 0, 0, 0))
     return b"".join((opening, wire.aim(ANYONE, 0, 0, 0), pack_address(address)))
@@ -81,8 +81,8 @@ class Kit:
     def section(self, payload: bytes, *, generation=GENERATION, version=1) -> Section:
         return Section(generation, version, digest_of(payload), payload)
 
-    def speaker(self, number: int, *, generation=GENERATION, incarnation=0) -> Speaker:
-        return Speaker(self.id(number), generation, incarnation)
+    def speaker(self, number: int, *, generation=GENERATION, incarnation=0) -> SenderClaim:
+        return SenderClaim(self.id(number), generation, incarnation)
 
     def gossip(self, sender: int, *parts: bytes, **speaker) -> bytes:
         """Returns a gossip datagram with these packed items."""

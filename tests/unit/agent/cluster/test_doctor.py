@@ -3,7 +3,7 @@ import time
 import attrs
 import pytest
 from shoal.agent.cluster.doctor import OK, PROBLEM, WARNING, diagnose
-from shoal.agent.cluster.doctor_facts import Facts, PeerFacts, Refusal
+from shoal.agent.cluster.doctor_facts import DoctorFacts, PeerFacts, Refusal
 from shoal.agent.daemon.examine import refusals
 from shoal.agent.node.keys.facts import KeyFacts, RingFacts
 from shoal.gossip import Note
@@ -21,7 +21,7 @@ def peer(name, **facts):
     return PeerFacts(name=name, **{**given, **facts})
 
 
-WELL = Facts(
+WELL = DoctorFacts(
     name="here", version="1.10.0", bound="127.0.0.1:7931", loopback=True,
     state_dir="/var/lib/shoal", seeds=("a:1",), peers=(peer("a"), peer("bb"), peer("ccc")),
 )  # fmt: skip

@@ -30,7 +30,7 @@ class Gossip:
     def snapshot(self):
         return (*self.live, *self.silent)
 
-    def unheard_of(self):
+    def missing_addresses(self):
         return tuple(self.silent)
 
     def forget_address(self, address):

@@ -3,7 +3,7 @@ from shoal.capabilities import DeviceGroup, NodeCapabilities, PlacementRequireme
 from shoal.capabilities.language.parser import parse_requirement
 from shoal.capabilities.requirement.matching import MAX_DEVICE_TERMS
 from shoal.capabilities.requirement.requirement import MAX_WEIGHT
-from shoal.capabilities.requirement.review import Slip
+from shoal.capabilities.requirement.review import WarningKind
 from shoal.capabilities.requirement.terms import AnyOf, IsTrue, NotEquals
 from shoal.capabilities.values.errors import ContradictionError, RequirementError
 
@@ -183,37 +183,40 @@ def test_what_some_record_could_satisfy_is_accepted(text):
 
 
 def slips(text, *records):
-    return [(one.slip, one.key, one.nearest) for one in review(parse_requirement(text), records)]
+    return [(one.kind, one.key, one.nearest) for one in review(parse_requirement(text), records)]
 
 
 @pytest.mark.parametrize(
     ("text", "expected"),
     [
         ("gpu_nvidia, region=eu, gpu_vram_mb>=1", []),
-        ("regoin=eu", [(Slip.UNKNOWN_KEY, "regoin", "region")]),
-        ("!regoin", [(Slip.UNKNOWN_KEY, "regoin", "region")]),
-        ("gpu_vram=1", [(Slip.UNKNOWN_KEY, "gpu_vram", "gpu_vram_mb")]),
-        ("(zzz | region=eu)", [(Slip.UNKNOWN_KEY, "zzz", None)]),
-        ("ram_available_mb>=1", [(Slip.NOT_A_LABEL, "ram_available_mb", None)]),
-        ("region>=5", [(Slip.OTHER_TYPE, "region", None)]),
+        ("regoin=eu", [(WarningKind.UNKNOWN_KEY, "regoin", "region")]),
+        ("!regoin", [(WarningKind.UNKNOWN_KEY, "regoin", "region")]),
+        ("gpu_vram=1", [(WarningKind.UNKNOWN_KEY, "gpu_vram", "gpu_vram_mb")]),
+        ("(zzz | region=eu)", [(WarningKind.UNKNOWN_KEY, "zzz", None)]),
+        ("ram_available_mb>=1", [(WarningKind.NOT_A_LABEL, "ram_available_mb", None)]),
+        ("region>=5", [(WarningKind.OTHER_TYPE, "region", None)]),
         ("region in (1, eu)", []),
-        ("gpu_nvidia=yes", [(Slip.OTHER_TYPE, "gpu_nvidia", None)]),
-        ("spot!=x", [(Slip.OTHER_TYPE, "spot", None), (Slip.NOT_WHERE_MISSING, "spot", None)]),
+        ("gpu_nvidia=yes", [(WarningKind.OTHER_TYPE, "gpu_nvidia", None)]),
+        ("spot!=x", [(WarningKind.OTHER_TYPE, "spot", None), (WarningKind.NOT_WHERE_MISSING, "spot", None)]),
         ("spot not in (x)", []),
-        ("regoin!=eu", [(Slip.UNKNOWN_KEY, "regoin", "region"), (Slip.NOT_WHERE_MISSING, "regoin", None)]),
-        ("spot=*", [(Slip.OTHER_TYPE, "spot", None)]),
-        ("not regoin>=5", [(Slip.UNKNOWN_KEY, "regoin", "region")]),
-        ("has(gpu_nvidia)", [(Slip.ALSO_FALSE, "gpu_nvidia", None)]),
-        ("has(spot)", [(Slip.ALSO_FALSE, "spot", None)]),
+        (
+            "regoin!=eu",
+            [(WarningKind.UNKNOWN_KEY, "regoin", "region"), (WarningKind.NOT_WHERE_MISSING, "regoin", None)],
+        ),
+        ("spot=*", [(WarningKind.OTHER_TYPE, "spot", None)]),
+        ("not regoin>=5", [(WarningKind.UNKNOWN_KEY, "regoin", "region")]),
+        ("has(gpu_nvidia)", [(WarningKind.ALSO_FALSE, "gpu_nvidia", None)]),
+        ("has(spot)", [(WarningKind.ALSO_FALSE, "spot", None)]),
         ("has(region), has(tool_git)", []),
-        ("gpuu[]", [(Slip.UNKNOWN_DEVICE, "gpuu", "gpu")]),
-        ("gpu[vram_mb=big, vendor=nvidia]", [(Slip.OTHER_TYPE, "gpu.vram_mb", None)]),
-        ("gpu_vram_mb>=24", [(Slip.NO_UNIT, "gpu_vram_mb", None)]),
+        ("gpuu[]", [(WarningKind.UNKNOWN_DEVICE, "gpuu", "gpu")]),
+        ("gpu[vram_mb=big, vendor=nvidia]", [(WarningKind.OTHER_TYPE, "gpu.vram_mb", None)]),
+        ("gpu_vram_mb>=24", [(WarningKind.NO_UNIT, "gpu_vram_mb", None)]),
         ("gpu_vram_mb>=24GiB, gpu_vram_mb>=64, gpu_vram_mb<=24, gpu_vram_mb>=1", []),
-        ("gpu[vram_mb>=24]", [(Slip.NO_UNIT, "gpu.vram_mb", None)]),
-        ("gpu_count>=4", [(Slip.UNKNOWN_KEY, "gpu_count", None)]),
-        ("tier=gold, stage=prod", [(Slip.UNKNOWN_KEY, "tier", None), (Slip.UNKNOWN_KEY, "stage", None)]),
-        ("regoin=eu, regoin=us", [(Slip.UNKNOWN_KEY, "regoin", "region")]),
+        ("gpu[vram_mb>=24]", [(WarningKind.NO_UNIT, "gpu.vram_mb", None)]),
+        ("gpu_count>=4", [(WarningKind.UNKNOWN_KEY, "gpu_count", None)]),
+        ("tier=gold, stage=prod", [(WarningKind.UNKNOWN_KEY, "tier", None), (WarningKind.UNKNOWN_KEY, "stage", None)]),
+        ("regoin=eu, regoin=us", [(WarningKind.UNKNOWN_KEY, "regoin", "region")]),
     ],
 )
 def test_probable_mistakes_give_warnings(text, expected):
@@ -224,8 +227,8 @@ def test_probable_mistakes_give_warnings(text, expected):
 def test_without_records_only_what_is_always_wrong_is_warned_of():
     assert slips("regoin=eu, gpu[]") == []
     assert slips("has(gpu_nvidia), load1_centi<=100") == [
-        (Slip.ALSO_FALSE, "gpu_nvidia", None),
-        (Slip.NOT_A_LABEL, "load1_centi", None),
+        (WarningKind.ALSO_FALSE, "gpu_nvidia", None),
+        (WarningKind.NOT_A_LABEL, "load1_centi", None),
     ]
 
 

@@ -50,7 +50,7 @@ def test_a_suspect_is_skipped_as_neighbour_and_keeps_its_turn(kit, told, ordered
 
 def test_a_node_that_must_be_probed_soon_comes_first(kit, ordered):
     node, order = ordered(1, 2, 3, 4)
-    node._core.table.live.hasten(kit.id(4))
+    node._core.table.live.probe_next(kit.id(4))
     assert drawn(order, 2) == [4, 2]
 
 

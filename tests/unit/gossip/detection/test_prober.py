@@ -6,7 +6,7 @@ import pytest
 from shoal.gossip import Ask, Change, Changed, Node, Rank, Refused, Send, Settings, State, TimedOut, Vitals, Wake
 from shoal.gossip.values.effects import Purpose
 from shoal.gossip.wire import codec as wire
-from shoal.gossip.wire.messages import Ack, Flag, Nack, NotMe, Ping, PingRequest, Summary, View
+from shoal.gossip.wire.messages import Ack, Flag, Nack, NotMe, Ping, PingRequest, ReceiverClaim, Summary
 
 NO_SUMMARY = Summary(0, bytes(8), 0, 0, 0)
 
@@ -370,11 +370,11 @@ def ping_to(kit, target: int, generation: int = 1000, rank: Rank = Rank.ALIVE, i
 
 
 def test_a_ping_is_answered_with_no_more_than_it_brought(kit, bench):
-    lone = bench(1)
+    sole_exception = bench(1)
     ping = ping_to(kit, 1)
-    ((ack, to),) = kit.opened(lone.node.receive(ping, kit.address(2), 1.0), Ack)
+    ((ack, to),) = kit.opened(sole_exception.node.receive(ping, kit.address(2), 1.0), Ack)
     assert (ack.request, ack.sender.node_id, to) == (5, kit.id(1), kit.address(2))
-    sent = [e.data for e in lone.node.receive(ping, kit.address(2), 1.0) if hasattr(e, "data")]
+    sent = [e.data for e in sole_exception.node.receive(ping, kit.address(2), 1.0) if hasattr(e, "data")]
     assert all(len(data) <= len(ping) for data in sent)
 
 
@@ -385,8 +385,8 @@ def test_a_ping_for_another_id_is_told_so(kit, bench):
 
 
 def test_a_suspected_node_refutes_in_the_very_ack(kit, bench):
-    lone = bench(1)
-    effects = lone.node.receive(ping_to(kit, 1, rank=Rank.SUSPECT), kit.address(2), 1.0)
+    sole_exception = bench(1)
+    effects = sole_exception.node.receive(ping_to(kit, 1, rank=Rank.SUSPECT), kit.address(2), 1.0)
     acks = kit.opened(effects, Ack)
     assert acks[0][0].sender.incarnation == 1
 
@@ -403,7 +403,7 @@ def test_an_ack_without_room_for_the_row_says_how_its_receiver_is_seen(kit, told
     (ping,) = [e.data for e in two.wake(tick, 1.0) if isinstance(e, Send) and e.to == kit.address(1)]
     (answer,) = [e for e in one.receive(ping, kit.address(2), 1.1) if isinstance(e, Send) and e.to == kit.address(2)]
     ((ack, _),) = kit.opened([answer], Ack)
-    assert ack.items.view == View(1000, 0, Rank.SUSPECT, refused=bool(refused))
+    assert ack.items.view == ReceiverClaim(1000, 0, Rank.SUSPECT, refused=bool(refused))
     two.lagged(0.1, 1.15)  # worsens its health to 1, so that the effect of the ack is visible
     two.receive(answer.data, kit.address(1), 1.2)
     assert two.me.incarnation == 1
@@ -411,8 +411,8 @@ def test_an_ack_without_room_for_the_row_says_how_its_receiver_is_seen(kit, told
 
 
 def test_a_ping_that_names_a_greater_generation_makes_it_greater_still(kit, bench):
-    lone = bench(1)
-    effects = lone.node.receive(ping_to(kit, 1, generation=2000), kit.address(2), 1.0)
+    sole_exception = bench(1)
+    effects = sole_exception.node.receive(ping_to(kit, 1, generation=2000), kit.address(2), 1.0)
     assert kit.opened(effects, Ack)[0][0].sender.generation == 2001
 
 

@@ -6,7 +6,7 @@ from random import Random
 
 import pytest
 from shoal.gossip import Ask, KeyRing, Node, Rank, Seal, Send, State, key_id
-from shoal.gossip.state.rate_limits import _MOST_SOURCES, PACKETS_A_SECOND, Allowance, SourceLimit
+from shoal.gossip.state.rate_limits import _MOST_SOURCES, PACKETS_A_SECOND, RateLimit, SourceLimit
 from shoal.gossip.values.effects import Purpose, Token
 from shoal.gossip.wire import codec as wire
 from shoal.gossip.wire import items
@@ -30,7 +30,7 @@ def test_a_burst_of_refused_packets_is_one_second(kit):
 
 
 def test_an_allowance_is_for_a_second():
-    allowance = Allowance(2)
+    allowance = RateLimit(2)
     assert [allowance.take(5.0), allowance.take(5.5), allowance.take(5.9)] == [True, True, False]
     assert allowance.take(6.0)
 

@@ -9,8 +9,8 @@ from shoal.gossip.state.rate_limits import (
     NEW_IDS_A_SECOND,
     NEW_IDS_A_SECOND_OF_ONE,
     SECTION_BYTES_EACH,
-    Newcomers,
-    Origin,
+    NewMemberLimits,
+    NewsSource,
 )
 from shoal.gossip.values.effects import Purpose
 from shoal.gossip.values.errors import WireError
@@ -97,15 +97,15 @@ def test_the_sections_of_invented_nodes_have_a_bound_and_those_of_real_ones_arri
 
 
 def test_many_senders_together_have_a_bound_too():
-    newcomers = Newcomers(10**6)
+    newcomers = NewMemberLimits(10**6)
     taken = [newcomers.refusal(10, bytes([sender]) * 16, 1.0) for sender in range(100) for _ in range(60)]
     assert taken.count(None) == NEW_IDS_A_SECOND
     assert newcomers.refusal(10, b"x" * 16, 2.0) is None
 
 
-@pytest.mark.parametrize("origin", Origin)
+@pytest.mark.parametrize("origin", NewsSource)
 def test_a_full_table_accepts_no_new_member(origin):
-    newcomers = Newcomers(50)
+    newcomers = NewMemberLimits(50)
     newcomers.origin = origin
     assert newcomers.refusal(49, b"x" * 16, 1.0) is None
     assert newcomers.refusal(50, b"x" * 16, 1.0) == "table full"
@@ -127,11 +127,11 @@ def test_a_full_table_still_hears_those_that_it_knows_and_answers_others(kit, to
 def test_a_join_to_a_big_cluster_meets_no_bound(kit):
     """Transfers 5000 members by one sync, in slices. None is refused or spread again as news."""
     seed, joiner = kit.node(1), kit.node(2)
-    seed._core.newcomers.origin = Origin.JOIN
+    seed._core.newcomers.origin = NewsSource.JOIN
     for n in range(1, 5001):
         claim = Claim(n.to_bytes(16, "little"), 5, 0, Rank.ALIVE, ("10.9.0.1", n))
         seed._parts.liveness.accept(Row(claim), kit.id(1), 0.5)
-    seed._core.newcomers.origin = Origin.GOSSIP
+    seed._core.newcomers.origin = NewsSource.GOSSIP
     seed.publish(SectionKind.RECORD, b"of the seed", 0.0)
     joiner.join(1.0)
     queue = [e for e in joiner.resolved([kit.address(1)], 1.0) if isinstance(e, Ask)]

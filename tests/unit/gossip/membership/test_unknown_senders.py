@@ -7,7 +7,7 @@ from shoal.gossip import Node, Rank, Send
 from shoal.gossip.values.member import Claim
 from shoal.gossip.wire import codec as wire
 from shoal.gossip.wire import items
-from shoal.gossip.wire.messages import ANYONE, Ack, Ping, Place, Row, Summary
+from shoal.gossip.wire.messages import ANYONE, Ack, Ping, Row, Summary, SyncPosition
 
 VICTIM = ("192.0.2.1", 53)
 NOTHING = Summary(0, bytes(8), 0, 0, 0)
@@ -47,7 +47,7 @@ STRANGE = {
         wire.message(
             wire.PAGE,
             kit.speaker(9),
-            (items.pack_place(Place()), items.pack_hashes([0] * 64), row, items.pack_padding(700)),
+            (items.pack_place(SyncPosition()), items.pack_hashes([0] * 64), row, items.pack_padding(700)),
             7,
         )
     ),

@@ -23,8 +23,8 @@ def test_one_that_went_is_on_no_ring():
     ring = Ring()
     for number in range(4):
         ring.add(bytes([number]))
-    ring.hasten(b"\x02")
-    ring.hasten(b"\x01")
+    ring.probe_next(b"\x02")
+    ring.probe_next(b"\x01")
     ring.discard(b"\x02")
     ring.discard(b"\x09")
     assert sorted(ring) == sorted(ring.sample(Random(1), 9)) == [b"\x00", b"\x01", b"\x03"]

@@ -10,7 +10,7 @@ from shoal.gossip.state.table import differing_buckets
 from shoal.gossip.values.effects import Purpose
 from shoal.gossip.wire import codec as wire
 from shoal.gossip.wire import items
-from shoal.gossip.wire.messages import Flag, Page, Paged, Place
+from shoal.gossip.wire.messages import Flag, Page, Paged, SyncPosition
 
 
 class Datagrams:
@@ -103,7 +103,7 @@ def test_a_reply_is_never_longer_than_its_request(kit, told):
 @pytest.mark.parametrize("padding", [0, 20, 100, 400])
 def test_whoever_asks_briefly_is_answered_briefly(kit, told, padding):
     node = filled(kit, told, 1, range(3, 90))
-    body = [items.pack_place(Place()), items.pack_hashes([0] * 64), bytes(0), items.pack_padding(padding)]
+    body = [items.pack_place(SyncPosition()), items.pack_hashes([0] * 64), bytes(0), items.pack_padding(padding)]
     request = kit.frames.wrap(wire.message(wire.PAGE, kit.speaker(200), body, request=7))
     (sent,) = [e for e in node.receive(request, ("192.0.2.9", 9), 1.0) if isinstance(e, Send)]
     assert len(sent.data) <= len(request)
@@ -151,7 +151,7 @@ def test_a_busy_seed_names_others_by_datagram_too(kit, told):
     seed = filled(kit, told, 1, range(3, 30))
     replies = []
     for number in range(100, 118):
-        body = [items.pack_place(Place()), items.pack_hashes([0] * 64), items.pack_padding(800)]
+        body = [items.pack_place(SyncPosition()), items.pack_hashes([0] * 64), items.pack_padding(800)]
         frame = kit.frames.wrap(wire.message(wire.PAGE, kit.speaker(number), body, request=7, flags=Flag.JOINING))
         replies += kit.opened(seed.receive(frame, kit.address(number), 1.0), Paged)
     busy = [message for message, _ in replies if message.flags & Flag.BUSY]

@@ -3,7 +3,7 @@ from __future__ import annotations
 import attrs
 import pytest
 from shoal.gossip.values.errors import WireError
-from shoal.gossip.values.vitals import PACKED_BYTES, Vitals, worth_telling
+from shoal.gossip.values.vitals import PACKED_BYTES, Vitals, is_significant
 
 FULL = Vitals(
     counter=7,
@@ -65,4 +65,4 @@ def test_another_length_is_refused(size):
     ],
 )
 def test_only_a_quantum_is_worth_a_new_row(change, worth):
-    assert worth_telling(FULL, attrs.evolve(FULL, **change)) is worth
+    assert is_significant(FULL, attrs.evolve(FULL, **change)) is worth

@@ -192,7 +192,7 @@ def test_a_client_that_waits_for_a_go_ahead_gets_one():
     exchange.feed(request(b"POST /v1/find HTTP/1.1", b"Content-Length: 2", b"Expect: 100-continue"))
     assert exchange.next_request() is None
     assert exchange.wants_continue
-    assert exchange.go_ahead().startswith(b"HTTP/1.1 100 ")
+    assert exchange.send_continue().startswith(b"HTTP/1.1 100 ")
     assert not exchange.wants_continue
     exchange.feed(b"{}")
     assert exchange.next_request().body == b"{}"

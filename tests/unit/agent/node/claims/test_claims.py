@@ -8,7 +8,7 @@ import trio.testing
 from shoal.agent.errors import StateUnusable
 from shoal.agent.node.claims.claims import Claims
 from shoal.agent.node.claims.devices import devices_in
-from shoal.agent.node.claims.ledger import Asked, Denied
+from shoal.agent.node.claims.ledger import ClaimRequest, Denied
 from shoal.agent.node.clock import Clock
 from shoal.agent.node.state.directory import StateDirectory
 from shoal.capabilities.values.devices import DeviceGroup
@@ -41,7 +41,7 @@ def claims(state, times):
 
 
 def asked(claim_id="a", **fields):
-    return Asked(**{"claim_id": claim_id, "holder": "n1", "uid": 0, "ttl": 60.0, **fields})
+    return ClaimRequest(**{"claim_id": claim_id, "holder": "n1", "uid": 0, "ttl": 60.0, **fields})
 
 
 def gpus(count):

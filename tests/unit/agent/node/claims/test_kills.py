@@ -3,7 +3,7 @@
 import pytest
 from shoal.agent.node.claims.claims import Claims
 from shoal.agent.node.claims.devices import devices_in
-from shoal.agent.node.claims.ledger import Asked, Denied
+from shoal.agent.node.claims.ledger import ClaimRequest, Denied
 from shoal.agent.node.clock import Clock
 from shoal.agent.node.state.directory import StateDirectory
 from shoal.capabilities.values.devices import DeviceGroup
@@ -40,7 +40,7 @@ class Machine:
     async def claim(self, claim_id):
         """Returns the GPU that the client is granted, or () when it gets none."""
         try:
-            asked = Asked(claim_id=claim_id, holder="n1", uid=0, any_gpus=1, ttl=TTL)
+            asked = ClaimRequest(claim_id=claim_id, holder="n1", uid=0, any_gpus=1, ttl=TTL)
             return (await self.claims.claim(asked, GPUS, lambda _: "")).gpus
         except (Denied, Killed):
             return ()

@@ -3,12 +3,12 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 from shoal.agent.node.claims.devices import Device, devices_in, devices_of, still_there
-from shoal.agent.node.claims.ledger import HOLD_SECONDS, MOST_CLAIMS, Asked, Conflict, Denied, Ledger
+from shoal.agent.node.claims.ledger import HOLD_SECONDS, MOST_CLAIMS, ClaimRequest, Conflict, Denied, Ledger
 from shoal.capabilities import parse_requirement
 from shoal.capabilities.probes.access.findings import Gpu
 from shoal.capabilities.values.devices import DeviceGroup
 
-BASE = Asked(claim_id="a", holder="n1", uid=1000, ttl=60.0)
+BASE = ClaimRequest(claim_id="a", holder="n1", uid=1000, ttl=60.0)
 
 
 def asked(claim_id="a", **fields):

@@ -5,9 +5,9 @@ from itertools import pairwise
 import attrs
 import pytest
 from shoal.agent.errors import Refused
-from shoal.agent.node.keys.authority import EPOCH_STEP, Verdict, ahead, judge, next_epoch, prove
+from shoal.agent.node.keys.authority import EPOCH_STEP, DocumentVerdict, ahead, judge, next_epoch, prove
 from shoal.agent.node.keys.document import EPOCH_LIMIT, Document, Report
-from shoal.agent.node.keys.store import MOST_REMEMBERED, Stored
+from shoal.agent.node.keys.store import MOST_REMEMBERED, StoredKeys
 from shoal.gossip import key_id, key_text
 from shoal.gossip.wire.keyring import MOST_KEYS
 
@@ -28,7 +28,7 @@ def document(epoch=1, ids=(OLD,), carried=(), removed=(), *, key=OLD):
 
 
 def held(epoch=1, **changes):
-    return Stored(document=document(epoch), **changes)
+    return StoredKeys(document=document(epoch), **changes)
 
 
 def test_epochs_wrap_around():
@@ -36,30 +36,30 @@ def test_epochs_wrap_around():
     assert ahead(1, LAST) == 1
     assert ahead(LAST, 1) > EPOCH_LIMIT // 2
     for epoch in (1, LAST - 1, LAST):
-        assert judge(document(next_epoch(epoch)), held(epoch), [OLD], []) is Verdict.FOLLOW
-        assert judge(document(epoch), held(next_epoch(epoch)), [OLD], []) is Verdict.KNOWN
+        assert judge(document(next_epoch(epoch)), held(epoch), [OLD], []) is DocumentVerdict.FOLLOW
+        assert judge(document(epoch), held(next_epoch(epoch)), [OLD], []) is DocumentVerdict.KNOWN
 
 
 @pytest.mark.parametrize("start", [1, 1000, LAST - 3, LAST])
 @pytest.mark.parametrize("step", [EPOCH_STEP + 1, 10**6, EPOCH_LIMIT // 2 - 1])
 def test_an_epoch_far_ahead_is_refused(start, step):
     epoch = (start + step - 1) % LAST + 1
-    assert judge(document(epoch), held(start), [OLD], []) is Verdict.FAR
+    assert judge(document(epoch), held(start), [OLD], []) is DocumentVerdict.FAR
 
 
 def test_a_node_without_a_document_follows_the_majority_of_reports():
-    nothing = Stored()
-    assert judge(document(700), nothing, [OLD], [700, 700, 699]) is Verdict.FOLLOW
-    assert judge(document(LAST), nothing, [OLD], [700, 700, LAST]) is Verdict.FAR
-    assert judge(document(700), nothing, [OLD], [0, 0, 0, 700]) is Verdict.FOLLOW
-    assert judge(document(LAST), nothing, [OLD], [0, LAST, LAST]) is Verdict.FOLLOW
-    assert judge(document(5), nothing, [OLD], []) is Verdict.FOLLOW
+    nothing = StoredKeys()
+    assert judge(document(700), nothing, [OLD], [700, 700, 699]) is DocumentVerdict.FOLLOW
+    assert judge(document(LAST), nothing, [OLD], [700, 700, LAST]) is DocumentVerdict.FAR
+    assert judge(document(700), nothing, [OLD], [0, 0, 0, 700]) is DocumentVerdict.FOLLOW
+    assert judge(document(LAST), nothing, [OLD], [0, LAST, LAST]) is DocumentVerdict.FOLLOW
+    assert judge(document(5), nothing, [OLD], []) is DocumentVerdict.FOLLOW
 
 
 def test_a_proof_is_of_every_field_and_under_a_key_that_is_held():
     good = document(2, (NEW, OLD), (NEW,))
-    assert judge(good, held(), [OLD], []) is Verdict.FOLLOW
-    assert judge(good, held(), [NEW], []) is Verdict.UNPROVEN
+    assert judge(good, held(), [OLD], []) is DocumentVerdict.FOLLOW
+    assert judge(good, held(), [NEW], []) is DocumentVerdict.UNPROVEN
     for change in (
         {"epoch": 3},
         {"issuer": b"\7" * 16},
@@ -67,13 +67,13 @@ def test_a_proof_is_of_every_field_and_under_a_key_that_is_held():
         {"carried": ()},
         {"target": "aabbccdd"},
     ):
-        assert judge(attrs.evolve(good, **change), held(), [OLD], []) is Verdict.UNPROVEN, change
+        assert judge(attrs.evolve(good, **change), held(), [OLD], []) is DocumentVerdict.UNPROVEN, change
 
 
 def test_agents_that_send_no_proof_are_followed_until_a_key_of_a_higher_rank_rules():
     plain = document(2, key=None)
-    assert judge(plain, held(), [OLD], []) is Verdict.FOLLOW
-    assert judge(plain, held(authority=1), [OLD], []) is Verdict.OUTRANKED
+    assert judge(plain, held(), [OLD], []) is DocumentVerdict.FOLLOW
+    assert judge(plain, held(authority=1), [OLD], []) is DocumentVerdict.OUTRANKED
 
 
 def forged(cluster, epoch, ids, carried=(), removed=(), *, key=OLD):
@@ -179,7 +179,7 @@ def test_a_cluster_that_never_changed_its_keys_refuses_an_epoch_far_ahead(cluste
     forged(cluster, epoch, (OLD, EVIL), (EVIL,))
     cluster.spread()
     assert cluster.rings() == [(OLD,)] * 2
-    assert set(one.refused.values()) == set(two.refused.values()) == {Verdict.FAR.value}
+    assert set(one.refused.values()) == set(two.refused.values()) == {DocumentVerdict.FAR.value}
 
 
 def test_removed_keys_do_not_come_back(cluster):

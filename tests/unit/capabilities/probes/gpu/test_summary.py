@@ -73,8 +73,8 @@ def test_the_carve_out_of_a_processor_is_no_video_memory(detected):
     assert (facts["gpu_count"], facts["gpu_memory_unified"], facts["gpu_integrated"]) == (1, True, True)
     assert facts["gpu_shared_memory_mb"] == facts["gpu_memory_mb"] == 14 * 1024 + 512
     assert not [key for key in facts if key.startswith("gpu_vram")]
-    unheard_of = {path: text for path, text in APU.items() if not path.endswith("/device")}
-    assert detected(unheard_of)["gpu_memory_unified"] is True
+    missing_addresses = {path: text for path, text in APU.items() if not path.endswith("/device")}
+    assert detected(missing_addresses)["gpu_memory_unified"] is True
 
 
 def test_a_large_carve_out_counts_as_memory_that_a_job_can_use(pretend):
