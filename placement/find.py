@@ -22,8 +22,6 @@ from .rules.spread import take
 
 # Cost of fetching and sorting one node, relative to stepping over one in the stored order.
 _SORT_COST = 6
-# Limit of answers kept with one view. Without it, a client that asks ever new questions would fill the memory.
-_KEPT = 64
 
 
 @attrs.frozen(kw_only=True)
@@ -68,13 +66,11 @@ def find_suitable_nodes(
         return _search(view, requirement, limit, now, options)
     # A runtime asks the same question for each of its actors. Without options and `node.age`, the time matters only
     # through the set of fresh nodes. The answer is kept with the view, so any change of the cluster drops it.
-    kept: dict[object, Found] = view.derived.setdefault(Found, {})
-    question = requirement, limit, view.index.fresh(now)
-    found = kept.get(question)
+    question = Found, requirement, limit, view.index.fresh(now)
+    found: Found | None = view.derived.get(question)
     if found is None:
-        if len(kept) >= _KEPT:
-            kept.clear()
-        found = kept[question] = _search(view, requirement, limit, now, options)
+        found = _search(view, requirement, limit, now, options)
+        view.remember(question, found)
     return found
 
 

@@ -59,7 +59,9 @@ class Pool(Sequence[NodeFacts]):
     """The eligible nodes of a view as a set of slots. Their facts are fetched when they are read."""
 
     def __init__(self, view: View, candidates: Candidates, situation: Situation) -> None:
+        self._view = view
         self._index = view.index
+        self._question: object = None
         self._candidates = candidates
         self._situation = situation
         mask, exact = self._preselected()
@@ -136,7 +138,20 @@ class Pool(Sequence[NodeFacts]):
         by_score = policy.rank.by_score and not options.prefer and policy.score == ScorePolicy.weighted
         if not by_score:
             return [member.facts for member in self._candidates.members.chosen(tier)], 1
-        return self._best_scored(tier, ranking.scorer), 2
+        self._question = self._all_but_the_seed(tier)
+        return self._view.derived.get(self._question) or (self._best_scored(tier, ranking.scorer), 2)
+
+    def narrowed(self, tied: Sequence[NodeFacts], decided: int) -> None:
+        """Keeps the best nodes with the view. A runtime places many equal actors, and only their seeds differ."""
+        if self._question is not None:
+            self._view.remember(self._question, (tied, decided))
+
+    def _all_but_the_seed(self, tier: int) -> object:
+        """Returns all that the order of these nodes depends on; None if the cluster's state or the time matter too."""
+        asked = self._situation
+        if asked.state.reservations or asked.observed or asked.deciding is not None or asked.task.wanted_runtime:
+            return None
+        return Pool, asked.task, asked.policy, self.mask, tier
 
     def reserving(self) -> Iterator[NodeFacts]:
         """Returns the eligible nodes with reservations."""

@@ -16,7 +16,7 @@ from ...placement.index.ages import ages_of
 from ...placement.index.view import View
 from ...placement.nodes.node_record import Engines, NodeRecord, NodeVitals
 from ...placement.nodes.runtimes import Runtime
-from ...placement.request.options import Options
+from ...placement.request.options import NO_OPTIONS, Options
 from ..client.frames import join_maps, pack_fields
 from ..config.node_name import ID_PREFIX
 from ..errors import UnknownNode, UsageError, nearest
@@ -211,6 +211,8 @@ MAPS = _Maps()
 
 def in_pages(items: Iterable[Any], head: Answer, writer: RowWriter = MAPS, name: str = "nodes") -> Pages:
     """Returns an answer with `head` in its first part, and the items as `name`, `PAGE_ROWS` in each part."""
+    if isinstance(items, tuple) and len(items) <= PAGE_ROWS:
+        return Pages(iter((Part(head, name, items, writer, False),)))
     return Pages(_parts(iter(items), head, writer, name))
 
 
@@ -277,7 +279,7 @@ def named(view: View, options: Options) -> Options:
         UnknownNode: `avoid` names an unknown node. If it was ignored, work could be placed on the forbidden node.
             Unknown nodes in `placed` are kept, because they may be gone.
     """
-    if not options.names_nodes:
+    if options is NO_OPTIONS or not options.names_nodes:
         return options
     avoid = [record.node_id for wanted in options.avoid for record in matching(view, wanted) or [resolve(view, wanted)]]
     spread, apart = options.spread, options.anti_affinity

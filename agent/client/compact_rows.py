@@ -35,7 +35,7 @@ def expand(compact: Any) -> list[dict[str, Any]]:
         BadFrame: these are not compact rows.
     """
     try:
-        return [_row(*parts) for parts in compact]
+        return [_row(fields, passing, labels) for fields, passing, labels in compact]
     except (KeyError, TypeError, ValueError, AttributeError) as error:
         raise BadFrame(f"compact rows in a form that this client does not know: {error!r}") from error
 

@@ -175,7 +175,7 @@ def either(plain: Check, other: Check, when: type) -> Check:
     """Returns a check that uses `plain` for values of type `when`, and `other` for the rest."""
 
     def check(value: object, path: str) -> Any:
-        return plain(value, path) if type(value) is when else other(value, path)
+        return plain.run(value, path) if type(value) is when else other.run(value, path)
 
     return Check(check, {"anyOf": [plain.schema, other.schema]})
 

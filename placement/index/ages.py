@@ -28,10 +28,12 @@ def ages_of(view: View, now: float) -> Ages:
     unknown = (index.present & ~timed).bit_count()
     if not timed:
         return Ages(None, None, 0, unknown)
-    if Ages not in view.derived:
+    times = view.derived.get(Ages)
+    if times is None:
         blocks = index.by_age.blocks
-        view.derived[Ages] = _first((block[::-1] for block in reversed(blocks)), timed), _first(blocks, timed)
-    youngest, oldest = view.derived[Ages]
+        times = _first((block[::-1] for block in reversed(blocks)), timed), _first(blocks, timed)
+        view.remember(Ages, times)
+    youngest, oldest = times
     return Ages(max(0.0, now - youngest), max(0.0, now - oldest), (timed & ~index.fresh(now)).bit_count(), unknown)
 
 

@@ -12,6 +12,9 @@ from ..nodes.node_record import NodeRecord
 from ..request.errors import UnknownNode
 from .index import Index
 
+# Limit of answers kept with one view. Without it, a client that asks ever new questions would fill the memory.
+_MOST_DERIVED = 64
+
 
 @attrs.frozen(eq=False)
 class View:
@@ -29,6 +32,12 @@ class View:
     """The nodes by name, built at the first lookup by name."""
     derived: dict[object, Any] = attrs.field(factory=dict[object, Any], init=False, repr=False)
     """Values that callers computed from this view and keep with it; each caller has its own key."""
+
+    def remember(self, question: object, answer: object) -> None:
+        """Puts an answer into `derived`, which holds at most `_MOST_DERIVED`."""
+        if len(self.derived) >= _MOST_DERIVED:
+            self.derived.clear()
+        self.derived[question] = answer
 
     @classmethod
     def of(cls, records: Iterable[NodeRecord] = (), here: str = "", *, isolated: bool = False) -> View:

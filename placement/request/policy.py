@@ -66,7 +66,7 @@ class RankPolicy:
     banded: ClassVar[RankPolicy]
 
 
-@attrs.frozen(kw_only=True)
+@attrs.frozen(kw_only=True, cache_hash=True)
 class Policy:
     """The policies of one placement. The agent uses `agent`; the test vectors check `contract`."""
 

@@ -44,12 +44,12 @@ class Task:
 
     description: str = ""
     workload_class: str = ""
-    required_tools: tuple[str, ...] = ()
+    required_tools: tuple[str, ...] = attrs.field(default=(), converter=tuple[str, ...])
     min_free_ram_mb: int = 0
     memory_request_mb: int = 0
     context_tokens: int = 0
     prefers_turboquant: bool = False
-    preferred_backends: tuple[str, ...] = ()
+    preferred_backends: tuple[str, ...] = attrs.field(default=(), converter=tuple[str, ...])
     requirement: PlacementRequirement | None = None
 
     @cached_property
@@ -85,7 +85,7 @@ class Task:
     def wants_unified_memory(self) -> bool:
         return self.context_tokens > 0 or self.prefers_turboquant or MLX in self.lower_backends
 
-    @property
+    @cached_property
     def wanted_runtime(self) -> str:
         """The engine whose resident models count; empty when the task names none."""
         if self.is_apple:

@@ -11,7 +11,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from itertools import islice
-from typing import Any, Protocol
+from typing import Any, NamedTuple, Protocol
 
 import attrs
 
@@ -32,6 +32,8 @@ _UNKNOWN_PRESSURE = 4
 _UNKNOWN_PEAK = 1 << 62
 # Limit of nodes that are asked of the leaders, group by group. For more, it is faster to score all candidates once.
 _FEW = 100
+# The last keys of every order: the seeded hash or the name, and the node id.
+_TIE_BREAKERS = 2
 
 
 @attrs.frozen
@@ -42,11 +44,24 @@ class RankKey:
     of: KeyFunction
 
 
+class _Winner(NamedTuple):
+    """The best node. It tied with others until the key at `place`; `rivals` are the next best by that key."""
+
+    node: NodeFacts
+    rivals: Sequence[NodeFacts]
+    place: int
+    tied: Sequence[NodeFacts]
+
+
 class Leaders(Protocol):
     """A source of candidates that can quickly return the best ones by the first keys."""
 
     def leading(self, ranking: Ranking, without: Sequence[NodeFacts]) -> tuple[Sequence[NodeFacts], int]:
         """Returns the best candidates by the first keys, and the number of these keys; ignores those in `without`."""
+        ...
+
+    def narrowed(self, tied: Sequence[NodeFacts], decided: int) -> None:
+        """Learns which of the last `leading` candidates are best by more keys, none of which reads the seed."""
         ...
 
     def reserving(self) -> Iterable[NodeFacts]:
@@ -57,7 +72,7 @@ class Leaders(Protocol):
 class Ranking:
     """The keys and fit scores for one situation and set of candidates."""
 
-    __slots__ = ("_leaders", "_reserved", "_rivals", "candidates", "keys", "scorer", "situation")
+    __slots__ = ("_leaders", "_reserved", "_winner", "candidates", "keys", "scorer", "situation")
 
     def __init__(self, candidates: Sequence[NodeFacts], situation: Situation, leaders: Leaders | None = None) -> None:
         self.candidates: Sequence[NodeFacts] = candidates
@@ -65,8 +80,7 @@ class Ranking:
         self._leaders = leaders
         self.scorer: Scorer = Scorer(situation, situation.policy.score)
         self._reserved: int | None = None
-        self._rivals: tuple[NodeFacts, Sequence[NodeFacts], int] | None = None
-        """The best candidate, the next best by the key that decided, and the place after that key."""
+        self._winner: _Winner | None = None
         self.keys: tuple[RankKey, ...] = self._keys()
 
     @property
@@ -110,34 +124,41 @@ class Ranking:
         one.
         """
         if among is not self.candidates:
-            return self._best(among, 0)[0]
-        self._rivals = self._best(*((among, 0) if self._leaders is None else self._leaders.leading(self, ())))
-        return self._rivals[0]
+            return self._best(among, 0).node
+        self._winner = self._best(among, 0) if self._leaders is None else self._best_leading(self._leaders, ())
+        return self._winner.node
 
     def best_but(self, chosen: Sequence[NodeFacts]) -> NodeFacts | None:
         """Returns the best candidate that is not in `chosen`, or None."""
         if len(self.candidates) <= len(chosen):
             return None
         taken = set(map(id, chosen))
-        if self._rivals is not None and taken == {id(self._rivals[0])} and self._rivals[1]:
-            return self._best(*self._rivals[1:])[0]
+        winner = self._winner
+        if winner is not None and taken == {id(winner.node)} and winner.rivals:
+            return self._best(winner.rivals, winner.place + 1).node
         if self._leaders is not None:
-            return self._best(*self._leaders.leading(self, chosen))[0]
-        return self._best([node for node in self.candidates if id(node) not in taken], 0)[0]
+            return self._best_leading(self._leaders, chosen).node
+        return self._best([node for node in self.candidates if id(node) not in taken], 0).node
 
-    def _best(self, among: Sequence[NodeFacts], decided: int) -> tuple[NodeFacts, Sequence[NodeFacts], int]:
-        """Returns the best of nodes that are equal in the first `decided` keys, with its rivals: see `_rivals`."""
-        tied = list(among)
-        for place in range(decided, len(self.keys) if len(tied) > 1 else 0):
+    def _best_leading(self, leaders: Leaders, without: Sequence[NodeFacts]) -> _Winner:
+        winner = self._best(*leaders.leading(self, without))
+        if winner.place <= len(self.keys) - _TIE_BREAKERS:
+            leaders.narrowed(winner.tied, winner.place)
+        return winner
+
+    def _best(self, tied: Sequence[NodeFacts], decided: int) -> _Winner:
+        """Returns the best of nodes that are equal in the first `decided` keys."""
+        if len(tied) == 1:
+            return _Winner(tied[0], (), decided, tied)
+        for place in range(decided, len(self.keys)):
             key = self.keys[place].of
             values: list[Any] = [key(node) for node in tied]
             least = min(values)
             if values.count(least) == 1:
                 at = values.index(least)
-                del values[at]
-                return tied.pop(at), _with_value(tied, values, min(values)), place + 1
+                return _Winner(tied[at], _with_value(tied, values, min(values[:at] + values[at + 1 :])), place, tied)
             tied = _with_value(tied, values, least)
-        return tied[0], (), len(self.keys)
+        return _Winner(tied[0], (), len(self.keys), tied)
 
     def local_over(self, chosen: NodeFacts) -> NodeFacts:
         """Returns the deciding node if the call prefers it, it is eligible, and nearly as good as the chosen one."""
@@ -159,8 +180,9 @@ class Ranking:
 
     def deciding_key(self, better: NodeFacts, worse: NodeFacts) -> str:
         """Returns the name of the first key in which the two nodes differ, or ""."""
-        if self._rivals is not None and better is self._rivals[0] and any(worse is node for node in self._rivals[1]):
-            return self.keys[self._rivals[2] - 1].name
+        winner = self._winner
+        if winner is not None and better is winner.node and any(worse is node for node in winner.rivals):
+            return self.keys[winner.place].name
         return next((key.name for key in self.keys if key.of(better) != key.of(worse)), "")
 
     def ran_better(self, node: NodeFacts, other: NodeFacts) -> bool:
@@ -245,7 +267,7 @@ class Ranking:
         ]
 
 
-def _with_value(nodes: list[NodeFacts], values: list[Any], wanted: object) -> list[NodeFacts]:
+def _with_value(nodes: Sequence[NodeFacts], values: list[Any], wanted: object) -> Sequence[NodeFacts]:
     """Returns the nodes whose value of a key is the wanted one."""
     if values.count(wanted) == len(nodes):
         return nodes

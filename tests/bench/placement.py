@@ -192,10 +192,16 @@ def place_figures(chance, view, records):
     facts = [facts_of(record, "") for record in records]
     place(view, tasks[0], now=NOW)
     return {
-        "select_us": microseconds(lambda one=one: place(view, one, now=NOW) for one in tasks),
-        "select_few_reservations_us": microseconds(lambda one=one: place(view, one, few, now=NOW) for one in tasks),
-        "select_many_reservations_us": microseconds(lambda one=one: place(view, one, state, now=NOW) for one in tasks),
-        "select_two_choices_us": microseconds(lambda one=one: place(view, one, now=NOW, options=two) for one in tasks),
+        "select_us": microseconds(lambda one=one: place(View(view.index), one, now=NOW) for one in tasks),
+        "select_few_reservations_us": microseconds(
+            lambda one=one: place(View(view.index), one, few, now=NOW) for one in tasks
+        ),
+        "select_many_reservations_us": microseconds(
+            lambda one=one: place(View(view.index), one, state, now=NOW) for one in tasks
+        ),
+        "select_two_choices_us": microseconds(
+            lambda one=one: place(View(view.index), one, now=NOW, options=two) for one in tasks
+        ),
         "select_without_index_us": microseconds(
             lambda one=one: select_best_node(facts, Situation(one, now=NOW)) for one in tasks[:5]
         ),

@@ -78,12 +78,13 @@ class _Query(NamedTuple):
 
     def answer(self, found: Found) -> Pages:
         view, wanted, options, now, token, arguments = self
+        about = view_map(view, now, token)
         head: Answer = {
             "total": found.matching,
-            "known": len(view),
+            "known": about["known"],
             "isolated": view.isolated,
             "fallback": found.fallback,
-            "view": view_map(view, now, token),
+            "view": about,
             "warnings": [],
             "explanation": None,
         }

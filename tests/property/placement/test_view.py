@@ -542,3 +542,17 @@ def test_a_score_does_not_depend_on_the_tasks_before_it(cluster, asked):
     for one, expected in zip(asked, after_others, strict=True):
         score._known_points.cache_clear()
         assert scores(*one) == expected
+
+
+@given(clusters, tasks, st.data())
+def test_a_placement_does_not_depend_on_those_before_it_on_the_same_view(cluster, task, data):
+    twins = [attrs.evolve(record, node_id=record.node_id + "x") for record in cluster]
+    view = View.of([*cluster, *twins], IDS[0])
+    for seed in range(6):
+        state = data.draw(st.just(ClusterState()) | states(task))
+        options = attrs.evolve(data.draw(st.just(Options()) | option_sets), seed=seed)
+        asked = (task, state, data.draw(policies))
+        now = NOW + data.draw(st.sampled_from([0, 1, 100]))
+        used, new = (place(one, *asked, now=now, options=options) for one in (view, View(view.index, view.here)))
+        assert (used.chosen, used.runner_up, used.decided_by) == (new.chosen, new.runner_up, new.decided_by)
+        assert used.ranking.first(5) == list(new.eligible[:5])
