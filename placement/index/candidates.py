@@ -10,7 +10,7 @@ import operator
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from itertools import chain, repeat
-from typing import TYPE_CHECKING, NamedTuple, TypeVar
+from typing import TYPE_CHECKING, TypeVar
 
 import attrs
 
@@ -39,7 +39,8 @@ _NO_FLAGS = (False,) * len(_FLAGS)
 _ANY_AMOUNT: Entry = (float("-inf"),)
 
 
-class Candidate(NamedTuple):
+@attrs.define(eq=False)  # never changed, but a frozen class takes twice as long to make
+class Candidate:
     """The facts of the node in a slot, with values that are needed often."""
 
     slot: int
@@ -121,10 +122,10 @@ class Candidates:
         levels: dict[int, list[int]] = defaultdict(list)
         memory: list[Entry] = []
         for member in filter(None, members):
-            slot, facts, points, _ = member
+            slot, facts = member.slot, member.facts
             equipped[facts.lower_tools].append(slot)
             kinds[facts.hardware_kind].append(slot)
-            levels[points].append(slot)
+            levels[member.points].append(slot)
             memory.append(member.memory)
         columns = zip(*[_NO_FLAGS if member is None else member.flags for member in members], strict=True)
         return cls(

@@ -9,6 +9,7 @@ from __future__ import annotations
 from bisect import bisect_left
 from collections.abc import Iterable, Iterator
 from itertools import accumulate, chain
+from operator import itemgetter
 from typing import Any
 
 from .bits import mask_of
@@ -34,7 +35,8 @@ class Order:
     @classmethod
     def of(cls, entries: Iterable[Entry]) -> Order:
         """Returns the sequence of these entries."""
-        ordered = sorted(entries)
+        # Sorting by the first value is fast, and leaves few tuples to compare.
+        ordered = sorted(sorted(entries, key=itemgetter(0)))
         blocks = tuple(tuple(ordered[at : at + _BLOCK]) for at in range(0, len(ordered), _BLOCK))
         return cls(blocks, tuple(_mask(block) for block in blocks))
 
@@ -88,7 +90,7 @@ class Order:
 
 
 def _mask(block: Block) -> int:
-    return mask_of(entry[-1] for entry in block)
+    return mask_of(map(itemgetter(-1), block))
 
 
 def _place(blocks: list[Block], entry: Entry) -> int:

@@ -26,13 +26,14 @@ from .facts import (
     Status,
     TurboQuant,
 )
-from .node_record import Engines, NodeRecord, NodeVitals
+from .node_record import Engines, NodeRecord, NodeState, NodeVitals
 
 _TOOL = "tool_"
 _INTERFACES = {"nvidia": ("cuda",), "amd": ("rocm",), "apple": ("metal",)}
 
 _NO_VITALS = NodeVitals()
 _NO_ENGINES = Engines()
+_STATUS = {state: Status.UNREACHABLE if state.is_gone else Status.COMPLETE for state in NodeState}
 _OLLAMA = {(has, runs): Ollama(installed=has, running=runs) for has in (False, True) for runs in (False, True)}
 
 
@@ -93,7 +94,7 @@ def facts_of(record: NodeRecord, here: str) -> NodeFacts:
     return NodeFacts(
         record.name or record.node_id,
         record.node_id,
-        _status(record),
+        _STATUS[record.state] if resources is not None else _status_without_record(record),
         record.node_id == here,
         resources,
         record.reserved,
@@ -114,12 +115,9 @@ def facts_of(record: NodeRecord, here: str) -> NodeFacts:
     )
 
 
-def _status(record: NodeRecord) -> Status:
-    """Returns how much is known about the node: complete, partial, unreachable, or its record did not decode."""
+def _status_without_record(record: NodeRecord) -> Status:
     if record.state.is_gone:
         return Status.UNREACHABLE
-    if record.capabilities is not None:
-        return Status.COMPLETE
     return Status.PARTIAL if record.error is None else Status.ERROR
 
 

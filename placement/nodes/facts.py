@@ -40,8 +40,7 @@ class Status(enum.StrEnum):
     ERROR = "error"
 
 
-@attrs.frozen(kw_only=True, cache_hash=True)
-class Gpu:
+class Gpu(NamedTuple):
     """One GPU or group of equal GPUs. `capabilities`: its programming interfaces (cuda, metal, rocm, vulkan)."""
 
     vendor: str = ""

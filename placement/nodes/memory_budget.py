@@ -20,4 +20,4 @@ def allocatable(total_mb: int, free_mb: int, reserved_mb: int, override_mb: int 
     available = for_work if total_mb > 0 and for_work < free_mb else free_mb
     if reserved_mb > 0:
         available -= reserved_mb
-    return max(0, available)
+    return available if available > 0 else 0

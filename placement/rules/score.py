@@ -139,14 +139,14 @@ def weighed(score: int, weight: int) -> int:
 
 def node_points(node: NodeFacts, resources: Resources, policy: ScorePolicy) -> int:
     """Returns the points that depend only on the node: memory, pressure, cores, location, load, network."""
-    points = min(_MOST_RAM, node.free_mb // _MB_PER_POINT)
+    ram, cores = node.free_mb // _MB_PER_POINT, resources.cpu_cores
+    points = (ram if ram < _MOST_RAM else _MOST_RAM) + (cores if cores < _MOST_CORES else _MOST_CORES)
     points += _PRESSURE.get(resources.pressure.lower(), 0)
-    points += min(_MOST_CORES, resources.cpu_cores)
     if node.is_local:
         points += _LOCAL
     elif policy.fast_link and node.fast_link:
         points += _FAST_LINK
-    if policy.network_class:
+    if policy.network_class and node.network_class:
         points += _NETWORK.get(node.network_class, 0)
     if policy.psi:
         points -= _psi(resources)
@@ -160,7 +160,8 @@ def _psi(resources: Resources) -> int:
     pressure = resources.psi_some_avg10
     if pressure <= 0 and resources.pressure_source == LINUX_PSI:
         pressure = resources.stall_avg10
-    return min(_MOST_PSI, int(_PSI_SHARE * pressure))
+    points = int(_PSI_SHARE * pressure)
+    return points if points < _MOST_PSI else _MOST_PSI
 
 
 def _load(resources: Resources) -> int:
