@@ -150,7 +150,8 @@ class Command:
     ) -> None:
         self.declare = declare
         self.run = run
-        self.formats = formats
+        self.formats: Sequence[str] = formats or ("table", "json")
+        self._prints_text = not formats
         self.asks_agent = asks_agent
 
     def parser(self, name: str) -> Parser:
@@ -162,17 +163,17 @@ class Command:
                 metavar="PATH",
                 help="socket of the agent [SHOAL_API_SOCKET; default: the user's own, else /run/shoal/api.sock]",
             )
-        formats = self.formats or ("text", "json")
-        parser.add_argument("-o", "--output", choices=formats, help=f"form of the output [default: {formats[0]}]")
+        parser.add_argument(
+            "-o", "--output", choices=self.formats, help=f"form of the output [default: {self.formats[0]}]"
+        )
         parser.tell_defaults()
         return parser
 
     def main(self, name: str, arguments: Sequence[str]) -> int:
         options = self.parser(name).parse(arguments)
-        if self.formats:
-            options.output_given = options.output is not None
-            options.output = options.output or self.formats[0]
-        elif options.output == "json":
+        options.output_given = options.output is not None
+        options.output = options.output or self.formats[0]
+        if self._prints_text and options.output == "json":
             with contextlib.redirect_stdout(io.StringIO()) as printed:
                 code = self.run(options)
             write_json({"text": printed.getvalue()})

@@ -525,8 +525,7 @@ def test_a_narrow_terminal_gets_narrow_rows(monkeypatch, capsys):
 
 
 def test_every_command_has_json_output(shoal):
-    for name in COMMANDS.keys() - {"run"}:  # the parser of run defers imports in this process
-        assert "json" in command_of(name).parser(name).options_by_word()["-o"].choices, name
+    assert all("json" in command_of(name).formats for name in COMMANDS)
     for words in (("config", "example"), ("completion", "bash")):
         assert json.loads(shoal(*words, "-o", "json")[1]) == {"text": shoal(*words)[1]}
     done = subprocess.run([*SHOAL, "run", "--profile", "x", "-o", "json"], capture_output=True, check=False)
