@@ -38,7 +38,6 @@ EXCEPTIONS = {
     "keys_rotate": "client call for users",
     "satisfies": "the record's side of a requirement, for users",
     "not_equals": "builder of requirements",
-    "min_int": "builder of requirements",
     "max_int": "builder of requirements",
     "lacks": "builder of requirements",
     "is_true": "builder of requirements",

@@ -14,7 +14,10 @@ from typing import Any
 import attrs
 import trio
 
+from ....capabilities.requirement.requirement import PlacementRequirement
 from ....capabilities.values.checks import flag, text
+from ....capabilities.values.errors import RequirementError
+from ....placement.explain.feasibility import Verdict
 from ....placement.index.view import View
 from ....placement.nodes.node_record import NodeRecord
 from ....placement.request.options import MAX_NAMED, Options, Pick
@@ -51,15 +54,20 @@ _OF_THE_CHOSEN = ("node", "claim", "fit_score", "is_local", "tool", "runner_up",
 async def place_claim(request: Request) -> Answer:
     """Chooses a node for the task and claims it, within 9 s. `claim` is None if none granted it; `denied` says why."""
     check_ttl(request, None)
-    task: Task = request.arguments["task"]
+    task, when, gpus = (request.arguments[name] for name in ("task", "explain", "gpus"))
+    count = gpus if isinstance(gpus, int) else len(set(gpus))
     until = trio.current_time() + CALL_SECONDS - _GIVE_BACK_SECONDS
     options = _options(request)
     denied: list[dict[str, Any]] = []
-    full = _without_gpus(request.agent.view, request.arguments["gpus"])
+    full = _without_gpus(request.agent.view, count)
+
+    async def decide(avoid: tuple[str, ...], when: str) -> tuple[Decision, Answer]:
+        """Chooses by the current view, in a thread, because many nodes take some ms."""
+        placement = Placement.of(request, attrs.evolve(options, avoid=(*options.avoid, *avoid)))
+        return await trio.to_thread.run_sync(_decide, placement._replace(task=_with_gpus(task, count)), when)
+
     while True:
-        placement = Placement.of(request, attrs.evolve(options, avoid=(*options.avoid, *full)))
-        # In a thread, because many nodes take some ms.
-        decision, answer = await trio.to_thread.run_sync(_decide, placement, request.arguments["explain"])
+        decision, answer = await decide((*full, *(row["node_id"] for row in denied)), when)
         if not decision.ok and full:
             full = ()  # as the view has it; a GPU may have come free since
             continue
@@ -71,13 +79,28 @@ async def place_claim(request: Request) -> Answer:
         if outcome.get("granted") is True:
             return {**answer, "node": node_map(node), "claim": outcome, "denied": denied}
         denied.append({**node_map(node), "reason": outcome["reason"]})
-        options = attrs.evolve(options, avoid=(*options.avoid, node.node_id))
+    if denied and when != checks.NEVER:
+        answer["explanation"] = _as_refused((await decide((), checks.ALWAYS))[1]["explanation"], denied)
     return {**answer, **dict.fromkeys(_OF_THE_CHOSEN), "ok": False, "nodes": [], "denied": denied}
 
 
-def _without_gpus(view: View, wanted: int | tuple[int | str, ...]) -> tuple[str, ...]:
+def _with_gpus(task: Task, count: int) -> Task:
+    """Returns the task for nodes with this many GPUs. Otherwise all tries could go to nodes that have none."""
+    if count:
+        with contextlib.suppress(RequirementError):  # no room for another term: the nodes refuse by themselves
+            wanted = task.requirement or PlacementRequirement()
+            return attrs.evolve(task, requirement=wanted.min_int("gpu_count", count))
+    return task
+
+
+def _as_refused(explanation: Answer, denied: list[dict[str, Any]]) -> Answer:
+    """Returns the explanation for nodes that fit by the view, but refused."""
+    lines = [{"kind": "node:denied", "text": f"{row['name']}: {row['reason']}"} for row in denied]
+    return {**explanation, "verdict": Verdict.BUSY.value, "chosen": [], "lines": lines}
+
+
+def _without_gpus(view: View, count: int) -> tuple[str, ...]:
     """Returns the nodes with fewer free GPUs than that, because of other claims. They are asked last."""
-    count = wanted if isinstance(wanted, int) else len(wanted)
     if not count:
         return ()
     full = (record.node_id for record in view.records if record.gpus_taken and _free_gpus(record) < count)

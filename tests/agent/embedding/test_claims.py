@@ -122,7 +122,8 @@ async def test_place_claims_in_each_way_in(pair):
                 placed = await ask(lambda one, way=way: way(one, claim={"gpus": 2}))
                 assert (placed.node.runtimes[0].handle, placed.claim["gpus"]) == ("10.0.0.2:6379", [0, 1])
                 full = await ask(lambda one, way=way: way(one, claim={"gpus": 1}, explain="failure"))
-                assert (full.ok, full.node, full.claim, full.explanation.fits) == (False, None, None, False)
+                assert (full.ok, full.node, full.claim, full.explanation.verdict) == (False, None, None, "busy")
+                assert [line.text for line in full.explanation.lines] == ["two: GPUs wanted 1, free 0 of 2"]
                 assert [(node.name, why.text) for node, (why,) in full.denied] == [
                     ("two", "GPUs wanted 1, free 0 of 2")
                 ]
@@ -131,6 +132,12 @@ async def test_place_claims_in_each_way_in(pair):
         assert len(await second.claims()) == len(ways), "each claim has its own id"
         with pytest.raises(UsageError, match="has to wait"):
             first.place(task, claim=True)
+
+
+async def test_nodes_with_too_few_gpus_are_not_asked_for_them(pair):
+    async with pair() as (ask, _, __):
+        placed = await ask(lambda one: one.place("a job", claim={"gpus": 3}, explain="failure"))
+        assert (placed.denied, placed.explanation.verdict) == ((), "infeasible")
 
 
 async def test_an_embedded_agent_drains_another_node_which_learns_reason_and_deadline(pair):
