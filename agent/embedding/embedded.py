@@ -22,6 +22,7 @@ from ..client.queries import Queries
 from ..client.values import Change
 from ..cluster.subscriptions import Missed, NodeEvent
 from ..daemon.agent import Agent
+from ..daemon.exception_groups import raise_as_it_was, sole_exception
 from ..errors import AgentClosed, DeadlinePassed, UsageError
 from ..node.history import Histories
 from .changes import Changes
@@ -36,6 +37,7 @@ Result = TypeVar("Result")
 
 # Limit in seconds of a call that waits; longer than the agent itself waits for another node.
 CALL_SECONDS = 60.0
+_ENDED = "this agent has ended, or is leaving the cluster"
 # Commands that never wait, so they can be plain function calls.
 _AT_ONCE = frozenset(
     {"labels_set", "labels_unset", "cordon", "uncordon", "drain", "weight", "observe", "fail", "override", "forget"}
@@ -207,7 +209,7 @@ class EmbeddedAgent(PictureQueries, Queries, ClaimCalls):
         if self._is_child:
             raise AgentClosed("this process was forked from the agent's", hint="use a Client here, or open an agent")
         if self._agent.ending.is_set():
-            raise AgentClosed("this agent has ended, or is leaving the cluster")
+            raise AgentClosed(_ENDED)
 
     def _must_be_in_loop(self, what: str) -> None:
         if threading.get_ident() != self._thread:
@@ -241,18 +243,31 @@ class EmbeddedAgent(PictureQueries, Queries, ClaimCalls):
         _must_be_outside_trio()
 
         async def bounded() -> Result:
-            with trio.fail_after(questions.seconds(timeout)):
-                return await wait(*args)
+            # The host's loop may outlive the agent, so the end of the loop does not end this call.
+            with trio.CancelScope() as scope, trio.fail_after(questions.seconds(timeout)):
+                async with trio.open_nursery() as nursery:
+                    nursery.start_soon(_cancel_at, self._agent.ending, scope)
+                    result = await wait(*args)
+                    nursery.cancel_scope.cancel()
+                    return result
+            raise AgentClosed(_ENDED)
 
         try:
             return trio.from_thread.run(bounded, trio_token=self._loop)
         except trio.TooSlowError:
             raise DeadlinePassed(f"not within {timeout:g} s") from None
-        except (trio.Cancelled, trio.RunFinishedError):
-            raise AgentClosed("this agent has ended, or is leaving the cluster") from None
+        except ExceptionGroup as group:
+            raise_as_it_was(sole_exception(group))
+        except (trio.Cancelled, BaseExceptionGroup, trio.RunFinishedError):
+            raise AgentClosed(_ENDED) from None
 
     def _in_child(self) -> None:
         self._is_child = True
+
+
+async def _cancel_at(event: trio.Event, scope: trio.CancelScope) -> None:
+    await event.wait()
+    scope.cancel()
 
 
 def _must_be_outside_trio() -> None:

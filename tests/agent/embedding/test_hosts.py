@@ -88,6 +88,17 @@ async def test_an_agent_that_is_ended_from_outside_ends_its_block(config, tmp_pa
     assert agent.token[0], "the identity is still readable"
 
 
+async def test_a_call_that_waits_in_a_thread_ends_with_the_agent(config, eventually):
+    async def wait(agent):
+        with pytest.raises(AgentClosed):
+            await in_thread(lambda: agent.call("wait", {"members": 5}, timeout=20))
+
+    async with trio.open_nursery() as nursery, open_agent(config()) as agent:
+        watchers = agent.status()["watchers"]
+        nursery.start_soon(wait, agent)
+        await eventually(lambda: agent.status()["watchers"] > watchers)
+
+
 async def test_after_the_block_every_call_says_that_it_is_closed(config):
     async with open_agent(config()) as agent:
         for use in CALLS:
@@ -331,7 +342,7 @@ async def test_what_another_nodes_agent_answers_is_no_plain_call(config):
         with trio.fail_after(20):
             await agent.joined()
         for call in ("cordon", "uncordon", "drain", "weight"):
-            with pytest.raises(UsageError, match="cordon has to wait"):
+            with pytest.raises(UsageError, match="has to wait, which would stop"):
                 agent.call(call, {"node": "two", "weight": 50} if call == "weight" else {"node": "two"})
         with pytest.raises(UnknownNode):
             agent.call("cordon", {"node": "nobody"})
