@@ -114,9 +114,9 @@ def _judge_first(epoch: int, reported: Sequence[int]) -> DocumentVerdict:
 
     Members without a document do not count, because many new nodes may join a small old cluster. Then a forger in a
     cluster that never changed its keys is the only one who counts. So an epoch that no real cluster reaches also needs
-    a majority of all members.
+    a second member. A majority would be stricter, but would lock many new nodes out of a cluster with such an epoch.
     """
-    if epoch > MOST_BEHIND and 2 * sum(other > MOST_BEHIND for other in reported) <= len(reported):
+    if epoch > MOST_BEHIND and sum(other > MOST_BEHIND for other in reported) < 2:
         return DocumentVerdict.FAR
     known = _median([other for other in reported if other])
     near = min(ahead(epoch, known), ahead(known, epoch)) <= EPOCH_STEP

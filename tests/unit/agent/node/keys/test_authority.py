@@ -52,7 +52,7 @@ def test_a_node_without_a_document_follows_the_majority_of_reports():
     assert judge(document(700), nothing, [OLD], [700, 700, 699]) is DocumentVerdict.FOLLOW
     assert judge(document(LAST), nothing, [OLD], [700, 700, LAST]) is DocumentVerdict.FAR
     assert judge(document(700), nothing, [OLD], [0, 0, 0, 700]) is DocumentVerdict.FOLLOW
-    assert judge(document(LAST), nothing, [OLD], [0, LAST, LAST]) is DocumentVerdict.FOLLOW
+    assert judge(document(LAST), nothing, [OLD], [0, 0, 0, LAST, LAST]) is DocumentVerdict.FOLLOW
     assert judge(document(5), nothing, [OLD], []) is DocumentVerdict.FOLLOW
 
 
