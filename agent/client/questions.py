@@ -82,8 +82,6 @@ def with_choice(options: Mapping[str, Any] | None, **chosen: Any) -> Mapping[str
     """Adds options that a method takes as separate arguments, such as `key` and `seed`."""
     chosen = given(**chosen)
     is_map = options is None or hasattr(options, "keys")  # the check of the call refuses anything else
-    if chosen and options is not None and not hasattr(options, "keys"):
-        raise BadArgument(f"argument options: expected a map, got {type(options).__name__}", path="options")
     return {**(options or {}), **chosen} if chosen and is_map else options
 
 

@@ -36,6 +36,10 @@ _COLUMNS = {column.key: column for column in SHOWN}
 
 
 def top(options: argparse.Namespace) -> int:
+    if options.output == "json":
+        raise UsageError(
+            "shoal top draws a screen, not JSON", hint="use shoal members -o json, or shoal watch -o jsonl"
+        )
     _must_be_a_terminal()
     key: str = options.sort or ""
     name = key.removeprefix("-")

@@ -42,7 +42,7 @@ class Claims:
         self.ledger: Ledger = self._stored()
         self.changed: Callable[[], None] = lambda: None
         self.publish: Callable[[bytes], None] = lambda _: None
-        self._log_fields: frozenset[int] = frozenset()
+        self._published: frozenset[int] = frozenset()
         self.lost: Callable[[str], None] = lambda _claim_id: None
         self.outcomes: Counter[str] = Counter[str]()
         """Number of granted, denied, released and expired claims in this run."""
@@ -162,9 +162,9 @@ class Claims:
 
     def tell(self) -> None:
         """Publishes the claimed GPUs if they have changed, and at the start."""
-        if self.ledger.gpus != self._log_fields:
-            self._log_fields = self.ledger.gpus
-            self.publish(encode_taken(self._log_fields))
+        if self.ledger.gpus != self._published:
+            self._published = self.ledger.gpus
+            self.publish(encode_taken(self._published))
 
     @property
     def _is_behind(self) -> bool:

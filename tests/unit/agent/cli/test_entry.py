@@ -503,12 +503,6 @@ def test_wrong_usage_is_json_too(shoal):
     assert err.startswith("shoal members: ")
 
 
-def test_all_commands_that_print_data_support_json():
-    without = {name for name in cli.COMMANDS if "json" not in command_of(name).formats}
-    nothing = {"run", "demo", "completion", "top", "manual", "config example", "system install", "system uninstall"}
-    assert without == nothing, "these commands print no data: they run processes or write files"
-
-
 def test_a_narrow_terminal_gets_narrow_rows(monkeypatch, capsys):
     columns = [
         ("NAME", lambda row: row["name"]),
@@ -528,5 +522,6 @@ def test_every_command_has_json_output(shoal):
     assert all("json" in command_of(name).formats for name in COMMANDS)
     for words in (("config", "example"), ("completion", "bash")):
         assert json.loads(shoal(*words, "-o", "json")[1]) == {"text": shoal(*words)[1]}
+    assert "members -o json" in json.loads(shoal("top", "-o", "json")[1])["error"]["hint"]
     done = subprocess.run([*SHOAL, "run", "--profile", "x", "-o", "json"], capture_output=True, check=False)
     assert "profile" in json.loads(done.stdout)["error"]["message"]
