@@ -246,7 +246,7 @@ def one_receiver(patch):
 
 def leave_not_announced(patch):
     """A node leaves without telling the others."""
-    patch(Leave, "begin", lambda self, _now: self._core.emit(Left()))
+    patch(Leave, "begin", lambda self, _now, **_: self._core.emit(Left()))
 
 
 def never_reaped(patch):
