@@ -26,8 +26,9 @@ class DemoFailed(Exception):
 class Cluster:
     """Agents on loopback, by name. `directory` contains all their files.
 
-    Processes are started under `undisturbed`, so that a signal cannot leave an unknown one behind. Each stops by itself
-    when this process ends in any way, unless `stay` was called.
+    Processes are started, polled and killed under `undisturbed`. A signal in between could leave an unknown process
+    behind, or the lock of a `Popen` taken, so that `stop` would wait for ever. Each process stops by itself when this
+    one ends in any way, unless `stay` was called.
     """
 
     def __init__(
@@ -59,7 +60,7 @@ class Cluster:
             DemoFailed: it does not answer; the message contains its log.
         """
         until = time.monotonic() + START_SECONDS
-        while time.monotonic() < until and self._processes[name].poll() is None:
+        while time.monotonic() < until and self._is_running(name):
             try:
                 return str(self.client(name).status()["addr"])
             except ShoalError:
@@ -67,10 +68,15 @@ class Cluster:
         log = (self.directory / f"{name}.log").read_text(encoding="utf-8", errors="replace")
         raise DemoFailed(f"the agent {name} did not start; the end of its log:\n{log[-2000:]}")
 
+    def _is_running(self, name: str) -> bool:
+        with self._undisturbed():
+            return self._processes[name].poll() is None
+
     def kill(self, name: str) -> None:
         process = self._processes[name]
-        process.kill()
-        process.wait()
+        with self._undisturbed():
+            process.kill()
+            process.wait()
         self._close_lifeline(process)
         self._clients.pop(name).close()
 

@@ -8,6 +8,7 @@ import sys
 import psutil
 import pytest
 from shoal.agent.cli.demo.cluster import Cluster
+from shoal.agent.cli.demo.demo import Interrupts
 
 DEMO = (sys.executable, "-u", "-m", "shoal.agent.cli", "demo")
 
@@ -156,3 +157,26 @@ def test_a_demo_that_is_kept_says_how_to_talk_to_it_and_how_to_stop_it(demo, dir
     subprocess.run(["sh", "-c", stop.partition(";")[0]], check=True)
     psutil.wait_procs([psutil.Process(pid) for pid in pids if psutil.pid_exists(pid)], timeout=10)
     assert ours(directory) == []
+
+
+@pytest.mark.parametrize("step", [Cluster.kill, Cluster.address])
+def test_a_signal_inside_popen_does_not_block_the_cleanup(directory, monkeypatch, step):
+    """`Popen.poll` takes a lock before its `try`. After an exception there, `wait` would block for ever."""
+    monkeypatch.setattr(signal, "signal", lambda *_: None)
+    monkeypatch.setattr(Cluster, "command", lambda *_: ["sleep", "20"])
+    interrupts = Interrupts()
+    cluster = Cluster(directory, undisturbed=interrupts.held)
+    cluster.start("a", {}, pretend=True)
+    lock = cluster._processes["a"]._waitpid_lock
+
+    def signal_after_acquire(_frame, event, function):
+        if event == "c_return" and function == lock.acquire:
+            sys.setprofile(None)
+            interrupts._arrived(signal.SIGTERM, None)
+
+    interrupts.begin()
+    sys.setprofile(signal_after_acquire)
+    with pytest.raises(KeyboardInterrupt):
+        step(cluster, "a")
+    assert not lock.locked()
+    cluster.stop()

@@ -1,3 +1,4 @@
+import contextlib
 import os
 import socket
 import threading
@@ -36,7 +37,8 @@ def agent(tmp_path):
                 if not at_once:
                     connection.recv(1 << 16)
                 for reply in replies:
-                    connection.sendall(reply if isinstance(reply, bytes) else encode(reply, REPLY_BYTES))
+                    with contextlib.suppress(BrokenPipeError):
+                        connection.sendall(reply if isinstance(reply, bytes) else encode(reply, REPLY_BYTES))
 
         threads.append(threading.Thread(target=serve))
         threads[-1].start()
