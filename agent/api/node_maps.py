@@ -184,14 +184,14 @@ def view_map(view: View, now: float, token: str) -> dict[str, Any]:
         "known": len(view),
         "isolated": view.isolated,
         "token": token,
-        "youngest_s": seconds(ages.youngest),
-        "oldest_s": seconds(ages.oldest),
+        "youngest_s": rounded_age(ages.youngest),
+        "oldest_s": rounded_age(ages.oldest),
         "stale": ages.stale,
         "unknown": ages.unknown,
     }
 
 
-def seconds(age: float | None) -> float | None:
+def rounded_age(age: float | None) -> float | None:
     """Rounds an age to milliseconds."""
     return None if age is None else round(age * 1000) / 1000
 

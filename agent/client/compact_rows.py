@@ -1,6 +1,6 @@
 """Compact rows: a form of the list `nodes` that a client need not decode again while the nodes do not change.
 
-Decoding 64 rows with 60 labels takes four times as long as the agent needs for the whole answer. But labels change
+Decoding 64 rows with 60 labels takes longer than the agent needs for the whole answer. But labels change
 rarely, and vitals every few seconds. So a compact row has both as encoded maps, and the client looks these bytes up in
 a cache. The alternative was to send only what the connection has not seen yet. Then the agent would need memory for
 each client, and both sides would have to agree on its content. Here each reply is complete.
@@ -21,7 +21,7 @@ if TYPE_CHECKING:
 
 # The version of the form, in the field `compact` of a request. An agent that does not know it sends plain rows.
 VERSION = 1
-# Limit of decoded maps in each cache; both together take about 4 MiB. Longer answers are decoded each time.
+# Limit of decoded maps in each cache, to bound the memory of a client. Longer answers are decoded each time.
 _KEPT = 512
 # Two caches, so that ever new vitals do not push out the labels.
 _fields = functools.lru_cache(_KEPT)(decode)

@@ -19,6 +19,8 @@ PROTOCOL = 1
 RECEIVE_BYTES = 256 << 10
 # Seconds that a client waits after its deadline. The agent reports a passed deadline itself, unless it hangs.
 GRACE_S = 2.0
+# Limit of the deadline of a request in seconds: a day.
+LONGEST_SECONDS = 24 * 3600
 # Replies of a stream that the agent may send in advance, and after how many the client allows more.
 CREDIT = 64
 REFILL = 32

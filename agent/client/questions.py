@@ -9,6 +9,7 @@ from __future__ import annotations
 import os
 
 from ..errors import BadArgument, BadFrame
+from .protocol import LONGEST_SECONDS
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -22,8 +23,6 @@ if TYPE_CHECKING:
     AnyNode = str | Node | Mapping[str, Any]
     Question = tuple[str, dict[str, Any], Callable[[Mapping[str, Any]], Any]]
 
-# Limit of a timeout: a day, as for the deadline of a request.
-_LONGEST_SECONDS = 86400
 # Types whose text is not a requirement. `None` would be read as a label with this name.
 _NO_TEXT = frozenset({"NoneType", "bool", "int", "float", "bytes", "bytearray", "list", "tuple", "dict", "set"})
 
@@ -128,11 +127,11 @@ def labels_argument(labels: Labels) -> bool | list[str]:
     return list(labels)
 
 
-def seconds(timeout: object) -> float:
-    """Returns a timeout, at most the longest that an agent accepts. Raises BadArgument if it is not a number."""
+def seconds(timeout: object, most: float = LONGEST_SECONDS) -> float:
+    """Returns a timeout, by default at most the longest of a request. Raises BadArgument if it is not a number."""
     if not isinstance(timeout, (int, float)) or timeout != timeout:  # noqa: PLR0124 - NaN
         raise BadArgument(f"argument timeout: expected a number of seconds, got {timeout!r}", path="timeout")
-    return max(0, min(timeout, _LONGEST_SECONDS))
+    return max(0, min(timeout, most))
 
 
 def watch(labels: Labels, **switches: object) -> dict[str, Any]:

@@ -20,3 +20,8 @@ def raise_as_it_was(error: BaseException) -> NoReturn:
         raise error
     finally:
         error.__context__ = context
+
+
+def raise_from_nursery(group: BaseExceptionGroup[BaseException]) -> NoReturn:
+    """Raises the only error of a nursery without its group. A group that the host's own code raised stays a group."""
+    raise_as_it_was(group.exceptions[0] if len(group.exceptions) == 1 else group)

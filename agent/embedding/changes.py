@@ -72,7 +72,7 @@ class PolledChanges:
         Raises:
             AgentClosed: the agent has ended, and all earlier changes were read.
         """
-        event = self._queue.poll(None if timeout is None else seconds(timeout))
+        event = self._queue.poll(None if timeout is None else seconds(timeout, threading.TIMEOUT_MAX))
         return None if event is None else self._change_of(event)
 
 

@@ -13,7 +13,7 @@ from ..api.agent_handle import AgentHandle
 from ..api.calls.claims import renew_until_lost
 from ..api.registry import Answer
 from ..client import questions
-from ..daemon.exception_groups import raise_as_it_was
+from ..daemon.exception_groups import raise_from_nursery
 from ..errors import ShoalError
 
 if TYPE_CHECKING:
@@ -75,7 +75,7 @@ class ClaimCalls(ABC):
                 yield claim
                 nursery.cancel_scope.cancel()
         except BaseExceptionGroup as group:
-            raise_as_it_was(group.exceptions[0] if len(group.exceptions) == 1 else group)
+            raise_from_nursery(group)
         finally:
             with trio.move_on_after(_RELEASE_SECONDS, shield=True), contextlib.suppress(ShoalError):
                 await self.release(claim_id, node=claim)

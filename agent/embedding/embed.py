@@ -18,7 +18,7 @@ import trio
 from ..client.client import Client
 from ..config.config import Config
 from ..daemon.agent import Agent
-from ..daemon.exception_groups import raise_as_it_was
+from ..daemon.exception_groups import raise_from_nursery
 from ..daemon.logs import configure_unless_host_did
 from ..errors import AddressInUse, AgentStopped, BadConfiguration, SocketInUse, Unreachable
 from .embedded import EmbeddedAgent
@@ -82,7 +82,7 @@ async def open_as(kind: type[Kind], config: Config | None) -> AsyncGenerator[Kin
             if body.cancelled_caught:
                 raise AgentStopped("the agent was stopped from outside", hint="`leave` was called on its socket")
     except BaseExceptionGroup as group:
-        raise_as_it_was(group.exceptions[0] if len(group.exceptions) == 1 else group)
+        raise_from_nursery(group)
 
 
 @trio.lowlevel.enable_ki_protection

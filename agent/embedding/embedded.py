@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import math
 import os
 import threading
 from collections.abc import Awaitable, Callable, Coroutine, Generator, Iterable, Mapping
@@ -201,7 +202,7 @@ class EmbeddedAgent(PictureQueries, Queries, ClaimCalls):
             DeadlinePassed: there were fewer after `timeout` seconds.
         """
         asked = {"members": members, "requirement": questions.requirement_text(requirement)}
-        with trio.move_on_after(questions.seconds(timeout)):
+        with trio.move_on_after(questions.seconds(timeout, math.inf)):
             return (await self._awaited("wait", asked))["alive"]
         raise DeadlinePassed(f"not within {timeout:g} s")
 
@@ -244,7 +245,7 @@ class EmbeddedAgent(PictureQueries, Queries, ClaimCalls):
 
         async def bounded() -> Result:
             # The host's loop may outlive the agent, so the end of the loop does not end this call.
-            with trio.CancelScope() as scope, trio.fail_after(questions.seconds(timeout)):
+            with trio.CancelScope() as scope, trio.fail_after(questions.seconds(timeout, math.inf)):
                 async with trio.open_nursery() as nursery:
                     nursery.start_soon(_cancel_at, self._agent.ending, scope)
                     result = await wait(*args)

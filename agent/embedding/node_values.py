@@ -28,7 +28,7 @@ def node_values(
     """Converts records to the same nodes that the socket would return.
 
     This takes most of the time of a query. So the fields are kept with the record, and each answer sets only the five
-    that can differ. `Node._replace` would do the same in three times as long.
+    that can differ. `Node._replace` would look at every field.
     """
     nodes: list[Node] = []
     for record in records:

@@ -126,7 +126,7 @@ def explain(
 
 
 def explain_labels(terms: Sequence[Term], record: "NodeCapabilities") -> tuple[FailingTerm, ...]:
-    """Returns the same as `explain` for terms that need no devices, in half the time."""
+    """Returns the same as `explain` for terms that need no devices, without matching any."""
     failing: tuple[FailingTerm, ...] = ()
     for place, term in enumerate(terms):
         if (kind := term.fault(record.labels)) is not None:

@@ -39,7 +39,7 @@ _NO_FLAGS = (False,) * len(_FLAGS)
 _ANY_AMOUNT: Entry = (float("-inf"),)
 
 
-@attrs.define(eq=False)  # never changed, but a frozen class takes twice as long to make
+@attrs.define(eq=False)  # never changed, but a frozen class makes a call to set each field
 class Candidate:
     """The facts of the node in a slot, with values that are needed often."""
 
@@ -161,7 +161,7 @@ class Candidates:
         So the order is the same on every node with the same data, and does not depend on when nodes were added.
         """
         held = [member.facts for member in self.members if member is not None]
-        # Two stable sorts by text take half the time of one by pairs.
+        # Two stable sorts by text need no tuple for each node.
         held.sort(key=operator.attrgetter("node_id"))
         return tuple(sorted(held, key=operator.attrgetter("name")))
 

@@ -90,7 +90,7 @@ def facts_of(record: NodeRecord, here: str) -> NodeFacts:
         resources = _resources(inventory, record.vitals or _NO_VITALS)
         if engines.llama_server_running and "llama_server" not in tools:
             tools = (*tools, LLAMA_SERVER)
-    # By position, here and in `_resources`: Python passes more than 15 keywords through a dict, at twice the cost.
+    # By position, here and in `_resources`: Python passes more than 15 keywords through a dict.
     return NodeFacts(
         record.name or record.node_id,
         record.node_id,

@@ -153,7 +153,7 @@ def _lower_tools(node: NodeFacts) -> frozenset[str]:
     return _lower(node.tools)
 
 
-# Without slots, because a frozen class with slots takes three times as long to set its fields.
+# Without slots, because a frozen class with slots makes a call to set each field.
 @attrs.frozen(slots=False)
 class NodeFacts:
     """A node as filter, rank and score see it.

@@ -33,7 +33,7 @@ _PSI_SHARE, _MOST_PSI = 0.25, 25
 _EASY_LOAD, _LOAD_SCALE, _MOST_LOAD = 1.5, 10, 15
 _HDD = 15
 _SOFT_FAILURE = 10
-# Limit of kinds of task whose hardware points are kept. Programs place few kinds; each may take 100 KB.
+# Limit of kinds of task whose hardware points are kept. Programs place few kinds; others would fill the memory.
 _TASK_KINDS = 16
 
 

@@ -25,7 +25,7 @@ from ....placement.wire.replies import decision_map, explanation_map, node_map
 from .. import task_arguments as checks
 from ..answers import AT_ONCE_EACH, REVIEWED, Answer, Later, Pages
 from ..arguments import Argument
-from ..node_maps import LABELS, NODE, NodeRows, in_pages, named, node_row, resolve, seconds, view_map
+from ..node_maps import LABELS, NODE, NodeRows, in_pages, named, node_row, resolve, rounded_age, view_map
 from ..registry import Call, Query, Request
 from ..task_arguments import ALWAYS, NEVER, REQUIREMENT_BYTES, CallOptions, parse
 
@@ -184,7 +184,7 @@ class Placement(NamedTuple):
             "fit_score": decision.ranking.scorer.score(node) if place else decision.fit_score,
             "is_local": node.is_local,
             "tier": None if record is None else record.tier(self.now).name.lower(),
-            "age_s": None if record is None else seconds(record.age(self.now)),
+            "age_s": None if record is None else rounded_age(record.age(self.now)),
         }
 
     def _whole_row(self, record: NodeRecord) -> dict[str, Any]:

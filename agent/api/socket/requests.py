@@ -9,6 +9,7 @@ import attrs
 import trio
 
 from ....capabilities.values.checks import Check, either, integer, text
+from ...client.protocol import LONGEST_SECONDS
 from ...errors import BadArgument, Cancelled, DeadlinePassed, ShoalError
 from ..arguments import Argument, check_arguments, taken
 from ..registry import Answer
@@ -18,8 +19,7 @@ RequestId = int | str
 
 # Limit of a request id in bytes: enough for a UUID.
 _ID_BYTES = 64
-# Limit of a deadline: a day.
-DEADLINE_MS = 24 * 3600 * 1000
+DEADLINE_MS = LONGEST_SECONDS * 1000
 # Limit of the credit, which keeps the sum an ordinary integer.
 _CREDIT = 1 << 31
 

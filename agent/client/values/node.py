@@ -139,7 +139,7 @@ class Node(NamedTuple):
         if type(row.get("node_id")) is not str:
             raise BadFrame("a node without an id")
         vitals, since, age = row.get("vitals"), row.get("since_ms"), row.get("vitals_age_ms")
-        # By position: twenty keywords would double the time.
+        # By position: Python would pass so many keywords through a dict.
         return cls(
             row["node_id"],
             row.get("name") or "",

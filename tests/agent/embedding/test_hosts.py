@@ -99,6 +99,17 @@ async def test_a_call_that_waits_in_a_thread_ends_with_the_agent(config, eventua
         await eventually(lambda: agent.status()["watchers"] > watchers)
 
 
+async def test_the_limit_of_a_request_does_not_shorten_a_wait_in_the_host(config, mock_clock):
+    mock_clock.rate = 1
+    async with open_agent(config()) as agent, trio.open_nursery() as nursery:
+        nursery.start_soon(agent.wait, 2, float("inf"))
+        await trio.testing.wait_all_tasks_blocked()
+        mock_clock.jump(2 * 86400)
+        await trio.testing.wait_all_tasks_blocked()
+        assert nursery.child_tasks
+        nursery.cancel_scope.cancel()
+
+
 async def test_after_the_block_every_call_says_that_it_is_closed(config):
     async with open_agent(config()) as agent:
         for use in CALLS:
