@@ -13,7 +13,7 @@ from ...client.answers import CheckedClient
 from ...errors import BadRequirement, NoPermission, ShoalError, UsageError
 from ..columns import column_named
 from ..command import Command, Parser, offer, seconds
-from ..output import colours
+from ..output import colours, write_json
 from ..text import with_caret
 from ..top.frame import frame
 from ..top.screen import Screen
@@ -23,6 +23,8 @@ from .watch import LastSeen
 TYPE_CHECKING = False
 if TYPE_CHECKING:
     from collections.abc import Callable
+
+    from ..output import Row
 
 _EVERY_S = 2.0
 _LEAST_S = 0.2
@@ -36,20 +38,20 @@ _COLUMNS = {column.key: column for column in SHOWN}
 
 
 def top(options: argparse.Namespace) -> int:
-    if options.output == "json":
-        raise UsageError(
-            "shoal top draws a screen, not JSON", hint="use shoal members -o json, or shoal watch -o jsonl"
-        )
-    _must_be_a_terminal()
+    if options.output != "json":
+        _must_be_a_terminal()
     key: str = options.sort or ""
     name = key.removeprefix("-")
     column = _COLUMNS.get(name) or (column_named(name, "--sort") if name else None)
     state = TopState(column, reverse=key.startswith("-") if key else None, wanted=options.filter or "")
     client = CheckedClient(options.socket or None, timeout=_PATIENCE_S)
     try:
-        _ask(client, state)
+        answer = _ask(client, state)
     except BadRequirement as error:
         raise with_caret(error, state.wanted) from None
+    if options.output == "json":
+        write_json({**answer, "nodes": state.in_order})
+        return 0
     events: queue.Queue[str] = queue.Queue(_WAITING)
     # A daemon thread, because it waits for events without end and must not delay the exit.
     threading.Thread(target=_listen, args=(options.socket or None, events), daemon=True).start()
@@ -94,12 +96,14 @@ def _refresh(client: CheckedClient, state: TopState) -> None:
         state.problem = f"NOT CURRENT: {error.message}"
 
 
-def _ask(client: CheckedClient, state: TopState) -> None:
+def _ask(client: CheckedClient, state: TopState) -> Row:
+    """Puts the current data into the state. Returns the answer of `members`."""
     answer = client.call("members", {"labels": sorted({*LABELS, *state.sort.labels}), "requirement": state.wanted})
     state.status = client.call("status")
     # The last load of a node that is gone is not shown.
     state.rows = [row if row["state"] in ("alive", "suspect") else {**row, "vitals": None} for row in answer["nodes"]]
     state.problem = "; ".join(answer["warnings"])
+    return answer
 
 
 def _listen(socket: str | None, events: queue.Queue[str]) -> None:
@@ -126,4 +130,4 @@ def _arguments(parser: Parser) -> None:
     )
 
 
-COMMANDS = {"top": Command(_arguments, top)}
+COMMANDS = {"top": Command(_arguments, top, formats=("table", "json"))}

@@ -20,7 +20,7 @@ ARGUMENTS = {
     "wait": "--members 1", "join": "SEED", "cordon": "", "drain": "", "uncordon": "", "weight": "100",
     "claim": "--id a", "renew": "a", "claims": "", "release": "a", "labels set": "q=1", "labels list": "",
     "labels unset": "q", "reload": "", "doctor": "", "keys install": "KEY", "keys list": "", "keys remove": "ID",
-    "leave": "",
+    "top": "", "leave": "",
 }  # fmt: skip
 # Commands that never end, or need a dead node or several steps. `keys rotate` answers as `keys list` does.
 UNTRIED = {"forget", "keys use", "keys rotate", "watch"}
@@ -60,7 +60,7 @@ def absent(schema, value, path=""):
 def test_every_command_that_answers_in_json_is_tried():
     commands = {name: command_of(name) for name in cli.COMMANDS}
     asking = {name for name, command in commands.items() if command.asks_agent and "json" in command.formats}
-    assert asking - {"top"} == ARGUMENTS.keys() | UNTRIED, "add arguments for the command to ARGUMENTS"
+    assert asking == ARGUMENTS.keys() | UNTRIED, "add arguments for the command to ARGUMENTS"
 
 
 @pytest.fixture
@@ -101,6 +101,9 @@ async def test_every_field_is_there(alone, tmp_path, capsys):
                 answer = await trio.to_thread.run_sync(ask, name, places.get(arguments, arguments))
             if name == "keys install":
                 places["ID"] = answer["id"]
-            schema = answer_schema(name.replace(" ", "_"))
+            if name == "top" and not alone:
+                falling = await trio.to_thread.run_sync(ask, name, "--sort=-name")
+                assert [node["name"] for node in falling["nodes"]] == ["two", "one"]
+            schema = answer_schema("members" if name == "top" else name.replace(" ", "_"))
             schema = schema["properties"]["node"] if name == "show" else schema
             assert [*absent(schema, answer)] == [], name

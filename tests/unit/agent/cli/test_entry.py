@@ -522,6 +522,5 @@ def test_every_command_has_json_output(shoal):
     assert all("json" in command_of(name).formats for name in COMMANDS)
     for words in (("config", "example"), ("completion", "bash")):
         assert json.loads(shoal(*words, "-o", "json")[1]) == {"text": shoal(*words)[1]}
-    assert "members -o json" in json.loads(shoal("top", "-o", "json")[1])["error"]["hint"]
     done = subprocess.run([*SHOAL, "run", "--profile", "x", "-o", "json"], capture_output=True, check=False)
     assert "profile" in json.loads(done.stdout)["error"]["message"]
