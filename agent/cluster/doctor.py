@@ -199,6 +199,7 @@ def _encryption(facts: DoctorFacts) -> Iterator[tuple[str, str, str]]:
     for reason in facts.refused_keys:
         what = f"a member sends a key document that this node refuses: {reason}"
         todo = "an attacker may have a key of this cluster; rotate to a key installed with --here"
+        todo += ". If this node is new and the member is yours: shoal join ADDRESS, as shoal members shows it"
         yield PROBLEM, what, todo
 
 

@@ -144,7 +144,7 @@ def _keys(
     file = ring_of(config.gossip.key_file, state, os.environ, where=config.origin("gossip.key_file").where)
     if file is None:
         return None
-    return KeyManager(
+    keys = KeyManager(
         file,
         config.gossip.cluster,
         random.SystemRandom(),
@@ -153,6 +153,8 @@ def _keys(
         members=lambda: iter(node().members()),
         publish=lambda payload: driver().publish(SectionKind.KEYS, payload),
     )
+    keys.reports.seeds = lambda: node().seeds()
+    return keys
 
 
 def _node(

@@ -139,6 +139,10 @@ class Node:
         """Returns addresses for the state file. The next run asks them in addition to its seeds."""
         return self._parts.joiner.snapshot()
 
+    def seeds(self) -> tuple[Address, ...]:
+        """Returns the addresses that the seeds had when they were last resolved."""
+        return tuple(self._parts.joiner.seeds)
+
     def missing_addresses(self) -> tuple[Address, ...]:
         """Returns addresses that answered in an earlier run, and where no member is known in this one."""
         return tuple(self._parts.joiner.missing_addresses())

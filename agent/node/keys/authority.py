@@ -98,7 +98,7 @@ def _code(document: Document, key: bytes) -> bytes:
 
 
 def judge(document: Document, held: StoredKeys, keys: Iterable[bytes], epochs: Sequence[int]) -> DocumentVerdict:
-    """Checks a document. `keys`: those of this node. `epochs`: those that members report."""
+    """Checks a document. `keys`: those of this node. `epochs`: see `credible_epochs`."""
     proven = rank_of_proof(document, held, keys)
     if proven is None:
         return DocumentVerdict.UNPROVEN
@@ -109,18 +109,20 @@ def judge(document: Document, held: StoredKeys, keys: Iterable[bytes], epochs: S
     return _judge_first(document.epoch, epochs)
 
 
-def _judge_first(epoch: int, reported: Sequence[int]) -> DocumentVerdict:
-    """Judges the epoch of a node's first document: it must be near the median of those that members report.
+def credible_epochs(of_seeds: Iterable[int], of_members: Sequence[int]) -> list[int]:
+    """Returns the epochs that a node without a document believes: those of its seeds, and that of the majority.
 
-    Members without a document do not count, because many new nodes may join a small old cluster. Then a forger in a
-    cluster that never changed its keys is the only one who counts. So an epoch that no real cluster reaches also needs
-    a second member. A majority would be stricter, but would lock many new nodes out of a cluster with such an epoch.
+    Any one member may be a forger. The majority alone would lock out many new nodes that join a small old cluster. So
+    the seeds count too, because an operator named them.
     """
-    if epoch > MOST_BEHIND and sum(other > MOST_BEHIND for other in reported) < 2:
-        return DocumentVerdict.FAR
-    known = _median([other for other in reported if other])
-    near = min(ahead(epoch, known), ahead(known, epoch)) <= EPOCH_STEP
-    return DocumentVerdict.FOLLOW if near or not known else DocumentVerdict.FAR
+    majority = sorted(of_members)[(len(of_members) - 1) // 2] if of_members else 0
+    return [epoch for epoch in (*of_seeds, majority) if epoch]
+
+
+def _judge_first(epoch: int, credible: Sequence[int]) -> DocumentVerdict:
+    """Judges the epoch of a node's first document. Without a credible epoch, the cluster never changed its keys."""
+    step = min((min(ahead(epoch, known), ahead(known, epoch)) for known in credible), default=epoch)
+    return DocumentVerdict.FOLLOW if step <= EPOCH_STEP else DocumentVerdict.FAR
 
 
 def _judge_epoch(order: Order, held: Order) -> DocumentVerdict:
@@ -159,7 +161,3 @@ def adopt(document: Document, held: StoredKeys, proven: int) -> StoredKeys:
         key: rank for place, (key, rank) in enumerate(latest_first.items()) if place < MOST_REMEMBERED or key in present
     }
     return attrs.evolve(held, document=document, authority=proven, removed=removed, ranks=ranks)
-
-
-def _median(epochs: list[int]) -> int:
-    return sorted(epochs)[len(epochs) // 2] if epochs else 0

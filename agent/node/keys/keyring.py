@@ -16,7 +16,7 @@ member, also a dead one, has the one in use. So a node that was down can rejoin 
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Sequence
 from typing import Any
 
 import attrs
@@ -116,13 +116,22 @@ class KeyManager:
         """Handles a new keys section of a member. A document later than ours is followed at once."""
         report = self.reports.of(member)
         if report is not None and report.document is not None and member.node_id != self._here():
-            self._weigh(report.document, member)
+            self._weigh(report.document, member, self.reports.epochs())
         self.wake()
 
-    def _weigh(self, document: Document, member: Member) -> None:
+    def reconsider(self) -> None:
+        """Checks refused first documents again, because a seed or the majority may have confirmed an epoch since."""
+        if self.refused and not self._held.document.epoch:
+            epochs = self.reports.epochs()
+            for document, member in self.reports.documents():
+                if (member.node_id, document.order) in self.refused:
+                    self._weigh(document, member, epochs)
+                    self.wake()  # a new seed is no event
+
+    def _weigh(self, document: Document, member: Member, epochs: Sequence[int]) -> None:
         """Follows a member's document, or logs once that it is refused."""
         known = (*self._wanted.keys, *self._own, *self._leaving)
-        verdict = judge(document, self._held, known, self.reports.epochs())
+        verdict = judge(document, self._held, known, epochs)
         if verdict is DocumentVerdict.FOLLOW:
             self._follow(document, rank_of_proof(document, self._held, known) or 0)
         elif verdict.is_refusal and (refused := (member.node_id, document.order)) not in self.refused:
@@ -142,6 +151,7 @@ class KeyManager:
         while True:
             await self._wake.wait()
             self._wake = trio.Event()
+            self.reconsider()
             self._note_holders()
             self.tell()
             await trio.sleep(CARRIER_SECONDS)

@@ -5,10 +5,11 @@ Each report is decoded once for each version of its section.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 
 from ....gossip.values.member import Address, Member, SectionKind, State
 from ..sections import PayloadError
+from .authority import credible_epochs
 from .document import Document, Report
 from .facts import Ids
 
@@ -23,6 +24,8 @@ class Reports:
         self._held: dict[bytes, tuple[tuple[int, int, bytes], Report | None]] = {}
         self.absent: Callable[[], Ids] = dict
         """Returns the keys of nodes that an earlier run knew and this one has not seen yet."""
+        self.seeds: Callable[[], Collection[Address]] = tuple
+        """Returns the addresses that an operator told this node to join."""
 
     def of(self, member: Member) -> Report | None:
         """Returns a member's report; None when it has none that can be decoded."""
@@ -45,8 +48,19 @@ class Reports:
                 yield member, report
 
     def epochs(self) -> list[int]:
-        """Returns the epoch that each live member follows."""
-        return [report.order[0] for _, report in self._live()]
+        """Returns the epochs that a node without a document believes."""
+        seeds, of_seeds, of_members = self.seeds(), list[int](), list[int]()
+        for member in self._members():
+            if member.state in _LIVE:
+                report = self.of(member)
+                of_members.append(0 if report is None else report.order[0])
+                if member.address in seeds:
+                    of_seeds.append(of_members[-1])
+        return credible_epochs(of_seeds, of_members)
+
+    def documents(self) -> list[tuple[Document, Member]]:
+        """Returns the documents that live members send."""
+        return [(report.document, member) for member, report in self._live() if report.document is not None]
 
     def holders(self, key: str) -> frozenset[Address]:
         """Returns the addresses of the live members that have this key."""

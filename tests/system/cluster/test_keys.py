@@ -9,6 +9,7 @@ import threading
 
 import pytest
 from shoal.agent.errors import Refused, ShoalError
+from shoal.agent.node.keys.authority import EPOCH_STEP
 from shoal.gossip import key_id, key_text, parse_key
 
 OLD, NEW, OTHER = (key_text(bytes([number]) * 32) for number in (1, 2, 3))
@@ -417,3 +418,23 @@ def test_a_node_that_stays_away_when_all_others_restart_keeps_its_way_back(seale
     for name in ("two", "three"):
         assert shoal("forget", name, agent=one).returncode == 0
     assert shoal("keys", "remove", ID[OLD], agent=one).returncode == 0
+
+
+def test_a_first_epoch_far_ahead_is_refused_until_an_operator_names_its_sender(
+    sealed, agents, key_file, eventually, shoal
+):
+    """A forger and the last node of an old cluster send the same. Only the operator knows which one it is."""
+    one, two = sealed("one", "two")
+    other = agents("other", gossip={"key_file": str(key_file("other.key", OLD))}).start().ready()
+    other.call("keys_install", {"key": NEW})
+    for _ in range(EPOCH_STEP // 2):
+        for key in (NEW, OLD):
+            other.call("keys_use", {"id": ID[key]})
+    other.call("join", {"addresses": [one.address]})
+    for agent in (one, two):
+        eventually(lambda agent=agent: "keys.document_refused" in agent.output(), "the refusal")
+        assert installed(agent)[ID[NEW]] == (1, 0)
+    assert "shoal join ADDRESS" in " ".join(shoal("doctor", agent=one).stdout.split())
+    assert shoal("join", other.address, agent=one).returncode == 0
+    eventually(lambda: installed(two)[ID[NEW]] == (3, 0), "both follow, each after its seed")
+    assert "refuses" not in shoal("doctor", agent=one).stdout

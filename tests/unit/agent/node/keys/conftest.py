@@ -56,6 +56,7 @@ class Cluster:
                 if self.states[number] is State.ALIVE:
                     for member in list(self.members()):
                         node.heard(member)
+                    node.reconsider()
                     node.tell()
 
     def rings(self):

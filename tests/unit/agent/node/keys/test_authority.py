@@ -5,7 +5,15 @@ from itertools import pairwise
 import attrs
 import pytest
 from shoal.agent.errors import Refused
-from shoal.agent.node.keys.authority import EPOCH_STEP, DocumentVerdict, ahead, judge, next_epoch, prove
+from shoal.agent.node.keys.authority import (
+    EPOCH_STEP,
+    DocumentVerdict,
+    ahead,
+    credible_epochs,
+    judge,
+    next_epoch,
+    prove,
+)
 from shoal.agent.node.keys.document import EPOCH_LIMIT, Document, Report
 from shoal.agent.node.keys.store import MOST_REMEMBERED, StoredKeys
 from shoal.gossip import key_id, key_text
@@ -47,13 +55,26 @@ def test_an_epoch_far_ahead_is_refused(start, step):
     assert judge(document(epoch), held(start), [OLD], []) is DocumentVerdict.FAR
 
 
-def test_a_node_without_a_document_follows_the_majority_of_reports():
-    nothing = StoredKeys()
-    assert judge(document(700), nothing, [OLD], [700, 700, 699]) is DocumentVerdict.FOLLOW
-    assert judge(document(LAST), nothing, [OLD], [700, 700, LAST]) is DocumentVerdict.FAR
-    assert judge(document(700), nothing, [OLD], [0, 0, 0, 700]) is DocumentVerdict.FOLLOW
-    assert judge(document(LAST), nothing, [OLD], [0, 0, 0, LAST, LAST]) is DocumentVerdict.FOLLOW
-    assert judge(document(5), nothing, [OLD], []) is DocumentVerdict.FOLLOW
+@pytest.mark.parametrize(
+    ("epoch", "seeds", "members", "follows"),
+    [
+        (5, [], [], True),
+        (EPOCH_STEP, [0], [0, 0, EPOCH_STEP], True),
+        (700, [], [0, 700, 700, 699], True),
+        (700, [700], [0, 0, 0, 700], True),
+        (700, [3], [0, 3, 700, 700, 700], True),
+        (LAST, [LAST], [0, 0, 0, LAST, LAST], True),
+        (2, [LAST], [0, LAST, 2], True),
+        (EPOCH_STEP + 1, [], [0, EPOCH_STEP + 1], False),
+        (700, [0], [0, 0, 0, 700], False),
+        (5, [700], [0, 0, 0, 5, 700], False),
+        (LAST, [], [700, 700, LAST], False),
+        (LAST, [0], [0, 0, LAST, LAST], False),
+    ],
+)
+def test_a_node_without_a_document_believes_its_seeds_and_the_majority(epoch, seeds, members, follows):
+    verdict = judge(document(epoch), StoredKeys(), [OLD], credible_epochs(seeds, members))
+    assert verdict is (DocumentVerdict.FOLLOW if follows else DocumentVerdict.FAR)
 
 
 def test_a_proof_is_of_every_field_and_under_a_key_that_is_held():
@@ -173,7 +194,7 @@ def test_an_epoch_at_the_end_of_the_field_blocks_no_rotation(cluster):
     assert two.refused
 
 
-@pytest.mark.parametrize("epoch", [10**6, 2**31 - 1, LAST])
+@pytest.mark.parametrize("epoch", [EPOCH_STEP + 1, 1000, 10**6, 2**31 - 1, LAST])
 def test_a_cluster_that_never_changed_its_keys_refuses_an_epoch_far_ahead(cluster, epoch):
     one, two = cluster.add(1), cluster.add(2)
     forged(cluster, epoch, (OLD, EVIL), (EVIL,))
