@@ -153,9 +153,9 @@ class Pool(Sequence[NodeFacts]):
             return None
         return Pool, asked.task, asked.policy, self.mask, tier
 
-    def reserving(self) -> Iterator[NodeFacts]:
-        """Returns the eligible nodes with reservations."""
-        return (member.facts for member in self._candidates.members.chosen(self.mask & self._candidates.reserving))
+    def reserved_mb(self) -> int:
+        """Returns the MiB that are reserved on the eligible nodes."""
+        return self._candidates.reserved_mb(self.mask)
 
     def _best_tier(self, mask: int) -> int:
         alive, fresh = mask & ~self._index.suspect, self._index.fresh(self._situation.now)

@@ -24,7 +24,7 @@ from ..request.options import NO_OPTIONS, Options
 from ..request.policy import Policy
 from ..request.task import Task
 from ..rules.filter import Filtered, Reason, filter_candidates, reasons_against
-from ..rules.headroom import headroom, reserved_by_all
+from ..rules.headroom import headroom
 from ..rules.score import Scorer
 from ..rules.select import Decision, Line
 from ..rules.situation import Situation
@@ -213,7 +213,7 @@ def _places(eligible: Iterable[NodeFacts], label: str) -> tuple[tuple[CapValue, 
 def _eligible(nodes: Sequence[NodeFacts], view: View, situation: Situation) -> Iterator[Eligible]:
     scorer = Scorer(situation, situation.policy.score)
     candidates = view.index.candidates(view.here)
-    reserved = reserved_by_all(member.facts for member in candidates.members.chosen(candidates.reserving))
+    reserved = candidates.reserved_mb(candidates.reserving)
     for node in nodes:
         yield Eligible(
             node=node,

@@ -14,8 +14,9 @@ from typing import TYPE_CHECKING, TypeVar
 
 import attrs
 
-from ..nodes.derive import facts_of
-from ..nodes.facts import HardwareKind, NodeFacts, as_in_labels
+from ..nodes import memory_budget
+from ..nodes.derive import facts_of, inventory_of, resources_of, tools_of
+from ..nodes.facts import HardwareKind, NodeFacts, allocatable_if_idle, as_in_labels, in_lower_case, kind_of
 from ..nodes.node_record import USUAL_WEIGHT, NodeRecord
 from ..request.policy import FilterPolicy, ScorePolicy
 from ..request.task import OLLAMA, Task
@@ -39,34 +40,46 @@ _NO_FLAGS = (False,) * len(_FLAGS)
 _ANY_AMOUNT: Entry = (float("-inf"),)
 
 
-@attrs.define(eq=False)  # never changed, but a frozen class makes a call to set each field
 class Candidate:
-    """The facts of the node in a slot, with values that are needed often."""
+    """The node in a slot, with the values by which the sets hold it.
 
-    slot: int
-    facts: NodeFacts
-    points: int
-    """The part of the weighted fit score that depends only on the node."""
-    flags: tuple[bool, ...]
-    """For each name in `_FLAGS`, True if the node is in that mask."""
+    Its `NodeFacts` are made when they are first read, because a placement reads those of a few nodes only.
+    """
+
+    __slots__ = ("_facts", "_here", "flags", "kind", "memory", "points", "record", "tools")
+
+    def __init__(self, record: NodeRecord, here: str, slot: int) -> None:
+        inventory, reserved = inventory_of(record.capabilities), record.reserved
+        have, tools, turboquant = resources_of(record, inventory), tools_of(record, inventory), inventory.turboquant
+        points = at_best = 0
+        if have is not None:
+            total, system = inventory.total_mb, inventory.system_reserve_mb
+            free = memory_budget.allocatable(total, have.ram_free_mb, reserved, system)
+            at_best = free if have.free_known else allocatable_if_idle(total, reserved, system)
+            points = node_points(record, have, free, ScorePolicy.weighted, is_local=record.node_id == here)
+        self.record: NodeRecord = record
+        self.points: int = points
+        """The part of the weighted fit score that depends only on the node."""
+        self.memory: Entry = at_best, slot
+        self.kind: HardwareKind = kind_of(have, turboquant)
+        self.tools: frozenset[str] = in_lower_case(tools)
+        self.flags: tuple[bool, ...] = (
+            have is not None and bool(guards_against(have, FilterPolicy.default)),
+            turboquant is not None and turboquant.verified,
+            OLLAMA in tools or (record.engines is not None and record.engines.ollama_running is True),
+            record.weight < USUAL_WEIGHT,
+            reserved != 0,
+        )
+        """For each name in `_FLAGS`, True if the node is in that mask."""
+        self._here = here
+        self._facts: list[NodeFacts] = []
 
     @property
-    def memory(self) -> Entry:
-        return self.facts.allocatable_at_best_mb, self.slot
-
-
-def _candidate(record: NodeRecord, here: str, slot: int) -> Candidate:
-    facts = facts_of(record, here)
-    have = facts.resources
-    is_guarded = have is not None and bool(guards_against(have, FilterPolicy.default))
-    flags = (
-        is_guarded,
-        facts.turboquant_verified,
-        facts.ollama_usable,
-        facts.weight < USUAL_WEIGHT,
-        facts.reserved_mb != 0,
-    )
-    return Candidate(slot, facts, 0 if have is None else node_points(facts, have, ScorePolicy.weighted), flags)
+    def facts(self) -> NodeFacts:
+        """Always the same object, because decisions compare nodes by identity. Of two threads, the first one wins."""
+        if not self._facts:
+            self._facts.append(facts_of(self.record, self._here))
+        return self._facts[0]
 
 
 def _by_slot(rows: Slots[IndexedNode], here: str, known: Iterable[Candidate | None]) -> Iterator[Candidate | None]:
@@ -75,7 +88,7 @@ def _by_slot(rows: Slots[IndexedNode], here: str, known: Iterable[Candidate | No
         if row is None:
             yield None
         else:
-            yield old if old is not None and old.facts.record is row.record else _candidate(row.record, here, slot)
+            yield old if old is not None and old.record is row.record else Candidate(row.record, here, slot)
 
 
 def _masks(groups: Mapping[K, list[int]], size: int) -> dict[K, int]:
@@ -122,9 +135,9 @@ class Candidates:
         levels: dict[int, list[int]] = defaultdict(list)
         memory: list[Entry] = []
         for member in filter(None, members):
-            slot, facts = member.slot, member.facts
-            equipped[facts.lower_tools].append(slot)
-            kinds[facts.hardware_kind].append(slot)
+            slot = member.memory[-1]
+            equipped[member.tools].append(slot)
+            kinds[member.kind].append(slot)
             levels[member.points].append(slot)
             memory.append(member.memory)
         columns = zip(*[_NO_FLAGS if member is None else member.flags for member in members], strict=True)
@@ -141,15 +154,13 @@ class Candidates:
     def moved(self, slot: int, record: NodeRecord | None) -> Candidates:
         """Returns the candidates after one node changed; `record` None: the node was removed."""
         old = self.members[slot] if slot < self.members.size else None
-        new = None if record is None else _candidate(record, self.here, slot)
-        before = None if old is None else old.facts
-        after = None if new is None else new.facts
+        new = None if record is None else Candidate(record, self.here, slot)
         flags = zip(_FLAGS, _NO_FLAGS if new is None else new.flags, strict=True)
         return Candidates(
             here=self.here,
             members=self.members.set(slot, new),
-            tools=_moved(self.tools, slot, _tools(before), _tools(after)),
-            kinds=_moved(self.kinds, slot, _make(before), _make(after)),
+            tools=_moved(self.tools, slot, _tools(old), _tools(new)),
+            kinds=_moved(self.kinds, slot, _kind(old), _kind(new)),
             by_points=_moved(self.by_points, slot, _points(old), _points(new)),
             by_memory=self.by_memory.moved(None if old is None else old.memory, None if new is None else new.memory),
             **{name: with_bit(getattr(self, name), slot, on=flag) for name, flag in flags},
@@ -164,6 +175,10 @@ class Candidates:
         # Two stable sorts by text need no tuple for each node.
         held.sort(key=operator.attrgetter("node_id"))
         return tuple(sorted(held, key=operator.attrgetter("name")))
+
+    def reserved_mb(self, mask: int) -> int:
+        """Returns the MiB that are reserved on these nodes."""
+        return sum(max(0, member.record.reserved) for member in self.members.chosen(mask & self.reserving))
 
     def fitting(self, task: Task) -> int:
         """Returns the nodes with the required tools and memory; for a heavy task, without those that a guard excludes.
@@ -259,12 +274,12 @@ def _points(member: Candidate | None) -> frozenset[int]:
     return frozenset() if member is None else frozenset((member.points,))
 
 
-def _tools(facts: NodeFacts | None) -> frozenset[str]:
-    return frozenset() if facts is None else facts.lower_tools
+def _tools(member: Candidate | None) -> frozenset[str]:
+    return frozenset() if member is None else member.tools
 
 
-def _make(facts: NodeFacts | None) -> frozenset[HardwareKind]:
-    return frozenset() if facts is None else frozenset((facts.hardware_kind,))
+def _kind(member: Candidate | None) -> frozenset[HardwareKind]:
+    return frozenset() if member is None else frozenset((member.kind,))
 
 
 def _moved(sets: Mapping[K, int], slot: int, old: frozenset[K], new: frozenset[K]) -> Mapping[K, int]:

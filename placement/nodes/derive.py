@@ -85,12 +85,8 @@ def inventory_of(have: NodeCapabilities | None) -> Inventory:
 def facts_of(record: NodeRecord, here: str) -> NodeFacts:
     """Returns the facts of a node as seen from the deciding node `here` (a node id)."""
     inventory, engines = inventory_of(record.capabilities), record.engines or _NO_ENGINES
-    tools, resources = inventory.tools, None
-    if record.capabilities is not None:
-        resources = _resources(inventory, record.vitals or _NO_VITALS)
-        if engines.llama_server_running and "llama_server" not in tools:
-            tools = (*tools, LLAMA_SERVER)
-    # By position, here and in `_resources`: Python passes more than 15 keywords through a dict.
+    tools, resources = tools_of(record, inventory), resources_of(record, inventory)
+    # By position, here and in `resources_of`: Python passes more than 15 keywords through a dict.
     return NodeFacts(
         record.name or record.node_id,
         record.node_id,
@@ -121,7 +117,17 @@ def _status_without_record(record: NodeRecord) -> Status:
     return Status.PARTIAL if record.error is None else Status.ERROR
 
 
-def _resources(inventory: Inventory, now: NodeVitals) -> Resources:
+def tools_of(record: NodeRecord, inventory: Inventory) -> tuple[str, ...]:
+    """Returns the installed tools. A running llama-server counts as one."""
+    runs = record.engines is not None and record.engines.llama_server_running and record.capabilities is not None
+    return (*inventory.tools, LLAMA_SERVER) if runs and "llama_server" not in inventory.tools else inventory.tools
+
+
+def resources_of(record: NodeRecord, inventory: Inventory) -> Resources | None:
+    """Returns the amounts and load of a node; None without its capabilities."""
+    if record.capabilities is None:
+        return None
+    now = record.vitals or _NO_VITALS
     some = now.psi_memory_some_avg10_centi
     stall = (some or 0) / 100
     source = DARWIN_PRESSURE if inventory.is_darwin and now.pressure is not None else ""

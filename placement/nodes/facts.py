@@ -108,8 +108,12 @@ def _allocatable(node: NodeFacts) -> int:
 def _allocatable_at_best(node: NodeFacts) -> int:
     if node.resources is None or node.resources.free_known or node.allocatable_mb_cached > 0:
         return node.allocatable_mb
-    total = node.resources.ram_total_mb
-    return memory.allocatable(total, total, node.reserved_mb, node.system_reserve_mb) if total > 0 else NO_SHORTAGE_MB
+    return allocatable_if_idle(node.resources.ram_total_mb, node.reserved_mb, node.system_reserve_mb)
+
+
+def allocatable_if_idle(total_mb: int, reserved_mb: int, system_reserve_mb: int) -> int:
+    """Returns the MiB for new work when all memory counts as free."""
+    return memory.allocatable(total_mb, total_mb, reserved_mb, system_reserve_mb) if total_mb > 0 else NO_SHORTAGE_MB
 
 
 @attrs.frozen(eq=False)
@@ -130,15 +134,18 @@ class HardwareKind:
 _shared = functools.lru_cache(MACHINE_KINDS)(HardwareKind)
 
 
-def _hardware_kind(node: NodeFacts) -> HardwareKind:
-    have = node.resources
+def kind_of(have: Resources | None, turboquant: TurboQuant | None) -> HardwareKind:
     if have is None:
-        return _shared(turboquant=node.turboquant)
-    return _shared(have.gpus, have.memory_topology, have.memory_class, have.storage_class, node.turboquant)
+        return _shared(turboquant=turboquant)
+    return _shared(have.gpus, have.memory_topology, have.memory_class, have.storage_class, turboquant)
+
+
+def _hardware_kind(node: NodeFacts) -> HardwareKind:
+    return kind_of(node.resources, node.turboquant)
 
 
 @functools.lru_cache(MACHINE_KINDS)
-def _lower(tools: tuple[str, ...]) -> frozenset[str]:
+def in_lower_case(tools: tuple[str, ...]) -> frozenset[str]:
     """Returns the names in lower case. Machines with the same tools share one set."""
     return frozenset(map(str.lower, tools))
 
@@ -150,7 +157,7 @@ def as_in_labels(tool: str) -> str:
 
 
 def _lower_tools(node: NodeFacts) -> frozenset[str]:
-    return _lower(node.tools)
+    return in_lower_case(node.tools)
 
 
 # Without slots, because a frozen class with slots makes a call to set each field.

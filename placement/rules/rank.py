@@ -64,8 +64,8 @@ class Leaders(Protocol):
         """Learns which of the last `leading` candidates are best by more keys, none of which reads the seed."""
         ...
 
-    def reserving(self) -> Iterable[NodeFacts]:
-        """Returns the candidates with reservations."""
+    def reserved_mb(self) -> int:
+        """Returns the MiB that are reserved on the candidates."""
         ...
 
 
@@ -87,7 +87,7 @@ class Ranking:
     def reserved_total_mb(self) -> int:
         """MiB reserved on all candidates, summed when a key needs it."""
         if self._reserved is None:
-            self._reserved = reserved_by_all(self.candidates if self._leaders is None else self._leaders.reserving())
+            self._reserved = reserved_by_all(self.candidates) if self._leaders is None else self._leaders.reserved_mb()
         return self._reserved
 
     def headroom(self, node: NodeFacts) -> int:

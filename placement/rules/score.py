@@ -12,7 +12,7 @@ from collections.abc import Mapping
 
 from ..experience.cluster_state import NO_STATE, ClusterState
 from ..nodes.facts import LINUX_PSI, MACHINE_KINDS, UNIFIED, Gpu, HardwareKind, NodeFacts, Resources
-from ..nodes.node_record import USUAL_WEIGHT
+from ..nodes.node_record import USUAL_WEIGHT, NodeRecord
 from ..request.policy import ScorePolicy
 from ..request.task import Task
 from .headroom import rounded
@@ -80,7 +80,8 @@ class Scorer:
     def score(self, node: NodeFacts) -> int:
         if node.resources is None:
             return 0
-        return self.score_with(node_points(node, node.resources, self._policy), node)
+        points = node_points(node, node.resources, node.free_mb, self._policy, is_local=node.is_local)
+        return self.score_with(points, node)
 
     def score_with(self, points: int, node: NodeFacts) -> int:
         """Returns the score of a node whose `node_points` are known."""
@@ -137,12 +138,14 @@ def weighed(score: int, weight: int) -> int:
     return score if weight >= USUAL_WEIGHT else score * max(0, weight) // USUAL_WEIGHT
 
 
-def node_points(node: NodeFacts, resources: Resources, policy: ScorePolicy) -> int:
+def node_points(
+    node: NodeFacts | NodeRecord, resources: Resources, free_mb: int, policy: ScorePolicy, *, is_local: bool
+) -> int:
     """Returns the points that depend only on the node: memory, pressure, cores, location, load, network."""
-    ram, cores = node.free_mb // _MB_PER_POINT, resources.cpu_cores
+    ram, cores = free_mb // _MB_PER_POINT, resources.cpu_cores
     points = (ram if ram < _MOST_RAM else _MOST_RAM) + (cores if cores < _MOST_CORES else _MOST_CORES)
     points += _PRESSURE.get(resources.pressure.lower(), 0)
-    if node.is_local:
+    if is_local:
         points += _LOCAL
     elif policy.fast_link and node.fast_link:
         points += _FAST_LINK
