@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
-from itertools import islice
+from itertools import chain, islice
 
 import attrs
 
@@ -66,12 +66,35 @@ def find_suitable_nodes(
         return _search(view, requirement, limit, now, options)
     # A runtime asks the same question for each of its actors. Without options and `node.age`, the time matters only
     # through the set of fresh nodes. The answer is kept with the view, so any change of the cluster drops it.
-    question = Found, requirement, limit, view.index.fresh(now)
+    fresh = view.index.fresh(now)
+    question = Found, requirement, limit, fresh
     found: Found | None = view.derived.get(question)
     if found is None:
-        found = _search(view, requirement, limit, now, options)
+        found = _search_labels(view, requirement, limit, fresh) or _search(view, requirement, limit, now, options)
         view.remember(question, found)
     return found
+
+
+def _search_labels(view: View, requirement: PlacementRequirement, limit: int | None, fresh: int) -> Found | None:
+    """Returns the answer of `_search` without options; None if the index cannot count the nodes exactly.
+
+    Most queries are of this kind, and preparing a `Situation` takes longer than their search.
+    """
+    mask, exact = _preselected(view.index, requirement)
+    if not exact:
+        return None
+    count = mask.bit_count()
+    wanted = count if limit is None else min(limit, count)
+    nodes = tuple(islice(_by_tier(view.index, mask, fresh, wanted), wanted))
+    if not all(map(requirement.satisfied_by, [record.capabilities for record in nodes])):
+        return None  # the index only preselects
+    return Found(nodes=nodes, matching=count, isolated=view.isolated)
+
+
+def _preselected(index: Index, requirement: PlacementRequirement) -> tuple[int, bool]:
+    """Returns the nodes that take work and may satisfy the requirement, and True if all of them do."""
+    satisfying, exact = index.facets.satisfying(requirement) if requirement.constraints else (-1, True)
+    return index.present & index.schedulable & satisfying, exact
 
 
 def _search(view: View, requirement: PlacementRequirement, limit: int | None, now: float, options: Options) -> Found:
@@ -113,11 +136,7 @@ class _Query:
         self._index = view.index
         self._here = view.here
         self._situation = situation
-        self._mask = self._index.present & self._index.schedulable
-        exact = True
-        if not requirement.is_empty():
-            satisfying, exact = self._index.facets.satisfying(requirement)
-            self._mask &= satisfying
+        self._mask, exact = _preselected(view.index, requirement)
         if situation.options.strict:
             self._mask &= ~self._index.suspect
         # What the bitsets cannot decide is checked node by node, so that the count is exact.
@@ -161,13 +180,9 @@ class _Query:
         if options.key:
             rows = self._index.rows
             return (row.record for slot in self._index.by_key(options.key, self._mask) if (row := rows[slot]))
-        return self._by_preference() if options.prefer else self._by_tier(wanted)
-
-    def _by_tier(self, wanted: int) -> Iterator[NodeRecord]:
-        alive, fresh = self._mask & ~self._index.suspect, self._index.fresh(self._situation.now)
-        for tier in (alive & fresh, alive & ~fresh, self._mask & self._index.suspect):
-            if tier:
-                yield from _by_load(self._index, tier, wanted)
+        if options.prefer:
+            return self._by_preference()
+        return _by_tier(self._index, self._mask, self._index.fresh(self._situation.now), wanted)
 
     def _by_preference(self) -> Iterator[NodeRecord]:
         now = self._situation.now
@@ -188,10 +203,18 @@ class _Query:
         return local if near and not standing_against(local, self._situation) else best
 
 
+def _by_tier(index: Index, mask: int, fresh: int, wanted: int) -> Iterator[NodeRecord]:
+    """Returns the nodes of the set: fresh, stale, then suspect ones, each by load."""
+    alive = mask & ~index.suspect
+    if alive & fresh == mask:
+        return _by_load(index, mask, wanted)
+    return chain(*[_by_load(index, tier, wanted) for tier in (alive & fresh, alive & ~fresh, mask ^ alive) if tier])
+
+
 def _by_load(index: Index, mask: int, wanted: int) -> Iterator[NodeRecord]:
     """Yields the nodes of the set by load. Sorts a small set; for a large one, walks through the stored order."""
     count, size = mask.bit_count(), index.rows.size
-    if count * count * _SORT_COST < wanted * size:
+    if count * count * _SORT_COST <= wanted * size:
         rows = index.rows.chosen(mask)
         rows.sort(key=_place)
         yield from (row.record for row in rows)

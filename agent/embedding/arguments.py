@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import functools
 from collections.abc import Mapping
 from typing import TYPE_CHECKING, Any
 
@@ -22,11 +23,15 @@ if TYPE_CHECKING:
     from ..client.questions import Labels
 
 
+# Programs repeat their requirements, and the search for contradictions takes longer than a query.
+_validate = functools.lru_cache(256)(PlacementRequirement.validate)
+
+
 def requirement_of(requirement: object) -> PlacementRequirement:
     if not isinstance(requirement, PlacementRequirement):
         return checks.parse(questions.requirement_text(requirement))
     try:
-        requirement.validate()
+        _validate(requirement)
     except CapabilityError as error:
         raise BadRequirement(str(error), path="requirement") from error
     return requirement

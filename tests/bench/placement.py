@@ -131,6 +131,8 @@ def build_figures(records):
     built = time.thread_time()
     uncollected(lambda: place(view, Task(), now=NOW))
     placed = time.thread_time()
+    uncollected(lambda: explain_placement(view, Task(), now=NOW))
+    explained = time.thread_time()
     del view
     tracemalloc.start()
     view = View.of(records)
@@ -144,6 +146,7 @@ def build_figures(records):
     return {
         "build_ms": round((built - start) * 1e3, 1),
         "first_place_ms": round((placed - built) * 1e3, 1),
+        "first_explain_ms": round((explained - placed) * 1e3, 1),
         "index_bytes_per_node": round(index / len(records)),
         "three_facets_bytes_per_node": round((facets - index) / len(records)),
         "candidates_bytes_per_node": round((candidates - facets) / len(records)),

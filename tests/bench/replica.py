@@ -13,21 +13,25 @@ import time
 from pathlib import Path
 
 import socket_queries
+from shoal.capabilities import parse_requirement
 
 import placement
 
 REQUIREMENT = "gpu_nvidia, gpu_vram_mb>=8000"
+PARSED = parse_requirement(REQUIREMENT)
 QUESTIONS = {
     "find_best_1": lambda shoal: shoal.find(REQUIREMENT, 1),
     "find_best_10": lambda shoal: shoal.find(REQUIREMENT, 10),
+    "find_parsed": lambda shoal: shoal.find(PARSED, 1),
     "place": lambda shoal: shoal.place({"requirement": REQUIREMENT, "min_free_ram_mb": 2048}),
 }
 
 
-def microseconds(ask, queries):
+def microseconds(ask, queries, prepare=lambda: None):
     """Returns the median in wall-clock time, which includes the agent's work for a query over the socket."""
     times = []
     for _ in range(queries):
+        prepare()
         begun = time.perf_counter()
         ask()
         times.append((time.perf_counter() - begun) * 1e6)
@@ -63,6 +67,11 @@ def main():
                     name: microseconds(lambda ask=ask, shoal=shoal: ask(shoal), queries)
                     for name, ask in QUESTIONS.items()
                 }
+            # A view keeps its answers, and each change of the cluster makes a new view.
+            forget = near._held().view.derived.clear
+            found["replica_new_view_us"] = {
+                name: microseconds(lambda ask=ask: ask(near), queries, forget) for name, ask in QUESTIONS.items()
+            }
         server.terminate()
         server.join()
     print(json.dumps(found))

@@ -64,6 +64,7 @@ from shoal.placement import (
     recording_scope,
     select_best_node,
 )
+from shoal.placement.index.candidates import Candidate
 from shoal.placement.index.index import load_order
 from shoal.placement.index.label_facet import Facet
 from shoal.placement.index.sorted_blocks import Order
@@ -336,6 +337,25 @@ def test_find_with_options_lists_exactly_what_the_evaluator_passes(cluster, requ
     tiers = [record.tier(NOW) for record in found.nodes]
     assert options.prefer_local is not None or tiers == sorted(tiers)
     assert found.matching == len(found.nodes)
+
+
+@given(nodes, st.sampled_from(IDS))
+def test_a_candidate_has_the_values_of_the_facts_that_it_makes_later(record, here):
+    candidate = Candidate(record, here, 7)
+    facts = candidate.facts
+    assert facts is candidate.facts
+    assert candidate.memory == (facts.allocatable_at_best_mb, 7)
+    assert (candidate.kind, candidate.tools) == (facts.hardware_kind, facts.lower_tools)
+    assert candidate.flags[1:3] == (facts.turboquant_verified, facts.ollama_usable)
+    scorer = score.Scorer(Situation(Task(), now=NOW), ScorePolicy.weighted)
+    assert scorer.score_with(candidate.points, facts) == scorer.score(facts)
+
+
+@given(changed_views(), requirements, st.one_of(st.none(), st.integers(1, 4)))
+def test_find_without_options_answers_as_with_the_default_ones(cluster, requirement, limit):
+    view = cluster.view
+    short = find_suitable_nodes(view, requirement, limit, now=NOW)
+    assert short == find_suitable_nodes(view, requirement, limit, now=NOW, options=Options())
 
 
 @given(changed_views())
