@@ -78,35 +78,26 @@ def serve(path):
     trio.run(Server(api_for(Backend(view, Watchers())), open_listener(path, "")).run)
 
 
-def measure(client, server, queries):
-    """Returns the microseconds of each call, in wall-clock and CPU time.
+def measure(client, queries):
+    """Returns the microseconds of each call, in wall-clock time.
 
     The kinds alternate, so that all meet the same load. Their order is random, because a call after a long one finds
-    the caches of the CPU cold.
+    the caches of the CPU cold. CPU time would be wrong: the agent's clock lags while it runs on another core.
     """
-    # The id of the CPU clock of another process, as clock_getcpuclockid(3) makes it.
-    of_server = ~server.pid << 3 | 2
     times, chance = {name: [] for name in CALLS}, random.Random(1)
     for _ in range(queries):
         for name, args in chance.sample(list(CALLS.items()), len(CALLS)):
-            begun, ran = time.perf_counter(), time.process_time() + time.clock_gettime(of_server)
+            begun = time.perf_counter()
             client.call(name.split("_")[0], args)
-            ended = time.process_time() + time.clock_gettime(of_server)
-            times[name].append(((time.perf_counter() - begun) * 1e6, (ended - ran) * 1e6))
+            times[name].append((time.perf_counter() - begun) * 1e6)
     return times
 
 
 def figures(times, floor):
-    """Summarises the times. `cpu_us` is the CPU time of client and agent; `ratio` is relative to `version`."""
-    taken, ran = zip(*times, strict=True)
-    quantiles = statistics.quantiles(taken, n=100)
-    cpu = statistics.median(ran)
-    return {
-        "p50_us": round(quantiles[49], 1),
-        "p99_us": round(quantiles[98], 1),
-        "cpu_us": round(cpu, 1),
-        "ratio": round(cpu / floor, 2),
-    }
+    """Summarises the times. `ratio` compares their median with that of `floor`."""
+    quantiles = statistics.quantiles(times, n=100)
+    ratio = quantiles[49] / statistics.median(floor)
+    return {"p50_us": round(quantiles[49], 1), "p99_us": round(quantiles[98], 1), "ratio": round(ratio, 2)}
 
 
 def main():
@@ -120,11 +111,10 @@ def main():
         while not Path(path).exists():
             time.sleep(0.01)
         with Client(path) as client:
-            times = measure(client, server, queries)
+            times = measure(client, queries)
         server.terminate()
         server.join()
-    floor = statistics.median(ran for _, ran in times["version"])
-    found = {name: figures(taken, floor) for name, taken in times.items()}
+    found = {name: figures(taken, times["version"]) for name, taken in times.items()}
     print(json.dumps({"nodes": NODES, "labels": LABELS, "queries": queries, "socket": found}))
 
 
