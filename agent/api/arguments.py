@@ -5,7 +5,9 @@ An unknown argument is an error: if a misspelt `limit` was ignored, the call wou
 
 from __future__ import annotations
 
+import marshal
 from collections.abc import Mapping, Sequence
+from types import MappingProxyType
 from typing import Any
 
 import attrs
@@ -15,6 +17,8 @@ from ...capabilities.values.errors import CapabilityError, RequirementSyntaxErro
 from ..errors import BadArgument, BadRequirement
 
 _REQUIRED: Any = object()
+# Limits of the kept arguments: their number, and the size of each. Ever new ones would fill the memory.
+_MOST_KEPT, _KEPT_BYTES = 64, 1024
 
 
 @attrs.frozen
@@ -55,6 +59,29 @@ def check_arguments(declared: Sequence[Argument], given: object) -> dict[str, An
 
 
 _ARGUMENTS = Check(by_text, {"type": "object"})
+
+
+class KeptArguments:
+    """Checks the arguments of queries, and keeps the latest results, because programs repeat their queries."""
+
+    def __init__(self) -> None:
+        self._kept: dict[tuple[str, bytes], Mapping[str, Any]] = {}
+
+    def check(self, call: str, declared: Sequence[Argument], given: Any) -> Mapping[str, Any]:
+        """See `check_arguments`."""
+        try:
+            # Unlike equality, the encoding tells 1 from true and 1.0. It is never decoded.
+            key = call, marshal.dumps(given, 2)
+        except ValueError:
+            return check_arguments(declared, given)
+        checked = self._kept.get(key)
+        if checked is None:
+            checked = MappingProxyType(check_arguments(declared, given))
+            if len(self._kept) >= _MOST_KEPT:
+                self._kept.clear()
+            if len(key[1]) <= _KEPT_BYTES:
+                self._kept[key] = checked
+        return checked
 
 
 def taken(check: Check, value: object, path: str) -> Any:

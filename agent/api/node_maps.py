@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Sequence
 from itertools import islice
 from typing import Any, Literal, NamedTuple
 
@@ -17,6 +17,7 @@ from ...placement.index.view import View
 from ...placement.nodes.node_record import Engines, NodeRecord, NodeVitals
 from ...placement.nodes.runtimes import Runtime
 from ...placement.request.options import NO_OPTIONS, Options
+from ..client.compact_rows import as_seen
 from ..client.frames import join_maps, pack_fields
 from ..config.node_name import ID_PREFIX
 from ..errors import UnknownNode, UsageError, nearest
@@ -30,7 +31,6 @@ _KEYS_MOST = 256
 _VITALS = tuple(field.name for field in attrs.fields(NodeVitals))
 _ENGINES = ("ollama_running", "llama_server_running", "llama_server_port")
 _DEVICE = tuple(field.name for field in attrs.fields(DeviceGroup) if field.init)
-_Passing = tuple[bool, int | None, int | None, int | None, int | None]
 
 # Selects the labels in the rows: all, none, or these keys.
 Labels = bool | tuple[str, ...]
@@ -44,7 +44,7 @@ def node_row(record: NodeRecord, *, labels: Labels, now: float, here: str) -> di
     Only `labels` can be absent, if not requested. `vitals_age_ms`: since the vitals were measured. `since_ms`: since
     the answering node shows this state.
     """
-    row = _lasting(record) | _passing_map(_passing(record, now, here))
+    row = _lasting(record) | as_seen(_passing(record), now, here)
     return row if labels is False else {**row, **_labels(record.capabilities, labels)}
 
 
@@ -70,23 +70,15 @@ def _lasting(record: NodeRecord) -> dict[str, Any]:
     }
 
 
-def _passing(record: NodeRecord, now: float, here: str) -> _Passing:
-    """Returns the values that change between answers: whether it is the answering node, and ages."""
-    since, note, measured = record.since, record.schedule_note, record.vitals_at
-    return (
-        record.node_id == here,
-        None if since is None else int((now - since) * 1000) if now > since else 0,
-        None if note.since is None else max(0, int(now - note.since)),
-        None if note.deadline is None else int(note.deadline - now),
-        None if measured is None or record.vitals is None else int((now - measured) * 1000) if now > measured else 0,
-    )
-
-
-def _passing_map(values: _Passing) -> dict[str, Any]:
-    """Names the values of `_passing`. `schedule_deadline_s` is negative when the deadline has passed."""
-    row: dict[str, Any] = {}
-    row["here"], row["since_ms"], row["schedule_since_s"], row["schedule_deadline_s"], row["vitals_age_ms"] = values
-    return row
+def _passing(record: NodeRecord) -> dict[str, Any]:
+    """Returns the fields that differ between answers, in the form that `as_seen` completes."""
+    return {
+        "here": record.node_id,
+        "since_ms": record.since,
+        "schedule_since_s": record.schedule_note.since,
+        "schedule_deadline_s": record.schedule_note.deadline,
+        "vitals_age_ms": None if record.vitals is None else record.vitals_at,
+    }
 
 
 class NodeRows(NamedTuple):
@@ -106,17 +98,21 @@ class NodeRows(NamedTuple):
         return node_row(record, labels=self.labels, now=self.now, here=self.here)
 
     def packed(self, record: NodeRecord) -> bytes:
-        lasting, values, labels = self.compact(record)
-        passing = pack_fields(_passing_map(values))
-        return join_maps(lasting, passing) if labels is None else join_maps(lasting, passing, labels)
+        lasting = record.derived.get(_lasting) or record.derived.setdefault(_lasting, pack_fields(_lasting(record)))
+        passing = pack_fields(as_seen(_passing(record), self.now, self.here))
+        if self.labels is False:
+            return join_maps(lasting, passing)
+        return join_maps(lasting, passing, _packed_labels(record.capabilities, self.labels))
 
-    def compact(self, record: NodeRecord) -> tuple[bytes, _Passing, bytes | None]:
-        """Returns the row in the form of `client.compact_rows`."""
-        lasting = record.derived.get(NodeRows)
-        if lasting is None:
-            lasting = record.derived[NodeRows] = pack_fields(_lasting(record))
-        labels = None if self.labels is False else _packed_labels(record.capabilities, self.labels)
-        return lasting, _passing(record, self.now, self.here), labels
+    def compact(self, records: Sequence[NodeRecord]) -> tuple[float, str, list[bytes], list[bytes] | None]:
+        """Returns the rows in the form of `client.compact_rows`."""
+        keys, now, here = self
+        labels = None if keys is False else [_packed_labels(record.capabilities, keys) for record in records]
+        return now, here, [record.derived.get(_compact) or _compact(record) for record in records], labels
+
+
+def _compact(record: NodeRecord) -> bytes:
+    return record.derived.setdefault(_compact, pack_fields(_lasting(record) | _passing(record)))
 
 
 def _packed_labels(capabilities: NodeCapabilities | None, keys: Literal[True] | tuple[str, ...]) -> bytes:

@@ -21,7 +21,7 @@ from ..config.settings import GROUP_CALLS
 from ..errors import NoPermission, Refused, UnknownCall, nearest
 from .agent_handle import AgentHandle
 from .answers import Answer, Later, Pages
-from .arguments import Argument, check_arguments
+from .arguments import Argument, KeptArguments, check_arguments
 from .audit import Audit
 from .caller import Caller, Level
 from .shares import Shares
@@ -147,6 +147,7 @@ class Api:
     def __init__(self, agent: AgentHandle, calls: Iterable[Call]) -> None:
         self.agent = agent
         self._calls = {call.name: call for call in calls}
+        self._kept = KeptArguments()
         self.audit: Audit = Audit(agent)
         self.counters: dict[str, int] = {}
         self.memory: Shares = Shares(HELD_BYTES)
@@ -182,7 +183,10 @@ class Api:
             BadArgument: see `check_arguments`.
         """
         require(caller, call.name, call.level)
-        checked = check_arguments(call.arguments, arguments)
+        if arguments and isinstance(call, Query):
+            checked = self._kept.check(call.name, call.arguments, arguments)
+        else:
+            checked = check_arguments(call.arguments, arguments)
         given = cast("Mapping[str, Any]", arguments or {})
         return Request(checked, self.agent, self, caller, given)
 

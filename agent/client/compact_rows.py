@@ -5,6 +5,8 @@ rarely, and vitals every few seconds. So a compact row has both as encoded maps,
 a cache. The alternative was to send only what the connection has not seen yet. Then the agent would need memory for
 each client, and both sides would have to agree on its content. Here each reply is complete.
 
+Ages change with each answer. So the maps have times of the agent's clock instead, and the client subtracts them.
+
 The clients ask for compact rows, and expand them to the plain ones. Callers never see them.
 """
 
@@ -20,7 +22,7 @@ if TYPE_CHECKING:
     from typing import Any
 
 # The version of the form, in the field `compact` of a request. An agent that does not know it sends plain rows.
-VERSION = 1
+VERSION = 2
 # Limit of decoded maps in each cache, to bound the memory of a client. Longer answers are decoded each time.
 _KEPT = 512
 # Two caches, so that ever new vitals do not push out the labels.
@@ -35,18 +37,35 @@ def expand(compact: Any) -> list[dict[str, Any]]:
         BadFrame: these are not compact rows.
     """
     try:
-        return [_row(fields, passing, labels) for fields, passing, labels in compact]
-    except (KeyError, TypeError, ValueError, AttributeError) as error:
+        now, here, fields, labels = compact
+        rows: list[dict[str, Any]] = []
+        for packed in fields:
+            row = _fields(packed).copy()
+            row["vitals"] = row["vitals"] and row["vitals"].copy()
+            row["gpus_taken"] = row["gpus_taken"].copy()
+            row["runtimes"] = decode(packed)["runtimes"] if row["runtimes"] else []  # faster than a deep copy
+            rows.append(as_seen(row, now, here))
+        if labels is not None:
+            for row, packed in zip(rows, labels, strict=True):
+                known = _labels(packed)["labels"]
+                row["labels"] = None if known is None else known.copy()
+    except (KeyError, TypeError, ValueError, AttributeError, OverflowError) as error:
         raise BadFrame(f"compact rows in a form that this client does not know: {error!r}") from error
+    return rows
 
 
-def _row(fields: bytes, passing: list[Any], labels: bytes | None) -> dict[str, Any]:
-    row = _fields(fields).copy()
-    row["vitals"] = row["vitals"] and row["vitals"].copy()
-    row["gpus_taken"] = row["gpus_taken"].copy()
-    row["runtimes"] = decode(fields)["runtimes"] if row["runtimes"] else []  # faster than a deep copy
-    row["here"], row["since_ms"], row["schedule_since_s"], row["schedule_deadline_s"], row["vitals_age_ms"] = passing
-    if labels is not None:
-        known = _labels(labels)["labels"]
-        row["labels"] = None if known is None else known.copy()
+def as_seen(row: dict[str, Any], now: float, here: str) -> dict[str, Any]:
+    """Changes the times in a row to ages, and the node id in its field `here` to a flag. Returns the row.
+
+    `schedule_deadline_s` is negative when the deadline has passed.
+    """
+    row["here"] = row["here"] == here
+    if (at := row["since_ms"]) is not None:
+        row["since_ms"] = int((now - at) * 1000) if now > at else 0
+    if (at := row["vitals_age_ms"]) is not None:
+        row["vitals_age_ms"] = int((now - at) * 1000) if now > at else 0
+    if (at := row["schedule_since_s"]) is not None:
+        row["schedule_since_s"] = max(0, int(now - at))
+    if (at := row["schedule_deadline_s"]) is not None:
+        row["schedule_deadline_s"] = int(at - now)
     return row

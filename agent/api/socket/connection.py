@@ -279,7 +279,7 @@ class ServerConnection:
         """Sends one part. Returns True when more follow."""
         message = {"id": asked, "more": True} if part.more else {"id": asked}
         if self._is_compact and isinstance(part.writer, NodeRows):
-            self._put({**message, "ok": part.head, "compact": list(map(part.writer.compact, part.items))})
+            self._put({**message, "ok": part.head, "compact": part.writer.compact(part.items)})
         else:
             self._put({**message, "ok": {**part.head, part.name: []}}, list(map(part.writer.packed, part.items)))
         return part.more

@@ -321,9 +321,9 @@ async def test_members_come_in_pages_of_one_view(connect, backend, make_node):
 async def test_only_a_request_that_asks_for_them_gets_compact_rows(connect, backend, make_node):
     backend.view = backend.view.of([make_node(number) for number in range(300)], here=backend.node_id)
     async with connect() as wire:
-        await wire.send(*({"id": 1, "call": "members", **form} for form in ({"compact": 1}, {}, {"compact": 2})))
+        await wire.send(*({"id": 1, "call": "members", **form} for form in ({"compact": 2}, {}, {"compact": 1})))
         replies = [await wire.receive() for _ in range(6)]
-    assert [len(reply.get("compact", ())) for reply in replies] == [256, 44, 0, 0, 0, 0]
+    assert [len(reply["compact"][2]) if "compact" in reply else 0 for reply in replies] == [256, 44, 0, 0, 0, 0]
     assert [len(reply["ok"].get("nodes", ())) for reply in replies] == [0, 0, 256, 44, 256, 44]
 
 

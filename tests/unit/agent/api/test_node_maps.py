@@ -43,12 +43,26 @@ def test_compact_rows_expand_to_the_plain_ones_whatever_a_caller_did_to_earlier_
     records = [NODE, busy, NodeRecord(node_id="b" * 32)]
     for now in (11.0, 12.5):
         writer = NodeRows(labels=labels, now=now, here=NODE.node_id)
-        rows = expand(msgpack.unpackb(msgpack.packb([writer.compact(record) for record in records])))
+        rows = expand(msgpack.unpackb(msgpack.packb(writer.compact(records))))
         assert [list(row.items()) for row in rows] == [list(writer.as_map(record).items()) for record in records]
         emptied(rows)
 
 
-@pytest.mark.parametrize("junk", [None, [1], [[]], [["text", [], None]], [[[], [], None]], [[b"\x80", [0] * 5, None]]])
+ROW = NodeRows(labels=False, now=0, here="").compact([NODE])[2]
+
+
+@pytest.mark.parametrize(
+    "junk",
+    [
+        None,
+        [1],
+        [0, "", ["text"], None],
+        [0, "", [[]], None],
+        [0, "", [b"\x80"], None],
+        [0, "", ROW, []],
+        [float("inf"), "", ROW, None],
+    ],
+)
 def test_junk_in_place_of_compact_rows_is_a_bad_frame(junk):
     with pytest.raises(BadFrame):
         expand(junk)
