@@ -1,107 +1,94 @@
-"""Herd effect: many clients place at once, from views that are a second old, and the target node decides.
+"""Herd effect: 20 clients place 200 actors on 50 nodes, each from its own view, which is a second old.
 
 If all chose the node with the best score, they would all choose the same one. Choosing the better of two random
-candidates spreads them (Mitzenmacher 2001).
+candidates spreads them (Mitzenmacher 2001). The target node decides, with the agent's own check and ledger.
 """
 
 from random import Random
+from types import SimpleNamespace
 
-from shoal.agent.node.claims.ledger import ClaimRequest, Denied, Ledger
+import pytest
+from shoal.agent.api.calls.claims import _against
+from shoal.agent.node.claims.ledger import ClaimRequest, Ledger
 from shoal.capabilities import NodeCapabilities
-from shoal.placement import NodeRecord, NodeState, NodeVitals, Options, Pick, Task, View, place
+from shoal.placement import NodeRecord, NodeState, NodeVitals, Options, Pick, Policy, Task, View, place
 
-NODES, ACTORS = 50, 200
-NODE_MB, ACTOR_MB = 64 * 1024, 8 * 1024
-LOAD = 0.7
-VIEW_AGE_S = 1.0
-RESERVE_MB = 1024
+CLIENTS, ACTORS, NODES, LOAD = 20, 200, 50, 0.7
+NODE_MB, ACTOR_MB, RESERVE_MB = 64 * 1024, 8 * 1024, 1024
 SLOTS = NODES * ((NODE_MB - RESERVE_MB) // ACTOR_MB)
 TASK = Task(memory_request_mb=ACTOR_MB)
-# Lifetime of an actor in seconds, and the rate of new ones that keeps the load of the cluster constant.
-STAY_S = 20.0
-PER_SECOND = SLOTS * LOAD / STAY_S
-LOOK_S = 0.25
+MACHINE = NodeCapabilities({"ram_mb": NODE_MB, "cpu_count": 16})
 
 
-class Herd:
-    """Nodes that grant claims, and clients that see the nodes as they were a second ago."""
+class Cluster:
+    """Nodes at a constant load: when an actor starts, a random other one ends."""
 
-    def __init__(self, seed):
-        self.chance = Random(seed)
+    def __init__(self, chance):
+        self.chance, self.actors = chance, []
         self.ledgers = {f"{number:032x}": Ledger() for number in range(NODES)}
-        self.history = []
-        self.first_tries = self.granted_first = 0
+        while len(self.actors) < round(SLOTS * LOAD):  # unevenly, so that some nodes are full or nearly full
+            self.claim(chance.choice([*self.ledgers]), "earlier", 0.0)
 
-    def look(self, now):
-        """Stores the current view, which clients see a second later."""
-        self.history.append((now, View.of([self.record(node_id, now) for node_id in self.ledgers], here="")))
+    def view(self, now):
+        return View.of([record(node_id, ledger.reserved_mb, now) for node_id, ledger in self.ledgers.items()], here="")
 
-    def record(self, node_id, now):
-        reserved = self.ledgers[node_id].reserved_mb
-        return NodeRecord(
-            node_id=node_id,
-            name=f"n{int(node_id, 16)}",
-            state=NodeState.ALIVE,
-            capabilities=NodeCapabilities({"ram_mb": NODE_MB, "cpu_count": 16}),
-            vitals=NodeVitals(ram_available_mb=NODE_MB, load1_centi=0, reserved_mb=reserved),
-            vitals_at=now,
-        )
-
-    def seen(self, now):
-        return next(view for at, view in reversed(self.history) if at <= now - VIEW_AGE_S)
-
-    def claim(self, number, now, way):
-        """Places one actor: tries the selected nodes in turn, as `place_claim` does."""
-        view, avoid = self.seen(now), ()
-        for tries in range(8):
-            options = Options(avoid=avoid, seed=self.chance.getrandbits(32), pick=way)
-            decision = place(view, TASK, now=now, options=options)
-            if not decision.ok:
-                return
-            node_id = decision.chosen[0].node_id
-            granted = self._ask(node_id, number, now)
-            if tries == 0:
-                self.first_tries += 1
-                self.granted_first += granted
-            if granted:
-                return
-            avoid = (*avoid, node_id)
-
-    def _ask(self, node_id, number, now):
+    def claim(self, node_id, holder, now):
         ledger = self.ledgers[node_id]
-        ledger.expire(now)
-        # The node decides by the same evaluator as placement, from its current claims.
-        if not place(View.of([self.record(node_id, now)], here=node_id), TASK, now=now).ok:
+        agent = SimpleNamespace(node_id=node_id, view={node_id: record(node_id, 0, now)}, now=lambda: now)
+        if _against(agent, TASK, ledger.reserved_mb):
             return False
-        ttl = self.chance.expovariate(1.0 / STAY_S)
-        try:
-            ledger.grant(
-                ClaimRequest(claim_id=str(number), holder="", uid=0, memory_mb=ACTOR_MB, ttl=max(ttl, 0.05)), (), now
-            )
-        except Denied:
-            return False
+        asked = ClaimRequest(claim_id=str(ledger.fence), holder=holder, uid=0, memory_mb=ACTOR_MB, ttl=60.0)
+        self.actors.append((ledger, ledger.grant(asked, (), now).claim_id))
         assert ledger.reserved_mb <= NODE_MB - RESERVE_MB, "over-committed"
         return True
 
-    def run(self, way):
-        """Starts actors at random times in a cluster that already has its normal load."""
-        self.look(-VIEW_AGE_S)
-        for number in range(int(SLOTS * LOAD)):
-            self._ask(f"{number % NODES:032x}", -number - 1, 0.0)
-        now, looked = 0.0, 0.0
-        self.look(now)
-        while self.first_tries < ACTORS:
-            now += self.chance.expovariate(PER_SECOND)
-            while looked + LOOK_S <= now:
-                looked += LOOK_S
-                for ledger in self.ledgers.values():
-                    ledger.expire(looked)
-                self.look(looked)
-            self.claim(self.first_tries, now, way)
-        return self.granted_first / self.first_tries
+    def end_one(self):
+        ledger, claim_id = self.actors.pop(self.chance.randrange(len(self.actors) - 1))
+        ledger.release(claim_id)
 
 
-def test_nearly_all_are_granted_at_the_first_try_and_nothing_is_over_committed():
-    shares = {way: Herd(7).run(way) for way in (Pick.TWO_CHOICES, Pick.BEST)}
-    assert shares[Pick.TWO_CHOICES] >= 0.95
-    assert shares[Pick.BEST] < shares[Pick.TWO_CHOICES]
+def record(node_id, reserved_mb, now):
+    vitals = NodeVitals(ram_available_mb=NODE_MB, load1_centi=0, reserved_mb=reserved_mb)
+    return NodeRecord(
+        node_id=node_id, name=node_id, state=NodeState.ALIVE, capabilities=MACHINE, vitals=vitals, vitals_at=now
+    )
+
+
+class Client:
+    """Places an actor each second, by its view of the second before. That lacks the last actor of all 20 clients."""
+
+    def __init__(self, name, cluster, pick):
+        self.name, self.cluster, self.pick, self.chance = name, cluster, pick, Random(name)
+        self.phase = self.chance.random()
+        self.view = cluster.view(self.phase)
+
+    def place(self, second):
+        """Asks the chosen nodes in turn, as `place_claim` does. Returns the number of refusals."""
+        now, refused = second + self.phase, ()
+        old, self.view = self.view, self.cluster.view(now)
+        seed = self.chance.getrandbits(32)
+        while True:
+            options = Options(avoid=refused, seed=seed, pick=self.pick)
+            (node,) = place(old, TASK, policy=Policy.agent, now=now, options=options).chosen
+            if self.cluster.claim(node.node_id, self.name, now):
+                self.cluster.end_one()
+                return len(refused)
+            refused = (*refused, node.node_id)
+
+
+def granted_at_first_try(seed, pick):
+    """Places all actors, and returns the share that the first node granted."""
+    cluster = Cluster(Random(seed))
+    clients = [Client(f"{seed}/{number}", cluster, pick) for number in range(CLIENTS)]
+    clients.sort(key=lambda client: client.phase)
+    refusals = [client.place(second + 1) for second in range(ACTORS // CLIENTS) for client in clients]
+    return refusals.count(0) / ACTORS
+
+
+@pytest.mark.parametrize("seed", range(3))
+def test_nearly_all_are_granted_at_the_first_try_and_nothing_is_over_committed(seed):
+    assert granted_at_first_try(seed, Pick.TWO_CHOICES) >= 0.95
+
+
+def test_clients_that_take_the_best_node_are_a_herd_but_do_not_over_commit():
+    assert granted_at_first_try(0, Pick.BEST) < 0.8
