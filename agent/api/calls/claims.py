@@ -106,11 +106,12 @@ async def claim_held(request: Request, outlet: StreamSender) -> None:
     answer has `lost` with the reason.
     """
     granted = await claim(request)
-    await outlet.send(granted)
     if granted.get("granted") is not True:
+        await outlet.send(granted)
         return
     about = {"node": granted["node_id"], "claim_id": request.arguments["claim_id"]}
     try:
+        await outlet.send(granted)
         renewal = request.api.request(request.api.call("renew"), about, request.caller)
         lost = await renew_until_lost(request.agent, {**request.arguments, **about}, lambda: renew(renewal))
         await outlet.send({"lost": lost, "claim_id": about["claim_id"]})

@@ -1,8 +1,11 @@
 """Claims between real processes, also when the agent, the client or both are killed with SIGKILL."""
 
+import os
+import re
 import signal
 import subprocess
 import sys
+from pathlib import Path
 
 import pytest
 from shoal.agent.errors import Refused, ShoalError
@@ -104,3 +107,18 @@ def test_a_dead_target_is_not_asked(pair, eventually):
         client.claim("a", node="two")
     with one.client() as client, pytest.raises(Refused, match="there is no claim"):
         client.renew("nothing")
+
+
+@pytest.mark.parametrize("victims", ["agent", "client", "both"])
+@pytest.mark.parametrize("call", ["claim", "hold", "renew", "release"])
+def test_a_kill_at_any_step_grants_no_gpu_twice_and_leaks_none(agents, clean_environment, call, victims):
+    agent = agents("one", labels=GPUS)
+    command = [sys.executable, Path(__file__).with_name("kill_steps.py"), agent.config, agent.socket, call, victims]
+    with subprocess.Popen(command, stdout=subprocess.PIPE, text=True, env=clean_environment(), process_group=0) as run:
+        try:
+            steps, _ = run.communicate(timeout=240)
+        finally:
+            if run.returncode is None:
+                os.killpg(run.pid, signal.SIGKILL)
+    assert run.returncode == 0, f"failed at the last of these steps:\n{steps}"
+    assert re.search("after the ledger.*fsync.*replace.*fsync.*before the answer", steps, re.DOTALL)
