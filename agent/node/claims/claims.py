@@ -29,6 +29,14 @@ _CLAIMS = "claims"
 _LOOK_SECONDS = 5.0
 
 
+@attrs.define
+class _Waiting:
+    """The number of calls that wait until one claim is stored, and that claim as it was last answered."""
+
+    answered: Claim | None
+    calls: int = 0
+
+
 class Claims:
     """The active claims. `changed` is called when the reservation changes.
 
@@ -47,6 +55,7 @@ class Claims:
         self.outcomes: Counter[str] = Counter[str]()
         """Number of granted, denied, released and expired claims in this run."""
         self._writing = trio.Lock()
+        self._waiting: dict[int, _Waiting] = {}
         self._revision = self._on_disk = 0
         self._news = trio.Event()
         self._problem = ""
@@ -76,14 +85,9 @@ class Claims:
             self.outcomes["denied"] += 1
             log.info("claim.denied", claim=asked.claim_id, holder=asked.holder[:12], uid=asked.uid, reason=str(denied))
             raise
-        if known is not None:
-            await self._write()
-            # The first request takes the claim back when it is cancelled, or its write fails, during this wait.
-            held = self.ledger.get(asked.claim_id)
-            return held if held is not None and held.fence == known.fence else await self.claim(asked, devices, against)
-        await self._keep(claim, None)
-        self.outcomes["granted"] += 1
-        log.info("claim.granted", **_log_fields(claim))
+        await self._keep(claim, known)
+        if known is not None and not self.ledger.has(known):  # it has ended during the write
+            return await self.claim(asked, devices, against)
         return claim
 
     def _grant(
@@ -145,15 +149,27 @@ class Claims:
         return self._clock.unix()
 
     async def _keep(self, claim: Claim, before: Claim | None) -> None:
-        self._tell()
+        """Stores a claim. If that fails or is cancelled, the claim becomes what a caller was last answered.
+
+        A grant, its repetition and its renewals may wait together, and fail in any order. So only the last of them
+        undoes anything: an earlier one cannot know if the others will succeed.
+        """
+        waiting = self._waiting.setdefault(claim.fence, _Waiting(before))
+        waiting.calls += 1
         try:
-            await self._write()
-        except BaseException:
-            # Another write may have stored it meanwhile.
-            self.ledger.take_back(claim, before)
-            self._revision += 1
             self._tell()
-            raise
+            await self._write()
+            if waiting.answered is None:
+                self.outcomes["granted"] += 1
+                log.info("claim.granted", **_log_fields(claim))
+            waiting.answered = claim
+        finally:
+            waiting.calls -= 1
+            if not waiting.calls:
+                del self._waiting[claim.fence]
+                if self.ledger.take_back(claim, waiting.answered):
+                    self._revision += 1  # another write may have stored it meanwhile
+                    self._tell()
 
     def _tell(self) -> None:
         self._news.set()

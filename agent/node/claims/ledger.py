@@ -213,11 +213,17 @@ class Ledger:
         """Ends a claim. Returns None when it had ended already."""
         return self._claims.pop(claim_id, None)
 
-    def take_back(self, claim: Claim, before: Claim | None) -> None:
-        """Undoes a change that could not be stored, unless the claim was renewed or has ended since."""
-        if self._claims.get(claim.claim_id) is not claim:
-            return
+    def has(self, claim: Claim) -> bool:
+        """Returns True if this grant has not ended. It may have been renewed."""
+        held = self._claims.get(claim.claim_id)
+        return held is not None and held.fence == claim.fence
+
+    def take_back(self, claim: Claim, before: Claim | None) -> bool:
+        """Undoes all changes of a claim since `before`, unless it has ended. Returns True if there were any."""
+        if not self.has(claim) or self._claims[claim.claim_id] is before:
+            return False
         if before is None:
             del self._claims[claim.claim_id]
         else:
             self._claims[before.claim_id] = before
+        return True

@@ -1,5 +1,7 @@
 import contextlib
 import errno
+import itertools
+import queue
 import threading
 
 import pytest
@@ -303,3 +305,30 @@ async def test_a_cancelled_renewal_does_not_revive_a_released_claim(claims, slow
         await begin(others, claims.claim, asked("b", any_gpus=1), gpus(1), fits)
         killed.cancel_scope.cancel()
     assert [claim.claim_id for claim in claims.ledger if claim.gpus] == ["b"]
+
+
+@pytest.mark.parametrize("stored", [*itertools.product([False, True], repeat=3)], ids=str)
+@pytest.mark.parametrize("calls", [*itertools.product(["claim", "renew"], repeat=2)], ids="-".join)
+async def test_of_overlapping_calls_the_last_answer_holds(claims, state, monkeypatch, calls, stored):
+    """Each call begins during the write of the one before. Without any answer, nothing stays reserved."""
+    answers, begun, results = [], threading.Semaphore(0), queue.Queue()
+
+    def save(*_):
+        begun.release()
+        if not results.get(timeout=20):
+            raise StateUnusable("claims.json", "No space left on device", errno.ENOSPC)
+
+    async def ask(call, ttl):
+        with contextlib.suppress(StateUnusable):
+            answers.append(await (claims.renew("a", ttl) if call == "renew" else claims.claim(asked(), (), fits)))
+
+    monkeypatch.setattr(state, "save", save)
+    async with trio.open_nursery() as nursery:
+        await begin(nursery, ask, "claim", None)
+        for call, ttl, is_stored in zip((*calls, None), (100.0, 200.0, None), stored, strict=True):
+            assert await trio.to_thread.run_sync(lambda: begun.acquire(timeout=20))
+            if call:
+                await begin(nursery, ask, call, ttl)
+            results.put(is_stored)
+    assert (len(answers), list(claims.ledger)) == (sum(stored), answers[-1:])
+    assert claims.outcomes["granted"] == any(stored)
