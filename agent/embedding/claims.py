@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any
 import trio
 
 from ..api.agent_handle import AgentHandle
-from ..api.calls.claims import renew_until_lost
+from ..api.calls.held import renew_until_lost
 from ..api.registry import Answer
 from ..client import questions
 from ..daemon.exception_groups import raise_from_nursery

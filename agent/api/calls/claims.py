@@ -6,13 +6,10 @@ current vitals of the node, which are newer than those in the caller's view.
 
 from __future__ import annotations
 
-import contextlib
 import re
-from collections.abc import Awaitable, Callable, Mapping
 from typing import Any
 
 import attrs
-import trio
 
 from ....capabilities.values.checks import checked, either, flag, integer, list_of, text
 from ....capabilities.values.errors import ValueRefused
@@ -23,11 +20,9 @@ from ....placement.place import place
 from ....placement.request.policy import Policy
 from ....placement.request.task import Task
 from ....placement.wire.requests import amount
-from ...cluster.subscriptions import NodeEvent
-from ...errors import NoPermission, Refused, ShoalError, TryAgain
+from ...errors import NoPermission, Refused
 from ...node.claims.ledger import (
     GROUP_TTL_SECONDS,
-    HOLD_SECONDS,
     LONGEST_TTL_SECONDS,
     MOST_CLAIMS,
     Claim,
@@ -38,7 +33,7 @@ from ..agent_handle import AgentHandle
 from ..arguments import Argument
 from ..caller import Level
 from ..node_maps import NODE, node_row, resolve
-from ..registry import Answer, Call, Command, Reach, Request, Stream, StreamSender
+from ..registry import Answer, Call, Command, Reach, Request
 from ..remote import first_part
 from ..task_arguments import REQUIREMENT_BYTES, parse
 
@@ -53,12 +48,7 @@ _OF_A_CLAIM = (
     *("claim_id", "fence", "memory_mb", "gpus", "gpu_uuids"),
     *("expires_s", "state", "holder", "uid", "note"),
 )
-_TTL_S = 60
-# Limit in seconds between two renewals of a held claim. So its caller soon learns that an administrator has ended it,
-# however long the lease is.
-_RENEW_SECONDS = 20.0
-# Seconds to release a claim when its caller is gone. If the node does not answer, the claim expires.
-_RELEASE_SECONDS = 3.0
+DEFAULT_TTL_S = 60
 
 
 async def claim(request: Request) -> Answer:
@@ -97,58 +87,6 @@ async def claim(request: Request) -> Answer:
     except Denied as why:
         return _denied(agent, node, str(why))
     return {"granted": True, "reason": None, "vitals": None, **_row(agent, node, granted)}
-
-
-async def claim_held(request: Request, outlet: StreamSender) -> None:
-    """Makes a claim for as long as the caller is connected: renews it, and releases it at the end.
-
-    The first answer is that of `claim`. If the claim is lost, for example because the node died, a second and last
-    answer has `lost` with the reason.
-    """
-    granted = await claim(request)
-    if granted.get("granted") is not True:
-        await outlet.send(granted)
-        return
-    about = {"node": granted["node_id"], "claim_id": request.arguments["claim_id"]}
-    try:
-        await outlet.send(granted)
-        renewal = request.api.request(request.api.call("renew"), about, request.caller)
-        lost = await renew_until_lost(request.agent, {**request.arguments, **about}, lambda: renew(renewal))
-        await outlet.send({"lost": lost, "claim_id": about["claim_id"]})
-    finally:
-        with trio.move_on_after(_RELEASE_SECONDS, shield=True), contextlib.suppress(ShoalError):
-            await release(request.api.request(request.api.call("release"), about, request.caller))
-
-
-async def renew_until_lost(
-    agent: AgentHandle, asked: Mapping[str, Any], renew_once: Callable[[], Awaitable[Answer]]
-) -> str:
-    """Renews a claim until that fails. Then tells the watchers of this agent, and returns the reason.
-
-    `asked`: the arguments of the granted claim, with the id of its node.
-    """
-    reason, node = await _kept(asked, renew_once), asked["node"]
-    if node != agent.node_id:  # the ledger reports the claims on this node
-        at, record = agent.unix() + agent.wall_step, agent.view.get(node)
-        event = NodeEvent(kind="claim-lost", node_id=node, record=record, at=at, detail=asked["claim_id"])
-        agent.watchers.publish(event)
-    return reason
-
-
-async def _kept(asked: Mapping[str, Any], renew_once: Callable[[], Awaitable[Answer]]) -> str:
-    """Renews a claim until that fails, and returns the reason. A single failed renewal is repeated in time."""
-    ttl = float(asked.get("ttl_s", _TTL_S))
-    ends = trio.current_time() + (min(HOLD_SECONDS, ttl) if asked.get("hold") else ttl)
-    while True:
-        await trio.sleep(min(max(0.0, ends - trio.current_time()) / 3, _RENEW_SECONDS))
-        try:
-            await renew_once()
-            ends = trio.current_time() + ttl
-        except TryAgain as error:
-            if trio.current_time() + _RELEASE_SECONDS >= ends:
-                return error.message
-        except ShoalError as error:
-            return error.message
 
 
 async def renew(request: Request) -> Answer:
@@ -313,21 +251,20 @@ GPUS = either(integer(0, _MOST_GPUS), list_of(either(integer(0, _MOST_GPUS), tex
 TTL = integer(1, int(LONGEST_TTL_SECONDS))
 _THE_NODE = Argument("node", NODE, default=None)
 
-_CLAIM = (
+CLAIM_ARGUMENTS = (
     _THE_NODE,
     CLAIM_ID,
     Argument("generation", integer(1, (1 << 63) - 1), default=None),
     Argument("memory_mb", amount(_MOST_MB), default=0),
     Argument("gpus", GPUS, default=0),
-    Argument("ttl_s", TTL, default=_TTL_S),
+    Argument("ttl_s", TTL, default=DEFAULT_TTL_S),
     Argument("hold", flag, default=False),
     Argument("requirement", text(REQUIREMENT_BYTES, empty=True), default=""),
     Argument("note", text(NOTE_BYTES, empty=True), default=""),
 )
 
 CALLS: tuple[Call, ...] = (
-    Command(name="claim", run=claim, level=Level.WRITE, reach=Reach.CLUSTER, arguments=_CLAIM),
-    Stream(name="claim_held", run=claim_held, level=Level.WRITE, writes=True, arguments=_CLAIM),
+    Command(name="claim", run=claim, level=Level.WRITE, reach=Reach.CLUSTER, arguments=CLAIM_ARGUMENTS),
     Command(
         name="renew",
         run=renew,

@@ -1,0 +1,80 @@
+"""Held claims: the agent renews them for their caller, and releases them when the caller is gone."""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Awaitable, Callable, Mapping
+from typing import Any
+
+import trio
+
+from ...cluster.subscriptions import NodeEvent
+from ...errors import ShoalError, TryAgain
+from ...node.claims.ledger import HOLD_SECONDS
+from ..agent_handle import AgentHandle
+from ..caller import Level
+from ..registry import Answer, Call, Request, Stream, StreamSender
+from .claims import CLAIM_ARGUMENTS, DEFAULT_TTL_S, claim, release, renew
+
+# Limit in seconds between two renewals of a held claim. So its caller soon learns that an administrator has ended it,
+# however long the lease is.
+_RENEW_SECONDS = 20.0
+# Seconds to release a claim when its caller is gone. If the node does not answer, the claim expires.
+_RELEASE_SECONDS = 3.0
+
+
+async def claim_held(request: Request, outlet: StreamSender) -> None:
+    """Makes a claim for as long as the caller is connected: renews it, and releases it at the end.
+
+    The first answer is that of `claim`. If the claim is lost, for example because the node died, a second and last
+    answer has `lost` with the reason.
+    """
+    granted = await claim(request)
+    if granted.get("granted") is not True:
+        await outlet.send(granted)
+        return
+    about = {"node": granted["node_id"], "claim_id": request.arguments["claim_id"]}
+    try:
+        await outlet.send(granted)
+        renewal = request.api.request(request.api.call("renew"), about, request.caller)
+        lost = await renew_until_lost(request.agent, {**request.arguments, **about}, lambda: renew(renewal))
+        await outlet.send({"lost": lost, "claim_id": about["claim_id"]})
+    finally:
+        with trio.move_on_after(_RELEASE_SECONDS, shield=True), contextlib.suppress(ShoalError):
+            await release(request.api.request(request.api.call("release"), about, request.caller))
+
+
+async def renew_until_lost(
+    agent: AgentHandle, asked: Mapping[str, Any], renew_once: Callable[[], Awaitable[Answer]]
+) -> str:
+    """Renews a claim until that fails. Then tells the watchers of this agent, and returns the reason.
+
+    `asked`: the arguments of the granted claim, with the id of its node.
+    """
+    reason, node = await _kept(asked, renew_once), asked["node"]
+    if node != agent.node_id:  # the ledger reports the claims on this node
+        at, record = agent.unix() + agent.wall_step, agent.view.get(node)
+        event = NodeEvent(kind="claim-lost", node_id=node, record=record, at=at, detail=asked["claim_id"])
+        agent.watchers.publish(event)
+    return reason
+
+
+async def _kept(asked: Mapping[str, Any], renew_once: Callable[[], Awaitable[Answer]]) -> str:
+    """Renews a claim until that fails, and returns the reason. A single failed renewal is repeated in time."""
+    ttl = float(asked.get("ttl_s", DEFAULT_TTL_S))
+    ends = trio.current_time() + (min(HOLD_SECONDS, ttl) if asked.get("hold") else ttl)
+    while True:
+        await trio.sleep(min(max(0.0, ends - trio.current_time()) / 3, _RENEW_SECONDS))
+        try:
+            await renew_once()
+            ends = trio.current_time() + ttl
+        except TryAgain as error:
+            if trio.current_time() + _RELEASE_SECONDS >= ends:
+                return error.message
+        except ShoalError as error:
+            return error.message
+
+
+CALLS: tuple[Call, ...] = (
+    Stream(name="claim_held", run=claim_held, level=Level.WRITE, writes=True, arguments=CLAIM_ARGUMENTS),
+)
