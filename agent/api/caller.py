@@ -1,6 +1,6 @@
 """Identifies the caller of the local socket by credentials from the kernel, and decides what this user may do.
 
-Only user and groups count, never the pid, because a pid is reused after its process ends.
+Only user and groups give permissions, never the pid, because a pid is reused after its process ends.
 """
 
 from __future__ import annotations
@@ -38,7 +38,7 @@ class Caller:
     """The user of a connection. `groups` includes the primary group.
 
     `calls`: allowed regardless of their level, because the configuration gives them to the group. `node`: id of the
-    node whose agent calls for this user; empty on this machine.
+    node whose agent calls for this user; empty on this machine. `pid`: the process that connected; 0 if unknown.
     """
 
     uid: int
@@ -46,6 +46,7 @@ class Caller:
     level: Level
     calls: frozenset[str] = frozenset()
     node: str = ""
+    pid: int = 0
 
     def may(self, call: str, level: Level) -> bool:
         """Returns True if this user may make a call that needs this level."""
@@ -60,9 +61,9 @@ def identify(
     Root and the agent's user have the level admin, members of the socket's `group` write, all others read. Members of
     the group may also use `group_calls`.
     """
-    uid, groups = _darwin_peer(connection) if sys.platform == "darwin" else _linux_peer(connection)
+    pid, uid, groups = (0, *_darwin_peer(connection)) if sys.platform == "darwin" else _linux_peer(connection)
     calls = group_calls if group is not None and group in groups else frozenset[str]()
-    return Caller(uid, groups, level_of(uid, groups, agent_uid=agent_uid, group=group), calls)
+    return Caller(uid, groups, level_of(uid, groups, agent_uid=agent_uid, group=group), calls, pid=pid)
 
 
 def level_of(uid: int, groups: frozenset[int], *, agent_uid: int, group: int | None) -> Level:
@@ -79,15 +80,15 @@ def group_id(name: str) -> int | None:
         return None
 
 
-def _linux_peer(connection: socket.socket) -> tuple[int, frozenset[int]]:
+def _linux_peer(connection: socket.socket) -> tuple[int, int, frozenset[int]]:
     option = getattr(socket, "SO_PEERCRED", 17)
-    _pid, uid, gid = struct.unpack("3i", connection.getsockopt(socket.SOL_SOCKET, option, 12))
+    pid, uid, gid = struct.unpack("3i", connection.getsockopt(socket.SOL_SOCKET, option, 12))
     try:
         found = connection.getsockopt(socket.SOL_SOCKET, _SO_PEERGROUPS, _OPTION_BYTES)
         groups = struct.unpack(f"{len(found) // 4}I", found)
     except OSError:
         groups = _groups_by_name(uid, gid)
-    return uid, frozenset((gid, *groups))
+    return pid, uid, frozenset((gid, *groups))
 
 
 def _groups_by_name(uid: int, gid: int) -> tuple[int, ...]:

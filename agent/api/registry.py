@@ -156,6 +156,9 @@ class Api:
         """Duration of queries and commands, by call."""
         self.connections: Counter[str] = Counter()
         """Number of connected clients, by kind of socket."""
+        self.pidfds: set[int] = set()
+        """Descriptors that watch the processes of clients (see `calls.held`). The server sets their limit."""
+        self.most_pidfds: int = 0
 
     @property
     def calls(self) -> tuple[Call, ...]:

@@ -1,13 +1,20 @@
-"""Held claims: the agent renews them for their caller, and releases them when the caller is gone."""
+"""Held claims: the agent renews them for their caller, and releases them when the caller is gone.
+
+The end of the connection is not enough to tell that, because a child of the caller may have inherited the socket. So
+held claims and published runtimes also watch the process. Watching all connections would double their descriptors.
+A pid can have been reused only if the caller ended before the watch began. The call then ends with the connection.
+"""
 
 from __future__ import annotations
 
 import contextlib
+import os
 from collections.abc import Awaitable, Callable, Mapping
 from typing import Any
 
 import trio
 
+from ... import forks
 from ...cluster.subscriptions import NodeEvent
 from ...errors import ShoalError, TryAgain
 from ...node.claims.ledger import HOLD_SECONDS
@@ -21,6 +28,7 @@ from .claims import CLAIM_ARGUMENTS, DEFAULT_TTL_S, claim, release, renew
 _RENEW_SECONDS = 20.0
 # Seconds to release a claim when its caller is gone. If the node does not answer, the claim expires.
 _RELEASE_SECONDS = 3.0
+ENDED = "the process that opened this connection has ended"
 
 
 async def claim_held(request: Request, outlet: StreamSender) -> None:
@@ -37,11 +45,45 @@ async def claim_held(request: Request, outlet: StreamSender) -> None:
     try:
         await outlet.send(granted)
         renewal = request.api.request(request.api.call("renew"), about, request.caller)
-        lost = await renew_until_lost(request.agent, {**request.arguments, **about}, lambda: renew(renewal))
-        await outlet.send({"lost": lost, "claim_id": about["claim_id"]})
+        lost = ENDED
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(_cancel_with_process, request, nursery.cancel_scope)
+            lost = await renew_until_lost(request.agent, {**request.arguments, **about}, lambda: renew(renewal))
+            nursery.cancel_scope.cancel()
     finally:
         with trio.move_on_after(_RELEASE_SECONDS, shield=True), contextlib.suppress(ShoalError):
             await release(request.api.request(request.api.call("release"), about, request.caller))
+    # After the release, because a dead client gives no credit for this answer.
+    await outlet.send({"lost": lost, "claim_id": about["claim_id"]})
+
+
+@trio.lowlevel.enable_ki_protection
+async def _cancel_with_process(request: Request, scope: trio.CancelScope) -> None:
+    await process_ended(request)
+    scope.cancel()
+
+
+async def process_ended(request: Request) -> None:
+    """Returns when the process that connected has ended. Waits for ever if that process cannot be watched."""
+    pidfd_open, watched = getattr(os, "pidfd_open", None), request.api.pidfds
+    if pidfd_open is not None and len(watched) < request.api.most_pidfds:
+        # Linux before 5.3 and some sandboxes refuse the call. So does the pid 0 of a client outside our pid namespace.
+        with contextlib.suppress(OSError):
+            with contextlib.suppress(ProcessLookupError):
+                await _wait_and_close(pidfd_open(request.caller.pid), watched)
+            return
+    await trio.sleep_forever()
+
+
+async def _wait_and_close(pidfd: int, watched: set[int]) -> None:
+    watched.add(pidfd)
+    try:
+        with forks.guarded(pidfd):
+            await trio.lowlevel.wait_readable(pidfd)
+    finally:
+        watched.remove(pidfd)
+        trio.lowlevel.notify_closing(pidfd)
+        os.close(pidfd)
 
 
 async def renew_until_lost(

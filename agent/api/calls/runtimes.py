@@ -5,17 +5,17 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any
 
-import trio
-
 from ....placement.nodes.runtimes import Runtime
+from ...errors import Cancelled
 from ...node.runtimes_payload import FIELDS
 from ..arguments import Argument
 from ..caller import Level
 from ..registry import Call, Request, Stream, StreamSender
+from .held import ENDED, process_ended
 
 
 async def publish_runtime(request: Request, outlet: StreamSender) -> None:
-    """Publishes a runtime on all nodes until the caller cancels or disconnects. Answers once, when it is published.
+    """Publishes a runtime on all nodes until the caller cancels, disconnects or ends. Answers once, when published.
 
     Requirements name it with `runtime(name, actor=..., role=...)`. Answers contain its `handle`.
     """
@@ -23,7 +23,8 @@ async def publish_runtime(request: Request, outlet: StreamSender) -> None:
     uid = None if caller.level is Level.ADMIN else caller.uid
     with agent.runtimes.published(runtime_of(request.arguments), uid):
         await outlet.send({"published": True, "node_id": agent.node_id, "generation": agent.generation})
-        await trio.sleep_forever()
+        await process_ended(request)
+    raise Cancelled(ENDED)
 
 
 def runtime_of(given: Mapping[str, Any]) -> Runtime:

@@ -99,3 +99,9 @@ def connection_limit() -> int:
     if soft == resource.RLIM_INFINITY:
         return CONNECTIONS
     return max(FEWEST, min(CONNECTIONS, soft - OTHER_DESCRIPTORS - RESERVED))
+
+
+def pidfd_limit() -> int:
+    """Returns how many descriptors may watch processes: the spare ones, or else a few of `OTHER_DESCRIPTORS`."""
+    soft, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
+    return max(FEWEST, soft - connection_limit() - OTHER_DESCRIPTORS - RESERVED)

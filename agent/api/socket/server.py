@@ -26,7 +26,7 @@ from ...net.stream import EXHAUSTED_SECONDS, is_exhaustion
 from ..caller import Caller
 from ..registry import Api
 from ..turns import ByUser
-from .admission import Admission, AdmittedClient
+from .admission import Admission, AdmittedClient, pidfd_limit
 from .connection import ServerConnection
 
 log: structlog.typing.FilteringBoundLogger = structlog.get_logger("shoal.api")
@@ -110,6 +110,7 @@ class Server:
             trio.CapacityLimiter(THINKING) if beside is None else beside.thread_limit
         )
         self.admission: Admission = Admission() if beside is None else beside.admission
+        api.most_pidfds = pidfd_limit()
 
     @trio.lowlevel.enable_ki_protection
     async def run(self, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:

@@ -375,7 +375,7 @@ async def test_an_agent_that_began_to_leave_stops_although_its_client_went(conne
 
 async def test_levels_are_asked_before_arguments(connect, monkeypatch):
     monkeypatch.setattr("shoal.agent.api.socket.listener.os.getuid", lambda: 12345)
-    monkeypatch.setattr("shoal.agent.api.caller._linux_peer", lambda _: (77, frozenset({77})))
+    monkeypatch.setattr("shoal.agent.api.caller._linux_peer", lambda _: (0, 77, frozenset({77})))
     async with connect() as wire:
         reply = await wire.ask("forget", {"nonsense": 1})
         assert reply["err"]["kind"] == "no-permission"

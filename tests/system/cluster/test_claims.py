@@ -1,5 +1,6 @@
 """Claims between real processes, also when the agent, the client or both are killed with SIGKILL."""
 
+import json
 import os
 import re
 import signal
@@ -122,3 +123,32 @@ def test_a_kill_at_any_step_grants_no_gpu_twice_and_leaks_none(agents, clean_env
                 os.killpg(run.pid, signal.SIGKILL)
     assert run.returncode == 0, f"failed at the last of these steps:\n{steps}"
     assert re.search("after the ledger.*fsync.*replace.*fsync.*before the answer", steps, re.DOTALL)
+
+
+FORKING = """
+import json, os, socket, sys
+from shoal.agent.client.frames import encode
+path, name, args = sys.argv[1:]
+sock = socket.socket(socket.AF_UNIX)
+sock.connect(path)
+sock.sendall(encode({"id": 1, "call": name, "args": {**json.loads(args), "credit": 1}}, 1000))
+if os.fork():
+    print(flush=True)
+sys.stdin.read()
+"""
+HOLDING = {"claim_held": {"claim_id": "a"}, "publish_runtime": {"runtime": "r", "instance": "i", "handle": "h"}}
+
+
+@pytest.mark.parametrize("call", HOLDING)
+def test_a_killed_client_holds_nothing_although_its_child_has_the_socket(agents, eventually, call):
+    try:
+        os.close(os.pidfd_open(os.getpid()))
+    except (AttributeError, OSError):
+        pytest.skip("this system has no pidfd")
+    one = agents("one").start().ready()
+    command = [sys.executable, "-c", FORKING, one.socket, call, json.dumps(HOLDING[call])]
+    with one.client() as client, subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as parent:
+        parent.stdout.readline()
+        eventually(lambda: client.claims() or client.show().runtimes, "the call")
+        parent.kill()
+        eventually(lambda: not client.claims() and not client.show().runtimes, "its end")
