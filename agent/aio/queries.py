@@ -13,7 +13,7 @@ if TYPE_CHECKING:
     from typing import Any
 
     from ..client.questions import AnyNode, Labels, Question
-    from ..client.values import Decision, Explanation, Found, Label, Members, Node
+    from ..client.values import Decision, Explanation, Found, Label, Members, Node, ShownNode
 
 
 class Queries(ABC):
@@ -86,7 +86,7 @@ class Queries(ABC):
         """Returns all known nodes by name, also dead and cordoned ones. `states`: alive, suspect, dead or left."""
         return await self._ask(questions.members(requirement, labels=labels, states=states))
 
-    async def show(self, node: AnyNode | None = None) -> Node:
+    async def show(self, node: AnyNode | None = None) -> ShownNode:
         """Returns one node by name, id or id prefix; by default the agent's own."""
         return await self._ask(questions.show(node))
 

@@ -12,7 +12,7 @@ if TYPE_CHECKING:
     from typing import Any
 
     from .questions import AnyNode, Labels, Question
-    from .values import Decision, Explanation, Found, Label, Members, Node
+    from .values import Decision, Explanation, Found, Label, Members, Node, ShownNode
 
 
 class Queries(ABC):
@@ -110,7 +110,7 @@ class Queries(ABC):
         """Returns all known nodes by name, also dead and cordoned ones. `states`: alive, suspect, dead or left."""
         return self._ask(questions.members(requirement, labels=labels, states=states))
 
-    def show(self, node: AnyNode | None = None) -> Node:
+    def show(self, node: AnyNode | None = None) -> ShownNode:
         """Returns one node by name, id or id prefix; by default the agent's own."""
         return self._ask(questions.show(node))
 

@@ -16,7 +16,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Mapping
     from typing import Any
 
-    from .values import Change, Decision, Explanation, Found, Members, Node
+    from .values import Change, Decision, Explanation, Found, Members, Node, ShownNode
 
     Labels = bool | Iterable[str]
     AnyAddress = str | tuple[str, int]
@@ -260,7 +260,7 @@ def _members(answer: Mapping[str, Any]) -> Members:
     return Members.of(answer)
 
 
-def _node(answer: Mapping[str, Any]) -> Node:
-    from .values import Node
+def _node(answer: Mapping[str, Any]) -> ShownNode:
+    from .values import ShownNode
 
-    return Node.of(answer["node"])
+    return ShownNode.of_answer(answer)

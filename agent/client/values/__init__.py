@@ -8,7 +8,7 @@ missing ones are None or empty.
 from .change import Change
 from .explanation import Excluded, Explanation, Line, NearMiss, Total
 from .node import Label, Node, Runtime, Vitals, nodes_of
-from .outcome import Decision, Found, Members
+from .outcome import Decision, Found, Members, ShownNode
 from .picture import Picture
 
 __all__ = [
@@ -24,6 +24,7 @@ __all__ = [
     "Node",
     "Picture",
     "Runtime",
+    "ShownNode",
     "Total",
     "Vitals",
     "nodes_of",

@@ -30,6 +30,35 @@ class Members(tuple[Node, ...], OfPicture):  # noqa: SLOT001 - a tuple cannot ha
         return members
 
 
+class ShownNode(Node):
+    """The answer of `show`: a `Node` with the `picture` of its view. `age_s` is the age of this node's vitals."""
+
+    _picture = Picture()
+
+    @property
+    def picture(self) -> Picture:
+        return self._picture
+
+    @property
+    def isolated(self) -> bool:
+        """True if the answering agent hears no other node."""
+        return self._picture.isolated
+
+    @property
+    def revision(self) -> int:
+        return self._picture.revision
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        return *reduced(ShownNode, self._asdict()), vars(self)
+
+    @classmethod
+    def of_answer(cls, answer: Mapping[str, Any]) -> ShownNode:
+        """Reads the answer of the call `show`."""
+        node = cls(*Node.of(answer["node"]))
+        node._picture = Picture.of(answer.get("view") or {})
+        return node
+
+
 def _as_map(value: Found | Decision) -> dict[str, Any]:
     return {each.name: getattr(value, each.name) for each in fields(value)}
 

@@ -1,11 +1,13 @@
 """Programs that embed an agent: how it ends, errors, threads, and several agents in one process."""
 
+import asyncio
 import contextlib
+import pickle
 import threading
 
 import pytest
 import trio
-from shoal.agent import Client, open_agent
+from shoal.agent import Client, Node, aio, open_agent
 from shoal.agent.config.config import Config
 from shoal.agent.embedding.embed import EmbeddedAgent, open_local_agent, run_agent
 from shoal.agent.errors import (
@@ -270,6 +272,27 @@ async def test_the_same_question_has_the_same_answer_in_every_way_in(config, tmp
             assert await in_thread(lambda: answers(client)) == answers(agent)
             assert agent.find("zone=a")[0].vitals == (await in_thread(lambda: client.find("zone=a")))[0].vitals
             assert agent.find("zone=a")[0].address == agent.address
+
+
+async def test_a_shown_node_has_the_picture_of_its_view(config, tmp_path):
+    path = str(tmp_path / "one.sock")
+
+    async def by_asyncio():
+        async with aio.Client(path) as client:
+            return await client.show()
+
+    def by_clients():
+        with Client(path) as client, client.replica() as replica:
+            return client.show(), replica.show(), asyncio.run(by_asyncio())
+
+    async with open_agent(config()) as agent:
+        agent.set_labels({"tier": "gold"})
+        before = agent.find().revision
+        for node in (agent.show(), *await in_thread(by_clients)):
+            assert 0 < before <= node.revision <= agent.find().revision
+            assert (node.isolated, node.picture.known, {node}) == (False, 1, {Node(*node)})
+            sent = pickle.loads(pickle.dumps(node))
+            assert (sent, sent.picture) == (node, node.picture)
 
 
 async def test_a_mistyped_key_is_told_when_nothing_is_found(config):
