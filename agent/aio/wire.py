@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import os
 import socket
 from collections import deque
 
@@ -67,6 +68,7 @@ class Wire(asyncio.Protocol):
 
     def __init__(self, path: str) -> None:
         self._path = path
+        self._pid = os.getpid()
         self._reader = FrameReader(REPLY_BYTES)
         self._waiting: dict[int, _Answer | _Stream] = {}
         self._last_id = 0
@@ -114,8 +116,20 @@ class Wire(asyncio.Protocol):
                     used = 0
                 if event is not None:
                     yield event
+        except GeneratorExit:
+            if call in protocol.HOLDING and self._pid == os.getpid():
+                await self._finish(number, replies)
+            raise
         finally:
             self._forget(number, unanswered=True)
+
+    async def _finish(self, number: int, replies: _Stream) -> None:
+        """Cancels a stream, and waits until the agent has ended it."""
+        self._write("cancel", {"id": number})
+        with contextlib.suppress(ShoalError, TimeoutError):
+            async with asyncio.timeout(protocol.ENDING_SECONDS):
+                while (await replies.next_reply()).get("more"):
+                    pass
 
     def _send(self, waiting: _Answer | _Stream, call: str, args: Mapping[str, Any], **fields: int) -> int:
         if self._error is not None:

@@ -52,6 +52,22 @@ class ClientConnection:
 
         guard_socket(self._socket)
         request = self._send(call, {**args, "credit": protocol.CREDIT}, timeout)
+        try:
+            yield from self._events(request)
+        except GeneratorExit:
+            if call in protocol.HOLDING:
+                self._finish()
+            raise
+
+    def _finish(self) -> None:
+        """Waits until the agent has ended our calls. Does nothing in a forked child, whose socket is closed."""
+        with contextlib.suppress(OSError):
+            self._socket.settimeout(protocol.ENDING_SECONDS)
+            self._socket.shutdown(socket.SHUT_WR)
+            while self._socket.recv(protocol.RECEIVE_BYTES):
+                pass
+
+    def _events(self, request: int) -> Iterator[dict[str, Any]]:
         used = 0
         events = protocol.Events()
         while True:

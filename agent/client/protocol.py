@@ -28,6 +28,10 @@ REFILL = 32
 RESTART_SECONDS = 5.0
 # Seconds between two tries to connect.
 PAUSE_SECONDS = 0.02
+# Streams that hold something. A client waits for their end, so that its next call finds the claim or runtime gone.
+HOLDING = frozenset({"claim_held", "publish_runtime"})
+# Limit in seconds of that wait. The agent gives another node 3 s to release a claim.
+ENDING_SECONDS = 4.0
 # Calls that a client repeats after a lost connection: they change nothing, or the caller's id makes them unique.
 REPEATABLE = frozenset(
     {

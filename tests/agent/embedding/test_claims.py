@@ -13,6 +13,7 @@ from shoal.agent.config.config import Config
 from shoal.agent.daemon.handle import RunningAgent
 from shoal.agent.embedding.embed import open_agent
 from shoal.agent.errors import BadArgument, Refused, TryAgain, UsageError
+from shoal.agent.node.claims.claims import Claims
 from shoal.gossip.values.address import address_text
 from shoal.placement import NodeState
 
@@ -275,3 +276,30 @@ async def test_the_host_renews_a_short_hold_in_time_and_hears_when_the_claim_is_
             while (change := await changes.next_change()).kind != "claim-lost":
                 pass
             assert change.detail == "a"
+
+
+@pytest.mark.parametrize("way", ["blocking", "asyncio"])
+async def test_a_held_claim_has_ended_when_its_block_ends(pair, tmp_path, monkeypatch, way):
+    """Otherwise the next block is denied the GPU. With the same id, it gets the old claim and loses it at once."""
+    release = Claims.release
+
+    async def slowly(*args):
+        await trio.sleep(0.2)
+        return await release(*args)
+
+    def blocking():
+        with Client(tmp_path / "two.sock") as client:
+            with client.hold("a", gpus=2) as held, client.hold("b", gpus=2) as denied:
+                pass
+            return held["granted"], denied["granted"], client.claims()
+
+    async def awaiting():
+        async with aio.Client(tmp_path / "two.sock") as client:
+            async with client.hold("a", gpus=2) as held, client.hold("b", gpus=2) as denied:
+                pass
+            return held["granted"], denied["granted"], await client.claims()
+
+    monkeypatch.setattr(Claims, "release", slowly)
+    async with pair():
+        program = blocking if way == "blocking" else lambda: asyncio.run(awaiting())
+        assert await trio.to_thread.run_sync(program) == (True, False, [])
