@@ -6,7 +6,7 @@ from heapq import nlargest
 
 import attrs
 
-from ..state.core import Core
+from ..state.core import YOUNG_SECONDS, Core
 from ..state.entry import NEVER, Entry
 from ..values.effects import Change
 from ..values.vitals import COUNTER_BYTES, PACKED_BYTES, TICK, Vitals, is_significant
@@ -14,7 +14,7 @@ from ..wire import items
 from ..wire.messages import SenderClaim
 
 # Seconds: this node's vitals change at most once in the first, and are renewed at least once in the second; for some
-# seconds after a new member, once in the first.
+# seconds after a new or restarted member, once in the first.
 SHORTEST_PAUSE, LONGEST_PAUSE = 1.0, 30.0
 # Seconds by which vitals may look too new: a ping does not say how old its vitals are, and packets can wait.
 _LONGEST_DELAY = 2 * LONGEST_PAUSE
@@ -40,7 +40,8 @@ class VitalsRelay:
             held = Vitals.unpack(me.vitals)
             pause = now - me.vitals_at
             # A ping does not say how old its vitals are, so a new member would take our clock to be late by their age.
-            is_due = pause >= LONGEST_PAUSE or self._core.young(now) or is_significant(held, vitals)
+            has_newcomer = self._core.young(now) or now - self._core.restart_seen_at < YOUNG_SECONDS
+            is_due = pause >= LONGEST_PAUSE or has_newcomer or is_significant(held, vitals)
             if pause < SHORTEST_PAUSE or not is_due:
                 return False
             # After a forgery, the counter stays ahead of the clock: see `refutation`.

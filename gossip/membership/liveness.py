@@ -190,6 +190,7 @@ class Liveness:
         claim = entry.row.claim
         renewed = claim.generation > before.generation
         if renewed:
+            self._core.restart_seen_at = now
             entry.udp_broken = False
             entry.vitals = None  # the load of the previous run is no longer valid
             entry.began_at = None

@@ -71,6 +71,8 @@ class Core:
         """True after a long absence: until a sync, the rows of this node teach nobody (see `pause`)."""
         self.accuse_after = NEVER
         """After a gap, nobody is accused before this time. A sync ends the restriction."""
+        self.restart_seen_at = NEVER
+        """When a member last came with a new generation."""
         self.rtt: float | None = None
         """Round-trip time to the members that answered recently, and its deviation, in seconds."""
         self.rtt_spread: float = 0.0

@@ -216,3 +216,11 @@ def test_the_snapshot_keeps_stored_addresses_that_did_not_answer(kit, told):
     told(node, kit.row(2, Rank.LEFT))
     answered(kit, node, 2, 9)
     assert list(node.snapshot()) == [kit.address(9), kit.address(40)]
+
+
+def test_for_a_restarted_member_vitals_are_renewed_each_second(kit, told, node):
+    """It is not new here, but it has lost what it knew about this node's clock."""
+    load = Vitals(ram_available_mb=1000)
+    node.set_vitals(load, 1.0)
+    told(node, kit.row(2, generation=1001), now=20.0)
+    assert [second for second in range(20, 50) if node.set_vitals(load, float(second))] == [*range(20, 30)]
