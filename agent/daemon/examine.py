@@ -81,11 +81,20 @@ async def examine(agent: AgentParts, config: Config) -> DoctorFacts:
         refused=node.refused + noted_packets(agent.driver.notes),
         refused_seconds=node.refused_seconds(trio.current_time() - REFUSED_SECONDS),
         dead=tuple(_dead(node.members(), agent.roster)),
-        refused_keys=() if keys is None else tuple(dict.fromkeys(keys.refused.values())),
+        refused_keys=_refused_keys(agent),
         ring=None if keys is None else keys.facts(),
         file_keys=() if keys is None else keys.file_ids,
         exposed_keys=() if keys is None else keys.exposed,
     )
+
+
+def _refused_keys(agent: AgentParts) -> tuple[str, ...]:
+    """Returns why key documents were refused, each reason with its latest sender. Forgotten senders do not count."""
+    if agent.keys is None:
+        return ()
+    listed = {member.node_id for member in agent.node.members()}
+    senders = {reason: sender for (sender, _), reason in agent.keys.refused.items() if sender in listed}
+    return tuple(f"{reason} (from {agent.roster.name_of(sender.hex())})" for reason, sender in senders.items())
 
 
 def _missed(agent: AgentParts) -> tuple[str, ...]:

@@ -438,3 +438,16 @@ def test_a_first_epoch_far_ahead_is_refused_until_an_operator_names_its_sender(
     assert shoal("join", other.address, agent=one).returncode == 0
     eventually(lambda: installed(two)[ID[NEW]] == (3, 0), "both follow, each after its seed")
     assert "refuses" not in shoal("doctor", agent=one).stdout
+
+
+def test_the_alarm_about_a_refused_document_names_its_sender_and_ends_with_it(sealed, eventually, shoal):
+    (one,), (other,) = sealed("one"), sealed("other")
+    other.call("keys_install", {"key": NEW})
+    for key in (NEW, OLD) * (EPOCH_STEP // 2):
+        other.call("keys_use", {"id": ID[key]})
+    other.call("join", {"addresses": [one.address]})
+    eventually(lambda: "keys.document_refused" in one.output(), "the refusal")
+    assert "(from other)" in shoal("doctor", "-o", "json", agent=one).stdout
+    other.stop()
+    eventually(lambda: one.call("forget", {"node": "other"}), "the sender to be forgotten")
+    assert "refuses" not in shoal("doctor", agent=one).stdout
