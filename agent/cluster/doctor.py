@@ -293,8 +293,12 @@ def _asked(facts: DoctorFacts) -> int:
     return sum(peer.udp is not None for peer in facts.peers)
 
 
+def _place(peer: PeerFacts) -> str:
+    return f"{peer.name} at {peer.addr}" if peer.name else peer.addr
+
+
 def _names(peers: list[PeerFacts], *, versions: bool = False) -> str:
-    shown = [f"{p.name or p.addr} ({p.version})" if versions else f"{p.name} at {p.addr}" for p in peers[:_NAMED]]
+    shown = [f"{p.name or p.addr} ({p.version})" if versions else _place(p) for p in peers[:_NAMED]]
     more = len(peers) - len(shown)
     return ", ".join(shown) + (f" and {more} more" if more else "")
 

@@ -174,3 +174,8 @@ def test_everybody_that_a_note_names_is_told_of(monkeypatch):
 
 def test_a_peer_that_was_not_asked_is_no_trouble():
     assert wrong(peers=(peer("a", udp=None, udp_full=None), peer("b", version=None))) == ([], "")
+
+
+def test_a_peer_without_a_name_is_shown_by_its_address():
+    _, what = wrong(peers=(peer("", udp=False, udp_full=False, tcp=False),))
+    assert what == "neither UDP nor TCP answers: 10.0.0.0:7931"
