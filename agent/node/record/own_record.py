@@ -92,6 +92,7 @@ class OwnRecord:
     def _drop_replaced(self) -> None:
         """Removes labels that detection or configuration set now, and that their user could not set today."""
         said = self._known.record.labels.keys() | self._configured.keys()
+        said |= set(filter(lookup, self._set.values))  # a well-known key that is missing was detected absent
         kept = self._set.without_replaced(said, self.may_override)
         if kept is not self._set:
             self._set = kept

@@ -227,3 +227,12 @@ async def test_without_a_path_nothing_is_measured(make):
     one = await make()
     await one.measure_disks()
     assert one.free_mib == {}
+
+
+async def test_invented_hardware_is_dropped_when_its_user_may_no_longer_override(make, found, logged):
+    one = await make({})
+    one.set_labels({"cpu_count": 99, "note": "mine"}, 1000)
+    one.set_labels({"gpu_vram_mb": 1000}, 0)
+    one.may_override = lambda uid: uid == 0
+    await one.detect()
+    assert one.operator_labels == {"note": "mine", "gpu_vram_mb": 1000}
