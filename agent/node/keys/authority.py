@@ -19,11 +19,12 @@ from __future__ import annotations
 
 import enum
 import hmac
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from hashlib import blake2b
 
 import attrs
 
+from ....gossip.values.member import Address
 from ....gossip.wire.keyring import KeyRing, key_id
 from .document import EPOCH_LIMIT, PROOF_BYTES, Document, Order
 from .store import MOST_REMEMBERED, StoredKeys
@@ -33,6 +34,8 @@ from .store import MOST_REMEMBERED, StoredKeys
 EPOCH_STEP = 64
 # Limit of epochs that a node may be behind, for example with an old backup of its state directory.
 MOST_BEHIND = 1 << 16
+# Checks in a row, one a second, after which an epoch is believed. Invented members are declared dead earlier.
+LASTING_CHECKS = 120
 _PERSON = b"shoal-keys"
 
 
@@ -98,7 +101,7 @@ def _code(document: Document, key: bytes) -> bytes:
 
 
 def judge(document: Document, held: StoredKeys, keys: Iterable[bytes], epochs: Sequence[int]) -> DocumentVerdict:
-    """Checks a document. `keys`: those of this node. `epochs`: see `credible_epochs`."""
+    """Checks a document. `keys`: those of this node. `epochs`: see `Witnesses`."""
     proven = rank_of_proof(document, held, keys)
     if proven is None:
         return DocumentVerdict.UNPROVEN
@@ -109,14 +112,30 @@ def judge(document: Document, held: StoredKeys, keys: Iterable[bytes], epochs: S
     return _judge_first(document.epoch, epochs)
 
 
-def credible_epochs(of_seeds: Iterable[int], of_members: Sequence[int]) -> list[int]:
-    """Returns the epochs that a node without a document believes: those of its seeds, and that of the majority.
+class Witnesses:
+    """The epochs that a node without a document believes.
 
-    Any one member may be a forger. The majority alone would lock out many new nodes that join a small old cluster. So
-    the seeds count too, because an operator named them.
+    An operator named the seeds, so their first reports count at once. Later, one frame can forge the report of a seed,
+    or invent a majority. Such a lie ends when the seed answers it, or the invented members are declared dead. So later
+    reports count only when they last. The majority alone would lock out many new nodes that join a small old cluster.
     """
-    majority = sorted(of_members)[(len(of_members) - 1) // 2] if of_members else 0
-    return [epoch for epoch in (*of_seeds, majority) if epoch]
+
+    def __init__(self) -> None:
+        self._first: dict[Address, int] = {}
+        self._checks: dict[int, int] = {}
+
+    def met(self, of_seeds: Mapping[Address, int]) -> None:
+        """Takes the current epochs of some seeds."""
+        self._first = {**of_seeds, **self._first}
+
+    def check(self, of_seeds: Mapping[Address, int], of_members: Sequence[int]) -> None:
+        """Counts one more check for the epochs of the seeds and of the majority, and forgets all others."""
+        majority = sorted(of_members)[(len(of_members) - 1) // 2] if of_members else 0
+        self._checks = {epoch: self._checks.get(epoch, 0) + 1 for epoch in (*of_seeds.values(), majority)}
+
+    def believed(self) -> list[int]:
+        lasting = (epoch for epoch, checks in self._checks.items() if checks >= LASTING_CHECKS)
+        return [epoch for epoch in (*self._first.values(), *lasting) if epoch]
 
 
 def _judge_first(epoch: int, credible: Sequence[int]) -> DocumentVerdict:
@@ -132,7 +151,8 @@ def _judge_epoch(order: Order, held: Order) -> DocumentVerdict:
         return DocumentVerdict.FOLLOW if order[1] > held[1] else DocumentVerdict.KNOWN
     if step <= EPOCH_STEP:
         return DocumentVerdict.FOLLOW
-    return DocumentVerdict.KNOWN if ahead(held[0], order[0]) <= MOST_BEHIND else DocumentVerdict.FAR
+    # The last epochs come just before 1, but only a forger sends one to a young cluster.
+    return DocumentVerdict.KNOWN if 0 < held[0] - order[0] <= MOST_BEHIND else DocumentVerdict.FAR
 
 
 def rank_of_proof(document: Document, held: StoredKeys, keys: Iterable[bytes]) -> int | None:

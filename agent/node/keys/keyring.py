@@ -114,19 +114,18 @@ class KeyManager:
 
     def heard(self, member: Member) -> None:
         """Handles a new keys section of a member. A document later than ours is followed at once."""
-        report = self.reports.of(member)
-        if report is not None and report.document is not None and member.node_id != self._here():
-            self._weigh(report.document, member, self.reports.epochs())
+        if (document := self.reports.heard(member)) is not None and member.node_id != self._here():
+            self._weigh(document, member, self.reports.epochs())
         self.wake()
 
     def reconsider(self) -> None:
         """Checks refused first documents again, because a seed or the majority may have confirmed an epoch since."""
         if self.refused and not self._held.document.epoch:
-            epochs = self.reports.epochs()
+            epochs = self.reports.epochs(is_check=True)
             for document, member in self.reports.documents():
-                if (member.node_id, document.order) in self.refused:
+                if self.refused.get((member.node_id, document.order)) == DocumentVerdict.FAR.value:
                     self._weigh(document, member, epochs)
-                    self.wake()  # a new seed is no event
+                    self.wake()  # for the next check
 
     def _weigh(self, document: Document, member: Member, epochs: Sequence[int]) -> None:
         """Follows a member's document, or logs once that it is refused."""

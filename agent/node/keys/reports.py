@@ -9,7 +9,7 @@ from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 
 from ....gossip.values.member import Address, Member, SectionKind, State
 from ..sections import PayloadError
-from .authority import credible_epochs
+from .authority import Witnesses
 from .document import Document, Report
 from .facts import Ids
 
@@ -22,6 +22,7 @@ class Reports:
     def __init__(self, members: Callable[[], Iterable[Member]]) -> None:
         self._members = members
         self._held: dict[bytes, tuple[tuple[int, int, bytes], Report | None]] = {}
+        self._witnesses = Witnesses()
         self.absent: Callable[[], Ids] = dict
         """Returns the keys of nodes that an earlier run knew and this one has not seen yet."""
         self.seeds: Callable[[], Collection[Address]] = tuple
@@ -47,16 +48,24 @@ class Reports:
             if member.state in _LIVE and (report := self.of(member)) is not None:
                 yield member, report
 
-    def epochs(self) -> list[int]:
-        """Returns the epochs that a node without a document believes."""
-        seeds, of_seeds, of_members = self.seeds(), list[int](), list[int]()
-        for member in self._members():
-            if member.state in _LIVE:
-                report = self.of(member)
-                of_members.append(0 if report is None else report.order[0])
-                if member.address in seeds:
-                    of_seeds.append(of_members[-1])
-        return credible_epochs(of_seeds, of_members)
+    def heard(self, member: Member) -> Document | None:
+        """Takes a member's new report. Returns the document that it carries."""
+        report = self.of(member)
+        self._witnesses.met(self._of_seeds((member,)))
+        return None if report is None else report.document
+
+    def epochs(self, *, is_check: bool = False) -> list[int]:
+        """Returns the epochs that a node without a document believes. `is_check`: see `Witnesses.check`."""
+        live = [member for member in self._members() if member.state in _LIVE]
+        of_seeds = self._of_seeds(live)
+        self._witnesses.met(of_seeds)
+        if is_check:
+            self._witnesses.check(of_seeds, [report.order[0] if report else 0 for report in map(self.of, live)])
+        return self._witnesses.believed()
+
+    def _of_seeds(self, members: Iterable[Member]) -> dict[Address, int]:
+        seeds = self.seeds()
+        return {m.address: r.order[0] for m in members if m.address and m.address in seeds and (r := self.of(m))}
 
     def documents(self) -> list[tuple[Document, Member]]:
         """Returns the documents that live members send."""

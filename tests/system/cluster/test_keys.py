@@ -436,7 +436,10 @@ def test_a_first_epoch_far_ahead_is_refused_until_an_operator_names_its_sender(
         assert installed(agent)[ID[NEW]] == (1, 0)
     assert "shoal join ADDRESS" in " ".join(shoal("doctor", agent=one).stdout.split())
     assert shoal("join", other.address, agent=one).returncode == 0
-    eventually(lambda: installed(two)[ID[NEW]] == (3, 0), "both follow, each after its seed")
+    eventually(lambda: installed(one)[ID[NEW]] == (2, 0), "the first node follows")
+    late = agents("late", gossip={"key_file": str(key_file("late.key", OLD)), "seeds": [one.address]}).start().ready()
+    eventually(lambda: installed(late).get(ID[NEW]) == (3, 0), "a new node follows its seed")
+    assert "keys.document_refused" not in late.output()
     assert "refuses" not in shoal("doctor", agent=one).stdout
 
 

@@ -7,9 +7,10 @@ import pytest
 from shoal.agent.errors import Refused
 from shoal.agent.node.keys.authority import (
     EPOCH_STEP,
+    LASTING_CHECKS,
     DocumentVerdict,
+    Witnesses,
     ahead,
-    credible_epochs,
     judge,
     next_epoch,
     prove,
@@ -45,7 +46,8 @@ def test_epochs_wrap_around():
     assert ahead(LAST, 1) > EPOCH_LIMIT // 2
     for epoch in (1, LAST - 1, LAST):
         assert judge(document(next_epoch(epoch)), held(epoch), [OLD], []) is DocumentVerdict.FOLLOW
-        assert judge(document(epoch), held(next_epoch(epoch)), [OLD], []) is DocumentVerdict.KNOWN
+        earlier = DocumentVerdict.FAR if epoch == LAST else DocumentVerdict.KNOWN
+        assert judge(document(epoch), held(next_epoch(epoch)), [OLD], []) is earlier
 
 
 @pytest.mark.parametrize("start", [1, 1000, LAST - 3, LAST])
@@ -73,7 +75,10 @@ def test_an_epoch_far_ahead_is_refused(start, step):
     ],
 )
 def test_a_node_without_a_document_believes_its_seeds_and_the_majority(epoch, seeds, members, follows):
-    verdict = judge(document(epoch), StoredKeys(), [OLD], credible_epochs(seeds, members))
+    witnesses = Witnesses()
+    for _ in range(LASTING_CHECKS):
+        witnesses.check(dict(enumerate(seeds)), members)
+    verdict = judge(document(epoch), StoredKeys(), [OLD], witnesses.believed())
     assert verdict is (DocumentVerdict.FOLLOW if follows else DocumentVerdict.FAR)
 
 
@@ -201,6 +206,31 @@ def test_a_cluster_that_never_changed_its_keys_refuses_an_epoch_far_ahead(cluste
     cluster.spread()
     assert cluster.rings() == [(OLD,)] * 2
     assert set(one.refused.values()) == set(two.refused.values()) == {DocumentVerdict.FAR.value}
+
+
+@pytest.mark.parametrize("victims", [(2,), (3, 4, 5)], ids=["the seed", "the majority"])
+def test_a_later_epoch_of_a_witness_counts_only_when_it_lasts(cluster, victims):
+    """Seen with real agents: one push in the name of the seed, or of invented members, set the epoch of all nodes."""
+    one, *_ = [cluster.add(number) for number in range(1, 6)]
+    one.reports.seeds = lambda: [("10.0.0.1", 2)]
+    cluster.spread()
+    made = document(1000, (OLD, NEW), (NEW,))
+
+    def keys_after(checks, sent):
+        payload = Report(order=sent.order, ids=made.ids, document=sent if sent.epoch else None).encode()
+        for number in victims:
+            section = cluster.sections[number]
+            cluster.sections[number] = section._replace(version=section.version + 1, payload=payload)
+            one.heard(cluster.member(number, cluster.states[number]))
+        for _ in range(checks):
+            one.reconsider()
+        return one.ring.keys
+
+    assert keys_after(LASTING_CHECKS - 1, made) == (OLD,)
+    assert keys_after(1, Document()) == (OLD,)
+    assert keys_after(LASTING_CHECKS - 1, made) == (OLD,)
+    assert keys_after(1, made) == (OLD, NEW)
+    assert not one.refused
 
 
 def test_removed_keys_do_not_come_back(cluster):
