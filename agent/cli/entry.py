@@ -110,6 +110,8 @@ def run(arguments: list[str]) -> int:
     leading, rest = _split(arguments)
     if not rest and arguments and arguments[-1] in _LEADING:
         raise UsageError(f"the option {arguments[-1]} takes a value", hint="shoal --help names the commands")
+    if not rest and leading:
+        raise UsageError("a command is missing", hint="shoal --help names the commands")
     if not rest:
         print(usage(), file=sys.stderr)
         return UsageError.exit_code

@@ -89,6 +89,9 @@ def _membership(facts: DoctorFacts) -> Iterator[tuple[str, str, str]]:
         tried = ", ".join(facts.seeds)
         todo = "are agents of this cluster there, with the same key, and do UDP and TCP reach them?"
         yield PROBLEM, f"no seed answered: {tried}", todo
+    if facts.is_full:
+        todo = "raise gossip.max_members; if the members are invented, rotate to a key installed with --here"
+        yield PROBLEM, "the member table is full: new nodes cannot join", todo
     if facts.dead:
         known = len(facts.peers) + len(facts.dead) + 1
         names = ", ".join(f"{name}, for {duration(age)}" for name, age in facts.dead[:_NAMED])

@@ -69,6 +69,8 @@ class DoctorFacts:
     """Seconds of that time in which packets were refused."""
     dead: tuple[tuple[str, float], ...] = ()
     """Name of each dead member, and the seconds since it is shown dead."""
+    is_full: bool = False
+    """True if the member table has reached `gossip.max_members`."""
     refused_keys: tuple[str, ...] = ()
     """Why key documents of other members were refused."""
     ring: RingFacts | None = None

@@ -81,6 +81,7 @@ async def examine(agent: AgentParts, config: Config) -> DoctorFacts:
         refused=node.refused + noted_packets(agent.driver.notes),
         refused_seconds=node.refused_seconds(trio.current_time() - REFUSED_SECONDS),
         dead=tuple(_dead(node.members(), agent.roster)),
+        is_full=node.is_full,
         refused_keys=_refused_keys(agent),
         ring=None if keys is None else keys.facts(),
         file_keys=() if keys is None else keys.file_ids,

@@ -85,6 +85,11 @@ class Node:
         return self._parts.joiner.joined
 
     @property
+    def is_full(self) -> bool:
+        """True if the table refuses new ids. Those of dead and left nodes count."""
+        return len(self._core.table) >= self._core.settings.max_members
+
+    @property
     def health(self) -> int:
         """Local health, from 0 (good) to 8: how slowly this node responds."""
         return self._core.health.score

@@ -520,6 +520,7 @@ def test_a_narrow_terminal_gets_narrow_rows(monkeypatch, capsys):
 
 def test_every_command_has_json_output(shoal):
     assert all("json" in command_of(name).formats for name in COMMANDS)
+    assert "command is missing" in json.loads(shoal("-o", "json")[1])["error"]["message"]
     for words in (("config", "example"), ("completion", "bash")):
         assert json.loads(shoal(*words, "-o", "json")[1]) == {"text": shoal(*words)[1]}
     done = subprocess.run([*SHOAL, "run", "--profile", "x", "-o", "json"], capture_output=True, check=False)

@@ -44,6 +44,10 @@ def test_a_healthy_node_has_a_line_for_every_check_and_no_problem():
     assert {(finding.level, finding.todo) for finding in found} == {(OK, "")}
 
 
+def test_a_full_member_table_is_a_problem():
+    assert wrong(is_full=True) == ([("membership", PROBLEM)], "the member table is full: new nodes cannot join")
+
+
 def test_a_node_without_known_peers_is_not_called_the_first_node():
     """After a power loss of all machines, the others may still be starting."""
     found = {finding.check: finding for finding in diagnose(attrs.evolve(WELL, peers=(), joined=True))}
