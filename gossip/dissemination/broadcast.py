@@ -82,16 +82,16 @@ class Broadcast:
         if core.paused:
             return
         self._ticked_at = now
+        budget = PAYLOAD_BYTES - wire.HEADER_BYTES - len(core.origin())
         for node_id in self._receivers(receivers):
-            if not len(self):
+            if not (self.rows or self.sections):
                 return
             entry = core.table.get(node_id)
-            if entry is None or entry.claim.address is None:
+            if entry is None or (claim := entry.claim).address is None:
                 continue
             # If the receiver is not alive in this node's table, its own row comes first, so that it can refute.
-            first = () if entry.claim.rank == 0 else (core.table.packed(entry),)
-            body = [*first, *self.fill(PAYLOAD_BYTES - wire.HEADER_BYTES - len(core.origin()) - sum(map(len, first)))]
-            core.send(core.message(wire.GOSSIP, body), entry.claim.address)
+            first = b"" if claim.rank == 0 else core.table.packed(entry)
+            core.send(core.message(wire.GOSSIP, (first, *self.fill(budget - len(first)))), claim.address)
 
     def _receivers(self, count: int) -> list[bytes]:
         """Returns random members. Those shown alive come first, because suspected members are informed by pings.
@@ -102,7 +102,7 @@ class Broadcast:
         """
         core, table = self._core, self._core.table
         suspects, chance = table.suspects, core.chance
-        heard = [node_id for node_id in core.recent if node_id in table.live]
+        heard = table.live.among(core.recent)
         sure = chance.sample(heard, min(len(heard), (count + 1) // 2))
         drawn = table.live.sample(chance, _DRAWN_SHARE * count if suspects else count)
         receivers = list(dict.fromkeys([*sure, *drawn]))
@@ -112,14 +112,14 @@ class Broadcast:
 
     def fill(self, budget: int) -> list[bytes]:
         """Returns items for a packet with `budget` bytes left, and counts them as sent."""
-        if not len(self) or budget < SMALLEST_ROW or self._core.paused:
+        if not (self.rows or self.sections) or budget < SMALLEST_ROW or self._core.paused:
             return []
         limit = send_limit(self._core.settings, self._core.table.size)
-        sections: list[bytes] = []
-        if len(self.sections):
-            waiting = len(self.rows) * _TYPICAL_ROW
-            share = max(min(SECTION_SHARE_BYTES, budget), budget - waiting)
-            sections = self.sections.take(self._packed_section, share, limit)
+        if not self.sections:
+            return self.rows.take(self._packed_row, budget, limit)
+        waiting = len(self.rows) * _TYPICAL_ROW
+        share = max(min(SECTION_SHARE_BYTES, budget), budget - waiting)
+        sections = self.sections.take(self._packed_section, share, limit)
         rows = self.rows.take(self._packed_row, budget - sum(map(len, sections)), limit)
         return rows + sections
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from itertools import chain
 from typing import Generic, TypeVar
 
 SMALLEST_ROW = 33  # bytes of a row without address and sections: with less space than this, packing stops
@@ -48,7 +49,7 @@ class Queue(Generic[Key]):
         """
         chosen: list[tuple[Key, bytes | None]] = []
         misfits = 0
-        for key in (key for level in self._levels for key in level):
+        for key in chain.from_iterable(filter(None, self._levels)):
             if budget < SMALLEST_ROW or misfits == _MOST_MISFITS:
                 break
             data = packed(key)

@@ -155,6 +155,8 @@ class Dispatch:
         if (asked := parts.unknown_senders.answered(message)) is not None:
             self._core.reached(message.sender.node_id, asked)
         match message:
+            case Gossip():
+                pass
             case Ping():
                 self._answer(message, outdated, room, source, now)
                 return
@@ -167,8 +169,6 @@ class Dispatch:
             case NotMe():
                 parts.refutation.unanswered(message.request, now)
                 parts.prober.not_me(message, now)
-            case Gossip():
-                pass
             case _:
                 self._core.count("stream messages in datagrams")
         if outdated:

@@ -67,6 +67,13 @@ class SharedRing(Ring):
     def __iter__(self) -> Iterator[bytes]:
         return self.after(b"")
 
+    def among(self, ids: Iterable[bytes]) -> list[bytes]:
+        if self._ids:
+            return super().among(ids)
+        # Every gossip tick asks this, so the usual case makes no call for each id.
+        base, gone = self._base.entries, self._gone
+        return [node_id for node_id in ids if node_id in base and node_id not in gone]
+
     def add(self, node_id: bytes) -> None:
         if node_id in self._base.entries:
             self._gone.discard(node_id)

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from bisect import bisect_left, bisect_right, insort
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from random import Random
 
 # Limit of members to probe soon. If more are suspected at once, the normal order finds them as quickly.
@@ -36,6 +36,10 @@ class Ring:
 
     def __iter__(self) -> Iterator[bytes]:
         return iter(self._ids)
+
+    def among(self, ids: Iterable[bytes]) -> list[bytes]:
+        """Returns those of `ids` that are in the set, in their order."""
+        return [node_id for node_id in ids if node_id in self]
 
     def add(self, node_id: bytes) -> None:
         if node_id not in self:

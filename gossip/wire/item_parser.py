@@ -118,6 +118,8 @@ class _Found:
             self._unknown += 1
 
     def items(self) -> Items:
+        if not (self._ages or self._sections or self._vitals or self._wants or self._unknown or self._single):
+            return Items(tuple(self._rows))  # most gossip; keywords are slow
         return Items(
             rows=tuple(self._rows),
             ages=tuple(self._ages),
