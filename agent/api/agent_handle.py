@@ -14,7 +14,6 @@ from ..cluster.subscriptions import Watchers
 from ..node.claims.claims import Claims
 from ..node.claims.devices import Device
 from ..node.history import Histories
-from ..node.keys.keyring import KeyManager
 from ..node.record.reloaded import Reloaded
 from ..node.runtimes import Runtimes
 from ..node.schedule import Schedule
@@ -24,6 +23,7 @@ from .caller import Caller
 
 if TYPE_CHECKING:
     from ..cluster.doctor_facts import DoctorFacts
+    from ..node.keys.keyring import KeyManager
     from .metrics.metric import Family
 
 

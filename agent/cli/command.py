@@ -9,7 +9,6 @@ import os
 import sys
 from importlib import import_module
 
-from ..client.answers import CheckedClient
 from ..errors import UsageError
 from .output import write_json
 from .table import COMMANDS
@@ -19,6 +18,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Iterator, Sequence
     from typing import NoReturn, TypeVar
 
+    from ..client.checked import CheckedClient
     from ..errors import ShoalError
 
     _Value = TypeVar("_Value")
@@ -210,6 +210,8 @@ def nothing(_parser: Parser) -> None:
 
 def agent(options: argparse.Namespace) -> CheckedClient:
     """Returns a client of the agent that checks the form of all answers."""
+    from ..client.checked import CheckedClient  # `shoal run` needs no client
+
     return CheckedClient(options.socket or None, timeout=TIMEOUT_S)
 
 

@@ -5,8 +5,6 @@ Another program may be behind the socket, so a command checks each answer before
 
 from __future__ import annotations
 
-from ..errors import BadFrame
-from .client import Client
 from .common_shapes import AGE, EXPLANATION, MOMENT, NAMED, PEER, ROW, SOURCE, TASK, TEXTS, VIEW, WHOLE_ROW, WORD
 from .shapes import (
     COUNT,
@@ -21,14 +19,13 @@ from .shapes import (
     Fields,
     ListOf,
     MapOf,
-    NoFit,
     Where,
     one_of,
 )
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable, Iterator, Mapping
+    from collections.abc import Callable, Mapping
     from typing import Any
 
     from .shapes import Shape
@@ -257,28 +254,3 @@ def check_answer(call: str, args: Mapping[str, Any], answer: object) -> None:
     known = _ANSWERS.get(call, PLAIN)
     shape: Shape = known(args) if callable(known) else known
     shape.check(answer)
-
-
-class CheckedClient(Client):
-    """A client that checks all answers. Raises BadFrame for an invalid one."""
-
-    def call(self, call: str, args: Mapping[str, Any] | None = None, timeout: float | None = None) -> dict[str, Any]:
-        answer = super().call(call, args, timeout)
-        self._check(call, args or {}, answer)
-        return answer
-
-    def events(
-        self, *, labels: bool | Iterable[str] = True, vitals: bool = False, resume: str = ""
-    ) -> Iterator[dict[str, Any]]:
-        for event in super().events(labels=labels, vitals=vitals, resume=resume):
-            self._check("watch", {}, event)
-            yield event
-
-    def _check(self, call: str, args: Mapping[str, Any], answer: object) -> None:
-        try:
-            check_answer(call, args, answer)
-        except NoFit as error:
-            raise BadFrame(
-                f"what answers on {self.socket_path} is no agent of this version: its answer to {call} {error.text}",
-                hint="another program may listen there, or an agent of another version",
-            ) from None

@@ -1,6 +1,9 @@
 """Routes the gossip core's notifications to the roster, the keys, the state directory and the log."""
 
+from __future__ import annotations
+
 from collections.abc import Callable
+from typing import TYPE_CHECKING
 
 import structlog
 
@@ -9,9 +12,11 @@ from ...gossip.values.effects import Change, Changed, Conflict, Reachability
 from ...gossip.values.member import Identity, Member, SectionKind
 from ..errors import StateUnusable
 from ..node.identity import save_identity
-from ..node.keys.keyring import KeyManager
 from ..node.state.directory import StateDirectory
 from .roster import Roster
+
+if TYPE_CHECKING:
+    from ..node.keys.keyring import KeyManager
 
 log: structlog.typing.FilteringBoundLogger = structlog.get_logger("shoal.agent")
 

@@ -5,6 +5,7 @@ An embedded agent calls neither, because modules and garbage collector belong to
 """
 
 import contextlib
+import ctypes
 import gc
 import importlib
 import importlib.util
@@ -19,11 +20,15 @@ from typing import Any
 #
 # The alternatives: `importlib.util.LazyLoader` loads the module at the next plain import in Python 3.11; modified
 # copies of the libraries would need maintenance.
-DEFERRED = ("asyncio", "ssl", "idna", "h11", "uuid")
+DEFERRED = ("asyncio", "ssl", "idna", "h11", "uuid", "tempfile")
 
 # Optional libraries that structlog would use for tracebacks on a terminal; they need 40 ms at the start. And OpenSSL,
-# 3.3 MiB: `hashlib` and `hmac` work without it, and `cryptography`, which seals gossip, has its own.
-UNWANTED = ("rich", "better_exceptions", "_hashlib")
+# 3.3 MiB: `hashlib` and `hmac` work without it, and `cryptography`, which seals gossip, has its own. And optional
+# parts of `shutil` and `pickle`, because the agent makes no archives and pickles nothing.
+UNWANTED = ("rich", "better_exceptions", "_hashlib", "bz2", "lzma", "_pickle")
+
+# The parameter of mallopt(3) that limits the number of heaps.
+_M_ARENA_MAX = -8
 
 # New objects between two garbage collections during the start. With fewer, more half-made objects are frozen.
 _START_THRESHOLD = 5000
@@ -84,8 +89,26 @@ def collecting_once() -> Generator[None]:
         gc.set_threshold(*thresholds)
 
 
+def share_one_heap() -> None:
+    """Makes all threads allocate from one heap. Must be called before the first thread starts.
+
+    glibc gives threads separate heaps, up to eight for each core, so that they do not wait for each other. Each heap
+    keeps its free memory after the thread has ended. Python's threads take turns anyway.
+    """
+    _tune_malloc("mallopt", _M_ARENA_MAX, 1)
+
+
+def _tune_malloc(name: str, *arguments: int) -> None:
+    """Calls a function of glibc. Does nothing with a C library that lacks it."""
+    if function := getattr(ctypes.CDLL(None), name, None):
+        function(*arguments)
+
+
 def release_startup_memory() -> None:
     """Frees memory that only the start needed, and excludes the loaded modules from garbage collection."""
+    # The listings of all directories with modules. A later import reads the one that it needs again.
+    sys.path_importer_cache.clear()
     gc.collect()
     # Otherwise each full collection reads all modules again, and copies pages that forked processes share.
     gc.freeze()
+    _tune_malloc("malloc_trim", 0)

@@ -31,7 +31,6 @@ from ..node.claims.claims import Claims
 from ..node.claims.devices import Device
 from ..node.clock import ahead_of_peers, apart
 from ..node.history import Histories
-from ..node.keys.keyring import KeyManager
 from ..node.record.reloaded import Reloaded
 from ..node.runtimes import Runtimes
 from ..node.schedule import Schedule
@@ -41,6 +40,7 @@ from .parts import AgentParts
 
 if TYPE_CHECKING:
     from ..cluster.doctor_facts import DoctorFacts
+    from ..node.keys.keyring import KeyManager
 
 log: structlog.typing.FilteringBoundLogger = structlog.get_logger("shoal.agent")
 

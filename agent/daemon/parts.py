@@ -1,11 +1,14 @@
 """Constructs the parts of one agent from its configuration. Starts nothing and sends nothing."""
 
+from __future__ import annotations
+
 import os
 import random
 import socket
 import time
 from collections.abc import Callable, Sequence
 from functools import partial
+from typing import TYPE_CHECKING
 
 import attrs
 import trio
@@ -32,7 +35,6 @@ from ..node.claims.claims import Claims
 from ..node.clock import Clock, ClockReading
 from ..node.engines import EngineMonitor
 from ..node.history import Histories
-from ..node.keys.keyring import KeyManager
 from ..node.keys.source import ring_of
 from ..node.record.own_record import OwnRecord
 from ..node.record.runtime_labels import is_administrators
@@ -40,6 +42,9 @@ from ..node.runtimes import Runtimes
 from ..node.schedule import Schedule
 from ..node.state.directory import StateDirectory
 from ..node.vitals import VitalsSampler
+
+if TYPE_CHECKING:
+    from ..node.keys.keyring import KeyManager
 
 
 @attrs.frozen(kw_only=True)
@@ -144,6 +149,8 @@ def _keys(
     file = ring_of(config.gossip.key_file, state, os.environ, where=config.origin("gossip.key_file").where)
     if file is None:
         return None
+    from ..node.keys.keyring import KeyManager  # only an agent with keys needs the memory
+
     keys = KeyManager(
         file,
         config.gossip.cluster,

@@ -18,7 +18,7 @@ from . import logs
 from .agent import Agent
 from .descriptors import raise_descriptor_limit
 from .exception_groups import sole_exception
-from .footprint import release_startup_memory
+from .footprint import release_startup_memory, share_one_heap
 from .systemd import Notifier
 
 log: structlog.typing.FilteringBoundLogger = structlog.get_logger("shoal.agent")
@@ -48,6 +48,7 @@ def main(config: Config, reread: Callable[[], Config] | None = None, *, lifeline
     """
     logs.configure(config.log.level, config.log.format)
     raise_descriptor_limit()
+    share_one_heap()
     sys.setswitchinterval(SWITCH_SECONDS)
     try:
         trio.run(_run_until_stopped, config, reread, lifeline)

@@ -3,15 +3,18 @@
 from __future__ import annotations
 
 from collections.abc import Iterable
+from typing import TYPE_CHECKING
 
 from ....capabilities.values.checks import checked, flag, text
 from ....placement.index.view import View
 from ...errors import Refused
-from ...node.keys.keyring import LINGER_SECONDS, KeyManager
 from ..agent_handle import AgentHandle
 from ..arguments import Argument
 from ..caller import Level
 from ..registry import Answer, Call, Command, Query, Request
+
+if TYPE_CHECKING:
+    from ...node.keys.keyring import KeyManager
 
 # Limit of the text of a key. A valid one has 44 characters. The text never appears in a message.
 _KEY_TEXT = 256
@@ -53,6 +56,8 @@ async def remove(request: Request) -> Answer:
     keys.remove(request.arguments["id"], force=request.arguments["force"], now=now)
     lacking = next(key.gone_lacking for key in keys.facts().keys if key.in_use)
     cut_off = _names(lacking, request.agent.view, keys)
+    from ...node.keys.keyring import LINGER_SECONDS  # loaded only in an agent with keys
+
     return {"id": request.arguments["id"], "accepted_s": 0 if now else int(LINGER_SECONDS), "cut_off": cut_off}
 
 

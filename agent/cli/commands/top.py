@@ -9,7 +9,7 @@ import sys
 import threading
 import time
 
-from ...client.answers import CheckedClient
+from ...client.checked import CheckedClient
 from ...errors import BadRequirement, NoPermission, ShoalError, UsageError
 from ..columns import column_named
 from ..command import Command, Parser, offer, seconds

@@ -12,7 +12,7 @@ import trio
 from shoal.agent.api.calls.table import CALLS
 from shoal.agent.cli import entry as cli
 from shoal.agent.client import answers as cli_answers
-from shoal.agent.client.answers import CheckedClient
+from shoal.agent.client.checked import CheckedClient
 from shoal.agent.client.client import Client
 from shoal.agent.client.frames import REPLY_BYTES, encode
 from shoal.agent.errors import BadFrame

@@ -9,6 +9,7 @@ import io
 import json
 
 import pytest
+import shoal.agent.client.checked  # noqa: F401 - its base class must be the real client, which tests here replace
 import structlog
 from shoal.agent.cli import columns, entry, output
 from shoal.agent.cli.candidates import candidates

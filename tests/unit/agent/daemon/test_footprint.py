@@ -1,8 +1,11 @@
 """The agent's process imports only the modules that it uses."""
 
 import os
+import platform
 import subprocess
 import sys
+
+import pytest
 
 CODE = """
 import gc, sys
@@ -30,7 +33,8 @@ NEVER = (
     "_hashlib", "_ssl", "asyncio.base_events", "asyncio.events", "concurrent.futures", "cryptography", "email",
     "h11._connection", "http.client", "multiprocessing", "pynvml", "rich", "shoal.agent.cli.demo.demo",
     "shoal.agent.cluster.doctor", "shoal.agent.daemon.examine", "shoal.gossip.simulator.cluster", "unittest", "uuid",
-    "difflib", "shoal.agent.api.http.connection",
+    "difflib", "shoal.agent.api.http.connection", "bz2", "lzma", "_pickle", "tempfile", "shoal.agent.client.client",
+    "shoal.agent.node.keys.keyring",
 )  # fmt: skip
 
 
@@ -39,3 +43,20 @@ def test_a_running_agent_does_not_load_what_it_does_not_use():
         [sys.executable, "-c", CODE, ",".join(NEVER)], capture_output=True, text=True, env=os.environ, check=False
     )
     assert (done.returncode, done.stdout.strip()) == (0, ""), done.stderr
+
+
+HEAPS = """
+import ctypes, threading
+from shoal.agent.daemon.footprint import share_one_heap
+share_one_heap()
+thread = threading.Thread(target=bytearray, args=(4096,))
+thread.start()
+thread.join()
+ctypes.CDLL(None).malloc_stats()
+"""
+
+
+@pytest.mark.skipif(platform.libc_ver()[0] != "glibc", reason="only glibc has a heap for each thread")
+def test_threads_share_one_heap():
+    done = subprocess.run([sys.executable, "-c", HEAPS], capture_output=True, text=True, check=True)
+    assert done.stderr.count("Arena ") == 1

@@ -1,0 +1,38 @@
+"""The client of the commands. It is apart from `answers`, because the agent needs those but no client."""
+
+from __future__ import annotations
+
+from ..errors import BadFrame
+from .answers import check_answer
+from .client import Client
+from .shapes import NoFit
+
+TYPE_CHECKING = False
+if TYPE_CHECKING:
+    from collections.abc import Iterable, Iterator, Mapping
+    from typing import Any
+
+
+class CheckedClient(Client):
+    """A client that checks all answers. Raises BadFrame for an invalid one."""
+
+    def call(self, call: str, args: Mapping[str, Any] | None = None, timeout: float | None = None) -> dict[str, Any]:
+        answer = super().call(call, args, timeout)
+        self._check(call, args or {}, answer)
+        return answer
+
+    def events(
+        self, *, labels: bool | Iterable[str] = True, vitals: bool = False, resume: str = ""
+    ) -> Iterator[dict[str, Any]]:
+        for event in super().events(labels=labels, vitals=vitals, resume=resume):
+            self._check("watch", {}, event)
+            yield event
+
+    def _check(self, call: str, args: Mapping[str, Any], answer: object) -> None:
+        try:
+            check_answer(call, args, answer)
+        except NoFit as error:
+            raise BadFrame(
+                f"what answers on {self.socket_path} is no agent of this version: its answer to {call} {error.text}",
+                hint="another program may listen there, or an agent of another version",
+            ) from None
