@@ -98,8 +98,10 @@ class Findings:
 
     def warn(self, source: str, reason: object) -> None:
         """Adds a warning that `source` could not be read or is not plausible. The same warning is added once."""
+        if len(self.warnings) >= WARNINGS_PER_PROBE:
+            return
         warning = DetectWarning(self.probe, source, printable(str(reason)) or type(reason).__name__)
-        if len(self.warnings) < WARNINGS_PER_PROBE and warning not in self.warnings:
+        if warning not in self.warnings:
             self.warnings.append(warning)
 
     def label(self, key: str, value: CapValue | None, source: str) -> None:
@@ -141,7 +143,7 @@ class Findings:
 
 def printable(text: str) -> str:
     """Returns the printable characters of a text, at most 1024."""
-    return "".join(char for char in text[:1024] if char.isprintable() and char != "\N{REPLACEMENT CHARACTER}")
+    return "".join(filter(str.isprintable, text[:1024])).replace("\N{REPLACEMENT CHARACTER}", "")
 
 
 def readable(name: str | None) -> str | None:
