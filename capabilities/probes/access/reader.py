@@ -1,5 +1,6 @@
 """Reads files for probes: a protocol of four methods, the real file system, a cache, and look-ups that never raise."""
 
+import copy
 import errno
 import os
 import re
@@ -110,11 +111,12 @@ class _Memory(Generic[Answer]):
         if path in self._answers:
             return self._answers[path]
         if (failure := self._failures.get(path)) is not None:
-            raise failure.with_traceback(None)
+            raise copy.copy(failure)
         try:
             answer = self._answers[path] = self._ask(path)
         except OSError as error:
-            self._failures[path] = error
+            # A copy has no traceback. That would keep the frames of the probe, and this cache, in a reference cycle.
+            self._failures[path] = copy.copy(error)
             raise
         return answer
 

@@ -2,6 +2,7 @@ import errno
 import os
 import sys
 import time
+import weakref
 
 import pytest
 from shoal.capabilities.probes.access.deadline import Work, run_all
@@ -70,6 +71,15 @@ def test_a_cached_reader_asks_once():
         with pytest.raises(OSError, match="x"):
             reader.read_text("/bad")
     assert asked == ["/good", "/bad"]
+
+
+def test_a_cached_failure_does_not_keep_the_cache_alive(tmp_path):
+    reader = CachedReader(SystemReader())
+    for _ in range(2):
+        assert Look(reader, Findings("test")).text(str(tmp_path / "absent")) is None
+    alive = weakref.ref(reader)
+    del reader
+    assert alive() is None
 
 
 def test_absence_is_no_warning_and_failure_is_one(pretend):
