@@ -20,6 +20,8 @@ from shoal.agent.errors import (
 )
 
 HELLO = {"hello": {"protocol": [1, 1], "version": "0.1.0"}}
+# Among the prepared frames: the server waits for the next request.
+NEXT_REQUEST = object()
 
 
 @pytest.fixture
@@ -37,6 +39,9 @@ def agent(tmp_path):
                 if not at_once:
                     connection.recv(1 << 16)
                 for reply in replies:
+                    if reply is NEXT_REQUEST:
+                        connection.recv(1 << 16)
+                        continue
                     with contextlib.suppress(BrokenPipeError):
                         connection.sendall(reply if isinstance(reply, bytes) else encode(reply, REPLY_BYTES))
 
@@ -175,10 +180,11 @@ def test_after_a_restart_of_the_agent_no_change_is_asked_twice(agent):
             client.leave()
 
 
-def test_an_answer_that_broke_off_is_not_asked_again(agent):
-    client = agent(HELLO, {"id": 1, "ok": {}}, encode({"id": 2, "ok": {}}, REPLY_BYTES)[:-1])
+def test_an_answer_that_broke_off_is_not_asked_again(agent, monkeypatch):
+    client = agent(HELLO, {"id": 1, "ok": {}}, NEXT_REQUEST, encode({"id": 2, "ok": {}}, REPLY_BYTES)[:-1])
     with client:
         client.status()
+        monkeypatch.setattr(client, "_connect", lambda *_: pytest.fail("asked again"))
         with pytest.raises(Unreachable):
             client.status()
 
