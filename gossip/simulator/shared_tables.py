@@ -101,6 +101,8 @@ class SharedRing(Ring):
 
     def after(self, node_id: bytes) -> Iterator[bytes]:
         of_base = (other for other in following(self._base.ids, node_id) if other not in self._gone)
+        if not self._ids:
+            return of_base
         return merge(of_base, super().after(node_id), key=lambda other: (other <= node_id, other))
 
 

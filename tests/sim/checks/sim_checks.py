@@ -96,7 +96,7 @@ class ClaimRules:
         claim, shown = entry.claim, entry.shown
         before = self._held.get(key)
         self._held[key] = (claim, shown)
-        if before is not None:
+        if before is not None and before != (claim, shown):
             demand(standing(before[0]) <= standing(claim), "P7 claims in a table never decrease", before, claim)
             revived = before[1] in {State.DEAD, State.LEFT} and shown in {State.ALIVE, State.SUSPECT}
             raised = standing(before[0])[:3] < standing(claim)[:3]

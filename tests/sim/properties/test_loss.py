@@ -35,6 +35,7 @@ def p5(monkeypatch, count, seconds, seed):
     monkeypatch.setattr(Liveness, "accuse", counted_accuse)
     settings = Settings.lan(tcp_fallback=False)
     cluster = checks.rest(count, seed, settings=settings, network=Network(loss=0.1))
+    cluster.recorded = frozenset({Change.FAILED})
     cluster.run(seconds)
     assert not cluster.of(Change.FAILED)
     return done["accusations"] / done["probes"], done
