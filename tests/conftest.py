@@ -1,4 +1,4 @@
-"""Settings of all tests: profiles for the property tests, and handling of Ctrl-C.
+"""Settings of all tests: profiles for the property tests, garbage collection, and handling of Ctrl-C.
 
 Property tests have no deadline, because test machines are shared. They use the same examples in every run, so that the
 result depends only on the commit. To search for new examples, run `pytest tests/property --hypothesis-profile explore`,
@@ -8,6 +8,7 @@ A shell that runs the tests in the background makes them ignore Ctrl-C, and thei
 default handler is set again.
 """
 
+import gc
 import signal
 
 from hypothesis import settings
@@ -18,3 +19,13 @@ settings.load_profile("shoal")
 
 if signal.getsignal(signal.SIGINT) is signal.SIG_IGN:
     signal.signal(signal.SIGINT, signal.default_int_handler)
+
+# Simulations and property tests make many objects that reference counting frees soon. With Python's default threshold,
+# the collector would read them first.
+gc.set_threshold(50_000)
+
+
+def pytest_collection_finish():
+    """Excludes modules and collected tests from garbage collection, because they stay until the end."""
+    gc.collect()
+    gc.freeze()
