@@ -14,7 +14,7 @@ import contextlib
 import os
 import threading
 import weakref
-from collections.abc import Awaitable, Callable, Generator, Iterable
+from collections.abc import Awaitable, Callable, Generator, Iterable, Iterator
 from typing import TYPE_CHECKING, Any
 
 import structlog
@@ -24,13 +24,14 @@ from ..api.registry import Answer
 from ..client.values import Change
 from ..config.config import Config
 from ..errors import AgentClosed, AgentStopped, ShoalError, UsageError
+from .arguments import label_keys
 from .changes import PolledChanges, PolledQueue
 from .claims import ClaimCalls
 from .embed import open_as
 from .embedded import CALL_SECONDS, EmbeddedAgent
 
 if TYPE_CHECKING:
-    from ..client.questions import AnyAddress, AnyNode
+    from ..client.questions import AnyAddress, AnyNode, Labels
 
 log: structlog.typing.FilteringBoundLogger = structlog.get_logger("shoal.agent")
 
@@ -47,13 +48,20 @@ class ThreadedAgent(EmbeddedAgent):
 
     _queues: weakref.WeakSet[PolledQueue]
 
-    def changes(self, *, vitals: bool = False) -> PolledChanges:  # pyright: ignore[reportIncompatibleMethodOverride]
+    def changes(self, *, labels: Labels = True, vitals: bool = False) -> PolledChanges:  # pyright: ignore[reportIncompatibleMethodOverride]
         """Returns the changes from now on, to be polled: `with agent.changes() as changes: changes.poll(1.0)`."""
         self._must_run()
+        convert = self._converter(labels)
         queue = PolledQueue(self._handle.watchers, vitals=vitals, must_run=self._must_run)
         self._in_loop(queue.__enter__)
         self._open_queues().add(queue)
-        return PolledChanges(queue, self.change_of, lambda: self._close(queue))
+        return PolledChanges(queue, convert, lambda: self._close(queue))
+
+    def watch(self, *, labels: Labels = True, vitals: bool = False) -> Iterator[Change]:  # pyright: ignore[reportIncompatibleMethodOverride]
+        """Yields a `snapshot` with all nodes, then each change, as the clients do. Raises AgentClosed at the end."""
+        with self.changes(labels=labels, vitals=vitals) as changes:
+            yield self._all_nodes("snapshot", labels=label_keys(labels))
+            yield from iter(lambda: changes.poll(None), None)
 
     def on_change(self, call: Callable[[Change], object], *, vitals: bool = False) -> Callable[[], None]:
         """Calls a function with each change from now on, in the agent's thread. Returns a function that ends this.

@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 import contextlib
+import functools
 import math
 import os
 import threading
-from collections.abc import Awaitable, Callable, Coroutine, Generator, Iterable, Mapping
+from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Generator, Iterable, Mapping
 from typing import TYPE_CHECKING, Any, Self, TypeVar
 
 import trio
@@ -26,13 +27,14 @@ from ..daemon.agent import Agent
 from ..daemon.exception_groups import raise_as_it_was, sole_exception
 from ..errors import AgentClosed, DeadlinePassed, UsageError
 from ..node.history import Histories
+from .arguments import label_keys
 from .changes import Changes
 from .claims import ClaimCalls
-from .node_values import node_value
+from .node_values import node_value, node_values
 from .queries import PictureQueries, Snapshot
 
 if TYPE_CHECKING:
-    from ..client.questions import AnyAddress
+    from ..client.questions import AnyAddress, Labels
 
 Result = TypeVar("Result")
 
@@ -147,7 +149,7 @@ class EmbeddedAgent(PictureQueries, Queries, ClaimCalls):
             if not self._agent.ending.is_set() and not self._is_child:
                 self._in_loop(held.close)
 
-    def changes(self, *, vitals: bool = False) -> Changes:
+    def changes(self, *, labels: Labels = True, vitals: bool = False) -> Changes:
         """Returns the changes from now on, in a limited queue: `with agent.changes() as changes`.
 
         Raises:
@@ -155,16 +157,30 @@ class EmbeddedAgent(PictureQueries, Queries, ClaimCalls):
         """
         self._must_run()
         self._must_be_in_loop("changes")
-        return Changes(self._handle.watchers.subscribe(vitals=vitals), self.change_of)
+        return Changes(self._handle.watchers.subscribe(vitals=vitals), self._converter(labels))
 
-    def change_of(self, event: NodeEvent | Missed) -> Change:
-        """Converts an event of the roster. `Missed` becomes a `resync` with all nodes."""
+    async def watch(self, *, labels: Labels = True, vitals: bool = False) -> AsyncIterator[Change]:
+        """Yields a `snapshot` with all nodes, then each change, as the clients do. See `changes`."""
+        with self.changes(labels=labels, vitals=vitals) as changes:
+            yield self._all_nodes("snapshot", labels=label_keys(labels))
+            async for change in changes:
+                yield change
+
+    def _converter(self, labels: Labels) -> Callable[[NodeEvent | Missed], Change]:
+        return functools.partial(self.change_of, labels=label_keys(labels))
+
+    def _all_nodes(self, kind: str, *, labels: bool | tuple[str, ...]) -> Change:
         token, view, now = self._handle.watchers.token, self._handle.view, self._clock.current_time()
+        return Change(kind, nodes=node_values(view, now, view.here, labels=labels), token=token, isolated=view.isolated)
+
+    def change_of(self, event: NodeEvent | Missed, *, labels: bool | tuple[str, ...] = True) -> Change:
+        """Converts an event of the roster. `Missed` becomes a `resync` with all nodes."""
         if isinstance(event, Missed):
-            nodes = tuple(node_value(record, now, view.here) for record in view)
-            return Change("resync", nodes=nodes, token=token, isolated=view.isolated)
+            return self._all_nodes("resync", labels=labels)
+        view, now = self._handle.view, self._clock.current_time()
         node, other = (
-            None if record is None else node_value(record, now, view.here) for record in (event.record, event.other)
+            None if record is None else node_value(record, now, view.here, labels=labels)
+            for record in (event.record, event.other)
         )
         place = self._handle.watchers.token_of(event.revision)
         return Change(
