@@ -76,7 +76,9 @@ class Terminal:
         return lambda terminal: any(text in line for line in terminal.picture)
 
     def ended(self, code):
-        self.until(lambda terminal: terminal.process.poll() is not None and LEAVE in terminal.written)
+        self.until(lambda _: self.process.poll() is not None)
+        # The last bytes may still be unread, and Ctrl-Z has written an earlier LEAVE.
+        self.until(lambda _: self.written.rfind(LEAVE) > self.written.rfind(ENTER))
         assert self.process.returncode == code
         assert self.written.endswith(b"\x1b[?7h\x1b[?25h\x1b[?1049l")
         assert self.written.count(ENTER) == self.written.count(LEAVE)
