@@ -1,10 +1,12 @@
 """Fixtures that run real agents as processes on loopback. Helpers wait for a condition with a deadline."""
 
 import contextlib
+import itertools
 import json
 import os
 import shutil
 import signal
+import socket
 import subprocess
 import sys
 import tempfile
@@ -211,14 +213,41 @@ def agents(directory):
             print(f"--- log of {agent.name}\n{agent.output()}")
 
 
-@pytest.fixture
-def cluster(agents):
-    """Starts agents and waits until they know each other; the first is the seed of the others."""
+@pytest.fixture(scope="session")
+def free_port():
+    """Returns a port of loopback that stays free while its owner is down.
 
-    def make(*names, profile="local"):
-        seed = agents(names[0], gossip={"profile": profile}).start().ready()
-        gossip = {"profile": profile, "seeds": [seed.address]}
-        others = [agents(name, gossip=gossip).start() for name in names[1:]]
+    The kernel gives ports from 32768 up to the connections of other tests. So each worker has its own range below them.
+    """
+    first = 21_000 + 200 * (int(os.environ.get("PYTEST_XDIST_WORKER", "0").removeprefix("gw")) % 50)
+    ports = itertools.cycle(range(first, first + 200))
+
+    def free_port():
+        for port in itertools.islice(ports, 200):
+            with contextlib.suppress(OSError), socket.socket() as tcp, socket.socket(type=socket.SOCK_DGRAM) as udp:
+                tcp.bind(("127.0.0.1", port))
+                udp.bind(("127.0.0.1", port))
+                return port
+        pytest.fail(f"no free port from {first} on")
+
+    return free_port
+
+
+@pytest.fixture
+def cluster(agents, free_port):
+    """Starts agents and waits until they know each other; the first is the seed of the others.
+
+    `fixed_ports`: each agent can bind its address again after a restart.
+    """
+
+    def make(*names, profile="local", fixed_ports=False):
+        def start(name, **gossip):
+            bind = f"127.0.0.1:{free_port() if fixed_ports else 0}"
+            return agents(name, gossip={"bind": bind, "profile": profile, **gossip}).start()
+
+        seed = start(names[0]).ready()
+        seeds = [seed.address]
+        others = [start(name, seeds=seeds) for name in names[1:]]
         made = [seed, *(agent.ready() for agent in others)]
         alive = dict.fromkeys(names, "alive")
         wait_until(lambda: agree(made, alive), f"a cluster of {', '.join(names)}")

@@ -163,7 +163,7 @@ def test_damaged_state_files_are_set_aside_and_the_agent_starts(cluster, shoal, 
 
 
 def test_a_cluster_that_was_killed_as_a_whole_comes_back_without_seeds(cluster, eventually):
-    one, two = cluster("one", "two")
+    one, two = cluster("one", "two", fixed_ports=True)
     address = one.address
     eventually((two.state / "peers.json").exists, "the first list of peers on disk")
     one.kill()

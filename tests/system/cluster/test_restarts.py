@@ -31,7 +31,7 @@ def many(cluster):
     """Starts a cluster whose agents keep their addresses when they are restarted."""
 
     def many(count, profile):
-        made = cluster(*(f"n{number:02}" for number in range(count)), profile=profile)
+        made = cluster(*(f"n{number:02}" for number in range(count)), profile=profile, fixed_ports=True)
         seed = made[0].address
         for agent in made:
             agent.configure({"gossip": {"bind": agent.address, "seeds": [seed], "profile": profile}})
@@ -109,7 +109,7 @@ def test_a_node_that_keeps_running_sees_one_replacement_of_each_other_node(many,
 @pytest.fixture
 def pair(cluster, shoal, eventually):
     """Two agents without seeds, which find each other by their state directories. `two` has labels and is cordoned."""
-    one, two = cluster("one", "two")
+    one, two = cluster("one", "two", fixed_ports=True)
     assert shoal("labels", "set", "zone=b", agent=two).returncode == 0
     assert shoal("cordon", agent=two).returncode == 0
     eventually(lambda: all((agent.state / "peers.json").exists() for agent in (one, two)), "addresses on both disks")

@@ -1,4 +1,3 @@
-import socket
 import subprocess
 import sys
 
@@ -20,20 +19,6 @@ def python(directory, clean_environment):
     for process in started:
         process.kill()
         process.communicate()
-
-
-@pytest.fixture
-def free_ports():
-    """Returns free TCP ports of loopback, as text."""
-
-    def free_ports(count):
-        held = [socket.create_server(("127.0.0.1", 0)) for _ in range(count)]
-        ports = [str(each.getsockname()[1]) for each in held]
-        for each in held:
-            each.close()
-        return ports
-
-    return free_ports
 
 
 @pytest.fixture

@@ -58,7 +58,7 @@ with Client(api) as shoal:
 
 
 def test_an_actor_is_created_on_the_node_that_suits_and_never_on_a_dead_one(
-    agents, directory, python, free_ports, eventually
+    agents, directory, python, free_port, eventually
 ):
     (directory / "resizer.py").write_text(ACTORS)
     one = agents("one").start().ready()
@@ -67,7 +67,7 @@ def test_an_actor_is_created_on_the_node_that_suits_and_never_on_a_dead_one(
         agents(name, gossip={"seeds": [one.address]}, labels=gpu) for name, gpu in (("two", big), ("three", small))
     ]
     nodes = [one, *(agent.start().ready() for agent in others)]
-    ports = free_ports(3)
+    ports = [str(free_port()) for _ in range(3)]
     systems = {}
     try:
         for node, port in zip(nodes, ports, strict=True):
