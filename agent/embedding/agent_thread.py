@@ -59,8 +59,9 @@ class ThreadedAgent(EmbeddedAgent):
 
     def watch(self, *, labels: Labels = True, vitals: bool = False) -> Iterator[Change]:  # pyright: ignore[reportIncompatibleMethodOverride]
         """Yields a `snapshot` with all nodes, then each change, as the clients do. Raises AgentClosed at the end."""
-        with self.changes(labels=labels, vitals=vitals) as changes:
-            yield self._all_nodes("snapshot", labels=label_keys(labels))
+        keys = label_keys(labels)
+        with self.changes(labels=keys, vitals=vitals) as changes:
+            yield self._all_nodes("snapshot", labels=keys)
             yield from iter(lambda: changes.poll(None), None)
 
     def on_change(self, call: Callable[[Change], object], *, vitals: bool = False) -> Callable[[], None]:

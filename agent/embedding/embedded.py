@@ -161,8 +161,9 @@ class EmbeddedAgent(PictureQueries, Queries, ClaimCalls):
 
     async def watch(self, *, labels: Labels = True, vitals: bool = False) -> AsyncIterator[Change]:
         """Yields a `snapshot` with all nodes, then each change, as the clients do. See `changes`."""
-        with self.changes(labels=labels, vitals=vitals) as changes:
-            yield self._all_nodes("snapshot", labels=label_keys(labels))
+        keys = label_keys(labels)
+        with self.changes(labels=keys, vitals=vitals) as changes:
+            yield self._all_nodes("snapshot", labels=keys)
             async for change in changes:
                 yield change
 
