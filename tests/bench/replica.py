@@ -22,6 +22,7 @@ PARSED = parse_requirement(REQUIREMENT)
 QUESTIONS = {
     "find_best_1": lambda shoal: shoal.find(REQUIREMENT, 1),
     "find_best_10": lambda shoal: shoal.find(REQUIREMENT, 10),
+    "find_all": lambda shoal: shoal.find(REQUIREMENT),
     "find_parsed": lambda shoal: shoal.find(PARSED, 1),
     "place": lambda shoal: shoal.place({"requirement": REQUIREMENT, "min_free_ram_mb": 2048}),
 }
