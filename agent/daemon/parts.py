@@ -161,6 +161,7 @@ def _keys(
         publish=lambda payload: driver().publish(SectionKind.KEYS, payload),
     )
     keys.reports.seeds = lambda: node().seeds()
+    keys.reports.answered = lambda: node().snapshot()
     return keys
 
 

@@ -34,7 +34,7 @@ from .store import MOST_REMEMBERED, StoredKeys
 EPOCH_STEP = 64
 # Limit of epochs that a node may be behind, for example with an old backup of its state directory.
 MOST_BEHIND = 1 << 16
-# Checks in a row, one a second, after which an epoch is believed. Invented members are declared dead earlier.
+# Checks in a row, one a second, after which an epoch is believed.
 LASTING_CHECKS = 120
 _PERSON = b"shoal-keys"
 
@@ -115,9 +115,9 @@ def judge(document: Document, held: StoredKeys, keys: Iterable[bytes], epochs: S
 class Witnesses:
     """The epochs that a node without a document believes.
 
-    An operator named the seeds, so their first reports count at once. Later, one frame can forge the report of a seed,
-    or invent a majority. Such a lie ends when the seed answers it, or the invented members are declared dead. So later
-    reports count only when they last. The majority alone would lock out many new nodes that join a small old cluster.
+    An operator named the seeds, so their first reports count at once. Later, one frame can forge the report of any
+    member, until that member answers it. So later reports count only when they last. The majority alone would lock out
+    many new nodes that join a small old cluster.
     """
 
     def __init__(self) -> None:

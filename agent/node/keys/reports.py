@@ -10,7 +10,7 @@ from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from ....gossip.values.member import Address, Member, SectionKind, State
 from ..sections import PayloadError
 from .authority import Witnesses
-from .document import Document, Report
+from .document import EPOCH_LIMIT, Document, Report
 from .facts import Ids
 
 _LIVE = (State.ALIVE, State.SUSPECT)
@@ -27,6 +27,8 @@ class Reports:
         """Returns the keys of nodes that an earlier run knew and this one has not seen yet."""
         self.seeds: Callable[[], Collection[Address]] = tuple
         """Returns the addresses that an operator told this node to join."""
+        self.answered: Callable[[], Collection[Address]] = tuple
+        """Returns the addresses that answered this node."""
 
     def of(self, member: Member) -> Report | None:
         """Returns a member's report; None when it has none that can be decoded."""
@@ -51,21 +53,28 @@ class Reports:
     def heard(self, member: Member) -> Document | None:
         """Takes a member's new report. Returns the document that it carries."""
         report = self.of(member)
-        self._witnesses.met(self._of_seeds((member,)))
+        self._witnesses.met(self._epochs_at(self.seeds(), (member,)))
         return None if report is None else report.document
 
     def epochs(self, *, is_check: bool = False) -> list[int]:
         """Returns the epochs that a node without a document believes. `is_check`: see `Witnesses.check`."""
         live = [member for member in self._members() if member.state in _LIVE]
-        of_seeds = self._of_seeds(live)
+        of_seeds = self._epochs_at(self.seeds(), live)
         self._witnesses.met(of_seeds)
         if is_check:
-            self._witnesses.check(of_seeds, [report.order[0] if report else 0 for report in map(self.of, live)])
+            self._witnesses.check(of_seeds, [0, *self._epochs_at(set(self.answered()), live).values()])  # 0: this node
         return self._witnesses.believed()
 
-    def _of_seeds(self, members: Iterable[Member]) -> dict[Address, int]:
-        seeds = self.seeds()
-        return {m.address: r.order[0] for m in members if m.address and m.address in seeds and (r := self.of(m))}
+    def _epochs_at(self, addresses: Collection[Address], members: Iterable[Member]) -> dict[Address, int]:
+        """Returns the lowest epoch that is reported at each of these addresses.
+
+        Ids do not count, because one frame can invent hundreds, and they are declared dead only slowly.
+        """
+        epochs: dict[Address, int] = {}
+        for member in members:
+            if member.address is not None and member.address in addresses and (report := self.of(member)):
+                epochs[member.address] = min(report.order[0], epochs.get(member.address, EPOCH_LIMIT))
+        return epochs
 
     def documents(self) -> list[tuple[Document, Member]]:
         """Returns the documents that live members send."""

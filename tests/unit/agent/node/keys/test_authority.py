@@ -213,6 +213,7 @@ def test_a_later_epoch_of_a_witness_counts_only_when_it_lasts(cluster, victims):
     """Seen with real agents: one push in the name of the seed, or of invented members, set the epoch of all nodes."""
     one, *_ = [cluster.add(number) for number in range(1, 6)]
     one.reports.seeds = lambda: [("10.0.0.1", 2)]
+    one.reports.answered = lambda: [("10.0.0.1", number) for number in range(2, 6)]
     cluster.spread()
     made = document(1000, (OLD, NEW), (NEW,))
 
@@ -231,6 +232,27 @@ def test_a_later_epoch_of_a_witness_counts_only_when_it_lasts(cluster, victims):
     assert keys_after(LASTING_CHECKS - 1, made) == (OLD,)
     assert keys_after(1, made) == (OLD, NEW)
     assert not one.refused
+
+
+@pytest.mark.parametrize("port", [None, 2], ids=["at silent addresses", "at the address of the seed"])
+def test_invented_members_never_confirm_an_epoch(cluster, monkeypatch, port):
+    one, *_ = [cluster.add(number) for number in range(1, 9)]
+    one.reports.seeds = one.reports.answered = lambda: [("10.0.0.1", 2)]
+    cluster.spread()
+    true, made = cluster.member, document(1000, (OLD, EVIL), (EVIL,))
+    lie = cluster.sections[1]._replace(
+        version=9, payload=Report(order=made.order, ids=made.ids, document=made).encode()
+    )
+    cluster.sections |= dict.fromkeys(range(3, 9), lie)
+    monkeypatch.setattr(
+        cluster,
+        "member",
+        lambda n, state: attrs.evolve(true(n, state), address=("10.0.0.1", port if port and n > 2 else n)),
+    )
+    one.heard(cluster.member(8, cluster.states[8]))
+    for _ in range(2 * LASTING_CHECKS):
+        one.reconsider()
+    assert one.ring.keys == (OLD,)
 
 
 def test_removed_keys_do_not_come_back(cluster):
