@@ -83,7 +83,7 @@ class Broadcast:
             return
         self._ticked_at = now
         budget = PAYLOAD_BYTES - wire.HEADER_BYTES - len(core.origin())
-        for node_id in self._receivers(receivers):
+        for node_id in self._receivers(receivers, now):
             if not (self.rows or self.sections):
                 return
             entry = core.table.get(node_id)
@@ -93,16 +93,16 @@ class Broadcast:
             first = b"" if claim.rank == 0 else core.table.packed(entry)
             core.send(core.message(wire.GOSSIP, (first, *self.fill(budget - len(first)))), claim.address)
 
-    def _receivers(self, count: int) -> list[bytes]:
+    def _receivers(self, count: int, now: float) -> list[bytes]:
         """Returns random members. Those shown alive come first, because suspected members are informed by pings.
 
-        Half of them are drawn from the members heard last, which certainly exist. The SWIM paper draws all from the
-        table. Then a hostile member that invents a thousand ids would attract nearly all gossip, including refutations.
-        The members heard last change with every ping, so the choice stays random over a few seconds.
+        The SWIM paper draws all from the table. Then a hostile member that invents a thousand ids would attract nearly
+        all gossip, including refutations. So while members are in doubt, half are drawn from those heard last, which
+        certainly exist. This is not done always, because those have often just told the news: it would miss more nodes.
         """
         core, table = self._core, self._core.table
         suspects, chance = table.suspects, core.chance
-        heard = table.live.among(core.recent)
+        heard = table.live.among(core.recent) if suspects or core.newcomers.crowded(now) else []
         sure = chance.sample(heard, min(len(heard), (count + 1) // 2))
         drawn = table.live.sample(chance, _DRAWN_SHARE * count if suspects else count)
         receivers = list(dict.fromkeys([*sure, *drawn]))
