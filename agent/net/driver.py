@@ -322,7 +322,7 @@ class Driver:
 
     async def _asked(self, to: Address, payload: bytes, within: float) -> Outcome:
         self._streams.sent.add(len(payload))
-        outcome = await ask(to, payload, within, self._udp.zone)
+        outcome = await ask(to, payload, within, self._udp.zone, self._udp.address[0])
         if isinstance(outcome, bytes):
             self._streams.received.add(len(outcome))
         return outcome

@@ -4,6 +4,7 @@ import contextlib
 import errno
 import socket
 import struct
+import sys
 from collections import Counter
 from collections.abc import Awaitable, Callable, Generator
 
@@ -17,6 +18,7 @@ from ..forks import guarded
 from .error_queue import report_errors, returned
 from .udp import Traffic, canonical
 
+_IP_BIND_ADDRESS_NO_PORT = 24  # see ip(7); Python names it from 3.12 on
 _LENGTH = struct.Struct("<I")
 # Limit of a frame in bytes, received and sent. Longer syncs use several frames (`gossip.sync.stream_sync`).
 FRAME_BYTES = STREAM_BYTES
@@ -59,14 +61,15 @@ class NoFrame(FrameRefused):
         self.head = head
 
 
-async def ask(to: Address, payload: bytes, within: float, zone: int = 0) -> Outcome:
+async def ask(to: Address, payload: bytes, within: float, zone: int = 0, source: str = "") -> Outcome:
     """Sends `payload` as one frame, and reads one frame. `Refused` is a valid outcome too: the machine answered.
 
-    `zone`: index of the interface for link-local addresses.
+    `zone`: index of the interface for link-local addresses. `source`: the host to connect from, if it has the family
+    of `to`. The kernel might choose another address of this machine, where the receiver does not know this node.
     """
     with trio.move_on_after(within):
         try:
-            async with await _connect(to, zone) as stream:
+            async with await _connect(to, zone, source) as stream:
                 with guarded(stream.socket.fileno()):
                     await _send(stream, payload)
                     return await _receive(stream)
@@ -215,18 +218,21 @@ class StreamServer:
         other.scope.cancel()
 
 
-async def _connect(to: Address, zone: int) -> trio.SocketStream:
+async def _connect(to: Address, zone: int, source: str) -> trio.SocketStream:
     """Connects. Raises _Closed when refused, and OSError for other failures.
 
     While connecting, the kernel reports ICMP messages separately, because a reset and a forged "port unreachable" have
     the same errno. Afterwards this is switched off, because such a message would close a working connection.
     """
     family = socket.AF_INET6 if ":" in to[0] else socket.AF_INET
+    scope = (0, zone) if family == socket.AF_INET6 else ()
     raw = socket.socket(family, socket.SOCK_STREAM)
     reports = report_errors(raw)
     sock = trio.socket.from_stdlib_socket(raw)
     try:
-        await sock.connect((*to, 0, zone) if family == socket.AF_INET6 else to)
+        if source and (":" in source) == (":" in to[0]):
+            _bind(raw, (source, 0, *scope))
+        await sock.connect((*to, *scope))
     except ConnectionRefusedError as error:
         reset = not (reports and _got_icmp_error(raw))
         sock.close()
@@ -237,6 +243,14 @@ async def _connect(to: Address, zone: int) -> trio.SocketStream:
     if reports:
         report_errors(raw, on=False)
     return trio.SocketStream(sock)
+
+
+def _bind(sock: socket.socket, sockaddr: tuple[str | int, ...]) -> None:
+    """Sets the source host, if the machine still has that address. Linux chooses the port later, and can share it."""
+    with contextlib.suppress(OSError):
+        if sys.platform == "linux":
+            sock.setsockopt(socket.IPPROTO_IP, _IP_BIND_ADDRESS_NO_PORT, 1)
+        sock.bind(sockaddr)
 
 
 def _got_icmp_error(sock: socket.socket) -> bool:

@@ -10,6 +10,7 @@ from ..dissemination.broadcast import Broadcast
 from ..dissemination.vitals_relay import VitalsRelay
 from ..membership.refutation import Refutation
 from ..state.core import Core
+from ..values import precedence
 from ..values.effects import Purpose
 from ..values.member import ACCUSER_BYTES, Address, Claim, Rank
 from ..wire import codec as wire
@@ -52,6 +53,12 @@ class Responder:
         if ping.target == self._core.identity.node_id:
             view = Claim(ping.target, ping.target_generation, ping.view_incarnation, ping.view_rank)
             self._refutation.about_me(view, now)
+
+    def is_ahead(self, ping: Ping) -> bool:
+        """Returns True if a ping shows this node as left, or in a version that it has not reached."""
+        mine = self._core.me.claim
+        view = Claim(ping.target, ping.target_generation, ping.view_incarnation, ping.view_rank)
+        return ping.target == mine.node_id and precedence.outdated(mine, view)
 
     def judge_ack(self, ack: Ack, now: float) -> None:
         """Does the same for an ack that had no room for the whole row.

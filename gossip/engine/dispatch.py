@@ -5,7 +5,7 @@ Each input is finished before the next one. Waiting datagrams stay in the socket
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 
 from ..state.core import Core
 from ..state.entry import NEVER
@@ -19,6 +19,7 @@ from ..wire import codec as wire
 from ..wire.frames import PAYLOAD_BYTES
 from ..wire.items import pack_row
 from ..wire.messages import (
+    ANYONE,
     Ack,
     Call,
     Flag,
@@ -76,6 +77,8 @@ class Dispatch:
                 self._page(message, room, source, now)
             case Paged():
                 self._parts.paged(self._parts.datagram_sync.take(message, now), now)
+            case Ack() if self._parts.stream_senders.acked(message, now):
+                pass
             case _:
                 self._on_message(message, source, room, now)
 
@@ -86,7 +89,7 @@ class Dispatch:
             return None
         if message.sender.node_id != self._core.identity.node_id:
             self.heard(now)
-        reply = self._reply(message, source, now)
+        reply = self._reply(message, source, len(payload), now)
         return None if reply is None else self._core.streamed(reply, source)
 
     @property
@@ -177,9 +180,10 @@ class Dispatch:
     def _on_unknown_sender(self, message: Message, source: Address, room: int, now: float) -> None:
         """Ignores the contents of an unknown sender's message.
 
-        Answers its ping, then uses the remaining byte budget for a ping that proves its address.
+        Answers its ping, then uses the remaining byte budget for a ping that proves its address. A ping that could
+        cost this node a generation gets only the second; its sender repeats it as a member.
         """
-        if isinstance(message, Ping):
+        if isinstance(message, Ping) and not self._parts.responder.is_ahead(message):
             if self._is_for_another(message, source, now):
                 return
             ack = self._parts.responder.to_ping(message, (), min(room, wire.ACK_BYTES + VITALS_BYTES), now)
@@ -271,60 +275,63 @@ class Dispatch:
         if self._core.table.live:
             self._parts.joiner.met()
 
-    def _reply(self, message: Message, source: Address, now: float) -> bytes | None:
+    def _reply(self, message: Message, source: Address, size: int, now: float) -> bytes | None:
         parts, core = self._parts, self._core
+
+        def heed() -> None:
+            parts.stream_senders.when_proven(message, source, size, lambda later: self._merge(message, later), now)
+
         match message:
             case Ping():
-                return self._ack_by_stream(message, source, now)
+                return self._ack_by_stream(message, source, heed, now)
             case Sync():
-                heed = parts.unknown_senders.believed_by_stream(message, source, now)
-                reply = parts.sync_server.serve(message, source[0], now, heed=heed)
-                if heed:
-                    self._met()
-                return reply
+                return parts.sync_server.serve(message, source[0], now, heed=heed)
             case Push():
                 if not self._pushes.take(now) or parts.backlog.is_full:
                     core.count("pushes refused")
                     return None
-                if not parts.unknown_senders.believed_by_stream(message, source, now):
-                    return None
-                parts.apply.hear(message.sender, message.items.address, message.items, now)
+                heed()
                 return core.message(wire.PUSHED)
             case Pull():
                 return parts.sections.serve(message, now)
             case Call():
-                self._call(message, source, now)
+                self._call(message)
                 return None
             case _:
                 core.count("unexpected requests")
                 return None
 
-    def _call(self, call: Call, source: Address, now: float) -> None:
-        """Passes a call to the agent. Refuses callers that are not in the member table."""
+    def _merge(self, message: Message, now: float) -> tuple[bytes, ...]:
+        """Merges the request of a stream whose sender is proven. Returns the nodes of which it has older claims."""
+        parts = self._parts
+        outdated = parts.apply.hear(message.sender, message.items.address, message.items, now).outdated
+        if isinstance(message, Sync):
+            self._met()
+        elif isinstance(message, Ping):
+            parts.apply.report(message, now)
+            parts.responder.judge_view(message, now)
+        return outdated
+
+    def _call(self, call: Call) -> None:
+        """Passes a call to the agent. Refuses callers that are not in the member table with the claimed address."""
         core, sender = self._core, call.sender.node_id
         entry = core.table.get(sender)
-        if not call.items.body or entry is None or entry.ghost:
+        if not call.items.body or entry is None or entry.ghost or not self._parts.stream_senders.is_known(call):
             core.count("calls of strangers")
-        elif self._parts.unknown_senders.believed_by_stream(call, source, now):
+        else:
             core.emit(AnswerCall(sender, call.request, call.items.body))
 
-    def _ack_by_stream(self, ping: Ping, source: Address, now: float) -> bytes:
-        """Answers a ping over TCP.
-
-        It also merges the contents, because a node without UDP can send them only this way.
-        """
+    def _ack_by_stream(self, ping: Ping, source: Address, heed: Callable[[], None], now: float) -> bytes:
+        """Answers a ping over TCP, and merges its contents: a node without UDP can send them only this way."""
         parts, core = self._parts, self._core
         outdated: tuple[bytes, ...] = ()
-        ours = ping.sender.node_id == core.identity.node_id
-        if not ours and parts.unknown_senders.believed_by_stream(ping, source, now):
-            known = core.table.get(ping.sender.node_id) is not None
-            outdated = parts.apply.hear(ping.sender, ping.items.address, ping.items, now).outdated
-            parts.apply.report(ping, now)
-            parts.responder.judge_view(ping, now)
-            if ping.target == core.identity.node_id:
-                parts.reachability.pinged(now)
-            if known:
-                parts.stream_sync.compare(ping.sender, ping.flags, ping.summary, now)
+        if parts.stream_senders.is_proven(ping, source):
+            outdated = self._merge(ping, now)
+        elif ping.target != ANYONE:  # otherwise two strangers could ask each other for proof without end
+            heed()
+        if ping.target == core.identity.node_id and parts.stream_senders.is_known(ping):
+            parts.reachability.pinged(now)
+            parts.stream_sync.compare(ping.sender, ping.flags, ping.summary, now)
         if parts.responder.meant_for_another(ping):
             return core.message(wire.NOT_ME, request=ping.request)
         return parts.responder.to_ping(ping, outdated, PAYLOAD_BYTES, now)

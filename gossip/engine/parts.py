@@ -17,6 +17,7 @@ from ..membership.liveness import Liveness
 from ..membership.reachability import Reachability
 from ..membership.refutation import Refutation
 from ..membership.shown_state import ShownState
+from ..membership.stream_senders import StreamSenders
 from ..membership.suspicion import Suspicions
 from ..membership.unknown_senders import UnknownSenders
 from ..state.core import Core
@@ -50,6 +51,7 @@ class NodeParts:
         )
         self.backlog: Backlog = Backlog(core, self.broadcast)
         self.apply: Apply = Apply(core, self.liveness, self.sections, self.relay, self.refutation, self.backlog)
+        self.stream_senders: StreamSenders = StreamSenders(core, self.apply, self.unknown_senders)
         self.prober: Prober = Prober(
             core, self.broadcast, self.relay, self.liveness, self.apply, unknown_senders=self.unknown_senders
         )
@@ -58,7 +60,7 @@ class NodeParts:
         self.stream_sync: StreamSync = StreamSync(
             core, self.broadcast, self.apply, self.sections, self.datagram_sync, self.pause
         )
-        self.sync_server: SyncServer = SyncServer(core, self.apply)
+        self.sync_server: SyncServer = SyncServer(core)
         self.joiner: Joiner = Joiner(
             core, self.broadcast, self.sections, self.datagram_sync, self.stream_sync, self.unknown_senders
         )
@@ -81,6 +83,7 @@ class NodeParts:
             Purpose.EXTRA: lambda _, __: self.stream_sync.with_anyone(),
             Purpose.JOIN: lambda token, _: self.joiner.retry(token.number),
             Purpose.SELF: lambda token, now: self.refutation.unanswered(token.number, now),
+            Purpose.PROOF: self.stream_senders.unanswered,
             Purpose.BACKLOG: lambda _, now: self.backlog.next_slice(now),
             Purpose.LEAVE: lambda token, _: self.leave.again(token.number),
         }
@@ -98,6 +101,8 @@ class NodeParts:
                 self.stream_sync.answered(token.number, outcome, now)
             case Purpose.PULL:
                 self.sections.answered(token.number, outcome, now)
+            case Purpose.PROOF:
+                self.stream_senders.answered(token, outcome, now)
             case Purpose.FALLBACK:
                 ack = self.prober.fallback_answered(token.number, outcome, now)
                 if ack is not None:

@@ -2,8 +2,8 @@
 
 Source addresses can be forged. So an unknown sender is believed only after it answered a ping, sent to its address,
 with the random request number of that ping. Until then it gets an ack or a ping, and never more bytes than it sent.
-Otherwise one forged packet would make the whole cluster probe a victim (memberlist#371). A stream proves the host that
-it comes from.
+Otherwise one forged packet would make the whole cluster probe a victim (memberlist#371). For streams, see
+`stream_senders`.
 """
 
 from __future__ import annotations
@@ -37,27 +37,6 @@ class UnknownSenders:
         """Returns True if the sender is a member, or answered a ping of this node."""
         return self._core.table.get(message.sender.node_id) is not None or self.answered(message) is not None
 
-    def believed_by_stream(self, message: Message, source: Address, now: float) -> bool:
-        """Returns True if the sender of a stream is at the address that it claims.
-
-        The TCP handshake proves the host that the stream comes from. If the sender claims an address on another host,
-        where no such member is known, that address is pinged, and believed after an answer. Otherwise a stream with a
-        third address would make every member probe and sync there (memberlist#371, over TCP).
-        """
-        claimed = message.items.address
-        entry = self._core.table.get(message.sender.node_id)
-        if claimed is None:
-            # Every agent names its address in a stream. An unknown sender must not skip the proof by leaving it out.
-            return entry is not None
-        if claimed[0] == source[0]:
-            return True
-        if entry is not None and claimed in {entry.claim.address, entry.validated}:
-            return True
-        self._core.count("streams with an unproven address")
-        if self._proofs_asked.take(now):
-            self.ping(claimed, now)
-        return False
-
     def place(self, message: Message, source: Address) -> Address | None:
         """Returns where the sender of a datagram can be reached: the address that it claims, else the source address.
 
@@ -76,20 +55,26 @@ class UnknownSenders:
         """Returns the address of the ping that this message answers, or None."""
         return self._asked.get(message.request) if isinstance(message, Ack | NotMe) else None
 
-    def ping(self, address: Address, now: float) -> None:
-        """Pings whichever node is at this address."""
-        self._core.send(self.greeting(address, now), address)
+    def ping(self, address: Address, now: float) -> int:
+        """Pings whichever node is at this address. Returns the request number."""
+        number = self._core.request_id()
+        self.expect(number, address)
+        self._core.send(self.greeting(number, now), address)
+        return number
 
-    def greeting(self, address: Address, now: float) -> bytes:
+    def ping_within_limit(self, address: Address, now: float) -> None:
+        """Pings an address that somebody else chose, unless too many were pinged in this second."""
+        if self._proofs_asked.take(now):
+            self.ping(address, now)
+
+    def greeting(self, number: int, now: float) -> bytes:
         """Returns a ping, as short as possible, to an address whose node id is unknown."""
         core = self._core
-        number = core.request_id()
-        self.expect(number, address)
         opening = wire.without_vitals(core.opening(wire.PING, number, now))
         return b"".join((opening, wire.aim(ANYONE, 0, Rank.ALIVE, 0), core.origin()))
 
     def ask_for_proof(self, address: Address, room: int, now: float) -> None:
         """Pings an unknown sender to prove its address, if the ping needs at most `room` bytes."""
         self._core.count("packets of unknown senders")
-        if room >= wire.PING_BYTES + len(self._core.origin()) and self._proofs_asked.take(now):
-            self.ping(address, now)
+        if room >= wire.PING_BYTES + len(self._core.origin()):
+            self.ping_within_limit(address, now)

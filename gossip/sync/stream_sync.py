@@ -215,6 +215,9 @@ class StreamSync:
         with arriving(self._core, self._broadcast, origin):
             taught = self._apply.hear(reply.sender, parsed.address, parsed, now).taught
         rows = {row.claim.node_id: row for row in parsed.rows}
+        if origin is NewsSource.JOIN:
+            # The seed has our row from the request, and merges it after its ping. A push would only repeat it.
+            rows.setdefault(self._core.me.node_id, self._core.me.row)
 
         def merge(found: Items, later: float) -> None:
             nonlocal taught

@@ -6,9 +6,8 @@ with the bucket at which the next request continues. A busy node names other mem
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 
-from ..membership.apply import Apply
 from ..state.core import Core
 from ..state.entry import NEVER, Entry
 from ..state.table import bucket_of, differing_buckets
@@ -31,16 +30,15 @@ _OFFERED = 10  # members that a busy node names
 class SyncServer:
     """Answers sync requests. `refused` also limits those by datagrams."""
 
-    def __init__(self, core: Core, apply: Apply) -> None:
+    def __init__(self, core: Core) -> None:
         self._core = core
-        self._apply = apply
         self._window_at = NEVER
         self._served = {False: 0, True: 0}
 
-    def serve(self, message: Sync, host: str, now: float, *, heed: bool) -> bytes:
+    def serve(self, message: Sync, host: str, now: float, *, heed: Callable[[], None]) -> bytes:
         """Returns the rows that differ; for a joining node everything; when busy, other members to ask.
 
-        `host`: the address that the stream comes from. `heed`: merge the contents of the request.
+        `host`: the address that the stream comes from. `heed` merges the request; it is not called when busy.
         """
         core = self._core
         joining = bool(message.flags & Flag.JOINING)
@@ -51,8 +49,7 @@ class SyncServer:
         differing = set(range(items.BUCKETS))
         if not joining:
             differing = differing_buckets(core.table.buckets, message.items.hashes)
-        if heed:
-            self._apply.hear(message.sender, message.items.address, message.items, now)
+        heed()
         reply = [*self._observed(message, host), *self._reply(differing, message, now)]
         return wire.message(wire.SYNCED, core.speaker, reply, flags=Flag.STALE if core.stale else 0)
 

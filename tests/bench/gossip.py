@@ -18,9 +18,8 @@ from shoal.gossip.state.rate_limits import PACKETS_A_SECOND
 from shoal.gossip.values.effects import Purpose
 from shoal.gossip.values.member import Rank
 from shoal.gossip.wire import codec as wire
-from shoal.gossip.wire import items
 from shoal.gossip.wire.frames import Frames, PlainFrames
-from shoal.gossip.wire.messages import ANYONE, SenderClaim, Summary
+from shoal.gossip.wire.messages import SenderClaim
 
 KEY = bytes(range(32))
 GENERATION = 1_700_000_000_000
@@ -46,10 +45,7 @@ def settled(kind: str, nodes: int) -> tuple[Node, Frames]:
     node.set_vitals(Vitals(ram_available_mb=1000), 0.0)
     frames = frames_of(kind, 2)
     for number in range(2, nodes + 1):
-        # Uses a stream, which proves the sender's address. After a datagram, the node would first ask for that proof.
-        speaker = SenderClaim(node_id(number), GENERATION, 0)
-        hello = wire.opening(wire.PING, 0, speaker, 0, Summary(0, bytes(8), 0, 0, 0)) + wire.aim(ANYONE, 0, 0, 0)
-        node.serve(frames.wrap_stream(hello + items.pack_address(place(number)), place(1)), place(number), number / 400)
+        node._parts.liveness.hear(SenderClaim(node_id(number), GENERATION, 0), place(number), number / 400)
     for turn in range(100):
         node.wake(Token(Purpose.GOSSIP, number=node._parts.broadcast._tick_number), 10.0 + turn)
     return node, frames

@@ -59,7 +59,7 @@ def gossip_messages() -> list[bytes]:
         items.pack_row(Row(Claim(b"c" * 16, 1000, 1, Rank.SUSPECT, ("fd00::7", 7931), (b"x" * 8, b"y" * 8)))),
         items.pack_row(Row(Claim(b"e" * 16, 1000, 1, Rank.DEAD, None)), 3600),
     ]
-    more = [items.pack_section(other, 1, section), items.pack_want(Want(other, 1000, 1, 2))]
+    more = [items.pack_section(other, 1, section), items.pack_want(Want(other, 1000, 1, 2)), items.pack_address(THERE)]
     summary = Summary(2, b"d" * 8, 77, 5, 78)
     vitals = Vitals.unpack(bytes(30)).pack()
     ping = wire.opening(wire.PING, 5, me, Flag.VITALS, summary) + wire.aim(other, 1000, Rank.ALIVE, 0) + vitals
@@ -101,7 +101,9 @@ class OneNode:
     def __init__(self) -> None:
         from shoal.gossip import Identity, Node, Send, Settings
         from shoal.gossip.wire.frames import DATAGRAM_BYTES, PlainFrames
+        from shoal.gossip.wire.messages import SenderClaim
 
+        self.member = SenderClaim(b"a" * 16, 1000, 3)
         self.frames, self.send, self.most = PlainFrames("shoal"), Send, DATAGRAM_BYTES
         identity = Identity(node_id=b"n" * 16, generation=1000, boot_id=b"b" * 8)
         self.make: Callable[[], Any] = lambda: Node(identity, Settings.lan(), Random(1), advertise=HERE)
@@ -113,6 +115,7 @@ class OneNode:
     def check(self, data: bytes) -> None:
         node, now = self.make(), 0.0
         node.start(now)
+        node._parts.liveness.hear(self.member, THERE, now)  # the messages of a stranger would not be merged
         for number, payload in enumerate(pieces(data)):
             now += 0.3
             frame = self.frames.wrap(payload)
@@ -124,7 +127,7 @@ class OneNode:
         me = node.me
         assert me.node_id == node.identity.node_id
         assert me.state.value == "alive"
-        assert len(list(node.members())) <= 1 + len(data)
+        assert len(list(node.members())) <= 2 + len(data)
 
 
 class Sealed:

@@ -13,8 +13,8 @@ from shoal.gossip.values.member import Claim, Rank
 from shoal.gossip.values.precedence import capped, join, standing
 from shoal.gossip.wire import codec as wire
 from shoal.gossip.wire.frames import PlainFrames
-from shoal.gossip.wire.items import pack_address, pack_row
-from shoal.gossip.wire.messages import ANYONE, Row, SenderClaim, Summary
+from shoal.gossip.wire.items import pack_row
+from shoal.gossip.wire.messages import Row, SenderClaim
 
 MOST = 3
 SUBJECT = b"s" * 16
@@ -57,11 +57,10 @@ def test_all_orders_give_one_claim(heard: list[Claim]):
 
 
 def holder() -> Node:
-    """Returns a node that knows the sender of the claims. The sender used a stream, which proves its address."""
+    """Returns a node that knows the sender of the claims."""
     identity = Identity(node_id=b"n" * 16, generation=1, boot_id=b"b" * 8)
     node = Node(identity, Settings.lan(), Random(1), advertise=("10.1.0.1", 1))
-    opening = wire.opening(wire.PING, 0, TELLER, 0, Summary(0, bytes(8), 0, 0, 0))
-    node.serve(FRAMES.wrap(b"".join((opening, wire.aim(ANYONE, 0, 0, 0), pack_address(THERE)))), THERE, 0.0)
+    node._parts.liveness.hear(TELLER, THERE, 0.0)
     return node
 
 

@@ -9,19 +9,19 @@ from statistics import mean
 from shoal.gossip import Change
 from shoal.gossip.wire import codec as wire
 from shoal.gossip.wire.frames import HEADER_BYTES, PlainFrames
-from shoal.gossip.wire.messages import Ping
+from shoal.gossip.wire.messages import ANYONE, Ping
 from sim_checks import demand, rest
 
 FRAMES = PlainFrames("shoal")
 
 
 def pings(cluster):
-    """Returns a list that collects every ping as it is sent: (time, sender's index, target's id)."""
+    """Returns a list that collects every ping to a member as it is sent: (time, sender's index, target's id)."""
     seen = []
 
     def tap(machine, data, _to):
         message = wire.decode(FRAMES.unwrap(data)) if data[HEADER_BYTES] == wire.PING else None
-        if isinstance(message, Ping):
+        if isinstance(message, Ping) and message.target != ANYONE:
             seen.append((cluster.now, machine.index, message.target))
 
     cluster.tap = tap

@@ -10,16 +10,10 @@ from shoal.gossip.values.errors import WireError
 from shoal.gossip.values.member import Claim, Section
 from shoal.gossip.wire import codec as wire
 from shoal.gossip.wire.frames import PlainFrames
-from shoal.gossip.wire.items import digest_of, pack_address
-from shoal.gossip.wire.messages import ANYONE, Head, Row, SenderClaim, Summary
+from shoal.gossip.wire.items import digest_of
+from shoal.gossip.wire.messages import Head, Row, SenderClaim
 
 GENERATION = 1000
-
-
-def greeting(speaker: SenderClaim, address: Address) -> bytes:
-    """Returns a ping for a stream. The receiver then knows the sender as a member."""
-    opening = wire.opening(wire.PING, 0, speaker, 0, Summary(0, bytes(8), 0, 0, 0))
-    return b"".join((opening, wire.aim(ANYONE, 0, 0, 0), pack_address(address)))
 
 
 class Acquainted(Node):
@@ -30,9 +24,14 @@ class Acquainted(Node):
     def receive(self, data, source, now):
         return self._greeted(data, source, now) + super().receive(data, source, now)
 
+    def meet(self, speaker, address, now=0.0):
+        """Makes a member of a sender, as its answer to a ping would. Returns the effects."""
+        self._parts.liveness.hear(speaker, address, now)
+        return self._core.taken()
+
     def _greeted(self, data, source, now):
         try:
-            speaker = wire.decode(Kit.frames.unwrap(data)).sender
+            speaker = wire.decode(PlainFrames(self.settings.cluster).unwrap(data)).sender
         except WireError:
             return []
         if (
@@ -41,7 +40,7 @@ class Acquainted(Node):
             or self._core.table.get(speaker.node_id) is not None
         ):
             return []
-        return self.serve(Kit.frames.wrap(greeting(speaker, source)), source, now)[1]
+        return self.meet(speaker, source, now)
 
 
 class Kit:
@@ -88,8 +87,12 @@ class Kit:
         """Returns a gossip datagram with these packed items."""
         return self.frames.wrap(wire.message(wire.GOSSIP, self.speaker(sender, **speaker), parts))
 
-    def greeting(self, sender: int) -> bytes:
-        return greeting(self.speaker(sender), self.address(sender))
+    def answer_pings(self, effects, asking: Node, answering: Node, now: float):
+        """Carries the datagrams among the effects of `asking` there, and the answers back. Returns its new effects."""
+        for sender, receiver in ((asking, answering), (answering, asking)):
+            sent = [e.data for e in effects if isinstance(e, Send) and e.to == receiver.address]
+            effects = [effect for data in sent for effect in Node.receive(receiver, data, sender.address, now)]
+        return effects
 
     def opened(self, effects, kind=None):
         """Returns the sent messages among the effects, with their destinations."""

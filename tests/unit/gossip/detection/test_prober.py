@@ -6,6 +6,7 @@ import pytest
 from shoal.gossip import Ask, Change, Changed, Node, Rank, Refused, Send, Settings, State, TimedOut, Vitals, Wake
 from shoal.gossip.values.effects import Purpose
 from shoal.gossip.wire import codec as wire
+from shoal.gossip.wire.items import pack_address
 from shoal.gossip.wire.messages import Ack, Flag, Nack, NotMe, Ping, PingRequest, ReceiverClaim, Summary
 
 NO_SUMMARY = Summary(0, bytes(8), 0, 0, 0)
@@ -257,7 +258,7 @@ def test_an_ack_over_tcp_tells_vitals_and_that_tables_differ_as_any_other(kit, b
 def test_a_ping_over_tcp_that_shows_other_tables_is_a_reason_to_sync(kit, bench):
     five = bench(5)
     opening = wire.opening(wire.PING, 5, kit.speaker(2), Flag.YOUNG, Summary(0, bytes(8), 77, 0, 0))
-    ping = kit.frames.wrap(opening + wire.aim(kit.id(1), 1000, Rank.ALIVE, 0))
+    ping = kit.frames.wrap(opening + wire.aim(kit.id(1), 1000, Rank.ALIVE, 0) + pack_address(kit.address(2)))
     _, effects = five.node.serve(ping, kit.address(2), 1.0)
     assert [e for e in effects if isinstance(e, Wake) and e.token.purpose is Purpose.SYNC]
 

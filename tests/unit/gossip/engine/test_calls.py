@@ -11,8 +11,8 @@ from shoal.gossip.wire.items import pack_address, pack_body
 def pair(kit):
     """Returns two nodes that know each other."""
     one, two = kit.node(1), kit.node(2)
-    one.serve(kit.frames.wrap(kit.greeting(2)), kit.address(2), 0.0)
-    two.serve(kit.frames.wrap(kit.greeting(1)), kit.address(1), 0.0)
+    one.meet(kit.speaker(2), kit.address(2))
+    two.meet(kit.speaker(1), kit.address(1))
     return one, two
 
 

@@ -11,7 +11,7 @@ from shoal.gossip.values.effects import Purpose, Token
 from shoal.gossip.wire import codec as wire
 from shoal.gossip.wire import items
 from shoal.gossip.wire.frames import PlainFrames
-from shoal.gossip.wire.messages import ANYONE, Ack, Gossip, Head, NotMe, Ping
+from shoal.gossip.wire.messages import Ack, Gossip, Head, NotMe, Ping
 
 OLD, NEW = b"\x01" * 32, b"\x02" * 32
 
@@ -231,7 +231,7 @@ def test_a_stream_that_claims_a_third_address_is_ignored(kit, told, kind):
     payloads = {
         "sync": wire.message(wire.SYNC, kit.speaker(66), [items.pack_hashes([0] * items.BUCKETS), left, victim]),
         "push": wire.message(wire.PUSH, kit.speaker(66), [left, victim]),
-        "ping": b"".join((opening, wire.aim(ANYONE, 0, 0, 0), left, victim)),
+        "ping": b"".join((opening, wire.aim(kit.id(1), 1000, 0, 0), left, victim)),
     }
     sent = []
     for turn in range(200):
@@ -261,7 +261,7 @@ def test_a_member_with_a_key_from_a_missed_rotation_is_pinged_with_the_old_key(k
     asleep = kit.node(1, seal=Seal(KeyRing.of([OLD]), "shoal", Random(1)))
     other = kit.node(2, seal=Seal(KeyRing.of([OLD, NEW]), "shoal", Random(2)))
     hello = [e for e in other.resolved([kit.address(1)], 1.0) if isinstance(e, Ask)]
-    asleep.serve(hello[0].payload, kit.address(2), 1.0)
+    kit.answer_pings(asleep.serve(hello[0].payload, kit.address(2), 1.0)[1], asleep, other, 1.0)
     asleep._core.frames.ring = KeyRing.of([OLD])
     other._core.frames.ring = other._core.frames.ring.use(key_id(NEW))
     told_in_new = other._core.frames.wrap(bytes(200))

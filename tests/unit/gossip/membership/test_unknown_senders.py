@@ -69,6 +69,16 @@ def test_a_ping_of_an_unknown_sender_is_answered(kit, node):
     assert (answer.request, to) == (5, VICTIM)
 
 
+@pytest.mark.parametrize("view", [(1000, Rank.LEFT, 0), (1001, Rank.ALIVE, 0), (1000, Rank.SUSPECT, 1 << 31)])
+def test_a_ping_costs_a_generation_only_after_its_sender_answered(kit, node, view):
+    data = kit.frames.wrap(wire.opening(wire.PING, 5, kit.speaker(9), 0, NOTHING) + wire.aim(kit.id(1), *view))
+    ((asked, _),) = kit.opened(node.receive(data, kit.address(9), 1.0))
+    assert node.me.generation == 1000
+    node.receive(ack(kit, 9, asked.request), kit.address(9), 1.1)
+    node.receive(data, kit.address(9), 2.0)
+    assert node.me.generation > 1000
+
+
 def test_an_unknown_sender_becomes_a_member_when_it_proves_its_address(kit, node):
     ((asked, to),) = kit.opened(node.receive(much(kit), kit.address(9), 1.0), Ping)
     assert to == kit.address(9)
@@ -105,7 +115,7 @@ def test_a_seed_with_several_addresses_is_met_and_then_known_by_its_own(kit, nod
 
 
 def test_another_node_at_the_claimed_address_ends_the_check_though_unknown(kit, node):
-    node.serve(kit.frames.wrap(kit.greeting(2)), kit.address(2), 0.0)
+    node.meet(kit.speaker(2), kit.address(2))
     claim = Claim(kit.id(1), 1000, 3, Rank.ALIVE, kit.address(9))
     effects = node.receive(kit.gossip(2, items.pack_row(Row(claim))), kit.address(2), 1.0)
     ((check, _),) = [(message, to) for message, to in kit.opened(effects, Ping) if to == kit.address(9)]
@@ -117,7 +127,7 @@ def test_another_node_at_the_claimed_address_ends_the_check_though_unknown(kit, 
 
 
 def test_whoever_lives_at_a_members_old_address_is_met_by_its_answer(kit, node):
-    node.serve(kit.frames.wrap(kit.greeting(2)), kit.address(2), 0.0)
+    node.meet(kit.speaker(2), kit.address(2))
     node._parts.prober.heal(node._core.table.get(kit.id(2)), 1.0)
     ((asked, _),) = kit.opened(node._core.taken(), Ping)
     other = wire.message(wire.NOT_ME, kit.speaker(9), request=asked.request)
@@ -133,16 +143,16 @@ def test_only_so_many_are_asked_in_a_second(kit, node):
 
 def test_a_new_version_without_an_address_waits_for_its_row(kit, node):
     """A member restarted at another address. Its first message comes over a stream and does not contain the address."""
-    node.serve(kit.frames.wrap(kit.greeting(2)), kit.address(2), 0.0)
+    node.meet(kit.speaker(2), kit.address(2))
     reborn, source = kit.speaker(2, generation=2000), ("10.0.0.77", 40_000)
     opening = wire.opening(wire.PING, 0, reborn, 0, NOTHING)
     node.serve(kit.frames.wrap(opening + wire.aim(ANYONE, 0, 0, 0)), source, 1.0)
     assert node.member(kit.id(2)).generation == 1000
     moved = Claim(kit.id(2), 2000, 0, Rank.ALIVE, kit.address(77))
-    node.serve(kit.frames.wrap(wire.message(wire.PUSH, reborn, (items.pack_row(Row(moved)),))), source, 1.1)
+    node.receive(kit.gossip(2, items.pack_row(Row(moved)), generation=2000), kit.address(77), 1.1)
     assert (node.member(kit.id(2)).generation, node.member(kit.id(2)).address) == (2000, kit.address(77))
 
 
 def test_every_stream_says_where_its_sender_is(kit, node):
-    reply, _ = node.serve(kit.frames.wrap(kit.greeting(2)), kit.address(2), 0.0)
+    reply, _ = node.serve(ping(kit, 2), kit.address(2), 0.0)
     assert wire.decode(kit.frames.unwrap(reply)).items.address == kit.address(1)

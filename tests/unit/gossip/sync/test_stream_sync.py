@@ -28,7 +28,7 @@ class Pair:
             ask = queue.pop(0)
             self.carried.append(ask.payload)
             reply, more = serving.serve(ask.payload, asking.address, now)
-            rest += more
+            rest += more + self.kit.answer_pings(more, serving, asking, now)
             got = asking.answered(ask.token, reply if reply is not None else Refused(), now)
             queue += [effect for effect in got if isinstance(effect, Ask)]
             rest += [effect for effect in got if not isinstance(effect, Ask)]

@@ -192,7 +192,7 @@ def test_keys_with_one_id_on_the_wire_are_both_tried():
 
 def test_a_node_takes_sealed_news_and_counts_the_rest_with_the_address_once_a_minute(kit):
     node, sender = kit.node(seal=seal(OLD)), seal(OLD, seed=2)
-    node.serve(sender.wrap_stream(kit.greeting(9)), kit.address(9), 1.0)
+    node.meet(kit.speaker(9), kit.address(9), 1.0)
     frame = sender.wrap(wire.message(wire.GOSSIP, kit.speaker(9), (pack_row(kit.row(3)),)))
     effects = node.receive(frame, kit.address(9), 1.0)
     assert node.member(kit.id(3)) is not None
@@ -215,16 +215,17 @@ def test_a_gap_renews_the_nonces(kit):
 def test_sealed_nodes_talk_over_streams(kit):
     one, other = kit.node(1, seal=seal(OLD)), kit.node(2, seal=seal(OLD, seed=2))
     (ask,) = one.resolved([kit.address(2)], 1.0)
-    reply, _ = other.serve(ask.payload, ("10.0.0.1", 40_000), 1.0)
+    reply, proof = other.serve(ask.payload, ("10.0.0.1", 40_000), 1.0)
     one.answered(ask.token, reply, 1.1)
     assert one.joined
+    kit.answer_pings(proof, other, one, 1.1)
     assert other.member(kit.id(1)) is not None
 
 
 def test_gossip_between_the_two_is_read(kit):
     reader = seal(OLD, seed=9)
     node = kit.node(seal=seal(OLD))
-    node.serve(reader.wrap_stream(kit.greeting(9)), kit.address(9), 1.0)
+    node.meet(kit.speaker(9), kit.address(9), 1.0)
     sends = [e for e in node.publish(1, b"record", 1.0) if isinstance(e, Send)]
     assert sends
     assert isinstance(wire.decode(reader.unwrap(sends[0].data)), Gossip)

@@ -1,0 +1,143 @@
+"""Decides whether the request of a stream is merged: at once, after its sender answered a ping, or not at all.
+
+    a member, from the host where it is known       at once
+    anybody else, from the host that it claims      after it answered a ping at the claimed address, by UDP or else TCP
+    from another host than it claims                not at all; an address where it is not known is pinged
+
+The TCP handshake proves the source host, but not that an agent runs there, nor the id in the header. If it were
+enough, one connection could add a member, make all others probe a third address (memberlist#371, over TCP), or say
+that a member left. Believing a stranger only about itself would not do: gossip would make it a member for the others.
+
+The request is answered in every case, so a joining node does not wait for the proof. A member behind a router that
+changes addresses loses little: its datagrams are merged, and so are its replies to the requests of this node.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+
+from ..state.core import Core
+from ..values.effects import Outcome, Purpose, Token
+from ..values.member import Address
+from ..wire import codec as wire
+from ..wire.messages import Ack, Message
+from .apply import Apply
+from .unknown_senders import UnknownSenders
+
+# Limits of the requests that wait. An honest sender answers within a round trip, so the oldest ones make way.
+MOST_WAITING = 128
+MOST_WAITING_BYTES = 2 * wire.STREAM_BYTES
+
+Merge = Callable[[float], object]
+"""Merges one request; it takes the time."""
+
+
+class _Waiting:
+    """One ping, and the requests that wait for its answer."""
+
+    __slots__ = ("address", "merges", "request", "size")
+
+    def __init__(self, address: Address, request: int) -> None:
+        self.address = address
+        self.request = request
+        self.merges: list[Merge] = []
+        self.size = 0
+
+
+class StreamSenders:
+    """Checks the senders of streams, and keeps the requests of those that still have to answer a ping."""
+
+    def __init__(self, core: Core, apply: Apply, unknown_senders: UnknownSenders) -> None:
+        self._core = core
+        self._apply = apply
+        self._unknown_senders = unknown_senders
+        self._waiting: dict[bytes, _Waiting] = {}
+
+    def is_known(self, message: Message) -> bool:
+        """Returns True if the sender is another member, and claims an address at which it is known."""
+        return message.items.address in self._addresses(message)
+
+    def is_proven(self, message: Message, source: Address) -> bool:
+        """Returns True if the sender is known, and the stream comes from its host."""
+        at_home = any(host == source[0] for host, _ in self._addresses(message))
+        return at_home and self.is_known(message) and _claims_one_address(message)
+
+    def _addresses(self, message: Message) -> list[Address]:
+        entry = self._core.table.get(message.sender.node_id)
+        if entry is None or entry is self._core.me:
+            return []
+        return [address for address in (entry.claim.address, entry.validated) if address is not None]
+
+    def when_proven(self, message: Message, source: Address, size: int, merge: Merge, now: float) -> None:
+        """Calls `merge` now, later or never, by the rules above. `size`: the bytes of the request."""
+        core, sender, claimed = self._core, message.sender.node_id, message.items.address
+        if self.is_proven(message, source):
+            merge(now)
+        elif claimed is None or sender == core.identity.node_id or not _claims_one_address(message):
+            core.count("streams with an unproven address")
+        elif claimed[0] == source[0]:
+            waiting = self._pinged(sender, claimed, now)
+            waiting.merges.append(merge)
+            waiting.size += size
+            self._make_room()
+        else:
+            core.count("streams with an unproven address")
+            if not self.is_known(message):
+                self._unknown_senders.ping_within_limit(claimed, now)
+
+    def _pinged(self, sender: bytes, address: Address, now: float) -> _Waiting:
+        """Returns the open ping to this sender, or sends one. It goes to the sender's own host, so it has no rate."""
+        waiting = self._waiting.get(sender)
+        if waiting is None or waiting.address != address:
+            waiting = self._waiting[sender] = _Waiting(address, self._unknown_senders.ping(address, now))
+            self._core.wake(Purpose.PROOF, self._core.settings.probe_timeout, sender, waiting.request)
+        return waiting
+
+    def _make_room(self) -> None:
+        all_waiting = self._waiting.values()
+        while (
+            sum(len(each.merges) for each in all_waiting) > MOST_WAITING
+            or sum(each.size for each in all_waiting) > MOST_WAITING_BYTES
+        ):
+            self._drop(next(iter(self._waiting)))
+
+    def _drop(self, sender: bytes) -> None:
+        self._core.counters["streams with an unproven address"] += len(self._waiting.pop(sender).merges)
+
+    def _open(self, sender: bytes, request: int) -> _Waiting | None:
+        waiting = self._waiting.get(sender)
+        return waiting if waiting is not None and waiting.request == request else None
+
+    def acked(self, ack: Ack, now: float) -> bool:
+        """Merges the requests that waited for this ack. Returns False if none did."""
+        sender = ack.sender.node_id
+        waiting = self._open(sender, ack.request)
+        if waiting is None:
+            return False
+        del self._waiting[sender]
+        for merge in waiting.merges:
+            merge(now)
+        self._apply.hear(ack.sender, waiting.address, ack.items, now)
+        self._core.reached(sender, waiting.address)
+        return True
+
+    def unanswered(self, token: Token, now: float) -> None:
+        """Repeats the ping over TCP, because UDP may be blocked."""
+        core, waiting = self._core, self._open(token.key, token.number)
+        if waiting is not None:
+            ping = self._unknown_senders.greeting(waiting.request, now)
+            core.ask(token, waiting.address, ping, 2 * core.settings.probe_interval)
+
+    def answered(self, token: Token, outcome: Outcome, now: float) -> None:
+        """Takes the outcome of the ping over TCP. Without an ack, the sender's requests are dropped."""
+        reply = self._core.reply(outcome)
+        if isinstance(reply, Ack):
+            self.acked(reply, now)
+        if self._open(token.key, token.number) is not None:
+            self._drop(token.key)
+
+
+def _claims_one_address(message: Message) -> bool:
+    """Returns False if the sender's own row names another address than its address item, which is the one proven."""
+    own = (row.claim for row in message.items.rows if row.claim.node_id == message.sender.node_id)
+    return all(claim.address == message.items.address for claim in own)

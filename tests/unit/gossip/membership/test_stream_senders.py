@@ -1,0 +1,122 @@
+"""A stream changes nothing until its sender has answered a ping. Each attack here once worked on real agents."""
+
+import pytest
+from shoal.gossip import Ask, Rank, SectionKind, Send, State, Wake
+from shoal.gossip.membership.stream_senders import MOST_WAITING, MOST_WAITING_BYTES
+from shoal.gossip.values.effects import Purpose, Refused
+from shoal.gossip.wire import codec as wire
+from shoal.gossip.wire import items
+from shoal.gossip.wire.messages import Ping, Row, SenderClaim, Summary
+
+NOTHING = Summary(0, bytes(8), 0, 0, 0)
+UNPROVEN = "streams with an unproven address"
+every_kind = pytest.mark.parametrize("kind", [wire.SYNC, wire.PUSH, wire.PING])
+
+
+@pytest.fixture
+def node(kit):
+    node = kit.node(1)
+    node.meets_unknown_senders = True
+    for number in (2, 3):
+        node.meet(kit.speaker(number), kit.address(number))
+    return node
+
+
+@pytest.fixture
+def say_left(kit, node):
+    """Sends `left 2` in a stream from the host of node `source`, and returns the effects."""
+
+    def say(kind, speaker, claimed, *more, source=66, now=1.0):
+        body = [items.pack_hashes([0] * items.BUCKETS), items.pack_row(kit.row(2, Rank.LEFT)), *more]
+        if claimed is not None:
+            body.append(items.pack_address(kit.address(claimed)))
+        head = wire.message(kind, speaker)
+        if kind == wire.PING:
+            head = wire.opening(kind, 1, speaker, 0, NOTHING) + wire.aim(kit.id(1), 1000, 0, 0)
+        return node.serve(kit.frames.wrap(head + b"".join(body)), (kit.address(source)[0], 40_000), now)[1]
+
+    return say
+
+
+def ack(kit, sender, request):
+    return kit.frames.wrap(wire.opening(wire.ACK, request, kit.speaker(sender), 0, NOTHING))
+
+
+def repeated_by_tcp(node, effects):
+    (timer,) = [e for e in effects if isinstance(e, Wake) and e.token.purpose is Purpose.PROOF]
+    return [e for e in node.wake(timer.token, 1.5) if isinstance(e, Ask)]
+
+
+@every_kind
+def test_a_stranger_whose_port_is_closed_changes_nothing_by_either_transport(kit, node, say_left, kind):
+    before = node._core.table.hash
+    (ask,) = repeated_by_tcp(node, say_left(kind, kit.speaker(66), 66))
+    node.answered(ask.token, Refused(closed=True), 1.6)
+    node.receive(kit.gossip(66, items.pack_row(kit.row(2, Rank.LEFT))), kit.address(66), 2.0)
+    assert (node._core.table.hash, node.counters[UNPROVEN]) == (before, 1)
+
+
+@every_kind
+@pytest.mark.parametrize("lie", [(3, None), (3, 3), (3, 66), (1, None), (1, 1), (1, 66)])
+def test_the_id_of_a_member_does_not_help_on_another_host(kit, node, say_left, kind, lie):
+    sender, claimed = lie
+    before = node._core.table.hash
+    say_left(kind, kit.speaker(sender, incarnation=1), claimed)
+    assert node._core.table.hash == before
+
+
+@every_kind
+@pytest.mark.parametrize("sender", [3, 66])
+def test_a_third_address_in_the_senders_own_row_gets_nothing(kit, node, say_left, kind, sender):
+    before = node._core.table.hash
+    row = items.pack_row(Row(kit.claim(sender, incarnation=1)._replace(address=("203.0.113.9", 53))))
+    effects = say_left(kind, kit.speaker(sender), sender, row, source=sender)
+    assert not [e for e in effects if isinstance(e, Send | Ask)]
+    assert node._core.table.hash == before
+
+
+@every_kind
+def test_a_member_on_its_own_host_is_believed_at_once(kit, node, say_left, kind):
+    say_left(kind, kit.speaker(3), 3, source=3)
+    assert node.member(kit.id(2)).state is State.LEFT
+
+
+@every_kind
+def test_only_the_senders_answer_to_that_very_ping_counts(kit, node, say_left, kind):
+    effects = say_left(kind, kit.speaker(66), 66)
+    ((ping, to),) = kit.opened(effects, Ping)
+    node.receive(ack(kit, 66, ping.request + 1), to, 1.1)
+    node.receive(ack(kit, 3, ping.request), to, 1.1)
+    assert node.member(kit.id(2)).state is State.ALIVE
+    node.receive(ack(kit, 66, ping.request), to, 1.2)
+    assert node.member(kit.id(2)).state is State.LEFT
+    assert repeated_by_tcp(node, effects) == []
+
+
+@pytest.mark.parametrize("udp_works", [True, False])
+def test_a_joining_node_appears_with_its_record_after_its_answer(kit, node, udp_works):
+    joiner = kit.node(7)
+    joiner.publish(SectionKind.RECORD, b"seven", 0.0)
+    (join,) = joiner.resolved([node.address], 1.0)
+    _, effects = node.serve(join.payload, joiner.address, 1.0)
+    assert node.member(kit.id(7)) is None
+    if udp_works:
+        kit.answer_pings(effects, node, joiner, 1.1)
+    else:
+        (ask,) = repeated_by_tcp(node, effects)
+        reply, in_return = joiner.serve(ask.payload, node.address, 1.5)
+        assert in_return == [], "a ping for proof causes no other"
+        node.answered(ask.token, reply, 1.6)
+    assert node.member(kit.id(7)).sections[SectionKind.RECORD].payload == b"seven"
+    assert node.joined
+
+
+@pytest.mark.parametrize("padding", [10, 60_000])
+def test_the_waiting_requests_are_bounded_and_the_newest_one_stays(kit, node, say_left, padding):
+    for number in range(1, 301):
+        stranger = SenderClaim(number.to_bytes(16, "big"), 1, 0)
+        say_left(wire.PING, stranger, 66, items.pack_padding(padding))
+    assert 300 - node.counters[UNPROVEN] <= min(MOST_WAITING, MOST_WAITING_BYTES // padding)
+    ((ping, to),) = kit.opened(say_left(wire.PUSH, kit.speaker(66), 66), Ping)
+    node.receive(ack(kit, 66, ping.request), to, 1.1)
+    assert node.member(kit.id(2)).state is State.LEFT
