@@ -363,3 +363,10 @@ async def test_asking_leaves_no_descriptor(peer):
         await ask(peer.address, b"question", 5)
     await trio.testing.wait_all_tasks_blocked()
     assert process.num_fds() <= before
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="only Linux has all of 127/8 on its loopback interface")
+@pytest.mark.parametrize(("source", "seen"), [("127.0.0.5",) * 2, ("::", "127.0.0.1"), ("192.0.2.1", "127.0.0.1")])
+async def test_a_request_comes_from_the_bound_host_where_that_is_possible(served, source, seen):
+    assert await ask(served.address, b"x", 5.0, source=source) == b"re:x"
+    assert [host for _, (host, _) in served.asked] == [seen]

@@ -174,17 +174,19 @@ def test_repeated_or_damaged_requests_do_not_make_a_dead_node_alive(pair, eventu
         gone.bind(("127.0.0.1", 0))
         phantom = Identity(node_id=b"phantom node id!", generation=1000, boot_id=b"boot id!")
         node = Node(phantom, Settings.local(), random.Random(1), advertise=gone.getsockname())
-    node.start(0.0)
-    node.join(0.0)
-    (ask,) = [effect for effect in node.resolved([to], 0.0) if isinstance(effect, Ask)]
-    whole = struct.pack("<I", len(ask.payload)) + ask.payload
+        node.start(0.0)
+        node.join(0.0)
+        (ask,) = [effect for effect in node.resolved([to], 0.0) if isinstance(effect, Ask)]
+        whole = struct.pack("<I", len(ask.payload)) + ask.payload
+        assert len(asked(to, whole)) > 4, "the original request is valid"
+        gone.settimeout(20)
+        (ack,) = node.receive(gone.recv(2048), to, 0.0)
+        gone.sendto(ack.data, to)
 
     def state_of_phantom():
         rows = {row["node_id"]: row["state"] for row in one.call("members")["nodes"]}
         return rows.get(phantom.node_id.hex())
 
-    assert len(asked(to, whole)) > 4, "the original request is valid"
-    assert state_of_phantom() is not None
     eventually(lambda: state_of_phantom() == "dead", "the node to be shown as dead")
 
     def throw(count):

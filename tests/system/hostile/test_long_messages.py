@@ -11,33 +11,54 @@ import threading
 import time
 from random import Random
 
+import pytest
 from shoal.agent.net.stream import FRAME_BYTES
 from shoal.gossip import Rank
 from shoal.gossip.state.rate_limits import NEW_IDS_A_SECOND_OF_ONE
 from shoal.gossip.values.member import Claim
 from shoal.gossip.wire import codec as wire
 from shoal.gossip.wire.frames import PlainFrames
-from shoal.gossip.wire.items import pack_address, pack_row
+from shoal.gossip.wire.items import BUCKETS, pack_address, pack_hashes, pack_row
 from shoal.gossip.wire.messages import Row, SenderClaim
 
 FRAMES = PlainFrames("shoal")
-ADDRESS = ("127.0.0.1", 9)
 ROWS = 26_000
 PUSHES = 3
 # Seconds. Without the limits a push blocks the agent for 10 s and more; with them for 10 ms, or 0.5 s under load.
 SLOWEST_ANSWER = 0.5
 
 
-def push(count, seed):
+def speaker(agent):
+    status = agent.status()
+    return SenderClaim(bytes.fromhex(status["node_id"]), status["generation"], 0)
+
+
+def address_of(agent):
+    host, _, port = agent.address.rpartition(":")
+    return host, int(port)
+
+
+def push(member, count, seed):
+    """Returns a push of invented rows in the name of a member."""
     chance = Random(seed)
-    rows = [pack_row(Row(Claim(chance.randbytes(16), 5, 0, Rank.ALIVE, ("127.0.0.1", 1 + n)))) for n in range(count)]
-    sender = SenderClaim(b"\7" * 16, 1, 0)
-    return FRAMES.wrap_stream(wire.message(wire.PUSH, sender, [*rows, pack_address(ADDRESS)]), ADDRESS)
+    rows = [pack_row(Row(Claim(chance.randbytes(16), 5, 0, Rank.ALIVE, ("127.0.9.1", 1 + n)))) for n in range(count)]
+    return FRAMES.wrap_stream(wire.message(wire.PUSH, speaker(member), [*rows, pack_address(address_of(member))]))
+
+
+@pytest.fixture
+def joined(agents, eventually):
+    """Starts an agent that joins another one, and returns it when that one shows it."""
+
+    def start(name, seed):
+        agent = agents(name, gossip={"seeds": [seed.address]}).start().ready()
+        eventually(lambda: seed.states().get(name) == "alive")
+        return agent
+
+    return start
 
 
 def send(to, frame):
-    host, _, port = to.rpartition(":")
-    with socket.create_connection((host, int(port)), timeout=30) as stream:
+    with socket.create_connection(address_of(to), timeout=30) as stream:
         stream.sendall(struct.pack("<I", len(frame)) + frame)
         with contextlib.suppress(OSError):
             return len(stream.recv(4096))
@@ -65,26 +86,40 @@ class Asking(threading.Thread):
         return max(self.took)
 
 
-def test_an_agent_answers_while_it_is_told_of_many_forged_members(agents, eventually):
+def test_an_agent_answers_while_it_is_told_of_many_forged_members(agents, joined, eventually):
     one = agents("one").start().ready()
+    liar = joined("liar", one)
     asking = Asking(one)
     asking.start()
     for seed in range(PUSHES):
-        assert send(one.address, push(ROWS, seed))
+        assert send(one, push(liar, ROWS, seed))
     eventually(lambda: "members.refused" in one.output())
     assert asking.end() < SLOWEST_ANSWER
-    assert len(one.rows()) <= 1 + (PUSHES + 1) * NEW_IDS_A_SECOND_OF_ONE
+    assert len(one.rows()) <= 2 + (PUSHES + 1) * NEW_IDS_A_SECOND_OF_ONE
     assert one.output().count("members.refused") == 1, "logged once a minute"
     assert one.stop() == 0
     kept = json.loads((one.state / "peers.json").read_text()) if (one.state / "peers.json").exists() else []
-    assert "127.0.0.1:" not in json.dumps(kept), "addresses that never answered are not stored"
+    assert "127.0.9.1" not in json.dumps(kept), "addresses that never answered are not stored"
+
+
+def test_a_stranger_that_answers_no_ping_cannot_say_that_a_member_left(agents, joined, eventually):
+    one = agents("one").start().ready()
+    two = joined("two", one)
+    before, stranger = speaker(two), SenderClaim(b"\7" * 16, 1, 0)
+    left = pack_row(Row(Claim(*before, Rank.LEFT, address_of(two))))
+    for kind in (wire.SYNC, wire.PUSH):
+        body = [pack_hashes([0] * BUCKETS), left, pack_address(("127.0.0.1", 9))]
+        assert send(one, FRAMES.wrap_stream(wire.message(kind, stranger, body)))
+    eventually(lambda: one.status()["gossip"].get("streams with an unproven address") == 2)
+    assert one.states() == {"one": "alive", "two": "alive"}
+    assert speaker(two) == before
 
 
 def test_a_frame_that_no_agent_sends_is_not_read(agents, eventually):
     one = agents("one", node={"state_dir": ""}).start().ready()
-    frame = push(FRAME_BYTES // 39, 1)
+    frame = push(one, FRAME_BYTES // 39, 1)
     assert len(frame) > FRAME_BYTES
     with contextlib.suppress(OSError):
-        assert send(one.address, frame) == 0
+        assert send(one, frame) == 0
     eventually(lambda: "packet.refused" in one.output())
     assert set(one.states()) == {"one"}
