@@ -91,7 +91,7 @@ def _membership(facts: DoctorFacts) -> Iterator[tuple[str, str, str]]:
         yield PROBLEM, f"no seed answered: {tried}", todo
     if facts.is_full:
         todo = "raise gossip.max_members; if the members are invented, rotate to a key installed with --here"
-        yield PROBLEM, "the member table is full: new nodes cannot join", todo
+        yield PROBLEM, "the member table is full: new nodes are learnt late or not at all", todo
     if facts.dead:
         known = len(facts.peers) + len(facts.dead) + 1
         names = ", ".join(f"{name}, for {duration(age)}" for name, age in facts.dead[:_NAMED])

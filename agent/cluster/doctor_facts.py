@@ -70,7 +70,7 @@ class DoctorFacts:
     dead: tuple[tuple[str, float], ...] = ()
     """Name of each dead member, and the seconds since it is shown dead."""
     is_full: bool = False
-    """True if the member table has reached `gossip.max_members`."""
+    """True if the member table has reached `gossip.max_members`, apart from its reserve."""
     refused_keys: tuple[str, ...] = ()
     """Why key documents of other members were refused."""
     ring: RingFacts | None = None

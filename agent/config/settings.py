@@ -90,7 +90,7 @@ SETTINGS: Mapping[str, Mapping[str, Setting]] = {
         "max_members": Setting(
             kinds.whole(16, 1_000_000),
             kinds.whole_from_text,
-            "limit of members, including those dead for up to a week; further ones are refused and logged",
+            "limit of members, including those dead for up to a week; the last 5 % must answer a ping first",
         ),
         "refused_timeout": Setting(
             kinds.whole(0, 3600),

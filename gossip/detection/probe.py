@@ -34,6 +34,7 @@ class Probe:
         "sent_at",
         "target",
         "tcp",
+        "unheard",
     )
 
     def __init__(self, request: int, target: bytes, generation: int, now: float) -> None:
@@ -41,6 +42,8 @@ class Probe:
         self.target: bytes = target
         self.generation: int = generation
         self.sent_at: float = now
+        self.unheard: bool = False
+        """True if this node had never heard the target when the round began."""
         self.asked: bool = False
         """True after relays and TCP were asked."""
         self.relays: set[bytes] = set()

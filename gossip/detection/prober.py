@@ -27,6 +27,7 @@ from ..wire.messages import Ack, Nack, NotMe
 from .probe import Probe
 from .probe_order import ProbeOrder
 from .round_trip import estimated, patience
+from .sweep import Sweep
 
 # Acks up to this late still update the round-trip estimate. Otherwise a slow peer would always get a deadline that it
 # cannot meet.
@@ -60,12 +61,17 @@ class Prober:
         self._probes: dict[int, Probe] = {}
         self._in_flight: dict[bytes, Probe] = {}
         self._order = ProbeOrder(core)
+        self._sweep = Sweep(core)
         self._missed: dict[bytes, float] = {}
         """When each silent relay last failed to send a nack."""
 
     def tick(self, now: float) -> None:
         """Handles the probe timer: begins the next round."""
         self._drop_old(now)
+        for target in self._sweep.targets():
+            if target not in self._in_flight:
+                self._core.count("probes of a sweep")
+                self._begin(target, now)
         for _ in range(_SKIPPED_DRAWS):
             target = self._order.next(now)
             if target is None:
@@ -99,6 +105,7 @@ class Prober:
         if entry is None or entry.claim.address is None:
             return
         probe = Probe(core.request_id(), target, entry.claim.generation, now)
+        probe.unheard = entry.heard_at == NEVER
         self._unknown_senders.expect(probe.request, entry.claim.address)
         self._probes[probe.request] = self._in_flight[target] = probe
         core.count("probes sent")
@@ -111,7 +118,12 @@ class Prober:
         claim = entry.claim
         aim = wire.aim(claim.node_id, claim.generation, claim.rank, claim.incarnation)
         opening = core.opening(wire.PING, request, now)
-        return b"".join((opening, aim, core.me.vitals or b"", *self._rest(wire.PING_BYTES, now)))
+        # News for a member that probably does not exist would be lost, and would flood the owner of its address.
+        rest = [core.origin()] if self._is_swept(entry) else self._rest(wire.PING_BYTES, now)
+        return b"".join((opening, aim, core.me.vitals or b"", *rest))
+
+    def _is_swept(self, entry: Entry) -> bool:
+        return entry.heard_at == NEVER and self._sweep.is_running
 
     def _rest(self, used: int, now: float) -> list[bytes]:
         origin = self._core.origin()
@@ -139,7 +151,7 @@ class Prober:
         end = min(probe.sent_at + settings.probe_interval * stretch, now + settings.probe_timeout * stretch)
         left = max(end - now, 0.0)
         wait_ms = min(int(left * _RELAY_SHARE * 1000), 0xFFFF)
-        for relay in self._relays_for(probe.target, now):
+        for relay in self._relays_for(probe.target, now)[: 1 if self._is_swept(entry) else None]:
             probe.relays.add(relay.node_id)
             ask = (probe.target, entry.claim.generation, wait_ms)
             if relay.claim.address is not None:
@@ -185,6 +197,8 @@ class Prober:
             self._close(probe)
             self._core.count("probes acked")
             self._core.health.improve()
+            if probe.unheard:
+                self._sweep.answered()
 
     def _measure(self, entry: Entry, sample: float) -> None:
         core = self._core
@@ -250,6 +264,8 @@ class Prober:
             return
         core.count("probes failed")
         self._judge_ourselves(probe, now)
+        if probe.unheard and probe.nacks:
+            self._sweep.failed()
         if not probe.send_failed and self._may_accuse(probe, now):
             entry = core.table.get(probe.target)
             refused = entry is not None and probe.refused(entry.heard_at)
@@ -290,7 +306,8 @@ class Prober:
                 core.count("accusations without witness withheld")
                 return False
         confirming = entry.claim.rank is not Rank.ALIVE
-        return confirming or self._liveness.may_accuse_unconfirmed()
+        # The limit is for a node that receives nothing. In a sweep, the nacks show that this one does.
+        return confirming or (self._sweep.is_running and bool(probe.nacks)) or self._liveness.may_accuse_unconfirmed()
 
     def _close(self, probe: Probe) -> None:
         probe.done = True

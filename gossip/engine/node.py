@@ -86,8 +86,8 @@ class Node:
 
     @property
     def is_full(self) -> bool:
-        """True if the table refuses new ids. Those of dead and left nodes count."""
-        return len(self._core.table) >= self._core.settings.max_members
+        """True if the table refuses new ids that others report. Those of dead and left nodes count."""
+        return self._core.newcomers.is_full(len(self._core.table))
 
     @property
     def health(self) -> int:

@@ -19,7 +19,7 @@ from ..dissemination.broadcast import Broadcast
 from ..dissemination.sections import Sections
 from ..state.core import Core
 from ..state.entry import Entry
-from ..state.rate_limits import RateLimit
+from ..state.rate_limits import TABLE_FULL, RateLimit
 from ..values.effects import Change
 from ..values.member import ACCUSER_BYTES, Address, Claim, Rank, State
 from ..values.precedence import capped, join, outdated, same_version
@@ -30,10 +30,13 @@ from ..wire.messages import Head, Row, SenderClaim
 from .refutation import Refutation
 from .shown_state import ShownState
 from .suspicion import Suspicions
+from .unknown_senders import UnknownSenders
 
 # Rate limit for telling nodes that somebody else declared them dead. Without it, forged death claims would make this
 # node flood a victim (amplification).
 _WARNINGS_A_SECOND = 50
+# Rate limit for pinging nodes whose rows a full table refused, for the same reason.
+_INVITATIONS_A_SECOND = 10
 
 
 class RowVerdict(enum.Enum):
@@ -56,6 +59,7 @@ class Liveness:
         refutation: Refutation,
         shown: ShownState,
         suspicions: Suspicions,
+        unknown_senders: UnknownSenders,
     ) -> None:
         self._core = core
         self._broadcast = broadcast
@@ -63,6 +67,8 @@ class Liveness:
         self._refutation = refutation
         self._shown = shown
         self._suspicions = suspicions
+        self._unknown_senders = unknown_senders
+        self._invitations = RateLimit(_INVITATIONS_A_SECOND)
         self._warnings = RateLimit(_WARNINGS_A_SECOND)
 
     def hear(
@@ -130,15 +136,23 @@ class Liveness:
             self._core.table.edit(claim.node_id).hearsay = False
         return verdict
 
+    def _refuses(self, claim: Claim, via: bytes, now: float) -> bool:
+        """Returns True if a limit keeps this new id out. Pings its node if an answer would get it a reserved place."""
+        core, held = self._core, len(self._core.table)
+        refusal = core.newcomers.refusal(held, via, now, answered=via == claim.node_id)
+        if refusal is None:
+            return False
+        core.count(f"new ids refused: {refusal}")
+        if refused := core.newcomers.to_note(now):
+            core.note("members.refused", sender=via.hex(), reasons=refused)
+        has_reserve = refusal == TABLE_FULL and not core.newcomers.is_full(held, answered=True)
+        if has_reserve and claim.rank is Rank.ALIVE and claim.address is not None and self._invitations.take(now):
+            self._unknown_senders.ping(claim.address, now)
+        return True
+
     def _admit(self, row: Row, via: bytes, now: float, age: int) -> RowVerdict:
         core = self._core
-        if age > core.settings.forget_after:
-            return RowVerdict.IGNORED
-        refusal = core.newcomers.refusal(len(core.table), via, now)
-        if refusal is not None:
-            core.count(f"new ids refused: {refusal}")
-            if refused := core.newcomers.to_note(now):
-                core.note("members.refused", sender=via.hex(), reasons=refused)
+        if age > core.settings.forget_after or self._refuses(row.claim, via, now):
             return RowVerdict.IGNORED
         claim = capped(row.claim, core.settings.most_accusers)
         ended = claim.rank in {Rank.DEAD, Rank.LEFT}

@@ -18,6 +18,9 @@ _MOST_SOURCES = 2048
 NEW_IDS_A_SECOND = 500
 # Limit of new ids in a second from one member's gossip. A packet holds about 30 rows, and few of them are new.
 NEW_IDS_A_SECOND_OF_ONE = 50
+# One of this many places in the table is only for nodes that answered this one, so invented ids keep no real node out.
+_RESERVE_SHARE = 20
+TABLE_FULL = "table full"
 # Seconds after a refused id in which the table counts as crowded. By then, probes have declared the invented ids dead.
 CROWDED_SECONDS = 6 * 3600.0
 # Limit of the bytes of all sections, for each entry that the table may have. A usual node publishes 1 KiB.
@@ -76,10 +79,14 @@ class NewMemberLimits:
         self.origin = NewsSource.GOSSIP
         """How the news that is being merged arrived. Whoever merges a reply sets it for that time."""
 
-    def refusal(self, held: int, sender: bytes, now: float) -> str | None:
+    def is_full(self, held: int, *, answered: bool = False) -> bool:
+        """Returns True if a table of `held` entries has no place for a new id. `answered`: the node itself speaks."""
+        return held >= self._most_members - (0 if answered else self._most_members // _RESERVE_SHARE)
+
+    def refusal(self, held: int, sender: bytes, now: float, *, answered: bool = False) -> str | None:
         """Counts a new id that `sender` brings. Returns why it may not enter a table of `held` entries, or None."""
-        if held >= self._most_members:
-            return self._count("table full", now)
+        if self.is_full(held, answered=answered):
+            return self._count(TABLE_FULL, now)
         if self.origin is NewsSource.JOIN:
             return None
         if now - self._second >= 1:

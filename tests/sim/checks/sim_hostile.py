@@ -5,9 +5,11 @@ from __future__ import annotations
 from collections import Counter
 from random import Random
 
-from shoal.gossip import Change, Rank, SectionKind, State, Vitals
+from shoal.gossip import Change, Rank, SectionKind, Settings, State, Vitals
+from shoal.gossip.simulator.cluster import Cluster
 from shoal.gossip.state.rate_limits import NEW_IDS_A_SECOND
 from shoal.gossip.values.member import GENERATION_LIMIT, INCARNATION_LIMIT, Claim, Section
+from shoal.gossip.values.timing import timeout
 from shoal.gossip.wire import codec as wire
 from shoal.gossip.wire import items
 from shoal.gossip.wire.frames import PlainFrames
@@ -44,6 +46,14 @@ class Liar:
         for victim in self._honest():
             lie(victim)
         self._cluster.after(0.2, self.begin)
+
+    def fill_tables(self):
+        """Invents members until all tables are full."""
+        while not all(machine.node.is_full for machine in self._cluster.running()):
+            demand(self._cluster.now < self._until, "the tables become full")
+            for victim in self._honest():
+                self._invent(victim)
+            self._cluster.run(0.3)
 
     def _honest(self):
         return [machine for machine in self._cluster.running() if machine is not self._me]
@@ -134,6 +144,51 @@ def a_liar_changes_nothing_for_long(seed, *, count=8, seconds=12.0, afterwards=6
             _right(machine, owner)
     demand(liar.peak <= 2 * NEW_IDS_A_SECOND, "P17 no input causes more changes than one turn allows", liar.peak)
     return liar
+
+
+def flooded(seed, count, most):
+    """Returns a cluster of `count` nodes whose tables of `most` places are full of invented members."""
+    cluster = Cluster(count, Settings.lan(max_members=most), seed=seed)
+    cluster.recorded = frozenset({Change.FAILED})
+    cluster.seeds = [0]
+    cluster.start()
+    cluster.run(10.0)
+    Liar(cluster, count - 1, seed, until=cluster.now + most).fill_tables()
+    return cluster
+
+
+def _none_shown_dead(cluster):
+    deaths = [change for change in cluster.of(Change.FAILED) if cluster.index_of(change.subject) is not None]
+    demand(not deaths, "P17 no honest node is shown dead", deaths[:3])
+
+
+def a_real_node_joins_a_full_table(seed, *, count=4, most=300, within=30.0):
+    """Returns the seconds until a new node and all others show each other alive, with its record."""
+    cluster = flooded(seed, count, most)
+    began, new = cluster.now, cluster.add().index
+    cluster.start([new])
+    cluster.run(0.001)
+    cluster.publish(new, b"new")
+
+    def is_known():
+        return all(cluster.section(old, new) and cluster.shown(new, old) is State.ALIVE for old in range(count))
+
+    demand(cluster.run_until(is_known, within), "P17 invented members keep no real node out")
+    _none_shown_dead(cluster)
+    return cluster.now - began
+
+
+def invented_members_are_found_out(seed, *, count=4, most=700, within=60.0):
+    """Returns the seconds until no invented member is shown alive. They are dead one suspicion later."""
+    cluster = flooded(seed, count, most)
+    began, nodes = cluster.now, [machine.node for machine in cluster.machines]
+    found_out = cluster.run_until(lambda: all(node.alive == count for node in nodes), within)
+    demand(found_out, "P17 invented members are not shown alive", [node.alive for node in nodes])
+    took = cluster.now - began
+    cluster.run(timeout(nodes[0].settings, most, 0))
+    demand(all((node.alive, node.suspected) == (count, 0) for node in nodes), "P17 invented members are dead")
+    _none_shown_dead(cluster)
+    return took
 
 
 def _right(observer, owner):

@@ -8,3 +8,13 @@ import sim_hostile as hostile
 def test_p17_one_hostile_member(seed):
     liar = hostile.a_liar_changes_nothing_for_long(seed)
     assert len(liar.told) == 8, "every kind of false statement was sent"
+
+
+@pytest.mark.parametrize("seed", range(3))
+def test_p17_a_real_node_joins_a_table_that_is_full_of_invented_ones(seed):
+    hostile.a_real_node_joins_a_full_table(seed)
+
+
+@pytest.mark.parametrize("count", [2, 3])
+def test_p17_few_nodes_find_out_hundreds_of_invented_ones_within_a_minute(count):
+    hostile.invented_members_are_found_out(0, count=count)

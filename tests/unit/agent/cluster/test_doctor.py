@@ -45,7 +45,10 @@ def test_a_healthy_node_has_a_line_for_every_check_and_no_problem():
 
 
 def test_a_full_member_table_is_a_problem():
-    assert wrong(is_full=True) == ([("membership", PROBLEM)], "the member table is full: new nodes cannot join")
+    assert wrong(is_full=True) == (
+        [("membership", PROBLEM)],
+        "the member table is full: new nodes are learnt late or not at all",
+    )
 
 
 def test_a_node_without_known_peers_is_not_called_the_first_node():

@@ -107,8 +107,10 @@ def test_many_senders_together_have_a_bound_too():
 def test_a_full_table_accepts_no_new_member(origin):
     newcomers = NewMemberLimits(50)
     newcomers.origin = origin
-    assert newcomers.refusal(49, b"x" * 16, 1.0) is None
-    assert newcomers.refusal(50, b"x" * 16, 1.0) == "table full"
+    assert newcomers.refusal(47, b"x" * 16, 1.0) is None
+    assert newcomers.refusal(48, b"x" * 16, 1.0) == "table full"
+    assert newcomers.refusal(49, b"x" * 16, 1.0, answered=True) is None
+    assert newcomers.refusal(50, b"x" * 16, 1.0, answered=True) == "table full"
 
 
 def test_a_full_table_still_hears_those_that_it_knows_and_answers_others(kit, told):

@@ -1,0 +1,66 @@
+"""The sweep: additional probes of members that this node has never heard, while such members turn out not to exist.
+
+SWIM finds a dead node soon because every member probes. Invented members do not: three real nodes would need hours to
+probe 20 000 of them, and would show them alive meanwhile. The alternatives were:
+
+a ping before any row is believed    a joining node would ping the whole cluster before it can answer a query
+dropping all that were never heard   in a large cluster, these are most of the real members
+a sweep, as here                     the usual rounds and suspicions, so a real member can always refute
+
+Only failures that a relay witnessed count, so a node that is cut off does not sweep. Each answer halves the count, so
+the sweep soon ends where most members are real. There the normal rounds are enough.
+"""
+
+from __future__ import annotations
+
+from itertools import islice
+
+from ..state.core import Core
+from ..state.entry import NEVER
+from ..values.member import State
+
+# Failures that start the sweep. Each further one adds a probe to each interval, up to `MOST_PROBES`.
+FAILURES = 8
+# A relay accepts 25 requests a second (see `responder`), and the normal rounds need some of them.
+MOST_PROBES = 16
+_MOST_READ = 512  # entries that are read in one interval
+
+
+class Sweep:
+    """Counts the failed probes of members that were never heard, and chooses further ones."""
+
+    def __init__(self, core: Core) -> None:
+        self._core = core
+        self._failures = 0
+        self._last = core.identity.node_id
+        self._read_in_vain = 0
+
+    @property
+    def is_running(self) -> bool:
+        return self._failures > FAILURES
+
+    def failed(self) -> None:
+        """Notes that neither this node nor a relay reached a member that was never heard."""
+        self._failures = min(self._failures + 1, FAILURES + MOST_PROBES)
+
+    def answered(self) -> None:
+        """Notes that a member that was never heard answered its probe."""
+        self._failures //= 2
+
+    def targets(self) -> list[bytes]:
+        """Returns the members to probe in this interval. The sweep ends when a whole turn of the ring finds none."""
+        table, found = self._core.table, list[bytes]()
+        if not self.is_running:
+            return found
+        for node_id in islice(table.live.after(self._last), _MOST_READ):
+            self._last = node_id
+            self._read_in_vain += 1
+            entry = table.get(node_id)
+            if entry is not None and entry.shown is State.ALIVE and entry.heard_at == NEVER:
+                found.append(node_id)
+                self._read_in_vain = 0
+                if len(found) == self._failures - FAILURES:
+                    break
+        if self._read_in_vain >= len(table.live):
+            self._failures = self._read_in_vain = 0
+        return found

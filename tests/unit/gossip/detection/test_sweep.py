@@ -1,0 +1,46 @@
+"""The sweep starts after many failures, is bounded, and ends by itself."""
+
+import pytest
+from shoal.gossip import Rank
+from shoal.gossip.detection.sweep import FAILURES, MOST_PROBES, Sweep
+
+UNHEARD = range(10, 10 + 2 * MOST_PROBES)
+
+
+@pytest.fixture
+def node(kit, told):
+    node = kit.node(1)
+    for number in UNHEARD:
+        told(node, kit.row(number), sender=9)
+    return node
+
+
+def after(node, failures):
+    sweep = Sweep(node._core)
+    for _ in range(failures):
+        sweep.failed()
+    return sweep
+
+
+@pytest.mark.parametrize(("failures", "probes"), [(FAILURES, 0), (FAILURES + 3, 3), (1000, MOST_PROBES)])
+def test_more_failures_bring_more_probes_up_to_a_limit(node, failures, probes):
+    assert len(after(node, failures).targets()) == probes
+
+
+def test_each_member_that_was_never_heard_has_its_turn_and_no_other(kit, node):
+    sweep = after(node, 1000)
+    assert sweep.targets() + sweep.targets() == [kit.id(number) for number in UNHEARD]
+
+
+def test_two_answers_end_it(node):
+    sweep = after(node, 1000)
+    sweep.answered()
+    sweep.answered()
+    assert sweep.targets() == []
+
+
+def test_it_ends_when_all_are_suspected(kit, told, node):
+    sweep = after(node, 1000)
+    for number in UNHEARD:
+        told(node, kit.row(number, Rank.SUSPECT, accusers=(9,)))
+    assert (sweep.targets(), sweep.is_running) == ([], False)
