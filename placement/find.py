@@ -2,14 +2,14 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
-from itertools import chain, islice
+from collections.abc import Iterable, Iterator
+from itertools import islice
+from operator import attrgetter
 
 import attrs
 
 from ..capabilities.requirement.requirement import PlacementRequirement
 from .index.index import Index, IndexedNode, load_eighths
-from .index.sorted_blocks import Entry
 from .index.view import View
 from .nodes.judged import meets
 from .nodes.node_record import NodeRecord
@@ -84,11 +84,29 @@ def _search_labels(view: View, requirement: PlacementRequirement, limit: int | N
     if not exact:
         return None
     count = mask.bit_count()
-    wanted = count if limit is None else min(limit, count)
-    nodes = tuple(islice(_by_tier(view.index, mask, fresh, wanted), wanted))
-    if not all(map(requirement.satisfied_by, [record.capabilities for record in nodes])):
-        return None  # the index only preselects
-    return Found(nodes=nodes, matching=count, isolated=view.isolated)
+    rows = _best(view.index, mask, fresh, count if limit is None else min(limit, count))
+    if not _are_confirmed(view.index, requirement, mask, rows):
+        return None
+    return Found(nodes=tuple([row.record for row in rows]), matching=count, isolated=view.isolated)
+
+
+def _are_confirmed(index: Index, requirement: PlacementRequirement, mask: int, rows: list[IndexedNode]) -> bool:
+    """Returns True if the evaluator accepts these nodes of the set, because the index only preselects.
+
+    It sees each node once for a requirement, and again when the node's capabilities change.
+    """
+    before = confirmed = index.facets.confirmed.get(requirement, 0)
+    if not mask & ~confirmed:
+        return True
+    for row in rows:
+        bit = 1 << row.load[-1]
+        if not confirmed & bit:
+            if not requirement.satisfied_by(row.record.capabilities):
+                return False
+            confirmed |= bit
+    if confirmed != before:
+        index.facets.confirm(requirement, confirmed)
+    return True
 
 
 def _preselected(index: Index, requirement: PlacementRequirement) -> tuple[int, bool]:
@@ -182,7 +200,8 @@ class _Query:
             return (row.record for slot in self._index.by_key(options.key, self._mask) if (row := rows[slot]))
         if options.prefer:
             return self._by_preference()
-        return _by_tier(self._index, self._mask, self._index.fresh(self._situation.now), wanted)
+        tiers = _tiers(self._index, self._mask, self._index.fresh(self._situation.now))
+        return (row.record for tier in tiers for row in _by_load(self._index, tier, wanted))
 
     def _by_preference(self) -> Iterator[NodeRecord]:
         now = self._situation.now
@@ -203,31 +222,26 @@ class _Query:
         return local if near and not standing_against(local, self._situation) else best
 
 
-def _by_tier(index: Index, mask: int, fresh: int, wanted: int) -> Iterator[NodeRecord]:
-    """Returns the nodes of the set: fresh, stale, then suspect ones, each by load."""
+def _best(index: Index, mask: int, fresh: int, wanted: int) -> list[IndexedNode]:
+    """Returns the first nodes of the set, by tier and then by load."""
+    rows: list[IndexedNode] = []
+    for tier in _tiers(index, mask, fresh):
+        if tier and (left := wanted - len(rows)):
+            rows += islice(_by_load(index, tier, left), left)
+    return rows
+
+
+def _tiers(index: Index, mask: int, fresh: int) -> tuple[int, int, int]:
+    """Returns the fresh, the stale and the suspect nodes of the set."""
     alive = mask & ~index.suspect
-    if alive & fresh == mask:
-        return _by_load(index, mask, wanted)
-    return chain(*[_by_load(index, tier, wanted) for tier in (alive & fresh, alive & ~fresh, mask ^ alive) if tier])
+    return alive & fresh, alive & ~fresh, mask ^ alive
 
 
-def _by_load(index: Index, mask: int, wanted: int) -> Iterator[NodeRecord]:
-    """Yields the nodes of the set by load. Sorts a small set; for a large one, walks through the stored order."""
-    count, size = mask.bit_count(), index.rows.size
-    if count * count * _SORT_COST <= wanted * size:
-        rows = index.rows.chosen(mask)
-        rows.sort(key=_place)
-        yield from (row.record for row in rows)
-        return
-    data = mask.to_bytes((size >> 3) + 1, "little")
-    for block in index.by_load.blocks:
-        for entry in block:
-            slot = entry[-1]
-            if data[slot >> 3] >> (slot & 7) & 1:
-                row = index.rows[slot]
-                if row is not None:
-                    yield row.record
-
-
-def _place(row: IndexedNode) -> Entry:
-    return row.load
+def _by_load(index: Index, mask: int, wanted: int) -> Iterable[IndexedNode]:
+    """Returns the nodes of the set by load. Sorts a small set; for a large one, walks through the stored order."""
+    count = mask.bit_count()
+    if count * count * _SORT_COST <= wanted * index.rows.size:
+        return sorted(index.rows.chosen(mask), key=attrgetter("load"))
+    if wanted >= count:
+        return index.rows.all_in_order(mask, index.by_load)
+    return index.rows.in_order(mask, index.by_load)

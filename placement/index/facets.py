@@ -68,7 +68,7 @@ class DeviceFacet:
 class Facets:
     """The facets of one set of records. Each is built at the first query for it, and updated from then on."""
 
-    __slots__ = ("_answers", "_by_key", "_devices", "_nodes", "everyone")
+    __slots__ = ("_answers", "_by_key", "_devices", "_nodes", "confirmed", "everyone")
 
     def __init__(
         self,
@@ -85,6 +85,14 @@ class Facets:
         self._devices = devices
         self._answers = {} if answers is None else answers
         """Answers of `satisfying`. They hold until the record of any node changes; new vitals do not matter."""
+        self.confirmed: dict[PlacementRequirement, int] = {}
+        """The slots whose record the evaluator has accepted, by requirement."""
+
+    def confirm(self, requirement: PlacementRequirement, slots: int) -> None:
+        """Sets an entry of `confirmed`, also for all other views with the same records."""
+        if len(self.confirmed) >= _MAX_ANSWERS:
+            self.confirmed.clear()
+        self.confirmed[requirement] = slots
 
     def moved(
         self,
@@ -95,7 +103,9 @@ class Facets:
     ) -> Facets:
         """Returns the facets after the record of one node changed. `nodes` returns the records of the new view."""
         if old is new:
-            return Facets(nodes, self.everyone, self._by_key, self._devices, self._answers)
+            facets = Facets(nodes, self.everyone, self._by_key, self._devices, self._answers)
+            facets.confirmed = self.confirmed
+            return facets
         bit = 1 << slot
         everyone = self.everyone & ~bit if new is None else self.everyone | bit
         by_key: dict[str, Facet] = {}
@@ -108,7 +118,9 @@ class Facets:
             devices = self._devices.moved(
                 slot, None if old is None else old.devices, None if new is None else new.devices
             )
-        return Facets(nodes, everyone, by_key, devices)
+        facets = Facets(nodes, everyone, by_key, devices)
+        facets.confirmed = {requirement: slots & ~bit for requirement, slots in tuple(self.confirmed.items())}
+        return facets
 
     def satisfying(self, requirement: PlacementRequirement) -> tuple[int, bool]:
         """Returns the slots that may satisfy the requirement, and True if all of them do.

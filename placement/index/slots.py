@@ -4,15 +4,18 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Iterator
 from itertools import chain, compress, zip_longest
-from typing import Generic, TypeVar
+from operator import itemgetter
+from typing import Generic, TypeVar, cast
 
 from .bits import is_sparse, selectors, slots_of
+from .sorted_blocks import Entry
 
 T = TypeVar("T")
 
 _SHIFT = 6
 _BLOCK = 1 << _SHIFT
 _INSIDE = _BLOCK - 1
+_slot = itemgetter(-1)
 
 
 class Slots(Generic[T]):
@@ -40,6 +43,19 @@ class Slots(Generic[T]):
         else:
             found = list(compress(self, selectors(mask)))
         return [item for item in found if item is not None]
+
+    def in_order(self, mask: int, order: Iterable[Entry]) -> Iterator[T]:
+        """Yields the items in a set of slots, in the order of entries that end with their slot."""
+        blocks, data = self._blocks, mask.to_bytes((self.size >> 3) + 1, "little")
+        for entry in order:
+            slot: int = entry[-1]
+            if data[slot >> 3] >> (slot & 7) & 1 and (item := blocks[slot >> _SHIFT][slot & _INSIDE]) is not None:
+                yield item
+
+    def all_in_order(self, mask: int, order: Iterable[Entry]) -> list[T]:
+        """Returns the items of `in_order` as a list. This is faster if all of them are read."""
+        items, is_chosen = list(self), selectors(mask | 1 << self.size)
+        return cast("list[T]", [items[slot] for slot in map(_slot, order) if is_chosen[slot]])
 
     def changed_since(self, old: Slots[T]) -> list[int]:
         """Returns the slots with another item than in `old`, ascending. Skips blocks that both share."""

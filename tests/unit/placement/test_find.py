@@ -1,5 +1,6 @@
 from collections import Counter
 
+import attrs
 import pytest
 from shoal.capabilities.requirement.requirement import PlacementRequirement
 from shoal.placement import (
@@ -270,3 +271,20 @@ def test_the_answer_for_true_is_not_given_for_one(node, now):
     view = View.of([node("a", {"flag": True})])
     assert [find_suitable_nodes(view, ANY.equals("flag", value), now=now).matching for value in (True, 1)] == [1, 0]
     assert [find_suitable_nodes(view, ANY.one_of("flag", [value]), now=now).matching for value in (True, 1)] == [1, 0]
+
+
+def test_the_evaluator_sees_each_node_once_and_again_when_its_labels_change(node, now, monkeypatch):
+    labels, seen, satisfied_by = {"gpu_nvidia": True, "gpu_vram_mb": 9000}, [], PlacementRequirement.satisfied_by
+    monkeypatch.setattr(PlacementRequirement, "satisfied_by", lambda *args: seen.append(args) or satisfied_by(*args))
+
+    def evaluated(view, limit=None):
+        seen.clear()
+        find_suitable_nodes(view, GPU, limit, now=now)
+        return len(seen)
+
+    view = View.of([node(name, labels) for name in "abc"])
+    assert (evaluated(view, 1), evaluated(view)) == (1, 2)
+    first = view.named("a")
+    assert evaluated(view.replace(attrs.evolve(first, vitals=None))) == 0
+    assert evaluated(view.replace(attrs.evolve(first, capabilities=attrs.evolve(first.capabilities)))) == 1
+    assert evaluated(view.remove(first.node_id).replace(node("in-its-slot", labels))) == 1
