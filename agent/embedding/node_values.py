@@ -5,84 +5,127 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping
 from operator import attrgetter
 from types import MappingProxyType
-from typing import Any
+
+import attrs
 
 from ...capabilities.values.values import CapValue
 from ...placement.index.ages import ages_of
 from ...placement.index.view import View
 from ...placement.nodes.facts import NodeFacts
 from ...placement.nodes.node_record import NodeRecord
+from ..api.node_maps import Labels
 from ..client.values import Node, Picture, Runtime, Vitals
 
 _NO_LABELS: Mapping[str, CapValue] = MappingProxyType({})
 _vitals = attrgetter(*Vitals._fields)
 _runtime = attrgetter("name", *Runtime._fields[1:])
-_HERE, _SINCE, _AGE, _DEADLINE, _LABELS = map(
-    Node._fields.index, ("here", "since_s", "age_s", "schedule_deadline_s", "labels")
-)
+
+
+@attrs.define
+class _Asked:
+    """The circumstances of one answer, which its nodes share. Never changed; a frozen class is slower to create."""
+
+    now: float
+    here: str
+    keys: Labels
+    fit_score: int | None
+
+
+class _NodeOfView(Node):
+    """A node that reads a record, as it was at the time of one answer. It is compared and pickled as any `Node`.
+
+    The inherited fields have the same name and value in the record.
+    """
+
+    __slots__ = ("_asked",)
+    _source: NodeRecord
+    _asked: _Asked
+    # `node_values` sets both slots. A constructor in Python would double the time for each node.
+    __init__ = object.__init__
+
+    @property
+    def state(self) -> str:
+        return self._source.state.value
+
+    @property
+    def here(self) -> bool:
+        return self._source.node_id == self._asked.here
+
+    @property
+    def schedulable(self) -> str:
+        return self._source.schedulable.value
+
+    @property
+    def since_s(self) -> float | None:
+        return self._age(self._source.since)
+
+    @property
+    def age_s(self) -> float | None:
+        return None if self._source.vitals is None else self._age(self._source.vitals_at)
+
+    def _age(self, at: float | None) -> float | None:
+        if at is None:
+            return None
+        return self._asked.now - at if self._asked.now > at else 0.0
+
+    @property
+    def vitals(self) -> Vitals | None:
+        vitals, kept = self._source.vitals, self._source.derived
+        return None if vitals is None else kept.get(Vitals) or kept.setdefault(Vitals, Vitals._make(_vitals(vitals)))
+
+    @property
+    def labels(self) -> Mapping[str, CapValue]:
+        keys = self._asked.keys
+        if not keys or self._source.capabilities is None:
+            return _NO_LABELS
+        labels = self._source.capabilities.labels
+        return labels if keys is True else MappingProxyType({key: labels[key] for key in keys if key in labels})
+
+    @property
+    def runtimes(self) -> tuple[Runtime, ...]:
+        if Runtime not in self._source.derived:
+            self._source.derived[Runtime] = tuple(map(Runtime._make, map(_runtime, self._source.runtimes)))
+        return self._source.derived[Runtime]
+
+    @property
+    def fit_score(self) -> int | None:
+        return self._asked.fit_score
+
+    @property
+    def tier(self) -> str | None:
+        return None if self._asked.fit_score is None else self._source.tier(self._asked.now).name.lower()
+
+    @property
+    def schedule_reason(self) -> str | None:
+        return self._source.schedule_note.reason or None
+
+    @property
+    def schedule_deadline_s(self) -> int | None:
+        deadline = self._source.schedule_note.deadline
+        return None if deadline is None else int(deadline - self._asked.now)
 
 
 def node_values(
-    records: Iterable[NodeRecord], now: float, here: str, *, labels: bool | tuple[str, ...] = True
+    records: Iterable[NodeRecord], now: float, here: str, *, labels: Labels = True, fit_score: int | None = None
 ) -> tuple[Node, ...]:
-    """Converts records to the same nodes that the socket would return.
-
-    This takes most of the time of a query. So the fields are kept with the record, and each answer sets only the five
-    that can differ. `Node._replace` would look at every field.
-    """
+    """Converts records to the same nodes that the socket would return."""
+    asked = _Asked(now, here, labels, fit_score)
     nodes: list[Node] = []
     for record in records:
-        fields: list[Any] = (record.derived.get(Node) or _lasting(record)).copy()
-        fields[_HERE] = record.node_id == here
-        if (since := record.since) is not None:
-            fields[_SINCE] = now - since if now > since else 0.0
-        if (measured := record.vitals_at) is not None and record.vitals is not None:
-            fields[_AGE] = now - measured if now > measured else 0.0
-        if (deadline := record.schedule_note.deadline) is not None:
-            fields[_DEADLINE] = int(deadline - now)
-        if labels is not True:
-            fields[_LABELS] = _chosen(fields[_LABELS], labels) if labels else _NO_LABELS
-        nodes.append(Node._make(fields))
+        node = _NodeOfView()
+        node._source, node._asked = record, asked  # noqa: SLF001 # pyright: ignore[reportPrivateUsage]
+        nodes.append(node)
     return tuple(nodes)
 
 
-def node_value(record: NodeRecord, now: float, here: str, *, labels: bool | tuple[str, ...] = True) -> Node:
+def node_value(record: NodeRecord, now: float, here: str, *, labels: Labels = True) -> Node:
     return node_values((record,), now, here, labels=labels)[0]
 
 
-def _chosen(labels: Mapping[str, CapValue], keys: tuple[str, ...]) -> Mapping[str, CapValue]:
-    return MappingProxyType({key: labels[key] for key in keys if key in labels})
-
-
-def _lasting(record: NodeRecord) -> list[Any]:
-    """Returns the fields of a node as far as they depend only on the record, and keeps them with it."""
-    node = Node(
-        node_id=record.node_id,
-        name=record.name,
-        addr=record.addr,
-        state=record.state.value,
-        generation=record.generation,
-        incarnation=record.incarnation,
-        schedulable=record.schedulable.value,
-        weight=record.weight,
-        udp_broken=record.udp_broken,
-        unreachable=record.unreachable,
-        error=record.error,
-        vitals=None if record.vitals is None else Vitals._make(_vitals(record.vitals)),
-        labels=_NO_LABELS if record.capabilities is None else record.capabilities.labels,
-        runtimes=tuple(map(Runtime._make, map(_runtime, record.runtimes))),
-        gpus_taken=record.gpus_taken,
-        schedule_reason=record.schedule_note.reason or None,
-    )
-    return record.derived.setdefault(Node, list(node))
-
-
-def chosen_value(node: NodeFacts, fit_score: int, now: float, here: str, *, labels: bool | tuple[str, ...]) -> Node:
+def chosen_value(node: NodeFacts, fit_score: int, now: float, here: str, *, labels: Labels) -> Node:
     """Converts a node of a placement, with its fit score and tier."""
-    record = node.record
-    assert record is not None  # noqa: S101 - the facts of a view are made of its records
-    value = node_value(record, now, here, labels=labels)
-    return value._replace(fit_score=fit_score, tier=record.tier(now).name.lower())
+    assert node.record is not None  # noqa: S101 - the facts of a view are made of its records
+    return node_values((node.record,), now, here, labels=labels, fit_score=fit_score)[0]
 
 
 def picture_value(view: View, now: float, token: str, cut_off_s: float | None = None) -> Picture:

@@ -3,6 +3,7 @@
 Run: `python tests/bench/replica.py [nodes] [queries]`.
 """
 
+import functools
 import json
 import multiprocessing
 import random
@@ -12,6 +13,7 @@ import tempfile
 import time
 from pathlib import Path
 
+import attrs
 import socket_queries
 from shoal.capabilities import parse_requirement
 
@@ -23,6 +25,12 @@ QUESTIONS = {
     "find_best_1": lambda shoal: shoal.find(REQUIREMENT, 1),
     "find_best_10": lambda shoal: shoal.find(REQUIREMENT, 10),
     "find_all": lambda shoal: shoal.find(REQUIREMENT),
+    # A node computes a field when it is read, so these three include the reading.
+    "find_all_read_addr": lambda shoal: [node.addr for node in shoal.find(REQUIREMENT)],
+    "find_all_read_4": lambda shoal: [
+        (node.name, node.addr, node.age_s, node.get("gpu_vram_mb")) for node in shoal.find(REQUIREMENT)
+    ],
+    "find_all_read_22": lambda shoal: [node._asdict() for node in shoal.find(REQUIREMENT)],
     "find_parsed": lambda shoal: shoal.find(PARSED, 1),
     "place": lambda shoal: shoal.place({"requirement": REQUIREMENT, "min_free_ram_mb": 2048}),
 }
@@ -37,6 +45,32 @@ def microseconds(ask, queries, prepare=lambda: None):
         ask()
         times.append((time.perf_counter() - begun) * 1e6)
     return round(statistics.median(times), 1)
+
+
+def change(replica, chance, count, *, labels=False):
+    """Gives the replica a new view, in which `count` nodes have new vitals, and perhaps new labels."""
+    copy = replica._state._copy
+    view = attrs.evolve(copy.view)
+    for record in chance.sample(view.records, count):
+        capabilities = attrs.evolve(record.capabilities) if labels else record.capabilities
+        view = view.replace(attrs.evolve(record, vitals=placement.vitals(chance), capabilities=capabilities))
+    replica._state._copy = attrs.evolve(copy, view=view)
+
+
+def after_changes(replica, queries):
+    """Measures the first query of a view, which has no kept answers."""
+    changed = functools.partial(change, replica, random.Random(1))
+    nodes = len(replica._held().view)
+    cases = {
+        "replica_no_kept_answer_us": (queries, lambda: changed(0)),
+        "replica_new_vitals_of_one_us": (queries, lambda: changed(1)),
+        "replica_new_vitals_of_all_us": (1 + queries // 20, lambda: changed(nodes)),
+        "replica_new_labels_of_one_us": (1 + queries // 4, lambda: changed(1, labels=True)),
+    }
+    return {
+        case: {name: microseconds(functools.partial(ask, replica), *how) for name, ask in QUESTIONS.items()}
+        for case, how in cases.items()
+    }
 
 
 def serve(path, nodes):
@@ -68,11 +102,8 @@ def main():
                     name: microseconds(lambda ask=ask, shoal=shoal: ask(shoal), queries)
                     for name, ask in QUESTIONS.items()
                 }
-            # A view keeps its answers, and each change of the cluster makes a new view.
-            forget = near._held().view.derived.clear
-            found["replica_new_view_us"] = {
-                name: microseconds(lambda ask=ask: ask(near), queries, forget) for name, ask in QUESTIONS.items()
-            }
+            found["matching"] = near.find(REQUIREMENT).matching
+            found |= after_changes(near, queries)
         server.terminate()
         server.join()
     print(json.dumps(found))

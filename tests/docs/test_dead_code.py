@@ -28,7 +28,6 @@ EXCEPTIONS = {
         "asyncio calls it by name",
     ),
     # Public interface for users.
-    **dict.fromkeys(("since_s", "schedule_reason", "schedule_deadline_s"), "field of a node, for users"),
     "youngest_s": "field of a picture, for users",
     "keys_install": "client call for users",
     "on_change": "of an agent in a thread, for users",

@@ -2,7 +2,7 @@
 
 Clients and the embedded agent return the same classes, so changing from one to another takes one line. All are
 immutable, and need only the standard library. `of` reads the plain map of the socket: unknown fields are ignored,
-missing ones are None or empty.
+missing ones are None or empty. A node from memory is of a private subclass of `Node`.
 """
 
 from .change import Change

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
+from operator import attrgetter
 from types import MappingProxyType
 from typing import Any, NamedTuple
 
@@ -70,15 +71,8 @@ class Runtime(NamedTuple):
         return cls(plain["runtime"], plain["instance"], plain["handle"], *names, labels, plain.get("slots"))
 
 
-class Node(NamedTuple):
-    """One node at the time of the answer.
-
-    `addr`: its gossip address as text. `state`: alive, suspect, dead or left. `schedulable`: yes, cordoned or draining.
-    `since_s`: how long the answering agent has shown this state. `age_s`: age of the vitals. `unreachable`: the node
-    reports that others cannot reach it. `gpus_taken`: indices of the claimed GPUs. In a placement, `fit_score` is 0 to
-    100, and `tier` fresh, stale or suspect. `schedule_reason` and `schedule_deadline_s` (seconds left, negative when
-    overdue) belong to a cordon or drain.
-    """
+class _Fields(NamedTuple):
+    """The arguments of `Node`, in their order and with their defaults."""
 
     node_id: str
     name: str = ""
@@ -102,6 +96,129 @@ class Node(NamedTuple):
     tier: str | None = None
     schedule_reason: str | None = None
     schedule_deadline_s: int | None = None
+
+
+_all_fields = attrgetter(*_Fields._fields)
+
+
+class Node:
+    """One node at the time of the answer.
+
+    `addr`: its gossip address as text. `state`: alive, suspect, dead or left. `schedulable`: yes, cordoned or draining.
+    `since_s`: how long the answering agent has shown this state. `age_s`: age of the vitals. `unreachable`: the node
+    reports that others cannot reach it. `gpus_taken`: indices of the claimed GPUs. In a placement, `fit_score` is 0 to
+    100, and `tier` fresh, stale or suspect. `schedule_reason` and `schedule_deadline_s` (seconds left, negative when
+    overdue) belong to a cordon or drain.
+    """
+
+    # A named tuple would be simpler. But ages differ in each answer, so a `find` from memory would copy 22 fields of
+    # each node, which takes longer than the search. With properties, `embedding.node_values` can use the immutable
+    # record of a view as the source.
+    __slots__ = ("_source",)
+
+    def __init__(self, *fields: Any, **named: Any) -> None:
+        self._source: Any = _Fields(*fields, **named)
+
+    @property
+    def node_id(self) -> str:
+        return self._source.node_id
+
+    @property
+    def name(self) -> str:
+        return self._source.name
+
+    @property
+    def addr(self) -> str:
+        return self._source.addr
+
+    @property
+    def state(self) -> str:
+        return self._source.state
+
+    @property
+    def generation(self) -> int:
+        return self._source.generation
+
+    @property
+    def incarnation(self) -> int:
+        return self._source.incarnation
+
+    @property
+    def here(self) -> bool:
+        return self._source.here
+
+    @property
+    def schedulable(self) -> str:
+        return self._source.schedulable
+
+    @property
+    def weight(self) -> int:
+        return self._source.weight
+
+    @property
+    def udp_broken(self) -> bool:
+        return self._source.udp_broken
+
+    @property
+    def unreachable(self) -> bool:
+        return self._source.unreachable
+
+    @property
+    def error(self) -> str | None:
+        return self._source.error
+
+    @property
+    def since_s(self) -> float | None:
+        return self._source.since_s
+
+    @property
+    def age_s(self) -> float | None:
+        return self._source.age_s
+
+    @property
+    def vitals(self) -> Vitals | None:
+        return self._source.vitals
+
+    @property
+    def labels(self) -> Mapping[str, Label]:
+        return self._source.labels
+
+    @property
+    def runtimes(self) -> tuple[Runtime, ...]:
+        return self._source.runtimes
+
+    @property
+    def gpus_taken(self) -> tuple[int, ...]:
+        return self._source.gpus_taken
+
+    @property
+    def fit_score(self) -> int | None:
+        return self._source.fit_score
+
+    @property
+    def tier(self) -> str | None:
+        return self._source.tier
+
+    @property
+    def schedule_reason(self) -> str | None:
+        return self._source.schedule_reason
+
+    @property
+    def schedule_deadline_s(self) -> int | None:
+        return self._source.schedule_deadline_s
+
+    def _asdict(self) -> dict[str, Any]:
+        """Returns the fields by name, as the named tuples among the values do."""
+        return dict(zip(_Fields._fields, _all_fields(self), strict=True))
+
+    def _replace(self, **changes: Any) -> Node:
+        """Returns a copy with these fields changed."""
+        return Node(**self._asdict() | changes)
+
+    def __eq__(self, other: object) -> bool:
+        if not isinstance(other, Node):
+            return NotImplemented
+        return self.node_id == other.node_id and _all_fields(self) == _all_fields(other)
 
     def __hash__(self) -> int:
         return hash(self.token)

@@ -54,7 +54,7 @@ class ShownNode(Node):
     @classmethod
     def of_answer(cls, answer: Mapping[str, Any]) -> ShownNode:
         """Reads the answer of the call `show`."""
-        node = cls(*Node.of(answer["node"]))
+        node = cls(**Node.of(answer["node"])._asdict())
         node._picture = Picture.of(answer.get("view") or {})
         return node
 

@@ -290,7 +290,7 @@ async def test_a_shown_node_has_the_picture_of_its_view(config, tmp_path):
         before = agent.find().revision
         for node in (agent.show(), *await in_thread(by_clients)):
             assert 0 < before <= node.revision <= agent.find().revision
-            assert (node.isolated, node.picture.known, {node}) == (False, 1, {Node(*node)})
+            assert (node.isolated, node.picture.known, {node}) == (False, 1, {Node(**node._asdict())})
             sent = pickle.loads(pickle.dumps(node))
             assert (sent, sent.picture) == (node, node.picture)
 

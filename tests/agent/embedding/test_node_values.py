@@ -1,0 +1,46 @@
+"""A node that reads a record in memory is the same value as a node from the socket."""
+
+import pickle
+
+import pytest
+from shoal.agent.api.node_maps import node_row
+from shoal.agent.client.values import Node
+from shoal.agent.embedding.node_values import node_value
+from shoal.capabilities import NodeCapabilities
+from shoal.placement import NodeRecord, NodeState, NodeVitals, Schedulable, ScheduleNote
+from shoal.placement.nodes.runtimes import Runtime
+
+BARE = NodeRecord(node_id="b" * 32, name="bare")
+FULL = NodeRecord(
+    node_id="a" * 32,
+    name="full",
+    addr="10.0.0.7:7931",
+    state=NodeState.SUSPECT,
+    capabilities=NodeCapabilities({"arch": "amd64", "zone": "a"}),
+    vitals=NodeVitals(load1_centi=5),
+    vitals_at=10.0,
+    since=5.0,
+    schedulable=Schedulable.DRAINING,
+    schedule_note=ScheduleNote(reason="update", since=6.0, deadline=12.0),
+    runtimes=(Runtime(name="ray", instance="main", handle="h"),),
+    gpus_taken=(1,),
+)
+
+
+@pytest.mark.parametrize("labels", [True, False, ("arch", "missing"), ()])
+@pytest.mark.parametrize("record", [BARE, FULL])
+def test_a_node_keeps_the_fields_of_its_answer_whenever_they_are_read(record, labels):
+    nodes = {now: node_value(record, now, FULL.node_id, labels=labels) for now in (9.0, 11.0, 14.5)}
+    for now, node in nodes.items():
+        sent = Node.of(node_row(record, labels=labels, now=now, here=FULL.node_id))
+        copy = pickle.loads(pickle.dumps(node))
+        assert sent == node == copy != node._replace(weight=1)
+        assert (hash(node), repr(node), type(copy)) == (hash(sent), repr(sent), Node)
+        assert [*map(type, node._asdict().values())] == [*map(type, sent._asdict().values())]
+
+
+@pytest.mark.parametrize("node", [Node("a"), node_value(FULL, 11.0, "")])
+def test_no_field_can_be_set(node):
+    for name in (*node._asdict(), "other"):
+        with pytest.raises(AttributeError):
+            setattr(node, name, None)
