@@ -39,6 +39,7 @@ class Caller:
 
     `calls`: allowed regardless of their level, because the configuration gives them to the group. `node`: id of the
     node whose agent calls for this user; empty on this machine. `pid`: the process that connected; 0 if unknown.
+    `attempt`: the name of one forwarded claim of this user (see `node.claims.attempts`).
     """
 
     uid: int
@@ -47,6 +48,7 @@ class Caller:
     calls: frozenset[str] = frozenset()
     node: str = ""
     pid: int = 0
+    attempt: str = ""
 
     def may(self, call: str, level: Level) -> bool:
         """Returns True if this user may make a call that needs this level."""

@@ -35,6 +35,8 @@ log: structlog.typing.FilteringBoundLogger = structlog.get_logger("shoal.api")
 ANSWER_SECONDS = 5.0
 # Older calls are refused: their caller no longer waits, and an attacker may have recorded them.
 FRESH_SECONDS = ANSWER_SECONDS
+# Hex digits in the name of an attempt: too many to guess or to repeat.
+ATTEMPT_LENGTH = 32
 _UID_LIMIT = 1 << 32
 # Limit of the rows in one answer, in bytes; the rest is for the fields beside them.
 _PART_BYTES = BODY_BYTES - 2048
@@ -52,6 +54,8 @@ class Question:
     level: Level
     """Of that user, on the node where the call was made."""
     clock: float
+    attempt: str = ""
+    """See `Caller`. It is not an argument, because older agents refuse unknown arguments."""
 
     def encode(self) -> bytes:
         """Returns the bytes. Raises Refused when it is too long."""
@@ -64,6 +68,7 @@ class Question:
                 "uid": self.uid,
                 "level": int(self.level),
                 "clock": self.clock,
+                "attempt": self.attempt,
             },
             BODY_BYTES,
         )
@@ -131,7 +136,7 @@ async def _run(api: Api, sender: str, message: Mapping[str, Any]) -> Answer:
     agent = api.agent
     if not isinstance(call, Command) or call.reach is Reach.HERE:
         raise UnknownCall(f"{call.name} cannot be called from other nodes", hint="run the command on that node")
-    uid = message.get("uid")
+    uid, attempt = message.get("uid"), message.get("attempt")
     # Without encryption anybody can claim this level, so administrators are then accepted only on their own node.
     is_admin = agent.keys is not None and message.get("level") == Level.ADMIN
     caller = Caller(
@@ -141,6 +146,7 @@ async def _run(api: Api, sender: str, message: Mapping[str, Any]) -> Answer:
         # The caller's `api.group_calls` is valid only on its own node.
         calls=frozenset[str]() if call.level is Level.ADMIN else frozenset({call.name}),
         node=sender,
+        attempt=attempt[:ATTEMPT_LENGTH] if isinstance(attempt, str) else "",
     )
     arguments = message.get("args")
     try:

@@ -155,6 +155,7 @@ class RunningAgent:
             uid=caller.uid,
             level=caller.level,
             clock=self._clock_of(node),
+            attempt=caller.attempt,
         )
         body = await self._answered(node, question)
         if (clock := reported_clock(body)) is not None:

@@ -25,14 +25,14 @@ from ....placement.request.policy import Policy
 from ....placement.request.task import Task
 from ....placement.rules.select import Decision
 from ....placement.wire.replies import node_map
-from ...errors import Refused, ShoalError, StateUnusable
+from ...errors import ShoalError
 from .. import task_arguments as checks
 from ..arguments import Argument, refuse
 from ..caller import Level
 from ..node_maps import LABELS, named
 from ..registry import Answer, Call, Command, Request
 from ..task_arguments import CallOptions
-from .claims import CLAIM_ID, GPUS, NOTE_BYTES, TTL, check_ttl
+from .claims import CLAIM_ID, GPUS, NOTE_BYTES, TTL, WITHDRAW_SECONDS, check_ttl
 from .placement import Placement
 
 # Limit of nodes to ask. Each refusal takes a round trip, and shows that the view is out of date.
@@ -43,8 +43,6 @@ CALL_SECONDS = 9.0
 # Limit in seconds for the answer of one node, so that there is time for others after one or two silent ones. A grant
 # takes one write to disk.
 _NODE_SECONDS = 3.0
-# Seconds to release a claim that may exist on a node without an answer. The caller waits meanwhile.
-_GIVE_BACK_SECONDS = 1.0
 # MiB that a task without a memory request uses above its minimum.
 _BESIDE_FLOOR_MB = 1024
 # Fields of the answer that are None without a granted claim.
@@ -56,7 +54,7 @@ async def place_claim(request: Request) -> Answer:
     check_ttl(request, None)
     task, when, gpus = (request.arguments[name] for name in ("task", "explain", "gpus"))
     count = gpus if isinstance(gpus, int) else len(set(gpus))
-    until = trio.current_time() + CALL_SECONDS - _GIVE_BACK_SECONDS
+    until = trio.current_time() + CALL_SECONDS - WITHDRAW_SECONDS
     options = _options(request)
     denied: list[dict[str, Any]] = []
     full = _without_gpus(request.agent.view, count)
@@ -149,28 +147,12 @@ async def _ask(request: Request, task: Task, node_id: str, within: float) -> Ans
     try:
         with trio.fail_after(within):
             return await claim.run(asked)
-    except (Refused, StateUnusable) as error:
-        return {"granted": False, "reason": error.message}
     except ShoalError as error:
         # Whatever one node says, or does not, must not keep the task from the next one.
         reason = error.message
     except trio.TooSlowError:
         reason = f"no answer within {within:.0f} s"
-    await _give_back(request, node_id)
     return {"granted": False, "reason": reason}
-
-
-async def _give_back(request: Request, node_id: str) -> None:
-    """Releases a claim that the node may have granted in a lost answer.
-
-    Otherwise its resources stay reserved until the claim expires. Another node can be asked with the same id, because
-    ids are separate on each node.
-    """
-    release = request.api.call("release")
-    assert isinstance(release, Command)  # noqa: S101 - it is declared so
-    about = {"node": node_id, "claim_id": request.arguments["claim_id"]}
-    with trio.move_on_after(_GIVE_BACK_SECONDS), contextlib.suppress(ShoalError):
-        await release.run(request.api.request(release, about, request.caller))
 
 
 CALLS: tuple[Call, ...] = (

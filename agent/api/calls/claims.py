@@ -6,10 +6,13 @@ current vitals of the node, which are newer than those in the caller's view.
 
 from __future__ import annotations
 
+import contextlib
 import re
+import secrets
 from typing import Any
 
 import attrs
+import trio
 
 from ....capabilities.values.checks import checked, either, flag, integer, list_of, text
 from ....capabilities.values.errors import ValueRefused
@@ -20,7 +23,7 @@ from ....placement.place import place
 from ....placement.request.policy import Policy
 from ....placement.request.task import Task
 from ....placement.wire.requests import amount
-from ...errors import NoPermission, Refused
+from ...errors import BadFrame, Internal, NoPermission, Refused, ShoalError, TryAgain
 from ...node.claims.ledger import (
     GROUP_TTL_SECONDS,
     LONGEST_TTL_SECONDS,
@@ -34,7 +37,7 @@ from ..arguments import Argument
 from ..caller import Level
 from ..node_maps import NODE, node_row, resolve
 from ..registry import Answer, Call, Command, Reach, Request
-from ..remote import first_part
+from ..remote import ATTEMPT_LENGTH, first_part
 from ..task_arguments import REQUIREMENT_BYTES, parse
 
 _ID_BYTES = 128
@@ -49,6 +52,8 @@ _OF_A_CLAIM = (
     *("expires_s", "state", "holder", "uid", "note"),
 )
 DEFAULT_TTL_S = 60
+# Limit in seconds to withdraw a forwarded claim. The caller waits meanwhile, also one that has cancelled.
+WITHDRAW_SECONDS = 1.0
 
 
 async def claim(request: Request) -> Answer:
@@ -62,7 +67,7 @@ async def claim(request: Request) -> Answer:
     node = _target(request)
     check_ttl(request, node)
     if node.node_id != request.agent.node_id:
-        return await request.forward(node, "claim")
+        return await _forward_claim(request, node)
     arguments, agent = request.arguments, request.agent
     gpus: int | tuple[int | str, ...] = arguments["gpus"]
     requirement = parse(arguments["requirement"])
@@ -77,6 +82,7 @@ async def claim(request: Request) -> Answer:
         ttl=float(arguments["ttl_s"]),
         hold=arguments["hold"],
         note=arguments["note"],
+        attempt=request.caller.attempt,
     )
     generation = arguments["generation"]
     if generation is not None and generation != node.generation:
@@ -87,6 +93,18 @@ async def claim(request: Request) -> Answer:
     except Denied as why:
         return _denied(agent, node, str(why))
     return {"granted": True, "reason": None, "vitals": None, **_row(agent, node, granted)}
+
+
+async def _forward_claim(request: Request, node: NodeRecord) -> Answer:
+    """Asks the agent of another node. Withdraws the claim if that agent may grant it without the caller knowing."""
+    caller = attrs.evolve(request.caller, attempt=secrets.token_hex(ATTEMPT_LENGTH // 2))
+    try:
+        return await attrs.evolve(request, caller=caller).forward(node, "claim")
+    except (trio.Cancelled, TryAgain, BadFrame, Internal):
+        about = {"claim_id": request.arguments["claim_id"], "attempt": caller.attempt}
+        with trio.move_on_after(WITHDRAW_SECONDS, shield=True), contextlib.suppress(ShoalError):
+            await request.agent.ask_node(node, "release", about, request.caller)
+        raise
 
 
 async def renew(request: Request) -> Answer:
@@ -105,13 +123,19 @@ async def renew(request: Request) -> Answer:
 
 
 async def release(request: Request) -> Answer:
-    """Ends a claim. `released` is false if it had ended already, which is no error."""
+    """Ends a claim. `released` is false if it had ended already, which is no error.
+
+    `attempt` is only for agents, which withdraw a claim that they forwarded.
+    """
     node = _target(request)
     if node.node_id != request.agent.node_id:
         return await request.forward(node, "release")
     agent, claim_id = request.agent, request.arguments["claim_id"]
-    _check_owner(request, agent.claims.ledger.get(claim_id))
-    ended = await agent.claims.release(claim_id)
+    if attempt := request.arguments["attempt"]:
+        ended = await agent.claims.withdraw(claim_id, attempt)  # only the owner's agent knows the attempt
+    else:
+        _check_owner(request, agent.claims.ledger.get(claim_id))
+        ended = await agent.claims.release(claim_id)
     if ended is not None and not _is_owner(request, ended):
         agent.claims.lost(claim_id)
     return {"claim_id": claim_id, "node_id": node.node_id, "name": node.name, "released": ended is not None}
@@ -272,7 +296,13 @@ CALLS: tuple[Call, ...] = (
         reach=Reach.CLUSTER,
         arguments=(_THE_NODE, _ANY_ID, Argument("ttl_s", TTL, default=None)),
     ),
-    Command(name="release", run=release, level=Level.WRITE, reach=Reach.CLUSTER, arguments=(_THE_NODE, _ANY_ID)),
+    Command(
+        name="release",
+        run=release,
+        level=Level.WRITE,
+        reach=Reach.CLUSTER,
+        arguments=(_THE_NODE, _ANY_ID, Argument("attempt", text(ATTEMPT_LENGTH), default=None)),
+    ),
     Command(
         name="claims",
         run=claims,

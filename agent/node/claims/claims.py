@@ -18,6 +18,7 @@ import trio
 from ...errors import StateUnusable
 from ..clock import Clock, boot_id
 from ..state.directory import StateDirectory
+from .attempts import Attempts
 from .devices import Device
 from .ledger import LONGEST_TTL_SECONDS, MOST_CLAIMS, Claim, ClaimRequest, Denied, Ledger
 from .payload import encode_taken
@@ -54,6 +55,7 @@ class Claims:
         self.lost: Callable[[str], None] = lambda _claim_id: None
         self.outcomes: Counter[str] = Counter[str]()
         """Number of granted, denied, released and expired claims in this run."""
+        self._attempts = Attempts()
         self._writing = trio.Lock()
         self._waiting: dict[int, _Waiting] = {}
         self._revision = self._on_disk = 0
@@ -79,12 +81,14 @@ class Claims:
         now = self._now()
         self._expire(now)
         try:
+            self._attempts.check(asked.attempt)
             known = self.ledger.known(asked)
             claim = known or self._grant(asked, devices, against, now)
         except Denied as denied:
             self.outcomes["denied"] += 1
             log.info("claim.denied", claim=asked.claim_id, holder=asked.holder[:12], uid=asked.uid, reason=str(denied))
             raise
+        self._attempts.used(claim, asked.attempt)
         await self._keep(claim, known)
         if known is not None and not self.ledger.has(known):  # it has ended during the write
             return await self.claim(asked, devices, against)
@@ -95,7 +99,9 @@ class Claims:
     ) -> Claim:
         if why := against(self.ledger.reserved_mb):
             raise Denied(why)
-        return self.ledger.grant(asked, devices, now)
+        claim = self.ledger.grant(asked, devices, now)
+        self._attempts.granted(claim, asked.attempt)
+        return claim
 
     async def renew(self, claim_id: str, ttl: float | None, longest: float = LONGEST_TTL_SECONDS) -> Claim | None:
         """Extends a claim, as `Ledger.renew` does. Returns None when it has ended."""
@@ -104,6 +110,7 @@ class Claims:
         before = self.ledger.get(claim_id)
         claim = self.ledger.renew(claim_id, ttl, now, longest)
         if claim is not None:
+            self._attempts.used(claim)
             await self._keep(claim, before)
         return claim
 
@@ -116,6 +123,10 @@ class Claims:
             self._tell()
             await self._write_or_tell()
         return claim
+
+    async def withdraw(self, claim_id: str, attempt: str) -> Claim | None:
+        """Undoes a forwarded claim, also one that has not arrived yet. Returns the claim if this ends it."""
+        return await self.release(claim_id) if self._attempts.withdraw(self.ledger.get(claim_id), attempt) else None
 
     @trio.lowlevel.enable_ki_protection
     async def run(self) -> None:

@@ -47,6 +47,8 @@ class ClaimRequest:
     ttl: float
     hold: bool = False
     note: str = ""
+    attempt: str = ""
+    """The name of the call, if another agent forwarded it (see `attempts`)."""
 
 
 @attrs.frozen(kw_only=True)
