@@ -110,19 +110,31 @@ def test_a_dead_target_is_not_asked(pair, eventually):
         client.renew("nothing")
 
 
-@pytest.mark.parametrize("victims", ["agent", "client", "both"])
-@pytest.mark.parametrize("call", ["claim", "hold", "renew", "release"])
-def test_a_kill_at_any_step_grants_no_gpu_twice_and_leaks_none(agents, clean_environment, call, victims):
-    agent = agents("one", labels=GPUS)
-    command = [sys.executable, Path(__file__).with_name("kill_steps.py"), agent.config, agent.socket, call, victims]
-    with subprocess.Popen(command, stdout=subprocess.PIPE, text=True, env=clean_environment(), process_group=0) as run:
+def run_kills(script, *arguments, env):
+    """Runs a script of this folder, and returns the steps that it printed."""
+    command = [sys.executable, Path(__file__).with_name(script), *arguments]
+    with subprocess.Popen(command, stdout=subprocess.PIPE, text=True, env=env, process_group=0) as run:
         try:
             steps, _ = run.communicate(timeout=240)
         finally:
             if run.returncode is None:
                 os.killpg(run.pid, signal.SIGKILL)
     assert run.returncode == 0, f"failed at the last of these steps:\n{steps}"
+    return steps
+
+
+@pytest.mark.parametrize("victims", ["agent", "client", "both"])
+@pytest.mark.parametrize("call", ["claim", "hold", "renew", "release"])
+def test_a_kill_at_any_step_grants_no_gpu_twice_and_leaks_none(agents, clean_environment, call, victims):
+    agent = agents("one", labels=GPUS)
+    steps = run_kills("kill_steps.py", agent.config, agent.socket, call, victims, env=clean_environment())
     assert re.search("after the ledger.*fsync.*replace.*fsync.*before the answer", steps, re.DOTALL)
+
+
+def test_a_kill_at_any_step_of_forwarding_grants_no_gpu_twice_and_leaks_none(agents, clean_environment):
+    one, two = agents("one"), agents("two", labels=GPUS | {"gpu_count": 32})
+    victims = run_kills("kill_forwarder.py", one.config, one.socket, two.config, two.socket, env=clean_environment())
+    assert victims.split() == ["agent", "both", "client"]
 
 
 FORKING = """
