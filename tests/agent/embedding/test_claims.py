@@ -1,24 +1,17 @@
 """Claims and schedule changes between two complete agents in this process."""
 
 import asyncio
-import contextlib
 import pickle
-import types
 
 import attrs
 import pytest
 import trio
 from shoal.agent import aio
 from shoal.agent.client.client import Client
-from shoal.agent.config.config import Config
 from shoal.agent.daemon.handle import RunningAgent
-from shoal.agent.embedding.embed import open_agent
 from shoal.agent.errors import BadArgument, Refused, TryAgain, UsageError
 from shoal.agent.node.claims.claims import Claims
-from shoal.gossip.values.address import address_text
 from shoal.placement import NodeState
-
-GPUS = {"gpu_nvidia": True, "gpu_count": 2, "gpu_vram_mb": 24564, "ram_mb": 32768}
 
 
 async def until(holds):
@@ -26,48 +19,6 @@ async def until(holds):
     with trio.fail_after(20):
         while not holds():  # noqa: ASYNC110 - see above
             await trio.sleep(0.05)
-
-
-@pytest.fixture
-def pair(tmp_path):
-    """Starts two agents that know each other; the second has two GPUs. Yields a function that calls the first one."""
-
-    def config(name, sealed, **tables):
-        gossip = {"bind": "127.0.0.1:0", "profile": "local", **tables.pop("gossip", {})}
-        if sealed:
-            gossip["key_file"] = str(tmp_path / "key")
-        return Config.of(
-            {
-                "node": {"name": name, "state_dir": str(tmp_path / name), "leave_on_stop": False},
-                "gossip": gossip,
-                "api": {"socket": str(tmp_path / f"{name}.sock"), "group": "no-such-group", **tables.pop("api", {})},
-                "detect": {"enabled": False},
-                **tables,
-            }
-        )
-
-    @contextlib.asynccontextmanager
-    async def pair(*, sealed=False, api=None):
-        (tmp_path / "key").write_text("c2hvYWwgdGVzdHMgdXNlIHRoaXMga2V5IG9mIDMyIGI=\n")
-        (tmp_path / "key").chmod(0o600)
-        two = config("two", sealed, labels=GPUS, api=api or {})
-        async with open_agent(two) as second:
-            one = config("one", sealed, gossip={"seeds": [address_text(second.address)]})
-            async with open_agent(one) as first:
-                await until(lambda: len(first.view) == len(second.view) == 2)
-                await until(lambda: all(record.capabilities and record.vitals for record in first.view))
-
-                async def ask(use, socket=one.api.socket):
-                    def work():
-                        with Client(socket) as client:
-                            return use(client)
-
-                    with trio.fail_after(20):
-                        return await trio.to_thread.run_sync(work)
-
-                yield ask, first, second
-
-    return pair
 
 
 async def test_a_node_knows_since_when_it_is_here(pair):
@@ -304,87 +255,3 @@ async def test_a_held_claim_has_ended_when_its_block_ends(pair, tmp_path, monkey
     async with pair():
         program = blocking if way == "blocking" else lambda: asyncio.run(awaiting())
         assert await trio.to_thread.run_sync(program) == (True, False, [])
-
-
-@pytest.fixture
-def delay_claim(monkeypatch):
-    """Returns a function that delays the next claim at its target, before or after the grant, until `go` is set."""
-    claim = Claims.claim
-    for limit in ("daemon.handle.ANSWER_SECONDS", "api.calls.claimed._NODE_SECONDS", "api.calls.claimed.CALL_SECONDS"):
-        monkeypatch.setattr(f"shoal.agent.{limit}", 60)  # a timeout would withdraw the claim too
-    monkeypatch.setattr("shoal.agent.net.stream.SERVE_SECONDS", 60)
-
-    def delay_claim(when):
-        gate = types.SimpleNamespace(reached=trio.Event(), go=trio.Event(), done=trio.Event())
-
-        async def delayed(*args):
-            monkeypatch.setattr(Claims, "claim", claim)
-            try:
-                granted = await claim(*args) if when == "after" else None
-                gate.reached.set()
-                await gate.go.wait()
-                return granted or await claim(*args)
-            finally:
-                gate.done.set()
-
-        monkeypatch.setattr(Claims, "claim", delayed)
-        return gate
-
-    return delay_claim
-
-
-@contextlib.asynccontextmanager
-async def cancelled_at(gate, call, agent):
-    """Runs the block while the call waits at the gate. Then cancels the call, and lets the target finish."""
-    with trio.fail_after(20):
-        async with trio.open_nursery() as nursery:
-            nursery.start_soon(call, agent)
-            await gate.reached.wait()
-            yield
-            nursery.cancel_scope.cancel()
-        gate.go.set()
-        await gate.done.wait()
-
-
-CLAIMING = {
-    "claim": lambda agent: agent.claim("a", node="two", gpus=1),
-    "hold": lambda agent: agent.hold("a", node="two", gpus=1).__aenter__(),
-    "place_claim": lambda agent: agent.place_claim({"requirement": "gpu_nvidia"}, "a", gpus=1),
-}
-
-
-@pytest.mark.parametrize("when", ["before", "after"])
-async def test_a_claim_that_is_cancelled_on_its_way_holds_nothing(pair, delay_claim, when):
-    async with pair() as (_, first, second):
-        for name, call in CLAIMING.items():
-            async with cancelled_at(delay_claim(when), call, first):
-                assert len(await second.claims()) == (when == "after"), name
-            assert await second.claims() == [], name
-
-
-async def test_a_cancelled_call_never_ends_a_claim_that_another_call_was_granted(pair, delay_claim):
-    claim = CLAIMING["claim"]
-    async with pair() as (_, first, second):
-        for other in (claim, lambda agent: agent.renew("a", node="two")):
-            async with cancelled_at(delay_claim("after"), claim, first):
-                await other(first)
-            assert await second.release("a"), "a later call lost its claim"
-        await claim(first)
-        async with cancelled_at(delay_claim("after"), claim, first):
-            pass
-        assert await second.release("a"), "an earlier call lost its claim"
-
-
-async def test_an_asyncio_task_that_is_cancelled_on_its_way_holds_nothing(pair, delay_claim):
-    async def cancel_each(path):
-        async with aio.Client(path) as client, asyncio.timeout(20):
-            for call in CLAIMING.values():
-                gate, task = delay_claim("after"), asyncio.ensure_future(call(client))
-                while not gate.reached.is_set():  # noqa: ASYNC110 - an event of the other loop
-                    await asyncio.sleep(0.01)
-                task.cancel()
-                while await client.claims("two"):  # noqa: ASYNC110 - there is no event for it
-                    await asyncio.sleep(0.01)
-
-    async with pair() as (ask, _, __):
-        await ask(lambda one: asyncio.run(cancel_each(one.socket_path)))

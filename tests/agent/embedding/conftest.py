@@ -1,0 +1,59 @@
+import contextlib
+
+import pytest
+import trio
+from shoal.agent.client.client import Client
+from shoal.agent.config.config import Config
+from shoal.agent.embedding.embed import open_agent
+from shoal.gossip.values.address import address_text
+
+GPUS = {"gpu_nvidia": True, "gpu_count": 2, "gpu_vram_mb": 24564, "ram_mb": 32768}
+
+
+async def until(holds):
+    """Polls a condition, because the agent has no event for it."""
+    with trio.fail_after(20):
+        while not holds():  # noqa: ASYNC110 - see above
+            await trio.sleep(0.05)
+
+
+@pytest.fixture
+def pair(tmp_path):
+    """Starts two agents that know each other; the second has two GPUs. Yields a function that calls the first one."""
+
+    def config(name, sealed, **tables):
+        gossip = {"bind": "127.0.0.1:0", "profile": "local", **tables.pop("gossip", {})}
+        if sealed:
+            gossip["key_file"] = str(tmp_path / "key")
+        return Config.of(
+            {
+                "node": {"name": name, "state_dir": str(tmp_path / name), "leave_on_stop": False},
+                "gossip": gossip,
+                "api": {"socket": str(tmp_path / f"{name}.sock"), "group": "no-such-group", **tables.pop("api", {})},
+                "detect": {"enabled": False},
+                **tables,
+            }
+        )
+
+    @contextlib.asynccontextmanager
+    async def pair(*, sealed=False, api=None):
+        (tmp_path / "key").write_text("c2hvYWwgdGVzdHMgdXNlIHRoaXMga2V5IG9mIDMyIGI=\n")
+        (tmp_path / "key").chmod(0o600)
+        two = config("two", sealed, labels=GPUS, api=api or {})
+        async with open_agent(two) as second:
+            one = config("one", sealed, gossip={"seeds": [address_text(second.address)]})
+            async with open_agent(one) as first:
+                await until(lambda: len(first.view) == len(second.view) == 2)
+                await until(lambda: all(record.capabilities and record.vitals for record in first.view))
+
+                async def ask(use, socket=one.api.socket):
+                    def work():
+                        with Client(socket) as client:
+                            return use(client)
+
+                    with trio.fail_after(20):
+                        return await trio.to_thread.run_sync(work)
+
+                yield ask, first, second
+
+    return pair
