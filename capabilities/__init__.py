@@ -1,15 +1,15 @@
 """shoal.capabilities: what a machine has, and whether it satisfies a requirement.
 
-`detect` and the probes are imported at first use, so the rest needs neither psutil nor pynvml.
+`detect` and the probes are imported at first use, so the rest needs neither psutil nor pynvml. So is the parser.
 """
 
-from .language.parser import parse_requirement
+from importlib import import_module
+
 from .record.record import NodeCapabilities
 from .requirement.failing import FailingTerm
 from .requirement.faults import FailKind
 from .requirement.patterns import Glob
 from .requirement.requirement import PlacementRequirement
-from .requirement.review import RequirementWarning, review
 from .requirement.terms import (
     AnyOf,
     Constraint,
@@ -40,6 +40,8 @@ from .values.values import CapValue
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
+    from .language.parser import parse_requirement
+    from .requirement.review import RequirementWarning, review
     from .survey import Detection, detect
 
 __all__ = [
@@ -82,15 +84,19 @@ __all__ = [
     "review",
 ]
 
-_SURVEY = frozenset({"Detection", "detect"})
+_AT_FIRST_USE = {
+    "Detection": ".survey",
+    "detect": ".survey",
+    "parse_requirement": ".language.parser",
+    "RequirementWarning": ".requirement.review",
+    "review": ".requirement.review",
+}
 
 
 def __getattr__(name: str) -> object:
-    if name not in _SURVEY:
-        raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
-    from . import survey
-
-    return getattr(survey, name)
+    if name in _AT_FIRST_USE:
+        return getattr(import_module(_AT_FIRST_USE[name], __name__), name)
+    raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
 
 
 def __dir__() -> list[str]:

@@ -25,7 +25,10 @@ from .values.member import Address, Identity, Member, Rank, Section, SectionKind
 from .values.settings import Settings
 from .values.vitals import Vitals
 from .wire.keyring import KeyRing, key_id, key_text, parse_key
-from .wire.seal import Seal
+
+TYPE_CHECKING = False
+if TYPE_CHECKING:
+    from .wire.seal import Seal
 
 __all__ = [
     "Address",
@@ -67,6 +70,15 @@ __all__ = [
     "key_text",
     "parse_key",
 ]
+
+
+def __getattr__(name: str) -> object:
+    """Imports `Seal` at its first use, because only a cluster with a key needs it."""
+    if name != "Seal":
+        raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
+    from .wire.seal import Seal
+
+    return Seal
 
 
 def __dir__() -> list[str]:

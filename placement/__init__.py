@@ -15,8 +15,6 @@ from .experience.observations import (
     observation_scope_for_requirements,
     recording_scope,
 )
-from .explain.explanation import Explanation, explain_decision, explain_find, explain_placement
-from .explain.feasibility import Verdict
 from .find import Found, find_suitable_nodes
 from .index.ages import Ages, ages_of
 from .index.view import View
@@ -46,6 +44,11 @@ from .rules.rank import rank_candidates
 from .rules.score import compute_fit_score, compute_task_fit_score
 from .rules.select import Decision, select_best_node
 from .rules.situation import Situation
+
+TYPE_CHECKING = False
+if TYPE_CHECKING:
+    from .explain.explanation import Explanation, explain_decision, explain_find, explain_placement
+    from .explain.feasibility import Verdict
 
 __all__ = [
     "Ages",
@@ -122,6 +125,15 @@ __all__ = [
     "request_seed",
     "select_best_node",
 ]
+
+
+def __getattr__(name: str) -> object:
+    """Imports the explanations at their first use."""
+    if name not in __all__:
+        raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
+    from .explain import explanation
+
+    return getattr(explanation, name)
 
 
 def __dir__() -> list[str]:

@@ -17,6 +17,7 @@ import attrs
 from ...capabilities.values.errors import shown
 from ...gossip.values.histogram import Histogram
 from ...placement.nodes.node_record import NodeRecord
+from .. import __version__
 from ..config.settings import GROUP_CALLS
 from ..errors import NoPermission, Refused, UnknownCall, nearest
 from .agent_handle import AgentHandle
@@ -29,6 +30,8 @@ from .turns import Turns
 
 # The lowest and highest protocol version of this agent.
 PROTOCOL = (1, 1)
+# Features of the protocol that clients can rely on. A name never changes its meaning.
+FEATURES = ("pages", "credit", "cancel", "deadline", "resync", "compact")
 
 # Limit of the bytes held for all clients together: parts of requests, and answers that are not read. One client alone
 # may have 1 MiB of requests and 17 MiB of answers, so without it some thousand slow ones would take all memory.
@@ -123,6 +126,18 @@ class Stream:
 Call = Query | Command | Stream
 
 
+def greeting(node_id: str, level: Level, calls: Iterable[str]) -> Answer:
+    """Returns the first message on every connection."""
+    return {
+        "protocol": list(PROTOCOL),
+        "features": list(FEATURES),
+        "version": __version__,
+        "node_id": node_id,
+        "level": level.name.lower(),
+        "calls": list(calls),
+    }
+
+
 def require(caller: Caller, call: str, level: Level, why: str = "") -> None:
     """Raises NoPermission unless the caller may make this call. `why`: the reason for the required level."""
     if caller.may(call, level):
@@ -141,12 +156,13 @@ class Api:
     """The registry of calls for one agent. `counters`: calls by name, errors by kind.
 
     `memory`: bytes held for slow clients, by uid. `turns`: limits the time that all clients together use in the event
-    loop.
+    loop. `load` returns the call for one of the `names`, at its first use.
     """
 
-    def __init__(self, agent: AgentHandle, calls: Iterable[Call]) -> None:
+    def __init__(self, agent: AgentHandle, names: Iterable[str], load: Callable[[str], Call]) -> None:
         self.agent = agent
-        self._calls = {call.name: call for call in calls}
+        self._calls: dict[str, Call | None] = dict.fromkeys(names)
+        self._load = load
         self._kept = KeptArguments()
         self.audit: Audit = Audit(agent)
         self.counters: dict[str, int] = {}
@@ -162,20 +178,22 @@ class Api:
 
     @property
     def calls(self) -> tuple[Call, ...]:
-        return tuple(self._calls.values())
+        return tuple(map(self.call, self._calls))
 
     @property
     def names(self) -> list[str]:
         return sorted(self._calls)
 
     def call(self, name: object) -> Call:
-        found = self._calls.get(name) if isinstance(name, str) else None
-        if found is None:
+        if not isinstance(name, str) or name not in self._calls:
             close = nearest(name, self._calls) if isinstance(name, str) else None
             raise UnknownCall(
                 f"there is no call {shown(name)}",
                 hint=f"did you mean {close}?" if close else "see `hello` for the calls",
             )
+        found = self._calls[name]
+        if found is None:
+            found = self._calls[name] = self._load(name)
         return found
 
     def request(self, call: Call, arguments: object, caller: Caller) -> Request:

@@ -21,9 +21,7 @@ import structlog
 
 from ...capabilities.values.errors import shown
 from ...gossip.wire.codec import BODY_BYTES
-from ..client.answers import check_answer
 from ..client.frames import FrameReader, encode
-from ..client.shapes import NoFit
 from ..errors import BadFrame, Internal, Refused, ShoalError, UnknownCall, from_wire
 from .agent_handle import AgentHandle
 from .caller import Caller, Level
@@ -81,13 +79,15 @@ def answer_of(body: bytes, question: Question) -> Answer:
         ShoalError: the other agent refused; the message is its own.
         BadFrame: the answer is invalid, or is about another node.
     """
+    from ..client import answers, shapes
+
     message = _message(body)
     if isinstance(message.get("err"), dict):
         raise from_wire(message["err"])
     answer = message.get("ok")
     try:
-        check_answer(question.call, question.arguments, answer)
-    except NoFit as error:
+        answers.check_answer(question.call, question.arguments, answer)
+    except shapes.NoFit as error:
         raise BadFrame(f"the other agent's answer to {question.call} {error.text}") from None
     found = cast("Answer", answer)
     if found.get("node_id") != question.node_id:

@@ -35,7 +35,6 @@ from ..node.record.reloaded import Reloaded
 from ..node.runtimes import Runtimes
 from ..node.schedule import Schedule
 from ..node.sections import LabelSource
-from .metrics import METRICS
 from .parts import AgentParts
 
 if TYPE_CHECKING:
@@ -240,6 +239,8 @@ class RunningAgent:
         }
 
     def metrics(self) -> Iterator[Family]:
+        from .metrics import METRICS
+
         return read_all(METRICS, self._parts)
 
     async def reload(self) -> Reloaded:

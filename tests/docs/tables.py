@@ -37,7 +37,7 @@ def _first_line(thing: object) -> str:
 def calls() -> str:
     """Lists the calls of the local API."""
     from shoal.agent.api.arguments import _REQUIRED
-    from shoal.agent.api.calls.table import CALLS
+    from shoal.agent.api.calls.table import api_for
 
     def arguments(call: Any) -> str:
         return ", ".join(f"`{a.name}`" if a.default is _REQUIRED else f"[`{a.name}`]" for a in call.arguments)
@@ -54,7 +54,7 @@ def calls() -> str:
             arguments(call),
             _first_line(handler(call)),
         )
-        for call in CALLS
+        for call in api_for(None).calls
     ]
     return table(("call", "kind", "level", "arguments", "what it does"), rows)
 
@@ -71,11 +71,11 @@ def errors() -> str:
 
 def routes() -> str:
     """Lists the HTTP paths, with their methods and calls."""
-    from shoal.agent.api.calls.table import CALLS
+    from shoal.agent.api.calls.table import api_for
     from shoal.agent.api.http.routes import Routes
 
     found: dict[tuple[str, str, str], list[str]] = {}
-    for route in Routes(CALLS).routes:
+    for route in Routes(api_for(None).calls).routes:
         found.setdefault((route.path, route.call.name, route.call.level.name.lower()), []).append(route.method)
     rows = [(f"`{path}`", ", ".join(methods), f"`{call}`", level) for (path, call, level), methods in found.items()]
     return table(("path", "methods", "call", "level"), rows)

@@ -183,12 +183,12 @@ class Frames:
         self.take_credit, self.api = take_credit, api_for(None)  # pyright: ignore[reportArgumentType]
 
     def seeds(self) -> list[bytes]:
-        from shoal.agent.api.calls.table import CALLS
+        from shoal.agent.api.calls.table import api_for
         from shoal.agent.client.frames import REQUEST_BYTES, encode
 
         given = {"requirement": "gpu_nvidia, ram_mb>=8GiB", "labels": {"zone": "a"}, "node": "n1", "limit": 3}
         found: list[bytes] = []
-        for number, call in enumerate(CALLS):
+        for number, call in enumerate(api_for(None).calls):
             names = {argument.name for argument in call.arguments}
             arguments = {name: value for name, value in given.items() if name in names}
             found.append(encode({"id": number, "call": call.name, "args": arguments, "deadline_ms": 50}, REQUEST_BYTES))

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import platform
 from collections import Counter
-from collections.abc import Iterable
 
 from ....capabilities.requirement.requirement import PlacementRequirement
 from ....capabilities.values.checks import integer, list_of, one_of, text
@@ -17,30 +16,16 @@ from ..answers import AT_ONCE_EACH, REVIEWED, Answer, Later, Pages
 from ..arguments import Argument
 from ..caller import Level
 from ..node_maps import LABELS, NODE, NodeRows, by_name, in_pages, matching, resolve, view_map, whole_row
-from ..registry import PROTOCOL, Call, Command, Query, Request
+from ..registry import PROTOCOL, Call, Command, Query, Request, greeting
 from ..task_arguments import REQUIREMENT_BYTES, parse
 from .labels import sources_map
 
-# Features of the protocol that clients can rely on. A name never changes its meaning.
-FEATURES = ("pages", "credit", "cancel", "deadline", "resync", "compact")
 # A limit above the size of any cluster.
 _MANY = 1_000_000
 # Limit of nodes that one call can name.
 _NAMED_MOST = 1024
 
 _STATES = tuple(state.value for state in NodeState)
-
-
-def greeting(node_id: str, level: Level, calls: Iterable[str]) -> Answer:
-    """Returns the first message on every connection."""
-    return {
-        "protocol": list(PROTOCOL),
-        "features": list(FEATURES),
-        "version": __version__,
-        "node_id": node_id,
-        "level": level.name.lower(),
-        "calls": list(calls),
-    }
 
 
 def hello(request: Request) -> Answer:

@@ -1,45 +1,40 @@
-"""The table of all calls of the local API. Each module of this folder declares its calls in `CALLS`."""
+"""The table of all calls of the local API. Each module of this folder declares its calls in `CALLS`.
+
+A module is imported at the first use of one of its calls. On most nodes of a cluster, nobody ever asks for a placement
+or an explanation, and their agents start sooner and stay smaller without that code.
+"""
 
 from __future__ import annotations
 
-from ..agent_handle import AgentHandle
-from ..registry import Api
-from . import (
-    claimed,
-    claims,
-    cluster,
-    doctor,
-    held,
-    history,
-    keys,
-    labels,
-    nodes,
-    placement,
-    reload,
-    replicate,
-    runtimes,
-    schedule,
-    watch,
-)
+from importlib import import_module
 
-CALLS = (
-    *nodes.CALLS,
-    *placement.CALLS,
-    *watch.CALLS,
-    *replicate.CALLS,
-    *labels.CALLS,
-    *reload.CALLS,
-    *schedule.CALLS,
-    *claims.CALLS,
-    *held.CALLS,
-    *claimed.CALLS,
-    *runtimes.CALLS,
-    *history.CALLS,
-    *cluster.CALLS,
-    *doctor.CALLS,
-    *keys.CALLS,
-)
+from ..agent_handle import AgentHandle
+from ..registry import Api, Call
+
+MODULES = {
+    "nodes": ("hello", "version", "status", "members", "show", "wait"),
+    "placement": ("find", "place", "explain"),
+    "watch": ("watch",),
+    "replicate": ("replicate",),
+    "labels": ("labels_list", "labels_set", "labels_unset"),
+    "reload": ("reload",),
+    "schedule": ("cordon", "uncordon", "drain", "weight"),
+    "claims": ("claim", "renew", "release", "claims"),
+    "held": ("claim_held",),
+    "claimed": ("place_claim",),
+    "runtimes": ("publish_runtime",),
+    "history": ("observe", "fail", "override", "history"),
+    "cluster": ("join", "leave", "forget"),
+    "doctor": ("doctor",),
+    "keys": ("keys_list", "keys_install", "keys_rotate", "keys_use", "keys_remove"),
+}
+_MODULE_OF = {name: module for module, names in MODULES.items() for name in names}
+
+
+def _load(name: str) -> Call:
+    calls: tuple[Call, ...] = import_module(f".{_MODULE_OF[name]}", __package__).CALLS
+    return next(call for call in calls if call.name == name)
 
 
 def api_for(agent: AgentHandle) -> Api:
-    return Api(agent, CALLS)
+    return Api(agent, _MODULE_OF, _load)

@@ -27,9 +27,8 @@ from ...errors import (
 )
 from ..answers import Later, Pages, Part
 from ..caller import Caller
-from ..calls.nodes import greeting
 from ..node_maps import NodeRows
-from ..registry import Api, Command, Query, Stream
+from ..registry import Api, Command, Query, Stream, greeting
 from ..shares import Hold
 from ..turns import SLICE_SECONDS
 from .outbox import Outbox

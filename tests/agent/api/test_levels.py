@@ -3,7 +3,7 @@
 import pytest
 from shoal.agent.api.audit import SUMMED_SECONDS, Audit
 from shoal.agent.api.caller import Caller, Level
-from shoal.agent.api.calls.table import CALLS, api_for
+from shoal.agent.api.calls.table import api_for
 from shoal.agent.api.registry import Command, Stream
 from shoal.agent.config.config import Config
 from shoal.agent.config.settings import GROUP_CALLS
@@ -83,7 +83,7 @@ async def test_what_an_administrator_said_of_the_node_is_not_for_the_group(backe
 
 
 def test_what_can_be_given_is_what_administrators_have():
-    levels = {call.name: call.level for call in CALLS}
+    levels = {call.name: call.level for call in api_for(None).calls}
     assert {levels[name] for name in GROUP_CALLS if name != "labels_override"} == {Level.ADMIN}
     assert levels["labels_set"] is Level.WRITE
     assert Config.of({"api": {"group_calls": ["observe", "fail"]}}).api.group_calls == ("observe", "fail")
@@ -97,11 +97,15 @@ def test_what_can_be_given_is_what_administrators_have():
 
 
 def test_every_call_that_changes_something_is_logged_with_its_user(backend):
-    calls = {call.name for call in CALLS if isinstance(call, Command) and call.writes}
-    assert {call.name for call in CALLS if isinstance(call, Command)} - calls == {"wait", "doctor", "claims"}
+    calls = {call.name for call in api_for(None).calls if isinstance(call, Command) and call.writes}
+    assert {call.name for call in api_for(None).calls if isinstance(call, Command)} - calls == {
+        "wait",
+        "doctor",
+        "claims",
+    }
     assert {"labels_set", "observe", "cordon", "keys_remove", "leave", "forget"} <= calls
-    assert {call.name for call in CALLS if isinstance(call, Stream) and call.writes} == {
-        call.name for call in CALLS if isinstance(call, Stream) and call.level is not Level.READ
+    assert {call.name for call in api_for(None).calls if isinstance(call, Stream) and call.writes} == {
+        call.name for call in api_for(None).calls if isinstance(call, Stream) and call.level is not Level.READ
     }
 
 

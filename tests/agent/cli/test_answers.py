@@ -9,7 +9,7 @@ import threading
 import attrs
 import pytest
 import trio
-from shoal.agent.api.calls.table import CALLS
+from shoal.agent.api.calls.table import api_for
 from shoal.agent.cli import entry as cli
 from shoal.agent.client import answers as cli_answers
 from shoal.agent.client.checked import CheckedClient
@@ -264,4 +264,6 @@ def test_the_error_says_where_and_what():
 
 def test_every_call_that_commands_read_has_a_shape():
     unread = {"hello", "version", "leave", "labels_set", "keys_use", "replicate"}
-    assert {call.name for call in CALLS} - unread == set(cli_answers._ANSWERS), "add the shape to client/answers.py"
+    assert {call.name for call in api_for(None).calls} - unread == set(cli_answers._ANSWERS), (
+        "add the shape to client/answers.py"
+    )

@@ -3,7 +3,7 @@
 from hypothesis import given
 from hypothesis import strategies as st
 from shoal.agent.api.caller import Caller, Level
-from shoal.agent.api.calls.table import CALLS, api_for
+from shoal.agent.api.calls.table import api_for
 from shoal.agent.api.socket.requests import CONTROLS, request_id, scope, take_credit
 from shoal.agent.api.task_arguments import parse
 from shoal.agent.errors import BadArgument, BadRequirement, UnknownCall
@@ -21,7 +21,7 @@ VALUES = st.recursive(
     lambda inner: st.lists(inner, max_size=4) | st.dictionaries(st.text(max_size=8) | SCALARS, inner, max_size=4),
     max_leaves=10,
 )
-NAMES = sorted({argument.name for call in CALLS for argument in call.arguments})
+NAMES = sorted({argument.name for call in api_for(None).calls for argument in call.arguments})
 ARGUMENTS = VALUES | st.dictionaries(st.sampled_from(NAMES) | st.text(max_size=6), VALUES, max_size=4)
 ADMIN = Caller(0, frozenset(), Level.ADMIN)
 API = api_for(None)
@@ -36,7 +36,7 @@ def refused(kind, check):
     return None
 
 
-@given(st.sampled_from([call.name for call in CALLS]), ARGUMENTS)
+@given(st.sampled_from([call.name for call in api_for(None).calls]), ARGUMENTS)
 def test_any_arguments_are_checked_or_refused(name, arguments):
     call = API.call(name)
     error = refused((BadArgument, BadRequirement), lambda: API.request(call, arguments, ADMIN))

@@ -6,14 +6,14 @@ import h11
 import jsonschema
 import pytest
 import trio
-from shoal.agent.api.calls.table import CALLS
+from shoal.agent.api.calls.table import api_for
 from shoal.agent.api.http.connection import BEAT_SECONDS
 from shoal.agent.api.http.openapi import document
 from shoal.agent.api.http.routes import Routes
 from shoal.agent.api.node_maps import PAGE_ROWS
 from shoal.placement import NodeState
 
-ROUTES = Routes(CALLS)
+ROUTES = Routes(api_for(None).calls)
 # Calls with arguments; each must have the same answer by HTTP and on the local socket.
 QUESTIONS = [
     ("hello", {}),

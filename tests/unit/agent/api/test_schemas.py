@@ -2,7 +2,7 @@
 
 import pytest
 from shoal.agent.api.arguments import check_arguments
-from shoal.agent.api.calls.table import CALLS
+from shoal.agent.api.calls.table import api_for
 from shoal.agent.api.node_maps import LABELS
 from shoal.agent.api.registry import Query
 from shoal.agent.client.answers import answer_schema
@@ -30,7 +30,7 @@ def parts(schema):
 
 
 def test_each_argument_of_each_call_has_a_schema():
-    for call in CALLS:
+    for call in api_for(None).calls:
         for argument in call.arguments:
             for part in parts(argument.check.schema):
                 kinds = part.get("type", [])
@@ -39,7 +39,7 @@ def test_each_argument_of_each_call_has_a_schema():
 
 
 def test_bounds_of_a_schema_are_those_of_the_check():
-    for call in CALLS:
+    for call in api_for(None).calls:
         for argument in call.arguments:
             schema = argument.check.schema
             if schema.get("type") == "integer":
@@ -57,17 +57,17 @@ def test_labels_are_a_switch_or_a_list():
 
 
 def test_each_answer_has_a_shape():
-    without = {call.name for call in CALLS if answer_schema(call.name) == {"type": "object"}}
+    without = {call.name for call in api_for(None).calls if answer_schema(call.name) == {"type": "object"}}
     assert without == UNREAD, "add the shape of the answer to client/answers.py"
 
 
 def test_clients_repeat_each_query_after_a_lost_connection():
-    queries = {call.name for call in CALLS if isinstance(call, Query)}
+    queries = {call.name for call in api_for(None).calls if isinstance(call, Query)}
     assert queries - REPEATABLE == set(), "add them to REPEATABLE in client/protocol.py"
 
 
 def test_clients_have_a_method_for_each_call():
-    without = {call.name for call in CALLS if not hasattr(Client, METHODS.get(call.name, call.name))}
+    without = {call.name for call in api_for(None).calls if not hasattr(Client, METHODS.get(call.name, call.name))}
     assert without == set(), "add methods to client/queries.py and aio/queries.py"
 
 
@@ -83,4 +83,4 @@ def test_a_method_sends_arguments_that_the_call_takes(monkeypatch, ask, call, ar
     monkeypatch.setattr(Client, "call", lambda _, *given: sent.append(given))
     ask(Client("none"))
     assert sent == [(call, arguments)]
-    check_arguments(next(each for each in CALLS if each.name == call).arguments, arguments)
+    check_arguments(next(each for each in api_for(None).calls if each.name == call).arguments, arguments)

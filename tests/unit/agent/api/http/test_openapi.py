@@ -1,11 +1,11 @@
 import json
 
 from openapi_spec_validator import OpenAPIV31SpecValidator
-from shoal.agent.api.calls.table import CALLS
+from shoal.agent.api.calls.table import api_for
 from shoal.agent.api.http.openapi import document
 from shoal.agent.api.http.routes import Routes
 
-ROUTES = Routes(CALLS).routes
+ROUTES = Routes(api_for(None).calls).routes
 
 
 def test_the_document_is_openapi():

@@ -1,10 +1,10 @@
 import pytest
-from shoal.agent.api.calls.table import CALLS
+from shoal.agent.api.calls.table import api_for
 from shoal.agent.api.http.faults import HttpFault
 from shoal.agent.api.http.query_text import from_body, from_query, joined
 from shoal.agent.errors import BadArgument
 
-DECLARED = {call.name: call.arguments for call in CALLS}
+DECLARED = {call.name: call.arguments for call in api_for(None).calls}
 
 
 @pytest.mark.parametrize(

@@ -1,9 +1,9 @@
 import pytest
-from shoal.agent.api.calls.table import CALLS
+from shoal.agent.api.calls.table import api_for
 from shoal.agent.api.http.faults import HttpFault
 from shoal.agent.api.http.routes import Routes, allow
 
-ROUTES = Routes(CALLS)
+ROUTES = Routes(api_for(None).calls)
 
 
 def find(method, path):
@@ -66,7 +66,7 @@ def test_a_method_that_a_path_has_not(method, path, allowed):
 
 
 def test_each_call_has_a_path_and_no_two_share_one():
-    assert {route.call.name for route in ROUTES.routes} == {call.name for call in CALLS}
+    assert {route.call.name for route in ROUTES.routes} == {call.name for call in api_for(None).calls}
     ways = [(route.method, route.path) for route in ROUTES.routes]
     assert len(set(ways)) == len(ways)
 
