@@ -21,12 +21,12 @@ if TYPE_CHECKING:
 # Disk errors that can end without an operator: full, over quota, read-only after a fault, not mounted yet; a server
 # that does not answer, or has no locks yet; an encrypted directory before the login; no memory or descriptors.
 _DISK_PASSES = frozenset(
-    number
+    getattr(errno, name)
     for name in (
         "ENOSPC", "EDQUOT", "EROFS", "EIO", "ESTALE", "ETIMEDOUT", "ENOTCONN", "EHOSTDOWN", "EHOSTUNREACH", "ENOLCK",
         "ENOKEY", "ENOMEM", "EMFILE", "ENFILE",
     )
-    if (number := getattr(errno, name, None)) is not None
+    if hasattr(errno, name)
 )  # fmt: skip
 # The agent itself tries again to write at about this interval.
 _DISK_RETRY_MS = 5000

@@ -27,6 +27,10 @@ DEFERRED = ("asyncio", "ssl", "idna", "h11", "uuid", "tempfile")
 # parts of `shutil` and `pickle`, because the agent makes no archives and pickles nothing.
 UNWANTED = ("rich", "better_exceptions", "_hashlib", "bz2", "lzma", "_pickle")
 
+# Packages that never read the annotations of their functions, or the docstrings of their modules and classes.
+# The standard library does: `singledispatch` reads annotations, and `typing` has a slot named `__doc__`.
+_UNDESCRIBED = ("shoal.", "trio", "structlog")
+
 # The parameter of mallopt(3) that limits the number of heaps.
 _M_ARENA_MAX = -8
 
@@ -72,11 +76,13 @@ def collecting_once() -> Generator[None]:
     """Lets the garbage collector read each new object only once, for a block that imports modules.
 
     Nearly all objects of a module stay for ever, and the generations of the collector would read each several times.
-    Without any collection the process would stay larger, because attrs makes every class twice.
+    Without any collection the process would stay larger, because attrs makes every class twice. New objects
+    also lose what only describes them.
     """
 
     def freeze(phase: str, _info: object) -> None:
         if phase == "stop":
+            _drop_descriptions(gc.get_objects())
             gc.freeze()
 
     thresholds = gc.get_threshold()
@@ -87,6 +93,23 @@ def collecting_once() -> Generator[None]:
     finally:
         gc.callbacks.remove(freeze)
         gc.set_threshold(*thresholds)
+
+
+def _drop_descriptions(objects: list[object]) -> None:
+    """Frees the annotations of functions, and the docstrings of modules and classes, for the next imports to reuse.
+
+    `python -OO` would drop docstrings too. But it needs compiled files of its own, which Debian does not ship for the
+    standard library, and a script that pip installs cannot pass the option.
+    """
+    for each in objects:
+        if type(each) is types.FunctionType:
+            if str(each.__module__).startswith(_UNDESCRIBED):
+                del each.__annotations__
+        elif type(each) is types.ModuleType:
+            if each.__name__.startswith(_UNDESCRIBED):
+                each.__doc__ = None
+        elif isinstance(each, type) and str(each.__module__).startswith(_UNDESCRIBED):
+            each.__doc__ = None
 
 
 def share_one_heap() -> None:

@@ -17,6 +17,7 @@ EXCEPTIONS = {
     "__init_subclass__": "registers each kind of error",
     "__call__": "the shape of a callable, for the type checker",
     "__spec__": "read by the import system",
+    "__doc__": "set to None to free the text",
     "maxlong": "reprlib reads it",
     "maxother": "reprlib reads it",
     "maxstring": "reprlib reads it",

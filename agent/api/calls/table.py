@@ -11,7 +11,7 @@ from importlib import import_module
 from ..agent_handle import AgentHandle
 from ..registry import Api, Call
 
-MODULES = {
+MODULES: dict[str, tuple[str, ...]] = {
     "nodes": ("hello", "version", "status", "members", "show", "wait"),
     "placement": ("find", "place", "explain"),
     "watch": ("watch",),

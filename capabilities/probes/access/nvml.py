@@ -92,3 +92,17 @@ class SystemNvml:
             except (ImportError, OSError) as error:
                 raise NvmlFault(LIBRARY_NOT_FOUND) from error
         return self._library
+
+
+class NvmlDecodeError(Exception):
+    """The module failed on data from the library: text that is not UTF-8, or an unknown number."""
+
+
+def called(nvml: Nvml, name: str, *arguments: object, version: str | None = None) -> object:
+    """Calls one function. Raises NvmlFault, or NvmlDecodeError for any other exception of the module."""
+    try:
+        return nvml.call(name, *arguments, version=version)
+    except NvmlFault:
+        raise
+    except Exception as error:
+        raise NvmlDecodeError(f"{type(error).__name__}: {error}") from error

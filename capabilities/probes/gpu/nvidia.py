@@ -5,12 +5,11 @@ import re
 from ..access.deadline import run_one
 from ..access.findings import Findings
 from ..access.machine import Facades
-from ..access.nvml import LIBRARY_NOT_FOUND, UNKNOWN, NvmlFault
+from ..access.nvml import LIBRARY_NOT_FOUND, UNKNOWN, NvmlDecodeError, NvmlFault, called
 from ..access.reader import Look, Reader
 from ..host.platform import container_kind
 from ..host.system import architecture
 from . import jetson
-from .nvml_session import NvmlDecodeError, Session, called
 from .pci import NVIDIA, pci_devices
 
 # Limit in seconds. Initialising eight GPUs without the persistence daemon takes several seconds.
@@ -82,21 +81,30 @@ def _without_nvml(look: Look) -> None:
         look.findings.warn("NVML", "there is an NVIDIA GPU on the bus, but NVML shows none to this process")
 
 
-def _by_nvml(reader: Reader, facades: Facades) -> Findings:
-    """Detects GPUs in an NVML session. The session is closed, because an open one prevents driver updates."""
-    findings = Findings("nvidia")
-    arm = architecture(facades.uname().machine) == "arm64"
-    session = Session(nvml=facades.nvml, look=Look(reader, findings), arm=arm)
+def _initialise(facades: Facades, findings: Findings) -> NvmlFault | None:
+    """Opens an NVML session. Returns the fault if that fails."""
     try:
         called(facades.nvml, "nvmlInit")
     except NvmlFault as fault:
-        # A missing library is normal on a machine without an NVIDIA card: no `gpu_error` then.
-        if fault.code != LIBRARY_NOT_FOUND or has_card(session.look):
-            session.refused("nvmlInit", fault)
-        return findings
+        return fault
     except NvmlDecodeError as garbled:
         findings.warn("NVML nvmlInit", garbled)
-        session.refused("nvmlInit", NvmlFault(UNKNOWN))
+        return NvmlFault(UNKNOWN)
+    return None
+
+
+def _by_nvml(reader: Reader, facades: Facades) -> Findings:
+    """Detects GPUs in an NVML session. The session is closed, because an open one prevents driver updates."""
+    findings = Findings("nvidia")
+    look = Look(reader, findings)
+    fault = _initialise(facades, findings)
+    if fault is not None and fault.code == LIBRARY_NOT_FOUND and not has_card(look):
+        return findings  # normal on a machine without an NVIDIA card, so no `gpu_error`
+    from .nvml_session import Session
+
+    session = Session(nvml=facades.nvml, look=look, arm=architecture(facades.uname().machine) == "arm64")
+    if fault is not None:
+        session.refused("nvmlInit", fault)
         return findings
     try:
         _compare(session.look, facades, session.survey(facades.environment("CUDA_VISIBLE_DEVICES")))

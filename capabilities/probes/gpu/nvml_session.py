@@ -19,7 +19,9 @@ from ..access.nvml import (
     RESET_REQUIRED,
     UNKNOWN,
     Nvml,
+    NvmlDecodeError,
     NvmlFault,
+    called,
 )
 from ..access.reader import Look
 from . import jetson
@@ -49,26 +51,12 @@ BRANDS = {
 }  # fmt: skip
 
 
-class NvmlDecodeError(Exception):
-    """The module failed on data from the library: text that is not UTF-8, or an unknown number."""
-
-
 class _Unusable(Exception):
     """The current device failed with this error."""
 
     def __init__(self, fault: NvmlFault) -> None:
         super().__init__(str(fault))
         self.fault = fault
-
-
-def called(nvml: Nvml, name: str, *arguments: object, version: str | None = None) -> object:
-    """Calls one function. Raises NvmlFault, or NvmlDecodeError for any other exception of the module."""
-    try:
-        return nvml.call(name, *arguments, version=version)
-    except NvmlFault:
-        raise
-    except Exception as error:
-        raise NvmlDecodeError(f"{type(error).__name__}: {error}") from error
 
 
 @attrs.frozen

@@ -25,5 +25,5 @@ def test_importing_it_imports_no_probe_and_no_hardware_library():
     loaded = "import sys, shoal.capabilities; print(*sys.modules)"
     done = subprocess.run([sys.executable, "-c", loaded], capture_output=True, text=True, check=True)
     modules = done.stdout.split()
-    assert "shoal.capabilities.language.parser" in modules
+    assert "shoal.capabilities.record.record" in modules
     assert not {"psutil", "pynvml", "shoal.capabilities.survey", "shoal.capabilities.probes"} & set(modules)

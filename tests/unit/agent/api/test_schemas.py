@@ -1,8 +1,12 @@
 """The schemas of the arguments match what their checks accept, and the clients have a method for each call."""
 
+import importlib
+import pkgutil
+
 import pytest
+from shoal.agent.api import calls
 from shoal.agent.api.arguments import check_arguments
-from shoal.agent.api.calls.table import api_for
+from shoal.agent.api.calls.table import MODULES, api_for
 from shoal.agent.api.node_maps import LABELS
 from shoal.agent.api.registry import Query
 from shoal.agent.client.answers import answer_schema
@@ -84,3 +88,10 @@ def test_a_method_sends_arguments_that_the_call_takes(monkeypatch, ask, call, ar
     ask(Client("none"))
     assert sent == [(call, arguments)]
     check_arguments(next(each for each in api_for(None).calls if each.name == call).arguments, arguments)
+
+
+def test_the_table_names_every_call_of_every_module():
+    modules = {each.name for each in pkgutil.iter_modules(calls.__path__)} - {"table"}
+    declared = {name: importlib.import_module(f"{calls.__name__}.{name}").CALLS for name in modules}
+    names = {module: tuple(call.name for call in found) for module, found in declared.items()}
+    assert names == MODULES, "enter the call in api/calls/table.py"

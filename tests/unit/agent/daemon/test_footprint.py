@@ -34,7 +34,9 @@ NEVER = (
     "h11._connection", "http.client", "multiprocessing", "pynvml", "rich", "shoal.agent.cli.demo.demo",
     "shoal.agent.cluster.doctor", "shoal.agent.daemon.examine", "shoal.gossip.simulator.cluster", "unittest", "uuid",
     "difflib", "shoal.agent.api.http.connection", "bz2", "lzma", "_pickle", "tempfile", "shoal.agent.client.client",
-    "shoal.agent.node.keys.keyring",
+    "shoal.agent.node.keys.keyring", "shoal.gossip.wire.seal", "shoal.agent.api.calls.nodes",
+    "shoal.placement.explain.explanation", "shoal.capabilities.language.parser", "shoal.agent.daemon.metrics",
+    "shoal.capabilities.probes.gpu.nvml_session", "shoal.agent.client.answers",
 )  # fmt: skip
 
 
@@ -43,6 +45,23 @@ def test_a_running_agent_does_not_load_what_it_does_not_use():
         [sys.executable, "-c", CODE, ",".join(NEVER)], capture_output=True, text=True, env=os.environ, check=False
     )
     assert (done.returncode, done.stdout.strip()) == (0, ""), done.stderr
+
+
+DESCRIPTIONS = """
+import gc
+from shoal.agent.daemon.footprint import collecting_once
+with collecting_once():
+    import tomllib
+    from shoal.gossip.values import timing
+    gc.collect()
+assert timing.timeout.__annotations__ == {} and timing.Settings.__doc__ is None
+assert timing.timeout.__doc__, 'the OpenAPI document is made of the docstrings of functions'
+assert tomllib.loads.__annotations__ and tomllib.TOMLDecodeError.__doc__
+"""
+
+
+def test_descriptions_are_dropped_only_where_nothing_reads_them():
+    subprocess.run([sys.executable, "-c", DESCRIPTIONS], check=True)
 
 
 HEAPS = """
