@@ -390,7 +390,7 @@ async def test_without_leave_on_stop_the_agent_just_stops(config):
     async with open_agent(config()) as one:
         with one.changes() as changes:
             async with open_agent(config("two", seeds=[seed(one)])) as two:
-                await knows(two, 2)
+                await knows(one, 2)
             assert one.view.get(two.token[0]).state is NodeState.ALIVE
             await next_of(changes, "failed")
 
