@@ -5,6 +5,7 @@ Not a script. Times are in seconds of the monotonic clock.
 
 from __future__ import annotations
 
+import contextlib
 import os
 import random
 import shutil
@@ -14,6 +15,7 @@ import subprocess
 import tempfile
 import time
 from abc import ABC, abstractmethod
+from collections import Counter
 from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import ClassVar
@@ -138,20 +140,24 @@ async def until(holds: Callable[[], bool], within: float) -> float | None:
 
 
 def usage(pid: int) -> dict[str, float]:
-    """Returns CPU seconds, voluntary context switches of all threads, and memory in MiB of a process."""
+    """Returns CPU seconds and memory in MiB of a process."""
     fields = Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()
     rollup = Path(f"/proc/{pid}/smaps_rollup").read_text().splitlines()
     private = sum(int(line.split()[1]) for line in rollup if line.startswith("Private_"))
     return {
         "cpu": (int(fields[11]) + int(fields[12])) / os.sysconf("SC_CLK_TCK"),
-        "wakes": float(sum(_number(task / "status", "voluntary_ctxt_switches") for task in _tasks(pid))),
         "rss": _number(Path(f"/proc/{pid}/status"), "VmRSS") / 1024,
         "private": private / 1024,
     }
 
 
-def _tasks(pid: int) -> list[Path]:
-    return list(Path(f"/proc/{pid}/task").iterdir())
+def wakes(pids: list[int]) -> Counter[Path]:
+    """Returns the voluntary context switches by thread. Their sum would fall when an idle thread ends."""
+    found = Counter[Path]()
+    for task in (task for pid in pids for task in Path(f"/proc/{pid}/task").iterdir()):
+        with contextlib.suppress(FileNotFoundError, ProcessLookupError):
+            found[task] = _number(task / "status", "voluntary_ctxt_switches")
+    return found
 
 
 def _number(status: Path, key: str) -> int:

@@ -16,7 +16,7 @@ from collections.abc import Callable
 from pathlib import Path
 
 import trio
-from fleet import Fleet, Watched, loopback_bytes, lose, summary, udp_totals, until, usage
+from fleet import Fleet, Watched, loopback_bytes, lose, summary, udp_totals, until, usage, wakes
 
 READY_SECONDS = 180.0
 SETTLE_SECONDS = 90.0
@@ -119,6 +119,8 @@ async def stop_for(fleet: Fleet, sleeper: Watched, seconds: float) -> dict[str, 
 async def idle(fleet: Fleet, seconds: float) -> dict[str, float]:
     """Returns the mean usage per agent while nothing changes."""
     before = {a.name: usage(a.pid) for a in fleet.live}
+    pids = [a.pid for a in fleet.live]
+    woken = wakes(pids)
     packets, sent, began = udp_totals(), loopback_bytes(), time.monotonic()
     await trio.sleep(seconds)
     passed = time.monotonic() - began
@@ -127,7 +129,7 @@ async def idle(fleet: Fleet, seconds: float) -> dict[str, float]:
     per = len(after) * passed
     found = {
         "cpu_percent": 100 * sum(after[n]["cpu"] - before[n]["cpu"] for n in after) / per,
-        "wakeups_per_s": sum(after[n]["wakes"] - before[n]["wakes"] for n in after) / per,
+        "wakeups_per_s": (wakes(pids) - woken).total() / per,
         "udp_packets_per_s": packets / per,
         # The loopback device counts IP headers and 14 bytes of Ethernet header, as a real network has them.
         "bytes_per_s_without_ethernet": (sent - 14 * packets) / per,
