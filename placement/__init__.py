@@ -5,6 +5,8 @@ answers queries over a `View`, and `place` chooses nodes for a task. `filter_can
 `select_best_node` do the same without an index, for facts that the caller has.
 """
 
+from importlib import import_module
+
 from .experience.cluster_state import ClusterState
 from .experience.failures import FailureClass, FailureRecord, Failures, FailureScope
 from .experience.history import History, HistoryRefused, history_from_plain, history_to_plain, joined
@@ -15,7 +17,6 @@ from .experience.observations import (
     observation_scope_for_requirements,
     recording_scope,
 )
-from .find import Found, find_suitable_nodes
 from .index.ages import Ages, ages_of
 from .index.view import View
 from .nodes.derive import facts_of
@@ -30,25 +31,26 @@ from .nodes.node_record import (
     ScheduleNote,
     Tier,
 )
-from .place import place
 from .request.errors import OptionRefused, PlacementError, TaskRefused, UnknownNode
-from .request.infer_task import Inference, infer_requirements
 from .request.model_name import extract_model_name
 from .request.options import AntiAffinity, Options, Pick, Preference, Spread
-from .request.policy import FilterPolicy, Policy, RankPolicy, ScorePolicy
 from .request.task import Task
 from .rules.chance import request_seed
-from .rules.filter import Filtered, Reason, ReasonKind, filter_candidates, reasons_against
-from .rules.headroom import headroom, min_free_ram_for_node
-from .rules.rank import rank_candidates
-from .rules.score import compute_fit_score, compute_task_fit_score
-from .rules.select import Decision, select_best_node
-from .rules.situation import Situation
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
     from .explain.explanation import Explanation, explain_decision, explain_find, explain_placement
     from .explain.feasibility import Verdict
+    from .find import Found, find_suitable_nodes
+    from .placing import place
+    from .request.infer_task import Inference, infer_requirements
+    from .request.policy import FilterPolicy, Policy, RankPolicy, ScorePolicy
+    from .rules.filter import Filtered, Reason, ReasonKind, filter_candidates, reasons_against
+    from .rules.headroom import headroom, min_free_ram_for_node
+    from .rules.rank import rank_candidates
+    from .rules.score import compute_fit_score, compute_task_fit_score
+    from .rules.select import Decision, select_best_node
+    from .rules.situation import Situation
 
 __all__ = [
     "Ages",
@@ -127,13 +129,18 @@ __all__ = [
 ]
 
 
-def __getattr__(name: str) -> object:
-    """Imports the explanations at their first use."""
-    if name not in __all__:
-        raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
-    from .explain import explanation
+# Every agent keeps a view, but most are never asked. So the modules that answer are imported at their first use.
+_AT_FIRST_USE = (
+    *(".request.policy", ".request.infer_task", ".rules.headroom", ".rules.situation", ".rules.filter", ".rules.score"),
+    *(".find", ".rules.rank", ".rules.select", ".placing", ".explain.feasibility", ".explain.explanation"),
+)
 
-    return getattr(explanation, name)
+
+def __getattr__(name: str) -> object:
+    for path in _AT_FIRST_USE if name in __all__ else ():
+        if (found := getattr(import_module(path, __name__), name, None)) is not None:
+            return globals().setdefault(name, found)
+    raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
 
 
 def __dir__() -> list[str]:

@@ -13,6 +13,7 @@ from types import MappingProxyType
 from typing import Any
 
 import attrs
+import trio
 
 from ...gossip.values.address import address_text
 from ...gossip.values.effects import Change, Changed
@@ -51,6 +52,8 @@ _STATES = {
     State.DEAD: NodeState.DEAD,
     State.LEFT: NodeState.LEFT,
 }
+# Nodes from which the records need more memory than all code that answers questions about them.
+LARGE = 250
 _NOTHING_REMEMBERED: Mapping[str, History] = MappingProxyType({})
 _NO_SOURCES: Mapping[str, LabelSource] = MappingProxyType({})
 
@@ -78,6 +81,8 @@ class Roster:
         self._fresh: dict[str, Member] = {}
         self._swapping = threading.RLock()
         self.watchers: Watchers = Watchers()
+        self.large: trio.Event = trio.Event()
+        """Set when the view first has `LARGE` nodes."""
         self.log: ClusterLog = ClusterLog()
         self.histories: Mapping[str, History] = _NOTHING_REMEMBERED
         self._member = member
@@ -138,6 +143,8 @@ class Roster:
         with self._swapping:
             self._fresh.pop(node_id, None)
             self._view = self.view.replace(record)
+        if len(self._view) >= LARGE:
+            self.large.set()
         # A restarted node publishes its sections again: no event if nothing changed.
         if not change.again or before != (record, self.histories):
             self._tell(self._event_name(change), node_id, before=before[0])

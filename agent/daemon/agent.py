@@ -182,6 +182,7 @@ class Agent:
         for server in self._servers:
             await nursery.start(server.run)
         nursery.start_soon(parts.own_record.complete)
+        nursery.start_soon(self._load_calls)
         self.handle.ready = True
         log.info(
             "agent.ready",
@@ -204,6 +205,14 @@ class Agent:
             await nursery.start(parts.driver.run)
             nursery.start_soon(parts.addresses.run)
             task_status.started()
+
+    @trio.lowlevel.enable_ki_protection
+    async def _load_calls(self) -> None:
+        """Imports all calls in a thread when the cluster is large, because there a first answer is slow enough."""
+        await self.parts.roster.large.wait()
+        # Without a thread or a descriptor now, each call is still imported at its first use.
+        with contextlib.suppress(RuntimeError, OSError, ImportError):
+            await trio.to_thread.run_sync(lambda: self.api.calls)
 
     async def _say_goodbye(self) -> None:
         """Leaves the cluster, or waits for the end of a leave that was already started."""

@@ -17,7 +17,7 @@ from ...placement.explain.explanation import Explanation as Reasons
 from ...placement.explain.warnings import likely_mistakes, unknown_nodes
 from ...placement.find import find_suitable_nodes
 from ...placement.index.view import View
-from ...placement.place import place as place_task
+from ...placement.placing import place as place_task
 from ...placement.request.errors import OptionRefused
 from ...placement.request.options import NO_OPTIONS, Options
 from ...placement.request.policy import Policy

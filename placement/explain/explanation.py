@@ -19,7 +19,7 @@ from ..index.view import View
 from ..nodes.derive import facts_of
 from ..nodes.facts import NodeFacts
 from ..nodes.node_record import Tier, tier_of
-from ..place import place
+from ..placing import place
 from ..request.options import NO_OPTIONS, Options
 from ..request.policy import Policy
 from ..request.task import Task

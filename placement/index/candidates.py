@@ -238,30 +238,8 @@ class Candidates:
         return self.by_memory.between((amount_mb,) if amount_mb > 0 else _ANY_AMOUNT, (float("inf"),))
 
 
-class LatestCandidates:
-    """The candidates of the latest placement. A view shares this object with all views that are made from it.
-
-    Updating the candidates with each view would double the cost of an update. Building them for each view would never
-    end, because the view is out of date when a thread has built them.
-    """
-
-    def __init__(self) -> None:
-        self._latest: tuple[Slots[IndexedNode], Candidates] | None = None
-
-    def of(self, rows: Slots[IndexedNode], here: str) -> Candidates:
-        """Returns the candidates for these rows. Can be called in any thread."""
-        latest = self._latest
-        if latest is None or latest[1].here != here:
-            candidates = Candidates.of(rows, here)
-        elif latest[0] is rows:
-            return latest[1]
-        else:
-            candidates = _up_to_date(latest[1], rows, rows.changed_since(latest[0]))
-        self._latest = rows, candidates
-        return candidates
-
-
-def _up_to_date(candidates: Candidates, rows: Slots[IndexedNode], changed: Sequence[int]) -> Candidates:
+def up_to_date(candidates: Candidates, rows: Slots[IndexedNode], changed: Sequence[int]) -> Candidates:
+    """Returns the candidates after the rows in these slots changed."""
     if len(changed) * _MOVE_COST > rows.size:
         return Candidates.of(rows, candidates.here, candidates)
     for slot in changed:

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from types import MappingProxyType
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import attrs
 
@@ -17,11 +17,13 @@ from ..nodes import memory_budget as memory
 from ..nodes.derive import inventory_of
 from ..nodes.node_record import STALE_AFTER_SECONDS, USUAL_WEIGHT, NodeRecord, NodeState
 from .bits import mask_where, with_bit
-from .candidates import Candidates, LatestCandidates
 from .facets import Facets
 from .key_orders import KeyOrders
 from .slots import Slots, in_slots
 from .sorted_blocks import Entry, Order
+
+if TYPE_CHECKING:
+    from .candidates import Candidates
 
 # Greater than every known load: a node with unknown load comes last in its tier.
 UNKNOWN_LOAD = 1 << 62
@@ -69,6 +71,31 @@ _MASKS: Mapping[str, Callable[[NodeRecord], bool]] = {
     "schedulable": lambda record: record.takes_work,
     "timed": lambda record: record.vitals_at is not None,
 }
+
+
+class LatestCandidates:
+    """The candidates of the latest placement. A view shares this object with all views that are made from it.
+
+    Updating the candidates with each view would double the cost of an update. Building them for each view would never
+    end, because the view is out of date when a thread has built them.
+    """
+
+    def __init__(self) -> None:
+        self._latest: tuple[Slots[IndexedNode], Candidates] | None = None
+
+    def of(self, rows: Slots[IndexedNode], here: str) -> Candidates:
+        """Returns the candidates for these rows. Can be called in any thread."""
+        latest = self._latest
+        if latest is not None and latest[0] is rows and latest[1].here == here:
+            return latest[1]
+        from .candidates import Candidates, up_to_date  # with the rules, which only a placement needs
+
+        if latest is None or latest[1].here != here:
+            candidates = Candidates.of(rows, here)
+        else:
+            candidates = up_to_date(latest[1], rows, rows.changed_since(latest[0]))
+        self._latest = rows, candidates
+        return candidates
 
 
 @attrs.frozen(kw_only=True, eq=False)

@@ -19,7 +19,7 @@ from ....capabilities.values.errors import ValueRefused
 from ....placement.explain.wording import reason_text
 from ....placement.index.view import View
 from ....placement.nodes.node_record import NodeRecord
-from ....placement.place import place
+from ....placement.placing import place
 from ....placement.request.policy import Policy
 from ....placement.request.task import Task
 from ....placement.wire.requests import amount

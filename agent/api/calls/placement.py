@@ -16,7 +16,7 @@ from ....placement.explain.warnings import likely_mistakes, unknown_nodes
 from ....placement.find import Found, find_suitable_nodes
 from ....placement.index.view import View
 from ....placement.nodes.node_record import NodeRecord
-from ....placement.place import place as place_task
+from ....placement.placing import place as place_task
 from ....placement.request.options import NO_OPTIONS, Options
 from ....placement.request.policy import Policy
 from ....placement.request.task import Task

@@ -8,7 +8,7 @@ from shoal.placement.explain.explanation import explain_find
 from shoal.placement.explain.warnings import has_mistyped_key, likely_mistakes
 from shoal.placement.find import nodes_that_satisfy
 from shoal.placement.nodes.judged import judged_by
-from shoal.placement.place import place
+from shoal.placement.placing import place
 from shoal.placement.request.task import Task
 
 
