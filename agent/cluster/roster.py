@@ -17,7 +17,7 @@ import trio
 
 from ...gossip.values.address import address_text
 from ...gossip.values.effects import Change, Changed
-from ...gossip.values.member import Member, SectionKind, State
+from ...gossip.values.member import ACCUSER_BYTES, Member, SectionKind, State
 from ...placement.experience.history import History
 from ...placement.index.view import View
 from ...placement.nodes.derive import inventory_of
@@ -89,6 +89,8 @@ class Roster:
         self._epoch = epoch
         self._unix = unix
         self._names = Names()
+        self._by_accuser: dict[bytes, str] = {}
+        """Node ids by their short form in a suspicion."""
         self._bands = LoadBands()
         # The decoded sections of each node with their versions, because vitals change often, but records do not.
         self._decoded: dict[str, dict[int, tuple[tuple[int, int, bytes], dict[str, Any]]]] = {}
@@ -131,6 +133,7 @@ class Roster:
             self._clocks.pop(node_id, None)
             self._sources.pop(node_id, None)
             self._remember(node_id, None)
+            self._by_accuser.pop(change.node_id[:ACCUSER_BYTES], None)
             self._names.forget(node_id)
             self._bands.forget(node_id)
             self.log.forgotten(node_id, self.view.get(node_id))
@@ -143,6 +146,7 @@ class Roster:
         with self._swapping:
             self._fresh.pop(node_id, None)
             self._view = self.view.replace(record)
+        self._by_accuser.setdefault(change.node_id[:ACCUSER_BYTES], node_id)
         if len(self._view) >= LARGE:
             self.large.set()
         # A restarted node publishes its sections again: no event if nothing changed.
@@ -272,9 +276,8 @@ class Roster:
 
     def _accusers(self, member: Member) -> tuple[str, ...]:
         """Returns the names of the nodes that suspect a member, or the beginnings of their ids if unknown."""
-        prefixes = [prefix.hex() for prefix in member.accusers]
-        found = {node.node_id[: len(prefixes[0])]: node.node_id for node in self._view.records} if prefixes else {}
-        return tuple(self.name_of(found[prefix]) if prefix in found else prefix for prefix in prefixes)
+        found = self._by_accuser
+        return tuple(self.name_of(found[prefix]) if prefix in found else prefix.hex() for prefix in member.accusers)
 
     def _event_name(self, change: Changed) -> str:
         if change.what is Change.SECTION:

@@ -34,9 +34,9 @@ from ...gossip.values.member import Address, Identity
 from ...gossip.values.vitals import Vitals
 from ..config.seed_sources import Seed
 from .seeds import resolve
-from .stream import StreamServer, ask
+from .stream import FRAME_BYTES, StreamServer, ask
 from .timers import Timers, suspended_seconds
-from .udp import Traffic, UdpSocket
+from .udp import RECEIVE_BYTES, Traffic, UdpSocket
 
 log: structlog.typing.FilteringBoundLogger = structlog.get_logger("shoal.gossip")
 
@@ -320,16 +320,17 @@ class Driver:
         to, frame, number = self.node.call(node_id, body)
         return self.node.called(node_id, number, await self._asked(to, frame, within))
 
-    async def _asked(self, to: Address, payload: bytes, within: float) -> Outcome:
+    async def _asked(self, to: Address, payload: bytes, within: float, most: int = FRAME_BYTES) -> Outcome:
         self._streams.sent.add(len(payload))
-        outcome = await ask(to, payload, within, self._udp.zone, self._udp.address[0])
+        outcome = await ask(to, payload, within, self._udp.zone, source=self._udp.address[0], most=most)
         if isinstance(outcome, bytes):
             self._streams.received.add(len(outcome))
         return outcome
 
     @trio.lowlevel.enable_ki_protection
     async def _ask(self, effect: Ask) -> None:
-        outcome = await self._asked(effect.to, effect.payload, effect.within)
+        most = RECEIVE_BYTES if effect.is_ping else FRAME_BYTES
+        outcome = await self._asked(effect.to, effect.payload, effect.within, most)
         self.execute(self.node.answered(effect.token, outcome, trio.current_time()))
 
     @trio.lowlevel.enable_ki_protection

@@ -61,18 +61,21 @@ class NoFrame(FrameRefused):
         self.head = head
 
 
-async def ask(to: Address, payload: bytes, within: float, zone: int = 0, source: str = "") -> Outcome:
+async def ask(  # noqa: PLR0913 - the request, its limits and its source
+    to: Address, payload: bytes, within: float, zone: int = 0, *, source: str = "", most: int = FRAME_BYTES
+) -> Outcome:
     """Sends `payload` as one frame, and reads one frame. `Refused` is a valid outcome too: the machine answered.
 
     `zone`: index of the interface for link-local addresses. `source`: the host to connect from, if it has the family
     of `to`. The kernel might choose another address of this machine, where the receiver does not know this node.
+    `most`: a longer reply counts as refused.
     """
     with trio.move_on_after(within):
         try:
             async with await _connect(to, zone, source) as stream:
                 with guarded(stream.socket.fileno()):
                     await _send(stream, payload)
-                    return await _receive(stream)
+                    return await _receive(stream, most=most)
         except _Closed as refusal:
             return Refused(closed=refusal.reset)
         except (ConnectionRefusedError, trio.BrokenResourceError, FrameRefused):
@@ -265,11 +268,13 @@ async def _send(stream: trio.SocketStream, payload: bytes) -> None:
     await stream.send_all(_LENGTH.pack(len(payload)) + payload)
 
 
-async def _receive(stream: trio.SocketStream, take: Callable[[int], None] = _unbounded) -> bytes:
+async def _receive(
+    stream: trio.SocketStream, take: Callable[[int], None] = _unbounded, most: int = FRAME_BYTES
+) -> bytes:
     head = await _exactly(stream, _LENGTH.size, take)
     (length,) = _LENGTH.unpack(head)
-    if length > FRAME_BYTES:
-        raise NoFrame(head, f"a frame of {length} bytes, more than {FRAME_BYTES}")
+    if length > most:
+        raise NoFrame(head, f"a frame of {length} bytes, more than {most}")
     return await _exactly(stream, length, take)
 
 

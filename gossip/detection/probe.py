@@ -43,7 +43,7 @@ class Probe:
         self.generation: int = generation
         self.sent_at: float = now
         self.unheard: bool = False
-        """True if this node had never heard the target when the round began."""
+        """True if this node had not heard the target for long when the round began (see `sweep`)."""
         self.asked: bool = False
         """True after relays and TCP were asked."""
         self.relays: set[bytes] = set()

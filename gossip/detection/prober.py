@@ -27,7 +27,7 @@ from ..wire.messages import Ack, Nack, NotMe
 from .probe import Probe
 from .probe_order import ProbeOrder
 from .round_trip import estimated, patience
-from .sweep import Sweep
+from .sweep import Sweep, is_unheard
 
 # Acks up to this late still update the round-trip estimate. Otherwise a slow peer would always get a deadline that it
 # cannot meet.
@@ -68,7 +68,7 @@ class Prober:
     def tick(self, now: float) -> None:
         """Handles the probe timer: begins the next round."""
         self._drop_old(now)
-        for target in self._sweep.targets():
+        for target in self._sweep.targets(now):
             if target not in self._in_flight:
                 self._core.count("probes of a sweep")
                 self._begin(target, now)
@@ -105,7 +105,7 @@ class Prober:
         if entry is None or entry.claim.address is None:
             return
         probe = Probe(core.request_id(), target, entry.claim.generation, now)
-        probe.unheard = entry.heard_at == NEVER
+        probe.unheard = is_unheard(entry, now)
         self._unknown_senders.expect(probe.request, entry.claim.address)
         self._probes[probe.request] = self._in_flight[target] = probe
         core.count("probes sent")
@@ -119,11 +119,11 @@ class Prober:
         aim = wire.aim(claim.node_id, claim.generation, claim.rank, claim.incarnation)
         opening = core.opening(wire.PING, request, now)
         # News for a member that probably does not exist would be lost, and would flood the owner of its address.
-        rest = [core.origin()] if self._is_swept(entry) else self._rest(wire.PING_BYTES, now)
+        rest = [core.origin()] if self._is_swept(entry, now) else self._rest(wire.PING_BYTES, now)
         return b"".join((opening, aim, core.me.vitals or b"", *rest))
 
-    def _is_swept(self, entry: Entry) -> bool:
-        return entry.heard_at == NEVER and self._sweep.is_running
+    def _is_swept(self, entry: Entry, now: float) -> bool:
+        return is_unheard(entry, now) and self._sweep.is_running
 
     def _rest(self, used: int, now: float) -> list[bytes]:
         origin = self._core.origin()
@@ -151,7 +151,7 @@ class Prober:
         end = min(probe.sent_at + settings.probe_interval * stretch, now + settings.probe_timeout * stretch)
         left = max(end - now, 0.0)
         wait_ms = min(int(left * _RELAY_SHARE * 1000), 0xFFFF)
-        for relay in self._relays_for(probe.target, now)[: 1 if self._is_swept(entry) else None]:
+        for relay in self._relays_for(probe.target, now)[: 1 if self._is_swept(entry, now) else None]:
             probe.relays.add(relay.node_id)
             ask = (probe.target, entry.claim.generation, wait_ms)
             if relay.claim.address is not None:

@@ -10,9 +10,9 @@ from ..dissemination.broadcast import Broadcast
 from ..dissemination.vitals_relay import VitalsRelay
 from ..membership.refutation import Refutation
 from ..state.core import Core
-from ..values import precedence
 from ..values.effects import Purpose
 from ..values.member import ACCUSER_BYTES, Address, Claim, Rank
+from ..values.precedence import standing
 from ..wire import codec as wire
 from ..wire import items
 from ..wire.messages import ANYONE, Ack, Flag, Ping, PingRequest, SenderClaim
@@ -54,11 +54,11 @@ class Responder:
             view = Claim(ping.target, ping.target_generation, ping.view_incarnation, ping.view_rank)
             self._refutation.about_me(view, now)
 
-    def is_ahead(self, ping: Ping) -> bool:
-        """Returns True if a ping shows this node as left, or in a version that it has not reached."""
+    def accuses(self, ping: Ping) -> bool:
+        """Returns True if a ping shows this node as suspect, dead or left, or in a version that it has not reached."""
         mine = self._core.me.claim
         view = Claim(ping.target, ping.target_generation, ping.view_incarnation, ping.view_rank)
-        return ping.target == mine.node_id and precedence.outdated(mine, view)
+        return ping.target == mine.node_id and standing(view) > standing(mine)
 
     def judge_ack(self, ack: Ack, now: float) -> None:
         """Does the same for an ack that had no room for the whole row.

@@ -1,10 +1,10 @@
-"""The sweep: additional probes of members that this node has never heard, while such members turn out not to exist.
+"""The sweep: additional probes of members that were not heard for long, while such members turn out not to exist.
 
 SWIM finds a dead node soon because every member probes. Invented members do not: three real nodes would need hours to
 probe 20 000 of them, and would show them alive meanwhile. The alternatives were:
 
 a ping before any row is believed    a joining node would ping the whole cluster before it can answer a query
-dropping all that were never heard   in a large cluster, these are most of the real members
+dropping all unheard members         in a large cluster, these are most of the real members
 a sweep, as here                     the usual rounds and suspicions, so a real member can always refute
 
 Only failures that a relay witnessed count, so a node that is cut off does not sweep. Each answer halves the count, so
@@ -16,7 +16,7 @@ from __future__ import annotations
 from itertools import islice
 
 from ..state.core import Core
-from ..state.entry import NEVER
+from ..state.entry import Entry
 from ..values.member import State
 
 # Failures that start the sweep. Each further one adds a probe to each interval, up to `MOST_PROBES`.
@@ -24,10 +24,16 @@ FAILURES = 8
 # A relay accepts 25 requests a second (see `responder`), and the normal rounds need some of them.
 MOST_PROBES = 16
 _MOST_READ = 512  # entries that are read in one interval
+# Invented members may have been heard once: their inventor can speak for them until it stops.
+UNHEARD_SECONDS = 30.0
+
+
+def is_unheard(entry: Entry, now: float) -> bool:
+    return now - entry.heard_at > UNHEARD_SECONDS
 
 
 class Sweep:
-    """Counts the failed probes of members that were never heard, and chooses further ones."""
+    """Counts the failed probes of unheard members, and chooses further ones."""
 
     def __init__(self, core: Core) -> None:
         self._core = core
@@ -40,14 +46,14 @@ class Sweep:
         return self._failures > FAILURES
 
     def failed(self) -> None:
-        """Notes that neither this node nor a relay reached a member that was never heard."""
+        """Notes that neither this node nor a relay reached an unheard member."""
         self._failures = min(self._failures + 1, FAILURES + MOST_PROBES)
 
     def answered(self) -> None:
-        """Notes that a member that was never heard answered its probe."""
+        """Notes that an unheard member answered its probe."""
         self._failures //= 2
 
-    def targets(self) -> list[bytes]:
+    def targets(self, now: float) -> list[bytes]:
         """Returns the members to probe in this interval. The sweep ends when a whole turn of the ring finds none."""
         table, found = self._core.table, list[bytes]()
         if not self.is_running:
@@ -56,7 +62,7 @@ class Sweep:
             self._last = node_id
             self._read_in_vain += 1
             entry = table.get(node_id)
-            if entry is not None and entry.shown is State.ALIVE and entry.heard_at == NEVER:
+            if entry is not None and entry.shown is State.ALIVE and is_unheard(entry, now):
                 found.append(node_id)
                 self._read_in_vain = 0
                 if len(found) == self._failures - FAILURES:

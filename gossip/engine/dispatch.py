@@ -142,10 +142,10 @@ class Dispatch:
             self._parts.unknown_senders.ping(source, now)
 
     def _on_own_id(self, message: Message, source: Address, now: float) -> None:
-        """Handles a packet with this node's own id, which is legal only during the identity check."""
+        """Handles a packet with this node's own id, which is legal only in the search for a clone."""
         if isinstance(message, Ping):
             self._core.send(self._parts.responder.to_ping(message, (), wire.PING_BYTES, now), source)
-        elif isinstance(message, Ack):
+        elif isinstance(message, Ack) and not self._parts.stream_senders.acked(message, now):
             self._parts.refutation.acked(message, now)
 
     def _on_message(self, message: Message, source: Address, room: int, now: float) -> None:
@@ -180,10 +180,10 @@ class Dispatch:
     def _on_unknown_sender(self, message: Message, source: Address, room: int, now: float) -> None:
         """Ignores the contents of an unknown sender's message.
 
-        Answers its ping, then uses the remaining byte budget for a ping that proves its address. A ping that could
-        cost this node a generation gets only the second; its sender repeats it as a member.
+        Answers its ping, then uses the remaining byte budget for a ping that proves its address. A ping that this
+        node would have to refute gets only the second; its sender repeats it as a member.
         """
-        if isinstance(message, Ping) and not self._parts.responder.is_ahead(message):
+        if isinstance(message, Ping) and not self._parts.responder.accuses(message):
             if self._is_for_another(message, source, now):
                 return
             ack = self._parts.responder.to_ping(message, (), min(room, wire.ACK_BYTES + VITALS_BYTES), now)

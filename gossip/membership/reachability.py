@@ -62,7 +62,9 @@ class Reachability:
         """Checks once an interval whether pings arrive."""
         core = self._core
         interval = core.settings.probe_interval * core.health.stretch
-        if not core.table.live or core.table.suspects or core.health.isolated or now - self._checked_at > 2 * interval:
+        # Invented members attract the pings of the real ones.
+        in_doubt = core.table.suspects or core.newcomers.crowded(now)
+        if not core.table.live or in_doubt or core.health.isolated or now - self._checked_at > 2 * interval:
             self._among_since = now
         self._checked_at = now
         if self.unreachable and now - self._sent_at >= _AGAIN_INTERVALS * core.settings.probe_interval:

@@ -2,7 +2,7 @@
 
     a member, from the host where it is known       at once
     anybody else, from the host that it claims      after it answered a ping at the claimed address, by UDP or else TCP
-    from another host than it claims                not at all; an address where it is not known is pinged
+    from another host than it claims                not at all; the address is pinged if this could teach something
 
 The TCP handshake proves the source host, but not that an agent runs there, nor the id in the header. If it were
 enough, one connection could add a member, make all others probe a third address (memberlist#371, over TCP), or say
@@ -14,9 +14,11 @@ changes addresses loses little: its datagrams are merged, and so are its replies
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Callable
 
 from ..state.core import Core
+from ..state.rate_limits import RateLimit
 from ..values.effects import Outcome, Purpose, Token
 from ..values.member import Address
 from ..wire import codec as wire
@@ -24,9 +26,13 @@ from ..wire.messages import Ack, Message
 from .apply import Apply
 from .unknown_senders import UnknownSenders
 
-# Limits of the requests that wait. An honest sender answers within a round trip, so the oldest ones make way.
+# Limits of the requests that wait. The host with the most makes way, so that one host keeps no other out.
 MOST_WAITING = 128
 MOST_WAITING_BYTES = 2 * wire.STREAM_BYTES
+# Limits of open pings over TCP, in total and to one host.
+MOST_STREAMS, MOST_STREAMS_OF_ONE = 64, 16
+_RETURNS_A_SECOND = 10
+_UNPROVEN = "streams with an unproven address"
 
 Merge = Callable[[float], object]
 """Merges one request; it takes the time."""
@@ -52,6 +58,9 @@ class StreamSenders:
         self._apply = apply
         self._unknown_senders = unknown_senders
         self._waiting: dict[bytes, _Waiting] = {}
+        self._streams: dict[Token, str] = {}
+        """The host of each open ping over TCP."""
+        self._returns = RateLimit(_RETURNS_A_SECOND)
 
     def is_known(self, message: Message) -> bool:
         """Returns True if the sender is another member, and claims an address at which it is known."""
@@ -73,36 +82,45 @@ class StreamSenders:
         core, sender, claimed = self._core, message.sender.node_id, message.items.address
         if self.is_proven(message, source):
             merge(now)
-        elif claimed is None or sender == core.identity.node_id or not _claims_one_address(message):
-            core.count("streams with an unproven address")
+        elif claimed is None or claimed == core.address or not _claims_one_address(message):
+            core.count(_UNPROVEN)
         elif claimed[0] == source[0]:
-            waiting = self._pinged(sender, claimed, now)
-            waiting.merges.append(merge)
-            waiting.size += size
-            self._make_room()
+            self._wait(sender, claimed, merge, size, now)
         else:
-            core.count("streams with an unproven address")
+            core.count(_UNPROVEN)
             if not self.is_known(message):
                 self._unknown_senders.ping_within_limit(claimed, now)
+            elif self._has_returned(message) and self._returns.take(now):
+                # Only the ack is merged. Nobody probes a dead member, and one without UDP has no other way back.
+                self._wait(sender, claimed, lambda _: None, 0, now)
 
-    def _pinged(self, sender: bytes, address: Address, now: float) -> _Waiting:
-        """Returns the open ping to this sender, or sends one. It goes to the sender's own host, so it has no rate."""
+    def _has_returned(self, message: Message) -> bool:
+        entry = self._core.table.get(message.sender.node_id)
+        return entry is not None and (not entry.live or message.sender > entry.claim[:3])
+
+    def _wait(self, sender: bytes, address: Address, merge: Merge, size: int, now: float) -> None:
+        """Keeps a request, and pings its sender unless a ping is open."""
         waiting = self._waiting.get(sender)
         if waiting is None or waiting.address != address:
             waiting = self._waiting[sender] = _Waiting(address, self._unknown_senders.ping(address, now))
             self._core.wake(Purpose.PROOF, self._core.settings.probe_timeout, sender, waiting.request)
-        return waiting
+        waiting.merges.append(merge)
+        waiting.size += size
+        self._make_room(lambda each: len(each.merges), MOST_WAITING)
+        self._make_room(lambda each: each.size, MOST_WAITING_BYTES)
 
-    def _make_room(self) -> None:
-        all_waiting = self._waiting.values()
-        while (
-            sum(len(each.merges) for each in all_waiting) > MOST_WAITING
-            or sum(each.size for each in all_waiting) > MOST_WAITING_BYTES
-        ):
-            self._drop(next(iter(self._waiting)))
+    def _make_room(self, used: Callable[[_Waiting], int], most: int) -> None:
+        by_host = Counter[str]()
+        for each in self._waiting.values():
+            by_host[each.address[0]] += used(each)
+        while by_host.total() > most:
+            ((host, _),) = by_host.most_common(1)
+            oldest = next(sender for sender, each in self._waiting.items() if each.address[0] == host)
+            by_host[host] -= used(self._waiting[oldest])
+            self._drop(oldest)
 
     def _drop(self, sender: bytes) -> None:
-        self._core.counters["streams with an unproven address"] += len(self._waiting.pop(sender).merges)
+        self._core.counters[_UNPROVEN] += len(self._waiting.pop(sender).merges)
 
     def _open(self, sender: bytes, request: int) -> _Waiting | None:
         waiting = self._waiting.get(sender)
@@ -112,7 +130,8 @@ class StreamSenders:
         """Merges the requests that waited for this ack. Returns False if none did."""
         sender = ack.sender.node_id
         waiting = self._open(sender, ack.request)
-        if waiting is None:
+        # A clone of this node has its id, and must be heard. This process itself is no proof for anybody.
+        if waiting is None or ack.items.boot_id == self._core.identity.boot_id:
             return False
         del self._waiting[sender]
         for merge in waiting.merges:
@@ -124,12 +143,19 @@ class StreamSenders:
     def unanswered(self, token: Token, now: float) -> None:
         """Repeats the ping over TCP, because UDP may be blocked."""
         core, waiting = self._core, self._open(token.key, token.number)
-        if waiting is not None:
+        if waiting is None:
+            return
+        hosts = list(self._streams.values())
+        if len(hosts) >= MOST_STREAMS or hosts.count(waiting.address[0]) >= MOST_STREAMS_OF_ONE:
+            self._drop(token.key)
+        else:
+            self._streams[token] = waiting.address[0]
             ping = self._unknown_senders.greeting(waiting.request, now)
             core.ask(token, waiting.address, ping, 2 * core.settings.probe_interval)
 
     def answered(self, token: Token, outcome: Outcome, now: float) -> None:
         """Takes the outcome of the ping over TCP. Without an ack, the sender's requests are dropped."""
+        self._streams.pop(token, None)
         reply = self._core.reply(outcome)
         if isinstance(reply, Ack):
             self.acked(reply, now)

@@ -24,12 +24,13 @@ class UnknownSenders:
 
     def __init__(self, core: Core) -> None:
         self._core = core
-        self._asked: dict[int, Address] = {}
+        self._asked: dict[int, tuple[Address, bytes | None]] = {}
+        """The address of each ping, and the id that answered it first."""
         self._proofs_asked = RateLimit(_PROOFS_A_SECOND)
 
     def expect(self, request: int, address: Address) -> None:
         """Remembers a ping: a sender that answers with this number received it."""
-        self._asked[request] = address
+        self._asked[request] = address, None
         if len(self._asked) > _MOST_ASKED:
             del self._asked[next(iter(self._asked))]
 
@@ -52,8 +53,11 @@ class UnknownSenders:
         return claimed
 
     def answered(self, message: Message) -> Address | None:
-        """Returns the address of the ping that this message answers, or None."""
-        return self._asked.get(message.request) if isinstance(message, Ack | NotMe) else None
+        """Returns the address of the ping that this message answers, or None. One ping proves only one id."""
+        if not isinstance(message, Ack | NotMe) or (asked := self._asked.get(message.request)) is None:
+            return None
+        address, first = self._asked[message.request] = asked[0], asked[1] or message.sender.node_id
+        return address if first == message.sender.node_id else None
 
     def ping(self, address: Address, now: float) -> int:
         """Pings whichever node is at this address. Returns the request number."""

@@ -18,7 +18,7 @@ _MOST_SOURCES = 2048
 NEW_IDS_A_SECOND = 500
 # Limit of new ids in a second from one member's gossip. A packet holds about 30 rows, and few of them are new.
 NEW_IDS_A_SECOND_OF_ONE = 50
-# One of this many places in the table is only for nodes that answered this one, so invented ids keep no real node out.
+# One of this many places in the table is only for nodes that answered this one, so forged rows keep no real node out.
 _RESERVE_SHARE = 20
 TABLE_FULL = "table full"
 # Seconds after a refused id in which the table counts as crowded. By then, probes have declared the invented ids dead.

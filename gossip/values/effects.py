@@ -66,13 +66,18 @@ class Ask:
     """Open TCP to an address, send `payload` as one length-prefixed frame, read one frame, close.
 
     Then call `Node.answered(token, outcome)` once. The outcome is the frame's bytes; `Refused(...)` when the connection
-    was refused, reset, or closed without a frame; or `TimedOut()` after `within` seconds.
+    was refused, reset, or closed without a frame; or `TimedOut()` after `within` seconds. `is_ping`: a reply that is
+    longer than a datagram need not be read. Many pings can be open at once, to addresses that others chose.
     """
 
     token: Token
     to: Address
     payload: bytes
     within: float
+
+    @property
+    def is_ping(self) -> bool:
+        return self.token.purpose in {Purpose.FALLBACK, Purpose.PROOF}
 
 
 @attrs.frozen

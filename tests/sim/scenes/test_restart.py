@@ -56,3 +56,12 @@ def test_a_join_that_does_not_succeed_is_noted_again_and_again():
     cluster.start([1])
     cluster.run(300.0)
     assert 3 <= cluster.notes["join.failed"] <= 10
+
+
+def test_a_clone_that_joins_its_lone_original_ends_with_another_id():
+    cluster = Cluster(1, Settings.lan(), seed=0)
+    cluster.start()
+    cluster.run(20.0)
+    cluster.start([cluster.clone(0).index])
+    cluster.run(30.0)
+    assert [machine.node.alive for machine in cluster.machines] == [2, 2]

@@ -2,7 +2,7 @@
 
 import pytest
 from shoal.gossip import Rank
-from shoal.gossip.detection.sweep import FAILURES, MOST_PROBES, Sweep
+from shoal.gossip.detection.sweep import FAILURES, MOST_PROBES, UNHEARD_SECONDS, Sweep
 
 UNHEARD = range(10, 10 + 2 * MOST_PROBES)
 
@@ -24,23 +24,27 @@ def after(node, failures):
 
 @pytest.mark.parametrize(("failures", "probes"), [(FAILURES, 0), (FAILURES + 3, 3), (1000, MOST_PROBES)])
 def test_more_failures_bring_more_probes_up_to_a_limit(node, failures, probes):
-    assert len(after(node, failures).targets()) == probes
+    assert len(after(node, failures).targets(1.0)) == probes
 
 
 def test_each_member_that_was_never_heard_has_its_turn_and_no_other(kit, node):
     sweep = after(node, 1000)
-    assert sweep.targets() + sweep.targets() == [kit.id(number) for number in UNHEARD]
+    assert sweep.targets(1.0) + sweep.targets(1.0) == [kit.id(number) for number in UNHEARD]
 
 
 def test_two_answers_end_it(node):
     sweep = after(node, 1000)
     sweep.answered()
     sweep.answered()
-    assert sweep.targets() == []
+    assert sweep.targets(1.0) == []
 
 
 def test_it_ends_when_all_are_suspected(kit, told, node):
     sweep = after(node, 1000)
     for number in UNHEARD:
         told(node, kit.row(number, Rank.SUSPECT, accusers=(9,)))
-    assert (sweep.targets(), sweep.is_running) == ([], False)
+    assert (sweep.targets(1.0), sweep.is_running) == ([], False)
+
+
+def test_one_packet_does_not_protect_a_member_for_ever(kit, node):
+    assert kit.id(9) in after(node, 1000).targets(1.0 + UNHEARD_SECONDS)

@@ -2,7 +2,7 @@
 
 import pytest
 from shoal.gossip import Ask, Rank, SectionKind, Send, State, Wake
-from shoal.gossip.membership.stream_senders import MOST_WAITING, MOST_WAITING_BYTES
+from shoal.gossip.membership.stream_senders import MOST_STREAMS, MOST_STREAMS_OF_ONE, MOST_WAITING, MOST_WAITING_BYTES
 from shoal.gossip.values.effects import Purpose, Refused
 from shoal.gossip.wire import codec as wire
 from shoal.gossip.wire import items
@@ -112,11 +112,36 @@ def test_a_joining_node_appears_with_its_record_after_its_answer(kit, node, udp_
 
 
 @pytest.mark.parametrize("padding", [10, 60_000])
-def test_the_waiting_requests_are_bounded_and_the_newest_one_stays(kit, node, say_left, padding):
+def test_the_waiting_requests_are_bounded_and_one_of_another_host_stays(kit, node, say_left, padding):
+    ((ping, to),) = kit.opened(say_left(wire.PUSH, kit.speaker(7), 7, source=7), Ping)
     for number in range(1, 301):
         stranger = SenderClaim(number.to_bytes(16, "big"), 1, 0)
         say_left(wire.PING, stranger, 66, items.pack_padding(padding))
     assert 300 - node.counters[UNPROVEN] <= min(MOST_WAITING, MOST_WAITING_BYTES // padding)
-    ((ping, to),) = kit.opened(say_left(wire.PUSH, kit.speaker(66), 66), Ping)
-    node.receive(ack(kit, 66, ping.request), to, 1.1)
+    node.receive(ack(kit, 7, ping.request), to, 1.1)
     assert node.member(kit.id(2)).state is State.LEFT
+
+
+@pytest.mark.parametrize(("hosts", "most"), [(1, MOST_STREAMS_OF_ONE), (100, MOST_STREAMS)])
+def test_the_open_pings_over_tcp_are_bounded(kit, node, say_left, hosts, most):
+    def asked(number):
+        host = 66 + number % hosts
+        return repeated_by_tcp(node, say_left(wire.PING, kit.speaker(number), host, source=host))
+
+    asks = [ask for number in range(10, 200) for ask in asked(number)]
+    assert len(asks) == most
+    assert all(ask.is_ping for ask in asks)
+    node.answered(asks[0].token, Refused(), 2.0)
+    assert asked(200)
+
+
+def test_a_restarted_member_behind_a_proxy_is_learnt_by_its_ack_alone(kit, node, say_left):
+    (ask,) = repeated_by_tcp(node, say_left(wire.SYNC, kit.speaker(3, generation=2000), 3))
+    node.answered(ask.token, kit.node(3, generation=2000).serve(ask.payload, node.address, 1.5)[0], 1.6)
+    assert (node.member(kit.id(3)).generation, node.member(kit.id(2)).state) == (2000, State.ALIVE)
+
+
+def test_this_nodes_own_answer_at_another_address_proves_nothing(kit, node, say_left):
+    (ask,) = repeated_by_tcp(node, say_left(wire.PUSH, kit.speaker(1), 66))
+    node.answered(ask.token, node.serve(ask.payload, node.address, 1.5)[0], 1.6)
+    assert node.member(kit.id(2)).state is State.ALIVE

@@ -79,6 +79,20 @@ def test_a_ping_costs_a_generation_only_after_its_sender_answered(kit, node, vie
     assert node.me.generation > 1000
 
 
+def test_the_suspicion_of_an_unknown_sender_is_not_refuted(kit, node):
+    """A refutation goes to all members, and worsens the local health."""
+    data = wire.opening(wire.PING, 5, kit.speaker(9), 0, NOTHING) + wire.aim(kit.id(1), 1000, Rank.SUSPECT, 0)
+    node.receive(kit.frames.wrap(data), VICTIM, 1.0)
+    assert (node.me.incarnation, node.health) == (0, 0)
+
+
+def test_one_ping_proves_one_id(kit, node):
+    ((asked, to),) = kit.opened(node.receive(much(kit), kit.address(9), 1.0), Ping)
+    for sender in range(9, 20):
+        node.receive(ack(kit, sender, asked.request), to, 1.1)
+    assert node.alive == 2
+
+
 def test_an_unknown_sender_becomes_a_member_when_it_proves_its_address(kit, node):
     ((asked, to),) = kit.opened(node.receive(much(kit), kit.address(9), 1.0), Ping)
     assert to == kit.address(9)
