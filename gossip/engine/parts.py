@@ -89,6 +89,7 @@ class NodeParts:
             Purpose.EXTRA: lambda _, __: self.stream_sync.with_anyone(),
             Purpose.JOIN: lambda token, _: self.joiner.retry(token.number),
             Purpose.SELF: lambda token, now: self.refutation.unanswered(token.number, now),
+            Purpose.SELF_AGAIN: lambda token, now: self.refutation.ping_claimed(token.number, now),
             Purpose.PROOF: self.stream_senders.unanswered,
             Purpose.BACKLOG: lambda _, now: self.backlog.next_slice(now),
             Purpose.LEAVE: lambda token, _: self.leave.again(token.number),

@@ -49,6 +49,8 @@ _RENEWALS_A_SECOND = 4
 # Rate limit for sending refutations at once; further ones wait for the gossip timer. Without it, forged accusations
 # would make this node flood others (amplification).
 _BURSTS_A_SECOND = 4
+# When the ping of an identity check is repeated, in probe timeouts. Otherwise one lost packet would hide a clone.
+_REPEATED_AT = (0.5, 1.0)
 
 
 class Refutation:
@@ -148,11 +150,19 @@ class Refutation:
         self._doubted = claim
         core.paused = True
         self._check_request = core.request_id()
-        opening = core.opening(wire.PING, self._check_request, now)
-        aim = wire.aim(core.identity.node_id, claim.generation, Rank.ALIVE, claim.incarnation)
-        core.send(b"".join((opening, aim, core.me.vitals or b"", core.origin())), claim.address)
+        self.ping_claimed(self._check_request, now)
+        for share in _REPEATED_AT:
+            core.wake(Purpose.SELF_AGAIN, share * core.settings.probe_timeout, number=self._check_request)
         core.wake(Purpose.SELF, 2 * core.settings.probe_timeout, number=self._check_request)
         return True
+
+    def ping_claimed(self, number: int, now: float) -> None:
+        """Sends the ping of this identity check, unless the check has ended."""
+        core, claim = self._core, self._doubted
+        if claim is not None and claim.address is not None and number == self._check_request:
+            opening = core.opening(wire.PING, number, now)
+            aim = wire.aim(core.identity.node_id, claim.generation, Rank.ALIVE, claim.incarnation)
+            core.send(b"".join((opening, aim, core.me.vitals or b"", core.origin())), claim.address)
 
     def acked(self, ack: Ack, now: float) -> bool:
         """Returns True if this ack answers the identity check."""

@@ -29,6 +29,7 @@ class Purpose(enum.Enum):
     PUSH = "push"
     PULL = "pull"
     SELF = "self check"
+    SELF_AGAIN = "repeated ping of the self check"
     PROOF = "ping to the sender of a stream"
     LEAVE = "leave"
     BACKLOG = "next slice of a long message"

@@ -58,10 +58,15 @@ def test_a_join_that_does_not_succeed_is_noted_again_and_again():
     assert 3 <= cluster.notes["join.failed"] <= 10
 
 
-def test_a_clone_that_joins_its_lone_original_ends_with_another_id():
+@pytest.mark.parametrize("first_pings_lost", [False, True])
+def test_a_clone_that_joins_its_lone_original_ends_with_another_id(first_pings_lost):
     cluster = Cluster(1, Settings.lan(), seed=0)
     cluster.start()
     cluster.run(20.0)
     cluster.start([cluster.clone(0).index])
+    if first_pings_lost:
+        cluster.cuts.block([0], [1], streams=False)
+        assert cluster.run_until(lambda: cluster.machines[0].node._core.paused, 5.0), "the identity check begins"
+        cluster.heal()
     cluster.run(30.0)
     assert [machine.node.alive for machine in cluster.machines] == [2, 2]
