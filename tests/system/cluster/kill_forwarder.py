@@ -45,9 +45,9 @@ async def step(name):
 
 
 def between_steps(function, before, after=None):
-    async def wrapped(*args):
+    async def wrapped(*args, **named):
         await step(before)
-        result = await function(*args)
+        result = await function(*args, **named)
         await step(after)
         return result
 

@@ -198,3 +198,13 @@ def test_slices_hold_all_that_the_message_held(kit):
     assert b"".join(message.items.bulk) == b"".join(packed)
     assert max(map(len, message.items.bulk)) <= item_parser.SLICE_BYTES
     assert sum(len(item_parser.parse(piece, 0).rows) for piece in message.items.bulk) == 2000
+
+
+@pytest.mark.parametrize(("invented", "unreachable"), [(5, True), (100, False)])
+def test_missing_pings_prove_nothing_while_invented_members_attract_them(kit, told, invented, unreachable):
+    node = kit.node(1)
+    for number in range(20, 20 + invented):
+        told(node, kit.row(number))
+    for second in range(30):
+        node._parts.reachability.check(second)
+    assert node.unreachable is unreachable
