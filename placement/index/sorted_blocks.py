@@ -25,12 +25,14 @@ _BLOCK = 64
 class Order:
     """Sorted entries, immutable."""
 
-    __slots__ = ("_blocks", "_masks", "_prefixes")
+    __slots__ = ("_blocks", "_last_cut", "_masks", "_prefixes")
 
     def __init__(self, blocks: tuple[Block, ...] = (), masks: tuple[int, ...] = ()) -> None:
         self._blocks = blocks
         self._masks = masks
         self._prefixes: tuple[int, ...] | None = None
+        self._last_cut = ((0, 0), 0)
+        """Position and answer of the last `before`. Each query asks for the stale nodes, and they rarely change."""
 
     @classmethod
     def of(cls, entries: Iterable[Entry]) -> Order:
@@ -70,7 +72,11 @@ class Order:
         inside = bisect_left(block, key)
         if inside == len(block):
             return self._prefix(at)
-        return self._prefix(at - 1) | mask_of(entry[-1] for entry in block[:inside])
+        position, slots = self._last_cut
+        if position != (at, inside):
+            slots = self._prefix(at - 1) | _mask(block[:inside])
+            self._last_cut = (at, inside), slots
+        return slots
 
     def between(self, low: Entry, high: Entry) -> int:
         """Returns the slots of all entries from `low` up to, but not including, `high`."""

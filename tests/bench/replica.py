@@ -1,4 +1,4 @@
-"""Compares the time of queries over the local socket with queries to a replica in the caller's memory. Prints JSON.
+"""Compares the time of queries over the local socket with queries to a replica and an embedded agent. Prints JSON.
 
 Run: `python tests/bench/replica.py [nodes] [queries]`.
 """
@@ -15,6 +15,7 @@ from pathlib import Path
 
 import attrs
 import socket_queries
+import trio
 from shoal.capabilities import parse_requirement
 
 import placement
@@ -74,7 +75,6 @@ def after_changes(replica, queries):
 
 
 def serve(path, nodes):
-    import trio
     from shoal.agent.api.calls.table import api_for
     from shoal.agent.api.socket.listener import open_listener
     from shoal.agent.api.socket.server import Server
@@ -83,6 +83,18 @@ def serve(path, nodes):
 
     view = View.of(placement.cluster(random.Random(1), nodes), here=f"{0:032x}")
     trio.run(Server(api_for(socket_queries.Backend(view, Watchers())), open_listener(path, "")).run)
+
+
+async def embedded(nodes, queries):
+    """Measures an agent in this process, with the same nodes in its view."""
+    from shoal.agent import Config, open_agent
+
+    config = Config.of({"gossip": {"bind": "127.0.0.1:0"}, "api": "none", "detect": {"enabled": False}})
+    async with open_agent(config) as agent:
+        roster = agent._agent.parts.roster
+        for record in placement.cluster(random.Random(1), nodes):
+            roster._view = roster.view.replace(record)
+        return {name: microseconds(functools.partial(ask, agent), queries) for name, ask in QUESTIONS.items()}
 
 
 def main():
@@ -106,6 +118,7 @@ def main():
             found |= after_changes(near, queries)
         server.terminate()
         server.join()
+    found["embedded_us"] = trio.run(embedded, nodes, queries)
     print(json.dumps(found))
 
 
