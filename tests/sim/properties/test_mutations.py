@@ -241,7 +241,7 @@ def random_probe_targets(patch):
 def one_receiver(patch):
     """Each gossip tick sends to only one member."""
     receivers = Broadcast._receivers
-    patch(Broadcast, "_receivers", lambda self, _count: receivers(self, 1))
+    patch(Broadcast, "_receivers", lambda self, _count, now: receivers(self, 1, now))
 
 
 def leave_not_announced(patch):
