@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping
 from operator import attrgetter
 from types import MappingProxyType
+from typing import Any
 
 import attrs
 
@@ -41,7 +42,7 @@ class _NodeOfView(Node):
     _source: NodeRecord
     _asked: _Asked
     # `node_values` sets both slots. A constructor in Python would double the time for each node.
-    __init__ = object.__init__
+    __init__: Any = object.__init__
 
     @property
     def state(self) -> str:

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping, Sequence
 from operator import attrgetter
 from types import MappingProxyType
-from typing import Any, NamedTuple
+from typing import Any, Concatenate, NamedTuple, ParamSpec
 
 from ...errors import BadFrame
 
@@ -99,6 +99,12 @@ class _Fields(NamedTuple):
 
 
 _all_fields = attrgetter(*_Fields._fields)
+_P = ParamSpec("_P")
+
+
+def _typed_as(_model: Callable[_P, object]) -> Callable[[Callable[..., None]], Callable[Concatenate[Any, _P], None]]:
+    """Tells type checkers that a constructor takes the arguments of `_model`."""
+    return lambda constructor: constructor
 
 
 class Node:
@@ -116,6 +122,7 @@ class Node:
     # record of a view as the source.
     __slots__ = ("_source",)
 
+    @_typed_as(_Fields)
     def __init__(self, *fields: Any, **named: Any) -> None:
         self._source: Any = _Fields(*fields, **named)
 
