@@ -1,48 +1,48 @@
 """shoal.capabilities: what a machine has, and whether it satisfies a requirement.
 
-`detect` and the probes are imported at first use, so the rest needs neither psutil nor pynvml. So is the parser.
+Each name is imported at its first use. So only `detect` needs psutil and pynvml, and client commands can use
+`values.checks` without the rest.
 """
 
 from importlib import import_module
 
-from .record.record import NodeCapabilities
-from .requirement.failing import FailingTerm
-from .requirement.faults import FailKind
-from .requirement.patterns import Glob
-from .requirement.requirement import PlacementRequirement
-from .requirement.terms import (
-    AnyOf,
-    Constraint,
-    Devices,
-    Equals,
-    HasLabel,
-    IsFalse,
-    IsTrue,
-    LacksLabel,
-    MaxInt,
-    MinInt,
-    Not,
-    NotEquals,
-    NotOneOf,
-    OneOf,
-)
-from .requirement.versions import AboveVersion, BelowVersion, MaxVersion, MinVersion
-from .values.devices import DeviceGroup, group_devices
-from .values.errors import (
-    CapabilityError,
-    ContradictionError,
-    RecordError,
-    RequirementError,
-    RequirementSyntaxError,
-    ValueRefused,
-)
-from .values.values import CapValue
-
 TYPE_CHECKING = False
 if TYPE_CHECKING:
     from .language.parser import parse_requirement
+    from .record.record import NodeCapabilities
+    from .requirement.failing import FailingTerm
+    from .requirement.faults import FailKind
+    from .requirement.patterns import Glob
+    from .requirement.requirement import PlacementRequirement
     from .requirement.review import RequirementWarning, review
+    from .requirement.terms import (
+        AnyOf,
+        Constraint,
+        Devices,
+        Equals,
+        HasLabel,
+        IsFalse,
+        IsTrue,
+        LacksLabel,
+        MaxInt,
+        MinInt,
+        Not,
+        NotEquals,
+        NotOneOf,
+        OneOf,
+    )
+    from .requirement.versions import AboveVersion, BelowVersion, MaxVersion, MinVersion
     from .survey import Detection, detect
+    from .values.devices import DeviceGroup, group_devices
+    from .values.errors import (
+        CapabilityError,
+        ContradictionError,
+        RecordError,
+        RequirementError,
+        RequirementSyntaxError,
+        ValueRefused,
+    )
+    from .values.values import CapValue
 
 __all__ = [
     "AboveVersion",
@@ -84,18 +84,18 @@ __all__ = [
     "review",
 ]
 
-_AT_FIRST_USE = {
-    "Detection": ".survey",
-    "detect": ".survey",
-    "parse_requirement": ".language.parser",
-    "RequirementWarning": ".requirement.review",
-    "review": ".requirement.review",
-}
+# The modules that have the public names, each after those that it imports.
+_MODULES = (
+    "values.errors", "values.values", "values.devices", "record.record", "requirement.faults", "requirement.terms",
+    "requirement.patterns", "requirement.versions", "requirement.failing", "requirement.requirement",
+    "language.parser", "requirement.review", "survey",
+)  # fmt: skip
 
 
 def __getattr__(name: str) -> object:
-    if name in _AT_FIRST_USE:
-        return getattr(import_module(_AT_FIRST_USE[name], __name__), name)
+    for path in _MODULES if name in __all__ else ():
+        if hasattr(module := import_module(f".{path}", __name__), name):
+            return globals().setdefault(name, getattr(module, name))
     raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
 
 

@@ -19,7 +19,7 @@ from typing import Any, cast
 import attrs
 import structlog
 
-from ...capabilities.values.errors import shown
+from ...capabilities.values.errors import ValueRefused, shown
 from ...gossip.wire.codec import BODY_BYTES
 from ..client.frames import FrameReader, encode
 from ..errors import BadFrame, Internal, Refused, ShoalError, UnknownCall, from_wire
@@ -87,8 +87,8 @@ def answer_of(body: bytes, question: Question) -> Answer:
     answer = message.get("ok")
     try:
         answers.check_answer(question.call, question.arguments, answer)
-    except shapes.NoFit as error:
-        raise BadFrame(f"the other agent's answer to {question.call} {error.text}") from None
+    except ValueRefused as error:
+        raise BadFrame(f"the other agent's answer to {question.call} {shapes.mismatch(error)}") from None
     found = cast("Answer", answer)
     if found.get("node_id") != question.node_id:
         raise BadFrame(f"the other agent's answer to {question.call} is about another node")

@@ -5,60 +5,68 @@ Another program may be behind the socket, so a command checks each answer before
 
 from __future__ import annotations
 
-from .common_shapes import AGE, EXPLANATION, MOMENT, NAMED, PEER, ROW, SOURCE, TASK, TEXTS, VIEW, WHOLE_ROW, WORD
+from ...capabilities.values.checks import Check, Schema, any_of, one_of
 from .shapes import (
+    AGE,
     COUNT,
+    EXPLANATION,
     FLAG,
     INT,
+    MOMENT,
+    NAMED,
+    NODE,
     NOTHING,
     NUMBER,
+    PEER,
     PLAIN,
     SCALAR,
+    SOURCE,
+    TASK,
     TEXT,
-    Either,
+    TEXTS,
+    VIEW,
+    WHOLE_NODE,
+    WORD,
     Fields,
-    ListOf,
-    MapOf,
-    Where,
-    one_of,
+    by_name,
+    many,
+    nullable,
 )
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
-    from collections.abc import Callable, Mapping
+    from collections.abc import Mapping
     from typing import Any
-
-    from .shapes import Shape
 
 
 _FOUND = Fields(
     {
-        "nodes": ListOf(ROW),
+        "nodes": many(NODE),
         "view": VIEW,
-        "fallback": Either(NOTHING, COUNT),
+        "fallback": nullable(COUNT),
         "warnings": TEXTS,
-        "explanation": Either(NOTHING, EXPLANATION),
+        "explanation": nullable(EXPLANATION),
     },
 )
 _PLACED = Fields(
     {
         "ok": FLAG,
-        "nodes": ListOf(NAMED.also({"fit_score": INT, "is_local": FLAG, "tier": Either(NOTHING, TEXT), "age_s": AGE})),
+        "nodes": many(NAMED.also({"fit_score": INT, "is_local": FLAG, "tier": nullable(TEXT), "age_s": AGE})),
         "eligible": INT,
         "seed": INT,
-        "fallback": Either(NOTHING, COUNT),
+        "fallback": nullable(COUNT),
         "task": TASK,
         "view": VIEW,
         "warnings": TEXTS,
-        "explanation": Either(NOTHING, EXPLANATION),
-        "decided_by": Either(NOTHING, WORD),
-        "runner_up": Either(NOTHING, NAMED.also({"fit_score": INT})),
+        "explanation": nullable(EXPLANATION),
+        "decided_by": nullable(WORD),
+        "runner_up": nullable(NAMED.also({"fit_score": INT})),
     },
 )
-_CHOSEN = _PLACED.also({"ok": Where(FLAG, bool, "true")})
+_CHOSEN = _PLACED.also({"ok": FLAG.where(bool, "true")})
 _EXPLAINED = {"explanation": EXPLANATION}
 # The node on which it was recorded, and the user there.
-_RECORDED = {"recorded_by": TEXT, "recorded_by_name": TEXT, "uid": Either(NOTHING, INT)}
+_RECORDED = {"recorded_by": TEXT, "recorded_by_name": TEXT, "uid": nullable(INT)}
 _RUN = Fields(
     {
         "node": TEXT,
@@ -106,7 +114,7 @@ _KEY = Fields(
 )
 _REMOVED = Fields({"id": WORD, "accepted_s": INT, "cut_off": TEXTS})
 _RING = Fields(
-    {"target": Either(NOTHING, WORD), "members": INT, "gone": TEXTS, "stored": FLAG, "keys": ListOf(_KEY)},
+    {"target": nullable(WORD), "members": INT, "gone": TEXTS, "stored": FLAG, "keys": many(_KEY)},
 )
 _PLACE = {"node_id": TEXT, "name": TEXT, "addr": TEXT, "generation": INT}
 _CLAIM = Fields(
@@ -115,7 +123,7 @@ _CLAIM = Fields(
         "claim_id": TEXT,
         "fence": INT,
         "memory_mb": INT,
-        "gpus": ListOf(INT),
+        "gpus": many(INT),
         "gpu_uuids": TEXTS,
         "expires_s": NUMBER,
         "state": WORD,
@@ -125,66 +133,66 @@ _CLAIM = Fields(
     }
 )
 _DENIED = {name: NOTHING for name in _CLAIM.must if name not in _PLACE}
-_CLAIMED = Either(
-    _CLAIM.also({"granted": Where(FLAG, bool, "true"), "reason": NOTHING, "vitals": NOTHING}),
+_CLAIMED = any_of(
+    _CLAIM.also({"granted": FLAG.where(bool, "true"), "reason": NOTHING, "vitals": NOTHING}),
     Fields(
         {
             **_PLACE,
             **_DENIED,
             "granted": FLAG,
             "reason": TEXT,
-            "vitals": Either(NOTHING, MapOf(Either(NOTHING, SCALAR))),
+            "vitals": nullable(by_name(nullable(SCALAR))),
         }
     ),
 )
 _SCHEDULED = Fields(
     {"node_id": TEXT, "name": TEXT, "schedulable": TEXT, "weight": INT, "changed": FLAG},
-    {"deadline_s": Either(NOTHING, INT)},
+    {"deadline_s": nullable(INT)},
 )
-_LABELS = Fields({"labels": MapOf(SCALAR)}, {"sources": MapOf(SOURCE)})
-_EVENT = Either(
+_LABELS = Fields({"labels": by_name(SCALAR)}, {"sources": by_name(SOURCE)})
+_EVENT = any_of(
     Fields({"event": one_of("resumed", "bookmark"), "token": TEXT}),
-    Fields({"event": TEXT, "nodes": ListOf(ROW)}),
+    Fields({"event": TEXT, "nodes": many(NODE)}),
     Fields(
         {
             "event": TEXT,
             "node_id": TEXT,
             "at": MOMENT,
-            "node": Either(NOTHING, ROW),
-            "other": Either(NOTHING, ROW),
+            "node": nullable(NODE),
+            "other": nullable(NODE),
         }
     ),
 )
 
 
-def _find(args: Mapping[str, Any]) -> Shape:
+def _find(args: Mapping[str, Any]) -> Check:
     """Returns the shape for `find`. An empty answer must have the explanation, if requested."""
     if not args.get("explain"):
         return _FOUND
-    return Either(_FOUND.also({"nodes": Where(ListOf(ROW), bool, "nodes")}), _FOUND.also(_EXPLAINED))
+    return any_of(_FOUND.also({"nodes": many(NODE).where(bool, "nodes")}), _FOUND.also(_EXPLAINED))
 
 
-def _place(args: Mapping[str, Any]) -> Shape:
+def _place(args: Mapping[str, Any]) -> Check:
     why = args.get("explain")
     chosen = _CHOSEN.also(_EXPLAINED) if why == "always" else _CHOSEN
-    return Either(chosen, _PLACED.also({"ok": Where(FLAG, lambda ok: not ok, "false"), **_EXPLAINED}))
+    return any_of(chosen, _PLACED.also({"ok": FLAG.where(lambda ok: not ok, "false"), **_EXPLAINED}))
 
 
-_ANSWERS: dict[str, Shape | Callable[[Mapping[str, Any]], Shape]] = {
+_ANSWERS: dict[str, Check] = {
     "status": Fields(
-        {"name": TEXT, "node_id": TEXT, "members": MapOf(INT)},
-        {"isolated": FLAG, "joined": FLAG, "seeds": TEXTS, "warnings": TEXTS, "missed": ListOf(PEER)},
+        {"name": TEXT, "node_id": TEXT, "members": by_name(INT)},
+        {"isolated": FLAG, "joined": FLAG, "seeds": TEXTS, "warnings": TEXTS, "missed": many(PEER)},
     ),
-    "members": Fields({"nodes": ListOf(ROW), "isolated": FLAG, "warnings": TEXTS}, {"view": VIEW}),
-    "show": Fields({"node": WHOLE_ROW}, {"view": VIEW}),
-    "find": _find,
-    "place": _place,
+    "members": Fields({"nodes": many(NODE), "isolated": FLAG, "warnings": TEXTS}, {"view": VIEW}),
+    "show": Fields({"node": WHOLE_NODE}, {"view": VIEW}),
+    "find": _FOUND,
+    "place": _PLACED,
     "explain": Fields({"explanation": EXPLANATION, "view": VIEW}),
     "observe": Fields({"observation": _RUN, "warnings": TEXTS}),
-    "fail": Fields({"failure": Either(NOTHING, _FAILURE), "warnings": TEXTS}),
-    "override": Fields({"lifted": ListOf(_FAILURE), "warnings": TEXTS}),
+    "fail": Fields({"failure": nullable(_FAILURE), "warnings": TEXTS}),
+    "override": Fields({"lifted": many(_FAILURE), "warnings": TEXTS}),
     "history": Fields(
-        {"history": ListOf(Either(_RUN.also({"what": one_of("run")}), _FAILURE.also({"what": one_of("failure")})))},
+        {"history": many(any_of(_RUN.also({"what": one_of("run")}), _FAILURE.also({"what": one_of("failure")})))},
         {"warnings": TEXTS},
     ),
     "watch": _EVENT,
@@ -196,32 +204,32 @@ _ANSWERS: dict[str, Shape | Callable[[Mapping[str, Any]], Shape]] = {
     "drain": _SCHEDULED,
     "weight": _SCHEDULED,
     "claim": _CLAIMED,
-    "claim_held": Either(_CLAIMED, Fields({"lost": TEXT, "claim_id": TEXT})),
+    "claim_held": any_of(_CLAIMED, Fields({"lost": TEXT, "claim_id": TEXT})),
     "publish_runtime": Fields({"published": FLAG, "node_id": TEXT, "generation": INT}),
     "renew": _CLAIM,
     "release": Fields({"claim_id": TEXT, "node_id": TEXT, "name": TEXT, "released": FLAG}),
-    "claims": Fields({"node_id": TEXT, "name": TEXT, "reserved_mb": INT, "claims": ListOf(_CLAIM)}),
+    "claims": Fields({"node_id": TEXT, "name": TEXT, "reserved_mb": INT, "claims": many(_CLAIM)}),
     "place_claim": _PLACED.also(
         {
-            "node": Either(NOTHING, NAMED),
-            "claim": Either(NOTHING, _CLAIMED),
-            "denied": ListOf(NAMED.also({"reason": TEXT})),
+            "node": nullable(NAMED),
+            "claim": nullable(_CLAIMED),
+            "denied": many(NAMED.also({"reason": TEXT})),
         }
     ),
     "labels_list": _LABELS,
     "labels_unset": Fields({"unset": TEXTS}),
     "reload": Fields(
         {
-            "added": MapOf(SCALAR),
-            "removed": MapOf(SCALAR),
-            "changed": MapOf(Where(ListOf(SCALAR), lambda pair: len(pair) == 2, "the value before and after")),
+            "added": by_name(SCALAR),
+            "removed": by_name(SCALAR),
+            "changed": by_name(many(SCALAR).where(lambda pair: len(pair) == 2, "the value before and after")),
             "devices_changed": FLAG,
-            "needs_restart": ListOf(WORD),
+            "needs_restart": many(WORD),
             "warnings": TEXTS,
         }
     ),
     "doctor": Fields(
-        {"well": FLAG, "findings": ListOf(Fields({"check": TEXT, "level": TEXT, "what": TEXT, "todo": TEXT}))}
+        {"well": FLAG, "findings": many(Fields({"check": TEXT, "level": TEXT, "what": TEXT, "todo": TEXT}))}
     ),
     "keys_list": _RING,
     "keys_install": Fields({"id": WORD, "stored": FLAG}),
@@ -231,9 +239,9 @@ _ANSWERS: dict[str, Shape | Callable[[Mapping[str, Any]], Shape]] = {
 
 
 # Names of shapes in the API documentation.
-NAMED_SHAPES: dict[str, Shape] = {
-    "Node": ROW,
-    "WholeNode": WHOLE_ROW,
+NAMED_SHAPES: dict[str, Check] = {
+    "Node": NODE,
+    "WholeNode": WHOLE_NODE,
     "View": VIEW,
     "Explanation": EXPLANATION,
     "Task": TASK,
@@ -243,14 +251,12 @@ NAMED_SHAPES: dict[str, Shape] = {
 }
 
 
-def answer_schema(call: str) -> dict[str, Any]:
+def answer_schema(call: str) -> Schema:
     """Returns the JSON Schema of a call's answer, for any arguments."""
-    whatever_is_asked: dict[str, Shape] = {"find": _FOUND, "place": _PLACED}
-    return getattr(whatever_is_asked.get(call) or _ANSWERS.get(call), "schema", {"type": "object"})
+    return _ANSWERS[call].schema if call in _ANSWERS else {"type": "object"}
 
 
 def check_answer(call: str, args: Mapping[str, Any], answer: object) -> None:
-    """Raises NoFit if an agent cannot have given this answer to the call."""
-    known = _ANSWERS.get(call, PLAIN)
-    shape: Shape = known(args) if callable(known) else known
-    shape.check(answer)
+    """Raises ValueRefused if an agent cannot have given this answer to the call."""
+    shape = _find(args) if call == "find" else _place(args) if call == "place" else _ANSWERS.get(call, PLAIN)
+    shape(answer)

@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
+from ...capabilities.values.errors import ValueRefused
 from ..errors import BadFrame
 from .answers import check_answer
 from .client import Client
-from .shapes import NoFit
+from .shapes import mismatch
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -31,8 +32,9 @@ class CheckedClient(Client):
     def _check(self, call: str, args: Mapping[str, Any], answer: object) -> None:
         try:
             check_answer(call, args, answer)
-        except NoFit as error:
+        except ValueRefused as error:
             raise BadFrame(
-                f"what answers on {self.socket_path} is no agent of this version: its answer to {call} {error.text}",
+                f"what answers on {self.socket_path} is no agent of this version: "
+                f"its answer to {call} {mismatch(error)}",
                 hint="another program may listen there, or an agent of another version",
             ) from None

@@ -1,231 +1,177 @@
-"""Shapes: descriptions of plain values, to check an answer before it is read.
+"""The parts that the answers of several calls share: plain values, nodes, the view, explanations, tasks.
 
-A shape describes the allowed types at every position. Values without a shape must still be plain (text, numbers, Bools,
-None, lists and maps with text keys) within `DEPTH`. Then they can be shown and written as JSON.
+A shape is a check (see `capabilities.values.checks`) of an answer. Unlike arguments, answers may have unknown fields,
+because a later agent can add some. These must still be plain, so that a command can show them and write them as JSON.
 """
 
 from __future__ import annotations
 
+from ...capabilities.values.checks import Check, by_text, either, flag, list_of, map_of, of_type
+from ...capabilities.values.errors import ValueRefused
+
 TYPE_CHECKING = False
 if TYPE_CHECKING:
-    from collections.abc import Callable, Mapping
-    from typing import Any, Protocol
-
-    class Shape(Protocol):
-        """A description of the allowed types at every position of a value."""
-
-        def check(self, value: Any) -> None:
-            """Raises NoFit when the value does not fit."""
-            ...
-
-        @property
-        def schema(self) -> dict[str, Any]:
-            """Returns the shape as a JSON Schema, as far as possible."""
-            ...
-
+    from collections.abc import Mapping
+    from typing import Any
 
 # Limit of nested values, far above real answers and below the limits of JSON and recursion.
 DEPTH = 24
-_SCALARS = (str, int, bool, type(None))
-_JSON_NAMES = {str: "string", int: "integer", bool: "boolean", float: "number", type(None): "null"}
-
-
-class NoFit(ValueError):
-    """A value does not fit. `path`: its position; `wanted`: what is expected there."""
-
-    def __init__(self, wanted: str, got: object) -> None:
-        super().__init__(wanted)
-        self.wanted = wanted
-        self.got: str = "nothing" if got is ABSENT else "null" if got is None else type(got).__name__
-        self.path: str = ""
-
-    @property
-    def text(self) -> str:
-        """Tells what was found where, after "the answer"."""
-        where = f" at {self.path}" if self.path and self.path.isprintable() else ""
-        return f"holds {self.got}{where}, where {self.wanted} is expected"
-
-    def within(self, step: str) -> NoFit:
-        self.path = f"{step}{'.' if self.path and self.path[0] != '[' else ''}{self.path}"
-        return self
-
-
 ABSENT = object()
 
 
-class OfType:
-    """A value of exactly one of these types. A Bool is not a number."""
-
-    def __init__(self, wanted: str, *kinds: type) -> None:
-        self._wanted = wanted
-        self._kinds = kinds
-
-    @property
-    def schema(self) -> dict[str, Any]:
-        names = [_JSON_NAMES[kind] for kind in self._kinds]
-        # In JSON, a float includes every number.
-        names = [name for name in names if name != "integer" or "number" not in names]
-        return {"type": names[0] if len(names) == 1 else names}
-
-    def check(self, value: Any) -> None:
-        if type(value) not in self._kinds:
-            raise NoFit(self._wanted, value)
-
-
-class Where:
-    """A shape with an additional condition."""
-
-    def __init__(self, shape: Shape, holds: Callable[[Any], object], wanted: str) -> None:
-        self._shape = shape
-        self._holds = holds
-        self._wanted = wanted
-
-    @property
-    def schema(self) -> dict[str, Any]:
-        return {**self._shape.schema, "description": self._wanted}
-
-    def check(self, value: Any) -> None:
-        self._shape.check(value)
-        if not self._holds(value):
-            raise NoFit(self._wanted, value)
-
-
-class Either:
-    """Accepts a value if any of the shapes accepts it; otherwise raises the last shape's error."""
-
-    def __init__(self, *shapes: Shape) -> None:
-        self._others = shapes[:-1]
-        self._last = shapes[-1]
-
-    @property
-    def schema(self) -> dict[str, Any]:
-        return {"anyOf": [shape.schema for shape in (*self._others, self._last)]}
-
-    def check(self, value: Any) -> None:
-        for shape in self._others:
-            try:
-                return shape.check(value)
-            except NoFit:
-                continue
-        return self._last.check(value)
-
-
-class ListOf:
-    """A list whose items fit the shape."""
-
-    def __init__(self, shape: Shape) -> None:
-        self._shape = shape
-
-    @property
-    def schema(self) -> dict[str, Any]:
-        return {"type": "array", "items": self._shape.schema}
-
-    def check(self, value: Any) -> None:
-        if not _is(value, list):
-            raise NoFit("a list", value)
-        for place, item in enumerate(value):
-            try:
-                self._shape.check(item)
-            except NoFit as error:
-                raise error.within(f"[{place}]") from None
-
-
-class MapOf:
-    """A map with text keys."""
-
-    def __init__(self, shape: Shape) -> None:
-        self._shape = shape
-
-    @property
-    def schema(self) -> dict[str, Any]:
-        return {"type": "object", "additionalProperties": self._shape.schema}
-
-    def check(self, value: Any) -> None:
-        for key, item in _items(value):
-            try:
-                self._shape.check(item)
-            except NoFit as error:
-                raise error.within(key) from None
-
-
-class Fields:
+class Fields(Check):
     """A map with the fields in `must`, and possibly those in `may`. Others can have any plain value."""
 
-    def __init__(self, must: Mapping[str, Shape], may: Mapping[str, Shape] | None = None) -> None:
-        self.must: dict[str, Shape] = dict(must)
-        self.may: dict[str, Shape] = dict(may or {})
+    def __init__(self, must: Mapping[str, Check], may: Mapping[str, Check] | None = None) -> None:
+        self.must = must
+        self._may = may or {}
+        properties = {name: shape.schema for name, shape in {**must, **self._may}.items()}
+        super().__init__(self._check, {"type": "object", "properties": properties, "required": sorted(must)})
 
-    def also(self, must: Mapping[str, Shape] | None = None, may: Mapping[str, Shape] | None = None) -> Fields:
-        return Fields({**self.must, **(must or {})}, {**self.may, **(may or {})})
+    def also(self, must: Mapping[str, Check], may: Mapping[str, Check] | None = None) -> Fields:
+        return Fields({**self.must, **must}, {**self._may, **(may or {})})
 
-    @property
-    def schema(self) -> dict[str, Any]:
-        known = {**self.must, **self.may}
-        return {
-            "type": "object",
-            "properties": {name: shape.schema for name, shape in known.items()},
-            "required": sorted(self.must),
-        }
-
-    def check(self, value: Any) -> None:
-        for key, item in _items(value):
-            try:
-                (self.must.get(key) or self.may.get(key) or PLAIN).check(item)
-            except NoFit as error:
-                raise error.within(key) from None
+    def _check(self, value: Any, path: str) -> Any:
+        below = f"{path}." if path else ""
+        for key, item in by_text(value, path).items():
+            (self.must.get(key) or self._may.get(key) or PLAIN).run(item, below + key)
         for key in self.must:
             if key not in value:
-                raise NoFit("something", ABSENT).within(key)
+                raise ValueRefused(below + key, "something", ABSENT)
+        return value
 
 
-class Plain:
-    """Any plain value."""
-
-    @property
-    def schema(self) -> dict[str, Any]:
-        return {}
-
-    def check(self, value: Any) -> None:
-        self._look(value, DEPTH)
-
-    def _look(self, value: Any, depth: int) -> None:
-        if type(value) in _SCALARS:
-            return
-        if _is(value, float):
-            NUMBER.check(value)
-        elif depth == 0:
-            raise NoFit(f"at most {DEPTH} levels", value)
-        elif _is(value, list):
-            for item in value:
-                self._look(item, depth - 1)
-        else:
-            for _, item in _items(value):
-                self._look(item, depth - 1)
+def _plain(value: Any, path: str, depth: int = DEPTH) -> Any:
+    kind = value.__class__
+    if kind is float:
+        NUMBER.run(value, path)
+    elif kind not in (str, int, bool, type(None)):
+        if depth == 0:
+            raise ValueRefused(path, f"at most {DEPTH} levels", value)
+        for item in value if kind is list else by_text(value, path).values():
+            _plain(item, path, depth - 1)
+    return value
 
 
-def _is(value: Any, kind: type) -> bool:
-    return type(value) is kind
+def many(shape: Check) -> Check:
+    return list_of(shape, most=None)
 
 
-def _items(value: Any) -> Any:
-    if not _is(value, dict):
-        raise NoFit("a map", value)
-    for key in value:
-        if type(key) is not str:
-            raise NoFit("a map by text", key)
-    return value.items()
+def by_name(shape: Check) -> Check:
+    return map_of(TEXT, shape, most=None)
 
 
-def one_of(*texts: str) -> Where:
-    return Where(TEXT, texts.__contains__, f"one of {', '.join(texts)}")
+def nullable(shape: Check) -> Check:
+    return either(NOTHING, shape, type(None))
 
 
-TEXT = OfType("text", str)
-FLAG = OfType("true or false", bool)
-INT = OfType("a whole number", int)
-COUNT = Where(INT, lambda value: value >= 0, "a whole number from 0")
-NOTHING = OfType("null", type(None))
+def mismatch(error: ValueRefused) -> str:
+    """Says what an answer holds, and where. It names only the type, because the value can be hostile."""
+    kind = error.got if isinstance(error.got, type) else type(error.got)
+    got = "nothing" if error.got is ABSENT else "null" if kind is type(None) else kind.__name__
+    where = f" at {error.path}" if error.path and error.path.isprintable() else ""
+    return f"holds {got}{where}, where {error.wanted} is expected"
+
+
+PLAIN = Check(_plain)
+TEXT = of_type("text", str)
+FLAG = flag
+INT = of_type("a whole number", int)
+COUNT = INT.where(lambda value: value >= 0, "a whole number from 0")
+NOTHING = of_type("null", type(None))
 # JSON has no form for infinity and NaN. Larger numbers come only from a hostile agent, and overflow when converted.
-NUMBER = Where(OfType("a number", int, float), lambda value: abs(value) < 1 << 64, "a finite number of at most 64 bits")
-SCALAR = OfType("text, a whole number, true or false", str, int, bool)
-PLAIN = Plain()
+NUMBER = of_type("a number", int, float).where(lambda value: abs(value) < 1 << 64, "a finite number of at most 64 bits")
+SCALAR = of_type("text, a whole number, true or false", str, int, bool)
+TEXTS = many(TEXT)
+AGE = nullable(NUMBER)
+# Text that is printed within a line.
+WORD = TEXT.where(str.isprintable, "printable text")
+# Unix time within the range of calendars.
+MOMENT = NUMBER.where(lambda value: 0 <= value < 1 << 36, "a Unix time")
+
+# Who set a label (user id on that machine), and the detected value that it replaces.
+SOURCE = Fields({"source": TEXT, "uid": nullable(INT), "detected": nullable(SCALAR)})
+PEER = Fields({"address": TEXT}, {"name": TEXT, "node_id": TEXT})
+NAMED = Fields({"node_id": TEXT, "name": TEXT, "addr": nullable(TEXT), "state": nullable(TEXT)})
+NODE = Fields(
+    {
+        "node_id": TEXT,
+        "name": TEXT,
+        "addr": TEXT,
+        "state": TEXT,
+        "since_ms": nullable(INT),
+        "generation": INT,
+        "incarnation": INT,
+        "here": FLAG,
+        "schedulable": TEXT,
+        "weight": INT,
+        "schedule_reason": nullable(TEXT),
+        "schedule_since_s": nullable(INT),
+        "schedule_deadline_s": nullable(INT),
+        "udp_broken": FLAG,
+        "runtimes": many(
+            Fields(
+                {
+                    "runtime": TEXT,
+                    "instance": TEXT,
+                    "handle": TEXT,
+                    "roles": TEXTS,
+                    "actors": TEXTS,
+                    "labels": by_name(SCALAR),
+                    "slots": nullable(INT),
+                }
+            )
+        ),
+        "gpus_taken": many(INT),
+        "error": nullable(TEXT),
+        "vitals": nullable(by_name(nullable(SCALAR))),
+        "vitals_age_ms": nullable(INT),
+    },
+    {"labels": nullable(by_name(SCALAR)), "unreachable": FLAG},
+)
+WHOLE_NODE = NODE.also(
+    {
+        "labels": nullable(by_name(SCALAR)),
+        "devices": nullable(many(by_name(PLAIN))),
+        "network_class": TEXT,
+        "fast_link": FLAG,
+        "engines": nullable(Fields({"models": many(by_name(PLAIN))})),
+        "warnings": nullable(TEXTS),
+        "label_sources": by_name(SOURCE),
+    }
+)
+VIEW = Fields({"known": INT, "isolated": FLAG, "youngest_s": AGE, "oldest_s": AGE, "stale": INT, "unknown": INT}).where(
+    lambda view: (view["youngest_s"] is None) == (view["oldest_s"] is None),
+    "the ages of the youngest and the oldest, or of neither",
+)
+SENTENCES = many(Fields({"text": TEXT}))
+EXPLANATION = Fields(
+    {
+        "verdict": TEXT,
+        "chosen": many(NAMED),
+        "lines": many(Fields({"kind": TEXT, "text": TEXT})),
+        "eligible": many(NAMED.also({"fit_score": nullable(INT), "is_local": FLAG, "tier": TEXT})),
+        "eligible_count": INT,
+        "excluded": many(NAMED.also({"reasons": SENTENCES})),
+        "excluded_count": INT,
+        "totals": many(Fields({"text": TEXT, "count": INT, "names": TEXTS})),
+        "near_misses": many(NAMED.also({"kind": TEXT, "text": TEXT})),
+        "would_fit": many(NAMED.also({"for_s": nullable(INT), "text": TEXT})),
+        "places": by_name(many(Fields({"value": SCALAR, "nodes": INT}))),
+        "relax": SENTENCES,
+        "hints": TEXTS,
+        "node": nullable(NAMED.also({"rank": nullable(INT), "reasons": SENTENCES})),
+    }
+)
+TASK = Fields(
+    {},
+    {
+        "workload_class": TEXT,
+        "required_tools": TEXTS,
+        "min_free_ram_mb": INT,
+        "memory_request_mb": INT,
+        "context_tokens": INT,
+        "preferred_backends": TEXTS,
+        "requirement": TEXT,
+    },
+)

@@ -16,6 +16,7 @@ from typing import Any, cast
 
 import attrs
 
+from ...capabilities.values.errors import ValueRefused
 from ...capabilities.values.values import CapValue
 from ...gossip.values.member import Address
 from ..client.socket_path import LONGEST_PATH_BYTES, http_beside, serving_path
@@ -224,8 +225,8 @@ def _collect(given: Iterable[Given]) -> tuple[dict[str, dict[str, Any]], dict[st
     for item in map(_api_none, given):
         try:
             key, value = _checked(item)
-        except kinds.UnfitValue as error:
-            problems.setdefault(str(error), item.where)
+        except BadConfiguration as error:
+            problems.setdefault(error.message, item.where)
             continue
         values[item.section][key] = value
         origins[f"{item.section}.{key}"] = Origin(item.source, item.where)
@@ -303,18 +304,20 @@ def _api_none(item: Given) -> Given:
 
 def _checked(item: Given) -> tuple[str, object]:
     if item.section not in _ALL_SECTIONS:
-        raise kinds.UnfitValue(f"unknown section [{item.section}]{_did_you_mean(str(item.section), _ALL_SECTIONS)}")
+        raise BadConfiguration(f"unknown section [{item.section}]{_did_you_mean(str(item.section), _ALL_SECTIONS)}")
     if item.key is None:
-        raise kinds.UnfitValue(f"{item.section}: expected a section [{item.section}], not a value")
+        raise BadConfiguration(f"{item.section}: expected a section [{item.section}], not a value")
     path = f"{item.section}.{item.key}"
     setting = _label(item.key) if item.section == "labels" else SETTINGS[item.section].get(item.key)
     if setting is None:
-        raise kinds.UnfitValue(f"{path}: unknown key{_did_you_mean(item.key, SETTINGS[item.section])}")
+        raise BadConfiguration(f"{path}: unknown key{_did_you_mean(item.key, SETTINGS[item.section])}")
     try:
         value = setting.from_text(item.value) if item.is_text and isinstance(item.value, str) else item.value
         return item.key, setting.check(value)
-    except (kinds.UnfitValue, NoAddress, NoLabelText) as error:
-        raise kinds.UnfitValue(f"{path}: {error}") from None
+    except ValueRefused as error:
+        raise BadConfiguration(f"{path}: expected {error.wanted}" + (f"; {error.hint}" if error.hint else "")) from None
+    except (NoAddress, NoLabelText) as error:
+        raise BadConfiguration(f"{path}: {error}") from None
 
 
 def _label(key: str) -> Setting:

@@ -10,6 +10,7 @@ from typing import Any
 
 import attrs
 
+from ...capabilities.values import checks
 from . import values as kinds
 from .addresses import loopback_address
 from .own_address import advertised_place, bind_place
@@ -43,15 +44,15 @@ class Setting:
 
     @property
     def is_switch(self) -> bool:
-        return self.check is kinds.boolean
+        return self.check is checks.flag
 
 
 def _switch(about: str, flag: str = "") -> Setting:
-    return Setting(kinds.boolean, kinds.boolean_from_text, about, flag)
+    return Setting(checks.flag, kinds.boolean_from_text, about, flag)
 
 
 def _choice(*choices: str, about: str, flag: str = "") -> Setting:
-    return Setting(kinds.one_of(*choices), help=about, choices=choices, flag=flag)
+    return Setting(checks.one_of(*choices), help=about, choices=choices, flag=flag)
 
 
 def _text(about: str) -> Setting:
@@ -88,12 +89,12 @@ SETTINGS: Mapping[str, Mapping[str, Setting]] = {
             "file with the cluster's keys; by default the systemd credential gossip.key; without either, no encryption"
         ),
         "max_members": Setting(
-            kinds.whole(16, 1_000_000),
+            checks.integer(16, 1_000_000),
             kinds.whole_from_text,
             "limit of members, including those dead for up to a week; the last 5 % must answer a ping first",
         ),
         "refused_timeout": Setting(
-            kinds.whole(0, 3600),
+            checks.integer(0, 3600),
             kinds.whole_from_text,
             "seconds until an agent is shown dead after its machine answered that its port is closed,"
             " at least 3 probe intervals; 0: as for a silent one",

@@ -1,7 +1,7 @@
 """Checks of single values, from TOML or from the text of a flag or variable.
 
-A check is a function `(value) -> typed value`. It raises `UnfitValue` with what it expected, and the caller adds the
-source of the value. Checks of a single address are in `addresses`.
+They add to `capabilities.values.checks`. The caller adds the name and source of the setting to a refusal, and leaves
+out the value, which may be a secret in the wrong line. Checks of a single address are in `addresses`.
 """
 
 from __future__ import annotations
@@ -12,12 +12,12 @@ from pathlib import Path
 from typing import Any
 
 from ...capabilities.values.amounts import label_value
+from ...capabilities.values.checks import Check, close_to, of_kind
 from ...capabilities.values.errors import ValueRefused
 from ...capabilities.values.labels import check_label_key
 from ...capabilities.values.values import CapValue
-from ..errors import nearest
 from .node_name import NAME_CHARACTERS, is_name
-from .seed_sources import Seed, seed_source
+from .seed_sources import seed_source
 
 # Names that useradd(8) allows, and the dots and final dollar of Samba and LDAP.
 _USER = re.compile(r"[A-Za-z0-9_][A-Za-z0-9_.-]{0,63}\$?")
@@ -27,20 +27,10 @@ _TRUE = frozenset({"true", "yes", "on", "1"})
 _FALSE = frozenset({"false", "no", "off", "0"})
 
 
-class UnfitValue(ValueError):
-    """The message says what was expected."""
-
-
-def boolean(value: object) -> bool:
-    if isinstance(value, bool):
-        return value
-    raise UnfitValue("expected true or false")
-
-
 def text(value: object) -> str:
-    if isinstance(value, str) and "\0" not in value:
-        return value
-    raise UnfitValue("expected a string")
+    if not isinstance(value, str) or "\0" in value:
+        raise ValueRefused("", "a string", value)
+    return value
 
 
 def path(value: object) -> str:
@@ -49,92 +39,64 @@ def path(value: object) -> str:
     try:
         return str(Path(given).expanduser()) if given.startswith("~") else given
     except RuntimeError:
-        raise UnfitValue(f"expected a path; the home of {given!r} is not known") from None
+        raise ValueRefused("", "a path", given, f"the home of {given!r} is not known") from None
 
 
-def absolute_paths(value: Any) -> tuple[str, ...]:
-    if not _is_list(value):
-        raise UnfitValue('expected a list of paths, such as ["/srv/models"]')
-    found = tuple(path(item) for item in value)
-    for item in found:
-        if not item.startswith("/"):
-            raise UnfitValue(f"expected paths that begin with /, not {item!r}")
+def _list(item: Callable[[Any], object], wanted: str) -> Check:
+    """Returns a check for a list. Unlike `list_of`, its refusal has an example."""
+
+    def check(value: Any, where: str) -> tuple[object, ...]:
+        return tuple(map(item, of_kind(value, where, f"a list of {wanted}", list, tuple)))
+
+    return Check(check)
+
+
+def _absolute_path(value: object) -> str:
+    if not (found := path(value)).startswith("/"):
+        raise ValueRefused("", f"paths that begin with /, not {found!r}", value)
     return found
 
 
+def _user(value: object) -> str:
+    """Checks the name or number of a user. Whether the user exists is checked later."""
+    if not isinstance(value, str) or not _USER.fullmatch(value):
+        raise ValueRefused("", f"names or numbers of users, not {value!r}", value)
+    return value
+
+
+absolute_paths = _list(_absolute_path, 'paths, such as ["/srv/models"]')
+users = _list(_user, 'users, such as ["ollama", "1001"]')
+seeds = _list(seed_source, 'addresses, such as ["10.0.0.7:7931"]')
+
+
 def some_of(*words: str) -> Callable[[Any], tuple[str, ...]]:
-    """Returns a check for a list of these words."""
+    """Returns a check for a list of these words. It drops repetitions."""
 
-    def check(value: Any) -> tuple[str, ...]:
-        if not _is_list(value) or not all(isinstance(item, str) for item in value):
-            raise UnfitValue(f'expected a list of words, such as ["{words[0]}"]')
-        for item in value:
-            if item not in words:
-                close = nearest(item, words)
-                raise UnfitValue(
-                    f"{item!r} is not one of {', '.join(words)}" + (f"; did you mean {close}?" if close else "")
-                )
-        return tuple(dict.fromkeys(value))
+    def word(value: object) -> object:
+        if value not in words:
+            raise ValueRefused("", f"one of {', '.join(words)}, not {value!r}", value, close_to(value, words))
+        return value
 
-    return check
-
-
-def users(value: Any) -> tuple[str, ...]:
-    """Checks names or numbers of users. Whether they exist is checked later."""
-    if not _is_list(value):
-        raise UnfitValue('expected a list of users, such as ["ollama", "1001"]')
-    for item in value:
-        if not isinstance(item, str) or not _USER.fullmatch(item):
-            raise UnfitValue(f"expected names or numbers of users, not {item!r}")
-    return tuple(value)
+    check = _list(word, f'words, such as ["{words[0]}"]')
+    return lambda value: tuple(dict.fromkeys(check(value)))
 
 
 def name(value: object) -> str:
     if isinstance(value, str) and is_name(value):
         return value
     if isinstance(value, str) and len(value) > NAME_CHARACTERS:
-        raise UnfitValue(f"expected a name of at most {NAME_CHARACTERS} characters, not {len(value)}")
-    raise UnfitValue(
-        "expected a name that begins with a letter or digit, then also dots, underscores and hyphens; "
-        "not 32 hexadecimal digits, which are the id of a node"
-    )
+        raise ValueRefused("", f"a name of at most {NAME_CHARACTERS} characters, not {len(value)}", value)
+    wanted = "a name that begins with a letter or digit, then also dots, underscores and hyphens"
+    raise ValueRefused("", wanted, value, "not 32 hexadecimal digits, which are the id of a node")
 
 
 def name_or_empty(value: object) -> str:
     return "" if value == "" else name(value)
 
 
-def one_of(*choices: str) -> Callable[[object], str]:
-    def choose(value: object) -> str:
-        if isinstance(value, str) and value in choices:
-            return value
-        close = nearest(value, choices) if isinstance(value, str) else None
-        raise UnfitValue(f"expected one of {', '.join(choices)}" + (f"; did you mean {close}?" if close else ""))
-
-    return choose
-
-
-def whole(least: int, most: int) -> Callable[[object], int]:
-    """Returns a check for whole numbers in this range."""
-
-    def check(value: object) -> int:
-        if type(value) is int and least <= value <= most:
-            return value
-        raise UnfitValue(f"expected a whole number from {least} to {most}")
-
-    return check
-
-
 def whole_from_text(given: str) -> object:
     """Converts the text of a flag or variable to a number. Other text is returned for the check to refuse."""
     return int(given) if given.isascii() and given.isdigit() and len(given) <= _DIGITS else given
-
-
-def seeds(value: Any) -> tuple[Seed, ...]:
-    """Checks a list of seeds: addresses or names, SRV records and files."""
-    if not _is_list(value):
-        raise UnfitValue('expected a list of addresses, such as ["10.0.0.7:7931"]')
-    return tuple(seed_source(item) for item in value)
 
 
 def label(key: str, value: object) -> CapValue:
@@ -143,8 +105,8 @@ def label(key: str, value: object) -> CapValue:
         check_label_key(key, "the key")
         return label_value(key, value, "the value")
     except ValueRefused as error:
-        hint = f"; {error.hint}" if error.hint else ""
-        raise UnfitValue(f"expected {error.wanted.removeprefix('a key of ')}, for {error.path}{hint}") from None
+        wanted = f"{error.wanted.removeprefix('a key of ')}, for {error.path}"
+        raise ValueRefused("", wanted, value, error.hint) from None
 
 
 def boolean_from_text(given: str) -> object:
@@ -154,7 +116,3 @@ def boolean_from_text(given: str) -> object:
 
 def list_from_text(given: str) -> object:
     return [part.strip() for part in given.split(",") if part.strip()]
-
-
-def _is_list(value: object) -> bool:
-    return isinstance(value, (list, tuple))

@@ -2,27 +2,32 @@
 
 A check takes a value and its path. It returns the typed value, or raises `ValueRefused` with the path. Its schema
 describes the same as a JSON Schema (2020-12), for API documents and query strings. `True` is not a number.
+
+Client commands check answers with this module, and must start fast. So it imports neither attrs nor `typing`. For the
+same reason shoal uses no library for this, such as cattrs or msgspec.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Mapping, Sequence
-from typing import Any
 
-import attrs
+from .errors import ValueRefused, nearest
 
-from .errors import ValueRefused
-from .labels import nearest
+TYPE_CHECKING = False
+if TYPE_CHECKING:
+    from typing import Any
 
-Schema = Mapping[str, Any]
+Schema = Mapping[str, "Any"]
 
 
-@attrs.frozen
 class Check:
     """One check. `schema`: the accepted values, empty where no document shows them."""
 
-    run: Callable[[Any, str], Any]
-    schema: Schema = attrs.field(factory=dict[str, Any])
+    __slots__ = ("run", "schema")
+
+    def __init__(self, run: Callable[[Any, str], Any], schema: Schema | None = None) -> None:
+        self.run = run
+        self.schema: Schema = schema or {}
 
     def __call__(self, value: Any, path: str = "") -> Any:
         return self.run(value, path)
@@ -30,17 +35,39 @@ class Check:
     def described(self, text: str) -> Check:
         return Check(self.run, {**self.schema, "description": text})
 
+    def where(self, holds: Callable[[Any], object], wanted: str) -> Check:
+        """Returns this check with an additional condition."""
+
+        def check(value: object, path: str) -> Any:
+            if not holds(typed := self.run(value, path)):
+                raise ValueRefused(path, wanted, value)
+            return typed
+
+        return Check(check, self.schema).described(wanted)
+
 
 def checked(schema: Schema) -> Callable[[Callable[[Any, str], Any]], Check]:
     """Makes a check of a function that raises `ValueRefused`: `@checked({"type": "boolean"})`."""
     return lambda run: Check(run, schema)
 
 
-@checked({"type": "boolean"})
-def flag(value: object, path: str) -> bool:
-    if type(value) is not bool:
-        raise ValueRefused(path, "true or false", value)
-    return value
+_JSON_TYPES = {str: "string", int: "integer", bool: "boolean", float: "number", type(None): "null"}
+
+
+def of_type(wanted: str, *kinds: type) -> Check:
+    """Returns a check for a value of exactly one of these types."""
+
+    def check(value: object, path: str) -> Any:
+        if type(value) not in kinds:
+            raise ValueRefused(path, wanted, value)
+        return value
+
+    # In JSON, "number" includes the integers.
+    names = [_JSON_TYPES[kind] for kind in kinds if kind is not int or float not in kinds]
+    return Check(check, {"type": names[0] if len(names) == 1 else names})
+
+
+flag = of_type("true or false", bool)
 
 
 def integer(lowest: int, highest: int) -> Check:
@@ -78,39 +105,43 @@ def one_of(*choices: str) -> Check:
     return Check(check, {"type": "string", "enum": [str(choice) for choice in choices]})
 
 
-def _of_kind(value: object, path: str, wanted: str, *kinds: type) -> Any:
+def of_kind(value: object, path: str, wanted: str, *kinds: type) -> Any:
+    """Checks for one of these types or a subclass."""
     if not isinstance(value, kinds):
         raise ValueRefused(path, wanted, type(value))
     return value
 
 
-def list_of(check_item: Check, *, most: int, least: int = 0) -> Check:
-    def check(value: Any, path: str) -> tuple[Any, ...]:
-        items: Sequence[Any] = _of_kind(value, path, "a list", list, tuple)
-        if not least <= len(items) <= most:
-            raise ValueRefused(path, f"a list of {least} to {most} items", len(items))
-        return tuple(check_item(item, f"{path}[{place}]") for place, item in enumerate(items))
+def list_of(check_item: Check, *, most: int | None, least: int = 0) -> Check:
+    """Returns a check for a list. With `most` None it can have any length, for data whose bytes have a limit."""
 
-    return Check(check, {"type": "array", "items": check_item.schema, "minItems": least, "maxItems": most})
+    def check(value: Any, path: str) -> tuple[Any, ...]:
+        items: Sequence[Any] = of_kind(value, path, "a list", list, tuple)
+        if most is not None and not least <= len(items) <= most:
+            raise ValueRefused(path, f"a list of {least} to {most} items", len(items))
+        return tuple(check_item.run(item, f"{path}[{index}]") for index, item in enumerate(items))
+
+    bounds = {} if most is None else {"minItems": least, "maxItems": most}
+    return Check(check, {"type": "array", "items": check_item.schema, **bounds})
 
 
 def by_text(value: Any, path: str) -> Mapping[str, Any]:
     """Checks a map whose keys are text."""
-    pairs: Mapping[Any, Any] = _of_kind(value, path, "a map", dict, Mapping)
+    pairs: Mapping[Any, Any] = of_kind(value, path, "a map", dict, Mapping)
     for key in pairs:
         if type(key) is not str:
             raise ValueRefused(path, "text for a key", key)
     return pairs
 
 
-def map_of(check_key: Check, check_value: Check, *, most: int, least: int = 0) -> Check:
+def map_of(check_key: Check, check_value: Check, *, most: int | None, least: int = 0) -> Check:
     def check(value: Any, path: str) -> dict[str, Any]:
         pairs = by_text(value, path)
-        if not least <= len(pairs) <= most:
+        if most is not None and not least <= len(pairs) <= most:
             raise ValueRefused(path, f"a map of {least} to {most} entries", len(pairs))
-        return {check_key(key, path): check_value(item, f"{path}.{key}") for key, item in pairs.items()}
+        return {check_key.run(key, path): check_value.run(item, f"{path}.{key}") for key, item in pairs.items()}
 
-    bounds = {"minProperties": least, "maxProperties": most}
+    bounds = {} if most is None else {"minProperties": least, "maxProperties": most}
     return Check(check, {"type": "object", "additionalProperties": check_value.schema, **bounds})
 
 
@@ -146,7 +177,7 @@ def row_of(known: Mapping[str, Check], least: int | None = None) -> Check:
     needed = len(known) if least is None else least
 
     def check(value: Any, path: str) -> dict[str, Any]:
-        items: Sequence[Any] = _of_kind(value, path, "a list", list, tuple)
+        items: Sequence[Any] = of_kind(value, path, "a list", list, tuple)
         if len(items) < needed:
             raise ValueRefused(path, f"a list of at least {needed} fields", len(items))
         pairs = zip(known.items(), items, strict=False)
@@ -178,6 +209,20 @@ def either(plain: Check, other: Check, when: type) -> Check:
         return plain.run(value, path) if type(value) is when else other.run(value, path)
 
     return Check(check, {"anyOf": [plain.schema, other.schema]})
+
+
+def any_of(*checks: Check) -> Check:
+    """Returns a check that tries these in their order. If all refuse, it raises the error of the last."""
+
+    def check(value: object, path: str) -> Any:
+        for each in checks[:-1]:
+            try:
+                return each.run(value, path)
+            except ValueRefused:
+                continue
+        return checks[-1].run(value, path)
+
+    return Check(check, {"anyOf": [each.schema for each in checks]})
 
 
 def close_to(value: object, known: Iterable[str]) -> str:

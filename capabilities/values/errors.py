@@ -1,8 +1,10 @@
-"""The errors of this package. Each names the invalid place and, if possible, the nearest valid value."""
+"""The errors of this package. Each names the invalid place and, if possible, the nearest valid value.
+
+Client commands import this module, so it does without attrs.
+"""
 
 import reprlib
-
-import attrs
+from collections.abc import Iterable
 
 # Limit of characters of a refused value in a message: enough to recognise it.
 SHOWN_CHARACTERS = 80
@@ -25,30 +27,44 @@ def shown(value: object) -> str:
     return text if len(text) <= SHOWN_CHARACTERS else text[:SHOWN_CHARACTERS] + "..."
 
 
+def nearest(name: str, names: Iterable[str], similarity: float = 0.6) -> str | None:
+    """Returns the most similar of `names`, in any case, or None.
+
+    With the default `similarity`, two typing mistakes in a short word still match, and unrelated words do not.
+    """
+    import difflib  # late, because only mistakes need it
+
+    folded = {candidate.lower(): candidate for candidate in names}
+    found = difflib.get_close_matches(name.lower(), folded, n=1, cutoff=similarity)
+    return folded[found[0]] if found else None
+
+
 class CapabilityError(Exception):
     """Base of all errors that this package raises for invalid input."""
 
 
-@attrs.define
 class ValueRefused(CapabilityError):
     """An invalid value. Nothing was changed. `hint` is empty, or names the nearest valid value."""
 
-    path: str
-    wanted: str
-    got: object
-    hint: str = ""
+    def __init__(self, path: str, wanted: str, got: object, hint: str = "") -> None:
+        super().__init__(path, wanted, got, hint)
+        self.path = path
+        self.wanted = wanted
+        self.got = got
+        self.hint = hint
 
     def __str__(self) -> str:
         said = f"{self.path}: " if self.path else ""
         return f"{said}wanted {self.wanted}, got {shown(self.got)}" + (f"; {self.hint}" if self.hint else "")
 
 
-@attrs.define
 class RecordError(CapabilityError):
     """Bytes that are not a record, or a record that is too large to send. `path`: the place in the record."""
 
-    path: str
-    problem: str
+    def __init__(self, path: str, problem: str) -> None:
+        super().__init__(path, problem)
+        self.path = path
+        self.problem = problem
 
     def __str__(self) -> str:
         return f"{self.path}: {self.problem}" if self.path else self.problem
@@ -58,22 +74,24 @@ class RequirementError(CapabilityError):
     """A requirement that cannot be built or decoded. The message names the term."""
 
 
-@attrs.define
 class RequirementWireError(RequirementError):
     """An invalid list form of a requirement. `path`: the place in it."""
 
-    path: str
-    problem: str
+    def __init__(self, path: str, problem: str) -> None:
+        super().__init__(path, problem)
+        self.path = path
+        self.problem = problem
 
     def __str__(self) -> str:
         return f"{self.path}: {self.problem}"
 
 
-@attrs.define
 class ContradictionError(RequirementError):
     """Terms that no record can satisfy together. `terms`: their text forms."""
 
-    terms: tuple[str, ...]
+    def __init__(self, terms: tuple[str, ...]) -> None:
+        super().__init__(terms)
+        self.terms = terms
 
     def __str__(self) -> str:
         more = len(self.terms) - SHOWN_TERMS
@@ -81,14 +99,15 @@ class ContradictionError(RequirementError):
         return f"nothing can satisfy {named} together"
 
 
-@attrs.define
 class RequirementSyntaxError(RequirementError):
     """Text that is not a requirement. `column` counts from 1; `hint`: the nearest valid form, or ""."""
 
-    text: str
-    column: int
-    problem: str
-    hint: str = ""
+    def __init__(self, text: str, column: int, problem: str, hint: str = "") -> None:
+        super().__init__(text, column, problem, hint)
+        self.text = text
+        self.column = column
+        self.problem = problem
+        self.hint = hint
 
     def __str__(self) -> str:
         return f"column {self.column}: {self.problem}" + (f"; {self.hint}" if self.hint else "")

@@ -22,7 +22,7 @@ def test_other_names_are_not_there():
 
 
 def test_importing_it_imports_no_probe_and_no_hardware_library():
-    loaded = "import sys, shoal.capabilities; print(*sys.modules)"
+    loaded = "import sys; from shoal.capabilities import NodeCapabilities, review; print(*sys.modules)"
     done = subprocess.run([sys.executable, "-c", loaded], capture_output=True, text=True, check=True)
     modules = done.stdout.split()
     assert "shoal.capabilities.record.record" in modules

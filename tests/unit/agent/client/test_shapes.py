@@ -9,16 +9,16 @@ from shoal.agent.client.shapes import (
     PLAIN,
     SCALAR,
     TEXT,
-    Either,
     Fields,
-    ListOf,
-    MapOf,
-    NoFit,
-    Where,
-    one_of,
+    by_name,
+    many,
+    mismatch,
+    nullable,
 )
+from shoal.capabilities.values.checks import any_of, one_of
+from shoal.capabilities.values.errors import ValueRefused
 
-NESTED = Fields({"nodes": ListOf(Fields({"name": TEXT}, {"labels": MapOf(SCALAR)}))})
+NESTED = Fields({"nodes": many(Fields({"name": TEXT}, {"labels": by_name(SCALAR)}))})
 
 
 def nested(levels):
@@ -37,11 +37,12 @@ def nested(levels):
         (FLAG, [True], [1, None]),
         (NUMBER, [1, 1.5], [True, float("nan"), float("inf"), 1e308, "1"]),
         (SCALAR, ["x", 1, False], [1.5, None, []]),
-        (Either(NOTHING, INT), [None, 1], ["x"]),
-        (ListOf(INT), [[], [1, 2]], [{}, "ab", [1, "x"], None]),
-        (MapOf(INT), [{}, {"a": 1}], [[], {"a": "x"}, {b"a": 1}]),
+        (nullable(INT), [None, 1], ["x"]),
+        (any_of(TEXT, NOTHING), [None, "x"], [1]),
+        (many(INT), [[], [1, 2]], [{}, "ab", [1, "x"], None]),
+        (by_name(INT), [{}, {"a": 1}], [[], {"a": "x"}, {b"a": 1}]),
         (one_of("run", "failure"), ["run"], ["runs", 5, []]),
-        (Where(ListOf(INT), len, "some"), [[1]], [[], ["x"]]),
+        (many(INT).where(len, "some"), [[1]], [[], ["x"]]),
         (
             NESTED,
             [{"nodes": []}, {"nodes": [{"name": "n", "labels": {"a": 1}, "new": [None]}], "more": {"x": 1.5}}],
@@ -56,10 +57,10 @@ def nested(levels):
 )
 def test_what_fits_and_what_does_not(shape, fits, others):
     for value in fits:
-        shape.check(value)
+        shape(value)
     for value in others:
-        with pytest.raises(NoFit):
-            shape.check(value)
+        with pytest.raises(ValueRefused):
+            shape(value)
 
 
 @pytest.mark.parametrize(
@@ -79,6 +80,6 @@ def test_what_fits_and_what_does_not(shape, fits, others):
     ],
 )
 def test_the_refusal_leads_to_the_place(value, path, wanted, got):
-    with pytest.raises(NoFit) as caught:
-        NESTED.check(value)
-    assert (caught.value.path, caught.value.wanted, caught.value.got) == (path, wanted, got)
+    with pytest.raises(ValueRefused) as caught:
+        NESTED(value)
+    assert mismatch(caught.value) == f"holds {got}{path and ' at '}{path}, where {wanted} is expected"
