@@ -5,12 +5,13 @@ a node that does not return is in no member table.
 """
 
 from collections.abc import Callable, Iterable, Mapping
-from typing import Any, cast
+from typing import cast
 
 import attrs
 import structlog
 import trio
 
+from ...capabilities.values.checks import of_kind
 from ...gossip.engine.node import Node
 from ...gossip.values.address import address_text
 from ...gossip.values.member import Address
@@ -18,7 +19,7 @@ from ...placement.index.view import View
 from ..config.addresses import NoAddress, advertised_address
 from ..config.node_name import ID_PREFIX, is_name
 from ..errors import StateUnusable
-from ..node.state.directory import StateDirectory
+from ..node.state.directory import StateDirectory, load_checked
 from .key_holders import KeyHolders
 
 log: structlog.typing.FilteringBoundLogger = structlog.get_logger("shoal.agent")
@@ -49,8 +50,7 @@ def remembered(state: StateDirectory | None) -> tuple[Address, ...]:
 
 
 def _stored(state: StateDirectory | None) -> list[object]:
-    stored: Any = state.load(PEERS) if state is not None else None
-    return cast("list[object]", stored) if isinstance(stored, list) else []
+    return load_checked(state, PEERS, lambda value: of_kind(value, PEERS, "a list", list)) or []
 
 
 def _addresses(stored: Iterable[object]) -> Iterable[Address]:

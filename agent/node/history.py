@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import threading
 from collections.abc import Callable, Iterable, Mapping
+from typing import Any
 
 import attrs
 import structlog
@@ -16,12 +17,12 @@ import trio
 
 from ...placement.experience.cluster_state import NO_STATE, ClusterState
 from ...placement.experience.failures import FailureRecord, Failures, FailureScope
-from ...placement.experience.history import History, HistoryRefused, history_from_plain, history_to_plain, joined
+from ...placement.experience.history import History, history_from_plain, history_to_plain, joined
 from ...placement.experience.observations import Observation
 from ..errors import StateUnusable
 from .clock import Clock
 from .sections import HistoryPayload
-from .state.directory import StateDirectory
+from .state.directory import StateDirectory, load_checked
 
 log: structlog.typing.FilteringBoundLogger = structlog.get_logger("shoal.agent")
 
@@ -211,12 +212,9 @@ def _pruned(history: History, unix: float) -> History:
 
 def _stored(state: StateDirectory | None, clock: Clock) -> History:
     """Returns the stored history with impossible times corrected, because the wall clock may have been wrong."""
-    value = state.load(_HISTORY) if state is not None else None
-    if state is None or value is None:
-        return History()
-    try:
+
+    def decode(value: Any) -> History:
         now, found = clock.unix(), history_from_plain(value)
         return _pruned(found.shifted(round(clock.set_since(value[-1]))).bounded(now), now)
-    except HistoryRefused as error:
-        state.set_aside(_HISTORY, str(error))
-        return History()
+
+    return load_checked(state, _HISTORY, decode) or History()

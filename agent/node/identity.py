@@ -5,12 +5,14 @@ from __future__ import annotations
 import contextlib
 import secrets
 from pathlib import Path
+from typing import Any
 
 import attrs
 
+from ...capabilities.values.checks import bytes_of, integer
 from ...gossip.values.member import Identity
 from ..errors import StateUnusable
-from .state.directory import StateDirectory
+from .state.directory import StateDirectory, load_checked
 
 IDENTITY = "identity"
 # Largest generation (63 bits). At this value the node takes a new id (gossip/README.md, "Identity and claims").
@@ -35,7 +37,7 @@ def take_identity(state: StateDirectory | None, unix_ms: int) -> Identity:
 
     A missing or damaged file, a directory from another machine, or the largest generation lead to a new node id.
     """
-    stored = _stored_identity(state)
+    stored = load_checked(state, IDENTITY, _from_plain)
     machine = machine_id()
     if state is not None and stored is not None and machine and stored.machine not in ("", machine):
         state.warnings.append(("state.copied", {"from_machine": stored.machine, "old_node": stored.node_id.hex()}))
@@ -75,17 +77,9 @@ def machine_id() -> str:
     return ""
 
 
-def _stored_identity(state: StateDirectory | None) -> StoredIdentity | None:
-    value = state.load(IDENTITY) if state is not None else None
-    if state is None or value is None:
-        return None
-    try:
-        node_id = bytes.fromhex(value["node_id"])
-        generation, machine = value["generation"], value["machine"]
-    except (ValueError, KeyError, TypeError) as error:
-        state.set_aside(IDENTITY, f"{type(error).__name__}: {error}")
-        return None
-    if len(node_id) != 16 or type(generation) is not int or not 0 <= generation <= GENERATION_CAP:
-        state.set_aside(IDENTITY, "a node id or generation out of range")
-        return None
-    return StoredIdentity(node_id=node_id, generation=generation, machine=str(machine))
+def _from_plain(value: Any) -> StoredIdentity:
+    return StoredIdentity(
+        node_id=bytes_of(16)(bytes.fromhex(value["node_id"]), "node_id"),
+        generation=integer(0, GENERATION_CAP)(value["generation"], "generation"),
+        machine=str(value["machine"]),
+    )

@@ -11,11 +11,13 @@ from typing import Any
 
 import attrs
 
+from ...capabilities.values.checks import integer, maybe
+from ...capabilities.values.values import INT_MAX
 from ...placement.nodes.node_record import USUAL_WEIGHT, Schedulable
 from ..errors import StateUnusable
 from .clock import Clock
 from .sections import WEIGHT_LIMIT, SchedulePayload, reason_of
-from .state.directory import StateDirectory
+from .state.directory import StateDirectory, load_checked
 
 _SCHEDULE = "schedule"
 
@@ -32,7 +34,8 @@ class Schedule:
         self._state = state
         self._publish = publish
         self._clock = Clock() if clock is None else clock
-        self.current: SchedulePayload = _not_in_future(_stored(state, self._clock), int(self._clock.unix()))
+        stored = load_checked(state, _SCHEDULE, lambda value: _from_plain(value, self._clock))
+        self.current: SchedulePayload = _not_in_future(stored or SchedulePayload(), int(self._clock.unix()))
 
     def tell(self) -> None:
         """Publishes the stored schedule at the start, unless it is the default."""
@@ -107,27 +110,10 @@ def _plain(value: SchedulePayload, step: int) -> dict[str, Any]:
     return plain | ({"reason": value.reason} if value.reason else {})
 
 
-def _stored(state: StateDirectory | None, clock: Clock) -> SchedulePayload:
-    """Returns the stored schedule. An invalid file is set aside, and the node takes work again."""
-    value = state.load(_SCHEDULE) if state is not None else None
-    if state is None or value is None:
-        return SchedulePayload()
-    try:
-        return _from_plain(value, clock)
-    except (TypeError, KeyError, ValueError) as error:
-        state.set_aside(_SCHEDULE, f"{type(error).__name__}: {error}")
-        return SchedulePayload()
-
-
 def _from_plain(value: Any, clock: Clock) -> SchedulePayload:
-    weight = value["weight"]
+    weight = integer(0, WEIGHT_LIMIT)(value["weight"], "weight")
     step = round(clock.step - clock.set_since(value.get("clock")))
-    if type(weight) is not int or not 0 <= weight <= WEIGHT_LIMIT:
-        raise ValueError(f"a weight of {weight!r}")
-    since, deadline = value.get("since"), value.get("deadline")
-    for moment in (since, deadline):
-        if moment is not None and (type(moment) is not int or moment < 0):
-            raise ValueError(f"a time of {moment!r}")
+    since, deadline = (maybe(integer(0, INT_MAX))(value.get(key), key) for key in ("since", "deadline"))
     return SchedulePayload(
         Schedulable(value["state"]),
         weight,

@@ -17,7 +17,7 @@ import trio
 
 from ...errors import StateUnusable
 from ..clock import Clock, boot_id
-from ..state.directory import StateDirectory
+from ..state.directory import StateDirectory, load_checked
 from .attempts import Attempts
 from .devices import Device
 from .ledger import LONGEST_TTL_SECONDS, MOST_CLAIMS, Claim, ClaimRequest, Denied, Ledger
@@ -226,18 +226,16 @@ class Claims:
 
     def _stored(self) -> Ledger:
         """Returns the stored claims of the last run; none after a reboot, because their work has ended."""
-        value = self._state.load(_CLAIMS) if self._state is not None else None
-        if self._state is None or value is None:
-            return Ledger()
-        try:
+
+        def decode(value: Any) -> Ledger:
             # The wall clock may have been set since the last run, by years on a machine without a battery.
             shift = self._clock.zero - float(value["zero"]) if self._boot and "zero" in value else 0.0
             found = [_from_plain(row, self._now(), shift) for row in value["claims"][:MOST_CLAIMS]]
             fence = int(value["fence"])
             return Ledger(found if value["boot"] == self._boot else (), fence)
-        except (TypeError, KeyError, ValueError) as error:
-            self._state.set_aside(_CLAIMS, f"{type(error).__name__}: {error}")
-            return Ledger()
+
+        stored = load_checked(self._state, _CLAIMS, decode)
+        return Ledger() if stored is None else stored
 
 
 def _from_plain(row: Any, now: float, shift: float) -> Claim:

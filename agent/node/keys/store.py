@@ -13,7 +13,7 @@ from ....capabilities.values.errors import ValueRefused
 from ....gossip.values.errors import KeyRefused
 from ....gossip.wire.keyring import KeyRing, parse_key
 from ...errors import StateUnusable
-from ..state.directory import StateDirectory
+from ..state.directory import StateDirectory, load_checked
 from .document import Document
 from .facts import REPLACE
 from .source import KEYS
@@ -103,14 +103,15 @@ class StoredKeys:
 
 def stored_keys(state: StateDirectory | None) -> StoredKeys | None:
     """Returns the stored state. An invalid file is set aside, and the key file is used."""
-    value = state.load(KEYS) if state is not None else None
-    if state is None or value is None:
-        return None
-    try:
-        return StoredKeys.from_plain(value)
-    except (ValueError, KeyError, TypeError, KeyRefused, ValueRefused) as error:
-        state.set_aside(KEYS, type(error).__name__)
-        return None
+
+    def decode(value: object) -> StoredKeys:
+        try:
+            return StoredKeys.from_plain(value)
+        except (ValueError, KeyRefused, ValueRefused) as error:
+            # The reason goes to the log, and these errors could quote a key.
+            raise ValueError(f"invalid keys ({type(error).__name__})") from None
+
+    return load_checked(state, KEYS, decode)
 
 
 def warn_if_exposed(state: StateDirectory | None, ring: KeyRing) -> tuple[str, ...]:

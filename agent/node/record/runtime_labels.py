@@ -12,11 +12,12 @@ from typing import cast
 import attrs
 import structlog
 
+from ....capabilities.values.checks import Check, by_text
 from ....capabilities.values.errors import CapabilityError
 from ....capabilities.values.values import CapValue, check_key, check_value
 from ...errors import BadArgument, Refused
 from ..sections import UNKNOWN_USER
-from ..state.directory import StateDirectory
+from ..state.directory import StateDirectory, load_checked
 from .size_limit import LABEL_SHARE, label_bytes
 
 log: structlog.typing.FilteringBoundLogger = structlog.get_logger("shoal.detect")
@@ -41,8 +42,7 @@ class RuntimeLabels:
     @classmethod
     def stored(cls, state: StateDirectory | None) -> RuntimeLabels:
         """Returns the stored labels. Labels that are no longer valid are dropped with a warning."""
-        stored = state.load(_FILE) if state is not None else None
-        items = dict(cast("dict[str, CapValue]", stored)) if isinstance(stored, dict) else {}
+        items = dict(load_checked(state, _FILE, Check(by_text)) or {})
         given: object = items.pop(_USERS, None)
         users = cast("dict[str, object]", given) if isinstance(given, dict) else {}
         labels: dict[str, CapValue] = {}

@@ -20,10 +20,11 @@ import os
 import stat
 import threading
 from collections import Counter
-from collections.abc import Generator
+from collections.abc import Callable, Generator
 from pathlib import Path
-from typing import Any
+from typing import Any, TypeVar
 
+from ....capabilities.values.errors import ValueRefused
 from ... import forks
 from ...errors import StateInUse, StateUnusable
 from .files import FILE_MODE, ForeignFile, open_lock, open_own, state_error, write_file
@@ -37,6 +38,8 @@ RETRY_SECONDS = 5.0
 # Bytes of a test write: more than the usual files of a node.
 _TRIAL_BYTES = 16 * 1024
 _TRIAL = "trial"
+
+_Value = TypeVar("_Value")
 
 
 class StateDirectory:
@@ -254,6 +257,21 @@ class StateDirectory:
     def _mended(self, path: Path, mode: int) -> None:
         fields = {"path": str(path), "was": f"{stat.S_IMODE(mode):04o}"}
         self.warnings.append(("state.mode_mended", fields))
+
+
+def load_checked(state: StateDirectory | None, name: str, decode: Callable[[Any], _Value]) -> _Value | None:
+    """Returns the decoded value of `name`, or None. If `decode` refuses it, the file is set aside with that reason.
+
+    A file with a right sum and a wrong shape comes from another version. It must not keep the agent down, so the errors
+    of reading a wrong type count as refusals too.
+    """
+    if state is None or (value := state.load(name)) is None:
+        return None
+    try:
+        return decode(value)
+    except (ValueRefused, ValueError, LookupError, TypeError, AttributeError, OverflowError) as error:
+        state.set_aside(name, str(error) if isinstance(error, ValueRefused) else f"{type(error).__name__}: {error}")
+        return None
 
 
 @contextlib.contextmanager

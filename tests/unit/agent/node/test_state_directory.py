@@ -9,8 +9,15 @@ from concurrent.futures import ThreadPoolExecutor
 
 import attrs
 import pytest
+from shoal.agent.cluster.known_peers import remembered
 from shoal.agent.errors import NoPermission, ShoalError, StateInUse, StateUnusable
+from shoal.agent.node.claims.claims import Claims
+from shoal.agent.node.clock import Clock
+from shoal.agent.node.history import Histories
 from shoal.agent.node.identity import GENERATION_CAP, IDENTITY, save_identity, take_identity
+from shoal.agent.node.keys.store import stored_keys
+from shoal.agent.node.record.runtime_labels import RuntimeLabels
+from shoal.agent.node.schedule import Schedule
 from shoal.agent.node.state import directory as state_module
 from shoal.agent.node.state.directory import StateDirectory
 
@@ -627,3 +634,25 @@ def test_a_rename_between_the_check_and_the_write_changes_nothing(where, state, 
     state.save("labels", {"a": 1})
     assert (tmp_path / "aside" / "labels.json").exists()
     assert list(elsewhere.iterdir()) == []
+
+
+LOADERS = {
+    "identity": lambda state: take_identity(state, NOW_MS),
+    "schedule": lambda state: Schedule(state, print),
+    "history": lambda state: Histories(state, print, dict, Clock()),
+    "claims": lambda state: Claims(state, Clock()),
+    "keys": stored_keys,
+    "labels": RuntimeLabels.stored,
+    "peers": remembered,
+}
+
+
+@pytest.mark.parametrize(
+    ("name", "value"),
+    [*((name, 7) for name in LOADERS), ("claims", {"boot": "", "claims": [], "fence": float("inf")})],
+)
+async def test_a_file_of_another_shape_is_set_aside(state, where, name, value):
+    state.save(name, value)
+    LOADERS[name](state)
+    assert [event for event, _ in state.warnings] == ["state.damaged"]
+    assert (where / f"{name}.damaged").exists()
