@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
+from operator import itemgetter
 
 from ..client import questions
-from ..client.queries import failure_of, history_of, lifted, observation, unset
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -96,29 +96,29 @@ class Queries(ABC):
 
     async def unset_labels(self, keys: str | Iterable[str]) -> list[str]:
         """Removes one label, or several, and returns the keys that were set."""
-        return questions.read(unset, await self.call("labels_unset", questions.label_keys(keys)))
+        return questions.read(itemgetter("unset"), await self.call("labels_unset", questions.label_keys(keys)))
 
     async def observe(
         self, node: AnyNode, task: str | Mapping[str, Any], *, success: bool = True, **measures: int
     ) -> dict[str, Any]:
         """Records how a run of the task on the node went. All nodes use it for later placements."""
         asked = questions.given(node=node, task=task, success=success, **measures)
-        return questions.read(observation, await self.call("observe", asked))
+        return questions.read(itemgetter("observation"), await self.call("observe", asked))
 
     async def fail(
         self, node: AnyNode, failure: str, task: str | Mapping[str, Any] | None = None, **scope: str
     ) -> dict[str, Any]:
         """Records that the node failed at such tasks, or at all. `failure`: a kind such as exec-crash."""
         asked = questions.given(node=node, failure=failure, task=task, **scope)
-        return questions.read(failure_of, await self.call("fail", asked))
+        return questions.read(itemgetter("failure"), await self.call("fail", asked))
 
     async def override(self, node: AnyNode, task: str | Mapping[str, Any] | None = None) -> list[dict[str, Any]]:
         """Ignores recorded failures of the node, for such tasks or all. Returns them."""
-        return questions.read(lifted, await self.call("override", questions.given(node=node, task=task)))
+        return questions.read(itemgetter("lifted"), await self.call("override", questions.given(node=node, task=task)))
 
     async def history(self, node: AnyNode | None = None) -> list[dict[str, Any]]:
         """Returns the failures and runs that still count, of one node or all."""
-        return questions.read(history_of, await self.call("history", questions.given(node=node)))
+        return questions.read(itemgetter("history"), await self.call("history", questions.given(node=node)))
 
     async def cordon(
         self, node: AnyNode | None = None, *, reason: str | None = None, deadline_s: int | None = None

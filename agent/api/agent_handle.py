@@ -33,6 +33,18 @@ class AgentHandle(Protocol):
     Methods that change something raise a `ShoalError` when they did not.
     """
 
+    watchers: Watchers
+    histories: Histories
+    """The runs and failures that all nodes have recorded."""
+    schedule: Schedule
+    """The schedule of this node, which says if it takes new work."""
+    runtimes: Runtimes
+    """The runtimes that are published on this node."""
+    claims: Claims
+    """The claims on this node."""
+    keys: KeyManager | None
+    """The keys that encrypt gossip; None without encryption."""
+
     @property
     def node_id(self) -> str:
         """Our node id as 32 hex digits. It changes after an id conflict."""
@@ -42,9 +54,6 @@ class AgentHandle(Protocol):
     def view(self) -> View:
         """The current view, including dead and left nodes. It is replaced before `watchers` get a change."""
         ...
-
-    @property
-    def watchers(self) -> Watchers: ...
 
     @property
     def operator_labels(self) -> Mapping[str, CapValue]:
@@ -61,26 +70,6 @@ class AgentHandle(Protocol):
         ...
 
     @property
-    def histories(self) -> Histories:
-        """The runs and failures that all nodes have recorded."""
-        ...
-
-    @property
-    def schedule(self) -> Schedule:
-        """The schedule of this node, which says if it takes new work."""
-        ...
-
-    @property
-    def runtimes(self) -> Runtimes:
-        """The runtimes that are published on this node."""
-        ...
-
-    @property
-    def claims(self) -> Claims:
-        """The claims on this node."""
-        ...
-
-    @property
     def gpus(self) -> Sequence[Device]:
         """Returns the GPUs of this node one by one, as claims take them."""
         ...
@@ -88,11 +77,6 @@ class AgentHandle(Protocol):
     @property
     def generation(self) -> int:
         """Our generation: with `node_id` the fencing token of this process."""
-        ...
-
-    @property
-    def keys(self) -> KeyManager | None:
-        """The keys that encrypt gossip; None without encryption."""
         ...
 
     @property

@@ -2,14 +2,13 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any, cast
+from typing import Any, Protocol, cast
 
 import structlog
 
-if TYPE_CHECKING:
-    from .agent_handle import AgentHandle
-    from .caller import Caller
-    from .registry import Command, Stream
+from .agent_handle import AgentHandle
+from .arguments import Argument
+from .caller import Caller
 
 log: structlog.typing.FilteringBoundLogger = structlog.get_logger("shoal.audit")
 
@@ -28,6 +27,16 @@ _NODES = -2
 _SUMMED_CALLS = frozenset({"observe", "renew"})
 
 
+class Audited(Protocol):
+    """A call, as far as the log reads it."""
+
+    @property
+    def name(self) -> str: ...
+
+    @property
+    def arguments(self) -> tuple[Argument, ...]: ...
+
+
 class Audit:
     """Writes the audit log."""
 
@@ -36,7 +45,7 @@ class Audit:
         # (call, uid, outcome) -> time of the first line, number of lines, and the number of calls without a line
         self._since: dict[tuple[str, int, str], tuple[float, int, int]] = {}
 
-    def write(self, call: Command | Stream, arguments: object, caller: Caller, outcome: str) -> None:
+    def write(self, call: Audited, arguments: object, caller: Caller, outcome: str) -> None:
         """Logs one call. `outcome`: ok, or the kind of the error."""
         most = 1 if call.name in _SUMMED_CALLS else _MOST_DONE if outcome == "ok" else _MOST_REFUSED
         # The agent of another node can name any user.
@@ -65,7 +74,7 @@ class Audit:
         self._since.clear()
 
 
-def _shown(call: Command | Stream, arguments: object) -> dict[str, str]:
+def _shown(call: Audited, arguments: object) -> dict[str, str]:
     """Returns the given arguments without secrets. Long ones are cut."""
     given = cast("dict[Any, Any]", arguments) if isinstance(arguments, dict) else {}
     names = [argument.name for argument in call.arguments if not argument.secret]

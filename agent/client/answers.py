@@ -1,4 +1,4 @@
-"""The shape of each call's answer, as far as commands read it.
+"""The shape of each call's answer. The OpenAPI document and the table in agent/README.md are generated from it.
 
 Another program may be behind the socket, so a command checks each answer before it reads it.
 """
@@ -47,6 +47,7 @@ _FOUND = Fields(
         "warnings": TEXTS,
         "explanation": nullable(EXPLANATION),
     },
+    {"total": nullable(INT), "known": INT, "isolated": FLAG},
 )
 _PLACED = Fields(
     {
@@ -62,6 +63,7 @@ _PLACED = Fields(
         "decided_by": nullable(WORD),
         "runner_up": nullable(NAMED.also({"fit_score": INT})),
     },
+    {"fit_score": nullable(INT), "is_local": nullable(FLAG), "tool": nullable(TEXT)},
 )
 _CHOSEN = _PLACED.also({"ok": FLAG.where(bool, "true")})
 _EXPLAINED = {"explanation": EXPLANATION}
@@ -115,6 +117,7 @@ _KEY = Fields(
 _REMOVED = Fields({"id": WORD, "accepted_s": INT, "cut_off": TEXTS})
 _RING = Fields(
     {"target": nullable(WORD), "members": INT, "gone": TEXTS, "stored": FLAG, "keys": many(_KEY)},
+    {"in_use": WORD},
 )
 _PLACE = {"node_id": TEXT, "name": TEXT, "addr": TEXT, "generation": INT}
 _CLAIM = Fields(
@@ -147,7 +150,7 @@ _CLAIMED = any_of(
 )
 _SCHEDULED = Fields(
     {"node_id": TEXT, "name": TEXT, "schedulable": TEXT, "weight": INT, "changed": FLAG},
-    {"deadline_s": nullable(INT)},
+    {"reason": nullable(TEXT), "deadline_s": nullable(INT)},
 )
 _LABELS = Fields({"labels": by_name(SCALAR)}, {"sources": by_name(SOURCE)})
 _EVENT = any_of(
@@ -179,9 +182,23 @@ def _place(args: Mapping[str, Any]) -> Check:
 
 
 _ANSWERS: dict[str, Check] = {
+    "hello": Fields(
+        {"protocol": many(INT), "features": TEXTS, "version": TEXT, "node_id": TEXT, "level": TEXT, "calls": TEXTS}
+    ),
+    "version": Fields({"version": TEXT, "protocol": many(INT), "python": TEXT}),
     "status": Fields(
         {"name": TEXT, "node_id": TEXT, "members": by_name(INT)},
-        {"isolated": FLAG, "joined": FLAG, "seeds": TEXTS, "warnings": TEXTS, "missed": many(PEER)},
+        {
+            **dict.fromkeys(("addr", "cluster", "profile", "schedulable", "state_dir", "version"), TEXT),
+            **dict.fromkeys(("address_why", "unreachable", "encryption"), nullable(TEXT)),
+            **dict.fromkeys(("isolated", "joined", "leaving"), FLAG),
+            **dict.fromkeys(("generation", "weight", "watchers"), INT),
+            **dict.fromkeys(("seeds", "warnings", "http"), TEXTS),
+            **dict.fromkeys(("gossip", "calls"), by_name(NUMBER)),
+            "disk_free_mb": by_name(nullable(INT)),
+            "missed": many(PEER),
+            "uptime_s": NUMBER,
+        },
     ),
     "members": Fields({"nodes": many(NODE), "isolated": FLAG, "warnings": TEXTS}, {"view": VIEW}),
     "show": Fields({"node": WHOLE_NODE}, {"view": VIEW}),
@@ -196,7 +213,12 @@ _ANSWERS: dict[str, Check] = {
         {"warnings": TEXTS},
     ),
     "watch": _EVENT,
-    "wait": Fields({"alive": INT}),
+    "replicate": Fields(
+        {"event": TEXT, "nodes": many(PLAIN)},
+        {"token": TEXT, "now": NUMBER, "here": TEXT, "isolated": FLAG, "gone": TEXTS, "history": PLAIN, "epoch": PLAIN},
+    ),
+    "wait": Fields({"alive": INT}, {"known": INT}),
+    "leave": Fields({}),
     "join": Fields({"asked": INT, "answered": INT}),
     "forget": Fields({"node_id": TEXT, "name": TEXT}),
     "cordon": _SCHEDULED,
@@ -217,7 +239,8 @@ _ANSWERS: dict[str, Check] = {
         }
     ),
     "labels_list": _LABELS,
-    "labels_unset": Fields({"unset": TEXTS}),
+    "labels_set": Fields({"labels": by_name(SCALAR)}),
+    "labels_unset": Fields({"unset": TEXTS}, {"labels": by_name(SCALAR)}),
     "reload": Fields(
         {
             "added": by_name(SCALAR),
@@ -233,6 +256,7 @@ _ANSWERS: dict[str, Check] = {
     ),
     "keys_list": _RING,
     "keys_install": Fields({"id": WORD, "stored": FLAG}),
+    "keys_use": Fields({"id": WORD}),
     "keys_remove": _REMOVED,
     "keys_rotate": _RING.also({"target": WORD}),
 }

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
+from operator import itemgetter
 
 from . import questions
 
@@ -124,7 +125,7 @@ class Queries(ABC):
 
     def unset_labels(self, keys: str | Iterable[str]) -> list[str]:
         """Removes one label, or several, and returns the keys that were set."""
-        return questions.read(unset, self.call("labels_unset", questions.label_keys(keys)))
+        return questions.read(itemgetter("unset"), self.call("labels_unset", questions.label_keys(keys)))
 
     def observe(
         self, node: AnyNode, task: str | Mapping[str, Any], *, success: bool = True, **measures: int
@@ -134,7 +135,7 @@ class Queries(ABC):
         `measures`: wall_ms, peak_ram_mb, peak_vram_mb and samples.
         """
         asked = questions.given(node=node, task=task, success=success, **measures)
-        return questions.read(observation, self.call("observe", asked))
+        return questions.read(itemgetter("observation"), self.call("observe", asked))
 
     def fail(
         self, node: AnyNode, failure: str, task: str | Mapping[str, Any] | None = None, **scope: str
@@ -144,15 +145,15 @@ class Queries(ABC):
         `scope`: tool, backend or surface.
         """
         asked = questions.given(node=node, failure=failure, task=task, **scope)
-        return questions.read(failure_of, self.call("fail", asked))
+        return questions.read(itemgetter("failure"), self.call("fail", asked))
 
     def override(self, node: AnyNode, task: str | Mapping[str, Any] | None = None) -> list[dict[str, Any]]:
         """Ignores recorded failures of the node, for such tasks or all. Returns them."""
-        return questions.read(lifted, self.call("override", questions.given(node=node, task=task)))
+        return questions.read(itemgetter("lifted"), self.call("override", questions.given(node=node, task=task)))
 
     def history(self, node: AnyNode | None = None) -> list[dict[str, Any]]:
         """Returns the failures and runs that still count, of one node or all."""
-        return questions.read(history_of, self.call("history", questions.given(node=node)))
+        return questions.read(itemgetter("history"), self.call("history", questions.given(node=node)))
 
     def cordon(self, node: AnyNode | None = None, *, reason: str | None = None, deadline_s: int | None = None) -> None:
         """Cordons this node, or another one in a cluster with encryption: no new work until `uncordon`."""
@@ -171,23 +172,3 @@ class Queries(ABC):
 
     def status(self) -> dict[str, Any]:
         return self.call("status")
-
-
-def unset(answer: Mapping[str, Any]) -> list[str]:
-    return answer["unset"]
-
-
-def observation(answer: Mapping[str, Any]) -> dict[str, Any]:
-    return answer["observation"]
-
-
-def failure_of(answer: Mapping[str, Any]) -> dict[str, Any]:
-    return answer["failure"]
-
-
-def lifted(answer: Mapping[str, Any]) -> list[dict[str, Any]]:
-    return answer["lifted"]
-
-
-def history_of(answer: Mapping[str, Any]) -> list[dict[str, Any]]:
-    return answer["history"]

@@ -23,7 +23,7 @@ class Fields(Check):
     """A map with the fields in `must`, and possibly those in `may`. Others can have any plain value."""
 
     def __init__(self, must: Mapping[str, Check], may: Mapping[str, Check] | None = None) -> None:
-        self.must = must
+        self.must: Mapping[str, Check] = must
         self._may = may or {}
         properties = {name: shape.schema for name, shape in {**must, **self._may}.items()}
         super().__init__(self._check, {"type": "object", "properties": properties, "required": sorted(must)})
@@ -75,7 +75,7 @@ def mismatch(error: ValueRefused) -> str:
 
 PLAIN = Check(_plain)
 TEXT = of_type("text", str)
-FLAG = flag
+FLAG: Check = flag
 INT = of_type("a whole number", int)
 COUNT = INT.where(lambda value: value >= 0, "a whole number from 0")
 NOTHING = of_type("null", type(None))

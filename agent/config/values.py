@@ -64,9 +64,9 @@ def _user(value: object) -> str:
     return value
 
 
-absolute_paths = _list(_absolute_path, 'paths, such as ["/srv/models"]')
-users = _list(_user, 'users, such as ["ollama", "1001"]')
-seeds = _list(seed_source, 'addresses, such as ["10.0.0.7:7931"]')
+absolute_paths: Check = _list(_absolute_path, 'paths, such as ["/srv/models"]')
+users: Check = _list(_user, 'users, such as ["ollama", "1001"]')
+seeds: Check = _list(seed_source, 'addresses, such as ["10.0.0.7:7931"]')
 
 
 def some_of(*words: str) -> Callable[[Any], tuple[str, ...]]:

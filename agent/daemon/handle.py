@@ -1,4 +1,4 @@
-"""The running agent as the local API uses it. See `api.registry.AgentHandle` for the methods."""
+"""The running agent as the local API uses it. See `api.agent_handle` for the methods."""
 
 from __future__ import annotations
 
@@ -73,6 +73,12 @@ class RunningAgent:
         self.ready = False
         self.leaving: bool = False
         self.ending: trio.Event = trio.Event()
+        self.watchers: Watchers = parts.roster.watchers
+        self.histories: Histories = parts.histories
+        self.schedule: Schedule = parts.schedule
+        self.runtimes: Runtimes = parts.runtimes
+        self.claims: Claims = parts.claims
+        self.keys: KeyManager | None = parts.keys
         self._parts = parts
         self._reread = reread
         self._stop = stop
@@ -92,10 +98,6 @@ class RunningAgent:
         return self._parts.roster.view
 
     @property
-    def watchers(self) -> Watchers:
-        return self._parts.roster.watchers
-
-    @property
     def operator_labels(self) -> Mapping[str, CapValue]:
         return self._parts.own_record.operator_labels
 
@@ -106,22 +108,6 @@ class RunningAgent:
     def label_sources(self, node_id: str) -> Mapping[str, LabelSource]:
         # Our own sources are known before the record is published.
         return self._parts.own_record.sources if node_id == self.node_id else self._parts.roster.label_sources(node_id)
-
-    @property
-    def histories(self) -> Histories:
-        return self._parts.histories
-
-    @property
-    def schedule(self) -> Schedule:
-        return self._parts.schedule
-
-    @property
-    def runtimes(self) -> Runtimes:
-        return self._parts.runtimes
-
-    @property
-    def claims(self) -> Claims:
-        return self._parts.claims
 
     @property
     def gpus(self) -> Sequence[Device]:
@@ -184,10 +170,6 @@ class RunningAgent:
             return await self._parts.driver.call(node_id, body, ANSWER_SECONDS)
         except UnknownNode:
             return None
-
-    @property
-    def keys(self) -> KeyManager | None:
-        return self._parts.keys
 
     @property
     def warnings(self) -> Sequence[str]:

@@ -38,11 +38,11 @@ def configure(
     """
     out = sys.stderr if stream is None else stream
     variables = os.environ if environ is None else environ
-    lines = LineLogger(out)
-    logger: LineLogger | JournalLogger = lines
+    lines = _LineLogger(out)
+    logger: _LineLogger | _JournalLogger = lines
     processors: list[Processor] = [structlog.contextvars.merge_contextvars, structlog.processors.add_log_level]
     if style == "auto" and journal.is_journal(out, variables.get("JOURNAL_STREAM", "")):
-        logger = JournalLogger(journal.Journal(journal.SOCKET), lines)
+        logger = _JournalLogger(journal.Journal(journal.SOCKET), lines)
         processors += [_escaped, _entry]
     elif style == "json":
         processors += [
@@ -73,7 +73,7 @@ def _renderer(*, colors: bool) -> structlog.dev.ConsoleRenderer:
 
 
 def _entry(logger: Any, method: str, fields: MutableMapping[str, Any]) -> tuple[tuple[Any, ...], dict[str, Any]]:
-    """Returns the arguments of `JournalLogger`: text line, level and fields."""
+    """Returns the arguments of `_JournalLogger`: text line, level and fields."""
     level = fields.pop("level", method)
     named = {name: value for name, value in fields.items() if name not in ("exc_info", "stack_info")}
     return (_renderer(colors=False)(logger, method, fields), level, named), {}
@@ -105,7 +105,7 @@ def _plain_traceback(stream: TextIO, exc_info: Any) -> None:
     stream.write("\n".join(map(escaped, text.getvalue().split("\n"))))
 
 
-class LineLogger:
+class _LineLogger:
     """Writes lines, and ignores errors of the stream: a full disk must not stop the agent."""
 
     def __init__(self, stream: TextIO) -> None:
@@ -116,32 +116,16 @@ class LineLogger:
             self._stream.write(message + "\n")
             self._stream.flush()
 
-    def debug(self, message: str) -> None:
-        self.msg(message)
-
-    def info(self, message: str) -> None:
-        self.msg(message)
-
-    def warning(self, message: str) -> None:
-        self.msg(message)
-
-    def error(self, message: str) -> None:
-        self.msg(message)
-
-    def critical(self, message: str) -> None:
-        self.msg(message)
-
-    def exception(self, message: str) -> None:
-        self.msg(message)
+    debug = info = warning = error = critical = exception = msg
 
 
-class JournalLogger:
+class _JournalLogger:
     """Sends entries to the journal. If it refuses one, writes the line to stderr with its priority.
 
     The journal reads that prefix (sd-daemon(3)), so only the fields are lost.
     """
 
-    def __init__(self, taker: journal.Journal, lines: LineLogger) -> None:
+    def __init__(self, taker: journal.Journal, lines: _LineLogger) -> None:
         self._journal = taker
         self._lines = lines
 
@@ -149,20 +133,4 @@ class JournalLogger:
         if not self._journal.send(message, level, fields):
             self._lines.msg(f"<{journal.priority(level)}>{message}")
 
-    def debug(self, message: str, level: str, fields: Mapping[str, object]) -> None:
-        self.msg(message, level, fields)
-
-    def info(self, message: str, level: str, fields: Mapping[str, object]) -> None:
-        self.msg(message, level, fields)
-
-    def warning(self, message: str, level: str, fields: Mapping[str, object]) -> None:
-        self.msg(message, level, fields)
-
-    def error(self, message: str, level: str, fields: Mapping[str, object]) -> None:
-        self.msg(message, level, fields)
-
-    def critical(self, message: str, level: str, fields: Mapping[str, object]) -> None:
-        self.msg(message, level, fields)
-
-    def exception(self, message: str, level: str, fields: Mapping[str, object]) -> None:
-        self.msg(message, level, fields)
+    debug = info = warning = error = critical = exception = msg

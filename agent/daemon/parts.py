@@ -6,7 +6,7 @@ import os
 import random
 import socket
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from functools import partial
 from typing import TYPE_CHECKING
 
@@ -95,7 +95,7 @@ def assemble(
     endpoint: Endpoint | ShoalError,
     known: Sequence[Address],
 ) -> AgentParts:
-    """Constructs all parts. The caller owns the endpoint and the state directory.
+    """Constructs all parts, then connects them. The caller owns the endpoint and the state directory.
 
     `endpoint`: an error if this machine has no address yet. `known`: addresses of nodes that an earlier run stored.
 
@@ -106,20 +106,15 @@ def assemble(
     clock, links = Clock(), Links()
     is_bound = isinstance(endpoint, Endpoint)
     address, udp, tcp = (endpoint.address, endpoint.udp, endpoint.tcp) if is_bound else (NOWHERE, *unbound_pair())
-    # The only cycle: the node encrypts with the keys, and the keys are spread by the node. So they get it late.
-    keys: KeyManager | None = _keys(config, state, lambda: node, lambda: driver)
+    keys = _keys(config, state)
     node = _node(config.gossip, identity, address, keys, known)
     roster = _roster(node, clock, links)
     peers = None if state is None else PeerMemory(state, address, node, lambda: roster.view)
-    if keys is not None:
-        _connect_keys(keys, roster, peers)
     observer = NodeObserver(roster, keys, state, identity, node.member)
     driver = Driver(node, udp, tcp, seeds=config.gossip.seeds, observer=observer)
     own_record = OwnRecord(name, __version__, config.detect, config.labels, state, send=partial(_send_record, driver))
-    own_record.may_override = partial(_may_override, config.api.group_calls)
-    own_record.read_clock = partial(_read_clock, clock, node)
     publish = {kind: partial(driver.publish, kind) for kind in SectionKind}
-    return AgentParts(
+    parts = AgentParts(
         name=name,
         clock=clock,
         started_at=time.monotonic(),
@@ -133,36 +128,25 @@ def assemble(
         sampler=VitalsSampler(own_record.vitals, partial(_send_vitals, driver, own_record), driver.timers.near),
         schedule=Schedule(state, publish[SectionKind.SCHEDULE], clock),
         histories=Histories(state, publish[SectionKind.HISTORY], lambda: roster.histories, clock),
-        claims=_claims(state, clock, own_record, driver, roster),
+        claims=Claims(state, clock),
         runtimes=Runtimes(publish[SectionKind.RUNTIMES]),
         engines=EngineMonitor(publish[SectionKind.ENGINES], clock, config.detect, lambda: own_record.warnings),
         peers=peers,
         addresses=AddressWatch(config.gossip, driver, endpoint, known),
         links=links,
     )
+    _connect(parts, config)
+    return parts
 
 
-def _keys(
-    config: Config, state: StateDirectory | None, node: Callable[[], Node], driver: Callable[[], Driver]
-) -> KeyManager | None:
+def _keys(config: Config, state: StateDirectory | None) -> KeyManager | None:
     """Returns the keys; None for gossip without encryption."""
     file = ring_of(config.gossip.key_file, state, os.environ, where=config.origin("gossip.key_file").where)
     if file is None:
         return None
     from ..node.keys.keyring import KeyManager  # only an agent with keys needs the memory
 
-    keys = KeyManager(
-        file,
-        config.gossip.cluster,
-        random.SystemRandom(),
-        state=state,
-        here=lambda: node().identity.node_id,
-        members=lambda: iter(node().members()),
-        publish=lambda payload: driver().publish(SectionKind.KEYS, payload),
-    )
-    keys.reports.seeds = lambda: node().seeds()
-    keys.reports.answered = lambda: node().snapshot()
-    return keys
+    return KeyManager(file, config.gossip.cluster, random.SystemRandom(), state=state)
 
 
 def _node(
@@ -185,8 +169,25 @@ def _roster(node: Node, clock: Clock, links: Links) -> Roster:
     return Roster(here, node.member, epoch=lambda: clock.unix() - trio.current_time(), unix=clock.unix, link=links.to)
 
 
-def _connect_keys(keys: KeyManager, roster: Roster, peers: PeerMemory | None) -> None:
-    """Lets the keys name nodes, and count those that were there in an earlier run and may come back."""
+def _connect(parts: AgentParts, config: Config) -> None:
+    """Sets the callbacks between the parts. Claims count as reservations in the vitals."""
+    record, claims, driver, roster = parts.own_record, parts.claims, parts.driver, parts.roster
+    record.may_override = partial(_may_override, config.api.group_calls)
+    record.read_clock = partial(_read_clock, parts.clock, parts.node)
+    record.reserved = lambda: claims.reserved_mb
+    claims.changed = lambda: driver.set_vitals(record.vitals())
+    claims.lost = lambda claim_id: roster.claim_lost(claim_id, roster.view.here)
+    claims.publish = partial(driver.publish, SectionKind.CLAIMS)
+    if parts.keys is not None:
+        _connect_keys(parts.keys, parts)
+
+
+def _connect_keys(keys: KeyManager, parts: AgentParts) -> None:
+    """Lets the keys use gossip, name nodes, and count those that were there in an earlier run and may come back."""
+    node, roster, peers = parts.node, parts.roster, parts.peers
+    publish = partial(parts.driver.publish, SectionKind.KEYS)
+    keys.connect(here=lambda: node.identity.node_id, members=node.members, publish=publish)
+    keys.reports.seeds, keys.reports.answered = node.seeds, node.snapshot
     if peers is None:
         keys.name_of = roster.name_of
         return
@@ -199,16 +200,6 @@ def _connect_keys(keys: KeyManager, roster: Roster, peers: PeerMemory | None) ->
     holders.keys = keys.reports.by_node
     keys.reports.absent = lambda: {bytes.fromhex(node): holder.keys for node, holder in holders.absent().items()}
     keys.name_of = name
-
-
-def _claims(state: StateDirectory | None, clock: Clock, record: OwnRecord, driver: Driver, roster: Roster) -> Claims:
-    """Returns the claims on this node. They count as reservations in its vitals."""
-    claims = Claims(state, clock)
-    record.reserved = lambda: claims.reserved_mb
-    claims.changed = lambda: driver.set_vitals(record.vitals())
-    claims.lost = lambda claim_id: roster.claim_lost(claim_id, roster.view.here)
-    claims.publish = partial(driver.publish, SectionKind.CLAIMS)
-    return claims
 
 
 def _send_vitals(driver: Driver, record: OwnRecord, vitals: Vitals) -> None:

@@ -26,7 +26,7 @@ class Check:
     __slots__ = ("run", "schema")
 
     def __init__(self, run: Callable[[Any, str], Any], schema: Schema | None = None) -> None:
-        self.run = run
+        self.run: Callable[[Any, str], Any] = run
         self.schema: Schema = schema or {}
 
     def __call__(self, value: Any, path: str = "") -> Any:
@@ -67,7 +67,7 @@ def of_type(wanted: str, *kinds: type) -> Check:
     return Check(check, {"type": names[0] if len(names) == 1 else names})
 
 
-flag = of_type("true or false", bool)
+flag: Check = of_type("true or false", bool)
 
 
 def integer(lowest: int, highest: int) -> Check:

@@ -8,7 +8,6 @@ it to `TABLES`, put the two marks into the README, and run this script.
 from __future__ import annotations
 
 import ast
-import functools
 import inspect
 import json
 import re
@@ -38,13 +37,13 @@ def calls() -> str:
     """Lists the calls of the local API."""
     from shoal.agent.api.arguments import _REQUIRED
     from shoal.agent.api.calls.table import api_for
+    from shoal.agent.client.answers import answer_schema
+
+    def fields(schema: Any) -> list[str]:
+        return [*schema.get("properties", ()), *(name for each in schema.get("anyOf", ()) for name in fields(each))]
 
     def arguments(call: Any) -> str:
         return ", ".join(f"`{a.name}`" if a.default is _REQUIRED else f"[`{a.name}`]" for a in call.arguments)
-
-    def handler(call: Any) -> object:
-        found = getattr(call, "answer", None) or call.run
-        return found.func if isinstance(found, functools.partial) else found
 
     rows = [
         (
@@ -52,11 +51,16 @@ def calls() -> str:
             type(call).__name__.lower(),
             call.level.name.lower(),
             arguments(call),
-            _first_line(handler(call)),
+            _first_line(getattr(call, "answer", None) or call.run),
         )
         for call in api_for(None).calls
     ]
-    return table(("call", "kind", "level", "arguments", "what it does"), rows)
+    answers = [
+        (f"`{call.name}`", ", ".join(f"`{name}`" for name in dict.fromkeys(fields(answer_schema(call.name)))))
+        for call in api_for(None).calls
+    ]
+    about = table(("call", "kind", "level", "arguments", "what it does"), rows)
+    return f"{about}\n\n{table(('call', 'fields of the answer'), answers)}"
 
 
 def errors() -> str:
@@ -106,12 +110,12 @@ def settings() -> str:
 
 def metrics() -> str:
     """Lists the metrics, with their kinds and labels."""
-    from shoal.agent.api.metrics import of_api
+    from shoal.agent.api.http import api_metrics
     from shoal.agent.daemon import metrics as of_parts
 
     rows = [
         (f"`{metric.name}`", str(metric.kind), ", ".join(f"`{label}`" for label in metric.labels), metric.help)
-        for metric in (*of_parts.METRICS, *of_api.METRICS)
+        for metric in (*of_parts.METRICS, *api_metrics.METRICS)
     ]
     return table(("metric", "kind", "labels", "meaning"), rows)
 

@@ -48,7 +48,6 @@ EXCEPTIONS = {
     "max_version": "builder of requirements",
     "below_version": "builder of requirements",
     "none_of": "builder of requirements",
-    "any_of": "builder of requirements",
     # Values in the protocol or in the test vectors.
     "import_query": "the vectors' cases with the output of nvidia-smi",
     "narrowest": "the vectors' question to failure memory",

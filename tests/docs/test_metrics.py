@@ -6,12 +6,12 @@ from pathlib import Path
 
 import pytest
 import yaml
-from shoal.agent.api.metrics import of_api
+from shoal.agent.api.http import api_metrics
 from shoal.agent.api.metrics.metric import Kind
 from shoal.agent.daemon import metrics
 
 TREE = Path(__file__).parents[2]
-METRICS = {metric.name: metric for metric in (*metrics.METRICS, *of_api.METRICS)}
+METRICS = {metric.name: metric for metric in (*metrics.METRICS, *api_metrics.METRICS)}
 # Prometheus adds this metric and these labels itself.
 NOT_OURS = {"up"}
 OF_THE_SCRAPE = {"job", "instance"}

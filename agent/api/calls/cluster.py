@@ -1,9 +1,10 @@
-"""Calls that change the members of the cluster: join, leave, forget."""
+"""Calls with which an administrator looks after the cluster: join, leave, forget, doctor."""
 
 from __future__ import annotations
 
 from collections.abc import Sequence
 
+import attrs
 import trio
 
 from ....capabilities.values.checks import checked, list_of
@@ -14,6 +15,7 @@ from ...errors import Refused, TryAgain
 from ...net.seeds import resolve as look_up
 from ..agent_handle import AgentHandle
 from ..arguments import Argument, refuse
+from ..caller import Level
 from ..node_maps import NODE, matching, resolve
 from ..registry import Answer, Call, Command, Request
 
@@ -67,6 +69,17 @@ async def forget(request: Request) -> Answer:
     return {"node_id": record.node_id, "name": record.name}
 
 
+async def doctor(request: Request) -> Answer:
+    """Checks this node and its cluster. `well` is true if there is nothing to do. Silent peers make it take seconds."""
+    from ...cluster.doctor import OK, diagnose
+
+    findings = diagnose(await request.agent.examine())
+    return {
+        "well": all(finding.level == OK for finding in findings),
+        "findings": [attrs.asdict(finding) for finding in findings],
+    }
+
+
 @checked({"type": "string", "minLength": 1, "examples": ["10.0.0.7:7931", "alpha.example"]})
 def address(value: object, path: str) -> Address:
     try:
@@ -81,4 +94,6 @@ CALLS: tuple[Call, ...] = (
     Command(name="join", run=join, arguments=(_ADDRESSES,)),
     Command(name="leave", run=leave, then=stop),
     Command(name="forget", run=forget, arguments=(Argument("node", NODE),)),
+    # It sends packets to many nodes, so it needs the level write.
+    Command(name="doctor", level=Level.WRITE, run=doctor, writes=False),
 )

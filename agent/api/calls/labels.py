@@ -1,4 +1,4 @@
-"""Calls about the labels that configuration and operators give this node, in addition to the detected ones."""
+"""Calls about the labels of this node: list, set and unset those of operators, and detect the others again."""
 
 from __future__ import annotations
 
@@ -67,6 +67,19 @@ def _protected_by(key: str, detected: CapValue | None, source: LabelSource | Non
     return "an administrator set" if is_administrators(source.uid) else ""
 
 
+async def reload(request: Request) -> Answer:
+    """Repeats the detection, and returns the changes and all warnings. Slow hooks or broken hardware take seconds."""
+    changes = await request.agent.reload()
+    return {
+        "added": dict(changes.added),
+        "removed": dict(changes.removed),
+        "changed": {key: list(pair) for key, pair in changes.changed.items()},
+        "devices_changed": changes.devices_changed,
+        "needs_restart": list(changes.needs_restart),
+        "warnings": list(request.agent.warnings),
+    }
+
+
 async def labels_set(request: Request) -> Answer:
     """Sets labels, all or none. Labels from detection, configuration or an administrator need the level admin."""
     _may_override(request, request.arguments["labels"])
@@ -110,4 +123,5 @@ CALLS: tuple[Call, ...] = (
         run=labels_unset,
         arguments=(Argument("keys", list_of(_KEY, most=_LABELS_MOST, least=1)),),
     ),
+    Command(name="reload", run=reload),
 )

@@ -6,8 +6,6 @@ stores and logs it. Without encryption it is refused, because anybody could send
 
 from __future__ import annotations
 
-import functools
-
 from ....capabilities.values.checks import checked, integer
 from ....capabilities.values.errors import shown
 from ....placement.nodes.node_record import USUAL_WEIGHT, NodeRecord, Schedulable
@@ -22,7 +20,27 @@ from ..registry import Answer, Call, Command, Reach, Request
 _DEADLINE_MOST_S = 31 * 86400
 
 
-async def change(request: Request, *, call: str, to: Schedulable | None) -> Answer:
+async def cordon(request: Request) -> Answer:
+    """Keeps new work away from a node. Its current work can stay."""
+    return await _change(request, "cordon", Schedulable.CORDONED)
+
+
+async def uncordon(request: Request) -> Answer:
+    """Lets a cordoned or draining node take new work again."""
+    return await _change(request, "uncordon", Schedulable.YES)
+
+
+async def drain(request: Request) -> Answer:
+    """Keeps new work away from a node, and asks its runtimes to move their work elsewhere."""
+    return await _change(request, "drain", Schedulable.DRAINING)
+
+
+async def weight(request: Request) -> Answer:
+    """Sets a node's share of new work, from 0 (none) to 100 (the usual share)."""
+    return await _change(request, "weight", None)
+
+
+async def _change(request: Request, call: str, to: Schedulable | None) -> Answer:
     """Changes whether, or how much, a node takes new work. Returns the schedule, and whether it changed."""
     agent, arguments = request.agent, request.arguments
     wanted = arguments["node"]
@@ -72,15 +90,9 @@ _REASON = Argument("reason", _reason, default=None)
 _DEADLINE = Argument("deadline_s", integer(1, _DEADLINE_MOST_S), default=None)
 _WEIGHT = Argument("weight", integer(0, USUAL_WEIGHT))
 
-
-def _command(name: str, to: Schedulable | None, arguments: tuple[Argument, ...]) -> Command:
-    run = functools.partial(change, call=name, to=to)
-    return Command(name=name, run=run, arguments=arguments, reach=Reach.SEALED)
-
-
 CALLS: tuple[Call, ...] = (
-    _command("cordon", Schedulable.CORDONED, (_NODE, _REASON, _DEADLINE)),
-    _command("uncordon", Schedulable.YES, (_NODE, _REASON)),
-    _command("drain", Schedulable.DRAINING, (_NODE, _REASON, _DEADLINE)),
-    _command("weight", None, (_WEIGHT, _NODE, _REASON)),
+    Command(name="cordon", run=cordon, arguments=(_NODE, _REASON, _DEADLINE), reach=Reach.SEALED),
+    Command(name="uncordon", run=uncordon, arguments=(_NODE, _REASON), reach=Reach.SEALED),
+    Command(name="drain", run=drain, arguments=(_NODE, _REASON, _DEADLINE), reach=Reach.SEALED),
+    Command(name="weight", run=weight, arguments=(_WEIGHT, _NODE, _REASON), reach=Reach.SEALED),
 )

@@ -17,16 +17,14 @@ MODULES: dict[str, tuple[str, ...]] = {
     "placement": ("find", "place", "explain"),
     "watch": ("watch",),
     "replicate": ("replicate",),
-    "labels": ("labels_list", "labels_set", "labels_unset"),
-    "reload": ("reload",),
+    "labels": ("labels_list", "labels_set", "labels_unset", "reload"),
     "schedule": ("cordon", "uncordon", "drain", "weight"),
     "claims": ("claim", "renew", "release", "claims"),
     "held": ("claim_held",),
     "claimed": ("place_claim",),
     "runtimes": ("publish_runtime",),
     "history": ("observe", "fail", "override", "history"),
-    "cluster": ("join", "leave", "forget"),
-    "doctor": ("doctor",),
+    "cluster": ("join", "leave", "forget", "doctor"),
     "keys": ("keys_list", "keys_install", "keys_rotate", "keys_use", "keys_remove"),
 }
 _MODULE_OF = {name: module for module, names in MODULES.items() for name in names}

@@ -13,8 +13,8 @@ from ..arguments import check_arguments
 from ..metrics.exposition import OPENMETRICS, wants_openmetrics, written
 from ..metrics.exposition import TEXT as PROMETHEUS
 from ..metrics.metric import read_all
-from ..metrics.of_api import METRICS
 from ..registry import Api, Call, Command, Stream
+from .api_metrics import METRICS
 from .bodies import JSON, text_of
 from .health import why_not_ready
 from .message import HttpRequest

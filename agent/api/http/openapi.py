@@ -5,7 +5,6 @@ Arguments come from the schemas of their checks, answers from the shapes that cl
 
 from __future__ import annotations
 
-import functools
 import inspect
 from collections.abc import Iterable, Mapping
 from typing import Any, cast
@@ -95,8 +94,7 @@ _DOCUMENTS = {
 
 def about(call: Call) -> str:
     """Returns the documentation of a call: the docstring of its handler."""
-    handler = call.answer if isinstance(call, Query) else call.run
-    return inspect.getdoc(handler.func if isinstance(handler, functools.partial) else handler) or ""
+    return inspect.getdoc(call.answer if isinstance(call, Query) else call.run) or ""
 
 
 def _operation(route: Route, name: str) -> dict[str, Any]:

@@ -52,26 +52,13 @@ _NAMED = 8
 class KeyManager:
     """The active key ring, and its changes. Everything runs in trio's thread.
 
-    `members`: all that gossip shows. `here`: our node id. `publish`: sends our report. Commands raise Refused, or
-    StateUnusable when the ring cannot be stored; nothing changed then.
+    The node needs `seal` before it can spread the keys. So construct this first, then the node, then call `connect`.
+    Commands raise Refused, or StateUnusable when the ring cannot be stored; nothing changed then.
     """
 
-    def __init__(  # noqa: PLR0913 - what it is made of, and its four ways out
-        self,
-        file: KeyRing,
-        cluster: str,
-        chance: Any,
-        *,
-        state: StateDirectory | None,
-        here: Callable[[], bytes],
-        members: Callable[[], Iterable[Member]],
-        publish: Callable[[bytes], None],
-    ) -> None:
+    def __init__(self, file: KeyRing, cluster: str, chance: Any, *, state: StateDirectory | None) -> None:
         self._file = file
         self._state = state
-        self._here = here
-        self._publish = publish
-        self.reports: Reports = Reports(members)
         self.refused: dict[tuple[bytes, Order], str] = {}
         """Refused documents by member and order, with the reason, for the doctor."""
         self.name_of: Callable[[str], str] = lambda node: node[:12]
@@ -83,6 +70,14 @@ class KeyManager:
         self._wanted = ring
         self.seal: Seal = Seal(ring, cluster, chance)
         self._exposed = warn_if_exposed(state, ring)
+
+    def connect(
+        self, *, here: Callable[[], bytes], members: Callable[[], Iterable[Member]], publish: Callable[[bytes], None]
+    ) -> None:
+        """`here`: returns our node id. `members`: returns all that gossip shows. `publish`: sends our report."""
+        self._here = here
+        self._publish = publish
+        self.reports: Reports = Reports(members)
 
     @property
     def ring(self) -> KeyRing:

@@ -104,7 +104,7 @@ class StoredKeys:
 def stored_keys(state: StateDirectory | None) -> StoredKeys | None:
     """Returns the stored state. An invalid file is set aside, and the key file is used."""
 
-    def decode(value: object) -> StoredKeys:
+    def decode(value: Any) -> StoredKeys:
         try:
             return StoredKeys.from_plain(value)
         except (ValueError, KeyRefused, ValueRefused) as error:

@@ -218,11 +218,6 @@ class OwnRecord:
         problem = "not published: the record is full; shorten or unset labels"
         return tuple(DetectWarning("labels", key, problem) for key in sorted(self._aside))
 
-    @property
-    def aside(self) -> frozenset[str]:
-        """Keys of the labels that were omitted because the record is full."""
-        return self._aside
-
     def keep_clock(self) -> None:
         """Publishes the record again when its clock reading is no longer valid, because a clock was changed."""
         reading = self.read_clock()

@@ -20,9 +20,8 @@ def sealed(backend):
         Member(node_id=number.to_bytes(16, "big"), address=("10.0.0.1", number), state=state, sections={}, **facts)
         for number, state in states.items()
     ]
-    backend.keys = KeyManager(
-        KeyRing.of([OLD]), "shoal", Random(1), state=None,
-        here=lambda: here, members=lambda: members, publish=lambda _payload: None,
+    backend.keys = KeyManager(KeyRing.of([OLD]), "shoal", Random(1), state=None)
+    backend.keys.connect(here=lambda: here, members=lambda: members, publish=lambda _payload: None,
     )  # fmt: skip
     return backend.keys
 

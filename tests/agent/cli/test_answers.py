@@ -262,8 +262,7 @@ def test_the_error_says_where_and_what():
     assert "/run/shoal/api.sock" in caught.value.message
 
 
-def test_every_call_that_commands_read_has_a_shape():
-    unread = {"hello", "version", "leave", "labels_set", "keys_use", "replicate"}
-    assert {call.name for call in api_for(None).calls} - unread == set(cli_answers._ANSWERS), (
+def test_every_call_has_a_shape():
+    assert {call.name for call in api_for(None).calls} == set(cli_answers._ANSWERS), (
         "add the shape to client/answers.py"
     )

@@ -8,6 +8,7 @@ import trio
 from shoal.agent.cli import entry as cli
 from shoal.agent.cli.command import command_of
 from shoal.agent.client.answers import answer_schema
+from shoal.agent.client.checked import CheckedClient
 from shoal.agent.config.config import Config
 from shoal.agent.embedding.embed import open_agent
 from shoal.gossip.values.address import address_text
@@ -57,6 +58,29 @@ def absent(schema, value, path=""):
             yield from absent(schema.get("items", {}), held, path)
 
 
+def undeclared(schema, answer):
+    """Returns the fields of an answer that the API reference would not show."""
+    if "anyOf" in schema:
+        return set.intersection(*(undeclared(each, answer) for each in schema["anyOf"]))
+    return answer.keys() - schema["properties"].keys()
+
+
+@pytest.fixture
+def _answers_match_their_schemas(monkeypatch):
+    """Compares the agent's own answers with their schemas, in both directions."""
+    call, differences = CheckedClient.call, []
+
+    def compared(self, name, *arguments, **named):
+        answer, schema = call(self, name, *arguments, **named), answer_schema(name)
+        differences.extend((name, field) for field in undeclared(schema, answer))
+        differences.extend((name, field) for field in schema.get("properties", {}).keys() - answer.keys())
+        return answer
+
+    monkeypatch.setattr(CheckedClient, "call", compared)
+    yield
+    assert differences == [], "correct client/answers.py"
+
+
 def test_every_command_that_answers_in_json_is_tried():
     commands = {name: command_of(name) for name in cli.COMMANDS}
     asking = {name for name, command in commands.items() if command.asks_agent and "json" in command.formats}
@@ -69,7 +93,7 @@ def _log_to_stderr():
     structlog.reset_defaults()
 
 
-@pytest.mark.usefixtures("_log_to_stderr")
+@pytest.mark.usefixtures("_log_to_stderr", "_answers_match_their_schemas")
 @pytest.mark.parametrize("alone", [True, False])
 async def test_every_field_is_there(alone, tmp_path, capsys):
     for name, text in (("key", KEY), ("new", KEY.replace("c2", "d2"))):
@@ -106,4 +130,6 @@ async def test_every_field_is_there(alone, tmp_path, capsys):
                 assert [node["name"] for node in falling["nodes"]] == ["two", "one"]
             schema = answer_schema("members" if name == "top" else name.replace(" ", "_"))
             schema = schema["properties"]["node"] if name == "show" else schema
+            if name.startswith("labels") and name != "labels list":  # they print only what they changed
+                schema = {"properties": {name.split()[1]: {}}}
             assert [*absent(schema, answer)] == [], name

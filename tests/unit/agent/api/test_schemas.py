@@ -14,8 +14,6 @@ from shoal.agent.client.client import Client
 from shoal.agent.client.protocol import REPEATABLE
 from shoal.capabilities.values.errors import ValueRefused
 
-# Calls whose answers no command reads.
-UNREAD = {"hello", "version", "replicate", "labels_set", "leave", "keys_use"}
 # Methods of the clients that are not named like their call.
 METHODS = {
     "labels_set": "set_labels", "labels_unset": "unset_labels", "claim_held": "hold", "publish_runtime": "published",
@@ -62,7 +60,7 @@ def test_labels_are_a_switch_or_a_list():
 
 def test_each_answer_has_a_shape():
     without = {call.name for call in api_for(None).calls if answer_schema(call.name) == {"type": "object"}}
-    assert without == UNREAD, "add the shape of the answer to client/answers.py"
+    assert not without, "add the shape of the answer to client/answers.py"
 
 
 def test_clients_repeat_each_query_after_a_lost_connection():

@@ -25,9 +25,8 @@ class Cluster:
                 version = 1 if held is None else held.version + 1
                 self.sections[number] = Section(1, version, digest_of(payload), payload)
 
-        node = KeyManager(
-            KeyRing.of(keys or (OLD,)), "shoal", Random(number), state=state,
-            here=lambda: bytes([number]) * 16, members=self.members, publish=publish,
+        node = KeyManager(KeyRing.of(keys or (OLD,)), "shoal", Random(number), state=state)
+        node.connect(here=lambda: bytes([number]) * 16, members=self.members, publish=publish,
         )  # fmt: skip
         self.nodes[number], self.states[number] = node, State.ALIVE
         node.tell()

@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 from ...errors import ShoalError
+from ..metrics.metric import Kind, Metric, Reading, by_key
 from ..registry import Api
-from .metric import Kind, Metric, Reading, by_key
 
 
 def _calls(api: Api) -> Iterator[Reading]:
