@@ -112,7 +112,8 @@ _KEY = Fields(
         "lacking": TEXTS,
         "gone_lacking": TEXTS,
         "removed": FLAG,
-    }
+    },
+    {"not_using": TEXTS},
 )
 _REMOVED = Fields({"id": WORD, "accepted_s": INT, "cut_off": TEXTS})
 _RING = Fields(

@@ -77,6 +77,7 @@ def ring_map(keys: KeyManager, view: View) -> Answer:
                 "have": key.have,
                 "using": key.using,
                 "lacking": _names(key.lacking, view, keys),
+                "not_using": _names(key.not_using, view, keys),
                 "gone_lacking": _names(key.gone_lacking, view, keys),
                 "removed": key.removed,
             }

@@ -56,11 +56,11 @@ def list_keys(options: argparse.Namespace) -> int:
     answer = agent(options).keys_list()
     if options.output == "json":
         output.write_json(answer)
-        return 0
-    output.write_table(answer["keys"], _columns(answer))
-    for line in _remarks(answer):
-        output.write(line)
-    return 0
+    else:
+        output.write_table(answer["keys"], _columns(answer))
+        for line in _remarks(answer):
+            output.write(line)
+    return Partial.exit_code if any(key["in_use"] and key["gone_lacking"] for key in answer["keys"]) else 0
 
 
 def install(options: argparse.Namespace) -> int:
@@ -134,9 +134,9 @@ class _Rotation:
         """The last printed line."""
 
     def run(self) -> None:
-        self._wait("install", "have")
+        self._wait("install", "have", "lacking")
         self._ask("keys_use", self.target)
-        self._wait("use", "using")
+        self._wait("use", "using", "not_using")
         self._returned_by = min(self._until, time.monotonic() + _RESTART_S)
         while True:
             answer = self._list()
@@ -147,14 +147,14 @@ class _Rotation:
             self._remove(others, self._gone_without(answer))
             time.sleep(_LOOK_AGAIN_S)
 
-    def _wait(self, step: str, what: str) -> None:
+    def _wait(self, step: str, what: str, late: str) -> None:
         while True:
             answer = self._list()
             key = next((key for key in answer["keys"] if key["id"] == self.target), None)
             if key is None:
                 raise Refused(f"key {self.target} was removed while the rotation ran")
             self.members = answer["members"]
-            names = f", waiting for {_named(key['lacking'])}" if key["lacking"] else ""
+            names = f", waiting for {_named(key[late])}" if key.get(late) else ""
             line = f"{step} {self.target}: {key[what]}/{self.members}{names}"
             self._tell(line)
             if key[what] == self.members:

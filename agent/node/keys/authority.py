@@ -25,7 +25,7 @@ from hashlib import blake2b
 import attrs
 
 from ....gossip.values.member import Address
-from ....gossip.wire.keyring import KeyRing, key_id
+from ....gossip.wire.keyring import MOST_KEYS, KeyRing, key_id
 from .document import EPOCH_LIMIT, PROOF_BYTES, Document, Order
 from .store import MOST_REMEMBERED, StoredKeys
 
@@ -72,41 +72,56 @@ def prove(document: Document, key: bytes) -> Document:
 
 
 def proved(document: Document, held: StoredKeys, keys: Iterable[bytes]) -> StoredKeys:
-    """Returns the state of a document's issuer: the document with a proof that all nodes can check.
+    """Returns the state of a document's issuer: the document with proofs that all nodes can check.
 
-    The proving key is one of `keys` (those before and after the change) that is not sent in the document. A node that
-    was down has no other. It has the current rank, or that of the new key if this is installed on each machine.
+    `keys`: those before and after the change. Each proves it if it has the current rank, or that of the new key if this
+    is installed on each machine. One proof would not do: a node that was down has only the old key, and a node that has
+    just joined has only the new one. Older agents read only the first proof, so that one is by the oldest key.
     """
     leads_to = document.target if document.target in map(key_id, held.own) else document.ids[0]
     wanted = max(held.authority, held.rank(leads_to))
-    best = max(
-        keys,
-        key=lambda key: (held.rank(key_id(key)) == wanted, key not in document.carried, held.rank(key_id(key))),
-    )
-    return adopt(prove(document, best), held, held.rank(key_id(best)))
+    oldest_first = sorted(dict.fromkeys(keys), key=lambda key: _turn(key, document.carried))
+    rank = max((held.rank(key_id(key)) for key in oldest_first), key=lambda rank: (rank == wanted, rank))
+    first, *others = (key for key in oldest_first if held.rank(key_id(key)) == rank)
+    more = tuple((key_id(key), _code(document, key)) for key in others)
+    return adopt(prove(attrs.evolve(document, more_proofs=more), first), held, rank)
 
 
-def checkable(document: Document, ring: KeyRing) -> Document:
+def _turn(key: bytes, carried: Sequence[bytes]) -> int:
+    return carried.index(key) if key in carried else -1
+
+
+def checkable(held: StoredKeys, ring: KeyRing) -> Document:
     """Returns the document with a proof that a new node can check, which has only the keys in force.
 
-    The document that removes a key is proven by that key, for nodes that slept; once it is gone, by the key in use.
+    When the key of the first proof is gone, the key in use adds one. That key must not rank higher, or this node would
+    lend its authority to an attacker's document.
     """
-    if not document.prover or document.prover in ring.ids:
+    document = held.document
+    if not document.prover or document.prover in ring.ids or held.rank(ring.in_use) > held.authority:
         return document
-    return prove(document, ring.keys[0])
+    earlier = ((document.prover, document.proof), *document.more_proofs)[:MOST_KEYS]
+    return prove(attrs.evolve(document, more_proofs=earlier), ring.keys[0])
 
 
 def _code(document: Document, key: bytes) -> bytes:
     return blake2b(document.packed(), key=key, person=_PERSON, digest_size=PROOF_BYTES).digest()
 
 
+def is_outdated(epoch: int, held: int) -> bool:
+    """Returns True for the epoch of a node that was down. Its document has proofs by old keys, which is no attack."""
+    return 0 < held - epoch <= EPOCH_STEP
+
+
 def judge(document: Document, held: StoredKeys, keys: Iterable[bytes], epochs: Sequence[int]) -> DocumentVerdict:
     """Checks a document. `keys`: those of this node. `epochs`: see `Witnesses`."""
     proven = rank_of_proof(document, held, keys)
-    if proven is None:
-        return DocumentVerdict.UNPROVEN
+    if proven is not None and proven > held.authority:
+        return DocumentVerdict.FOLLOW
+    if is_outdated(document.epoch, held.document.epoch):
+        return DocumentVerdict.KNOWN
     if proven != held.authority:
-        return DocumentVerdict.FOLLOW if proven > held.authority else DocumentVerdict.OUTRANKED
+        return DocumentVerdict.UNPROVEN if proven is None else DocumentVerdict.OUTRANKED
     if held.document.epoch:
         return _judge_epoch(document.order, held.document.order)
     return _judge_first(document.epoch, epochs)
@@ -156,13 +171,14 @@ def _judge_epoch(order: Order, held: Order) -> DocumentVerdict:
 
 
 def rank_of_proof(document: Document, held: StoredKeys, keys: Iterable[bytes]) -> int | None:
-    """Returns the rank of the proving key; 0 without a proof (older agents); None for a false one."""
+    """Returns the highest rank of a proving key; 0 without a proof (older agents); None for a false one."""
     if not document.prover:
         return 0
-    key = next((key for key in keys if key_id(key) == document.prover), None)
-    if key is None or not hmac.compare_digest(_code(document, key), document.proof):
-        return None
-    return held.rank(document.prover)
+    proofs = dict((*document.more_proofs, (document.prover, document.proof)))
+    # Of two keys with the same id, the first counts. An attacker may have sent the other.
+    codes = {key_id(key): _code(document, key) for key in reversed([*keys])}
+    valid = (key for key, code in codes.items() if hmac.compare_digest(code, proofs.get(key, b"")))
+    return max(map(held.rank, valid), default=None)
 
 
 def adopt(document: Document, held: StoredKeys, proven: int) -> StoredKeys:
@@ -175,7 +191,7 @@ def adopt(document: Document, held: StoredKeys, proven: int) -> StoredKeys:
     removed = tuple(dict.fromkeys((*held.removed, *gone)))[-MOST_REMEMBERED:]
     present = {*document.ids, *held.document.ids, *held.file, *map(key_id, held.own)}
     # A rotation to a key that an operator brought still carries the earlier keys, and an attacker may know those.
-    sent = held.authority if document.prover == document.target else proven
+    sent = held.authority if held.rank(document.target) == proven else proven
     latest_first = {**dict.fromkeys(map(key_id, document.carried), sent), **held.ranks}
     ranks = {
         key: rank for place, (key, rank) in enumerate(latest_first.items()) if place < MOST_REMEMBERED or key in present

@@ -49,6 +49,8 @@ class Document:
     """Code over the other fields with the key `prover` (see `authority`). Older agents send none."""
     at_once: bool = False
     """Removed keys are refused at once, without a grace period. Not part of the digest."""
+    more_proofs: tuple[tuple[str, bytes], ...] = ()
+    """Further (key id, code), for nodes that lack `prover`. Older agents ignore them."""
 
     @property
     def order(self) -> Order:
@@ -73,7 +75,8 @@ class Document:
 
     def sent(self) -> list[object]:
         """Returns the document with its proof, as it is sent and stored."""
-        return [*self.plain(), bytes.fromhex(self.prover), self.proof, *([True] if self.at_once else [])]
+        more = [[bytes.fromhex(key), code] for key, code in self.more_proofs]
+        return [*self.plain(), bytes.fromhex(self.prover), self.proof, self.at_once, more]
 
     def ring(self, known: KeyRing, own: tuple[bytes, ...], removed: Collection[str]) -> KeyRing:
         """Returns the key ring of a node: the document's keys that it has, and its `own`, without those `removed`.
@@ -112,6 +115,7 @@ class Report:
 
 _ID_DATA = bytes_of(_ID_BYTES)
 _ID = Check(lambda value, path: _ID_DATA(value, path).hex())
+_PROOF = row_of({"key": _ID, "code": bytes_of(PROOF_BYTES)})
 
 
 def _or_empty(check: Check, empty: object) -> Check:
@@ -129,6 +133,7 @@ _DOCUMENT = row_of(
         "prover": _or_empty(_ID, ""),
         "proof": _or_empty(bytes_of(PROOF_BYTES), b""),
         "at_once": Check(lambda value, _path: value is True),
+        "more_proofs": list_of(Check(lambda value, path: (*_PROOF(value, path).values(),)), most=MOST_KEYS),
     },
     least=6,
 )

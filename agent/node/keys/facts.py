@@ -27,6 +27,7 @@ class KeyFacts:
     lacking: tuple[str, ...]
     gone_lacking: tuple[str, ...]
     removed: bool = False
+    not_using: tuple[str, ...] = ()
 
 
 @attrs.frozen(kw_only=True)
@@ -55,6 +56,7 @@ def ring_facts(ring: KeyRing, live: Ids, gone: Ids, *, target: str, stored: bool
             have=sum(key in has for has in live.values()),
             using=sum(has[:1] == (key,) for has in live.values()),
             lacking=_hex(node for node, has in live.items() if key not in has),
+            not_using=_hex(node for node, has in live.items() if has[:1] != (key,)),
             gone_lacking=_hex(node for node, has in gone.items() if key not in has),
         )
         for key in known

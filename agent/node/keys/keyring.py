@@ -29,7 +29,7 @@ from ....gossip.wire.keyring import KeyRing, key_id, parse_key
 from ....gossip.wire.seal import Seal
 from ...errors import Refused
 from ..state.directory import StateDirectory
-from .authority import DocumentVerdict, adopt, checkable, judge, next_epoch, proved, rank_of_proof
+from .authority import DocumentVerdict, adopt, checkable, is_outdated, judge, next_epoch, proved, rank_of_proof
 from .document import MOST_REMOVED, Document, Order, Report
 from .facts import KeyFacts, RingFacts, ring_facts
 from .reports import Reports
@@ -104,7 +104,7 @@ class KeyManager:
         """Publishes our report. Does nothing if it has not changed."""
         document = self._held.document
         is_carrier = bool(document.epoch) and self.reports.carrier(document, self._here()) == self._here()
-        carried = checkable(document, self.ring) if is_carrier else None
+        carried = checkable(self._held, self.ring) if is_carrier else None
         self._publish(Report(order=document.order, ids=self.ring.ids, document=carried).encode())
 
     def heard(self, member: Member) -> None:
@@ -167,7 +167,9 @@ class KeyManager:
 
     def _follow(self, document: Document, proven: int) -> None:
         held = adopt(document, self._held, proven)
-        self.refused = {refused: why for refused, why in self.refused.items() if refused[1] != document.order}
+        for member, order in list(self.refused):
+            if order == document.order or is_outdated(order[0], document.epoch):
+                del self.refused[member, order]
         held.save_or_keep(self._state)
         self._take(held)
 
@@ -233,6 +235,8 @@ class KeyManager:
             ranks = {**held.ranks, key_id(key): held.above()}
             removed = tuple(other for other in held.removed if other != key_id(key))
             self._change(attrs.evolve(held, own=own, ranks=ranks, removed=removed))
+            for document, member in self.reports.documents():  # the new key may prove one that was refused
+                self._weigh(document, member, self.reports.epochs())
         return key_id(key)
 
     def _refuse_removed(self, key: bytes) -> None:

@@ -85,14 +85,13 @@ class Reports:
         return frozenset(m.address for m, report in self._live() if m.address is not None and key in report.ids)
 
     def carrier(self, document: Document, here: bytes) -> bytes:
-        """Returns the node that sends the document: its issuer, or the first by id of those that follow it.
+        """Returns the node that sends the document: of those that follow it, its issuer, or else the first by id.
 
         `here`: the id of this node, which follows it.
         """
-        if any(member.node_id == document.issuer and member.state in _LIVE for member in self._members()):
-            return document.issuer
         order = document.order
-        return min((here, *(m.node_id for m, report in self._live() if report.order == order)))
+        followers = {here, *(m.node_id for m, report in self._live() if report.order == order)}
+        return document.issuer if document.issuer in followers else min(followers)
 
     def ids(self, here: bytes, own: tuple[str, ...]) -> tuple[Ids, Ids]:
         """Returns the keys of each live member, and of each dead, left or absent one. Drops reports of former members.

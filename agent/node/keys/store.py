@@ -11,7 +11,7 @@ import structlog
 
 from ....capabilities.values.errors import ValueRefused
 from ....gossip.values.errors import KeyRefused
-from ....gossip.wire.keyring import KeyRing, parse_key
+from ....gossip.wire.keyring import KeyRing, key_id, parse_key
 from ...errors import StateUnusable
 from ..state.directory import StateDirectory, load_checked
 from .document import Document
@@ -58,6 +58,7 @@ class StoredKeys:
             "file": list(self.file),
             "prover": document.prover,
             "proof": document.proof.hex(),
+            "more_proofs": [[key, code.hex()] for key, code in document.more_proofs],
             "ranks": dict(self.ranks),
             "authority": self.authority,
             "gone": list(self.removed),
@@ -86,7 +87,8 @@ class StoredKeys:
             carried = [b64decode(key) for key in value["carried"]]
             fields: list[object] = [value["epoch"], bytes.fromhex(value["issuer"]), ids, carried, removed]
             proof = [bytes.fromhex(value.get(name, "")) for name in ("prover", "proof")]
-            document = Document.from_plain([*fields, bytes.fromhex(value["target"]), *proof])
+            more = [[*map(bytes.fromhex, pair)] for pair in value.get("more_proofs", ())]
+            document = Document.from_plain([*fields, bytes.fromhex(value["target"]), *proof, False, more])
         ranks = {str(key): int(rank) for key, rank in dict(value.get("ranks", {})).items()}
         # The document may name keys that it had no right to remove. It counts only in files of older agents.
         removed = map(str, value.get("gone", document.removed))
@@ -125,6 +127,9 @@ def warn_if_exposed(state: StateDirectory | None, ring: KeyRing) -> tuple[str, .
 def keys_at_start(file: KeyRing, state: StateDirectory | None) -> tuple[StoredKeys, KeyRing]:
     """Returns the state and the ring with which a node starts. A changed key file outranks all stored keys."""
     stored = stored_keys(state)
+    if stored is not None and _has_caught_up(file, stored):
+        stored = attrs.evolve(stored, file=file.ids)
+        stored.save_or_keep(state)
     if stored is not None and stored.file == file.ids:
         return stored, stored.document.ring(file, (*file.keys, *stored.own), stored.removed)
     fresh, ring = StoredKeys(file=file.ids), file
@@ -135,6 +140,13 @@ def keys_at_start(file: KeyRing, state: StateDirectory | None) -> tuple[StoredKe
         fresh = attrs.evolve(fresh, ranks=ranks, removed=tuple(key for key in stored.removed if key not in file.ids))
     fresh.save_or_keep(state)
     return fresh, ring
+
+
+def _has_caught_up(file: KeyRing, stored: StoredKeys) -> bool:
+    """Returns True if the only new key in the file is the one in use. Operators copy it there after a rotation."""
+    new = [key for key in file.keys if key_id(key) not in stored.file]
+    is_in_use = bool(new) and (*map(key_id, new),) == stored.document.ids[:1]
+    return is_in_use and new[0] in (*stored.document.carried, *stored.own)
 
 
 def with_keys(ring: KeyRing, others: Iterable[bytes]) -> KeyRing:

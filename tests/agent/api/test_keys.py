@@ -21,8 +21,7 @@ def sealed(backend):
         for number, state in states.items()
     ]
     backend.keys = KeyManager(KeyRing.of([OLD]), "shoal", Random(1), state=None)
-    backend.keys.connect(here=lambda: here, members=lambda: members, publish=lambda _payload: None,
-    )  # fmt: skip
+    backend.keys.connect(here=lambda: here, members=lambda: members, publish=lambda _payload: None)
     return backend.keys
 
 
@@ -30,7 +29,7 @@ async def test_keys_are_listed_by_id_with_the_names_of_those_that_lack_them(answ
     listed = await answer("keys_list")
     key = {
         "id": key_id(OLD), "in_use": True, "have": 1, "using": 1, "lacking": ["n2"], "gone_lacking": ["n3"],
-        "removed": False,
+        "removed": False, "not_using": ["n2"],
     }  # fmt: skip
     assert listed == {
         "in_use": key_id(OLD), "target": None, "members": 2, "gone": ["n3"], "stored": False, "keys": [key],

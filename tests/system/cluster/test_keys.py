@@ -265,6 +265,7 @@ def test_a_node_that_left_for_a_reboot_comes_back_after_a_rotation(sealed, event
     assert f"key {ID[NEW]} is in use on all 2 nodes that are up" in stopped.stderr
     assert "three" in stopped.stderr
     listed = shoal("keys", agent=two)
+    assert listed.returncode == 4
     assert f"gone without key {ID[NEW]}, so they come back with an older one: three" in listed.stdout
     three.start().ready()
     eventually(lambda: installed(one)[ID[NEW]] == (3, 3), "three to have the new key")

@@ -26,8 +26,7 @@ class Cluster:
                 self.sections[number] = Section(1, version, digest_of(payload), payload)
 
         node = KeyManager(KeyRing.of(keys or (OLD,)), "shoal", Random(number), state=state)
-        node.connect(here=lambda: bytes([number]) * 16, members=self.members, publish=publish,
-        )  # fmt: skip
+        node.connect(here=lambda: bytes([number]) * 16, members=self.members, publish=publish)
         self.nodes[number], self.states[number] = node, State.ALIVE
         node.tell()
         return node

@@ -329,3 +329,18 @@ def test_keys_can_be_replaced_by_hand_more_often_than_a_ring_has_places(cluster)
         one.use(one.install(key_text(new), everywhere=False))
         one.remove(key_id(old))
         assert cluster.rings() == [(new,)]
+
+
+def test_a_node_does_not_prove_the_document_of_an_attacker_with_the_key_of_an_operator(cluster):
+    one = cluster.add(1)
+    one.install(key_text(NEW), everywhere=False)
+    forged = attrs.evolve(document(ids=(NEW, EVIL), carried=(EVIL,), removed=(OLD,)), at_once=True)
+    cluster.tell_forged(Report(order=forged.order, ids=forged.ids, document=forged).encode())
+    two = cluster.add(2)
+    two.install(key_text(NEW), everywhere=False)
+    cluster.spread()
+    one.rotate(None, key_id(NEW))
+    cluster.spread()
+    forged = document(9, ids=(EVIL,), carried=(EVIL,), removed=(NEW,), key=EVIL)
+    cluster.tell_forged(Report(order=forged.order, ids=forged.ids, document=forged).encode())
+    assert [ring[0] for ring in cluster.rings()] == [NEW, NEW]
