@@ -9,7 +9,8 @@ from operator import attrgetter
 import attrs
 
 from ..capabilities.requirement.requirement import PlacementRequirement
-from .index.index import Index, IndexedNode, load_eighths
+from .index.index import Index
+from .index.indexed_node import IndexedNode, load_eighths
 from .index.view import View
 from .nodes.judged import meets
 from .nodes.node_record import NodeRecord

@@ -4,7 +4,7 @@ import hashlib
 import re
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from types import MappingProxyType
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import Any, Protocol, TypeVar
 
 import attrs
 import msgpack  # pyright: ignore[reportMissingTypeStubs]
@@ -14,10 +14,13 @@ from ..values.errors import RecordError, ValueRefused, shown
 from ..values.labels import BY_CODE, LABELS, MAX_CODE
 from ..values.values import STR_BYTES, CapValue, check_int, check_key, check_value, same, typed
 
-if TYPE_CHECKING:
-    from ..requirement.requirement import PlacementRequirement
-
 DIGEST_BYTES = 8
+
+
+class Requirement(Protocol):
+    """The part of `PlacementRequirement` that a record calls. Importing that class would make an import cycle."""
+
+    def satisfied_by(self, record: "NodeCapabilities", /) -> bool: ...
 
 
 def _sorted_labels(labels: Mapping[str, CapValue]) -> Mapping[str, CapValue]:
@@ -79,7 +82,7 @@ class NodeCapabilities:
         object.__setattr__(seen, "derived", {})
         return seen
 
-    def satisfies(self, requirement: "PlacementRequirement") -> bool:
+    def satisfies(self, requirement: Requirement) -> bool:
         """Returns True if the record satisfies the requirement. `requirement.check(record)` says why not."""
         return requirement.satisfied_by(self)
 

@@ -6,7 +6,6 @@ term excludes only few neighbours. Texts are handled without trying (`_some_text
 """
 
 from collections.abc import Collection, Iterator, Sequence
-from typing import TYPE_CHECKING
 
 import attrs
 
@@ -17,9 +16,6 @@ from .patterns import Glob
 from .terms import AnyOf, Constraint, Devices, Equals, MaxInt, MinInt, Not, NotEquals, NotOneOf, OneOf, Scalar
 from .versions import VersionBound
 
-if TYPE_CHECKING:
-    from .requirement import PlacementRequirement
-
 
 @attrs.frozen
 class _Conflict:
@@ -29,9 +25,9 @@ class _Conflict:
     own: bool = True
 
 
-def refuse_contradictions(requirement: "PlacementRequirement") -> None:
-    """Raises ContradictionError when no record can satisfy the requirement, or one of its alternatives."""
-    conflict = _conflict(requirement.constraints, (), in_device=False)
+def refuse_contradictions(terms: Sequence[Constraint]) -> None:
+    """Raises ContradictionError when no record can satisfy all the terms, or one of their alternatives."""
+    conflict = _conflict(terms, (), in_device=False)
     if conflict is not None:
         raise ContradictionError(conflict.terms)
 

@@ -168,7 +168,7 @@ class PlacementRequirement:
         """Raises ContradictionError when no record can satisfy the requirement. Call it for each new request."""
         from .contradictions import refuse_contradictions
 
-        refuse_contradictions(self)
+        refuse_contradictions(self.constraints)
 
     def to_wire(self) -> list[object]:
         """Returns plain lists for msgpack: `[["min_int", "ram_mb", 4096], ...]`."""

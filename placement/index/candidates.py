@@ -10,7 +10,7 @@ import operator
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from itertools import chain, repeat
-from typing import TYPE_CHECKING, TypeVar
+from typing import TypeVar
 
 import attrs
 
@@ -24,11 +24,9 @@ from ..rules.filter import guards_against
 from ..rules.headroom import reduced_floor
 from ..rules.score import clamped, node_points
 from .bits import mask_where, wide_mask, with_bit
+from .indexed_node import IndexedNode
 from .slots import Slots, in_slots
 from .sorted_blocks import Entry, Order
-
-if TYPE_CHECKING:
-    from .index import IndexedNode
 
 K = TypeVar("K")
 

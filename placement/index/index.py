@@ -13,56 +13,16 @@ from typing import TYPE_CHECKING, Any
 import attrs
 
 from ...capabilities.record.record import NodeCapabilities
-from ..nodes import memory_budget as memory
-from ..nodes.derive import inventory_of
-from ..nodes.node_record import STALE_AFTER_SECONDS, USUAL_WEIGHT, NodeRecord, NodeState
+from ..nodes.node_record import STALE_AFTER_SECONDS, NodeRecord, NodeState
 from .bits import mask_where, with_bit
 from .facets import Facets
+from .indexed_node import IndexedNode, indexed
 from .key_orders import KeyOrders
 from .slots import Slots, in_slots
-from .sorted_blocks import Entry, Order
+from .sorted_blocks import Order
 
 if TYPE_CHECKING:
     from .candidates import Candidates
-
-# Greater than every known load: a node with unknown load comes last in its tier.
-UNKNOWN_LOAD = 1 << 62
-_MIB_PER_GIB = 1024
-
-
-def load_eighths(record: NodeRecord) -> int:
-    """Returns the load per usable CPU in eighths, rounded down; `UNKNOWN_LOAD` when unknown.
-
-    A node with half the default weight counts as twice as loaded.
-    """
-    load = None if record.vitals is None else record.vitals.load1_centi
-    milli = inventory_of(record.capabilities).usable_milli
-    # 8 x (centi / 100) / (milli / 1000), in whole numbers.
-    if load is None or milli <= 0:
-        return UNKNOWN_LOAD
-    return 80 * load * USUAL_WEIGHT // (milli * max(1, record.weight))
-
-
-def load_order(record: NodeRecord) -> tuple[int, int, int, str, str]:
-    """Returns the sort key within a tier: least loaded, greatest weight, most GiB for new work, name, id."""
-    free = None if record.vitals is None else record.vitals.ram_available_mb
-    allocatable = memory.allocatable(inventory_of(record.capabilities).total_mb, free or 0, record.reserved)
-    return load_eighths(record), -record.weight, -(allocatable // _MIB_PER_GIB), record.name, record.node_id
-
-
-@attrs.frozen
-class IndexedNode:
-    """A record in its slot, with its entries in the sorted sequences."""
-
-    record: NodeRecord
-    load: Entry
-    age: Entry | None
-
-
-def _indexed(record: NodeRecord, slot: int) -> IndexedNode:
-    age = None if record.vitals_at is None else (record.vitals_at, slot)
-    return IndexedNode(record, (*load_order(record), slot), age)
-
 
 # The masks of `Index`, each with the test for its nodes.
 _MASKS: Mapping[str, Callable[[NodeRecord], bool]] = {
@@ -121,7 +81,7 @@ class Index:
     @classmethod
     def of(cls, records: Iterable[NodeRecord]) -> Index:
         unique = {record.node_id: record for record in records}
-        nodes = [_indexed(record, slot) for slot, record in enumerate(unique.values())]
+        nodes = [indexed(record, slot) for slot, record in enumerate(unique.values())]
         rows = in_slots(nodes)
         masks: dict[str, Any] = {name: mask_where(map(test, unique.values())) for name, test in _MASKS.items()}
         return cls(
@@ -162,7 +122,7 @@ class Index:
         if slot is None:
             return self._added(record)
         old = self.rows[slot]
-        return self._moved(slot, old, _indexed(record, slot), self.slot_of, self.unused)
+        return self._moved(slot, old, indexed(record, slot), self.slot_of, self.unused)
 
     def removed(self, node_id: str) -> Index:
         """Returns the index without the node."""
@@ -175,7 +135,7 @@ class Index:
     def _added(self, record: NodeRecord) -> Index:
         slot, unused = (self.unused[-1], self.unused[:-1]) if self.unused else (self.rows.size, ())
         slot_of = {**self.slot_of, record.node_id: slot}
-        return self._moved(slot, None, _indexed(record, slot), slot_of, unused)
+        return self._moved(slot, None, indexed(record, slot), slot_of, unused)
 
     def _moved(
         self,

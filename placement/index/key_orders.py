@@ -13,13 +13,10 @@ from __future__ import annotations
 
 from array import array
 from collections.abc import Sequence
-from typing import TYPE_CHECKING
 
 from ..rules.chance import rendezvous, word
-
-if TYPE_CHECKING:
-    from .index import IndexedNode
-    from .slots import Slots
+from .indexed_node import IndexedNode
+from .slots import Slots
 
 # Limit of what all orders hold. Beyond it every order is dropped, and those in use are made again.
 _MOST_BYTES = 1 << 20
