@@ -3,8 +3,6 @@
 A facet with few values has one bitset for each value, and lets the term check each value. A facet with many values
 sorts them, which is faster for ranges and equality. An index may only skip nodes that the capability evaluator would
 refuse; the evaluator decides the answer.
-
-The alternatives were numpy arrays (16 to 22 MiB more memory in every agent), and checking every record for each query.
 """
 
 from __future__ import annotations
