@@ -1,11 +1,12 @@
 """`PlacementRequirement`: terms that must all hold, with builder methods and the check of a record."""
 
 from collections.abc import Callable, Iterable, Iterator, Mapping
-from typing import TYPE_CHECKING, Any, TypeVar, cast
+from typing import TYPE_CHECKING, TypeVar
 
 import attrs
 
-from ..values.errors import RequirementError, RequirementWireError, ValueRefused, shown
+from ..values import checks
+from ..values.errors import RequirementError, RequirementWireError, ValueRefused
 from ..values.labels import is_node_key
 from ..values.values import CapValue
 from .failing import FailingTerm, explain, explain_labels, wanted
@@ -172,12 +173,15 @@ class PlacementRequirement:
 
     def to_wire(self) -> list[object]:
         """Returns plain lists for msgpack: `[["min_int", "ram_mb", 4096], ...]`."""
-        return encode_requirement(self)
+        return [_encode(term) for term in self.constraints]
 
     @classmethod
     def from_wire(cls, value: object) -> "PlacementRequirement":
         """Parses the output of `to_wire`. Raises only RequirementError."""
-        return decode_requirement(value)
+        try:
+            return _built(cls, [_terms(0)(value, "requirement")], "requirement")
+        except ValueRefused as error:
+            raise RequirementWireError(error.path, str(attrs.evolve(error, path=""))) from error
 
     def __str__(self) -> str:
         from .format import write_terms
@@ -199,28 +203,6 @@ def _keys(terms: Iterable[Constraint]) -> Iterator[str]:
 # Each term consists of the name of its builder method and the arguments. Any value can be decoded: the result is a
 # requirement or a RequirementError. The size is already limited by that of the request.
 
-Made = TypeVar("Made")
-
-_MAKERS: Mapping[str, tuple[Callable[..., Constraint], int]] = {
-    "equals": (Equals, 2),
-    "not_equals": (NotEquals, 2),
-    "min_int": (MinInt, 2),
-    "max_int": (MaxInt, 2),
-    "glob": (Glob, 2),
-    "min_version": (MinVersion, 2),
-    "above_version": (AboveVersion, 2),
-    "max_version": (MaxVersion, 2),
-    "below_version": (BelowVersion, 2),
-    "has": (HasLabel, 1),
-    "lacks": (LacksLabel, 1),
-    "is_true": (IsTrue, 1),
-    "is_false": (IsFalse, 1),
-}
-
-
-def encode_requirement(requirement: PlacementRequirement) -> list[object]:
-    return [_encode(term) for term in requirement.constraints]
-
 
 def _encode(term: Constraint) -> list[object]:
     match term:
@@ -238,65 +220,50 @@ def _encode(term: Constraint) -> list[object]:
             return [term.op, term.key, wanted(term)]
 
 
-def decode_requirement(value: object) -> PlacementRequirement:
-    """Decodes a requirement. Raises only RequirementError."""
-    return _guarded("requirement", lambda: PlacementRequirement(_terms(value, "requirement", depth=0)))
+Made = TypeVar("Made")
+
+# Operator -> the class of its term, and the number of its arguments (None: any). The classes check keys and values.
+_MAKERS: Mapping[str, tuple[Callable[..., Constraint], int | None]] = {
+    **{kind.op: (kind, 1) for kind in (HasLabel, LacksLabel, IsTrue, IsFalse, Not)},
+    **{kind.op: (kind, 2) for kind in (Equals, NotEquals, MinInt, MaxInt, Glob)},
+    **{kind.op: (kind, 2) for kind in (OneOf, NotOneOf)},
+    **{kind.op: (kind, 2) for kind in (MinVersion, AboveVersion, MaxVersion, BelowVersion)},
+    Devices.op: (Devices, 4),
+    AnyOf.op: (AnyOf, None),
+}
+_OPERATOR = checks.one_of(*_MAKERS)
+_ITEMS = checks.list_of(checks.Check(lambda value, _: value), least=1, most=MAX_WEIGHT)
 
 
-def _terms(value: object, path: str, *, depth: int) -> list[Constraint]:
-    if depth > MAX_DEPTH + 1:  # the brackets of devices are one level more than parentheses
-        raise RequirementWireError(path=path, problem="nested too deep")
-    return [_term(item, f"{path}[{at}]", depth=depth) for at, item in enumerate(_list(value, path))]
+def _terms(depth: int) -> checks.Check:
+    """Returns the check for a list of terms inside `depth` other terms."""
+    return checks.list_of(checks.Check(lambda value, path: _term(value, path, depth)), most=MAX_WEIGHT)
 
 
-def _list(value: object, path: str) -> list[Any]:
-    if type(value) is not list and type(value) is not tuple:
-        raise RequirementWireError(path=path, problem=f"wanted a list, got {shown(value)}")
-    items = cast("list[Any]", value)
-    if len(items) > MAX_WEIGHT:
-        raise RequirementWireError(path=path, problem=f"a list of {len(items)}; at most {MAX_WEIGHT}")
-    return items
+def _term(value: object, path: str, depth: int) -> Constraint:
+    op, *arguments = _ITEMS(value, path)
+    maker, count = _MAKERS[_OPERATOR(op, path)]
+    if count not in (None, len(arguments)):
+        raise ValueRefused(path, f"{count} arguments", len(arguments))
+    # The brackets of devices add one level to the parentheses, and `not` adds another.
+    if depth > MAX_DEPTH + 2 or (depth > MAX_DEPTH and maker in (AnyOf, Devices)):
+        raise RequirementWireError(path, "nested too deep")
+    if maker is AnyOf:
+        arguments = [[_terms(depth + 1)(item, f"{path}[{at}]") for at, item in enumerate(arguments, start=1)]]
+    elif maker is Devices:
+        arguments[2] = _terms(depth + 1)(arguments[2], f"{path}[3]")
+    elif maker is Not:
+        arguments[0] = _term(arguments[0], f"{path}[1]", depth + 1)
+    elif maker in (OneOf, NotOneOf):
+        arguments[1] = _ITEMS(arguments[1], f"{path}[2]")
+    return _built(maker, arguments, path)
 
 
-def _term(value: object, path: str, *, depth: int) -> Constraint:
-    if depth > MAX_DEPTH + 2:  # a nested `not` is invalid, but must be read to be refused
-        raise RequirementWireError(path=path, problem="nested too deep")
-    op, *arguments = _list(value, path) or [None]
-    if op == AnyOf.op:
-        alternatives = [_terms(item, f"{path}[{at}]", depth=depth + 1) for at, item in enumerate(arguments, start=1)]
-        return _guarded(path, lambda: AnyOf(alternatives))
-    if op == Devices.op:
-        kind, count, where, same = _exactly(arguments, 4, path)
-        terms = _terms(where, f"{path}[3]", depth=depth + 1)
-        return _guarded(path, lambda: Devices(kind, count, terms, same))
-    if op in (OneOf.op, NotOneOf.op):
-        key, values = _exactly(arguments, 2, path)
-        listed = _list(values, f"{path}[2]")
-        return _guarded(path, lambda: OneOf(key, listed) if op == OneOf.op else NotOneOf(key, listed))
-    if op == Not.op:
-        (inside,) = _exactly(arguments, 1, path)
-        refused = cast("Any", _term(inside, f"{path}[1]", depth=depth + 1))
-        return _guarded(path, lambda: Not(refused))
-    maker, count = _MAKERS.get(op, (None, 0)) if type(op) is str else (None, 0)
-    if maker is None:
-        raise RequirementWireError(path=path, problem=f"unknown operator {shown(op)}")
-    exact = _exactly(arguments, count, path)
-    return _guarded(path, lambda: maker(*exact))
-
-
-def _exactly(arguments: list[Any], count: int, path: str) -> list[Any]:
-    if len(arguments) != count:
-        raise RequirementWireError(path=path, problem=f"wanted {count} arguments, got {len(arguments)}")
-    return arguments
-
-
-def _guarded(path: str, make: Callable[[], Made]) -> Made:
+def _built(maker: Callable[..., Made], arguments: Iterable[object], path: str) -> Made:
+    """Calls a constructor, and adds the path to its errors."""
     try:
-        return make()
+        return maker(*arguments)
     except ValueRefused as error:
-        problem = f"wanted {error.wanted}, got {shown(error.got)}"
-        raise RequirementWireError(path=f"{path}.{error.path}", problem=problem) from error
-    except RequirementWireError:
-        raise
+        raise attrs.evolve(error, path=f"{path}.{error.path}") from error
     except RequirementError as error:
-        raise RequirementWireError(path=path, problem=str(error)) from error
+        raise RequirementWireError(path, str(error)) from error
