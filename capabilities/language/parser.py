@@ -24,25 +24,11 @@ import re
 from collections.abc import Callable
 from typing import TypeVar, cast
 
+from ..requirement import terms
 from ..requirement.patterns import Glob, has_wildcard
 from ..requirement.requirement import PlacementRequirement
 from ..requirement.runtime_keys import runtime_key
-from ..requirement.terms import (
-    MAX_DEPTH,
-    AnyOf,
-    Constraint,
-    Devices,
-    Equals,
-    HasLabel,
-    IsTrue,
-    LacksLabel,
-    MaxInt,
-    MinInt,
-    Not,
-    NotEquals,
-    OneOf,
-    negated,
-)
+from ..requirement.terms import MAX_DEPTH, Constraint, negated
 from ..requirement.versions import AboveVersion, BelowVersion, MaxVersion, MinVersion
 from ..values.amounts import AmountError, read_int
 from ..values.devices import DEVICE_FIELDS, MAX_COUNT
@@ -60,7 +46,7 @@ MAX_TEXT = 1 << 20
 _SAME = re.compile(r"same[ \t\r\n]*\(")
 _COUNT = re.compile(r"[0-9]+")
 _COUNT_DIGITS = len(str(MAX_COUNT))
-_FUNCTIONS = {"has": HasLabel, "lacks": LacksLabel}
+_FUNCTIONS = {"has": terms.HasLabel, "lacks": terms.LacksLabel}
 _RUNTIME = "runtime"
 _VERSIONS = {">=": MinVersion, ">": AboveVersion, "<=": MaxVersion, "<": BelowVersion}
 Read = TypeVar("Read")
@@ -77,13 +63,13 @@ class _Parser(Scanner):
     """Recursive descent over the text. Methods return lists of terms that must all hold."""
 
     def requirement(self) -> PlacementRequirement:
-        terms: list[Constraint] = []
+        constraints: list[Constraint] = []
         if self.peek():
-            terms = self.either(depth=0, in_device=False)
+            constraints = self.either(depth=0, in_device=False)
         if self.peek():
             self.unexpected("',' or the end")
         try:
-            return PlacementRequirement(terms)
+            return PlacementRequirement(constraints)
         except RequirementError as error:
             self.fail(str(error), at=0, hint="ask for less, or use several requirements")
 
@@ -95,7 +81,7 @@ class _Parser(Scanner):
             alternatives.append(self.together(depth=depth, in_device=in_device))
         if len(alternatives) == 1:
             return alternatives[0]
-        return self.build(start, lambda: AnyOf(alternatives))
+        return self.build(start, lambda: terms.AnyOf(alternatives))
 
     def together(self, *, depth: int, in_device: bool) -> list[Constraint]:
         found = self.term(depth=depth, in_device=in_device)
@@ -134,7 +120,7 @@ class _Parser(Scanner):
         ends = self.range_ends()
         if ends is not None:
             return self.ranged(word, ends, start, in_device=in_device)
-        return self.build(start, lambda: IsTrue(word))
+        return self.build(start, lambda: terms.IsTrue(word))
 
     def group(self, *, depth: int, in_device: bool) -> list[Constraint]:
         start = self.at
@@ -145,7 +131,7 @@ class _Parser(Scanner):
         while self.take_or():
             alternatives.append(self.together(depth=depth, in_device=in_device))
         self.expect(")", "',', '|' or ')'")
-        return self.build(start, lambda: AnyOf(alternatives))
+        return self.build(start, lambda: terms.AnyOf(alternatives))
 
     def runtime(self, start: int) -> list[Constraint]:
         """Parses `runtime(name, actor=type, role=name)`: one instance that has all of these."""
@@ -157,7 +143,7 @@ class _Parser(Scanner):
             self.expect("=", "'='")
             asked.append((what, self.bare("a name")))
         self.expect(")", "',' or ')'")
-        return self.build(start, lambda: IsTrue(str(runtime_key(name, asked))))
+        return self.build(start, lambda: terms.IsTrue(str(runtime_key(name, asked))))
 
     def function(self, name: str, start: int, *, in_device: bool) -> list[Constraint]:
         if name == _RUNTIME and not in_device:
@@ -196,7 +182,7 @@ class _Parser(Scanner):
             self.fail("wanted ',' or ']'", hint="alternatives of a device stand in parentheses: gpu[(a | b)]")
         self.expect("]", "',' or ']'")
         count = self.count()
-        return self.build(start, lambda: Devices(kind, count, where, same))
+        return self.build(start, lambda: terms.Devices(kind, count, where, same))
 
     def same_field(self) -> str | None:
         """Parses `same(field)` if it comes next, and returns the field."""
@@ -235,8 +221,8 @@ class _Parser(Scanner):
         value = self.value(key, in_device=in_device)
         if isinstance(value, Glob):
             # Like `!=` for a value: the label must exist with another text.
-            return [value] if operator == "=" else [Glob(key, "*"), Not(value)]
-        maker = Equals if operator == "=" else NotEquals
+            return [value] if operator == "=" else [Glob(key, "*"), terms.Not(value)]
+        maker = terms.Equals if operator == "=" else terms.NotEquals
         return self.build(start, lambda: maker(key, value))
 
     def ranged(self, key: str, ends: tuple[str, str, int, int], start: int, *, in_device: bool) -> list[Constraint]:
@@ -249,7 +235,7 @@ class _Parser(Scanner):
         found = self.build(start, lambda: _bounded(key, ">=", low)) + self.build(
             start, lambda: _bounded(key, "<=", high)
         )
-        least, most = (one.bound if isinstance(one, (MinInt, MaxInt)) else 0 for one in found)
+        least, most = (one.bound if isinstance(one, (terms.MinInt, terms.MaxInt)) else 0 for one in found)
         if least > most:
             self.fail("an empty range", at=low_at, hint=f"the lower end comes first: {key} {high_text}..{low_text}")
         return found
@@ -262,11 +248,11 @@ class _Parser(Scanner):
         plain = [value for value in values if not isinstance(value, Glob)]
         patterns = [value for value in values if isinstance(value, Glob)]
         if not patterns:
-            return self.build(start, lambda: OneOf(key, plain))
+            return self.build(start, lambda: terms.OneOf(key, plain))
         alternatives: list[list[Constraint]] = [[pattern] for pattern in patterns]
         if plain:
-            alternatives.insert(0, self.build(start, lambda: OneOf(key, plain)))
-        return self.build(start, lambda: AnyOf(alternatives))
+            alternatives.insert(0, self.build(start, lambda: terms.OneOf(key, plain)))
+        return self.build(start, lambda: terms.AnyOf(alternatives))
 
     def value(self, key: str, *, in_device: bool) -> CapValue | Glob:
         if self.peek() in ('"', "'"):
@@ -341,5 +327,5 @@ def _bounded(key: str, operator: str, bound: int | str) -> Constraint:
         return _VERSIONS[operator](key, bound)
     number = int(bound)
     if operator in (">=", ">"):
-        return MinInt(key, number + (operator == ">"))
-    return MaxInt(key, number - (operator == "<"))
+        return terms.MinInt(key, number + (operator == ">"))
+    return terms.MaxInt(key, number - (operator == "<"))

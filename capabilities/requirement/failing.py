@@ -4,23 +4,11 @@ from collections.abc import Sequence
 from typing import TYPE_CHECKING, NamedTuple
 
 from ..values.values import CapValue
+from . import terms
 from .faults import FailKind
 from .matching import fits, most
 from .patterns import Glob
-from .terms import (
-    AnyOf,
-    Constraint,
-    Devices,
-    Equals,
-    MaxInt,
-    MinInt,
-    Not,
-    NotEquals,
-    NotOneOf,
-    OneOf,
-    Term,
-    device_terms,
-)
+from .terms import Constraint, Term, device_terms
 from .versions import VersionBound
 
 if TYPE_CHECKING:
@@ -76,26 +64,26 @@ class FailingTerm(NamedTuple):
             "text": self.text,
         }
         if self.alternatives:
-            plain["alternatives"] = [[failing.as_map() for failing in terms] for terms in self.alternatives]
+            plain["alternatives"] = [[failing.as_map() for failing in alternative] for alternative in self.alternatives]
         return plain
 
 
 def wanted(term: Constraint) -> Wanted:
     """Returns the value, bound, version, list or count that the term asks for; None when it asks for none."""
     match term:
-        case Equals() | NotEquals():
+        case terms.Equals() | terms.NotEquals():
             return term.value
-        case MinInt() | MaxInt():
+        case terms.MinInt() | terms.MaxInt():
             return term.bound
-        case OneOf() | NotOneOf():
+        case terms.OneOf() | terms.NotOneOf():
             return term.values
         case VersionBound():
             return term.version
         case Glob():
             return term.pattern
-        case Not():
+        case terms.Not():
             return wanted(term.term)
-        case Devices():
+        case terms.Devices():
             return term.count
         case _:
             return None
@@ -118,35 +106,35 @@ def explain(
                 served.append(term)
             else:
                 failing.append(_unserved(place, term, record, served))
-        elif not isinstance(term, Devices):
+        elif not isinstance(term, terms.Devices):
             kind = term.fault(record.labels)
             if kind is not None:
                 failing.append(_failing_term(place, term, kind, record))
     return tuple(failing)
 
 
-def explain_labels(terms: Sequence[Term], record: "NodeCapabilities") -> tuple[FailingTerm, ...]:
+def explain_labels(constraints: Sequence[Term], record: "NodeCapabilities") -> tuple[FailingTerm, ...]:
     """Returns the same as `explain` for terms that need no devices, without matching any."""
     failing: tuple[FailingTerm, ...] = ()
-    for place, term in enumerate(terms):
+    for place, term in enumerate(constraints):
         if (kind := term.fault(record.labels)) is not None:
             failing += (_failing_term(place, term, kind, record),)
     return failing
 
 
 def _failing_term(place: int, term: Constraint, kind: FailKind, record: "NodeCapabilities") -> FailingTerm:
-    if isinstance(term, AnyOf):
-        inside = tuple(explain(terms, record) for terms in term.alternatives)
+    if isinstance(term, terms.AnyOf):
+        inside = tuple(explain(alternative, record) for alternative in term.alternatives)
         return FailingTerm(term=place, constraint=term, actual=None, kind=kind, alternatives=inside)
     return FailingTerm(place, term, record.labels.get(term.key), kind)
 
 
 def _unserved(place: int, term: Constraint, record: "NodeCapabilities", served: Sequence[Constraint]) -> FailingTerm:
-    if isinstance(term, Devices):
+    if isinstance(term, terms.Devices):
         if not any(group.kind == term.kind for group in record.devices):
             return FailingTerm(term=place, constraint=term, actual=None, kind=FailKind.MISSING)
         spare = most(term, served, record)
         return FailingTerm(term=place, constraint=term, actual=spare, kind=FailKind.DEVICE_COUNT)
-    alternatives = term.alternatives if isinstance(term, AnyOf) else ()
-    inside = tuple(explain(terms, record, served) for terms in alternatives)
+    alternatives = term.alternatives if isinstance(term, terms.AnyOf) else ()
+    inside = tuple(explain(alternative, record, served) for alternative in alternatives)
     return FailingTerm(term=place, constraint=term, actual=None, kind=FailKind.ALTERNATIVES, alternatives=inside)

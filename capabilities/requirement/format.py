@@ -11,32 +11,17 @@ from typing import TypeAlias
 from ..values.devices import DEVICE_FIELDS
 from ..values.labels import Form, Label, form_for, lookup
 from ..values.values import CapValue, Kind
+from . import terms
 from .patterns import Glob, has_wildcard
 from .runtime_keys import read_runtime_key
-from .terms import (
-    AnyOf,
-    Compared,
-    Constraint,
-    Devices,
-    Equals,
-    HasLabel,
-    IsFalse,
-    IsTrue,
-    LacksLabel,
-    MaxInt,
-    MinInt,
-    Not,
-    NotEquals,
-    NotOneOf,
-    OneOf,
-)
+from .terms import Compared, Constraint
 from .versions import VersionBound
 
 TRUE, FALSE = "true", "false"
 SIGNS = {"equals": "=", "not_equals": "!=", "min_int": ">=", "max_int": "<="}
 VERSION_SIGNS = {"min_version": ">=", "above_version": ">", "max_version": "<=", "below_version": "<"}
 
-Comparison: TypeAlias = Compared | Equals | OneOf | NotOneOf
+Comparison: TypeAlias = Compared | terms.Equals | terms.OneOf | terms.NotOneOf
 
 _BARE = re.compile(r"[A-Za-z_][A-Za-z0-9_.\-/:+@]*")
 _BARE_PATTERN = re.compile(r"[A-Za-z0-9_*?][A-Za-z0-9_.\-/:+@*?]*")
@@ -51,24 +36,28 @@ def form_of(key: str, label: Label | None) -> Form:
     return label.form if label is not None else form_for(key)
 
 
-def write_terms(terms: Iterable[Constraint], *, in_device: bool = False) -> str:
-    return ", ".join(write_term(term, in_device=in_device) for term in terms)
+def write_terms(constraints: Iterable[Constraint], *, in_device: bool = False) -> str:
+    return ", ".join(write_term(term, in_device=in_device) for term in constraints)
 
 
 def write_term(term: Constraint, *, in_device: bool = False) -> str:
     """Returns the text of a term. `in_device`: it is inside the brackets of a device term."""
     match term:
-        case IsTrue():
+        case terms.IsTrue():
             return _write_key(term.key)
-        case IsFalse():
+        case terms.IsFalse():
             return "!" + _write_key(term.key)
-        case HasLabel() | LacksLabel():
+        case terms.HasLabel() | terms.LacksLabel():
             return f"{term.op}({term.key})"
-        case AnyOf():
-            return "(" + " | ".join(write_terms(terms, in_device=in_device) for terms in term.alternatives) + ")"
-        case Devices():
+        case terms.AnyOf():
+            return (
+                "("
+                + " | ".join(write_terms(alternative, in_device=in_device) for alternative in term.alternatives)
+                + ")"
+            )
+        case terms.Devices():
             return _write_devices(term)
-        case Not():
+        case terms.Not():
             return "not " + _write_comparison(term.term, in_device=in_device)
         case _:
             return _write_comparison(term, in_device=in_device)
@@ -83,18 +72,18 @@ def _write_comparison(term: Comparison, *, in_device: bool) -> str:
     match term:
         case VersionBound():
             return term.key + VERSION_SIGNS[term.op] + _bare_or_quoted("v" + term.version)
-        case MinInt() | MaxInt():
+        case terms.MinInt() | terms.MaxInt():
             return term.key + SIGNS[term.op] + write_value(term.key, term.bound, in_device=in_device)
-        case Equals() | NotEquals():
+        case terms.Equals() | terms.NotEquals():
             return term.key + SIGNS[term.op] + write_value(term.key, term.value, in_device=in_device)
-        case OneOf() | NotOneOf():
+        case terms.OneOf() | terms.NotOneOf():
             values = ", ".join(write_value(term.key, value, in_device=in_device) for value in term.values)
-            return f"{term.key} {'in' if isinstance(term, OneOf) else 'not in'} ({values})"
+            return f"{term.key} {'in' if isinstance(term, terms.OneOf) else 'not in'} ({values})"
         case Glob():
             return term.key + "=" + _write_pattern(term, in_device=in_device)
 
 
-def _write_devices(term: Devices) -> str:
+def _write_devices(term: terms.Devices) -> str:
     inside = [write_term(where, in_device=True) for where in term.where]
     if term.same is not None:
         inside.append(f"same({term.same})")

@@ -9,31 +9,12 @@ from ..values import checks
 from ..values.errors import RequirementError, RequirementWireError, ValueRefused
 from ..values.labels import is_node_key
 from ..values.values import CapValue
+from . import terms
 from .failing import FailingTerm, explain, explain_labels, wanted
 from .faults import FailKind
 from .matching import MAX_DEVICE_TERMS, fits
 from .patterns import Glob
-from .terms import (
-    MAX_DEPTH,
-    AnyOf,
-    Constraint,
-    Devices,
-    Equals,
-    HasLabel,
-    IsFalse,
-    IsTrue,
-    LacksLabel,
-    MaxInt,
-    MinInt,
-    Not,
-    NotEquals,
-    NotOneOf,
-    OneOf,
-    Term,
-    device_terms,
-    negated,
-    weight,
-)
+from .terms import MAX_DEPTH, Constraint, Term, device_terms, negated, weight
 from .versions import AboveVersion, BelowVersion, MaxVersion, MinVersion
 
 if TYPE_CHECKING:
@@ -67,7 +48,9 @@ class PlacementRequirement:
             raise RequirementError(f"{total} terms and values; at most {MAX_WEIGHT}")
         if sum(device_terms(term) for term in self.constraints) > MAX_DEVICE_TERMS:
             raise RequirementError(f"more than {MAX_DEVICE_TERMS} device terms")
-        plain = tuple(term for term in self.constraints if not isinstance(term, Devices) and not device_terms(term))
+        plain = tuple(
+            term for term in self.constraints if not isinstance(term, terms.Devices) and not device_terms(term)
+        )
         object.__setattr__(self, "plain", plain)
         object.__setattr__(self, "joint", tuple(term for term in self.constraints if device_terms(term)))
         keys = frozenset(_keys(self.constraints))
@@ -103,38 +86,38 @@ class PlacementRequirement:
         """Returns True if it matches every node, even without a record."""
         return not self.constraints
 
-    def with_terms(self, *terms: Constraint) -> "PlacementRequirement":
-        return PlacementRequirement((*self.constraints, *terms))
+    def with_terms(self, *constraints: Constraint) -> "PlacementRequirement":
+        return PlacementRequirement((*self.constraints, *constraints))
 
     def equals(self, key: str, value: CapValue) -> "PlacementRequirement":
-        return self.with_terms(Equals(key, value))
+        return self.with_terms(terms.Equals(key, value))
 
     def not_equals(self, key: str, value: CapValue) -> "PlacementRequirement":
-        return self.with_terms(NotEquals(key, value))
+        return self.with_terms(terms.NotEquals(key, value))
 
     def min_int(self, key: str, bound: int) -> "PlacementRequirement":
-        return self.with_terms(MinInt(key, bound))
+        return self.with_terms(terms.MinInt(key, bound))
 
     def max_int(self, key: str, bound: int) -> "PlacementRequirement":
-        return self.with_terms(MaxInt(key, bound))
+        return self.with_terms(terms.MaxInt(key, bound))
 
     def has(self, key: str) -> "PlacementRequirement":
-        return self.with_terms(HasLabel(key))
+        return self.with_terms(terms.HasLabel(key))
 
     def lacks(self, key: str) -> "PlacementRequirement":
-        return self.with_terms(LacksLabel(key))
+        return self.with_terms(terms.LacksLabel(key))
 
     def is_true(self, key: str) -> "PlacementRequirement":
-        return self.with_terms(IsTrue(key))
+        return self.with_terms(terms.IsTrue(key))
 
     def is_false(self, key: str) -> "PlacementRequirement":
-        return self.with_terms(IsFalse(key))
+        return self.with_terms(terms.IsFalse(key))
 
     def one_of(self, key: str, values: Iterable[CapValue]) -> "PlacementRequirement":
-        return self.with_terms(OneOf(key, values))
+        return self.with_terms(terms.OneOf(key, values))
 
     def not_one_of(self, key: str, values: Iterable[CapValue]) -> "PlacementRequirement":
-        return self.with_terms(NotOneOf(key, values))
+        return self.with_terms(terms.NotOneOf(key, values))
 
     def glob(self, key: str, pattern: str) -> "PlacementRequirement":
         return self.with_terms(Glob(key, pattern))
@@ -156,14 +139,14 @@ class PlacementRequirement:
         return self.with_terms(*negated(refused.constraints))
 
     def any_of(self, *alternatives: "PlacementRequirement") -> "PlacementRequirement":
-        return self.with_terms(AnyOf(alternative.constraints for alternative in alternatives))
+        return self.with_terms(terms.AnyOf(alternative.constraints for alternative in alternatives))
 
     def devices(
         self, kind: str, count: int = 1, where: "PlacementRequirement | None" = None, same: str | None = None
     ) -> "PlacementRequirement":
         """Adds: at least `count` devices of `kind` satisfy `where`, and with `same` have equal values in that field."""
-        terms = where.constraints if where is not None else ()
-        return self.with_terms(Devices(kind, count, terms, same))
+        constraints = where.constraints if where is not None else ()
+        return self.with_terms(terms.Devices(kind, count, constraints, same))
 
     def validate(self) -> None:
         """Raises ContradictionError when no record can satisfy the requirement. Call it for each new request."""
@@ -189,9 +172,9 @@ class PlacementRequirement:
         return write_terms(self.constraints)
 
 
-def _keys(terms: Iterable[Constraint]) -> Iterator[str]:
-    for term in terms:
-        if isinstance(term, AnyOf):
+def _keys(constraints: Iterable[Constraint]) -> Iterator[str]:
+    for term in constraints:
+        if isinstance(term, terms.AnyOf):
             for alternative in term.alternatives:
                 yield from _keys(alternative)
         else:
@@ -206,15 +189,15 @@ def _keys(terms: Iterable[Constraint]) -> Iterator[str]:
 
 def _encode(term: Constraint) -> list[object]:
     match term:
-        case AnyOf():
-            return [term.op, *([_encode(inside) for inside in terms] for terms in term.alternatives)]
-        case Devices():
+        case terms.AnyOf():
+            return [term.op, *([_encode(inside) for inside in alternative] for alternative in term.alternatives)]
+        case terms.Devices():
             return [term.op, term.kind, term.count, [_encode(inside) for inside in term.where], term.same]
-        case OneOf() | NotOneOf():
+        case terms.OneOf() | terms.NotOneOf():
             return [term.op, term.key, list(term.values)]
-        case Not():
+        case terms.Not():
             return [term.op, _encode(term.term)]
-        case HasLabel() | LacksLabel() | IsTrue() | IsFalse():
+        case terms.HasLabel() | terms.LacksLabel() | terms.IsTrue() | terms.IsFalse():
             return [term.op, term.key]
         case _:
             return [term.op, term.key, wanted(term)]
@@ -224,12 +207,12 @@ Made = TypeVar("Made")
 
 # Operator -> the class of its term, and the number of its arguments (None: any). The classes check keys and values.
 _MAKERS: Mapping[str, tuple[Callable[..., Constraint], int | None]] = {
-    **{kind.op: (kind, 1) for kind in (HasLabel, LacksLabel, IsTrue, IsFalse, Not)},
-    **{kind.op: (kind, 2) for kind in (Equals, NotEquals, MinInt, MaxInt, Glob)},
-    **{kind.op: (kind, 2) for kind in (OneOf, NotOneOf)},
+    **{kind.op: (kind, 1) for kind in (terms.HasLabel, terms.LacksLabel, terms.IsTrue, terms.IsFalse, terms.Not)},
+    **{kind.op: (kind, 2) for kind in (terms.Equals, terms.NotEquals, terms.MinInt, terms.MaxInt, Glob)},
+    **{kind.op: (kind, 2) for kind in (terms.OneOf, terms.NotOneOf)},
     **{kind.op: (kind, 2) for kind in (MinVersion, AboveVersion, MaxVersion, BelowVersion)},
-    Devices.op: (Devices, 4),
-    AnyOf.op: (AnyOf, None),
+    terms.Devices.op: (terms.Devices, 4),
+    terms.AnyOf.op: (terms.AnyOf, None),
 }
 _OPERATOR = checks.one_of(*_MAKERS)
 _ITEMS = checks.list_of(checks.Check(lambda value, _: value), least=1, most=MAX_WEIGHT)
@@ -246,15 +229,15 @@ def _term(value: object, path: str, depth: int) -> Constraint:
     if count not in (None, len(arguments)):
         raise ValueRefused(path, f"{count} arguments", len(arguments))
     # The brackets of devices add one level to the parentheses, and `not` adds another.
-    if depth > MAX_DEPTH + 2 or (depth > MAX_DEPTH and maker in (AnyOf, Devices)):
+    if depth > MAX_DEPTH + 2 or (depth > MAX_DEPTH and maker in (terms.AnyOf, terms.Devices)):
         raise RequirementWireError(path, "nested too deep")
-    if maker is AnyOf:
+    if maker is terms.AnyOf:
         arguments = [[_terms(depth + 1)(item, f"{path}[{at}]") for at, item in enumerate(arguments, start=1)]]
-    elif maker is Devices:
+    elif maker is terms.Devices:
         arguments[2] = _terms(depth + 1)(arguments[2], f"{path}[3]")
-    elif maker is Not:
+    elif maker is terms.Not:
         arguments[0] = _term(arguments[0], f"{path}[1]", depth + 1)
-    elif maker in (OneOf, NotOneOf):
+    elif maker in (terms.OneOf, terms.NotOneOf):
         arguments[1] = _ITEMS(arguments[1], f"{path}[2]")
     return _built(maker, arguments, path)
 

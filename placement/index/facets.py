@@ -11,11 +11,7 @@ import attrs
 
 from ...capabilities.record.record import NodeCapabilities
 from ...capabilities.requirement.requirement import PlacementRequirement
-from ...capabilities.requirement.terms import (
-    AnyOf,
-    Constraint,
-    Devices,
-)
+from ...capabilities.requirement.terms import AnyOf, Constraint, Devices
 from ...capabilities.values.devices import DeviceGroup
 from ...capabilities.values.labels import is_node_key
 from .bits import wide_mask

@@ -11,22 +11,9 @@ from collections.abc import Iterable, Mapping
 from typing import TypeAlias
 
 from ...capabilities.record.record import NodeCapabilities
+from ...capabilities.requirement import terms
 from ...capabilities.requirement.patterns import Glob
-from ...capabilities.requirement.terms import (
-    Compared,
-    Equals,
-    HasLabel,
-    IsFalse,
-    IsTrue,
-    LacksLabel,
-    MaxInt,
-    MinInt,
-    Not,
-    NotEquals,
-    NotOneOf,
-    OneOf,
-    Scalar,
-)
+from ...capabilities.requirement.terms import Compared, Scalar
 from ...capabilities.requirement.versions import VersionBound, version_key
 from ...capabilities.values.values import CapValue
 from .bits import wide_mask
@@ -142,23 +129,23 @@ class Facet:
 
     def _many(self, term: Scalar) -> int:
         match term:
-            case MinInt() | MaxInt():  # the most frequent terms first
+            case terms.MinInt() | terms.MaxInt():  # the most frequent terms first
                 return self._compared(term)
-            case HasLabel():
+            case terms.HasLabel():
                 return self.has
-            case LacksLabel():
+            case terms.LacksLabel():
                 return 0
-            case IsTrue():
+            case terms.IsTrue():
                 return self.has & ~self._any(_FALSY)
-            case IsFalse():
+            case terms.IsFalse():
                 return self._any(_FALSY)
-            case Equals():
+            case terms.Equals():
                 return self._equal(term.value)
-            case OneOf():
+            case terms.OneOf():
                 return self._any(term.values)
-            case NotOneOf():
+            case terms.NotOneOf():
                 return self.has & ~self._any(term.values)
-            case Not():
+            case terms.Not():
                 return self.has & ~self._compared(term.term)
             case _:
                 return self._compared(term)
@@ -166,11 +153,11 @@ class Facet:
     def _compared(self, term: Compared) -> int:
         order = self._order or Order()
         match term:
-            case MinInt():
+            case terms.MinInt():
                 return order.between((_INT, term.bound), (_AFTER_INT,))
-            case MaxInt():
+            case terms.MaxInt():
                 return order.between((_INT,), (_INT, term.bound + 1))
-            case NotEquals():
+            case terms.NotEquals():
                 rank, _ = _typed(term.value)
                 return order.between((rank,), (rank + 1,)) & ~self._equal(term.value)
             case Glob():

@@ -144,7 +144,7 @@ def _incomplete(node: NodeFacts, situation: Situation) -> list[Reason]:
     installed = node.ollama is not None and node.ollama.installed
     if reachable and (situation.query or (situation.task.bootstraps_ollama and installed)):
         return []
-    if node.state in (NodeState.DEAD, NodeState.LEFT):
+    if node.state.is_gone:
         since = None if node.record is None else node.record.gone_at
         for_seconds = None if since is None else max(0.0, situation.now - since)
         return [Reason(Kind.STATUS, Status.COMPLETE.value, node.state.value, for_seconds=for_seconds)]

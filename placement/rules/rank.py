@@ -15,6 +15,7 @@ from typing import Any, NamedTuple, Protocol
 
 import attrs
 
+from ...capabilities.values.levels import PRESSURES
 from ..experience.observations import Observation
 from ..nodes.facts import NodeFacts
 from ..nodes.judged import meets
@@ -27,8 +28,8 @@ from .situation import Situation
 
 KeyFunction = Callable[[NodeFacts], int | float | str]
 
-_PRESSURE = {"none": 0, "low": 1, "medium": 2, "high": 3}
-_UNKNOWN_PRESSURE = 4
+_PRESSURE = {level: rank for rank, level in enumerate(PRESSURES)}
+_UNKNOWN_PRESSURE = len(PRESSURES)
 _UNKNOWN_PEAK = 1 << 62
 # Limit of nodes that are asked of the leaders, group by group. For more, it is faster to score all candidates once.
 _FEW = 100
