@@ -116,12 +116,18 @@ def _preselected(index: Index, requirement: PlacementRequirement) -> tuple[int, 
     return index.present & index.schedulable & satisfying, exact
 
 
+def query_situation(view: View, requirement: PlacementRequirement, now: float, options: Options) -> Situation:
+    """Returns the situation of a query on this view."""
+    task = Task(requirement=requirement)
+    return Situation(
+        task, now=now, options=options, query=True, capabilities_of=view.capabilities_of, matching=view.matching
+    )
+
+
 def _search(view: View, requirement: PlacementRequirement, limit: int | None, now: float, options: Options) -> Found:
     found = [0] * (1 + len(options.fallbacks))
     for place, asked in enumerate((requirement, *options.fallbacks)):
-        situation = Situation(
-            Task(requirement=asked), now=now, options=options, query=True, capabilities_of=view.capabilities_of
-        )
+        situation = query_situation(view, asked, now, options)
         query = _Query(view, situation, asked)
         nodes, found[place] = query.set_of_nodes() if options.asks_for_a_set else query.first(limit)
         if nodes or (found[place] and not options.asks_for_a_set):

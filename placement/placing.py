@@ -39,7 +39,9 @@ def place(  # noqa: PLR0913 - what a placement is made of, each with a default
 
     A suspect node can be chosen unless `options.strict` is set. See `Decision`.
     """
-    situation = Situation(task, state, policy, now=now, options=options, capabilities_of=view.capabilities_of)
+    situation = Situation(
+        task, state, policy, now=now, options=options, capabilities_of=view.capabilities_of, matching=view.matching
+    )
     candidates = view.index.candidates(view.here)
 
     def everyone() -> Sequence[NodeFacts]:

@@ -14,12 +14,12 @@ from ...capabilities.values.devices import DeviceGroup
 from ...capabilities.values.values import CapValue
 from ...placement.index.ages import ages_of
 from ...placement.index.view import View
+from ...placement.nodes.naming import ID_PREFIX
 from ...placement.nodes.node_record import Engines, NodeRecord, NodeVitals
 from ...placement.nodes.runtimes import Runtime
 from ...placement.request.options import NO_OPTIONS, Options
 from ..client.compact_rows import as_seen
 from ..client.frames import join_maps, pack_fields
-from ..config.node_name import ID_PREFIX
 from ..errors import UnknownNode, UsageError, nearest
 from .answers import Answer, Pages, Part, RowWriter
 from .arguments import Argument
@@ -224,28 +224,14 @@ def by_name(records: Iterable[NodeRecord]) -> list[NodeRecord]:
     return sorted(records, key=lambda record: (record.name, record.node_id))
 
 
-def matching(view: View, wanted: str) -> list[NodeRecord]:
-    """Returns the nodes that `wanted` can mean: by id, by name, or by id prefix. All calls use this rule.
-
-    Live nodes are preferred to dead and left ones of the same name. Ids are compared in lower case.
-    """
-    exact = view.get(wanted) or view.get(wanted.lower())
-    if exact is not None:
-        return [exact]
-    found = [record for record in view.records if record.name == wanted]
-    if not found and len(wanted) >= ID_PREFIX:
-        found = [record for record in view.records if record.node_id.startswith(wanted.lower())]
-    return [record for record in found if record.state.is_living] or found
-
-
-def resolve(view: View, wanted: str, *, gone: bool = False) -> NodeRecord:
-    """Returns the node that `wanted` means (see `matching`). `gone`: prefer a dead or left one.
+def find_node(view: View, wanted: str, *, gone: bool = False) -> NodeRecord:
+    """Returns the node that `wanted` means (see `View.matching`). `gone`: prefer a dead or left one.
 
     Raises:
         UnknownNode: there is none; the hint is the nearest name.
         UsageError: several nodes match.
     """
-    candidates = matching(view, wanted)
+    candidates = view.matching(wanted)
     if gone:
         dead = [record for record in view.records if record.name == wanted and record.state.is_gone]
         candidates = dead or candidates
@@ -277,7 +263,7 @@ def named(view: View, options: Options) -> Options:
     """
     if options is NO_OPTIONS or not options.names_nodes:
         return options
-    avoid = [record.node_id for wanted in options.avoid for record in matching(view, wanted) or [resolve(view, wanted)]]
+    avoid = [node.node_id for wanted in options.avoid for node in view.matching(wanted) or [find_node(view, wanted)]]
     spread, apart = options.spread, options.anti_affinity
     return attrs.evolve(
         options,
@@ -288,7 +274,7 @@ def named(view: View, options: Options) -> Options:
 
 
 def _ids(view: View, nodes: Iterable[str]) -> tuple[str, ...]:
-    found = ((wanted, matching(view, wanted)) for wanted in nodes)
+    found = ((wanted, view.matching(wanted)) for wanted in nodes)
     return tuple(records[0].node_id if len(records) == 1 else wanted for wanted, records in found)
 
 

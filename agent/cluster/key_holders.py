@@ -13,7 +13,8 @@ from typing import Any, cast
 import attrs
 
 from ...placement.index.view import View
-from ..config.node_name import ID_PREFIX, is_name
+from ...placement.nodes.naming import is_id_prefix
+from ..config.node_name import is_name
 
 # Seconds for which an absent node is remembered, as long as gossip keeps a tombstone.
 ABSENT_SECONDS = 7 * 86400
@@ -54,7 +55,7 @@ class KeyHolders:
     def forget(self, wanted: str) -> str | None:
         """Forgets the absent node with this name or id prefix, and returns its id; None if there is none."""
         for node_id, holder in self.absent().items():
-            if wanted == holder.name or (len(wanted) >= ID_PREFIX and node_id.startswith(wanted.lower())):
+            if wanted == holder.name or is_id_prefix(wanted, node_id):
                 del self._before[node_id]
                 return node_id
         return None

@@ -16,8 +16,9 @@ from ...gossip.engine.node import Node
 from ...gossip.values.address import address_text
 from ...gossip.values.member import Address
 from ...placement.index.view import View
+from ...placement.nodes.naming import is_id_prefix
 from ..config.addresses import NoAddress, advertised_address
-from ..config.node_name import ID_PREFIX, is_name
+from ..config.node_name import is_name
 from ..errors import StateUnusable
 from ..node.state.directory import StateDirectory, load_checked
 from .key_holders import KeyHolders
@@ -100,7 +101,7 @@ class PeerMemory:
     def forget(self, wanted: str) -> KnownPeer | None:
         """Stops looking for the missing node with this name, address or id prefix. Returns None when there is none."""
         for peer in self.missed():
-            by_id = len(wanted) >= ID_PREFIX and peer.node_id.startswith(wanted.lower())
+            by_id = is_id_prefix(wanted, peer.node_id)
             if by_id or wanted in {peer.address, peer.name}:
                 for address in _addresses([peer.address]):
                     self._node.forget_address(address)

@@ -7,8 +7,6 @@ is converted. A member with an invalid name is shown by its id.
 
 import re
 
-# Minimum characters of an id prefix. Shorter ones match several nodes of a large cluster.
-ID_PREFIX = 4
 # Limit of a host name in DNS (RFC 1035, section 2.3.4).
 NAME_CHARACTERS = 253
 

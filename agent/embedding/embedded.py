@@ -17,7 +17,7 @@ from ...placement.index.view import View
 from .. import forks
 from ..api.caller import Caller, Level
 from ..api.calls.runtimes import runtime_of
-from ..api.node_maps import resolve
+from ..api.node_maps import find_node
 from ..api.registry import Answer, Command, Later, Pages, Query, Reach
 from ..client import questions
 from ..client.queries import Queries
@@ -111,7 +111,7 @@ class EmbeddedAgent(PictureQueries, Queries, ClaimCalls):
         return self._waited(CALL_SECONDS if timeout is None else timeout, self._awaited, call, given)
 
     def _is_other(self, node: object) -> bool:
-        return isinstance(node, str) and resolve(self._handle.view, node).node_id != self._handle.node_id
+        return isinstance(node, str) and find_node(self._handle.view, node).node_id != self._handle.node_id
 
     @trio.lowlevel.enable_ki_protection
     def _command(self, command: Command, args: Mapping[str, Any]) -> Answer:

@@ -27,7 +27,7 @@ from ...placement.wire.replies import explanation_map
 from ..api import task_arguments as checks
 from ..api.answers import REVIEWED, uncollected
 from ..api.arguments import refuse, taken
-from ..api.node_maps import NODE, named, resolve
+from ..api.node_maps import NODE, find_node, named
 from ..client import questions
 from ..client.values import Decision, Explanation, Found, Node, Picture
 from .arguments import asked_options, find_options, label_keys, policy_of, requirement_of
@@ -156,7 +156,7 @@ class PictureQueries(ABC):
         held, asked = self._held(), asked_options(options)
         checks.must_explain_one(is_of_task=task is not None, requirement=requirement, seeded=asked.seeded)
         named_node = questions.given(node=node).get("node")
-        about = None if node is None else resolve(held.view, taken(NODE, named_node, "node")).node_id
+        about = None if node is None else find_node(held.view, taken(NODE, named_node, "node")).node_id
         cap = DEFAULT_CAP if limit is None else taken(checks.most_rows, limit, "limit")
         if task is not None:
             placed = self._placed(held, _task(task), asked, Policy.agent)

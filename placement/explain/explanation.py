@@ -13,7 +13,7 @@ import attrs
 from ...capabilities.requirement.requirement import PlacementRequirement
 from ...capabilities.values.values import CapValue
 from ..experience.cluster_state import NO_STATE, ClusterState
-from ..find import find_suitable_nodes, suitable_in_order
+from ..find import find_suitable_nodes, query_situation, suitable_in_order
 from ..index.ages import Ages, ages_of
 from ..index.view import View
 from ..nodes.derive import facts_of
@@ -147,9 +147,7 @@ def explain_find(  # noqa: PLR0913 - the arguments of a find, and how much to te
 ) -> Explanation:
     """Explains the answer of `find_suitable_nodes` for this requirement, without fallbacks."""
     options = attrs.evolve(options, fallbacks=())
-    situation = Situation(
-        Task(requirement=requirement), now=now, options=options, query=True, capabilities_of=view.capabilities_of
-    )
+    situation = query_situation(view, requirement, now, options)
     facts = {node.node_id: node for node in view.index.candidates(view.here).by_name()}
     filtered = filter_candidates(facts.values(), situation)
     found = find_suitable_nodes(view, requirement, now=now, options=options)

@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Sequence
 from typing import Any
 
 import attrs
 
 from ...capabilities.record.record import NodeCapabilities
+from ..nodes.naming import NodeNames
 from ..nodes.node_record import NodeRecord
 from ..request.errors import UnknownNode
 from .index import Index
@@ -28,8 +29,6 @@ class View:
     index: Index
     here: str = ""
     isolated: bool = False
-    _by_name: dict[str, list[NodeRecord]] = attrs.field(factory=dict[str, list[NodeRecord]], init=False, repr=False)
-    """The nodes by name, built at the first lookup by name."""
     derived: dict[object, Any] = attrs.field(factory=dict[object, Any], init=False, repr=False)
     """Values that callers computed from this view and keep with it; each caller has its own key."""
 
@@ -61,34 +60,29 @@ class View:
     def get(self, node_id: str) -> NodeRecord | None:
         return self.index.get(node_id)
 
+    def matching(self, wanted: str) -> Sequence[NodeRecord]:
+        """Returns all nodes that an id, a name or an id prefix can mean (see `nodes.naming`)."""
+        names: NodeNames[NodeRecord] | None = self.derived.get(NodeNames)
+        if names is None:
+            names = NodeNames(self.index.records, self.index.get)
+            self.remember(NodeNames, names)
+        return names.matching(wanted)
+
     def named(self, node: str) -> NodeRecord:
-        """Returns the node with this id, or the only one with this name. Raises UnknownNode."""
-        held = self.index.get(node)
-        if held is not None:
-            return held
-        names = self._names()
-        matches = names.get(node, ())
+        """Returns the only `matching` node. Raises UnknownNode if there are none or several."""
+        matches = self.matching(node)
         if len(matches) == 1:
             return matches[0]
+        # `labels.nearest` does not fit: it knows synonyms of labels, and is too strict for short names.
         from difflib import get_close_matches  # late, because only mistakes need it
 
-        close = get_close_matches(node, names, n=1)
+        close = get_close_matches(node, {record.name for record in self}, n=1)
         raise UnknownNode(node, close[0] if close else None, len(matches))
 
-    def _names(self) -> dict[str, list[NodeRecord]]:
-        if not self._by_name:
-            names: dict[str, list[NodeRecord]] = {}
-            for record in self:
-                names.setdefault(record.name, []).append(record)
-            self._by_name.update(names)
-        return self._by_name
-
     def capabilities_of(self, node: str) -> NodeCapabilities | None:
-        """Returns the capabilities of a node by id or name, or None when there is no such node or record."""
-        try:
-            return self.named(node).capabilities
-        except UnknownNode:
-            return None
+        """Returns the capabilities of the only `matching` node; otherwise None."""
+        matches = self.matching(node)
+        return matches[0].capabilities if len(matches) == 1 else None
 
     @property
     def records(self) -> tuple[NodeRecord, ...]:

@@ -95,6 +95,8 @@ class Options:
     (find). `fallbacks`: other requirements to try in order when no node fits. `seed`: decides between equal nodes and
     in random picks; 0 gives the same order on all nodes. `key`: the identity of the work, such as an actor's id; it
     orders the nodes by `rules.chance.rendezvous`, not by load.
+
+    An id can be shortened to a prefix (see `nodes.naming`).
     """
 
     count: int = 1

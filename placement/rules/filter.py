@@ -93,6 +93,8 @@ def filter_candidates(nodes: Iterable[NodeFacts], situation: Situation) -> Filte
     """Separates the nodes that can take the task from the others, with all reasons against each of those."""
     eligible: list[NodeFacts] = []
     excluded: list[tuple[NodeFacts, tuple[Reason, ...]]] = []
+    nodes = tuple(nodes)
+    situation = situation.among(nodes)
     for node in nodes:
         reasons = reasons_against(node, situation)
         if reasons:
@@ -166,7 +168,7 @@ def standing_against(node: NodeRecord | NodeFacts, situation: Situation) -> list
         seen = record if not requirement.node_keys else judged_by(node, requirement, situation.now)
         if failing := requirement.check(seen):
             reasons.append(Reason(Kind.CONSTRAINT, None, None, failing))
-    if situation.avoided and not situation.avoided.isdisjoint((node.node_id, node.name)):
+    if situation.options.avoid and situation.avoids(node):
         reasons.append(Reason(Kind.AVOIDED))
     for label in situation.labels_needed:
         value = None if record is None else record.get(label)

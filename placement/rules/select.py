@@ -109,6 +109,7 @@ def select_best_node(nodes: Iterable[NodeFacts], situation: Situation) -> Decisi
     requirement.
     """
     everyone = tuple(nodes)
+    situation = situation.among(everyone)
     return decide(
         situation, lambda asked: Decision(asked, filter_candidates(everyone, asked).eligible, lambda: everyone)
     )

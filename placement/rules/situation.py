@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Iterator, Mapping
+import copy
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from typing import TYPE_CHECKING
 
 import attrs
@@ -11,6 +12,8 @@ from ..experience.cluster_state import NO_STATE, ClusterState
 from ..experience.failures import DecidingFailures, FailureRecord
 from ..experience.observations import Observation, observation_scope_for_requirements
 from ..nodes.facts import NodeFacts
+from ..nodes.naming import NodeNames
+from ..nodes.node_record import NodeRecord
 from ..request.folding import folded
 from ..request.options import NO_OPTIONS, Options
 from ..request.policy import Policy
@@ -21,19 +24,21 @@ if TYPE_CHECKING:
     from ...capabilities.requirement.requirement import PlacementRequirement
 
 Value = tuple[type, object]
+Matching = Callable[[str], Sequence[NodeRecord | NodeFacts]]
 CapabilitiesOf = Callable[[str], "NodeCapabilities | None"]
 
 
 class Situation:
     """One call: a task, its options, the state and policy that apply, and the time.
 
-    What every node is compared with is looked up once, here. `query`: only capabilities count, so a node without a
-    record can satisfy an empty requirement. `capabilities_of`: returns the record of a node by id or name, for options
-    that name other nodes.
+    Values that all nodes are compared with are looked up once, here. `query`: only capabilities count, so a node
+    without a record can satisfy an empty requirement. `capabilities_of` and `matching` are the methods of a `View`;
+    they find the nodes that the options name.
     """
 
     __slots__ = (
         "_capabilities_of",
+        "_matching",
         "apart_values",
         "avoided",
         "deciding",
@@ -58,6 +63,7 @@ class Situation:
         options: Options = NO_OPTIONS,
         query: bool = False,
         capabilities_of: CapabilitiesOf | None = None,
+        matching: Matching | None = None,
     ) -> None:
         self.task: Task = task
         self.state: ClusterState = state
@@ -65,7 +71,8 @@ class Situation:
         self.now: float = now
         self.options: Options = options
         self.query: bool = query
-        self.avoided: frozenset[str] = frozenset(options.avoid)
+        self.avoided: frozenset[str] = _ids(options.avoid, matching) if options.avoid and matching else frozenset()
+        self._matching = matching
         self.labels_needed: tuple[str, ...] = options.labels_needed
         self.apart_values: frozenset[tuple[str, type, object]] = _apart_values(options, capabilities_of)
         self.placed_values: tuple[tuple[type, object], ...] = _placed_values(options, capabilities_of)
@@ -91,7 +98,21 @@ class Situation:
             options=self.options,
             query=self.query,
             capabilities_of=self._capabilities_of,
+            matching=self._matching,
         )
+
+    def among(self, nodes: Sequence[NodeRecord | NodeFacts]) -> Situation:
+        """Returns the same call with `avoid` looked up in these nodes, unless it was looked up before."""
+        if self._matching is not None or not self.options.avoid:
+            return self
+        bound = copy.copy(self)
+        bound._matching = matching = NodeNames(lambda: nodes, {node.node_id: node for node in nodes}.get).matching  # noqa: SLF001 - the same class
+        bound.avoided = _ids(self.options.avoid, matching)
+        return bound
+
+    def avoids(self, node: NodeRecord | NodeFacts) -> bool:
+        """Returns True if `avoid` names the node. If no other nodes are known, the node is checked alone."""
+        return (node.node_id or node.name) in (self if self._matching else self.among((node,))).avoided
 
     def observation(self, node: NodeFacts) -> Observation | None:
         """Returns the fresh observation of this task on the node."""
@@ -100,6 +121,11 @@ class Situation:
     def failure(self, node: NodeFacts) -> FailureRecord | None:
         """Returns the failure that decides for this class of work on the node."""
         return None if self.deciding is None else self.deciding.of(node.key)
+
+
+def _ids(words: Iterable[str], matching: Matching) -> frozenset[str]:
+    """Returns the ids of all nodes that the words can mean; the name for a node without an id."""
+    return frozenset(node.node_id or node.name for word in words for node in matching(word))
 
 
 def _apart_values(options: Options, capabilities_of: CapabilitiesOf | None) -> frozenset[tuple[str, type, object]]:

@@ -35,7 +35,7 @@ from ...node.claims.ledger import (
 from ..agent_handle import AgentHandle
 from ..arguments import Argument
 from ..caller import Level
-from ..node_maps import NODE, node_row, resolve
+from ..node_maps import NODE, find_node, node_row
 from ..registry import Answer, Call, Command, Reach, Request
 from ..remote import ATTEMPT_LENGTH, first_part
 from ..task_arguments import REQUIREMENT_BYTES, parse
@@ -169,7 +169,7 @@ async def _all_claims(request: Request, node: NodeRecord) -> Answer:
 
 def _target(request: Request) -> NodeRecord:
     wanted = request.arguments["node"]
-    return resolve(request.agent.view, wanted or request.agent.node_id)
+    return find_node(request.agent.view, wanted or request.agent.node_id)
 
 
 def check_ttl(request: Request, node: NodeRecord | None) -> None:

@@ -16,7 +16,7 @@ from ...net.seeds import resolve as look_up
 from ..agent_handle import AgentHandle
 from ..arguments import Argument, refuse
 from ..caller import Level
-from ..node_maps import NODE, matching, resolve
+from ..node_maps import NODE, find_node
 from ..registry import Answer, Call, Command, Request
 
 # Limit of addresses in one call. A few are enough, because gossip brings the others.
@@ -60,9 +60,9 @@ def stop(agent: AgentHandle) -> None:
 async def forget(request: Request) -> Answer:
     """Makes a tombstone of a dead or left node, on all nodes; or forgets one that answered only in the last run."""
     wanted = request.arguments["node"]
-    if not matching(request.agent.view, wanted) and (peer := request.agent.forget_missed(wanted)) is not None:
+    if not request.agent.view.matching(wanted) and (peer := request.agent.forget_missed(wanted)) is not None:
         return {"node_id": peer.node_id, "name": peer.name or peer.address}
-    record = resolve(request.agent.view, wanted, gone=True)
+    record = find_node(request.agent.view, wanted, gone=True)
     if record.state.is_living:
         raise Refused(f"{record.name} is {record.state.value}", hint="only dead and left nodes can be forgotten")
     request.agent.forget(record.node_id)

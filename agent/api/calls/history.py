@@ -20,7 +20,7 @@ from ....placement.wire.requests import amount_mb
 from .. import task_arguments as checks
 from ..agent_handle import AgentHandle
 from ..arguments import Argument, refuse
-from ..node_maps import NODE, in_pages, resolve
+from ..node_maps import NODE, find_node, in_pages
 from ..registry import Answer, Call, Command, Pages, Query, Request
 
 # Limit of names in bytes. They are stored, sent to every node, and compared in each placement.
@@ -32,7 +32,7 @@ _NO_TASK = Task()
 async def observe(request: Request) -> Answer:
     """Records how a run of a task on a node went. A success deletes the failures of this node and class of work."""
     arguments, agent = request.arguments, request.agent
-    node = resolve(agent.view, arguments["node"])
+    node = find_node(agent.view, arguments["node"])
     measures = {name: arguments[name] for name in _MEASURES if arguments[name] is not None}
     scope = recording_scope(node.node_id, arguments["task"])
     _short(scope)
@@ -48,7 +48,7 @@ async def fail(request: Request) -> Answer:
     Placements compare node and class of work. Tool, backend and surface are stored as well.
     """
     arguments, agent = request.arguments, request.agent
-    node, unix = resolve(agent.view, arguments["node"]), agent.unix()
+    node, unix = find_node(agent.view, arguments["node"]), agent.unix()
     broad = FailureScope(node=node.node_id, workload_class=arguments["task"].workload_class)
     narrow = attrs.evolve(broad, tool=arguments["tool"], backend=arguments["backend"], surface=arguments["surface"])
     _short(narrow)
@@ -61,7 +61,7 @@ async def fail(request: Request) -> Answer:
 async def override(request: Request) -> Answer:
     """Ignores recorded failures of a node, for one class of work or all. Returns these failures."""
     arguments, agent = request.arguments, request.agent
-    node, unix = resolve(agent.view, arguments["node"]), agent.unix()
+    node, unix = find_node(agent.view, arguments["node"]), agent.unix()
     asked: Task | None = arguments["task"]
     held = (record for record in agent.histories.failures if record.scope.node == node.node_id)
     lifted = [
@@ -78,7 +78,7 @@ def history(request: Request) -> Pages:
     """Returns what all nodes have recorded and still counts: first failures, then runs, the latest first."""
     agent = request.agent
     view, unix, wanted = agent.view, agent.unix(), request.arguments["node"]
-    node = None if wanted is None else resolve(view, wanted).node_id
+    node = None if wanted is None else find_node(view, wanted).node_id
     state = agent.histories.state(agent.now(), unix)
     failures = sorted(
         (record for record in state.failures if record.expires_at > unix and node in (None, record.scope.node)),

@@ -15,7 +15,7 @@ from ... import __version__
 from ..answers import AT_ONCE_EACH, REVIEWED, Answer, Later, Pages
 from ..arguments import Argument
 from ..caller import Level
-from ..node_maps import LABELS, NODE, NodeRows, by_name, in_pages, matching, resolve, view_map, whole_row
+from ..node_maps import LABELS, NODE, NodeRows, by_name, find_node, in_pages, view_map, whole_row
 from ..registry import PROTOCOL, Call, Command, Query, Request, greeting
 from ..task_arguments import REQUIREMENT_BYTES, parse
 from .labels import sources_map
@@ -61,7 +61,7 @@ def members(request: Request) -> Pages | Later:
     arguments, token = request.arguments, request.agent.watchers.token
     view, now = request.agent.view, request.agent.now()
     wanted, named = parse(arguments["requirement"]), arguments["nodes"]
-    ids = {record.node_id for node in named for record in matching(view, node) or [resolve(view, node)]}
+    ids = {record.node_id for node in named for record in view.matching(node) or [find_node(view, node)]}
     states = arguments["states"]
 
     def work() -> Pages:
@@ -81,7 +81,7 @@ def show(request: Request) -> Answer:
     """Returns everything about one node; without a name, about this one. Only its own agent knows its warnings."""
     token, view, now = request.agent.watchers.token, request.agent.view, request.agent.now()
     wanted = request.arguments["node"]
-    record = resolve(view, request.agent.node_id if wanted is None else wanted)
+    record = find_node(view, request.agent.node_id if wanted is None else wanted)
     row = whole_row(record, now=now, here=view.here)
     sources = sources_map(request.agent.label_sources(record.node_id))
     warnings = list(request.agent.warnings) if row["here"] else None

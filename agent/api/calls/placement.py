@@ -25,7 +25,7 @@ from ....placement.wire.replies import decision_map, explanation_map, node_map
 from .. import task_arguments as checks
 from ..answers import AT_ONCE_EACH, REVIEWED, Answer, Later, Pages
 from ..arguments import Argument
-from ..node_maps import LABELS, NODE, NodeRows, in_pages, named, node_row, resolve, rounded_age, view_map
+from ..node_maps import LABELS, NODE, NodeRows, find_node, in_pages, named, node_row, rounded_age, view_map
 from ..registry import Call, Query, Request
 from ..task_arguments import ALWAYS, NEVER, REQUIREMENT_BYTES, CallOptions, parse
 
@@ -206,7 +206,7 @@ def _placed(request: Request, when: str) -> Answer | Later:
 
 
 def _node_id(view: View, node: str | None) -> str | None:
-    return None if node is None else resolve(view, node).node_id
+    return None if node is None else find_node(view, node).node_id
 
 
 _REQUIREMENT = Argument("requirement", text(REQUIREMENT_BYTES, empty=True), default="")

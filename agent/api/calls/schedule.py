@@ -13,7 +13,7 @@ from ...errors import NoPermission, Refused
 from ...node.sections import REASON_CHARACTERS
 from ..arguments import Argument, refuse
 from ..caller import Level
-from ..node_maps import NODE, resolve
+from ..node_maps import NODE, find_node
 from ..registry import Answer, Call, Command, Reach, Request
 
 # Limit of a deadline in seconds: a month.
@@ -45,7 +45,7 @@ async def _change(request: Request, call: str, to: Schedulable | None) -> Answer
     agent, arguments = request.agent, request.arguments
     wanted = arguments["node"]
     if wanted is not None:
-        node = resolve(agent.view, wanted)
+        node = find_node(agent.view, wanted)
         if node.node_id != agent.node_id:
             return await _ask(request, call, node)
     changed = agent.schedule.change(

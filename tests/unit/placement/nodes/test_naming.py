@@ -1,0 +1,71 @@
+"""Every function that takes the name of a node finds the same nodes."""
+
+import pytest
+from shoal import placement
+from shoal.capabilities import PlacementRequirement
+from shoal.placement import AntiAffinity, NodeState, Options, ReasonKind, Situation, Task, View
+
+ANY = PlacementRequirement()
+LIVING = {"abcd01", "abcd02", "cafe03", "ffff04"}
+
+
+@pytest.fixture
+def view(node):
+    return View.of(
+        [
+            node("web", {"rack": 1}, node_id="abcd01"),
+            node("db", {"rack": 1}, node_id="abcd02"),
+            node("cache", {"rack": 2}, node_id="cafe03"),
+            node("cafe", {"rack": 3}, node_id="ffff04"),
+            node("web", {"rack": 2}, node_id="dead05", state=NodeState.DEAD),
+        ]
+    )
+
+
+def ids(nodes):
+    return {node.node_id for node in nodes}
+
+
+@pytest.mark.parametrize(
+    ("word", "meant"),
+    [
+        ("abcd01", {"abcd01"}),
+        ("ABCD01", {"abcd01"}),
+        ("FFFF", {"ffff04"}),
+        ("abcd", {"abcd01", "abcd02"}),
+        ("abc", set()),
+        ("cafe", {"ffff04"}),
+        ("web", {"abcd01"}),
+        ("WEB", set()),
+        ("dead", {"dead05"}),
+    ],
+)
+def test_avoid_excludes_the_matching_nodes_with_and_without_a_view(view, now, word, meant):
+    options, left = Options(avoid=(word,)), LIVING - meant
+    facts, situation = [placement.facts_of(record, "") for record in view], Situation(Task(), now=now, options=options)
+    assert ids(view.matching(word)) == meant
+    assert ids(placement.find_suitable_nodes(view, ANY, now=now, options=options).nodes) == left
+    assert placement.explain_find(view, ANY, now=now, options=options).eligible_count == len(left)
+    assert ids(placement.place(view, Task(), now=now, options=options).eligible) == left
+    assert ids(placement.select_best_node(facts, situation).eligible) == left
+    assert ids(placement.filter_candidates(iter(facts), situation).eligible) == left
+
+
+def test_a_fallback_avoids_the_same_nodes(view, now):
+    options = Options(avoid=("abcd", "cafe"), fallbacks=(ANY,))
+    assert ids(placement.place(view, Task(requirement=ANY.has("none")), now=now, options=options).eligible) == {
+        "cafe03"
+    }
+
+
+def test_a_single_node_is_avoided_by_its_prefix(view, now):
+    situation = Situation(Task(), now=now, options=Options(avoid=("ffff",)))
+    (reason,) = placement.reasons_against(placement.facts_of(view.get("ffff04"), ""), situation)
+    assert reason.kind is ReasonKind.AVOIDED
+
+
+def test_anti_affinity_and_explanations_use_the_rule(view, now):
+    options = Options(anti_affinity=AntiAffinity(label="rack", apart_from=("web", "ffff")))
+    explanation = placement.explain_find(view, ANY, now=now, options=options, node="CAFE0")
+    assert ids(explanation.chosen) == {"cafe03"}
+    assert (explanation.why_not.rank, explanation.hints) == (1, ())
