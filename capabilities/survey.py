@@ -12,8 +12,8 @@ from types import MappingProxyType
 import attrs
 
 from .probes.access.deadline import Outcome, Work, run_all, run_one
-from .probes.access.findings import DetectWarning, Findings, FoundModel, Gpu
-from .probes.access.machine import Facades, system_facades
+from .probes.access.findings import DetectWarning, Findings, FoundModel, Gpu, model_slug
+from .probes.access.machine import Facades, own_users, system_facades
 from .probes.access.reader import CachedReader, Reader, SystemReader
 from .probes.gpu import accelerators, amd, apple, intel, nvidia, on_chip
 from .probes.gpu import summary as gpus
@@ -25,6 +25,12 @@ from .record.record import NodeCapabilities
 from .values.devices import MAX_GROUPS, DeviceGroup, group_devices
 from .values.errors import RecordError, ValueRefused
 from .values.values import CapValue, check_key
+
+# The interface of detection. Other folders import these names from here, and nothing from `probes`.
+__all__ = [
+    "ADDED", "WARNINGS", "DetectWarning", "Detection", "Directories", "EngineFacts", "Facades", "Gpu", "detect",
+    "distinct", "free_space", "model_slug", "own_users", "sample_engines", "sample_vitals", "system_facades",
+]  # fmt: skip
 
 Probe = Callable[[Reader, Facades], Findings]
 

@@ -15,9 +15,8 @@ import structlog
 import trio
 
 from ...capabilities import gpu_check, survey
-from ...capabilities.probes.access.findings import DetectWarning, model_slug
-from ...capabilities.probes.access.machine import Facades, own_users, system_facades
 from ...capabilities.record.record import NodeCapabilities
+from ...capabilities.survey import DetectWarning, Facades, model_slug, own_users, system_facades
 from ...capabilities.values.devices import MAX_COUNT, DeviceGroup
 from ...capabilities.values.values import CapValue
 from ..config.config import DetectConfig

@@ -11,10 +11,10 @@ from collections.abc import Iterable, Sequence
 
 import attrs
 
-from ....capabilities.probes.access.findings import Gpu
 from ....capabilities.requirement.matching import eligible
 from ....capabilities.requirement.requirement import PlacementRequirement
 from ....capabilities.requirement.terms import Devices
+from ....capabilities.survey import Gpu
 from ....capabilities.values.devices import DeviceGroup
 
 

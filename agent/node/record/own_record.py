@@ -10,8 +10,8 @@ import trio
 
 from ....capabilities import survey
 from ....capabilities.gpu_check import CHECK_SECONDS
-from ....capabilities.probes.access.findings import DetectWarning
 from ....capabilities.record.record import MAX_RECORD_BYTES, NodeCapabilities
+from ....capabilities.survey import DetectWarning
 from ....capabilities.values.errors import RecordError
 from ....capabilities.values.labels import lookup
 from ....capabilities.values.values import CapValue

@@ -72,7 +72,11 @@ class Gpu:
 
 @attrs.frozen(kw_only=True)
 class FoundModel:
-    """A model that an engine has loaded. `expires`: seconds since 1970; None is unknown or never."""
+    """A model that an engine has loaded. `expires`: seconds since 1970; None is unknown or never.
+
+    Placement has a separate `ResidentModel`, because its `expires_at` is on the agent's clock, not in wall time. The
+    names of the fields here are also the JSON keys of `shoal detect`.
+    """
 
     name: str
     engine: str
@@ -100,7 +104,7 @@ class Findings:
         """Adds a warning that `source` could not be read or is not plausible. The same warning is added once."""
         if len(self.warnings) >= WARNINGS_PER_PROBE:
             return
-        warning = DetectWarning(self.probe, source, printable(str(reason)) or type(reason).__name__)
+        warning = DetectWarning(self.probe, source, cleaned(str(reason)) or type(reason).__name__)
         if warning not in self.warnings:
             self.warnings.append(warning)
 
@@ -135,13 +139,13 @@ class Findings:
         except ValueRefused as refused:
             self.warn(source, refused)
             return None
-        if printable(text) != text:
+        if cleaned(text) != text:
             self.warn(source, f"{key} is not readable text")
             return None
         return text or None
 
 
-def printable(text: str) -> str:
+def cleaned(text: str) -> str:
     """Returns the printable characters of a text, at most 1024."""
     return "".join(filter(str.isprintable, text[:1024])).replace("\N{REPLACEMENT CHARACTER}", "")
 
@@ -151,7 +155,7 @@ def readable(name: str | None) -> str | None:
     if name is None:
         return None
     text = " ".join(name.split())
-    return text if text and len(text) <= 128 and printable(text) == text else None
+    return text if text and len(text) <= 128 and cleaned(text) == text else None
 
 
 def model_slug(name: str) -> str:

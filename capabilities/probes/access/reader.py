@@ -9,7 +9,7 @@ from typing import Generic, Protocol, TypeVar
 
 import attrs
 
-from .findings import Findings, printable
+from .findings import Findings, cleaned
 
 # Limit of a file in bytes. The largest ones are pci.ids (1.5 MiB) and cpuinfo on 512 CPUs (1 MiB).
 READ_BYTES = 8 * 1024 * 1024
@@ -146,7 +146,7 @@ class Look:
             return None
         number = integer(line)
         if number is None:
-            self.findings.warn(path, f"not a number: {printable(line[:40])!r}")
+            self.findings.warn(path, f"not a number: {cleaned(line[:40])!r}")
         return number
 
     def members(self, path: str) -> frozenset[int] | None:
@@ -156,7 +156,7 @@ class Look:
             return None
         found = members(text)
         if found is None:
-            self.findings.warn(path, f"not a list of numbers: {printable(text.strip()[:40])!r}")
+            self.findings.warn(path, f"not a list of numbers: {cleaned(text.strip()[:40])!r}")
         return found
 
     def listing(self, path: str) -> list[str] | None:

@@ -9,7 +9,7 @@ from collections.abc import Callable
 
 from ...values.values import CapValue
 from ..access.deadline import Work, run_all
-from ..access.findings import Findings, printable
+from ..access.findings import Findings, cleaned
 from ..access.machine import Facades
 from ..access.reader import Reader
 from .label_files import FILE_BYTES, add, feature_labels, ordinary_files
@@ -49,7 +49,7 @@ def _run(facades: Facades, path: str) -> tuple[dict[str, CapValue], Findings]:
     found = Findings("probes.d")
     answer = facades.run((path,), seconds=HOOK_SECONDS, limit=FILE_BYTES, unprivileged=True)
     if answer.code != 0:
-        complaint = printable(answer.errors.strip().partition("\n")[0])[:200]
+        complaint = cleaned(answer.errors.strip().partition("\n")[0])[:200]
         how = f"ended by signal {-answer.code}" if answer.code < 0 else f"ended with status {answer.code}"
         found.warn(path, f"{how}{': ' if complaint else ''}{complaint}; its labels are not used")
         return {}, found
