@@ -38,7 +38,11 @@ def decision_map(decision: Decision) -> Plain:
 
 
 def explanation_map(explanation: Explanation) -> Plain:
-    """Returns the whole explanation."""
+    """Returns the whole explanation.
+
+    The keys are written out, not generated from the fields of `Explanation`. They are public, so renaming a field must
+    not change them, and most fields need a different conversion.
+    """
     return {
         "verdict": explanation.verdict.value,
         "chosen": [node_map(node) for node in explanation.chosen],

@@ -47,36 +47,43 @@ class Node:
 
 
 def probe(reader: Reader, facades: Facades) -> Findings:
-    """Detects AMD GPUs, and sets `gpu_amd_count`.
-
-    The KFD shows a GPU if this process can compute on it. A GPU that it does not show, although it shows another of the
-    same model, has failed or belongs to another container.
-    """
+    """Detects AMD GPUs, and sets `gpu_amd_count`."""
     findings = Findings("amd")
     if not is_linux(facades):
         return findings
     look = Look(reader, findings)
     devices = gpu_devices(look)
     nodes = _nodes(look)
-    addresses = {node.address for node in nodes}
-    computing = {device.device for device in devices or () if device.address in addresses}
-    missing: list[str] = []
-    for device in devices or ():
-        own = [node for node in nodes if node.address == device.address]
-        if device.vendor != AMD or not _is_usable(look, device, own):
-            continue
-        if own or device.device not in computing:
-            findings.gpus.extend(_gpus(look, device, own))
-        else:
-            missing.append(device.address)
+    cards = [device for device in devices or () if device.vendor == AMD]
+    missing = _add_cards(look, cards, nodes)
     if missing and container_kind(look, facades)[0] is None:
         findings.label("gpu_missing_count", len(missing), NODES)
         findings.warn(NODES, f"does not show {', '.join(missing)}, which the driver has: {len(missing)} missing")
-    if not any(device.vendor == AMD for device in devices or ()):
+    if not cards:
         findings.gpus.extend(_by_node(look, node) for node in nodes)
     if devices is not None or nodes:
         findings.label("gpu_amd_count", len(findings.gpus), "/sys/bus/pci/devices")
     return findings
+
+
+def _add_cards(look: Look, cards: Sequence[PciDevice], nodes: Sequence[Node]) -> list[str]:
+    """Adds the usable cards to the findings, and returns the addresses of those that the KFD should show but does not.
+
+    The KFD shows a GPU if this process can compute on it. A GPU that it does not show, although it shows another of the
+    same model, has failed or belongs to another container.
+    """
+    addresses = {node.address for node in nodes}
+    computing = {device.device for device in cards if device.address in addresses}
+    missing: list[str] = []
+    for device in cards:
+        own = [node for node in nodes if node.address == device.address]
+        if not _is_usable(look, device, own):
+            continue
+        if own or device.device not in computing:
+            look.findings.gpus.extend(_gpus(look, device, own))
+        else:
+            missing.append(device.address)
+    return missing
 
 
 def _is_usable(look: Look, device: PciDevice, nodes: Sequence[Node]) -> bool:

@@ -176,20 +176,25 @@ def _hybrid(look: Look, online: frozenset[int], cores: dict[int, object], arch: 
     both = look.exists("/sys/devices/cpu_core") and look.exists("/sys/devices/cpu_atom")
     if not both and not (fast and slow):
         source = f"{CPU}/cpu*/cpu_capacity"
-        capacities = {cpu: look.integer(f"{CPU}/cpu{cpu}/cpu_capacity") for cpu in sorted(online)}
-        known = {cpu: capacity for cpu, capacity in capacities.items() if capacity is not None and capacity > 0}
-        if len(known) < len(online) or not known:
-            if arch in ("amd64", "386", "s390x") and online:
-                look.findings.label("cpu_hybrid", False, source)
+        fast, slow = _by_capacity(look, online)
+        # Without capacities, only these architectures are known to have one kind of core.
+        if not slow and not (online and arch in ("amd64", "386", "s390x")):
             return
-        least = min(known.values())
-        slow = frozenset(cpu for cpu, capacity in known.items() if capacity == least)
-        fast = frozenset(known) - slow
         both = bool(fast)
     look.findings.label("cpu_hybrid", both, source)
     if both and fast and slow:
         look.findings.label("cpu_performance_cores", _core_count(fast & online, cores) or None, source)
         look.findings.label("cpu_efficiency_cores", _core_count(slow & online, cores) or None, source)
+
+
+def _by_capacity(look: Look, online: frozenset[int]) -> tuple[frozenset[int], frozenset[int]]:
+    """Returns the CPUs above the lowest capacity, and those with it. Both are empty if any capacity is unknown."""
+    capacities = {cpu: look.integer(f"{CPU}/cpu{cpu}/cpu_capacity") or 0 for cpu in sorted(online)}
+    least = min(capacities.values(), default=0)
+    if least <= 0:
+        return frozenset(), frozenset()
+    slow = frozenset(cpu for cpu, capacity in capacities.items() if capacity == least)
+    return online - slow, slow
 
 
 def _core_count(cpus: Iterable[int], cores: dict[int, object]) -> int:

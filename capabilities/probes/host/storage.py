@@ -236,6 +236,11 @@ def _class_of(look: Look, disk: str) -> str | None:
         return "network" if holding is not None and holding.kind in NETWORK_SYSTEMS else None
     if NOT_DISKS.match(disk):
         return None
+    return _emulated_class(look, base, disk) or _hardware_class(look, base, disk)
+
+
+def _emulated_class(look: Look, base: str, disk: str) -> str | None:
+    """Returns network or virtual, if name, model or bus show that the disk is not local hardware."""
     model = look.line(f"{base}/device/model", quiet=NOT_FOR_THIS_DEVICE) or ""
     vendor = look.line(f"{base}/device/vendor", quiet=NOT_FOR_THIS_DEVICE) or ""
     path = look.link(f"{BLOCK}/{disk}") or look.link(f"{WHOLE}/{disk}") or ""
@@ -244,6 +249,11 @@ def _class_of(look: Look, disk: str) -> str | None:
         return "network"
     if VIRTUAL_NAMES.match(disk) or vendor in VIRTUAL_VENDORS or model.lower().startswith(VIRTUAL_MODELS):
         return "virtual"
+    return None
+
+
+def _hardware_class(look: Look, base: str, disk: str) -> str | None:
+    """Returns the class by the interface of the disk, or by its rotational flag."""
     if disk.startswith("nvme"):
         return "network" if _is_remote_nvme(look, base) else "nvme"
     if disk.startswith("mmcblk"):
