@@ -189,7 +189,10 @@ class Failures:
         return Failures(record for record in self._records if record.is_active(now))
 
     def narrowest(self, target: FailureScope, now: float) -> FailureRecord | None:
-        """Returns the active record that decides for the target. A narrow mild one hides a broad blocking one."""
+        """Returns the active record that decides for the target. A narrow mild one hides a broad blocking one.
+
+        Placement uses the faster `deciding`. The test vectors need this form, because their targets also name tools.
+        """
         active = (record for record in self._records if record.is_active(now) and record.scope.matches(target))
         return min(active, key=FailureRecord.order, default=None)
 

@@ -81,7 +81,7 @@ _NO_PROFILE = Profile()
 
 @attrs.frozen
 class Inference:
-    """The derived task, and the other classes that also matched, in order of priority."""
+    """The derived task, and the other classes that matched, by priority. The test vectors require both."""
 
     task: Task
     also_matched: tuple[str, ...] = ()

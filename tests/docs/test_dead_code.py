@@ -49,7 +49,6 @@ EXCEPTIONS = {
     "below_version": "builder of requirements",
     "none_of": "builder of requirements",
     # Values in the protocol or in the test vectors.
-    "import_query": "the vectors' cases with the output of nvidia-smi",
     "narrowest": "the vectors' question to failure memory",
     "also_matched": "part of the vectors' inference",
     "TOOL_MISSING": "a class of failure that callers name",

@@ -6,7 +6,6 @@ from pathlib import Path
 
 import pytest
 from shoal.capabilities import parse_requirement
-from shoal.capabilities.probes.gpu.smi import import_query
 from shoal.capabilities.survey import detect
 
 HERE = Path(__file__).parent
@@ -22,6 +21,7 @@ def load(name):
 
 
 Pretend = load("machine").Pretend
+import_query = load("smi").import_query
 
 
 def facts_of(given):
@@ -66,3 +66,12 @@ def test_case(case):
 def test_cases_are_there():
     assert len(CASES) >= 53
     assert len({case["id"] for case in CASES}) == len(CASES)
+
+
+def test_importing_csv():
+    text = "name, memory.total [MiB], compute_cap\nNVIDIA L4, 23034 MiB, 8.9\nNVIDIA L4, 23034 MiB, 8.9\n\nbroken\n"
+    findings = import_query(text, ["name", "memory.total", "compute_cap"])
+    assert findings.labels["gpu_count"] == 2
+    assert findings.labels["gpu_vram_mb"] == 23034
+    assert findings.labels["gpu_compute_capability"] == 809
+    assert len(findings.warnings) == 1

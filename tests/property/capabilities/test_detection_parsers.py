@@ -1,18 +1,22 @@
 """The parsers of detection accept any text: they return a value or nothing, and never raise."""
 
+import runpy
+from pathlib import Path
+
 from hypothesis import example, given
 from hypothesis import strategies as st
 from shoal.capabilities.probes.access.findings import Findings, model_slug, readable
 from shoal.capabilities.probes.access.reader import integer, members
 from shoal.capabilities.probes.gpu.cuda_visible import visible_count
 from shoal.capabilities.probes.gpu.pci import listed_name, normal_address
-from shoal.capabilities.probes.gpu.smi import import_query
 from shoal.capabilities.probes.host.system import architecture, shell_fields
 from shoal.capabilities.probes.software.engines import address_of, model_name
 from shoal.capabilities.probes.software.label_files import feature_labels, toml_labels, typed
 from shoal.capabilities.probes.software.tools import TOOLS, version_in
 from shoal.capabilities.probes.vitals.readings import averages, parse_load
 from shoal.capabilities.values.values import check_key, check_value
+
+import_query = runpy.run_path(str(Path(__file__).parents[2] / "vectors" / "smi.py"))["import_query"]
 
 # Text as a lenient decoder returns it, with lone surrogates. Characters that the formats use are more frequent.
 TEXT = st.text(max_size=200) | st.text(alphabet="0123456789-,.:=#+\"'[]{}\n\t\0 /\\xGPUMIG\ud800", max_size=200)

@@ -1,6 +1,5 @@
 import pytest
 from shoal.capabilities.probes.gpu.cuda_visible import visible_count
-from shoal.capabilities.probes.gpu.smi import import_query
 from shoal.capabilities.survey import detect
 from shoal.capabilities.values.devices import DeviceGroup
 
@@ -228,15 +227,6 @@ def test_visible_devices_by_uuid(detected):
     given = gpus(2, **{"nvmlDeviceGetUUID(0)": "GPU-aa", "nvmlDeviceGetUUID(1)": {"bytes_hex": "4750552d6262"}})
     assert detected(given | {"env:CUDA_VISIBLE_DEVICES": "GPU-bb"})["gpu_visible_count"] == 1
     assert "gpu_visible_count" not in detected(given)
-
-
-def test_importing_csv():
-    text = "name, memory.total [MiB], compute_cap\nNVIDIA L4, 23034 MiB, 8.9\nNVIDIA L4, 23034 MiB, 8.9\n\nbroken\n"
-    findings = import_query(text, ["name", "memory.total", "compute_cap"])
-    assert findings.labels["gpu_count"] == 2
-    assert findings.labels["gpu_vram_mb"] == 23034
-    assert findings.labels["gpu_compute_capability"] == 809
-    assert len(findings.warnings) == 1
 
 
 def test_the_real_facade_tells_what_the_binding_raises(monkeypatch):

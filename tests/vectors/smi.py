@@ -1,13 +1,12 @@
-"""Parses the output of `nvidia-smi --query-gpu=... --format=csv` from another machine. Detection never runs it."""
+"""Parses the output of `nvidia-smi --query-gpu=... --format=csv` in a detection case. Detection never runs it."""
 
 import csv
 import re
 from collections.abc import Sequence
 
 import attrs
-
-from ..access.findings import Findings, Gpu, readable
-from .summary import summarise
+from shoal.capabilities.probes.access.findings import Findings, Gpu, readable
+from shoal.capabilities.probes.gpu.summary import summarise
 
 # A placeholder such as `[N/A]`, `[Not Supported]` or `[Unknown Error]`.
 _PLACEHOLDER = re.compile(r"\[.*\]|N/A", re.IGNORECASE)
