@@ -1,10 +1,6 @@
 """The choice between failures that match the same work."""
 
-from shoal.placement import (
-    FailureClass,
-    Failures,
-    FailureScope,
-)
+from shoal.placement import FailureClass, Failures, FailureScope
 
 
 def test_equally_narrow_failures_are_decided_by_severity_then_count():

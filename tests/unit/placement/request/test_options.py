@@ -1,12 +1,10 @@
 """Invalid options are refused."""
 
 import pytest
-from shoal.placement import (
-    OptionRefused,
-    Options,
-    Preference,
-    Spread,
-)
+from shoal.capabilities import PlacementRequirement
+from shoal.placement import OptionRefused, Options, Preference, Spread
+
+ANY = PlacementRequirement()
 
 
 @pytest.mark.parametrize(

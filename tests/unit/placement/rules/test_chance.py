@@ -1,8 +1,6 @@
 """The seeds of requests."""
 
-from shoal.placement import (
-    request_seed,
-)
+from shoal.placement import request_seed
 
 
 def test_request_seeds_differ_by_node_and_request_and_are_stable():

@@ -1,10 +1,6 @@
 """The policies of the fit score."""
 
-from shoal.placement import (
-    ScorePolicy,
-    Task,
-    facts_of,
-)
+from shoal.placement import ScorePolicy, Task, facts_of
 from shoal.placement.rules.score import compute_task_fit_score
 
 

@@ -4,13 +4,7 @@ from collections import Counter
 
 import pytest
 from shoal.capabilities.requirement.requirement import PlacementRequirement
-from shoal.placement import (
-    AntiAffinity,
-    Options,
-    Spread,
-    View,
-    find_suitable_nodes,
-)
+from shoal.placement import AntiAffinity, Options, Spread, View, find_suitable_nodes
 
 ANY = PlacementRequirement()
 
