@@ -1,4 +1,4 @@
-"""shoal.capabilities: what a machine has, and whether it satisfies a requirement.
+"""shoal.capabilities: detects what a machine has, and checks it against requirements.
 
 Each name is imported at its first use. So only `detect` needs psutil and pynvml, and client commands can use
 `values.checks` without the rest.

@@ -41,7 +41,7 @@ SUMMARY = frozenset({
     "gpu_memory_mb",
 })  # fmt: skip
 # Labels that only the drivers provide. They are taken from the new answers when a GPU was removed.
-TOLD = frozenset({
+FROM_DRIVERS = frozenset({
     "gpu_error", "gpu_failed_count", "gpu_missing_count", "gpu_amd_count", "gpu_intel_count", "gpu_mig",
     "gpu_visible_count",
 })  # fmt: skip
@@ -73,9 +73,9 @@ def check_gpus(record: NodeCapabilities, reader: Reader | None = None, facades: 
     kept, gone = _matched(held, [gpu for part in parts for gpu in part.gpus])
     whole = Findings("gpus")
     gpus.summarise(whole, kept)
-    told = {key: value for part in parts for key, value in part.labels.items() if key in TOLD}
+    reported = {key: value for part in parts for key, value in part.labels.items() if key in FROM_DRIVERS}
     return GpuCheck(
-        record=_withdrawn(record, whole, told) if gone else record,
+        record=_withdrawn(record, whole, reported) if gone else record,
         withdrawn=gone,
         vitals=MappingProxyType(dict(whole.vitals)),
         warnings=tuple(dict.fromkeys(warning for part in parts for warning in part.warnings)),
@@ -123,8 +123,8 @@ def _as_recorded(gpu: Gpu, group: DeviceGroup) -> Gpu:
     )
 
 
-def _withdrawn(record: NodeCapabilities, whole: Findings, told: Mapping[str, CapValue]) -> NodeCapabilities:
+def _withdrawn(record: NodeCapabilities, whole: Findings, reported: Mapping[str, CapValue]) -> NodeCapabilities:
     """Returns the record without the missing GPUs, with new summary labels."""
-    labels = {key: value for key, value in record.labels.items() if key not in SUMMARY | TOLD}
+    labels = {key: value for key, value in record.labels.items() if key not in SUMMARY | FROM_DRIVERS}
     others = [group for group in record.devices if group.kind != "gpu"]
-    return attrs.evolve(record, labels={**labels, **told, **whole.labels}, devices=(*others, *whole.devices))
+    return attrs.evolve(record, labels={**labels, **reported, **whole.labels}, devices=(*others, *whole.devices))

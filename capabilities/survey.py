@@ -110,10 +110,10 @@ def detect(
         name: Work(partial(probe, files, machine), SLOW_SECONDS.get(name, PROBE_SECONDS))
         for name, probe in PROBES.items()
     }
-    places = directories or Directories()
+    directories = directories or Directories()
     for name, read, directory in (
-        ("probes.d", hooks.run_directory, places.probes),
-        ("labels.d", label_files.read_directory, places.labels),
+        ("probes.d", hooks.run_directory, directories.probes),
+        ("labels.d", label_files.read_directory, directories.labels),
     ):
         if directory is not None:
             works[name] = Work(partial(read, files, machine, directory), SLOW_SECONDS.get(name, PROBE_SECONDS))
@@ -151,21 +151,21 @@ def _answer(name: str, outcome: Outcome[Findings]) -> Findings:
 
 
 def _overridden(parts: Iterable[Findings]) -> Iterator[Findings]:
-    """Yields warnings of labels that both a hook and a file set. The later part counts."""
-    places: dict[str, str] = {}
+    """Yields warnings about labels that both a hook and a file set. The later part counts."""
+    sources: dict[str, str] = {}
     for part in parts:
         warnings = Findings(part.probe)
         for key in part.labels if part.probe in ADDED else ():
-            if key in places:
-                warnings.warn(part.sources[key], f"{key} is also set in {places[key]}: this one counts")
-            places[key] = part.sources[key]
+            if key in sources:
+                warnings.warn(part.sources[key], f"{key} is also set in {sources[key]}: this one counts")
+            sources[key] = part.sources[key]
         yield warnings
 
 
 def _fitting(parts: Sequence[Findings], whole: Findings) -> NodeCapabilities:
     """Returns the record of all parts. If it is too large to be sent, the labels of operators are left out.
 
-    Only those can be so many. `whole` gets the warnings.
+    Detected labels alone always fit. `whole` gets the warnings.
     """
     devices = group_devices(device for part in parts for device in part.devices)
     if len(devices) > MAX_GROUPS:

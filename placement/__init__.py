@@ -1,4 +1,4 @@
-"""shoal.placement: which nodes suit, best first, and why not the others.
+"""shoal.placement: finds suitable nodes, ranks them, and explains why others are excluded.
 
 Pure functions of their arguments: no clock, no I/O, and no randomness except the seed of a call. `find_suitable_nodes`
 answers queries over a `View`, and `place` chooses nodes for a task. `filter_candidates`, `rank_candidates` and

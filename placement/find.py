@@ -126,13 +126,13 @@ def query_situation(view: View, requirement: PlacementRequirement, now: float, o
 
 def _search(view: View, requirement: PlacementRequirement, limit: int | None, now: float, options: Options) -> Found:
     found = [0] * (1 + len(options.fallbacks))
-    for place, asked in enumerate((requirement, *options.fallbacks)):
+    for position, asked in enumerate((requirement, *options.fallbacks)):
         situation = query_situation(view, asked, now, options)
         query = _Query(view, situation, asked)
-        nodes, found[place] = query.set_of_nodes() if options.asks_for_a_set else query.first(limit)
-        if nodes or (found[place] and not options.asks_for_a_set):
-            taken = place - 1 if place else None
-            return Found(nodes=nodes, matching=found[place], fallback=taken, isolated=view.isolated)
+        nodes, found[position] = query.set_of_nodes() if options.asks_for_a_set else query.first(limit)
+        if nodes or (found[position] and not options.asks_for_a_set):
+            taken = position - 1 if position else None
+            return Found(nodes=nodes, matching=found[position], fallback=taken, isolated=view.isolated)
     return Found(nodes=(), matching=found[0], isolated=view.isolated)
 
 
@@ -164,7 +164,7 @@ class _Query:
         self._mask, exact = _preselected(view.index, requirement)
         if situation.options.strict:
             self._mask &= ~self._index.suspect
-        # What the bitsets cannot decide is checked node by node, so that the count is exact.
+        # Terms and options that the bitsets cannot decide are checked node by node, so that the count is exact.
         if not exact or situation.options.names_nodes:
             for row in self._index.rows.chosen(self._mask):
                 if standing_against(row.record, situation):

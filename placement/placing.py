@@ -26,7 +26,7 @@ from .rules.select import Decision, decide
 from .rules.situation import Situation
 
 
-def place(  # noqa: PLR0913 - what a placement is made of, each with a default
+def place(  # noqa: PLR0913 - these are the independent inputs of a placement
     view: View,
     task: Task,
     state: ClusterState = NO_STATE,
@@ -149,7 +149,7 @@ class Pool(Sequence[NodeFacts]):
             self._view.remember(self._question, (tied, decided))
 
     def _all_but_the_seed(self, tier: int) -> object:
-        """Returns all that the order of these nodes depends on; None if the cluster's state or the time matter too."""
+        """Returns the cache key for the order of these nodes; None if the order depends on cluster state or time."""
         asked = self._situation
         if asked.state.reservations or asked.observed or asked.deciding is not None or asked.task.wanted_runtime:
             return None

@@ -7,7 +7,7 @@ from ..values.foreign import known_as, unscoped
 
 OPERATORS = ("=", "==", "!=", ">=", "<=", ">", "<")
 # The hint when nothing more specific is known.
-EXAMPLES = "terms are such as gpu_nvidia, zone=a, ram_mb>=16GiB, zone in (a, b) or not container"
+EXAMPLES = "write terms such as gpu_nvidia, zone=a, ram_mb>=16GiB, zone in (a, b) or not container"
 JOINED = "terms are joined by ',' or 'and'; text with blanks is quoted"
 
 # Kinds of devices, as people write them with another bracket: `gpu(...)`, `gpu:2`.
@@ -46,7 +46,7 @@ _WORDS = {
 }  # fmt: skip
 _MARKS = {
     "*": "a count follows brackets: gpu[]*2",
-    ",": "a ',' too many",
+    ",": "remove the extra ','",
     "&": JOINED,
     "=": JOINED,
     "<": _BOUNDS,
@@ -95,7 +95,7 @@ _REFERENCE = re.compile(r"\$\{([A-Za-z0-9_.\-/]{1,128})\}")
 
 
 def invalid_character(value: str) -> tuple[int, str] | None:
-    """Returns the place of a character that an unquoted value cannot have, and a hint; None if there is none."""
+    """Returns the position of a character that an unquoted value cannot have, and a hint; None if there is none."""
     found = _NOT_BARE.search(value)
     if found is None:
         return None
@@ -138,7 +138,7 @@ def function_hint(name: str, meant: str | None) -> str:
 
 
 def hint_for(found: str) -> str:
-    """Returns a hint for a word or mark at the wrong place."""
+    """Returns a hint for an unexpected word or punctuation mark."""
     if found.lower() == "or":
         return _MARKS["|"]
     if found in UNITS:

@@ -162,7 +162,7 @@ class _Parser(Scanner):
 
     def devices(self, kind: str, start: int, *, depth: int, in_device: bool) -> list[Constraint]:
         if in_device:
-            self.fail("a device term cannot stand inside another one", at=start, hint="write gpu[...], npu[...]")
+            self.fail("a device term cannot be inside another one", at=start, hint="write gpu[...], npu[...]")
         self.at += 1
         where: list[Constraint] = []
         same: str | None = None
@@ -179,7 +179,7 @@ class _Parser(Scanner):
             if self.peek() == "]":
                 self.unexpected("a term")
         if self.take_or():
-            self.fail("wanted ',' or ']'", hint="alternatives of a device stand in parentheses: gpu[(a | b)]")
+            self.fail("wanted ',' or ']'", hint="put the alternatives of a device in parentheses: gpu[(a | b)]")
         self.expect("]", "',' or ']'")
         count = self.count()
         return self.build(start, lambda: terms.Devices(kind, count, where, same))

@@ -44,7 +44,7 @@ class Scanner:
                 parts.append(found[0])
                 self.at = found.end()
             if self.at >= len(self.text):
-                self.fail("a quoted text without its end", at=start)
+                self.fail("the closing quote is missing", at=start)
             if self.text[self.at] == mark:
                 self.at += 1
                 return "".join(parts)

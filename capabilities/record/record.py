@@ -318,4 +318,4 @@ class _Reader:
         try:
             return read()
         except (ValueError, _codec.UnpackException) as error:
-            raise RecordError(path=path, problem=f"no msgpack: {shown(str(error))}") from error
+            raise RecordError(path=path, problem=f"invalid msgpack: {shown(str(error))}") from error

@@ -19,7 +19,7 @@ from .versions import VersionBound
 
 @attrs.frozen
 class _Conflict:
-    """The smallest set of conflicting terms. `own`: none of them is outside the group that was examined."""
+    """The smallest set of conflicting terms. `own`: all of them are inside the group that was examined."""
 
     terms: tuple[str, ...]
     own: bool = True
@@ -91,7 +91,7 @@ def _ruled_out(term: Scalar) -> tuple[CapValue, ...]:
 
 
 def _some_text(terms: Sequence[Scalar], excluded: Collection[tuple[str, CapValue]]) -> bool:
-    """Returns True if some text may satisfy these terms, none of which lists its allowed values.
+    """Returns True if some text may satisfy these terms. They must not include `Equals` or `OneOf`.
 
     There are infinitely many texts, and always a version between two others. So bounds conflict only when no version is
     between them, and patterns are assumed to match.

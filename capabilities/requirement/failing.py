@@ -38,7 +38,7 @@ class FailingTerm(NamedTuple):
 
     @property
     def op(self) -> str:
-        """The builder method that creates such a term."""
+        """The builder method that creates this kind of term."""
         return self.constraint.op
 
     @property
@@ -94,47 +94,47 @@ def explain(
 ) -> tuple[FailingTerm, ...]:
     """Returns all terms that do not hold; empty if the record satisfies them together with the device terms `kept`.
 
-    Device terms are added one by one. One fails when no devices are left for it beside those before it.
+    Device terms are added one by one. A term fails when the earlier terms leave too few devices for it.
     """
     failing: list[FailingTerm] = []
     served = list(kept)
     joint = [term for term in constraints if device_terms(term)]
     together = not joint or fits([*served, *joint], record)
-    for place, term in enumerate(constraints):
+    for position, term in enumerate(constraints):
         if device_terms(term):
             if together or fits([*served, term], record):
                 served.append(term)
             else:
-                failing.append(_unserved(place, term, record, served))
+                failing.append(_unserved(position, term, record, served))
         elif not isinstance(term, terms.Devices):
             kind = term.fault(record.labels)
             if kind is not None:
-                failing.append(_failing_term(place, term, kind, record))
+                failing.append(_failing_term(position, term, kind, record))
     return tuple(failing)
 
 
 def explain_labels(constraints: Sequence[Term], record: "NodeCapabilities") -> tuple[FailingTerm, ...]:
     """Returns the same as `explain` for terms that need no devices, without matching any."""
     failing: tuple[FailingTerm, ...] = ()
-    for place, term in enumerate(constraints):
+    for position, term in enumerate(constraints):
         if (kind := term.fault(record.labels)) is not None:
-            failing += (_failing_term(place, term, kind, record),)
+            failing += (_failing_term(position, term, kind, record),)
     return failing
 
 
-def _failing_term(place: int, term: Constraint, kind: FailKind, record: "NodeCapabilities") -> FailingTerm:
+def _failing_term(position: int, term: Constraint, kind: FailKind, record: "NodeCapabilities") -> FailingTerm:
     if isinstance(term, terms.AnyOf):
         inside = tuple(explain(alternative, record) for alternative in term.alternatives)
-        return FailingTerm(term=place, constraint=term, actual=None, kind=kind, alternatives=inside)
-    return FailingTerm(place, term, record.labels.get(term.key), kind)
+        return FailingTerm(term=position, constraint=term, actual=None, kind=kind, alternatives=inside)
+    return FailingTerm(position, term, record.labels.get(term.key), kind)
 
 
-def _unserved(place: int, term: Constraint, record: "NodeCapabilities", served: Sequence[Constraint]) -> FailingTerm:
+def _unserved(position: int, term: Constraint, record: "NodeCapabilities", served: Sequence[Constraint]) -> FailingTerm:
     if isinstance(term, terms.Devices):
         if not any(group.kind == term.kind for group in record.devices):
-            return FailingTerm(term=place, constraint=term, actual=None, kind=FailKind.MISSING)
+            return FailingTerm(term=position, constraint=term, actual=None, kind=FailKind.MISSING)
         spare = most(term, served, record)
-        return FailingTerm(term=place, constraint=term, actual=spare, kind=FailKind.DEVICE_COUNT)
+        return FailingTerm(term=position, constraint=term, actual=spare, kind=FailKind.DEVICE_COUNT)
     alternatives = term.alternatives if isinstance(term, terms.AnyOf) else ()
     inside = tuple(explain(alternative, record, served) for alternative in alternatives)
-    return FailingTerm(term=place, constraint=term, actual=None, kind=FailKind.ALTERNATIVES, alternatives=inside)
+    return FailingTerm(term=position, constraint=term, actual=None, kind=FailKind.ALTERNATIVES, alternatives=inside)

@@ -21,7 +21,7 @@ if TYPE_CHECKING:
 
 # Limit of device terms in a requirement: one test examines 2^8 sets of terms.
 MAX_DEVICE_TERMS = 8
-# Limit of tests. `same` on different fields makes the search exponential in theory; real machines need some tens. Above
+# Limit of tests. `same` on different fields makes the search exponential in theory; real machines need dozens. Above
 # the limit the answer is "does not fit", which never promises a missing device.
 MAX_TESTS = 1024
 
@@ -104,7 +104,7 @@ class _Search:
         masks = [sum(1 << i for i, term in enumerate(self.demands) if eligible(term, group)) for group in self.groups]
         together = [i for i, term in enumerate(self.demands) if term.same is not None]
         classes = {i: self._classes(i, masks) for i in together}
-        return self._place(together, classes, masks, first=0)
+        return self._assign(together, classes, masks, first=0)
 
     def _classes(self, demand: int, masks: list[int]) -> list[_Class]:
         field = self.demands[demand].same or ""
@@ -115,7 +115,7 @@ class _Search:
                 found.setdefault(value, _Class(value)).members.add(position)
         return list(found.values())
 
-    def _place(self, pending: list[int], classes: dict[int, list[_Class]], masks: list[int], first: int) -> bool:
+    def _assign(self, pending: list[int], classes: dict[int, list[_Class]], masks: list[int], first: int) -> bool:
         """Chooses a class for each pending `same` demand. `first`: the class of an equal demand before it."""
         if not self._enough(masks):
             return False
@@ -126,7 +126,7 @@ class _Search:
         for number in range(first, len(classes[demand])):
             members = classes[demand][number].members
             narrowed = [mask if at in members else mask & ~(1 << demand) for at, mask in enumerate(masks)]
-            if self._place(rest, classes, narrowed, first=number if equal else 0):
+            if self._assign(rest, classes, narrowed, first=number if equal else 0):
                 return True
         return False
 

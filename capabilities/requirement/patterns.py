@@ -36,8 +36,8 @@ def _find(piece: str, text: str, start: int, end: int) -> int:
     """Returns the first position in the range where the piece matches, or -1."""
     if "?" not in piece:
         return text.find(piece, start, end)
-    places = range(start, end - len(piece) + 1)
-    return next((at for at in places if _matches_at(piece, text, at)), -1)
+    positions = range(start, end - len(piece) + 1)
+    return next((at for at in positions if _matches_at(piece, text, at)), -1)
 
 
 @attrs.frozen
@@ -79,8 +79,8 @@ class Glob:
         if at > end or not _matches_at(first, text, 0) or not _matches_at(last, text, end):
             return False
         for piece in middle:
-            place = _find(piece, text, at, end)
-            if place < 0:
+            position = _find(piece, text, at, end)
+            if position < 0:
                 return False
-            at = place + len(piece)
+            at = position + len(piece)
         return True

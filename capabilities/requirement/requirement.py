@@ -77,8 +77,8 @@ class PlacementRequirement:
         if record is None:
             missing = FailKind.MISSING
             return tuple(
-                FailingTerm(term=place, constraint=term, actual=None, kind=missing)
-                for place, term in enumerate(self.constraints)
+                FailingTerm(term=position, constraint=term, actual=None, kind=missing)
+                for position, term in enumerate(self.constraints)
             )
         return explain(self.constraints, record)
 

@@ -24,7 +24,7 @@ _ID_DIGITS = 32
 # Words that people write for a Bool.
 _TRUTH = {"true": True, "yes": True, "on": True, "1": True, "false": False, "no": False, "off": False, "0": False}
 
-# A lower bound of memory below this number of MiB was probably meant in GiB. 1 is how people ask for any.
+# A lower bound of memory below this number of MiB was probably meant in GiB. A bound of 1 means "any amount".
 _BARE_MB = 64
 
 
@@ -131,7 +131,7 @@ def _unknown_key(key: str, known: _Known) -> Iterator[RequirementWarning]:
     elif known.records:
         names = {*LABELS, *NODE_FACTS, *(name for record in known.records for name in record.labels)} - {key}
         text = f"no known node has {key}"
-        # A well-known key is no typing error: a cluster without GPUs has no `gpu_vram_mb`.
+        # A well-known key is not a typing error: a cluster without GPUs has no `gpu_vram_mb`.
         closest = None if key in LABELS else nearest(key, names)
         if key == "runtime":
             closest = "runtime(NAME)"

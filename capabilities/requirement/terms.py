@@ -188,7 +188,9 @@ Compared: TypeAlias = NotEquals | MinInt | MaxInt | VersionBound | Glob
 
 def _compared(term: object) -> "Compared":
     if not isinstance(term, Compared):
-        raise RequirementError("`not` holds a comparison that has no negation of its own, such as ram_mb>=16GiB")
+        raise RequirementError(
+            "`not` needs a comparison such as ram_mb>=16GiB; for other terms use the opposite operator"
+        )
     return term
 
 
@@ -196,7 +198,7 @@ def _compared(term: object) -> "Compared":
 class Not:
     """The negation of a comparison; also holds when the label is missing or has another type.
 
-    Other terms have a negation of their own (`negated`), so that each meaning has one form.
+    Other terms are negated by an opposite class (see `negated`), so that each meaning has one form.
     """
 
     op: ClassVar[str] = "not"
@@ -251,7 +253,7 @@ def _where(terms: "Iterable[Constraint]") -> "tuple[Term, ...]":
 
 def _check_where(term: "Constraint") -> "Term":
     if isinstance(term, Devices):
-        raise RequirementError("a devices term cannot stand inside another one")
+        raise RequirementError("a devices term cannot be inside another one")
     if isinstance(term, AnyOf):
         for alternative in term.alternatives:
             _where(alternative)

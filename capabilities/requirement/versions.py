@@ -21,7 +21,7 @@ from .faults import MISSING, TYPE, Facts, FailKind, term_key
 Piece: TypeAlias = tuple[float, int | str] | tuple[float]
 VersionKey: TypeAlias = tuple[tuple[int, ...], tuple[Piece, ...]]
 
-# Limit of versions whose keys are cached. A cluster has some tens. Without the limit, requests with new versions would
+# Limit of versions whose keys are cached. A cluster has dozens. Without the limit, requests with new versions would
 # fill the memory.
 _REMEMBERED = 1024
 
@@ -91,7 +91,7 @@ def _past(text: str) -> VersionKey:
 
 
 def _version_text(text: object) -> str:
-    # The prefix is no part of the version, so that the longest one can be printed with it.
+    # The `v` does not count towards the length limit, because the printed form adds it to every version.
     version = check_str(text.removeprefix("v") if isinstance(text, str) else text, "version")
     found = _NUMBERS.match(version)
     if found is None or _ANY_OF_THEM.fullmatch(version, found.end()):

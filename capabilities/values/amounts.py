@@ -100,10 +100,10 @@ def _nearest_unit(unit: str) -> str:
 def label_value(key: str, value: object, path: str) -> CapValue:
     """Returns the value of a label that a person or program wrote: `64GiB` for `ram_mb` is 65536.
 
-    As a text it would be no amount, and the node would satisfy no bound such as `ram_mb>=16GiB`.
+    If the value stayed text, the node would fail every bound such as `ram_mb>=16GiB`.
 
     Raises:
-        ValueRefused: an invalid value, or a text that is no number for a label that is one.
+        ValueRefused: an invalid value, or text that is not a number for a numeric label.
     """
     checked = check_value(value, path)
     label = lookup(key)
@@ -121,7 +121,7 @@ def label_value(key: str, value: object, path: str) -> CapValue:
 
 
 def _custom_amount(key: str, value: CapValue, path: str) -> CapValue:
-    """Converts an amount with a unit, if the key ends in `_mb`. Other texts stay, as such a label may hold anything."""
+    """Converts an amount with a unit, if the key ends in `_mb`. Other texts are valid too, and stay unchanged."""
     if not isinstance(value, str) or form_for(key) is not Form.MEBIBYTES or AMOUNT.fullmatch(value) is None:
         return value
     try:

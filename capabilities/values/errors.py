@@ -1,4 +1,4 @@
-"""The errors of this package. Each names the invalid place and, if possible, the nearest valid value.
+"""The errors of this package. Each names the invalid part and, if possible, the nearest valid value.
 
 Client commands import this module, so it does without attrs.
 """
@@ -59,7 +59,7 @@ class ValueRefused(CapabilityError):
 
 
 class RecordError(CapabilityError):
-    """Bytes that are not a record, or a record that is too large to send. `path`: the place in the record."""
+    """Bytes that are not a record, or a record that is too large to send. `path`: the invalid field."""
 
     def __init__(self, path: str, problem: str) -> None:
         super().__init__(path, problem)
@@ -75,7 +75,7 @@ class RequirementError(CapabilityError):
 
 
 class RequirementWireError(RequirementError):
-    """An invalid list form of a requirement. `path`: the place in it."""
+    """An invalid list form of a requirement. `path`: the position of the invalid item."""
 
     def __init__(self, path: str, problem: str) -> None:
         super().__init__(path, problem)

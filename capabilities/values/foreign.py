@@ -23,7 +23,7 @@ KUBERNETES = {
 
 # Names in lower case. Their spelling is too different from ours, or their values have another form.
 _OTHERS = {
-    # words of everybody
+    # Everyday words
     "cpus": "cpu_count", "ncpus": "cpu_count", "cores": "cpu_physical", "sockets": "cpu_sockets", "ram": "ram_mb",
     "mem": "ram_mb", "memory": "ram_mb", "swap": "swap_mb", "gpu": "gpu_count", "gpus": "gpu_count",
     "nvidia": "gpu_nvidia", "vram": "gpu_vram_mb", "gpu_memory": "gpu_vram_mb", "gpu_model": "gpu_models",

@@ -19,7 +19,7 @@ BOOL, INT, STR = Kind.BOOL, Kind.INT, Kind.STR
 
 # Limit of codes: two bytes.
 MAX_CODE = 65_535
-# A task names the same few programs for each of thousands of nodes.
+# Limit of cached tool labels. A placement looks up the same few programs for thousands of nodes.
 _TOOLS_HELD = 256
 
 
@@ -88,7 +88,7 @@ _TABLE: tuple[tuple[int, str, Kind, str, str], ...] = (
     (28, "cgroup_version", INT, "", "1 or 2"),
     (29, "gpu_nvidia", BOOL, "", "whether there is a usable NVIDIA device"),
     (30, "gpu_count", INT, "GPUs", "usable GPUs of any vendor; 0 when none"),
-    (31, "gpu_name", STR, "", "the most frequent GPU model, with the driver's name"),
+    (31, "gpu_name", STR, "", "the most frequent GPU model, as the driver names it"),
     (32, "gpu_models", STR, "", "all GPU models as slugs, sorted, joined by comma"),
     (33, "gpu_vram_mb", INT, "MiB", "memory of the smallest GPU; absent when any is unknown or shared"),
     (34, "gpu_vram_max_mb", INT, "MiB", "memory of the largest GPU"),
@@ -182,7 +182,7 @@ _VITALS: tuple[tuple[str, Kind, str, str], ...] = (
     ("psi_memory_full_avg10_centi", INT, "1/100 %", "time in which all tasks waited for memory"),
     ("thermal_max_celsius", INT, "C", "hottest zone"),
     ("thermal_state", STR, "", "state of the sensor closest to its limits: nominal, fair, serious, critical"),
-    ("battery", BOOL, "", "the machine has a battery of its own"),
+    ("battery", BOOL, "", "the machine has a system battery"),
     ("battery_percent", INT, "%", "charge of the battery"),
     ("power_source", STR, "", "ac or battery; ac when there is no system battery"),
 )
@@ -190,7 +190,7 @@ _VITALS: tuple[tuple[str, Kind, str, str], ...] = (
 _ENGINES: tuple[tuple[str, Kind, str, str], ...] = (
     ("ollama_running", BOOL, "", "an ollama server answers"),
     ("llama_server_running", BOOL, "", "a llama-server runs"),
-    ("llama_server_port", INT, "port", "where it listens"),
+    ("llama_server_port", INT, "port", "port of the llama-server"),
     ("models_resident", STR, "", "loaded models, sorted, joined by comma; empty when there are none"),
 )
 
@@ -220,7 +220,7 @@ def _feature(name: str, code: int | None = None) -> Label:
 
 
 def _tool(name: str, code: int | None = None) -> Label:
-    return Label(name="tool_" + name, kind=BOOL, meaning="the program is there", code=code, only_true=True)
+    return Label(name="tool_" + name, kind=BOOL, meaning="the program is installed", code=code, only_true=True)
 
 
 def _tool_version(name: str, code: int | None = None) -> Label:
@@ -228,7 +228,7 @@ def _tool_version(name: str, code: int | None = None) -> Label:
 
 
 def _accelerator(name: str, code: int | None = None) -> Label:
-    meaning = "usable accelerators of this vendor that are no GPU"
+    meaning = "usable accelerators of this vendor other than GPUs"
     return Label(name="accelerator_" + name, kind=INT, meaning=meaning, code=code, unit="devices")
 
 
@@ -306,8 +306,8 @@ def tool_version_label(program: str) -> str:
     return tool_label(program) + "_version"
 
 
-# Least similarity of two names that are taken for one, by `difflib`. With its default of 0.6, the operator's label
-# `tier` was a misspelt `container`, and `shoal find tier=gold` ended with the exit code of a mistake.
+# Minimum similarity for a "did you mean" hint. With the default of `difflib`, 0.6, an operator's label `tier` would
+# count as a misspelt `container`, and `shoal find tier=gold` would exit with the code for a mistake.
 _SIMILARITY = 0.7
 
 

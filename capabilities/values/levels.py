@@ -5,7 +5,7 @@ from bisect import bisect_right
 THERMAL_STATES = ("nominal", "fair", "serious", "critical")
 POWER_SOURCES = ("ac", "battery")
 PRESSURES = ("none", "low", "medium", "high")
-# From which pressure on a level after `none` holds: share of time in which some task waited for memory, in hundredths
+# Lower bounds of `low`, `medium` and `high`: the share of time in which some task waited for memory, in hundredths
 # of a percent over 10 s.
 _PRESSURE_BOUNDS = (100, 500, 1500)
 

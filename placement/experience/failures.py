@@ -17,7 +17,7 @@ from ..request.folding import folded
 _DAY = 24 * 3600.0
 _LONGEST = 7 * _DAY
 
-# Largest difference in seconds between two nodes that convert the same time of a third one, after a minute of vitals.
+# Seconds by which two nodes can disagree about a time on a third node's clock, after a minute of its vitals.
 READING_SECONDS = 10.0
 
 # Limit of remembered scopes in an agent. The one that expires first is dropped first.
@@ -103,7 +103,7 @@ class FailureRecord:
     recorded_by: str = ""
     """Id of the node where it was last recorded or overridden."""
     uid: int | None = None
-    """The user on that node who did it, or None when unknown."""
+    """The user on that node who recorded or overrode it, or None when unknown."""
 
     @property
     def is_blocking(self) -> bool:
@@ -201,7 +201,7 @@ class Failures:
         return DecidingFailures(self._records, workload_class, now)
 
     def merged(self, other: Iterable[FailureRecord]) -> Failures:
-        """Merges two sets: of each scope, the record that expires later. Merging again changes nothing."""
+        """Merges two sets, and keeps the record that expires later for each scope. The merge is idempotent."""
         by_scope = self._scopes().copy()
         for record in other:
             key = record.scope.normalised()

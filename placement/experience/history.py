@@ -20,7 +20,7 @@ from .observations import Observation, Observations, ObservationScope
 
 VERSION = 1
 
-# Far more than an agent keeps.
+# Limit of rows that are decoded, far more than an agent keeps. It bounds the work for a hostile history.
 _MOST_ROWS = 1 << 16
 # Limit of counts and measures. Another node can send any number, and the sums of all nodes must fit in 64 bits.
 _MEASURE_MOST = 1 << 40
@@ -41,7 +41,7 @@ class History:
     failures: Failures = attrs.field(factory=Failures)
 
     def pruned(self, now: float) -> History:
-        """Returns what still counts at `now`, a time of the history's clock."""
+        """Returns the entries that have not expired at `now`, a time of the history's clock."""
         return History(observations=self.observations.pruned(now), failures=self.failures.pruned(now))
 
     def shifted(self, seconds: float) -> History:
@@ -95,7 +95,7 @@ def history_to_plain(history: History, most_bytes: int | None = None) -> list[ob
 
 
 def _within(budget: int, rows: Iterable[list[object]]) -> tuple[list[list[object]], int]:
-    """Returns the first rows that fit the budget, and the rest of it: below 0 after a row that does not fit."""
+    """Returns the first rows that fit the budget, and the bytes left; negative if a row did not fit."""
     kept: list[list[object]] = []
     for row in rows:
         budget -= _ROW_BYTES + sum(len(item.encode("utf-8", "replace")) for item in row if isinstance(item, str))
@@ -137,7 +137,7 @@ _number = integer(INT_MIN, INT_MAX)
 _measure = Check(lambda value, path: min(max(_number(value, path), 0), _MEASURE_MOST))
 _RUN_SCOPE = ("node", "workload_class", "backend", "tool", "model_name")
 _FAILURE_SCOPE = ("node", "workload_class", "tool", "backend", "surface")
-# The user came later than the other fields, at the end of each row.
+# `uid` is last and optional, because rows of older versions do not have it.
 _RUN = row_of(
     {
         **dict.fromkeys(_RUN_SCOPE, Check(_word)),
@@ -168,10 +168,10 @@ _HISTORY = row_of(
 def history_from_plain(value: object) -> History:
     """Parses the output of `history_to_plain`. Raises HistoryRefused for anything else."""
     try:
-        told = _HISTORY(value, "history")
+        fields = _HISTORY(value, "history")
     except ValueRefused as error:
         raise HistoryRefused(str(error)) from error
-    runs, failures = map(_observation, told["runs"]), map(_failure, told["failures"])
+    runs, failures = map(_observation, fields["runs"]), map(_failure, fields["failures"])
     return History(observations=Observations(runs), failures=Failures(failures))
 
 

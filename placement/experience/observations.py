@@ -70,7 +70,7 @@ class Observation:
     """The user on that node who recorded it, or None when unknown."""
 
     def is_fresh(self, now: float) -> bool:
-        """Returns True if it still counts."""
+        """Returns True if the time is known and at most `FRESH_SECONDS` ago."""
         return self.observed_at != 0 and now - self.observed_at <= FRESH_SECONDS
 
     def shifted(self, seconds: float) -> Observation:
@@ -119,8 +119,8 @@ def observation_scope_for_requirements(node: str, task: Task, selected_tool: str
 def recording_scope(node: str, task: Task) -> ObservationScope:
     """Returns the scope for recording a run: the one that placement looks up, whatever tool the run used.
 
-    A task with several tools is recorded without a tool. The original program records the selected tool, which hides
-    such runs from every later lookup.
+    A task with several tools is recorded without a tool. If the selected tool were recorded, no later
+    lookup would find the run.
     """
     return observation_scope_for_requirements(node, task)
 
@@ -150,7 +150,7 @@ class Observations:
         return self.merged((observation.normalised(),))
 
     def merged(self, others: Iterable[Observation]) -> Observations:
-        """Merges other observations into these. The cost depends only on the number of others."""
+        """Returns a copy with `others` added. Observations with the same scope are combined."""
         both = Observations()
         both._by_key = _bounded(_merged(self._by_key.copy(), others))
         return both
@@ -164,7 +164,7 @@ class Observations:
         return MappingProxyType(found)
 
     def pruned(self, now: float) -> Observations:
-        """Returns the observations that still count."""
+        """Returns the observations that are fresh at `now`."""
         return Observations(seen for seen in self if seen.is_fresh(now))
 
     def newest(self, count: int) -> tuple[Observation, ...]:
@@ -173,7 +173,7 @@ class Observations:
 
 
 def _merged(by_key: dict[ScopeKey, Observation], others: Iterable[Observation]) -> dict[ScopeKey, Observation]:
-    """Merges the others into the given map, and returns it."""
+    """Adds `others` to `by_key` in place, combining observations with the same scope. Returns `by_key`."""
     for observation in others:
         key = observation.scope.key
         held = by_key.get(key)

@@ -108,7 +108,7 @@ class Explanation:
     why_not: WhyNot | None = None
 
 
-def explain_placement(  # noqa: PLR0913 - the arguments of `place`, and how much to tell
+def explain_placement(  # noqa: PLR0913 - the arguments of `place`, plus `node` and `cap`
     view: View,
     task: Task,
     state: ClusterState = NO_STATE,
@@ -136,7 +136,7 @@ def explain_decision(decision: Decision, view: View, *, node: str | None = None,
     return _explanation(answer, view, node, cap)
 
 
-def explain_find(  # noqa: PLR0913 - the arguments of a find, and how much to tell
+def explain_find(  # noqa: PLR0913 - the arguments of a find, plus `node` and `cap`
     view: View,
     requirement: PlacementRequirement,
     *,
@@ -223,6 +223,6 @@ def _eligible(nodes: Sequence[NodeFacts], view: View, situation: Situation) -> I
 
 def _why_not(answer: _Answer, view: View, node: str) -> WhyNot:
     record = view.named(node)
-    place = next((at for at, held in enumerate(answer.ordered, 1) if held.node_id == record.node_id), None)
+    rank = next((at for at, held in enumerate(answer.ordered, 1) if held.node_id == record.node_id), None)
     facts = facts_of(record, view.here)
-    return WhyNot(node=facts, rank=place, reasons=reasons_against(facts, answer.situation))
+    return WhyNot(node=facts, rank=rank, reasons=reasons_against(facts, answer.situation))

@@ -23,13 +23,13 @@ Excluded = tuple[NodeFacts, tuple[Reason, ...]]
 
 
 class Verdict(enum.StrEnum):
-    """The answer as a whole: does any node fit, and if not, why."""
+    """Summary of an answer: `fits`, or the reason why no node fits."""
 
     FITS = "fits"
     BUSY = "busy"
     """A node has the hardware, but not the capacity now. Waiting or uncordoning may help."""
     UNKNOWN = "unknown"
-    """Records are missing or stale, so a node may fit that cannot be checked."""
+    """Records are missing or stale, so some nodes cannot be checked and might fit."""
     GONE = "gone"
     """Only dead or left nodes would fit. Starting them again helps."""
     INFEASIBLE = "infeasible"
@@ -125,7 +125,7 @@ class Item:
 
     @property
     def text(self) -> str:
-        """The term as it is written, or the rule, as `without ...` goes on."""
+        """The text of the term or the name of the rule. It completes the sentence `without ...`."""
         return _NAMES[self.kind] if self.failing is None else self.failing.text
 
 
@@ -171,12 +171,12 @@ _NAMES = {
     ReasonKind.EMPIRICAL_PEAK_RAM: "the peak of earlier runs",
     ReasonKind.MISSING_TOOLS: "the required tools",
 }
-"""What would be given up; it completes the sentence `without ...`."""
+"""Names of the rules. Each completes the sentence `without ...`."""
 
 
 @attrs.frozen
 class NearMiss:
-    """A node that fails one condition, and by what share of the wanted amount (1 where there is no amount)."""
+    """A node that fails one condition. `short`: the missing share of the wanted amount; 1 if it has no amount."""
 
     node: NodeFacts
     item: Item
@@ -241,5 +241,5 @@ class Relax:
 
 
 def relax_hints(failing: Iterable[Excluded]) -> tuple[Relax, ...]:
-    """Returns for each condition how many of the nodes that are `failing_once` fail it, the most helpful first."""
+    """Counts the nodes from `failing_once` by the condition that they fail, highest count first."""
     return tuple(Relax(item, len(names)) for item, names in names_by_item(failing))

@@ -19,7 +19,7 @@ _MODELS_NAMED = 3
 
 
 def decision_lines(decision: Decision, most: int | None = None) -> tuple[Line, ...]:
-    """Returns the reasons for the chosen node, or against each node when none was chosen; at `most` this many."""
+    """Returns the reasons for the chosen node, or against each node when none was chosen. `most`: limit of lines."""
     node = decision.node
     return tuple(islice(_failure(decision) if node is None else _success(decision, node), most))
 

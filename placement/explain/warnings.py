@@ -56,7 +56,7 @@ def has_mistyped_key(view: View, requirement: PlacementRequirement | None) -> bo
 def _review(
     view: View, requirement: PlacementRequirement, records: Sequence[NodeCapabilities]
 ) -> Iterator[RequirementWarning]:
-    """Yields the warnings for a requirement. An unknown key that is the name of a node was meant as one."""
+    """Yields the warnings for a requirement. If an unknown key is the name of a node, suggests `node.name=`."""
     for warning in review(requirement, records):
         is_node = warning.kind is WarningKind.UNKNOWN_KEY and any(record.name == warning.key for record in view.records)
         yield attrs.evolve(warning, nearest=f"node.name={warning.key}") if is_node else warning

@@ -9,7 +9,7 @@ from ..experience.failures import FailureRecord
 from ..rules.filter import Reason, ReasonKind
 
 _GIB = 1024
-# How each state of a gone node is worded, without and with the time since then.
+# Texts for dead and left nodes: without and with a duration.
 _GONE = {"dead": ("dead", "dead for {}"), "left": ("left the cluster", "left the cluster {} ago")}
 
 
@@ -81,14 +81,14 @@ def duration(seconds: float) -> str:
 
 
 def _closed(what: str, aim: str) -> Callable[[Reason], str]:
-    """Words a cordon or drain with duration, deadline and reason: `draining for 5 min, to be empty in 9 min: disk`."""
+    """Returns the formatter for a cordon or drain: `draining for 5 min, to be empty in 9 min: disk`."""
 
     def text(reason: Reason) -> str:
-        told = what if reason.for_seconds is None else f"{what} for {duration(reason.for_seconds)}"
+        sentence = what if reason.for_seconds is None else f"{what} for {duration(reason.for_seconds)}"
         if isinstance(reason.wanted, int):
             left = reason.wanted
-            told += f", {aim} in {duration(left)}" if left >= 0 else f", {aim} {duration(-left)} ago"
-        return f"{told}: {reason.actual}" if reason.actual else told
+            sentence += f", {aim} in {duration(left)}" if left >= 0 else f", {aim} {duration(-left)} ago"
+        return f"{sentence}: {reason.actual}" if reason.actual else sentence
 
     return text
 

@@ -30,7 +30,7 @@ from .sorted_blocks import Entry, Order
 
 K = TypeVar("K")
 
-# Moving one node in all sets takes as long as putting this many into new ones.
+# Cost of updating one node, relative to its cost in a rebuild. If many nodes changed, a rebuild is faster.
 _MOVE_COST = 16
 # The masks of `Candidates` that follow from one fact each.
 _FLAGS = ("guarded", "turboquant", "ollama", "weighed", "reserving")
@@ -39,7 +39,7 @@ _ANY_AMOUNT: Entry = (float("-inf"),)
 
 
 class Candidate:
-    """The node in a slot, with the values by which the sets hold it.
+    """The node in a slot, with the values under which it is indexed.
 
     Its `NodeFacts` are made when they are first read, because a placement reads those of a few nodes only.
     """
@@ -74,7 +74,7 @@ class Candidate:
 
     @property
     def facts(self) -> NodeFacts:
-        """Always the same object, because decisions compare nodes by identity. Of two threads, the first one wins."""
+        """The facts of the node. All threads get the same object, because decisions compare nodes by identity."""
         if not self._facts:
             self._facts.append(facts_of(self.record, self._here))
         return self._facts[0]
@@ -210,7 +210,7 @@ class Candidates:
         return best
 
     def reaching(self, least: int, by_task_points: Mapping[int, int]) -> int:
-        """Returns those of the nodes that have at least this fit score."""
+        """Returns the nodes that have at least this fit score."""
         levels, reached = sorted(self.by_points.items(), reverse=True), 0
         for added, held in by_task_points.items():
             for points, level in levels:

@@ -1,6 +1,6 @@
 """Facets: for each label that was ever queried, and for the devices, the sets of nodes that satisfy a term.
 
-`Index` updates them with each record. `find` and `place` ask them which nodes a requirement leaves.
+`Index` updates them with each record. `find` and `place` ask them which nodes may satisfy a requirement.
 """
 
 from __future__ import annotations
@@ -121,7 +121,7 @@ class Facets:
     def satisfying(self, requirement: PlacementRequirement) -> tuple[int, bool]:
         """Returns the slots that may satisfy the requirement, and True if all of them do.
 
-        False means that each node still has to be checked. Facts of a node are in no record, and alternatives that
+        False means that each node still has to be checked. Node facts are not in the record, and alternatives that
         combine labels and devices are not resolved here. For a requirement with only node facts the result is -1 (all
         ones), because nodes without a record can match too.
         """

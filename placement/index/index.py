@@ -3,8 +3,8 @@
 An index is immutable. An update returns a new one that shares nearly all data with the old one. Only caches (facets,
 prefixes) are filled later, which does not change any answer.
 
-Each node has a small number, its slot. A set of nodes is a Python int with one bit for each slot: a bitmap index (O'Neil
-and Quass 1997). For 10 000 nodes that is 1.3 KB, and one term of a requirement is one AND in C. The alternatives were:
+Each node has a small number, its slot. A set of nodes is a Python int with one bit for each slot: a bitmap index
+(O'Neil and Quass 1997). For 10 000 nodes that is 1.3 KB, and each term is one AND in C. The alternatives were:
 
 - A scan of all records. It needs no index, but makes a Python call for each node and term: milliseconds for 10 000
   nodes. `select_best_node` works this way, and the property tests compare the index with it.
@@ -50,8 +50,8 @@ _MASKS: Mapping[str, Callable[[NodeRecord], bool]] = {
 class LatestCandidates:
     """The candidates of the latest placement. A view shares this object with all views that are made from it.
 
-    Updating the candidates with each view would double the cost of an update. Building them for each view would never
-    end, because the view is out of date when a thread has built them.
+    Updating the candidates with each view would double the cost of an update. Building them anew for each view is too
+    slow: the view would be out of date before they are ready.
     """
 
     def __init__(self) -> None:

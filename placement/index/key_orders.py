@@ -1,11 +1,11 @@
-"""Orders of nodes by a key: weighted rendezvous hashing over a set of slots, remembered.
+"""Orders of nodes by a key: weighted rendezvous hashing over a set of slots, with a cache.
 
-Each node has a number for each key, made of both alone, and the nodes come in the order of their numbers (Thaler and
+The nodes are sorted by a number that depends only on the key, the node's id and the node's weight (Thaler and
 Ravishankar 1998). So agents that know the same nodes compute the same order. When a node leaves, only its keys move,
 each to the next node in that key's order. A ring of hashes (Karger et al. 1997) would answer in log N steps instead of
-N, but needs hundreds of points a node to be even, and a second ring for each requirement.
+N, but needs hundreds of points per node for an even distribution, and a second ring for each requirement.
 
-N steps are 0.7 ms for 1000 nodes. So an order is kept while no node comes, goes or gets another weight. Load and labels
+An order of 1000 nodes takes 0.7 ms. So it is cached until a node joins, leaves or changes its weight. Load and labels
 change often, but they affect only the set of slots.
 """
 
@@ -18,14 +18,14 @@ from ..rules.chance import rendezvous, word
 from .indexed_node import IndexedNode
 from .slots import Slots
 
-# Limit of what all orders hold. Beyond it every order is dropped, and those in use are made again.
+# Limit of the cache in bytes, because callers can send any number of keys. A full cache is cleared.
 _MOST_BYTES = 1 << 20
-# Of one order beside its slots: the dictionary's place, a tuple, two numbers and the head of the array.
+# Overhead of one cached order in bytes: the dictionary entry, a tuple, two numbers and the array's header.
 _BYTES_EACH = 256
 
 
 class KeyOrders:
-    """A cache of orders, up to `_MOST_BYTES`. Any thread may ask."""
+    """A cache of orders, up to `_MOST_BYTES`. It can be used from any thread."""
 
     def __init__(self) -> None:
         self._held: dict[tuple[int, int], Sequence[int]] = {}

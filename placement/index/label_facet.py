@@ -95,7 +95,7 @@ class Facet:
                     del values[before]
             if after is not None:
                 values[after] = values.get(after, 0) | bit
-            # Up to twice the limit, until a new view rebuilds it. This prevents switching back and forth at the limit.
+            # The bitsets stay until there are twice `_FEW` values, so that the form does not switch back and forth.
             return Facet(self.key, has, values, None)
         order = (self._order or Order()).moved(
             None if before is None else (*before, slot), None if after is None else (*after, slot)

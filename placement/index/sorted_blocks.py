@@ -99,7 +99,7 @@ def _mask(block: Block) -> int:
     return mask_of(map(itemgetter(-1), block))
 
 
-def _place(blocks: list[Block], entry: Entry) -> int:
+def _block_of(blocks: list[Block], entry: Entry) -> int:
     """Returns the position of the block that contains the entry, or should."""
     at = bisect_left(blocks, (entry,))
     if at < len(blocks) and blocks[at][0] == entry:
@@ -108,7 +108,7 @@ def _place(blocks: list[Block], entry: Entry) -> int:
 
 
 def _take_out(blocks: list[Block], masks: list[int], entry: Entry) -> None:
-    at = _place(blocks, entry)
+    at = _block_of(blocks, entry)
     block = blocks[at]
     inside = bisect_left(block, entry)
     left = (*block[:inside], *block[inside + 1 :])
@@ -132,7 +132,7 @@ def _put_in(blocks: list[Block], masks: list[int], entry: Entry) -> None:
         blocks.append((entry,))
         masks.append(1 << entry[-1])
         return
-    at = _place(blocks, entry)
+    at = _block_of(blocks, entry)
     block = blocks[at]
     inside = bisect_left(block, entry)
     grown = (*block[:inside], entry, *block[inside:])

@@ -13,7 +13,7 @@ from ..nodes.node_record import NodeRecord
 from ..request.errors import UnknownNode
 from .index import Index
 
-# Limit of answers kept with one view. Without it, a client that asks ever new questions would fill the memory.
+# Limit of answers kept with one view. Without it, a client that keeps sending different queries would fill the memory.
 _MOST_DERIVED = 64
 
 

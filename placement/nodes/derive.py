@@ -86,7 +86,7 @@ def facts_of(record: NodeRecord, here: str) -> NodeFacts:
     """Returns the facts of a node as seen from the deciding node `here` (a node id)."""
     inventory, engines = inventory_of(record.capabilities), record.engines or _NO_ENGINES
     tools, resources = tools_of(record, inventory), resources_of(record, inventory)
-    # By position, here and in `resources_of`: Python passes more than 15 keywords through a dict.
+    # Positional arguments are faster, here and in `resources_of`: Python passes more than 15 keywords through a dict.
     return NodeFacts(
         record.name or record.node_id,
         record.node_id,

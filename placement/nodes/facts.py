@@ -50,7 +50,7 @@ class Gpu(NamedTuple):
 
 @attrs.frozen(kw_only=True)
 class TurboQuant:
-    """TurboQuant, a quantisation for long contexts: is it there, is that verified, and for which backends."""
+    """A node's support for TurboQuant, a quantisation for long contexts."""
 
     supported: bool = False
     verified: bool = False
@@ -195,7 +195,7 @@ class NodeFacts:
     allocatable_mb: int = attrs.field(init=False, default=attrs.Factory(_allocatable, takes_self=True))
     """MiB that new work can get: the first documented rank key."""
     allocatable_at_best_mb: int = attrs.field(init=False, default=attrs.Factory(_allocatable_at_best, takes_self=True))
-    """The same for the filter: when free memory is unknown, all memory counts as free."""
+    """MiB that the filter assumes for new work. When free memory is unknown, all memory counts as free."""
     hardware_kind: HardwareKind = attrs.field(
         init=False, eq=False, repr=False, default=attrs.Factory(_hardware_kind, takes_self=True)
     )

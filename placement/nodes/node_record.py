@@ -169,7 +169,7 @@ class NodeRecord:
     udp_broken: bool = False
     unreachable: bool = False
     since: float | None = None
-    """When the deciding node began to show this state, in seconds of `now`."""
+    """The time at which the deciding node began to show this state, in seconds of `now`."""
     derived: dict[object, Any] = attrs.field(factory=dict[object, Any], init=False, eq=False, repr=False)
     """Values that callers computed from this record and keep with it; each caller has its own key."""
 

@@ -15,7 +15,7 @@ if TYPE_CHECKING:
     from ...capabilities.requirement.requirement import PlacementRequirement
 
 
-# Limits of one call. They limit the work that a request can cause.
+# Limits of one call. They bound the work that a request can cause.
 MAX_COUNT = 1024
 MAX_PREFERENCES = 16
 MAX_FALLBACKS = 8
@@ -120,7 +120,7 @@ class Options:
         if self.prefer_local is not None:
             _at_most("prefer_local", self.prefer_local, MAX_WEIGHT)
         if self.key and (self.prefer or self.prefer_local is not None or self.pick is not Pick.BEST):
-            raise OptionRefused("key", "no pick, prefer or prefer_local beside it: the key alone orders", self.key)
+            raise OptionRefused("key", "no pick, prefer or prefer_local with a key, which sets the order", self.key)
 
     @property
     def asks_for_a_set(self) -> bool:

@@ -45,7 +45,7 @@ def resident(node: NodeFacts, runtime: str) -> int:
 
 
 def warmth(node: NodeFacts, runtime: str, now: float) -> int:
-    """Returns 2 if one of these models stays loaded for long, 1 if for a while, otherwise 0."""
+    """Returns 2 if a model of this engine has over 90 % of its keep-alive time left, 1 if over 50 %, otherwise 0."""
     if not runtime:
         return 0
     warmest = max(

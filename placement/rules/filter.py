@@ -126,7 +126,7 @@ def reasons_against(node: NodeFacts, situation: Situation) -> tuple[Reason, ...]
 
 
 def provides(node: NodeFacts, tool: str) -> bool:
-    """Returns True if the node has the tool. For ollama, its own facts count, not the list of tools."""
+    """Returns True if the node has the tool. For ollama, `node.ollama` decides, not the list of tools."""
     return node.ollama_usable if tool.lower() == OLLAMA else node.has_tool(tool)
 
 
@@ -139,7 +139,7 @@ def _apple(node: NodeFacts) -> list[Reason]:
 def _incomplete(node: NodeFacts, situation: Situation) -> list[Reason]:
     """Refuses a node whose facts are incomplete, except for a task that needs only an installed ollama.
 
-    Unlike in the original program, this exception does not apply to an unreachable node. A query only needs a reachable
+    This exception does not apply to an unreachable node, which could not start the task. A query only needs a reachable
     node; its requirement decides whether the record suffices.
     """
     reachable = node.status != Status.UNREACHABLE

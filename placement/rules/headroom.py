@@ -23,7 +23,7 @@ NOT_MET = -1
 def min_free_ram_for_node(node: NodeFacts, task: Task) -> int:
     """Returns the free MiB that the task needs on this node. Verified TurboQuant reduces them.
 
-    Unlike in the original program, the reduction never increases the value.
+    The result is never above the task's minimum, even if that is below `_TURBOQUANT_FLOOR_MB`.
     """
     floor = task.min_free_ram_mb
     if floor <= 0:

@@ -17,7 +17,7 @@ from .chance import mixed
 from .rank import Ranking
 from .spread import SpreadState, take
 
-# `spread` picks from the best one in this many.
+# `spread` picks at random from the best fifth of the nodes.
 _FIFTH = 5
 _key = operator.attrgetter("key")
 
@@ -35,7 +35,7 @@ def pick_nodes(ranking: Ranking) -> tuple[NodeFacts, ...]:
 
 
 def _one(ranking: Ranking, among: Sequence[NodeFacts], turn: int) -> NodeFacts:
-    """Picks one node by the way in the options. `turn` makes the random choices within one call differ."""
+    """Picks one node as `options.pick` says. `turn` makes the random choices within one call differ."""
     options = ranking.situation.options
     match options.pick:
         case Pick.BEST:

@@ -3,8 +3,8 @@
 `RankPolicy.exact` uses the documented order; `banded` compares the fit score first. A key maps a node to a value, and
 smaller is better. Together the keys are a total order, so the input order does not matter.
 
-An observation with an unknown peak comes after one with a known peak. The original program skips this comparison. That
-is not transitive, so its order depends on the input.
+An observation with an unknown peak comes after one with a known peak. Skipping this comparison would not be
+transitive, so the order would depend on the input.
 """
 
 from __future__ import annotations
@@ -31,7 +31,7 @@ KeyFunction = Callable[[NodeFacts], int | float | str]
 _PRESSURE = {level: rank for rank, level in enumerate(PRESSURES)}
 _UNKNOWN_PRESSURE = len(PRESSURES)
 _UNKNOWN_PEAK = 1 << 62
-# Limit of nodes that are asked of the leaders, group by group. For more, it is faster to score all candidates once.
+# Limit of nodes to fetch from `Leaders`, group by group. For more, it is faster to score all candidates once.
 _FEW = 100
 # The last keys of every order: the seeded hash or the name, and the node id.
 _TIE_BREAKERS = 2
@@ -46,11 +46,11 @@ class RankKey:
 
 
 class _Winner(NamedTuple):
-    """The best node. It tied with others until the key at `place`; `rivals` are the next best by that key."""
+    """The best node. It tied with others until the key at `position`; `rivals` are the next best by that key."""
 
     node: NodeFacts
     rivals: Sequence[NodeFacts]
-    place: int
+    position: int
     tied: Sequence[NodeFacts]
 
 
@@ -62,7 +62,7 @@ class Leaders(Protocol):
         ...
 
     def narrowed(self, tied: Sequence[NodeFacts], decided: int) -> None:
-        """Learns which of the last `leading` candidates are best by more keys, none of which reads the seed."""
+        """Receives the best of the last `leading` result by the first `decided` keys, which do not use the seed."""
         ...
 
     def reserved_mb(self) -> int:
@@ -107,16 +107,16 @@ class Ranking:
             found += islice(self._ordered(*self._leaders.leading(self, found)), count - len(found))
         return found
 
-    def _ordered(self, tied: Sequence[NodeFacts], place: int) -> Iterator[NodeFacts]:
-        """Yields nodes that are equal in the first `place` keys, and sorts only as far as it is read."""
-        if len(tied) <= 1 or place == len(self.keys):
+    def _ordered(self, tied: Sequence[NodeFacts], position: int) -> Iterator[NodeFacts]:
+        """Yields nodes that are equal in the first `position` keys, and sorts only as far as it is read."""
+        if len(tied) <= 1 or position == len(self.keys):
             yield from tied
             return
         groups: dict[Any, list[NodeFacts]] = {}
-        for node, value in zip(tied, map(self.keys[place].of, tied), strict=True):
+        for node, value in zip(tied, map(self.keys[position].of, tied), strict=True):
             groups.setdefault(value, []).append(node)
         for value in sorted(groups):
-            yield from self._ordered(groups[value], place + 1)
+            yield from self._ordered(groups[value], position + 1)
 
     def best(self, among: Sequence[NodeFacts]) -> NodeFacts:
         """Returns the first of `sorted`, without sorting.
@@ -136,28 +136,28 @@ class Ranking:
         taken = set(map(id, chosen))
         winner = self._winner
         if winner is not None and taken == {id(winner.node)} and winner.rivals:
-            return self._best(winner.rivals, winner.place + 1).node
+            return self._best(winner.rivals, winner.position + 1).node
         if self._leaders is not None:
             return self._best_leading(self._leaders, chosen).node
         return self._best([node for node in self.candidates if id(node) not in taken], 0).node
 
     def _best_leading(self, leaders: Leaders, without: Sequence[NodeFacts]) -> _Winner:
         winner = self._best(*leaders.leading(self, without))
-        if winner.place <= len(self.keys) - _TIE_BREAKERS:
-            leaders.narrowed(winner.tied, winner.place)
+        if winner.position <= len(self.keys) - _TIE_BREAKERS:
+            leaders.narrowed(winner.tied, winner.position)
         return winner
 
     def _best(self, tied: Sequence[NodeFacts], decided: int) -> _Winner:
         """Returns the best of nodes that are equal in the first `decided` keys."""
         if len(tied) == 1:
             return _Winner(tied[0], (), decided, tied)
-        for place in range(decided, len(self.keys)):
-            key = self.keys[place].of
+        for position in range(decided, len(self.keys)):
+            key = self.keys[position].of
             values: list[Any] = [key(node) for node in tied]
             least = min(values)
             if values.count(least) == 1:
                 at = values.index(least)
-                return _Winner(tied[at], _with_value(tied, values, min(values[:at] + values[at + 1 :])), place, tied)
+                return _Winner(tied[at], _with_value(tied, values, min(values[:at] + values[at + 1 :])), position, tied)
             tied = _with_value(tied, values, least)
         return _Winner(tied[0], (), len(self.keys), tied)
 
@@ -183,7 +183,7 @@ class Ranking:
         """Returns the name of the first key in which the two nodes differ, or ""."""
         winner = self._winner
         if winner is not None and better is winner.node and any(worse is node for node in winner.rivals):
-            return self.keys[winner.place].name
+            return self.keys[winner.position].name
         return next((key.name for key in self.keys if key.of(better) != key.of(worse)), "")
 
     def ran_better(self, node: NodeFacts, other: NodeFacts) -> bool:

@@ -56,7 +56,7 @@ def compute_task_fit_score(
 
 @functools.lru_cache(_TASK_KINDS)
 def _known_points(*_task_kind: object) -> dict[HardwareKind, tuple[int, int]]:
-    """Returns the table that all scorers share whose policy and task are equal in what `Scorer._computed` reads."""
+    """Returns the shared cache of hardware points. The arguments must cover all that `Scorer._computed` reads."""
     return {}
 
 
@@ -120,7 +120,7 @@ class Scorer:
         return 0 if self._skew is None else -self._skew.penalty_of(0, added=True)
 
     def state_points(self, node: NodeFacts) -> int:
-        """Returns the points that the cluster's state takes from the node: 0 or fewer."""
+        """Returns the penalty for uneven reservations and non-blocking failures, as 0 or negative points."""
         points = 0 if self._skew is None else -self._skew.penalty(node)
         if self._policy.soft_failures:
             failure = self._situation.failure(node)
@@ -134,7 +134,7 @@ def clamped(points: int) -> int:
 
 
 def weighed(score: int, weight: int) -> int:
-    """Multiplies a score by the node's weight: half for half the default weight, and never more than the score."""
+    """Scales a score by the node's weight in percent. Weights above 100 do not raise the score."""
     return score if weight >= USUAL_WEIGHT else score * max(0, weight) // USUAL_WEIGHT
 
 
@@ -168,7 +168,7 @@ def _psi(resources: Resources) -> int:
 
 
 def _load(resources: Resources) -> int:
-    """Returns ten points for each load per core above 1.5."""
+    """Returns the load penalty: 10 points for each unit of load per core above 1.5, at most 15."""
     if resources.cpu_cores <= 0:
         return 0
     over = resources.load_1m / resources.cpu_cores - _EASY_LOAD
@@ -254,7 +254,7 @@ class Skew:
         return min(_SKEW_MOST, max(_SKEW_LEAST, rounded(_SKEW_SCALE * grown)))
 
 
-# The GPU part of the fit score: that of the best GPU of a node.
+# The GPU part of the fit score: only the best GPU of a node counts.
 
 _GPU_BASE = 10
 _GPU_PER_BACKEND = 10

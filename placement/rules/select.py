@@ -1,4 +1,4 @@
-"""Combines filter, rank and pick to a decision. What only explains it is computed when it is read."""
+"""Combines filter, rank and pick into a decision. Details for explanations are computed on demand."""
 
 from __future__ import annotations
 
@@ -120,10 +120,10 @@ def decide(situation: Situation, judged: Callable[[Situation], Decision]) -> Dec
     first = judged(situation)
     if first.ok:
         return first
-    for place, requirement in enumerate(situation.options.fallbacks):
+    for position, requirement in enumerate(situation.options.fallbacks):
         other = judged(situation.instead(requirement))
         if other.ok:
-            other.fallback = place
+            other.fallback = position
             return other
     return first
 

@@ -53,7 +53,7 @@ class Situation:
         "task",
     )
 
-    def __init__(  # noqa: PLR0913 - it is the one place that gathers what a call is made of
+    def __init__(  # noqa: PLR0913 - this class bundles the inputs of a call
         self,
         task: Task,
         state: ClusterState = NO_STATE,

@@ -51,14 +51,14 @@ class SpreadState:
     def first_of_each_value(self, ordered: Sequence[Node]) -> Sequence[Node]:
         """Returns the first node of each pair of label values.
 
-        At most one of them can be chosen, and all are equivalent.
+        Nodes with the same pair are interchangeable, and anti-affinity allows only one of them.
         """
-        places: dict[tuple[Value | None, Value | None], Node] = {}
+        firsts: dict[tuple[Value | None, Value | None], Node] = {}
         for node in ordered:
             spread = None if self._spread is None else _value(node, self._spread.label)
             apart = None if self._apart is None else _value(node, self._apart.label)
-            places.setdefault((spread, apart), node)
-        return tuple(places.values())
+            firsts.setdefault((spread, apart), node)
+        return tuple(firsts.values())
 
     def add(self, node: NodeFacts | NodeRecord) -> None:
         self._move(node, 1)
@@ -121,7 +121,7 @@ def _search(ordered: Sequence[Node], state: SpreadState, count: int) -> tuple[No
     """Returns the first valid set in a depth-first search, with at most `_MOST_TRIES` steps."""
     taken: list[int] = []
     start, mask = 0, 0
-    # What can follow depends on which nodes were chosen, not on their order. So each set is tried once.
+    # The remaining choices depend on which nodes were chosen, not on their order. So each set is tried once.
     tried: set[int] = set()
     for _ in range(_MOST_TRIES):
         untried = (at for at in range(start, len(ordered)) if not mask >> at & 1 and mask | 1 << at not in tried)
@@ -132,7 +132,7 @@ def _search(ordered: Sequence[Node], state: SpreadState, count: int) -> tuple[No
             start, mask = 0, mask | 1 << at
             tried.add(mask)
             if len(taken) == count:
-                return tuple(ordered[place] for place in taken)
+                return tuple(ordered[position] for position in taken)
         elif taken:
             start = taken.pop()
             state.remove(ordered[start])

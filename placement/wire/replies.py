@@ -18,7 +18,7 @@ Plain = dict[str, Any]
 
 
 def decision_map(decision: Decision) -> Plain:
-    """Returns the outcome of a placement in short, without anything that needs a look at every node.
+    """Returns a summary of a placement. It has no field that requires reading every node.
 
     `decided_by` is the rank key that separates the node from the `runner_up`. For reasons, ask for an explanation.
     """

@@ -1,7 +1,7 @@
 """Parses tasks, options and policies from plain maps: arguments of the socket, or a TOML or JSON file.
 
 Everything is checked here, once and completely. Unknown fields are refused, with the nearest known one, because a
-misspelt option that is silently ignored places work where it must not go. Whatever is wrong raises `ValueRefused` with
+misspelt option that is silently ignored places work where it must not go. Invalid input raises `ValueRefused` with
 the path of the field; a requirement that does not parse is its cause.
 """
 
@@ -32,7 +32,7 @@ MAX_LIST = 64
 MAX_NAME = 1024
 _MAX_MB = 1 << 40
 _MAX_TOKENS = 1 << 32
-# Programs place the same few tasks again and again; reading their texts costs about as much as the placement.
+# Limit of cached texts. Programs repeat a few tasks, and parsing one costs about as much as placing it.
 _HELD = 256
 
 
@@ -175,7 +175,7 @@ _OPTIONS = {
     "fallbacks": list_of(requirement_of, most=8),
     "seed": integer(0, (1 << 64) - 1),
     "pick": Check(lambda value, path: Pick(_WAYS(value, path)), _WAYS.schema),
-    "key": _name.described("of a thing that has its home on a node: it comes first, by hashing"),
+    "key": _name.described("identity of the work, such as an actor id; the same key gives the same order of nodes"),
 }
 
 
@@ -185,7 +185,7 @@ def _options(known: Mapping[str, Check]) -> Check:
     def check(value: object, path: str) -> Options:
         try:
             return Options(**given(value, path))
-        except TaskRefused as error:  # of an option together with its others, by its name alone
+        except TaskRefused as error:  # a conflict between options; the error names the field without its path
             raise ValueRefused(f"{path}.{error.field}" if path else error.field, error.wanted, error.got) from None
 
     return Check(check, given.schema)

@@ -247,9 +247,9 @@ def reasons() -> str:
         "apple_fm_not_local": "the task wants Apple's model, which runs on the deciding node only",
         "apple_fm_not_ready": "Apple's model is not ready here",
         "status": "the node is dead or left, or its record is missing or cannot be read",
-        "unreachable": "it talks, and says that others do not reach it at its address",
-        "cordoned": "an operator gave it no new work",
-        "draining": "what runs there should end",
+        "unreachable": "it reports that other nodes cannot reach its address",
+        "cordoned": "an operator closed it for new work",
+        "draining": "an operator asked for its running work to end",
         "weight_zero": "an operator gave it the weight 0",
         "suspect": "a probe failed; excludes only with `strict`",
         "constraint": "a term of the requirement does not hold; the failing terms are named",
@@ -262,11 +262,11 @@ def reasons() -> str:
         "pressure_other": "high memory pressure from another source, for heavy tasks",
         "battery_low": "on battery below 20 %, for heavy tasks",
         "thermal": "thermal state serious or critical, for heavy tasks",
-        "failure_memory": "this class of work failed there too often of late",
+        "failure_memory": "this class of work had a blocking failure on it that has not expired",
         "memory_request": "the requested memory is more than the machine may use",
         "min_free_ram": "free memory is below what the task needs",
         "empirical_peak_ram": "earlier runs peaked above its free memory",
-        "missing_tools": "a required tool is not there",
+        "missing_tools": "a required tool is not installed",
     }
     return table(
         ("reason", "the node is excluded because"), [(f"`{kind.value}`", meanings[kind.value]) for kind in ReasonKind]

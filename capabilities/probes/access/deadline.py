@@ -1,7 +1,7 @@
 """Runs probes in parallel threads, each with a deadline.
 
 A thread that hangs in the kernel (a dead mount, a broken GPU) cannot be ended. It is abandoned, and the same work is
-not started again while it hangs. Such a thread must not prevent the process from exiting. `threading.Thread` also waits
+not started again while it hangs. That thread must not prevent the process from exiting. `threading.Thread` also waits
 for each thread to start, which takes longer than the probes. So this module uses low-level threads with a lock each.
 """
 
@@ -41,7 +41,7 @@ class Outcome(Generic[Answer]):
 def run_all(works: Mapping[str, Work[Answer]]) -> dict[str, Outcome[Answer]]:
     """Runs all works at once. Returns when each has ended or exceeded its limit; never raises.
 
-    Works with the same name are the same work, whoever calls and whenever.
+    Names are global to the process: a work is not started while an earlier one with its name still hangs.
     """
     started = time.monotonic()
     runners = {name: _Runner(work, name) for name, work in works.items()}

@@ -33,7 +33,7 @@ def get(url: str, seconds: float = ANSWER_SECONDS) -> HttpAnswer:
     """
     deadline = time.monotonic() + seconds
     with contextlib.closing(_connected(url, seconds)) as connection:
-        # After the connection: an agent imports h11 at its first use, and most machines have no such server.
+        # Connect first: the agent imports h11 at its first use, and on most machines no server listens.
         peer = h11.Connection(h11.CLIENT)
         local = _is_local(connection)
         connection.sendall(_request(peer, url))
@@ -50,7 +50,7 @@ def _request(peer: h11.Connection, url: str) -> bytes:
     try:
         request = peer.send(h11.Request(method="GET", target=path, headers=headers))
     except (h11.LocalProtocolError, UnicodeEncodeError) as odd:
-        raise ValueError(f"{url!r} is no URL: {odd}") from None
+        raise ValueError(f"{url!r} is not a URL: {odd}") from None
     return request + peer.send(h11.EndOfMessage())
 
 

@@ -30,7 +30,7 @@ class Uname:
 
 @attrs.frozen
 class FileStatus:
-    """Owner, type, mode, size and change time of a file. Links are followed; `link_uid`: owner of the link itself."""
+    """Owner, type, mode and size of a file. Links are followed; `link_uid`: owner of the link itself."""
 
     uid: int
     gid: int

@@ -18,10 +18,10 @@ OUTPUT_BYTES = 64 * 1024
 # Seconds between two checks whether the program has ended while its output is open. Usually both end together, so this
 # is needed only when a child stays behind. A signal or pidfd would save nothing, and some systems lack them.
 POLL_SECONDS = 0.02
-# Reads after the end of the program. Output that comes later is from a child.
+# Limit of reads after the end of the program. Output that comes later is from a child.
 _LATE = 3
-# The environment of started programs: English messages and a standard PATH, nothing from the agent.
 NOBODY = "nobody"
+# The environment of started programs: English messages and a standard PATH, nothing from the agent.
 PLAIN_ENVIRONMENT = {"PATH": "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin", "LC_ALL": "C", "LANG": "C"}
 
 

@@ -13,11 +13,11 @@ from .findings import Findings, cleaned
 
 # Limit of a file in bytes. The largest ones are pci.ids (1.5 MiB) and cpuinfo on 512 CPUs (1 MiB).
 READ_BYTES = 8 * 1024 * 1024
-# Limit of entries in a directory. /proc of a busy server has some ten thousand.
+# Limit of entries in a directory. /proc of a busy server has tens of thousands.
 LIST_ENTRIES = 65536
 # Limit of numbers in a kernel list of CPUs or NUMA nodes. Kernels support at most 8192 CPUs, so more is invalid.
 SET_MEMBERS = 65536
-# Characters of a list with every second number up to this limit.
+# Limit of characters in a kernel list: enough for every second number up to `SET_MEMBERS`.
 LIST_CHARACTERS = 256 * 1024
 # Errors that mean absence, which is a normal answer.
 ABSENT = frozenset({errno.ENOENT, errno.ENOTDIR, errno.ENODEV, errno.ENXIO, errno.ESRCH})
@@ -68,7 +68,7 @@ def read_bytes(path: str, limit: int) -> bytes:
             parts.append(part)
             left -= len(part)
             if left < 0:
-                raise OSError(errno.EFBIG, "longer than any file of its kind", path)
+                raise OSError(errno.EFBIG, "the file exceeds the size limit", path)
     finally:
         os.close(handle)
     return b"".join(parts)
@@ -115,7 +115,7 @@ class _Memory(Generic[Answer]):
         try:
             answer = self._answers[path] = self._ask(path)
         except OSError as error:
-            # A copy has no traceback. That would keep the frames of the probe, and this cache, in a reference cycle.
+            # A copy has no traceback. A traceback would keep the probe's frames and this cache in a reference cycle.
             self._failures[path] = copy.copy(error)
             raise
         return answer

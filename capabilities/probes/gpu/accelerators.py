@@ -14,7 +14,7 @@ from ..access.reader import Look, Reader
 from .pci import ACCELERATOR_CLASS, COPROCESSOR_CLASS, DRM, gpu_devices, hexadecimal, pci_devices
 
 ACCEL = "/sys/class/accel"
-# The driver through which Windows shares its GPUs with WSL. Only libraries of the maker can tell which.
+# The driver through which Windows shares its GPUs with WSL. Only the vendor's libraries can identify them.
 WSL_DRIVER = "dxgkrnl"
 
 GOOGLE = 0x1AE0
@@ -63,7 +63,7 @@ MAKERS = {
 }
 
 
-# Drivers of neural processors on a chip, which are on no bus with vendor numbers. The last one is Rockchip's own, which
+# Drivers of neural processors on a chip, which have no PCI vendor number. The last one is Rockchip's own, which
 # makes a graphics device.
 ON_CHIP = {
     "rocket": Vendor("rockchip", "npu"), "ethosu": Vendor("arm", "npu"), "RKNPU": Vendor("rockchip", "npu"),

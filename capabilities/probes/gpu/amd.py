@@ -69,8 +69,8 @@ def probe(reader: Reader, facades: Facades) -> Findings:
 def _add_cards(look: Look, cards: Sequence[PciDevice], nodes: Sequence[Node]) -> list[str]:
     """Adds the usable cards to the findings, and returns the addresses of those that the KFD should show but does not.
 
-    The KFD shows a GPU if this process can compute on it. A GPU that it does not show, although it shows another of the
-    same model, has failed or belongs to another container.
+    The KFD shows a GPU if this process can compute on it. If it shows one GPU of a model but not another, the
+    missing one has failed or belongs to another container.
     """
     addresses = {node.address for node in nodes}
     computing = {device.device for device in cards if device.address in addresses}

@@ -16,7 +16,7 @@ CHIPS = {
     "tegra264": ("Thor", 1100),
 }
 TREES = ("/proc/device-tree", "/sys/firmware/devicetree/base")
-# The same by the name of the board, if `compatible` cannot be read.
+# Word in the name of the board -> chip. Used if `compatible` cannot be read.
 BOARDS = (
     ("Thor", "tegra264"), ("Orin", "tegra234"), ("Xavier", "tegra194"), ("TX2", "tegra186"), ("TX1", "tegra210"),
     ("Nano", "tegra210"), ("TK1", "tegra124"),

@@ -61,7 +61,7 @@ class _Unusable(Exception):
 
 @attrs.frozen
 class Session:
-    """The time between nvmlInit and nvmlShutdown."""
+    """An open NVML session, valid between nvmlInit and nvmlShutdown."""
 
     nvml: Nvml
     look: Look
@@ -208,8 +208,8 @@ class Session:
         most = asked("nvmlDeviceGetMaxMigDeviceCount", handle)
         if type(most) is not int or not 0 < most <= MOST_INSTANCES:
             most = USUAL_INSTANCES
-        places = (asked("nvmlDeviceGetMigDeviceHandleByIndex", handle, place) for place in range(most))
-        return [instance for instance in places if instance is not None]
+        handles = (asked("nvmlDeviceGetMigDeviceHandleByIndex", handle, position) for position in range(most))
+        return [instance for instance in handles if instance is not None]
 
     def _instance(self, asked: "_Asked", instance: object, parent: Gpu) -> Gpu:
         name = readable(text(asked("nvmlDeviceGetName", instance))) or parent.name

@@ -1,7 +1,7 @@
-"""Detects GPUs of systems on chip, which are on no PCI bus, by their Linux graphics drivers.
+"""Detects GPUs of systems on chip, which are not on a PCI bus, by their Linux graphics drivers.
 
 A device is identified by its driver, never by a device file. A chip has one GPU of a maker, even if several drivers
-serve it. The display is a device of its own, and its driver can have a render node too.
+serve it. The display is a separate device, and its driver can have a render node too.
 """
 
 import re
@@ -18,7 +18,7 @@ MAKERS = (
     ("lima", "arm"), ("mali", "arm"), ("v3d", "broadcom"), ("vc4", "broadcom"), ("etnaviv", "vivante"),
     ("powervr", "imagination"), ("pvr", "imagination"),
 )  # fmt: skip
-# Drivers with a render node but without a GPU of their own: test devices, USB screens, and NVIDIA's chips, which the
+# Drivers with a render node but without a GPU to count: test devices, USB screens, and NVIDIA's chips, which the
 # NVIDIA probe counts.
 NO_GPUS = re.compile(r"vgem|vkms|evdi|udl|virtio|simple|tegra|drm$|gk20a|nvgpu|nouveau|host1x|amdgpu|RKNPU")
 # Devices of drivers outside the kernel's graphics system: class directory -> maker.
@@ -64,8 +64,8 @@ def _driver(look: Look, name: str) -> str | None:
         return None
     driver = look.link_name(f"{base}/driver")
     if driver is None:
-        told = re.search(r"^DRIVER=(\S+)$", look.text(f"{base}/uevent", quiet=NOT_FOR_THIS_DEVICE) or "", re.MULTILINE)
-        driver = told[1] if told is not None else None
+        match = re.search(r"^DRIVER=(\S+)$", look.text(f"{base}/uevent", quiet=NOT_FOR_THIS_DEVICE) or "", re.MULTILINE)
+        driver = match[1] if match is not None else None
     return driver if driver is not None and NO_GPUS.match(driver) is None else None
 
 

@@ -132,7 +132,7 @@ def hexadecimal(look: Look, path: str) -> int | None:
     if line is None:
         return None
     if re.fullmatch(r"0x[0-9a-fA-F]{1,8}", line) is None:
-        look.findings.warn(path, f"no hexadecimal number: {line[:40]!r}")
+        look.findings.warn(path, f"not a hexadecimal number: {line[:40]!r}")
         return None
     return int(line, 16)
 

@@ -58,7 +58,7 @@ def _models(findings: Findings, groups: Sequence[DeviceGroup], source: str) -> N
 
 
 def _memory(findings: Findings, counted: Sequence[Gpu], source: str) -> None:
-    """Labels for dedicated memory: minimum, maximum, total.
+    """Sets the labels for dedicated memory: minimum, maximum, total.
 
     Minimum and total are omitted if any GPU's memory is unknown or shared.
     """

@@ -148,7 +148,7 @@ def memory_levels(look: Look, groups: Groups) -> Iterator[MemoryLevel]:
         limit = integer(line)
         if limit is None or limit <= 0:
             if limit != -1:
-                look.findings.warn(path, f"no limit of memory: {line[:40]!r}")
+                look.findings.warn(path, f"not a memory limit: {line[:40]!r}")
             continue
         # In version 1 without use_hierarchy, an ancestor limits only its own processes.
         flat = version == 1 and index > 0 and look.line(f"{level}/memory.use_hierarchy") == "0"
@@ -163,8 +163,8 @@ def _hidden_level(look: Look, levels: tuple[str, ...]) -> Iterator[MemoryLevel]:
 
     The nearest visible group reports it. How much other groups use of this limit is unknown.
     """
-    told = ((level, look.text(f"{level}/memory.stat")) for level in levels)
-    level, text = next(((level, text) for level, text in told if text is not None), (levels[0], None))
+    statistics = ((level, look.text(f"{level}/memory.stat")) for level in levels)
+    level, text = next(((level, text) for level, text in statistics if text is not None), (levels[0], None))
     path = f"{level}/memory.stat"
     limit = _statistic(text, "hierarchical_memory_limit")
     if limit is not None and 0 < limit < UNLIMITED:
@@ -248,7 +248,7 @@ def _quota_one(look: Look, quota_path: str, period_path: str) -> int | None:
 
 def _milli(look: Look, path: str, quota: int | None, period: int | None) -> int | None:
     if quota is None or period is None or quota <= 0 or period <= 0:
-        look.findings.warn(path, "no CPU quota: neither a number nor a word for unlimited")
+        look.findings.warn(path, "invalid CPU quota: neither a number nor a word for unlimited")
         return None
     return max(1, quota * 1000 // period)
 

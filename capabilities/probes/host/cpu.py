@@ -22,7 +22,7 @@ TREE_ARCHITECTURES = ("arm", "riscv")
 ACPI = "/sys/firmware/acpi/tables"
 PACKAGES_SINCE = (5, 19)
 # Files that together name the processor package of a CPU. Most architectures have only the last one.
-PLACES = ("drawer_id", "book_id", "physical_package_id")
+PACKAGE_FILES = ("drawer_id", "book_id", "physical_package_id")
 
 # Plausible frequencies in MHz. Other values are placeholders or have another unit.
 SLOWEST_MHZ, FASTEST_MHZ = 50, 20_000
@@ -144,9 +144,9 @@ def _sockets(look: Look, facades: Facades, online: frozenset[int], arch: str) ->
     """
     packages: set[tuple[int | None, ...]] = set()
     for cpu in sorted(online):
-        place = tuple(look.integer(f"{CPU}/cpu{cpu}/topology/{name}") for name in PLACES)
-        if place[-1] is not None and place[-1] >= 0:
-            packages.add(place)
+        package = tuple(look.integer(f"{CPU}/cpu{cpu}/topology/{name}") for name in PACKAGE_FILES)
+        if package[-1] is not None and package[-1] >= 0:
+            packages.add(package)
     if len(packages) > 1 and arch.startswith(TREE_ARCHITECTURES) and not look.exists(ACPI):
         release = release_numbers(look, facades)
         capacities = {look.integer(f"{CPU}/cpu{cpu}/cpu_capacity") for cpu in sorted(online)} - {None}
@@ -159,17 +159,17 @@ def _topology_by_cpuinfo(look: Look, online: frozenset[int]) -> None:
     """Sets the topology from /proc/cpuinfo, for x86 and s390x without topology files."""
     blocks = [block for block in processors(look) if block.number in online]
     # IBM Z numbers sockets per book, and books per drawer.
-    places = [tuple(block.fields.get(name) for name in ("drawer id", "book id", "physical id")) for block in blocks]
-    pairs = {(place, block.fields.get("core id")) for place, block in zip(places, blocks, strict=True)}
-    if not pairs or any(place[-1] is None or core is None for place, core in pairs):
+    packages = [tuple(block.fields.get(name) for name in ("drawer id", "book id", "physical id")) for block in blocks]
+    pairs = {(package, block.fields.get("core id")) for package, block in zip(packages, blocks, strict=True)}
+    if not pairs or any(package[-1] is None or core is None for package, core in pairs):
         return
     look.findings.label("cpu_physical", len(pairs), "/proc/cpuinfo")
-    look.findings.label("cpu_sockets", len(set(places)), "/proc/cpuinfo")
+    look.findings.label("cpu_sockets", len(set(packages)), "/proc/cpuinfo")
     look.findings.label("cpu_smt", len(pairs) < len(blocks), "/proc/cpuinfo")
 
 
 def _hybrid(look: Look, online: frozenset[int], cores: dict[int, object], arch: str) -> None:
-    """Detects two kinds of cores: by Intel's two PMUs, or by different capacities. A missing SMT sibling is no sign."""
+    """Detects two kinds of cores: by Intel's two PMUs, or by different capacities. SMT is not used as evidence."""
     fast = look.members("/sys/devices/cpu_core/cpus")
     slow = look.members("/sys/devices/cpu_atom/cpus")
     source = "/sys/devices/cpu_core, cpu_atom"

@@ -11,7 +11,7 @@ CPUINFO = "/proc/cpuinfo"
 # Limit of lines: about thirty for each of 8192 processors.
 LINES = 250_000
 
-# Feature label -> its names in cpuinfo, one of which is enough. `+` requires both.
+# Feature label -> its names in cpuinfo, one of which is enough.
 X86_WORDS: dict[str, tuple[str, ...]] = {
     "avx": ("avx",), "avx2": ("avx2",), "avx512": ("avx512f",), "amx": ("amx_tile",), "fma": ("fma",),
     "bf16": ("avx512_bf16", "amx_bf16", "avx_bf16"), "sse4_1": ("sse4_1",), "sse4_2": ("sse4_2",), "ssse3": ("ssse3",),
@@ -60,7 +60,7 @@ S390_MACHINES = {
     "3932": "z16 A02", "9175": "z17", "9176": "z17 ME1",
 }  # fmt: skip
 
-# What a kernel or sandbox writes when it cannot name the processor.
+# The text that a kernel or sandbox writes when it cannot name the processor.
 UNKNOWN = "unknown"
 # Fields with the model name, on all architectures, best first.
 MODEL_FIELDS = ("model name", "Model Name", "cpu model", "cpu", "uarch")

@@ -26,7 +26,7 @@ FIRMWARE = (
     ("BHYVE", "bhyve"), ("Hyper-V", "hyperv"), ("Apple Virtualization", "apple"), ("QEMU", "qemu"),
 )  # fmt: skip
 
-# Hypervisors whose names no physical machine has. They can hide from the processor's flags.
+# Hypervisors whose firmware name proves a virtual machine, even if they hide the processor's hypervisor flag.
 ONLY_VIRTUAL = frozenset({"vmware", "virtualbox", "bochs", "parallels", "bhyve", "qemu"})
 
 # A clock source that exists only in guests of this hypervisor.
@@ -177,7 +177,7 @@ def _cloud(look: Look, firmware: dict[str, str]) -> str | None:
     for name, text, cloud in CLOUDS:
         if firmware.get(name, "").startswith(text):
             return cloud
-    # Older Amazon machines are Xen guests with such an id.
+    # Older Amazon machines are Xen guests whose UUID begins with `ec2`.
     if (look.line("/sys/hypervisor/uuid") or "").startswith("ec2"):
         return "aws"
     return "aws" if ".amazon" in firmware.get("bios_version", "") else None
@@ -243,11 +243,11 @@ def _named_kind(look: Look, facades: Facades) -> tuple[str | None, str]:
     """Returns the kind that the container's manager set in the first process or in a file."""
     environ = look.text("/proc/1/environ", quiet=(errno.EACCES, errno.EPERM)) or ""
     variables: Iterable[str] = environ.split("\0")
-    told = next((text.removeprefix("container=") for text in variables if text.startswith("container=")), None)
+    declared = next((text.removeprefix("container=") for text in variables if text.startswith("container=")), None)
     for word, source in (
         (look.line("/run/systemd/container"), "/run/systemd/container"),
         (look.line("/run/host/container-manager"), "/run/host/container-manager"),
-        (told, "/proc/1/environ"),
+        (declared, "/proc/1/environ"),
         (facades.environment("container"), "env container"),
     ):
         if word is not None and re.fullmatch(r"[a-z][a-z0-9-]{0,31}", word) and CONTAINER_WORDS.get(word, word):

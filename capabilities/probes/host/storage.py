@@ -29,7 +29,7 @@ NOT_DISKS = re.compile(
 SCSI_DISKS = frozenset({0, 14, 20})
 # SCSI disks of hypervisors. Their rotational flag has no meaning.
 VIRTUAL_VENDORS = frozenset({"QEMU", "VMware", "VMware,", "VBOX", "Msft", "Virtio", "Google", "Xen", "NUTANIX"})
-# In lower case.
+# Model prefixes of virtual disks, in lower case.
 VIRTUAL_MODELS = (
     "qemu", "vbox", "vmware", "orcl-vbox", "parallels virtual", "apple virtual", "bhyve", "spdk", "virtual "
 )  # fmt: skip
@@ -85,7 +85,7 @@ def usages(facades: Facades, paths: Sequence[str], findings: Findings) -> Mappin
         if outcome.answer is not None and 0 <= outcome.answer.free <= outcome.answer.total:
             found[path] = outcome.answer
         elif outcome.answer is not None or outcome.error_number != errno.ENOENT:
-            findings.warn(f"statvfs {path}", outcome.problem or "more free than there is")
+            findings.warn(f"statvfs {path}", outcome.problem or "the free space is negative or above the total size")
     return found
 
 
@@ -306,7 +306,7 @@ def _counted_as(look: Look, disk: str) -> str | None:
 
 
 def _is_removable(look: Look, base: str, disk: str, kind: str | None) -> bool:
-    """Returns True by the removable flag, for USB disks, and for SD cards (an eMMC chip reports MMC)."""
+    """Returns True for disks with the removable flag, for USB disks, and for SD cards (an eMMC chip reports MMC)."""
     path = look.link(f"{BLOCK}/{disk}") or look.link(f"{WHOLE}/{disk}") or ""
     flagged = look.line(f"{base}/removable", quiet=NOT_FOR_THIS_DEVICE) == "1"
     return flagged or re.search(r"/usb[0-9]", path) is not None or kind == "SD"

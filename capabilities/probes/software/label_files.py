@@ -1,6 +1,6 @@
 """Labels from files in `labels.d`, in TOML or as features of node-feature-discovery.
 
-File and directory must belong to root or the agent's user, and nobody else may write them. What cannot be read gives a
+File and directory must belong to root or the agent's user, and nobody else may write them. Invalid content gives a
 warning with the file and the line or key; the rest still counts.
 """
 
@@ -81,7 +81,7 @@ def trusted(facades: Facades, path: str, findings: Findings) -> FileStatus | Non
         return None
     ours = (0, getattr(os, "geteuid", lambda: 0)())
     if status.link_uid is not None and status.link_uid not in ours:
-        findings.warn(path, f"not read: it is a link of user {status.link_uid}, wanted root's or the agent's user's")
+        findings.warn(path, f"not read: it is a link of user {status.link_uid}, wanted root or the agent's user")
         return None
     if status.uid not in ours:
         findings.warn(path, f"not read: owned by user {status.uid}, wanted root or the agent's user")
@@ -109,7 +109,7 @@ def toml_labels(text: str, path: str, findings: Findings) -> dict[str, CapValue]
     try:
         document = _parsed(text.removeprefix(BYTE_ORDER_MARK), path, findings)
     except (ValueError, RecursionError) as error:  # also numbers with more digits than Python converts
-        findings.warn(path, f"no TOML: {error}")
+        findings.warn(path, f"invalid TOML: {error}")
         return {}
     table = document.pop("labels", None)
     items = [(key, value, f"key {key}") for key, value in document.items()]
@@ -131,8 +131,8 @@ def _parsed(text: str, path: str, findings: Findings) -> dict[str, object]:
         try:
             return tomllib.loads("\n".join([*lines, ""]))
         except tomllib.TOMLDecodeError as error:
-            told = _TWICE.search(str(error))
-            last = int(told[1]) if told is not None else 0
+            match = _TWICE.search(str(error))
+            last = int(match[1]) if match is not None else 0
             key = _key_of(lines[last - 1]) if 0 < last <= len(lines) else ""
             same = [number for number in range(1, last) if key and _key_of(lines[number - 1]) == key]
             if not same:
@@ -166,7 +166,7 @@ def _features(text: str, path: str, findings: Findings, now: float) -> Iterator[
                 moment = _moment(value)
                 if moment is None:
                     findings.warn(
-                        f"{path}:{number}", "the expiry time is no RFC 3339 time such as 2030-01-31T12:00:00Z"
+                        f"{path}:{number}", "the expiry time is not an RFC 3339 time such as 2030-01-31T12:00:00Z"
                     )
                 else:
                     expired = moment <= now
@@ -192,7 +192,7 @@ def typed(text: str) -> CapValue:
 def checked(items: Iterable[tuple[str, object, str]], path: str, findings: Findings) -> dict[str, CapValue]:
     """Returns the valid labels among (key, value, position). Others give a warning. The last one of a key counts."""
     labels: dict[str, CapValue] = {}
-    places: dict[str, str] = {}
+    positions: dict[str, str] = {}
     for key, value, where in items:
         if key.startswith(OUR_PREFIX):
             findings.warn(path, f"{where}: {key} comes from an export of a record, which is never read back")
@@ -203,9 +203,9 @@ def checked(items: Iterable[tuple[str, object, str]], path: str, findings: Findi
             hint = "; a key with a dot needs quotes" if isinstance(value, dict) else ""
             findings.warn(f"{path}, {where}", f"{refused}{hint}")
             continue
-        if key in places:
-            findings.warn(f"{path}, {where}", f"{key} is also set by {places[key]}: this one counts")
-        places[key] = where
+        if key in positions:
+            findings.warn(f"{path}, {where}", f"{key} is also set by {positions[key]}: this one counts")
+        positions[key] = where
     return labels
 
 

@@ -99,7 +99,7 @@ def _note(findings: Findings, name: str, outcome: Outcome[tuple[str, str] | None
     if outcome.answer is None:
         return
     version, source = outcome.answer
-    # A server that answers exists, even if its program is not visible from here.
+    # If the server answers, the tool counts as present, even if its program is not visible from here.
     if source.startswith("GET "):
         findings.label(tool_label(name), True, source)
     if version not in NO_VERSIONS:
@@ -120,15 +120,15 @@ def _asker(look: Look, facades: Facades, tool: Tool, path: str | None) -> Callab
 def _version(look: Look, facades: Facades, tool: Tool, path: str | None) -> tuple[str, str] | None:
     """Returns the version of a tool and its source. Raises OSError when the program fails."""
     by_socket = BY_SOCKET.get(tool.name)
-    told = by_socket(look, facades) if by_socket is not None else None
-    if told is not None and (path is None or told[0] not in NO_VERSIONS):
-        return told
+    reported = by_socket(look, facades) if by_socket is not None else None
+    if reported is not None and (path is None or reported[0] not in NO_VERSIONS):
+        return reported
     if path is None:
         return None
     if tool.name == "go":
-        told = _go_version(look, path)
-        if told is not None:
-            return told
+        reported = _go_version(look, path)
+        if reported is not None:
+            return reported
     if not _is_trusted(facades, path):
         return None
     try:

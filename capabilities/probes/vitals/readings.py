@@ -22,7 +22,7 @@ COLDEST, HOTTEST = 1, 150
 # Limit of a battery's charge in percent. A new battery can have more than its nominal capacity.
 FULLEST_PERCENT = 110
 
-# How far below its first limit a sensor counts as `fair`, in 1/1000 C.
+# Margin below its first limit within which a sensor counts as `fair`, in 1/1000 C.
 WARM = 5_000
 # Trip points at which the machine slows down, and at which it shuts down. An `active` one only starts a fan.
 SLOWING_TRIPS, ENDING_TRIPS = frozenset({"passive"}), frozenset({"hot", "critical"})

@@ -35,7 +35,7 @@ _COLUMNS = 8
 
 
 class Sampler:
-    """Keeps what does not change between samples. Only one thread may call `sample` at a time."""
+    """Reads vitals, and caches file lists and limits between samples. Only one thread may call `sample` at a time."""
 
     def __init__(self, reader: Reader, facades: Facades) -> None:
         self._reader = reader
@@ -51,7 +51,7 @@ class Sampler:
         self._thread: threading.Thread | None = None
 
     def sample(self) -> dict[str, CapValue]:
-        """Returns the vitals by name, without unknown ones. `cpu_busy_permille` needs some samples before it."""
+        """Returns the vitals by name, without unknown ones. `cpu_busy_permille` is absent in the first samples."""
         if not self._linux:
             return {key: value for key, value in self._facades.foreign().items() if key in FOREIGN_VITALS}
         if self._samples % SLOW_SAMPLES == 0:
@@ -72,7 +72,7 @@ class Sampler:
     def _refresh(self, *, listed: bool) -> None:
         """Reads the slow sensors in a thread, unless the last one still hangs.
 
-        The first sample waits a moment for it.
+        The first sample waits up to `FIRST_SECONDS` for the thread.
         """
         if self._thread is not None and self._thread.is_alive():
             return

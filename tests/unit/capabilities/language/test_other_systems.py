@@ -21,7 +21,7 @@ NODE = NodeCapabilities({"arch": "amd64", "os": "linux", "spot": True, "rack": 7
         # Kubernetes
         ("zone !in (a, b)", 6, "zone not in (a, b)"),
         ("zone not_in (a, b)", 6, "zone not in (a, b)"),
-        ("zone in (a, b, )", 16, "a ',' too many"),
+        ("zone in (a, b, )", 16, "remove the extra ','"),
         ("zone=[a, b]", 6, "zone in (a, b)"),
         ("zone=(a|b)", 6, "zone in (a, b)"),
         # consul
@@ -47,7 +47,7 @@ NODE = NodeCapabilities({"arch": "amd64", "os": "linux", "spot": True, "rack": 7
         ("zone=${ZONE}", 6, "is quoted"),
         ("zone=\N{LEFT DOUBLE QUOTATION MARK}a\N{RIGHT DOUBLE QUOTATION MARK}", 6, "text is quoted with"),
         ("cpu_model = AMD EPYC 7763", 17, "text with blanks is quoted"),
-        ("a,b,", 5, "a ',' too many"),
+        ("a,b,", 5, "remove the extra ','"),
     ],
 )  # fmt: skip
 def test_a_foreign_form_is_refused_with_the_right_one(text, column, hint):

@@ -112,7 +112,7 @@ def test_nobody_listens():
 
 @pytest.mark.parametrize("user", ["\xe9", "a\x00b"])
 def test_what_is_no_url(user):
-    with serving(GOOD) as ((host, port), asked), pytest.raises(ValueError, match="no URL"):
+    with serving(GOOD) as ((host, port), asked), pytest.raises(ValueError, match="not a URL"):
         get(f"http://{user}@{host}:{port}/")
     assert b"GET" not in b"".join(asked)
 

@@ -48,7 +48,7 @@ def test_the_machines_files(tmp_path):
     assert reader.exists(f"{tmp_path}/l")
     assert not reader.exists(f"{tmp_path}/none")
     assert reader.read_text(f"{tmp_path}/fifo") == ""
-    with pytest.raises(OSError, match="longer") as failed:
+    with pytest.raises(OSError, match="exceeds the size limit") as failed:
         reader.read_text(f"{tmp_path}/big")
     assert failed.value.errno == errno.EFBIG
 
