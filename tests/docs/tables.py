@@ -158,15 +158,31 @@ def messages() -> str:
     return table(("type", "message", "fixed bytes"), rows)
 
 
+# Example values for the names that no detection case expects.
+EXAMPLES = {
+    "hostname": "gpu-07", "distro_version": "24.04", "cpu_guaranteed_milli": "500", "cpu_performance_cores": "8",
+    "cpu_efficiency_cores": "16", "numa_nodes": "4", "numa_cpu_nodes": "2", "swap_mb": "8192", "cgroup_version": "2",
+    "gpu_compute_capability": "809", "gpu_memory_unified": "false", "gpu_integrated": "false", "gpu_ecc": "true",
+    "gpu_shared_memory_mb": "65536", "gpu_failed_count": "0", "gpu_intel_count": "1", "gpu_brand": "tesla",
+    "nvidia_driver": "550.54.15", "cuda": "1204", "npu_count": "1", "disk_root_class": "nvme",
+    "disk_root_device": "nvme0n1", "disk_root_mb": "476940", "disk_nvme_count": "2", "disk_removable_count": "0",
+    "virt": "kvm", "cloud": "aws", "kvm": "true", "tpm": "2", "gpu_memory_mb": "24564", "gpu_missing_count": "0",
+    "cpu_feature_*": "true", "tool_*": "true", "tool_*_version": "2.43.0", "accelerator_*": "4", "load1_centi": "150",
+    "gpu_vram_free_total_mb": "48536", "psi_memory_full_avg10_centi": "25", "thermal_state": "nominal",
+    "node.name": "gpu-07", "node.id": "5a606e49c1d24b7f8e03a9b2d4c6f810", "node.state": "alive",
+    "node.address": "10.0.0.7:7931", "node.age": "3",
+}  # fmt: skip
+
+
 def _examples() -> dict[str, str]:
-    """Returns the first plain value of each label that the detection cases expect."""
+    """Returns an example of each label: the first plain value that a detection case expects, or that of `EXAMPLES`."""
     cases = json.loads((TREE / "tests/vectors/data/detection.json").read_text(encoding="utf-8"))
     found: dict[str, str] = {}
     for case in cases:
         for name, value in case["expect"].items():
             if isinstance(value, bool | int | str) and value != "":
                 found.setdefault(name, json.dumps(value) if not isinstance(value, str) else value)
-    return found
+    return EXAMPLES | found
 
 
 def _sources() -> dict[str, str]:

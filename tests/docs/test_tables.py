@@ -28,6 +28,11 @@ def test_every_marked_table_has_a_generator(readme):
     assert made == set(tables.blocks(readme)), "TABLES in tests/docs/tables.py and the marks in the README differ"
 
 
+def test_every_label_has_an_example():
+    rows = f"{tables.labels()}\n{tables.vitals()}\n{tables.node_facts()}".splitlines()
+    assert [row for row in rows if row.endswith("|  |")] == [], "add them to EXAMPLES in tests/docs/tables.py"
+
+
 def test_every_event_of_the_log_is_described_and_none_that_is_gone():
     written, described = set(tables.events_of_log()), set(tables.EVENT_MEANINGS)
     assert written - described == set(), "add their meaning to EVENT_MEANINGS in tests/docs/tables.py"
