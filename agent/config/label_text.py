@@ -1,22 +1,20 @@
 """Parses the value of a label in a flag, variable or argument.
 
-The rules are those of the requirement language, so that a label can be found by the text that set it. They are repeated
-here, because importing `capabilities` would slow down client commands. Text that the language requires in quotes, for
-example with a blank, is a Str here without quotes too.
+The rules are those of the requirement language, so that a label can be found by the text that set it. Text that the
+language requires in quotes, for example with a blank, is a Str here without quotes too.
 """
 
 from __future__ import annotations
 
 import re
 
+from ...capabilities.values.errors import RequirementSyntaxError
+from ...capabilities.values.quoting import quote, unquote
+
 _INT = re.compile(r"-?(?:0|[1-9][0-9]*)")
 _INT_MIN, _INT_MAX = -(2**63), 2**63 - 1
 # Limit of characters of an Int: 64 bits have 19 digits and a sign.
 _INT_CHARACTERS = 20
-_PIECE = re.compile(r"[^\\]+|\\(?:([\"'\\nrt])|u([0-9a-fA-F]{4})|U([0-9a-fA-F]{8}))")
-_ESCAPES = {'"': '\\"', "\\": "\\\\", "\n": "\\n", "\r": "\\r", "\t": "\\t"}
-_ESCAPED = {"n": "\n", "r": "\r", "t": "\t"}
-_LAST_CHARACTER = 0x10FFFF
 # A whole number of MiB below this one was probably meant in GiB.
 _BARE_MB = 64
 _QUOTES = ('"', "'")
@@ -58,40 +56,14 @@ def label_text(value: bool | int | str) -> str:  # noqa: FBT001 - a value, not a
     if not isinstance(value, str):
         return str(value)
     plain = value not in ("", "true", "false") and not _INT.fullmatch(value) and not value.startswith(_QUOTES)
-    if plain and value == value.strip():
-        return value
-    return '"' + "".join(map(_escape, value)) + '"'
-
-
-def _escape(letter: str) -> str:
-    if letter in _ESCAPES:
-        return _ESCAPES[letter]
-    return letter if letter.isprintable() else f"\\U{ord(letter):08x}"
+    return value if plain and value == value.strip() else quote(value)
 
 
 def _unquoted(given: str) -> str:
-    mark, parts, at = given[0], list[str](), 1
-    end = len(given) - 1
-    while at <= end and given[at] != mark:
-        piece = _PIECE.match(given, at)
-        if piece is None:
-            raise NoLabelText('unknown escape; escapes are \\" \\\\ \\n \\r \\t \\u0000 \\U00000000')
-        if piece[0][0] == "\\":
-            parts.append(_escaped(piece))
-            at = piece.end()
-        else:
-            text = piece[0].partition(mark)[0]
-            parts.append(text)
-            at += len(text)
-    if at != end:
-        raise NoLabelText("a quoted text without its end" if at > end else "more text after the closing quote")
-    return "".join(parts)
-
-
-def _escaped(piece: re.Match[str]) -> str:
-    if piece[1]:
-        return _ESCAPED.get(piece[1], piece[1])
-    number = int(piece[2] or piece[3], 16)
-    if number > _LAST_CHARACTER:
-        raise NoLabelText("an escape beyond the last character of Unicode")
-    return chr(number)
+    try:
+        content, end = unquote(given, 0)
+    except RequirementSyntaxError as error:
+        raise NoLabelText(error.problem + (f"; {error.hint}" if error.hint else "")) from None
+    if end != len(given):
+        raise NoLabelText("text follows the closing quote")
+    return content

@@ -4,16 +4,13 @@ import re
 from typing import NoReturn
 
 from ..values.errors import RequirementSyntaxError, shown
+from ..values.quoting import unquote
 from .hints import EXAMPLES, OPERATORS, hint_at, hint_for, invalid_character, operator_hint
 
 _WORD = re.compile(r"[A-Za-z][A-Za-z0-9_.\-/]*")
 _OPERATOR = re.compile(r"=\?=|[<>=!~:≥≤≠]+")
 _BARE = re.compile(r"[^\s,()\[\]|\"'<>=!*&][^\s,()\[\]|\"<>=!*&]*")
 _VALUE = re.compile(r"[^\s,()\[\]|\"'<>=!&][^\s,()\[\]|\"<>=!&]*")
-_PLAIN = {'"': re.compile(r'[^"\\]+'), "'": re.compile(r"[^'\\]+")}
-_ESCAPE = re.compile(r"\\(?:([\"'\\nrt])|u([0-9a-fA-F]{4})|U([0-9a-fA-F]{8}))")
-_LAST_CHARACTER = 0x10FFFF
-_ESCAPED = {"n": "\n", "r": "\r", "t": "\t"}
 
 _IN = re.compile(r"(not[ \t\r\n]+in|notin|in)[ \t\r\n]*\(", re.IGNORECASE)
 _AND = re.compile(r",|&&|and(?![A-Za-z0-9_.\-/])", re.IGNORECASE)
@@ -33,30 +30,11 @@ class Scanner:
         self.at: int = 0
 
     def quoted(self) -> str:
-        start = self.at
-        mark = self.text[start]
-        parts: list[str] = []
-        self.at += 1
-        plain = _PLAIN[mark]
-        while True:
-            found = plain.match(self.text, self.at)
-            if found is not None:
-                parts.append(found[0])
-                self.at = found.end()
-            if self.at >= len(self.text):
-                self.fail("the closing quote is missing", at=start)
-            if self.text[self.at] == mark:
-                self.at += 1
-                return "".join(parts)
-            parts.append(self.escape())
-
-    def escape(self) -> str:
-        found = _ESCAPE.match(self.text, self.at)
-        number = int(found[2] or found[3], 16) if found is not None and not found[1] else 0
-        if found is None or number > _LAST_CHARACTER:
-            self.fail("unknown escape", hint='escapes are \\" \\\\ \\n \\r \\t \\u0000 \\U00000000')
-        self.at = found.end()
-        return _ESCAPED.get(found[1], found[1]) if found[1] else chr(number)
+        try:
+            content, self.at = unquote(self.text, self.at)
+        except RequirementSyntaxError as error:
+            self.fail(error.problem, at=error.column - 1, hint=error.hint)
+        return content
 
     def operator(self) -> str:
         """Reads the next operator; "" if there is none."""

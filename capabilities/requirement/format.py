@@ -10,6 +10,7 @@ from typing import TypeAlias
 
 from ..values.devices import DEVICE_FIELDS
 from ..values.labels import Form, Label, form_for, lookup
+from ..values.quoting import quote
 from ..values.values import CapValue, Kind
 from . import terms
 from .patterns import Glob, has_wildcard
@@ -25,7 +26,6 @@ Comparison: TypeAlias = Compared | terms.Equals | terms.OneOf | terms.NotOneOf
 
 _BARE = re.compile(r"[A-Za-z_][A-Za-z0-9_.\-/:+@]*")
 _BARE_PATTERN = re.compile(r"[A-Za-z0-9_*?][A-Za-z0-9_.\-/:+@*?]*")
-_ESCAPES = {'"': '\\"', "\\": "\\\\", "\n": "\\n", "\r": "\\r", "\t": "\\t"}
 
 
 def label_of(key: str, *, in_device: bool) -> Label | None:
@@ -113,16 +113,3 @@ def _write_pattern(term: Glob, *, in_device: bool) -> str:
 
 def _bare_or_quoted(text: str) -> str:
     return text if _BARE.fullmatch(text) and text.lower() not in (TRUE, FALSE) else quote(text)
-
-
-def quote(text: str) -> str:
-    return '"' + "".join(_escape(character) for character in text) + '"'
-
-
-def _escape(character: str) -> str:
-    if character in _ESCAPES:
-        return _ESCAPES[character]
-    if character.isprintable():
-        return character
-    number = ord(character)
-    return f"\\u{number:04x}" if number <= 0xFFFF else f"\\U{number:08x}"

@@ -10,8 +10,9 @@ from ..record.record import NodeCapabilities
 from ..values.devices import DEVICE_FIELDS
 from ..values.foreign import known_value
 from ..values.labels import ENGINES, LABELS, NODE_FACTS, RUNTIME_PREFIX, VITALS, Form, form_for, nearest
+from ..values.quoting import quote
 from ..values.values import CapValue, Kind, kind_of
-from .format import quote, write_term, write_value
+from .format import write_term, write_value
 from .patterns import Glob
 from .requirement import PlacementRequirement
 from .terms import AnyOf, Constraint, Devices, Equals, HasLabel, MaxInt, MinInt, NotEquals, OneOf
