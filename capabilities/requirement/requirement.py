@@ -164,7 +164,7 @@ class PlacementRequirement:
         try:
             return _built(cls, [_terms(0)(value, "requirement")], "requirement")
         except ValueRefused as error:
-            raise RequirementWireError(error.path, str(attrs.evolve(error, path=""))) from error
+            raise RequirementWireError(error.path, str(error.at(""))) from error
 
     def __str__(self) -> str:
         from .format import write_terms
@@ -247,6 +247,6 @@ def _built(maker: Callable[..., Made], arguments: Iterable[object], path: str) -
     try:
         return maker(*arguments)
     except ValueRefused as error:
-        raise attrs.evolve(error, path=f"{path}.{error.path}") from error
+        raise error.at(f"{path}.{error.path}") from error
     except RequirementError as error:
         raise RequirementWireError(path, str(error)) from error

@@ -53,6 +53,10 @@ class ValueRefused(CapabilityError):
         self.got = got
         self.hint = hint
 
+    def at(self, path: str) -> "ValueRefused":
+        """Returns the same refusal with another path."""
+        return ValueRefused(path, self.wanted, self.got, self.hint)
+
     def __str__(self) -> str:
         said = f"{self.path}: " if self.path else ""
         return f"{said}wanted {self.wanted}, got {shown(self.got)}" + (f"; {self.hint}" if self.hint else "")
