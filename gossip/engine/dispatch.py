@@ -1,4 +1,4 @@
-"""Handles incoming datagrams and stream requests: opens the frame, limits the rate, parses, and calls the right part.
+"""Passes the inputs of `Node` to its parts: datagrams, stream requests, timers, and outcomes of TCP requests.
 
 Each input is finished before the next one. Waiting datagrams stay in the socket's buffer, which is limited.
 """
@@ -9,17 +9,14 @@ from collections.abc import Callable, Iterable
 
 from ..state.core import Core
 from ..state.entry import NEVER
-from ..state.rate_limits import BusySeconds, RateLimit, Refusals, SourceLimit
-from ..values.address import address_text
-from ..values.effects import AnswerCall, Isolation
-from ..values.errors import FrameRefused, FrameReplayed, KeyUnknown, TypeUnknown, WireError
+from ..state.rate_limits import RateLimit
+from ..sync.datagram_sync import Session
+from ..values.effects import AnswerCall, Isolation, Outcome, Purpose, Token
 from ..values.member import Address
-from ..values.vitals import PACKED_BYTES as VITALS_BYTES
 from ..wire import codec as wire
 from ..wire.frames import PAYLOAD_BYTES
 from ..wire.items import pack_row
 from ..wire.messages import (
-    ANYONE,
     Ack,
     Call,
     Flag,
@@ -37,46 +34,60 @@ from ..wire.messages import (
     Sync,
 )
 from ..wire.packing import fitting, room_for
+from .frame_reader import FrameReader
 from .parts import NodeParts
+from .pings import Pings
 
 _CORRECTION_SECONDS = 1.0  # a peer is corrected at most this often
 _MOST_CORRECTED = 1024
-_NOT_ME_A_SECOND = 50
 _PUSHES_A_SECOND = 32
-# Rate limit for pinging members that use a key unknown to this node, so that they answer with another key. Finding the
-# member scans the whole table.
-_KEY_PINGS_A_SECOND = 4
 
 
 class Dispatch:
-    """Handles all input from the network."""
+    """Routes each input to the parts that handle it. No part calls back into this class."""
 
     def __init__(self, core: Core, parts: NodeParts) -> None:
         self._core = core
         self._parts = parts
-        self._sources = SourceLimit()
-        self._not_me = RateLimit(_NOT_ME_A_SECOND)
+        self.reader: FrameReader = FrameReader(core, parts)
+        self._pings = Pings(core, parts)
         self._pushes = RateLimit(_PUSHES_A_SECOND)
-        self._key_pings = RateLimit(_KEY_PINGS_A_SECOND)
         self._corrected: dict[bytes, float] = {}
-        self._refused: dict[str, Refusals] = {}
-        self.refused_seconds: BusySeconds = BusySeconds()
+        self._timers: dict[Purpose, Callable[[Token, float], None]] = {
+            Purpose.PROBE: lambda _, now: parts.periodic.tick(now),
+            Purpose.DIRECT: lambda token, now: parts.prober.direct_over(token.number, now),
+            Purpose.ROUND: lambda token, now: parts.prober.round_over(token.number, now),
+            Purpose.RELAY: lambda token, now: parts.responder.relay_over(token.number, now),
+            Purpose.SUSPICION: lambda token, now: parts.suspicions.expire(token.key, now),
+            Purpose.CONFIRM: lambda token, now: parts.prober.confirm(token.key, now),
+            Purpose.GOSSIP: lambda token, now: parts.broadcast.tick(token.number, now),
+            Purpose.PULL: lambda _, now: parts.sections.pull_due(now),
+            Purpose.SYNC: lambda token, _: parts.stream_sync.begin(token.number),
+            Purpose.PAGE: lambda token, now: self._paged(parts.datagram_sync.due(token.number, now), now),
+            Purpose.EXTRA: lambda _, __: parts.stream_sync.with_anyone(),
+            Purpose.JOIN: lambda token, _: parts.joiner.retry(token.number),
+            Purpose.SELF: lambda token, now: parts.refutation.unanswered(token.number, now),
+            Purpose.SELF_AGAIN: lambda token, now: parts.refutation.ping_claimed(token.number, now),
+            Purpose.PROOF: parts.stream_senders.unanswered,
+            Purpose.BACKLOG: lambda _, now: parts.backlog.next_slice(now),
+            Purpose.LEAVE: lambda token, _: parts.leave.again(token.number),
+        }
 
     def receive(self, data: bytes, source: Address, now: float) -> None:
         """Handles one datagram."""
-        message = self._opened(data, source, now, datagram=True)
+        message = self.reader.read(data, source, now, datagram=True)
         if message is None:
             return
         if message.sender.node_id == self._core.identity.node_id:
             self._on_own_id(message, source, now)
             return
-        self.heard(now)
+        self._heard(now)
         room = len(data) - self._core.frames.overhead
         match message:
             case Page():
                 self._page(message, room, source, now)
             case Paged():
-                self._parts.paged(self._parts.datagram_sync.take(message, now), now)
+                self._paged(self._parts.datagram_sync.take(message, now), now)
             case Ack() if self._parts.stream_senders.acked(message, now):
                 pass
             case _:
@@ -84,62 +95,49 @@ class Dispatch:
 
     def serve(self, payload: bytes, source: Address, now: float) -> bytes | None:
         """Handles one stream request. Returns the frame of the reply, or None."""
-        message = self._opened(payload, source, now, datagram=False)
+        message = self.reader.read(payload, source, now, datagram=False)
         if message is None:
             return None
         if message.sender.node_id != self._core.identity.node_id:
-            self.heard(now)
+            self._heard(now)
         reply = self._reply(message, source, len(payload), now)
         return None if reply is None else self._core.streamed(reply, source)
 
-    @property
-    def refused(self) -> int:
-        """Number of refused packets since the last log event `packet.refused`."""
-        return sum(refusals.waiting for refusals in self._refused.values())
+    def wake(self, token: Token, now: float) -> None:
+        """Passes a timer to the part that set it."""
+        self._timers[token.purpose](token, now)
 
-    def heard(self, now: float) -> None:
+    def answered(self, token: Token, outcome: Outcome, now: float) -> None:
+        """Passes the outcome of a TCP request to the part that made it."""
+        parts = self._parts
+        if isinstance(outcome, bytes):
+            self._heard(now)
+        match token.purpose:
+            case Purpose.JOIN:
+                parts.joiner.answered(token.number, outcome, now)
+            case Purpose.SYNC:
+                parts.stream_sync.answered(token.number, outcome, now)
+            case Purpose.PULL:
+                parts.sections.answered(token.number, outcome, now)
+            case Purpose.PROOF:
+                parts.stream_senders.answered(token, outcome, now)
+            case Purpose.FALLBACK:
+                ack = parts.prober.fallback_answered(token.number, outcome, now)
+                if ack is not None:
+                    parts.stream_sync.compare(ack.sender, ack.flags, ack.summary, now)
+            case _:
+                pass  # push: no action; the next hash comparison shows whether it arrived
+
+    def _paged(self, ended: Session | None, now: float) -> None:
+        """Passes a finished sync by pages to the parts that may have started it."""
+        if ended is not None:
+            self._parts.stream_sync.paged(ended, now)
+            self._parts.joiner.paged(ended, now)
+
+    def _heard(self, now: float) -> None:
         """Records that a valid packet arrived. Ends the isolation of this node."""
         if self._core.health.heard(now):
             self._core.emit(Isolation(isolated=False))
-
-    def _opened(self, data: bytes, source: Address, now: float, *, datagram: bool) -> Message | None:
-        core = self._core
-        try:
-            payload = core.frames.unwrap(data, source)
-            if datagram and not self._sources.take(source, now):
-                core.count("packets over the limit of their source")
-                return None
-            return wire.decode(payload)
-        except FrameReplayed as refusal:
-            core.count(f"refused: {refusal.place}")
-        except FrameRefused as refusal:
-            core.count(f"refused: {refusal.place}")
-            self._note(refusal, source, now)
-            if datagram and isinstance(refusal, KeyUnknown):
-                self._ping_in_our_key(len(data), source, now)
-        except WireError as error:
-            core.count(f"malformed: {error.place}")
-            if not isinstance(error, TypeUnknown):
-                # The frame is whole, so a member, or another holder of the key, sent these values.
-                self._note(error, source, now)
-        return None
-
-    def _note(self, refusal: WireError, source: Address, now: float) -> None:
-        refused = self._refused.setdefault(refusal.place, Refusals())
-        self.refused_seconds.take(now)
-        packets, others = refused.take(source, now)
-        if packets:
-            also = {"others": ", ".join(map(address_text, others))} if others else {}
-            self._core.note("packet.refused", source=address_text(source), reason=str(refusal), packets=packets, **also)
-
-    def _ping_in_our_key(self, size: int, source: Address, now: float) -> None:
-        """Pings a member whose packet used a key that is not installed here, for example because this node was paused.
-
-        The member then answers with a key that this node has.
-        """
-        overhead = self._core.frames.overhead
-        if wire.PING_BYTES + overhead <= size and self._key_pings.take(now) and self._parts.joiner.is_member(source):
-            self._parts.unknown_senders.ping(source, now)
 
     def _on_own_id(self, message: Message, source: Address, now: float) -> None:
         """Handles a packet with this node's own id, which is legal only in the search for a clone."""
@@ -161,7 +159,7 @@ class Dispatch:
             case Gossip():
                 pass
             case Ping():
-                self._answer(message, outdated, room, source, now)
+                self._pings.from_member(message, outdated, room, source, now)
                 return
             case Ack():
                 self._take_ack(message, source, now)
@@ -178,49 +176,13 @@ class Dispatch:
             self._correct(message.sender.node_id, outdated, room, source, now)
 
     def _on_unknown_sender(self, message: Message, source: Address, room: int, now: float) -> None:
-        """Ignores the contents of an unknown sender's message.
-
-        Answers its ping, then uses the remaining byte budget for a ping that proves its address. A ping that this
-        node would have to refute gets only the second; its sender repeats it as a member.
-        """
-        if isinstance(message, Ping) and not self._parts.responder.accuses(message):
-            if self._is_for_another(message, source, now):
-                return
-            ack = self._parts.responder.to_ping(message, (), min(room, wire.ACK_BYTES + VITALS_BYTES), now)
-            self._core.send(ack, source)
-            room -= len(ack) + self._core.frames.overhead
-        elif isinstance(message, NotMe):
+        """Ignores the contents of an unknown sender's message, and asks the sender to prove its address."""
+        if isinstance(message, Ping):
+            self._pings.from_unknown_sender(message, room, source, now)
+            return
+        if isinstance(message, NotMe):
             self._parts.refutation.unanswered(message.request, now)
         self._parts.unknown_senders.ask_for_proof(source, room, now)
-
-    def _is_for_another(self, ping: Ping, source: Address, now: float) -> bool:
-        """Returns True if a ping is for another node id, after telling the sender.
-
-        Also checks how the sender sees this node.
-        """
-        core, responder = self._core, self._parts.responder
-        responder.judge_view(ping, now)
-        if not responder.meant_for_another(ping):
-            return False
-        if self._not_me.take(now):
-            core.send(core.message(wire.NOT_ME, request=ping.request), source)
-        return True
-
-    def _answer(self, ping: Ping, outdated: tuple[bytes, ...], room: int, source: Address, now: float) -> None:
-        core, parts = self._core, self._parts
-        parts.apply.report(ping, now)
-        if self._is_for_another(ping, source, now):
-            return
-        if ping.target == core.identity.node_id:
-            parts.reachability.pinged(now)
-        entry = core.table.get(ping.sender.node_id)
-        validated = entry is not None and entry.validated == source
-        astray = entry is not None and entry.claim.address != source and ping.items.address is None
-        ack = parts.responder.to_ping(
-            ping, outdated, room_for(room, validated=validated), now, seen=source if astray else None
-        )
-        core.send(ack, source)
-        parts.stream_sync.compare(ping.sender, ping.flags, ping.summary, now)
 
     def _take_ack(self, ack: Ack, source: Address, now: float) -> None:
         parts = self._parts
@@ -283,7 +245,7 @@ class Dispatch:
 
         match message:
             case Ping():
-                return self._ack_by_stream(message, source, heed, now)
+                return self._pings.from_stream(message, size, source, now)
             case Sync():
                 return parts.sync_server.serve(message, source[0], now, heed=heed)
             case Push():
@@ -301,16 +263,11 @@ class Dispatch:
                 core.count("unexpected requests")
                 return None
 
-    def _merge(self, message: Message, now: float) -> tuple[bytes, ...]:
-        """Merges the request of a stream whose sender is proven. Returns the nodes of which it has older claims."""
-        parts = self._parts
-        outdated = parts.apply.hear(message.sender, message.items.address, message.items, now).outdated
+    def _merge(self, message: Message, now: float) -> None:
+        """Merges a sync request or a push whose sender is proven."""
+        self._parts.apply.hear(message.sender, message.items.address, message.items, now)
         if isinstance(message, Sync):
             self._met()
-        elif isinstance(message, Ping):
-            parts.apply.report(message, now)
-            parts.responder.judge_view(message, now)
-        return outdated
 
     def _call(self, call: Call) -> None:
         """Passes a call to the agent. Refuses callers that are not in the member table with the claimed address."""
@@ -320,18 +277,3 @@ class Dispatch:
             core.count("calls of strangers")
         else:
             core.emit(AnswerCall(sender, call.request, call.items.body))
-
-    def _ack_by_stream(self, ping: Ping, source: Address, heed: Callable[[], None], now: float) -> bytes:
-        """Answers a ping over TCP, and merges its contents: a node without UDP can send them only this way."""
-        parts, core = self._parts, self._core
-        outdated: tuple[bytes, ...] = ()
-        if parts.stream_senders.is_proven(ping, source):
-            outdated = self._merge(ping, now)
-        elif ping.target != ANYONE:  # otherwise two strangers could ask each other for proof without end
-            heed()
-        if ping.target == core.identity.node_id and parts.stream_senders.is_known(ping):
-            parts.reachability.pinged(now)
-            parts.stream_sync.compare(ping.sender, ping.flags, ping.summary, now)
-        if parts.responder.meant_for_another(ping):
-            return core.message(wire.NOT_ME, request=ping.request)
-        return parts.responder.to_ping(ping, outdated, PAYLOAD_BYTES, now)

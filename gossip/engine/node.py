@@ -126,11 +126,11 @@ class Node:
     @property
     def refused(self) -> int:
         """Number of refused packets since the last log event `packet.refused`."""
-        return self._dispatch.refused
+        return self._dispatch.reader.refused
 
     def refused_seconds(self, since: float) -> int:
         """Returns the number of seconds since then in which packets were refused; at most 256."""
-        return self._dispatch.refused_seconds.since(since)
+        return self._dispatch.reader.refused_seconds.since(since)
 
     def members(self) -> Iterator[Member]:
         """Returns all members that are shown, this node included, without tombstones."""
@@ -260,7 +260,7 @@ class Node:
 
     def wake(self, token: Token, now: float) -> list[Effect]:
         """Handles a timer, in time or late."""
-        self._parts.wake(token, now)
+        self._dispatch.wake(token, now)
         return self._core.taken()
 
     def is_obsolete(self, token: Token) -> bool:
@@ -273,9 +273,7 @@ class Node:
 
     def answered(self, token: Token, outcome: Outcome, now: float) -> list[Effect]:
         """Handles the outcome of an `Ask`."""
-        if isinstance(outcome, bytes):
-            self._dispatch.heard(now)
-        self._parts.answered(token, outcome, now)
+        self._dispatch.answered(token, outcome, now)
         return self._core.taken()
 
     def send_failed(self, to: Address, _now: float) -> list[Effect]:

@@ -1,8 +1,8 @@
-"""The parts of a node. Each gets only the parts constructed before it. Also maps timers and replies to their part."""
+"""Constructs the parts of a node. Each part gets only the parts that were constructed before it."""
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable
+from collections.abc import Iterable
 
 from ..detection.echo import Echoes
 from ..detection.prober import Prober
@@ -21,12 +21,11 @@ from ..membership.stream_senders import StreamSenders
 from ..membership.suspicion import Suspicions
 from ..membership.unknown_senders import UnknownSenders
 from ..state.core import Core
-from ..sync.datagram_sync import DatagramSync, Session
+from ..sync.datagram_sync import DatagramSync
 from ..sync.join import Joiner
 from ..sync.pause import Pause
 from ..sync.stream_sync import StreamSync
 from ..sync.sync_server import SyncServer
-from ..values.effects import Outcome, Purpose, Token
 from ..values.member import Address
 from .periodic import Periodic
 
@@ -35,7 +34,6 @@ class NodeParts:
     """One object of each part."""
 
     def __init__(self, core: Core, remembered: Iterable[Address]) -> None:
-        self.core = core
         self.pause: Pause = Pause(core)
         self.echoes: Echoes = Echoes(core)
         self.unknown_senders: UnknownSenders = UnknownSenders(core)
@@ -75,50 +73,3 @@ class NodeParts:
         self.periodic: Periodic = Periodic(
             core, self.shown_state, self.prober, self.joiner, self.pause, self.stream_sync, self.reachability
         )
-        self._timers: dict[Purpose, Callable[[Token, float], None]] = {
-            Purpose.PROBE: lambda _, now: self.periodic.tick(now),
-            Purpose.DIRECT: lambda token, now: self.prober.direct_over(token.number, now),
-            Purpose.ROUND: lambda token, now: self.prober.round_over(token.number, now),
-            Purpose.RELAY: lambda token, now: self.responder.relay_over(token.number, now),
-            Purpose.SUSPICION: lambda token, now: self.suspicions.expire(token.key, now),
-            Purpose.CONFIRM: lambda token, now: self.prober.confirm(token.key, now),
-            Purpose.GOSSIP: lambda token, now: self.broadcast.tick(token.number, now),
-            Purpose.PULL: lambda _, now: self.sections.pull_due(now),
-            Purpose.SYNC: lambda token, _: self.stream_sync.begin(token.number),
-            Purpose.PAGE: lambda token, now: self.paged(self.datagram_sync.due(token.number, now), now),
-            Purpose.EXTRA: lambda _, __: self.stream_sync.with_anyone(),
-            Purpose.JOIN: lambda token, _: self.joiner.retry(token.number),
-            Purpose.SELF: lambda token, now: self.refutation.unanswered(token.number, now),
-            Purpose.SELF_AGAIN: lambda token, now: self.refutation.ping_claimed(token.number, now),
-            Purpose.PROOF: self.stream_senders.unanswered,
-            Purpose.BACKLOG: lambda _, now: self.backlog.next_slice(now),
-            Purpose.LEAVE: lambda token, _: self.leave.again(token.number),
-        }
-
-    def wake(self, token: Token, now: float) -> None:
-        """Passes a timer to the part that set it."""
-        self._timers[token.purpose](token, now)
-
-    def answered(self, token: Token, outcome: Outcome, now: float) -> None:
-        """Passes the outcome of a TCP request to the part that made it."""
-        match token.purpose:
-            case Purpose.JOIN:
-                self.joiner.answered(token.number, outcome, now)
-            case Purpose.SYNC:
-                self.stream_sync.answered(token.number, outcome, now)
-            case Purpose.PULL:
-                self.sections.answered(token.number, outcome, now)
-            case Purpose.PROOF:
-                self.stream_senders.answered(token, outcome, now)
-            case Purpose.FALLBACK:
-                ack = self.prober.fallback_answered(token.number, outcome, now)
-                if ack is not None:
-                    self.stream_sync.compare(ack.sender, ack.flags, ack.summary, now)
-            case _:
-                pass  # push: no action; the next hash comparison shows whether it arrived
-
-    def paged(self, ended: Session | None, now: float) -> None:
-        """Handles the end of a sync by pages, if it ended; the part that began it goes on."""
-        if ended is not None:
-            self.stream_sync.paged(ended, now)
-            self.joiner.paged(ended, now)

@@ -22,7 +22,7 @@ from shoal.gossip.detection.prober import Prober
 from shoal.gossip.detection.responder import Responder
 from shoal.gossip.dissemination.broadcast import Broadcast
 from shoal.gossip.dissemination.queue import Queue
-from shoal.gossip.engine import dispatch as border
+from shoal.gossip.engine import dispatch, pings
 from shoal.gossip.engine.node import Node
 from shoal.gossip.membership import liveness, suspicion
 from shoal.gossip.membership.apply import Apply
@@ -205,7 +205,7 @@ def unknown_senders_accepted(patch):
 
 def answers_without_proof(patch):
     """Every request gets a full answer, although its source address may be forged."""
-    for module in (border,):
+    for module in (dispatch, pings):
         patch(module, "room_for", lambda _bytes, **_: 1100)
 
 

@@ -1,0 +1,79 @@
+"""Turns received frames into messages for `dispatch`. Counts and logs the frames that it refuses.
+
+The order is: open the frame, apply the rate limit of its source, parse. With the limit first, junk from a forged source
+address could silence a member. With the limit last, a flood would cost the time for parsing.
+"""
+
+from __future__ import annotations
+
+from ..state.core import Core
+from ..state.rate_limits import BusySeconds, RateLimit, Refusals, SourceLimit
+from ..values.address import address_text
+from ..values.errors import FrameRefused, FrameReplayed, KeyUnknown, TypeUnknown, WireError
+from ..values.member import Address
+from ..wire import codec as wire
+from ..wire.messages import (
+    Message,
+)
+from .parts import NodeParts
+
+# Rate limit for pinging members that use a key unknown to this node, so that they answer with another key. Finding the
+# member scans the whole table.
+_KEY_PINGS_A_SECOND = 4
+
+
+class FrameReader:
+    """Opens and parses datagrams and stream requests. It never changes the member table."""
+
+    def __init__(self, core: Core, parts: NodeParts) -> None:
+        self._core = core
+        self._parts = parts
+        self._sources = SourceLimit()
+        self._key_pings = RateLimit(_KEY_PINGS_A_SECOND)
+        self._refused: dict[str, Refusals] = {}
+        self.refused_seconds: BusySeconds = BusySeconds()
+
+    @property
+    def refused(self) -> int:
+        """Number of refused packets since the last log event `packet.refused`."""
+        return sum(refusals.waiting for refusals in self._refused.values())
+
+    def read(self, data: bytes, source: Address, now: float, *, datagram: bool) -> Message | None:
+        """Returns the message in a frame, or None if the frame is refused."""
+        core = self._core
+        try:
+            payload = core.frames.unwrap(data, source)
+            if datagram and not self._sources.take(source, now):
+                core.count("packets over the limit of their source")
+                return None
+            return wire.decode(payload)
+        except FrameReplayed as refusal:
+            core.count(f"refused: {refusal.place}")
+        except FrameRefused as refusal:
+            core.count(f"refused: {refusal.place}")
+            self._note(refusal, source, now)
+            if datagram and isinstance(refusal, KeyUnknown):
+                self._ping_in_our_key(len(data), source, now)
+        except WireError as error:
+            core.count(f"malformed: {error.place}")
+            if not isinstance(error, TypeUnknown):
+                # The frame is whole, so a member, or another holder of the key, sent these values.
+                self._note(error, source, now)
+        return None
+
+    def _note(self, refusal: WireError, source: Address, now: float) -> None:
+        refused = self._refused.setdefault(refusal.place, Refusals())
+        self.refused_seconds.take(now)
+        packets, others = refused.take(source, now)
+        if packets:
+            also = {"others": ", ".join(map(address_text, others))} if others else {}
+            self._core.note("packet.refused", source=address_text(source), reason=str(refusal), packets=packets, **also)
+
+    def _ping_in_our_key(self, size: int, source: Address, now: float) -> None:
+        """Pings a member whose packet used a key that is not installed here, for example because this node was paused.
+
+        The member then answers with a key that this node has.
+        """
+        overhead = self._core.frames.overhead
+        if wire.PING_BYTES + overhead <= size and self._key_pings.take(now) and self._parts.joiner.is_member(source):
+            self._parts.unknown_senders.ping(source, now)
