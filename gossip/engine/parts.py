@@ -45,13 +45,7 @@ class NodeParts:
         self.shown_state: ShownState = ShownState(core, self.broadcast)
         self.suspicions: Suspicions = Suspicions(core, self.broadcast, self.shown_state)
         self.liveness: Liveness = Liveness(
-            core,
-            self.broadcast,
-            self.sections,
-            self.refutation,
-            self.shown_state,
-            self.suspicions,
-            self.unknown_senders,
+            core, self.broadcast, self.sections, self.shown_state, self.suspicions, self.unknown_senders
         )
         self.backlog: Backlog = Backlog(core, self.broadcast)
         self.apply: Apply = Apply(core, self.liveness, self.sections, self.relay, self.refutation, self.backlog)

@@ -1,4 +1,9 @@
-"""Applies the contents of a message: rows first, then sections and vitals."""
+"""Applies the contents of a message. News about this node goes to `refutation`; other news is merged into the table.
+
+Rows are applied before sections and vitals. These are stored only for a known node and generation, and the row that
+introduces both is often in the same packet. In the other order, the record of a new or restarted node would be dropped,
+and pulled over TCP later. The cost is small: a row schedules a pull, which the section then cancels.
+"""
 
 from __future__ import annotations
 
@@ -9,7 +14,8 @@ from ..dissemination.sections import Sections
 from ..dissemination.vitals_relay import VitalsRelay
 from ..state.core import Core
 from ..state.rate_limits import NewsSource
-from ..values.member import Address, Rank, SectionKind
+from ..values import precedence
+from ..values.member import Address, Claim, Rank, SectionKind
 from ..wire.messages import Ack, Head, Items, Ping, Row, SenderClaim, VitalsItem
 from .backlog import Backlog, Job
 from .liveness import Liveness, RowVerdict
@@ -53,7 +59,7 @@ class Apply:
         """
         # The address item of a ping request is its target's; there `address` is None.
         said = items.address if items.address == address else None
-        verdict = self._liveness.hear(speaker, address, now, said)
+        verdict = self.hear_sender(speaker, address, now, said)
         if items.unknown:
             self._core.counters["items of unknown type"] += items.unknown
         taken = self.take(items, speaker.node_id, now) if items else NOTHING_TAKEN
@@ -64,6 +70,63 @@ class Apply:
         if verdict is RowVerdict.OUTDATED:
             return MergeResult(taken.taught, (speaker.node_id, *taken.outdated))
         return taken
+
+    def hear_sender(
+        self, speaker: SenderClaim, address: Address | None, now: float, said: Address | None = None
+    ) -> RowVerdict:
+        """Merges the claim that the sender of a packet makes about itself.
+
+        `address`: where the sender can be reached, or None when unknown. `said`: the address that the sender itself
+        claims.
+        """
+        entry = self._core.table.get(speaker.node_id)
+        if entry is None:
+            if address is None:
+                return RowVerdict.IGNORED
+            verdict = self._accept_sender(Row(Claim(*speaker, Rank.ALIVE, address)), now)
+        else:
+            claim = entry.row.claim
+            if claim.generation == speaker.generation and claim.incarnation == speaker.incarnation:
+                verdict = RowVerdict.KNOWN if claim.rank is Rank.ALIVE else RowVerdict.OUTDATED
+                if said not in {None, claim.address}:
+                    verdict = self._hear_of_address(speaker, said, now)
+            elif address is None and speaker[1:] > (claim.generation, claim.incarnation):
+                # A new incarnation may have a new address, which this packet does not tell. The sender's row will.
+                return RowVerdict.IGNORED
+            else:
+                row = Row(Claim(*speaker, Rank.ALIVE, address or claim.address))
+                verdict = self._accept_sender(row, now)
+        if self._core.table.get(speaker.node_id) is None:
+            return RowVerdict.IGNORED  # the limit of new ids refused it
+        entry = self._core.table.edit(speaker.node_id)
+        entry.heard_at = now
+        entry.hearsay = False
+        self._core.heard_from(speaker.node_id)
+        return verdict
+
+    def _hear_of_address(self, speaker: SenderClaim, said: Address | None, now: float) -> RowVerdict:
+        """Handles a member that claims another address than the one stored, for example IPv6 instead of IPv4.
+
+        Both addresses have the same version, so a comparison of tables shows no difference. All nodes choose the same
+        one of the two (see `precedence`). If it is not the member's own, the member is told and settles it with a new
+        incarnation.
+        """
+        verdict = self._accept_sender(Row(Claim(*speaker, Rank.ALIVE, said)), now)
+        entry = self._core.table.get(speaker.node_id)
+        return verdict if entry is not None and entry.claim.address == said else RowVerdict.OUTDATED
+
+    def _accept_sender(self, row: Row, now: float) -> RowVerdict:
+        """Merges a sender's row about itself. A clone of this node sends under this node's id."""
+        if row.claim.node_id == self._core.identity.node_id:
+            return self._about_me(row, now)
+        return self._liveness.accept(row, row.claim.node_id, now)
+
+    def _about_me(self, row: Row, now: float) -> RowVerdict:
+        """Passes a row about this node to the refutation. Returns OUTDATED if the sender needs a correction."""
+        behind = precedence.outdated(row.claim, self._core.me.claim)
+        changed = self._refutation.about_me(row.claim, now)
+        changed = self._refutation.about_my_sections(row.claim.generation, row.heads, now) or changed
+        return RowVerdict.OUTDATED if changed or behind else RowVerdict.KNOWN
 
     def take_slices(
         self,
@@ -90,7 +153,10 @@ class Apply:
             if not trusted and node_id not in {sender, mine}:
                 self._core.count("rows of the dead ignored")
                 continue
-            verdict = self._liveness.accept(row, sender, now, ages.get(node_id))
+            if node_id == self._core.identity.node_id:  # not `mine`: a refutation can change the id
+                verdict = self._about_me(row, now)
+            else:
+                verdict = self._liveness.accept(row, sender, now, ages.get(node_id))
             taught = taught or verdict is RowVerdict.NEWER
             if verdict is RowVerdict.OUTDATED and (node_id == mine or not self._core.stale):
                 outdated.append(node_id)
@@ -125,6 +191,6 @@ class Apply:
             if head is None or head.version < summary.record_version:
                 news = Head(SectionKind.RECORD, summary.record_version, summary.record_digest)
                 claim = entry.claim._replace(rank=Rank.ALIVE, accusers=(), refused=())
-                self._liveness.accept(Row(claim, (news,)), speaker.node_id, now)
+                self._accept_sender(Row(claim, (news,)), now)
         if message.vitals:
             self._relay.take(VitalsItem(speaker.node_id, speaker.generation, 0.0, message.vitals), now)

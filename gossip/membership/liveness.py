@@ -21,13 +21,12 @@ from ..state.core import Core
 from ..state.entry import Entry
 from ..state.rate_limits import TABLE_FULL, RateLimit
 from ..values.effects import Change
-from ..values.member import ACCUSER_BYTES, Address, Claim, Rank, State
+from ..values.member import ACCUSER_BYTES, Claim, Rank, State
 from ..values.precedence import capped, join, outdated, same_version
 from ..values.timing import most_unconfirmed
 from ..wire import codec as wire
 from ..wire.items import pack_row
-from ..wire.messages import Head, Row, SenderClaim
-from .refutation import Refutation
+from ..wire.messages import Head, Row
 from .shown_state import ShownState
 from .suspicion import Suspicions
 from .unknown_senders import UnknownSenders
@@ -56,7 +55,6 @@ class Liveness:
         core: Core,
         broadcast: Broadcast,
         sections: Sections,
-        refutation: Refutation,
         shown: ShownState,
         suspicions: Suspicions,
         unknown_senders: UnknownSenders,
@@ -64,66 +62,15 @@ class Liveness:
         self._core = core
         self._broadcast = broadcast
         self._sections = sections
-        self._refutation = refutation
         self._shown = shown
         self._suspicions = suspicions
         self._unknown_senders = unknown_senders
         self._invitations = RateLimit(_INVITATIONS_A_SECOND)
         self._warnings = RateLimit(_WARNINGS_A_SECOND)
 
-    def hear(
-        self, speaker: SenderClaim, address: Address | None, now: float, said: Address | None = None
-    ) -> RowVerdict:
-        """Merges the claim that the sender of a packet makes about itself.
-
-        `address`: where the sender can be reached, or None when unknown. `said`: the address that the sender itself
-        claims.
-        """
-        entry = self._core.table.get(speaker.node_id)
-        if entry is None:
-            if address is None:
-                return RowVerdict.IGNORED
-            verdict = self.accept(Row(Claim(*speaker, Rank.ALIVE, address)), speaker.node_id, now)
-        else:
-            claim = entry.row.claim
-            if claim.generation == speaker.generation and claim.incarnation == speaker.incarnation:
-                verdict = RowVerdict.KNOWN if claim.rank is Rank.ALIVE else RowVerdict.OUTDATED
-                if said not in {None, claim.address}:
-                    verdict = self._hear_of_address(speaker, said, now)
-            elif address is None and speaker[1:] > (claim.generation, claim.incarnation):
-                # A new incarnation may have a new address, which this packet does not tell. The sender's row will.
-                return RowVerdict.IGNORED
-            else:
-                row = Row(Claim(*speaker, Rank.ALIVE, address or claim.address))
-                verdict = self.accept(row, speaker.node_id, now)
-        if self._core.table.get(speaker.node_id) is None:
-            return RowVerdict.IGNORED  # the limit of new ids refused it
-        entry = self._core.table.edit(speaker.node_id)
-        entry.heard_at = now
-        entry.hearsay = False
-        self._core.heard_from(speaker.node_id)
-        return verdict
-
-    def _hear_of_address(self, speaker: SenderClaim, said: Address | None, now: float) -> RowVerdict:
-        """Handles a member that claims another address than the one stored, for example IPv6 instead of IPv4.
-
-        Both addresses have the same version, so a comparison of tables shows no difference. All nodes choose the same
-        one of the two (see `precedence`). If it is not the member's own, the member is told and settles it with a new
-        incarnation.
-        """
-        verdict = self.accept(Row(Claim(*speaker, Rank.ALIVE, said)), speaker.node_id, now)
-        entry = self._core.table.get(speaker.node_id)
-        return verdict if entry is not None and entry.claim.address == said else RowVerdict.OUTDATED
-
     def accept(self, row: Row, via: bytes, now: float, age: int | None = None) -> RowVerdict:
-        """Merges a row received from `via`. `age`: seconds since the end of a dead or left node."""
+        """Merges a row about another node, received from `via`. `age`: seconds since that node died or left."""
         claim = row.claim
-        if claim.node_id == self._core.identity.node_id:
-            behind = outdated(claim, self._core.me.claim)
-            # A claim about this node goes to the refutation. A sender with an older claim about this node is corrected.
-            changed = self._refutation.about_me(claim, now)
-            changed = self._refutation.about_my_sections(claim.generation, row.heads, now) or changed
-            return RowVerdict.OUTDATED if changed or behind else RowVerdict.KNOWN
         entry = self._core.table.get(claim.node_id)
         if entry is None:
             return self._admit(row, via, now, age or 0)
