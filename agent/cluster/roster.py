@@ -113,16 +113,17 @@ class Roster:
         """Handles a new generation or id of this node. Gossip reports only changes of others."""
         old = self.view.here
         if here.hex() == old:
-            self.changed(Changed(here, Change.REPLACED))
+            self.changed(Changed(here, Change.REPLACED), self._member(here))
             return
         with self._swapping:
             self._view = View.of(self.view.records, here=here.hex(), isolated=self.view.isolated)
-        self.changed(Changed(bytes.fromhex(old), Change.FORGOTTEN))
-        self.changed(Changed(here, Change.JOINED))
+        old_id = bytes.fromhex(old)
+        self.changed(Changed(old_id, Change.FORGOTTEN), self._member(old_id))
+        self.changed(Changed(here, Change.JOINED), self._member(here))
 
-    def changed(self, change: Changed) -> None:
+    def changed(self, change: Changed, member: Member | None) -> None:
+        """Updates the view with the current state of a member; None removes the node."""
         node_id = change.node_id.hex()
-        member = self._member(change.node_id)
         if member is not None and change.what is Change.VITALS and self._can_wait(node_id, member):
             with self._swapping:
                 self._fresh[node_id] = member

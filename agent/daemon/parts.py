@@ -110,7 +110,7 @@ def assemble(
     node = _node(config.gossip, identity, address, keys, known)
     roster = _roster(node, clock, links)
     peers = None if state is None else PeerMemory(state, address, node, lambda: roster.view)
-    observer = NodeObserver(roster, keys, state, identity, node.member)
+    observer = NodeObserver(roster, keys, state, identity)
     driver = Driver(node, udp, tcp, seeds=config.gossip.seeds, observer=observer)
     own_record = OwnRecord(name, __version__, config.detect, config.labels, state, send=partial(_send_record, driver))
     publish = {kind: partial(driver.publish, kind) for kind in SectionKind}

@@ -30,7 +30,7 @@ from ...gossip.values.effects import (
     Send,
     Wake,
 )
-from ...gossip.values.member import Address, Identity
+from ...gossip.values.member import Address, Identity, Member
 from ...gossip.values.vitals import Vitals
 from ..config.seed_sources import Seed
 from .seeds import resolve
@@ -62,9 +62,9 @@ MOST_NAMED = 64
 class Observer(Protocol):
     """Receives the changes that the node shows, in the same turn."""
 
-    def changed(self, change: Changed) -> None: ...
+    def changed(self, change: Changed, member: Member | None) -> None: ...
     def isolation(self, *, isolated: bool) -> None: ...
-    def reachability(self, found: Reachability) -> None: ...
+    def reachability(self, found: Reachability, address: Address) -> None: ...
     def conflict(self, conflict: Conflict) -> None: ...
     def identity(self, identity: Identity) -> None:
         """Stores the identity before it returns, because packets with it follow."""
@@ -91,7 +91,7 @@ class Driver:
         self._unresolved: dict[str, float] = {}
         self._changes: deque[Changed] = deque()
         """Changes to report in later turns."""
-        self._told_at_once = 0
+        self._reported_at_once = 0
         self._observer = observer
         self._awake_at = 0.0
         self._ahead = suspended_seconds()
@@ -180,7 +180,7 @@ class Driver:
 
     def execute(self, effects: list[Effect]) -> None:
         """Carries out effects in order. Effects of a failed send come after those that are already waiting."""
-        pending, self._told_at_once = effects, 0
+        pending, self._reported_at_once = effects, 0
         while pending:
             more: list[Effect] = []
             for effect in pending:
@@ -200,13 +200,13 @@ class Driver:
             case ResolveSeeds():
                 self._start(self._resolve)
             case Changed():
-                self._tell(effect)
+                self._report(effect)
             case Persist():
                 self._observer.identity(effect.identity)
             case Isolation():
                 self._observer.isolation(isolated=effect.isolated)
             case Reachability():
-                self._observer.reachability(effect)
+                self._observer.reachability(effect, self.node.address)
             case Conflict():
                 self._observer.conflict(effect)
             case Left():
@@ -217,27 +217,29 @@ class Driver:
             case _:
                 pass
 
-    def _tell(self, change: Changed) -> None:
+    def _report(self, change: Changed) -> None:
         """Reports a change to the observer: now, or in a later turn when many wait.
 
         A first sync adds thousands of members in one turn, and each takes the view about 0.3 ms. A later report is
-        still correct, because the observer reads the current state of the member.
+        still correct, because the member is read when it is reported (None: forgotten). If `Changed` carried the
+        member, a late report would be out of date, and the simulator would build members that it never reads.
         """
-        if self._nursery is None or (not self._changes and self._told_at_once < CHANGES_AT_ONCE):
-            self._told_at_once += 1
-            self._observer.changed(change)
+        if self._nursery is None or (not self._changes and self._reported_at_once < CHANGES_AT_ONCE):
+            self._reported_at_once += 1
+            self._observer.changed(change, self.node.member(change.node_id))
             return
         self._changes.append(change)
         if len(self._changes) == 1:
-            self._start(self._tell_in_turns)
+            self._start(self._report_in_turns)
 
     @trio.lowlevel.enable_ki_protection
-    async def _tell_in_turns(self) -> None:
+    async def _report_in_turns(self) -> None:
         """Reports waiting changes, for `TURN_SECONDS` at a time."""
         while self._changes:
             until = time.perf_counter() + TURN_SECONDS
             while self._changes and time.perf_counter() < until:
-                self._observer.changed(self._changes[0])
+                change = self._changes[0]
+                self._observer.changed(change, self.node.member(change.node_id))
                 self._changes.popleft()
             await trio.lowlevel.checkpoint()
 
@@ -337,8 +339,10 @@ class Driver:
     async def _resolve(self) -> None:
         addresses, failures = await resolve(dict.fromkeys((*self._seeds, *self._named)))
         now = trio.current_time()
-        told = {name: at for name, at in self._unresolved.items() if name in failures and now - at < UNRESOLVED_SECONDS}
-        for name in failures.keys() - told.keys():
+        logged = {
+            name: at for name, at in self._unresolved.items() if name in failures and now - at < UNRESOLVED_SECONDS
+        }
+        for name in failures.keys() - logged.keys():
             log.warning("seed.unresolved", seed=name, error=failures[name])
-        self._unresolved = dict.fromkeys(failures, now) | told
+        self._unresolved = dict.fromkeys(failures, now) | logged
         self.execute(self.node.resolved(addresses, now))

@@ -53,6 +53,9 @@ class ScriptedNode:
     def is_obsolete(self, token):
         return token.number in self.over
 
+    def member(self, _node_id):
+        return None
+
     def __getattr__(self, name):
         if name.startswith("_"):
             raise AttributeError(name)
@@ -84,7 +87,7 @@ class Watching:
     def _tell(self, *what):
         self.told += [*self._peer.heard(), what]
 
-    def changed(self, change):
+    def changed(self, change, _member):
         self._tell("changed", change)
 
     def isolation(self, *, isolated):

@@ -30,7 +30,7 @@ class Table:
         )  # fmt: skip
         self.members[node_id] = attrs.evolve(base, **fields)
         with capture_logs() as lines:
-            self.roster.changed(Changed(node_id, what, section))
+            self.roster.changed(Changed(node_id, what, section), self.members.get(node_id))
         return [({k: v for k, v in line.items() if k not in ("event", "log_level")}, line["event"]) for line in lines]
 
     def publish(self, kind, payload, node_id=THERE):
@@ -97,7 +97,7 @@ def test_a_restart_at_another_address_has_one_line(table):
 def test_a_node_that_is_forgotten_has_its_name_for_the_last_time(table):
     del table.members[THERE]
     with capture_logs() as lines:
-        table.roster.changed(Changed(THERE, Change.FORGOTTEN))
+        table.roster.changed(Changed(THERE, Change.FORGOTTEN), table.members.get(THERE))
     assert lines == [{"event": "node.forgotten", "log_level": "info", **PLACE}]
 
 

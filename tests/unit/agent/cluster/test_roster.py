@@ -51,7 +51,7 @@ class Table:
         return self.show(Change.SECTION, node_id, section=kind, sections=sections)
 
     def tell(self, what, node_id=THERE, section=None, again=False):
-        self.roster.changed(Changed(node_id, what, section, again))
+        self.roster.changed(Changed(node_id, what, section, again), self.members.get(node_id))
         return self.roster.view.get(node_id.hex())
 
 
@@ -181,7 +181,7 @@ def test_vitals_that_nobody_looked_at_are_in_the_next_view_and_no_view_changes_a
         table.members[THERE] = attrs.evolve(
             table.members[THERE], vitals=Vitals(ram_available_mb=available), vitals_at=float(available)
         )
-        table.roster.changed(Changed(THERE, Change.VITALS))
+        table.roster.changed(Changed(THERE, Change.VITALS), table.members.get(THERE))
     after = table.roster.view
     assert before.get(THERE.hex()).vitals is None
     assert after.get(THERE.hex()).vitals.ram_available_mb == 256
@@ -191,7 +191,7 @@ def test_vitals_that_nobody_looked_at_are_in_the_next_view_and_no_view_changes_a
 def test_whatever_changes_next_shows_the_latest_vitals_too(table):
     table.show()
     table.members[THERE] = attrs.evolve(table.members[THERE], vitals=Vitals(ram_available_mb=9), vitals_at=1.0)
-    table.roster.changed(Changed(THERE, Change.VITALS))
+    table.roster.changed(Changed(THERE, Change.VITALS), table.members.get(THERE))
     record = table.show(Change.SUSPECTED, state=State.SUSPECT)
     assert (record.vitals.ram_available_mb, record.state) == (9, NodeState.SUSPECT)
     del table.members[THERE]
@@ -202,7 +202,7 @@ def test_a_watcher_of_vitals_is_told_at_once(table):
     table.show()
     with table.roster.watchers.subscribe(vitals=True) as changes:
         table.members[THERE] = attrs.evolve(table.members[THERE], vitals=Vitals(ram_available_mb=9), vitals_at=1.0)
-        table.roster.changed(Changed(THERE, Change.VITALS))
+        table.roster.changed(Changed(THERE, Change.VITALS), table.members.get(THERE))
         assert changes.take().record.vitals.ram_available_mb == 9
 
 
