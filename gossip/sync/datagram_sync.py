@@ -10,6 +10,7 @@ rows of all nodes with their vitals, then the sections that fit a packet; both b
 
 from __future__ import annotations
 
+from bisect import bisect_left
 from collections.abc import Container, Iterable
 from collections.abc import Set as AbstractSet
 from enum import Enum
@@ -192,25 +193,28 @@ class DatagramSync:
     ) -> tuple[list[bytes], SyncPosition]:
         """Returns the rows and sections after a position within these buckets, as many as fit, and the new position."""
         body: list[bytes] = []
+        position = after
+        for reached, part in self._parts_after(after, buckets, now):
+            if len(part) <= room:
+                room -= len(part)
+                body.append(part)
+                position = reached
+            elif body:  # otherwise the part is larger than a page, and is skipped: it needs TCP
+                return body, position
+        return body, END
+
+    def _parts_after(
+        self, after: SyncPosition, buckets: Container[int], now: float
+    ) -> Iterable[tuple[SyncPosition, bytes]]:
+        """Yields the packed items of these buckets that follow a position, each with its position."""
         entries = [e for e in self._core.shareable() if bucket_of(e.node_id) in buckets and not e.reaped]
         entries.sort(key=_order)
         for phase in range(after.phase, _END):
             done = (bucket_of(after.node_id), after.node_id) if phase == after.phase else (-1, b"")
-            for entry in entries:
-                if _order(entry) < done:
-                    continue
-                said = after.kind if _order(entry) == done else -1
-                for kind, part in self._parts(entry, phase, now):
-                    if kind <= said:
-                        continue
-                    if len(part) > room:
-                        if body:
-                            return body, after
-                        continue  # larger than a page: it needs TCP
-                    room -= len(part)
-                    body.append(part)
-                    after = SyncPosition(phase, entry.node_id, kind)
-        return body, END
+            for entry in entries[bisect_left(entries, done, key=_order) :]:
+                sent = after.kind if _order(entry) == done else -1
+                parts = self._parts(entry, phase, now)
+                yield from ((SyncPosition(phase, entry.node_id, kind), part) for kind, part in parts if kind > sent)
 
     def _parts(self, entry: Entry, phase: int, now: float) -> Iterable[tuple[int, bytes]]:
         """Yields what one phase sends about a node, each part with its number within the position."""
