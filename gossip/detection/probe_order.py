@@ -40,7 +40,7 @@ class ProbeOrder:
     def next(self, now: float) -> bytes | None:
         """Returns the member to probe now, or None if no other member is live."""
         live = self._core.table.live
-        urgent = live.hastened()
+        urgent = live.pop_urgent()
         if urgent is not None:
             return urgent
         self._neighbour_is_next = not self._neighbour_is_next
@@ -56,7 +56,7 @@ class ProbeOrder:
     def _preferred(self, now: float) -> bytes | None:
         """Returns the neighbour; in a crowded table, the next of the members that were heard."""
         core = self._core
-        if not core.newcomers.crowded(now):
+        if not core.admission.crowded(now):
             return self._alive_after(core.identity.node_id)
         heard = self._alive_after(self._last_heard, heard=True)
         self._last_heard = heard or self._last_heard

@@ -26,7 +26,7 @@ from ..wire.frames import PAYLOAD_BYTES
 from ..wire.messages import Ack, Nack, NotMe
 from .probe import Probe
 from .probe_order import ProbeOrder
-from .round_trip import estimated, patience
+from .round_trip import direct_timeout, estimated
 from .sweep import Sweep, is_unheard
 
 # Acks up to this late still update the round-trip estimate. Otherwise a slow peer would always get a deadline that it
@@ -110,7 +110,7 @@ class Prober:
         self._probes[probe.request] = self._in_flight[target] = probe
         core.count("probes sent")
         core.send(self.ping(entry, probe.request, now), entry.claim.address)
-        core.wake(Purpose.DIRECT, patience(core, entry), number=probe.request)
+        core.wake(Purpose.DIRECT, direct_timeout(core, entry), number=probe.request)
 
     def ping(self, entry: Entry, request: int, now: float) -> bytes:
         """Returns a ping to a member. News and vitals of others fill the rest of the packet."""
@@ -155,7 +155,7 @@ class Prober:
             probe.relays.add(relay.node_id)
             ask = (probe.target, entry.claim.generation, wait_ms)
             if relay.claim.address is not None:
-                asking = wire.ping_request(request, core.speaker, ask, entry.claim.address)
+                asking = wire.ping_request(request, core.sender_claim, ask, entry.claim.address)
                 news = self._broadcast.fill(PAYLOAD_BYTES - len(asking))
                 core.send(b"".join((asking, *news)), relay.claim.address)
         if settings.tcp_fallback:
@@ -263,7 +263,7 @@ class Prober:
                 core.changed(probe.target, Change.UDP_BROKEN)
             return
         core.count("probes failed")
-        self._judge_ourselves(probe, now)
+        self._update_local_health(probe, now)
         if probe.unheard and probe.nacks:
             self._sweep.failed()
         if not probe.send_failed and self._may_accuse(probe, now):
@@ -271,7 +271,7 @@ class Prober:
             refused = entry is not None and probe.refused(entry.heard_at)
             self._liveness.accuse(probe.target, now, refused=refused)
 
-    def _judge_ourselves(self, probe: Probe, now: float) -> None:
+    def _update_local_health(self, probe: Probe, now: float) -> None:
         """Updates the local health: missing nacks of relays suggest that this node is slow, received ones do not.
 
         A silent relay counts once until it is heard again, because after many deaths at once each would count in every

@@ -17,7 +17,7 @@ from ..wire import codec as wire
 from ..wire import items
 from ..wire.messages import ANYONE, Ack, Flag, Ping, PingRequest, SenderClaim
 from ..wire.packing import fitting
-from .round_trip import patience
+from .round_trip import direct_timeout
 
 # Limit of relayed pings in progress. Above it, the asking node gets a nack.
 _MOST_RELAYED = 256
@@ -133,7 +133,7 @@ class Responder:
         opening = wire.without_vitals(core.opening(wire.PING, mine, now))
         core.send(b"".join((opening, aim, core.origin())), entry.claim.address)
         # Wait as long as this node's own rounds would. If TCP is refused as well, the asking node need not wait longer.
-        core.wake(Purpose.RELAY, min(request.wait_ms / 1000, patience(core, entry)), number=mine)
+        core.wake(Purpose.RELAY, min(request.wait_ms / 1000, direct_timeout(core, entry)), number=mine)
 
     def pass_on(self, ack: Ack, now: float) -> bool:
         """Passes an ack on to the node that asked for the ping, even a late one. Returns whether it belonged to one."""

@@ -12,7 +12,7 @@ _GAIN, _SPREAD_GAIN = 1 / 8, 1 / 4
 _SHORTEST_DIRECT, _LONGEST_DIRECT, _DIRECT_SHARE = 0.2, 4.0, 0.75
 
 
-def patience(core: Core, entry: Entry) -> float:
+def direct_timeout(core: Core, entry: Entry) -> float:
     """Returns the seconds to wait for the direct ack of a member, derived from its round trips, within bounds.
 
     For a member without round trips, those of all others are used. A wait that is too short only asks relays and TCP

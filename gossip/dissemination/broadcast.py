@@ -102,7 +102,7 @@ class Broadcast:
         """
         core, table = self._core, self._core.table
         suspects, chance = table.suspects, core.chance
-        heard = table.live.among(core.recent) if suspects or core.newcomers.crowded(now) else []
+        heard = table.live.among(core.recent) if suspects or core.admission.crowded(now) else []
         sure = chance.sample(heard, min(len(heard), (count + 1) // 2))
         drawn = table.live.sample(chance, _DRAWN_SHARE * count if suspects else count)
         receivers = list(dict.fromkeys([*sure, *drawn]))

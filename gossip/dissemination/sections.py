@@ -27,9 +27,9 @@ _SERVED_A_SECOND = 32
 # Limit of sections that wait to be pulled. Each look for those that are due reads all; syncs report the others again.
 _MOST_WANTED = 8192
 # Limit of those that are requested or given up at one look: as many as the pulls can ask for.
-_MOST_LOOKED = _MOST_ASKS * _MOST_WANTS
+_MOST_SCANNED = _MOST_ASKS * _MOST_WANTS
 # Seconds between two such looks. With one timer for each section, a push of invented rows stopped this node.
-_LOOK_SECONDS = 0.05
+_SCAN_SECONDS = 0.05
 _ASK_SECONDS = 5.0
 
 
@@ -56,7 +56,7 @@ class Sections:
         self._wanted: dict[tuple[bytes, int], _Wanted] = {}
         self._asks: dict[int, list[tuple[bytes, int]]] = {}
         self._next_ask = 0
-        self._look_at = float("inf")
+        self._scan_at = float("inf")
         self._served = RateLimit(_SERVED_A_SECOND)
         self.held_back = False
         """True during a join: its sync will bring most of the missing sections."""
@@ -127,10 +127,10 @@ class Sections:
     def _has_no_room(self, more: int, now: float) -> bool:
         """Returns True if all sections together would be too large."""
         core = self._core
-        refusal = core.newcomers.section_refusal(more, core.table, now)
+        refusal = core.admission.section_refusal(more, core.table, now)
         if refusal is not None:
             core.count(f"sections refused: {refusal}")
-            if refused := core.newcomers.to_note(now):
+            if refused := core.admission.to_note(now):
                 core.note("members.refused", reasons=refused)
         return refusal is not None
 
@@ -142,7 +142,7 @@ class Sections:
         _name_in_row(entry, kind, section)
         self._core.table.touch(entry, now)
         again = held is not None and held.payload == section.payload
-        if entry.ghost or (again and held is not None and held.generation == section.generation):
+        if entry.is_tombstone or (again and held is not None and held.generation == section.generation):
             return
         self._core.changed(entry.node_id, Change.SECTION, kind, again=again)
 
@@ -171,31 +171,31 @@ class Sections:
             return
         wait = spread_time(self._core.settings, self._core.table.size) * (1 + self._core.chance.random())
         self._wanted[key] = _Wanted(version, via, now + wait)
-        self._look(wait, now)
+        self._schedule_scan(wait, now)
 
-    def _look(self, after: float, now: float) -> None:
+    def _schedule_scan(self, after: float, now: float) -> None:
         """Sets the timer for the next pulls, unless there is an earlier one."""
-        if now + after < self._look_at or self._look_at < now:
-            self._look_at = now + after
+        if now + after < self._scan_at or self._scan_at < now:
+            self._scan_at = now + after
             self._core.wake(Purpose.PULL, after)
 
     def pull_due(self, now: float) -> None:
         """Handles the pull timer: requests all sections that are due, with one pull for each source."""
-        self._look_at = float("inf")
+        self._scan_at = float("inf")
         if self.held_back:
             if self._wanted:
-                self._look(spread_time(self._core.settings, self._core.table.size), now)
+                self._schedule_scan(spread_time(self._core.settings, self._core.table.size), now)
             return
         later = min((wanted.due for wanted in self._wanted.values() if wanted.due > now + 0.001), default=None)
         if later is not None:
-            self._look(max(later - now, _LOOK_SECONDS), now)
+            self._schedule_scan(max(later - now, _SCAN_SECONDS), now)
         if len(self._asks) >= _MOST_ASKS:
             return  # the end of each pull looks again
         batches: dict[bytes, list[tuple[bytes, int]]] = {}
         due = [item for item in self._wanted.items() if not item[1].asked and item[1].due <= now + 0.001]
-        if len(due) > _MOST_LOOKED:
-            self._look(_LOOK_SECONDS, now)
-        for key, wanted in due[:_MOST_LOOKED]:
+        if len(due) > _MOST_SCANNED:
+            self._schedule_scan(_SCAN_SECONDS, now)
+        for key, wanted in due[:_MOST_SCANNED]:
             source = self._source(key[0], wanted)
             if source is None or not self._lacking(key[0]):
                 del self._wanted[key]
@@ -236,7 +236,7 @@ class Sections:
         if address is None or not wants:
             self._finish(self._next_ask, 0.0)
             return
-        payload = wire.message(wire.PULL, self._core.speaker, map(items.pack_want, wants))
+        payload = wire.message(wire.PULL, self._core.sender_claim, map(items.pack_want, wants))
         token = Token(Purpose.PULL, number=self._next_ask)
         self._core.ask(token, address, payload, _ASK_SECONDS)
 
@@ -258,14 +258,14 @@ class Sections:
                 wanted.asked = False
                 wanted.due = now + wait
         if self._wanted:
-            self._look(wait, now)
+            self._schedule_scan(wait, now)
 
     def serve(self, message: Pull, now: float) -> bytes:
         """Returns the requested sections that this node has, as many as fit. Answers busy above the rate limit."""
         core = self._core
         if not self._served.take(now):
             core.count("pulls refused busy")
-            return wire.message(wire.BUSY, core.speaker)
+            return wire.message(wire.BUSY, core.sender_claim)
         room = wire.STREAM_BYTES // 2
         body: list[bytes] = []
         for want in message.items.wants[:_MOST_WANTS]:
@@ -278,7 +278,7 @@ class Sections:
             if room < 0:
                 break
             body.append(data)
-        return wire.message(wire.PULLED, core.speaker, body)
+        return wire.message(wire.PULLED, core.sender_claim, body)
 
 
 def _name_in_row(entry: Entry, kind: int, section: Section) -> None:

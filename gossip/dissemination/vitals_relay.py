@@ -84,17 +84,17 @@ class VitalsRelay:
         if len(self._fresh) > _MOST_FRESH:
             del self._fresh[next(iter(self._fresh))]
 
-    def correction(self, speaker: SenderClaim, packed: bytes) -> bytes:
+    def correction(self, sender: SenderClaim, packed: bytes) -> bytes:
         """Returns the stored vitals of a sender when they are newer than those it sends; otherwise nothing.
 
         Only a forger can have made them, because the owner only counts up. The owner then publishes above them.
         """
-        entry = self._core.table.get(speaker.node_id)
-        if entry is None or entry.vitals is None or not packed or entry.vitals_generation != speaker.generation:
+        entry = self._core.table.get(sender.node_id)
+        if entry is None or entry.vitals is None or not packed or entry.vitals_generation != sender.generation:
             return b""
         if entry.vitals[:COUNTER_BYTES] <= packed[:COUNTER_BYTES]:
             return b""
-        return items.pack_vitals(speaker.node_id, speaker.generation, 0.0, entry.vitals)
+        return items.pack_vitals(sender.node_id, sender.generation, 0.0, entry.vitals)
 
     def fill(self, room: int, now: float) -> list[bytes]:
         """Returns vitals of other nodes for a packet, within `room` bytes and the budget."""
@@ -107,7 +107,7 @@ class VitalsRelay:
         if count <= 0:
             return []
         table, body = self._core.table, list[bytes]()
-        for node_id in nlargest(count, self._fresh, key=self._true_at):
+        for node_id in nlargest(count, self._fresh, key=self._measured_at):
             entry = table.get(node_id)
             if entry is None or entry.vitals is None or now - entry.vitals_at > _OLDEST:
                 del self._fresh[node_id]
@@ -119,7 +119,7 @@ class VitalsRelay:
         self._tokens -= len(body) * _ITEM_BYTES
         return body
 
-    def _true_at(self, node_id: bytes) -> float:
+    def _measured_at(self, node_id: bytes) -> float:
         entry = self._core.table.get(node_id)
         return NEVER if entry is None else entry.vitals_at
 

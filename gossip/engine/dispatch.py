@@ -151,8 +151,8 @@ class Dispatch:
         if not parts.unknown_senders.believed(message):
             self._on_unknown_sender(message, source, room, now)
             return
-        place = parts.unknown_senders.place(message, source)
-        outdated = parts.apply.hear(message.sender, place, message.items, now).outdated
+        address = parts.unknown_senders.sender_address(message, source)
+        outdated = parts.apply.hear(message.sender, address, message.items, now).outdated
         if (asked := parts.unknown_senders.answered(message)) is not None:
             self._core.reached(message.sender.node_id, asked)
         match message:
@@ -208,7 +208,7 @@ class Dispatch:
         validated = entry.validated == to
         known = [entry for entry in map(core.table.get, outdated) if entry is not None]
         # Without section versions, a row is no longer than the one that it corrects.
-        rows = [core.table.packed(each) if validated else pack_row(Row(each.told().claim)) for each in known]
+        rows = [core.table.packed(each) if validated else pack_row(Row(each.outgoing_row().claim)) for each in known]
         body = fitting(rows, room_for(room, validated=validated) - wire.HEADER_BYTES - len(core.origin()))
         if not body:
             return
@@ -221,14 +221,14 @@ class Dispatch:
         """Answers one page of a sync without TCP. The reply is never longer than the request, whoever sent it."""
         parts = self._parts
         busy: Iterable[bytes] | None = None
-        if page.items.place is not None and page.items.place.begins:
+        if page.items.position is not None and page.items.position.begins:
             busy = parts.sync_server.refused(page.sender.node_id, joining=bool(page.flags & Flag.JOINING), now=now)
         room = min(room, PAYLOAD_BYTES)
         known = parts.unknown_senders.believed(page)
         if not known:
             parts.unknown_senders.ask_for_proof(source, room, now)
             room -= wire.PING_BYTES + len(self._core.origin()) + self._core.frames.overhead
-        self._core.send(parts.datagram_sync.serve(page, room, now, busy=busy, heed=known), source)
+        self._core.send(parts.datagram_sync.serve(page, room, now, busy=busy, merge=known), source)
         if known:
             self._met()
 
@@ -240,19 +240,19 @@ class Dispatch:
     def _reply(self, message: Message, source: Address, size: int, now: float) -> bytes | None:
         parts, core = self._parts, self._core
 
-        def heed() -> None:
+        def merge() -> None:
             parts.stream_senders.when_proven(message, source, size, lambda later: self._merge(message, later), now)
 
         match message:
             case Ping():
                 return self._pings.from_stream(message, size, source, now)
             case Sync():
-                return parts.sync_server.serve(message, source[0], now, heed=heed)
+                return parts.sync_server.serve(message, source[0], now, merge=merge)
             case Push():
                 if not self._pushes.take(now) or parts.backlog.is_full:
                     core.count("pushes refused")
                     return None
-                heed()
+                merge()
                 return core.message(wire.PUSHED)
             case Pull():
                 return parts.sections.serve(message, now)
@@ -273,7 +273,7 @@ class Dispatch:
         """Passes a call to the agent. Refuses callers that are not in the member table with the claimed address."""
         core, sender = self._core, call.sender.node_id
         entry = core.table.get(sender)
-        if not call.items.body or entry is None or entry.ghost or not self._parts.stream_senders.is_known(call):
-            core.count("calls of strangers")
+        if not call.items.body or entry is None or entry.is_tombstone or not self._parts.stream_senders.is_known(call):
+            core.count("calls of strangers")  # a JSON key in `shoal status`, so it must not change
         else:
             core.emit(AnswerCall(sender, call.request, call.items.body))

@@ -48,21 +48,21 @@ class FrameReader:
                 return None
             return wire.decode(payload)
         except FrameReplayed as refusal:
-            core.count(f"refused: {refusal.place}")
+            core.count(f"refused: {refusal.path}")
         except FrameRefused as refusal:
-            core.count(f"refused: {refusal.place}")
+            core.count(f"refused: {refusal.path}")
             self._note(refusal, source, now)
             if datagram and isinstance(refusal, KeyUnknown):
                 self._ping_in_our_key(len(data), source, now)
         except WireError as error:
-            core.count(f"malformed: {error.place}")
+            core.count(f"malformed: {error.path}")
             if not isinstance(error, TypeUnknown):
                 # The frame is whole, so a member, or another holder of the key, sent these values.
                 self._note(error, source, now)
         return None
 
     def _note(self, refusal: WireError, source: Address, now: float) -> None:
-        refused = self._refused.setdefault(refusal.place, Refusals())
+        refused = self._refused.setdefault(refusal.path, Refusals())
         self.refused_seconds.take(now)
         packets, others = refused.take(source, now)
         if packets:

@@ -87,7 +87,7 @@ class Node:
     @property
     def is_full(self) -> bool:
         """True if the table refuses new ids that others report. Those of dead and left nodes count."""
-        return self._core.newcomers.is_full(len(self._core.table))
+        return self._core.admission.is_full(len(self._core.table))
 
     @property
     def health(self) -> int:
@@ -134,11 +134,11 @@ class Node:
 
     def members(self) -> Iterator[Member]:
         """Returns all members that are shown, this node included, without tombstones."""
-        return (entry.member() for entry in self._core.table if not entry.ghost)
+        return (entry.member() for entry in self._core.table if not entry.is_tombstone)
 
     def member(self, node_id: bytes) -> Member | None:
         entry = self._core.table.get(node_id)
-        return None if entry is None or entry.ghost else entry.member()
+        return None if entry is None or entry.is_tombstone else entry.member()
 
     def snapshot(self) -> tuple[Address, ...]:
         """Returns addresses for the state file. The next run asks them in addition to its seeds."""
@@ -234,7 +234,7 @@ class Node:
         """
         core = self._core
         entry = core.table.get(node_id)
-        if entry is None or entry.ghost or entry.claim.address is None:
+        if entry is None or entry.is_tombstone or entry.claim.address is None:
             raise UnknownNode(node_id)
         number = core.chance.getrandbits(64)
         to = entry.claim.address

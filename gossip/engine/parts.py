@@ -14,7 +14,7 @@ from ..membership.apply import Apply
 from ..membership.backlog import Backlog
 from ..membership.leave import Leave
 from ..membership.liveness import Liveness
-from ..membership.reachability import Reachability
+from ..membership.reachability import ReachabilityMonitor
 from ..membership.refutation import Refutation
 from ..membership.shown_state import ShownState
 from ..membership.stream_senders import StreamSenders
@@ -39,7 +39,7 @@ class NodeParts:
         self.unknown_senders: UnknownSenders = UnknownSenders(core)
         self.broadcast: Broadcast = Broadcast(core)
         self.sections: Sections = Sections(core, self.broadcast)
-        self.reachability: Reachability = Reachability(core, self.broadcast, self.sections)
+        self.reachability: ReachabilityMonitor = ReachabilityMonitor(core, self.broadcast, self.sections)
         self.refutation: Refutation = Refutation(core, self.broadcast, self.sections, self.reachability)
         self.relay: VitalsRelay = VitalsRelay(core)
         self.shown_state: ShownState = ShownState(core, self.broadcast)

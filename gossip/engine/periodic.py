@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from ..detection.prober import Prober
-from ..membership.reachability import Reachability
+from ..membership.reachability import ReachabilityMonitor
 from ..membership.shown_state import ShownState
 from ..state.core import Core
 from ..state.entry import NEVER, Entry
@@ -31,7 +31,7 @@ class Periodic:
         joiner: Joiner,
         pause: Pause,
         stream_sync: StreamSync,
-        reachability: Reachability,
+        reachability: ReachabilityMonitor,
     ) -> None:
         self._core = core
         self._reachability = reachability

@@ -25,12 +25,12 @@ from .refutation import Refutation
 class MergeResult(NamedTuple):
     """The result of merging a message."""
 
-    taught: bool
+    has_news: bool
     outdated: tuple[bytes, ...]
     """Ids of nodes about which the sender has older claims than this node."""
 
 
-NOTHING_TAKEN = MergeResult(taught=False, outdated=())
+NOTHING_TAKEN = MergeResult(has_news=False, outdated=())
 
 
 class Apply:
@@ -52,68 +52,68 @@ class Apply:
         self._refutation = refutation
         self._backlog = backlog
 
-    def hear(self, speaker: SenderClaim, address: Address | None, items: Items, now: float) -> MergeResult:
+    def hear(self, sender: SenderClaim, address: Address | None, items: Items, now: float) -> MergeResult:
         """Merges a message: the sender's own claim, then its items.
 
         `address`: where the sender can be reached, or None when that is unknown.
         """
         # The address item of a ping request is its target's; there `address` is None.
-        said = items.address if items.address == address else None
-        verdict = self.hear_sender(speaker, address, now, said)
+        claimed = items.address if items.address == address else None
+        verdict = self.hear_sender(sender, address, now, claimed)
         if items.unknown:
             self._core.counters["items of unknown type"] += items.unknown
-        taken = self.take(items, speaker.node_id, now) if items else NOTHING_TAKEN
+        taken = self.take(items, sender.node_id, now) if items else NOTHING_TAKEN
         if items.bulk:
             self.take_slices(
-                items.bulk, NewsSource.GOSSIP, lambda found, later: self.take(found, speaker.node_id, later)
+                items.bulk, NewsSource.GOSSIP, lambda found, later: self.take(found, sender.node_id, later)
             )
         if verdict is RowVerdict.OUTDATED:
-            return MergeResult(taken.taught, (speaker.node_id, *taken.outdated))
+            return MergeResult(taken.has_news, (sender.node_id, *taken.outdated))
         return taken
 
     def hear_sender(
-        self, speaker: SenderClaim, address: Address | None, now: float, said: Address | None = None
+        self, sender: SenderClaim, address: Address | None, now: float, claimed: Address | None = None
     ) -> RowVerdict:
         """Merges the claim that the sender of a packet makes about itself.
 
-        `address`: where the sender can be reached, or None when unknown. `said`: the address that the sender itself
+        `address`: where the sender can be reached, or None when unknown. `claimed`: the address that the sender itself
         claims.
         """
-        entry = self._core.table.get(speaker.node_id)
+        entry = self._core.table.get(sender.node_id)
         if entry is None:
             if address is None:
                 return RowVerdict.IGNORED
-            verdict = self._accept_sender(Row(Claim(*speaker, Rank.ALIVE, address)), now)
+            verdict = self._accept_sender(Row(Claim(*sender, Rank.ALIVE, address)), now)
         else:
             claim = entry.row.claim
-            if claim.generation == speaker.generation and claim.incarnation == speaker.incarnation:
+            if claim.generation == sender.generation and claim.incarnation == sender.incarnation:
                 verdict = RowVerdict.KNOWN if claim.rank is Rank.ALIVE else RowVerdict.OUTDATED
-                if said not in {None, claim.address}:
-                    verdict = self._hear_of_address(speaker, said, now)
-            elif address is None and speaker[1:] > (claim.generation, claim.incarnation):
+                if claimed not in {None, claim.address}:
+                    verdict = self._hear_of_address(sender, claimed, now)
+            elif address is None and sender[1:] > (claim.generation, claim.incarnation):
                 # A new incarnation may have a new address, which this packet does not tell. The sender's row will.
                 return RowVerdict.IGNORED
             else:
-                row = Row(Claim(*speaker, Rank.ALIVE, address or claim.address))
+                row = Row(Claim(*sender, Rank.ALIVE, address or claim.address))
                 verdict = self._accept_sender(row, now)
-        if self._core.table.get(speaker.node_id) is None:
+        if self._core.table.get(sender.node_id) is None:
             return RowVerdict.IGNORED  # the limit of new ids refused it
-        entry = self._core.table.edit(speaker.node_id)
+        entry = self._core.table.edit(sender.node_id)
         entry.heard_at = now
-        entry.hearsay = False
-        self._core.heard_from(speaker.node_id)
+        entry.unconfirmed = False
+        self._core.heard_from(sender.node_id)
         return verdict
 
-    def _hear_of_address(self, speaker: SenderClaim, said: Address | None, now: float) -> RowVerdict:
+    def _hear_of_address(self, sender: SenderClaim, claimed: Address | None, now: float) -> RowVerdict:
         """Handles a member that claims another address than the one stored, for example IPv6 instead of IPv4.
 
         Both addresses have the same version, so a comparison of tables shows no difference. All nodes choose the same
         one of the two (see `precedence`). If it is not the member's own, the member is told and settles it with a new
         incarnation.
         """
-        verdict = self._accept_sender(Row(Claim(*speaker, Rank.ALIVE, said)), now)
-        entry = self._core.table.get(speaker.node_id)
-        return verdict if entry is not None and entry.claim.address == said else RowVerdict.OUTDATED
+        verdict = self._accept_sender(Row(Claim(*sender, Rank.ALIVE, claimed)), now)
+        entry = self._core.table.get(sender.node_id)
+        return verdict if entry is not None and entry.claim.address == claimed else RowVerdict.OUTDATED
 
     def _accept_sender(self, row: Row, now: float) -> RowVerdict:
         """Merges a sender's row about itself. A clone of this node sends under this node's id."""
@@ -140,7 +140,7 @@ class Apply:
 
     def take(self, items: Items, sender: bytes, now: float) -> MergeResult:
         """Merges all items of a message or slice."""
-        taught = False
+        has_news = False
         outdated: list[bytes] = []
         ages = dict(items.ages)
         known = self._core.table.get(sender)
@@ -157,34 +157,34 @@ class Apply:
                 verdict = self._about_me(row, now)
             else:
                 verdict = self._liveness.accept(row, sender, now, ages.get(node_id))
-            taught = taught or verdict is RowVerdict.NEWER
+            has_news = has_news or verdict is RowVerdict.NEWER
             if verdict is RowVerdict.OUTDATED and (node_id == mine or not self._core.stale):
                 outdated.append(node_id)
         if trusted:
-            taught = self._take_sections(items, now) or taught
-        return MergeResult(taught, tuple(outdated))
+            has_news = self._take_sections(items, now) or has_news
+        return MergeResult(has_news, tuple(outdated))
 
     def _take_sections(self, items: Items, now: float) -> bool:
         """Merges the sections and vitals of a message. Those in this node's own name go to the refutation."""
-        mine, taught = self._core.identity.node_id, False
+        mine, has_news = self._core.identity.node_id, False
         for item in items.sections:
             if item.node_id == mine:
                 head = Head(item.kind, item.section.version, item.section.digest)
                 self._refutation.about_my_sections(item.section.generation, (head,), now)
             else:
-                taught = self._sections.take(item, now, relay=True) or taught
+                has_news = self._sections.take(item, now, relay=True) or has_news
         for vitals in items.vitals:
             if vitals.node_id == mine:
                 self._refutation.about_my_vitals(vitals.generation, vitals.packed, now)
             else:
                 self._relay.take(vitals, now)
-        return taught
+        return has_news
 
     def report(self, message: Ping | Ack, now: float) -> None:
         """Merges the record version and the vitals that a ping or ack carries about its sender."""
-        speaker, summary = message.sender, message.summary
-        entry = self._core.table.get(speaker.node_id)
-        if entry is None or entry.claim.generation != speaker.generation:
+        sender, summary = message.sender, message.summary
+        entry = self._core.table.get(sender.node_id)
+        if entry is None or entry.claim.generation != sender.generation:
             return
         if summary.record_version:
             head = entry.head(SectionKind.RECORD)
@@ -193,4 +193,4 @@ class Apply:
                 claim = entry.claim._replace(rank=Rank.ALIVE, accusers=(), refused=())
                 self._accept_sender(Row(claim, (news,)), now)
         if message.vitals:
-            self._relay.take(VitalsItem(speaker.node_id, speaker.generation, 0.0, message.vitals), now)
+            self._relay.take(VitalsItem(sender.node_id, sender.generation, 0.0, message.vitals), now)

@@ -29,9 +29,9 @@ def arriving(core: Core, broadcast: Broadcast, origin: NewsSource) -> Generator[
 
     News of a first sync is not passed on: others know it.
     """
-    core.newcomers.origin, broadcast.muted = origin, origin is NewsSource.JOIN
+    core.admission.origin, broadcast.muted = origin, origin is NewsSource.JOIN
     yield
-    core.newcomers.origin, broadcast.muted = NewsSource.GOSSIP, False
+    core.admission.origin, broadcast.muted = NewsSource.GOSSIP, False
 
 
 class Job:
@@ -94,7 +94,7 @@ class Backlog:
         try:
             found = parse(piece, 0)
         except WireError as error:
-            self._core.count(f"malformed: {error.place}")
+            self._core.count(f"malformed: {error.path}")
             self._bytes -= sum(map(len, job.slices))
             job.slices.clear()
             return

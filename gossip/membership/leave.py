@@ -54,8 +54,8 @@ class Leave:
         core.wake(Purpose.LEAVE, _SECONDS / _TIMES, number=left - 1)
         if core.paused:
             return
-        goodbye = core.message(wire.GOSSIP, (core.table.packed(core.me),))
+        message = core.message(wire.GOSSIP, (core.table.packed(core.me),))
         for node_id in core.table.live.sample(core.chance, _BURSTS * core.settings.fanout):
             entry = core.table.get(node_id)
             if entry is not None and entry.claim.address is not None:
-                core.send(goodbye, entry.claim.address)
+                core.send(message, entry.claim.address)

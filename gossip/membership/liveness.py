@@ -35,7 +35,7 @@ from .unknown_senders import UnknownSenders
 # node flood a victim (amplification).
 _WARNINGS_A_SECOND = 50
 # Rate limit for pinging nodes whose rows a full table refused, for the same reason.
-_INVITATIONS_A_SECOND = 10
+_RESERVE_PINGS_A_SECOND = 10
 
 
 class RowVerdict(enum.Enum):
@@ -65,7 +65,7 @@ class Liveness:
         self._shown = shown
         self._suspicions = suspicions
         self._unknown_senders = unknown_senders
-        self._invitations = RateLimit(_INVITATIONS_A_SECOND)
+        self._reserve_pings = RateLimit(_RESERVE_PINGS_A_SECOND)
         self._warnings = RateLimit(_WARNINGS_A_SECOND)
 
     def accept(self, row: Row, via: bytes, now: float, age: int | None = None) -> RowVerdict:
@@ -79,21 +79,21 @@ class Liveness:
             verdict = RowVerdict.KNOWN
         else:
             verdict = self._merge(entry, row, via, now, age)
-        if entry.hearsay:
-            self._core.table.edit(claim.node_id).hearsay = False
+        if entry.unconfirmed:
+            self._core.table.edit(claim.node_id).unconfirmed = False
         return verdict
 
     def _refuses(self, claim: Claim, via: bytes, now: float) -> bool:
         """Returns True if a limit keeps this new id out. Pings its node if an answer would get it a reserved place."""
         core, held = self._core, len(self._core.table)
-        refusal = core.newcomers.refusal(held, via, now, answered=via == claim.node_id)
+        refusal = core.admission.refusal(held, via, now, answered=via == claim.node_id)
         if refusal is None:
             return False
         core.count(f"new ids refused: {refusal}")
-        if refused := core.newcomers.to_note(now):
+        if refused := core.admission.to_note(now):
             core.note("members.refused", sender=via.hex(), reasons=refused)
-        has_reserve = refusal == TABLE_FULL and not core.newcomers.is_full(held, answered=True)
-        if has_reserve and claim.rank is Rank.ALIVE and claim.address is not None and self._invitations.take(now):
+        has_reserve = refusal == TABLE_FULL and not core.admission.is_full(held, answered=True)
+        if has_reserve and claim.rank is Rank.ALIVE and claim.address is not None and self._reserve_pings.take(now):
             self._unknown_senders.ping(claim.address, now)
         return True
 
@@ -105,7 +105,7 @@ class Liveness:
         ended = claim.rank in {Rank.DEAD, Rank.LEFT}
         shown = State.ALIVE if not ended else State.DEAD if claim.rank is Rank.DEAD else State.LEFT
         entry = Entry(Row(claim, row.heads), shown, now)
-        entry.ghost = ended
+        entry.is_tombstone = ended
         entry.ended_at = now - age
         entry.reaped = ended and age > core.settings.reap_after
         core.table.add(entry, now)
@@ -155,12 +155,12 @@ class Liveness:
             entry.udp_broken = False
             entry.vitals = None  # the load of the previous run is no longer valid
             entry.began_at = None
-            if not entry.ghost:
+            if not entry.is_tombstone:
                 self._core.changed(entry.node_id, Change.REPLACED)
         if claim.address != before.address:
             entry.validated = None
             entry.rtt = None
-            if not entry.ghost:
+            if not entry.is_tombstone:
                 self._core.changed(entry.node_id, Change.ADDRESS)
         if entry.shown is State.ALIVE or not same_version(claim, before):
             entry.since = now
@@ -171,7 +171,7 @@ class Liveness:
             self._shown.show(entry, State.ALIVE, now)
         elif claim.rank is Rank.LEFT:
             self._shown.show(entry, State.LEFT, now)
-        elif claim.rank is Rank.SUSPECT or (entry.live and not entry.hearsay):
+        elif claim.rank is Rank.SUSPECT or (entry.live and not entry.unconfirmed):
             self._suspicions.begin(entry, now)
         else:
             # This applies also after a pause of this node: the time for a refutation has passed, and others may have
@@ -182,11 +182,11 @@ class Liveness:
 
     def _warn(self, entry: Entry, now: float) -> None:
         """Tells a node at once that somebody else declared it dead, so that it can refute."""
-        place = entry.row.claim.address
-        if place is not None and self._warnings.take(now):
+        address = entry.row.claim.address
+        if address is not None and self._warnings.take(now):
             core = self._core
             accusation = core.message(wire.GOSSIP, (pack_row(entry.row),))
-            core.send(accusation, place)
+            core.send(accusation, address)
 
     def accuse(self, node_id: bytes, now: float, *, refused: bool) -> None:
         """Accuses a member after this node's own probe failed.

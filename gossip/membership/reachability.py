@@ -21,7 +21,7 @@ from ..dissemination.sections import Sections
 from ..state.core import Core
 from ..state.entry import NEVER
 from ..values import address as addresses
-from ..values.effects import Reachability as Told
+from ..values.effects import Reachability
 from ..values.member import SectionKind
 
 # Unreachable: this many refutations within this time, and no ping for this many intervals. A reachable member gets one
@@ -30,12 +30,12 @@ _REFUTATIONS = 3
 _REFUTED_SECONDS = 60.0
 _UNPINGED_INTERVALS = 6
 # Without any suspicion: no ping for this many intervals. For a reachable node this happens about once in ten years.
-_STRANGER_INTERVALS = 20
+_UNSUSPECTED_INTERVALS = 20
 # Intervals between two repetitions of the section.
 _AGAIN_INTERVALS = 5
 
 
-class Reachability:
+class ReachabilityMonitor:
     """Decides whether other nodes reach this node."""
 
     def __init__(self, core: Core, broadcast: Broadcast, sections: Sections) -> None:
@@ -44,7 +44,7 @@ class Reachability:
         self._sections = sections
         self._refuted: deque[float] = deque(maxlen=_REFUTATIONS)
         self._pinged_at = NEVER
-        self._among_since = NEVER
+        self._expects_pings_since = NEVER
         """Time since which others are alive, none of them is suspected, and this node runs and hears them."""
         self._checked_at = self._sent_at = NEVER
         self.unreachable: bool = False
@@ -63,14 +63,14 @@ class Reachability:
         core = self._core
         interval = core.settings.probe_interval * core.health.stretch
         # Invented members attract the pings of the real ones.
-        in_doubt = core.table.suspects or core.newcomers.crowded(now)
+        in_doubt = core.table.suspects or core.admission.crowded(now)
         if not core.table.live or in_doubt or core.health.isolated or now - self._checked_at > 2 * interval:
-            self._among_since = now
+            self._expects_pings_since = now
         self._checked_at = now
         if self.unreachable and now - self._sent_at >= _AGAIN_INTERVALS * core.settings.probe_interval:
             self._repeat(now)
-        since = max(self._pinged_at, self._among_since)
-        if now - since >= _STRANGER_INTERVALS * core.settings.probe_interval and not self.unreachable:
+        since = max(self._pinged_at, self._expects_pings_since)
+        if now - since >= _UNSUSPECTED_INTERVALS * core.settings.probe_interval and not self.unreachable:
             self._publish(now, unreachable=True)
 
     def _repeat(self, now: float) -> None:
@@ -93,4 +93,4 @@ class Reachability:
         seen = self._core.seen_at if unreachable else None
         payload = b"\x01" + addresses.pack(seen)[1] if unreachable else b""
         self._sections.publish(SectionKind.REACHABILITY, payload, now)
-        self._core.emit(Told(unreachable=unreachable, seen=seen))
+        self._core.emit(Reachability(unreachable=unreachable, seen=seen))

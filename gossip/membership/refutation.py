@@ -39,7 +39,7 @@ from ..values.member import (
 from ..values.vitals import COUNTER_BYTES, COUNTER_RENEWAL, TICK
 from ..wire import codec as wire
 from ..wire.messages import Ack, Head, Row
-from .reachability import Reachability
+from .reachability import ReachabilityMonitor
 
 # Rate limit for answers to forged versions and counters. The next comparison of tables shows the remaining ones again.
 _DEFENCES_A_SECOND = 4
@@ -56,7 +56,7 @@ _REPEATED_AT = (0.5, 1.0)
 class Refutation:
     """Defends this node's identity, versions and counters."""
 
-    def __init__(self, core: Core, broadcast: Broadcast, sections: Sections, reachability: Reachability) -> None:
+    def __init__(self, core: Core, broadcast: Broadcast, sections: Sections, reachability: ReachabilityMonitor) -> None:
         self._core = core
         self._broadcast = broadcast
         self._sections = sections
@@ -214,7 +214,7 @@ class Refutation:
         """Publishes the new address of this node with a new incarnation."""
         mine = self._core.me.claim
         if address != mine.address:
-            self._core.elsewhere, self._core.seen_at = False, None
+            self._core.sends_address, self._core.seen_at = False, None
             self._restate(mine._replace(address=address, incarnation=mine.incarnation + 1), now)
 
     def renew(self, generation: int, now: float) -> None:

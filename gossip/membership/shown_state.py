@@ -41,10 +41,10 @@ class ShownState:
 
     def report(self, entry: Entry, was: State, *, renewed: bool = False) -> None:
         """Reports the change to watchers; nothing for a tombstone that was never shown."""
-        if entry.ghost:
+        if entry.is_tombstone:
             if not entry.live:
                 return
-            entry.ghost = False
+            entry.is_tombstone = False
             self._core.changed(entry.node_id, Change.JOINED)
         elif entry.shown is State.ALIVE and was is not State.ALIVE and not renewed:
             self._core.changed(entry.node_id, Change.REFUTED)
@@ -91,7 +91,7 @@ class ShownState:
         entry.sections = NO_SECTIONS
         entry.vitals = None
         entry.began_at = None
-        if not entry.ghost:
-            entry.ghost = True
+        if not entry.is_tombstone:
+            entry.is_tombstone = True
             self._core.changed(entry.node_id, Change.FORGOTTEN)
         self._core.table.touch(entry, now)

@@ -150,7 +150,7 @@ class StreamSenders:
             self._drop(token.key)
         else:
             self._streams[token] = waiting.address[0]
-            ping = self._unknown_senders.greeting(waiting.request, now)
+            ping = self._unknown_senders.proof_ping(waiting.request, now)
             core.ask(token, waiting.address, ping, 2 * core.settings.probe_interval)
 
     def answered(self, token: Token, outcome: Outcome, now: float) -> None:

@@ -38,10 +38,10 @@ class Suspicions:
             self._core.table.live.probe_next(entry.node_id)
         self._shown.show(entry, State.SUSPECT, now)
         if entry.row.claim.rank is Rank.DEAD:
-            patience = shortest(settings, size)
+            duration = shortest(settings, size)
         else:
-            patience = timeout(settings, size, max(0, len(entry.row.claim.accusers) - 1))
-        deadline = min(entry.since + patience, self._refused_until(entry, now))
+            duration = timeout(settings, size, max(0, len(entry.row.claim.accusers) - 1))
+        deadline = min(entry.since + duration, self._refused_until(entry, now))
         if deadline < entry.deadline:
             entry.deadline = deadline
             self._core.wake(Purpose.SUSPICION, deadline - now, key=entry.node_id)

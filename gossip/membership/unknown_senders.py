@@ -38,7 +38,7 @@ class UnknownSenders:
         """Returns True if the sender is a member, or answered a ping of this node."""
         return self._core.table.get(message.sender.node_id) is not None or self.answered(message) is not None
 
-    def place(self, message: Message, source: Address) -> Address | None:
+    def sender_address(self, message: Message, source: Address) -> Address | None:
         """Returns where the sender of a datagram can be reached: the address that it claims, else the source address.
 
         An unknown sender may answer from another address than the pinged one, for example on a machine with several
@@ -63,7 +63,7 @@ class UnknownSenders:
         """Pings whichever node is at this address. Returns the request number."""
         number = self._core.request_id()
         self.expect(number, address)
-        self._core.send(self.greeting(number, now), address)
+        self._core.send(self.proof_ping(number, now), address)
         return number
 
     def ping_within_limit(self, address: Address, now: float) -> None:
@@ -71,7 +71,7 @@ class UnknownSenders:
         if self._proofs_asked.take(now):
             self.ping(address, now)
 
-    def greeting(self, number: int, now: float) -> bytes:
+    def proof_ping(self, number: int, now: float) -> bytes:
         """Returns a ping, as short as possible, to an address whose node id is unknown."""
         core = self._core
         opening = wire.without_vitals(core.opening(wire.PING, number, now))

@@ -85,9 +85,9 @@ class Cluster(Shell):
     def clone(self, index: int) -> Machine:
         """Adds a machine with a copy of another one's current state directory, without starting it."""
         stored = self.machines[index].identity
-        twin = len(self.machines)
+        new_index = len(self.machines)
         identity = attrs.evolve(stored, generation=self._next_generation(index), boot_id=self._boot_id())
-        machine = self._put(twin, identity, simulated_address(twin), None, None)
+        machine = self._put(new_index, identity, simulated_address(new_index), None, None)
         self._index_of[stored.node_id] = index
         return machine
 

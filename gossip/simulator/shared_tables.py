@@ -44,10 +44,10 @@ def _entry(identity: Identity, address: Address, payloads: Mapping[int, bytes]) 
 
 
 def _copy(entry: Entry) -> Entry:
-    twin = Entry.__new__(Entry)
+    copy = Entry.__new__(Entry)
     for name in Entry.__slots__:
-        setattr(twin, name, getattr(entry, name))
-    return twin
+        setattr(copy, name, getattr(entry, name))
+    return copy
 
 
 class SharedRing(Ring):
@@ -93,8 +93,8 @@ class SharedRing(Ring):
         ids, extra = self._base.ids, self._ids
         chosen: dict[bytes, None] = {}
         while len(chosen) < count:
-            place = chance.randrange(len(ids) + len(extra))
-            node_id = ids[place] if place < len(ids) else extra[place - len(ids)]
+            position = chance.randrange(len(ids) + len(extra))
+            node_id = ids[position] if position < len(ids) else extra[position - len(ids)]
             if node_id not in self._gone:
                 chosen[node_id] = None
         return list(chosen)

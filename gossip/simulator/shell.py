@@ -219,9 +219,9 @@ class Shell(ABC):
     def _send_back(self, machine: Machine, to: Address) -> None:
         """Sends an ICMP message "port unreachable" to a sender. It can be lost like any datagram."""
         for delay in self.network.arrivals(self.chance):
-            self.after(2 * delay, self.come_back, machine.index, to)
+            self.after(2 * delay, self.deliver_icmp, machine.index, to)
 
-    def come_back(self, index: int, to: Address, *, closed: bool = True) -> None:
+    def deliver_icmp(self, index: int, to: Address, *, closed: bool = True) -> None:
         """Delivers an ICMP message about a datagram to that address, whether true or forged."""
         self.machine(index).node.returned(to, closed=closed)
 

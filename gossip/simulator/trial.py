@@ -18,11 +18,11 @@ from .cluster import Cluster, Network
 
 # Seconds within which the machines start, at random moments.
 _START_SECONDS = 1.0
-_START_PATIENCE = 120.0
+_START_TIMEOUT = 120.0
 # Limit of nodes that start together; larger clusters begin at rest. A start of N nodes creates N * N rows, and nobody
 # starts more at once.
 MOST_STARTED = 256
-_CHANGE_PATIENCE = 30.0
+_CHANGE_TIMEOUT = 30.0
 _IDLE_SECONDS = 10.0
 _DEATH_LIMITS = 2  # longest suspicions to wait for
 _WARMING = 5  # intervals of a cluster that begins at rest, until round trips are known
@@ -92,7 +92,7 @@ def run(trial: Trial, progress: Progress = _silent) -> Report:
         cluster = Cluster(trial.nodes, trial.settings, seed=trial.seed, network=network)
         phase = _tick(cluster, "start", progress)
         cluster.start(within=_START_SECONDS)
-        if cluster.run_until(cluster.complete, _START_PATIENCE):
+        if cluster.run_until(cluster.complete, _START_TIMEOUT):
             complete_after = max(cluster.now - _START_SECONDS, 0.0)
         phase.end()
     return _measure(cluster, trial, complete_after, progress)
@@ -198,10 +198,10 @@ class _Phase:
         self._progress = progress
         self._over = False
 
-    def tell(self) -> None:
+    def report(self) -> None:
         if not self._over:
             self._progress(self.name, self._cluster.now)
-            self._cluster.after(1.0, self.tell)
+            self._cluster.after(1.0, self.report)
 
     def end(self) -> None:
         self._over = True
@@ -209,7 +209,7 @@ class _Phase:
 
 def _tick(cluster: Cluster, name: str, progress: Progress) -> _Phase:
     phase = _Phase(cluster, name, progress)
-    phase.tell()
+    phase.report()
     return phase
 
 
@@ -222,7 +222,7 @@ def _change(cluster: Cluster) -> tuple[float, ...]:
     def known() -> dict[int, float]:
         return cluster.first_seen(Change.SECTION, changer.index)
 
-    cluster.run_until(lambda: len(known()) == len(cluster.machines), _CHANGE_PATIENCE)
+    cluster.run_until(lambda: len(known()) == len(cluster.machines), _CHANGE_TIMEOUT)
     return tuple(sorted(seen - at for observer, seen in known().items() if observer != changer.index))
 
 

@@ -56,7 +56,7 @@ class Core:
         self.frames = frames
         self.table: Table = Table(settings.reap_after)
         self.health: LocalHealth = LocalHealth()
-        self.newcomers: NewMemberLimits = NewMemberLimits(settings.max_members)
+        self.admission: NewMemberLimits = NewMemberLimits(settings.max_members)
         self.counters: Counter[str] = Counter()
         self.changes: Counter[Change] = Counter()
         """Number of changes in how members are shown, by kind; changes of this node included."""
@@ -76,7 +76,7 @@ class Core:
         self.rtt: float | None = None
         """Round-trip time to the members that answered recently, and its deviation, in seconds."""
         self.rtt_spread: float = 0.0
-        self.elsewhere: bool = False
+        self.sends_address: bool = False
         """True when a peer saw packets of this node arrive from another address than it knows (NAT, two families).
 
         Then every packet carries the advertised address.
@@ -95,7 +95,7 @@ class Core:
         self.table.changed_at = now
 
     @property
-    def speaker(self) -> SenderClaim:
+    def sender_claim(self) -> SenderClaim:
         claim = self.me.row.claim
         return SenderClaim(claim.node_id, claim.generation, claim.incarnation)
 
@@ -132,7 +132,7 @@ class Core:
         of tables do not show different addresses.
         """
         if seen is not None:
-            self.elsewhere = True
+            self.sends_address = True
             if seen != self.address:
                 self.seen_at = seen
 
@@ -185,7 +185,7 @@ class Core:
 
     def message(self, kind: int, body: Iterable[bytes] = (), request: int = 0, flags: int = 0) -> bytes:
         """Returns a message that consists of the common header and items."""
-        return wire.message(kind, self.speaker, (self.origin(), *body), request, flags)
+        return wire.message(kind, self.sender_claim, (self.origin(), *body), request, flags)
 
     def shareable(self) -> Iterable[Entry]:
         """Returns the entries that this node may tell others."""
@@ -193,7 +193,7 @@ class Core:
 
     def origin(self) -> bytes:
         """Returns the item with the advertised address, or nothing if packets arrive from that address anyway."""
-        return items.pack_address(self.address) if self.elsewhere else b""
+        return items.pack_address(self.address) if self.sends_address else b""
 
     def opening(self, kind: int, request: int, now: float) -> bytes:
         """Returns the first part of a ping or an ack: the hash of the table, and that of one bucket, in turn."""
@@ -211,7 +211,7 @@ class Core:
             flags |= Flag.VITALS
         version, digest = self._record()
         summary = Summary(version, digest, table.hash, bucket, table.buckets[bucket])
-        return wire.opening(kind, request, self.speaker, flags, summary)
+        return wire.opening(kind, request, self.sender_claim, flags, summary)
 
     def _record(self) -> tuple[int, bytes]:
         held = self.me.sections.get(SectionKind.RECORD)

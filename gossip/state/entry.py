@@ -25,10 +25,9 @@ class Entry:
         "began_at",
         "deadline",
         "ended_at",
-        "ghost",
         "hash",
         "heard_at",
-        "hearsay",
+        "is_tombstone",
         "packed",
         "reached",
         "reaped",
@@ -41,6 +40,7 @@ class Entry:
         "shown_at",
         "since",
         "udp_broken",
+        "unconfirmed",
         "validated",
         "vitals",
         "vitals_at",
@@ -76,10 +76,10 @@ class Entry:
         """An address at which the member answered this node, by datagram or stream. It is remembered for the next
         start.
         """
-        self.ghost: bool = False
+        self.is_tombstone: bool = False
         """True for a tombstone that was never shown: the node was dead or left when this node first heard of it."""
         self.reaped: bool = False
-        self.hearsay: bool = False
+        self.unconfirmed: bool = False
         """True for entries from before a long absence that nobody has confirmed since. They serve only as addresses to
         ask.
         """
@@ -107,7 +107,7 @@ class Entry:
         """Returns the newest known version of a section, whether this node has the section or not."""
         return next((head for head in self.row.heads if head.kind == kind), None)
 
-    def told(self) -> Row:
+    def outgoing_row(self) -> Row:
         """Returns the row to pass on."""
         if self.pending:
             return self.row._replace(claim=self.row.claim._replace(rank=Rank.SUSPECT))

@@ -7,13 +7,13 @@ from collections.abc import Iterable, Iterator
 from random import Random
 
 # Limit of members to probe soon. If more are suspected at once, the normal order finds them as quickly.
-_MOST_HASTENED = 16
+_MOST_URGENT = 16
 
 
 def following(ids: list[bytes], node_id: bytes) -> Iterator[bytes]:
     """Returns all of the sorted `ids`, from the first one above `node_id`. The smallest follows the largest."""
     first = bisect_right(ids, node_id)
-    return (ids[place % len(ids)] for place in range(first, first + len(ids)))
+    return (ids[position % len(ids)] for position in range(first, first + len(ids)))
 
 
 class Ring:
@@ -25,14 +25,14 @@ class Ring:
 
     def __init__(self) -> None:
         self._ids: list[bytes] = []
-        self._hastened: list[bytes] = []
+        self._urgent: list[bytes] = []
 
     def __len__(self) -> int:
         return len(self._ids)
 
     def __contains__(self, node_id: bytes) -> bool:
-        place = bisect_left(self._ids, node_id)
-        return place < len(self._ids) and self._ids[place] == node_id
+        position = bisect_left(self._ids, node_id)
+        return position < len(self._ids) and self._ids[position] == node_id
 
     def __iter__(self) -> Iterator[bytes]:
         return iter(self._ids)
@@ -59,13 +59,13 @@ class Ring:
 
     def probe_next(self, node_id: bytes) -> None:
         """Requests that this member is probed next, in addition to its turn."""
-        if len(self._hastened) < _MOST_HASTENED:
-            self._hastened.append(node_id)
+        if len(self._urgent) < _MOST_URGENT:
+            self._urgent.append(node_id)
 
-    def hastened(self) -> bytes | None:
+    def pop_urgent(self) -> bytes | None:
         """Removes and returns a member that is to be probed before all others."""
-        while self._hastened:
-            node_id = self._hastened.pop()
+        while self._urgent:
+            node_id = self._urgent.pop()
             if node_id in self:
                 return node_id
         return None

@@ -68,12 +68,12 @@ class Table:
         """Returns the row item to pass on, without an age."""
         if entry.packed is None:
             # A reaped entry is old enough to be reaped wherever it arrives. A sync sends its true age.
-            entry.packed = pack_row(entry.told(), self._reap_age if entry.reaped else None)
+            entry.packed = pack_row(entry.outgoing_row(), self._reap_age if entry.reaped else None)
         return entry.packed
 
     def packed_with_age(self, entry: Entry, now: float) -> bytes:
         """Returns the row item for a sync. For a dead or left node it says how long ago that was."""
-        return self.packed(entry) if entry.live else pack_row(entry.told(), int(now - entry.ended_at))
+        return self.packed(entry) if entry.live else pack_row(entry.outgoing_row(), int(now - entry.ended_at))
 
     def touch(self, entry: Entry, now: float) -> None:
         """Updates the packed row and the hashes after any change of an entry."""

@@ -53,8 +53,8 @@ class Session:
     """One sync by pages that this node started."""
 
     __slots__ = (
-        "address", "busy", "ending", "hashes", "joining", "mine", "number", "pages",
-        "partner", "reached", "sender", "stale", "taught", "theirs", "tries", "unequal",
+        "address", "busy", "ending", "has_news", "hashes", "joining", "mine", "number",
+        "pages", "partner", "reached", "sender", "stale", "theirs", "tries", "unequal",
     )  # fmt: skip
 
     def __init__(self, number: int, address: Address, hashes: Iterable[int], *, joining: bool) -> None:
@@ -73,7 +73,7 @@ class Session:
         """Position in our table after the page that is on its way."""
         self.tries: int = 0
         self.pages: int = 0
-        self.taught: bool = False
+        self.has_news: bool = False
         self.stale: bool = False
         self.ending: SyncOutcome | None = None
         self.busy: tuple[Address, ...] = ()
@@ -105,7 +105,7 @@ class DatagramSync:
     def _send(self, session: Session, now: float) -> None:
         """Requests the next page."""
         core = self._core
-        body = [items.pack_place(session.theirs), items.pack_hashes(session.hashes)]
+        body = [items.pack_position(session.theirs), items.pack_hashes(session.hashes)]
         room = PAYLOAD_BYTES - wire.HEADER_BYTES - sum(map(len, body))
         if session.partner:
             page, session.reached = self._page(session.mine, session.unequal, room, now)
@@ -113,7 +113,9 @@ class DatagramSync:
             page = [core.table.packed(core.me)]
         body += [*page, items.pack_padding(room - sum(map(len, page)))]
         flags = Flag.JOINING if session.joining else 0
-        core.send(wire.message(wire.PAGE, core.speaker, body, request=session.number, flags=flags), session.address)
+        core.send(
+            wire.message(wire.PAGE, core.sender_claim, body, request=session.number, flags=flags), session.address
+        )
         core.wake(Purpose.PAGE, _AGAIN_SECONDS, number=session.number)
 
     def due(self, number: int, now: float) -> Session | None:
@@ -139,12 +141,12 @@ class DatagramSync:
             return self._end(session, SyncOutcome.BUSY)
         with arriving(self._core, self._broadcast, NewsSource.JOIN if session.joining else NewsSource.SYNC):
             taken = self._apply.hear(reply.sender, reply.items.address, reply.items, now)
-        session.taught = taken.taught or session.taught
+        session.has_news = taken.has_news or session.has_news
         if reply.items.hashes:
             session.partner = reply.items.hashes
             session.unequal = differing_buckets(session.hashes, session.partner)
         session.stale = session.stale or bool(reply.flags & Flag.STALE)
-        session.theirs, session.mine = reply.items.place or END, session.reached
+        session.theirs, session.mine = reply.items.position or END, session.reached
         session.tries, session.pages = 0, session.pages + 1
         if session.theirs == END and (session.mine == END or not session.unequal):
             return self._end(session, SyncOutcome.COMPLETE if session.partner else SyncOutcome.SILENT)
@@ -162,29 +164,29 @@ class DatagramSync:
 
     # The serving end
 
-    def serve(self, message: Page, room: int, now: float, *, busy: Iterable[bytes] | None, heed: bool) -> bytes:
+    def serve(self, message: Page, room: int, now: float, *, busy: Iterable[bytes] | None, merge: bool) -> bytes:
         """Returns the reply, with at most `room` bytes of payload.
 
-        `busy`: rows of members to ask instead. `heed`: merge the contents of the request.
+        `busy`: rows of members to ask instead. `merge`: merge the contents of the request.
         """
         core = self._core
         room -= wire.HEADER_BYTES
         flags = Flag.STALE if core.stale else 0
         if busy is not None:
             body = [*fitting_prefix(busy, room)]
-            return wire.message(wire.PAGED, core.speaker, body, request=message.request, flags=Flag.BUSY)
-        place = message.items.place or END
+            return wire.message(wire.PAGED, core.sender_claim, body, request=message.request, flags=Flag.BUSY)
+        position = message.items.position or END
         body: list[bytes] = []
-        if place == BEGIN:
+        if position == BEGIN:
             body.append(items.pack_hashes(core.table.buckets))
         unequal = differing_buckets(core.table.buckets, message.items.hashes)
-        if heed:
+        if merge:
             self._apply.hear(message.sender, message.items.address, message.items, now)
-        page, place = self._page(place, unequal, room - items.PLACE_BYTES - sum(map(len, body)), now)
+        page, position = self._page(position, unequal, room - items.POSITION_BYTES - sum(map(len, body)), now)
         body += page
-        if place != END:
-            body.append(items.pack_place(place))
-        return wire.message(wire.PAGED, core.speaker, body, request=message.request, flags=flags)
+        if position != END:
+            body.append(items.pack_position(position))
+        return wire.message(wire.PAGED, core.sender_claim, body, request=message.request, flags=flags)
 
     # Both ends
 

@@ -61,7 +61,7 @@ class Joiner:
         self._asked: dict[int, tuple[Address, int]] = {}
         self._waiting: list[Address] = []
         self._redirected: list[Address] = []
-        self._absorbing = 0
+        self._merging = 0
         """Replies of seeds that are being merged."""
         self._number = 0
         self._tries = 0
@@ -79,7 +79,7 @@ class Joiner:
     @property
     def is_asking(self) -> bool:
         """True while the reply of a seed is awaited or merged."""
-        return bool(self._asked or self._absorbing)
+        return bool(self._asked or self._merging)
 
     def remember(self, addresses: Iterable[Address]) -> None:
         """Stores the addresses that answered in an earlier run."""
@@ -158,8 +158,8 @@ class Joiner:
         dead.sort(key=lambda entry: -entry.ended_at)
         lost = [*(entry.claim.address for entry in dead), *self.missing_addresses()]
         lost = lost[: max(_FEWEST_LOST, len(entries))]
-        places = dict.fromkeys([*(entry.claim.address for entry in entries), *lost])
-        return tuple(address for address in places if address is not None)
+        addresses = dict.fromkeys([*(entry.claim.address for entry in entries), *lost])
+        return tuple(address for address in addresses if address is not None)
 
     def _answered_at(self, entry: Entry) -> bool:
         """Returns True if the member answered at the address that it claims, in this run or an earlier one."""
@@ -200,7 +200,7 @@ class Joiner:
             address = self._waiting.pop(0)
             if address != self._core.address and not (self.joined and self.is_member(address)):
                 self._ask(address, 0)
-        busy = self._asked or self._waiting or self._redirected or self._absorbing
+        busy = self._asked or self._waiting or self._redirected or self._merging
         if not busy and not self.joined and self._retry is None:
             self._tries += 1
             if self._tries % _NOTED_TRIES == 2:
@@ -255,18 +255,18 @@ class Joiner:
 
     def _take(self, reply: Synced, address: Address, cursor: int, now: float) -> None:
         origin = NewsSource.SYNC if self.joined else NewsSource.JOIN
-        self._absorbing += 1
+        self._merging += 1
 
-        def then(later: float, *, taught: bool) -> None:
-            del taught  # the reply of a seed counts even without news
-            self._absorbing -= 1
+        def then(later: float, *, has_news: bool) -> None:
+            del has_news  # the reply of a seed counts even without news
+            self._merging -= 1
             self._core.reached(reply.sender.node_id, address)
             if reply.items.cursor:
                 self._ask(address, reply.items.cursor)
             else:
                 self._complete(later, stale=bool(reply.flags & Flag.STALE))
 
-        self._stream_sync.absorb(reply, cursor, now, origin, then)
+        self._stream_sync.merge_reply(reply, cursor, now, origin, then)
 
     def _complete(self, now: float, *, stale: bool) -> None:
         """Handles a complete sync with a seed."""

@@ -32,9 +32,9 @@ class Pause:
         if core.table.live:
             core.accuse_after = now + core.settings.sync_interval
         if seconds >= STALE_SECONDS:
-            self._doubt_everything()
+            self._become_stale()
 
-    def _doubt_everything(self) -> None:
+    def _become_stale(self) -> None:
         core = self._core
         self._in_contact_since = None
         if core.stale or len(core.table) == 1:
@@ -42,13 +42,13 @@ class Pause:
         core.stale = True
         core.note("rows.doubted", members=len(core.table) - 1)
         for node_id in [entry.node_id for entry in core.table if entry is not core.me]:
-            core.table.edit(node_id).hearsay = True
+            core.table.edit(node_id).unconfirmed = True
 
     def tick(self, now: float) -> bool:
         """Checks once an interval for a long silence. Returns True while this node should sync with a member."""
         core = self._core
         if core.health.silence(now) >= STALE_SECONDS:
-            self._doubt_everything()
+            self._become_stale()
         if core.stale:
             self._wait(now)
         return core.stale or now < core.accuse_after
@@ -73,8 +73,12 @@ class Pause:
             return
         unequal = differing_buckets(core.table.buckets, hashes)
         for entry in core.table:
-            if entry.hearsay and bucket_of(entry.node_id) not in unequal and start <= bucket_of(entry.node_id) < stop:
-                core.table.edit(entry.node_id).hearsay = False
+            if (
+                entry.unconfirmed
+                and bucket_of(entry.node_id) not in unequal
+                and start <= bucket_of(entry.node_id) < stop
+            ):
+                core.table.edit(entry.node_id).unconfirmed = False
 
     def informed(self, now: float, *, stale: bool) -> None:
         """Records a complete sync. `stale`: the other node was away itself."""
@@ -85,10 +89,10 @@ class Pause:
     def _trust(self, *, drop: bool, now: float) -> None:
         core = self._core
         core.stale = False
-        for node_id in [entry.node_id for entry in core.table if entry.hearsay]:
+        for node_id in [entry.node_id for entry in core.table if entry.unconfirmed]:
             entry = core.table.edit(node_id)
-            entry.hearsay = False
+            entry.unconfirmed = False
             if drop:
                 core.table.remove(node_id, now)
-                if not entry.ghost:
+                if not entry.is_tombstone:
                     core.changed(node_id, Change.FORGOTTEN)

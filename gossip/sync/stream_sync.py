@@ -44,9 +44,9 @@ _ASK_SECONDS = 5.0
 
 
 class OnMerged(Protocol):
-    """Called after a reply was merged. `taught`: the sync brought or sent news."""
+    """Called after a reply was merged. `has_news`: the sync brought or sent news."""
 
-    def __call__(self, now: float, /, *, taught: bool) -> None: ...
+    def __call__(self, now: float, /, *, has_news: bool) -> None: ...
 
 
 class StreamSync:
@@ -68,15 +68,15 @@ class StreamSync:
         self._datagram_sync = datagram_sync
         self._pause = pause
         self._paging: Session | None = None
-        self._taught = False
+        self._has_news = False
         self._partner: bytes | None = None
         self._number = 0
         self._cursor = 0
         self._young_at = NEVER
         self._differs_since: float | None = None
-        self._barren: dict[bytes, float] = {}
+        self._no_news_at: dict[bytes, float] = {}
 
-    def compare(self, speaker: SenderClaim, flags: int, summary: Summary, now: float) -> None:
+    def compare(self, sender: SenderClaim, flags: int, summary: Summary, now: float) -> None:
         """Compares the hashes in a ping or ack with our table, and starts a sync by the rules above."""
         table = self._core.table
         if summary.table_hash == table.hash:
@@ -84,7 +84,7 @@ class StreamSync:
             return
         if self._differs_since is None:
             self._differs_since = now
-        if self._partner is not None or now - self._barren.get(speaker.node_id, NEVER) < self._patience:
+        if self._partner is not None or now - self._no_news_at.get(sender.node_id, NEVER) < self._interval:
             return
         quiet = self._core.quiet_seconds()
         bucket = summary.bucket
@@ -97,16 +97,16 @@ class StreamSync:
                 and now - table.bucket_changed_at[bucket] >= quiet
             )
             or (young and now - self._young_at >= _YOUNG_PAUSE)
-            or now - self._differs_since >= self._patience
+            or now - self._differs_since >= self._interval
         ):
             self._young_at = now
-            self.soon(speaker.node_id, self._core.chance.random() * self._core.settings.gossip_tick)
+            self.schedule(sender.node_id, self._core.chance.random() * self._core.settings.gossip_tick)
 
     @property
-    def _patience(self) -> float:
+    def _interval(self) -> float:
         return self._core.settings.sync_interval
 
-    def soon(self, partner: bytes, after: float) -> None:
+    def schedule(self, partner: bytes, after: float) -> None:
         """Schedules a sync with a member, unless another one is running."""
         if self._partner is None and partner in self._core.table.live:
             self._partner = partner
@@ -116,13 +116,13 @@ class StreamSync:
     def with_anyone(self) -> None:
         """Starts a sync with a random member."""
         for node_id in self._core.table.live.sample(self._core.chance, 1):
-            self.soon(node_id, 0.0)
+            self.schedule(node_id, 0.0)
 
     def begin(self, number: int) -> None:
         """Sends the request after the random delay."""
         if number == self._number and self._partner is not None:
             self._cursor = 0
-            self._taught = False
+            self._has_news = False
             self._ask(self._partner)
 
     def request(self, *, joining: bool, cursor: int = 0) -> bytes:
@@ -137,7 +137,7 @@ class StreamSync:
             if me.vitals is not None:
                 body.append(items.pack_vitals(me.node_id, me.claim.generation, 0.0, me.vitals))
         flags = Flag.JOINING if joining else 0
-        return wire.message(wire.SYNC, core.speaker, body, flags=flags)
+        return wire.message(wire.SYNC, core.sender_claim, body, flags=flags)
 
     def _ask(self, partner: bytes) -> None:
         core = self._core
@@ -156,18 +156,18 @@ class StreamSync:
             return
         reply = self._core.reply(outcome)
         if isinstance(reply, Synced):
-            self.absorb(reply, self._cursor, now, NewsSource.SYNC, functools.partial(self._absorbed, partner, reply))
+            self.merge_reply(reply, self._cursor, now, NewsSource.SYNC, functools.partial(self._merged, partner, reply))
         elif isinstance(outcome, bytes) or not self._page(partner, now):
             self._partner = None
 
-    def _absorbed(self, partner: bytes, reply: Synced, now: float, *, taught: bool) -> None:
+    def _merged(self, partner: bytes, reply: Synced, now: float, *, has_news: bool) -> None:
         """Requests the next buckets after a reply was merged, or ends the sync."""
         if partner != self._partner:
             return
         entry = self._core.table.get(partner)
         if entry is not None and entry.claim.address is not None and reply.sender.node_id == partner:
             self._core.reached(partner, entry.claim.address)
-        self._taught = taught or self._taught
+        self._has_news = has_news or self._has_news
         self._cursor = reply.items.cursor
         if self._cursor:
             self._ask(partner)
@@ -188,7 +188,7 @@ class StreamSync:
             return
         self._paging = self._partner = None
         if ended.ending is SyncOutcome.COMPLETE:
-            self._taught = ended.taught
+            self._has_news = ended.has_news
             if not ended.stale:
                 self._pause.confirmed(ended.partner)
             self._complete(partner, now, stale=ended.stale)
@@ -196,16 +196,16 @@ class StreamSync:
     def _complete(self, partner: bytes, now: float, *, stale: bool) -> None:
         self._partner = None
         self.informed(now, stale=stale)
-        if not self._taught:
-            self._barren[partner] = now
-            if len(self._barren) > len(self._core.table):
-                self._barren = {node: at for node, at in self._barren.items() if now - at < self._patience}
+        if not self._has_news:
+            self._no_news_at[partner] = now
+            if len(self._no_news_at) > len(self._core.table):
+                self._no_news_at = {node: at for node, at in self._no_news_at.items() if now - at < self._interval}
 
     def informed(self, now: float, *, stale: bool) -> None:
         """Records a complete sync of any kind."""
         self._pause.informed(now, stale=stale)
 
-    def absorb(self, reply: Synced, start: int, now: float, origin: NewsSource, then: OnMerged) -> None:
+    def merge_reply(self, reply: Synced, start: int, now: float, origin: NewsSource, then: OnMerged) -> None:
         """Merges a reply, sends what its sender lacks, and pulls missing sections; then calls `then`.
 
         `start`: the bucket from which the request asked. A long reply is merged in later turns; a short one at once.
@@ -213,27 +213,27 @@ class StreamSync:
         sender = reply.sender.node_id
         parsed, slices = reply.items._replace(bulk=()), reply.items.bulk
         with arriving(self._core, self._broadcast, origin):
-            taught = self._apply.hear(reply.sender, parsed.address, parsed, now).taught
+            has_news = self._apply.hear(reply.sender, parsed.address, parsed, now).has_news
         rows = {row.claim.node_id: row for row in parsed.rows}
         if origin is NewsSource.JOIN:
             # The seed has our row from the request, and merges it after its ping. A push would only repeat it.
             rows.setdefault(self._core.me.node_id, self._core.me.row)
 
         def merge(found: Items, later: float) -> None:
-            nonlocal taught
-            taught = self._apply.take(found, sender, later).taught or taught
+            nonlocal has_news
+            has_news = self._apply.take(found, sender, later).has_news or has_news
             rows.update((row.claim.node_id, row) for row in found.rows)
 
         def end(later: float) -> None:
-            exchanged = self._give_and_fetch(reply, rows, start, later)
-            then(later, taught=taught or exchanged)
+            exchanged = self._push_and_pull(reply, rows, start, later)
+            then(later, has_news=has_news or exchanged)
 
         if slices:
             self._apply.take_slices(slices, origin, merge, end)
         else:
             end(now)
 
-    def _give_and_fetch(self, reply: Synced, heard: Mapping[bytes, Row], start: int, now: float) -> bool:
+    def _push_and_pull(self, reply: Synced, heard: Mapping[bytes, Row], start: int, now: float) -> bool:
         """Pushes what the sender of a merged reply lacks, and pulls what it has. Returns True when there was any."""
         core, sender = self._core, reply.sender.node_id
         core.observed(reply.items.observed)
@@ -241,7 +241,7 @@ class StreamSync:
             self._pause.confirmed(reply.items.hashes, start=start, stop=reply.items.cursor or items.BUCKETS)
         newer = self._newer_than_theirs(reply, heard, start, now)
         if newer and (entry := core.table.get(sender)) is not None and entry.claim.address is not None:
-            payload = wire.message(wire.PUSH, core.speaker, newer)
+            payload = wire.message(wire.PUSH, core.sender_claim, newer)
             core.ask(Token(Purpose.PUSH), entry.claim.address, payload, _ASK_SECONDS)
         wants = self._sections.missing(list(heard))
         if wants:
@@ -267,7 +267,7 @@ class StreamSync:
         return fitting_prefix(rows + sections, BODY_BYTES)
 
     def _newer(self, entry: Entry, theirs: Row) -> bool:
-        ours = entry.told()
+        ours = entry.outgoing_row()
         if ours == theirs:
             return False
         joined = join(theirs.claim, ours.claim, self._core.settings.most_accusers)

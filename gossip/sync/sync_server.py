@@ -35,23 +35,23 @@ class SyncServer:
         self._window_at = NEVER
         self._served = {False: 0, True: 0}
 
-    def serve(self, message: Sync, host: str, now: float, *, heed: Callable[[], None]) -> bytes:
+    def serve(self, message: Sync, host: str, now: float, *, merge: Callable[[], None]) -> bytes:
         """Returns the rows that differ; for a joining node everything; when busy, other members to ask.
 
-        `host`: the address that the stream comes from. `heed` merges the request; it is not called when busy.
+        `host`: the address that the stream comes from. `merge` merges the request; it is not called when busy.
         """
         core = self._core
         joining = bool(message.flags & Flag.JOINING)
         if not message.items.cursor:
             busy = self.refused(message.sender.node_id, joining=joining, now=now)
             if busy is not None:
-                return wire.message(wire.BUSY, core.speaker, busy)
+                return wire.message(wire.BUSY, core.sender_claim, busy)
         differing = set(range(items.BUCKETS))
         if not joining:
             differing = differing_buckets(core.table.buckets, message.items.hashes)
-        heed()
+        merge()
         reply = [*self._observed(message, host), *self._reply(differing, message, now)]
-        return wire.message(wire.SYNCED, core.speaker, reply, flags=Flag.STALE if core.stale else 0)
+        return wire.message(wire.SYNCED, core.sender_claim, reply, flags=Flag.STALE if core.stale else 0)
 
     def _observed(self, message: Sync, host: str) -> list[bytes]:
         """Returns the requester's address as seen here, if it claims another host.

@@ -8,9 +8,9 @@ class GossipError(Exception):
 class WireError(GossipError):
     """A peer sent invalid bytes. The packet is counted and dropped; no state was changed."""
 
-    def __init__(self, place: str, expected: str, found: object) -> None:
-        super().__init__(f"{place}: expected {expected}, found {found!r:.80}")
-        self.place = place
+    def __init__(self, path: str, expected: str, found: object) -> None:
+        super().__init__(f"{path}: expected {expected}, found {found!r:.80}")
+        self.path = path
 
 
 class TypeUnknown(WireError):

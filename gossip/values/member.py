@@ -135,5 +135,5 @@ class Member:
     @property
     def unreachable(self) -> bool:
         """True when the node says that others cannot reach it at its address (see `membership.reachability`)."""
-        told = self.sections.get(SectionKind.REACHABILITY)
-        return told is not None and told.generation == self.generation and bool(told.payload)
+        section = self.sections.get(SectionKind.REACHABILITY)
+        return section is not None and section.generation == self.generation and bool(section.payload)

@@ -95,8 +95,8 @@ def aim(target: bytes, generation: int, view_rank: int, view_incarnation: int) -
 
 def ping_request(request: int, sender: SenderClaim, target: tuple[bytes, int, int], to: Address) -> bytes:
     """Packs a ping request. `target`: id, generation, and how many milliseconds the relay may wait."""
-    said = b"".join((_HEADER.pack(PING_REQUEST, 0, request, *sender), _REQUEST.pack(*target), tail.pack_address(to)))
-    return said + tail.pack_padding(LEAST_REQUEST_BYTES - len(said))
+    packed = b"".join((_HEADER.pack(PING_REQUEST, 0, request, *sender), _REQUEST.pack(*target), tail.pack_address(to)))
+    return packed + tail.pack_padding(LEAST_REQUEST_BYTES - len(packed))
 
 
 def message(kind: int, sender: SenderClaim, extra: Iterable[bytes] = (), request: int = 0, flags: int = 0) -> bytes:
@@ -176,8 +176,8 @@ def _synced(data: bytes, _request: int, sender: SenderClaim, flags: int) -> Sync
 
 def _page(data: bytes, request: int, sender: SenderClaim, flags: int) -> Page:
     items = parse(data, HEADER_BYTES)
-    if not items.hashes or items.place is None:
-        raise WireError("page", "bucket hashes and a place", None)
+    if not items.hashes or items.position is None:
+        raise WireError("page", "bucket hashes and a position", None)
     return Page(request, sender, flags, items)
 
 

@@ -28,7 +28,7 @@ _SINGLE: Mapping[int, tuple[str, Callable[[bytes], object]]] = {
     items.ADDRESS: ("address", addresses.unpack),
     items.BOOT: ("boot_id", items.parse_boot_id),
     items.CURSOR: ("cursor", items.parse_cursor),
-    items.PLACE: ("place", items.parse_place),
+    items.POSITION: ("position", items.parse_position),
     items.OBSERVED: ("observed", addresses.unpack),
     items.BODY: ("body", bytes),
     items.VIEW: ("view", items.parse_view),

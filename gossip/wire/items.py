@@ -30,7 +30,7 @@ from ..values.vitals import PACKED_BYTES as VITALS_BYTES
 from .messages import Head, ReceiverClaim, Row, SectionItem, SyncPosition, VitalsItem, Want
 
 BUCKETS = 64
-ROW, SECTION, VITALS, WANT, HASHES, ADDRESS, BOOT, CURSOR, PLACE, OBSERVED, PADDING, BODY, VIEW = range(1, 14)
+ROW, SECTION, VITALS, WANT, HASHES, ADDRESS, BOOT, CURSOR, POSITION, OBSERVED, PADDING, BODY, VIEW = range(1, 14)
 ITEM_HEADER = 3
 _AGE_FLAG = 16
 # Two bytes at the end of the row say which accusers were refused, one bit each. Older versions skip them.
@@ -50,10 +50,10 @@ _WANT = struct.Struct(">16sQBI")
 _HASHES = struct.Struct(f">{BUCKETS}I")
 _AGE = struct.Struct(">I")
 _REFUSED = struct.Struct(">H")
-_PLACE = struct.Struct(">B16sB")
+_POSITION = struct.Struct(">B16sB")
 _VIEW = struct.Struct(">QIB")
 _VIEW_REFUSED = 4  # beside the two bits of the rank
-PLACE_BYTES = ITEM_HEADER + _PLACE.size
+POSITION_BYTES = ITEM_HEADER + _POSITION.size
 SECTION_OVERHEAD = ITEM_HEADER + _SECTION.size
 
 
@@ -68,11 +68,11 @@ def pack_item(kind: int, body: bytes) -> bytes:
 def pack_row(row: Row, age: int | None = None) -> bytes:
     """Packs one row. `age`: seconds since a dead or left node ended."""
     claim, heads = row
-    family, place = addresses.pack(claim.address)
+    family, address = addresses.pack(claim.address)
     flags = claim.rank | family << 2 | (0 if age is None else _AGE_FLAG) | (_REFUSED_FLAG if claim.refused else 0)
     parts = [
         _ROW.pack(claim.node_id, claim.generation, claim.incarnation, flags, len(heads) << 4 | len(claim.accusers)),
-        place,
+        address,
         *claim.accusers,
         *(_HEAD.pack(*head) for head in heads),
     ]
@@ -109,8 +109,8 @@ def pack_observed(address: Address) -> bytes:
     return pack_item(OBSERVED, addresses.pack(address)[1])
 
 
-def pack_place(place: SyncPosition) -> bytes:
-    return pack_item(PLACE, _PLACE.pack(*place))
+def pack_position(position: SyncPosition) -> bytes:
+    return pack_item(POSITION, _POSITION.pack(*position))
 
 
 def pack_view(claim: Claim) -> bytes:
@@ -139,28 +139,28 @@ def pack_cursor(bucket: int) -> bytes:
     return pack_item(CURSOR, bucket.to_bytes(1, "big"))
 
 
-def generation(value: int, place: str) -> int:
+def generation(value: int, path: str) -> int:
     """Returns the value. Raises WireError when it is out of range."""
     if not 0 < value < GENERATION_LIMIT:
-        raise WireError(place, "a generation between 1 and 2^63", value)
+        raise WireError(path, "a generation between 1 and 2^63", value)
     return value
 
 
-def incarnation(value: int, place: str) -> int:
+def incarnation(value: int, path: str) -> int:
     if value >= INCARNATION_LIMIT:
-        raise WireError(place, "an incarnation below 2^32 - 1", value)
+        raise WireError(path, "an incarnation below 2^32 - 1", value)
     return value
 
 
-def _section_kind(value: int, place: str) -> int:
+def _section_kind(value: int, path: str) -> int:
     if not 0 < value < SECTION_KIND_LIMIT:
-        raise WireError(place, f"a kind between 1 and {SECTION_KIND_LIMIT - 1}", value)
+        raise WireError(path, f"a kind between 1 and {SECTION_KIND_LIMIT - 1}", value)
     return value
 
 
-def _need(place: str, body: bytes, size: int) -> None:
+def _need(path: str, body: bytes, size: int) -> None:
     if len(body) < size:
-        raise WireError(place, f"at least {size} bytes", len(body))
+        raise WireError(path, f"at least {size} bytes", len(body))
 
 
 def parse_row(body: bytes) -> tuple[Row, int | None]:
@@ -189,10 +189,10 @@ def _parse_row(body: bytes) -> Row:
     fixed: tuple[bytes, int, int, int, int] = _ROW.unpack_from(body)
     node_id, claimed_generation, claimed_incarnation, flags, counts = fixed
     at = _ROW.size
-    place = None
+    address = None
     if flags >> 2 & 3:
         stop = at + addresses.SIZES[flags >> 2 & 3]
-        place = addresses.unpack(body[at:stop])
+        address = addresses.unpack(body[at:stop])
         at = stop
     heads_at = at + (counts & 15) * ACCUSER_BYTES
     rank = _RANKS[flags & 3]
@@ -207,7 +207,7 @@ def _parse_row(body: bytes) -> Row:
         generation(claimed_generation, "row generation"),
         incarnation(claimed_incarnation, "row incarnation"),
         rank,
-        place,
+        address,
         accusers,
         refused,
     )
@@ -285,6 +285,6 @@ def parse_cursor(body: bytes) -> int:
     return body[0] % BUCKETS
 
 
-def parse_place(body: bytes) -> SyncPosition:
-    _need("place", body, _PLACE.size)
-    return SyncPosition(*_PLACE.unpack_from(body))
+def parse_position(body: bytes) -> SyncPosition:
+    _need("place", body, _POSITION.size)  # the path names a counter in `shoal status`, so it must not change
+    return SyncPosition(*_POSITION.unpack_from(body))

@@ -136,7 +136,7 @@ class Items(NamedTuple):
     boot_id: bytes = b""
     cursor: int = 0
     """In a reply: the bucket where the next request continues. In a request: the bucket to begin with."""
-    place: SyncPosition | None = None
+    position: SyncPosition | None = None
     """The same for a sync by pages."""
     observed: Address | None = None
     """The source address of the receiver's packets, when it differs from the address that the receiver claims."""

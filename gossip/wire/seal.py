@@ -29,7 +29,7 @@ _COUNTER_LIMIT = 1 << (8 * _COUNTER_BYTES)
 _NONCE_END = HEADER_BYTES + _SALT_BYTES + _COUNTER_BYTES
 _OVERHEAD = HEADER_BYTES + SEAL_BYTES
 # Limit of remembered addresses that use an older key. They exist only during a rotation.
-_MOST_OLD_SPEAKERS = 1024
+_MOST_OLD_KEY_USERS = 1024
 _KEY_IDS = 255  # possible key ids in a frame; 0 means unencrypted
 
 
@@ -89,12 +89,12 @@ class Seal:
     @ring.setter
     def ring(self, ring: KeyRing) -> None:
         self._ring = ring
-        self._lids = {key: _ReadyKey(self._make(key), _wire_id(key), self._cluster) for key in ring.keys}
-        self._mine = self._lids[ring.keys[0]]
+        self._ready_keys = {key: _ReadyKey(self._make(key), _wire_id(key), self._cluster) for key in ring.keys}
+        self._mine = self._ready_keys[ring.keys[0]]
         self._by_wire_id: dict[int, list[_ReadyKey]] = {}
-        for lid in self._lids.values():
-            self._by_wire_id.setdefault(lid.header[-1], []).append(lid)
-        self._old_speakers: OrderedDict[Address, _ReadyKey] = OrderedDict()
+        for ready in self._ready_keys.values():
+            self._by_wire_id.setdefault(ready.header[-1], []).append(ready)
+        self._old_key_users: OrderedDict[Address, _ReadyKey] = OrderedDict()
 
     @property
     def holders(self) -> frozenset[Address]:
@@ -107,8 +107,8 @@ class Seal:
     @holders.setter
     def holders(self, addresses: frozenset[Address]) -> None:
         self._holders = addresses
-        for address in addresses & self._old_speakers.keys():
-            del self._old_speakers[address]
+        for address in addresses & self._old_key_users.keys():
+            del self._old_key_users[address]
 
     def wrap(self, payload: bytes, to: Address | None = None, /) -> bytes:
         """Returns the frame of a datagram, with the key that this address uses."""
@@ -119,10 +119,10 @@ class Seal:
         return self._sealed(payload, to, self._streams.take())
 
     def _sealed(self, payload: bytes, to: Address | None, nonce: bytes) -> bytes:
-        lid = self._mine
-        if self._old_speakers and to is not None:
-            lid = self._old_speakers.get(to, lid)
-        return lid.header + nonce + lid.cipher.encrypt(nonce, payload, lid.associated)
+        ready = self._mine
+        if self._old_key_users and to is not None:
+            ready = self._old_key_users.get(to, ready)
+        return ready.header + nonce + ready.cipher.encrypt(nonce, payload, ready.associated)
 
     def unwrap(self, frame: bytes, source: Address | None = None, /) -> bytes:
         """Returns the payload. Raises FrameRefused, or FrameReplayed for a frame that was received before."""
@@ -131,14 +131,14 @@ class Seal:
         if wire_id not in self._by_wire_id and wire_id != PLAIN_KEY_ID:
             raise KeyUnknown(WRONG_KEY, "a frame sealed by an installed key", "another key")
         if len(frame) >= _OVERHEAD:
-            for lid in self._by_wire_id.get(wire_id, ()):
+            for ready in self._by_wire_id.get(wire_id, ()):
                 try:
-                    payload = lid.cipher.decrypt(frame[HEADER_BYTES:_NONCE_END], frame[_NONCE_END:], lid.associated)
+                    payload = ready.cipher.decrypt(frame[HEADER_BYTES:_NONCE_END], frame[_NONCE_END:], ready.associated)
                 except self._wrong:
                     continue
                 self._check_fresh(frame)
-                if source is not None and (lid is not self._mine or self._old_speakers):
-                    self._remember(source, lid)
+                if source is not None and (ready is not self._mine or self._old_key_users):
+                    self._remember(source, ready)
                 return payload
         raise FrameRefused(WRONG_KEY, "a frame sealed by an installed key of this cluster", frame[:HEADER_BYTES])
 
@@ -148,14 +148,14 @@ class Seal:
         if not self._windows.fresh(salt, counter):
             raise FrameReplayed("replayed", "a new packet", counter)
 
-    def _remember(self, source: Address, lid: _ReadyKey) -> None:
-        if lid is self._mine or source in self._holders:
-            self._old_speakers.pop(source, None)
+    def _remember(self, source: Address, ready: _ReadyKey) -> None:
+        if ready is self._mine or source in self._holders:
+            self._old_key_users.pop(source, None)
             return
-        self._old_speakers[source] = lid
-        self._old_speakers.move_to_end(source)
-        if len(self._old_speakers) > _MOST_OLD_SPEAKERS:
-            self._old_speakers.popitem(last=False)
+        self._old_key_users[source] = ready
+        self._old_key_users.move_to_end(source)
+        if len(self._old_key_users) > _MOST_OLD_KEY_USERS:
+            self._old_key_users.popitem(last=False)
 
     def renew(self) -> None:
         """Starts new nonces: after a pause, a copy of this machine may have used ours."""

@@ -60,7 +60,7 @@ def test_p15_forged_messages_make_no_node_dead_and_hide_no_death(closed):
     def forge():
         for index in range(16):
             for address in addresses:
-                cluster.come_back(index, address, closed=closed)
+                cluster.deliver_icmp(index, address, closed=closed)
         cluster.after(0.1, forge)
 
     forge()

@@ -41,7 +41,7 @@ def test_the_smallest_id_is_the_neighbour_of_the_largest(ordered):
 def test_a_suspect_is_skipped_as_neighbour_and_keeps_its_turn(kit, told, ordered):
     node, order = ordered(1, 2, 3, 4)
     told(node, kit.row(2, Rank.SUSPECT, accusers=(3,)), sender=3)
-    while node._core.table.live.hastened():
+    while node._core.table.live.pop_urgent():
         pass
     targets = drawn(order, 8)
     assert targets[::2] == [3] * 4
@@ -71,6 +71,6 @@ def test_in_a_crowded_table_every_second_probe_goes_to_nodes_that_were_heard(kit
     node, order = ordered(1, 7, 8, 9)
     for invented in (2, 3, 4, 5):
         told(node, kit.row(invented), sender=9)
-    node._core.newcomers.refusal(10**9, kit.id(9), 1.0)
+    node._core.admission.refusal(10**9, kit.id(9), 1.0)
     assert sorted(drawn(order, 6)[::2]) == [7, 8, 9]
     assert drawn(ProbeOrder(node._core), 3, now=1.0 + CROWDED_SECONDS)[::2] == [2, 2]

@@ -202,7 +202,7 @@ def test_an_unasked_report_of_our_address_is_ignored(kit, told):
     told(node, kit.row(2), sender=2)
     opening = wire.opening(wire.ACK, 77, kit.speaker(2), 0, (0, bytes(8), 0, 0, 0))
     node.receive(kit.frames.wrap(opening + items.pack_observed(("192.0.2.1", 4000))), kit.address(2), 1.1)
-    assert not node._core.elsewhere
+    assert not node._core.sends_address
 
 
 def test_a_joiner_learns_it_from_the_stream(kit):
@@ -211,7 +211,7 @@ def test_a_joiner_learns_it_from_the_stream(kit):
     (ask,) = [e for e in joiner.resolved([kit.address(1)], 1.0) if isinstance(e, Ask)]
     reply, effects = seed.serve(ask.payload, ("192.0.2.1", 40_000), 1.0)
     joiner.answered(ask.token, reply, 1.1)
-    assert joiner._core.elsewhere
+    assert joiner._core.sends_address
     assert seed.member(kit.id(2)) is None, "the claimed address differs from the source of the stream"
     ((proof, to),) = [(e.data, e.to) for e in effects if isinstance(e, Send)]
     assert to == kit.address(2)

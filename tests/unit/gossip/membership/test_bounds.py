@@ -129,11 +129,11 @@ def test_a_full_table_still_hears_those_that_it_knows_and_answers_others(kit, to
 def test_a_join_to_a_big_cluster_meets_no_bound(kit):
     """Transfers 5000 members by one sync, in slices. None is refused or spread again as news."""
     seed, joiner = kit.node(1), kit.node(2)
-    seed._core.newcomers.origin = NewsSource.JOIN
+    seed._core.admission.origin = NewsSource.JOIN
     for n in range(1, 5001):
         claim = Claim(n.to_bytes(16, "little"), 5, 0, Rank.ALIVE, ("10.9.0.1", n))
         seed._parts.liveness.accept(Row(claim), kit.id(1), 0.5)
-    seed._core.newcomers.origin = NewsSource.GOSSIP
+    seed._core.admission.origin = NewsSource.GOSSIP
     seed.publish(SectionKind.RECORD, b"of the seed", 0.0)
     joiner.join(1.0)
     queue = [e for e in joiner.resolved([kit.address(1)], 1.0) if isinstance(e, Ask)]

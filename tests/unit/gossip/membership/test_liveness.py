@@ -83,10 +83,11 @@ def test_a_reported_death_starts_a_suspicion_and_tells_the_accused(kit, told, no
 def test_a_reported_death_is_not_spread_before_it_is_shown(kit, told, node):
     effects = told(node, kit.row(2, Rank.DEAD), now=1.0)
     assert (
-        kit.id(2) not in node._parts.broadcast.rows or node._core.table.get(kit.id(2)).told().claim.rank is Rank.SUSPECT
+        kit.id(2) not in node._parts.broadcast.rows
+        or node._core.table.get(kit.id(2)).outgoing_row().claim.rank is Rank.SUSPECT
     )
     fire(node, effects, Purpose.SUSPICION, 1.0 + SHORTEST)
-    assert node._core.table.get(kit.id(2)).told().claim.rank is Rank.DEAD
+    assert node._core.table.get(kit.id(2)).outgoing_row().claim.rank is Rank.DEAD
     assert kit.id(2) in node._parts.broadcast.rows
 
 

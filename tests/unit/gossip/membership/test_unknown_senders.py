@@ -47,7 +47,7 @@ STRANGE = {
         wire.message(
             wire.PAGE,
             kit.speaker(9),
-            (items.pack_place(SyncPosition()), items.pack_hashes([0] * 64), row, items.pack_padding(700)),
+            (items.pack_position(SyncPosition()), items.pack_hashes([0] * 64), row, items.pack_padding(700)),
             7,
         )
     ),

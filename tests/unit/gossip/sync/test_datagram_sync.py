@@ -103,7 +103,7 @@ def test_a_reply_is_never_longer_than_its_request(kit, told):
 @pytest.mark.parametrize("padding", [0, 20, 100, 400])
 def test_whoever_asks_briefly_is_answered_briefly(kit, told, padding):
     node = filled(kit, told, 1, range(3, 90))
-    body = [items.pack_place(SyncPosition()), items.pack_hashes([0] * 64), bytes(0), items.pack_padding(padding)]
+    body = [items.pack_position(SyncPosition()), items.pack_hashes([0] * 64), bytes(0), items.pack_padding(padding)]
     request = kit.frames.wrap(wire.message(wire.PAGE, kit.speaker(200), body, request=7))
     (sent,) = [e for e in node.receive(request, ("192.0.2.9", 9), 1.0) if isinstance(e, Send)]
     assert len(sent.data) <= len(request)
@@ -116,7 +116,7 @@ def test_two_full_tables_become_equal(kit, told):
     told(one, kit.row(90, Rank.LEFT), sender=3)
     sections = differing_buckets(one._core.table.buckets, other._core.table.buckets)
     assert len(sections) > 10
-    one._parts.stream_sync.soon(kit.id(2), 0.0)
+    one._parts.stream_sync.schedule(kit.id(2), 0.0)
     (wake,) = [e for e in one._core.taken() if isinstance(e, Wake) and e.token.purpose is Purpose.SYNC]
     (ask,) = [e for e in one.wake(wake.token, 10.0) if isinstance(e, Ask)]
     wires = Datagrams(kit, one, other)
@@ -151,7 +151,7 @@ def test_a_busy_seed_names_others_by_datagram_too(kit, told):
     seed = filled(kit, told, 1, range(3, 30))
     replies = []
     for number in range(100, 118):
-        body = [items.pack_place(SyncPosition()), items.pack_hashes([0] * 64), items.pack_padding(800)]
+        body = [items.pack_position(SyncPosition()), items.pack_hashes([0] * 64), items.pack_padding(800)]
         frame = kit.frames.wrap(wire.message(wire.PAGE, kit.speaker(number), body, request=7, flags=Flag.JOINING))
         replies += kit.opened(seed.receive(frame, kit.address(number), 1.0), Paged)
     busy = [message for message, _ in replies if message.flags & Flag.BUSY]
@@ -180,7 +180,7 @@ def test_an_answer_without_a_request_is_ignored(kit):
 def test_a_partner_that_seems_dead_is_not_asked_by_pages(kit, told):
     node = kit.node(1)
     told(node, kit.row(2), sender=2)
-    node._parts.stream_sync.soon(kit.id(2), 0.0)
+    node._parts.stream_sync.schedule(kit.id(2), 0.0)
     (wake,) = [e for e in node._core.taken() if isinstance(e, Wake) and e.token.purpose is Purpose.SYNC]
     (ask,) = [e for e in node.wake(wake.token, 10.0) if isinstance(e, Ask)]
     told(node, kit.row(2, Rank.SUSPECT, accusers=(3,)), sender=9)

@@ -31,7 +31,7 @@ def test_another_cluster_does_not_open_it():
 def test_what_is_no_frame_of_ours_says_why(frame, place):
     with pytest.raises(FrameRefused) as refused:
         PlainFrames("blue").unwrap(frame)
-    assert refused.value.place == place
+    assert refused.value.path == place
 
 
 def test_every_single_bit_flip_is_refused():
