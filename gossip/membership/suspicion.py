@@ -2,6 +2,17 @@
 
 The deadline depends on the size of the cluster and on the number of accusers (Lifeguard, see `values/timing`). Refused
 accusers shorten it further (see `refusal`).
+
+The alternatives were:
+
+    a fixed timeout (SWIM)   a short one lets one overloaded accuser declare healthy nodes dead; a long one delays the
+                             detection of every real failure
+    phi accrual (Akka)       needs regular heartbeats from each watched member; a node probes most members rarely
+
+Here the timeout starts long, and each independent accuser shortens it. A dead node soon has several accusers, while an
+overloaded accuser stays alone. The minimum grows with log N, like the time that a refutation needs to reach all nodes.
+
+Sources: Lifeguard (Dadgar, Phillips and Currey, 2018); "The phi accrual failure detector" (Hayashibara et al., 2004).
 """
 
 from __future__ import annotations

@@ -12,6 +12,15 @@ Where TCP is blocked, see `datagram_sync`.
 
 Tables always differ while news spreads by gossip, which is cheaper than a sync. So rules (a) and (b) wait until they
 are quiet.
+
+Gossip sends news a limited number of times, so it can miss a node. Anti-entropy repairs this (Demers et al., "Epidemic
+algorithms for replicated database maintenance", 1987). The alternatives were:
+
+    the whole table on a timer (memberlist)   idle traffic grows with the cluster, or repairs become rare
+    a version for each node (Cassandra)       smaller, but each comparison still grows with the cluster
+    a Merkle tree (Dynamo)                    sends fewer equal rows, but needs a round trip for each level
+
+The 64 buckets are a tree with one level. Its hashes cost 9 bytes in a ping, and 256 bytes in a sync request.
 """
 
 from __future__ import annotations

@@ -8,6 +8,16 @@
 Two suspect claims of the same version are merged: the result has the accusers of both, and keeps the lowest few ids.
 Refused accusers are merged in the same way. So all nodes get the same result, in whatever order and however often the
 claims arrive (a join semilattice). The address belongs to the version; a merge only fills in a missing one.
+
+Incarnations and ranks come from SWIM (Das, Gupta and Motivala, 2002, section 4.2), generations from Cassandra's gossip.
+The merge is a state-based CRDT (Shapiro et al., "Conflict-free replicated data types", 2011). The alternatives were:
+
+    the latest timestamp wins   an accuser with a fast wall clock would beat every refutation
+    vector clocks               one counter for each writer; not needed, because only the owner raises the version
+    dead is final (SWIM)        after a partition, the nodes of both halves would need new ids
+    incarnations alone          a restarted node would lose against its old claims, and its restart would look like
+                                a refutation
+    keep the first accusers     the result would depend on the order of arrival
 """
 
 from __future__ import annotations

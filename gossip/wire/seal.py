@@ -10,6 +10,18 @@ A key rotation installs the new key on all nodes, then uses it, then removes the
 two steps is answered with the old key that it used, while that is installed. Nodes that are known to have the new key
 are never answered with the old one. Otherwise two nodes that switch at different moments would keep each other on the
 old key without end.
+
+Why one shared key and AES-GCM (NIST SP 800-38D), as in memberlist? The alternatives were:
+
+    DTLS or Noise sessions   forward secrecy, but a handshake and state for each pair of nodes; gossip sends single
+                             packets to random members
+    a MAC alone              labels, and the new key of a rotation, would be readable on the network
+    ChaCha20-Poly1305        equally suitable (RFC 8439), but most servers have instructions for AES
+    random nonces            at most 2^32 packets for each key (SP 800-38D, 8.3): 25 days for 1000 idle nodes
+    timestamps               replay protection would depend on wall clocks; the counter allows a sliding window, as in
+                             IPsec (RFC 4303, 3.4.3)
+
+The cost: a frame proves only that its sender has the key, not which member sent it.
 """
 
 from __future__ import annotations
