@@ -11,7 +11,7 @@ from ..wire import items
 from ..wire.frames import PAYLOAD_BYTES
 from ..wire.messages import Ack
 
-# ^Limit of open echoes. A check sends fewer; those of a check that was cancelled are dropped.
+# Limit of open echoes. A check sends fewer; echoes of a cancelled check are dropped.
 _MOST = 512
 
 
@@ -26,7 +26,7 @@ class Echoes:
         """Sends a ping and returns its number for `take`, or None if the member is unknown.
 
         With `full`, the ping is as large as the largest datagram of this node. The answer may be shorter, so this tests
-        only the way there.
+        only the outgoing direction.
         """
         core = self._core
         entry = core.table.get(node_id)
@@ -45,10 +45,10 @@ class Echoes:
         return number
 
     def acked(self, ack: Ack) -> None:
-        """Notes an ack, if it answers an echo."""
+        """Records an ack, if it answers an echo."""
         if ack.request in self._sent:
             self._sent[ack.request] = True
 
     def take(self, number: int) -> bool:
-        """Returns whether the answer arrived. After a yes, the echo is forgotten."""
+        """Returns whether the answer arrived. An answered echo is then forgotten."""
         return self._sent.get(number, False) and self._sent.pop(number)

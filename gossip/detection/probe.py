@@ -43,7 +43,7 @@ class Probe:
         self.generation: int = generation
         self.sent_at: float = now
         self.unheard: bool = False
-        """True if this node had not heard the target for long when the round began (see `sweep`)."""
+        """True if this node had not heard the target for 30 s when the round began (see `sweep`)."""
         self.asked: bool = False
         """True after relays and TCP were asked."""
         self.relays: set[bytes] = set()
@@ -57,7 +57,7 @@ class Probe:
         """True if a reset in this round may come from another machine than the target's."""
 
     def denied(self, *, tcp_asked: bool) -> bool:
-        """Returns whether everybody that was asked has refused, so that a longer wait cannot help."""
+        """Returns whether all relays and the TCP fallback have failed, so that a longer wait cannot help."""
         refused = not tcp_asked or (self.tcp is not None and not isinstance(self.tcp, bytes))
         return bool(self.relays) and self.nacks >= self.relays and refused
 

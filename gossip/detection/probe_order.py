@@ -1,17 +1,16 @@
-"""Probe order: each second probe goes to the neighbour on the ring of ids, the others go to all members in turn.
+"""Probe order: half of the probes go to the neighbour on the ring of ids, the others go to all members in turn.
 
 The aim is that somebody probes a crashed node soon. Alternatives, for N members and an interval T:
 
-    a random member (SWIM's first form)   1 T on average; 4.6 T in one crash of a hundred; some members wait for long
+    a random member (SWIM's first form)   1 T on average; 4.6 T in one crash of a hundred; no upper bound
     a shuffled round (SWIM, serf)         the same, but everybody probes everybody within 2 N - 1 intervals
     only ring neighbours (Orleans)        at most 1 T; but nobody watches a node whose neighbour is dead or cut off
     both in alternation, as here          0.74 T on average, at most 2 T; everybody probes everybody within 2 N T
 
 A suspected member is skipped: its successor becomes the neighbour. So the ring closes after the first failed probe.
 
-A hostile member can invent thousands of ids, and a round over all of them would last for hours. In such a crowded
-table, the neighbour's probe goes to the members that this node has heard, in turn, so that real members still probe
-each other.
+A hostile member can invent thousands of ids, and a round over all of them would last for hours. In a crowded table, the
+neighbour's probe goes to the members that this node has heard, in turn, so that real members still probe each other.
 
 The turns follow the order of the ids too, from a random start. So a node stores only the last target, and members that
 join or leave do not change the turns of others. Ids are random, so neighbours are rarely in the same rack.

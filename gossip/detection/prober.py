@@ -63,7 +63,7 @@ class Prober:
         self._order = ProbeOrder(core)
         self._sweep = Sweep(core)
         self._missed: dict[bytes, float] = {}
-        """When each silent relay last failed to send a nack."""
+        """Time when each silent relay last failed to send a nack."""
 
     def tick(self, now: float) -> None:
         """Handles the probe timer: begins the next round."""
@@ -87,7 +87,7 @@ class Prober:
             self._begin(node_id, now)
 
     def returned(self, to: Address) -> None:
-        """Notes an ICMP error for a datagram to this address, other than "port closed" from that very machine."""
+        """Records an ICMP error for a datagram to this address, other than "port closed" from the target itself."""
         for probe in self._in_flight.values():
             if self._lives_at(probe.target, to):
                 probe.contradicted = True
@@ -207,7 +207,7 @@ class Prober:
         core.round_trips.observe(sample)
 
     def nacked(self, nack: Nack, now: float) -> None:
-        """Notes that a relay could not reach the target. This also proves that others hear this node."""
+        """Records that a relay could not reach the target. This also proves that others hear this node."""
         probe = self._probes.get(nack.request)
         if probe is None or nack.sender.node_id not in probe.relays:
             return
@@ -272,10 +272,10 @@ class Prober:
             self._liveness.accuse(probe.target, now, refused=refused)
 
     def _update_local_health(self, probe: Probe, now: float) -> None:
-        """Updates the local health: missing nacks of relays suggest that this node is slow, received ones do not.
+        """Updates the local health: each missing nack worsens it, and each received nack improves it.
 
         A silent relay counts once until it is heard again, because after many deaths at once each would count in every
-        round. If nothing at all was heard since the ping, isolation is judged instead of slowness.
+        round. If nothing at all was heard since the ping, the cause may be isolation, so the health does not change.
         """
         core, missing = self._core, 0
         for relay in probe.relays - probe.nacks:
@@ -306,7 +306,7 @@ class Prober:
                 core.count("accusations without witness withheld")
                 return False
         confirming = entry.claim.rank is not Rank.ALIVE
-        # The limit is for a node that receives nothing. In a sweep, the nacks show that this one does.
+        # The limit restrains a node that receives nothing. In a sweep, nacks prove that this node receives packets.
         return confirming or (self._sweep.is_running and bool(probe.nacks)) or self._liveness.may_accuse_unconfirmed()
 
     def _close(self, probe: Probe) -> None:
@@ -315,9 +315,9 @@ class Prober:
             del self._in_flight[probe.target]
 
     def send_failed(self, to: Address) -> None:
-        """Notes that sending to this address failed.
+        """Records that sending to this address failed.
 
-        A round whose ping was not sent accuses nobody. A relay that got no request owes no nack.
+        A round whose ping was not sent accuses nobody. A relay that got no request is not expected to send a nack.
         """
         for probe in self._in_flight.values():
             if self._lives_at(probe.target, to):

@@ -61,7 +61,7 @@ class Responder:
         return ping.target == mine.node_id and standing(view) > standing(mine)
 
     def judge_ack(self, ack: Ack, now: float) -> None:
-        """Does the same for an ack that had no room for the whole row.
+        """Checks how the sender of an ack sees this node, when the ack had no room for the whole row.
 
         Views of other generations are ignored: only a whole row shows another process with this node's id.
         """
@@ -104,8 +104,8 @@ class Responder:
     def _first(self, sender: SenderClaim, outdated: tuple[bytes, ...], room: int) -> list[bytes]:
         """Returns this node's own row while it leaves, and the rows that the sender has in an older version.
 
-        If this node suspects the sender and has no room for the sender's row, a short item says so, so that the sender
-        can refute. The room is small until the sender's address is proven.
+        If this node suspects the sender and has no room for the sender's row, a short item reports the suspicion. The
+        sender can then refute. The room is small until the sender's address is proven.
         """
         core = self._core
         subjects = dict.fromkeys(((core.identity.node_id,) if core.leaving else ()) + outdated)
@@ -119,7 +119,7 @@ class Responder:
     def ping_for(self, request: PingRequest, source: Address, now: float) -> None:
         """Pings the target for another node, and sends a nack in time if it does not answer. Only members are pinged.
 
-        The ping carries nothing that the request did not pay for with its own size, because anybody may have sent it.
+        The ping carries no news. The request may be forged, so it must not cause more bytes than it had.
         """
         core = self._core
         entry = core.table.get(request.target)
@@ -136,7 +136,7 @@ class Responder:
         core.wake(Purpose.RELAY, min(request.wait_ms / 1000, direct_timeout(core, entry)), number=mine)
 
     def pass_on(self, ack: Ack, now: float) -> bool:
-        """Passes an ack on to the node that asked for the ping, even a late one. Returns whether it belonged to one."""
+        """Forwards the ack of a relayed ping to the asking node, even if late. Returns False for any other ack."""
         relayed = self._relayed.get(ack.request)
         if relayed is None or ack.sender.node_id != relayed.target:
             return False

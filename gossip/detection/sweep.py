@@ -1,4 +1,4 @@
-"""The sweep: additional probes of members that were not heard for long, while such members turn out not to exist.
+"""The sweep: additional probes of members that were not heard for 30 s. It runs while their probes keep failing.
 
 SWIM finds a dead node soon because every member probes. Invented members do not: three real nodes would need hours to
 probe 20 000 of them, and would show them alive meanwhile. The alternatives were:
@@ -24,7 +24,7 @@ FAILURES = 8
 # A relay accepts 25 requests a second (see `responder`), and the normal rounds need some of them.
 MOST_PROBES = 16
 _MOST_READ = 512  # entries that are read in one interval
-# Invented members may have been heard once: their inventor can speak for them until it stops.
+# Invented members may have been heard once: the attacker can send packets under their ids.
 UNHEARD_SECONDS = 30.0
 
 
@@ -46,11 +46,11 @@ class Sweep:
         return self._failures > FAILURES
 
     def failed(self) -> None:
-        """Notes that neither this node nor a relay reached an unheard member."""
+        """Records that neither this node nor a relay reached an unheard member."""
         self._failures = min(self._failures + 1, FAILURES + MOST_PROBES)
 
     def answered(self) -> None:
-        """Notes that an unheard member answered its probe."""
+        """Records that an unheard member answered its probe."""
         self._failures //= 2
 
     def targets(self, now: float) -> list[bytes]:

@@ -12,7 +12,7 @@ from .queue import SMALLEST_ROW, Queue
 
 # Limit in bytes of sections in one packet while rows wait: 40 % of a datagram, enough for a record of 60 labels.
 SECTION_SHARE_BYTES = 480
-# A section that fits an empty gossip packet is sent by gossip. Of a larger one, only its row is sent; nodes pull it.
+# A section that fits an empty gossip packet is sent by gossip. Nodes pull a larger one after they get its row.
 LARGEST_SPREAD = PAYLOAD_BYTES - wire.PING_BYTES - 30 - items.SECTION_OVERHEAD
 _TYPICAL_ROW = 56  # bytes of a row with an IPv4 address and one section
 _DRAWN_SHARE = 3  # candidates drawn for each receiver, so that suspected members can be skipped
@@ -98,7 +98,7 @@ class Broadcast:
 
         The SWIM paper draws all from the table. Then a hostile member that invents a thousand ids would attract nearly
         all gossip, including refutations. So while members are in doubt, half are drawn from those heard last, which
-        certainly exist. This is not done always, because those have often just told the news: it would miss more nodes.
+        certainly exist. At other times this would miss more nodes, because those members often have the news already.
         """
         core, table = self._core, self._core.table
         suspects, chance = table.suspects, core.chance

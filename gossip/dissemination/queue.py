@@ -7,7 +7,7 @@ from itertools import chain
 from typing import Generic, TypeVar
 
 SMALLEST_ROW = 33  # bytes of a row without address and sections: with less space than this, packing stops
-_MOST_MISFITS = 3  # number of items too large for the remaining space that are skipped before the packet is closed
+_MOST_MISFITS = 3  # packing stops after this many items did not fit
 
 Key = TypeVar("Key")
 
@@ -15,7 +15,7 @@ Key = TypeVar("Key")
 class Queue(Generic[Key]):
     """Queued subjects, ordered by how often they were sent.
 
-    One entry for each subject, so it is no larger than the table.
+    The queue has one entry for each subject, so it is no larger than the table.
     """
 
     def __init__(self) -> None:

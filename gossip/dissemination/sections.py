@@ -24,11 +24,11 @@ _MOST_WANTS = 64  # sections asked for in one pull
 # for gossip spreads by pulls alone. Each round doubles its holders, so the last nodes need several tries.
 _MOST_TRIES = 12
 _SERVED_A_SECOND = 32
-# Limit of sections that wait to be pulled. Each look for those that are due reads all; syncs report the others again.
+# Limit of sections that wait to be pulled. Each scan reads all of them. Syncs report the dropped ones again.
 _MOST_WANTED = 8192
-# Limit of those that are requested or given up at one look: as many as the pulls can ask for.
+# Limit of sections that one scan requests or gives up: as many as the pulls can ask for.
 _MOST_SCANNED = _MOST_ASKS * _MOST_WANTS
-# Seconds between two such looks. With one timer for each section, a push of invented rows stopped this node.
+# Seconds between two scans. With one timer for each section, a push of invented rows would stall this node.
 _SCAN_SECONDS = 0.05
 _ASK_SECONDS = 5.0
 
@@ -73,7 +73,7 @@ class Sections:
         return True
 
     def supersede(self, kind: int, version: int, now: float) -> None:
-        """Publishes a section of this node again, above a version that somebody else made up.
+        """Publishes a section of this node again, with a version above the forged one.
 
         If this node never published this kind, the payload is empty, which readers treat as no section.
         """
@@ -190,7 +190,7 @@ class Sections:
         if later is not None:
             self._schedule_scan(max(later - now, _SCAN_SECONDS), now)
         if len(self._asks) >= _MOST_ASKS:
-            return  # the end of each pull looks again
+            return  # the end of each pull starts another scan
         batches: dict[bytes, list[tuple[bytes, int]]] = {}
         due = [item for item in self._wanted.items() if not item[1].asked and item[1].due <= now + 0.001]
         if len(due) > _MOST_SCANNED:
@@ -209,7 +209,7 @@ class Sections:
     def _source(self, owner: bytes, wanted: _Wanted) -> bytes | None:
         """Returns the member to ask: the sender of the row, then a random member, then the owner.
 
-        None after the last try.
+        Returns None after the last try.
         """
         if wanted.tries >= _MOST_TRIES:
             return None
@@ -250,7 +250,7 @@ class Sections:
         self._finish(number, now)
 
     def _finish(self, number: int, now: float) -> None:
-        """Makes the sections that this pull did not bring due again soon."""
+        """Schedules a retry for the sections that this pull did not bring."""
         wait = self._core.settings.gossip_tick * (1 + self._core.chance.random())
         for key in self._asks.pop(number, []):
             wanted = self._wanted.get(key)

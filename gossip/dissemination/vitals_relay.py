@@ -13,8 +13,8 @@ from ..values.vitals import COUNTER_BYTES, PACKED_BYTES, TICK, Vitals, is_signif
 from ..wire import items
 from ..wire.messages import SenderClaim
 
-# Seconds: this node's vitals change at most once in the first, and are renewed at least once in the second; for some
-# seconds after a new or restarted member, once in the first.
+# Shortest and longest time in seconds between two updates of this node's vitals. For 10 s after a member joins or
+# restarts, the vitals are updated at the shortest interval.
 SHORTEST_PAUSE, LONGEST_PAUSE = 1.0, 30.0
 # Seconds by which vitals may look too new: a ping does not say how old its vitals are, and packets can wait.
 _LONGEST_DELAY = 2 * LONGEST_PAUSE
@@ -87,7 +87,7 @@ class VitalsRelay:
     def correction(self, sender: SenderClaim, packed: bytes) -> bytes:
         """Returns the stored vitals of a sender when they are newer than those it sends; otherwise nothing.
 
-        Only a forger can have made them, because the owner only counts up. The owner then publishes above them.
+        Only a forger can have made them, because the owner only counts up. The owner then uses a higher counter.
         """
         entry = self._core.table.get(sender.node_id)
         if entry is None or entry.vitals is None or not packed or entry.vitals_generation != sender.generation:

@@ -140,7 +140,7 @@ class Dispatch:
             self._core.emit(Isolation(isolated=False))
 
     def _on_own_id(self, message: Message, source: Address, now: float) -> None:
-        """Handles a packet with this node's own id, which is legal only in the search for a clone."""
+        """Handles a packet with this node's own id, which is legal only during the identity check."""
         if isinstance(message, Ping):
             self._core.send(self._parts.responder.to_ping(message, (), wire.PING_BYTES, now), source)
         elif isinstance(message, Ack) and not self._parts.stream_senders.acked(message, now):
@@ -198,7 +198,7 @@ class Dispatch:
             parts.stream_sync.compare(ack.sender, ack.flags, ack.summary, now)
 
     def _correct(self, peer: bytes, outdated: tuple[bytes, ...], room: int, to: Address, now: float) -> None:
-        """Sends newer claims to a peer with older ones, at most once a second, and only to a member's known address."""
+        """Corrects a member's outdated claims, at most once a second, and only at its known address."""
         core = self._core
         entry = core.table.get(peer)
         if core.paused or entry is None or entry.claim.address != to:
@@ -218,7 +218,7 @@ class Dispatch:
         core.send(core.message(wire.GOSSIP, body), to)
 
     def _page(self, page: Page, room: int, source: Address, now: float) -> None:
-        """Answers one page of a sync without TCP. The reply is never longer than the request, whoever sent it."""
+        """Answers one page of a sync without TCP. The reply is never longer than the request."""
         parts = self._parts
         busy: Iterable[bytes] | None = None
         if page.items.position is not None and page.items.position.begins:

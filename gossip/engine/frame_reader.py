@@ -57,7 +57,7 @@ class FrameReader:
         except WireError as error:
             core.count(f"malformed: {error.path}")
             if not isinstance(error, TypeUnknown):
-                # The frame is whole, so a member, or another holder of the key, sent these values.
+                # The frame is valid, so a member, or another holder of the key, sent these values.
                 self._note(error, source, now)
         return None
 

@@ -1,7 +1,7 @@
 """`Node`, the class that callers use: inputs with the time `now`, effects out. It has no clock, socket, task or logger.
 
-Every method that takes `now` returns the effects of this input, to be obeyed in order (see `values.effects`). The rules
-of the protocol are in the parts, their shared state is in `state.core`.
+Every method that takes `now` returns the effects of this input, to be executed in order (see `values.effects`). The
+rules of the protocol are in the parts, their shared state is in `state.core`.
 """
 
 from __future__ import annotations
@@ -28,7 +28,7 @@ from .parts import NodeParts
 class Node:
     """This node of the cluster. `chance` must be unpredictable in production (`random.SystemRandom`)."""
 
-    def __init__(  # noqa: PLR0913 - who, how, and by what means; all but two by keyword
+    def __init__(  # noqa: PLR0913 - the optional arguments are keywords
         self,
         identity: Identity,
         settings: Settings,
@@ -86,7 +86,7 @@ class Node:
 
     @property
     def is_full(self) -> bool:
-        """True if the table refuses new ids that others report. Those of dead and left nodes count."""
+        """True if the table refuses new ids that others report. Dead and left nodes count toward the limit."""
         return self._core.admission.is_full(len(self._core.table))
 
     @property
@@ -129,7 +129,7 @@ class Node:
         return self._dispatch.reader.refused
 
     def refused_seconds(self, since: float) -> int:
-        """Returns the number of seconds since then in which packets were refused; at most 256."""
+        """Returns the number of seconds after `since` in which packets were refused; at most 256."""
         return self._dispatch.reader.refused_seconds.since(since)
 
     def members(self) -> Iterator[Member]:
@@ -149,7 +149,7 @@ class Node:
         return tuple(self._parts.joiner.seeds)
 
     def missing_addresses(self) -> tuple[Address, ...]:
-        """Returns addresses that answered in an earlier run, and where no member is known in this one."""
+        """Returns the addresses that answered in an earlier run and belong to no known member now."""
         return tuple(self._parts.joiner.missing_addresses())
 
     # Commands
@@ -186,13 +186,13 @@ class Node:
     def set_vitals(self, vitals: Vitals, now: float) -> list[Effect]:
         """Takes a measurement; call it about once a second.
 
-        It is sent when it differs enough, or when the last one is old.
+        The measurement is sent when it differs enough from the last one, or after 30 s.
         """
         self._parts.relay.set_own(vitals, now)
         return self._core.taken()
 
     def clock(self, now: float) -> float | None:
-        """Seconds of the clock that our vitals count; None before the first ones. See `Member.began_at`."""
+        """Returns this node's vitals clock in seconds; None before the first vitals. See `Member.began_at`."""
         began = self._core.me.began_at
         return None if began is None else now - began
 
@@ -207,7 +207,7 @@ class Node:
         return self._core.taken()
 
     def forget(self, node_id: bytes, now: float) -> list[Effect]:
-        """Makes a tombstone of a member at once, on all nodes. Raises UnknownNode."""
+        """Turns a member into a tombstone at once, on all nodes. Raises UnknownNode."""
         entry = self._core.table.get(node_id)
         if entry is None or entry is self._core.me:
             raise UnknownNode(node_id)

@@ -15,7 +15,7 @@ from ..values.member import State
 from ..values.timing import shortest
 
 _REAP_PAUSE = 60.0  # seconds between two removals of old tombstones
-# Share of the pings to lost nodes that goes to those lost for more than a day. Where machines come and go, most lost
+# Share of the pings to lost nodes that goes to nodes lost for more than a day. Where machines come and go, most lost
 # nodes never return. They must not delay the search for a part of the cluster that was cut off today.
 _LONG_GONE_SHARE = 0.25
 
@@ -64,7 +64,7 @@ class Periodic:
             self._joiner.reap(now)
 
     def _heal(self, now: float) -> None:
-        """Pings one lost node per retry interval, without an end in time.
+        """Pings one lost node per retry interval, with no time limit.
 
         So the two halves of a partition find each other again.
         """
@@ -84,7 +84,7 @@ class Periodic:
             self._joiner.heal_seed()
 
     def _lost(self) -> tuple[list[Entry], int]:
-        """Returns the dead nodes to look for now, or those lost for over a day; and the number of unanswered seeds."""
+        """Returns the dead nodes to look for (recent or reaped ones), and the number of unanswered seeds."""
         core = self._core
         entries = [entry for node_id in core.table.gone if (entry := core.table.get(node_id)) is not None]
         dead = [entry for entry in entries if entry.shown is State.DEAD and not entry.reaped]

@@ -36,7 +36,7 @@ NOTHING_TAKEN = MergeResult(has_news=False, outdated=())
 class Apply:
     """Merges everything that other nodes send."""
 
-    def __init__(  # noqa: PLR0913, PLR0917 - what a message may touch
+    def __init__(  # noqa: PLR0913, PLR0917 - the parts that a message changes
         self,
         core: Core,
         liveness: Liveness,
@@ -91,7 +91,7 @@ class Apply:
                 if claimed not in {None, claim.address}:
                     verdict = self._hear_of_address(sender, claimed, now)
             elif address is None and sender[1:] > (claim.generation, claim.incarnation):
-                # A new incarnation may have a new address, which this packet does not tell. The sender's row will.
+                # A new incarnation may have a new address, which this packet lacks. Wait for the sender's row.
                 return RowVerdict.IGNORED
             else:
                 row = Row(Claim(*sender, Rank.ALIVE, address or claim.address))
@@ -108,8 +108,8 @@ class Apply:
         """Handles a member that claims another address than the one stored, for example IPv6 instead of IPv4.
 
         Both addresses have the same version, so a comparison of tables shows no difference. All nodes choose the same
-        one of the two (see `precedence`). If it is not the member's own, the member is told and settles it with a new
-        incarnation.
+        one of the two (see `precedence`). If it is not the member's own, the member gets a correction and answers with
+        a new incarnation.
         """
         verdict = self._accept_sender(Row(Claim(*sender, Rank.ALIVE, claimed)), now)
         entry = self._core.table.get(sender.node_id)
@@ -148,8 +148,8 @@ class Apply:
         mine = self._core.identity.node_id
         for row in items.rows:
             node_id = row.claim.node_id
-            # A sender that this node shows dead is believed only about itself and about this node. Merging its other
-            # rows would let two nodes that hold each other dead never recover.
+            # A sender that this node shows dead is believed only about itself and about this node. If its other rows
+            # were merged, two nodes that show each other dead would never recover.
             if not trusted and node_id not in {sender, mine}:
                 self._core.count("rows of the dead ignored")
                 continue
@@ -165,7 +165,7 @@ class Apply:
         return MergeResult(has_news, tuple(outdated))
 
     def _take_sections(self, items: Items, now: float) -> bool:
-        """Merges the sections and vitals of a message. Those in this node's own name go to the refutation."""
+        """Merges the sections and vitals of a message. Items about this node go to the refutation."""
         mine, has_news = self._core.identity.node_id, False
         for item in items.sections:
             if item.node_id == mine:

@@ -1,7 +1,7 @@
 """Merges long messages one slice in each turn of the event loop, so that this node answers others in between.
 
-A message of 1 MiB holds up to 26 000 rows. Merging them in one turn takes 0.3 s, and more for the listeners to changes.
-During that time the node would answer no ping, after a single push of a hostile member or a join to a large cluster.
+A message of 1 MiB holds up to 26 000 rows. Merging them in one turn takes 0.3 s, plus the time to report the changes.
+The node would answer no ping during that time. One hostile push, or a join to a large cluster, would cause this.
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
 """Merges claims about other nodes and derives the state in which they are shown.
 
 claim alive           shown alive at once
-claim suspect         shown suspect until `since + timeout(confirmations)`, then dead; earlier when the machine told
+claim suspect         shown suspect until `since + timeout(confirmations)`, then dead; earlier when the machine answered
                       two accusers that no agent listens (see `refusal`)
 claim dead            from another node, about a node shown alive or suspect: shown suspect until
                       `since + shortest` at the latest, so that the node can refute
@@ -41,7 +41,7 @@ _RESERVE_PINGS_A_SECOND = 10
 class RowVerdict(enum.Enum):
     """Results of merging a row."""
 
-    NEWER = "taught something"
+    NEWER = "brought news"
     KNOWN = "known"
     OUTDATED = "about an older version than the one held"
     IGNORED = "not believed from this sender"
@@ -84,7 +84,7 @@ class Liveness:
         return verdict
 
     def _refuses(self, claim: Claim, via: bytes, now: float) -> bool:
-        """Returns True if a limit keeps this new id out. Pings its node if an answer would get it a reserved place."""
+        """Returns True if a limit keeps this new id out. Pings the node if the table's reserve could take it."""
         core, held = self._core, len(self._core.table)
         refusal = core.admission.refusal(held, via, now, answered=via == claim.node_id)
         if refusal is None:
@@ -206,7 +206,7 @@ class Liveness:
         self._broadcast.burst(self._core.settings.fanout, now)
 
     def may_accuse_unconfirmed(self) -> bool:
-        """Returns True while this node has fewer open suspicions that nobody else confirmed than the limit."""
+        """Returns True while this node's unconfirmed suspicions are below their limit."""
         table = self._core.table
         mine = (self._core.identity.node_id[:ACCUSER_BYTES],)
         alone = 0

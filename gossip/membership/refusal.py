@@ -22,11 +22,11 @@ from ..values.member import Claim
 
 # Number of members that probe a suspect at once after a refusal; two of them decide.
 CONFIRMERS = 4
-# Seconds over which they spread their probes, so that a machine that restarts its agent does not get four at once.
+# Seconds over which they spread their probes, so that a restarting agent does not miss all four.
 CONFIRM_SECONDS = 0.5
 # With fewer members alive than this, one refused accuser is enough.
 _FEW = 4
-# Saves work in `confirms`: a node whose hash is above this many shares of the range is not among the first. So of N
+# Saves work in `confirms`: a node whose hash is above 64 / N of the range is almost never among the lowest. So of N
 # members only about 64 compute the hashes of all others.
 _LIKELY = 64
 
@@ -40,7 +40,7 @@ def suffices(claim: Claim, alive: int) -> bool:
 
 
 def confirms(mine: bytes, claim: Claim, members: Iterable[bytes], count: int) -> bool:
-    """Returns True if this node is one of those that confirm a refusal: the first by rendezvous hash.
+    """Returns True if this node must confirm a refusal. The members with the lowest rendezvous hashes do.
 
     All members agree on them without a message (Thaler and Ravishankar, "Using name-based mappings to increase hit
     rates", 1998). If each node decided at random, nobody would probe in one case of fifty. `members`: ids of the

@@ -10,7 +10,7 @@ a section version or vitals counter above ours             publish above it; fro
 
 Only the owner raises its versions, so a version that it did not make is forged. The greatest version wins, so without
 an answer the forged value would stay in all views until the owner restarts. Signatures would prevent the forgery, but
-they need a key for each node and 64 bytes in each row. And whoever has the leaked cluster key could still forge the
+they need a key for each node and 64 bytes in each row. An attacker with the cluster key could still forge the
 first row of a new node.
 """
 
@@ -49,7 +49,7 @@ _RENEWALS_A_SECOND = 4
 # Rate limit for sending refutations at once; further ones wait for the gossip timer. Without it, forged accusations
 # would make this node flood others (amplification).
 _BURSTS_A_SECOND = 4
-# When the ping of an identity check is repeated, in probe timeouts. Otherwise one lost packet would hide a clone.
+# Times at which the identity check repeats its ping, in probe timeouts. Otherwise one lost packet would hide a clone.
 _REPEATED_AT = (0.5, 1.0)
 
 
@@ -87,7 +87,7 @@ class Refutation:
         if claim.rank is not Rank.ALIVE:
             if not claim.refused:
                 # Only silence suggests that this node is slow. A refusal comes from a packet filter, and a worse health
-                # would delay the pings whose acks tell us of it.
+                # would delay the pings whose acks report the suspicion.
                 core.health.worsen()
             core.count("refuted")
             if at_end:
@@ -100,7 +100,7 @@ class Refutation:
         return False
 
     def about_my_sections(self, generation: int, heads: Iterable[Head], now: float) -> bool:
-        """Publishes above every version of our sections that we did not make. Returns True when there was one."""
+        """Republishes each section that has a forged version, with a higher one. Returns True if any was forged."""
         core = self._core
         if core.leaving or generation != core.me.claim.generation:
             return False

@@ -1,4 +1,4 @@
-"""The state in which a member is shown: changes it, reports it to the agent, and removes dead nodes in the end.
+"""The state in which a member is shown: changes it, reports it to the agent, and removes old dead nodes.
 
 `liveness` and `suspicion` decide the state from claims and time. The shown state is never sent.
 """
@@ -54,7 +54,7 @@ class ShownState:
     def keep_age(self, entry: Entry, now: float, age: int | None) -> None:
         """Keeps the greatest age that any node reports for a dead node.
 
-        Otherwise nodes would renew a tombstone among each other.
+        Otherwise nodes would keep resetting each other's ages, and the tombstone would never expire.
         """
         if age is not None and not entry.live:
             entry.ended_at = min(entry.ended_at, now - age)
@@ -62,7 +62,7 @@ class ShownState:
                 self._reap(entry, entry.ended_at, now)
 
     def forget(self, entry: Entry, now: float) -> None:
-        """Makes a tombstone of a member on an operator's command. A node that still runs refutes it."""
+        """Turns a member into a tombstone on an operator's command. A node that still runs refutes it."""
         core = self._core
         entry = core.table.edit(entry.node_id)
         was = entry.shown

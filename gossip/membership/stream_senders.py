@@ -2,11 +2,11 @@
 
     a member, from the host where it is known       at once
     anybody else, from the host that it claims      after it answered a ping at the claimed address, by UDP or else TCP
-    from another host than it claims                not at all; the address is pinged if this could teach something
+    from another host than it claims                not at all; the address is pinged if its ack could bring news
 
 The TCP handshake proves the source host, but not that an agent runs there, nor the id in the header. If it were
 enough, one connection could add a member, make all others probe a third address (memberlist#371, over TCP), or say
-that a member left. Believing a stranger only about itself would not do: gossip would make it a member for the others.
+that a member left. Even an unknown sender's claim about itself is unsafe: gossip would make it a member on all nodes.
 
 The request is answered in every case, so a joining node does not wait for the proof. A member behind a router that
 changes addresses loses little: its datagrams are merged, and so are its replies to the requests of this node.
@@ -26,7 +26,7 @@ from ..wire.messages import Ack, Message
 from .apply import Apply
 from .unknown_senders import UnknownSenders
 
-# Limits of the requests that wait. The host with the most makes way, so that one host keeps no other out.
+# Limits of waiting requests. The host with the most loses its oldest ones, so that it cannot block other hosts.
 MOST_WAITING = 128
 MOST_WAITING_BYTES = 2 * wire.STREAM_BYTES
 # Limits of open pings over TCP, in total and to one host.
@@ -35,7 +35,7 @@ _RETURNS_A_SECOND = 10
 _UNPROVEN = "streams with an unproven address"
 
 Merge = Callable[[float], object]
-"""Merges one request; it takes the time."""
+"""Merges one request; the argument is the current time."""
 
 
 class _Waiting:
@@ -51,7 +51,7 @@ class _Waiting:
 
 
 class StreamSenders:
-    """Checks the senders of streams, and keeps the requests of those that still have to answer a ping."""
+    """Checks the senders of streams, and keeps each request until its sender has answered a ping."""
 
     def __init__(self, core: Core, apply: Apply, unknown_senders: UnknownSenders) -> None:
         self._core = core
@@ -130,7 +130,7 @@ class StreamSenders:
         """Merges the requests that waited for this ack. Returns False if none did."""
         sender = ack.sender.node_id
         waiting = self._open(sender, ack.request)
-        # A clone of this node has its id, and must be heard. This process itself is no proof for anybody.
+        # A clone of this node has its id, and must be heard. An ack from this process itself proves nothing.
         if waiting is None or ack.items.boot_id == self._core.identity.boot_id:
             return False
         del self._waiting[sender]

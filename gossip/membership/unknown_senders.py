@@ -14,7 +14,7 @@ from ..values.member import Address, Rank
 from ..wire import codec as wire
 from ..wire.messages import ANYONE, Ack, Flag, Message, NotMe, PingRequest
 
-# Limit of remembered pings whose answers are accepted; more than are sent within the time of an answer.
+# Limit of remembered pings whose answers are accepted. A node sends far fewer during one round trip.
 _MOST_ASKED = 512
 _PROOFS_A_SECOND = 50
 
@@ -60,7 +60,7 @@ class UnknownSenders:
         return address if first == message.sender.node_id else None
 
     def ping(self, address: Address, now: float) -> int:
-        """Pings whichever node is at this address. Returns the request number."""
+        """Pings an address without naming a target id. Returns the request number."""
         number = self._core.request_id()
         self.expect(number, address)
         self._core.send(self.proof_ping(number, now), address)

@@ -31,7 +31,7 @@ __all__ = ["Cluster", "Machine", "Network", "ShownChange"]
 
 _EPOCH_MS = 1_700_000_000_000  # the wall clock at the start of a run
 # The monotonic clock of machine n starts at n times this. Real machines ran for days before their agent starts, so a
-# time that was never set (0) must not pass for a new one.
+# time that was never set (0) must not look recent.
 UPTIME_SECONDS = 40.0 * 3600
 
 
@@ -115,7 +115,7 @@ class Cluster(Shell):
     def machine(self, index: int) -> Machine:
         return self.machines[index]
 
-    # Life and death
+    # Starting and stopping
 
     def start(self, indexes: Iterable[int] | None = None, *, within: float = 0.0, join: bool = True) -> None:
         """Starts machines at random moments in the next `within` seconds. Each one contacts the seeds."""
@@ -198,13 +198,13 @@ class Cluster(Shell):
         self.machines[index].clock.wall_error = error
 
     def partition(self, *groups: Iterable[int]) -> None:
-        """Splits the network: only machines of the same group reach each other; without a group, they reach nobody."""
+        """Splits the network: only machines of the same group reach each other. Machines in no group are cut off."""
         self.cuts.partition(*groups)
 
     def heal(self) -> None:
         self.cuts.heal()
 
-    # Looking
+    # Inspection
 
     def running(self) -> list[Machine]:
         return [machine for machine in self.machines if machine.up]

@@ -22,7 +22,7 @@ class Clock:
     wall_error: float = 0.0
     """Error of the wall clock in seconds. It affects only generations."""
     local: float = 0.0
-    """What it showed at the true time `_true`."""
+    """Reading of the monotonic clock at the true time `_true`."""
     _true: float = 0.0
 
     def at(self, true: float) -> float:

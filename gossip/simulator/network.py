@@ -62,7 +62,7 @@ class Partitions:
         self.any: bool = False
 
     def partition(self, *groups: Iterable[int]) -> None:
-        """Splits the network: only machines of the same group reach each other; without a group, they reach nobody."""
+        """Splits the network: only machines of the same group reach each other. Machines in no group are cut off."""
         self._group_of = {index: number for number, group in enumerate(groups) for index in group}
         self.any = True
 
@@ -102,7 +102,7 @@ class Partitions:
         return stream or self._tracked is None or now - self._tracked.get((target, source), -1e9) > _TRACKED_SECONDS
 
     def sent(self, source: int, target: int, now: float) -> None:
-        """Notes a sent datagram, for filters that track connections."""
+        """Records a sent datagram, for filters that track connections."""
         if self._tracked is not None:
             self._tracked[source, target] = now
 

@@ -117,7 +117,7 @@ class SharedTable(Table):
         self.live: Ring = SharedRing(base, me.node_id)
         self.hash: int = base.hash
         self.buckets: list[int] = list(base.buckets)
-        assert len(self.buckets) == BUCKETS  # noqa: S101 - of the same build
+        assert len(self.buckets) == BUCKETS  # noqa: S101 - the base is built from a `Table`
 
     def __iter__(self) -> Iterator[Entry]:
         yield from self._entries.values()

@@ -36,7 +36,7 @@ from ..values.member import Address
 from .machine import Machine
 from .network import UDP_HEADERS, Network, Partitions
 
-# A timer this late counts as a pause, which the node is told, as in the agent's driver.
+# A timer this late is reported to the node as a pause, as in the agent's driver.
 _LAG_SECONDS = 1.0
 # A process that resumes handles all its timers before any packet. Of the two orders that are possible in reality, this
 # is the worse one.
@@ -69,7 +69,7 @@ class Shell(ABC):
         """Kinds of change that are recorded. With many nodes, fewer kinds save memory."""
         self.conflicts: list[tuple[int, Conflict]] = []
         self.reachability: list[tuple[float, int, bool]] = []
-        """When each machine found that others cannot reach it (True), or can reach it again (False)."""
+        """Time when each machine found that others cannot reach it (True), or can reach it again (False)."""
         self.notes: Counter[str] = Counter()
         self.resolve: Callable[[Machine], Iterable[Address]] = lambda _: ()
         """The addresses that a machine's name server returns for the seeds."""
@@ -105,7 +105,7 @@ class Shell(ABC):
             self.run(min(every, end - self.now))
         return done()
 
-    # Obeying
+    # Effects
 
     def execute(self, machine: Machine, effects: list[Effect]) -> None:
         """Executes effects in order, as the agent's driver does."""
@@ -222,7 +222,7 @@ class Shell(ABC):
             self.after(2 * delay, self.deliver_icmp, machine.index, to)
 
     def deliver_icmp(self, index: int, to: Address, *, closed: bool = True) -> None:
-        """Delivers an ICMP message about a datagram to that address, whether true or forged."""
+        """Delivers an ICMP message about a datagram to that address, whether real or forged."""
         self.machine(index).node.returned(to, closed=closed)
 
     def inject(self, index: int, data: bytes, source: Address) -> None:

@@ -262,7 +262,7 @@ def _after(
 
 
 def _false(cluster: Cluster, crashed: dict[int, float], what: Change) -> int:
-    """Returns how often a running node was shown like this."""
+    """Returns how often a running node was shown with this change."""
     count = 0
     for shown_change in cluster.of(what):
         index = cluster.index_of(shown_change.subject)

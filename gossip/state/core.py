@@ -30,8 +30,7 @@ from .table import Table
 YOUNG_SECONDS = 10.0
 # A table counts as quiet when it is unchanged for this many spread times. By then, all news has arrived.
 QUIET_SPREADS = 2
-# Limit of `recent`. It is greater than the number of members that probe this node within the time for which a relay
-# counts as heard recently.
+# Limit of `recent`. A relay counts as heard recently for 10 s, and fewer members probe this node in that time.
 _MOST_RECENT = 32
 _NO_RECORD = (0, bytes(8))
 _REQUEST_BITS = 64
@@ -40,7 +39,7 @@ _REQUEST_BITS = 64
 class Core:
     """The state that all parts share, and the list of effects."""
 
-    def __init__(  # noqa: PLR0913 - what the node is given, all of it
+    def __init__(  # noqa: PLR0913 - the arguments of `Node`
         self,
         identity: Identity,
         settings: Settings,
@@ -68,11 +67,11 @@ class Core:
         self.paused = False
         """True while gossip waits for the identity check (see `refutation`)."""
         self.stale = False
-        """True after a long absence: until a sync, the rows of this node teach nobody (see `pause`)."""
+        """True after a long absence: until a sync, this node sends no rows about others (see `pause`)."""
         self.accuse_after = NEVER
-        """After a gap, nobody is accused before this time. A sync ends the restriction."""
+        """After a pause, nobody is accused before this time. A sync ends the restriction."""
         self.restart_seen_at = NEVER
-        """When a member last came with a new generation."""
+        """Time when a member last appeared with a new generation."""
         self.rtt: float | None = None
         """Round-trip time to the members that answered recently, and its deviation, in seconds."""
         self.rtt_spread: float = 0.0
@@ -112,7 +111,7 @@ class Core:
         return out
 
     def heard_from(self, node_id: bytes) -> None:
-        """Notes the sender of the last packet."""
+        """Records the sender of the last packet."""
         recent = self.recent
         recent.pop(node_id, None)
         recent[node_id] = None
@@ -120,16 +119,15 @@ class Core:
             del recent[next(iter(recent))]
 
     def reached(self, node_id: bytes, address: Address) -> None:
-        """Notes that a member answered this node at this address."""
+        """Records that a member answered this node at this address."""
         if self.table.get(node_id) is not None:
             self.table.edit(node_id).reached = address
 
     def observed(self, seen: Address | None) -> None:
-        """Takes the source address of this node's packets from a peer that knows another address of this node.
+        """Records the source address that a peer saw. A peer reports it when it has stored another one for this node.
 
-        None: the peer knows this one. If it is the advertised address, the peer heard a wrong one, for example from a
-        node that was reached by the other family. Then it must hear the right one from this node, because comparisons
-        of tables do not show different addresses.
+        If `seen` is the advertised address, the peer has stored a wrong one, for example of the other IP family. This
+        node must then send its address too, because table hashes do not cover addresses.
         """
         if seen is not None:
             self.sends_address = True
@@ -188,7 +186,7 @@ class Core:
         return wire.message(kind, self.sender_claim, (self.origin(), *body), request, flags)
 
     def shareable(self) -> Iterable[Entry]:
-        """Returns the entries that this node may tell others."""
+        """Returns the entries that this node may send to others."""
         return (self.me,) if self.stale else self.table
 
     def origin(self) -> bytes:

@@ -19,7 +19,7 @@ _VERSION = struct.Struct(">BQI")
 
 
 class Entry:
-    """One member as this node sees it. Only `liveness`, `sections` and the prober change it, through `Table.edit`."""
+    """One member as this node sees it. Get it from `Table.edit` before changing it."""
 
     __slots__ = (
         "began_at",
@@ -52,20 +52,19 @@ class Entry:
         self.shown: State = shown
         self.shown_at: float = now
         self.since: float = now
-        """When this version of the claim first stopped being shown alive here."""
+        """Time when this version of the claim first stopped being shown alive here."""
         self.deadline: float = NEVER
-        """When the suspicion ends and the member is declared dead."""
+        """Time when the suspicion ends and the member is declared dead."""
         self.refused_at: float | None = None
-        """When this node first heard that somebody was refused by the member, in this version of the claim."""
+        """Time when this node first heard of a refused accuser for this version of the claim."""
         self.ended_at: float = now
-        """When the node died or left, according to the oldest report."""
+        """Time when the node died or left, according to the oldest report."""
         self.sections: Mapping[int, Section] = NO_SECTIONS
         self.vitals: bytes | None = None
         self.vitals_generation: int = 0
         self.vitals_at: float = NEVER
         self.began_at: float | None = None
-        """When the vitals counter of the member was 0, by this node's clock; the earliest value that any vitals show.
-        """
+        """Earliest estimate of the time when the member's vitals counter was 0, on this node's clock."""
         self.heard_at: float = NEVER
         self.rtt: float | None = None
         self.rtt_spread: float = 0.0
@@ -73,16 +72,12 @@ class Entry:
         self.validated: Address | None = None
         """An address that answered an unpredictable request id. It may get more bytes than it sends."""
         self.reached: Address | None = None
-        """An address at which the member answered this node, by datagram or stream. It is remembered for the next
-        start.
-        """
+        """An address at which the member answered this node, by UDP or TCP. It is stored for the next start."""
         self.is_tombstone: bool = False
-        """True for a tombstone that was never shown: the node was dead or left when this node first heard of it."""
+        """True if the entry is not shown: it was reaped, or its node had ended before this node heard of it."""
         self.reaped: bool = False
         self.unconfirmed: bool = False
-        """True for entries from before a long absence that nobody has confirmed since. They serve only as addresses to
-        ask.
-        """
+        """True after a long pause, until another node confirms the entry. Until then only its address is used."""
         self.packed: bytes | None = None
         self.hash: int = 0
 
@@ -100,7 +95,7 @@ class Entry:
 
     @property
     def pending(self) -> bool:
-        """True if others claim the member dead while it still has time to refute. Such a claim is not passed on."""
+        """True if others claim the member dead while it still has time to refute. That claim is not passed on."""
         return self.row.claim.rank is Rank.DEAD and self.shown is State.SUSPECT
 
     def head(self, kind: int) -> Head | None:
@@ -143,7 +138,7 @@ def entry_hash(entry: Entry) -> int:
     """Returns the hash of an entry. It covers only what two complete tables have in common.
 
     So it leaves out suspicions, accusers, addresses and vitals. It also leaves out sections of an earlier generation: a
-    restarted node does not have them, and its table would differ from all others for ever.
+    restarted node does not have them, and its table would differ from all others permanently.
     """
     claim = entry.row.claim
     dead = entry.shown is State.DEAD

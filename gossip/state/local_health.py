@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-# Limit of the multiplier: deadlines become at most nine times as long. A slower node is as good as stopped.
+# Limit of the multiplier: deadlines become at most nine times as long. A slower node has practically stopped.
 WORST = 8
 
 
@@ -12,7 +12,7 @@ class LocalHealth:
     def __init__(self) -> None:
         self.score: int = 0
         self.heard_at: float | None = None
-        """When the last valid packet arrived; None before the first."""
+        """Time when the last valid packet arrived; None before the first."""
         self.isolated: bool = False
 
     @property
@@ -21,7 +21,7 @@ class LocalHealth:
         return 1 + self.score
 
     def worsen(self, by: int = 1) -> None:
-        """Raises the multiplier: after a refutation, a late event loop, or missing nacks, less those that came."""
+        """Raises the multiplier after a refutation, a late event loop, or missing nacks. `by` may be negative."""
         self.score = min(WORST, max(0, self.score + by))
 
     def improve(self) -> None:
@@ -29,7 +29,7 @@ class LocalHealth:
         self.score = max(0, self.score - 1)
 
     def heard(self, now: float) -> bool:
-        """Notes a valid packet. Returns True if it ends isolation."""
+        """Records a valid packet. Returns True if it ends isolation."""
         self.heard_at = now
         ended, self.isolated = self.isolated, False
         return ended

@@ -18,7 +18,7 @@ _MOST_SOURCES = 2048
 NEW_IDS_A_SECOND = 500
 # Limit of new ids in a second from one member's gossip. A packet holds about 30 rows, and few of them are new.
 NEW_IDS_A_SECOND_OF_ONE = 50
-# One of this many places in the table is only for nodes that answered this one, so forged rows keep no real node out.
+# One table entry in 20 is reserved for nodes that answered a ping, so that forged rows cannot keep real nodes out.
 _RESERVE_SHARE = 20
 TABLE_FULL = "table full"
 # Seconds after a refused id in which the table counts as crowded. By then, probes have declared the invented ids dead.
@@ -54,9 +54,9 @@ class RateLimit:
 class NewsSource(enum.Enum):
     """The ways in which news about others arrives. Each has its own limit of new ids."""
 
-    GOSSIP = "told unasked, by gossip, a push or a request"
-    SYNC = "told in answer to a sync that this node asked for"
-    JOIN = "told in answer to its first sync"
+    GOSSIP = "sent unasked, by gossip, a push or a request"
+    SYNC = "the reply to a sync that this node asked for"
+    JOIN = "the reply to this node's first sync"
 
 
 class NewMemberLimits:
@@ -74,13 +74,13 @@ class NewMemberLimits:
         self._by_sender: dict[bytes, int] = {}
         self._noted_at = self._refused_at = self._counted_at = NEVER
         self._section_bytes = 0
-        """Since the last count only what was added, so it may be too high."""
+        """An upper bound: removed sections are subtracted only at the next count."""
         self._refused: Counter[str] = Counter()
         self.origin = NewsSource.GOSSIP
-        """How the news that is being merged arrived. Whoever merges a reply sets it for that time."""
+        """Source of the news that is being merged. `backlog.arriving` sets it."""
 
     def is_full(self, held: int, *, answered: bool = False) -> bool:
-        """Returns True if a table of `held` entries has no place for a new id. `answered`: the node itself speaks."""
+        """Returns True if a table of `held` entries cannot take a new id. `answered`: its node answered a ping."""
         return held >= self._most_members - (0 if answered else self._most_members // _RESERVE_SHARE)
 
     def refusal(self, held: int, sender: bytes, now: float, *, answered: bool = False) -> str | None:
@@ -172,7 +172,7 @@ class BusySeconds:
 
 
 class Refusals:
-    """Packets refused for one reason since the last note. With one object a reason, a busy one hides no other."""
+    """Packets refused for one reason since the last note. A frequent reason thus cannot hide a rare one."""
 
     def __init__(self) -> None:
         self._noted_at = NEVER

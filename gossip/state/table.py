@@ -72,7 +72,7 @@ class Table:
         return entry.packed
 
     def packed_with_age(self, entry: Entry, now: float) -> bytes:
-        """Returns the row item for a sync. For a dead or left node it says how long ago that was."""
+        """Returns the row item for a sync. For a dead or left node, it includes the seconds since the node ended."""
         return self.packed(entry) if entry.live else pack_row(entry.outgoing_row(), int(now - entry.ended_at))
 
     def touch(self, entry: Entry, now: float) -> None:

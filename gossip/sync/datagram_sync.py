@@ -4,8 +4,8 @@
     Paged    the receiver's next rows and the new position; the first one also has its bucket hashes
 
 A request is as long as its reply may be, so that a forged source address gains nothing. It contains everything that the
-reply depends on, so the serving node stores no state. A page is requested again until its reply arrives. First come the
-rows of all nodes with their vitals, then the sections that fit a packet; both by bucket and node id.
+reply depends on, so the serving node stores no state. A page is requested again until its reply arrives. Rows and
+vitals are sent first, then the sections that fit a packet. Both are sorted by bucket and node id.
 """
 
 from __future__ import annotations
@@ -35,7 +35,7 @@ _MOST_TRIES = 6
 # Seconds between two pages: below the rate limit for one source address, and no burden for a slow link.
 _PAUSE_SECONDS = 0.01
 _MOST_SESSIONS = 4
-# Limit of pages in one sync, against a node that never ends. A table of 10 000 nodes needs fewer.
+# Limit of pages in one sync, in case a peer never sends the last page. A table of 10 000 nodes needs fewer.
 _MOST_PAGES = 20_000
 _ROWS, _SECTIONS, _END = range(3)
 BEGIN, END = SyncPosition(), SyncPosition(_END)
@@ -92,7 +92,7 @@ class DatagramSync:
     # The asking end
 
     def begin(self, address: Address, *, joining: bool, now: float) -> Session | None:
-        """Starts a sync. Returns None when too many are running, or one with this address."""
+        """Starts a sync. Returns None when too many are running, or when one with this address is running."""
         sessions = self._sessions
         if len(sessions) >= _MOST_SESSIONS or any(session.address == address for session in sessions.values()):
             return None

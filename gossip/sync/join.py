@@ -1,8 +1,8 @@
-"""Joins the cluster: asks every seed for a sync, and tries again with increasing random pauses, without end.
+"""Joins the cluster: asks every seed for a sync, and tries again with increasing random pauses until one answers.
 
 Seeds are resolved again at each try. A busy seed names members to ask instead. Addresses remembered from an earlier run
 are asked like seeds, so that a cluster that went down completely starts again without seeds. The node keeps looking for
-remembered addresses where it found nobody, because nodes there may have formed a cluster of their own.
+remembered addresses where it found nobody, because nodes there may have formed a separate cluster.
 """
 
 from __future__ import annotations
@@ -31,8 +31,8 @@ _REDIRECT = -1  # number of the timer for that pause
 # often fails when all nodes start at once.
 _NOTED_TRIES = 6
 _FIRST_PAUSE = 0.5  # seconds; doubles at each failed try, up to the retry interval
-# Addresses of lost members that are stored for the next start, when fewer are alive. Enough to find the rest of a
-# cluster, and few enough that the next start soon asks a living one.
+# Limit of lost members' addresses that are stored for the next start; a larger cluster stores one for each live member.
+# This is enough to find the rest of a cluster, and the next start still reaches a live member soon.
 _FEWEST_LOST = 8
 
 
@@ -68,10 +68,7 @@ class Joiner:
         self._retry: int | None = None
         """Number of the active retry timer."""
         self._seeded = False
-        """True after the first `join`.
-
-        Only the caller knows the names of the seeds; this class knows their addresses.
-        """
+        """True after the first `join`: the caller has seeds, even if none of them resolves."""
         self._healing = False
         self._remembered_at: float | None = None
         self._paging: list[Session] = []
@@ -132,7 +129,7 @@ class Joiner:
         return known
 
     def missing_addresses(self) -> list[Address]:
-        """Returns the remembered addresses of no known member. Dead members are looked for separately."""
+        """Returns the remembered addresses that belong to no known member. Dead members are looked for separately."""
         if not self.remembered:
             return []
         known = {entry.claim.address for entry in self._core.table}
@@ -148,7 +145,7 @@ class Joiner:
     def snapshot(self) -> tuple[Address, ...]:
         """Returns the addresses for the next run: those of the members, and the last ones of lost nodes.
 
-        Only addresses that answered this node are included. Others may be invented, and would be asked without end.
+        Only addresses that answered this node are included. Others may be invented, and would be asked indefinitely.
         """
         table = self._core.table
         known = (entry for entry in map(table.get, table.live) if entry is not None)

@@ -2,7 +2,7 @@
 
 After any pause the node accuses nobody until a sync has brought what it missed, or for one sync interval if none
 succeeds. After an hour it is also `stale`: it tells others only about itself, and uses its rows only as addresses to
-ask. This ends with a sync with a node that is not stale. Rows that this node does not confirm are dropped, because the
+ask. This ends with a sync with a node that is not stale. Rows that this sync does not confirm are dropped, because the
 others may have forgotten these nodes already.
 """
 
@@ -27,7 +27,7 @@ class Pause:
         self._in_contact_since: float | None = None
 
     def begin(self, seconds: float, now: float) -> None:
-        """Records that this node was away for `seconds`."""
+        """Records that this node was paused or cut off for `seconds`."""
         core = self._core
         if core.table.live:
             core.accuse_after = now + core.settings.sync_interval
@@ -81,7 +81,7 @@ class Pause:
                 core.table.edit(entry.node_id).unconfirmed = False
 
     def informed(self, now: float, *, stale: bool) -> None:
-        """Records a complete sync. `stale`: the other node was away itself."""
+        """Records a complete sync. `stale`: the other node is stale too."""
         self._core.accuse_after = NEVER
         if self._core.stale and not stale:
             self._trust(drop=True, now=now)

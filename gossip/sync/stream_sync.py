@@ -1,9 +1,9 @@
 """Anti-entropy: compares tables by hashes in every ping and ack, and exchanges the differences over TCP.
 
 A sync starts when the hashes differ and
-    (a) both tables have not changed for a while ("quiet"), or
+    (a) both tables have not changed for twice the time that gossip needs to spread ("quiet"), or
     (b) the bucket in the packet differs and is quiet on both nodes, or
-    (c) one of the tables gained a member in the last seconds (many nodes start), at most once a second, or
+    (c) one of the tables gained a member in the last 10 s (many nodes start), at most once a second, or
     (d) all hashes have differed for a whole sync interval.
 
 It exchanges all bucket hashes, then the rows of the buckets that differ, then the sections that one node lacks. This
@@ -61,7 +61,7 @@ class OnMerged(Protocol):
 class StreamSync:
     """Starts syncs, and merges the replies."""
 
-    def __init__(  # noqa: PLR0913, PLR0917 - the parts that it puts together
+    def __init__(  # noqa: PLR0913, PLR0917 - the parts that a sync uses
         self,
         core: Core,
         broadcast: Broadcast,
@@ -135,7 +135,7 @@ class StreamSync:
             self._ask(self._partner)
 
     def request(self, *, joining: bool, cursor: int = 0) -> bytes:
-        """Returns a sync request. That of a joining node also contains its sections and vitals."""
+        """Returns a sync request. A joining node adds its sections and vitals."""
         core = self._core
         me = core.me
         body = [items.pack_hashes(core.table.buckets), core.table.packed(me)]
@@ -243,7 +243,7 @@ class StreamSync:
             end(now)
 
     def _push_and_pull(self, reply: Synced, heard: Mapping[bytes, Row], start: int, now: float) -> bool:
-        """Pushes what the sender of a merged reply lacks, and pulls what it has. Returns True when there was any."""
+        """Pushes what the reply's sender lacks, and pulls what this node lacks. Returns True if either was needed."""
         core, sender = self._core, reply.sender.node_id
         core.observed(reply.items.observed)
         if not reply.flags & Flag.STALE:

@@ -28,7 +28,7 @@ _OFFERED = 10  # members that a busy node names
 
 
 class SyncServer:
-    """Answers sync requests. `refused` also limits those by datagrams."""
+    """Answers sync requests. `refused` also limits syncs by datagrams."""
 
     def __init__(self, core: Core) -> None:
         self._core = core
@@ -36,7 +36,7 @@ class SyncServer:
         self._served = {False: 0, True: 0}
 
     def serve(self, message: Sync, host: str, now: float, *, merge: Callable[[], None]) -> bytes:
-        """Returns the rows that differ; for a joining node everything; when busy, other members to ask.
+        """Returns the rows that differ, or everything for a joining node. A busy node returns other members to ask.
 
         `host`: the address that the stream comes from. `merge` merges the request; it is not called when busy.
         """
@@ -93,8 +93,8 @@ class SyncServer:
                 body.append(items.pack_cursor(bucket))
                 break
             if size > BODY_BYTES - _LONGEST_ROW:
-                # Random node ids never fill one bucket; only invented ones do. The true ones came first, so the rest is
-                # skipped.
+                # Random node ids never fill one bucket; only invented ones do. Real nodes were added first, so the rest
+                # is skipped.
                 body.append(items.pack_cursor((bucket + 1) % items.BUCKETS))
                 break
             body.append(core.table.packed_with_age(entry, now))

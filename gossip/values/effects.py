@@ -1,4 +1,4 @@
-"""Effects: what the core asks its caller (the "shell") to do. The shell obeys them in order and never cancels one."""
+"""Effects: what the core asks its caller (the "shell") to do. The shell runs them in order and never cancels one."""
 
 from __future__ import annotations
 
@@ -99,15 +99,12 @@ class TimedOut:
 
 @attrs.frozen
 class ResolveSeeds:
-    """Look up the configured seeds again, IPv4 and IPv6.
-
-    Then call `Node.resolved` with the addresses, even with none.
-    """
+    """Look up the seeds again, IPv4 and IPv6. Then call `Node.resolved`, even without an address."""
 
 
 @attrs.frozen
 class Persist:
-    """Store this identity before obeying the effects that follow. Tell the runtimes that the fencing token changed."""
+    """Store this identity before executing later effects. Tell the runtimes that the fencing token changed."""
 
     identity: Identity
 
@@ -145,7 +142,7 @@ class Changed:
 
 @attrs.frozen
 class Isolation:
-    """This node began or stopped to be isolated: it hears no other node.
+    """This node became isolated (it hears no other node), or is no longer isolated.
 
     Answers carry this as a flag; no member is hidden.
     """
@@ -187,7 +184,7 @@ class AnswerCall:
 
 @attrs.frozen
 class Left:
-    """The node has told the others that it leaves; the shell may exit."""
+    """The node has announced that it leaves; the shell may exit."""
 
 
 @attrs.frozen

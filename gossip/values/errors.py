@@ -26,7 +26,7 @@ class KeyUnknown(FrameRefused):
 
 
 class FrameReplayed(FrameRefused):
-    """The frame was received before, or is too old to tell.
+    """The frame was received before, or is older than the replay window.
 
     Networks duplicate packets too, so this is no proof of an attack.
     """
@@ -36,7 +36,7 @@ class SectionTooLarge(GossipError):
     """The payload given to `Node.publish` is over the limit. Nothing was published."""
 
     def __init__(self, kind: int, size: int, limit: int) -> None:
-        super().__init__(f"section {kind} has {size} bytes; at most {limit} can be spread")
+        super().__init__(f"section {kind} has {size} bytes; the limit is {limit} bytes")
         self.size = size
         self.limit = limit
 

@@ -1,15 +1,11 @@
-"""A histogram with fixed bounds: the number of values up to each bound, and their sum.
-
-One observation takes about 0.3 us.
-"""
+"""A histogram with fixed bounds: the number of values up to each bound, and their sum. An observation takes 0.3 us."""
 
 from __future__ import annotations
 
 from bisect import bisect_left
 from collections.abc import Sequence
 
-# Default bounds in seconds, for round trips of packets and delays of a loop: two or three a decade where most values
-# lie.
+# Default bounds in seconds, for round trips and event loop delays: about three for each power of ten.
 SECONDS = (0.0005, 0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 10.0)
 
 

@@ -29,7 +29,7 @@ INCARNATION_RENEWAL = 1 << 31
 # Half of the 32 bits of a section's version, for the same reason: a higher version must always exist.
 SECTION_RENEWAL = 1 << 31
 # Kinds of sections are 1 to 15, because a row has 4 bits for the number of its section versions. With more kinds, two
-# forged rows of 15 kinds each would merge to one that no agent can pack, and stop all of them.
+# forged rows of 15 kinds each would merge into a row that cannot be packed. That would crash every agent.
 SECTION_KIND_LIMIT = 16
 # Limit in bytes of one section. A larger payload would delay the packets that detect failures.
 SECTION_LIMIT = 16 * 1024
@@ -116,13 +116,13 @@ class Member:
     """None only for a tombstone that arrived without one."""
     state: State
     since: float
-    """When the state began, on the clock of this node's caller."""
+    """Time when the state began, on the clock of this node's caller."""
     sections: Mapping[int, Section]
     vitals: Vitals | None
     vitals_at: float | None
-    """When these vitals were measured, on the caller's clock."""
+    """Time when these vitals were measured, on the caller's clock."""
     began_at: float | None = None
-    """When the node's vitals counter was 0, on the caller's clock; late by the shortest delay of any vitals row so far.
+    """Time when the node's vitals counter was 0, on the caller's clock. The error is the shortest delay of its vitals.
 
     `now - began_at` is therefore the node's own monotonic clock. Times stated in that clock mean the same moment on
     every node, whatever the wall clocks show.

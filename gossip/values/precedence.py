@@ -66,7 +66,7 @@ def join(held: Claim, offered: Claim, most_accusers: int) -> Claim:
 
 
 def _among(some: tuple[bytes, ...], accusers: tuple[bytes, ...]) -> tuple[bytes, ...]:
-    """Returns the accusers of `some` that are kept. An id among the lowest of all is among the lowest of any part."""
+    """Returns the accusers of `some` that are kept. The lowest ids are kept in any order of merges."""
     return tuple(each for each in some if each in accusers) if some else some
 
 

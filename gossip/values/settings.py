@@ -37,7 +37,7 @@ class Settings:
     fanout: int = 3
     """Number of members that get a gossip packet at each tick."""
     retransmit_multiplier: int = 4
-    """Each piece of news is sent this many times ceil(log10(N + 1))."""
+    """Each piece of news is sent `retransmit_multiplier * ceil(log10(N + 1))` times."""
 
     suspicion_multiplier: int = 4
     """Shortest suspicion, in probe intervals times log10(N)."""
@@ -45,7 +45,7 @@ class Settings:
     """Longest suspicion, as a multiple of the shortest."""
 
     refused_timeout: float = 3.0
-    """Duration of a suspicion after the machine told two accusers that no agent listens.
+    """Duration of a suspicion after the machine answered two accusers that no agent listens.
 
     At least 3 probe intervals; 0: as long as any other suspicion. A service manager restarts a crashed agent within
     about 2 s.
@@ -56,7 +56,7 @@ class Settings:
     extra_sync_after: float = 1.0
     """One more sync this long after joining, because nodes that join at the same time can miss each other."""
     retry_interval: float = 10.0
-    """Time between two pings to lost nodes and unreached seeds; without an end."""
+    """Time between two pings to lost nodes and unreached seeds. These pings never stop."""
 
     vitals_budget: int = 400
     """Bytes a second for relaying the vitals of others; 0 relays none."""
@@ -69,10 +69,7 @@ class Settings:
     """A tombstone is dropped at this age."""
 
     max_members: int = 20_000
-    """Limit of the member table, dead and left nodes included; about 1 KB of memory each.
-
-    Further node ids are refused.
-    """
+    """Limit of the member table, dead and left nodes included; about 1 KB of memory each. Further ids are refused."""
 
     def __attrs_post_init__(self) -> None:
         for name in ("probe_interval", "probe_timeout", "gossip_tick", "sync_interval", "retry_interval"):

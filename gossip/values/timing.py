@@ -42,7 +42,7 @@ def send_limit(settings: Settings, size: int) -> int:
 
 
 def most_unconfirmed(size: int) -> int:
-    """Returns how many suspicions that nobody else confirmed one node may have open.
+    """Returns how many unconfirmed suspicions one node may have open.
 
     Without this limit, a node that receives nothing would accuse everybody.
     """

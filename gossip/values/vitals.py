@@ -86,7 +86,7 @@ class Vitals:
 
     @classmethod
     def unpack(cls, data: bytes) -> Vitals:
-        """Unpacks 30 bytes; every value of them is valid. Raises WireError for another length."""
+        """Unpacks 30 bytes; every bit pattern is valid. Raises WireError for another length."""
         if len(data) != PACKED_BYTES:
             raise WireError("vitals", f"{PACKED_BYTES} bytes", len(data))
         counter, load1, busy, available, reserved, best, total, cpu, some, full, thermal, battery, bits = _FIXED.unpack(

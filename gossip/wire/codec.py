@@ -1,4 +1,4 @@
-"""Messages to bytes and back. Total: any bytes give a message or a WireError, and nothing else.
+"""Encodes and decodes messages. Decoding any bytes returns a message or raises WireError, never another error.
 
     every message    type u8, flags u8, request u64, sender id 16, generation u64, incarnation u32      38 bytes
     ping, ack        record version u32, digest 8, table hash u32, bucket u8, bucket hash u32           21 more
@@ -59,7 +59,7 @@ HEADER_BYTES = _HEADER.size
 ACK_BYTES = HEADER_BYTES + _SUMMARY.size
 PING_BYTES = ACK_BYTES + _PING.size
 REQUEST_BYTES = HEADER_BYTES + _REQUEST.size
-# Limit in bytes, from below: a ping request is at least as long as all packets that it makes a relay send (a ping, an
+# Minimum size in bytes: a ping request is at least as long as all packets that it makes a relay send (a ping, an
 # ack or a nack, and two headers). So a forged request cannot be used for amplification.
 LEAST_REQUEST_BYTES = PING_BYTES + ACK_BYTES + 60
 # Limit of a stream message in bytes: some thousands of rows. Larger tables are sent in parts.
@@ -126,7 +126,7 @@ def decode(data: bytes) -> Message:
         return _PLAIN[kind](request, sender, items)
     if kind in _STREAMED:
         return _STREAMED[kind](sender, items)
-    raise TypeUnknown("message type", "a known one", kind)
+    raise TypeUnknown("message type", "a known type", kind)
 
 
 def _ping(data: bytes, request: int, sender: SenderClaim, flags: int) -> Ping:

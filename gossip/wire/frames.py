@@ -19,12 +19,12 @@ PLAIN_KEY_ID = 0
 HEADER_BYTES = 4
 _CRC_BYTES = 4
 SEAL_BYTES = 28  # bytes of nonce and tag in an encrypted frame
-# The place in FrameRefused for a frame with another key or cluster; also the name of its counter.
+# The `path` of FrameRefused for a frame with another key or cluster; also the name of its counter.
 WRONG_KEY = "wrong key or cluster"
 # Limit of a datagram in bytes: the IPv6 minimum MTU (1280) less the IP and UDP headers. Larger packets would be
 # fragmented, and many networks drop fragments.
 DATAGRAM_BYTES = 1200
-# The same in plain and encrypted frames, so that switching encryption on changes no other limit.
+# The payload limit is equal for plain and encrypted frames, so that switching encryption on changes no other limit.
 PAYLOAD_BYTES = DATAGRAM_BYTES - HEADER_BYTES - SEAL_BYTES
 
 

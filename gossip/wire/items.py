@@ -114,10 +114,7 @@ def pack_position(position: SyncPosition) -> bytes:
 
 
 def pack_view(claim: Claim) -> bytes:
-    """Packs how this node sees the receiver of an ack.
-
-    It needs a third of the bytes of the row with the same content.
-    """
+    """Packs how this node sees the receiver of an ack, in a third of the bytes of a row."""
     flags = claim.rank | (_VIEW_REFUSED if claim.refused else 0)
     return pack_item(VIEW, _VIEW.pack(claim.generation, claim.incarnation, flags))
 
@@ -178,7 +175,7 @@ def _row_size(body: bytes) -> int:
     flags, counts = body[_ROW.size - 2], body[_ROW.size - 1]
     family = flags >> 2 & 3
     if family > addresses.V6:
-        raise WireError("row address", "no, an IPv4 or an IPv6 address", family)
+        raise WireError("row address", "an IPv4 address, an IPv6 address or none", family)
     return _ROW.size + addresses.SIZES[family] + (counts & 15) * ACCUSER_BYTES + (counts >> 4) * _HEAD.size
 
 
@@ -243,7 +240,7 @@ def parse_section(body: bytes) -> SectionItem:
     if not version:
         raise WireError("section version", "at least 1", version)
     if digest_of(payload) != digest:
-        raise WireError("section digest", "that of its payload", digest)
+        raise WireError("section digest", "the digest of the payload", digest)
     section = Section(generation(made, "section generation"), version, digest, payload)
     return SectionItem(node_id, _section_kind(kind, "section"), section)
 

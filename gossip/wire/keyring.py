@@ -1,4 +1,4 @@
-"""The key ring: the keys that decrypt frames, the first of which also encrypts. Also the text form of a key."""
+"""The key ring: all its keys decrypt frames, and the first one also encrypts. Also converts keys to and from text."""
 
 from __future__ import annotations
 

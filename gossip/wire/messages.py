@@ -21,9 +21,9 @@ class Flag:
     QUIET_TABLE: Final = 1
     """The sender's table has not changed for twice the time that gossip needs to reach all members."""
     QUIET_BUCKET: Final = 2
-    """The same for the bucket in this packet."""
+    """The bucket in this packet has not changed for that time."""
     YOUNG: Final = 4
-    """The sender's table gained a member in the last seconds."""
+    """The sender's table gained a member in the last 10 s."""
     RELAYED: Final = 8
     """A relay asked for this ack and forwards it: the sender is the target, the source address is the relay's."""
     VITALS: Final = 16
@@ -53,7 +53,7 @@ class Row(NamedTuple):
 
 
 class SenderClaim(NamedTuple):
-    """The sender's claim about itself, less the address."""
+    """The sender's claim about itself, without the address."""
 
     node_id: bytes
     generation: int
@@ -137,7 +137,7 @@ class Items(NamedTuple):
     cursor: int = 0
     """In a reply: the bucket where the next request continues. In a request: the bucket to begin with."""
     position: SyncPosition | None = None
-    """The same for a sync by pages."""
+    """The cursor of a sync by pages."""
     observed: Address | None = None
     """The source address of the receiver's packets, when it differs from the address that the receiver claims."""
     view: ReceiverClaim | None = None
@@ -191,7 +191,7 @@ class PingRequest(NamedTuple):
 
 
 class Nack(NamedTuple):
-    """A relay's answer: the target did not answer me."""
+    """A relay's answer: the target did not answer the relay's ping."""
 
     request: int
     sender: SenderClaim
@@ -242,7 +242,7 @@ class Page(NamedTuple):
 
 
 class Paged(NamedTuple):
-    """The next rows and sections. Without a place, the reply is the last one."""
+    """The next rows and sections. Without a position, the reply is the last one."""
 
     request: int
     sender: SenderClaim
@@ -279,7 +279,7 @@ class Pull(NamedTuple):
 
 
 class Pulled(NamedTuple):
-    """The sections asked for, as far as the sender has them."""
+    """The requested sections that the sender has."""
 
     sender: SenderClaim
     items: Items

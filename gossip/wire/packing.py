@@ -11,7 +11,7 @@ from .frames import PAYLOAD_BYTES
 def room_for(request_bytes: int, *, validated: bool) -> int:
     """Returns how many bytes of payload an answer may have.
 
-    Without a validated source, at most as many as the request had.
+    Without a validated source, the answer is no longer than the request.
     """
     return PAYLOAD_BYTES - VITALS_BYTES if validated else min(request_bytes, PAYLOAD_BYTES)
 
@@ -27,6 +27,7 @@ def fitting(parts: list[bytes], room: int) -> list[bytes]:
 
 
 def fitting_prefix(parts: Iterable[bytes], room: int) -> list[bytes]:
+    """Returns the parts before the first one that does not fit into `room` bytes."""
     chosen: list[bytes] = []
     for part in parts:
         room -= len(part)

@@ -7,7 +7,7 @@ from collections import OrderedDict
 # Number of packets by which one sender's packets may overtake each other. Older ones are refused.
 WINDOW = 1024
 # Limit of remembered salts: two for each of some thousand peers. Packets of a forgotten salt could be replayed. Old
-# news of members changes nothing; whoever obeys calls (`effects.AnswerCall`) must refuse old ones itself.
+# news of members changes nothing; the handler of calls (`effects.AnswerCall`) must refuse old ones itself.
 MOST_SALTS = 4096
 
 
@@ -21,7 +21,7 @@ class ReplayWindows:
         return len(self._seen)
 
     def fresh(self, salt: bytes, counter: int) -> bool:
-        """Records an authenticated packet. Returns False when it was received before, or is too old to tell."""
+        """Records an authenticated packet. Returns False when it was received before, or is older than the window."""
         seen = self._seen
         highest, marks = seen.get(salt, (counter, 0))
         ahead = counter - highest

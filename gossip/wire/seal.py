@@ -9,7 +9,7 @@ of a machine would repeat its nonces. Datagrams and streams count separately, be
 A key rotation installs the new key on all nodes, then uses it, then removes the old one. A node that missed the first
 two steps is answered with the old key that it used, while that is installed. Nodes that are known to have the new key
 are never answered with the old one. Otherwise two nodes that switch at different moments would keep each other on the
-old key without end.
+old key indefinitely.
 
 Why one shared key and AES-GCM (NIST SP 800-38D), as in memberlist? The alternatives were:
 
@@ -110,10 +110,7 @@ class Seal:
 
     @property
     def holders(self) -> frozenset[Address]:
-        """Addresses of the nodes that are known to have the encrypting key.
-
-        They are never answered with an older one.
-        """
+        """Addresses of nodes that have the encrypting key. They are never answered with an older key."""
         return self._holders
 
     @holders.setter
