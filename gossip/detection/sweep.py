@@ -9,6 +9,9 @@ a sweep, as here                     the usual rounds and suspicions, so a real 
 
 Only failures that a relay witnessed count, so a node that is cut off does not sweep. Each answer halves the count, so
 the sweep soon ends where most members are real. There the normal rounds are enough.
+
+The price: the small side of a partition sweeps too, because its nodes are each other's witnesses. When the partition
+ends, more members have a suspicion to refute.
 """
 
 from __future__ import annotations

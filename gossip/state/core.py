@@ -111,7 +111,9 @@ class Core:
         return out
 
     def heard_from(self, node_id: bytes) -> None:
-        """Records the sender of the last packet."""
+        """Records the sender of the last packet, unless it is a clone: this node must not choose itself as a relay."""
+        if node_id == self.identity.node_id:
+            return
         recent = self.recent
         recent.pop(node_id, None)
         recent[node_id] = None

@@ -454,3 +454,9 @@ def test_probes_are_counted_and_measured(bench):
     assert two.node.round_trips.total == pytest.approx(0.004)
     assert two.node.changes[Change.JOINED] == 1
     assert two.node.queued >= 0
+
+
+def test_a_node_that_heard_its_clone_is_not_its_own_relay(kit):
+    node = kit.node(1)
+    node._core.heard_from(kit.id(1))
+    assert node._parts.prober._relays_for(kit.id(2), 0.0) == []
