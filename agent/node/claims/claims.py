@@ -170,6 +170,7 @@ class Claims:
         try:
             self._tell()
             await self._write()
+            await trio.lowlevel.checkpoint_if_cancelled()  # the writing thread does not notice a cancellation
             if waiting.answered is None:
                 self.outcomes["granted"] += 1
                 log.info("claim.granted", **_log_fields(claim))

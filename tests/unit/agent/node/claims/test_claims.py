@@ -332,3 +332,12 @@ async def test_of_overlapping_calls_the_last_answer_holds(claims, state, monkeyp
             results.put(is_stored)
     assert (len(answers), list(claims.ledger)) == (sum(stored), answers[-1:])
     assert claims.outcomes["granted"] == any(stored)
+
+
+@pytest.mark.parametrize("was_granted", [False, True])
+async def test_a_claim_that_is_cancelled_during_its_own_write_changes_nothing(claims, state, monkeypatch, was_granted):
+    before = [await claims.claim(asked(), (), fits)] if was_granted else []
+    with trio.CancelScope() as scope:
+        monkeypatch.setattr(state, "save", lambda *_: trio.from_thread.run_sync(scope.cancel))
+        await claims.claim(asked(), (), fits)
+    assert list(claims.ledger) == before
