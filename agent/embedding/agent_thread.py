@@ -112,11 +112,12 @@ class ThreadedAgent(EmbeddedAgent):
         self, claim_id: str, *, node: AnyNode | None = None, **wanted: Any
     ) -> Generator[Answer]:
         """Claims for the duration of the block: renews the claim, and releases it at the end."""
+        sent = self._clock.current_time()
         claim = self.claim(claim_id, node=node, **wanted)
         if claim["granted"] is not True:
             yield claim
             return
-        stop = self._in_loop(self._start, self._keep, claim_id, claim, wanted)
+        stop = self._in_loop(self._start, self._keep, claim_id, sent, claim, wanted)
         try:
             yield claim
         finally:

@@ -57,21 +57,22 @@ class ClaimCalls(ABC):
         return await self._awaited("place_claim", questions.place_claim(task, claim_id, **more))
 
     @trio.lowlevel.enable_ki_protection
-    async def _keep(self, claim_id: str, claim: Answer, wanted: dict[str, Any]) -> None:
+    async def _keep(self, claim_id: str, sent: float, claim: Answer, wanted: dict[str, Any]) -> None:
         """Renews a claim until it is lost, which is reported as the change `claim-lost`."""
         asked = questions.claim(claim_id, claim, wanted)
-        await renew_until_lost(self._handle, asked, lambda: ClaimCalls.renew(self, claim_id, node=claim))
+        await renew_until_lost(self._handle, asked, sent, claim, lambda: ClaimCalls.renew(self, claim_id, node=claim))
 
     @contextlib.asynccontextmanager
     async def hold(self, claim_id: str, *, node: AnyNode | None = None, **wanted: Any) -> AsyncGenerator[Answer]:
         """Claims for the duration of the block: renews the claim, and releases it at the end."""
+        sent = trio.current_time()
         claim = await self.claim(claim_id, node=node, **wanted)
         if claim["granted"] is not True:
             yield claim
             return
         try:
             async with trio.open_nursery() as nursery:
-                nursery.start_soon(self._keep, claim_id, claim, wanted)
+                nursery.start_soon(self._keep, claim_id, sent, claim, wanted)
                 yield claim
                 nursery.cancel_scope.cancel()
         except BaseExceptionGroup as group:

@@ -137,7 +137,7 @@ async def release(request: Request) -> Answer:
         _check_owner(request, agent.claims.ledger.get(claim_id))
         ended = await agent.claims.release(claim_id)
     if ended is not None and not _is_owner(request, ended):
-        agent.claims.lost(claim_id)
+        agent.claims.report_lost(claim_id, ended.fence)
     return {"claim_id": claim_id, "node_id": node.node_id, "name": node.name, "released": ended is not None}
 
 

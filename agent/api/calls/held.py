@@ -35,8 +35,9 @@ async def claim_held(request: Request, outlet: StreamSender) -> None:
     """Makes a claim for as long as the caller is connected: renews it, and releases it at the end.
 
     The first answer is that of `claim`. If the claim is lost, for example because the node died, a second and last
-    answer has `lost` with the reason.
+    answer has `lost` with the reason, up to 3 s after the change `claim-lost`.
     """
+    sent = trio.current_time()
     granted = await claim(request)
     if granted.get("granted") is not True:
         await outlet.send(granted)
@@ -48,7 +49,7 @@ async def claim_held(request: Request, outlet: StreamSender) -> None:
         lost = ENDED
         async with trio.open_nursery() as nursery:
             nursery.start_soon(_cancel_with_process, request, nursery.cancel_scope)
-            lost = await renew_until_lost(request.agent, {**request.arguments, **about}, lambda: renew(renewal))
+            lost = await renew_until_lost(request.agent, request.arguments, sent, granted, lambda: renew(renewal))
             nursery.cancel_scope.cancel()
     finally:
         with trio.move_on_after(_RELEASE_SECONDS, shield=True), contextlib.suppress(ShoalError):
@@ -87,34 +88,50 @@ async def _wait_and_close(pidfd: int, watched: set[int]) -> None:
 
 
 async def renew_until_lost(
-    agent: AgentHandle, asked: Mapping[str, Any], renew_once: Callable[[], Awaitable[Answer]]
+    agent: AgentHandle,
+    asked: Mapping[str, Any],
+    sent: float,
+    granted: Answer,
+    renew_once: Callable[[], Awaitable[Answer]],
 ) -> str:
-    """Renews a claim until that fails. Then tells the watchers of this agent, and returns the reason.
+    """Renews a claim until that fails or its lease ends. Then tells the watchers of this agent, and returns the reason.
 
-    `asked`: the arguments of the granted claim, with the id of its node.
+    `asked`: the arguments of the claim. `sent`: the time of trio before that call. `granted`: its answer.
     """
-    reason, node = await _kept(asked, renew_once), asked["node"]
-    if node != agent.node_id:  # the ledger reports the claims on this node
+    ttl, node = float(asked.get("ttl_s", DEFAULT_TTL_S)), granted["node_id"]
+    ends = _lease_end(sent, min(HOLD_SECONDS, ttl) if asked.get("hold") else ttl, granted)
+    reason = await _kept(ends, ttl, renew_once)
+    if node == agent.node_id:
+        agent.claims.report_lost(asked["claim_id"], granted["fence"])
+    else:
         at, record = agent.unix() + agent.wall_step, agent.view.get(node)
         event = NodeEvent(kind="claim-lost", node_id=node, record=record, at=at, detail=asked["claim_id"])
         agent.watchers.publish(event)
     return reason
 
 
-async def _kept(asked: Mapping[str, Any], renew_once: Callable[[], Awaitable[Answer]]) -> str:
+def _lease_end(sent: float, ttl: float, answer: Answer) -> float:
+    """Returns when a lease ends. It counts from the request, because the answer may have been slow.
+
+    `expires_s` is less if an earlier call made the claim.
+    """
+    return min(sent + ttl, trio.current_time() + answer["expires_s"])
+
+
+async def _kept(ends: float, ttl: float, renew_once: Callable[[], Awaitable[Answer]]) -> str:
     """Renews a claim until that fails, and returns the reason. A single failed renewal is repeated in time."""
-    ttl = float(asked.get("ttl_s", DEFAULT_TTL_S))
-    ends = trio.current_time() + (min(HOLD_SECONDS, ttl) if asked.get("hold") else ttl)
-    while True:
-        await trio.sleep(min(max(0.0, ends - trio.current_time()) / 3, _RENEW_SECONDS))
-        try:
-            await renew_once()
-            ends = trio.current_time() + ttl
-        except TryAgain as error:
-            if trio.current_time() + _RELEASE_SECONDS >= ends:
+    with trio.move_on_at(ends) as lease:
+        while True:
+            await trio.sleep(min(max(0.0, lease.deadline - trio.current_time()) / 3, _RENEW_SECONDS))
+            sent = trio.current_time()
+            try:
+                lease.deadline = _lease_end(sent, ttl, await renew_once())
+            except TryAgain as error:
+                if trio.current_time() + _RELEASE_SECONDS >= lease.deadline:
+                    return error.message
+            except ShoalError as error:
                 return error.message
-        except ShoalError as error:
-            return error.message
+    return "the lease ended before a renewal was answered"
 
 
 CALLS: tuple[Call, ...] = (

@@ -7,7 +7,7 @@ are not. Claims that arrive during a write are written together by the next one 
 
 from __future__ import annotations
 
-from collections import Counter
+from collections import Counter, deque
 from collections.abc import Callable, Sequence
 from typing import Any
 
@@ -41,7 +41,7 @@ class _Waiting:
 class Claims:
     """The active claims. `changed` is called when the reservation changes.
 
-    `publish` receives the section with the claimed GPUs whenever they change, `lost` the id of each expired claim.
+    `publish` receives the section with the claimed GPUs whenever they change, `lost` the id of each lost claim.
     """
 
     def __init__(self, state: StateDirectory | None, clock: Clock, boot: Callable[[], str] | None = None) -> None:
@@ -53,6 +53,7 @@ class Claims:
         self.publish: Callable[[bytes], None] = lambda _: None
         self._published: frozenset[int] = frozenset()
         self.lost: Callable[[str], None] = lambda _claim_id: None
+        self._reported: deque[int] = deque(maxlen=MOST_CLAIMS)
         self.outcomes: Counter[str] = Counter[str]()
         """Number of granted, denied, released and expired claims in this run."""
         self._attempts = Attempts()
@@ -146,11 +147,17 @@ class Claims:
         for claim in over:
             self.outcomes["expired"] += 1
             log.info("claim.expired", **_log_fields(claim))
-            self.lost(claim.claim_id)
+            self.report_lost(claim.claim_id, claim.fence)
         if over:
             self._revision += 1  # the next write removes them from the disk
             self._tell()
         return bool(over)
+
+    def report_lost(self, claim_id: str, fence: int) -> None:
+        """Calls `lost` once for a grant, although the task that renews it may notice the same loss later."""
+        if fence not in self._reported:
+            self._reported.append(fence)
+            self.lost(claim_id)
 
     def left(self, claim: Claim) -> float:
         """Returns the seconds until the claim ends."""

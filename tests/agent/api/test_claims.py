@@ -448,7 +448,7 @@ async def test_watchers_hear_of_a_held_claim_that_another_node_lost(backend, nur
     async def refuse(*_question):
         raise Refused("there is no claim 'a' here")
 
-    api, backend.other_answers = api_for(backend), {"granted": True, "node_id": N2}
+    api, backend.other_answers = api_for(backend), {"granted": True, "node_id": N2, "expires_s": 60}
     request = api.request(api.call("claim_held"), {"node": "n2", "claim_id": "a"}, Caller(0, frozenset(), Level.ADMIN))
     with backend.watchers.subscribe() as changes:
         nursery.start_soon(api.call("claim_held").run, request, Outlet())
@@ -456,3 +456,46 @@ async def test_watchers_hear_of_a_held_claim_that_another_node_lost(backend, nur
         backend.ask_node = refuse
         change = await changes.next_change()
     assert (change.kind, change.detail, change.node_id, change.record.name) == ("claim-lost", "a", N2, "n2")
+
+
+ROOT = Caller(0, frozenset(), Level.ADMIN)
+
+
+async def hold(backend, arguments):
+    class Outlet:
+        async def send(self, said):
+            """Drops the answers, as a client in the block of `hold` does."""
+
+    api = api_for(backend)
+    await api.call("claim_held").run(api.request(api.call("claim_held"), arguments, ROOT), Outlet())
+
+
+@pytest.mark.parametrize("uid", [0, 1])
+async def test_a_held_claim_on_this_node_is_lost_once_whoever_releases_it(backend, run_as, autojump_clock, uid):
+    ended = []
+    backend.claims.lost = ended.append
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(hold, backend, {"claim_id": "a"})
+        await trio.sleep(1)
+        await run_as(attrs.evolve(ROOT, uid=uid), "release", claim_id="a")
+    assert ended == ["a"]
+
+
+@pytest.mark.parametrize(("answers", "delay", "left"), [(1, 0, 3), (1, 0.5, 3), (3, 0.5, 3), (1, 0, 1)])
+async def test_a_claim_on_a_silent_node_is_lost_when_its_lease_ends(backend, autojump_clock, answers, delay, left):
+    ends = []
+
+    async def ask(*_):
+        if len(ends) == answers:
+            await trio.sleep(5)
+            raise TryAgain("no answer")
+        ends.append(trio.current_time() + left)
+        await trio.sleep(delay)
+        return {"granted": True, "node_id": N2, "expires_s": left}
+
+    backend.ask_node = ask
+    with backend.watchers.subscribe() as changes:
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(hold, backend, {"node": "n2", "claim_id": "a", "ttl_s": 3})
+            assert (await changes.next_change()).kind == "claim-lost"
+            assert (len(ends), trio.current_time()) == (answers, pytest.approx(ends[-1]))
