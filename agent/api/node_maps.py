@@ -48,6 +48,19 @@ def node_row(record: NodeRecord, *, labels: Labels, now: float, here: str) -> di
     return row if labels is False else {**row, **_labels(record.capabilities, labels)}
 
 
+def _whole_node(row: dict[str, Any], view: View, now: float) -> dict[str, Any]:
+    """Adds the fields of `node_row` to a row that only names a node, because a client would show defaults for them."""
+    record = view.get(row["node_id"])
+    return row if record is None else node_row(record, labels=False, now=now, here=view.here) | row
+
+
+def with_whole_nodes(explanation: dict[str, Any], view: View, now: float) -> dict[str, Any]:
+    """Applies `_whole_node` to an explanation. Labels stay out: it may have thousands of nodes, and has no pages."""
+    lists = ("chosen", "eligible", "excluded", "near_misses", "would_fit")
+    rows = {name: [_whole_node(row, view, now) for row in explanation[name]] for name in lists}
+    return {**explanation, **rows, "node": explanation["node"] and _whole_node(explanation["node"], view, now)}
+
+
 def _lasting(record: NodeRecord) -> dict[str, Any]:
     """Returns the fields of a row that depend only on the record, so that they can be cached with it."""
     vitals = record.vitals

@@ -27,7 +27,7 @@ from ...placement.wire.replies import explanation_map
 from ..api import task_arguments as checks
 from ..api.answers import REVIEWED, uncollected
 from ..api.arguments import refuse, taken
-from ..api.node_maps import NODE, find_node, named
+from ..api.node_maps import NODE, find_node, named, with_whole_nodes
 from ..client import questions
 from ..client.values import Decision, Explanation, Found, Node, Picture
 from .arguments import asked_options, find_options, label_keys, policy_of, requirement_of
@@ -182,4 +182,4 @@ def _picture(held: Snapshot) -> Picture:
 
 
 def _explanation(held: Snapshot, explain: Callable[[], Reasons]) -> Explanation:
-    return Explanation.of(explanation_map(uncollected(explain)), _picture(held))
+    return Explanation.of(with_whole_nodes(explanation_map(uncollected(explain)), held.view, held.now), _picture(held))

@@ -76,7 +76,7 @@ async def place_claim(request: Request) -> Answer:
         outcome = await _ask(request, task, node.node_id, min(left, _NODE_SECONDS))
         if outcome.get("granted") is True:
             return {**answer, "node": node_map(node), "claim": outcome, "denied": denied}
-        denied.append({**node_map(node), "reason": outcome["reason"]})
+        denied.append({**answer["nodes"][0], "reason": outcome["reason"]})
     if denied and when != checks.NEVER:
         answer["explanation"] = _as_refused((await decide((), checks.ALWAYS))[1]["explanation"], denied)
     return {**answer, **dict.fromkeys(_OF_THE_CHOSEN), "ok": False, "nodes": [], "denied": denied}

@@ -21,11 +21,22 @@ from ....placement.request.options import NO_OPTIONS, Options
 from ....placement.request.policy import Policy
 from ....placement.request.task import Task
 from ....placement.rules.select import Decision
-from ....placement.wire.replies import decision_map, explanation_map, node_map
+from ....placement.wire.replies import decision_map, explanation_map
 from .. import task_arguments as checks
 from ..answers import AT_ONCE_EACH, REVIEWED, Answer, Later, Pages
 from ..arguments import Argument
-from ..node_maps import LABELS, NODE, NodeRows, find_node, in_pages, named, node_row, rounded_age, view_map
+from ..node_maps import (
+    LABELS,
+    NODE,
+    NodeRows,
+    find_node,
+    in_pages,
+    named,
+    node_row,
+    rounded_age,
+    view_map,
+    with_whole_nodes,
+)
 from ..registry import Call, Query, Request
 from ..task_arguments import ALWAYS, NEVER, REQUIREMENT_BYTES, CallOptions, parse
 
@@ -91,7 +102,8 @@ class _Query(NamedTuple):
         if arguments["review"] or not found.nodes:
             head["warnings"] = list(likely_mistakes(view, wanted, options, most=REVIEWED))
         if arguments["explain"] and not found.nodes:
-            head["explanation"] = explanation_map(explain_find(view, wanted, now=now, options=options))
+            told = explain_find(view, wanted, now=now, options=options)
+            head["explanation"] = with_whole_nodes(explanation_map(told), view, now)
         return in_pages(found.nodes, head, NodeRows(arguments["labels"], now, view.here))
 
 
@@ -117,7 +129,7 @@ def explain(request: Request) -> Answer | Later:
 
     def work() -> Answer:
         told = explain_find(view, wanted, now=now, options=options, node=node, cap=arguments["limit"])
-        return {"explanation": explanation_map(told), "view": view_map(view, now, token)}
+        return {"explanation": with_whole_nodes(explanation_map(told), view, now), "view": view_map(view, now, token)}
 
     return Later(work)
 
@@ -149,9 +161,13 @@ class Placement(NamedTuple):
 
     def answer(self, decision: Decision) -> Answer:
         """Returns the outcome, the task, and the age of the data."""
+        score = decision.ranking.scorer.score
         answer: Answer = {
             **decision_map(decision),
-            "nodes": [self._row(decision, place) for place in range(len(decision.chosen))],
+            "nodes": [
+                self.row(node.record, score(node) if place else decision.fit_score)
+                for place, node in enumerate(decision.chosen)
+            ],
             "task": checks.task_map(self.task),
             "view": view_map(self.view, self.now, self.token),
             "warnings": self._warnings(),
@@ -159,14 +175,15 @@ class Placement(NamedTuple):
         }
         other = decision.runner_up
         if answer["runner_up"] is not None and other is not None:
-            answer["runner_up"]["fit_score"] = decision.ranking.scorer.score(other)
+            answer["runner_up"] = self.row(other.record, score(other))
         return answer
 
     def explained(self, decision: Decision, when: str, node: str | None = None, cap: int = DEFAULT_CAP) -> Answer:
         """Returns `answer`, with the explanation if `when` asks for one."""
         answer = self.answer(decision)
         if checks.is_explained(when, ok=decision.ok):
-            answer["explanation"] = explanation_map(explain_decision(decision, self.view, node=node, cap=cap))
+            told = explain_decision(decision, self.view, node=node, cap=cap)
+            answer["explanation"] = with_whole_nodes(explanation_map(told), self.view, self.now)
         return answer
 
     def _warnings(self) -> list[str]:
@@ -175,20 +192,16 @@ class Placement(NamedTuple):
             return list(likely_mistakes(self.view, self.task.requirement, self.options, of_task=True, most=REVIEWED))
         return list(unknown_nodes(self.view, self.options))
 
-    def _row(self, decision: Decision, place: int) -> dict[str, Any]:
-        node = decision.chosen[place]
-        record = node.record
-        row = node_map(node) if record is None else self._whole_row(record)
+    def row(self, record: NodeRecord | None, fit_score: int) -> dict[str, Any]:
+        """Returns a chosen node or the runner-up."""
+        assert record is not None  # noqa: S101 - the facts of a view are made of its records
         return {
-            **row,
-            "fit_score": decision.ranking.scorer.score(node) if place else decision.fit_score,
-            "is_local": node.is_local,
-            "tier": None if record is None else record.tier(self.now).name.lower(),
-            "age_s": None if record is None else rounded_age(record.age(self.now)),
+            **node_row(record, labels=self.labels, now=self.now, here=self.view.here),
+            "fit_score": fit_score,
+            "is_local": record.node_id == self.view.here,
+            "tier": record.tier(self.now).name.lower(),
+            "age_s": rounded_age(record.age(self.now)),
         }
-
-    def _whole_row(self, record: NodeRecord) -> dict[str, Any]:
-        return node_row(record, labels=self.labels, now=self.now, here=self.view.here)
 
 
 def _placed(request: Request, when: str) -> Answer | Later:

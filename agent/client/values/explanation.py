@@ -46,7 +46,7 @@ class Explanation(OfPicture):
 
     `verdict` is fits, busy, gone, infeasible (no known node can ever fit) or unknown. Lists are limited; counts are of
     all nodes. `relax` and `hints`: what to change. `asked`: about the requested node, with its `rank` among those that
-    fit, from 1.
+    fit, from 1. The nodes have no labels; `show(node)` returns them.
     """
 
     verdict: str

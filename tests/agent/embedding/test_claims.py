@@ -255,3 +255,25 @@ async def test_a_held_claim_has_ended_when_its_block_ends(pair, tmp_path, monkey
     async with pair():
         program = blocking if way == "blocking" else lambda: asyncio.run(awaiting())
         assert await trio.to_thread.run_sync(program) == (True, False, [])
+
+
+async def test_nodes_that_were_not_chosen_have_their_true_fields(pair):
+    def nodes(shoal):
+        told = shoal.explain("gpu_nvidia", node="one")
+        return (
+            *(*told.chosen, *told.eligible, told.excluded[0].node, told.asked.node),
+            shoal.find("gpu_count>2", explain=True).explanation.near_misses[0].node,
+            *shoal.explain(task="x").chosen,
+            shoal.place("x").runner_up,
+            shoal.place("x", claim={"gpus": [7]}).denied[0].node,
+        )
+
+    async with pair() as (ask, first, second):
+        first.weight(50)
+        second.weight(50)
+        await until(lambda: first.show("two").weight == 50)
+        for node in (*await ask(nodes), *await trio.to_thread.run_sync(nodes, first)):
+            assert (node.weight, node.vitals is not None) == (50, True)
+        first.drain(reason="why")
+        node = first.explain(node="one").asked.node
+        assert (node.schedulable, node.schedule_reason) == ("draining", "why")
