@@ -11,8 +11,10 @@ import enum
 from collections import Counter, defaultdict
 from collections.abc import Awaitable, Callable, Iterable, Mapping
 from typing import Any, Protocol, cast
+from weakref import WeakValueDictionary
 
 import attrs
+import trio
 
 from ...capabilities.values.errors import shown
 from ...gossip.values.histogram import Histogram
@@ -175,6 +177,10 @@ class Api:
         self.pidfds: set[int] = set()
         """Descriptors that watch the processes of clients (see `calls.held`). The server sets their limit."""
         self.most_pidfds: int = 0
+        self.placed: dict[tuple[int, str], tuple[str, int, str | None]] = {}
+        """(uid, claim id) -> node id, fit score and tool of the latest grants of `place_claim`, oldest first."""
+        self.placing: WeakValueDictionary[tuple[int, str], trio.Lock] = WeakValueDictionary()
+        """Locks by the same key, so that a repeated call waits for the first one."""
 
     @property
     def calls(self) -> tuple[Call, ...]:

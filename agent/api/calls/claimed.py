@@ -24,7 +24,6 @@ from ....placement.request.options import MAX_NAMED, Options, Pick
 from ....placement.request.policy import Policy
 from ....placement.request.task import Task
 from ....placement.rules.select import Decision
-from ....placement.wire.replies import node_map
 from ...errors import ShoalError
 from .. import task_arguments as checks
 from ..arguments import Argument, refuse
@@ -43,6 +42,8 @@ CALL_SECONDS = 9.0
 # Limit in seconds for the answer of one node, so that there is time for others after one or two silent ones. A grant
 # takes one write to disk.
 _NODE_SECONDS = 3.0
+# Limit of remembered grants, about 1 MiB. A call that repeats a forgotten one may claim a second node.
+_MOST_PLACED = 4096
 # MiB that a task without a memory request uses above its minimum.
 _BESIDE_FLOOR_MB = 1024
 # Fields of the answer that are None without a granted claim.
@@ -52,9 +53,49 @@ _OF_THE_CHOSEN = ("node", "claim", "fit_score", "is_local", "tool", "runner_up",
 async def place_claim(request: Request) -> Answer:
     """Chooses a node for the task and claims it, within 9 s. `claim` is None if none granted it; `denied` says why."""
     check_ttl(request, None)
+    until = trio.current_time() + CALL_SECONDS - WITHDRAW_SECONDS
+    placed, key = request.api.placed, (request.caller.uid, request.arguments["claim_id"])
+    async with request.api.placing.setdefault(key, trio.Lock()):
+        answer = await _repeated(request, until, *placed[key]) if key in placed else None
+        if answer is None:
+            placed.pop(key, None)
+            answer = await _choose_and_claim(request, until)
+        if answer["ok"]:
+            placed[key] = answer["node"]["node_id"], answer["fit_score"], answer["tool"]
+            if len(placed) > _MOST_PLACED:
+                del placed[next(iter(placed))]
+        return answer
+
+
+async def _repeated(request: Request, until: float, node_id: str, fit_score: int, tool: str | None) -> Answer | None:
+    """Answers with the node that granted this claim id before. Returns None if the claim or the node is gone.
+
+    The view cannot decide this, because the claim itself may have filled the node. The node is first asked for its
+    claims: it would grant an ended claim again, even against the options. If it is silent, no other node is asked.
+    """
+    record = request.agent.view.get(node_id)
+    if record is None or record.state.is_gone:
+        return None
+    outcome = await _call(request, "claims", {"node": node_id}, until)
+    ours = request.arguments["claim_id"], request.agent.node_id, request.caller.uid
+    has_answered = "claims" in outcome
+    if has_answered and all((row["claim_id"], row["holder"], row["uid"]) != ours for row in outcome["claims"]):
+        return None
+    placement = Placement.of(request, _options(request))
+    when = checks.NEVER if request.arguments["explain"] == checks.NEVER else checks.ALWAYS
+    _, answer = await trio.to_thread.run_sync(_decide, placement, when)
+    row = placement.row(record, fit_score)
+    if has_answered:
+        outcome = await _ask(request, placement.task, node_id, until)
+    if outcome.get("granted") is not True:
+        return _refused(answer, [{**row, "reason": outcome["reason"]}])
+    chosen = {"node": row, "nodes": [row], "fit_score": fit_score, "is_local": row["is_local"], "tool": tool}
+    return {**_refused(answer, []), **chosen, "ok": True, "claim": outcome, "fallback": None, "explanation": None}
+
+
+async def _choose_and_claim(request: Request, until: float) -> Answer:
     task, when, gpus = (request.arguments[name] for name in ("task", "explain", "gpus"))
     count = gpus if isinstance(gpus, int) else len(set(gpus))
-    until = trio.current_time() + CALL_SECONDS - WITHDRAW_SECONDS
     options = _options(request)
     denied: list[dict[str, Any]] = []
     full = _without_gpus(request.agent.view, count)
@@ -69,16 +110,22 @@ async def place_claim(request: Request) -> Answer:
         if not decision.ok and full:
             full = ()  # as the view has it; a GPU may have come free since
             continue
-        left = until - trio.current_time()
-        if not decision.ok or len(denied) >= _TRIES or left <= 0:
+        if not decision.ok or len(denied) >= _TRIES or trio.current_time() >= until:
             break
-        node = decision.chosen[0]
-        outcome = await _ask(request, task, node.node_id, min(left, _NODE_SECONDS))
+        node = answer["nodes"][0]
+        outcome = await _ask(request, task, node["node_id"], until)
         if outcome.get("granted") is True:
-            return {**answer, "node": node_map(node), "claim": outcome, "denied": denied}
-        denied.append({**answer["nodes"][0], "reason": outcome["reason"]})
+            return {**answer, "node": node, "claim": outcome, "denied": denied}
+        denied.append({**node, "reason": outcome["reason"]})
     if denied and when != checks.NEVER:
-        answer["explanation"] = _as_refused((await decide((), checks.ALWAYS))[1]["explanation"], denied)
+        answer["explanation"] = (await decide((), checks.ALWAYS))[1]["explanation"]
+    return _refused(answer, denied)
+
+
+def _refused(answer: Answer, denied: list[dict[str, Any]]) -> Answer:
+    """Returns the answer without a chosen node."""
+    if denied and answer["explanation"]:
+        answer = {**answer, "explanation": _as_refused(answer["explanation"], denied)}
     return {**answer, **dict.fromkeys(_OF_THE_CHOSEN), "ok": False, "nodes": [], "denied": denied}
 
 
@@ -126,8 +173,8 @@ def _decide(placement: Placement, when: str) -> tuple[Decision, Answer]:
     return decision, placement.explained(decision, when)
 
 
-async def _ask(request: Request, task: Task, node_id: str, within: float) -> Answer:
-    """Returns the answer of the node's agent. No answer within these seconds counts as a refusal."""
+async def _ask(request: Request, task: Task, node_id: str, until: float) -> Answer:
+    """Asks a node for the claim of the task."""
     agent, arguments = request.agent, request.arguments
     node = agent.view.get(node_id)
     wanted = {
@@ -141,12 +188,18 @@ async def _ask(request: Request, task: Task, node_id: str, within: float) -> Ans
         "generation": None if node is None else node.generation,
     }
     given = {name: value for name, value in wanted.items() if value is not None}
-    claim = request.api.call("claim")
-    assert isinstance(claim, Command)  # noqa: S101 - it is declared so
-    asked = request.api.request(claim, {"node": node_id, **given}, request.caller)
+    return await _call(request, "claim", {"node": node_id, **given}, until)
+
+
+async def _call(request: Request, name: str, arguments: dict[str, Any], until: float) -> Answer:
+    """Returns the answer of a node's agent. An error, or no answer in time, counts as a refusal."""
+    call = request.api.call(name)
+    assert isinstance(call, Command)  # noqa: S101 - it is declared so
+    asked = request.api.request(call, arguments, request.caller)
+    within = min(max(0.0, until - trio.current_time()), _NODE_SECONDS)
     try:
         with trio.fail_after(within):
-            return await claim.run(asked)
+            return await call.run(asked)
     except ShoalError as error:
         # Whatever one node says, or does not, must not keep the task from the next one.
         reason = error.message

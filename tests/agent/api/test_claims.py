@@ -13,7 +13,7 @@ from shoal.agent.errors import BadFrame, NoPermission, Refused, TryAgain, Unknow
 from shoal.agent.node.claims.claims import Claims
 from shoal.agent.node.clock import Clock
 from shoal.capabilities.values.devices import DeviceGroup
-from shoal.placement import View
+from shoal.placement import NodeState, View
 from structlog.testing import capture_logs
 
 N1, N2, N3 = (f"{number:032x}" for number in (1, 2, 3))
@@ -499,3 +499,31 @@ async def test_a_claim_on_a_silent_node_is_lost_when_its_lease_ends(backend, aut
             nursery.start_soon(hold, backend, {"node": "n2", "claim_id": "a", "ttl_s": 3})
             assert (await changes.next_change()).kind == "claim-lost"
             assert (len(ends), trio.current_time()) == (answers, pytest.approx(ends[-1]))
+
+
+async def place_on(run_as, node, claim_id="a"):
+    avoid = [other for other in (N1, N2, N3) if other != node]
+    return await run_as(ROOT, "place_claim", task={}, claim_id=claim_id, options={"avoid": avoid})
+
+
+async def test_simultaneous_placements_of_one_claim_ask_one_node(backend, run_as):
+    row = {"claim_id": "a", "holder": N1, "uid": 0}
+    backend.other_answers = {"granted": True, "claims": [row]}
+    async with trio.open_nursery() as nursery:
+        for node in (N2, N3):
+            nursery.start_soon(place_on, run_as, node)
+    assert len({name for name, *_ in backend.asked_nodes}) == 1
+
+
+async def test_a_placed_claim_stays_on_its_silent_node_until_that_is_dead_or_forgotten(backend, run_as, monkeypatch):
+    async def fail(*_):
+        raise TryAgain("no answer")
+
+    monkeypatch.setattr("shoal.agent.api.calls.claimed._MOST_PLACED", 2)
+    backend.other_answers = {"granted": True}
+    for claim_id in "abc":
+        await place_on(run_as, N2, claim_id)
+    backend.ask_node = fail
+    assert [(await place_on(run_as, N1, claim_id))["ok"] for claim_id in "cba"] == [False, False, True]
+    backend.view = backend.view.replace(attrs.evolve(backend.view.get(N2), state=NodeState.DEAD))
+    assert (await place_on(run_as, N1, "c"))["ok"]

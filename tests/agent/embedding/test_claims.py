@@ -277,3 +277,20 @@ async def test_nodes_that_were_not_chosen_have_their_true_fields(pair):
         first.drain(reason="why")
         node = first.explain(node="one").asked.node
         assert (node.schedulable, node.schedule_reason) == ("draining", "why")
+
+
+async def test_a_repeated_placement_returns_its_claim_until_that_has_ended(pair):
+    async with pair() as (ask, first, second):
+
+        def place(avoid, **more):
+            return ask(
+                lambda one: one.place("x", {"avoid": [avoid]}, claim={"claim_id": "a", **more}, explain="failure")
+            )
+
+        for avoid, home, agent in (("one", "two", second), ("two", "one", first)):
+            placed, again = await place(avoid), await place(home)
+            assert (placed.node.name, again.node.name, again.claim["fence"]) == (home, home, placed.claim["fence"])
+            other = await place(home, gpus=1)
+            assert (other.ok, "this claim id is used" in other.explanation.lines[0].text) == (False, True)
+            assert await agent.release("a")
+            assert await first.claims() == await second.claims() == []
