@@ -7,7 +7,7 @@ from operator import attrgetter
 from types import MappingProxyType
 from typing import Any, Concatenate, NamedTuple, ParamSpec
 
-from ...errors import BadFrame
+from ...errors import BadFrame, UsageError
 
 Label = bool | int | str
 """A fact of a node with its type. Types are never converted."""
@@ -256,6 +256,19 @@ class Node:
     def get(self, label: str, default: Label | None = None) -> Label | None:
         """Returns the value of a label, or `default` if the node has none or labels were not requested."""
         return self.labels.get(label, default)
+
+    def runtime(self, name: str, *, actor: str | None = None, role: str | None = None) -> Runtime:
+        """Returns the first of `runtimes` that satisfies the requirement `runtime(name, actor=..., role=...)`.
+
+        Raises UsageError if there is none. A node that was found by this requirement always has one.
+        """
+        for each in self.runtimes:
+            if each.runtime == name and actor in (None, *each.actors) and role in (None, *each.roles):
+                return each
+        asked = name + (f", actor={actor}" if actor else "") + (f", role={role}" if role else "")
+        raise UsageError(
+            f"{self.name or self.node_id} has no runtime({asked})", hint="add this term to the requirement"
+        )
 
     @classmethod
     def of(cls, row: Mapping[str, Any]) -> Node:

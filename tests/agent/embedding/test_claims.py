@@ -73,7 +73,7 @@ async def test_place_claims_in_each_way_in(pair):
             await until(lambda: first.find("runtime(ray)"))
             for way in ways:
                 placed = await ask(lambda one, way=way: way(one, claim={"gpus": 2}))
-                assert (placed.node.runtimes[0].handle, placed.claim["gpus"]) == ("10.0.0.2:6379", [0, 1])
+                assert (placed.node.runtime("ray").handle, placed.claim["gpus"]) == ("10.0.0.2:6379", [0, 1])
                 full = await ask(lambda one, way=way: way(one, claim={"gpus": 1}, explain="failure"))
                 assert (full.ok, full.node, full.claim, full.explanation.verdict) == (False, None, None, "busy")
                 assert [line.text for line in full.explanation.lines] == ["two: GPUs wanted 1, free 0 of 2"]

@@ -6,9 +6,11 @@ import pytest
 from shoal.agent.api.node_maps import node_row
 from shoal.agent.client.values import Node
 from shoal.agent.embedding.node_values import node_value
+from shoal.agent.errors import UsageError
 from shoal.capabilities import NodeCapabilities
+from shoal.capabilities.requirement.runtime_keys import runtime_key
 from shoal.placement import NodeRecord, NodeState, NodeVitals, Schedulable, ScheduleNote
-from shoal.placement.nodes.runtimes import Runtime
+from shoal.placement.nodes.runtimes import Runtime, meant
 
 BARE = NodeRecord(node_id="b" * 32, name="bare")
 FULL = NodeRecord(
@@ -44,3 +46,19 @@ def test_no_field_can_be_set(node):
     for name in (*node._asdict(), "other"):
         with pytest.raises(AttributeError):
             setattr(node, name, None)
+
+
+@pytest.mark.parametrize("name", ["dask", "xoscar", "ray"])
+@pytest.mark.parametrize("asked", [{}, {"actor": "W"}, {"role": "r"}, {"actor": "W", "role": "r"}, {"actor": "w"}])
+def test_a_node_selects_a_runtime_as_the_requirement_does(name, asked):
+    runtimes = (
+        Runtime(name="dask", instance="a", handle="1", actors=("W",), roles=("r",)),
+        Runtime(name="xoscar", instance="b", handle="2", roles=("r",)),
+        Runtime(name="xoscar", instance="c", handle="3", actors=("V", "W")),
+    )
+    node = node_value(NodeRecord(node_id="a" * 32, name="n", runtimes=runtimes), 0.0, "")
+    if matching := meant(runtimes, str(runtime_key(name, asked.items()))):
+        assert node.runtime(name, **asked).handle == matching[0].handle
+    else:
+        with pytest.raises(UsageError, match="n has no runtime"):
+            node.runtime(name, **asked)

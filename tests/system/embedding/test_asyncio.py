@@ -53,7 +53,7 @@ def test_it_answers_what_the_blocking_client_answers(cluster, run):
             while await client.claims():
                 """The agent ends it when it hears that nobody waits for it; each question is a turn of its loop."""
             async with client.published("toy", "main", "127.0.0.1:1"):
-                assert (await client.find("runtime(toy)")).nodes[0].runtimes[0].handle == "127.0.0.1:1"
+                assert (await client.find("runtime(toy)")).nodes[0].runtime("toy").handle == "127.0.0.1:1"
             return found, placed, members, missing
 
     found, placed, members, missing = run(main())

@@ -42,7 +42,7 @@ async def main(api):
                 (nearest, *_) = found.explanation.near_misses
                 print(f"nothing, but {nearest.node.name}: {nearest.text}", flush=True)
                 continue
-            handle = found[0].runtimes[0].handle
+            handle = found[0].runtime("dask").handle
             counter = await dask.submit(Counter, actor=True, workers=[handle], resources={"GPU": 1})
             await counter.add(1)
             count, process = await counter.add(1)

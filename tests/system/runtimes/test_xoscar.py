@@ -38,8 +38,9 @@ from worker import Worker
 async def main(api):
     async with aio.Client(api) as shoal:
         (node, *_) = await shoal.find("gpu_nvidia, runtime(xoscar, actor=Worker)")
+        pool = node.runtime("xoscar", actor="Worker")
         anywhere = xoscar.allocate_strategy.RandomSubPool()
-        worker = await xoscar.create_actor(Worker, address=node.runtimes[0].handle, allocate_strategy=anywhere)
+        worker = await xoscar.create_actor(Worker, address=pool.handle, allocate_strategy=anywhere)
         print(node.name, await worker.where(), flush=True)
         await xoscar.destroy_actor(worker)
 
