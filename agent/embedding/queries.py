@@ -7,6 +7,7 @@ from __future__ import annotations
 
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Mapping
+from types import MappingProxyType
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 import attrs
@@ -138,7 +139,7 @@ class PictureQueries(ABC):
             tool=placed.tool if placed.ok else None,
             decided_by=placed.decided_by if placed.ok else None,
             runner_up=None if other is None else value(other),
-            task=checks.task_map(asked),
+            task=MappingProxyType(checks.task_map(asked)),
             warnings=tuple(unknown_nodes(held.view, placed.situation.options)),
             explanation=_explanation(held, lambda: explain_decision(placed, held.view)) if is_told else None,
         )

@@ -60,6 +60,9 @@ class Runtime(NamedTuple):
     labels: Mapping[str, Label] = _NO_LABELS
     slots: int | None = None
 
+    def __hash__(self) -> int:
+        return hash((self.runtime, self.instance, self.handle))
+
     def __reduce__(self) -> tuple[Any, ...]:
         return reduced(Runtime, self._asdict())
 
@@ -115,12 +118,16 @@ class Node:
     reports that others cannot reach it. `gpus_taken`: indices of the claimed GPUs. In a placement, `fit_score` is 0 to
     100, and `tier` fresh, stale or suspect. `schedule_reason` and `schedule_deadline_s` (seconds left, negative when
     overdue) belong to a cordon or drain.
+
+    `==` compares all fields, also the ages, so a node differs between two answers. Compare `token` to recognize the
+    same run of a node, or `node_id` for any run.
     """
 
     # A named tuple would be simpler. But ages differ in each answer, so a `find` from memory would copy 22 fields of
     # each node, which takes longer than the search. With properties, `embedding.node_values` can use the immutable
     # record of a view as the source.
     __slots__ = ("_source",)
+    __match_args__ = ("node_id", "name", "addr", "state", "generation")
 
     @_typed_as(_Fields)
     def __init__(self, *fields: Any, **named: Any) -> None:

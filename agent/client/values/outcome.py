@@ -6,7 +6,7 @@ from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass, field, fields
 from functools import partial
 from types import MappingProxyType
-from typing import Any
+from typing import Any, Never, overload
 
 from .explanation import Excluded, Explanation, Line
 from .node import Node, nodes_of, reduced
@@ -18,6 +18,9 @@ class Members(tuple[Node, ...], OfPicture):  # noqa: SLOT001 - a tuple cannot ha
 
     _picture = Picture()
 
+    def __setattr__(self, name: str, value: Never) -> None:
+        raise AttributeError(f"cannot set {name!r}: the members are immutable")
+
     @property
     def picture(self) -> Picture:
         return self._picture
@@ -26,14 +29,18 @@ class Members(tuple[Node, ...], OfPicture):  # noqa: SLOT001 - a tuple cannot ha
     def of(cls, answer: Mapping[str, Any]) -> Members:
         """Reads the answer of the call `members`."""
         members = cls(nodes_of(answer["nodes"]))
-        members._picture = Picture.of(answer.get("view") or {})
+        vars(members)["_picture"] = Picture.of(answer.get("view") or {})
         return members
 
 
 class ShownNode(Node):
     """The answer of `show`: a `Node` with the `picture` of its view. `age_s` is the age of this node's vitals."""
 
-    _picture = Picture()
+    __slots__ = ("_picture",)
+
+    def __init__(self, *fields: Any, picture: Picture | None = None, **named: Any) -> None:
+        super().__init__(*fields, **named)
+        self._picture = picture or Picture()
 
     @property
     def picture(self) -> Picture:
@@ -49,14 +56,15 @@ class ShownNode(Node):
         return self._picture.revision
 
     def __reduce__(self) -> tuple[Any, ...]:
-        return *reduced(ShownNode, self._asdict()), vars(self)
+        return reduced(ShownNode, self._asdict() | {"picture": self._picture})
+
+    def _replace(self, **changes: Any) -> ShownNode:
+        return ShownNode(**self._asdict() | changes, picture=self._picture)
 
     @classmethod
     def of_answer(cls, answer: Mapping[str, Any]) -> ShownNode:
         """Reads the answer of the call `show`."""
-        node = cls(**Node.of(answer["node"])._asdict())
-        node._picture = Picture.of(answer.get("view") or {})
-        return node
+        return cls(**Node.of(answer["node"])._asdict(), picture=Picture.of(answer.get("view") or {}))
 
 
 def _as_map(value: Found | Decision) -> dict[str, Any]:
@@ -92,7 +100,11 @@ class Found(OfPicture):
     def __len__(self) -> int:
         return len(self.nodes)
 
-    def __getitem__(self, index: int) -> Node:
+    @overload
+    def __getitem__(self, index: int) -> Node: ...
+    @overload
+    def __getitem__(self, index: slice) -> tuple[Node, ...]: ...
+    def __getitem__(self, index: int | slice) -> Node | tuple[Node, ...]:
         return self.nodes[index]
 
     @classmethod
@@ -129,10 +141,10 @@ class Decision(OfPicture):
     tool: str | None = None
     decided_by: str | None = None
     runner_up: Node | None = None
-    task: Mapping[str, Any] = field(default_factory=dict[str, Any])
+    task: Mapping[str, Any] = field(default_factory=lambda: MappingProxyType({}), hash=False)
     warnings: tuple[str, ...] = ()
     explanation: Explanation | None = None
-    claim: Mapping[str, Any] | None = None
+    claim: Mapping[str, Any] | None = field(default=None, hash=False)
     denied: tuple[Excluded, ...] = ()
 
     @property
@@ -159,6 +171,7 @@ class Decision(OfPicture):
     def of(cls, answer: Mapping[str, Any]) -> Decision:
         """Reads the answer of the call `place` or `place_claim`."""
         other, told = answer.get("runner_up"), answer.get("explanation")
+        task: Mapping[str, Any] = answer.get("task") or {}
         picture = Picture.of(answer.get("view") or {})
         return cls(
             ok=answer["ok"],
@@ -172,7 +185,9 @@ class Decision(OfPicture):
             runner_up=None if other is None else Node.of(other),
             claim=MappingProxyType(answer["claim"]) if answer.get("claim") else None,
             denied=tuple(Excluded(Node.of(row), (Line("denied", row["reason"]),)) for row in answer.get("denied", ())),
-            task=MappingProxyType(answer.get("task") or {}),
+            task=MappingProxyType(
+                {name: tuple(task[name]) if type(task[name]) is list else task[name] for name in task}
+            ),
             warnings=tuple(answer.get("warnings") or ()),
             explanation=None if told is None else Explanation.of(told, picture),
         )

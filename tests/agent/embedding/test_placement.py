@@ -147,3 +147,12 @@ async def test_a_cordoned_node_stays_so_over_a_restart_and_says_it(config, ask):
         assert agent.view.get(agent.token[0]).schedulable is Schedulable.DRAINING
         await ask(lambda client: client.uncordon())
         assert agent.place("x").ok
+
+
+async def test_the_task_of_a_decision_is_immutable(config, ask):
+    task = {"required_tools": ["git"]}
+    async with open_agent(config) as agent:
+        for placed in (agent.place(task), await ask(lambda client: client.place(task))):
+            assert placed.task["required_tools"] == ("git",)
+            with pytest.raises(TypeError):
+                placed.task["description"] = "x"

@@ -1,5 +1,8 @@
+import pickle
+
 import attrs
-from shoal.agent.client.values import Found, Node, Vitals
+import pytest
+from shoal.agent.client.values import Decision, Found, Members, Node, Runtime, ShownNode, Vitals
 from shoal.placement import NodeVitals
 
 
@@ -19,3 +22,23 @@ def test_an_answer_describes_the_view_it_was_read_from():
 def test_a_printed_answer_says_which_nodes_and_leaves_out_their_facts():
     node = Node("a" * 32, "n1", "10.0.0.7:7931", generation=5, labels={f"label-{number}": 1 for number in range(100)})
     assert repr((node,)) == f"(Node('n1', '10.0.0.7:7931', 'alive', token=('{'a' * 32}', 5)),)"
+
+
+def test_a_node_is_matched_by_position():
+    match Node("a", "n1"):
+        case Node(node_id, name):
+            assert (node_id, name) == ("a", "n1")
+
+
+def test_values_with_maps_can_be_hashed():
+    answer = {"ok": True, "nodes": [], "task": {"required_tools": ["git"]}, "claim": {"gpus": [0]}}
+    assert len({Decision.of(answer), Decision.of(answer), Runtime("r", "i", "h"), Runtime("r", "i", "h")}) == 2
+
+
+def test_answers_keep_their_picture_and_take_no_attributes():
+    answer = {"node": {"node_id": "a"}, "nodes": [], "view": {"known": 3}}
+    shown = ShownNode.of_answer(answer)
+    for value in (shown, shown._replace(name="b"), Members.of(answer)):
+        assert value.picture.known == pickle.loads(pickle.dumps(value)).picture.known == 3
+        with pytest.raises(AttributeError):
+            value.other = 1
