@@ -25,6 +25,10 @@ if TYPE_CHECKING:
 
 # Types whose text is not a requirement. `None` would be read as a label with this name.
 _NO_TEXT = frozenset({"NoneType", "bool", "int", "float", "bytes", "bytearray", "list", "tuple", "dict", "set"})
+# `str(member)` would give the name of an enum's member instead of its value.
+_AS_BASE: dict[type, Callable[[Any], Any]] = {str: str.__str__, int: int, float: float, bytes: bytes}
+_BASES = tuple(_AS_BASE)
+_SCALARS = frozenset({*_BASES, bool, type(None)})
 
 
 def requirement_text(requirement: object) -> str:
@@ -41,16 +45,19 @@ def requirement_text(requirement: object) -> str:
             hint="such as 'gpu_nvidia, gpu_vram_mb>=20GiB'; the empty text is no condition",
             path="requirement",
         )
-    return str(requirement)
+    return plain(requirement) if isinstance(requirement, str) else str(requirement)
 
 
 def plain(value: Any) -> Any:
     """Converts maps to dicts and other collections to lists, at every level.
 
-    A `Node` is converted to its id, so that it can be used wherever a node is named.
+    A `Node` is converted to its id, so that it can be used wherever a node is named. Enums and other subclasses of
+    text and numbers become the base type, as they do on the socket.
     """
-    if isinstance(value, (str, int, float, bytes)) or value is None:
+    if type(value) in _SCALARS:
         return value
+    if isinstance(value, _BASES):
+        return next(convert(value) for base, convert in _AS_BASE.items() if isinstance(value, base))
     if hasattr(value, "node_id"):
         return value.node_id
     if hasattr(value, "keys"):
@@ -63,7 +70,7 @@ def plain(value: Any) -> Any:
 def _name(key: object) -> str:
     if not isinstance(key, str):
         raise BadArgument(f"an argument has a map with the key {key!r}, where text is expected")
-    return key
+    return plain(key)
 
 
 def given(**arguments: Any) -> dict[str, Any]:
@@ -102,13 +109,13 @@ def _address_text(address: Any) -> str:
         return address
     if not _is_pair(address):
         raise _no_address(address)
-    host, port = address
+    host, port = plain(address)
     return f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
 
 
 def _is_pair(value: Any) -> bool:
     is_two = type(value).__name__ in ("tuple", "list") and len(value) == 2
-    return is_two and type(value[0]) is str and type(value[1]) is int
+    return is_two and isinstance(value[0], str) and type(plain(value[1])) is int
 
 
 def _no_address(value: object) -> BadArgument:
@@ -124,7 +131,7 @@ def labels_argument(labels: Labels) -> bool | list[str]:
         return labels
     if isinstance(labels, str) or not hasattr(labels, "__iter__"):
         raise BadArgument("argument labels: expected true, false or a list of keys", path="labels")
-    return list(labels)
+    return [plain(key) for key in labels]
 
 
 def seconds(timeout: object, most: float = LONGEST_SECONDS) -> float:

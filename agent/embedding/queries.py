@@ -81,7 +81,7 @@ class PictureQueries(ABC):
         view, now, wanted = held.view, held.now, requirement_of(requirement)
         chosen = NO_OPTIONS if options is None and key is None else named(view, find_options(options, key))
         try:
-            found = find_suitable_nodes(view, wanted, limit, now=now, options=chosen)
+            found = find_suitable_nodes(view, wanted, questions.plain(limit), now=now, options=chosen)
         except OptionRefused as error:
             raise refuse(error.field, f"expected {error.wanted}") from error
         keys = label_keys(labels)
@@ -120,7 +120,7 @@ class PictureQueries(ABC):
         if claim is not False:
             asking: Any = super()  # `Queries`, which follows in the bases of every agent and replica
             return asking.place(task, options, policy, key=key, seed=seed, explain=explain, labels=labels, claim=claim)
-        held, why = self._held(), taken(checks.why, explain, "explain")
+        held, why = self._held(), taken(checks.why, questions.plain(explain), "explain")
         asked, keys = _task(task), label_keys(labels)
         placed = self._placed(held, asked, asked_options(options, key=key, seed=seed), policy_of(policy))
         is_told = checks.is_explained(why, ok=placed.ok)
@@ -158,7 +158,7 @@ class PictureQueries(ABC):
         checks.must_explain_one(is_of_task=task is not None, requirement=requirement, seeded=asked.seeded)
         named_node = questions.given(node=node).get("node")
         about = None if node is None else find_node(held.view, taken(NODE, named_node, "node")).node_id
-        cap = DEFAULT_CAP if limit is None else taken(checks.most_rows, limit, "limit")
+        cap = DEFAULT_CAP if limit is None else taken(checks.most_rows, questions.plain(limit), "limit")
         if task is not None:
             placed = self._placed(held, _task(task), asked, Policy.agent)
             return _explanation(held, lambda: explain_decision(placed, held.view, node=about, cap=cap))

@@ -1,5 +1,6 @@
 """Placement by complete agents in this process: embedded, and through the blocking client."""
 
+import enum
 import threading
 
 import pytest
@@ -156,3 +157,18 @@ async def test_the_task_of_a_decision_is_immutable(config, ask):
             assert placed.task["required_tools"] == ("git",)
             with pytest.raises(TypeError):
                 placed.task["description"] = "x"
+
+
+async def test_enums_count_as_their_values(config, ask):
+    word = enum.Enum("Word", {"KEY": "tier", "TERM": "zone=a", "WHEN": "always", "NODE": "one"}, type=str)
+    one = enum.IntEnum("Number", "ONE").ONE
+
+    def use(shoal):
+        shoal.set_labels({word.KEY: one})
+        assert shoal.find(word.TERM, one, labels=[word.KEY], key=word.KEY)[0].labels == {"tier": 1}
+        assert shoal.place(word.KEY, {"count": one}, seed=one, explain=word.WHEN).explanation.fits
+        assert shoal.explain(word.TERM, node=word.NODE, limit=one).rank == 1
+
+    async with open_agent(config) as agent:
+        use(agent)
+        await ask(use)
