@@ -92,11 +92,13 @@ _MODULES = (
 )  # fmt: skip
 
 
-def __getattr__(name: str) -> object:
-    for path in _MODULES if name in __all__ else ():
-        if hasattr(module := import_module(f".{path}", __name__), name):
-            return globals().setdefault(name, getattr(module, name))
-    raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
+if not TYPE_CHECKING:  # a type checker would accept every misspelled name
+
+    def __getattr__(name: str) -> object:
+        for path in _MODULES if name in __all__ else ():
+            if hasattr(module := import_module(f".{path}", __name__), name):
+                return globals().setdefault(name, getattr(module, name))
+        raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
 
 
 def __dir__() -> list[str]:

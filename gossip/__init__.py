@@ -72,13 +72,15 @@ __all__ = [
 ]
 
 
-def __getattr__(name: str) -> object:
-    """Imports `Seal` at its first use, because only a cluster with a key needs it."""
-    if name != "Seal":
-        raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
-    from .wire.seal import Seal
+if not TYPE_CHECKING:  # a type checker would accept every misspelled name
 
-    return Seal
+    def __getattr__(name: str) -> object:
+        """Imports `Seal` at its first use, because only a cluster with a key needs it."""
+        if name != "Seal":
+            raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
+        from .wire.seal import Seal
+
+        return Seal
 
 
 def __dir__() -> list[str]:

@@ -136,11 +136,13 @@ _AT_FIRST_USE = (
 )
 
 
-def __getattr__(name: str) -> object:
-    for path in _AT_FIRST_USE if name in __all__ else ():
-        if (found := getattr(import_module(path, __name__), name, None)) is not None:
-            return globals().setdefault(name, found)
-    raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
+if not TYPE_CHECKING:  # a type checker would accept every misspelled name
+
+    def __getattr__(name: str) -> object:
+        for path in _AT_FIRST_USE if name in __all__ else ():
+            if (found := getattr(import_module(path, __name__), name, None)) is not None:
+                return globals().setdefault(name, found)
+        raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
 
 
 def __dir__() -> list[str]:

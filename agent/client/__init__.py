@@ -10,12 +10,14 @@ if TYPE_CHECKING:
 __all__ = ["PROTOCOL", "Client"]
 
 
-def __getattr__(name: str) -> object:
-    if name not in __all__:
-        raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
-    from . import client
+if not TYPE_CHECKING:  # a type checker would accept every misspelled name
 
-    return getattr(client, name)
+    def __getattr__(name: str) -> object:
+        if name not in __all__:
+            raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
+        from . import client
+
+        return getattr(client, name)
 
 
 def __dir__() -> list[str]:

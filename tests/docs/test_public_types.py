@@ -12,13 +12,12 @@ TREE = Path(__file__).parents[2]
 PACKAGES = ("agent", "gossip", "capabilities", "placement")
 
 
-@pytest.mark.parametrize("package", PACKAGES)
-def test_every_public_type_is_known(package, tmp_path):
+def pyright(tmp_path, *arguments):
     """Checks a copy, as another project sees it: without this project's configuration and editable install."""
     for each in PACKAGES:
         shutil.copytree(TREE / each, tmp_path / "shoal" / each, ignore=shutil.ignore_patterns("__pycache__"))
-    done = subprocess.run(
-        ["pyright", "--verifytypes", f"shoal.{package}", "--ignoreexternal"],
+    return subprocess.run(
+        ["pyright", *arguments],
         cwd=tmp_path,
         env={**os.environ, "PYTHONPATH": str(tmp_path)},
         capture_output=True,
@@ -26,6 +25,11 @@ def test_every_public_type_is_known(package, tmp_path):
         check=False,
         timeout=240,
     )
+
+
+@pytest.mark.parametrize("package", PACKAGES)
+def test_every_public_type_is_known(package, tmp_path):
+    done = pyright(tmp_path, "--verifytypes", f"shoal.{package}", "--ignoreexternal")
     assert "Type completeness score: 100%" in done.stdout, done.stdout
 
 
@@ -39,3 +43,11 @@ print([name for name in shown if isinstance(getattr(package, name), types.Module
 """
     done = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, check=True, timeout=60)
     assert done.stdout.strip() == "[] True"
+
+
+def test_a_type_checker_refuses_misspelled_imports_and_accepts_slices(tmp_path):
+    wrong = [f"from shoal.{package} import Clinet" for package in (*PACKAGES, "agent.client")]
+    right = ["from shoal.agent import Client, aio", "aio.Client()", "print(Client().find()[:2][0].name)"]
+    (tmp_path / "program.py").write_text("\n".join(wrong + right))
+    told = pyright(tmp_path, "program.py").stdout
+    assert told.count('error: "Clinet"') == told.count("error:") == len(wrong), told
