@@ -17,7 +17,7 @@ import contextlib
 import os
 
 from ..client import questions
-from ..client.protocol import GRACE_S, PAUSE_SECONDS, REPEATABLE, RESTART_SECONDS, Gone, NotThere, field
+from ..client.protocol import GRACE_S, PAUSE_SECONDS, RESTART_SECONDS, Gone, NotThere, field, is_repeatable
 from ..client.socket_path import client_path
 from ..errors import Cancelled, Unreachable
 from .queries import Queries
@@ -73,11 +73,11 @@ class Client(Queries):
         ends = loop.time() + seconds
         async with within(seconds + GRACE_S, self.socket_path):
             while True:
-                wire = await self._connected(ends, RESTART_SECONDS if self._has_met and call in REPEATABLE else 0.0)
+                wire = await self._connected(ends, RESTART_SECONDS if self._has_met and is_repeatable(call) else 0.0)
                 try:
                     return await wire.ask(call, args or {}, max(0.001, ends - loop.time()))
                 except Gone:
-                    if call not in REPEATABLE:
+                    if not is_repeatable(call):
                         raise
                 await asyncio.sleep(PAUSE_SECONDS)
 
@@ -89,6 +89,8 @@ class Client(Queries):
             if self._wire is None or not self._wire.is_open:
                 self._wire = await self._connect(ends, patience)
                 self._has_met = True
+                if self._closed:  # meanwhile, when `close` did not know this connection
+                    self._wire.end(closed())
             return self._wire
 
     async def _connect(self, ends: float, patience: float) -> Wire:
@@ -96,9 +98,9 @@ class Client(Queries):
         until = min(ends, loop.time() + patience)
         while True:
             try:
-                return await connect(self.socket_path, ends)
+                return await connect(self.socket_path)
             except NotThere as error:
-                if error.is_full or loop.time() >= until:
+                if loop.time() >= (ends if error.is_full else until):
                     raise
             await asyncio.sleep(PAUSE_SECONDS)
             self._must_be_open()

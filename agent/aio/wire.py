@@ -192,37 +192,29 @@ class Wire(asyncio.Protocol):
         waiting.take(message)
 
 
-async def connect(path: str, until: float) -> Wire:
-    """Connects to the agent. If its backlog is full, tries again until `until`, a time of the loop.
+async def connect(path: str) -> Wire:
+    """Connects to the agent.
 
     Raises:
         NotThere: no agent listens there, or its backlog is full.
         NoPermission: this user may not use the socket.
         UsageError: the path cannot be a socket.
     """
-    loop = asyncio.get_running_loop()
-    while True:
-        sock = guard_socket(socket.socket(socket.AF_UNIX, socket.SOCK_STREAM))
-        try:
-            sock.setblocking(False)
-            sock.connect(path)
-            _, wire = await loop.create_unix_connection(lambda: Wire(path), sock=sock)
-        except BlockingIOError as error:
-            sock.close()
-            if loop.time() >= until:
-                raise protocol.unreachable(path, error) from error
-        except OSError as error:
-            sock.close()
-            raise protocol.unreachable(path, error) from error
-        except ValueError as error:
-            sock.close()
-            raise UsageError(f"{path!r} cannot be the path of a socket: {error}") from error
-        except BaseException:
-            sock.close()
-            raise
-        else:
-            return wire
-        await asyncio.sleep(protocol.PAUSE_SECONDS)
+    sock = guard_socket(socket.socket(socket.AF_UNIX, socket.SOCK_STREAM))
+    try:
+        sock.setblocking(False)
+        sock.connect(path)
+        _, wire = await asyncio.get_running_loop().create_unix_connection(lambda: Wire(path), sock=sock)
+    except OSError as error:
+        sock.close()
+        raise protocol.unreachable(path, error) from error
+    except ValueError as error:
+        sock.close()
+        raise UsageError(f"{path!r} cannot be the path of a socket: {error}") from error
+    except BaseException:
+        sock.close()
+        raise
+    return wire
 
 
 def closed() -> AgentClosed:

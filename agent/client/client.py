@@ -18,7 +18,7 @@ from _thread import allocate_lock
 from ..errors import AgentClosed, BadFrame, Cancelled, ShoalError, Unreachable
 from . import questions
 from .connection import ClientConnection
-from .protocol import PAUSE_SECONDS, PROTOCOL, REPEATABLE, RESTART_SECONDS, Gone, NotThere, field
+from .protocol import PAUSE_SECONDS, PROTOCOL, RESTART_SECONDS, Gone, NotThere, field, is_repeatable
 from .queries import Queries
 from .socket_path import client_path
 
@@ -87,16 +87,19 @@ class Client(Queries):
     def call(self, call: str, args: Mapping[str, Any] | None = None, timeout: float | None = None) -> dict[str, Any]:
         """Returns the answer to one call as a plain map. Answers in parts are joined."""
         ends = time.monotonic() + (self.timeout if timeout is None else questions.seconds(timeout))
-        patience = RESTART_SECONDS if self._has_met and call in REPEATABLE else 0.0
+        repeats, has_met = is_repeatable(call), self._has_met
         while True:
-            connection, kept = self._take(ends, patience)
+            patience = RESTART_SECONDS if has_met and repeats else 0.0
+            connection = self._kept(checked=not repeats) or self._opened(ends, patience)
             try:
                 answer = connection.ask(call, args or {}, max(0.001, ends - time.monotonic()))
             except Gone:
                 self._drop(connection)
-                if not kept or call not in REPEATABLE:
+                has_met = has_met or connection.greeted
+                if not (repeats and has_met) or time.monotonic() >= ends:
                     raise
-                continue  # it was closed while unused; other kept ones may be closed too
+                time.sleep(PAUSE_SECONDS)
+                continue
             except (Unreachable, BadFrame):
                 self._drop(connection)
                 raise
@@ -109,37 +112,38 @@ class Client(Queries):
             self._give_back(connection)
             return answer
 
-    def _take(self, ends: float, patience: float) -> tuple[ClientConnection, bool]:
-        """Returns a connection for one call, and whether it was used before."""
+    def _kept(self, *, checked: bool) -> ClientConnection | None:
+        """Returns a free connection, if any. `checked`: skips those that the agent closed, which costs system calls."""
         self._of_this_process()
         with self._lock:
             self._must_be_open()
-            if self._free:
+            while self._free:
                 connection = self._free.pop()
-                self._used.add(connection)
-                return connection, True
-        return self._opened(ends, patience), False
+                if not checked or connection.is_open():
+                    self._used.add(connection)
+                    return connection
+                connection.close()
+        return None
 
     def _opened(self, ends: float, patience: float) -> ClientConnection:
         """Returns a new connection that `close` knows. Raises AgentClosed when the client was closed meanwhile."""
         connection = self._connect(ends, patience)
         with self._lock:
-            if not self._closed:
-                self._used.add(connection)
-                self._has_met = True
-                return connection
-        connection.close()
-        self._must_be_open()
+            if self._closed:
+                connection.close()
+            self._must_be_open()
+            self._used.add(connection)
+            self._has_met = True
         return connection
 
     def _connect(self, ends: float, patience: float) -> ClientConnection:
-        began = time.monotonic()
+        until = min(ends, time.monotonic() + patience)
         while True:
             try:
                 return ClientConnection(self.socket_path, max(0.001, ends - time.monotonic()))
             except NotThere as error:
-                waits = (ends if error.is_full else min(ends, began + patience)) - time.monotonic()
-                if waits <= 0 or self._closed:
+                self._must_be_open()
+                if time.monotonic() >= (ends if error.is_full else until):
                     raise
             time.sleep(PAUSE_SECONDS)
 

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import contextlib
 import socket
-import time
 
 from ..errors import Unreachable, UsageError, from_wire
 from . import protocol
@@ -16,11 +15,6 @@ if TYPE_CHECKING:
     from typing import Any
 
 
-# Seconds between two tries to connect while the agent's backlog is full.
-_FIRST_PAUSE_S = 0.005
-_LONGEST_PAUSE_S = 0.1
-
-
 class ClientConnection:
     """A connected socket, and the first message of the agent."""
 
@@ -29,7 +23,7 @@ class ClientConnection:
         self._reader = FrameReader(REPLY_BYTES)
         self._last_id = 0
         self._socket = _connect(path, timeout)
-        self._greeted = False
+        self.greeted: bool = False
         self._heard = False
 
     def close(self) -> None:
@@ -39,6 +33,15 @@ class ClientConnection:
         """Ends the connection for another thread that waits on it. That thread then closes it."""
         with contextlib.suppress(OSError):
             self._socket.shutdown(socket.SHUT_RDWR)
+
+    def is_open(self) -> bool:
+        """Returns False if the agent has ended this unused connection. Only then is there anything to read."""
+        self._socket.settimeout(0)
+        try:
+            self._socket.recv(1, socket.MSG_PEEK)
+        except OSError as error:
+            return isinstance(error, BlockingIOError)
+        return False
 
     def ask(self, call: str, args: Mapping[str, Any], timeout: float) -> dict[str, Any]:
         request = self._send(call, args, timeout, deadline_ms=protocol.milliseconds(timeout))
@@ -102,8 +105,8 @@ class ClientConnection:
         """Returns the next reply to `request`. Others, such as those to a stream's credit, are skipped."""
         while True:
             message = self._message()
-            if "hello" in message and not self._greeted:
-                self._greeted = True
+            if "hello" in message and not self.greeted:
+                self.greeted, self._heard = True, False  # the greeting is not a part of the reply
                 protocol.agree(protocol.field(message, "hello", dict))
                 continue
             if message.get("id") in (request, None) or not {"ok", "err"} & message.keys():
@@ -146,7 +149,7 @@ def _connect(path: str, timeout: float) -> socket.socket:
     connection = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM)
     connection.settimeout(timeout)
     try:
-        _connect_within(connection, path, timeout)
+        connection.connect(path)  # unlike TCP, this fails at once if the backlog is full; the client tries again
     except OSError as error:
         connection.close()
         raise protocol.unreachable(path, error) from error
@@ -154,21 +157,3 @@ def _connect(path: str, timeout: float) -> socket.socket:
         connection.close()
         raise UsageError(f"{path!r} cannot be the path of a socket: {error}") from error
     return connection
-
-
-def _connect_within(connection: socket.socket, path: str, timeout: float) -> None:
-    """Connects, and tries again while the agent's backlog is full.
-
-    A Unix socket with a timeout does not wait in this case, unlike TCP: it fails with EAGAIN.
-    """
-    until, pause = time.monotonic() + timeout, _FIRST_PAUSE_S
-    while True:
-        try:
-            connection.connect(path)
-        except BlockingIOError:
-            if time.monotonic() + pause > until:
-                raise
-        else:
-            return
-        time.sleep(pause)
-        pause = min(2 * pause, _LONGEST_PAUSE_S)

@@ -91,6 +91,11 @@ class Events:
         return event
 
 
+def is_repeatable(call: object) -> bool:
+    """Returns True for a call in `REPEATABLE`. Takes any value, because the agent checks the name."""
+    return isinstance(call, str) and call in REPEATABLE
+
+
 def request(number: int, call: str, args: Mapping[str, Any], **fields: int) -> bytes:
     """Returns the frame of one request."""
     return encode({"id": number, "call": call, "args": args, "compact": compact_rows.VERSION, **fields}, REQUEST_BYTES)

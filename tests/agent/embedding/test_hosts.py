@@ -235,6 +235,7 @@ WRONG = [
     (lambda way: way.call("no_such_call"), UsageError),
     (lambda way: way.call("find", {"requirment": ""}), BadArgument),
     (lambda way: way.call(5), ShoalError),
+    (lambda way: (way.status(), way.call([1])), ShoalError),
 ]
 
 

@@ -317,3 +317,14 @@ def test_one_client_may_be_used_in_one_event_loop_after_the_other(tmp_path):
             return await client.version()
 
     assert [asyncio.run(main()), asyncio.run(main())] == ["1", "1"]
+
+
+def test_closing_ends_a_call_that_is_connecting(run):
+    async def body(_server, client):
+        waiting = asyncio.create_task(client.wait(9))
+        await asyncio.sleep(0)
+        await client.close()
+        with pytest.raises(AgentClosed):
+            await waiting
+
+    run(body)

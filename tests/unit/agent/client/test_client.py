@@ -115,7 +115,7 @@ def test_junk_and_an_early_end_are_typed_and_a_new_call_connects_again(agent):
             client.status()
         agent(HELLO)
         with pytest.raises(Unreachable, match="closed the connection"):
-            client.status()
+            client.leave()
         agent(HELLO, {"id": 1, "ok": {"name": "n1"}})
         assert client.status() == {"name": "n1"}
 
@@ -173,7 +173,7 @@ def test_after_a_restart_of_the_agent_what_only_reads_is_asked_again(agent):
 
 
 def test_after_a_restart_of_the_agent_no_change_is_asked_twice(agent):
-    client = agent(HELLO, {"id": 1, "ok": {}})
+    client = agent(HELLO, {"id": 1, "ok": {}}, NEXT_REQUEST)
     with client:
         client.status()
         with pytest.raises(Unreachable, match="closed the connection"):

@@ -5,6 +5,7 @@ import os
 import socket
 import threading
 import time
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import pytest
@@ -222,3 +223,36 @@ def test_a_full_backlog_is_waited_for(serve, path):
     timer.join()
     for other in crowd:
         other.close()
+
+
+def test_a_wait_on_a_new_connection_goes_on_after_a_restart(serve, path):
+    first = serve().serve()
+    with ThreadPoolExecutor() as pool, Client(path) as client:
+        pool.submit(client.wait, 5)
+        assert first.waiting.acquire(timeout=5)
+        first.close()
+        assert serve().serve().waiting.acquire(timeout=5)
+
+
+def test_the_first_change_after_a_finished_restart_is_made(serve, path):
+    first = serve().serve()
+    with Client(path) as client:
+        client.status()
+        first.close()
+        second = serve().serve()
+        assert [client.call("cordon", {"x": x}) for x in (1, 2)] == [{"x": 1}, {"x": 2}]
+        assert len(second.connections) == 1
+
+
+@pytest.mark.parametrize("error", [FileNotFoundError, BlockingIOError])
+def test_closing_ends_the_wait_for_a_restart_or_a_full_backlog(path, monkeypatch, error):
+    client = Client(path)
+
+    def connect(*_):
+        assert not client._closed
+        client.close()
+        raise error
+
+    monkeypatch.setattr(socket.socket, "connect", connect)
+    with pytest.raises(AgentClosed):
+        client.status()
