@@ -315,6 +315,16 @@ def from_wire(wire: Any) -> ShoalError:
 _SIMILARITY = 0.6
 
 
+def unexpected(error: Exception, message: str) -> ShoalError:
+    """Returns the answer to a call that raised a foreign error: Internal with this message, unless it can pass.
+
+    Any call may need a descriptor, because its code is imported at first use.
+    """
+    if isinstance(error, OSError) and error.errno in (errno.EMFILE, errno.ENFILE):
+        return TryAgain("the agent has no free file descriptor", hint="raise its limit of open files", retry_ms=1000)
+    return Internal(message)
+
+
 def nearest(name: str, names: Iterable[str]) -> str | None:
     """Returns the closest of `names`, or None. Imports difflib late, because only mistakes need it."""
     import difflib

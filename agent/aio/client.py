@@ -16,7 +16,7 @@ import asyncio
 import contextlib
 import os
 
-from ..client import questions
+from ..client import late_imports, questions
 from ..client.protocol import GRACE_S, PAUSE_SECONDS, RESTART_SECONDS, Gone, NotThere, field, is_repeatable
 from ..client.socket_path import client_path
 from ..errors import Cancelled, Unreachable
@@ -124,9 +124,7 @@ class Client(Queries):
 
     def replica(self) -> AsyncReplica:
         """Returns a client of the same agent that answers `find`, `place` and `explain` from a copy of its view."""
-        from .. import AsyncReplica
-
-        return AsyncReplica(self.socket_path, self.timeout)
+        return late_imports.replicas().AsyncReplica(self.socket_path, self.timeout)
 
     async def version(self) -> str:
         return field(await self.call("version"), "version", str)

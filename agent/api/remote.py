@@ -22,7 +22,7 @@ import structlog
 from ...capabilities.values.errors import ValueRefused, shown
 from ...gossip.wire.codec import BODY_BYTES
 from ..client.frames import FrameReader, encode
-from ..errors import BadFrame, Internal, Refused, ShoalError, UnknownCall, from_wire
+from ..errors import BadFrame, Refused, ShoalError, UnknownCall, from_wire, unexpected
 from .agent_handle import AgentHandle
 from .caller import Caller, Level
 from .registry import Answer, Api, Command, Reach
@@ -126,9 +126,11 @@ async def answer(api: Api, sender: bytes, body: bytes) -> bytes:
         return encode({"err": error.to_wire(), "clock": api.agent.clock()}, BODY_BYTES)
     except ShoalError as error:
         return encode({"err": error.to_wire()}, BODY_BYTES)
-    except Exception:
+    except Exception as error:
         log.exception("api.call_failed", node=node)
-        return encode({"err": Internal("the other agent failed; its log has the details").to_wire()}, BODY_BYTES)
+        return encode(
+            {"err": unexpected(error, "the other agent failed; its log has the details").to_wire()}, BODY_BYTES
+        )
 
 
 async def _run(api: Api, sender: str, message: Mapping[str, Any]) -> Answer:

@@ -16,7 +16,7 @@ import time
 from _thread import allocate_lock
 
 from ..errors import AgentClosed, BadFrame, Cancelled, ShoalError, Unreachable
-from . import questions
+from . import late_imports, questions
 from .connection import ClientConnection
 from .protocol import PAUSE_SECONDS, PROTOCOL, RESTART_SECONDS, Gone, NotThere, field, is_repeatable
 from .queries import Queries
@@ -179,9 +179,7 @@ class Client(Queries):
 
     def replica(self) -> Replica:
         """Returns a client of the same agent that answers `find`, `place` and `explain` from a copy of its view."""
-        from .. import Replica
-
-        return Replica(self.socket_path, self.timeout)
+        return late_imports.replicas().Replica(self.socket_path, self.timeout)
 
     def version(self) -> str:
         return field(self.call("version"), "version", str)

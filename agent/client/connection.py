@@ -8,6 +8,7 @@ import socket
 from ..errors import Unreachable, UsageError, from_wire
 from . import protocol
 from .frames import REPLY_BYTES, FrameReader
+from .late_imports import imported
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -51,9 +52,7 @@ class ClientConnection:
         return pages.answer
 
     def stream(self, call: str, args: Mapping[str, Any], timeout: float) -> Iterator[dict[str, Any]]:
-        from ..forks import guard_socket  # imported late, because most commands have no stream
-
-        guard_socket(self._socket)
+        imported("shoal.agent.forks").guard_socket(self._socket)  # late, because most commands have no stream
         request = self._send(call, {**args, "credit": protocol.CREDIT}, timeout)
         try:
             yield from self._events(request)

@@ -9,6 +9,7 @@ from __future__ import annotations
 import os
 
 from ..errors import BadArgument, BadFrame
+from .late_imports import imported
 from .protocol import LONGEST_SECONDS
 
 TYPE_CHECKING = False
@@ -23,6 +24,8 @@ if TYPE_CHECKING:
     AnyNode = str | Node | Mapping[str, Any]
     Question = tuple[str, dict[str, Any], Callable[[Mapping[str, Any]], Any]]
 
+# Imported late, because commands use plain maps.
+_VALUES = "shoal.agent.client.values"
 # Types whose text is not a requirement. `None` would be read as a label with this name.
 _NO_TEXT = frozenset({"NoneType", "bool", "int", "float", "bytes", "bytearray", "list", "tuple", "dict", "set"})
 # `str(member)` would give the name of an enum's member instead of its value.
@@ -231,43 +234,30 @@ def show(node: AnyNode | None) -> Question:
 
 def change(event: Mapping[str, Any]) -> Change:
     """Converts one event of the stream `watch`."""
-    from .values import Change
-
-    return Change.of(event)
+    return imported(_VALUES).Change.of(event)
 
 
 def disconnected(token: str) -> Change:
     """Returns the change for a lost connection. `token`: that of the last change."""
-    from .values import Change
-
-    return Change(kind="disconnected", token=token)
+    return imported(_VALUES).Change(kind="disconnected", token=token)
 
 
 def _found(answer: Mapping[str, Any]) -> Found:
-    from .values import Found
-
-    return Found.of(answer)
+    return imported(_VALUES).Found.of(answer)
 
 
 def _decision(answer: Mapping[str, Any]) -> Decision:
-    from .values import Decision
-
-    return Decision.of(answer)
+    return imported(_VALUES).Decision.of(answer)
 
 
 def _explanation(answer: Mapping[str, Any]) -> Explanation:
-    from .values import Explanation, Picture
-
-    return Explanation.of(answer["explanation"], Picture.of(answer.get("view") or {}))
+    values = imported(_VALUES)
+    return values.Explanation.of(answer["explanation"], values.Picture.of(answer.get("view") or {}))
 
 
 def _members(answer: Mapping[str, Any]) -> Members:
-    from .values import Members
-
-    return Members.of(answer)
+    return imported(_VALUES).Members.of(answer)
 
 
 def _node(answer: Mapping[str, Any]) -> ShownNode:
-    from .values import ShownNode
-
-    return ShownNode.of_answer(answer)
+    return imported(_VALUES).ShownNode.of_answer(answer)

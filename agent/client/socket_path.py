@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 
 from ..errors import BadArgument
+from .late_imports import imported
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -75,8 +76,7 @@ def _configured(path: str) -> str | None:
 
     Read only if the default paths do not exist, because parsing is slow.
     """
-    import tomllib
-
+    tomllib = imported("tomllib")
     try:
         with open(path, "rb") as file:  # noqa: PTH123 - pathlib would double a client's start-up
             value = tomllib.loads(file.read().decode("utf-8-sig")).get("api", {}).get("socket")

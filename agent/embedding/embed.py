@@ -11,10 +11,12 @@ machine's agent if one answers.
 
 import contextlib
 from collections.abc import AsyncGenerator
+from importlib import import_module
 from typing import TypeVar
 
 import trio
 
+from ..api.calls.table import MODULES
 from ..client.client import Client
 from ..config.config import Config
 from ..daemon.agent import Agent
@@ -54,6 +56,7 @@ async def open_as(kind: type[Kind], config: Config | None) -> AsyncGenerator[Kin
     """Does the same as `open_agent`, for a subclass of `EmbeddedAgent`."""
     chosen = _checked(config)
     configure_unless_host_did(chosen.log.level, chosen.log.format)
+    _import_calls()
     agent = Agent(chosen)
     scope, body = trio.CancelScope(), trio.CancelScope()
 
@@ -126,6 +129,12 @@ async def open_local_agent(config: Config | None = None) -> AsyncGenerator[Embed
         except (SocketInUse, AddressInUse):
             if has_begun or last == _LOCAL_TRIES - 1:
                 raise
+
+
+def _import_calls() -> None:
+    """Imports what a daemon imports at first use. By then a host program may have no free descriptor, or be forking."""
+    for name in ("client.answers", "cluster.doctor", "daemon.examine", *(f"api.calls.{each}" for each in MODULES)):
+        import_module(f"..{name}", __package__)
 
 
 def _checked(config: object) -> Config:

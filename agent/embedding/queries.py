@@ -7,6 +7,7 @@ from __future__ import annotations
 
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Mapping
+from importlib import import_module
 from types import MappingProxyType
 from typing import TYPE_CHECKING, Any, NamedTuple
 
@@ -36,6 +37,11 @@ from .node_values import chosen_value, node_values, picture_value
 
 if TYPE_CHECKING:
     from ..client.questions import AnyNode, Labels
+
+# The engine imports these at first use. By then a host program may have no free descriptor, or be forking.
+import_module("difflib")
+import_module("shoal.capabilities.requirement.contradictions")
+import_module("shoal.capabilities.requirement.format")
 
 
 class Snapshot(NamedTuple):

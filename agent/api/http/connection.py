@@ -16,7 +16,7 @@ from typing import Any
 import structlog
 import trio
 
-from ...errors import BadFrame, Busy, Cancelled, DeadlinePassed, Internal, NoPermission, ShoalError
+from ...errors import BadFrame, Busy, Cancelled, DeadlinePassed, Internal, NoPermission, ShoalError, unexpected
 from ..caller import Caller
 from ..registry import Answer, Call, Command, Later, Query, Request, Stream
 from ..shares import Hold
@@ -151,9 +151,9 @@ class HttpConnection:
             self._fail(fault)
         except ShoalError as error:
             self._fail(fault_of(error))
-        except Exception:
+        except Exception as error:
             log.exception("api.call_failed", path="/".join(request.path)[:200])
-            self._fail(fault_of(Internal(_OUR_FAULT)))
+            self._fail(fault_of(unexpected(error, _OUR_FAULT)))
 
     async def _answer_call(self, asked: RoutedCall, http: HttpRequest) -> None:
         call = asked.call

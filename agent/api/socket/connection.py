@@ -24,6 +24,7 @@ from ...errors import (
     NoPermission,
     ShoalError,
     UsageError,
+    unexpected,
 )
 from ..answers import Later, Pages, Part
 from ..caller import Caller
@@ -174,9 +175,9 @@ class ServerConnection:
             self._api.took(call.name, began)
         except ShoalError as error:
             self._fail(asked, error)
-        except Exception:
+        except Exception as error:
             log.exception("api.call_failed", call=shown(message.get("call")))
-            self._fail(asked, Internal(_OUR_FAULT))
+            self._fail(asked, unexpected(error, _OUR_FAULT))
         return None
 
     def _start(self, call: Command | Stream, asked: RequestId, message: dict[str, Any], nursery: trio.Nursery) -> None:
@@ -230,10 +231,10 @@ class ServerConnection:
         except ShoalError as error:
             then, outcome = None, error.kind
             self._fail(request_in_flight.request_id, error)
-        except Exception:
+        except Exception as error:
             then, outcome = None, Internal.kind
             log.exception("api.call_failed", request=request_in_flight.request_id)
-            self._fail(request_in_flight.request_id, Internal(_OUR_FAULT))
+            self._fail(request_in_flight.request_id, unexpected(error, _OUR_FAULT))
         finally:
             if command is not None:
                 self._api.took(command.name, began)
@@ -262,9 +263,9 @@ class ServerConnection:
                 self._put({"id": asked, "ok": found})
         except ShoalError as error:
             self._fail(asked, error)
-        except Exception:
+        except Exception as error:
             log.exception("api.call_failed", call=call.name)
-            self._fail(asked, Internal(_OUR_FAULT))
+            self._fail(asked, unexpected(error, _OUR_FAULT))
         self._api.took(call.name, began)
 
     async def _put_parts(self, asked: RequestId, parts: Iterator[Part]) -> None:

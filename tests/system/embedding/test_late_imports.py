@@ -1,0 +1,85 @@
+"""Imports at first use, while another thread forks or no descriptor is free."""
+
+import resource
+import subprocess
+import sys
+
+import pytest
+from shoal.agent.errors import TryAgain
+
+
+def run(program, *arguments):
+    command = [sys.executable, "-c", program, *map(str, arguments)]
+    done = subprocess.run(command, capture_output=True, text=True, timeout=60, check=False)
+    assert done.returncode == 0, done.stderr
+    return done.stdout
+
+
+FORKING = """
+import os, signal, sys, threading
+from shoal.agent import Client
+
+client, call, module = Client(sys.argv[1]), sys.argv[2], sys.argv[3]
+importing, forked = threading.Event(), threading.Event()
+
+def pause(event, args):
+    if event == "exec" and args[0].co_filename.endswith(module):
+        importing.set()
+        forked.wait(0.5)  # passes if the fork waits, as it should
+
+sys.addaudithook(pause)
+threading.Thread(target=lambda: eval(call)).start()
+assert importing.wait(30)
+if not (child := os.fork()):
+    signal.alarm(15)
+    eval(call)
+    os._exit(0)
+forked.set()
+print(os.waitpid(child, 0)[1])
+"""
+
+
+@pytest.mark.parametrize(
+    ("call", "module"),
+    [
+        ("client.find()", "values/node.py"),
+        ("next(client.watch())", "forks.py"),
+        ("client.replica().find()", "asyncio/log.py"),  # needs the lock that `logging` takes for a fork
+        ("client.replica().find('arch')", "contradictions.py"),
+    ],
+)
+def test_a_child_that_is_forked_during_the_first_call_can_make_it_too(agents, call, module):
+    assert run(FORKING, agents("one").start().ready().socket, call, module) == "0\n"
+
+
+EXHAUSTED = """
+import resource
+from shoal.agent import AgentThread, Config
+
+with AgentThread(Config.of({"api": "none", "gossip": {"bind": "127.0.0.1:0"}, "detect": {"enabled": False}})) as agent:
+    limits = resource.getrlimit(resource.RLIMIT_NOFILE)
+    resource.setrlimit(resource.RLIMIT_NOFILE, (3, limits[1]))
+    agent.find("gpu_nvida, cpu_count>3", explain=True)
+    agent.place("run a job", explain="always", claim=True)
+    agent.members()
+    agent.drain()
+    resource.setrlimit(resource.RLIMIT_NOFILE, limits)
+"""
+
+
+def test_an_embedded_agent_answers_without_a_free_descriptor():
+    run(EXHAUSTED)
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="needs prlimit")
+def test_a_daemon_without_a_free_descriptor_says_try_again_and_answers_later(agents):
+    agent = agents("one").start().ready()
+    limits = resource.getrlimit(resource.RLIMIT_NOFILE)
+    with agent.client() as client:
+        client.version()
+        for call in (lambda: client.members("arch"), client.find, client.drain, client.doctor):
+            resource.prlimit(agent.process.pid, resource.RLIMIT_NOFILE, (3, limits[1]))
+            with pytest.raises(TryAgain, match="no free file descriptor"):
+                call()
+            resource.prlimit(agent.process.pid, resource.RLIMIT_NOFILE, limits)
+            call()
