@@ -14,7 +14,7 @@ from __future__ import annotations
 import asyncio
 import os
 import threading
-from concurrent.futures import Future
+from concurrent.futures import Future, wait
 from typing import TYPE_CHECKING, Any
 
 from ..aio.client import Client as AsyncClient
@@ -31,13 +31,15 @@ if TYPE_CHECKING:
     from ..client.questions import Question
 
 _IN_MEMORY = frozenset({"find", "place", "explain"})
+# Limit in seconds for which a query waits for the update of an old copy, after a fork or in a new event loop.
+_CATCH_UP_SECONDS = 1.0
 
 
 class Replica(PictureQueries, Client):
     """A `Client` that copies the agent's view in a thread, from the first query until `close`.
 
     The first query waits for the copy, and raises the errors of any call. After a fork, the child begins its own copy
-    at its next query.
+    at its next query. A replica is independent of the client that made it: only its own `close` ends the thread.
     """
 
     def __init__(self, socket_path: str | None = None, timeout: float = 10.0) -> None:
@@ -64,9 +66,12 @@ class Replica(PictureQueries, Client):
         self._of_this_process()
         with self._beginning:
             if not self._thread.is_alive():
+                self._state.cut_off()
                 self._begun = Future()
                 self._thread = threading.Thread(target=self._follow, args=(self._begun,), daemon=True)
                 self._thread.start()
+                if self._state.token:
+                    wait([self._begun], _CATCH_UP_SECONDS)
             if not self._state.token:
                 try:
                     self._begun.result(self.timeout + GRACE_S)
@@ -99,18 +104,23 @@ class AsyncReplica(AsyncClient):
         if call not in _IN_MEMORY:
             return await super()._ask(question)
         self._must_be_open()
-        begun = self._following()
+        begun = await self._following()
         if not self._state.token:
             async with within(self.timeout + GRACE_S, self.socket_path):
                 await asyncio.shield(begun)
+        if call == "place":
+            args.setdefault("task", None)  # a question omits None, which `place` must refuse
         return getattr(self._state, call)(**args)
 
-    def _following(self) -> asyncio.Future[None]:
+    async def _following(self) -> asyncio.Future[None]:
         """Starts the task if none runs in this event loop. The returned future ends with the first copy."""
         home = (os.getpid(), asyncio.get_running_loop())
         if self._begun is None or self._task is None or self._task.done() or self._at != home:
+            self._state.cut_off()
             self._at, self._begun = home, home[1].create_future()
             self._task = home[1].create_task(self._follow(self._begun))
+            if self._state.token:
+                await asyncio.wait([self._begun], timeout=_CATCH_UP_SECONDS)
         return self._begun
 
     async def _follow(self, begun: asyncio.Future[None]) -> None:
@@ -124,8 +134,8 @@ class AsyncReplica(AsyncClient):
 def _obey(message: Mapping[str, Any] | None, state: ReplicaState, begun: Future[None] | asyncio.Future[None]) -> None:
     if message is None:
         state.cut_off()
-        return
-    state.take(message)
+    else:
+        state.take(message)
     if not begun.done():
         begun.set_result(None)
 

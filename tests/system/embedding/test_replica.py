@@ -4,8 +4,10 @@ import asyncio
 import os
 import signal
 
+import pytest
 from shoal.agent import aio
 from shoal.agent.client.client import Client
+from shoal.agent.errors import BadArgument
 
 
 def names(answer):
@@ -55,3 +57,33 @@ def test_it_goes_on_while_the_agent_is_away_and_in_a_forked_child(cluster, event
         one.start()
         eventually(lambda: near.find().picture.cut_off_s is None)
         assert near.find().picture.token.partition("-")[0] != first.token.partition("-")[0]
+
+
+def test_an_old_copy_is_updated_or_called_cut_off_in_a_child_and_in_a_new_loop(agents, monkeypatch):
+    one = agents("one").start().ready()
+    monkeypatch.setattr("shoal.agent.embedding.replica._CATCH_UP_SECONDS", 30, raising=False)
+    with one.client() as client, client.replica() as near:
+        other = aio.Client(client.socket_path).replica()
+        assert names(near.find()) == names(asyncio.run(other.find())) == ["one"]
+        if not (child := os.fork()):
+            try:
+                client.cordon()
+                os._exit(len(near.find()))
+            finally:
+                os._exit(2)
+        assert os.waitpid(child, 0)[1] == 0
+    assert not asyncio.run(other.find())
+    monkeypatch.undo()
+    one.send(signal.SIGSTOP)
+    os.waitpid(one.process.pid, os.WUNTRACED)
+    assert asyncio.run(other.find()).picture.cut_off_s is not None
+    one.kill()
+
+
+def test_a_missing_task_is_a_bad_argument(agents):
+    async def main(path):
+        async with aio.Client(path).replica() as near:
+            await near.place(None)
+
+    with pytest.raises(BadArgument, match="task"):
+        asyncio.run(main(agents("one").start().ready().socket))
