@@ -11,6 +11,7 @@ Python delivers them to the main thread.
 from __future__ import annotations
 
 import contextlib
+import inspect
 import os
 import threading
 import weakref
@@ -23,7 +24,7 @@ import trio
 from ..api.registry import Answer
 from ..client.values import Change
 from ..config.config import Config
-from ..errors import AgentClosed, AgentStopped, ShoalError, UsageError
+from ..errors import AgentClosed, AgentStopped, BadArgument, ShoalError, UsageError
 from .arguments import label_keys
 from .changes import PolledChanges, PolledQueue
 from .claims import ClaimCalls
@@ -38,6 +39,7 @@ log: structlog.typing.FilteringBoundLogger = structlog.get_logger("shoal.agent")
 # Limit in seconds for a stop, which normally takes 2 to 5 s.
 _STOP_SECONDS = 10.0
 _LOOK_SECONDS = 1.0
+_THREAD_NAME = "shoal-agent"
 
 
 class ThreadedAgent(EmbeddedAgent):
@@ -68,9 +70,14 @@ class ThreadedAgent(EmbeddedAgent):
         """Calls a function with each change from now on, in the agent's thread. Returns a function that ends this.
 
         The agent waits for `call`, so it must be fast, such as `loop.call_soon_threadsafe(queue.put_nowait, change)`.
-        Its exceptions are logged.
+        Its exceptions are logged, also SystemExit.
+
+        Raises:
+            BadArgument: `call` is async, or not a function.
         """
         self._must_run()
+        if not callable(call) or inspect.iscoroutinefunction(call):
+            raise BadArgument("argument call: expected a function that is not async", path="call")
         return self._in_loop(self._start_calling, call, vitals)
 
     def joined(self, timeout: float = 60.0) -> None:  # pyright: ignore[reportIncompatibleMethodOverride]
@@ -151,7 +158,7 @@ class ThreadedAgent(EmbeddedAgent):
                     change = self.change_of(await subscription.next_change())
                     try:
                         call(change)
-                    except Exception:
+                    except BaseException:  # anything that leaves this task would end the loop
                         log.exception("agent.callback_failed", change=change.kind)
             finally:
                 subscription.__exit__()
@@ -179,12 +186,12 @@ class AgentThread:
 
     def __init__(self, config: Config | None = None) -> None:
         self._config = config
-        self._pid = os.getpid()
+        self._pid: int | None = None
         self._begun = threading.Event()
         self._agent: ThreadedAgent | None = None
         self._error: BaseException | None = None
         self._stop: Callable[[], None] | None = None
-        self._thread = threading.Thread(target=self._run, name="shoal-agent")
+        self._thread: threading.Thread  # made by `start`, because a fork marks all existing threads as ended
 
     def __enter__(self) -> ThreadedAgent:
         return self.start()
@@ -199,9 +206,11 @@ class AgentThread:
 
     def start(self) -> ThreadedAgent:
         """Starts the agent. It answers when this returns. Call it once."""
-        if self._thread.ident is not None:
+        if self._pid is not None:
             raise UsageError("this agent was started already", hint="make another AgentThread")
+        self._thread = threading.Thread(target=self._run, name=_THREAD_NAME, daemon=False)
         self._thread.start()
+        self._pid = os.getpid()
         # Stops the agent at the end of the program. Otherwise the interpreter would wait for its thread without end.
         threading.Thread(target=self._stop_with_program, name="shoal-agent-end", daemon=True).start()
         try:
@@ -219,7 +228,7 @@ class AgentThread:
 
         Does nothing in a forked child, or when called again.
         """
-        if self._pid != os.getpid() or self._thread.ident is None:
+        if self._pid != os.getpid():
             return
         self._ask_to_stop()
         self._thread.join(_STOP_SECONDS)
@@ -230,12 +239,14 @@ class AgentThread:
             self._stop()
 
     def _stop_with_program(self) -> None:
-        """Stops the agent when the main thread ends, before the interpreter waits for other threads.
+        """Stops the agent when the main thread and all others that keep the program alive have ended.
 
         It checks every second, because it cannot wait for two threads at once.
         """
         while self._thread.is_alive() and threading.main_thread().is_alive():
             threading.main_thread().join(_LOOK_SECONDS)
+        while self._thread.is_alive() and any(map(_is_worker, threading.enumerate())):
+            self._thread.join(_LOOK_SECONDS)
         self._ask_to_stop()
 
     def _run(self) -> None:
@@ -267,3 +278,8 @@ class AgentThread:
                 self._agent = agent
                 self._begun.set()
                 await trio.sleep_forever()
+
+
+def _is_worker(thread: threading.Thread) -> bool:
+    """Returns True for a thread of the host program that the interpreter waits for."""
+    return not thread.daemon and thread is not threading.main_thread() and thread.name != _THREAD_NAME

@@ -156,12 +156,20 @@ def test_a_callback_brings_changes_to_an_asyncio_loop(config):
     assert asyncio.run(main()) == (("tier",), 0)
 
 
-def test_a_callback_that_fails_harms_nobody(config):
+def test_a_callback_that_could_never_run_is_refused(config):
+    with AgentThread(config()) as agent:
+        for call in (asyncio.Queue().put, 3):
+            with pytest.raises(UsageError, match="not async"):
+                agent.on_change(call)
+
+
+@pytest.mark.parametrize("error", [ValueError, SystemExit])
+def test_a_callback_that_fails_harms_nobody(config, error):
     called = threading.Event()
 
     def fail(_change):
         called.set()
-        raise ValueError("the host's own fault")
+        raise error("the host's own fault")
 
     with AgentThread(config()) as agent:
         agent.on_change(fail)
@@ -169,6 +177,7 @@ def test_a_callback_that_fails_harms_nobody(config):
         assert called.wait(10)
         agent.set_labels({"tier": "iron"})
         assert agent.find("tier=iron").nodes
+        assert agent.wait(1) == 1
 
 
 def test_what_waits_is_refused_in_the_agents_own_thread(config):

@@ -268,3 +268,35 @@ def test_runtimes_and_claims_end_with_their_process_although_its_child_lives(hos
         assert len(client.show().runtimes) == len(client.claims()) == 2
         process.kill()
         eventually(lambda: not client.show().runtimes and not client.claims(), "their end", within=10)
+
+
+def test_agent_threads_run_until_the_last_thread_of_the_program_has_ended(host):
+    process = host("""
+    from shoal.agent import AgentThread
+
+    def work():
+        threading.main_thread().join()
+        try:
+            agent.wait(2, timeout=1.5)
+        except Exception as error:
+            say(type(error).__name__)
+
+    agent = AgentThread(CONFIG).start()
+    AgentThread(Config.of({"gossip": {"bind": "127.0.0.1:0"}, "api": "none", "detect": {"enabled": False}})).start()
+    threading.Thread(target=work).start()
+    """)
+    assert process.communicate(timeout=PATIENCE)[0] == "DeadlinePassed\n"
+
+
+def test_an_agent_thread_belongs_to_the_process_that_starts_it(host):
+    process = host("""
+    from shoal.agent import AgentThread
+
+    thread = AgentThread(CONFIG)
+    if not os.fork():
+        with thread as agent:
+            say(agent.wait(1))
+        say(os.path.exists(CONFIG.api.socket))
+        os._exit(0)
+    """)
+    assert process.communicate(timeout=PATIENCE)[0] == "1\nFalse\n"
