@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import threading
 from collections.abc import AsyncIterator, Callable
+from contextlib import AbstractContextManager
 from typing import Self
 
 from .. import forks
@@ -20,7 +21,10 @@ class Changes:
     A reader that is too slow gets one `resync` with all nodes instead of the missed changes.
     """
 
-    def __init__(self, subscription: Subscription, change_of: _Reader) -> None:
+    def __init__(
+        self, subscription: Subscription, change_of: _Reader, until_end: Callable[[], AbstractContextManager[None]]
+    ) -> None:
+        self._until_end = until_end
         self._subscription = subscription
         self._change_of = change_of
 
@@ -38,7 +42,11 @@ class Changes:
         return await self.next_change()
 
     async def next_change(self) -> Change:
-        return self._change_of(await self._subscription.next_change())
+        """Waits for the next change. Raises AgentClosed when the agent has ended, and all earlier changes were read."""
+        if (change := self.take()) is not None:
+            return change
+        with self._until_end():
+            return self._change_of(await self._subscription.next_change())
 
     def take(self) -> Change | None:
         """Returns the next change, or None when there is none now."""

@@ -58,6 +58,7 @@ async def open_as(kind: type[Kind], config: Config | None) -> AsyncGenerator[Kin
     configure_unless_host_did(chosen.log.level, chosen.log.format)
     _import_calls()
     agent = Agent(chosen)
+    embedded = kind(agent)
     scope, body = trio.CancelScope(), trio.CancelScope()
 
     @trio.lowlevel.enable_ki_protection
@@ -69,6 +70,7 @@ async def open_as(kind: type[Kind], config: Config | None) -> AsyncGenerator[Kin
     async def end_body() -> None:
         await agent.ending.wait()
         body.cancel()
+        embedded.end_waits()  # a cancelled body may still wait for one of them, in a thread
 
     try:
         async with trio.open_nursery() as nursery:
@@ -77,9 +79,10 @@ async def open_as(kind: type[Kind], config: Config | None) -> AsyncGenerator[Kin
             nursery.start_soon(end_body)
             try:
                 with body:
-                    yield kind(agent)
+                    yield embedded
             finally:
                 agent.stop()
+                embedded.end_waits()
                 with trio.CancelScope(shield=True):
                     await agent.stopped.wait()
             if body.cancelled_caught:

@@ -63,6 +63,7 @@ class EmbeddedAgent(PictureQueries, Queries, ClaimCalls):
         self._thread = threading.get_ident()
         self._caller = Caller(os.getuid(), frozenset(os.getgroups()), Level.ADMIN)
         self._is_child = False
+        self._waits: set[trio.CancelScope] = set()
         forks.tell_child(self._in_child)
 
     @property
@@ -157,7 +158,7 @@ class EmbeddedAgent(PictureQueries, Queries, ClaimCalls):
         """
         self._must_run()
         self._must_be_in_loop("changes")
-        return Changes(self._handle.watchers.subscribe(vitals=vitals), self._converter(labels))
+        return Changes(self._handle.watchers.subscribe(vitals=vitals), self._converter(labels), self._until_end)
 
     async def watch(self, *, labels: Labels = True, vitals: bool = False) -> AsyncIterator[Change]:
         """Yields a `snapshot` with all nodes, then each change, as the clients do. See `changes`."""
@@ -193,13 +194,14 @@ class EmbeddedAgent(PictureQueries, Queries, ClaimCalls):
         self._must_be_in_loop(call)
         command = self._agent.api.call(call)
         assert isinstance(command, Command)  # noqa: S101 - it is declared so
-        return await command.run(self._agent.api.request(command, questions.plain(args), self._caller))
+        with self._until_end():
+            return await command.run(self._agent.api.request(command, questions.plain(args), self._caller))
 
     async def joined(self) -> None:
         """Waits until the agent has joined a cluster. Without seeds this may never happen."""
         self._must_run()
         self._must_be_in_loop("joined")
-        with self._handle.watchers.subscribe(vitals=True) as changes:
+        with self._until_end(), self._handle.watchers.subscribe(vitals=True) as changes:
             while not self._agent.parts.node.joined:
                 await changes.next_change()
 
@@ -222,6 +224,24 @@ class EmbeddedAgent(PictureQueries, Queries, ClaimCalls):
         with trio.move_on_after(questions.seconds(timeout, math.inf)):
             return (await self._awaited("wait", asked))["alive"]
         raise DeadlinePassed(f"not within {timeout:g} s")
+
+    @contextlib.contextmanager
+    def _until_end(self) -> Generator[None]:
+        """Ends the block with AgentClosed when the agent ends. The host's tasks may outlive the agent."""
+        self._must_run()
+        with trio.CancelScope() as scope:
+            self._waits.add(scope)
+            try:
+                yield
+            finally:
+                self._waits.remove(scope)
+        if scope.cancelled_caught:
+            raise AgentClosed(_ENDED)
+
+    def end_waits(self) -> None:
+        """Wakes all calls that wait. `open_agent` calls this when the agent ends."""
+        for scope in self._waits:
+            scope.cancel()
 
     def _must_run(self) -> None:
         if self._is_child:
@@ -261,14 +281,8 @@ class EmbeddedAgent(PictureQueries, Queries, ClaimCalls):
         _must_be_outside_trio()
 
         async def bounded() -> Result:
-            # The host's loop may outlive the agent, so the end of the loop does not end this call.
-            with trio.CancelScope() as scope, trio.fail_after(questions.seconds(timeout, math.inf)):
-                async with trio.open_nursery() as nursery:
-                    nursery.start_soon(_cancel_at, self._agent.ending, scope)
-                    result = await wait(*args)
-                    nursery.cancel_scope.cancel()
-                    return result
-            raise AgentClosed(_ENDED)
+            with trio.fail_after(questions.seconds(timeout, math.inf)):
+                return await wait(*args)
 
         try:
             return trio.from_thread.run(bounded, trio_token=self._loop)
@@ -281,11 +295,6 @@ class EmbeddedAgent(PictureQueries, Queries, ClaimCalls):
 
     def _in_child(self) -> None:
         self._is_child = True
-
-
-async def _cancel_at(event: trio.Event, scope: trio.CancelScope) -> None:
-    await event.wait()
-    scope.cancel()
 
 
 def _must_be_outside_trio() -> None:

@@ -101,6 +101,26 @@ async def test_a_call_that_waits_in_a_thread_ends_with_the_agent(config, eventua
         await eventually(lambda: agent.status()["watchers"] > watchers)
 
 
+async def watch_all(agent):
+    return [change async for change in agent.watch()]
+
+
+@pytest.mark.parametrize("is_cancelled", [False, True])
+@pytest.mark.parametrize("call", [watch_all, lambda agent: agent.wait(5), lambda agent: agent.joined()])
+async def test_a_call_that_waits_outside_the_block_ends_with_the_agent(config, call, is_cancelled):
+    async def wait(agent):
+        with trio.fail_after(10), pytest.raises(AgentClosed):
+            await call(agent)
+
+    async with trio.open_nursery() as nursery:
+        with trio.CancelScope() as scope:
+            async with open_agent(config()) as agent:
+                nursery.start_soon(wait, agent)
+                await trio.testing.wait_all_tasks_blocked()
+                if is_cancelled:
+                    scope.cancel()
+
+
 async def test_the_limit_of_a_request_does_not_shorten_a_wait_in_the_host(config, mock_clock):
     mock_clock.rate = 1
     async with open_agent(config()) as agent, trio.open_nursery() as nursery:
