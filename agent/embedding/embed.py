@@ -18,6 +18,7 @@ import trio
 
 from ..api.calls.table import MODULES
 from ..client.client import Client
+from ..client.protocol import field
 from ..config.config import Config
 from ..daemon.agent import Agent
 from ..daemon.exception_groups import raise_from_nursery
@@ -34,6 +35,9 @@ __all__ = ["EmbeddedAgent", "open_agent", "open_local_agent", "run_agent"]
 
 
 Kind = TypeVar("Kind", bound=EmbeddedAgent)
+
+# The agents of this process, each with its loop. A blocking client must not ask an agent of the caller's loop.
+_running: dict[EmbeddedAgent, trio.lowlevel.TrioToken] = {}
 
 
 def open_agent(config: Config | None = None) -> contextlib.AbstractAsyncContextManager[EmbeddedAgent]:
@@ -73,6 +77,7 @@ async def open_as(kind: type[Kind], config: Config | None) -> AsyncGenerator[Kin
         embedded.end_waits()  # a cancelled body may still wait for one of them, in a thread
 
     try:
+        _running[embedded] = trio.lowlevel.current_trio_token()
         async with trio.open_nursery() as nursery:
             await nursery.start(run)
             scope.shield = True  # from here on only `stop` ends it, so that it can leave
@@ -89,6 +94,8 @@ async def open_as(kind: type[Kind], config: Config | None) -> AsyncGenerator[Kin
                 raise AgentStopped("the agent was stopped from outside", hint="`leave` was called on its socket")
     except BaseExceptionGroup as group:
         raise_from_nursery(group)
+    finally:
+        del _running[embedded]
 
 
 @trio.lowlevel.enable_ki_protection
@@ -111,18 +118,18 @@ async def open_local_agent(config: Config | None = None) -> AsyncGenerator[Embed
     """Returns the machine's agent if one answers; otherwise runs one for the duration of the block.
 
     So two libraries in one program can share an agent. Both kinds have the methods of `Queries`, with the same answers.
-    A client blocks the loop during a call, for some tenths of a ms.
+    A client blocks the loop during a call, for some tenths of a ms. An agent that runs in this loop is returned itself,
+    and still ends with the block that started it.
 
     Raises:
         ShoalError: none answers, and none could be started; see `open_agent`.
     """
     config = _checked(config)
     for last in range(_LOCAL_TRIES):
-        client = Client(config.api.socket if config.names_socket else None, _ANSWER_SECONDS)
-        if await trio.to_thread.run_sync(_answers, client):
-            with client:
-                yield client
-            return
+        with Client(config.api.socket if config.names_socket else None) as client:
+            if node_id := await trio.to_thread.run_sync(_answering_node, client):
+                yield _in_this_loop(node_id) or client
+                return
         has_begun = False
         try:
             async with open_agent(config) as agent:
@@ -146,10 +153,14 @@ def _checked(config: object) -> Config:
     return config or Config()
 
 
-def _answers(client: Client) -> bool:
+def _answering_node(client: Client) -> str | None:
     try:
-        client.hello()
+        return field(client.call("hello", timeout=_ANSWER_SECONDS), "node_id", str)
     except Unreachable:
-        client.close()
-        return False
-    return True
+        return None
+
+
+def _in_this_loop(node_id: str) -> EmbeddedAgent | None:
+    """Finds an agent by its id, because several paths can lead to one socket."""
+    here = trio.lowlevel.current_trio_token()
+    return next((agent for agent, loop in _running.copy().items() if loop is here and agent.token[0] == node_id), None)

@@ -7,7 +7,7 @@ import threading
 
 import pytest
 import trio
-from shoal.agent import Client, Node, aio, open_agent
+from shoal.agent import AgentThread, Client, Node, aio, open_agent
 from shoal.agent.config.config import Config
 from shoal.agent.embedding.embed import EmbeddedAgent, open_local_agent, run_agent
 from shoal.agent.errors import (
@@ -471,15 +471,32 @@ async def test_without_a_socket_two_agents_of_one_configuration_live_beside_each
 
 
 async def test_the_agent_of_the_machine_is_used_when_it_answers(config, tmp_path):
-    async with open_local_agent(config()) as first:
-        assert isinstance(first, EmbeddedAgent)
+    with AgentThread(config()) as first:
         async with open_local_agent(config()) as second:
             assert isinstance(second, Client)
-            node = await in_thread(lambda: second.find("zone=a")[0])
+            assert second.timeout == Client().timeout
+            node = second.find("zone=a")[0]
             assert (node.token, node.here) == (first.token, True)
-        first.set_labels({"still": "there"})
+        await in_thread(lambda: first.set_labels({"still": "there"}))
     async with open_local_agent(config()) as again:
         assert isinstance(again, EmbeddedAgent)
+
+
+async def test_libraries_in_one_loop_share_the_agent_itself(config):
+    agents = []
+
+    async def library():
+        async with open_local_agent(config()) as agent:
+            agents.append(agent)
+            if len(agents) == 1:
+                await trio.sleep_forever()
+        assert agent is agents[0]
+        agent.set_labels({"still": "there"})
+        nursery.cancel_scope.cancel()
+
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(library)
+        nursery.start_soon(library)
 
 
 async def test_what_the_body_raises_is_not_taken_for_a_failed_start(config):
