@@ -25,6 +25,7 @@ from ..daemon.exception_groups import raise_from_nursery
 from ..daemon.logs import configure_unless_host_did
 from ..errors import AddressInUse, AgentStopped, BadConfiguration, SocketInUse, Unreachable
 from .embedded import EmbeddedAgent
+from .forked_loop import ExitOnLeave
 
 # Tries to find or start an agent. Another program may start one in between.
 _LOCAL_TRIES = 3
@@ -45,7 +46,7 @@ def open_agent(config: Config | None = None) -> contextlib.AbstractAsyncContextM
 
     A crash of the agent cancels the body and is raised instead. Exceptions of the body are raised unchanged. A
     cancelled block also leaves the cluster, which takes up to `daemon.LEAVE_SECONDS`. Ctrl-C is raised in the body,
-    never in the agent.
+    never in the agent. A forked child ends when it leaves the block or awaits (see `forked_loop`).
 
     Raises:
         AgentStopped: the agent was stopped from outside, for example by `shoal leave`; the body was cancelled.
@@ -83,7 +84,7 @@ async def open_as(kind: type[Kind], config: Config | None) -> AsyncGenerator[Kin
             scope.shield = True  # from here on only `stop` ends it, so that it can leave
             nursery.start_soon(end_body)
             try:
-                with body:
+                with body, ExitOnLeave():
                     yield embedded
             finally:
                 agent.stop()

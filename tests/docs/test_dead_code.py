@@ -13,6 +13,7 @@ FLOORS = ("agent", "gossip", "capabilities", "placement")
 EXCEPTIONS = {
     # Called or read by Python or a library.
     "__getattr__": "lazy exports of a package",
+    "after_task_step": "trio calls it on an instrument",
     "__dir__": "the names that a package offers",
     "__init_subclass__": "registers each kind of error",
     "__call__": "the shape of a callable, for the type checker",

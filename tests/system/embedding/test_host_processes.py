@@ -300,3 +300,24 @@ def test_an_agent_thread_belongs_to_the_process_that_starts_it(host):
         os._exit(0)
     """)
     assert process.communicate(timeout=PATIENCE)[0] == "1\nFalse\n"
+
+
+@pytest.mark.parametrize(
+    ("end", "status"), [("sys.exit(3)", 3), ("return", 0), ("1 / 0", 1), ("await trio.sleep(9)", 1)]
+)
+def test_a_forked_child_ends_without_running_the_loop_of_its_parent(host, end, status):
+    process = host(f"""
+    from shoal.agent import Client
+
+    async def main():
+        async with open_agent(CONFIG):
+            if not (child := os.fork()):
+                signal.alarm(5)
+                print("child")
+                {end}
+            say(os.waitstatus_to_exitcode(os.waitpid(child, 0)[1]))
+            say((await trio.to_thread.run_sync(Client(CONFIG.api.socket).status))["name"])
+
+    trio.run(main)
+    """)
+    assert process.communicate(timeout=PATIENCE)[0].split() == ["child", str(status), "host"]
