@@ -192,17 +192,21 @@ class Watchers:
         return Subscription(self, vitals=vitals, limit=limit)
 
     def watch(self, *, vitals: bool) -> Subscription:
-        """Returns a subscription that can be resumed. From now on changes are kept."""
+        """Returns a subscription that can be resumed."""
+        self.keep()
+        return self.subscribe(vitals=vitals)
+
+    def keep(self) -> None:
+        """Keeps the latest changes from now on, for `resume`."""
         if self._kept is None:
             self._kept = deque(maxlen=KEPT)
-        return self.subscribe(vitals=vitals)
 
     def resume(self, token: str, vitals: Iterable[NodeEvent] | None = None) -> Subscription | None:
         """Returns a subscription that begins at this token; None if some changes since then are no longer kept.
 
         Vitals are not kept. A subscription with vitals begins with the given ones, which are those of all nodes.
         """
-        kept = self._since(token)
+        kept = self.since(token)
         if kept is None:
             return None
         missed = chain(kept, vitals or ())
@@ -212,10 +216,10 @@ class Watchers:
 
     def changed_since(self, token: str) -> set[str] | None:
         """Returns the ids of the nodes that changed after this token; None if some changes were dropped."""
-        kept = self._since(token)
+        kept = self.since(token)
         return None if kept is None else {event.node_id for event in kept}
 
-    def _since(self, token: str) -> Sequence[NodeEvent] | None:
+    def since(self, token: str) -> Sequence[NodeEvent] | None:
         """Returns the changes after this token; None if some are no longer kept, or if it belongs to another run."""
         boot, _, place = token.rpartition("-")
         if boot != self._boot or self._kept is None or not place.isascii() or not place.isdigit():

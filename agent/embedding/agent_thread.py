@@ -21,12 +21,13 @@ from typing import TYPE_CHECKING, Any
 import structlog
 import trio
 
+from ..api.calls import watch
 from ..api.registry import Answer
 from ..client.values import Change
 from ..config.config import Config
 from ..errors import AgentClosed, AgentStopped, BadArgument, ShoalError, UsageError
 from .arguments import label_keys
-from .changes import PolledChanges, PolledQueue
+from .changes import PolledChanges, PolledQueue, begin_watch
 from .claims import ClaimCalls
 from .embed import open_as
 from .embedded import CALL_SECONDS, EmbeddedAgent
@@ -53,18 +54,23 @@ class ThreadedAgent(EmbeddedAgent):
     def changes(self, *, labels: Labels = True, vitals: bool = False) -> PolledChanges:  # pyright: ignore[reportIncompatibleMethodOverride]
         """Returns the changes from now on, to be polled: `with agent.changes() as changes: changes.poll(1.0)`."""
         self._must_run()
-        convert = self._converter(labels)
-        queue = PolledQueue(self._handle.watchers, vitals=vitals, must_run=self._must_run)
+        convert, queue = self._converter(labels), self._new_queue(vitals=vitals)
         self._in_loop(queue.__enter__)
-        self._open_queues().add(queue)
         return PolledChanges(queue, convert, lambda: self._close(queue))
 
-    def watch(self, *, labels: Labels = True, vitals: bool = False) -> Iterator[Change]:  # pyright: ignore[reportIncompatibleMethodOverride]
-        """Yields a `snapshot` with all nodes, then each change, as the clients do. Raises AgentClosed at the end."""
-        keys = label_keys(labels)
-        with self.changes(labels=keys, vitals=vitals) as changes:
-            yield self._all_nodes("snapshot", labels=keys)
-            yield from iter(lambda: changes.poll(None), None)
+    def watch(  # pyright: ignore[reportIncompatibleMethodOverride]
+        self, *, labels: Labels = True, vitals: bool = False, bookmarks: bool = False, resume: str = ""
+    ) -> Iterator[Change]:
+        """Yields a `snapshot` with all nodes, then each change (see `Client.watch`). Raises AgentClosed at the end."""
+        self._must_run()
+        keys, queue = label_keys(labels), self._new_queue(vitals=vitals)
+        kind = self._in_loop(begin_watch, self._handle, queue, resume)
+        with PolledChanges(queue, self._converter(keys), lambda: self._close(queue)) as changes:
+            change = self._mark(kind, resume) if kind == "resumed" else self._all_nodes(kind, labels=keys)
+            quiet_s = watch.BOOKMARK_SECONDS if bookmarks else None
+            while True:
+                yield change
+                change = changes.poll(quiet_s) or self._mark("bookmark", change.token)
 
     def on_change(self, call: Callable[[Change], object], *, vitals: bool = False) -> Callable[[], None]:
         """Calls a function with each change from now on, in the agent's thread. Returns a function that ends this.
@@ -137,6 +143,11 @@ class ThreadedAgent(EmbeddedAgent):
         """Wakes all threads that poll, when the agent ends."""
         for queue in list(self._open_queues()):
             queue.end()
+
+    def _new_queue(self, *, vitals: bool) -> PolledQueue:
+        queue = PolledQueue(self._handle.watchers, vitals=vitals, must_run=self._must_run)
+        self._open_queues().add(queue)
+        return queue
 
     def _open_queues(self) -> weakref.WeakSet[PolledQueue]:
         if not hasattr(self, "_queues"):

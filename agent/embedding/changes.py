@@ -8,11 +8,29 @@ from contextlib import AbstractContextManager
 from typing import Self
 
 from .. import forks
+from ..api.agent_handle import AgentHandle
+from ..api.arguments import taken
+from ..api.calls.watch import RESUME, all_vitals
 from ..client.questions import seconds
 from ..client.values import Change
 from ..cluster.subscriptions import QUEUE, Missed, NodeEvent, Subscription, Watchers
 
 _Reader = Callable[[NodeEvent | Missed], Change]
+
+
+def begin_watch(agent: AgentHandle, queue: Subscription, resume: str) -> str:
+    """Subscribes a new queue, with the changes after the token `resume`. Returns the kind of the watch's first change.
+
+    Call it in the agent's loop, so that no change comes in between.
+    """
+    missed = agent.watchers.since(taken(RESUME.check, resume, "resume")) if resume else None
+    agent.watchers.keep()
+    agent.watchers.add(queue)
+    if missed is None:
+        return "resync" if resume else "snapshot"
+    for event in (*missed, *(all_vitals(agent) if queue.vitals else ())):
+        queue.offer(event)
+    return "resumed"
 
 
 class Changes:

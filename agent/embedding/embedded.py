@@ -16,7 +16,8 @@ from ...gossip.values.member import Address
 from ...placement.index.view import View
 from .. import forks
 from ..api.caller import Caller, Level
-from ..api.calls.runtimes import runtime_of
+from ..api.calls import watch
+from ..api.calls.runtimes import published_answer, runtime_of
 from ..api.node_maps import find_node
 from ..api.registry import Answer, Command, Later, Pages, Query, Reach
 from ..client import questions
@@ -28,7 +29,7 @@ from ..daemon.exception_groups import raise_as_it_was, sole_exception
 from ..errors import AgentClosed, DeadlinePassed, UsageError
 from ..node.history import Histories
 from .arguments import label_keys
-from .changes import Changes
+from .changes import Changes, begin_watch
 from .claims import ClaimCalls
 from .node_values import node_value, node_values
 from .queries import PictureQueries, Snapshot
@@ -132,7 +133,7 @@ class EmbeddedAgent(PictureQueries, Queries, ClaimCalls):
         return contextlib.nullcontext(self)
 
     @contextlib.contextmanager
-    def published(self, runtime: str, instance: str, handle: str, **more: Any) -> Generator[None]:
+    def published(self, runtime: str, instance: str, handle: str, **more: Any) -> Generator[Answer]:
         """Publishes a runtime of the host program for the duration of the block (see `Client.published`).
 
         Raises:
@@ -144,7 +145,7 @@ class EmbeddedAgent(PictureQueries, Queries, ClaimCalls):
         shown = runtime_of(self._agent.api.request(call, given, self._caller).arguments)
         held = self._in_loop(self._handle.runtimes.published, shown)
         try:
-            yield
+            yield published_answer(self._handle)
         finally:
             # An ending agent withdraws all of its sections. In a forked child, the runtime belongs to the parent.
             if not self._agent.ending.is_set() and not self._is_child:
@@ -160,13 +161,25 @@ class EmbeddedAgent(PictureQueries, Queries, ClaimCalls):
         self._must_be_in_loop("changes")
         return Changes(self._handle.watchers.subscribe(vitals=vitals), self._converter(labels), self._until_end)
 
-    async def watch(self, *, labels: Labels = True, vitals: bool = False) -> AsyncIterator[Change]:
-        """Yields a `snapshot` with all nodes, then each change, as the clients do. See `changes`."""
-        keys = label_keys(labels)
-        with self.changes(labels=keys, vitals=vitals) as changes:
-            yield self._all_nodes("snapshot", labels=keys)
-            async for change in changes:
+    async def watch(
+        self, *, labels: Labels = True, vitals: bool = False, bookmarks: bool = False, resume: str = ""
+    ) -> AsyncIterator[Change]:
+        """Yields a `snapshot` with all nodes, then each change. See `Client.watch` and `changes`."""
+        self._must_run()
+        self._must_be_in_loop("watch")
+        keys, queue = label_keys(labels), self._handle.watchers.subscribe(vitals=vitals)
+        with Changes(queue, self._converter(keys), self._until_end) as changes:
+            kind = begin_watch(self._handle, queue, resume)
+            change = self._mark(kind, resume) if kind == "resumed" else self._all_nodes(kind, labels=keys)
+            while True:
                 yield change
+                with trio.move_on_after(watch.BOOKMARK_SECONDS if bookmarks else math.inf) as quiet:
+                    change = await changes.next_change()
+                if quiet.cancelled_caught:
+                    change = self._mark("bookmark", change.token)
+
+    def _mark(self, kind: str, token: str) -> Change:
+        return Change(kind, token=token, isolated=self._handle.view.isolated)
 
     def _converter(self, labels: Labels) -> Callable[[NodeEvent | Missed], Change]:
         return functools.partial(self.change_of, labels=label_keys(labels))

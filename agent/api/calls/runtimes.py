@@ -8,9 +8,10 @@ from typing import Any
 from ....placement.nodes.runtimes import Runtime
 from ...errors import Cancelled
 from ...node.runtimes_payload import FIELDS
+from ..agent_handle import AgentHandle
 from ..arguments import Argument
 from ..caller import Level
-from ..registry import Call, Request, Stream, StreamSender
+from ..registry import Answer, Call, Request, Stream, StreamSender
 from .held import ENDED, process_ended
 
 
@@ -22,9 +23,13 @@ async def publish_runtime(request: Request, outlet: StreamSender) -> None:
     agent, caller = request.agent, request.caller
     uid = None if caller.level is Level.ADMIN else caller.uid
     with agent.runtimes.published(runtime_of(request.arguments), uid):
-        await outlet.send({"published": True, "node_id": agent.node_id, "generation": agent.generation})
+        await outlet.send(published_answer(agent))
         await process_ended(request)
     raise Cancelled(ENDED)
+
+
+def published_answer(agent: AgentHandle) -> Answer:
+    return {"published": True, "node_id": agent.node_id, "generation": agent.generation}
 
 
 def runtime_of(given: Mapping[str, Any]) -> Runtime:

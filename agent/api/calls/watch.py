@@ -10,6 +10,7 @@ import trio
 
 from ....capabilities.values.checks import flag, text
 from ...cluster.subscriptions import VITALS, Missed, NodeEvent, Subscription
+from ..agent_handle import AgentHandle
 from ..arguments import Argument
 from ..node_maps import LABELS, NodeRows, by_name, in_pages, node_row
 from ..registry import Answer, Call, Pages, Request, Stream, StreamSender
@@ -29,7 +30,7 @@ async def watch(request: Request, outlet: StreamSender) -> None:
     the token comes after each 5 s without a change.
     """
     watchers, vitals, token = request.agent.watchers, request.arguments["vitals"], request.arguments["resume"]
-    resumed = watchers.resume(token, _vitals(request) if vitals else None) if token else None
+    resumed = watchers.resume(token, all_vitals(request.agent) if vitals else None) if token else None
     if resumed is not None:
         with resumed as subscription:
             await outlet.send({"event": "resumed", "isolated": request.agent.view.isolated, "token": token})
@@ -40,9 +41,8 @@ async def watch(request: Request, outlet: StreamSender) -> None:
         await _changes(subscription, request, outlet)
 
 
-def _vitals(request: Request) -> Iterator[NodeEvent]:
+def all_vitals(agent: AgentHandle) -> Iterator[NodeEvent]:
     """Returns the vitals of all nodes as changes, for a resumed watch. Nobody knows which of them it missed."""
-    agent = request.agent
     at = agent.unix() + agent.wall_step
     return (NodeEvent(kind=VITALS, node_id=record.node_id, record=record, at=at) for record in agent.view)
 
