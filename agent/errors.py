@@ -177,7 +177,9 @@ class StateInUse(TryAgain):
     kind = "state-in-use"
 
     def __init__(self, where: str) -> None:
-        super().__init__(f"another agent runs on the state directory {where}", hint="give this one its own --state-dir")
+        super().__init__(
+            f"another agent runs on the state directory {where}", hint="give this agent its own --state-dir"
+        )
 
 
 class AddressInUse(TryAgain):
@@ -284,7 +286,7 @@ def from_wire(wire: Any) -> ShoalError:
         BadFrame: it is not a map.
     """
     if type(wire).__name__ != "dict":
-        raise BadFrame(f"an error holding {type(wire).__name__}, where a map is expected")
+        raise BadFrame(f"expected a map as the error of a reply, got {type(wire).__name__}")
     given: Mapping[Any, Any] = wire
     kind = given.get("kind")
     hint = given.get("hint")

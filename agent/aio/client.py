@@ -82,7 +82,7 @@ class Client(Queries):
                 await asyncio.sleep(PAUSE_SECONDS)
 
     async def _connected(self, ends: float, patience: float) -> Wire:
-        """Returns the connection, connecting if needed. `patience`: seconds to wait for an agent that is restarted."""
+        """Returns the connection, connecting if needed. `patience`: seconds to wait for an agent that is restarting."""
         self._drop_foreign_connection()
         async with self._connecting:
             self._must_be_open()

@@ -108,12 +108,12 @@ class Queries(ABC):
     async def fail(
         self, node: AnyNode, failure: str, task: str | Mapping[str, Any] | None = None, **scope: str
     ) -> dict[str, Any]:
-        """Records that the node failed at such tasks, or at all. `failure`: a kind such as exec-crash."""
+        """Records that the node failed at this kind of task, or at all work. `failure`: a kind such as exec-crash."""
         asked = questions.given(node=node, failure=failure, task=task, **scope)
         return questions.read(itemgetter("failure"), await self.call("fail", asked))
 
     async def override(self, node: AnyNode, task: str | Mapping[str, Any] | None = None) -> list[dict[str, Any]]:
-        """Ignores recorded failures of the node, for such tasks or all. Returns them."""
+        """Ignores the node's recorded failures for this kind of task, or for all work. Returns these failures."""
         return questions.read(itemgetter("lifted"), await self.call("override", questions.given(node=node, task=task)))
 
     async def history(self, node: AnyNode | None = None) -> list[dict[str, Any]]:
@@ -129,14 +129,14 @@ class Queries(ABC):
     async def drain(
         self, node: AnyNode | None = None, *, reason: str | None = None, deadline_s: int | None = None
     ) -> None:
-        """As `cordon`, and running work should move to other nodes, within `deadline_s` if given."""
+        """Cordons a node and asks that its running work moves elsewhere, within `deadline_s` if given."""
         await self.call("drain", questions.given(node=node, reason=reason, deadline_s=deadline_s))
 
     async def uncordon(self, node: AnyNode | None = None) -> None:
         await self.call("uncordon", questions.given(node=node))
 
     async def weight(self, weight: int, node: AnyNode | None = None, *, reason: str | None = None) -> None:
-        """Gives this node, or another one as `cordon` does, a smaller share of new work: from 0, none, to 100."""
+        """Sets a node's share of new work, from 0 (no work) to 100. The node is chosen as in `cordon`."""
         await self.call("weight", questions.given(weight=weight, node=node, reason=reason))
 
     async def status(self) -> dict[str, Any]:

@@ -24,7 +24,7 @@ class _Answer:
 
     def __init__(self, whole: asyncio.Future[dict[str, Any]]) -> None:
         self._whole = whole
-        self._pages = protocol.Pages()
+        self._pages = protocol.PageJoiner()
 
     def take(self, message: Mapping[str, Any]) -> None:
         protocol.check(message)
@@ -153,7 +153,7 @@ class Wire(asyncio.Protocol):
     # Called by the event loop
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
-        assert isinstance(transport, asyncio.Transport) or hasattr(transport, "write")  # noqa: S101 uvloop's is its own
+        assert isinstance(transport, asyncio.Transport) or hasattr(transport, "write")  # noqa: S101 uvloop has another transport class
         self._transport = transport  # pyright: ignore[reportAttributeAccessIssue]
 
     def data_received(self, data: bytes) -> None:
@@ -164,8 +164,8 @@ class Wire(asyncio.Protocol):
         except ShoalError as error:
             self.end(error)
 
-    def connection_lost(self, exc: Exception | None) -> None:  # noqa: ARG002 the reason is the same to callers
-        self.end(protocol.Gone(f"the agent on {self._path} closed the connection", hint="it may be stopping"))
+    def connection_lost(self, exc: Exception | None) -> None:  # noqa: ARG002 callers get the same error for every reason
+        self.end(protocol.Gone(f"the agent on {self._path} closed the connection", hint="the agent may be stopping"))
 
     def pause_writing(self) -> None:
         self._writable.clear()
@@ -218,11 +218,11 @@ async def connect(path: str) -> Wire:
 
 
 def closed() -> AgentClosed:
-    return AgentClosed("this client was closed", hint="make another one")
+    return AgentClosed("this client was closed", hint="create a new client")
 
 
 def silent(path: str) -> Unreachable:
-    return Unreachable(f"the agent on {path} does not answer", hint="it may be stopped or overloaded")
+    return Unreachable(f"the agent on {path} does not answer", hint="the agent may be stopped or overloaded")
 
 
 @contextlib.asynccontextmanager

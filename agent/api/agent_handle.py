@@ -1,4 +1,4 @@
-"""`AgentHandle`: the agent as the handlers of calls use it."""
+"""`AgentHandle`: the interface through which call handlers use the agent."""
 
 from __future__ import annotations
 
@@ -71,12 +71,12 @@ class AgentHandle(Protocol):
 
     @property
     def gpus(self) -> Sequence[Device]:
-        """Returns the GPUs of this node one by one, as claims take them."""
+        """Returns this node's individual GPUs, which claims can reserve."""
         ...
 
     @property
     def generation(self) -> int:
-        """Our generation: with `node_id` the fencing token of this process."""
+        """This node's generation. Together with `node_id` it is the fencing token of this process."""
         ...
 
     @property
@@ -92,7 +92,7 @@ class AgentHandle(Protocol):
         ...
 
     def clock(self) -> float:
-        """Returns the clock of our vitals in seconds. Other nodes know it from there, without using wall clocks."""
+        """Returns the seconds of the clock that this node's vitals carry. Other nodes use it instead of wall time."""
         ...
 
     def now(self) -> float:
@@ -162,7 +162,7 @@ class AgentHandle(Protocol):
         ...
 
     async def leave(self) -> None:
-        """Tells the cluster that this node leaves. Returns when it was told."""
+        """Announces that this node leaves the cluster. Returns when the others have had time to hear it."""
         ...
 
     def stop(self) -> None:

@@ -51,7 +51,7 @@ class Pages:
 
 # Limit of nodes for a query that checks each node, instead of using the index. Above it, the query runs in a thread.
 AT_ONCE_EACH = 1000
-# Limit of records that are examined for warnings. Each takes some us in the event loop.
+# Limit of records that are examined for warnings. Each takes a few microseconds in the event loop.
 REVIEWED = 2000
 
 

@@ -17,7 +17,8 @@ from ...capabilities.values.errors import CapabilityError, RequirementSyntaxErro
 from ..errors import BadArgument, BadRequirement
 
 _REQUIRED: Any = object()
-# Limits of the kept arguments: their number, and the size of each. Ever new ones would fill the memory.
+# Limits of the argument cache: number of entries, and size of each. Without them, varying queries would fill the
+# memory.
 _MOST_KEPT, _KEPT_BYTES = 64, 1024
 
 
@@ -49,7 +50,7 @@ def check_arguments(declared: Sequence[Argument], given: object) -> dict[str, An
             used += 1
             checked[argument.name] = taken(argument.check, found[argument.name], argument.name)
         elif argument.default is _REQUIRED:
-            raise refuse(argument.name, "it must be given")
+            raise refuse(argument.name, "a value is required")
         else:
             checked[argument.name] = argument.default
     if used != len(found):
@@ -110,5 +111,5 @@ def refuse(path: str, problem: str, hint: str | None = None) -> BadArgument:
 
 
 def _unknown(name: str, names: Sequence[str]) -> BadArgument:
-    known = f"known are {', '.join(names)}" if names else "this call takes no arguments"
+    known = f"valid arguments: {', '.join(names)}" if names else "this call takes no arguments"
     return refuse(name, "there is no such argument", close_to(name, names) or known)

@@ -259,7 +259,7 @@ def find_node(view: View, wanted: str, *, gone: bool = False) -> NodeRecord:
 def _hint(view: View, wanted: str) -> str | None:
     """Returns what a caller probably meant by a word that names no node."""
     if any(sign in wanted for sign in "=<>!"):
-        return "this is a requirement, not a node: shoal find takes one, and shoal explain takes it before the node"
+        return "this is a requirement, not a node: use shoal find REQUIREMENT or shoal explain REQUIREMENT NODE"
     if close := nearest(wanted, [record.name for record in view]):
         return f"did you mean {close}?"
     if any(record.node_id.startswith(wanted.lower()) for record in view):

@@ -50,7 +50,7 @@ class Question:
     arguments: Mapping[str, Any]
     uid: int
     level: Level
-    """Of that user, on the node where the call was made."""
+    """The permission level of the user on the node where the call was made."""
     clock: float
     attempt: str = ""
     """See `Caller`. It is not an argument, because older agents refuse unknown arguments."""
@@ -156,7 +156,7 @@ async def _run(api: Api, sender: str, message: Mapping[str, Any]) -> Answer:
         if not agent.answers_nodes:
             raise Refused("this node refuses calls from other nodes", hint="its setting api.remote_calls is false")
         if call.reach is Reach.SEALED and agent.keys is None:
-            raise Refused(f"{call.name} of another node needs encryption", hint="set gossip.key_file everywhere")
+            raise Refused(f"{call.name} on another node needs encryption", hint="set gossip.key_file on every node")
         answered = await call.run(api.request(call, arguments, caller))
     except _Late:
         api.count("late calls of nodes")
@@ -177,12 +177,14 @@ def _audit(api: Api, call: Command, arguments: object, caller: Caller, outcome: 
 def _check_target(agent: AgentHandle, message: Mapping[str, Any]) -> None:
     """Raises Refused unless the call is for this process."""
     if message.get("to") != agent.node_id:
-        raise Refused(f"this is {agent.node_id}, not {shown(message.get('to'))}", hint="ask again")
+        raise Refused(
+            f"the call is for the node {shown(message.get('to'))}, but this is {agent.node_id}", hint="repeat the call"
+        )
     if message.get("generation") != agent.generation:
-        raise Refused("the node was restarted: its generation has changed", hint="ask again")
+        raise Refused("the node was restarted: its generation has changed", hint="repeat the call")
     clock = message.get("clock")
     if not isinstance(clock, float) or not abs(clock - agent.clock()) <= FRESH_SECONDS:
-        raise _Late("the call arrived too late", hint="ask again")
+        raise _Late("the call arrived too late", hint="repeat the call")
 
 
 def _message(body: bytes) -> dict[str, Any]:
@@ -190,5 +192,5 @@ def _message(body: bytes) -> dict[str, Any]:
     reader.feed(body)
     message = reader.next_message()
     if message is None:
-        raise BadFrame("a frame that does not end")
+        raise BadFrame("the frame is incomplete")
     return message

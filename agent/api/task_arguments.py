@@ -86,7 +86,9 @@ _FIND_FIELDS = {name: of for name, of in options.schema["properties"].items() if
 def find_options(value: object, path: str) -> Options:
     for field in _NOT_OF_A_FIND:
         if _fields(value).get(field) is not None:
-            raise refuse(f"{path}.{field}", "a query is always ordered by load", "leave it out, or ask for a placement")
+            raise refuse(
+                f"{path}.{field}", "a query is always ordered by load", "omit this option, or use the call place"
+            )
     return options_from_map(value, path)
 
 
@@ -96,9 +98,11 @@ policy = policy_from_map
 def must_explain_one(*, is_of_task: bool, requirement: object, seeded: bool) -> None:
     """Raises BadArgument if both a task and a requirement are given, or a query with a seed."""
     if is_of_task and requirement:
-        raise refuse("requirement", "a task contains its own requirement", "put it into the task")
+        raise refuse(
+            "requirement", "a task and a separate requirement cannot be combined", "put the requirement into the task"
+        )
     if seeded and not is_of_task:
-        raise refuse("options.seed", "a query is always ordered by load", "leave it out, or explain a task")
+        raise refuse("options.seed", "a query is always ordered by load", "omit this option, or explain a task")
 
 
 def _fields(value: object) -> Mapping[str, Any]:

@@ -103,10 +103,10 @@ def _leading_value(before: Sequence[str], current: str) -> tuple[str, list[str]]
 
 def _command(before: Sequence[str]) -> tuple[str, list[str]]:
     """Returns the command ("" if incomplete), and the words after it, or those of the incomplete command."""
-    place = 0
-    while place < len(before) and before[place].startswith("-"):
-        place += 2 if before[place] in _LEADING else 1
-    rest = list(before[place:])
+    position = 0
+    while position < len(before) and before[position].startswith("-"):
+        position += 2 if before[position] in _LEADING else 1
+    rest = list(before[position:])
     for length in (2, 1):
         name = " ".join(rest[:length])
         if len(rest) >= length and name in COMMANDS:
@@ -149,8 +149,8 @@ def _values(action: argparse.Action, current: str, before: Sequence[str]) -> tup
         return _of((done + str(word) for word in closed), current)
     if name in _FILE_NAMES:
         return FILES, []
-    if (told := getattr(action, "ask", None)) is not None:
-        call, rows, field = told
+    if (lookup := getattr(action, "ask", None)) is not None:
+        call, rows, field = lookup
         return _of(_ask(before, call, {}, rows, lambda found: (row[field] for row in found)), current)
     names = {*name.split("|")}
     found = _asked_nodes(before, _node_names) if names & _NODE_NAMES else ()

@@ -22,10 +22,12 @@ if TYPE_CHECKING:
 _LABEL = "label:"
 # Limit of columns in one list.
 _COLUMNS_MOST = 64
-# Age of the vitals in ms from which the list marks a node, because its load may have changed.
+# Age of the vitals in ms above which the list marks a node, because its load may have changed.
 _STALE_MS = 120_000
 _USUAL_WEIGHT = 100
-_STATES = ("alive", "suspect", "dead", "left")
+LIVE_STATES = ("alive", "suspect")
+GONE_STATES = ("dead", "left")
+STATES = (*LIVE_STATES, *GONE_STATES)
 
 
 class NodeColumn:
@@ -123,7 +125,7 @@ def _note(row: Row) -> str:
         notes.append(f"record unreadable: {row['error']}")
     elif row.get("labels", {}) is None:
         notes.append("no record yet")
-    if row["state"] in ("alive", "suspect") and (row["vitals_age_ms"] or 0) > _STALE_MS:
+    if row["state"] in LIVE_STATES and (row["vitals_age_ms"] or 0) > _STALE_MS:
         notes.append("stale")
     return ", ".join(notes)
 
@@ -188,7 +190,7 @@ def column_named(key: str, option: str) -> NodeColumn:
     column = COLUMNS.get(key.lower())
     if column is None:
         close = nearest(key, COLUMNS)
-        hint = f"did you mean {close}?" if close else f"columns are {', '.join(COLUMNS)}, and label:KEY of any label"
+        hint = f"did you mean {close}?" if close else f"columns are {', '.join(COLUMNS)}, and label:KEY for any label"
         raise UsageError(f"{option}: there is no column {key!r}", hint=hint)
     return column
 
@@ -226,6 +228,6 @@ def in_order(rows: Iterable[Row], column: NodeColumn, *, reverse: bool) -> list[
 def _sortable(column: NodeColumn, row: Row) -> tuple[int, bool | int | float | str]:
     """Returns a sort key. Numbers come before texts, because the type of a label can differ between nodes."""
     value = column.value(row)
-    if column.key == "state" and value in _STATES:
-        return 0, _STATES.index(str(value))
+    if column.key == "state" and value in STATES:
+        return 0, STATES.index(str(value))
     return (1, value) if isinstance(value, str) else (0, value or 0)

@@ -60,13 +60,13 @@ class Parser(argparse.ArgumentParser):
                 # argparse would ignore this value and return a list.
                 self.error(f"argument {word[:-2].rstrip('=')}: expected one argument")
         # Allows options between positional arguments. The usual parsing of argparse then loses optional ones.
-        options, strangers = self.parse_known_intermixed_args(arguments)
-        if strangers:
-            self.error(f"unrecognized arguments: {' '.join(strangers)}{self._nearest(strangers[0])}")
+        options, unknown = self.parse_known_intermixed_args(arguments)
+        if unknown:
+            self.error(f"unrecognized arguments: {' '.join(unknown)}{self._nearest(unknown[0])}")
         return options
 
     def _with_defaults(self, arguments: Sequence[str]) -> Iterator[str]:
-        """Yields the words, and adds the default of an option without a value, if the next word is no value for it.
+        """Yields the arguments, and fills in an option's optional value if the next word is not a valid value.
 
         Otherwise argparse would use the next word as its value: `shoal members --watch gpu-box`.
         """
@@ -93,7 +93,7 @@ class Parser(argparse.ArgumentParser):
         """Returns the positional arguments in order."""
         return [action for action in self._actions if not action.option_strings]
 
-    def tell_defaults(self) -> None:
+    def add_defaults_to_help(self) -> None:
         """Adds the default to the help of each option that takes a value."""
         for action in self._actions:
             if action.option_strings and action.nargs != 0 and action.help and "default" not in action.help:
@@ -108,10 +108,10 @@ class Parser(argparse.ArgumentParser):
         self.print_usage(sys.stderr)
         self.exit(2)
 
-    def _nearest(self, stranger: str) -> str:
+    def _nearest(self, word: str) -> str:
         from ..errors import nearest
 
-        close = nearest(stranger.partition("=")[0], self.option_words()) if stranger.startswith("-") else None
+        close = nearest(word.partition("=")[0], self.option_words()) if word.startswith("-") else None
         return f"{_HINT}did you mean {close}?" if close else ""
 
 
@@ -125,16 +125,16 @@ def _formatter(prog: str) -> argparse.HelpFormatter:
 
 
 def offer(action: argparse.Action, words: Iterable[str] = (), *, ask: tuple[str, str, str] | None = None) -> None:
-    """Sets the words that completion offers for the value of an argument; of a list, for each of its items.
+    """Sets the words that shell completion offers for an argument, or for each item of a list argument.
 
-    Not `choices`: argparse would then refuse other words with its own text, which names no nearest word.
-    `ask`: the call, the list in its answer, and the field with the word.
+    `choices` is not used, because argparse would then refuse other words without suggesting the nearest one. `ask` gets
+    the words from the agent: it names the call, the list in the answer, and the field of each row.
     """
     action.values = (*words,)  # pyright: ignore[reportAttributeAccessIssue]
     action.ask = ask  # pyright: ignore[reportAttributeAccessIssue]
 
 
-class Command:
+class Subcommand:
     """One command. `declare` adds its arguments to a parser; `run` executes it and returns the exit code.
 
     A command without `formats` prints only text. With `-o json`, that text becomes the field `text` of one object.
@@ -150,7 +150,7 @@ class Command:
     ) -> None:
         self.declare = declare
         self.run = run
-        self.formats: Sequence[str] = formats or ("table", "json")
+        self.formats: Sequence[str] = formats or OUTCOME_FORMATS
         self._prints_text = not formats
         self.asks_agent = asks_agent
 
@@ -163,10 +163,8 @@ class Command:
                 metavar="PATH",
                 help="socket of the agent [SHOAL_API_SOCKET; default: the user's own, else /run/shoal/api.sock]",
             )
-        parser.add_argument(
-            "-o", "--output", choices=self.formats, help=f"form of the output [default: {self.formats[0]}]"
-        )
-        parser.tell_defaults()
+        parser.add_argument("-o", "--output", choices=self.formats, help=f"output format [default: {self.formats[0]}]")
+        parser.add_defaults_to_help()
         return parser
 
     def main(self, name: str, arguments: Sequence[str]) -> int:
@@ -181,7 +179,7 @@ class Command:
         return self.run(options)
 
 
-def command_of(name: str) -> Command:
+def command_of(name: str) -> Subcommand:
     """Imports the module of a command, and returns the command."""
     return import_module(f".commands.{COMMANDS[name][0]}", __package__).COMMANDS[name]
 
@@ -199,8 +197,8 @@ def write_json_error(error: ShoalError) -> None:
     """Writes the error to stdout as one line of JSON, for programs that read only stdout."""
     import json
 
-    told = {"kind": error.kind, "message": error.message, "hint": error.hint}
-    sys.stdout.write(json.dumps({"error": told}) + "\n")
+    fields = {"kind": error.kind, "message": error.message, "hint": error.hint}
+    sys.stdout.write(json.dumps({"error": fields}) + "\n")
     sys.stdout.flush()
 
 

@@ -12,7 +12,7 @@ import sys
 
 from ..errors import ShoalError, TryAgain, UsageError
 from .table import COMMANDS
-from .text import printable
+from .text import escaped
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -20,10 +20,10 @@ if TYPE_CHECKING:
     from typing import TextIO
 
 
-# The action of a group without one: `shoal labels`.
+# The default action of each command group: `shoal labels` means `shoal labels list`.
 _DEFAULTS = {"labels": "list", "config": "show", "keys": "list"}
 # Names of commands in other programs -> our names, for hints.
-_ELSEWHERE = {
+_SYNONYMS = {
     "ls": ("members",), "list": ("members",), "nodes": ("members",), "ps": ("members",), "node": ("show",),
     "info": ("show", "status"), "describe": ("show",), "get": ("members", "show"), "inspect": ("show",),
     "monitor": ("watch",), "events": ("watch",), "start": ("run",), "agent": ("run",), "stop": ("leave",),
@@ -32,6 +32,9 @@ _ELSEWHERE = {
 }  # fmt: skip
 # Options with a value that may stand before the command.
 _LEADING = ("--socket", "--output", "-o")
+# Commands for which `--socket` is the flag of the setting api.socket. They neither ignore nor refuse it: with an alias,
+# `run` then listens where the other commands connect.
+_SETS_SOCKET = ("run", "config check", "config show")
 _HELP = ("-h", "--help")
 _SHOWN_EXAMPLES = ("run", "members", "find", "place", "explain")
 # Exit codes that shells use after a closed pipe and after Ctrl-C.
@@ -86,7 +89,7 @@ def _failed(error: ShoalError, words: Sequence[str]) -> int:
         sys.stderr.flush()
     except OSError:
         _give_up_output(sys.stderr)
-    # The kind of an error says what is wrong, for example a full disk. Its `retry_ms` says that this can pass.
+    # An error with `retry_ms` is temporary, for example a full disk, so it gets the exit code for "try again".
     return error.exit_code if error.retry_ms is None else TryAgain.exit_code
 
 
@@ -94,7 +97,7 @@ def _fill_streams() -> None:
     """Opens closed standard streams, so that no other file gets their descriptors, and writing does not fail."""
     for name, mode in (("stdin", "r"), ("stdout", "w"), ("stderr", "w")):
         if getattr(sys, name) is None:
-            setattr(sys, name, open(os.devnull, mode, encoding="utf-8"))  # noqa: PTH123, SIM115 - as light as it gets; stays open
+            setattr(sys, name, open(os.devnull, mode, encoding="utf-8"))  # noqa: PTH123, SIM115 - pathlib is slow to import; stays open
 
 
 def _give_up_output(stream: TextIO) -> None:
@@ -109,9 +112,9 @@ def _give_up_output(stream: TextIO) -> None:
 def run(arguments: list[str]) -> int:
     leading, rest = _split(arguments)
     if not rest and arguments and arguments[-1] in _LEADING:
-        raise UsageError(f"the option {arguments[-1]} takes a value", hint="shoal --help names the commands")
+        raise UsageError(f"the option {arguments[-1]} takes a value", hint="shoal --help lists the commands")
     if not rest and leading:
-        raise UsageError("a command is missing", hint="shoal --help names the commands")
+        raise UsageError("a command is missing", hint="shoal --help lists the commands")
     if not rest:
         print(usage(), file=sys.stderr)
         return UsageError.exit_code
@@ -128,15 +131,38 @@ def run(arguments: list[str]) -> int:
     from .command import command_of
 
     name, following = _named(rest)
-    return command_of(name).main(name, [*leading, *following])
+    command = command_of(name)
+    if not command.asks_agent and name not in _SETS_SOCKET:
+        leading = _without_socket(name, leading)
+    return command.main(name, [*leading, *following])
+
+
+def _without_socket(name: str, leading: list[str]) -> list[str]:
+    """Drops `--socket PATH` before a command that uses no socket, so that `alias shoal='shoal --socket PATH'` works.
+
+    Raises:
+        UsageError: the command is `system install`, whose user would expect the service to listen on PATH.
+    """
+    kept: list[str] = []
+    words = iter(leading)
+    for word in words:
+        option = [word, next(words)] if word in _LEADING else [word]
+        if not word.startswith("--socket"):
+            kept += option
+    if kept != leading and name == "system install":
+        raise UsageError(
+            "system install does not take --socket",
+            hint="omit it; the service's socket is set by api.socket in shoal.toml and ListenStream= in shoal.socket",
+        )
+    return kept
 
 
 def report(error: ShoalError) -> None:
     """Prints an error to stderr, with unprintable characters escaped, because it may quote other machines."""
     for line in error.message.split("\n"):
-        print(printable(line if line.startswith(" ") else f"shoal: {line}"), file=sys.stderr)
+        print(escaped(line if line.startswith(" ") else f"shoal: {line}"), file=sys.stderr)
     if error.hint:
-        print(printable(f"  hint: {error.hint}"), file=sys.stderr)
+        print(escaped(f"  hint: {error.hint}"), file=sys.stderr)
 
 
 def usage() -> str:
@@ -150,7 +176,7 @@ def usage() -> str:
             "",
             *lines,
             "",
-            "The agent is asked at --socket, else at SHOAL_API_SOCKET, else at the user's own socket or",
+            "Commands reach the agent at --socket, else at SHOAL_API_SOCKET, else at the user's own socket or",
             "/run/shoal/api.sock. Help for one command: shoal COMMAND --help.",
             "",
             "examples:",
@@ -169,7 +195,7 @@ def group_usage(group: str) -> str:
             "",
             *(f"  {name:<{width}}  {COMMANDS[name][1]}" for name in names),
             "",
-            f"Alone it is shoal {group} {_DEFAULTS[group]}. Help for one action: shoal {group} ACTION --help.",
+            f"The default is shoal {group} {_DEFAULTS[group]}. Help for one action: shoal {group} ACTION --help.",
         ]
     )
 
@@ -180,16 +206,16 @@ def _actions(group: str) -> list[str]:
 
 def _split(arguments: list[str]) -> tuple[list[str], list[str]]:
     """Separates the common options before the command from the rest."""
-    place = 0
-    while place < len(arguments):
-        word = arguments[place]
+    position = 0
+    while position < len(arguments):
+        word = arguments[position]
         if word in _LEADING:
-            place += 2
+            position += 2
         elif word.startswith(("--socket=", "--output=")) or (word.startswith("-o") and word != "-o"):
-            place += 1
+            position += 1
         else:
             break
-    return arguments[:place], arguments[place:]
+    return arguments[:position], arguments[position:]
 
 
 def _named(words: list[str]) -> tuple[str, list[str]]:
@@ -210,15 +236,15 @@ def _named(words: list[str]) -> tuple[str, list[str]]:
             return f"{first} {_DEFAULTS[first]}", following
         raise _unknown(f"{first} {rest[0]}", [f"{first} {action}" for action in actions])
     if first.startswith("-"):
-        raise UsageError(f"the option {first} comes before the command", hint="shoal --help names the commands")
+        raise UsageError(f"the option {first} must come after the command", hint="shoal --help lists the commands")
     raise _unknown(first, [*COMMANDS, *_DEFAULTS])
 
 
 def _unknown(name: str, names: list[str]) -> UsageError:
     from ..errors import nearest
 
-    close = " or shoal ".join(_ELSEWHERE.get(name, ())) or nearest(name, names)
-    hint = f"did you mean shoal {close}?" if close else "shoal --help names the commands"
+    close = " or shoal ".join(_SYNONYMS.get(name, ())) or nearest(name, names)
+    hint = f"did you mean shoal {close}?" if close else "shoal --help lists the commands"
     return UsageError(f"there is no command {name!r}", hint=hint)
 
 

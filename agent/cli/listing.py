@@ -32,19 +32,19 @@ def declare_listing(parser: Parser) -> None:
     """Adds the options that `Listing` reads."""
     add = parser.add_argument
     names = ", ".join(COLUMNS)
-    by = f"order by this column: {names}, or label:KEY; --sort=-KEY reverses the order [default: as answered]"
+    by = f"order by this column: {names}, or label:KEY; --sort=-KEY reverses the order [default: the agent's order]"
     offer(add("--sort", metavar="KEY", help=by), COLUMNS)
-    about = f"show these, such as name,load,label:zone; keys are {names} [default: of the form of output]"
+    about = f"columns to show, such as name,load,label:zone; keys are {names} [default: depends on -o]"
     offer(add("--columns", metavar="KEYS", help=about), COLUMNS)
     add("--no-headers", action="store_true", help="omit the headers")
-    add("-q", "--quiet", action="store_true", help="only names, one on a line, without warnings")
+    add("-q", "--quiet", action="store_true", help="print only names, one per line, without warnings")
     add(
         "--watch",
         nargs="?",
         type=seconds,
         const=_WATCH_S,
         metavar="SECONDS",
-        help=f"repeat every SECONDS until Ctrl-C [default of SECONDS: {_WATCH_S:g}]",
+        help=f"repeat every SECONDS until Ctrl-C [default SECONDS: {_WATCH_S:g}]",
     )
 
 
@@ -69,7 +69,7 @@ class Listing:
             raise UsageError(f"-q prints only names, and cannot be used with -o {options.output}")
         for given, option in ((options.columns is not None, "--columns"), (options.no_headers, "--no-headers")):
             if given and self.form not in _WITH_COLUMNS:
-                raise UsageError(f"{option} is for -o {', '.join(_WITH_COLUMNS)}, not for {self.form}")
+                raise UsageError(f"{option} works only with -o {', '.join(_WITH_COLUMNS)}, not with {self.form}")
         if options.watch is not None and options.watch < _WATCH_LEAST_S:
             raise UsageError(f"--watch takes {_WATCH_LEAST_S:g} seconds or more")
 
@@ -111,7 +111,7 @@ def repeated(options: argparse.Namespace, once: Callable[[], int]) -> int:
         except (TryAgain, Unreachable) as error:
             if first:
                 raise
-            print(f"shoal: {error.message}; asked again in {options.watch:g} s", file=sys.stderr)
+            print(f"shoal: {error.message}; retrying in {options.watch:g} s", file=sys.stderr)
         sys.stdout.flush()
         first = False
         time.sleep(options.watch)

@@ -6,7 +6,7 @@ import os
 import re
 import sys
 
-from .text import printable
+from .text import escaped
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -43,12 +43,12 @@ def warn(answer: Row) -> None:
 
 
 def source(of: Row | None, *, here: bool = True) -> str:
-    """Returns where a label comes from. A user has a name only on the own machine."""
+    """Returns where a label comes from. Users of other machines are shown by uid."""
     if not of:
         return "detected"
     text = str(of.get("source"))
     if of.get("uid") is not None:
-        text += f" by {user(of['uid'])}" if here else f" by uid {of['uid']} there"
+        text += f" by {user(of['uid'])}" if here else f" by uid {of['uid']} on that node"
     return plain(text if of.get("detected") is None else f"{text}; detected: {plain(of['detected'])}")
 
 
@@ -104,7 +104,7 @@ def write_csv(
 
     writer = csv.writer(sys.stdout, lineterminator="\n")
     if headers:
-        writer.writerow([printable(name) for name, _ in fields])
+        writer.writerow([escaped(name) for name, _ in fields])
     for row in rows:
         writer.writerow([_csv_cell(value(row)) for _, value in fields])
 
@@ -134,7 +134,7 @@ def is_word(text: str) -> bool:
 
 
 def write_table(rows: Iterable[Row], columns: Sequence[Column], *, headers: bool = True) -> None:
-    lines = [[printable(header) for header, _ in columns]]
+    lines = [[escaped(header) for header, _ in columns]]
     lines += [[plain(cell(row)) for _, cell in columns] for row in rows]
     width = _terminal_width()
     if width is not None and max(map(len, aligned(lines))) > width:
@@ -189,7 +189,7 @@ def aligned(lines: Sequence[Sequence[str]], *, painted: bool = False) -> Iterato
 
 def write_pairs(pairs: Iterable[tuple[str, object]]) -> None:
     """Writes facts about one thing, one on a line."""
-    shown = [(printable(key), plain(value)) for key, value in pairs if value not in (None, "")]
+    shown = [(escaped(key), plain(value)) for key, value in pairs if value not in (None, "")]
     width = max((len(key) for key, _ in shown), default=0)
     for key, value in shown:
         write(f"{key:<{width}}  {value}")
@@ -202,7 +202,7 @@ def paint(text: str) -> str:
 
 def plain(value: object) -> str:
     """Returns a value as text without control characters."""
-    return ("true" if value else "false") if isinstance(value, bool) else printable(str(value))
+    return ("true" if value else "false") if isinstance(value, bool) else escaped(str(value))
 
 
 def labels(row: Row) -> Row:

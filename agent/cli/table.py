@@ -1,6 +1,6 @@
 """The table of all commands of the command line.
 
-A command has one entry here, and one in `COMMANDS` of its module: the `Command` with its arguments and its function. So
+A command has one entry here, and one in `COMMANDS` of its module: the `Subcommand` with its arguments and function. So
 `shoal --help` imports no command.
 """
 
@@ -11,27 +11,27 @@ COMMANDS = {
         "run the agent of this machine",
         "shoal run --bind 10.0.0.7 --join 10.0.0.8 --key-file /etc/shoal/gossip.key",
     ),
-    "demo": ("agent", "start five agents here, ask them, kill one, and stop them again", "shoal demo --keep"),
-    "status": ("queries", "state of this node's agent", "shoal status -o json"),
+    "demo": ("agent", "start five local agents, query them, kill one, then stop them all", "shoal demo --keep"),
+    "status": ("queries", "show the state of this node's agent", "shoal status -o json"),
     "members": (
         "queries",
-        "all nodes of the cluster",
+        "list all nodes of the cluster",
         "shoal members region=us-east --sort load --columns name,load,free,label:zone",
     ),
-    "show": ("queries", "everything about one node", "shoal show gpu-box"),
+    "show": ("queries", "show everything about one node", "shoal show gpu-box"),
     "find": (
         "placement",
-        "the nodes that satisfy a requirement, least loaded first",
+        "list the nodes that satisfy a requirement, least loaded first",
         "shoal find 'gpu_nvidia, gpu_vram_mb>=20GiB' --limit 3",
     ),
     "place": (
         "placement",
-        "the best node, or nodes, for a task; or why there is none",
+        "choose the best nodes for a task, or explain why none fits",
         "shoal place run a 7b model with ollama --memory 8GiB",
     ),
     "explain": (
         "placement",
-        "why nodes satisfy a requirement, or do not",
+        "explain why nodes do or do not satisfy a requirement",
         "shoal explain 'gpu_vram_mb>=20GiB' gpu-box",
     ),
     "observe": (
@@ -41,17 +41,17 @@ COMMANDS = {
     ),
     "fail": (
         "history",
-        "record that a node failed at some work: it gets no such work for a day or more",
+        "record that a node failed at a kind of work; placement avoids it for a day or more",
         "shoal fail gpu-box exec-crash run a 7b model",
     ),
     "override": ("history", "ignore recorded failures of a node", "shoal override gpu-box run a 7b model"),
-    "history": ("history", "recorded runs and failures of all nodes", "shoal history gpu-box --since 2d"),
+    "history": ("history", "list the recorded runs and failures of all nodes", "shoal history gpu-box --since 2d"),
     "top": (
         "top",
-        "members, load and events as they change, in a terminal",
+        "show members, load and events live in the terminal",
         "shoal top --filter 'region=us-east' --sort mem",
     ),
-    "watch": ("watch", "changes of the cluster as they happen", "shoal watch -o jsonl"),
+    "watch": ("watch", "print changes of the cluster as they happen", "shoal watch -o jsonl"),
     "wait": (
         "queries",
         "wait until a number of nodes is alive",
@@ -75,10 +75,10 @@ COMMANDS = {
     ),
     "renew": ("claims", "extend a claim", "shoal renew 5f0c1d gpu-box --ttl 1h"),
     "release": ("claims", "end a claim", "shoal release 5f0c1d gpu-box"),
-    "claims": ("claims", "the claims on a node", "shoal claims gpu-box"),
+    "claims": ("claims", "list the claims on a node", "shoal claims gpu-box"),
     "labels list": (
         "changes",
-        "the labels set by configuration and operators, and who set them",
+        "list the labels set by configuration and operators, and who set them",
         "shoal labels list -o json",
     ),
     "labels set": ("changes", "give this node labels", "shoal labels set rack=7 zone=west"),
@@ -86,16 +86,16 @@ COMMANDS = {
     "reload": ("changes", "repeat the detection, and read the configured labels again", "shoal reload"),
     "doctor": ("doctor", "find problems of this node and its cluster, and their remedies", "shoal doctor -o json"),
     "keys gen": ("keys", "make a key for a cluster; needs no agent", "shoal keys gen --out gossip.key"),
-    "keys list": ("keys", "the keys of the cluster, and how many nodes have each", "shoal keys list"),
+    "keys list": ("keys", "list the keys of the cluster, and how many nodes have each", "shoal keys list"),
     "keys install": ("keys", "install another key on all nodes, for decryption", "shoal keys install gossip.key"),
     "keys use": ("keys", "encrypt with an installed key, on all nodes", "shoal keys use 1a2b3c4d"),
     "keys remove": ("keys", "remove a key on all nodes", "shoal keys remove 1a2b3c4d --now"),
     "keys rotate": (
         "keys",
-        "replace the key of the cluster: install, use, remove, each on all nodes",
+        "replace the key on all nodes: install the new key, use it, remove the old one",
         "shoal keys rotate gossip.key --timeout 10m",
     ),
-    "detect": ("detect", "what this machine has; needs no agent", "shoal detect --explain"),
+    "detect": ("detect", "show this machine's hardware and software; needs no agent", "shoal detect --explain"),
     "simulate": (
         "simulate",
         "simulate a large cluster with packet loss and crashes",
@@ -103,14 +103,14 @@ COMMANDS = {
     ),
     "config check": ("agent", "check the configuration for mistakes", "shoal config check --config ./shoal.toml"),
     "config example": ("agent", "print an example file with every setting and its default", "shoal config example"),
-    "config show": ("agent", "the settings in use, and their sources", "shoal config show --origin"),
+    "config show": ("agent", "show the settings in use, and their sources", "shoal config show --origin"),
     "system install": (
         "system",
         "install the service of this machine: unit files, manual, completion",
         "shoal system install --dry-run",
     ),
-    "system uninstall": ("system", "stop that service and remove its files", "shoal system uninstall --dry-run"),
-    "completion": ("completion", "a script that completes commands in bash, zsh or fish", "shoal completion bash"),
-    "manual": ("manual", "a manual page, for man -l", "shoal manual shoal.1"),
-    "version": ("agent", "the version of shoal", "shoal version -o json"),
+    "system uninstall": ("system", "stop the service and remove its files", "shoal system uninstall --dry-run"),
+    "completion": ("completion", "print a completion script for bash, zsh or fish", "shoal completion bash"),
+    "manual": ("manual", "print a manual page; view it with man -l", "shoal manual shoal.1"),
+    "version": ("agent", "print the version of shoal", "shoal version -o json"),
 }

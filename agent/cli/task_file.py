@@ -38,7 +38,7 @@ def task_from(given: str) -> dict[str, Any]:
 def _parsed(text: str, where: str) -> dict[str, Any]:
     """Parses JSON if the name ends with .json or the text begins with `{`, otherwise TOML."""
     if len(text) > _FILE_BYTES:
-        raise UsageError(f"{where} is no task: it is longer than {_FILE_BYTES >> 20} MiB")
+        raise UsageError(f"{where} is not a valid task: it is longer than {_FILE_BYTES >> 20} MiB")
     is_json = where.endswith(".json") or text.lstrip()[:1] == "{"
     try:
         if is_json:
@@ -51,13 +51,13 @@ def _parsed(text: str, where: str) -> dict[str, Any]:
             task = tomllib.loads(text)
         unfit = next(_unfit(task, ""), None)
     except ValueError as error:
-        raise UsageError(f"{where} is no {'JSON' if is_json else 'TOML'}: {error}") from None
+        raise UsageError(f"{where} is not valid {'JSON' if is_json else 'TOML'}: {error}") from None
     except RecursionError:
-        raise UsageError(f"{where} is no task: its values are nested too deep") from None
+        raise UsageError(f"{where} is not a valid task: its values are nested too deep") from None
     if not hasattr(task, "keys"):
-        raise UsageError(f"{where} is no task: expected a map of fields")
+        raise UsageError(f"{where} is not a valid task: expected a map of fields")
     if not task:
-        raise UsageError(f"{where} is no task: it is empty")
+        raise UsageError(f"{where} is not a valid task: it is empty")
     if unfit is not None:
         raise UsageError(f"{where}: {unfit}")
     return task
@@ -71,17 +71,17 @@ def _unfit(value: Any, path: str) -> Iterator[str]:
             yield from _unfit_text(key, path)
             yield from _unfit(item, f"{path}.{key}" if path else key)
     elif kind == "list":
-        for place, item in enumerate(value):
-            yield from _unfit(item, f"{path}[{place}]")
+        for position, item in enumerate(value):
+            yield from _unfit(item, f"{path}[{position}]")
     elif kind == "str":
         yield from _unfit_text(value, path)
     elif kind == "int" and not _INT_MIN <= value <= _INT_MAX:
-        yield f"{path}: a number of more than 64 bits"
+        yield f"{path}: the number has more than 64 bits"
     elif kind in _DATES:
-        yield f"{path}: a date or time, which no field takes; quote it to make it text"
+        yield f"{path}: a date or time is not allowed; quote it to make it text"
 
 
 def _unfit_text(text: str, path: str) -> Iterator[str]:
-    """Checks a text, because JSON can contain halves of characters."""
+    """Checks a text, because JSON can contain unpaired surrogates."""
     if not text.isascii() and any("\ud800" <= character <= "\udfff" for character in text):
-        yield f"{path or 'a key'}: text that is not valid Unicode"
+        yield f"{path or 'a key'}: the text is not valid Unicode"

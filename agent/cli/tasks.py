@@ -9,7 +9,7 @@ import sys
 from ..errors import UsageError
 from .command import Parser, offer, positive, whole
 from .task_file import task_from
-from .text import printable
+from .text import escaped
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -36,12 +36,12 @@ _MOST_SKEW = 64
 def declare_work(parser: Parser) -> None:
     """Adds the arguments that describe the kind of work."""
     parser.add_argument("task", nargs="*", help="what to run, in words")
-    parser.add_argument("--file", metavar="FILE", help="a task as TOML or JSON, in place of words; - is standard input")
+    parser.add_argument("--file", metavar="FILE", help="read the task from this TOML or JSON file; - is standard input")
     parser.add_argument(
         "--class",
         dest="workload_class",
         metavar="NAME",
-        help="class of work, such as go-build [default: from the words]",
+        help="class of work, such as go-build [default: inferred from the description]",
     )
     parser.add_argument("--literally", action="store_true", help="infer nothing from the description")
 
@@ -53,46 +53,65 @@ def declare_task(parser: Parser) -> None:
     parser.add_argument(
         "--min-free-ram",
         metavar="AMOUNT",
-        help="free memory that the node must have, such as 4GiB [default: of the class of work]",
+        help="free memory that the node must have, such as 4GiB [default: depends on the class of work]",
     )
     parser.add_argument("--memory", metavar="AMOUNT", help="memory that the task will take")
     parser.add_argument("--context", type=positive, metavar="TOKENS", help="length of a model's context")
     parser.add_argument("--turboquant", action="store_true", default=None, help="prefer TurboQuant for long contexts")
-    parser.add_argument("--require", metavar="REQ", help="requirement of the node, such as 'gpu_vram_mb>=20GiB'")
+    parser.add_argument(
+        "--require", metavar="REQ", help="requirement that the node must satisfy, such as 'gpu_vram_mb>=20GiB'"
+    )
 
 
 def declare_options(parser: Parser, *, placing: bool) -> None:
     """Adds the options that `find`, `explain` and `place` share, and those only for placements."""
-    wish = "a requirement that nodes should rather satisfy"
-    wish = f"a backend ({', '.join(BACKENDS)}), or {wish}" if placing else wish
+    preference = "a requirement that nodes should preferably satisfy"
+    preference = f"a backend ({', '.join(BACKENDS)}), or {preference}" if placing else preference
     add = parser.add_argument
-    add("--count", type=positive, metavar="N", help="number of nodes, all or none [default: 1]")
+    add("--count", type=positive, metavar="N", help="number of nodes to choose; fails if fewer fit [default: 1]")
     add("--strict", action="store_true", default=None, help="leave out suspected nodes")
     add("--avoid", action="append", metavar="NODE", help="leave out this node; repeatable")
-    spread = "spread the nodes over the values of a label, even to so many [default of SKEW: 1]"
+    spread = "spread the nodes over the values of a label; counts per value differ by at most SKEW [default SKEW: 1]"
     add("--spread", metavar="LABEL[:SKEW]", help=spread)
-    add("--anti-affinity", metavar="LABEL", help="no two of the nodes share the value of a label")
-    add("--placed", action="append", metavar="NODE", help="holds one already: spread or keep apart from it; repeatable")
-    add("--prefer", action="append", metavar="[WEIGHT:]REQ", help=f"{wish} (rather not: --prefer=-5:REQ); repeatable")
+    add("--anti-affinity", metavar="LABEL", help="choose nodes that all have different values of this label")
+    add(
+        "--placed",
+        action="append",
+        metavar="NODE",
+        help="a node that already runs this work and counts for --spread and --anti-affinity; repeatable",
+    )
+    add(
+        "--prefer",
+        action="append",
+        metavar="[WEIGHT:]REQ",
+        help=f"{preference}; a negative weight avoids such nodes: --prefer=-5:REQ; repeatable",
+    )
     add(
         "--prefer-local",
         type=positive,
         metavar="MARGIN",
-        help="choose this node unless another scores more than this higher",
+        help="choose the local node unless another node's score is higher by more than MARGIN",
     )
-    add("--fallback", action="append", metavar="REQ", help="instead of the requirement when nothing fits; repeatable")
-    key = "order by this key, not by load: the key's home comes first, the same for everybody who asks"
+    add("--fallback", action="append", metavar="REQ", help="requirement to try instead if no node fits; repeatable")
+    key = "order the nodes by a hash of KEY instead of by load, so that all callers get the same order"
     add("--key", metavar="KEY", help=key)
     if placing:
-        offer(add("--pick", metavar="WAY", help="best, two_choices or spread [default: best]"), _PICKS)
+        offer(
+            add(
+                "--pick",
+                metavar="WAY",
+                help="how to pick among the nodes that fit: best, two_choices or spread [default: best]",
+            ),
+            _PICKS,
+        )
         add(
             "--seed",
             type=_seed,
             metavar="N",
-            help="of an earlier answer: decides between equal nodes [default: a new one]",
+            help="random seed that breaks ties; reuse the seed of an earlier answer to repeat it [default: a new seed]",
         )
-        add("--rank", choices=("banded", "exact"), help="what the order compares first [default: banded]")
-        add("--score", choices=("weighted", "documented"), help="what the fit score counts [default: weighted]")
+        add("--rank", choices=("banded", "exact"), help="method for ranking the nodes [default: banded]")
+        add("--score", choices=("weighted", "documented"), help="formula of the fit score [default: weighted]")
         off = f"switch off one rule; repeatable: {', '.join(RULES)}"
         offer(add("--without", action="append", metavar="RULE", help=off), RULES)
 
@@ -105,16 +124,18 @@ def task_arguments(options: argparse.Namespace) -> dict[str, Any]:
     """
     task = _task(options)
     selection, policy = _table(task, "options"), _table(task, "policy")
-    wishes: list[str] = options.prefer or []
-    options.prefer = [wish for wish in wishes if wish not in BACKENDS]
+    preferences: list[str] = options.prefer or []
+    options.prefer = [preference for preference in preferences if preference not in BACKENDS]
     _put(task, "min_free_ram_mb", options.min_free_ram)
     _put(task, "memory_request_mb", options.memory)
     _put(task, "context_tokens", options.context)
     _put(task, "prefers_turboquant", options.turboquant)
     _put(task, "requirement", options.require)
-    _describe(task, options, [wish for wish in wishes if wish in BACKENDS])
+    _describe(task, options, [preference for preference in preferences if preference in BACKENDS])
     if not task:
-        raise UsageError("there is no task", hint="say what to run: shoal place 'run a 7b model'; or its flags")
+        raise UsageError(
+            "no task was given", hint="say what to run, in words or with flags: shoal place 'run a 7b model'"
+        )
     for name in ("rank", "score"):
         _put(policy, name, getattr(options, name))
     _add(policy, "without", options.without)
@@ -159,10 +180,10 @@ def _describe(task: dict[str, Any], options: argparse.Namespace, backends: list[
 
 
 def _task(options: argparse.Namespace) -> dict[str, Any]:
-    """Returns the fields of the task from the words or the file; empty without both.
+    """Returns the fields of the task from the words or the file; empty if neither is given.
 
-    Only `--file` names a file. When the ending of a word decided, `job.yaml` was placed as a description, without its
-    constraints.
+    Only `--file` names a file. Guessing by the extension is unsafe: `job.yaml` would be taken as a description, and its
+    constraints ignored.
     """
     words: list[str] = options.task
     if options.file is not None:
@@ -174,21 +195,25 @@ def _task(options: argparse.Namespace) -> dict[str, Any]:
     text = " ".join(words)
     if not text.strip():
         # Empty text probably comes from an unset variable. It must not mean all work.
-        raise UsageError("the task is empty", hint="say what to run, or leave it out")
+        raise UsageError("the task is empty", hint="say what to run, or omit the empty argument")
     if words[0] == "-" or os.path.lexists(words[0]):
         from shlex import quote
 
         # Quotes do not help a single word: the shell removes them.
         words_hint = (
-            f"for words put them in quotes: {quote(text)}" if len(words) > 1 else "for work say more than one word"
+            f"for a description, put it in quotes: {quote(text)}"
+            if len(words) > 1
+            else "for a description, use more than one word"
         )
         raise UsageError(
-            f"{words[0]} names {'standard input' if words[0] == '-' else 'a file'}, where words were expected",
+            f"{words[0]} names"
+            f" {'standard input' if words[0] == '-' else 'a file'}, but a task"
+            " description was expected",
             hint=f"for a task file: --file {quote(words[0])}; {words_hint}",
         )
     if len(words) == 1 and (text.lower().endswith(_FILE_ENDINGS) or text.startswith(_PATH_BEGINNINGS)):
-        # Only a warning: `fix pyproject.toml` is work too.
-        print(f"warning: there is no file {printable(text)}, so it is taken as words", file=sys.stderr)
+        # Only a warning: `fix pyproject.toml` is a valid description.
+        print(f"warning: there is no file {escaped(text)}, so it is used as the task description", file=sys.stderr)
     return {"description": text}
 
 
@@ -216,7 +241,7 @@ def _skew(text: str) -> int:
 def _seed(text: str) -> int:
     seed = whole(text)
     if seed is None or seed >= 1 << 64:
-        raise argparse.ArgumentTypeError(f"expected a whole number from 0, not {text!r}")
+        raise argparse.ArgumentTypeError(f"expected a whole number of at least 0, not {text!r}")
     return seed
 
 

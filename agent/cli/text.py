@@ -1,4 +1,4 @@
-"""Shows the position of a syntax error in a requirement."""
+"""Text helpers for all commands: escaping, plurals, shortened lists, and the caret under a syntax error."""
 
 from __future__ import annotations
 
@@ -13,15 +13,29 @@ def with_caret(error: BadRequirement, text: str) -> BadRequirement:
     column = error.details.get("column")
     if not isinstance(column, int):
         return error
-    place = min(max(column - 1, 0), len(text))
-    start = max(0, min(place - _SHOWN_CHARACTERS // 2, len(text) - _SHOWN_CHARACTERS))
+    position = min(max(column - 1, 0), len(text))
+    start = max(0, min(position - _SHOWN_CHARACTERS // 2, len(text) - _SHOWN_CHARACTERS))
     line = "".join(c if c.isprintable() else " " for c in text[start : start + _SHOWN_CHARACTERS])
-    message = f"column {column}: {error.message}\n  {line}\n  {' ' * (place - start)}^"
+    message = f"column {column}: {error.message}\n  {line}\n  {' ' * (position - start)}^"
     return BadRequirement(message, hint=error.hint, column=column)
 
 
-# Escapes unprintable text, because names, labels and messages come from other machines.
+def by_count(count: int, singular: str, plural: str) -> str:
+    """Returns the form of a word that agrees with the count."""
+    return singular if count == 1 else plural
 
 
-def printable(text: str) -> str:
+def counted(count: int, noun: str) -> str:
+    """Returns the count with a regular noun: `1 node`, `2 nodes`."""
+    return f"{count} {noun}{by_count(count, '', 's')}"
+
+
+def and_more(shown: list[str], total: int) -> str:
+    """Joins the shown items of a list, and says how many of `total` are left out: `a, b and 3 more`."""
+    text = ", ".join(shown)
+    return f"{text} and {total - len(shown)} more".lstrip() if total > len(shown) else text
+
+
+def escaped(text: str) -> str:
+    """Replaces unprintable characters, because names, labels and messages come from other machines."""
     return text if text.isprintable() else "".join(c if c.isprintable() else "\N{REPLACEMENT CHARACTER}" for c in text)

@@ -1,4 +1,4 @@
-"""The client of the commands. It is apart from `answers`, because the agent needs those but no client."""
+"""The client that the commands use. It is separate from `answers`, which the agent imports without needing a client."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ class CheckedClient(Client):
             check_answer(call, args, answer)
         except ValueRefused as error:
             raise BadFrame(
-                f"what answers on {self.socket_path} is no agent of this version: "
+                f"the program on {self.socket_path} is not an agent of this version: "
                 f"its answer to {call} {mismatch(error)}",
-                hint="another program may listen there, or an agent of another version",
+                hint="check whether another program, or an agent of another version, uses this socket",
             ) from None

@@ -163,7 +163,7 @@ class Client(Queries):
 
     def _must_be_open(self) -> None:
         if self._closed:
-            raise AgentClosed("this client was closed", hint="make another one")
+            raise AgentClosed("this client was closed", hint="create a new client")
 
     def _of_this_process(self) -> None:
         """Drops connections inherited by a fork, because two processes would read each other's answers."""

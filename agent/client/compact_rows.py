@@ -25,7 +25,7 @@ if TYPE_CHECKING:
 VERSION = 2
 # Limit of decoded maps in each cache, to bound the memory of a client. Longer answers are decoded each time.
 _KEPT = 512
-# Two caches, so that ever new vitals do not push out the labels.
+# Two caches, so that the constantly changing vitals do not evict the labels.
 _fields = functools.lru_cache(_KEPT)(decode)
 _labels = functools.lru_cache(_KEPT)(decode)
 
@@ -50,7 +50,7 @@ def expand(compact: Any) -> list[dict[str, Any]]:
                 known = _labels(packed)["labels"]
                 row["labels"] = None if known is None else known.copy()
     except (KeyError, TypeError, ValueError, AttributeError, OverflowError) as error:
-        raise BadFrame(f"compact rows in a form that this client does not know: {error!r}") from error
+        raise BadFrame(f"this client cannot read the compact rows of the answer: {error!r}") from error
     return rows
 
 

@@ -46,7 +46,7 @@ class ClientConnection:
 
     def ask(self, call: str, args: Mapping[str, Any], timeout: float) -> dict[str, Any]:
         request = self._send(call, args, timeout, deadline_ms=protocol.milliseconds(timeout))
-        pages = protocol.Pages()
+        pages = protocol.PageJoiner()
         while not pages.add(self._reply(request)):
             pass
         return pages.answer
@@ -118,7 +118,7 @@ class ClientConnection:
                 data = self._socket.recv(protocol.RECEIVE_BYTES)
             except TimeoutError as error:
                 raise Unreachable(
-                    f"the agent on {self._path} does not answer", hint="it may be stopped or overloaded"
+                    f"the agent on {self._path} does not answer", hint="the agent may be stopped or overloaded"
                 ) from error
             except ConnectionError as error:
                 raise self._ended() from error
@@ -132,7 +132,7 @@ class ClientConnection:
 
     def _ended(self) -> Unreachable:
         kind = Unreachable if self._heard else protocol.Gone
-        return kind(f"the agent on {self._path} closed the connection", hint="it may be stopping")
+        return kind(f"the agent on {self._path} closed the connection", hint="the agent may be stopping")
 
     def _drain(self) -> None:
         try:

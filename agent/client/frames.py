@@ -38,14 +38,14 @@ def encode(message: Mapping[str, Any], limit: int, rows: Sequence[bytes] | None 
     try:
         payload: bytes = _codec.packb(message)
     except UnicodeEncodeError as error:
-        raise BadArgument(f"text that is not valid Unicode: {error.object!r}") from error
+        raise BadArgument(f"the text is not valid Unicode: {error.object!r}") from error
     except (TypeError, ValueError, OverflowError) as error:
-        raise BadArgument(f"a value that cannot be sent: {error}") from error
+        raise BadArgument(f"a value cannot be sent: {error}") from error
     if rows is not None:
         # An empty list is one byte, and the last value of nested maps ends the payload.
         payload = b"".join((payload[:-1], _codec.Packer().pack_array_header(len(rows)), *rows))
     if len(payload) > limit:
-        raise Refused(f"a message of {len(payload)} bytes, where at most {limit} can be sent", hint="ask for less")
+        raise Refused(f"the message has {len(payload)} bytes; the limit is {limit}", hint="ask for less")
     return len(payload).to_bytes(LENGTH_BYTES, "little") + payload
 
 
@@ -105,7 +105,7 @@ class FrameReader:
             return None
         length = int.from_bytes(self._buffer[self._start : begin], "little")
         if length > self._limit:
-            raise BadFrame(f"a frame of {length} bytes, where at most {self._limit} are taken")
+            raise BadFrame(f"the frame has {length} bytes; the limit is {self._limit}")
         end = begin + length
         if len(self._buffer) < end:
             return None
@@ -122,12 +122,12 @@ def decode(payload: bytes | bytearray) -> dict[str, Any]:
     try:
         message = _codec.unpackb(payload, ext_hook=_no_extension)
     except (ValueError, TypeError, RecursionError) as error:
-        raise BadFrame(f"a frame that is not msgpack: {error}") from error
+        raise BadFrame(f"the frame is not msgpack: {error}") from error
     if (kind := type(message).__name__) != "dict":
-        raise BadFrame(f"a frame holding {kind}, where a map is expected")
+        raise BadFrame(f"expected a map in the frame, got {kind}")
     for key in message:
         if type(key) is not str:
-            raise BadFrame(f"a frame with the key {key!r}, where keys are strings")
+            raise BadFrame(f"the frame has the key {key!r}; keys must be strings")
     return message
 
 

@@ -54,7 +54,7 @@ class NotThere(Unreachable):
     is_full = False
 
 
-class Pages:
+class PageJoiner:
     """Joins an answer that comes in parts."""
 
     def __init__(self) -> None:
@@ -111,7 +111,7 @@ def check(message: Mapping[str, Any]) -> None:
     if "err" in message:
         raise from_wire(message["err"])
     if "ok" not in message:
-        raise BadFrame("a reply that is neither an answer nor an error")
+        raise BadFrame("the reply is neither an answer nor an error")
 
 
 def field(answer: Mapping[str, Any], name: str, kind: type) -> Any:
@@ -123,7 +123,7 @@ def field(answer: Mapping[str, Any], name: str, kind: type) -> Any:
     value = answer.get(name)
     if type(value) is not kind:
         what = "nothing" if name not in answer else type(value).__name__
-        raise BadFrame(f"an answer with {what} for {name!r}, where a {kind.__name__} is expected")
+        raise BadFrame(f"the answer has {what} for {name!r}; expected a {kind.__name__}")
     return value
 
 
@@ -134,11 +134,12 @@ def answer_of(reply: Mapping[str, Any]) -> dict[str, Any]:
 def agree(hello: Mapping[str, Any]) -> None:
     protocol: list[Any] = field(hello, "protocol", list)
     if [type(number) for number in protocol] != [int, int]:
-        raise BadFrame(f"a hello with the protocol {protocol!r}, where two numbers are expected")
+        raise BadFrame(f"the agent's hello has the protocol {protocol!r}; expected two numbers")
     lowest, highest = protocol
     if not lowest <= PROTOCOL <= highest:
         raise Refused(
-            f"this client speaks protocol {PROTOCOL}, the agent (version {hello.get('version')}) {lowest} to {highest}",
+            f"this client speaks protocol {PROTOCOL}, but the agent (version"
+            f" {hello.get('version')}) speaks {lowest} to {highest}",
             hint="use a client of the agent's version",
         )
 
@@ -153,14 +154,18 @@ def _is_socket(path: str) -> bool:
 def unreachable(path: str, error: OSError) -> ShoalError:
     start = "start one with `shoal run`, or name its socket with --socket or SHOAL_API_SOCKET"
     if isinstance(error, PermissionError):
-        return NoPermission(f"no permission to use the socket {path}", hint="join the group that owns it, or use sudo")
+        return NoPermission(
+            f"no permission to use the socket {path}", hint="join the group that owns the socket, or use sudo"
+        )
     if isinstance(error, FileNotFoundError):
         return NotThere(f"no agent answers on {path}: there is no such socket", hint=start)
     if isinstance(error, ConnectionRefusedError):
         why = "nothing listens there any more" if _is_socket(path) else "it is not a socket"
         return NotThere(f"no agent answers on {path}: {why}", hint=start)
     if isinstance(error, (TimeoutError, BlockingIOError)):
-        full = NotThere(f"the agent on {path} does not take connections", hint="it may be stopped or overloaded")
+        full = NotThere(
+            f"the agent on {path} does not accept connections", hint="the agent may be stopped or overloaded"
+        )
         full.is_full = True
         return full
     return Unreachable(f"no agent answers on {path}: {error.strerror or error}", hint=start)

@@ -101,7 +101,7 @@ class Queries(ABC):
     ) -> Explanation:
         """Explains the answer of a find, or with `task` of a placement. `node`: also explain this node.
 
-        `limit`: of the lists; the counts are of all nodes.
+        `limit` shortens the lists. The counts always cover all nodes.
         """
         return self._ask(questions.explain(requirement, task=task, node=node, options=options, limit=limit))
 
@@ -140,7 +140,7 @@ class Queries(ABC):
     def fail(
         self, node: AnyNode, failure: str, task: str | Mapping[str, Any] | None = None, **scope: str
     ) -> dict[str, Any]:
-        """Records that the node failed at such tasks, or at all. `failure`: a kind such as exec-crash.
+        """Records that the node failed at this kind of task, or at all work. `failure`: a kind such as exec-crash.
 
         `scope`: tool, backend or surface.
         """
@@ -148,7 +148,7 @@ class Queries(ABC):
         return questions.read(itemgetter("failure"), self.call("fail", asked))
 
     def override(self, node: AnyNode, task: str | Mapping[str, Any] | None = None) -> list[dict[str, Any]]:
-        """Ignores recorded failures of the node, for such tasks or all. Returns them."""
+        """Ignores the node's recorded failures for this kind of task, or for all work. Returns these failures."""
         return questions.read(itemgetter("lifted"), self.call("override", questions.given(node=node, task=task)))
 
     def history(self, node: AnyNode | None = None) -> list[dict[str, Any]]:
@@ -160,14 +160,14 @@ class Queries(ABC):
         self.call("cordon", questions.given(node=node, reason=reason, deadline_s=deadline_s))
 
     def drain(self, node: AnyNode | None = None, *, reason: str | None = None, deadline_s: int | None = None) -> None:
-        """As `cordon`, and running work should move to other nodes, within `deadline_s` if given."""
+        """Cordons a node and asks that its running work moves elsewhere, within `deadline_s` if given."""
         self.call("drain", questions.given(node=node, reason=reason, deadline_s=deadline_s))
 
     def uncordon(self, node: AnyNode | None = None) -> None:
         self.call("uncordon", questions.given(node=node))
 
     def weight(self, weight: int, node: AnyNode | None = None, *, reason: str | None = None) -> None:
-        """Gives this node, or another one as `cordon` does, a smaller share of new work: from 0, none, to 100."""
+        """Sets a node's share of new work, from 0 (no work) to 100. The node is chosen as in `cordon`."""
         self.call("weight", questions.given(weight=weight, node=node, reason=reason))
 
     def status(self) -> dict[str, Any]:

@@ -45,7 +45,7 @@ def requirement_text(requirement: object) -> str:
     if kind in _NO_TEXT:
         raise BadArgument(
             f"argument requirement: expected text or a requirement, got {kind}",
-            hint="such as 'gpu_nvidia, gpu_vram_mb>=20GiB'; the empty text is no condition",
+            hint="for example 'gpu_nvidia, gpu_vram_mb>=20GiB'; an empty text matches all nodes",
             path="requirement",
         )
     return plain(requirement) if isinstance(requirement, str) else str(requirement)
@@ -72,7 +72,7 @@ def plain(value: Any) -> Any:
 
 def _name(key: object) -> str:
     if not isinstance(key, str):
-        raise BadArgument(f"an argument has a map with the key {key!r}, where text is expected")
+        raise BadArgument(f"an argument has a map with the key {key!r}; keys must be text")
     return plain(key)
 
 
@@ -160,8 +160,8 @@ def read(make: Callable[[Any], Any], answer: Any) -> Any:
         return make(answer)
     except (KeyError, TypeError, ValueError, AttributeError) as error:
         raise BadFrame(
-            f"an answer in a form that this client does not know: {type(error).__name__} {error}",
-            hint="the agent may be of another version",
+            f"this client cannot read the answer: {type(error).__name__} {error}",
+            hint="the agent may have another version",
         ) from error
 
 

@@ -52,7 +52,7 @@ class LineLimit:
         return allowed
 
     def sum_up(self) -> None:
-        """Writes the omitted lines of all windows that have ended."""
+        """Logs the number of omitted lines for each window that has ended."""
         now = self._clock()
         for event, (began, _, left_out) in list(self._windows.items()):
             if now - began >= WINDOW_SECONDS:
@@ -61,7 +61,7 @@ class LineLimit:
 
     @trio.lowlevel.enable_ki_protection
     async def run(self) -> None:
-        """Writes the omitted lines soon after each window, even without a new event."""
+        """Logs the number of omitted lines soon after each window, even without a new event."""
         while True:
             await self._waits.wait()
             self._waits = trio.Event()
@@ -90,7 +90,7 @@ class NodeChange:
 
 
 class ClusterLog:
-    """Logs the changes of other nodes. Of this node only refutations, because its calls are logged by `audit`."""
+    """Logs the changes of other nodes, and this node's refutations. `audit` logs this node's other changes."""
 
     def __init__(self, limit: LineLimit | None = None) -> None:
         self._limit = LineLimit() if limit is None else limit
@@ -101,7 +101,7 @@ class ClusterLog:
 
     def changed(self, what: Change, change: NodeChange) -> None:
         if what in _PROBED and change.record.unreachable:
-            return  # it is suspected and refutes this every second, until it is reachable: `node.unreachable` says so
+            return  # an unreachable node refutes a suspicion every second; `node.unreachable` is logged instead
         write = _WRITERS.get(what)
         if write is not None:
             write(self, change)
@@ -145,14 +145,14 @@ class ClusterLog:
             log.info("node.replaced", **_place(change.record), **_moved(change), generation=change.record.generation)
 
     def moved(self, change: NodeChange) -> None:
-        """Logs another address, unless `node.replaced` said it for a node that was restarted there."""
+        """Logs a node's new address, unless `node.replaced` has already logged it after a restart."""
         if _moved(change) and self._limit.allows("node.moved"):
             log.info("node.moved", **_place(change.record), **_moved(change))
 
     def udp(self, change: NodeChange) -> None:
         if change.record.udp_broken:
             if self._limit.allows("node.udp_broken"):
-                hint = "its TCP answers: a filter drops UDP to it"
+                hint = "the node answers by TCP, so a firewall probably drops UDP to it"
                 log.warning("node.udp_broken", **_place(change.record), hint=hint)
         elif self._limit.allows("node.udp_works"):
             log.info("node.udp_works", **_place(change.record))

@@ -16,8 +16,9 @@ from .doctor_facts import DoctorFacts, PeerFacts
 OK, WARNING, PROBLEM = "ok", "warning", "problem"
 # Seconds in which refused packets count. The core reports them once a minute.
 REFUSED_SECONDS = 150.0
-# Seconds with refused packets in that time that count as a problem. A node with another cluster name or key sends one
-# packet each second, while anybody can send a burst: a port scan is no reason for an alarm.
+# Refused packets are a problem if they arrive in this many different seconds of that period. A node with another
+# cluster name or key sends one packet each second, while anybody can send a burst: a port scan is no reason for an
+# alarm.
 MANY_SECONDS = 10
 # Local health, from 0 to 8, that counts as a problem. Deadlines are then five times as long.
 LATE_HEALTH = 4
@@ -67,7 +68,7 @@ def _check(
 
 def _known(facts: DoctorFacts) -> str:
     known = f"{_nodes(len(facts.peers), 'other ')} known" if facts.peers else "no other node is known to be up"
-    return f"{known}; of the last run, not seen yet: {_missed_names(facts)}" if facts.missed else known
+    return f"{known}; known from the last run but not seen yet: {_missed_names(facts)}" if facts.missed else known
 
 
 def _missed_names(facts: DoctorFacts) -> str:
@@ -80,26 +81,30 @@ def _membership(facts: DoctorFacts) -> Iterator[tuple[str, str, str]]:
         todo = "connect the network; or correct gossip.bind or gossip.advertise, and reload"
         yield PROBLEM, f"no gossip yet: {facts.no_address}", todo
     elif facts.isolated:
-        yield PROBLEM, "this node hears no other node: data about others is old", "check its network and firewall"
+        yield (
+            PROBLEM,
+            "this node hears no other node: data about others is old",
+            "check this machine's network and firewall",
+        )
     elif not facts.peers and not facts.seeds:
-        yield WARNING, "this node is alone and has no seeds", "set gossip.seeds, or shoal join ADDRESS"
+        yield WARNING, "this node is alone and has no seeds", "set gossip.seeds, or run shoal join ADDRESS"
     elif facts.unreachable:
         yield PROBLEM, facts.unreachable, "set gossip.advertise to an address that others reach, or open its port"
     elif not facts.joined:
         tried = ", ".join(facts.seeds)
-        todo = "are agents of this cluster there, with the same key, and do UDP and TCP reach them?"
+        todo = "check that the seeds run agents of this cluster with the same key, and that UDP and TCP reach them"
         yield PROBLEM, f"no seed answered: {tried}", todo
     if facts.is_full:
-        todo = "raise gossip.max_members; if the members are invented, rotate to a key installed with --here"
+        todo = "raise gossip.max_members; if the members are forged, rotate to a key installed with --here"
         yield PROBLEM, "the member table is full: new nodes are learnt late or not at all", todo
     if facts.dead:
         known = len(facts.peers) + len(facts.dead) + 1
         names = ", ".join(f"{name}, for {duration(age)}" for name, age in facts.dead[:_NAMED])
-        todo = "start them again; shoal forget NODE for one that will not come back"
+        todo = "restart these nodes; run shoal forget NODE for a node that will not come back"
         yield WARNING, f"{len(facts.dead)} of {known} dead: {names}{_and_more(len(facts.dead))}", todo
     if facts.missed and not facts.is_starting:
-        what = f"{_nodes(len(facts.missed))} of the last run not seen since the start: {_missed_names(facts)}"
-        yield WARNING, what, "start them; shoal forget NAME or ADDRESS for one that will not come back"
+        what = f"{_nodes(len(facts.missed))} from the last run not seen since the start: {_missed_names(facts)}"
+        yield WARNING, what, "start these nodes; run shoal forget NAME or ADDRESS for a node that will not come back"
     if facts.health >= LATE_HEALTH:
         what = (
             f"this node responds too slowly (local health {facts.health} of 8, 0 is good): CPU overload or packet loss"
@@ -119,11 +124,11 @@ def _udp(facts: DoctorFacts) -> Iterator[tuple[str, str, str]]:
     broken = [peer for peer in facts.peers if peer.tcp or (peer.udp_broken and not peer.udp)]
     gone = [peer for peer in silent if peer not in broken]
     if broken:
-        here = " between here and there, and on this machine: no node answers" if len(broken) == _asked(facts) else ""
+        here = " between the nodes, and on this machine: no node answers" if len(broken) == _asked(facts) else ""
         todo = f"open the UDP port in the firewalls{here}"
         yield PROBLEM, f"TCP answers and UDP does not (udp-broken): {_names(broken)}", todo
     if gone:
-        todo = "run shoal members: if they are dead there, restart them; else check the network to this node"
+        todo = "run shoal members: restart these nodes if it shows them dead; otherwise check the network to them"
         yield PROBLEM, f"neither UDP nor TCP answers: {_names(gone)}", todo
 
 
@@ -135,7 +140,7 @@ def _mtu(facts: DoctorFacts) -> Iterator[tuple[str, str, str]]:
         yield (
             PROBLEM,
             what,
-            "a link between has an MTU below 1280 and drops what is larger: raise it, or fix the tunnel",
+            "a link on the path has an MTU below 1280 and drops larger packets: raise the MTU, or fix the tunnel",
         )
 
 
@@ -154,17 +159,18 @@ def _packets(facts: DoctorFacts) -> Iterator[tuple[str, str, str]]:
 
 def _remedy(reason: str) -> str:
     if reason.startswith("frame version"):
-        return "an agent of another protocol version is there: update it, or this one"
+        return "the sender uses another protocol version: update the older agent"
     if reason.startswith("frame magic"):
         return "another program sends to this port: stop it, or change gossip.bind"
     if not reason.startswith(WRONG_KEY):
         return "a member, or another holder of the key, sends invalid values: update its agent, or change the key"
     return (
-        "it has another key, none, or another cluster name: compare gossip.key_file and gossip.cluster there and here"
+        "the sender has another key, no key, or another cluster name: compare"
+        " gossip.key_file and gossip.cluster on both nodes"
     )
 
 
-@_check("cluster key", lambda facts: "agrees with the peers'" if facts.peers else "no packets with another key")
+@_check("cluster key", lambda facts: "agrees with the peers" if facts.peers else "no packets with another key")
 def _other_key(facts: DoctorFacts) -> Iterator[tuple[str, str, str]]:
     """Detects that this node missed a rotation of the keys: it receives packets but cannot decrypt them."""
     met = [refusal.source for refusal in facts.refusals if refusal.reason.startswith(WRONG_KEY)]
@@ -175,7 +181,7 @@ def _other_key(facts: DoctorFacts) -> Iterator[tuple[str, str, str]]:
         alone = "" if facts.peers else "this node is alone; "
         what = f"{alone}an agent with another key or cluster name is at {named}"
         todo = "were the keys rotated while this node was away? Write the key in use into gossip.key_file and restart"
-        yield PROBLEM, what, f"{todo}; else compare gossip.cluster there and here"
+        yield PROBLEM, what, f"{todo}; otherwise compare gossip.cluster on both nodes"
 
 
 @_check("encryption", lambda facts: f"key {facts.ring.in_use}" if facts.ring else "none, on loopback only")
@@ -188,10 +194,10 @@ def _encryption(facts: DoctorFacts) -> Iterator[tuple[str, str, str]]:
         return
     used = next(key for key in ring.keys if key.in_use)
     if used.have < ring.members:
-        todo = "shoal keys list names them; if this does not change, read their logs"
+        todo = "shoal keys list shows these nodes; if the key does not reach them, read their logs"
         yield WARNING, f"{ring.members - used.have} of {ring.members} nodes are not known to have key {used.id}", todo
     if ring.target:
-        yield WARNING, f"a rotation to key {ring.target} is running", "shoal keys rotate finishes it"
+        yield WARNING, f"a rotation to key {ring.target} is running", "run shoal keys rotate to finish the rotation"
     if used.id not in facts.file_keys:
         what = f"the key file does not hold key {used.id}, which is in use"
         todo = "add the key to the file: a node that starts without a state directory cannot join with the current file"
@@ -202,30 +208,40 @@ def _encryption(facts: DoctorFacts) -> Iterator[tuple[str, str, str]]:
     for reason in facts.refused_keys:
         what = f"a member sends a key document that this node refuses: {reason}"
         todo = "an attacker may have a key of this cluster; rotate to a key installed with --here"
-        todo += ". If this node is new and the member is yours: shoal join ADDRESS, as shoal members shows it"
+        todo += (
+            ". If this node is new and you trust the member, run shoal join ADDRESS with its address from shoal members"
+        )
         yield PROBLEM, what, todo
 
 
-@_check("names", lambda _facts: "no two nodes share one")
+@_check("names", lambda _facts: "all node names are unique")
 def _names_check(facts: DoctorFacts) -> Iterator[tuple[str, str, str]]:
     places: dict[str, list[str]] = {facts.name: ["this node"]}
     for peer in facts.peers:
         places.setdefault(peer.name, []).append(peer.addr)
     for name, where in places.items():
         if name and len(where) > 1:
-            yield WARNING, f"{len(where)} nodes are called {name}: {', '.join(where[:_NAMED])}", "set node.name there"
+            yield (
+                WARNING,
+                f"{len(where)} nodes are called {name}: {', '.join(where[:_NAMED])}",
+                "set a different node.name on each of these nodes",
+            )
 
 
-@_check("identity", lambda _facts: "this node's id is its own")
+@_check("identity", lambda _facts: "no other node has this node's id")
 def _identity(facts: DoctorFacts) -> Iterator[tuple[str, str, str]]:
     for event, fields in facts.state_warnings:
         if event == "state.copied":
             what = (
                 f"the state directory came from another machine ({fields.get('from_machine', '?')}); a new id was made"
             )
-            yield WARNING, what, "copy no state directory; clean images of /var/lib/shoal before they are cloned"
+            yield (
+                WARNING,
+                what,
+                "do not copy state directories; remove /var/lib/shoal from machine images before cloning them",
+            )
     for conflict in facts.conflicts:
-        todo = "a machine or state directory was cloned while running: give each clone an empty one"
+        todo = "a machine or state directory was cloned while running: give each clone an empty state directory"
         yield PROBLEM, conflict, todo
 
 
@@ -234,37 +250,38 @@ def _state(facts: DoctorFacts) -> Iterator[tuple[str, str, str]]:
     if not facts.state_dir:
         yield WARNING, "there is no state directory: each start is a new node", "set node.state_dir"
     if facts.state_trouble:
-        todo = f"free space on, or make writable, the disk of {facts.state_dir}; the agent tries again by itself"
+        todo = f"free space on the disk of {facts.state_dir}, or make it writable; the agent tries again by itself"
         yield PROBLEM, facts.state_trouble, todo
     for event, fields in facts.state_warnings:
         if event == "state.damaged":
             what = f"{fields.get('file')} could not be used ({fields.get('why')}) and was set aside"
-            yield PROBLEM, what, f"{fields.get('set_aside')} is what was there; check the disk if nobody changed it"
+            yield PROBLEM, what, f"the old file is now {fields.get('set_aside')}; if nobody edited it, check the disk"
         elif event == "state.came_late":
             what = (
-                f"{fields.get('file')} came after the start, as with a disk that was mounted late, and was not replaced"
+                f"{fields.get('file')} appeared after the start, perhaps on a disk"
+                " that was mounted late, and was not replaced"
             )
-            yield WARNING, what, "restart the agent: it goes on as the node that is stored there"
+            yield WARNING, what, "restart the agent, so that it uses the state stored on that disk"
         elif event == "state.mode_mended":
             what = (
                 f"other users could change or read {fields.get('path')} (mode {fields.get('was')}); this was corrected"
             )
-            yield WARNING, what, "check what changed it; compare the labels and the cordon of this node"
+            yield WARNING, what, "find out what changed the mode; check that this node's labels and cordon are correct"
 
 
-@_check("clock", lambda facts: "agrees with the peers'" if facts.clocks_ahead else "no peer to compare with")
+@_check("clock", lambda facts: "agrees with the peers" if facts.clocks_ahead else "no peer to compare with")
 def _clock(facts: DoctorFacts) -> Iterator[tuple[str, str, str]]:
     # The median decides which clock is wrong. If only two differ, both nodes report it.
     middle = -ahead_of_peers([*facts.clocks_ahead.values()])
-    todo = "set it by NTP; shoal itself compares no wall clocks, but logs, certificates and leases do"
+    todo = "set the clock by NTP; shoal itself compares no wall clocks, but logs, certificates and leases do"
     if own := apart(-middle):
-        yield WARNING, f"the clock of this machine is {own}, compared with its peers'", todo
+        yield WARNING, f"the clock of this machine is {own}, compared with its peers", todo
     others = {name: apart(ahead - middle) for name, ahead in facts.clocks_ahead.items()}
     wrong = [f"{name} ({by})" for name, by in others.items() if by]
     if wrong:
         yield (
             WARNING,
-            f"clocks of peers apart from the others': {', '.join(wrong[:_NAMED])}{_and_more(len(wrong))}",
+            f"the clocks of these peers differ from the rest: {', '.join(wrong[:_NAMED])}{_and_more(len(wrong))}",
             todo,
         )
 
@@ -275,9 +292,9 @@ def _versions(facts: DoctorFacts) -> Iterator[tuple[str, str, str]]:
     newest = max([facts.version, *(peer.version or "" for peer in known)], key=_order)
     old = [peer for peer in known if _order(peer.version or "") < _order(newest)]
     if old:
-        yield WARNING, f"older than {newest}: {_names(old, versions=True)}", "update them"
+        yield WARNING, f"older than {newest}: {_names(old, versions=True)}", "update shoal on these nodes"
     if _order(facts.version) < _order(newest):
-        yield WARNING, f"this node runs {facts.version}, others {newest}", "update it"
+        yield WARNING, f"this node runs {facts.version}, others {newest}", "update shoal on this node"
 
 
 def _order(version: str) -> tuple[int, ...]:

@@ -44,7 +44,7 @@ class DoctorFacts:
     bound: str
     loopback: bool
     no_address: str = ""
-    """Why gossip has no address yet."""
+    """The reason why gossip has no address yet."""
     health: int = 0
     isolated: bool = False
     unreachable: str = ""
@@ -72,7 +72,7 @@ class DoctorFacts:
     is_full: bool = False
     """True if the member table has reached `gossip.max_members`, apart from its reserve."""
     refused_keys: tuple[str, ...] = ()
-    """Why key documents of other members were refused."""
+    """The reasons why key documents of other members were refused."""
     ring: RingFacts | None = None
     file_keys: tuple[str, ...] = ()
     exposed_keys: tuple[str, ...] = ()

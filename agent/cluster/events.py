@@ -66,7 +66,7 @@ class NodeObserver:
     def conflict(self, conflict: Conflict) -> None:
         old, new = conflict.old_node_id.hex(), (conflict.new_node_id or b"").hex()
         log.warning("node.id_conflict", old=old, new=new)
-        outcome = f"this one took {new}" if new else "the other process has to take a new id"
+        outcome = f"this process took the new id {new}" if new else "the other process has to take a new id"
         description = f"two processes had the node id {old}: {outcome}"
         self.conflicts = (*self.conflicts, description)[-CONFLICTS_KEPT:]
         self._roster.conflict()

@@ -1,4 +1,4 @@
-"""Divides the load of a node into three bands, so that programs are told only when it becomes busy or idle."""
+"""Divides the load of a node into three bands, so that programs are notified only when it becomes busy or idle."""
 
 from __future__ import annotations
 

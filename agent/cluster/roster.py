@@ -52,7 +52,7 @@ _STATES = {
     State.DEAD: NodeState.DEAD,
     State.LEFT: NodeState.LEFT,
 }
-# Nodes from which the records need more memory than all code that answers questions about them.
+# Number of nodes from which a cluster is large: its records need more memory than the code of all calls.
 LARGE = 250
 _NOTHING_REMEMBERED: Mapping[str, History] = MappingProxyType({})
 _NO_SOURCES: Mapping[str, LabelSource] = MappingProxyType({})
@@ -259,7 +259,7 @@ class Roster:
     def _log(
         self, change: Changed, member: Member, before: NodeRecord | None, old_sources: Mapping[str, LabelSource]
     ) -> None:
-        """Logs one change. Of this node only refutations, because others are logged already."""
+        """Logs one change. For this node, logs only refutations, because its other changes are logged elsewhere."""
         node_id = change.node_id.hex()
         record = self._view.get(node_id)
         if record is None or (node_id == self._view.here and change.what is not Change.REFUTED):
@@ -317,8 +317,8 @@ class Roster:
     def _fields(self, node_id: str, member: Member) -> dict[str, Any]:
         """Returns the fields from a node's sections.
 
-        Of an earlier run only the record counts, until the new one arrives. Other sections, such as a cordon, are valid
-        only if the current run publishes them.
+        From an earlier run of the node, only the record is used, until the new record arrives. Other sections, such as
+        a cordon, are valid only if the current run publishes them.
         """
         fields: dict[str, Any] = {}
         known = self._decoded.setdefault(node_id, {})

@@ -2,7 +2,7 @@
 
 The roster publishes; the local API and embedding programs subscribe. The changes that wait for a slow subscriber are
 merged: of two changes of the same node and kind, only the later one stays. If more than `QUEUE` changes wait, they are
-dropped; the subscriber is told so once, and reads the whole view again. So slow subscribers delay nobody, and use
+dropped; the subscriber is notified once, and reads the whole view again. So slow subscribers delay nobody, and use
 limited memory.
 """
 
@@ -107,7 +107,7 @@ class Subscription:
         if event.kind == VITALS:
             self._vitals[event.node_id] = event
             return
-        self._vitals.pop(event.node_id, None)  # this change holds later ones, and is read first
+        self._vitals.pop(event.node_id, None)  # later changes were merged into this one, and it is read first
         key = event.revision if event.kind in _NEVER_MERGED else (event.node_id, event.kind)
         older = self._queue.pop(key, None)
         if older is not None and older.keys:

@@ -13,4 +13,4 @@ def unreachable_text(node: Node) -> str:
     told = f"other nodes cannot reach {address_text(node.address)}"
     if node.seen_at is not None and node.seen_at != node.address:
         return f"{told}; packets of this node arrive from {address_text(node.seen_at)}"
-    return f"{told}, and hear this node"
+    return f"{told}, although they receive this node's packets"

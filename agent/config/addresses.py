@@ -38,21 +38,21 @@ def loopback_address(value: object) -> Address | None:
     host = "127.0.0.1" if host == "localhost" else _literal(host)
     if not ipaddress.ip_address(host).is_loopback:
         raise NoAddress(
-            f"expected an address of loopback, such as 127.0.0.1:{HTTP_PORT}, not {host}: all who reach the port can "
-            f"read everything; from other machines use ssh -L {HTTP_PORT}:localhost:{HTTP_PORT}"
+            f"expected a loopback address, such as 127.0.0.1:{HTTP_PORT}, not {host}: anyone who reaches the"
+            f" port can read everything; from other machines use ssh -L {HTTP_PORT}:localhost:{HTTP_PORT}"
         )
     return host, port
 
 
 def advertised_address(value: object) -> Address | None:
-    """Parses the address that others are told. Returns None for an empty text, which means the bound address."""
+    """Parses the advertised address. Returns None for an empty text, which means the bound address."""
     if value == "":
         return None
     host, port = _split(value, lowest_port=1)
     host = _literal(host)
     if (fault := _unreachable(host)) is not None:
         way = (
-            "; leave the setting empty, and the routing table decides"
+            "; leave the setting empty to let the routing table decide"
             if ipaddress.ip_address(host).is_unspecified
             else ""
         )

@@ -255,15 +255,15 @@ def _take_bound_port(gossip: dict[str, Any]) -> None:
 
 
 def _warnings(config: Config) -> Iterator[str]:
-    """Yields warnings about settings that have no effect, or another one than was probably meant."""
+    """Yields warnings about settings that have no effect, or probably not the intended one."""
     yield from filter(None, (small_amount(key, value) for key, value in config.labels.items()))
     if not config.detect.enabled and "detect.probes_dir" in config.origins:
-        yield f"the programs of {config.detect.probes_dir} are not run where detect.enabled is false"
+        yield f"the programs in {config.detect.probes_dir} are not run, because detect.enabled is false"
     bound, told = ip_version(config.gossip.bind), ip_version(config.gossip.advertise)
     if bound and told and bound != told:
         yield (
-            f"gossip.bind accepts only IPv{bound}, and gossip.advertise tells others an IPv{told} address:"
-            " this works only behind a forwarder"
+            f"gossip.bind accepts only IPv{bound}, and gossip.advertise announces an"
+            f" IPv{told} address: this works only behind a forwarder"
         )
     if is_outward(config.gossip.bind):
         return
@@ -278,20 +278,23 @@ def _contradictions(config: Config) -> Iterator[tuple[str, str]]:
         if len(os.fsencode(path)) > _LONGEST_PATH:
             yield f"api.{name}", f"expected a path of at most {_LONGEST_PATH} bytes, not {path!r}"
     if config.api.http_socket == config.api.socket != "":
-        yield "api.http_socket", "it is the path of api.socket, which has another protocol"
+        yield "api.http_socket", "api.socket already uses this path; the two sockets need different paths"
     bound = config.gossip.bind
     host = host_of(bound)
     if is_outward(bound) and not config.gossip.key_file and not config.gossip.allow_plaintext:
         yield (
             "gossip.bind",
-            f"{host} is reached by other machines: set gossip.key_file, or gossip.allow_plaintext = true",
+            f"other machines can reach {host}: set gossip.key_file, or gossip.allow_plaintext = true",
         )
     told = config.gossip.advertise
     # The reverse is valid behind a forwarder: bound to loopback, and advertised with the forwarder's address.
     if told is not None and not is_outward(told) and is_outward(bound):
         yield (
             "gossip.advertise",
-            f"{host_of(told)} leads each other machine to itself, and gossip.bind is {host}: leave it empty",
+            (
+                f"other machines cannot reach the loopback address {host_of(told)}, and"
+                f" gossip.bind is {host}: leave this setting empty"
+            ),
         )
 
 
@@ -326,4 +329,4 @@ def _label(key: str) -> Setting:
 
 def _did_you_mean(name: str, names: Iterable[str]) -> str:
     close = nearest(name, names)
-    return f"; did you mean {close}?" if close else f"; known are {', '.join(names)}"
+    return f"; did you mean {close}?" if close else f"; valid names: {', '.join(names)}"

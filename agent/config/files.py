@@ -138,7 +138,7 @@ def from_environment(environ: Mapping[str, str], sections: Mapping[str, Any]) ->
 def line_of(content: str, keys: tuple[str, ...]) -> int | None:
     """Returns the line of a key in a TOML file, from 1. For an inline table, the line of the table.
 
-    A table without a line of its own has the line of its first entry.
+    A table without a header line gets the line of its first entry.
     """
     best: tuple[int, int] | None = None
     section: tuple[str, ...] = ()

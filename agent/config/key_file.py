@@ -45,13 +45,13 @@ def read_lines(path: str, environ: Mapping[str, str]) -> list[tuple[int, str]]:
     try:
         text = _read(path, _BY_OTHERS_OF_CREDENTIAL if managed else _BY_OTHERS)
     except OSError as error:
-        hint = f"shoal keys gen --out {path} makes one" if isinstance(error, FileNotFoundError) else None
+        hint = f"create it with shoal keys gen --out {path}" if isinstance(error, FileNotFoundError) else None
         refused = BadConfiguration(f"the key file {path} cannot be read: {error.strerror or error}", hint=hint)
         raise refused.because_of(error) from error
     lines = [(number, line.strip()) for number, line in enumerate(text.splitlines(), 1)]
     found = [(number, line) for number, line in lines if line and not line.startswith("#")]
     if not found:
-        raise BadConfiguration(f"the key file {path} holds no key", hint="shoal keys gen makes one")
+        raise BadConfiguration(f"the key file {path} holds no key", hint="create a key with shoal keys gen")
     return found
 
 
@@ -61,7 +61,7 @@ def check_private(path: str, facts: os.stat_result, by_others: int = _BY_OTHERS)
         raise BadConfiguration(f"the key file {path} is not a regular file")
     if facts.st_uid not in {0, os.geteuid()}:
         raise BadConfiguration(
-            f"the key file {path} belongs to user {facts.st_uid}, not to the one that reads it ({os.geteuid()})",
+            f"the key file {path} belongs to user {facts.st_uid}, not to the user that reads it ({os.geteuid()})",
             hint=f"chown {os.geteuid()} {path}",
         )
     if facts.st_mode & by_others:

@@ -34,7 +34,7 @@ def label_from_text(given: str) -> bool | int | str:
         return given == "true"
     if _INT.fullmatch(given):
         if len(given) > _INT_CHARACTERS or not _INT_MIN <= int(given) <= _INT_MAX:
-            raise NoLabelText("a number of more than 64 bits; quote it to make it a Str")
+            raise NoLabelText("the number has more than 64 bits; quote it to make it a Str")
         return int(given)
     return _unquoted(given) if given.startswith(_QUOTES) else given
 

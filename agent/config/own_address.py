@@ -53,14 +53,14 @@ def bind_place(value: object) -> Place:
     if isinstance(value, str):
         value = _without_name(value)
         if value.startswith(":") and _PORT.fullmatch(value[1:]):
-            value = f"0.0.0.0{value}"  # noqa: S104 every address is what the writer asks for
+            value = f"0.0.0.0{value}"  # noqa: S104 the configuration asks for all addresses
         elif (rule := _rule(value, lowest_port=0)) is not None:
             return attrs.evolve(rule, port=GOSSIP_PORT if rule.port is None else rule.port)
     return _literal(bind_address, value)
 
 
 def advertised_place(value: object) -> Place | None:
-    """Parses the address that others are told, or None for an empty text. Without a port, the bound one is used."""
+    """Parses the advertised address, or None for an empty text. Without a port, the bound one is used."""
     if value == "":
         return None
     if not isinstance(value, str):
@@ -78,7 +78,7 @@ def host_of(place: Place) -> str:
 
 
 def ip_version(place: Place | None) -> int:
-    """Returns 4 or 6; 0 if the place can have both: none, an interface, or all addresses of IPv6."""
+    """Returns the IP version, 4 or 6. Returns 0 if both are possible: for None, an interface, or the IPv6 wildcard."""
     if isinstance(place, OwnAddress):
         return 0 if place.network is None else place.network.version
     return 0 if place is None or place[0] == "::" else ipaddress.ip_address(place[0]).version

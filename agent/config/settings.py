@@ -91,34 +91,39 @@ SETTINGS: Mapping[str, Mapping[str, Setting]] = {
         "max_members": Setting(
             checks.integer(16, 1_000_000),
             kinds.whole_from_text,
-            "limit of members, including those dead for up to a week; the last 5 % must answer a ping first",
+            "maximum number of members, including those dead for up to a week;"
+            " above 95 %, new members must answer a ping first",
         ),
         "refused_timeout": Setting(
             checks.integer(0, 3600),
             kinds.whole_from_text,
-            "seconds until an agent is shown dead after its machine answered that its port is closed,"
-            " at least 3 probe intervals; 0: as for a silent one",
+            "seconds until a node is shown dead after its machine reports the gossip port closed; at"
+            " least 3 probe intervals; 0: treat it like a silent node",
         ),
         "allow_plaintext": _switch("allow gossip without encryption on an address that other machines can reach"),
     },
     "api": {
-        "socket": _path(f'path of the local socket; {NO_SOCKET} for none, as `api = "{NO_SOCKET}"`'),
+        "socket": _path(f'path of the local socket; {NO_SOCKET} disables it, as does `api = "{NO_SOCKET}"`'),
         "group": _text("group that may use the local socket"),
         "group_calls": Setting(
             kinds.some_of(*GROUP_CALLS),
             kinds.list_from_text,
-            f"admin calls that the group may make too, out of: {', '.join(GROUP_CALLS)}",
+            f"admin calls that the group may also make; any of: {', '.join(GROUP_CALLS)}",
         ),
-        "http_socket": _path(f"path of the HTTP socket; {NO_SOCKET} for none"),
+        "http_socket": _path(f"path of the HTTP socket; {NO_SOCKET} disables it"),
         "http": Setting(loopback_address, help="loopback address for read-only HTTP, such as 127.0.0.1:7932"),
         "remote_calls": _switch("accept calls from the agents of other nodes: claims and the schedule of this node"),
     },
     "log": {
         "level": _choice(
-            "debug", "info", "warning", "error", about="debug, info, warning or error", flag="--log-level"
+            "debug", "info", "warning", "error", about="log level: debug, info, warning or error", flag="--log-level"
         ),
         "format": _choice(
-            "auto", "human", "json", about="human, json, or auto: human, in colour on a terminal", flag="--log-format"
+            "auto",
+            "human",
+            "json",
+            about="log format: human, json, or auto (human, with colour on a terminal)",
+            flag="--log-format",
         ),
     },
     "detect": {
@@ -126,7 +131,9 @@ SETTINGS: Mapping[str, Mapping[str, Setting]] = {
         "labels_dir": _path("directory of files with additional labels"),
         "probes_dir": _path("directory of programs that print additional labels"),
         "disk_paths": Setting(
-            kinds.absolute_paths, kinds.list_from_text, "monitor free space here too, besides the state directory"
+            kinds.absolute_paths,
+            kinds.list_from_text,
+            "paths whose free space is monitored, besides the state directory",
         ),
         "engine_users": Setting(
             kinds.users,

@@ -136,7 +136,9 @@ class Agent:
         """Logs problems that were found before the start."""
         state, group = self.parts.state, self._config.api.group
         if not self._config.node.name and self.parts.name != (host := socket.gethostname()):
-            log.warning("node.bad_host_name", host=host, name=self.parts.name, hint="set node.name to choose another")
+            log.warning(
+                "node.bad_host_name", host=host, name=self.parts.name, hint="set node.name to choose another name"
+            )
         for event, fields in state.warnings if state is not None else ():
             log.warning(event, **fields)
         if group and "api.group" in self._config.origins and not self._has_group:
@@ -208,7 +210,7 @@ class Agent:
 
     @trio.lowlevel.enable_ki_protection
     async def _load_calls(self) -> None:
-        """Imports all calls in a thread when the cluster is large, because there a first answer is slow enough."""
+        """Imports all calls in a thread when the cluster is large, so that imports do not delay a first answer."""
         await self.parts.roster.large.wait()
         # Without a thread or a descriptor now, each call is still imported at its first use.
         with contextlib.suppress(RuntimeError, OSError, ImportError):

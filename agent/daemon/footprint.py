@@ -76,8 +76,8 @@ def collecting_once() -> Generator[None]:
     """Lets the garbage collector read each new object only once, for a block that imports modules.
 
     Nearly all objects of a module stay for ever, and the generations of the collector would read each several times.
-    Without any collection the process would stay larger, because attrs makes every class twice. New objects
-    also lose what only describes them.
+    Without any collection the process would stay larger, because attrs makes every class twice. The annotations and
+    docstrings of new objects are freed too.
     """
 
     def freeze(phase: str, _info: object) -> None:
@@ -98,7 +98,7 @@ def collecting_once() -> Generator[None]:
 def _drop_descriptions(objects: list[object]) -> None:
     """Frees the annotations of functions, and the docstrings of modules and classes, for the next imports to reuse.
 
-    `python -OO` would drop docstrings too. But it needs compiled files of its own, which Debian does not ship for the
+    `python -OO` would drop docstrings too. But it needs separate compiled files, which Debian does not ship for the
     standard library, and a script that pip installs cannot pass the option.
     """
     for each in objects:

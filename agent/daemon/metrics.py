@@ -23,7 +23,7 @@ _DROPS = {
     "stream messages in datagrams": "stream message",
 }
 _REFUSED, _MALFORMED, _STREAMS = "refused: ", "malformed: ", "streams: "
-# Counters with a metric of their own.
+# Counters that have a dedicated metric.
 _PROBES = ("probes sent", "probes acked", "probes acked by stream", "probes failed")
 _OWN = {*_PROBES, "accusations", "refuted", "sends failed"}
 _SYNCS = {
@@ -59,7 +59,7 @@ def _counters(parts: AgentParts) -> dict[str, int]:
 def _drop_reason(counter: str) -> str:
     """Returns the drop reason of a protocol counter; empty when it counts something else."""
     if counter.startswith(_MALFORMED):
-        return "malformed"  # one label value for all places
+        return "malformed"  # one label value, regardless of where the error occurred
     return counter[len(_REFUSED) :] if counter.startswith(_REFUSED) else _DROPS.get(counter, "")
 
 
@@ -137,7 +137,10 @@ METRICS: tuple[Metric[AgentParts], ...] = (
     _metric("shoal_health_score", GAUGE, "Local health: 0 is good, 8 is worst.", lambda p: one(p.node.health)),
     _metric("shoal_probes_sent_total", COUNTER, "Probe rounds that began.", lambda p: _counted("probes sent", p)),
     _metric(
-        "shoal_probes_acked_total", COUNTER, "Probe rounds that an ack ended.", lambda p: _counted("probes acked", p)
+        "shoal_probes_acked_total",
+        COUNTER,
+        "Probe rounds that were acknowledged.",
+        lambda p: _counted("probes acked", p),
     ),
     _metric(
         "shoal_probes_acked_by_stream_total",
@@ -226,7 +229,7 @@ METRICS: tuple[Metric[AgentParts], ...] = (
     _metric(
         "process_cpu_seconds_total",
         COUNTER,
-        "Processor time of the agent, of user and system.",
+        "CPU time of the agent, user plus system.",
         lambda _: one(process_facts.cpu_seconds()),
         unit="seconds",
     ),
@@ -234,5 +237,7 @@ METRICS: tuple[Metric[AgentParts], ...] = (
     _metric("process_resident_memory_bytes", GAUGE, "Resident memory.", lambda _: _memory("resident"), unit="bytes"),
     _metric("process_virtual_memory_bytes", GAUGE, "Virtual memory.", lambda _: _memory("virtual"), unit="bytes"),
     _metric("process_open_fds", GAUGE, "Open descriptors.", lambda _: _descriptors(process_facts.open_descriptors())),
-    _metric("process_max_fds", GAUGE, "Most descriptors.", lambda _: _descriptors(process_facts.most_descriptors())),
+    _metric(
+        "process_max_fds", GAUGE, "Limit of open descriptors.", lambda _: _descriptors(process_facts.most_descriptors())
+    ),
 )

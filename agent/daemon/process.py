@@ -96,8 +96,8 @@ async def agent_when_possible(
     """Returns the agent when it can serve its users; None when a signal ended the wait.
 
     After exit code 78 a service manager would never try again, even if the disk answers later. So temporary problems
-    are waited for, and each new one is logged once. Without `signals` it does not wait. A missing address of gossip is
-    none of them: the agent starts without it (see `net.endpoint`).
+    are waited for, and each new one is logged once. Without `signals` it does not wait. A missing gossip address is not
+    waited for: the agent starts without it (see `net.endpoint`).
 
     Raises:
         TryAgain: the service manager should start the agent again, because waiting would hold up other units.

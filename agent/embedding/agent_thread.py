@@ -218,7 +218,7 @@ class AgentThread:
     def start(self) -> ThreadedAgent:
         """Starts the agent. It answers when this returns. Call it once."""
         if self._pid is not None:
-            raise UsageError("this agent was started already", hint="make another AgentThread")
+            raise UsageError("this agent was started already", hint="create a new AgentThread")
         self._thread = threading.Thread(target=self._run, name=_THREAD_NAME, daemon=False)
         self._thread.start()
         self._pid = os.getpid()

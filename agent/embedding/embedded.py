@@ -102,14 +102,15 @@ class EmbeddedAgent(PictureQueries, Queries, ClaimCalls):
             return _whole(found.answer(self._agent.api.request(found, questions.plain(args or {}), self._caller)))
         if not isinstance(found, Command) or found.then is not None:
             raise UsageError(
-                f"{call} has to wait: it is not a plain call", hint="use a block: changes, hold, published"
+                f"call() does not support {call}, which has to wait for a stream or for the agent to stop",
+                hint="for a stream, use a context manager: changes, hold or published",
             )
         given = questions.plain(args or {})
         if call in _AT_ONCE and (found.reach is Reach.HERE or not self._is_other(given.get("node"))):
             return self._in_loop(self._command, found, given)
         if threading.get_ident() == self._thread:
             hint = "use a thread: await trio.to_thread.run_sync(...)"
-            raise UsageError(f"this {call} has to wait, which would stop the agent's event loop", hint=hint)
+            raise UsageError(f"this {call} has to wait, which would block the agent's event loop", hint=hint)
         return self._waited(CALL_SECONDS if timeout is None else timeout, self._awaited, call, given)
 
     def _is_other(self, node: object) -> bool:
@@ -129,7 +130,7 @@ class EmbeddedAgent(PictureQueries, Queries, ClaimCalls):
         return self._handle.next_seed()
 
     def replica(self) -> contextlib.AbstractContextManager[Self]:
-        """This agent for a block, as `Client.replica` is one: it answers from memory by itself."""
+        """Returns this agent as a context manager, to match `Client.replica`. It already answers from memory."""
         return contextlib.nullcontext(self)
 
     @contextlib.contextmanager
@@ -206,7 +207,7 @@ class EmbeddedAgent(PictureQueries, Queries, ClaimCalls):
         self._must_run()
         self._must_be_in_loop(call)
         command = self._agent.api.call(call)
-        assert isinstance(command, Command)  # noqa: S101 - it is declared so
+        assert isinstance(command, Command)  # noqa: S101 - the call is declared as a command
         with self._until_end():
             return await command.run(self._agent.api.request(command, questions.plain(args), self._caller))
 
@@ -236,7 +237,7 @@ class EmbeddedAgent(PictureQueries, Queries, ClaimCalls):
         asked = {"members": members, "requirement": questions.requirement_text(requirement)}
         with trio.move_on_after(questions.seconds(timeout, math.inf)):
             return (await self._awaited("wait", asked))["alive"]
-        raise DeadlinePassed(f"not within {timeout:g} s")
+        raise DeadlinePassed(f"timed out after {timeout:g} s")
 
     @contextlib.contextmanager
     def _until_end(self) -> Generator[None]:
@@ -258,13 +259,18 @@ class EmbeddedAgent(PictureQueries, Queries, ClaimCalls):
 
     def _must_run(self) -> None:
         if self._is_child:
-            raise AgentClosed("this process was forked from the agent's", hint="use a Client here, or open an agent")
+            raise AgentClosed(
+                "this process was forked from the process that runs the agent",
+                hint="use a Client here, or open an agent",
+            )
         if self._agent.ending.is_set():
             raise AgentClosed(_ENDED)
 
     def _must_be_in_loop(self, what: str) -> None:
         if threading.get_ident() != self._thread:
-            raise UsageError(f"{what} is of the thread that the agent runs in", hint="use trio.from_thread.run there")
+            raise UsageError(
+                f"{what} must be called in the agent's thread", hint="from another thread, use trio.from_thread.run"
+            )
 
     def _in_loop(self, run: Callable[..., Result], *args: Any) -> Result:
         """Runs a function in the agent's thread, and waits for it.
@@ -300,7 +306,7 @@ class EmbeddedAgent(PictureQueries, Queries, ClaimCalls):
         try:
             return trio.from_thread.run(bounded, trio_token=self._loop)
         except trio.TooSlowError:
-            raise DeadlinePassed(f"not within {timeout:g} s") from None
+            raise DeadlinePassed(f"timed out after {timeout:g} s") from None
         except ExceptionGroup as group:
             raise_as_it_was(sole_exception(group))
         except (trio.Cancelled, BaseExceptionGroup, trio.RunFinishedError):
@@ -315,7 +321,10 @@ def _must_be_outside_trio() -> None:
         trio.lowlevel.current_task()
     except RuntimeError:
         return
-    raise UsageError("another trio loop runs in this thread, and would stand still", hint="use a thread")
+    raise UsageError(
+        "this call would block another trio loop that runs in this thread",
+        hint="use a thread: await trio.to_thread.run_sync(...)",
+    )
 
 
 def _whole(answer: Answer | Pages | Later) -> Answer:
@@ -339,4 +348,4 @@ def _at_once(coroutine: Any) -> Answer:
     except StopIteration as done:
         return done.value
     running.close()
-    raise RuntimeError("a command that should never wait did")
+    raise RuntimeError("a command that must not wait tried to wait")

@@ -24,7 +24,7 @@ _runtime = attrgetter("name", *Runtime._fields[1:])
 
 @attrs.define
 class _Asked:
-    """The circumstances of one answer, which its nodes share. Never changed; a frozen class is slower to create."""
+    """The data that all nodes of one answer share. Never changed; a frozen class is slower to create."""
 
     now: float
     here: str

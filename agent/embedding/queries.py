@@ -124,7 +124,7 @@ class PictureQueries(ABC):
     ) -> Decision:
         """See `Queries.place`. With `claim`, the agent decides, so the arguments must be text and maps."""
         if claim is not False:
-            asking: Any = super()  # `Queries`, which follows in the bases of every agent and replica
+            asking: Any = super()  # calls `Queries`, the next base class of every agent and replica
             return asking.place(task, options, policy, key=key, seed=seed, explain=explain, labels=labels, claim=claim)
         held, why = self._held(), taken(checks.why, questions.plain(explain), "explain")
         asked, keys = _task(task), label_keys(labels)

@@ -61,8 +61,8 @@ class ReplicaState(PictureQueries):
             copy = self._after(message)
         except (KeyError, TypeError, ValueError, AttributeError, PlacementError) as error:
             raise BadFrame(
-                f"a picture in a form that this client does not know: {type(error).__name__} {error}",
-                hint="the agent may be of another version",
+                f"this client cannot read the agent's view: {type(error).__name__} {error}",
+                hint="the agent may have another version",
             ) from error
         self._copy, self._heard_at, self._is_connected = copy, self._clock(), True
 
@@ -77,8 +77,8 @@ class ReplicaState(PictureQueries):
             for row in message["nodes"]:
                 view = view.replace(record_of(row, view.get(row["node_id"])))
             if self._is_connected:
-                # The difference can only be too small, by the time that a message took. So the greatest one is the
-                # best.
+                # Transit time can only make the measured clock difference too small, so the greatest one is the most
+                # accurate.
                 ahead = max(ahead, before.ahead)
         if "history" in message:
             history = history_from_plain(message["history"])

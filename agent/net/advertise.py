@@ -1,4 +1,4 @@
-"""Finds the address that others are told: configured, bound, or chosen by the routing table."""
+"""Finds the advertised address: configured, bound, or chosen by the routing table."""
 
 import ipaddress
 from collections.abc import Iterable
@@ -18,10 +18,10 @@ _ELSEWHERE = ("192.0.2.1", "2001:db8::1")
 def advertised(
     configured: Place | None, bound: Address, seeds: Iterable[Seed], known: Iterable[Address] = ()
 ) -> tuple[Address, str]:
-    """Returns the address to tell others, and why it was chosen ("" if it is configured or bound).
+    """Returns the address to advertise, and why it was chosen ("" if it is configured or bound).
 
     If the socket is bound to all addresses, it is the one on the route to the seeds. Without a route, as on a LAN
-    without a gateway, it is the machine's only address besides loopback, or the one on the way to a `known` node.
+    without a gateway, it is the machine's only address besides loopback, or the one on the route to a `known` node.
 
     Raises:
         BadConfiguration: the configured one is a broadcast address.
@@ -41,20 +41,20 @@ def advertised(
     for target in (*(seed[0] for seed in seeds if isinstance(seed, tuple)), *_ELSEWHERE):
         local = _source(host, target)
         if local is not None:
-            return (local, port), f"the address on the way to {target}"
+            return (local, port), f"the address on the route to {target}"
     only = own_addresses(v6=":" in host)
     if len(only) == 1:
         return (only[0], port), "the only address of this machine"
     for target, _port in known:
         local = _source(host, target)
-        # A node on this machine shows no way to others: its source is loopback.
+        # The route to a node on this machine has a loopback source, which other nodes cannot use.
         if local is not None and local in only:
-            return (local, port), f"the address on the way to {target}"
+            return (local, port), f"the address on the route to {target}"
     raise NoRoute(host)
 
 
 def _source(bound: str, target: str) -> str | None:
-    """Returns the address on the way to `target`; None without a route, or if others could not use the address.
+    """Returns the address on the route to `target`; None without a route, or if others could not use the address.
 
     A socket bound to 0.0.0.0 receives no IPv6. A link-local source for another kind of target is provisional: the
     kernel takes it for about 1 s, while it checks the machine's new IPv6 address for duplicates.
@@ -67,7 +67,7 @@ def _source(bound: str, target: str) -> str | None:
 
 
 def broadcast_fault(host: str) -> str | None:
-    """Says that this is the broadcast address of a network of this machine; None when it is not."""
+    """Returns an error text if the host is the broadcast address of a local network; otherwise None."""
     networks = (address.interface for address in local_addresses() if host == str(address.broadcast))
     interface = next(networks, None)
     return None if interface is None else f"{host} is the broadcast address of {interface}"

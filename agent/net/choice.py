@@ -73,13 +73,13 @@ def _text(address: LocalAddress) -> str:
 def _why_none(rule: OwnAddress, known: list[LocalAddress]) -> str:
     if rule.network is not None:
         there = [str(each.host) for each in known if each.host.version == rule.network.version]
-        return f"this machine has no address in it now; it has {_listed(there)}"
+        return f"this machine has no address in this network now; it has {_listed(there)}"
     names = list(dict.fromkeys(each.interface for each in known))
     if rule.interface in names:
         return "the interface has no usable address now"
     close = nearest(rule.interface, names)
     meant = f"; did you mean {close}?" if close else ""
-    return f"no interface of this name has an address now; there are {_listed(names)}{meant}"
+    return f"no interface of this name has an address now; available: {_listed(names)}{meant}"
 
 
 def _listed(words: list[str]) -> str:

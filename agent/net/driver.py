@@ -40,7 +40,8 @@ from .udp import RECEIVE_BYTES, Traffic, UdpSocket
 
 log: structlog.typing.FilteringBoundLogger = structlog.get_logger("shoal.gossip")
 
-# Delay of a timer in seconds from which the loop was blocked or the process stopped. Received news is then out of date.
+# A timer that is late by this many seconds shows that the loop was blocked or the process stopped. Received packets are
+# then out of date.
 LAG_SECONDS = 1.0
 # Suspend is detected by CLOCK_BOOTTIME moving ahead of CLOCK_MONOTONIC. Smaller differences come from reading both.
 SUSPEND_SECONDS = 0.5
@@ -51,8 +52,8 @@ OLD_SECONDS = 10.0
 KEPT_NOTES = 32
 # Minimum interval between two log lines about the same unresolved seed; seeds are looked up more often than this.
 UNRESOLVED_SECONDS = 60.0
-# Limits for reporting changes: in the turn of one input, and in seconds for each later turn. An ack can be delayed by
-# that time.
+# Limits for reporting changes: their number in the turn of the input, and the seconds in each later turn. An ack can be
+# delayed by that time.
 CHANGES_AT_ONCE = 32
 TURN_SECONDS = 0.01
 # Limit of addresses that operators added to the seeds; each is resolved and asked without end.
@@ -134,7 +135,7 @@ class Driver:
         self._streams.close()
 
     def join(self, seeds: Iterable[Address] = ()) -> None:
-        """Asks the seeds until one answers, now also these. Keeps the latest `MOST_NAMED`."""
+        """Adds these addresses to the seeds, and asks the seeds until one answers. Keeps the latest `MOST_NAMED`."""
         latest = dict.fromkeys(seeds)
         self._named = (*(seed for seed in self._named if seed not in latest), *latest)[-MOST_NAMED:]
         self.execute(self.node.join(trio.current_time()))

@@ -1,4 +1,4 @@
-"""The endpoint of gossip: the bound sockets, and the address that others are told.
+"""The endpoint of gossip: the bound sockets, and the advertised address.
 
 A machine may have no address yet when the agent starts: DHCP is late, or a cable is unplugged. Then the agent serves
 its local users without gossip, and `AddressWatch.wait` binds as soon as there is one. Later, `run` follows each change.
@@ -27,8 +27,8 @@ log: structlog.typing.FilteringBoundLogger = structlog.get_logger("shoal.agent")
 
 # Seconds between two checks, for example after a new DHCP lease. Others need about as long to suspect this node.
 LOOK_SECONDS = 5.0
-# Seconds between two tries to bind while there is no address. Everything else is ready by then, so this is what a late
-# address costs.
+# Seconds between two tries to bind while there is no address. Everything else is ready by then, so gossip starts at
+# most this long after the address appears.
 RETRY_SECONDS = 2.0
 
 # The address of a node that has none yet. It is never sent, because gossip has not started.
@@ -96,9 +96,10 @@ class AddressWatch:
         return self._why or self._choice.why
 
     def correct(self, gossip: GossipConfig) -> GossipConfig:
-        """Takes corrected rules for the address while there is none. Returns the settings in use.
+        """Applies new `bind` and `advertise` settings while gossip has no address. Returns the settings in use.
 
-        All other settings must be the same. A key for the new address, for example, is only read at the start.
+        Applies nothing if another gossip setting changed too. For example, the new address may need a key, and keys are
+        read only at the start.
         """
         corrected = attrs.evolve(self._gossip, bind=gossip.bind, advertise=gossip.advertise)
         if self.missing and corrected == gossip:
@@ -117,7 +118,7 @@ class AddressWatch:
                 found = open_endpoint(self._gossip, self._known)
             except NoRoute as error:
                 self.missing = error.message
-                # A seed that is given by its name shows a way, too.
+                # Seeds given by name can also select a route, once resolved.
                 self._known = (*(await resolve(self._gossip.seeds))[0], *self._remembered)
             except ShoalError as error:
                 self.missing = error.message

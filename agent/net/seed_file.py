@@ -46,11 +46,11 @@ def _text(path: str) -> str:
     handle = os.open(path, os.O_RDONLY | os.O_CLOEXEC | os.O_NONBLOCK)
     with os.fdopen(handle, "rb") as file:
         if not stat.S_ISREG(os.fstat(handle).st_mode):
-            raise ValueError("it is no regular file")
+            raise ValueError("it is not a regular file")
         content = file.read(MOST_BYTES + 1)
     if len(content) > MOST_BYTES:
-        raise ValueError(f"expected at most {MOST_BYTES} bytes")
+        raise ValueError(f"the file is too large: expected at most {MOST_BYTES} bytes")
     try:
         return content.decode("utf-8-sig")
     except UnicodeDecodeError as error:
-        raise ValueError(f"expected UTF-8 text; byte {error.start} is not") from None
+        raise ValueError(f"expected UTF-8 text, but byte {error.start} is invalid") from None

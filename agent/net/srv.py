@@ -1,6 +1,6 @@
 """SRV records (RFC 2782) as seeds. Uses dnspython, which is imported only if a seed needs it.
 
-The system's resolver has no function for SRV. An own implementation would need search lists, retries, TCP and EDNS.
+The system's resolver has no function for SRV. Implementing it here would need search lists, retries, TCP and EDNS.
 dnspython is the optional extra `srv`, because few installations use such records.
 """
 
@@ -45,7 +45,7 @@ def targets(name: str, seconds: float) -> list[Address]:
         raise NoRecord("the name has no SRV record") from None
     except module.LifetimeTimeout:
         raise NoRecord(f"no name server answered within {seconds:.0f} s") from None
-    except Exception as error:  # noqa: BLE001 whatever a name server sends is no fault of this program
+    except Exception as error:  # noqa: BLE001 a bad reply of a name server must not crash the agent
         raise NoRecord(f"{type(error).__name__}: {error}") from None
     rows = sorted(((row.priority, -row.weight, str(row.target), int(row.port)) for row in answer), key=lambda row: row)
     # A target of "." means that the service does not exist.

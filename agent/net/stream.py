@@ -22,7 +22,7 @@ _IP_BIND_ADDRESS_NO_PORT = 24  # see ip(7); Python names it from 3.12 on
 _LENGTH = struct.Struct("<I")
 # Limit of a frame in bytes, received and sent. Longer syncs use several frames (`gossip.sync.stream_sync`).
 FRAME_BYTES = STREAM_BYTES
-# Limit in seconds for a connection, so that a slow client does not keep a place.
+# Limit in seconds for a connection, so that a slow client does not block a slot.
 SERVE_SECONDS = 10.0
 # Limit of open connections. Above it, an idle one is closed. If many nodes join, the core answers `busy` first.
 SERVED_AT_ONCE = 64
@@ -38,7 +38,7 @@ def _unbounded(_count: int) -> None:
 
 
 class _Full(Exception):
-    """No place or memory is left for this connection."""
+    """No slot or memory is left for this connection."""
 
 
 class FrameRefused(Exception):
@@ -99,9 +99,9 @@ class _OpenStream:
 class StreamServer:
     """Accepts connections, and answers each with the result of `serve(payload, source)`; None closes it.
 
-    When places or bytes run out, idle connections are closed, first those of the host with the most. So a host that
-    only holds connections keeps nobody out. `count` is called with a constant text for each connection that ended
-    without an answer. `received` and `sent`: traffic of requests and replies.
+    When slots or bytes run out, idle connections are closed, first those of the host with the most connections. So a
+    host that only holds connections keeps nobody out. `count` is called with a constant text for each connection that
+    ended without an answer. `received` and `sent`: traffic of requests and replies.
     """
 
     def __init__(
@@ -182,7 +182,7 @@ class StreamServer:
 
     @contextlib.contextmanager
     def _place(self, host: str, scope: trio.CancelScope) -> Generator[_OpenStream]:
-        """Holds one of the `SERVED_AT_ONCE` places for the duration of the connection."""
+        """Holds one of the `SERVED_AT_ONCE` slots for the duration of the connection."""
         visit = _OpenStream(host, scope)
         if len(self._visits) >= SERVED_AT_ONCE:
             self._evict_idle(visit, lambda _: 1)
@@ -201,7 +201,7 @@ class StreamServer:
     def _evict_idle(self, newcomer: _OpenStream, weigh: Callable[[_OpenStream], int]) -> None:
         """Closes an idle connection to make space for `newcomer`.
 
-        It is one of the host with the most, and there the largest, or the oldest of equal ones.
+        Chooses the host that holds the most, then its largest connection, then the oldest.
 
         Raises:
             _Full: there is none, or all have less than the newcomer.
@@ -274,7 +274,7 @@ async def _receive(
     head = await _exactly(stream, _LENGTH.size, take)
     (length,) = _LENGTH.unpack(head)
     if length > most:
-        raise NoFrame(head, f"a frame of {length} bytes, more than {most}")
+        raise NoFrame(head, f"the frame has {length} bytes; the limit is {most}")
     return await _exactly(stream, length, take)
 
 

@@ -74,14 +74,14 @@ class Clock:
         return self._wall() - self.unix()
 
     def mark(self) -> dict[str, str | float]:
-        """Returns what a state file with wall times needs, so that `set_since` can tell if the wall clock was set."""
+        """Returns the clock data to store beside wall times, so that `set_since` can detect a changed wall clock."""
         return {"boot": self._boot, "zero": self._wall() - self._passed()}
 
     def set_since(self, mark: Any) -> float:
         """Returns the seconds by which the wall clock was set forward since `mark`, which an earlier run may have made.
 
         A machine without a clock battery starts in 1970, and gets the right time when the network is there. After a
-        reboot nobody knows, so the result is 0.
+        reboot the change is unknown, so the result is 0.
         """
         if not self._boot or not isinstance(mark, dict):
             return 0.0

@@ -26,7 +26,7 @@ log: structlog.typing.FilteringBoundLogger = structlog.get_logger("shoal.detect"
 
 # Free MiB of a disk below which there is a warning.
 LOW_DISK_MB = 64
-# What a simulated node takes from the real machine.
+# The labels that a simulated node takes from the real machine.
 _REAL = ("arch", "os")
 
 

@@ -102,7 +102,7 @@ class Histories:
         return self.failures.get(scope)
 
     def lift(self, scope: FailureScope, uid: int | None = None) -> None:
-        """Overrides the failures of exactly this scope, whoever recorded them."""
+        """Overrides the failures of exactly this scope, including those that other nodes recorded."""
         held = self.failures.get(scope)
         if held is not None:
             lifted = held.lifted(uid)

@@ -20,7 +20,7 @@ log: structlog.typing.FilteringBoundLogger = structlog.get_logger("shoal.runtime
 # Limit of the section in bytes. It is sent to every node after each change.
 SECTION_BYTES = 8 << 10
 MOST_RUNTIMES = 64
-# Quarters of both limits for one user who is not an administrator, so that others always have the rest.
+# Share of both limits, in quarters, that one ordinary user may take. The rest stays free for other users.
 _QUARTERS = 3
 
 
@@ -44,15 +44,19 @@ class Runtimes:
             Refused: this instance is published already, or there are too many for the section or for one user.
         """
         if any((held.name, held.instance) == (runtime.name, runtime.instance) for held in self._held.values()):
-            raise Refused(f"{runtime.name} {runtime.instance} is published already", hint="end the other one first")
+            raise Refused(
+                f"{runtime.name} {runtime.instance} is published already", hint="withdraw the published instance first"
+            )
         if len(self._held) >= MOST_RUNTIMES:
-            raise Refused(f"a node has at most {MOST_RUNTIMES} runtimes")
+            raise Refused(f"a node can have at most {MOST_RUNTIMES} runtimes")
         if uid is not None:
             self._check_share(runtime, uid)
         payload = RuntimesPayload((*self.current, runtime)).encode()
         if len(payload) > SECTION_BYTES:
-            hint = "fewer actor types, or shorter names"
-            raise Refused(f"the runtimes of this node take {len(payload)} bytes, at most {SECTION_BYTES}", hint=hint)
+            hint = "publish fewer actor types, or use shorter names"
+            raise Refused(
+                f"the runtimes of this node take {len(payload)} bytes; the limit is {SECTION_BYTES}", hint=hint
+            )
         self._count += 1
         number = self._count
         self._held[number], self._owners[number] = runtime, uid
@@ -74,6 +78,7 @@ class Runtimes:
         size, most = len(RuntimesPayload(tuple(own)).encode()), SECTION_BYTES * _QUARTERS // 4
         if len(own) > MOST_RUNTIMES * _QUARTERS // 4 or size > most:
             raise Refused(
-                f"one user publishes at most {MOST_RUNTIMES * _QUARTERS // 4} runtimes here, in {most} bytes",
-                hint="end another one first; root and the agent's user may have all",
+                f"one user may publish at most {MOST_RUNTIMES * _QUARTERS // 4}"
+                f" runtimes on this node, with {most} bytes in total",
+                hint="withdraw another runtime first; this limit does not apply to root and the agent's user",
             )

@@ -49,7 +49,7 @@ def _labels(value: object, path: str) -> Mapping[str, CapValue]:
     return MappingProxyType(_pairs(value, path))
 
 
-# What the fields of a `Runtime` may hold, in the order of a row.
+# The checks for the fields of a `Runtime`, in the order of a row.
 FIELDS: Mapping[str, Check] = {
     "name": _name,
     "instance": _name,

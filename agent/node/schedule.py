@@ -97,7 +97,7 @@ def _dated(held: SchedulePayload, now: int, **changes: Any) -> SchedulePayload:
 
 
 def _not_in_future(stored: SchedulePayload, now: int) -> SchedulePayload:
-    """Moves times that the wall clock of an earlier run had in the future, so that the deadline keeps its distance."""
+    """Moves stored times back if they lie in the future after a clock change. Keeps the time until the deadline."""
     ahead = 0 if stored.since is None else max(0, stored.since - now)
     moved = None if stored.deadline is None else stored.deadline - ahead
     return attrs.evolve(stored, since=now, deadline=moved) if ahead else stored

@@ -292,7 +292,7 @@ _NUMBER = integer(INT_MIN, INT_MAX)
 _SCHEDULE_PLACE = integer(0, len(_SCHEDULES) - 1)
 _READING = integer(1 - _CLOCK_LIMIT, _CLOCK_LIMIT - 1)
 
-# The fields of each section in their order; of a record first those that can be read without the others.
+# The fields of each section, in wire order. The first fields of a record can be decoded without the rest.
 _NAMES = row_of({"name": _TEXT, "agent_version": _TEXT})
 _CLOCK = row_of({"unix": _READING, "ticks": _READING, "step": _READING})
 _LABEL = Check(check_value)

@@ -10,7 +10,7 @@ import attrs
 
 from ..config.example import example
 
-# How the shipped units start the program, found by PATH. An installed unit names its path instead.
+# The start command in the shipped units, which searches PATH. An installed unit has the full path instead.
 _BY_PATH = "/usr/bin/env shoal "
 
 
@@ -35,7 +35,7 @@ class InstallPaths:
         return f"{self.share}/man/man{name[-1]}/{name}"
 
 
-# Of an installation by an administrator; these files have priority over those of a package.
+# The paths of an installation by an administrator. These files have priority over those of a package.
 LOCAL = InstallPaths(
     units="etc/systemd/system",
     sysusers="etc/sysusers.d",

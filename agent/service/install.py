@@ -44,9 +44,9 @@ class Installer:
             path = self._root / file.path
             there = _content(path)
             if there == file.content.encode():
-                self._tell(f"as it is   {path}")
+                self._tell(f"unchanged  {path}")
             elif there is not None and file.is_config:
-                self._tell(f"kept       {path} (it is yours)")
+                self._tell(f"kept       {path} (existing configuration)")
             else:
                 self._tell(f"{'written ' if there is None else 'replaced'}   {path}")
                 self._write(path, file.content)
@@ -69,7 +69,7 @@ class Installer:
         self._run_all(_AFTER_REMOVAL)
         for name in ("etc/shoal", "var/lib/shoal"):
             if (self._root / name).exists():
-                self._tell(f"kept       {self._root / name} (yours: remove it by hand)")
+                self._tell(f"kept       {self._root / name} (your data; remove it by hand)")
 
     def _write(self, path: Path, content: str) -> None:
         if self._dry:

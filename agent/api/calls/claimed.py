@@ -108,7 +108,7 @@ async def _choose_and_claim(request: Request, until: float) -> Answer:
     while True:
         decision, answer = await decide((*full, *(row["node_id"] for row in denied)), when)
         if not decision.ok and full:
-            full = ()  # as the view has it; a GPU may have come free since
+            full = ()  # according to the view; a GPU may have been released since
             continue
         if not decision.ok or len(denied) >= _TRIES or trio.current_time() >= until:
             break
@@ -132,7 +132,9 @@ def _refused(answer: Answer, denied: list[dict[str, Any]]) -> Answer:
 def _with_gpus(task: Task, count: int) -> Task:
     """Returns the task for nodes with this many GPUs. Otherwise all tries could go to nodes that have none."""
     if count:
-        with contextlib.suppress(RequirementError):  # no room for another term: the nodes refuse by themselves
+        with contextlib.suppress(
+            RequirementError
+        ):  # the requirement cannot take another term; nodes without GPUs will refuse the claim
             wanted = task.requirement or PlacementRequirement()
             return attrs.evolve(task, requirement=wanted.min_int("gpu_count", count))
     return task
@@ -145,7 +147,7 @@ def _as_refused(explanation: Answer, denied: list[dict[str, Any]]) -> Answer:
 
 
 def _without_gpus(view: View, count: int) -> tuple[str, ...]:
-    """Returns the nodes with fewer free GPUs than that, because of other claims. They are asked last."""
+    """Returns the nodes on which other claims leave too few free GPUs. They are asked last."""
     if not count:
         return ()
     full = (record.node_id for record in view.records if record.gpus_taken and _free_gpus(record) < count)
@@ -161,7 +163,7 @@ def _options(request: Request) -> Options:
     asked: CallOptions = request.arguments["options"]
     options = asked.options
     if options.count != 1:
-        raise refuse("options.count", "a call claims only one node", "call it once for each")
+        raise refuse("options.count", "a call claims only one node", "make one call for each node")
     seed = options.seed if asked.seeded else request.agent.next_seed()
     pick = Pick.TWO_CHOICES if options.pick is Pick.BEST and not options.key else options.pick
     return named(request.agent.view, attrs.evolve(options, seed=seed, pick=pick))
@@ -194,14 +196,14 @@ async def _ask(request: Request, task: Task, node_id: str, until: float) -> Answ
 async def _call(request: Request, name: str, arguments: dict[str, Any], until: float) -> Answer:
     """Returns the answer of a node's agent. An error, or no answer in time, counts as a refusal."""
     call = request.api.call(name)
-    assert isinstance(call, Command)  # noqa: S101 - it is declared so
+    assert isinstance(call, Command)  # noqa: S101 - the call is declared as a command
     asked = request.api.request(call, arguments, request.caller)
     within = min(max(0.0, until - trio.current_time()), _NODE_SECONDS)
     try:
         with trio.fail_after(within):
             return await call.run(asked)
     except ShoalError as error:
-        # Whatever one node says, or does not, must not keep the task from the next one.
+        # An error or timeout of one node must not prevent asking the next node.
         reason = error.message
     except trio.TooSlowError:
         reason = f"no answer within {within:.0f} s"

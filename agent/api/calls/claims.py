@@ -118,7 +118,10 @@ async def renew(request: Request) -> Answer:
     longest = LONGEST_TTL_SECONDS if request.level is Level.ADMIN else GROUP_TTL_SECONDS
     renewed = await agent.claims.renew(claim_id, None if ttl is None else float(ttl), longest)
     if renewed is None:
-        raise Refused(f"there is no claim {claim_id!r} here: it ended", hint="claim again; others may hold it now")
+        raise Refused(
+            f"this node has no claim {claim_id!r}; it may have expired or been released",
+            hint="make a new claim; others may hold the resources now",
+        )
     return _row(agent, node, renewed)
 
 
@@ -182,7 +185,9 @@ def check_ttl(request: Request, node: NodeRecord | None) -> None:
     if ttl is None or ttl <= GROUP_TTL_SECONDS or caller.level is Level.ADMIN:
         return
     is_here = node is not None and node.node_id == agent.node_id and not caller.node
-    sudo = ", or use sudo" if is_here or agent.keys is not None else "; longer ones on other nodes need gossip.key_file"
+    sudo = (
+        ", or use sudo" if is_here or agent.keys is not None else "; longer claims on other nodes need gossip.key_file"
+    )
     raise NoPermission(
         f"a claim for {ttl} s needs the level admin; this user may claim for at most {GROUP_TTL_SECONDS:.0f} s",
         hint=f"claim for 1 h and renew the claim before it ends{sudo}",
@@ -194,7 +199,7 @@ def _check_owner(request: Request, held: Claim | None) -> None:
     """Raises NoPermission unless the caller made the claim, on the same node, or is an administrator.
 
     In a cluster with encryption, administrators of all nodes may end it. Otherwise administrators of this node may, and
-    root of the node where it was made. That node tells which of its users calls, so this gives it no new power.
+    root of the node where it was made. That root gains nothing: its agent could name any user as the caller anyway.
     """
     caller = request.caller
     here = caller.node or request.agent.node_id

@@ -44,7 +44,7 @@ async def _silence(addresses: Sequence[Address]) -> TryAgain:
     if unresolved:
         reasons = "; ".join(f"{seed} does not resolve: {why}" for seed, why in unresolved.items())
         return TryAgain(f"{said}: {reasons}", hint="correct the name, or the DNS settings")
-    return TryAgain(said, hint="is an agent of the same cluster there, and do UDP and TCP reach it?")
+    return TryAgain(said, hint="check that an agent of this cluster runs at the address, and that UDP and TCP reach it")
 
 
 async def leave(request: Request) -> Answer:
@@ -58,7 +58,7 @@ def stop(agent: AgentHandle) -> None:
 
 
 async def forget(request: Request) -> Answer:
-    """Makes a tombstone of a dead or left node, on all nodes; or forgets one that answered only in the last run."""
+    """Replaces a dead or left node by a tombstone on all nodes, or forgets a node known only from the last run."""
     wanted = request.arguments["node"]
     if not request.agent.view.matching(wanted) and (peer := request.agent.forget_missed(wanted)) is not None:
         return {"node_id": peer.node_id, "name": peer.name or peer.address}

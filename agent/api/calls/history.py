@@ -75,7 +75,7 @@ async def override(request: Request) -> Answer:
 
 
 def history(request: Request) -> Pages:
-    """Returns what all nodes have recorded and still counts: first failures, then runs, the latest first."""
+    """Returns the unexpired records of all nodes: first failures, then runs, the latest first."""
     agent = request.agent
     view, unix, wanted = agent.view, agent.unix(), request.arguments["node"]
     node = None if wanted is None else find_node(view, wanted).node_id
@@ -122,7 +122,7 @@ def _run(seen: Observation, agent: AgentHandle) -> dict[str, Any]:
 
 
 def _who(record: FailureRecord | Observation, agent: AgentHandle) -> dict[str, Any]:
-    """Returns the node on which it was recorded, and the user there."""
+    """Returns the node and the user that made a record."""
     node = record.recorded_by or agent.node_id
     return {"recorded_by": node, "recorded_by_name": _name(agent.view, node), "uid": record.uid}
 

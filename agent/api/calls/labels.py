@@ -44,8 +44,8 @@ def _is_configured(source: LabelSource) -> bool:
 def _may_override(request: Request, keys: Iterable[str]) -> None:
     """Raises NoPermission if the user may not replace these labels.
 
-    Other nodes place work by them. What detection or an administrator said is not for the group to change. A well-known
-    key that was not detected is protected too, because the machine lacks this feature.
+    Other nodes place work by them. The group may not change values from detection or from an administrator. A
+    well-known key that was not detected is protected too, because the machine lacks this feature.
     """
     sources = request.agent.label_sources(request.agent.node_id)
     for key in keys:
@@ -55,11 +55,11 @@ def _may_override(request: Request, keys: Iterable[str]) -> None:
 
 
 def _protected_by(key: str, detected: CapValue | None, source: LabelSource | None) -> str:
-    """Returns who said the present value, for the message; empty if the group may change it."""
+    """Returns the source of the current value, for the message; empty if the group may change it."""
     if detected is not None:
         return f"was detected as {detected!r}"
     if lookup(key) is not None:
-        return "was detected absent"
+        return "detection did not find"
     if source is None:
         return ""
     if _is_configured(source):

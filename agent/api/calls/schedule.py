@@ -67,13 +67,13 @@ async def _change(request: Request, call: str, to: Schedulable | None) -> Answer
 async def _ask(request: Request, call: str, node: NodeRecord) -> Answer:
     if request.caller.level is not Level.ADMIN:
         raise NoPermission(
-            f"{call} of another node needs the level admin",
-            hint="use sudo: api.group_calls gives its group the schedule of this node alone",
+            f"{call} on another node needs the level admin",
+            hint="use sudo: api.group_calls lets the group change only this node's schedule",
         )
     if request.agent.keys is None:
         raise Refused(
-            f"this cluster has no key, so only its own agent changes its schedule: {node.name or node.node_id}",
-            hint=f"run this on {node.name or 'that machine'}; where gossip.key_file is set it works from here",
+            f"this cluster has no key, so only its own agent can change the schedule of {node.name or node.node_id}",
+            hint=f"run the command on {node.name or 'that machine'}, or set gossip.key_file on every node",
         )
     return await request.forward(node, call)
 

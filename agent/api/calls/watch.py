@@ -42,7 +42,7 @@ async def watch(request: Request, outlet: StreamSender) -> None:
 
 
 def all_vitals(agent: AgentHandle) -> Iterator[NodeEvent]:
-    """Returns the vitals of all nodes as changes, for a resumed watch. Nobody knows which of them it missed."""
+    """Returns the vitals of all nodes as changes, for a resumed watch. Missed vitals are not tracked."""
     at = agent.unix() + agent.wall_step
     return (NodeEvent(kind=VITALS, node_id=record.node_id, record=record, at=at) for record in agent.view)
 

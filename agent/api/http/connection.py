@@ -36,8 +36,8 @@ HEAD_SECONDS = 10.0
 BODY_SECONDS = 30.0
 # Limit in seconds for a client that closed its sending side and waits for a command. It may also be gone.
 ENDED_SECONDS = 60.0
-# Seconds between two signs of life on a stream. Proxies and browsers give up after a minute or two. If the client is
-# gone, the second sign fails.
+# Seconds between two heartbeats on a stream. Proxies and browsers give up after a minute or two. If the client is gone,
+# sending the second heartbeat fails.
 BEAT_SECONDS = 15.0
 # Limits in seconds and bytes for reading from a client after the last answer. Without reading, the system would reset
 # the connection, and the answer could be lost.
@@ -47,7 +47,7 @@ LINGER_BYTES = 1 << 20
 _LIMITS = {"idle": IDLE_SECONDS, "head": HEAD_SECONDS, "body": BODY_SECONDS}
 _RECEIVE_BYTES = 64 << 10
 _NO_MEMORY = "the incomplete requests of this user need too much memory"
-_OUR_FAULT = "the agent failed at this request; its log has the details"
+_OUR_FAULT = "the agent failed to handle this request; its log has the details"
 _COMMON = {
     "cache-control": "no-store",
     "x-content-type-options": "nosniff",
@@ -127,7 +127,9 @@ class HttpConnection:
         if stage == "idle":
             return None
         self._api.count("slow requests")
-        raise malformed(f"the {stage} of a request takes at most {_LIMITS[stage]:.0f} s", HTTPStatus.REQUEST_TIMEOUT)
+        raise malformed(
+            f"the {stage} of a request must arrive within {_LIMITS[stage]:.0f} s", HTTPStatus.REQUEST_TIMEOUT
+        )
 
     async def _receive(self) -> bool:
         """Reads from the client. Returns False when the connection is broken."""
@@ -240,7 +242,7 @@ class HttpConnection:
             self._end()
 
     async def _beside(self, helper: Callable[[], Awaitable[None]], run: Callable[[], Awaitable[Any]]) -> Any:
-        """Runs with a helper, which ends at the same time. Errors are raised as they are, not in a group."""
+        """Runs the work together with a helper task, then cancels the helper. Raises errors without a group."""
         answer, failure = None, None
         async with trio.open_nursery() as nursery:
             nursery.start_soon(helper)
@@ -335,10 +337,10 @@ class _StreamSender:
 
     @trio.lowlevel.enable_ki_protection
     async def beat(self) -> None:
-        """Sends signs of life, so that dead connections are detected.
+        """Sends heartbeats on the stream, so that a failed write reveals a dead connection.
 
-        In JSON lines this is an empty line, which not every reader expects. So it is sent only to clients that closed
-        their sending side, because others are detected by reading.
+        In JSON lines a heartbeat is an empty line, which some readers reject. So in that format, only clients that have
+        closed their sending side get heartbeats. For other clients, a read reveals the disconnect.
         """
         if not self._text.always_beats and not await self._connection.has_ended():
             return

@@ -59,11 +59,11 @@ class LoopbackListener:
 def listen(address: Address) -> LoopbackListener:
     """Listens on a loopback address, now or once this machine has it. The `path` of the result is address and port.
 
-    For example, ::1 is missing where IPv6 is off. This keeps no user of the other sockets waiting.
+    For example, ::1 is missing where IPv6 is off. The other sockets are served meanwhile.
 
     Raises:
         AddressInUse: another process uses the port.
-        AddressUnusable: the system refuses it for good.
+        AddressUnusable: the system refuses it permanently.
     """
     try:
         return _bound(address)

@@ -1,16 +1,16 @@
-"""HTTP/1.1 without sockets: `Exchange` parses requests and encodes their answers.
+"""Parses HTTP/1.1 requests and encodes their answers (`Exchange`). Does no I/O.
 
 `h11` implements the protocol. This module adds:
 
 - Limits for the headers, their lines, and the body.
 - Protection against request smuggling. h11 accepts bare line feeds and folded lines, as RFC 9112 allows. A proxy may
   parse
-them differently, and see another request. So they are refused, and also a length together with a transfer coding, or
-two lengths.
+them differently, and see another request. So this module refuses both. It also refuses a request with two
+Content-Length headers, or with both Content-Length and Transfer-Encoding.
 - After a request with a chunked body the connection is closed, so that no chunk can hide another request.
 
-Headers are passed to h11 only when complete, and a body only up to its length. So following requests stay here until
-the current one is answered.
+Headers are passed to h11 only when complete, and a body only up to its length. So pipelined requests wait in this
+module's buffer until the current request is answered.
 """
 
 from __future__ import annotations
@@ -92,7 +92,7 @@ class Exchange:
 
     @property
     def held(self) -> int:
-        """Bytes held of the incomplete request and those after it."""
+        """Number of buffered bytes of the incomplete request and of pipelined requests."""
         return len(self._pending) + len(self._body)
 
     @property
@@ -109,7 +109,7 @@ class Exchange:
         return self._sent(h11.InformationalResponse(status_code=HTTPStatus.CONTINUE, headers=[]))
 
     def feed(self, data: bytes) -> None:
-        """Adds received bytes. No bytes mean that the client sends no more."""
+        """Adds received bytes. Empty data means that the client sends no more."""
         if data:
             self._pending += data
         else:
@@ -162,19 +162,19 @@ class Exchange:
         _check_lines(bytes(self._pending if end < 0 else self._pending[: end + 4]), whole=end >= 0)
         if end < 0:
             if self._ended and self._pending:
-                raise malformed("the connection ended within the head of a request")
+                raise malformed("the connection ended in the middle of the head of a request")
             return False
         head = bytes(self._pending[: end + 4])
         del self._pending[: end + 4]
         self._http.receive_data(head)
         event = self._event()
         if not isinstance(event, h11.Request):
-            raise malformed("no request line")
+            raise malformed("the request line is missing or invalid")
         if event.http_version not in _VERSIONS:
             raise malformed("only HTTP/1.1 is supported", HTTPStatus.HTTP_VERSION_NOT_SUPPORTED)
         self._left = _body_length(head)
         if self._left is None and event.http_version == b"1.0":
-            raise malformed("HTTP/1.0 has no transfer-encoding")
+            raise malformed("transfer-encoding is not allowed in HTTP/1.0")
         self._is_last = self._left is None
         self._head = event
         return True
@@ -186,7 +186,7 @@ class Exchange:
             del self._pending[:given]
             self._left = None if self._left is None else self._left - given
         elif self._ended and self._left != 0:
-            raise malformed("the connection ended within the body of a request")
+            raise malformed("the connection ended in the middle of the body of a request")
         while True:
             event = self._event()
             if isinstance(event, h11.Data):
@@ -225,9 +225,11 @@ def _check_lines(head: bytes, *, whole: bool) -> None:
     if b"\r\n " in head or b"\r\n\t" in head:
         raise malformed("a header continues in the next line, which is not allowed")
     if (head.find(b"\r\n") if line_ends else len(head)) > TARGET_BYTES:
-        raise malformed(f"a request line has at most {TARGET_BYTES} bytes", HTTPStatus.REQUEST_URI_TOO_LONG)
+        raise malformed(
+            f"the request line is too long; the limit is {TARGET_BYTES} bytes", HTTPStatus.REQUEST_URI_TOO_LONG
+        )
     if line_ends > HEADERS + 2 or len(head) > HEAD_BYTES:
-        what = f"a head has at most {HEAD_BYTES} bytes and {HEADERS} headers"
+        what = f"the request head is too large; the limits are {HEAD_BYTES} bytes and {HEADERS} headers"
         raise malformed(what, HTTPStatus.REQUEST_HEADER_FIELDS_TOO_LARGE)
 
 
@@ -235,7 +237,7 @@ def _body_length(head: bytes) -> int | None:
     """Returns the length of the body; None if chunked. h11 has checked the values."""
     framing = _FRAMING.findall(head)
     if len(framing) > 1 or b"," in b"".join(value for _, value in framing):
-        raise malformed("a request has one content-length or one transfer-encoding, not two of them")
+        raise malformed("a request may have only one content-length or transfer-encoding header")
     if not framing:
         return 0
     name, value = framing[0]
@@ -247,7 +249,9 @@ def _body_length(head: bytes) -> int | None:
 
 
 def _too_large() -> HttpFault:
-    return malformed(f"a body has at most {BODY_BYTES} bytes", HTTPStatus.REQUEST_ENTITY_TOO_LARGE)
+    return malformed(
+        f"the request body is too large; the limit is {BODY_BYTES} bytes", HTTPStatus.REQUEST_ENTITY_TOO_LARGE
+    )
 
 
 def _request(head: h11.Request, body: bytes) -> HttpRequest:
@@ -273,12 +277,14 @@ def _target(target: str) -> tuple[tuple[str, ...], tuple[tuple[str, str], ...], 
         authority, target = absolute["authority"], absolute["rest"] or "/"
     path, _, query = target.partition("?")
     if not path.startswith("/") and path != "*":
-        raise malformed("a target begins with /")
+        raise malformed("the request target must begin with /")
     try:
         segments = tuple(unquote(part, errors="strict") for part in path.split("/")[1:])
         pairs = parse_qsl(query, keep_blank_values=True, errors="strict", max_num_fields=QUERY_FIELDS)
     except ValueError:
-        raise malformed(f"a target is UTF-8 in percent-encoding, with at most {QUERY_FIELDS} fields") from None
+        raise malformed(
+            f"the request target must be percent-encoded UTF-8 with at most {QUERY_FIELDS} query fields"
+        ) from None
     return segments, tuple(pairs), authority
 
 

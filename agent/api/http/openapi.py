@@ -21,9 +21,10 @@ from .routes import GET, POST, Route
 
 _REFERENCE = "#/components/schemas/"
 _ABOUT = (
-    "Every call of the agent, by HTTP. Over the Unix socket the user of the caller decides what is allowed "
-    "(`x-shoal-level`); over TCP, on loopback only, calls of the level `read` are. Errors are problem details "
-    "(RFC 9457): `kind` names them, `hint` says what to try next. Further fields may be added to any answer."
+    "Every call of the agent, by HTTP. On the Unix socket, the caller's user decides which calls are allowed"
+    " (`x-shoal-level`). The TCP port is on loopback and allows only calls of the level `read`. Errors are problem"
+    " details (RFC 9457): `kind` names the error, `hint` says what to try next. Later versions may add fields to"
+    " any answer."
 )
 _PROBLEM: dict[str, Any] = {
     "type": "object",
@@ -32,11 +33,11 @@ _PROBLEM: dict[str, Any] = {
         "title": {"type": "string"},
         "status": {"type": "integer"},
         "detail": {"type": "string"},
-        "kind": {"type": "string", "description": "stable; the same as on the other socket"},
+        "kind": {"type": "string", "description": "stable name of the error; the same as on the msgpack socket"},
         "hint": {"type": "string"},
         "retry_ms": {"type": "integer"},
         "path": {"type": "string", "description": "the argument that was refused"},
-        "column": {"type": "integer", "description": "in a requirement, counted from 1"},
+        "column": {"type": "integer", "description": "position of the error in a requirement, counted from 1"},
     },
     "required": ["type", "title", "status", "detail", "kind"],
 }
@@ -45,7 +46,7 @@ DEADLINE = Argument("deadline_ms", integer(1, DEADLINE_MS), default=600_000)
 _DEADLINE: dict[str, Any] = {
     "name": DEADLINE.name,
     "in": "query",
-    "description": "limit of the waiting time; after it the answer is 504",
+    "description": "longest time to wait for the answer; after that, the status is 504",
     "schema": {**DEADLINE.check.schema, "default": DEADLINE.default},
 }
 _LAST_EVENT_ID: dict[str, Any] = {
@@ -86,8 +87,8 @@ def document(routes: Iterable[Route]) -> dict[str, Any]:
 
 _DOCUMENTS = {
     "/healthz": ("text/plain", "Reports that the agent runs."),
-    "/readyz": ("text/plain", "Reports whether its answers are reliable; otherwise 503 with the reason."),
-    "/metrics": ("text/plain", "Metrics for Prometheus; as OpenMetrics when that is accepted."),
+    "/readyz": ("text/plain", "Reports whether the agent's answers are reliable. If not, returns 503 with the reason."),
+    "/metrics": ("text/plain", "Metrics for Prometheus; in the OpenMetrics format if the client accepts it."),
     "/v1/openapi.json": (JSON, "This document."),
 }
 
@@ -152,10 +153,12 @@ def _answer(call: Call) -> dict[str, Any]:
     if isinstance(call, Stream):
         media: dict[str, Any] = {
             JSON_LINES: {"schema": schema, "x-shoal-each-line": True},
-            EVENT_STREAM: {"schema": {"type": "string", "description": "`data` of each event holds one such answer"}},
+            EVENT_STREAM: {
+                "schema": {"type": "string", "description": "the `data` field of each event holds one answer"}
+            },
         }
         return {
-            "description": "one answer on each line, without end; server-sent events if the client accepts them",
+            "description": "an endless stream with one answer per line; server-sent events if the client accepts them",
             "content": media,
         }
     return {"description": "the answer", "content": {JSON: {"schema": schema}}}
@@ -170,7 +173,10 @@ _PROBLEM_RESPONSE: dict[str, Any] = {
 def _plain(path: str, media_type: str, what: str) -> dict[str, Any]:
     answers: dict[str, Any] = {"200": {"description": "the text", "content": {media_type: {"schema": {}}}}}
     if path == "/readyz":
-        answers["503"] = {"description": "not ready, and why", "content": {media_type: {"schema": {}}}}
+        answers["503"] = {
+            "description": "the reason why the agent is not ready",
+            "content": {media_type: {"schema": {}}},
+        }
     name = path.strip("/").replace("/", "_").replace(".", "_")
     return {"operationId": name, "summary": what, "x-shoal-level": "read", "responses": answers}
 

@@ -35,8 +35,8 @@ def check_origin(authority: str, headers: Mapping[str, str], *, loopback: bool) 
         raise HttpFault(
             HTTPStatus.MISDIRECTED_REQUEST,
             NoPermission(
-                f"this port belongs to the agent of this machine, not to {authority[:100]!r}",
-                hint="ask for localhost or 127.0.0.1; from another machine through ssh -L",
+                f"this port serves only localhost, but the request is for the host {authority[:100]!r}",
+                hint="use localhost or 127.0.0.1 in the URL; from another machine, forward the port with ssh -L",
             ),
         )
     origin = headers.get("origin")
@@ -73,4 +73,6 @@ def _is_navigation(headers: Mapping[str, str]) -> bool:
 
 
 def _foreign(who: str) -> HttpFault:
-    return HttpFault(HTTPStatus.FORBIDDEN, NoPermission(f"{who} asked for this, and only its own pages may"))
+    return HttpFault(
+        HTTPStatus.FORBIDDEN, NoPermission(f"{who} sent this request; only the agent's own pages are allowed")
+    )

@@ -80,7 +80,7 @@ def from_body(body: bytes, media_type: str) -> dict[str, Any]:
     if kind not in _JSON_TYPES and not kind.endswith("+json"):
         raise HttpFault(
             HTTPStatus.UNSUPPORTED_MEDIA_TYPE,
-            UsageError(f"a body of the type {kind[:60]!r} is not understood", hint="send JSON, as application/json"),
+            UsageError(f"the content type {kind[:60]!r} is not supported", hint="send JSON, as application/json"),
             {"accept": "application/json"},
         )
     if not body.strip():
@@ -91,7 +91,7 @@ def from_body(body: bytes, media_type: str) -> dict[str, Any]:
         raise BadArgument(f"the body is not UTF-8 at byte {error.start}", path="body") from None
     found = _json(text, "body")
     if not isinstance(found, dict):
-        raise BadArgument(f"the body holds {type(found).__name__}, where a map of arguments is expected", path="body")
+        raise BadArgument(f"expected a map of arguments in the body, got {type(found).__name__}", path="body")
     return cast("dict[str, Any]", found)
 
 
@@ -115,7 +115,7 @@ def _json(text: str, path: str) -> Any:
     except RecursionError:
         raise BadArgument(f"{path}: the JSON is nested too deep", path=path) from None
     except ValueError as error:
-        raise BadArgument(f"{path}: no JSON: {error}"[:300], path=path) from None
+        raise BadArgument(f"{path}: not valid JSON: {error}"[:300], path=path) from None
     return found
 
 
@@ -128,5 +128,5 @@ def _each_once(pairs: list[tuple[str, Any]]) -> dict[str, Any]:
     if len(found) != len(pairs):
         names = [name for name, _ in pairs]
         twice = next(name for name in names if names.count(name) > 1)
-        raise ValueError(f"{twice[:60]!r} is there twice")
+        raise ValueError(f"the key {twice[:60]!r} appears twice")
     return found

@@ -19,7 +19,7 @@ from .faults import HttpFault
 VERSION = "v1"
 GET, POST, DELETE = "GET", "POST", "DELETE"
 
-# Calls with another path than their name: method and path below /v1. A part in braces is an argument.
+# Calls whose path differs from their name: method and path below /v1. A part in braces is an argument.
 _SPECIAL: Mapping[str, tuple[str, str]] = {
     "show": (GET, "nodes/{node}"),
     "labels_list": (GET, "labels"),
@@ -98,7 +98,7 @@ def no_such_path(path: Sequence[str], paths: Iterable[str]) -> HttpFault:
 
 def no_such_method(method: str, methods: Iterable[str]) -> HttpFault:
     allowed = allow(methods)
-    error = UsageError(f"this path has no method {method[:20]}", hint=f"it has {allowed}")
+    error = UsageError(f"this path does not support the method {method[:20]}", hint=f"supported methods: {allowed}")
     return HttpFault(HTTPStatus.METHOD_NOT_ALLOWED, error, {"allow": allowed})
 
 

@@ -57,10 +57,11 @@ class Admission:
         return self._shares.held
 
     def admit(self, caller: Caller, now: float) -> AdmittedClient | None:
-        """Returns a place for the connection, or None. Give it back with `leave`.
+        """Returns a slot for the connection, or None. Release the slot with `leave`.
 
-        An administrator always gets one. If even the reserve is used, a connection of the user with the most is closed.
-        It is the youngest settled one, because connection pools and watches are opened first and live long.
+        An administrator always gets one. If the reserve is used up too, the user with the most connections loses one.
+        The youngest above the minimum age is closed, because connection pools and watches are opened first and live
+        long.
         """
         is_admin = caller.level is Level.ADMIN
         if not self._shares.take(caller.uid, beyond=RESERVED if is_admin else 0):
@@ -76,7 +77,7 @@ class Admission:
         return seat
 
     def leave(self, seat: AdmittedClient) -> None:
-        """Gives back the place of a connection. Does nothing if it was closed for an administrator."""
+        """Releases the slot of a connection. Does nothing if it was closed for an administrator."""
         if seat in self._seats.get(seat.uid, ()):
             self._remove(seat)
 

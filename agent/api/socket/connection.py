@@ -44,7 +44,7 @@ FIRST_SECONDS = 30.0
 FRAME_SECONDS = 10.0
 
 _RECEIVE_BYTES = 64 << 10
-_OUR_FAULT = "the agent failed at this call; its log has the details"
+_OUR_FAULT = "the agent failed to handle this call; its log has the details"
 
 
 class ServerConnection:
@@ -109,7 +109,8 @@ class ServerConnection:
         if waiting.cancelled_caught:
             self._api.count("slow requests")
             raise DeadlinePassed(
-                f"a client has {FIRST_SECONDS:.0f} s for its first request, and {FRAME_SECONDS:.0f} s for each"
+                f"a client must send its first request within {FIRST_SECONDS:.0f} s, and"
+                f" finish each request within {FRAME_SECONDS:.0f} s"
             )
 
     async def _receive(self) -> bytes:
@@ -184,7 +185,7 @@ class ServerConnection:
         if asked in self._in_flight:
             raise UsageError(f"the request id {asked!r} is in use by a call that is not answered yet")
         if len(self._in_flight) >= IN_FLIGHT:
-            raise Busy(f"{IN_FLIGHT} calls of this connection wait already", retry_ms=100)
+            raise Busy(f"this connection has reached the limit of {IN_FLIGHT} running calls", retry_ms=100)
         arguments, credit = message.get("args"), None
         if isinstance(call, Stream):
             arguments, credit = take_credit(arguments)
@@ -288,7 +289,7 @@ class ServerConnection:
         try:
             frame = encode(message, REPLY_BYTES, rows)
         except BadArgument as error:
-            raise TypeError("an answer that cannot be sent") from error  # a fault of the agent, not of the caller
+            raise TypeError("the answer cannot be sent") from error  # a fault of the agent, not of the caller
         self._outbox.put(frame)
 
     def _fail(self, asked: RequestId | None, error: ShoalError) -> None:

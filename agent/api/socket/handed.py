@@ -1,8 +1,8 @@
-"""The local socket that systemd made: taken over as sd_listen_fds(3) describes, and checked for what it is.
+"""Socket activation: takes over the local socket from systemd (sd_listen_fds(3)), and checks its type and path.
 
 The socket stays when the agent restarts, so that clients wait for the new agent instead of being refused. systemd owns
 the file: this module neither binds it again nor removes it. `daemon/process.py` takes it; an embedded agent must not,
-because the sockets of its host process are the host's.
+because inherited sockets belong to its host program.
 """
 
 from __future__ import annotations
@@ -39,7 +39,7 @@ class HandedListener:
 
     @property
     def is_lost(self) -> bool:
-        """Tells if clients do not come here by the path any more."""
+        """Returns True if the path no longer leads to this socket."""
         return self.sock.fileno() >= 0 and _identity(self.path) != self._file
 
     def identify(self, sock: socket.socket, group_calls: frozenset[str]) -> Caller:
@@ -56,10 +56,12 @@ class HandedListener:
 
     def bound_again(self) -> NoReturn:
         """Raises ShoalError: only systemd can make its socket again."""
-        raise ShoalError(f"{self.path} is gone, and systemd made it", hint="systemctl restart shoal.socket")
+        raise ShoalError(
+            f"{self.path} is gone, and only systemd can create it again", hint="systemctl restart shoal.socket"
+        )
 
     def retire(self, successor: object) -> None:
-        """Does nothing: there is never a successor."""
+        """Does nothing, because systemd's socket is never replaced by a new listener."""
 
     def close(self) -> None:
         """Closes this process's descriptor; systemd keeps the socket and its file."""
@@ -67,7 +69,7 @@ class HandedListener:
 
 
 def take_handed(environment: MutableMapping[str, str] = os.environ) -> socket.socket | None:
-    """Takes the socket that systemd handed to this process, if any; child processes see no sign of it.
+    """Takes the socket that systemd handed to this process, if any; child processes do not inherit it.
 
     Raises:
         BadConfiguration: it is not one listening Unix stream socket.
@@ -80,11 +82,13 @@ def take_handed(environment: MutableMapping[str, str] = os.environ) -> socket.so
     try:
         sock = socket.socket(fileno=_FIRST)
     except OSError as error:
-        raise BadConfiguration(f"descriptor {_FIRST} of systemd is no socket: {error.strerror}", hint=_HINT) from error
+        raise BadConfiguration(
+            f"descriptor {_FIRST} from systemd is not a socket: {error.strerror}", hint=_HINT
+        ) from error
     listens = sock.getsockopt(socket.SOL_SOCKET, socket.SO_ACCEPTCONN)
     if (sock.family, sock.type, bool(listens)) != (socket.AF_UNIX, socket.SOCK_STREAM, True):
         sock.close()
-        raise BadConfiguration("the socket that systemd handed over is no listening Unix stream socket", hint=_HINT)
+        raise BadConfiguration("the socket that systemd handed over is not a listening Unix stream socket", hint=_HINT)
     sock.set_inheritable(False)
     sock.setblocking(False)
     return guard_socket(sock)
@@ -94,7 +98,7 @@ def handed_listener(sock: socket.socket, path: str, group: str) -> HandedListene
     """Serves `path` on a duplicate of the handed socket, so that the socket outlives an agent that cannot start.
 
     Raises:
-        BadConfiguration: clients that look for `path` do not come to this socket.
+        BadConfiguration: `path` does not lead to this socket.
     """
     bound = sock.getsockname()
     file = _identity(path)

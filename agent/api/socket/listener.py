@@ -80,7 +80,7 @@ class Listener:
         try:
             os.chown(self.path, -1, group, follow_symlinks=False)
         except OSError:
-            return False  # this user is not in it
+            return False  # this user is not in the group
         self.group = group
         return True
 
@@ -139,7 +139,7 @@ def open_listener(path: str, group: str, *, makes_directory: bool = True) -> Lis
     try:
         if not makes_directory and not Path(path).parent.exists():
             raise BadConfiguration(
-                f"api.socket: the directory {Path(path).parent} does not exist, so {path} cannot be made",
+                f"api.socket: the directory {Path(path).parent} does not exist, so {path} cannot be created",
                 hint=f"mkdir -p {Path(path).parent}, or choose another --socket",
             )
         _make_directory(Path(path).parent, closes=makes_directory)
@@ -240,7 +240,7 @@ def _take_lock(path: str) -> int:
             os.pwrite(lock, str(os.getpid()).encode(), 0)
             return forks.guard(lock)
         os.close(lock)
-    raise SocketInUse(f"the lock {path}.lock is replaced again and again by other agents", hint="try again")
+    raise SocketInUse(f"other agents keep replacing the lock file {path}.lock", hint="try again")
 
 
 def _remove_planted_lock(path: str) -> None:
@@ -285,7 +285,7 @@ def _refuse_a_living_one(path: str) -> None:
 
 
 def _in_use(path: str, holder: str) -> SocketInUse:
-    return SocketInUse(f"another agent{holder} answers on {path}", hint="stop it, or give this one its own --socket")
+    return SocketInUse(f"another agent{holder} answers on {path}", hint="stop that agent, or choose another --socket")
 
 
 def _identity(path: str) -> tuple[int, int] | None:
@@ -302,6 +302,7 @@ def _key(found: os.stat_result) -> tuple[int, int]:
 def _explained(path: str, error: OSError) -> ShoalError:
     if isinstance(error, PermissionError):
         return NoPermission(
-            f"the socket {path} cannot be made: {error.strerror}", hint="choose another --socket, or run as its owner"
+            f"the socket {path} cannot be created: {error.strerror}",
+            hint="choose another --socket, or run as its owner",
         )
-    return BadConfiguration(f"the socket {path} cannot be made: {error.strerror or error}").because_of(error)
+    return BadConfiguration(f"the socket {path} cannot be created: {error.strerror or error}").because_of(error)

@@ -13,7 +13,7 @@ import trio
 
 from ..shares import Hold
 
-# Bytes in the buffer from which requests and streams of this client wait.
+# Limit of buffered bytes. Above it, the requests and streams of this client wait.
 HELD_BYTES = 1 << 20
 # Seconds after which a client that reads nothing is disconnected, and its buffer dropped.
 STALLED_SECONDS = 60.0

@@ -68,7 +68,7 @@ class RequestInFlight:
     def ended_early(self) -> ShoalError:
         """Returns the error for a cancelled request."""
         if self._cancelled:
-            return Cancelled("cancelled by its client")
+            return Cancelled("the client cancelled the call")
         return DeadlinePassed("the deadline passed before there was an answer")
 
 

@@ -140,7 +140,7 @@ class Server:
             await trio.sleep(PATH_SECONDS)
 
     async def heal(self) -> None:
-        """Binds again a path that was deleted or replaced, and an address that was missing. Looks for a missing group.
+        """Rebinds a socket whose path was deleted or replaced, or whose address was missing. Retries a missing group.
 
         Open connections continue. An error is logged once, and the next check tries again.
         """
@@ -164,7 +164,7 @@ class Server:
         log.warning(
             "api.socket_bound_again",
             path=found.path,
-            hint="it had been deleted (see tmpfiles.d(5)), or its address is new",
+            hint="the socket file was deleted (see tmpfiles.d(5)), or the address has become available",
         )
 
     async def _next_turn(self) -> None:
@@ -235,7 +235,7 @@ class Server:
 
     def _refuse_client(self, sock: socket.socket, caller: Caller) -> None:
         self._tell_full(caller)
-        error = Busy("this user has as many connections as the agent allows", retry_ms=1000)
+        error = Busy("this user has reached the agent's limit of connections", retry_ms=1000)
         with sock:
             try:
                 sock.send(self._protocol.refusal(error))

@@ -9,8 +9,8 @@ import sys
 from ... import __version__
 from ...errors import ShoalError, UsageError
 from .. import output
-from ..command import Command, Parser, by_key, nothing, offer
-from ..text import printable
+from ..command import OUTCOME_FORMATS, Parser, Subcommand, by_key, nothing, offer
+from ..text import escaped
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -21,9 +21,8 @@ if TYPE_CHECKING:
     from ...config.own_address import Place
 
 
-# Addresses that stand for every one of the machine.
+# Wildcard addresses, which bind all addresses of the machine.
 _EVERY = frozenset({"0.0.0.0", "::"})  # noqa: S104 - compared with, not bound
-_ONE_FORMS = ("table", "json")
 # Sources of settings besides files, as `config check` names them.
 _SOURCES = {"environment": "SHOAL_ variables", "credential": "systemd credentials", "flag": "options"}
 
@@ -38,7 +37,7 @@ def run(options: argparse.Namespace) -> int:
 
     config = _load(options)
     for warning in config.warnings:
-        print(printable(f"warning: {warning}"), file=sys.stderr)
+        print(escaped(f"warning: {warning}"), file=sys.stderr)
     return main(config, functools.partial(_load, options), lifeline=0 if options.until_eof else None)
 
 
@@ -66,7 +65,8 @@ def config_check(options: argparse.Namespace) -> int:
 
     if options.path is not None:
         raise UsageError(
-            f"{options.path!r} is no argument of config check", hint=f"shoal config check --config {options.path}"
+            f"config check takes no positional argument, got {options.path!r}",
+            hint=f"shoal config check --config {options.path}",
         )
     config = _load(options)
     ring_of(config.gossip.key_file, None, os.environ, where=config.origin("gossip.key_file").where)
@@ -76,14 +76,14 @@ def config_check(options: argparse.Namespace) -> int:
         output.write_json({"ok": True, "looked_at": looked_at, "warnings": warnings})
         return 0
     for warning in warnings:
-        output.write(printable(f"warning: {warning}"))
-    output.write(printable(f"looked at: {', '.join(looked_at) or 'defaults only'}"))
+        output.write(escaped(f"warning: {warning}"))
+    output.write(escaped(f"looked at: {', '.join(looked_at) or 'defaults only'}"))
     output.write("the configuration is valid")
     return 0
 
 
 def _missing_here(config: Config) -> Iterator[str]:
-    """Names what this machine lacks of the configuration: warnings, for the file may be meant for another machine."""
+    """Warns about configured paths and addresses that are missing here. The file may be for another machine."""
     from pathlib import Path
 
     for name, place in (("gossip.bind", config.gossip.bind), ("gossip.advertise", config.gossip.advertise)):
@@ -98,7 +98,7 @@ def _missing_here(config: Config) -> Iterator[str]:
 
 
 def _fault_here(place: Place, *, is_bound: bool) -> str | None:
-    """Says why an address cannot be bound, or told to others, on this machine as it is now."""
+    """Returns why this machine cannot bind or advertise an address now; None if it can."""
     from ...config.addresses import is_elsewhere
     from ...net.advertise import broadcast_fault
     from ...net.choice import choose
@@ -108,14 +108,14 @@ def _fault_here(place: Place, *, is_bound: bool) -> str | None:
         host = choose(place).host
     except ShoalError as error:
         return error.message
-    own = {str(each.host) for each in local_addresses()}  # none on systems that do not tell
+    own = {str(each.host) for each in local_addresses()}  # empty on systems that do not report their addresses
     if is_bound and own and is_elsewhere(host) and host.partition("%")[0] not in own | _EVERY:
         return f"this machine does not have the address {host} now"
     return broadcast_fault(host)
 
 
 def _looked_at(options: argparse.Namespace, config: Config) -> list[str]:
-    """Returns the sources of the configuration that were read. Without files, the empty place."""
+    """Returns the sources of the configuration that were read. Without files, names the path that was searched."""
     from ...config.files import DEFAULT_DIRECTORY, configuration_files, configuration_path
 
     path = configuration_path(options.config)
@@ -219,9 +219,9 @@ def _default(section: str, key: str) -> str:
     from ...config.config import Config
 
     if (section, key) == ("api", "socket"):
-        return "/run/shoal/api.sock, or in $XDG_RUNTIME_DIR/shoal of a user"
+        return "/run/shoal/api.sock for root, otherwise in $XDG_RUNTIME_DIR/shoal"
     if (section, key) == ("api", "http_socket"):
-        return "http.sock beside the other socket"
+        return "http.sock beside api.socket"
     value: Any = _plain(getattr(getattr(Config(), section), key))
     if isinstance(value, bool):
         return "yes" if value else "no"
@@ -239,7 +239,7 @@ def _run(parser: Parser) -> None:
     parser.add_argument(
         "--until-eof",
         action="store_true",
-        help="stop when standard input ends, as when the parent dies; a byte on it cancels this",
+        help="stop when standard input closes, for example when the parent dies; any byte of input turns this off",
     )
 
 
@@ -250,7 +250,7 @@ def _config_show(parser: Parser) -> None:
 
 def _config_check(parser: Parser) -> None:
     _settings(parser)
-    # Accepted only to refuse it with the right form, because other programs expect the path here.
+    # Other programs take the path here. It is parsed only so that the error can point to --config.
     parser.add_argument("path", nargs="?", help=argparse.SUPPRESS)
 
 
@@ -266,10 +266,10 @@ def _pair(text: str) -> tuple[str, str]:
 
 
 COMMANDS = {
-    "run": Command(_run, run, asks_agent=False),
-    "demo": Command(_demo, demo, asks_agent=False),
-    "version": Command(nothing, version, asks_agent=False, formats=_ONE_FORMS),
-    "config check": Command(_config_check, config_check, asks_agent=False, formats=_ONE_FORMS),
-    "config example": Command(nothing, config_example, asks_agent=False),
-    "config show": Command(_config_show, config_show, asks_agent=False, formats=_ONE_FORMS),
+    "run": Subcommand(_run, run, asks_agent=False),
+    "demo": Subcommand(_demo, demo, asks_agent=False),
+    "version": Subcommand(nothing, version, asks_agent=False, formats=OUTCOME_FORMATS),
+    "config check": Subcommand(_config_check, config_check, asks_agent=False, formats=OUTCOME_FORMATS),
+    "config example": Subcommand(nothing, config_example, asks_agent=False),
+    "config show": Subcommand(_config_show, config_show, asks_agent=False, formats=OUTCOME_FORMATS),
 }

@@ -8,7 +8,8 @@ import sys
 from ...config.label_text import small_amount
 from ...errors import NoMatch, Partial, Refused, UnknownNode, UsageError, nearest
 from .. import output
-from ..command import FORMATS, OUTCOME_FORMATS, Command, Parser, agent, by_key, duration, label, nothing, whole
+from ..command import FORMATS, OUTCOME_FORMATS, Parser, Subcommand, agent, by_key, duration, label, nothing, whole
+from ..text import by_count
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -45,7 +46,7 @@ def forget(options: argparse.Namespace) -> int:
     if options.all_dead:
         return _forget_dead(options)
     if options.node is None:
-        raise UsageError("no node is named", hint="name a node, or use --all-dead")
+        raise UsageError("no node was given", hint="name a node, or use --all-dead")
     answer = agent(options).forget(options.node)
     text = f"{output.plain(answer['name'] or answer['node_id'])} is forgotten"
     output.write_outcome(answer, text, options.output)
@@ -58,7 +59,7 @@ def _forget_dead(options: argparse.Namespace) -> int:
     Ends with `partial` when the agent could not forget some, for example because one came back.
     """
     if options.node is not None:
-        raise UsageError("a node and --all-dead exclude each other")
+        raise UsageError("give a node or --all-dead, not both")
     shoal = agent(options)
     dead = shoal.call("members", {"labels": False, "states": ["dead"]})["nodes"]
     forgotten: list[dict[str, Any]] = []
@@ -69,7 +70,7 @@ def _forget_dead(options: argparse.Namespace) -> int:
         except (NoMatch, Refused, UnknownNode) as error:
             refused.append(error.message)
     names = ", ".join(output.plain(answer["name"] or answer["node_id"]) for answer in forgotten)
-    text = f"{names} {'is' if len(forgotten) == 1 else 'are'} forgotten" if forgotten else "no node is dead"
+    text = f"{names} {by_count(len(forgotten), 'is', 'are')} forgotten" if forgotten else "no node is dead"
     output.write_outcome({"forgotten": forgotten}, text, options.output)
     if refused:
         raise Partial(f"not forgotten: {'; '.join(refused)}")
@@ -81,7 +82,7 @@ def cordon(options: argparse.Namespace) -> int:
 
 
 def drain(options: argparse.Namespace) -> int:
-    return _schedule(options, "drain", "is draining: it gets no new work, and what runs there should end")
+    return _schedule(options, "drain", "is draining: it gets no new work, and running work should end")
 
 
 def uncordon(options: argparse.Namespace) -> int:
@@ -146,8 +147,8 @@ def labels_unset(options: argparse.Namespace) -> int:
             output.write_json({"unset": sorted(unset)})
         return 0
     close = nearest(missing[0], shoal.labels_list())
-    hint = f"did you mean {close}?" if close else "shoal labels list names those that are"
-    raise (Partial if unset else NoMatch)(f"not set until now: {', '.join(missing)}", hint=hint)
+    hint = f"did you mean {close}?" if close else "shoal labels list shows the labels that are set"
+    raise (Partial if unset else NoMatch)(f"these labels were not set: {', '.join(missing)}", hint=hint)
 
 
 def reload(options: argparse.Namespace) -> int:
@@ -161,7 +162,10 @@ def reload(options: argparse.Namespace) -> int:
             output.write(output.plain(line))
     output.warn(answer)
     if answer["needs_restart"]:
-        print(f"warning: changed too, in force after a restart: {', '.join(answer['needs_restart'])}", file=sys.stderr)
+        print(
+            f"warning: these changed settings take effect only after a restart: {', '.join(answer['needs_restart'])}",
+            file=sys.stderr,
+        )
     return 0
 
 
@@ -183,12 +187,12 @@ def _addresses(parser: Parser) -> None:
 
 
 def _node(parser: Parser) -> None:
-    parser.add_argument("node", nargs="?", help="a dead or left node: its name, or its id or the beginning of it")
-    parser.add_argument("--all-dead", action="store_true", help="every node that is dead now; not those that left")
+    parser.add_argument("node", nargs="?", help="name, id or id prefix of a dead or left node")
+    parser.add_argument("--all-dead", action="store_true", help="forget all dead nodes, but not the nodes that left")
 
 
 def _labels_list_arguments(parser: Parser) -> None:
-    parser.add_argument("--all", action="store_true", help="the detected labels too")
+    parser.add_argument("--all", action="store_true", help="also list the detected labels")
 
 
 def _pairs(parser: Parser) -> None:
@@ -197,34 +201,43 @@ def _pairs(parser: Parser) -> None:
         nargs="+",
         type=label,
         metavar="KEY=VALUE",
-        help="true and false are Bool, whole numbers Int, the rest Str, as 007; rack='\"7\"' is Str",
+        help=(
+            "label to set; true and false are Bool, whole numbers are Int, anything else"
+            " (also 007) is Str; quotes force Str: rack='\"7\"'"
+        ),
     )
 
 
 def _keys(parser: Parser) -> None:
-    parser.add_argument("key", nargs="+", help="key of a label that was set")
+    parser.add_argument("key", nargs="+", help="key of the label to remove")
 
 
 def _own_node(parser: Parser) -> None:
     parser.add_argument(
-        "node", nargs="?", help="this one when left out; another node's agent is asked in a sealed cluster"
+        "node",
+        nargs="?",
+        help="node to change; other nodes can be changed only in an encrypted cluster [default: this node]",
     )
-    parser.add_argument("--reason", metavar="TEXT", help="why: members -o wide, show and explanations say it")
+    parser.add_argument(
+        "--reason", metavar="TEXT", help="reason for the change; appears in members -o wide, show and explanations"
+    )
 
 
-def _closing(parser: Parser) -> None:
+def _cordon_arguments(parser: Parser) -> None:
     _own_node(parser)
     parser.add_argument(
         "--deadline",
         type=duration,
         metavar="TIME",
-        help="for how long, such as 30m or 2d: shown as the time that is left; nothing happens by itself then",
+        help="planned duration, such as 30m or 2d; only shown as a countdown, nothing happens when it ends",
     )
 
 
 def _weight(parser: Parser) -> None:
     _own_node(parser)
-    parser.add_argument("weight", type=_share, metavar="WEIGHT", help="0 to 100, its share of work among equals")
+    parser.add_argument(
+        "weight", type=_share, metavar="WEIGHT", help="share of new work compared with equally suitable nodes, 0 to 100"
+    )
 
 
 def _share(text: str) -> int:
@@ -235,15 +248,15 @@ def _share(text: str) -> int:
 
 
 COMMANDS = {
-    "join": Command(_addresses, join, formats=OUTCOME_FORMATS),
-    "leave": Command(nothing, leave, formats=OUTCOME_FORMATS),
-    "forget": Command(_node, forget, formats=OUTCOME_FORMATS),
-    "reload": Command(nothing, reload, formats=OUTCOME_FORMATS),
-    "cordon": Command(_closing, cordon, formats=OUTCOME_FORMATS),
-    "uncordon": Command(_own_node, uncordon, formats=OUTCOME_FORMATS),
-    "drain": Command(_closing, drain, formats=OUTCOME_FORMATS),
-    "weight": Command(_weight, weight, formats=OUTCOME_FORMATS),
-    "labels list": Command(_labels_list_arguments, labels_list, formats=FORMATS),
-    "labels set": Command(_pairs, labels_set, formats=OUTCOME_FORMATS),
-    "labels unset": Command(_keys, labels_unset, formats=OUTCOME_FORMATS),
+    "join": Subcommand(_addresses, join, formats=OUTCOME_FORMATS),
+    "leave": Subcommand(nothing, leave, formats=OUTCOME_FORMATS),
+    "forget": Subcommand(_node, forget, formats=OUTCOME_FORMATS),
+    "reload": Subcommand(nothing, reload, formats=OUTCOME_FORMATS),
+    "cordon": Subcommand(_cordon_arguments, cordon, formats=OUTCOME_FORMATS),
+    "uncordon": Subcommand(_own_node, uncordon, formats=OUTCOME_FORMATS),
+    "drain": Subcommand(_cordon_arguments, drain, formats=OUTCOME_FORMATS),
+    "weight": Subcommand(_weight, weight, formats=OUTCOME_FORMATS),
+    "labels list": Subcommand(_labels_list_arguments, labels_list, formats=FORMATS),
+    "labels set": Subcommand(_pairs, labels_set, formats=OUTCOME_FORMATS),
+    "labels unset": Subcommand(_keys, labels_unset, formats=OUTCOME_FORMATS),
 }

@@ -6,7 +6,7 @@ import argparse
 
 from ...errors import Refused
 from .. import output
-from ..command import FORMATS, OUTCOME_FORMATS, Command, Parser, agent, duration, offer, positive
+from ..command import FORMATS, OUTCOME_FORMATS, Parser, Subcommand, agent, duration, offer, positive
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -32,7 +32,7 @@ def claim(options: argparse.Namespace) -> int:
     if options.output == "json":
         output.write_json(answer)
         return Refused.exit_code
-    raise Refused(f"{output.plain(answer['name'])} does not grant it: {output.plain(answer['reason'])}")
+    raise Refused(f"{output.plain(answer['name'])} refused the claim: {output.plain(answer['reason'])}")
 
 
 def renew(options: argparse.Namespace) -> int:
@@ -46,7 +46,7 @@ def release(options: argparse.Namespace) -> int:
     """Releases a claim. It is no error if the claim has ended already."""
     about = {"claim_id": options.id, **({} if options.node is None else {"node": options.node})}
     answer = agent(options).call("release", about)
-    text = "released" if answer["released"] else "was over already"
+    text = "released" if answer["released"] else "had already ended"
     output.write_outcome(answer, f"{options.id} {text}", options.output)
     return 0
 
@@ -68,8 +68,8 @@ def _granted(answer: Mapping[str, Any]) -> str:
     held = ", ".join(part for part in (_memory(answer), _gpus(answer)) if part)
     left = output.age(round(answer["expires_s"]) * 1000)
     return (
-        f"{output.plain(answer['claim_id'])} holds {held or 'nothing but its place'} of {output.plain(answer['name'])}"
-        f" for {left}, fence {answer['fence']}"
+        f"{output.plain(answer['claim_id'])} holds {held or 'no resources'} of"
+        f" {output.plain(answer['name'])} for {left}, fence {answer['fence']}"
     )
 
 
@@ -103,44 +103,55 @@ def _device(text: str) -> int | str:
 
 
 # `GROUP_TTL_SECONDS` of the ledger, which client commands do not import.
-_TIMES = "such as 30s or 1h; more than 1h needs sudo"
+_TIMES = "duration of the claim, such as 30s or 1h; more than 1h needs sudo"
 
 
 def _claim_arguments(parser: Parser) -> None:
-    parser.add_argument("node", nargs="?", metavar="NODE", help="this one when left out; another one has 5 s to answer")
     parser.add_argument(
-        "--id", metavar="ID", help="your own id; a repeated request with it is granted once [default: a new one]"
+        "node",
+        nargs="?",
+        metavar="NODE",
+        help="node to claim; another node must answer within 5 s [default: this node]",
     )
-    parser.add_argument("--memory", metavar="AMOUNT", help="such as 4GiB [default: none]")
-    parser.add_argument("--gpus", type=positive, metavar="N", help="so many of any [default: none]")
-    one = "this one, by its index or uuid; may be repeated"
+    parser.add_argument(
+        "--id",
+        metavar="ID",
+        help="id for the claim; repeating a request with the same id claims only once [default: a new id]",
+    )
+    parser.add_argument("--memory", metavar="AMOUNT", help="memory to reserve, such as 4GiB [default: none]")
+    parser.add_argument(
+        "--gpus", type=positive, metavar="N", help="number of GPUs to reserve; the node chooses them [default: none]"
+    )
+    one = "reserve the GPU with this index or uuid; may be repeated"
     parser.add_argument("--gpu", type=_device, action="append", metavar="GPU", help=one)
     parser.add_argument("--ttl", type=duration, default=60.0, metavar="TIME", help=f"{_TIMES} [default: 60s]")
     parser.add_argument("--hold", action="store_true", help="reserve for only 15 s, until the first renewal")
     parser.add_argument(
-        "--require", metavar="REQ", help="the node must satisfy it when the claim comes [default: nothing]"
+        "--require", metavar="REQ", help="grant the claim only if the node satisfies this requirement [default: none]"
     )
-    parser.add_argument("--note", metavar="TEXT", help="what it is for [default: empty]")
+    parser.add_argument("--note", metavar="TEXT", help="purpose of the claim [default: empty]")
 
 
 def _renew_arguments(parser: Parser) -> None:
     _id_and_node(parser)
-    parser.add_argument("--ttl", type=duration, metavar="TIME", help=f"{_TIMES} [default: as claimed]")
+    parser.add_argument(
+        "--ttl", type=duration, metavar="TIME", help=f"{_TIMES} [default: the claim's current duration]"
+    )
 
 
 def _id_and_node(parser: Parser) -> None:
-    about = "of the claim; shoal claims lists them"
+    about = "id of the claim; shoal claims lists the ids"
     offer(parser.add_argument("id", metavar="ID", help=about), ask=("claims", "claims", "claim_id"))
-    parser.add_argument("node", nargs="?", metavar="NODE", help="whose it is; this one when left out")
+    parser.add_argument("node", nargs="?", metavar="NODE", help="the claimed node [default: this node]")
 
 
 def _node(parser: Parser) -> None:
-    parser.add_argument("node", nargs="?", metavar="NODE", help="this one when left out")
+    parser.add_argument("node", nargs="?", metavar="NODE", help="node whose claims are listed [default: this node]")
 
 
 COMMANDS = {
-    "claim": Command(_claim_arguments, claim, formats=OUTCOME_FORMATS),
-    "renew": Command(_renew_arguments, renew, formats=OUTCOME_FORMATS),
-    "release": Command(_id_and_node, release, formats=OUTCOME_FORMATS),
-    "claims": Command(_node, claims, formats=FORMATS),
+    "claim": Subcommand(_claim_arguments, claim, formats=OUTCOME_FORMATS),
+    "renew": Subcommand(_renew_arguments, renew, formats=OUTCOME_FORMATS),
+    "release": Subcommand(_id_and_node, release, formats=OUTCOME_FORMATS),
+    "claims": Subcommand(_node, claims, formats=FORMATS),
 }

@@ -11,7 +11,7 @@ import argparse
 
 from .. import output
 from ..candidates import candidates
-from ..command import Command, Parser
+from ..command import Parser, Subcommand
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -61,11 +61,11 @@ end
 complete -c shoal -f -a '(__shoal_words)'
 """
 SCRIPTS = {"bash": _BASH, "zsh": _ZSH, "fish": _FISH}
-# The first arguments of the scripts' questions.
+# The arguments with which the completion scripts ask for candidates.
 _ASKED = ("words", "--")
 
 
-class _Completion(Command):
+class _Completion(Subcommand):
     """Answers the scripts without a parser, because argparse drops or interprets words such as `--`."""
 
     def main(self, name: str, arguments: Sequence[str]) -> int:
@@ -83,7 +83,9 @@ def _print_script(options: argparse.Namespace) -> int:
 
 def _declare(parser: Parser) -> None:
     parser.add_argument(
-        "shell", choices=tuple(SCRIPTS), help="the shell; `source <(shoal completion bash)` tries its script"
+        "shell",
+        choices=tuple(SCRIPTS),
+        help="shell to print the script for; try it with `source <(shoal completion bash)`",
     )
 
 

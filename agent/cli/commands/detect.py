@@ -7,7 +7,7 @@ import sys
 
 from ...errors import UsageError
 from .. import output
-from ..command import FORMATS, Command, Parser
+from ..command import FORMATS, Parser, Subcommand
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -76,7 +76,7 @@ def _survey(path: str | None) -> tuple[Detection, frozenset[str]]:
 
 
 def _configuration(path: str | None) -> Config:
-    """Returns the agent's configuration. An invalid one at the default place gives only a warning.
+    """Returns the agent's configuration. An invalid one at the default path gives only a warning.
 
     Raises:
         BadConfiguration: the configuration at `path` is invalid.
@@ -103,7 +103,7 @@ def _export(form: str, found: Detection) -> int:
     exported = export(found.record, form, found.vitals)
     sys.stdout.write(exported.text)
     if exported.lossy:
-        print(f"warning: {form} cannot hold these completely: {', '.join(exported.lossy)}", file=sys.stderr)
+        print(f"warning: {form} cannot fully represent these labels: {', '.join(exported.lossy)}", file=sys.stderr)
     for warning in found.warnings:
         print(f"warning: {output.plain(warning)}", file=sys.stderr)
     return 0
@@ -120,8 +120,8 @@ def _rows(found: Detection, operator: frozenset[str]) -> Iterator[tuple[str, dic
                 yield name, {"name": key, "value": value, "source": found.sources.get(key, "")}
     for device in _devices(found):
         facts = ", ".join(f"{key}={output.plain(value)}" for key, value in device.items() if key != "kind")
-        told = "gpu_count" if device["kind"] == "gpu" else f"accelerator_{device.get('vendor')}"
-        source = found.sources.get(told, "")
+        label = "gpu_count" if device["kind"] == "gpu" else f"accelerator_{device.get('vendor')}"
+        source = found.sources.get(label, "")
         yield "devices", {"name": f"device {device['kind']}", "value": facts, "source": source}
     for group, facts in (("vitals", found.vitals), ("engines", found.engines)):
         for key, value in sorted(facts.items()):
@@ -173,11 +173,11 @@ def _devices(found: Detection) -> list[dict[str, Any]]:
 def _arguments(parser: Parser) -> None:
     parser.add_argument("--explain", action="store_true", help="show where each fact comes from")
     parser.add_argument(
-        "--as", dest="form", choices=EXPORTS, help="write it in the format of another system; some data is lost"
+        "--as", dest="form", choices=EXPORTS, help="print the facts in the format of another system; some data is lost"
     )
     parser.add_argument(
         "--config", metavar="PATH", help="the agent's configuration [SHOAL_CONFIG; default: /etc/shoal]"
     )
 
 
-COMMANDS = {"detect": Command(_arguments, detect, formats=FORMATS, asks_agent=False)}
+COMMANDS = {"detect": Subcommand(_arguments, detect, formats=FORMATS, asks_agent=False)}

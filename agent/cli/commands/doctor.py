@@ -6,7 +6,7 @@ import argparse
 
 from ...errors import NoPermission, Unreachable
 from .. import output
-from ..command import Command, agent, nothing
+from ..command import OUTCOME_FORMATS, Subcommand, agent, nothing
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -42,9 +42,9 @@ def _answer(options: argparse.Namespace) -> Mapping[str, Any]:
     try:
         return agent(options).call("doctor", {}, _PATIENCE_S)
     except (Unreachable, NoPermission) as error:
-        todo = error.hint or "shoal run starts one"
+        todo = error.hint or "start an agent with shoal run"
         finding = {"check": "agent", "level": "problem", "what": error.message, "todo": todo}
         return {"well": False, "findings": [finding]}
 
 
-COMMANDS = {"doctor": Command(nothing, doctor, formats=("table", "json"))}
+COMMANDS = {"doctor": Subcommand(nothing, doctor, formats=OUTCOME_FORMATS)}

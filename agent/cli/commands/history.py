@@ -6,8 +6,9 @@ import argparse
 
 from ...errors import NoMatch, UsageError
 from .. import output
-from ..command import FORMATS, Command, Parser, agent, duration, positive, seconds
+from ..command import FORMATS, OUTCOME_FORMATS, Parser, Subcommand, agent, duration, positive, seconds
 from ..tasks import BACKENDS, declare_work, work_argument
+from ..text import counted
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -15,7 +16,6 @@ if TYPE_CHECKING:
     from typing import Any
 
 
-_ONE = ("table", "json")
 # The kinds of failure; those that exclude a node come first. The agent checks them.
 _FAILURES = (
     "exec-crash", "thermal-failure", "battery-failure", "backend-misfit", "tool-missing", "resource-exhaustion",
@@ -35,7 +35,7 @@ def observe(options: argparse.Namespace) -> int:
     }
     task = work_argument(options)
     if not task:
-        raise UsageError("there is no task", hint=f"say what ran: shoal observe {options.node} 'run a 7b model'")
+        raise UsageError("no task was given", hint=f"say what ran: shoal observe {options.node} 'run a 7b model'")
     args = {"node": options.node, "task": task, **measures}
     answer = agent(options).call("observe", {name: value for name, value in args.items() if value is not None})
     output.warn(answer)
@@ -57,7 +57,7 @@ def fail(options: argparse.Namespace) -> int:
     if options.output == "json":
         output.write_json(answer)
     elif held is None:
-        output.write("not kept: the memory is full of failures that last longer")
+        output.write("not recorded: the history is full of failures that expire later")
     else:
         work = _work(held)
         effect = f"{work} is not placed there" if held["blocking"] else f"{work} goes to other nodes first"
@@ -104,7 +104,7 @@ def _work(row: Mapping[str, Any]) -> str:
 
 
 def _measures(seen: Mapping[str, Any]) -> str:
-    runs = f"{seen['samples']} run{'s' if seen['samples'] != 1 else ''}"
+    runs = counted(seen["samples"], "run")
     took = f", {seen['wall_ms'] / 1000:g} s each" if seen["wall_ms"] > 1 else ""
     peaks = [f", up to {output.amount(seen[key])} of {what}" for key, what in _PEAKS if seen[key]]
     return runs + took + "".join(peaks) + ("" if seen["success"] else ", the last one failed")
@@ -113,13 +113,13 @@ def _measures(seen: Mapping[str, Any]) -> str:
 def _state(row: Mapping[str, Any]) -> str:
     if row["what"] == "run":
         return _measures(row)
-    held = "blocks" if row["blocking"] else "costs score"
+    held = "blocks" if row["blocking"] else "lowers the score"
     effect = f"{held} for {_hours(row['for_s'])}" if row["active"] else "overridden"
     return f"{row['failure_class']}, {_times(row['count'])}: {effect}"
 
 
 def _recorded(row: Mapping[str, Any]) -> str:
-    """Returns who recorded a row. The user is a number, because it belongs to that machine."""
+    """Returns who recorded a row. The user is shown as a uid, because only that machine knows the name."""
     node = row.get("recorded_by_name") or str(row.get("recorded_by", ""))[:12]
     uid = row.get("uid")
     return (f"uid {uid} on " if uid is not None else "on ") + node if node else "-"
@@ -146,20 +146,22 @@ _COLUMNS: Sequence[output.Column] = (
 )
 
 
-def _node(parser: Parser, about: str = "its name, or its id or the beginning of it") -> None:
+def _node(parser: Parser, about: str = "name, id or id prefix of the node") -> None:
     parser.add_argument("node", help=about)
 
 
 def _observe_arguments(parser: Parser) -> None:
     _node(parser)
     declare_work(parser)
-    parser.add_argument("--tool", action="append", metavar="NAME", help="a program that it needed; repeatable")
-    parser.add_argument("--prefer", action="append", choices=BACKENDS, help="a backend that it asked for")
+    parser.add_argument("--tool", action="append", metavar="NAME", help="a program that the run needed; repeatable")
+    parser.add_argument("--prefer", action="append", choices=BACKENDS, help="a backend that the run asked for")
     parser.add_argument("--failed", action="store_true", help="the run failed; see also shoal fail")
-    parser.add_argument("--took", type=seconds, metavar="TIME", help="how long, such as 90s")
-    parser.add_argument("--peak-ram", metavar="AMOUNT", help="memory at the most, such as 7.5GiB")
-    parser.add_argument("--peak-vram", metavar="AMOUNT", help="GPU memory at the most")
-    parser.add_argument("--samples", type=positive, metavar="N", help="number of runs in these values [default: 1]")
+    parser.add_argument("--took", type=seconds, metavar="TIME", help="duration of the run, such as 90s")
+    parser.add_argument("--peak-ram", metavar="AMOUNT", help="peak memory use of the run, such as 7.5GiB")
+    parser.add_argument("--peak-vram", metavar="AMOUNT", help="peak GPU memory use of the run")
+    parser.add_argument(
+        "--samples", type=positive, metavar="N", help="number of runs that these values summarise [default: 1]"
+    )
 
 
 def _fail_arguments(parser: Parser) -> None:
@@ -174,15 +176,15 @@ def _override_arguments(parser: Parser) -> None:
 
 
 def _history_arguments(parser: Parser) -> None:
-    parser.add_argument("node", nargs="?", help="only of this one")
+    parser.add_argument("node", nargs="?", help="show only the entries about this node")
     parser.add_argument(
         "--since", type=duration, metavar="TIME", help="only entries up to this age, such as 2h or 7d [default: all]"
     )
 
 
 COMMANDS = {
-    "observe": Command(_observe_arguments, observe, formats=_ONE),
-    "fail": Command(_fail_arguments, fail, formats=_ONE),
-    "override": Command(_override_arguments, override, formats=_ONE),
-    "history": Command(_history_arguments, history, formats=FORMATS),
+    "observe": Subcommand(_observe_arguments, observe, formats=OUTCOME_FORMATS),
+    "fail": Subcommand(_fail_arguments, fail, formats=OUTCOME_FORMATS),
+    "override": Subcommand(_override_arguments, override, formats=OUTCOME_FORMATS),
+    "history": Subcommand(_history_arguments, history, formats=FORMATS),
 }

@@ -10,7 +10,7 @@ import time
 
 from ...errors import Partial, Refused, ShoalError, TryAgain, Unreachable, UsageError
 from .. import output
-from ..command import Command, Parser, agent, nothing, offer, read_input, seconds
+from ..command import OUTCOME_FORMATS, Parser, Subcommand, agent, nothing, offer, read_input, seconds
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -18,13 +18,12 @@ if TYPE_CHECKING:
     from typing import Any
 
 
-_ONE_FORMS = ("table", "json")
 # For completion: the ids of the keys.
 _IDS = ("keys_list", "keys", "id")
 # Seconds between two checks while waiting for gossip, which needs about a second.
-_LOOK_AGAIN_S = 0.2
+_POLL_S = 0.2
 # Limit in seconds for an agent that is restarted during a rotation.
-_PATIENCE_S = 300.0
+_ROTATION_TIMEOUT_S = 300.0
 # Seconds to wait for nodes that are down or left: enough for a restart of their agent.
 _RESTART_S = 10.0
 
@@ -42,9 +41,11 @@ def gen(options: argparse.Namespace) -> int:
     try:
         handle = os.open(options.out, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, 0o600)
     except FileExistsError:
-        raise Refused(f"{options.out} is there already", hint="a key never replaces a file") from None
+        raise Refused(
+            f"{options.out} already exists", hint="choose another --out; existing files are never overwritten"
+        ) from None
     except OSError as error:
-        raise ShoalError(f"{options.out} cannot be made: {error.strerror}") from None
+        raise ShoalError(f"{options.out} cannot be created: {error.strerror}") from None
     with os.fdopen(handle, "w", encoding="ascii") as file:
         file.write(text)
     if options.output == "json":
@@ -65,7 +66,7 @@ def list_keys(options: argparse.Namespace) -> int:
 
 def install(options: argparse.Namespace) -> int:
     answer = agent(options).call("keys_install", {"key": _one_key(options.file), "here": options.here})
-    text = f"key {answer['id']} is installed {'on this node' if options.here else 'and told to all nodes'}"
+    text = f"key {answer['id']} is installed {'on this node' if options.here else 'and sent to all nodes'}"
     output.write_outcome(answer, text, options.output)
     _warn_unstored(answer)
     return 0
@@ -86,7 +87,7 @@ def remove(options: argparse.Namespace) -> int:
         return Partial.exit_code  # the answer names them
     if answer["cut_off"]:
         raise Partial(
-            f"cannot rejoin, because they have only older keys: {_named(answer['cut_off'])}",
+            f"these nodes cannot rejoin, because they have only older keys: {_named(answer['cut_off'])}",
             hint="on each of them, write the key in use into gossip.key_file and restart the agent",
         )
     return 0
@@ -95,13 +96,13 @@ def remove(options: argparse.Namespace) -> int:
 def _accepted(answer: Mapping[str, Any]) -> str:
     if answer["accepted_s"]:
         return f"its frames are accepted for {answer['accepted_s']} more seconds"
-    return "this node refuses its frames now, each other node as soon as it hears of it"
+    return "this node refuses its frames now; other nodes will when the removal reaches them"
 
 
 def rotate(options: argparse.Namespace) -> int:
     """Rotates the key. Prints progress to stderr. Ends when every member has only the new key."""
     if options.file is not None and options.to is not None:
-        raise UsageError("give a file with the new key, or --to with the id of an installed one")
+        raise UsageError("give either a file with the new key or --to with the id of an installed key, not both")
     given = {"key": None if options.file is None else _one_key(options.file), "id": options.to}
     begun = agent(options).call("keys_rotate", {name: value for name, value in given.items() if value is not None})
     rotation = _Rotation(options, begun["target"])
@@ -109,15 +110,13 @@ def rotate(options: argparse.Namespace) -> int:
     try:
         rotation.run()
     except KeyboardInterrupt:
-        print(f"interrupted at: {output.plain(rotation.told)}", file=sys.stderr)
-        print("shoal keys rotate resumes it, on any node", file=sys.stderr)
+        print(f"interrupted at: {output.plain(rotation.last_line)}", file=sys.stderr)
+        print("to resume, run shoal keys rotate on any node", file=sys.stderr)
         raise
     outcome = {"id": rotation.target, "members": rotation.members}
     text = f"key {rotation.target} is the only key of all {rotation.members} nodes"
     output.write_outcome(outcome, text, options.output)
-    print(
-        "write it into the key file of each node too: one without a state directory starts from there", file=sys.stderr
-    )
+    print("add the key to each node's key file; a node without a state directory reads only that file", file=sys.stderr)
     return 0
 
 
@@ -130,7 +129,7 @@ class _Rotation:
         self._options = options
         self._until = time.monotonic() + options.timeout
         self._returned_by = self._until
-        self.told = f"rotation to {target}"
+        self.last_line = f"rotation to {target}"
         """The last printed line."""
 
     def run(self) -> None:
@@ -142,10 +141,10 @@ class _Rotation:
             answer = self._list()
             others = {key["id"]: key["removed"] for key in answer["keys"] if key["id"] != self.target}
             if not others:
-                self._tell(f"remove: {self.members}/{self.members}")
+                self._print_progress(f"remove: {self.members}/{self.members}")
                 return
             self._remove(others, self._gone_without(answer))
-            time.sleep(_LOOK_AGAIN_S)
+            time.sleep(_POLL_S)
 
     def _wait(self, step: str, what: str, late: str) -> None:
         while True:
@@ -156,21 +155,24 @@ class _Rotation:
             self.members = answer["members"]
             names = f", waiting for {_named(key[late])}" if key.get(late) else ""
             line = f"{step} {self.target}: {key[what]}/{self.members}{names}"
-            self._tell(line)
+            self._print_progress(line)
             if key[what] == self.members:
                 return
-            self._in_time(line)
-            time.sleep(_LOOK_AGAIN_S)
+            self._check_deadline(line)
+            time.sleep(_POLL_S)
 
     def _remove(self, others: Mapping[str, bool], gone: Sequence[str]) -> None:
         """Removes the old keys when every member has the new one.
 
-        `others`: the old keys, with whether they are removed already and only accepted for some seconds more. If only
+        `others`: for each old key, True if it is already removed and in its grace period. If only
         nodes that are down lack the new key, ends with `partial` and their names.
         """
         # Asks the agent no more than needed, because each request is a line in its log.
         if gone:
-            self._tell(f"remove {', '.join(others)}: down or left without key {self.target}: {_named(gone)}")
+            self._print_progress(
+                f"remove {', '.join(others)}: waiting for dead or left nodes that"
+                f" lack key {self.target}: {_named(gone)}"
+            )
             self._end_without(gone, others)
             return
         for other in (key for key, removed in others.items() if not removed):
@@ -178,9 +180,9 @@ class _Rotation:
                 self._ask("keys_remove", other)
             except Refused as error:
                 line = f"remove {other}: {error.message}"
-                self._tell(line)
-                self._in_time(line)
-        self._in_time(f"remove {', '.join(others)}: not everywhere yet")
+                self._print_progress(line)
+                self._check_deadline(line)
+        self._check_deadline(f"remove {', '.join(others)}: still installed on some nodes")
 
     def _gone_without(self, answer: Mapping[str, Any]) -> Sequence[str]:
         """Returns the dead and left nodes without the new key, when all others have and use it."""
@@ -193,35 +195,35 @@ class _Rotation:
         if time.monotonic() < self._returned_by:
             return
         raise Partial(
-            f"key {self.target} is in use on all {self.members} nodes that are up; {', '.join(others)} stays installed"
-            f" for those that are down or left without it: {_named(gone)}",
-            hint="once they are back, or after shoal forget NODE: shoal keys rotate finishes it, on any node",
+            f"key {self.target} is in use on all {self.members} nodes that are up; {', '.join(others)} stays"
+            f" installed, because these dead or left nodes lack the new key: {_named(gone)}",
+            hint="start these nodes or drop them with shoal forget NODE; then run shoal keys rotate on any node",
         )
 
-    def _tell(self, line: str) -> None:
+    def _print_progress(self, line: str) -> None:
         """Prints a line if it differs from the last one."""
-        if line != self.told:
-            self.told = line
+        if line != self.last_line:
+            self.last_line = line
             print(output.plain(line), file=sys.stderr)
 
     def _list(self) -> dict[str, Any]:
         return self._ask("keys_list")
 
     def _ask(self, call: str, key: str | None = None) -> dict[str, Any]:
-        """Calls the agent. Waits if it is restarted."""
+        """Calls the agent. Waits while it restarts."""
         while True:
             try:
                 return agent(self._options).call(call, {} if key is None else {"id": key})
             except Unreachable:
-                self._in_time("the agent does not answer")
-                time.sleep(_LOOK_AGAIN_S)
+                self._check_deadline("the agent does not answer")
+                time.sleep(_POLL_S)
 
-    def _in_time(self, reached: str) -> None:
+    def _check_deadline(self, reached: str) -> None:
         if time.monotonic() < self._until:
             return
         raise TryAgain(
             f"the rotation to key {self.target} is not done after {self._options.timeout:g} s: {reached}",
-            hint="shoal keys rotate resumes it, on any node; shoal forget NODE drops one that will not come back",
+            hint="to resume, run shoal keys rotate on any node; shoal forget NODE drops a node that will not come back",
         )
 
 
@@ -245,7 +247,7 @@ def _one_key(file: str) -> str:
         lines = [line.strip() for line in read_input(4096).splitlines() if line.strip()]
     if len(lines) != 1:
         raise UsageError(
-            f"expected one key, found {len(lines)}", hint="shoal keys gen --out FILE makes a file with one"
+            f"expected one key, found {len(lines)}", hint="shoal keys gen --out FILE creates a file with one key"
         )
     return lines[0]
 
@@ -263,9 +265,9 @@ def _columns(answer: Mapping[str, Any]) -> Sequence[output.Column]:
 def _note(row: Mapping[str, Any], answer: Mapping[str, Any]) -> str:
     notes = ["in use"] if row["in_use"] else []
     if row["id"] == answer["target"]:
-        notes.append("being rotated to")
+        notes.append("target of the rotation")
     if row["removed"]:
-        return "removed, and accepted for some seconds more"
+        return "removed; accepted until its grace period ends"
     if row["lacking"] and row["have"] > 0 and len(row["lacking"]) <= answer["members"] // 2:
         notes.append(f"not on {', '.join(row['lacking'])}")
     return ", ".join(notes)
@@ -278,7 +280,7 @@ def _remarks(answer: Mapping[str, Any]) -> list[str]:
     for key in answer["keys"]:
         if key["in_use"] and key.get("gone_lacking"):
             names = _named(key["gone_lacking"])
-            lines.append(f"gone without key {key['id']}, so they come back with an older one: {names}")
+            lines.append(f"these dead or left nodes lack key {key['id']} and will return with an older key: {names}")
     if answer["target"]:
         lines.append(f"a rotation to {answer['target']} is running; shoal keys rotate resumes it")
     return lines
@@ -291,21 +293,30 @@ def _warn_unstored(answer: Mapping[str, Any]) -> None:
 
 def _gen(parser: Parser) -> None:
     parser.add_argument(
-        "--out", metavar="FILE", help="a new file for it that only you can read [default: standard output]"
+        "--out", metavar="FILE", help="write the key to this new file, readable only by you [default: standard output]"
     )
 
 
 def _install(parser: Parser) -> None:
     _file(parser, "-")
-    parser.add_argument("--here", action="store_true", help="only on this node; the key is not sent over the network")
+    parser.add_argument(
+        "--here", action="store_true", help="install only on this node; the key is not sent over the network"
+    )
 
 
 def _rotate(parser: Parser) -> None:
     _file(parser, None)
-    about = "a key that was installed on each node before [default: that of FILE, else of the running rotation]"
+    about = (
+        "id of a key that is already installed on each node [default: the key"
+        " in FILE, else resume the running rotation]"
+    )
     offer(parser.add_argument("--to", metavar="ID", help=about), ask=_IDS)
     parser.add_argument(
-        "--timeout", type=seconds, default=_PATIENCE_S, metavar="TIME", help="such as 30s or 1h [default: 5m]"
+        "--timeout",
+        type=seconds,
+        default=_ROTATION_TIMEOUT_S,
+        metavar="TIME",
+        help="time limit for the rotation, such as 30s or 1h [default: 5m]",
     )
 
 
@@ -315,20 +326,24 @@ def _file(parser: Parser, default: str | None) -> None:
 
 
 def _by_id(parser: Parser) -> None:
-    offer(parser.add_argument("id", metavar="ID", help="of the key; shoal keys list names them"), ask=_IDS)
-    parser.add_argument("--force", action="store_true", help="even if nodes cannot rejoin then")
+    offer(parser.add_argument("id", metavar="ID", help="id of the key; shoal keys list shows the ids"), ask=_IDS)
+    parser.add_argument("--force", action="store_true", help="proceed even if this cuts nodes off from the cluster")
 
 
 def _remove(parser: Parser) -> None:
     _by_id(parser)
-    parser.add_argument("--now", action="store_true", help="refuse its frames at once, not after 10 s: after a leak")
+    parser.add_argument(
+        "--now",
+        action="store_true",
+        help="refuse frames encrypted with this key at once, instead of after 10 s; use this after a leak",
+    )
 
 
 COMMANDS = {
-    "keys gen": Command(_gen, gen, asks_agent=False, formats=_ONE_FORMS),
-    "keys list": Command(nothing, list_keys, formats=_ONE_FORMS),
-    "keys install": Command(_install, install, formats=_ONE_FORMS),
-    "keys use": Command(_by_id, use, formats=_ONE_FORMS),
-    "keys remove": Command(_remove, remove, formats=_ONE_FORMS),
-    "keys rotate": Command(_rotate, rotate, formats=_ONE_FORMS),
+    "keys gen": Subcommand(_gen, gen, asks_agent=False, formats=OUTCOME_FORMATS),
+    "keys list": Subcommand(nothing, list_keys, formats=OUTCOME_FORMATS),
+    "keys install": Subcommand(_install, install, formats=OUTCOME_FORMATS),
+    "keys use": Subcommand(_by_id, use, formats=OUTCOME_FORMATS),
+    "keys remove": Subcommand(_remove, remove, formats=OUTCOME_FORMATS),
+    "keys rotate": Subcommand(_rotate, rotate, formats=OUTCOME_FORMATS),
 }

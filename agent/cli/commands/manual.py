@@ -11,7 +11,7 @@ import textwrap
 
 from ... import __version__
 from .. import output
-from ..command import Command, Parser, command_of
+from ..command import Parser, Subcommand, command_of
 from ..table import COMMANDS as ALL_COMMANDS
 
 TYPE_CHECKING = False
@@ -25,15 +25,15 @@ _SYNOPSIS = r""".B shoal
 [\fB\-\-socket\fR \fIPATH\fR] [\fB\-o\fR \fIFORMAT\fR] \fICOMMAND\fR ..."""
 _ABOUT = """\
 One shoal agent runs on each machine of a cluster. It detects what the machine has, keeps membership by gossip, and
-answers from its own memory which nodes suit a requirement, best first, and why not the others. The commands ask the
-agent of this machine over its local socket."""
+answers from its own memory which nodes suit a requirement, best first, and why the others do not. The commands ask
+the agent of this machine over its local socket."""
 _ABOUT_SETTINGS = """\
-TOML, in /etc/shoal/shoal.toml and in the files conf.d/*.toml beside it, of which later ones win. A flag of shoal run
-wins over a variable SHOAL_SECTION_KEY, and that one over the files. To see what is wrong with them, shoal config check
-names the file, the line and the nearest right key. With shoal config example a file with every setting is printed."""
+Settings are read from the TOML file /etc/shoal/shoal.toml, then from conf.d/*.toml beside it; later files win.
+A variable SHOAL_SECTION_KEY overrides the files, and a flag of shoal run overrides both. Run shoal config check to find
+mistakes: it names the file, the line and the nearest valid key. Run shoal config example to print every setting."""
 _FILES = (
     ("/etc/shoal/shoal.toml", "the configuration, see shoal.toml(5); then each *.toml of conf.d beside it"),
-    ("/etc/shoal/labels.d", "files of labels, a KEY=VALUE a line"),
+    ("/etc/shoal/labels.d", "label files with one KEY=VALUE per line"),
     ("/etc/shoal/probes.d", "programs that print labels"),
     ("/var/lib/shoal", "the state of the service: node id, labels set at run time, keys"),
     ("/run/shoal/api.sock, http.sock", "the local sockets of the service"),
@@ -42,22 +42,22 @@ _VARIABLES = (
     ("SHOAL_API_SOCKET", "the socket of the agent that commands ask"),
     ("SHOAL_CONFIG", "the file or directory of the configuration"),
     ("SHOAL_SECTION_KEY", "any setting of shoal.toml(5), such as SHOAL_GOSSIP_BIND"),
-    ("NO_COLOR", "no colours, whatever the terminal can show"),
+    ("NO_COLOR", "turns colours off"),
 )
 
 
 _EXITS = (
-    ("0", "it did what was asked"),
-    ("1", "something went wrong; doctor found something to do"),
+    ("0", "success"),
+    ("1", "an error occurred, or doctor found a problem"),
     ("2", "the command, a requirement or a task is wrong"),
-    ("3", "nothing fits now"),
-    ("4", "done in part: some nodes have not followed"),
-    ("5", "refused: it makes no sense in this state"),
+    ("3", "no node fits now"),
+    ("4", "partial success; the message says which part failed"),
+    ("5", "refused: the current state does not allow the request"),
     ("6", "the node that explain was asked about does not fit"),
     ("69", "no agent answers"),
     ("75", "try again later: another agent runs, or no agent answered in time"),
     ("77", "no permission"),
-    ("78", "the configuration is bad"),
+    ("78", "the configuration is invalid"),
 )
 
 
@@ -100,7 +100,7 @@ def settings_page() -> str:
             value = "" if key in ("socket", "http_socket") else toml(getattr(getattr(default, section), key))
             known = f" Default: {value}." if value else ""
             about = f"{setting.help}.{known} Flag: {flag_of(section, key)}."
-            parts.append(f".TP\n.B {_escaped(key)}\n{_text(about)}")
+            parts.append(f".TP\n.B {_roff(key)}\n{_text(about)}")
     head = [
         _title("shoal.toml", 5),
         _section("NAME", r"shoal.toml \- configuration of the shoal agent"),
@@ -109,7 +109,9 @@ def settings_page() -> str:
             _text(_ABOUT_SETTINGS),
         ),
     ]
-    labels = _section("[labels]", _text('Labels of this node, KEY = VALUE; typed: "true" in quotes is text.'))
+    labels = _section(
+        "[labels]", _text('Labels of this node, as KEY = VALUE. Values have types: "true" in quotes is text.')
+    )
     return "\n".join([*head, *parts, labels, _section("SEE ALSO", ".BR shoal (1)")]) + "\n"
 
 
@@ -117,17 +119,17 @@ def _command(name: str) -> str:
     _, about, example = ALL_COMMANDS[name]
     parser = command_of(name).parser(name)
     usage = " ".join(parser.format_usage().removeprefix("usage: ").split())
-    lines = [f".SS {_escaped(name)}", _text(f"{about[0].upper()}{about[1:]}."), ".PP", f".B {_escaped(usage)}"]
+    lines = [f".SS {_roff(name)}", _text(f"{about[0].upper()}{about[1:]}."), ".PP", f".B {_roff(usage)}"]
     options = [*parser.positionals(), *dict.fromkeys(parser.options_by_word().values())]
     lines += [_option(each) for each in options if each.dest != "help" and each.help != "==SUPPRESS=="]
-    return "\n".join([*lines, ".PP", f"Example: \\fB{_escaped(example)}\\fR"])
+    return "\n".join([*lines, ".PP", f"Example: \\fB{_roff(example)}\\fR"])
 
 
 def _option(action: argparse.Action) -> str:
     words = ", ".join(action.option_strings) or str(action.metavar or action.dest)
     takes = action.option_strings and action.nargs != 0
     metavar = action.metavar or (f"{{{','.join(map(str, action.choices))}}}" if action.choices else action.dest.upper())
-    return f".TP\n.B {_escaped(words)}{f' {_escaped(str(metavar))}' if takes else ''}\n{_text(action.help or '')}"
+    return f".TP\n.B {_roff(words)}{f' {_roff(str(metavar))}' if takes else ''}\n{_text(action.help or '')}"
 
 
 def _title(name: str, section: int) -> str:
@@ -135,11 +137,11 @@ def _title(name: str, section: int) -> str:
 
 
 def _section(name: str, body: str) -> str:
-    return f".SH {_escaped(name)}\n{body}"
+    return f".SH {_roff(name)}\n{body}"
 
 
 def _tagged(rows: Iterable[tuple[str, str]]) -> str:
-    return "\n".join(f".TP\n.B {_escaped(tag)}\n{_text(about)}" for tag, about in rows)
+    return "\n".join(f".TP\n.B {_roff(tag)}\n{_text(about)}" for tag, about in rows)
 
 
 def _text(text: str) -> str:
@@ -151,11 +153,11 @@ def _lines(text: str) -> Iterator[str]:
     for sentence in re.split(r"(?<=\.) (?=[A-Z])", text):
         for line in textwrap.wrap(sentence, _WIDTH, break_long_words=False, break_on_hyphens=False):
             # A dot or quote at the beginning of a line would be a command.
-            escaped = _escaped(line)
+            escaped = _roff(line)
             yield rf"\&{escaped}" if escaped[:1] in (".", "'") else escaped
 
 
-def _escaped(text: str) -> str:
+def _roff(text: str) -> str:
     """Escapes text. Hyphens become minus signs, so that copied commands work."""
     return text.replace("\\", r"\e").replace("-", r"\-")
 
@@ -164,4 +166,4 @@ def _manual(parser: Parser) -> None:
     parser.add_argument("page", choices=(COMMANDS_PAGE, SETTINGS_PAGE), help="the page")
 
 
-COMMANDS = {"manual": Command(_manual, manual, asks_agent=False)}
+COMMANDS = {"manual": Subcommand(_manual, manual, asks_agent=False)}

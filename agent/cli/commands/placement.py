@@ -1,6 +1,7 @@
-"""Commands that choose nodes: find, place, explain. When no node fits, they say why.
+"""Commands that choose nodes: find, place, explain.
 
-Then the exit code is 3, or 2 if a label key is mistyped. `explain` for one node that does not fit ends with 6, or 2.
+If no node fits, they print the reasons and exit with 3. `explain REQ NODE` exits with 6 if that node does not fit. In
+both cases, a mistyped label key makes the exit code 2.
 """
 
 from __future__ import annotations
@@ -10,7 +11,7 @@ import sys
 
 from ...errors import BadRequirement, NoMatch, UsageError
 from .. import output
-from ..command import FORMATS, Command, Parser, agent, positive
+from ..command import FORMATS, OUTCOME_FORMATS, Parser, Subcommand, agent, positive
 from ..explanation import explanation_lines, ranked_by, reason_lines, task_text, view_text
 from ..listing import LIST_FORMATS, Listing, declare_listing, repeated
 from ..tasks import declare_options, declare_task, option_arguments, task_arguments
@@ -92,20 +93,20 @@ def explain(options: argparse.Namespace) -> int:
     if options.limit is not None:
         args["limit"] = options.limit
     answer = _ask(options, "explain", args)
-    told = answer["explanation"]
+    explanation = answer["explanation"]
     _warn(answer)
     if options.output == "json":
         output.write_json(answer)
     else:
         _write(explanation_lines(answer, args["options"], whole=True))
-    if told["node"] is not None:
-        return _code(told, _THIS_ONE_UNFIT) if told["node"]["reasons"] else 0
-    return 0 if told["chosen"] else _code(told)
+    if explanation["node"] is not None:
+        return _code(explanation, _THIS_ONE_UNFIT) if explanation["node"]["reasons"] else 0
+    return 0 if explanation["chosen"] else _code(explanation)
 
 
-def _code(told: Mapping[str, Any], unfit: int = NoMatch.exit_code) -> int:
+def _code(explanation: Mapping[str, Any], unfit: int = NoMatch.exit_code) -> int:
     """Returns the exit code when nothing fits. A mistyped key is wrong usage, because waiting cannot help."""
-    return UsageError.exit_code if told.get("mistyped") is True else unfit
+    return UsageError.exit_code if explanation.get("mistyped") is True else unfit
 
 
 def _ask(options: argparse.Namespace, call: str, args: dict[str, Any]) -> dict[str, Any]:
@@ -190,10 +191,13 @@ _CHOSEN_WIDE: Sequence[output.Column] = (*_CHOSEN[:-1], ("ID", lambda row: row["
 
 def _find_arguments(parser: Parser) -> None:
     parser.add_argument(
-        "requirement", nargs="?", default="", help="such as 'gpu_nvidia, gpu_vram_mb>=8000'; all nodes when left out"
+        "requirement",
+        nargs="?",
+        default="",
+        help="requirement such as 'gpu_nvidia, gpu_vram_mb>=8000' [default: all nodes]",
     )
     parser.add_argument("--selector", metavar="SEL", help="a Kubernetes label selector, such as 'zone in (a,b),!spot'")
-    parser.add_argument("--limit", type=positive, metavar="N", help="the best N only [default: all]")
+    parser.add_argument("--limit", type=positive, metavar="N", help="show only the best N nodes [default: all]")
     declare_options(parser, placing=False)
     declare_listing(parser)
 
@@ -206,14 +210,17 @@ def _place_arguments(parser: Parser) -> None:
 
 
 def _explain_arguments(parser: Parser) -> None:
-    parser.add_argument("requirement", help="as of find; '' is no requirement. For a task: shoal place --explain")
-    parser.add_argument("node", nargs="?", help="why this one, or why not")
-    parser.add_argument("--limit", type=positive, metavar="N", help="rows of each list [default: 20]")
+    parser.add_argument(
+        "requirement",
+        help="requirement as for shoal find; '' matches all nodes. To explain a task, use shoal place --explain",
+    )
+    parser.add_argument("node", nargs="?", help="explain why this node fits or does not fit")
+    parser.add_argument("--limit", type=positive, metavar="N", help="maximum number of rows in each list [default: 20]")
     declare_options(parser, placing=False)
 
 
 COMMANDS = {
-    "find": Command(_find_arguments, find, formats=LIST_FORMATS),
-    "place": Command(_place_arguments, place, formats=FORMATS),
-    "explain": Command(_explain_arguments, explain, formats=("table", "json")),
+    "find": Subcommand(_find_arguments, find, formats=LIST_FORMATS),
+    "place": Subcommand(_place_arguments, place, formats=FORMATS),
+    "explain": Subcommand(_explain_arguments, explain, formats=OUTCOME_FORMATS),
 }

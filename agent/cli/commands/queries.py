@@ -9,10 +9,10 @@ import time
 from ...config.label_text import label_text
 from ...errors import BadRequirement, DeadlinePassed, TryAgain, UnknownNode, Unreachable
 from .. import output
-from ..columns import MEMBERS_KEYS, schedule_text
-from ..command import FORMATS, OUTCOME_FORMATS, Command, Parser, agent, nothing, positive, seconds
+from ..columns import MEMBERS_KEYS, STATES, schedule_text
+from ..command import FORMATS, OUTCOME_FORMATS, Parser, Subcommand, agent, nothing, positive, seconds
 from ..listing import LIST_FORMATS, Listing, declare_listing, repeated
-from ..text import printable, with_caret
+from ..text import by_count, counted, escaped, with_caret
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -21,7 +21,7 @@ if TYPE_CHECKING:
 
 
 # Seconds between two tries while `wait` waits for an agent to start.
-_LOOK_AGAIN_S = 0.05
+_POLL_S = 0.05
 # Seconds after which `wait` says what it waits for.
 _SILENT_S = 0.25
 # Characters that only a requirement can contain, not the name of a node.
@@ -53,7 +53,7 @@ def members(options: argparse.Namespace) -> int:
         except BadRequirement as error:
             raise with_caret(error, requirement) from None
         except UnknownNode as error:
-            hint = f"a requirement of one word goes with --filter: members --filter {names[0]}"
+            hint = f"if this word is a requirement, use --filter: members --filter {names[0]}"
             raise UnknownNode(error.message, hint=error.hint or hint) from None
         listing.write(answer)
         if not listing.quiet:
@@ -67,7 +67,8 @@ def members(options: argparse.Namespace) -> int:
 def _which(options: argparse.Namespace) -> tuple[list[str], str]:
     """Returns the names and the requirement in the arguments of `members` and its `--filter`.
 
-    One of these characters in any word makes all words a requirement: `members n1 n2`, `members region=us-east`.
+    If any word has a character that names cannot contain, all words form a requirement. Compare `members n1 n2`,
+    `members region=us-east`.
     """
     words: list[str] = options.which
     wanted: str = options.filter or ""
@@ -89,8 +90,8 @@ def show(options: argparse.Namespace) -> int:
     elif options.output == "name":
         output.write_words(nodes)
     else:
-        for place, node in enumerate(nodes):
-            if place:
+        for position, node in enumerate(nodes):
+            if position:
                 output.write("\n")
             _write_node(node)
     return 0
@@ -99,24 +100,24 @@ def show(options: argparse.Namespace) -> int:
 def wait(options: argparse.Namespace) -> int:
     """Waits for members. Also waits for the agent itself, because scripts start it in the line before."""
     until = time.monotonic() + options.timeout
-    told = False
+    announced = False
     while True:
         left = until - time.monotonic()
         try:
-            patience = left if told else min(left, _SILENT_S)
+            timeout = left if announced else min(left, _SILENT_S)
             wanted = {"members": options.members, "requirement": options.matching or ""}
-            answer = agent(options).call("wait", wanted, max(patience, 0.001))
+            answer = agent(options).call("wait", wanted, max(timeout, 0.001))
         except (Unreachable, DeadlinePassed) as error:
             is_there = isinstance(error, DeadlinePassed)
-            if left <= (_SILENT_S if is_there and not told else _LOOK_AGAIN_S):
+            if left <= (_SILENT_S if is_there and not announced else _POLL_S):
                 raise (_too_few(options) if is_there else error) from None
-            if told and is_there:
+            if announced and is_there:
                 raise _too_few(options) from None
-            if not told:
-                told = True
-                _tell_waiting(_wanted(options) if is_there else f"an agent: {error.message}", options.timeout)
+            if not announced:
+                announced = True
+                _print_waiting(_wanted(options) if is_there else f"an agent: {error.message}", options.timeout)
             if not is_there:
-                time.sleep(_LOOK_AGAIN_S)
+                time.sleep(_POLL_S)
             continue
         except BadRequirement as error:
             raise with_caret(error, options.matching) from None
@@ -125,18 +126,18 @@ def wait(options: argparse.Namespace) -> int:
 
 
 def _wanted(options: argparse.Namespace) -> str:
-    wanted = "node" if options.members == 1 else f"{options.members} nodes"
+    wanted = by_count(options.members, "node", f"{options.members} nodes")
     return wanted + (f" matching {options.matching!r}" if options.matching else "")
 
 
 def _too_few(options: argparse.Namespace) -> TryAgain:
-    few = "there is no" if options.members == 1 else "there are not"
-    return TryAgain(f"{few} {_wanted(options)} alive after {options.timeout:g} s", hint="shoal members lists them all")
+    few = by_count(options.members, "there is no", "there are fewer than")
+    return TryAgain(f"{few} {_wanted(options)} alive after {options.timeout:g} s", hint="shoal members lists all nodes")
 
 
-def _tell_waiting(text: str, most_s: float) -> None:
+def _print_waiting(text: str, most_s: float) -> None:
     """Says on stderr what the command waits for."""
-    print(f"shoal: waiting up to {most_s:g} s for {printable(text)}", file=sys.stderr, flush=True)
+    print(f"shoal: waiting up to {most_s:g} s for {escaped(text)}", file=sys.stderr, flush=True)
 
 
 def _facts(answer: dict[str, Any], *, wide: bool) -> Iterator[tuple[str, object]]:
@@ -175,7 +176,7 @@ def _joined(answer: dict[str, Any]) -> str | None:
         return None
     if not seeds:
         return "yes, without seeds" if joined else "no, and no seeds to join through"
-    count = f"{len(seeds)} seed{'' if len(seeds) == 1 else 's'}"
+    count = counted(len(seeds), "seed")
     return f"yes, {count}" if joined else f"no, {count}: {', '.join(seeds)}"
 
 
@@ -204,10 +205,10 @@ def _details(node: dict[str, Any]) -> list[tuple[str, dict[str, Any]]]:
         ("labels", _labels(node)),
         (f"vitals, {output.age(node.get('vitals_age_ms'))} old", node.get("vitals") or {}),
     ]
-    sections += [(f"device {place}", device) for place, device in enumerate(node.get("devices") or [], 1)]
+    sections += [(f"device {position}", device) for position, device in enumerate(node.get("devices") or [], 1)]
     engines: dict[str, Any] = node.get("engines") or {}
     sections += [("engines", {key: value for key, value in engines.items() if key != "models"})]
-    sections += [(f"model {place}", model) for place, model in enumerate(engines.get("models") or [], 1)]
+    sections += [(f"model {position}", model) for position, model in enumerate(engines.get("models") or [], 1)]
     return sections
 
 
@@ -222,7 +223,7 @@ def _write_node(node: dict[str, Any]) -> None:
     if node.get("here"):
         _write_warnings(node)
     else:
-        output.write("\nwarnings of its detection are shown there: shoal show, status or detect on that machine")
+        output.write("\nto see this node's detection warnings, run shoal show, status or detect on that machine")
 
 
 def _labels(node: dict[str, Any]) -> dict[str, Any]:
@@ -257,31 +258,40 @@ def _members_arguments(parser: Parser) -> None:
         help="only these nodes, or those that satisfy a requirement, such as region=us-east [default: all]",
     )
     parser.add_argument(
-        "--filter", metavar="REQ", help="only nodes that satisfy this, such as 'gpu_nvidia, node.age<1m'"
+        "--filter", metavar="REQ", help="only nodes that satisfy this requirement, such as 'gpu_nvidia, node.age<1m'"
     )
     parser.add_argument(
-        "--state", action="append", choices=("alive", "suspect", "dead", "left"), help="only these; may be repeated"
+        "--state",
+        action="append",
+        choices=STATES,
+        help="only nodes in this state; may be repeated",
     )
     declare_listing(parser)
 
 
 def _wait_arguments(parser: Parser) -> None:
-    parser.add_argument("--members", type=positive, required=True, metavar="N", help="number of alive nodes")
-    parser.add_argument("--matching", default="", metavar="REQ", help="and satisfy this requirement [default: none]")
     parser.add_argument(
-        "--timeout", type=seconds, default=60.0, metavar="TIME", help="such as 30s or 5m [default: 60s]"
+        "--members", type=positive, required=True, metavar="N", help="number of alive nodes to wait for"
+    )
+    parser.add_argument(
+        "--matching", default="", metavar="REQ", help="count only nodes that satisfy this requirement [default: none]"
+    )
+    parser.add_argument(
+        "--timeout",
+        type=seconds,
+        default=60.0,
+        metavar="TIME",
+        help="longest time to wait, such as 30s or 5m [default: 60s]",
     )
 
 
 def _show_arguments(parser: Parser) -> None:
-    parser.add_argument(
-        "nodes", nargs="*", metavar="NODE", help="its name, or its id or the beginning of it [default: this node]"
-    )
+    parser.add_argument("nodes", nargs="*", metavar="NODE", help="name, id or id prefix of a node [default: this node]")
 
 
 COMMANDS = {
-    "status": Command(nothing, status, formats=FORMATS),
-    "members": Command(_members_arguments, members, formats=LIST_FORMATS),
-    "show": Command(_show_arguments, show, formats=FORMATS),
-    "wait": Command(_wait_arguments, wait, formats=OUTCOME_FORMATS),
+    "status": Subcommand(nothing, status, formats=FORMATS),
+    "members": Subcommand(_members_arguments, members, formats=LIST_FORMATS),
+    "show": Subcommand(_show_arguments, show, formats=FORMATS),
+    "wait": Subcommand(_wait_arguments, wait, formats=OUTCOME_FORMATS),
 }

@@ -9,7 +9,8 @@ import time
 from ...config.profiles import PROFILES, settings_of
 from ...errors import ShoalError, UsageError
 from .. import output
-from ..command import Command, Parser, positive
+from ..command import OUTCOME_FORMATS, Parser, Subcommand, positive
+from ..text import counted
 
 
 def simulate(options: argparse.Namespace) -> int:
@@ -18,9 +19,9 @@ def simulate(options: argparse.Namespace) -> int:
 
     crashes: int = min(1, options.nodes - 1) if options.crash is None else options.crash
     if crashes >= options.nodes:
-        raise UsageError(f"of {options.nodes} nodes at most {options.nodes - 1} can crash")
+        raise UsageError(f"at most {options.nodes - 1} of {options.nodes} nodes can crash")
     seed = time.time_ns() % 1_000_000 if options.seed is None else options.seed
-    print(f"{options.nodes} node{'' if options.nodes == 1 else 's'}, seed {seed} ...", file=sys.stderr)
+    print(f"{counted(options.nodes, 'node')}, seed {seed} ...", file=sys.stderr)
     settings = settings_of(options.profile)
     plan = trial.Trial(nodes=options.nodes, settings=settings, loss=options.loss, crashes=crashes, seed=seed)
     report = trial.run(plan, _Progress())
@@ -69,17 +70,21 @@ def _count(text: str) -> int:
 
 
 def _arguments(parser: Parser) -> None:
-    parser.add_argument("--nodes", type=positive, default=64, metavar="N", help="how many [default: 64]")
+    parser.add_argument("--nodes", type=positive, default=64, metavar="N", help="number of nodes [default: 64]")
     parser.add_argument(
-        "--loss", type=_share, default=0.0, metavar="SHARE", help="of the packets, such as 0.05 [default: 0]"
+        "--loss",
+        type=_share,
+        default=0.0,
+        metavar="SHARE",
+        help="fraction of packets that are lost, such as 0.05 [default: 0]",
     )
     parser.add_argument(
-        "--crash", type=_count, metavar="N", help="how many nodes crash at once [default: 1, and none of a single one]"
+        "--crash", type=_count, metavar="N", help="number of nodes that crash at once [default: 1; 0 with --nodes 1]"
     )
     parser.add_argument("--profile", choices=PROFILES, default="lan", help="timings [default: lan]")
     parser.add_argument(
-        "--seed", type=_count, metavar="N", help="the same seed gives the same run [default: a new one]"
+        "--seed", type=_count, metavar="N", help="random seed; the same seed gives the same run [default: a new seed]"
     )
 
 
-COMMANDS = {"simulate": Command(_arguments, simulate, formats=("table", "json"), asks_agent=False)}
+COMMANDS = {"simulate": Subcommand(_arguments, simulate, formats=OUTCOME_FORMATS, asks_agent=False)}

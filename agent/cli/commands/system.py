@@ -8,8 +8,8 @@ from pathlib import Path
 
 from ...errors import Refused, UsageError
 from .. import output
-from ..command import Command, Parser
-from ..text import printable
+from ..command import Parser, Subcommand
+from ..text import escaped
 from .completion import SCRIPTS
 from .manual import COMMANDS_PAGE, SETTINGS_PAGE, command_page, settings_page
 
@@ -31,7 +31,8 @@ def install(options: argparse.Namespace) -> int:
         check_program(program, why_unreachable(program))
     documents = {COMMANDS_PAGE: command_page(), SETTINGS_PAGE: settings_page(), **SCRIPTS}
     files = service_files(program, documents, PACKAGE if options.package else LOCAL)
-    # A package has no configuration: dpkg would ask about a changed one at each upgrade. It writes one when installed.
+    # The package ships no configuration file, because dpkg would ask about local changes at each upgrade. The file is
+    # written at installation instead.
     _installer(options).install(file for file in files if not (options.package and file.is_config))
     if not options.dry_run and not options.package:
         output.write(_NEXT)
@@ -48,15 +49,19 @@ def _installer(options: argparse.Namespace) -> Installer:
     from ...service.install import Installer
 
     if sys.platform != "linux":
-        raise Refused("the service is for systemd, which is Linux only", hint="run `shoal run` by your own supervisor")
+        raise Refused(
+            "the service is for systemd, which is Linux only", hint="start `shoal run` from your own supervisor"
+        )
     root = Path(options.root)
     if not root.is_absolute():
         raise UsageError(f"--root: expected an absolute path, not {options.root!r}")
     if (root / PACKAGE.units / "shoal.service").exists():
-        raise Refused("the service of this machine came with a package", hint="apt remove shoal takes it away")
+        raise Refused(
+            "the service on this machine was installed by a package", hint="uninstall it with apt remove shoal"
+        )
     if options.dry_run:
         output.write("nothing is changed; these would be the steps:")
-    return Installer(lambda line: output.write(printable(line)), root, dry=options.dry_run)
+    return Installer(lambda line: output.write(escaped(line)), root, dry=options.dry_run)
 
 
 def _program(options: argparse.Namespace) -> Path:
@@ -69,23 +74,29 @@ def _program(options: argparse.Namespace) -> Path:
     beside = Path(sys.executable).with_name("shoal")
     if beside.exists():
         return beside
-    raise Refused(f"there is no program shoal beside {sys.executable}", hint="name it: --program /opt/shoal/bin/shoal")
+    raise Refused(
+        f"there is no program shoal beside {sys.executable}", hint="give its path: --program /opt/shoal/bin/shoal"
+    )
 
 
 def _common(parser: Parser) -> None:
     parser.add_argument("--dry-run", action="store_true", help="only print the steps")
-    parser.add_argument("--root", metavar="PATH", default="/", help="the directory to install below [default: /]")
+    parser.add_argument("--root", metavar="PATH", default="/", help="root directory of the installation [default: /]")
 
 
 def _install(parser: Parser) -> None:
     _common(parser)
-    parser.add_argument("--program", metavar="PATH", help="the shoal that the service runs [default: this one]")
     parser.add_argument(
-        "--package", action="store_true", help="write what a package has, in /usr/lib and /usr/share below --root"
+        "--program", metavar="PATH", help="path of the shoal program that the service runs [default: this program]"
+    )
+    parser.add_argument(
+        "--package",
+        action="store_true",
+        help="use the layout of a package: write to /usr/lib and /usr/share under --root",
     )
 
 
 COMMANDS = {
-    "system install": Command(_install, install, asks_agent=False),
-    "system uninstall": Command(_common, uninstall, asks_agent=False),
+    "system install": Subcommand(_install, install, asks_agent=False),
+    "system uninstall": Subcommand(_common, uninstall, asks_agent=False),
 }

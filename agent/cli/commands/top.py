@@ -11,8 +11,8 @@ import time
 
 from ...client.checked import CheckedClient
 from ...errors import BadRequirement, NoPermission, ShoalError, UsageError
-from ..columns import column_named
-from ..command import Command, Parser, offer, seconds
+from ..columns import LIVE_STATES, column_named
+from ..command import OUTCOME_FORMATS, Parser, Subcommand, offer, seconds
 from ..output import colours, write_json
 from ..text import with_caret
 from ..top.frame import frame
@@ -33,7 +33,7 @@ _PATIENCE_S = 2.0
 # Limit of events that wait to be shown.
 _WAITING = 1000
 _AGAIN_S = 1.0
-# Those of the view; `cpu` and `mem` are in no other list.
+# The columns of `shoal top`. No other command has `cpu` and `mem`.
 _COLUMNS = {column.key: column for column in SHOWN}
 
 
@@ -64,10 +64,10 @@ def _must_be_a_terminal() -> None:
     term = os.environ.get("TERM", "")
     for stream, name in ((sys.stdin, "standard input"), (sys.stdout, "standard output")):
         if not stream.isatty():
-            hint = "shoal members --watch repeats a list on a pipe or in a file"
-            raise UsageError(f"shoal top needs a terminal, and {name} is none", hint=hint)
+            hint = "for a pipe or file, use shoal members --watch"
+            raise UsageError(f"shoal top needs a terminal, but {name} is not a terminal", hint=hint)
     if term in ("", "dumb", "unknown"):
-        what = f"the terminal type {term!r}" if term else "a terminal of no known type (TERM is not set)"
+        what = f"the terminal type {term!r}" if term else "a terminal of unknown type (TERM is not set)"
         raise UsageError(f"shoal top cannot move the cursor on {what}", hint="set TERM, or use shoal members --watch")
 
 
@@ -76,7 +76,7 @@ def _live(screen: Screen, state: TopState, refresh: Callable[[], None], events: 
     asked_at, wanted = time.monotonic(), state.wanted
     while True:
         while not events.empty():
-            state.tell(events.get_nowait())
+            state.add_event(events.get_nowait())
         screen.show(frame(state, *screen.size, time.strftime("%H:%M:%S")))
         for key in screen.wait(min(1.0, asked_at + every - time.monotonic())):
             if not state.press(key):
@@ -101,18 +101,18 @@ def _ask(client: CheckedClient, state: TopState) -> Row:
     answer = client.call("members", {"labels": sorted({*LABELS, *state.sort.labels}), "requirement": state.wanted})
     state.status = client.call("status")
     # The last load of a node that is gone is not shown.
-    state.rows = [row if row["state"] in ("alive", "suspect") else {**row, "vitals": None} for row in answer["nodes"]]
+    state.rows = [row if row["state"] in LIVE_STATES else {**row, "vitals": None} for row in answer["nodes"]]
     state.problem = "; ".join(answer["warnings"])
     return answer
 
 
 def _listen(socket: str | None, events: queue.Queue[str]) -> None:
     """Puts each change into the queue as a line. Connects again when the connection is lost."""
-    picture = LastSeen(painted=False)
+    last_seen = LastSeen(painted=False)
     while True:
         try:
             for event in CheckedClient(socket, timeout=_PATIENCE_S).events():
-                for line in picture.lines(event):
+                for line in last_seen.lines(event):
                     if "nodes" not in event and not events.full():
                         events.put_nowait(line)
         except NoPermission:
@@ -124,10 +124,12 @@ def _listen(socket: str | None, events: queue.Queue[str]) -> None:
 def _arguments(parser: Parser) -> None:
     by = f"sort by this column: {', '.join(_COLUMNS)}, or label:KEY; --sort=-KEY reverses it [default: cpu]"
     offer(parser.add_argument("--sort", metavar="KEY", help=by), _COLUMNS)
-    parser.add_argument("--filter", metavar="REQ", help="only nodes that satisfy this, such as 'gpu_nvidia'")
+    parser.add_argument(
+        "--filter", metavar="REQ", help="only nodes that satisfy this requirement, such as 'gpu_nvidia'"
+    )
     parser.add_argument(
         "--interval", type=seconds, default=_EVERY_S, metavar="SECONDS", help=f"update interval [default: {_EVERY_S:g}]"
     )
 
 
-COMMANDS = {"top": Command(_arguments, top, formats=("table", "json"))}
+COMMANDS = {"top": Subcommand(_arguments, top, formats=OUTCOME_FORMATS)}

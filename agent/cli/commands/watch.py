@@ -8,7 +8,8 @@ import time
 
 from .. import output
 from ..columns import schedule_text
-from ..command import FORMATS, Command, Parser, agent
+from ..command import FORMATS, Parser, Subcommand, agent
+from ..text import and_more
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -24,14 +25,14 @@ _NAMED = 8
 
 def watch(options: argparse.Namespace) -> int:
     form = options.output
-    picture = LastSeen(painted=output.colours())
+    last_seen = LastSeen(painted=output.colours())
     for event in agent(options).events(labels=form != "name", vitals=options.vitals):
         if form in ("json", "jsonl"):
             output.write_json(event, indent=None)
         elif form == "name":
             output.write_words(_nodes(event))
         else:
-            for line in picture.lines(event):
+            for line in last_seen.lines(event):
                 output.write(line)
         sys.stdout.flush()
     return 0
@@ -59,10 +60,10 @@ class LastSeen:
             self._rows[event["node_id"]] = node
         yield self._line(event, node or before or {"node_id": event["node_id"]}, _change_line(event, before, node))
 
-    def _line(self, event: Row, node: Row, told: str) -> str:
+    def _line(self, event: Row, node: Row, detail: str) -> str:
         stamp = time.strftime("%H:%M:%S", time.localtime(event.get("at")))
         word = output.plain(f"{event['event']:<10}")
-        cells = (f"{_name(node):<20}", f"{node.get('state', ''):<8}", f"{node.get('addr', ''):<21}", told)
+        cells = (f"{_name(node):<20}", f"{node.get('state', ''):<8}", f"{node.get('addr', ''):<21}", detail)
         rest = output.plain("  ".join(cells).rstrip())
         return f"{stamp}  {output.paint(word) if self._painted else word}  {rest}"
 
@@ -83,14 +84,14 @@ def _change_line(event: Row, before: Row | None, node: Row | None) -> str:
         weight = f"weight {weights[0]} -> {weights[1]}" if weights[0] != weights[1] else ""
         if was.get("schedulable") == node["schedulable"] and weight:
             return weight
-        told = f"schedulable {was.get('schedulable', 'unknown')} -> {schedule_text(node)}"
-        return f"{told}, {weight}" if weight else told
+        detail = f"schedulable {was.get('schedulable', 'unknown')} -> {schedule_text(node)}"
+        return f"{detail}, {weight}" if weight else detail
     if kind == "address":
         return f"was {was.get('addr', 'unknown')}"
     if kind == "replaced":
         return f"generation {was.get('generation', 'unknown')} -> {node['generation']}"
     if kind == "name-conflict" and (other := event["other"]):
-        return f"{node['node_id'][:8]}, and {other['node_id'][:8]} at {other['addr']}, have one name"
+        return f"{node['node_id'][:8]} has the same name as {other['node_id'][:8]} at {other['addr']}"
     return ""
 
 
@@ -100,10 +101,9 @@ def _record(was: Row, node: Row) -> str:
     old, new = output.labels(was), output.labels(node)
     if was.get("labels") is None:
         return f"{len(new)} labels"
-    told = [f"name {was['name']} -> {node['name']}"] if was["name"] not in ("", node["name"]) else []
-    told += [_label(key, old, new) for key in sorted({**old, **new}) if _differs(old.get(key), new.get(key))]
-    more = len(told) - _NAMED
-    return ", ".join(told[:_NAMED]) + (f" and {more} more" if more > 0 else "")
+    changes = [f"name {was['name']} -> {node['name']}"] if was["name"] not in ("", node["name"]) else []
+    changes += [_label(key, old, new) for key in sorted({**old, **new}) if _differs(old.get(key), new.get(key))]
+    return and_more(changes[:_NAMED], len(changes))
 
 
 def _differs(old: object, new: object) -> bool:
@@ -128,7 +128,7 @@ def _name(node: Row) -> str:
 
 
 def _arguments(parser: Parser) -> None:
-    parser.add_argument("--vitals", action="store_true", help="changes of load and free memory too")
+    parser.add_argument("--vitals", action="store_true", help="also show changes of load and free memory")
 
 
-COMMANDS = {"watch": Command(_arguments, watch, formats=FORMATS)}
+COMMANDS = {"watch": Subcommand(_arguments, watch, formats=FORMATS)}

@@ -26,24 +26,24 @@ class DemoFailed(Exception):
 class Cluster:
     """Agents on loopback, by name. `directory` contains all their files.
 
-    Processes are started, polled and killed under `undisturbed`. A signal in between could leave an unknown process
+    Processes are started, polled and killed under `defer_signals`. A signal in between could leave an unknown process
     behind, or the lock of a `Popen` taken, so that `stop` would wait for ever. Each process stops by itself when this
-    one ends in any way, unless `stay` was called.
+    one ends in any way, unless `detach` was called.
     """
 
     def __init__(
-        self, directory: Path, undisturbed: Callable[[], AbstractContextManager[None]] = contextlib.nullcontext
+        self, directory: Path, defer_signals: Callable[[], AbstractContextManager[None]] = contextlib.nullcontext
     ) -> None:
         self.directory = directory
-        self._undisturbed = undisturbed
+        self._defer_signals = defer_signals
         self._processes: dict[str, subprocess.Popen[bytes]] = {}
         self._clients: dict[str, Client] = {}
 
-    def start(self, name: str, labels: Mapping[str, object], *, pretend: bool, seed: str | None = None) -> None:
+    def start(self, name: str, labels: Mapping[str, object], *, simulated: bool, seed: str | None = None) -> None:
         """Starts one agent. `address` waits until it answers. In its own session it does not get Ctrl-C."""
         config = self.directory / f"{name}.toml"
-        config.write_text(self._configuration(name, labels, pretend=pretend, seed=seed), encoding="utf-8")
-        with (self.directory / f"{name}.log").open("ab") as log, self._undisturbed():
+        config.write_text(self._configuration(name, labels, simulated=simulated, seed=seed), encoding="utf-8")
+        with (self.directory / f"{name}.log").open("ab") as log, self._defer_signals():
             self._processes[name] = subprocess.Popen(  # noqa: S603 - our own command line
                 self.command("run", "--until-eof", "--config", str(config)),
                 stdin=subprocess.PIPE,
@@ -69,15 +69,15 @@ class Cluster:
         raise DemoFailed(f"the agent {name} did not start; the end of its log:\n{log[-2000:]}")
 
     def _is_running(self, name: str) -> bool:
-        with self._undisturbed():
+        with self._defer_signals():
             return self._processes[name].poll() is None
 
     def kill(self, name: str) -> None:
         process = self._processes[name]
-        with self._undisturbed():
+        with self._defer_signals():
             process.kill()
             process.wait()
-        self._close_lifeline(process)
+        self._close_stdin(process)
         self._clients.pop(name).close()
 
     def stop(self) -> None:
@@ -93,19 +93,19 @@ class Cluster:
             except subprocess.TimeoutExpired:
                 process.kill()
                 process.wait()
-            self._close_lifeline(process)
+            self._close_stdin(process)
 
-    def stay(self) -> None:
-        """Lets the processes continue after this one."""
+    def detach(self) -> None:
+        """Lets the agents keep running after the demo exits."""
         for process in self._processes.values():
-            self._close_lifeline(process, b"stay")
+            self._close_stdin(process, b"stay")
 
     @staticmethod
-    def _close_lifeline(process: subprocess.Popen[bytes], last_word: bytes = b"") -> None:
-        """Closes our end of a process's lifeline. May be called again."""
+    def _close_stdin(process: subprocess.Popen[bytes], last_bytes: bytes = b"") -> None:
+        """Closes the pipe whose end stops the process (`--until-eof`). May be called again."""
         if process.stdin is not None and not process.stdin.closed:
-            with contextlib.suppress(BrokenPipeError), process.stdin as lifeline:
-                lifeline.write(last_word)
+            with contextlib.suppress(BrokenPipeError), process.stdin as stdin:
+                stdin.write(last_bytes)
 
     def names(self) -> tuple[str, ...]:
         return tuple(self._processes)
@@ -135,12 +135,12 @@ class Cluster:
     def command(*arguments: str) -> list[str]:
         return [sys.executable, "-m", "shoal.agent.cli", *arguments]
 
-    def _configuration(self, name: str, labels: Mapping[str, object], *, pretend: bool, seed: str | None) -> str:
+    def _configuration(self, name: str, labels: Mapping[str, object], *, simulated: bool, seed: str | None) -> str:
         tables: dict[str, dict[str, object]] = {
             "node": {"name": name, "state_dir": str(self.directory / f"{name}.state")},
             "gossip": {"bind": "127.0.0.1:0", "profile": "local", "seeds": [seed] if seed else []},
             "api": {"socket": self.socket(name)},
-            "detect": {"enabled": not pretend},
+            "detect": {"enabled": not simulated},
             "labels": dict(labels),
         }
         # JSON strings, numbers, Bools and lists of strings are valid TOML.

@@ -61,7 +61,7 @@ def main(*, keep: bool = False) -> int:
     """Runs the demo. Returns 0 when everything worked. `keep`: leave the cluster running."""
     interrupts = Interrupts()
     directory = Path(tempfile.mkdtemp(prefix="shoal-demo-"))
-    cluster = Cluster(directory, undisturbed=interrupts.held)
+    cluster = Cluster(directory, defer_signals=interrupts.held)
     kept = False
     try:
         try:
@@ -69,7 +69,7 @@ def main(*, keep: bool = False) -> int:
             _show(cluster)
             if keep:
                 _explain_how_to_talk(cluster)
-                cluster.stay()
+                cluster.detach()
                 kept = True
         finally:
             interrupts.over()
@@ -132,10 +132,10 @@ def _show(cluster: Cluster) -> None:
     started = time.monotonic()
     own = (platform.node().partition(".")[0] or "this-machine")[:63]
     own = f"{own}-here" if own in HARDWARE else own
-    cluster.start(own, {"region": "us-east"}, pretend=False)
+    cluster.start(own, {"region": "us-east"}, simulated=False)
     seed = cluster.address(own)
     for name, labels in HARDWARE.items():
-        cluster.start(name, labels, pretend=True, seed=seed)
+        cluster.start(name, labels, simulated=True, seed=seed)
     for name in HARDWARE:
         cluster.address(name)
     ready = time.monotonic()
@@ -159,13 +159,16 @@ def _fail_and_return(cluster: Cluster, own: str) -> None:
     _say(f"Killing {VICTIM} with SIGKILL; the other agents must detect it ...")
     killed = time.monotonic()
     cluster.kill(VICTIM)
-    _wait("every survivor to know", lambda: all(_state(cluster, name) == "dead" for name in survivors))
+    _wait("every other agent to detect the failure", lambda: all(_state(cluster, name) == "dead" for name in survivors))
     _say(f"Every one of the {len(survivors)} other agents showed it as dead after {time.monotonic() - killed:.1f} s.\n")
     _run(cluster, own, "find", QUESTIONS[0])
     _say(f"Starting {VICTIM} again with its state directory ...")
     again = time.monotonic()
-    cluster.start(VICTIM, HARDWARE[VICTIM], pretend=True, seed=cluster.address(own))
-    _wait("it to be back everywhere", lambda: all(_state(cluster, name) == "alive" for name in survivors))
+    cluster.start(VICTIM, HARDWARE[VICTIM], simulated=True, seed=cluster.address(own))
+    _wait(
+        "every agent to show the restarted node as alive",
+        lambda: all(_state(cluster, name) == "alive" for name in survivors),
+    )
     with Client(cluster.socket(own)) as client:
         after = client.show(VICTIM)
     if after.node_id != before.node_id or after.generation <= before.generation:
@@ -199,7 +202,7 @@ def _wait(what: str, holds: Callable[[], bool], within: float = 20.0) -> None:
     until = time.monotonic() + within
     while not holds():
         if time.monotonic() > until:
-            raise DemoFailed(f"waited {within:.0f} s in vain for {what}")
+            raise DemoFailed(f"timed out after {within:.0f} s waiting for {what}")
         time.sleep(POLL_SECONDS)
 
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from ..columns import GONE_STATES, LIVE_STATES
 from ..output import amount, labels, plain, vital
 from .state import BUSY, SHOWN, USED, TopState
 
@@ -41,12 +42,12 @@ Line = tuple[str, str]
 def frame(state: TopState, width: int, height: int, clock: str) -> list[Line]:
     """Returns `height` lines of at most `width` printable characters."""
     if width < LEAST_WIDTH or height < LEAST_HEIGHT:
-        text = f"at least {LEAST_WIDTH} x {LEAST_HEIGHT}, please"
+        text = f"needs at least {LEAST_WIDTH} x {LEAST_HEIGHT}"
         return _filled([(text, _WARN)], width, height)
     head = [(_title(state, clock), _TITLE), (_totals(state), "")]
     foot = [_prompt(state)]
     middle = height - len(head) - len(foot)
-    if state.helping:
+    if state.shows_help:
         return _filled([*head, *((line, "") for line in _HELP)][: height - 1], width, height - 1) + _cut(foot, width)
     below = _events(state, min(8, middle // 3))
     table = _table(state, width, middle - len(below))
@@ -63,9 +64,9 @@ def _cut(lines: Sequence[Line], width: int) -> list[Line]:
 
 def _title(state: TopState, clock: str) -> str:
     counts: dict[str, int] = state.status.get("members") or {}
-    told = ", ".join(f"{count} {kind}" for kind, count in counts.items() if count)
+    summary = ", ".join(f"{count} {kind}" for kind, count in counts.items() if count)
     paused = "  PAUSED" if state.paused else ""
-    return f"shoal top  {state.status.get('name', '')}  {clock}  {told}{paused}"
+    return f"shoal top  {state.status.get('name', '')}  {clock}  {summary}{paused}"
 
 
 def _totals(state: TopState) -> str:
@@ -74,7 +75,7 @@ def _totals(state: TopState) -> str:
     cpus = ram = free = 0
     load = 0.0
     for row in state.rows:
-        if row["state"] not in ("alive", "suspect"):
+        if row["state"] not in LIVE_STATES:
             continue
         cpus += _int(labels(row).get("cpu_count"))
         ram += _int(labels(row).get("ram_mb"))
@@ -112,7 +113,7 @@ def _table(state: TopState, width: int, height: int) -> list[Line]:
     for key in _DROPPED:
         if sum(widths) + 2 * (len(widths) - 1) <= width:
             break
-        at = next((place for place, column in enumerate(columns) if column.key == key), None)
+        at = next((position for position, column in enumerate(columns) if column.key == key), None)
         if at is not None:
             del columns[at], widths[at]
             for line in cells:
@@ -129,7 +130,9 @@ def _cell(column: NodeColumn, row: Row) -> str:
 
 
 def _widths(columns: Sequence[NodeColumn], cells: Sequence[Sequence[str]]) -> list[int]:
-    return [max([len(column.header), *(len(line[place]) for line in cells)]) for place, column in enumerate(columns)]
+    return [
+        max([len(column.header), *(len(line[position]) for line in cells)]) for position, column in enumerate(columns)
+    ]
 
 
 _RIGHT = frozenset({"since", "cpu", "load", "cpus", "mem", "free", "ram"})
@@ -149,7 +152,7 @@ _FULL_PERCENT = 90
 
 
 def _paint(row: Row) -> str:
-    if row["state"] in ("dead", "left"):
+    if row["state"] in GONE_STATES:
         return _BAD if row["state"] == "dead" else _DIM
     if row["state"] == "suspect" or row["schedulable"] != "yes":
         return _WARN

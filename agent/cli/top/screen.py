@@ -1,4 +1,4 @@
-"""The terminal of `shoal top`: alternate screen, keys and size. Restores the terminal at every end.
+"""The terminal of `shoal top`: alternate screen, keys and size. Restores the terminal on every exit.
 
 Keys are read without Enter. Signals are not changed, so Ctrl-C, Ctrl-Z and a hang-up work.
 """
@@ -88,7 +88,7 @@ class Screen:
         self, _kind: type[BaseException] | None, _error: BaseException | None, _traceback: TracebackType | None
     ) -> None:
         # A second Ctrl-C must not interrupt restoring the terminal.
-        with _undisturbed():
+        with _ignoring_interrupts():
             self._give_back()
             for number, handler in self._handlers.items():
                 signal.signal(number, handler)
@@ -122,9 +122,9 @@ class Screen:
         """Handles Ctrl-Z: restores the terminal for the shell, and continues after `fg`."""
         self._stopping = False
         self._give_back()
-        ours = signal.signal(signal.SIGTSTP, signal.SIG_DFL)
+        handler = signal.signal(signal.SIGTSTP, signal.SIG_DFL)
         os.kill(os.getpid(), signal.SIGTSTP)
-        signal.signal(signal.SIGTSTP, ours)
+        signal.signal(signal.SIGTSTP, handler)
         self._take()
 
     @property
@@ -172,7 +172,7 @@ def _end(number: int, _frame: FrameType | None) -> NoReturn:
 
 
 @contextlib.contextmanager
-def _undisturbed() -> Generator[None]:
+def _ignoring_interrupts() -> Generator[None]:
     """Ignores Ctrl-C during the block."""
     before = signal.signal(signal.SIGINT, signal.SIG_IGN)
     try:

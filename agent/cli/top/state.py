@@ -62,7 +62,7 @@ class TopState:
         """The filter while it is typed."""
         self.offset: int = 0
         self.paused: bool = False
-        self.helping: bool = False
+        self.shows_help: bool = False
         self.problem = ""
         """Why the data shown is not current."""
         self.status: dict[str, Any] = {}
@@ -73,7 +73,7 @@ class TopState:
     def in_order(self) -> list[Row]:
         return in_order(self.rows, self.sort, reverse=self.reverse)
 
-    def tell(self, line: str) -> None:
+    def add_event(self, line: str) -> None:
         """Adds an event, and drops the oldest."""
         self.events = [*self.events, line][-EVENTS:]
 
@@ -94,11 +94,11 @@ class TopState:
         elif key in ("p", " "):
             self.paused = not self.paused
         elif key in ("h", "?"):
-            self.helping = not self.helping
+            self.shows_help = not self.shows_help
         elif key == "/":
             self.typing = self.wanted
         elif key == "escape":
-            self.wanted, self.helping, self.offset = "", False, 0
+            self.wanted, self.shows_help, self.offset = "", False, 0
         return True
 
     def _type(self, key: str) -> None:

@@ -44,7 +44,7 @@ class NearMiss(NamedTuple):
 class Explanation(OfPicture):
     """The reasons for an answer.
 
-    `verdict` is fits, busy, gone, infeasible (no known node can ever fit) or unknown. Lists are limited; counts are of
+    `verdict` is fits, busy, gone, infeasible (no known node can ever fit) or unknown. Lists are limited; counts cover
     all nodes. `relax` and `hints`: what to change. `asked`: about the requested node, with its `rank` among those that
     fit, from 1. The nodes have no labels; `show(node)` returns them.
     """

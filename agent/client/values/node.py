@@ -281,7 +281,7 @@ class Node:
     def of(cls, row: Mapping[str, Any]) -> Node:
         """Reads a node's map. Raises BadFrame when it has no id."""
         if type(row.get("node_id")) is not str:
-            raise BadFrame("a node without an id")
+            raise BadFrame("a node in the answer has no id")
         vitals, since, age = row.get("vitals"), row.get("since_ms"), row.get("vitals_age_ms")
         # By position: Python would pass so many keywords through a dict.
         return cls(
@@ -313,5 +313,5 @@ class Node:
 def nodes_of(rows: Sequence[Mapping[str, Any]]) -> tuple[Node, ...]:
     """Reads a list of nodes. Raises BadFrame when it is not a list."""
     if type(rows) not in (list, tuple):
-        raise BadFrame(f"an answer with {type(rows).__name__} for nodes, where a list is expected")
+        raise BadFrame(f"the answer has {type(rows).__name__} for nodes; expected a list")
     return tuple(map(Node.of, rows))

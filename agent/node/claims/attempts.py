@@ -13,7 +13,8 @@ from collections import deque
 
 from .ledger import MOST_CLAIMS, Claim, Denied
 
-# Limit of remembered attempts. One matters for 5 s, until its call is too late. A forgotten one's claim expires.
+# Limit of remembered attempts. An attempt matters for 5 s; after that, its call is refused as late. If an attempt is
+# forgotten, its claim ends by expiry.
 _MOST_ATTEMPTS = MOST_CLAIMS
 
 

@@ -32,7 +32,7 @@ _LOOK_SECONDS = 5.0
 
 @attrs.define
 class _Waiting:
-    """The number of calls that wait until one claim is stored, and that claim as it was last answered."""
+    """The number of calls that wait for a claim to be stored, and the claim's last confirmed state."""
 
     answered: Claim | None
     calls: int = 0
@@ -167,7 +167,7 @@ class Claims:
         return self._clock.unix()
 
     async def _keep(self, claim: Claim, before: Claim | None) -> None:
-        """Stores a claim. If that fails or is cancelled, the claim becomes what a caller was last answered.
+        """Stores a claim. If that fails or is cancelled, restores the state last confirmed to a caller.
 
         A grant, its repetition and its renewals may wait together, and fail in any order. So only the last of them
         undoes anything: an earlier one cannot know if the others will succeed.

@@ -1,7 +1,7 @@
-"""The GPUs of this node one by one, as claims take them: by an index, and by a uuid where the driver tells one.
+"""The individual GPUs of this node. A claim names one by its index, or by its uuid if the driver reports one.
 
-The record of a node holds groups of equal devices, which is what a requirement asks about. A claim takes single ones,
-so its agent keeps them apart. An index holds for one run of the agent; a uuid names the same device after any restart.
+A node's record lists groups of identical devices, which is enough to match requirements. A claim reserves single
+devices, so the agent also tracks each one. An index is valid for one run of the agent; a uuid survives restarts.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ class Device:
     uuid: str | None = None
 
     def is_called(self, name: int | str) -> bool:
-        """Tells if a claimer means this device, by its index or uuid."""
+        """Returns True if the given index or uuid names this device."""
         return name == (self.index if isinstance(name, int) else self.uuid)
 
 
@@ -45,7 +45,7 @@ def devices_in(groups: Iterable[DeviceGroup]) -> tuple[Device, ...]:
 def still_there(devices: Sequence[Device], answering: Sequence[Gpu]) -> tuple[Device, ...]:
     """Returns the devices that answered a check, each with its index.
 
-    Devices without a uuid cannot be told apart, so as many of each vendor are returned as answered.
+    Devices without a uuid are indistinguishable, so only their number per vendor is matched.
     """
     ids = {gpu.uuid for gpu in answering}
     unnamed = Counter(gpu.vendor for gpu in answering if gpu.uuid is None)

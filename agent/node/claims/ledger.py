@@ -140,18 +140,19 @@ class Ledger:
     def grant(self, asked: ClaimRequest, devices: Sequence[Device], now: float) -> Claim:
         """Chooses GPUs and adds the claim. The rules of placement have checked the memory before.
 
-        A user must hold fewer claims than are free. So one user gets half of them, and a second user half of the rest.
-        Both may be the same person on two nodes. Others find space until many users have filled it together.
+        A user gets another claim only while holding fewer claims than the ledger has free entries. So one user gets
+        half of the entries, and a second user half of the rest. Both may be the same person on two nodes. Others find
+        space until many users have filled it together.
 
         Raises:
             Denied: a GPU does not exist or is reserved, or the ledger or the user's part of it is full.
         """
         free = MOST_CLAIMS - len(self._claims)
         if not free:
-            raise Denied(f"the node holds {MOST_CLAIMS} claims, more than it may")
+            raise Denied(f"the node already holds {MOST_CLAIMS} claims, which is the limit")
         own = sum((held.holder, held.uid) == (asked.holder, asked.uid) for held in self._claims.values())
         if own >= free:
-            raise Denied(f"this user holds {own} claims here, and the last {free} are for others")
+            raise Denied(f"this user holds {own} claims on the node; the remaining {free} are reserved for other users")
         taken = sorted(self._choose(asked, devices), key=lambda device: device.index)
         self.fence += 1
         claim = Claim(
@@ -186,7 +187,7 @@ class Ledger:
     def _named(self, name: int | str, devices: Sequence[Device]) -> Device:
         device = next((device for device in devices if device.is_called(name)), None)
         if device is None:
-            there = f"it has {len(devices)}" if devices else "it has none"
+            there = f"the node has {len(devices)}" if devices else "the node has no GPUs"
             raise Denied(f"there is no GPU {name}: {there}")
         if self._holds(device):
             raise Denied(f"GPU {name} is reserved by another claim")

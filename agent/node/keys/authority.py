@@ -42,10 +42,10 @@ _PERSON = b"shoal-keys"
 class DocumentVerdict(enum.Enum):
     """Results of checking a member's document."""
 
-    FOLLOW = "later than the one held"
-    KNOWN = "not later than the one held"
+    FOLLOW = "newer than this node's document"
+    KNOWN = "not newer than this node's document"
     UNPROVEN = "not proven by a key that this node holds"
-    OUTRANKED = "proven by an older key than the document held"
+    OUTRANKED = "proven by an older key than this node's document"
     FAR = "its epoch is too far from that of the cluster"
 
     @property
@@ -131,8 +131,8 @@ class Witnesses:
     """The epochs that a node without a document believes.
 
     An operator named the seeds, so their first reports count at once. Later, one frame can forge the report of any
-    member, until that member answers it. So later reports count only when they last. The majority alone would lock out
-    many new nodes that join a small old cluster.
+    member, until that member answers it. So later reports count only if they persist over several checks. The majority
+    alone would lock out many new nodes that join a small old cluster.
     """
 
     def __init__(self) -> None:
@@ -140,7 +140,7 @@ class Witnesses:
         self._checks: dict[int, int] = {}
 
     def met(self, of_seeds: Mapping[Address, int]) -> None:
-        """Takes the current epochs of some seeds."""
+        """Records the epochs that seeds report now."""
         self._first = {**of_seeds, **self._first}
 
     def check(self, of_seeds: Mapping[Address, int], of_members: Sequence[int]) -> None:

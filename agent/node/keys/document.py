@@ -69,8 +69,8 @@ class Document:
         """Parses a document. Raises ValueRefused, which names the field."""
         found = cls(**_DOCUMENT(value, path))
         if not found.ids or len(set(found.ids)) != len(found.ids):
-            raise ValueRefused(f"{path}.ids", "at least one, none twice", found.ids)
-        # Without one of the two the other proves nothing.
+            raise ValueRefused(f"{path}.ids", "at least one key id, without duplicates", found.ids)
+        # `prover` and `proof` are useless without each other.
         return found if found.prover and found.proof else attrs.evolve(found, prover="", proof=b"")
 
     def sent(self) -> list[object]:

@@ -41,7 +41,7 @@ log: structlog.typing.FilteringBoundLogger = structlog.get_logger("shoal.agent")
 # Grace period after a key is removed: we still decrypt with it and answer recent users of it, until the removal has
 # reached them by gossip. Gossip needs a few seconds, in the profile wan.
 LINGER_SECONDS = 10.0
-# Seconds between two checks who carries the document. This changes only with the members.
+# Seconds between two checks of which node sends the document. This changes only with the members.
 CARRIER_SECONDS = 1.0
 # Limit of remembered refused documents, so that each is logged once.
 _MOST_REFUSED = 64
@@ -137,7 +137,7 @@ class KeyManager:
             )
 
     def wake(self) -> None:
-        """Wakes the check who carries the document, after a change of members."""
+        """Triggers the check of which node sends the document, after a change of members."""
         self._wake.set()
 
     @trio.lowlevel.enable_ki_protection
@@ -221,7 +221,7 @@ class KeyManager:
         """Installs a key for decryption, on all nodes or only here. Returns its id."""
         key, held = _checked(parse_key, text), self._held
         # An attacker sees the id of a new key in the report of the first node, and can remove it on all others. So the
-        # removal of a key that this node never had does not stop an operator who brings it.
+        # removal of a key that this node never had does not stop an operator from installing it.
         if everywhere or key_id(key) in {*held.file, *held.ranks}:
             self._refuse_removed(key)
         if everywhere:
@@ -229,7 +229,7 @@ class KeyManager:
             if key not in self._held.document.carried:
                 self._issue(ring, install=key)
         elif key not in self._wanted.keys:
-            # Only keys that operators brought count here: those that members sent give way (see `Document.ring`).
+            # Only locally installed keys count here, because they displace keys sent by members (see `Document.ring`).
             own = (*(other for other in held.own if key_id(other) not in held.removed), key)
             _checked(KeyRing.of, [*dict.fromkeys((*self._file.keys, *own))])
             ranks = {**held.ranks, key_id(key): held.above()}
@@ -242,8 +242,8 @@ class KeyManager:
     def _refuse_removed(self, key: bytes) -> None:
         if key_id(key) in self._held.removed:
             raise Refused(
-                f"key {key_id(key)} was removed from this cluster, and removed keys do not come back",
-                hint="shoal keys gen makes a new one",
+                f"key {key_id(key)} was removed from this cluster, and removed keys cannot be installed again",
+                hint="create a new key with shoal keys gen",
             )
 
     def rotate(self, text: str | None, wanted: str | None) -> str:
@@ -256,12 +256,15 @@ class KeyManager:
         new = key_id(_checked(parse_key, text)) if text is not None else wanted
         if new is None and not target:
             raise Refused("no rotation is running", hint="give the new key: shoal keys rotate FILE")
-        # A key that an operator brought goes first, because an attacker may have started the running rotation.
+        # A locally installed key takes priority, because an attacker may have started the running rotation.
         brought = wanted is not None and self._held.rank(wanted) > self._held.authority
         if target and new not in {None, target} and not brought:
             raise Refused(
                 f"a rotation to key {target} is running",
-                hint=f"finish it: shoal keys rotate; or cancel it before the key is in use: shoal keys remove {target}",
+                hint=(
+                    "finish it with shoal keys rotate; or, before the key is in use,"
+                    f" cancel it with shoal keys remove {target}"
+                ),
             )
         if new is None or new == target:
             return target
@@ -300,9 +303,9 @@ class KeyManager:
         if not force and wanted != self._held.document.target:
             used = self._facts_of(ring.in_use)
             self._refuse(used.lacking, f"do not have key {used.id} yet: they would be cut off", "wait, or use --force")
-            hint = "start them, or shoal forget NODE if one will not come back; --force removes the key anyway"
-            self._refuse(used.gone_lacking, f"are down or left without key {used.id}: they could not come back", hint)
-        # A rotation ends with the last key besides its target.
+            hint = "start them, or run shoal forget NODE if one will not come back; --force removes the key anyway"
+            self._refuse(used.gone_lacking, f"are down or left and lack key {used.id}: they could not come back", hint)
+        # A rotation ends when all keys except its target are removed.
         target = "" if wanted == document.target or ring.ids == (document.target,) else document.target
         self._issue(ring, remove=wanted, target=target, now=now)
 

@@ -26,7 +26,7 @@ class Reports:
         self.absent: Callable[[], Ids] = dict
         """Returns the keys of nodes that an earlier run knew and this one has not seen yet."""
         self.seeds: Callable[[], Collection[Address]] = tuple
-        """Returns the addresses that an operator told this node to join."""
+        """Returns the seed addresses that an operator gave this node."""
         self.answered: Callable[[], Collection[Address]] = tuple
         """Returns the addresses that answered this node."""
 
@@ -110,5 +110,5 @@ class Reports:
         return live, gone
 
     def by_node(self) -> Mapping[str, tuple[str, ...]]:
-        """Returns the keys of each member that told them, by its id in hex."""
+        """Returns the keys of each member that has reported them, by its id in hex."""
         return {m.node_id.hex(): report.ids for m in self._members() if (report := self.of(m)) is not None}

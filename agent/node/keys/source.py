@@ -46,7 +46,7 @@ def _check_stored(state: StateDirectory) -> None:
         raise BadConfiguration(f"the key file {stored} cannot be read: {error.strerror}").because_of(error) from error
     raise BadConfiguration(
         f"{stored} holds the keys of this agent, and gossip.key_file is not set",
-        hint=f"set it; or remove {stored} to gossip without encryption",
+        hint=f"set gossip.key_file; or remove {stored} to gossip without encryption",
     )
 
 

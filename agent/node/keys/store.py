@@ -80,7 +80,7 @@ class StoredKeys:
 
     @classmethod
     def from_plain(cls, value: Mapping[str, Any]) -> StoredKeys:
-        """Raises ValueError, KeyError, TypeError, KeyRefused or ValueRefused when it makes no sense."""
+        """Parses the stored keys. Raises ValueError, KeyError, TypeError, KeyRefused or ValueRefused if invalid."""
         document = Document()
         if value["epoch"]:
             ids, removed = ([bytes.fromhex(i) for i in value[name]] for name in ("ids", "removed"))

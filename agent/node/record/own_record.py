@@ -44,7 +44,7 @@ class OwnRecord:
     returns the clock reading for the record; None before the first vitals.
     """
 
-    def __init__(  # noqa: PLR0913 - what the record is made of, and its way out
+    def __init__(  # noqa: PLR0913 - the record's inputs and a callback
         self,
         name: str,
         version: str,
@@ -72,7 +72,7 @@ class OwnRecord:
         self.read_clock: Callable[[], ClockReading | None] = lambda: None
         self.reserved: Callable[[], int] = lambda: 0
         self.may_override: Callable[[int], bool] = lambda _uid: True
-        """Tells if a user may replace labels of detection and configuration."""
+        """Returns True if a user may replace labels of detection and configuration."""
         self._told_clock: ClockReading | None = None
 
     async def detect(self) -> None:
@@ -90,9 +90,11 @@ class OwnRecord:
         self._log(self.warnings)
 
     def _drop_replaced(self) -> None:
-        """Removes labels that detection or configuration set now, and that their user could not set today."""
+        """Removes run-time labels that now hide a detected or configured label, unless their user may override it."""
         said = self._known.record.labels.keys() | self._configured.keys()
-        said |= set(filter(lookup, self._set.values))  # a well-known key that is missing was detected absent
+        said |= set(
+            filter(lookup, self._set.values)
+        )  # a missing well-known key means that detection did not find the feature
         kept = self._set.without_replaced(said, self.may_override)
         if kept is not self._set:
             self._set = kept
@@ -199,8 +201,8 @@ class OwnRecord:
         """
         if (wanted := label_bytes(self._configured)) > CONFIGURED_SHARE:
             raise Refused(
-                f"configured labels take {wanted if wanted <= MAX_RECORD_BYTES else 'too many'} bytes; at most"
-                f" {CONFIGURED_SHARE} fit beside what is detected",
+                f"configured labels take {wanted if wanted <= MAX_RECORD_BYTES else 'too many'} bytes; at"
+                f" most {CONFIGURED_SHARE} fit beside the detected labels",
                 hint="use fewer or shorter labels",
             )
         detected, configured = self._known.record.labels, self._configured
@@ -241,7 +243,7 @@ class OwnRecord:
 
     @property
     def gpus(self) -> tuple[Device, ...]:
-        """The GPUs one by one, as claims take them."""
+        """The individual GPUs, which claims can reserve."""
         return self._known.gpus if self._config.enabled else devices_in(self.record.devices)
 
     def _in_record(self, labels: Mapping[str, CapValue]) -> Mapping[str, CapValue]:

@@ -28,7 +28,7 @@ _USERS = ":users"
 
 
 def is_administrators(uid: int) -> bool:
-    """Tells if the label that this user set is an administrator's. An unknown user is the program around the agent."""
+    """Returns True if this user's labels count as an administrator's. An unknown user is the embedding program."""
     return uid in {UNKNOWN_USER, 0, os.getuid()}
 
 
@@ -73,8 +73,9 @@ class RuntimeLabels:
         wanted, held = label_bytes(values), label_bytes(self.values)
         if wanted > LABEL_SHARE and wanted > held:
             raise Refused(
-                f"labels set at run time have {LABEL_SHARE} bytes of the record; {max(0, LABEL_SHARE - held)} are left",
-                hint="use fewer or shorter labels, or unset some; shoal labels list names them",
+                f"labels set at run time may use {LABEL_SHARE} bytes of the"
+                f" record; {max(0, LABEL_SHARE - held)} are left",
+                hint="use fewer or shorter labels, or unset some; shoal labels list shows them",
             )
         return RuntimeLabels(values, self.users if uid is None else {**self.users, **dict.fromkeys(labels, uid)})
 

@@ -124,9 +124,11 @@ class StateDirectory:
             document = json.loads(content)
             if document["sum"] == _sum(document["value"]):
                 if name in self.exposed:
-                    self.keep(name, document["value"])  # a new file has the right mode, if the old one cannot get it
+                    self.keep(
+                        name, document["value"]
+                    )  # if the mode cannot be corrected, writing a new file corrects it
                 return document["value"]
-            why = "its sum differs"
+            why = "the checksum does not match"
         except (ValueError, KeyError, TypeError, RecursionError) as error:
             why = f"{type(error).__name__}: {error}"
         self.set_aside(name, why)
@@ -136,7 +138,7 @@ class StateDirectory:
         return self.path / f"{name}.json"
 
     def has(self, name: str) -> bool:
-        """Tells if there is a file of this user or root with this name, without reading it. Raises OSError."""
+        """Returns True if this file exists and belongs to this user or root. Does not read it. Raises OSError."""
         try:
             with _opened(self.path) as inside:
                 return is_own(os.stat(f"{name}.json", dir_fd=inside, follow_symlinks=False))
@@ -191,7 +193,8 @@ class StateDirectory:
     def retry(self) -> None:
         """Writes the kept values.
 
-        Values that a caller was refused are not kept. For these, a test write shows whether the disk works again.
+        A value is not kept if its caller got the write error. For these, a test write shows whether the disk works
+        again.
         """
         with self._writing:
             names = list(self._kept)

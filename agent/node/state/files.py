@@ -17,7 +17,7 @@ FILE_MODE = 0o600
 def state_error(path: Path, error: OSError) -> ShoalError:
     why = error.strerror or str(error)
     if isinstance(error, PermissionError):
-        hint = "choose another --state-dir, or run as its owner"
+        hint = "choose another --state-dir, or run as the directory's owner"
         return NoPermission(f"the state directory cannot be used: {path}: {why}", hint=hint)
     return StateUnusable(str(path), why, error.errno)
 
@@ -27,25 +27,26 @@ class ForeignFile(Exception):
 
 
 def open_own(name: str, inside: int) -> int:
-    """Opens a file for reading. Raises `ForeignFile` if it is a link, no regular file, or of another user.
+    """Opens a file for reading.
 
-    Also if this user may not read it, for example because root restored it from a backup.
+    Raises `ForeignFile` if it is a symbolic link, is not a regular file, belongs to another user, or is unreadable. For
+    example, root may have restored it from a backup.
     """
     try:
         # Without O_NONBLOCK, opening a named pipe would wait for ever.
         handle = os.open(name, os.O_RDONLY | os.O_CLOEXEC | os.O_NOFOLLOW | os.O_NONBLOCK, dir_fd=inside)
     except OSError as error:
         if error.errno == errno.ELOOP:
-            raise ForeignFile("it is a link") from error
+            raise ForeignFile("the file is a symbolic link, which the agent does not follow") from error
         if error.errno == errno.EACCES:
-            raise ForeignFile("this user may not read it") from error
+            raise ForeignFile("the agent's user may not read the file") from error
         raise
     facts = os.fstat(handle)
     if is_own(facts):
         return handle
     os.close(handle)
-    owner = f"it belongs to the user with id {facts.st_uid}"
-    raise ForeignFile(owner if stat.S_ISREG(facts.st_mode) else "it is no regular file")
+    owner = f"the file belongs to another user (uid {facts.st_uid})"
+    raise ForeignFile(owner if stat.S_ISREG(facts.st_mode) else "it is not a regular file")
 
 
 def open_lock(path: Path, inside: int) -> int:

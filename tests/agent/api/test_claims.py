@@ -48,7 +48,7 @@ async def test_a_claim_takes_what_it_names_until_it_is_released(answer, gpus):
     [
         ({"gpus": [0, 1]}, "GPU 0 is reserved by another claim"),
         ({"gpus": 2}, "GPUs wanted 2, free 1 of 2"),
-        ({"gpus": [7]}, "there is no GPU 7: it has 2"),
+        ({"gpus": [7]}, "there is no GPU 7: the node has 2"),
         ({"memory_mb": 900_000}, "memory request"),
         ({"requirement": "zone=moon"}, "requirement not met: zone=moon"),
         ({"generation": 9}, "restarted"),
@@ -288,7 +288,7 @@ async def test_the_schedule_of_another_node_takes_an_administrator_there(asked, 
     assert (await asked("cordon", level=Level.ADMIN))["schedulable"] == "cordoned"
     api = api_for(backend)
     given = Caller(1001, frozenset(), Level.WRITE, calls=frozenset({"cordon"}))
-    with pytest.raises(NoPermission, match="of another node"):
+    with pytest.raises(NoPermission, match="on another node"):
         await api.call("cordon").run(api.request(api.call("cordon"), {"node": "n2"}, given))
     assert (await api.call("cordon").run(api.request(api.call("cordon"), {}, given)))["name"] == "n1"
 
@@ -339,7 +339,7 @@ async def test_a_recorded_call_is_refused_when_it_is_delivered_later(asked):
 async def test_a_call_for_another_generation_or_node_is_refused(asked):
     with pytest.raises(Refused, match="restarted"):
         await asked("claim", generation=2, claim_id="a")
-    with pytest.raises(Refused, match=f"not '{N3}'"):
+    with pytest.raises(Refused, match=f"is for the node '{N3}'"):
         await asked("claim", node_id=N3, claim_id="a")
 
 
@@ -412,7 +412,7 @@ async def test_a_held_claim_is_renewed_and_its_loss_is_told(backend, nursery, au
     await backend.claims.release("a")
     await trio.sleep(20)
     assert [said.get("granted") for said in told] == [True, None]
-    assert "it ended" in told[1]["lost"]
+    assert "may have expired or been released" in told[1]["lost"]
 
 
 async def test_the_holder_of_a_long_lease_soon_learns_that_an_administrator_ended_it(
@@ -434,7 +434,7 @@ async def test_the_holder_of_a_long_lease_soon_learns_that_an_administrator_ende
     await run_as(admin, "release", claim_id="a")
     assert ended == ["a"], "watchers are notified at once"
     await trio.sleep(21)
-    assert "it ended" in told[-1]["lost"]
+    assert "may have expired or been released" in told[-1]["lost"]
     await run_as(member, "claim", claim_id="b")
     await run_as(member, "release", claim_id="b")
     assert ended == ["a"], "users get no notice of claims that they release themselves"
@@ -446,7 +446,7 @@ async def test_watchers_hear_of_a_held_claim_that_another_node_lost(backend, nur
             """Accepts only the answer that grants the claim."""
 
     async def refuse(*_question):
-        raise Refused("there is no claim 'a' here")
+        raise Refused("this node has no claim 'a'")
 
     api, backend.other_answers = api_for(backend), {"granted": True, "node_id": N2, "expires_s": 60}
     request = api.request(api.call("claim_held"), {"node": "n2", "claim_id": "a"}, Caller(0, frozenset(), Level.ADMIN))

@@ -47,7 +47,7 @@ async def test_the_configuration_may_give_a_call_to_the_group(backend):
     "labels", [{"arch": "arm64"}, {"gpu_count": 8}, {"rack": 7, "ram_mb": 4_000_000}, {"tool_docker": True}]
 )
 async def test_what_detection_knows_is_overruled_by_administrators_only(backend, labels):
-    with pytest.raises(NoPermission, match=r"which was detected (absent|as 'amd64')"):
+    with pytest.raises(NoPermission, match=r"which (detection did not find|was detected as 'amd64')"):
         await run(backend, "labels_set", {"labels": labels}, MEMBER)
     assert backend.operator_labels == {}, "all or none"
     await run(backend, "labels_set", {"labels": labels}, trusted("labels_override"))

@@ -58,7 +58,7 @@ async def test_the_command_shows_each_change_on_a_line(shoal, backend):
     assert out == "+ kvm = true\n- spot = 1\n~ rack = 7 (was 7, Int, now Str)\n~ devices\n"
     assert err.splitlines() == [
         "warning: cpu: /sys: EACCES",
-        "warning: changed too, in force after a restart: gossip.bind",
+        "warning: these changed settings take effect only after a restart: gossip.bind",
     ]
     assert json.loads((await shoal("reload", "-o", "json"))[1])["changed"] == {"rack": [7, "7"]}
 
@@ -74,7 +74,7 @@ async def test_only_this_node_shows_its_warnings(shoal, backend):
     assert out.endswith("\nwarnings\n  cpu: /sys: EACCES\n")
     out = (await shoal("show", "n2"))[1]
     assert "EACCES" not in out
-    assert "are shown there" in out
+    assert "to see this node's detection warnings" in out
     assert json.loads((await shoal("show", "n1", "-o", "json"))[1])["warnings"] == ["cpu: /sys: EACCES"]
     assert json.loads((await shoal("show", "n2", "-o", "json"))[1])["warnings"] is None
 

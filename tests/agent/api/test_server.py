@@ -96,7 +96,7 @@ async def test_a_call_can_be_cancelled(connect):
         ({"id": 1, "call": "find", "args": {"requirement": "x" * 20_000}}, "bad-argument", "at most 16384 bytes"),
         ({"id": 1, "call": "members", "args": {"states": ["alvie"]}}, "bad-argument", "did you mean alive?"),
         ({"id": 1, "call": "version", "args": {"x": 1}}, "bad-argument", "this call takes no arguments"),
-        ({"id": 1, "call": "forget"}, "bad-argument", "argument node: it must be given"),
+        ({"id": 1, "call": "forget"}, "bad-argument", "argument node: a value is required"),
         ({"id": 1, "call": "show", "args": {"node": "n9"}}, "unknown-node", "no node is called 'n9'"),
         ({"id": 1, "call": "wait", "args": {"members": 1}, "deadline_ms": 0}, "bad-argument", "deadline_ms"),
         ({"id": 1, "call": "join", "args": {"addresses": ["10.0.0.1:x"]}}, "bad-argument", "addresses[0]"),
@@ -234,7 +234,7 @@ async def test_a_client_that_asks_nothing_is_ended_and_one_that_asked_may_stay(c
         assert "ok" in await idle.ask("version")
         await trio.sleep(connection.FIRST_SECONDS + 1)
         error = (await silent.receive())["err"]
-        assert (error["kind"], "for its first request" in error["msg"]) == ("deadline", True)
+        assert (error["kind"], "must send its first request" in error["msg"]) == ("deadline", True)
         assert await silent.receive() is None
         await trio.sleep(3600)
         assert "ok" in await idle.ask("version")

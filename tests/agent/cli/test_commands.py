@@ -71,7 +71,7 @@ async def test_a_node_that_knows_no_other_says_so(shoal, backend):
     code, _, err = await shoal("find", "zone=elsewhere")
     assert (code, err.splitlines()[0]) == (
         3,
-        "shoal: this node does not fit, and it knows no other: shoal doctor says why, if there are others",
+        "shoal: this node does not fit, and it knows no other node; if you expect others, run shoal doctor",
     )
 
 
@@ -154,7 +154,7 @@ async def test_labels_are_typed_by_their_look(shoal, backend):
     assert "nope" in err
     code, _, err = await shoal("labels", "unset", "zonee", "nope")
     assert (code, backend.operator_labels) == (3, {"zone": "us east", "code": "7"})
-    assert err == "shoal: not set until now: zonee, nope\n  hint: did you mean zone?\n"
+    assert err == "shoal: these labels were not set: zonee, nope\n  hint: did you mean zone?\n"
     code, _, err = await shoal("labels", "set", "ok=1", "7up=1")
     assert code == 2
     assert "begins with a letter, got '7up'" in err
@@ -195,7 +195,7 @@ async def test_wait(shoal):
     assert (await shoal("wait", "--members", "3"))[:2] == (0, "3 alive\n")
     code, _, err = await shoal("wait", "--members", "9", "--timeout", "0.05")
     assert code == 75
-    assert "there are not 9 nodes alive after 0.05 s" in err
+    assert "there are fewer than 9 nodes alive after 0.05 s" in err
     err = (await shoal("wait", "--members", "1", "--matching", "a=1", "--timeout", "0.05"))[2]
     assert "there is no node matching 'a=1' alive after 0.05 s" in err
 
@@ -281,7 +281,7 @@ async def test_watch_says_what_became_different(shoal, backend, make_node, monke
         "was 127.0.0.1:7002",
         "schedulable yes -> cordoned",
         "generation 1 -> 2",
-        "ffffffff, and 00000000 at 127.0.0.1:7009, have one name",
+        "ffffffff has the same name as 00000000 at 127.0.0.1:7009",
         "",
         "6 labels",
     ]

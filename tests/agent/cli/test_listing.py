@@ -63,8 +63,8 @@ async def test_what_is_meant_wrongly_is_told(shoal, labelled):
         (("--columns", "nam"), "did you mean name?"),
         (("--sort", "label:"), "there is no column 'label:'"),
         (("--columns", ",,"), "1 to 64 columns, not 0"),
-        (("--columns", "name", "-o", "json"), "--columns is for -o table, wide, csv, not for json"),
-        (("--no-headers", "-q"), "--no-headers is for"),
+        (("--columns", "name", "-o", "json"), "--columns works only with -o table, wide, csv, not with json"),
+        (("--no-headers", "-q"), "--no-headers works only with"),
         (("-q", "-o", "json"), "-q prints only names"),
         (("--watch", "0.01"), "--watch takes 0.1 seconds or more"),
     ]:

@@ -36,7 +36,7 @@ async def test_a_placement_is_read_at_a_glance(shoal, cluster, make_node):
     assert lines[0] == ["NODE", "SCORE", "ADDRESS", "SEEN", "NOTE"]
     assert lines[1][0] == "n1"
     assert lines[1][-1] == "here"
-    assert "asked for local-llm-inference; tools git, ollama; 4.0G of free memory; rather with ollama" in out
+    assert "asked for local-llm-inference; tools git, ollama; 4.0G of free memory; preferably with ollama" in out
     assert "2 nodes fit; runner-up n3 with" in out
     assert "decided by the fit score" in out
     assert "3 nodes known, data from 1.0 s ago" in out
@@ -60,9 +60,9 @@ async def test_a_placement_in_every_form(shoal, cluster, form, check):
 async def test_a_placement_that_nearly_fits_says_what_to_change(shoal, cluster):
     code, out, err = await shoal("place", "--tool", "git", "run a 7b model with ollama", "--avoid", "n1")
     assert (code, out) == (3, "")
-    assert err.startswith('shoal: no node fits now; some would after what blocks them is resolved (see "nearest")\n')
-    assert "n2  only free memory: needs 4GiB, has 900MiB, 3.1GiB short (wait for memory to be freed there" in err
-    assert "n3  only lacks ollama (install it there)" in err
+    assert err.startswith('shoal: no node fits now, but some may fit later (see "nearest")\n')
+    assert "n2  only free memory: needs 4GiB, has 900MiB, 3.1GiB short (wait until the node has more free memory" in err
+    assert "n3  only lacks ollama (install the tool on n3)" in err
     assert "n1  only excluded by the option avoid (leave out --avoid n1)" in err
     assert "without the required tools: 1 more node" in err
 
@@ -81,7 +81,7 @@ async def test_a_placement_that_never_fits_says_so(shoal, cluster):
 async def test_a_set_that_cannot_be_made_says_why(shoal, cluster):
     code, _, err = await shoal("place", "--require", "zone=b", "x", "--count", "2", "--anti-affinity", "zone")
     assert code == 3
-    assert err.startswith("shoal: 2 nodes fit, but there are not 2 together, no two with the same zone\n")
+    assert err.startswith("shoal: 2 nodes fit, but no group of 2 can be formed (no two with the same zone)\n")
     assert "nodes that fit by zone\n  b  2" in err
 
 
@@ -96,11 +96,11 @@ async def test_a_set_of_nodes_is_a_table(shoal, cluster):
 async def test_a_placement_is_explained_on_request_and_one_node_in_particular(shoal, cluster):
     code, out, _ = await shoal("place", "ollama run it", "--explain")
     assert code == 0
-    for title in ("fit, best first", "why the first", "excluded by", "nearest", "against each"):
+    for title in ("nodes that fit, best first", "why the first is best", "excluded by", "nearest", "reasons by node"):
         assert f"\n{title}\n" in out
     code, out, _ = await shoal("place", "ollama run it", "--why-not", "n3")
     assert "\nn3 does not fit\n  lacks ollama\n" in out
-    assert "n1 fits, in place" in (await shoal("place", "ollama run it", "--why-not", "n1"))[1]
+    assert "n1 fits, with rank" in (await shoal("place", "ollama run it", "--why-not", "n1"))[1]
     assert (await shoal("place", "x", "--why-not", "n33"))[0] == 3
 
 
@@ -248,8 +248,8 @@ async def test_cordon_drain_and_uncordon(shoal, backend):
     assert (await shoal("uncordon"))[1] == "n1 takes new work\n"
     code, out, err = await shoal("cordon", "n2")
     assert (code, out) == (5, "")
-    assert "this cluster has no key, so only its own agent changes its schedule" in err
-    assert "run this on n2" in err
+    assert "this cluster has no key, so only its own agent can change the schedule" in err
+    assert "run the command on n2" in err
 
 
 async def test_claims_are_granted_listed_renewed_and_released(shoal, backend):
@@ -260,11 +260,11 @@ async def test_claims_are_granted_listed_renewed_and_released(shoal, backend):
     assert (await shoal("renew", "a", "--ttl", "1h"))[1] == "a holds 1.0G of n1 for 1h, fence 1\n"
     code, out, err = await shoal("claim", "--gpus", "1")
     assert (code, out) == (5, "")
-    assert "n1 does not grant it: GPUs wanted 1, free 0 of 0" in err
+    assert "n1 refused the claim: GPUs wanted 1, free 0 of 0" in err
     code, out, _ = await shoal("claim", "--gpu", "0", "-o", "json")
     assert (code, json.loads(out)["granted"]) == (5, False)
     assert (await shoal("release", "a"))[1] == "a released\n"
-    assert (await shoal("release", "a"))[1] == "a was over already\n"
+    assert (await shoal("release", "a"))[1] == "a had already ended\n"
     assert (await shoal("renew", "a"))[0] == 5
     assert (await shoal("claim", "--memory", "4"))[0] == 2
     code, _, err = await shoal("claim", "--gpu", "GPU-none")
@@ -273,7 +273,7 @@ async def test_claims_are_granted_listed_renewed_and_released(shoal, backend):
 
 async def test_a_drain_says_why_and_for_how_long(shoal, backend, make_node):
     out = (await shoal("drain", "--reason", "kernel update", "--deadline", "150m"))[1]
-    assert out == "n1 is draining: it gets no new work, and what runs there should end, 2h left\n"
+    assert out == "n1 is draining: it gets no new work, and running work should end, 2h left\n"
     assert backend.schedule.current.reason == "kernel update"
     assert (await shoal("weight", "0"))[1] == "n1 has the weight 0: it gets no new work\n"
     assert (await shoal("uncordon"))[1] == "n1 would take new work, but has the weight 0\n"
@@ -303,7 +303,7 @@ async def test_runs_and_failures_are_recorded_shown_and_lifted(shoal, cluster):
     code, _, err = await shoal("place", *task)
     assert code == 3
     assert (
-        "n1  only exec-crash here recently, once: no such work here for now (when this is repaired: shoal override n1)"
+        "n1  only exec-crash here recently, once: no such work here for now (after the repair, run shoal override n1)"
         in err
     )
     rows = words((await shoal("history"))[1])

@@ -215,7 +215,7 @@ async def test_where_there_is_no_terminal_it_says_so(serving, socket_path):
     nowhere = {"stdin": subprocess.DEVNULL, "stdout": subprocess.PIPE}
     piped = await trio.to_thread.run_sync(lambda: run(nowhere, "xterm"))
     assert (piped.returncode, piped.stdout) == (2, "")
-    assert "needs a terminal, and standard input is none" in piped.stderr
+    assert "needs a terminal, but standard input is not a terminal" in piped.stderr
     ours, theirs = pty.openpty()
     for term in ("dumb", ""):
         done = await trio.to_thread.run_sync(lambda term=term: run({"stdin": theirs, "stdout": theirs}, term))

@@ -63,4 +63,4 @@ async def test_refused_packets_are_reported_with_address_and_likely_reason(
     assert packets.level == PROBLEM
     assert "packets were refused within" in packets.what
     assert "last from 127.0.0.1:" in packets.what
-    assert "another key, none, or another cluster name" in packets.todo
+    assert "another key, no key, or another cluster name" in packets.todo

@@ -75,7 +75,7 @@ def test_two_find_each_other_and_each_hears_of_the_others_end(config):
             assert until(changes, "joined").node.addr == two.show("two").addr
             assert two.join([one.address]) == 1
         assert until(changes, "left").node.name == "two"
-        with pytest.raises(DeadlinePassed, match=r"not within 0\.05 s"):
+        with pytest.raises(DeadlinePassed, match=r"timed out after 0\.05 s"):
             one.wait(2, timeout=0.05)
 
 

@@ -196,7 +196,7 @@ async def test_the_host_of_an_agent_claims_and_holds_without_a_socket(pair):
             placed = await first.place_claim({"requirement": "gpu_nvidia", "memory_request_mb": "1GiB"}, "d", gpus=1)
             assert (placed["ok"], placed["claim"]["gpus"]) == (True, [1])
             assert await first.release("a", node="two")
-            with pytest.raises(Refused, match="it ended"):
+            with pytest.raises(Refused, match="may have expired or been released"):
                 await first.renew("a", node="two")
 
 

@@ -397,7 +397,7 @@ async def test_what_another_nodes_agent_answers_is_no_plain_call(config):
         with trio.fail_after(20):
             await agent.joined()
         for call in ("cordon", "uncordon", "drain", "weight"):
-            with pytest.raises(UsageError, match="has to wait, which would stop"):
+            with pytest.raises(UsageError, match="has to wait, which would block"):
                 agent.call(call, {"node": "two", "weight": 50} if call == "weight" else {"node": "two"})
         with pytest.raises(UnknownNode):
             agent.call("cordon", {"node": "nobody"})

@@ -224,9 +224,9 @@ def test_a_node_that_was_down_during_a_rotation_joins_while_its_old_key_is_insta
     load = Load(agents[:4])
     stopped = shoal("keys", "rotate", key_file("new.key", NEW), "--timeout", "3s", agent=one)
     assert stopped.returncode == 4, stopped.stderr
-    assert f"remove {ID[OLD]}: down or left without key {ID[NEW]}: sleeper" in stopped.stderr
-    assert "down or left without it: sleeper" in stopped.stderr
-    assert "once they are back, or after shoal forget NODE: shoal keys rotate finishes it" in stopped.stderr
+    assert f"remove {ID[OLD]}: waiting for dead or left nodes that lack key {ID[NEW]}: sleeper" in stopped.stderr
+    assert "dead or left nodes lack the new key: sleeper" in stopped.stderr
+    assert "start these nodes or drop them with shoal forget NODE; then run shoal keys rotate" in stopped.stderr
     assert installed(two)[ID[NEW]] == (4, 4)
     assert ID[OLD] in installed(two)
     with pytest.raises(Refused, match="could not come back"):
@@ -266,7 +266,7 @@ def test_a_node_that_left_for_a_reboot_comes_back_after_a_rotation(sealed, event
     assert "three" in stopped.stderr
     listed = shoal("keys", agent=two)
     assert listed.returncode == 4
-    assert f"gone without key {ID[NEW]}, so they come back with an older one: three" in listed.stdout
+    assert f"dead or left nodes lack key {ID[NEW]} and will return with an older key: three" in listed.stdout
     three.start().ready()
     eventually(lambda: installed(one)[ID[NEW]] == (3, 3), "three to have the new key")
     done = shoal("keys", "rotate", agent=two)
@@ -282,7 +282,7 @@ def test_a_node_that_missed_a_rotation_says_so_itself(sealed, eventually, shoal,
     assert shoal("keys", "rotate", key_file("new.key", NEW), "--timeout", "1s", agent=one).returncode == 4
     removed = shoal("keys", "remove", ID[OLD], "--force", "--now", agent=one)
     assert removed.returncode == 4
-    assert "each other node as soon as it hears of it" in removed.stdout
+    assert "other nodes will when the removal reaches them" in removed.stdout
     assert "cannot rejoin, because they have only older keys: three" in removed.stderr
     assert "write the key in use into gossip.key_file" in removed.stderr
     eventually(lambda: [*installed(two)] == [ID[NEW]], "two to remove the old key")
@@ -330,7 +330,7 @@ def test_an_interrupted_rotation_says_how_far_it_came(sealed, shoal, key_file, e
     _, told = process.communicate(timeout=30)
     assert process.returncode == 130
     assert "interrupted at: " in told
-    assert "shoal keys rotate resumes it" in told
+    assert "to resume, run shoal keys rotate" in told
 
 
 def test_single_key_steps_that_would_cut_off_nodes_are_refused(sealed, eventually, shoal, key_file):
@@ -415,7 +415,7 @@ def test_a_node_that_stays_away_when_all_others_restart_keeps_its_way_back(seale
     one.call("keys_use", {"id": ID[NEW], "force": True})
     refused = shoal("keys", "remove", ID[OLD], agent=one)
     assert refused.returncode == 5
-    assert "down or left without key" in refused.stderr
+    assert "down or left and lack key" in refused.stderr
     for name in ("two", "three"):
         assert shoal("forget", name, agent=one).returncode == 0
     assert shoal("keys", "remove", ID[OLD], agent=one).returncode == 0

@@ -168,6 +168,6 @@ def test_uninstall_removes_the_services_and_keeps_the_files_of_the_administrator
     assert "shoal" not in debian.run("systemctl", "list-unit-files", "--no-pager")
     assert debian.run("stat", "-c", "%U", "/var/lib/shoal/identity.json") == "shoal\n"
     again = debian.shoal("system", "install")
-    assert "kept       /etc/shoal/shoal.toml (it is yours)" in again
+    assert "kept       /etc/shoal/shoal.toml (existing configuration)" in again
     debian.run("systemctl", "enable", "--now", "shoal")
     assert debian.is_active()

@@ -114,7 +114,7 @@ def test_what_was_killed_is_stopped_with_the_others(directory):
 
     cluster = Sleepers(directory)
     for name in ("a", "b", "c"):
-        cluster.start(name, {}, pretend=True)
+        cluster.start(name, {}, simulated=True)
         cluster.client(name)
     cluster.kill("b")
     cluster.stop()
@@ -165,8 +165,8 @@ def test_a_signal_inside_popen_does_not_block_the_cleanup(directory, monkeypatch
     monkeypatch.setattr(signal, "signal", lambda *_: None)
     monkeypatch.setattr(Cluster, "command", lambda *_: ["sleep", "20"])
     interrupts = Interrupts()
-    cluster = Cluster(directory, undisturbed=interrupts.held)
-    cluster.start("a", {}, pretend=True)
+    cluster = Cluster(directory, defer_signals=interrupts.held)
+    cluster.start("a", {}, simulated=True)
     lock = cluster._processes["a"]._waitpid_lock
 
     def signal_after_acquire(_frame, event, function):

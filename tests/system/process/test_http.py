@@ -84,7 +84,7 @@ def test_a_second_agent_on_the_same_http_socket(one, shoal, directory):
     path = one.status()["http"][0]
     done = shoal("run", "--socket", directory / "two.sock", "--bind", "127.0.0.1:0", "--http-socket", path)
     assert done.returncode == 75
-    assert "its own --http-socket" in done.stderr
+    assert "choose another --http-socket" in done.stderr
 
 
 def metrics(one, parse, accept):

@@ -89,7 +89,7 @@ def test_who_set_a_label_and_who_recorded_a_failure_is_seen_from_another_node(
     assert f"uid {USER} on one" in shoal("history", agent=two).stdout
     sources = eventually(lambda: two.call("show", {"node": "one"})["node"]["label_sources"], "the label")
     assert sources == {"rack": {"source": "set", "uid": USER, "detected": None}}
-    assert f"set by uid {USER} there" in shoal("show", "one", agent=two).stdout
+    assert f"set by uid {USER} on that node" in shoal("show", "one", agent=two).stdout
     # The author of the label is the same after a restart.
     assert one.stop() == 0
     one.start().ready()

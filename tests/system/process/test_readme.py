@@ -1,4 +1,4 @@
-"""Runs every `shoal` command of the READMEs for users, on one encrypted agent named as in their examples."""
+"""Runs every `shoal` command of the READMEs, on one encrypted agent named as in their examples."""
 
 import re
 import shlex
@@ -9,10 +9,17 @@ from pathlib import Path
 import pytest
 
 _ROOT = Path(__file__).parents[3]
-_READMES = [_ROOT / "README.md", _ROOT / "deploy/README.md", _ROOT / "agent/client/README.md"]
+_READMES = [_ROOT / "README.md", *sorted(_ROOT.glob("[a-z]*/README.md")), _ROOT / "agent/client/README.md"]
 READMES = "\n".join(path.read_text(encoding="utf-8") for path in _READMES)
-# Commands that take long are shortened. Commands that do not end have separate tests.
-SHORTER = {"--nodes 200": "--nodes 20", "--crash 20": "--crash 2", "--members 3": "--members 1"}
+# Commands that take long are shortened. The cluster has one node, and this machine must not be changed.
+REPLACED = {
+    "--nodes 200": "--nodes 20",
+    "--crash 20": "--crash 2",
+    "--members 3": "--members 1",
+    "small-gpu": "gpu-box",
+    "system install": "system install --dry-run --program /bin/sh",
+}
+# Commands that do not end have separate tests.
 LASTING = ("shoal run", "shoal watch", "shoal top")
 # 0: done; 3: no node fits, because this cluster has only one node; 5: refused, such as a second `shoal cordon`.
 # `shoal explain` may also end with 6: this node does not fit.
@@ -20,11 +27,11 @@ EXPECTED = {0, 3, 5}
 
 
 def commands():
-    """Yields the lines of fenced blocks that begin with `shoal`, without their comments."""
+    """Yields the `shoal` commands in fenced blocks, without prompt, sudo and comment."""
     for block in re.findall(r"^```\w*\n(.*?)^```$", READMES, re.MULTILINE | re.DOTALL):
         for line in block.splitlines():
-            if re.match(r"shoal [a-z]", line):
-                yield re.split(r"\s+#", line)[0].strip()
+            if found := re.match(r"(?:\$ )?(?:sudo )?(shoal [a-z-].*)", line):
+                yield re.split(r"\s+#", found[1])[0].strip()
 
 
 COMMANDS = [line for line in dict.fromkeys(commands()) if not line.startswith(LASTING) and "--watch" not in line]
@@ -57,8 +64,8 @@ def test_every_command_of_the_readme_runs(agents, place, clean_environment):
     variables = clean_environment(SHOAL_API_SOCKET=str(agent.socket))
     for shown in COMMANDS:
         line = shown
-        for long, short in SHORTER.items():
-            line = line.replace(long, short)
+        for written, used in REPLACED.items():
+            line = line.replace(written, used)
         command = [*SHOAL, *shlex.split(line)[1:]]
         done = subprocess.run(
             command, cwd=place, env=variables, capture_output=True, text=True, check=False, timeout=120

@@ -25,7 +25,7 @@ def test_labels_of_the_configuration_are_read_again_and_everyone_learns(agents, 
     one.configure({"labels": {"rack": 8, "zone": "a"}, "gossip": {"cluster": "elsewhere"}})
     done = shoal("reload", agent=one)
     assert (done.returncode, done.stdout) == (0, "+ rack = 8\n+ zone = a\n")
-    assert "in force after a restart" in done.stderr
+    assert "take effect only after a restart" in done.stderr
     assert "gossip.cluster" in done.stderr
     eventually(lambda: labels_of(two).get("zone") == "a", "the label on the other node")
     assert one.status()["cluster"] == "shoal"

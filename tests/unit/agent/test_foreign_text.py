@@ -13,7 +13,7 @@ import shoal.agent.client.checked  # noqa: F401 - its base class must be the rea
 import structlog
 from shoal.agent.cli import columns, entry, output
 from shoal.agent.cli.candidates import candidates
-from shoal.agent.cli.text import printable, with_caret
+from shoal.agent.cli.text import escaped, with_caret
 from shoal.agent.daemon import logs
 from shoal.agent.errors import BadRequirement, ShoalError
 
@@ -126,7 +126,7 @@ PLACES = {
     "completion": lambda text, capsys: _completed(text),
     "error": lambda text, capsys: _shown(lambda: entry.report(ShoalError(text, hint=text)), capsys),
     "caret": lambda text, capsys: with_caret(BadRequirement("wrong", column=2), text).message,
-    "message": lambda text, capsys: printable(text),
+    "message": lambda text, capsys: escaped(text),
     "log for people": lambda text, capsys: _log("human", text),
     "log without the journal": lambda text, capsys: _log("auto", text),
     "log for the journal": lambda text, capsys: _journal(text),

@@ -216,7 +216,7 @@ def test_errors_of_the_agent_and_of_the_caller_are_typed(run, tmp_path):
             await task
         with pytest.raises(BadArgument, match="cannot be sent"):
             await client.call("echo", {"x": object()})
-        with pytest.raises(Refused, match="at most"):
+        with pytest.raises(Refused, match="the limit is"):
             await client.call("echo", {"x": "x" * REQUEST_BYTES})
         with pytest.raises(BadArgument):
             await client.find(None)
@@ -256,7 +256,7 @@ def test_an_answer_in_an_unknown_form_is_told(run):
         task = asyncio.create_task(client.find())
         writer, message = await server.open.get()
         server.reply(writer, message["id"], ok={"nodes": 7})
-        with pytest.raises(BadFrame, match="an answer with int for nodes"):
+        with pytest.raises(BadFrame, match="the answer has int for nodes"):
             await task
 
     run(body)

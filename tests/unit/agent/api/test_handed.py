@@ -58,11 +58,11 @@ def test_anything_but_one_listening_unix_socket_is_refused(tmp_path, listening, 
     with pytest.raises(BadConfiguration, match="handed over 2 sockets") as caught:
         take_handed(given(listening.fileno(), LISTEN_FDS="2"))
     assert "shoal.socket" in caught.value.hint
-    with (tmp_path / "file").open("w") as file, pytest.raises(BadConfiguration, match="is no socket"):
+    with (tmp_path / "file").open("w") as file, pytest.raises(BadConfiguration, match="is not a socket"):
         take_handed(given(file.fileno()))
-    with socket.socket(socket.AF_UNIX) as idle, pytest.raises(BadConfiguration, match="no listening Unix"):
+    with socket.socket(socket.AF_UNIX) as idle, pytest.raises(BadConfiguration, match="not a listening Unix"):
         take_handed(given(idle.fileno()))
-    with socket.create_server(("127.0.0.1", 0)) as tcp, pytest.raises(BadConfiguration, match="no listening Unix"):
+    with socket.create_server(("127.0.0.1", 0)) as tcp, pytest.raises(BadConfiguration, match="not a listening Unix"):
         take_handed(given(tcp.fileno()))
 
 
@@ -72,6 +72,6 @@ def test_a_socket_where_no_client_looks_is_refused_and_a_deleted_one_is_told(lis
     listener = handed_listener(listening, path, "")
     Path(path).unlink()
     assert listener.is_lost
-    with pytest.raises(ShoalError, match="is gone, and systemd made it"):
+    with pytest.raises(ShoalError, match="is gone, and only systemd can create it"):
         listener.bound_again()
     listener.close()

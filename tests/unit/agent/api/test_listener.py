@@ -117,7 +117,7 @@ def test_a_directory_that_somebody_named_must_be_there(path, tmp_path):
 
 def test_an_impossible_path_is_a_configuration_error(tmp_path):
     (tmp_path / "file").touch()
-    with pytest.raises(BadConfiguration, match="cannot be made: Not a directory"):
+    with pytest.raises(BadConfiguration, match="cannot be created: Not a directory"):
         open_listener(str(tmp_path / "file" / "api.sock"), NO_GROUP)
 
 

@@ -57,8 +57,8 @@ def test_without_a_command_the_commands_are_listed(shoal):
         (["label"], "did you mean shoal labels?"),
         (["labels", "sett"], "did you mean shoal labels set?"),
         (["config", "cheek"], "did you mean shoal config check?"),
-        (["xyzzy"], "shoal --help names the commands"),
-        (["--sokcet", "x", "members"], "shoal --help names the commands"),
+        (["xyzzy"], "shoal --help lists the commands"),
+        (["--sokcet", "x", "members"], "shoal --help lists the commands"),
     ],
 )
 def test_a_mistyped_command_gets_the_nearest(shoal, arguments, hint):
@@ -108,7 +108,7 @@ def test_help_names_default_variable_and_closed_values_of_each_option(name):
     helps = {word: action for word, action in parser.options_by_word().items() if action.help != argparse.SUPPRESS}
     for word, action in helps.items():
         if action.nargs != 0:
-            assert re.search(r"\[(SHOAL_[A-Z_]+; )?default(:| of [A-Z]+:) .|\[required\]", action.help), word
+            assert re.search(r"\[(SHOAL_[A-Z_]+; )?default(:| [A-Z]+:) .|\[required\]", action.help), word
         for value in getattr(action, "values", None) or ():
             assert value in action.help, f"{word} takes {value}"
         setting = {flag_of(*path.split(".")): path for path in SETTING_PATHS}.get(word)
@@ -181,9 +181,9 @@ def test_a_key_goes_into_a_new_file_or_nowhere(shoal, tmp_path):
     kept = file.read_text()
     code, _, err = shoal("keys", "gen", "--out", str(file))
     assert (code, file.read_text()) == (5, kept)
-    assert "a key never replaces a file" in err
+    assert "existing files are never overwritten" in err
     code, _, err = shoal("keys", "gen", "--out", str(tmp_path / "none" / "x"))
-    assert (code, err) == (1, f"shoal: {tmp_path}/none/x cannot be made: No such file or directory\n")
+    assert (code, err) == (1, f"shoal: {tmp_path}/none/x cannot be created: No such file or directory\n")
 
 
 @pytest.mark.parametrize("command", [["members"], ["find", "a"], ["status"], ["leave"], ["labels"], ["watch"]])
@@ -226,7 +226,7 @@ def test_a_key_file_that_cannot_be_used_ends_with_78_and_names_the_place(shoal, 
     file, key = tmp_path / "shoal.toml", tmp_path / "gossip.key"
     file.write_text(f'[gossip]\nkey_file = "{key}"\n')
     said = f"shoal: {file}:2: gossip.key_file: the key file {key} cannot be read: No such file or directory\n"
-    said += f"  hint: shoal keys gen --out {key} makes one\n"
+    said += f"  hint: create it with shoal keys gen --out {key}\n"
     assert shoal("config", "check", "--config", str(file)) == (78, "", said)
     assert "shoal: --key-file: gossip.key_file: " in shoal("config", "check", "--key-file", str(key))[2]
     shoal("keys", "gen", "--out", str(key))

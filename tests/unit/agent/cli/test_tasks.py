@@ -113,10 +113,10 @@ def test_a_file_is_read_and_flags_stand_over_it(placing, tmp_path, monkeypatch, 
 @pytest.mark.parametrize(
     ("content", "message"),
     [
-        (b"{", "task.toml is no JSON"),
-        (b"a = ", "task.toml is no TOML"),
-        (b"[options]\ncount == 1\n", r"task.toml is no TOML: .*line 2, column 8"),
-        (b"[1, 2]", "task.toml is no TOML"),
+        (b"{", "task.toml is not valid JSON"),
+        (b"a = ", "task.toml is not valid TOML"),
+        (b"[options]\ncount == 1\n", r"task.toml is not valid TOML: .*line 2, column 8"),
+        (b"[1, 2]", "task.toml is not valid TOML"),
         (b'{"a": ' + b"[" * 100_000, "nested too deep"),
         (b"a = " + b"[" * 100_000, "nested too deep"),
         (b"\xff\xfe", "is not text"),
@@ -134,8 +134,8 @@ def test_a_file_that_is_no_task_is_refused(placing, tmp_path, content, message):
 @pytest.mark.parametrize(
     ("name", "content", "message"),
     [
-        ("t.toml", "min_free_ram_mb = 18446744073709551616", "min_free_ram_mb: a number of more than 64 bits"),
-        ("t.toml", "[options]\nseed = -9223372036854775809", "options.seed: a number of more than 64 bits"),
+        ("t.toml", "min_free_ram_mb = 18446744073709551616", "min_free_ram_mb: the number has more than 64 bits"),
+        ("t.toml", "[options]\nseed = -9223372036854775809", "options.seed: the number has more than 64 bits"),
         (
             "t.toml",
             'description = "x"\n[options]\nspread = {label = "a", max_skew = 1979-05-27}',
@@ -143,10 +143,10 @@ def test_a_file_that_is_no_task_is_refused(placing, tmp_path, content, message):
         ),
         ("t.toml", "required_tools = ['git', 1979-05-27T07:32:00Z]", r"required_tools\[1\]: a date or time"),
         ("t.toml", "[policy]\nrank = 07:32:00", "policy.rank: a date or time"),
-        ("t.json", '{"a": [{"b": 99999999999999999999}]}', r"a\[0\].b: a number of more than 64 bits"),
-        ("t.json", '{"description": "\\ud800"}', "description: text that is not valid Unicode"),
-        ("t.json", '{"options": {"\\udfff": 1}}', "options: text that is not valid Unicode"),
-        ("t.json", '{"\\udfff": 1}', "a key: text that is not valid Unicode"),
+        ("t.json", '{"a": [{"b": 99999999999999999999}]}', r"a\[0\].b: the number has more than 64 bits"),
+        ("t.json", '{"description": "\\ud800"}', "description: the text is not valid Unicode"),
+        ("t.json", '{"options": {"\\udfff": 1}}', "options: the text is not valid Unicode"),
+        ("t.json", '{"\\udfff": 1}', "a key: the text is not valid Unicode"),
     ],
 )
 def test_a_value_that_no_message_carries_is_named(placing, tmp_path, name, content, message):
@@ -176,7 +176,7 @@ def test_a_file_of_toml_may_begin_with_a_table(placing, tmp_path):
 
 
 def test_what_cannot_be_meant_is_refused(placing, finding, tmp_path):
-    with pytest.raises(UsageError, match="there is no task"):
+    with pytest.raises(UsageError, match="no task was given"):
         placing("--count", "2")
     with pytest.raises(UsageError, match="cannot be read"):
         placing("--file", str(tmp_path / "none.json"))
@@ -254,7 +254,7 @@ def test_a_path_is_no_task_in_words(placing, tmp_path, monkeypatch, name):
     monkeypatch.chdir(tmp_path)
     if name != "-":
         (tmp_path / name).write_text('description = "x"')
-    with pytest.raises(UsageError, match="where words were expected") as refused:
+    with pytest.raises(UsageError, match="but a task description was expected") as refused:
         placing(name)
     assert f"--file {name}" in refused.value.hint
 

@@ -104,7 +104,7 @@ def test_a_refused_connection_raises_the_error_of_the_agent(agent):
 
 def test_another_protocol_is_refused_with_both_versions(agent):
     client = agent({"hello": {"protocol": [2, 3], "version": "9.0.0"}}, {"id": 1, "ok": {}})
-    with client, pytest.raises(Refused, match=r"speaks protocol 1, the agent \(version 9.0.0\) 2 to 3"):
+    with client, pytest.raises(Refused, match=r"speaks protocol 1, but the agent \(version 9.0.0\) speaks 2 to 3"):
         client.status()
 
 

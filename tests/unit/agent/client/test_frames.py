@@ -30,7 +30,7 @@ def test_a_long_burst_is_cut_off_the_buffer():
 
 
 def test_too_much_is_refused_before_it_is_sent():
-    with pytest.raises(Refused, match="at most 1048576"):
+    with pytest.raises(Refused, match="the limit is 1048576"):
         encode({"text": "x" * REQUEST_BYTES}, REQUEST_BYTES)
 
 
@@ -38,17 +38,17 @@ def test_too_much_is_refused_before_it_is_sent():
     ("data", "says"),
     [
         (b"\xff\xff\xff\xff", "4294967295 bytes"),
-        ((REQUEST_BYTES + 1).to_bytes(4, "little"), "at most 1048576"),
+        ((REQUEST_BYTES + 1).to_bytes(4, "little"), "the limit is 1048576"),
         (b"\x01\x00\x00\x00\xc1", "not msgpack"),
         (b"\x00\x00\x00\x00", "not msgpack"),
-        (frame([1, 2]), "holding list"),
-        (frame(7), "holding int"),
+        (frame([1, 2]), "in the frame, got list"),
+        (frame(7), "in the frame, got int"),
         (frame({1: 2}), "not msgpack"),
-        (frame({b"id": 2}), "keys are strings"),
+        (frame({b"id": 2}), "keys must be strings"),
         (frame({"id": msgpack.ExtType(5, b"x")}), "extension type 5"),
         (frame({"id": 1})[:-1].replace(b"\x05", b"\x04", 1), "not msgpack"),
         (b"\x03\x00\x00\x00\x81\xa1\xff", "not msgpack"),
-        (b"GET / HTTP/1.1\r\n\r\n", "bytes, where at most"),
+        (b"GET / HTTP/1.1\r\n\r\n", "bytes; the limit is"),
     ],
 )
 def test_what_is_no_frame_is_one_typed_error(data, says):

@@ -79,7 +79,7 @@ def test_a_suspicion_names_the_accusers_and_those_that_nobody_knows_by_their_id(
         (Change.REPLACED, {"generation": 8, "address": ("127.0.0.1", 9)}, "node.replaced",
          {"address": "127.0.0.1:9", "before": "127.0.0.1:7001", "generation": 8}),
         (Change.UDP_BROKEN, {"udp_broken": True}, "node.udp_broken",
-         {"hint": "its TCP answers: a filter drops UDP to it"}),
+         {"hint": "the node answers by TCP, so a firewall probably drops UDP to it"}),
         (Change.UDP_WORKS, {}, "node.udp_works", {}),
     ],
 )  # fmt: skip

@@ -70,7 +70,7 @@ def test_without_an_address_no_peer_is_reported_to_have_another_key():
         ({"seeds": (), "peers": ()}, "membership", WARNING, "alone and has no seeds"),
         ({"joined": False, "peers": ()}, "membership", PROBLEM, "no seed answered: a:1"),
         ({"health": 6}, "membership", WARNING, "local health 6 of 8"),
-        ({"missed": ("n3 at 10.0.0.3:7931",)}, "membership", WARNING, "1 node of the last run not seen since"),
+        ({"missed": ("n3 at 10.0.0.3:7931",)}, "membership", WARNING, "1 node from the last run not seen since"),
         ({"peers": (), "listening": ("10.0.0.3:7931",)}, "cluster key", PROBLEM, "is at 10.0.0.3:7931"),
         ({"unresolved": {"a:1": "no such name"}}, "seeds", PROBLEM, "the seed a:1 does not resolve: no such name"),
         ({"peers": (peer("a", udp=False, tcp=True), peer("b"))}, "udp", PROBLEM, "(udp-broken): a at"),
@@ -96,19 +96,19 @@ def test_without_an_address_no_peer_is_reported_to_have_another_key():
         ({"state_warnings": (("state.copied", {"from_machine": "m"}),)}, "identity", WARNING, "another machine (m)"),
         ({"conflicts": ("two processes had it",)}, "identity", PROBLEM, "two processes had it"),
         ({"state_dir": ""}, "state", WARNING, "no state directory"),
-        ({"state_warnings": (("state.came_late", {"file": "f"}),)}, "state", WARNING, "f came after the start"),
+        ({"state_warnings": (("state.came_late", {"file": "f"}),)}, "state", WARNING, "f appeared after the start"),
         (
             {"state_warnings": (("state.damaged", {"file": "f", "why": "w"}),)},
             "state",
             PROBLEM,
             "f could not be used",
         ),
-        ({"clocks_ahead": {"a": 1e8, "b": 2.0, "c": -3.0}}, "clock", WARNING, "the others': a (1157 days ahead)"),
+        ({"clocks_ahead": {"a": 1e8, "b": 2.0, "c": -3.0}}, "clock", WARNING, "from the rest: a (1157 days ahead)"),
         (
             {"clocks_ahead": {"a": 86400.0, "b": 86405.0}},
             "clock",
             WARNING,
-            "this machine is 24 h behind, compared with its peers'",
+            "this machine is 24 h behind, compared with its peers",
         ),
         ({"clocks_ahead": {"a": -90.0}}, "clock", WARNING, "this machine is 90 s ahead, compared"),
         ({"peers": (peer("a", version="1.9.2"), peer("b"))}, "versions", WARNING, "older than 1.10.0: a (1.9.2)"),
@@ -150,7 +150,7 @@ def test_a_node_of_the_last_run_is_awaited_for_a_minute_and_told_at_once():
     missed = {"missed": ("n3 at 10.0.0.3:7931",)}
     assert wrong(**missed, is_starting=True) == ([], "")
     line = diagnose(attrs.evolve(WELL, **missed, is_starting=True))[0].what
-    assert line.endswith("of the last run, not seen yet: n3 at 10.0.0.3:7931")
+    assert line.endswith("known from the last run but not seen yet: n3 at 10.0.0.3:7931")
 
 
 def test_a_dead_member_is_told_with_its_time():

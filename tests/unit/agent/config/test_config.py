@@ -114,7 +114,7 @@ def test_a_configuration_can_be_written_in_code():
         ("[labels]\nrack = 9223372036854775808\n", "labels.rack: expected an Int of 64 bits, for the value"),
         ('[labels]\n"7up" = 1\n', "shoal.toml:2: labels.7up: expected at most 128 letters"),
         ("[gossip\n", "shoal.toml:1: is not TOML"),
-        ('[gossip]\nbind = "0.0.0.0"\n', "gossip.bind: 0.0.0.0 is reached by other machines: set gossip.key_file, or"),
+        ('[gossip]\nbind = "0.0.0.0"\n', "gossip.bind: other machines can reach 0.0.0.0: set gossip.key_file, or"),
         (f'[api]\nsocket = "/{"x" * 100}"\n', "shoal.toml:2: api.socket: expected a path of at most 95 bytes"),
     ],
 )
@@ -279,9 +279,9 @@ def test_wrong_settings_in_code_are_refused(settings, message):
         ("0.0.0.7", "begins with 0"),
         ("240.0.0.1", "reserved range"),
         ("fe80::1", "needs its interface"),
-        ("127.0.0.1", "leads each other machine to itself"),
-        ("[::1]:7931", "leads each other machine to itself"),
-        ("::ffff:127.0.0.1", "leads each other machine to itself"),
+        ("127.0.0.1", "cannot reach the loopback address"),
+        ("[::1]:7931", "cannot reach the loopback address"),
+        ("::ffff:127.0.0.1", "cannot reach the loopback address"),
     ],
 )
 def test_an_advertised_address_that_cannot_lead_here_is_refused(refused, advertise, fault):

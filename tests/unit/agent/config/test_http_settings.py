@@ -24,7 +24,7 @@ def test_a_socket_beside_which_no_other_fits_has_none():
     assert api(socket=longest).http_socket == ""
     with pytest.raises(BadConfiguration, match=r"api\.http_socket: expected a path of at most 95 bytes"):
         api(http_socket=f"/{longest}")
-    with pytest.raises(BadConfiguration, match=r"path of api\.socket"):
+    with pytest.raises(BadConfiguration, match=r"api\.socket already uses this path"):
         api(socket="/x/a", http_socket="/x/a")
 
 

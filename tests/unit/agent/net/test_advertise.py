@@ -105,7 +105,7 @@ def test_only_what_a_rule_or_the_routing_table_said_can_change(configured, bound
 
 def test_it_is_told_why_the_address_is_this_one(routes, monkeypatch):
     routes |= {"10.0.0.8": "10.0.0.7", "own": ["10.0.0.9"]}
-    assert advertised(None, ("0.0.0.0", 1), [("10.0.0.8", 2)])[1] == "the address on the way to 10.0.0.8"
+    assert advertised(None, ("0.0.0.0", 1), [("10.0.0.8", 2)])[1] == "the address on the route to 10.0.0.8"
     assert advertised(None, ("0.0.0.0", 1), [])[1] == "the only address of this machine"
     assert advertised(None, ("10.0.0.7", 1), [])[1] == ""
 

@@ -135,7 +135,7 @@ def test_a_file_that_is_none_is_told_and_waits_for_nobody(tmp_path):
     (tmp_path / "latin").write_bytes(b"10.0.0.1\n\xe4\n")
     says = {
         "missing": "No such file",
-        "pipe": "no regular file",
+        "pipe": "not a regular file",
         "large": f"at most {MOST_BYTES} bytes",
         "latin": "byte 9",
         ".": "Is a directory",

@@ -34,7 +34,7 @@ def test_one_instance_is_published_once_and_all_fit_the_section(runtimes, told):
         with pytest.raises(Refused, match="ray 1 is published already"), runtimes.published(RAY):
             pass
         many = Runtime(name="big", instance="1", handle="x", actors=tuple(f"{n:060}" for n in range(256)))
-        with pytest.raises(Refused, match="at most"), runtimes.published(many):
+        with pytest.raises(Refused, match="the limit is"), runtimes.published(many):
             pass
         assert len(told) == 1
 

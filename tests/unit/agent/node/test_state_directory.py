@@ -513,7 +513,7 @@ def test_a_file_of_another_user_is_ignored(where):
     again = StateDirectory(where)
     assert again.load("labels") is None
     ((event, fields),) = again.warnings
-    assert (event, fields["why"]) == ("state.damaged", "it belongs to the user with id 12345")
+    assert (event, fields["why"]) == ("state.damaged", "the file belongs to another user (uid 12345)")
     assert (where / "lock").stat().st_uid == 0
     again.close()
 
@@ -533,7 +533,7 @@ def test_a_file_that_this_user_may_not_read_is_set_aside(where, monkeypatch):
         foreign.setattr(os, "open", refuse)
         assert state.load("labels") is None
     assert [(event, fields["why"]) for event, fields in state.warnings] == [
-        ("state.damaged", "this user may not read it")
+        ("state.damaged", "the agent's user may not read the file")
     ]
     assert json.loads((where / "labels.damaged").read_text())["value"] == {"a": 1}
     state.close()
@@ -543,7 +543,7 @@ def test_a_pipe_in_place_of_a_file_does_not_block_the_start(where):
     state = StateDirectory(where)
     os.mkfifo(where / "identity.json")
     assert state.load("identity") is None
-    assert state.warnings[0][1]["why"] == "it is no regular file"
+    assert state.warnings[0][1]["why"] == "it is not a regular file"
     state.close()
 
 

@@ -48,7 +48,7 @@ def test_every_file_is_written_readable_for_all_and_a_second_time_changes_nothin
     assert all(line.startswith("written") for line in lines)
     lines.clear()
     installer.install(files())
-    assert all(line.startswith("as it is") for line in lines)
+    assert all(line.startswith("unchanged") for line in lines)
 
 
 def test_the_configuration_is_its_administrators_and_the_unit_is_ours(installer, tmp_path, lines):

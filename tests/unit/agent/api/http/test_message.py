@@ -179,7 +179,7 @@ def test_a_connection_that_ends_within_a_request():
         exchange.feed(begun)
         assert exchange.next_request() is None
         exchange.feed(b"")
-        with pytest.raises(HttpFault, match="ended within"):
+        with pytest.raises(HttpFault, match="ended in the middle of"):
             exchange.next_request()
     exchange = Exchange()
     exchange.feed(b"")

@@ -40,12 +40,12 @@ def test_texts_become_what_the_argument_takes(call, pairs, arguments):
     ("pairs", "says"),
     [
         ([("limit", "1"), ("limit", "2")], "given 2 times"),
-        ([("options", "{"), ("review", "1")], "no JSON"),
-        ([("options", '{"a": 1, "a": 2}')], "is there twice"),
+        ([("options", "{"), ("review", "1")], "not valid JSON"),
+        ([("options", '{"a": 1, "a": 2}')], "appears twice"),
         ([("options", '{"count": 1}'), ("options.count", "2")], None),
         ([("options.count", "2"), ("options", '{"count": 1}')], "also given separately"),
         ([("options", '{"count": NaN}')], "not a valid JSON number"),
-        ([("options", '{"avoid": ["\\ud800"]}')], "no JSON"),
+        ([("options", '{"avoid": ["\\ud800"]}')], "not valid JSON"),
         ([("options", '{"a":' * 3000)], "options"),
     ],
 )

@@ -37,7 +37,7 @@ def names(state, **size):
 
 
 def test_a_picture_has_totals_members_events_and_keys(state):
-    state.tell("12:00:01  failed  n3")
+    state.add_event("12:00:01  failed  n3")
     lines = shown(state)
     assert lines[0] == "shoal top  n1  12:00:00  2 alive, 1 dead"
     assert lines[1].startswith("8 CPUs, load 3.8  memory 2.0G, 1000M free  by cpu, greatest first  3 shown")
@@ -51,11 +51,11 @@ def test_a_picture_has_totals_members_events_and_keys(state):
 
 
 @given(st.integers(1, 200), st.integers(1, 60), st.integers(0, 300), st.text(max_size=300), st.booleans())
-def test_every_picture_fits_its_terminal(width, height, count, text, helping):
+def test_every_picture_fits_its_terminal(width, height, count, text, shows_help):
     state = TopState(wanted=text)
     state.rows = [row(f"{text}{number}", error=text, addr=text) for number in range(count)]
     state.problem = text
-    state.helping = helping
+    state.shows_help = shows_help
     state.events = [text] * 30
     lines = shown(state, width, height)
     assert len(lines) == height

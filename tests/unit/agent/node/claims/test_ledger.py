@@ -43,7 +43,7 @@ def test_what_is_granted_is_reserved_until_it_ends(ledger):
     ("wanted", "why"),
     [
         ({"gpus": (0,)}, "GPU 0 is reserved by another claim"),
-        ({"gpus": (2,)}, "there is no GPU 2: it has 2"),
+        ({"gpus": (2,)}, "there is no GPU 2: the node has 2"),
         ({"any_gpus": 2}, "GPUs wanted 2, free 1 of 2"),
     ],
 )
@@ -132,7 +132,7 @@ def test_a_user_of_several_nodes_cannot_fill_the_ledger(ledger):
     for node in range(5):
         for number in range(MOST_CLAIMS >> (node + 1)):
             ledger.grant(asked(f"a{node}-{number}", holder=f"n{node}"), (), 0.0)
-        with pytest.raises(Denied, match=f"the last {MOST_CLAIMS >> (node + 1)} are for others"):
+        with pytest.raises(Denied, match=f"the remaining {MOST_CLAIMS >> (node + 1)} are reserved for other users"):
             ledger.grant(asked("more", holder=f"n{node}"), (), 0.0)
     ledger.grant(asked("b", uid=1001), (), 0.0)
 
@@ -140,7 +140,7 @@ def test_a_user_of_several_nodes_cannot_fill_the_ledger(ledger):
 def test_the_ledger_has_a_size_limit(ledger):
     for number in range(MOST_CLAIMS):
         ledger.grant(asked(f"a{number}", uid=number), (), 0.0)
-    with pytest.raises(Denied, match="more than it may"):
+    with pytest.raises(Denied, match="which is the limit"):
         ledger.grant(asked("last", uid=-1), (), 0.0)
     ledger.release("a0")
     ledger.grant(asked("again", uid=0), (), 0.0)

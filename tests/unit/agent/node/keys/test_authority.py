@@ -265,11 +265,11 @@ def test_removed_keys_do_not_come_back(cluster):
     assert cluster.rings() == [(NEW,)] * 2
     forged(cluster, 5, (NEW, OLD), (OLD,), key=NEW)
     assert cluster.rings() == [(NEW,)] * 2
-    with pytest.raises(Refused, match="do not come back"):
+    with pytest.raises(Refused, match="cannot be installed again"):
         two.install(key_text(OLD))
-    with pytest.raises(Refused, match="do not come back"):
+    with pytest.raises(Refused, match="cannot be installed again"):
         two.install(key_text(OLD), everywhere=False)
-    with pytest.raises(Refused, match="do not come back"):
+    with pytest.raises(Refused, match="cannot be installed again"):
         two.rotate(key_text(OLD), None)
 
 

@@ -118,7 +118,7 @@ def test_a_key_stays_while_somebody_who_is_gone_lacks_its_successor(cluster, gon
     one.name_of = {(b"\2" * 16).hex(): "n2"}.get
     one.rotate(key_text(NEW), None)
     one.use(key_id(NEW))
-    with pytest.raises(Refused, match=r"1 of the nodes are down or left without key .*: n2"):
+    with pytest.raises(Refused, match=r"1 of the nodes are down or left and lack key .*: n2"):
         one.remove(key_id(OLD))
     cluster.states[2] = State.ALIVE
     cluster.spread()

@@ -161,7 +161,7 @@ async def test_all_labels_or_none_are_set(make, published, state, bad):
 async def test_a_record_too_big_to_spread_is_refused_and_nothing_changes(make, published, state):
     own_record = await make()
     own_record.set_labels({"kept": 1})
-    with pytest.raises(Refused, match=r"have 8192 bytes of the record; 81\d\d are left"):
+    with pytest.raises(Refused, match=r"may use 8192 bytes of the record; 81\d\d are left"):
         own_record.set_labels({f"label-{number}": "x" * 200 for number in range(100)})
     assert (own_record.operator_labels, len(published), state.load("labels")) == ({"kept": 1}, 1, {"kept": 1})
 
