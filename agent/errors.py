@@ -14,10 +14,6 @@ if TYPE_CHECKING:
     from typing import Any, ClassVar, Self
 
 
-if TYPE_CHECKING:
-    from collections.abc import Iterable
-
-
 # Disk errors that can end without an operator: full, over quota, read-only after a fault, not mounted yet; a server
 # that does not answer, or has no locks yet; an encrypted directory before the login; no memory or descriptors.
 _DISK_PASSES = frozenset(
@@ -313,9 +309,6 @@ def from_wire(wire: Any) -> ShoalError:
 
 # Suggestions for misspelt keys, commands, calls and nodes.
 
-# Similarity from which a name is suggested: two typing mistakes in a short word still match, unrelated words do not.
-_SIMILARITY = 0.6
-
 
 def unexpected(error: Exception, message: str) -> ShoalError:
     """Returns the answer to a call that raised a foreign error: Internal with this message, unless it can pass.
@@ -325,12 +318,3 @@ def unexpected(error: Exception, message: str) -> ShoalError:
     if isinstance(error, OSError) and error.errno in (errno.EMFILE, errno.ENFILE):
         return TryAgain("the agent has no free file descriptor", hint="raise its limit of open files", retry_ms=1000)
     return Internal(message)
-
-
-def nearest(name: str, names: Iterable[str]) -> str | None:
-    """Returns the closest of `names`, or None. Imports difflib late, because only mistakes need it."""
-    import difflib
-
-    folded = {candidate.lower(): candidate for candidate in names}
-    found = difflib.get_close_matches(name.lower(), folded, n=1, cutoff=_SIMILARITY)
-    return folded[found[0]] if found else None

@@ -3,3 +3,7 @@
 from .client import Client
 
 __all__ = ["Client"]
+
+
+def __dir__() -> list[str]:
+    return __all__

@@ -82,3 +82,16 @@ def uncollected(work: Callable[[], Result]) -> Result:
         return work()
     finally:
         gc.enable()
+
+
+def whole_answer(answer: Answer | Pages | Later) -> Answer:
+    """Returns the whole answer, with its parts joined. Blocks while it is computed."""
+    if isinstance(answer, Later):
+        answer = answer.work()
+    if not isinstance(answer, Pages):
+        return answer
+    whole: Answer = {}
+    for part in answer.parts:
+        for key, value in part.as_map().items():
+            whole[key] = whole[key] + value if isinstance(value, list) and key in whole else value
+    return whole

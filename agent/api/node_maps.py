@@ -11,6 +11,7 @@ import attrs
 from ...capabilities.record.record import NodeCapabilities
 from ...capabilities.values.checks import Check, either, flag, list_of, text
 from ...capabilities.values.devices import DeviceGroup
+from ...capabilities.values.errors import nearest
 from ...capabilities.values.values import CapValue
 from ...placement.index.ages import ages_of
 from ...placement.index.view import View
@@ -20,7 +21,7 @@ from ...placement.nodes.runtimes import Runtime
 from ...placement.request.options import NO_OPTIONS, Options
 from ..client.compact_rows import as_seen
 from ..client.frames import join_maps, pack_fields
-from ..errors import UnknownNode, UsageError, nearest
+from ..errors import UnknownNode, UsageError
 from .answers import Answer, Pages, Part, RowWriter
 from .arguments import Argument
 
@@ -38,7 +39,7 @@ LABELS = Argument("labels", either(flag, list_of(text(), most=_KEYS_MOST), bool)
 NODE: Check = text()
 
 
-def node_row(record: NodeRecord, *, labels: Labels, now: float, here: str) -> dict[str, Any]:
+def node_to_map(record: NodeRecord, *, labels: Labels, now: float, here: str) -> dict[str, Any]:
     """Returns one node, always with the same fields; unknown ones are None.
 
     Only `labels` can be absent, if not requested. `vitals_age_ms`: since the vitals were measured. `since_ms`: since
@@ -49,9 +50,9 @@ def node_row(record: NodeRecord, *, labels: Labels, now: float, here: str) -> di
 
 
 def _whole_node(row: dict[str, Any], view: View, now: float) -> dict[str, Any]:
-    """Adds the fields of `node_row` to a row that only names a node, because a client would show defaults for them."""
+    """Adds the fields of `node_to_map` to a map that only names a node, or a client would show defaults for them."""
     record = view.get(row["node_id"])
-    return row if record is None else node_row(record, labels=False, now=now, here=view.here) | row
+    return row if record is None else node_to_map(record, labels=False, now=now, here=view.here) | row
 
 
 def with_whole_nodes(explanation: dict[str, Any], view: View, now: float) -> dict[str, Any]:
@@ -94,8 +95,8 @@ def _passing(record: NodeRecord) -> dict[str, Any]:
     }
 
 
-class NodeRows(NamedTuple):
-    """Writes the records of one answer as rows; see `node_row`.
+class NodeMaps(NamedTuple):
+    """Writes the records of one answer as rows; see `node_to_map`.
 
     Most of a row follows from its record alone. That part is packed once and kept with the record, and is dropped with
     it. A cache by node id would need a limit, and a notice of each change. All labels are kept with the capabilities,
@@ -108,7 +109,7 @@ class NodeRows(NamedTuple):
     here: str
 
     def as_map(self, record: NodeRecord) -> dict[str, Any]:
-        return node_row(record, labels=self.labels, now=self.now, here=self.here)
+        return node_to_map(record, labels=self.labels, now=self.now, here=self.here)
 
     def packed(self, record: NodeRecord) -> bytes:
         lasting = record.derived.get(_lasting) or record.derived.setdefault(_lasting, pack_fields(_lasting(record)))
@@ -131,9 +132,9 @@ def _compact(record: NodeRecord) -> bytes:
 def _packed_labels(capabilities: NodeCapabilities | None, keys: Literal[True] | tuple[str, ...]) -> bytes:
     if capabilities is None or keys is not True:
         return pack_fields(_labels(capabilities, keys))
-    packed = capabilities.derived.get(NodeRows)
+    packed = capabilities.derived.get(NodeMaps)
     if packed is None:
-        packed = capabilities.derived[NodeRows] = pack_fields(_labels(capabilities, keys))
+        packed = capabilities.derived[NodeMaps] = pack_fields(_labels(capabilities, keys))
     return packed
 
 
@@ -161,7 +162,7 @@ def _labels(
 
 def whole_row(record: NodeRecord, *, now: float, here: str) -> dict[str, Any]:
     """Returns everything that is known about one node."""
-    row = node_row(record, labels=True, now=now, here=here)
+    row = node_to_map(record, labels=True, now=now, here=here)
     capabilities, engines = record.capabilities, record.engines
     return {
         **row,

@@ -16,12 +16,12 @@ from weakref import WeakValueDictionary
 import attrs
 import trio
 
-from ...capabilities.values.errors import shown
+from ...capabilities.values.errors import nearest, shown
 from ...gossip.values.histogram import Histogram
 from ...placement.nodes.node_record import NodeRecord
 from .. import __version__
 from ..config.settings import GROUP_CALLS
-from ..errors import NoPermission, Refused, UnknownCall, nearest
+from ..errors import NoPermission, Refused, UnknownCall
 from .agent_handle import AgentHandle
 from .answers import Answer, Later, Pages
 from .arguments import Argument, KeptArguments, check_arguments

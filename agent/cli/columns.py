@@ -6,8 +6,9 @@ is a column for any label.
 
 from __future__ import annotations
 
+from ...capabilities.values.errors import nearest
 from ..config.label_text import label_text
-from ..errors import UsageError, nearest
+from ..errors import UsageError
 from . import output
 
 TYPE_CHECKING = False

@@ -109,7 +109,7 @@ class Parser(argparse.ArgumentParser):
         self.exit(2)
 
     def _nearest(self, word: str) -> str:
-        from ..errors import nearest
+        from ...capabilities.values.errors import nearest
 
         close = nearest(word.partition("=")[0], self.option_words()) if word.startswith("-") else None
         return f"{_HINT}did you mean {close}?" if close else ""

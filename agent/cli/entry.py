@@ -241,7 +241,7 @@ def _named(words: list[str]) -> tuple[str, list[str]]:
 
 
 def _unknown(name: str, names: list[str]) -> UsageError:
-    from ..errors import nearest
+    from ...capabilities.values.errors import nearest
 
     close = " or shoal ".join(_SYNONYMS.get(name, ())) or nearest(name, names)
     hint = f"did you mean shoal {close}?" if close else "shoal --help lists the commands"

@@ -175,9 +175,9 @@ def _other_key(facts: DoctorFacts) -> Iterator[tuple[str, str, str]]:
     """Detects that this node missed a rotation of the keys: it receives packets but cannot decrypt them."""
     met = [refusal.source for refusal in facts.refusals if refusal.reason.startswith(WRONG_KEY)]
     # Anybody can send a packet with another key, so it counts only for a node without peers.
-    places = [*dict.fromkeys(facts.listening if facts.peers else (*facts.listening, *met))]
-    if places and not facts.no_address:
-        named = ", ".join(places[:_NAMED]) + _and_more(len(places))
+    addresses = [*dict.fromkeys(facts.listening if facts.peers else (*facts.listening, *met))]
+    if addresses and not facts.no_address:
+        named = ", ".join(addresses[:_NAMED]) + _and_more(len(addresses))
         alone = "" if facts.peers else "this node is alone; "
         what = f"{alone}an agent with another key or cluster name is at {named}"
         todo = "were the keys rotated while this node was away? Write the key in use into gossip.key_file and restart"
@@ -216,10 +216,10 @@ def _encryption(facts: DoctorFacts) -> Iterator[tuple[str, str, str]]:
 
 @_check("names", lambda _facts: "all node names are unique")
 def _names_check(facts: DoctorFacts) -> Iterator[tuple[str, str, str]]:
-    places: dict[str, list[str]] = {facts.name: ["this node"]}
+    addresses: dict[str, list[str]] = {facts.name: ["this node"]}
     for peer in facts.peers:
-        places.setdefault(peer.name, []).append(peer.addr)
-    for name, where in places.items():
+        addresses.setdefault(peer.name, []).append(peer.addr)
+    for name, where in addresses.items():
         if name and len(where) > 1:
             yield (
                 WARNING,

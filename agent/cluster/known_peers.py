@@ -94,8 +94,8 @@ class PeerMemory:
     def missed(self) -> tuple[KnownPeer, ...]:
         """Returns the nodes that answered in an earlier run and are unknown in this one, at any address."""
         view = self._view()
-        places = map(address_text, self._node.missing_addresses())
-        peers = (self._before.get(place, KnownPeer(place)) for place in places)
+        addresses = map(address_text, self._node.missing_addresses())
+        peers = (self._before.get(address, KnownPeer(address)) for address in addresses)
         return tuple(peer for peer in peers if not peer.node_id or view.get(peer.node_id) is None)
 
     def forget(self, wanted: str) -> KnownPeer | None:

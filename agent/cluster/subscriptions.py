@@ -221,10 +221,10 @@ class Watchers:
 
     def since(self, token: str) -> Sequence[NodeEvent] | None:
         """Returns the changes after this token; None if some are no longer kept, or if it belongs to another run."""
-        boot, _, place = token.rpartition("-")
-        if boot != self._boot or self._kept is None or not place.isascii() or not place.isdigit():
+        boot, _, revision = token.rpartition("-")
+        if boot != self._boot or self._kept is None or not revision.isascii() or not revision.isdigit():
             return None
-        missed = self.revision - int(place[:_DIGITS])
+        missed = self.revision - int(revision[:_DIGITS])
         if not 0 <= missed <= len(self._kept):
             return None
         return tuple(islice(self._kept, len(self._kept) - missed, None))

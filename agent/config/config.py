@@ -16,17 +16,17 @@ from typing import Any, cast
 
 import attrs
 
-from ...capabilities.values.errors import ValueRefused
+from ...capabilities.values.errors import ValueRefused, nearest
 from ...capabilities.values.values import CapValue
 from ...gossip.values.member import Address
 from ..client.socket_path import LONGEST_PATH_BYTES, http_beside, serving_path
-from ..errors import BadConfiguration, nearest
+from ..errors import BadConfiguration
 from . import values as kinds
 from .addresses import GOSSIP_PORT, NoAddress, is_elsewhere
 from .files import Given, configuration_files, from_environment, from_file, open_to_all
 from .key_file import CREDENTIAL, CREDENTIALS_VARIABLE, credential
 from .label_text import NoLabelText, label_from_text, small_amount
-from .own_address import Place, host_of, ip_version, is_outward
+from .own_address import AddressSetting, host_of, ip_version, is_outward
 from .seed_sources import Seed
 from .settings import NO_SOCKET, SETTINGS, Setting, flag_of
 
@@ -44,8 +44,8 @@ class NodeConfig:
 class GossipConfig:
     """`bind` with port 0 takes any free port. `advertise` None: the bound address. Seeds may be host names."""
 
-    bind: Place = ("127.0.0.1", GOSSIP_PORT)
-    advertise: Place | None = None
+    bind: AddressSetting = ("127.0.0.1", GOSSIP_PORT)
+    advertise: AddressSetting | None = None
     seeds: tuple[Seed, ...] = ()
     profile: str = "lan"
     cluster: str = "shoal"

@@ -45,10 +45,10 @@ class OwnAddress:
         return address_text((where, self.port))
 
 
-Place = Address | OwnAddress
+AddressSetting = Address | OwnAddress
 
 
-def bind_place(value: object) -> Place:
+def bind_setting(value: object) -> AddressSetting:
     """Parses where gossip is bound. `:7931`: all addresses; `localhost`: 127.0.0.1; port 0: any free port."""
     if isinstance(value, str):
         value = _without_name(value)
@@ -59,7 +59,7 @@ def bind_place(value: object) -> Place:
     return _literal(bind_address, value)
 
 
-def advertised_place(value: object) -> Place | None:
+def advertise_setting(value: object) -> AddressSetting | None:
     """Parses the advertised address, or None for an empty text. Without a port, the bound one is used."""
     if value == "":
         return None
@@ -72,23 +72,23 @@ def advertised_place(value: object) -> Place | None:
     return host, 0 if _split(value, lowest_port=1)[1] is None else port
 
 
-def host_of(place: Place) -> str:
+def host_of(setting: AddressSetting) -> str:
     """Returns the host of a fixed address, or the interface or network of a rule."""
-    return place.interface or str(place.network) if isinstance(place, OwnAddress) else place[0]
+    return setting.interface or str(setting.network) if isinstance(setting, OwnAddress) else setting[0]
 
 
-def ip_version(place: Place | None) -> int:
+def ip_version(setting: AddressSetting | None) -> int:
     """Returns the IP version, 4 or 6. Returns 0 if both are possible: for None, an interface, or the IPv6 wildcard."""
-    if isinstance(place, OwnAddress):
-        return 0 if place.network is None else place.network.version
-    return 0 if place is None or place[0] == "::" else ipaddress.ip_address(place[0]).version
+    if isinstance(setting, OwnAddress):
+        return 0 if setting.network is None else setting.network.version
+    return 0 if setting is None or setting[0] == "::" else ipaddress.ip_address(setting[0]).version
 
 
-def is_outward(place: Place) -> bool:
+def is_outward(setting: AddressSetting) -> bool:
     """Returns True if other machines may reach it."""
-    if isinstance(place, OwnAddress):
-        return not place.is_loopback
-    return not ipaddress.ip_address(place[0]).is_loopback
+    if isinstance(setting, OwnAddress):
+        return not setting.is_loopback
+    return not ipaddress.ip_address(setting[0]).is_loopback
 
 
 def _rule(text: str, lowest_port: int) -> OwnAddress | None:
@@ -106,7 +106,7 @@ def _rule(text: str, lowest_port: int) -> OwnAddress | None:
 
 
 def _split(text: str, lowest_port: int) -> tuple[str, int | None]:
-    """Splits a rule into place and port, written as for addresses."""
+    """Splits a rule into host and port, written as for addresses."""
     if text.startswith("["):
         where, bracket, port = text[1:].partition("]")
         if not bracket or not (port == "" or port.startswith(":")):

@@ -13,7 +13,7 @@ import attrs
 from ...capabilities.values import checks
 from . import values as kinds
 from .addresses import loopback_address
-from .own_address import advertised_place, bind_place
+from .own_address import advertise_setting, bind_setting
 from .profiles import PROFILES
 
 # Admin calls that `api.group_calls` can allow to the socket's group. `labels_override` is `labels_set` for labels that
@@ -71,10 +71,10 @@ SETTINGS: Mapping[str, Mapping[str, Setting]] = {
     },
     "gossip": {
         "bind": Setting(
-            bind_place, help="address, interface or network (CIDR) of this machine for gossip, with a port"
+            bind_setting, help="address, interface or network (CIDR) of this machine for gossip, with a port"
         ),
         "advertise": Setting(
-            advertised_place,
+            advertise_setting,
             help="address to announce, or an interface or network that selects it; empty: the bound one",
         ),
         "seeds": Setting(

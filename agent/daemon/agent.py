@@ -95,7 +95,7 @@ class Agent:
         trouble = self.parts.state.trouble if self.parts.state is not None else ""
         here = self.parts.name
         if not self.parts.addresses.missing:
-            here = f"{here} on {self.parts.place}"
+            here = f"{here} on {self.parts.addr}"
         return "; ".join(each for each in (here, trouble, self.parts.unreachable) if each)
 
     @trio.lowlevel.enable_ki_protection
@@ -190,7 +190,7 @@ class Agent:
             "agent.ready",
             node=self.handle.node_id,
             name=parts.name,
-            address=parts.place,
+            address=parts.addr,
             **({"why": parts.addresses.why} if parts.addresses.why else {}),
             **({"http": self._http_address} if self._http_address else {}),
         )

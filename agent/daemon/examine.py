@@ -23,7 +23,7 @@ from ..config.config import Config
 from ..config.own_address import is_outward
 from ..config.seed_sources import seed_text
 from ..net.driver import Driver
-from ..net.seeds import resolve
+from ..net.seeds import resolve_seeds
 from ..node.sections import agent_version
 from .parts import AgentParts
 
@@ -47,7 +47,7 @@ async def examine(agent: AgentParts, config: Config) -> DoctorFacts:
     @trio.lowlevel.enable_ki_protection
     async def look_up() -> None:
         nonlocal unresolved
-        found, unresolved = await resolve(gossip.seeds)
+        found, unresolved = await resolve_seeds(gossip.seeds)
         # Nodes that missed a rotation together have each other as peers, and miss the rest of the cluster.
         absent = _missed_addresses(agent) if peers else (*found, *node.snapshot())
         listening.extend(await _listening(absent, agent.address))

@@ -199,7 +199,7 @@ class RunningAgent:
         parts, gossip = self._parts, self.config.gossip
         return {
             "name": parts.name,
-            "addr": parts.place,
+            "addr": parts.addr,
             "generation": parts.observer.current.generation,
             "joined": parts.node.joined,
             "leaving": self.leaving,
@@ -288,10 +288,10 @@ class RunningAgent:
                 await changes.next_change()
         return answered
 
-    def _living_of(self, places: Sequence[set[str]]) -> int:
-        """Returns at how many of these places a living member is known. A place has one or more addresses."""
+    def _living_of(self, hosts: Sequence[set[str]]) -> int:
+        """Returns at how many of these hosts a living member is known. A host has one or more addresses."""
         living = {record.addr for record in self.view if record.state.is_living}
-        return sum(not living.isdisjoint(place) for place in places)
+        return sum(not living.isdisjoint(host) for host in hosts)
 
     async def leave(self) -> None:
         """Leaves the cluster. This cannot be cancelled: the agent stops even if the caller gives up waiting."""

@@ -77,7 +77,7 @@ class AgentParts:
         return self.node.address
 
     @property
-    def place(self) -> str:
+    def addr(self) -> str:
         """The address as text; "" while there is none."""
         return "" if self.addresses.missing else address_text(self.address)
 

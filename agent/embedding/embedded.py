@@ -15,11 +15,12 @@ import trio
 from ...gossip.values.member import Address
 from ...placement.index.view import View
 from .. import forks
+from ..api.answers import whole_answer
 from ..api.caller import Caller, Level
 from ..api.calls import watch
 from ..api.calls.runtimes import published_answer, runtime_of
 from ..api.node_maps import find_node
-from ..api.registry import Answer, Command, Later, Pages, Query, Reach
+from ..api.registry import Answer, Command, Query, Reach
 from ..client import questions
 from ..client.queries import Queries
 from ..client.values import Change
@@ -32,7 +33,7 @@ from .arguments import label_keys
 from .changes import Changes, begin_watch
 from .claims import ClaimCalls
 from .node_values import node_value, node_values
-from .queries import PictureQueries, Snapshot
+from .queries import Snapshot, ViewQueries
 
 if TYPE_CHECKING:
     from ..client.questions import AnyAddress, Labels
@@ -48,7 +49,7 @@ _AT_ONCE = frozenset(
 )
 
 
-class EmbeddedAgent(PictureQueries, Queries, ClaimCalls):
+class EmbeddedAgent(ViewQueries, Queries, ClaimCalls):
     """An agent inside the host program.
 
     Queries answer from memory. They, and methods that change the node, may be called in any thread. `changes`, `join`
@@ -99,7 +100,7 @@ class EmbeddedAgent(PictureQueries, Queries, ClaimCalls):
         self._must_run()
         found = self._agent.api.call(call)
         if isinstance(found, Query):
-            return _whole(found.answer(self._agent.api.request(found, questions.plain(args or {}), self._caller)))
+            return whole_answer(found.answer(self._agent.api.request(found, questions.plain(args or {}), self._caller)))
         if not isinstance(found, Command) or found.then is not None:
             raise UsageError(
                 f"call() does not support {call}, which has to wait for a stream or for the agent to stop",
@@ -198,9 +199,9 @@ class EmbeddedAgent(PictureQueries, Queries, ClaimCalls):
             None if record is None else node_value(record, now, view.here, labels=labels)
             for record in (event.record, event.other)
         )
-        place = self._handle.watchers.token_of(event.revision)
+        token = self._handle.watchers.token_of(event.revision)
         return Change(
-            event.kind, event.node_id, node, other, token=place, at=event.at, keys=event.keys, detail=event.detail
+            event.kind, event.node_id, node, other, token=token, at=event.at, keys=event.keys, detail=event.detail
         )
 
     async def _awaited(self, call: str, args: Mapping[str, Any]) -> Answer:
@@ -325,19 +326,6 @@ def _must_be_outside_trio() -> None:
         "this call would block another trio loop that runs in this thread",
         hint="use a thread: await trio.to_thread.run_sync(...)",
     )
-
-
-def _whole(answer: Answer | Pages | Later) -> Answer:
-    """Returns the whole answer, with its parts joined. Blocks while it is computed."""
-    if isinstance(answer, Later):
-        answer = answer.work()
-    if not isinstance(answer, Pages):
-        return answer
-    whole: Answer = {}
-    for part in answer.parts:
-        for key, value in part.as_map().items():
-            whole[key] = whole[key] + value if isinstance(value, list) and key in whole else value
-    return whole
 
 
 def _at_once(coroutine: Any) -> Answer:

@@ -57,7 +57,7 @@ class Snapshot(NamedTuple):
     cut_off_s: float | None = None
 
 
-class PictureQueries(ABC):
+class ViewQueries(ABC):
     """Implements `find`, `place` and `explain` of `client.queries.Queries` from memory.
 
     They also accept objects instead of text and maps: `PlacementRequirement`, `Task`, `Options`, `Policy`.

@@ -22,7 +22,7 @@ from ..aio.wire import silent, within
 from ..client.client import Client
 from ..client.protocol import GRACE_S
 from ..errors import ShoalError
-from .queries import PictureQueries, Snapshot
+from .queries import Snapshot, ViewQueries
 from .replica_state import ReplicaState
 
 if TYPE_CHECKING:
@@ -35,7 +35,7 @@ _IN_MEMORY = frozenset({"find", "place", "explain"})
 _CATCH_UP_SECONDS = 1.0
 
 
-class Replica(PictureQueries, Client):
+class Replica(ViewQueries, Client):
     """A `Client` that copies the agent's view in a thread, from the first query until `close`.
 
     The first query waits for the copy, and raises the errors of any call. After a fork, the child begins its own copy

@@ -14,9 +14,9 @@ from ...placement.experience.history import history_from_plain
 from ...placement.index.view import View
 from ...placement.request.errors import PlacementError
 from ..client.protocol import field
-from ..cluster.record_rows import record_of
+from ..cluster.record_maps import record_of
 from ..errors import BadFrame
-from .queries import PictureQueries, Snapshot
+from .queries import Snapshot, ViewQueries
 
 # Seconds of silence after which the copy counts as cut off. The agent sends something every second.
 SILENT_SECONDS = 3.0
@@ -34,7 +34,7 @@ class _Copy:
     ahead: float
 
 
-class ReplicaState(PictureQueries):
+class ReplicaState(ViewQueries):
     """Answers `find`, `place` and `explain` from the copy, with the same code as the agent.
 
     One thread calls `take` and `cut_off`; any thread can query. `clock` returns seconds that never go back.

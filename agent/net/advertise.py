@@ -4,7 +4,7 @@ import ipaddress
 from collections.abc import Iterable
 
 from ...gossip.values.member import Address
-from ..config.own_address import OwnAddress, Place
+from ..config.own_address import AddressSetting, OwnAddress
 from ..config.seed_sources import Seed
 from ..errors import BadConfiguration, NoRoute
 from .choice import choose, with_port
@@ -16,7 +16,7 @@ _ELSEWHERE = ("192.0.2.1", "2001:db8::1")
 
 
 def advertised(
-    configured: Place | None, bound: Address, seeds: Iterable[Seed], known: Iterable[Address] = ()
+    configured: AddressSetting | None, bound: Address, seeds: Iterable[Seed], known: Iterable[Address] = ()
 ) -> tuple[Address, str]:
     """Returns the address to advertise, and why it was chosen ("" if it is configured or bound).
 
@@ -83,7 +83,7 @@ def own_addresses(*, v6: bool) -> list[str]:
     return [str(host) for host in dict.fromkeys(usable) if not (host.is_multicast or host.is_unspecified)]
 
 
-def is_found(configured: Place | None, bound: Place) -> bool:
+def is_found(configured: AddressSetting | None, bound: AddressSetting) -> bool:
     """Returns True if a rule or the routing table chooses the address, so that it can change."""
     if isinstance(configured, OwnAddress) or isinstance(bound, OwnAddress):
         return True

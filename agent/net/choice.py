@@ -7,9 +7,10 @@ from collections.abc import Iterable
 
 import attrs
 
+from ...capabilities.values.errors import nearest
 from ...gossip.values.member import Address
-from ..config.own_address import OwnAddress, Place
-from ..errors import AddressUnusable, nearest
+from ..config.own_address import AddressSetting, OwnAddress
+from ..errors import AddressUnusable
 from .netlink import LocalAddress, local_addresses
 
 _SHOWN = 8
@@ -23,7 +24,7 @@ class Choice:
     why: str = ""
 
 
-def choose(place: Place, addresses: Iterable[LocalAddress] | None = None) -> Choice:
+def choose(setting: AddressSetting, addresses: Iterable[LocalAddress] | None = None) -> Choice:
     """Returns the address of this machine that a rule selects.
 
     If several match, the first one in the kernel's order: IPv4 before IPv6, link-local ones last.
@@ -31,23 +32,23 @@ def choose(place: Place, addresses: Iterable[LocalAddress] | None = None) -> Cho
     Raises:
         AddressUnusable: none matches now. It may appear with DHCP, a VPN or a device.
     """
-    if not isinstance(place, OwnAddress):
-        return Choice(place[0])
+    if not isinstance(setting, OwnAddress):
+        return Choice(setting[0])
     known = list(local_addresses() if addresses is None else addresses)
-    fitting = sorted((each for each in known if _fits(place, each)), key=_rank)
+    fitting = sorted((each for each in known if _fits(setting, each)), key=_rank)
     if not fitting:
-        raise AddressUnusable(str(place), _why_none(place, known), errno.EADDRNOTAVAIL)
+        raise AddressUnusable(str(setting), _why_none(setting, known), errno.EADDRNOTAVAIL)
     best = fitting[0]
-    of = f" of {best.interface}" if place.network is not None else ""
+    of = f" of {best.interface}" if setting.network is not None else ""
     equals = sum(_is_near(each) == _is_near(best) for each in fitting)
     more = f", the first of {equals}" if equals > 1 else ""
-    what = f"network {place.network}" if place.network is not None else f"interface {place.interface}"
+    what = f"network {setting.network}" if setting.network is not None else f"interface {setting.interface}"
     return Choice(_text(best), f"the address{of} for {what}{more}")
 
 
-def with_port(choice: Choice, place: Place, port: int) -> Address:
+def with_port(choice: Choice, setting: AddressSetting, port: int) -> Address:
     """Returns the chosen address, with the port of the rule, or `port` if it has none."""
-    given = place.port if isinstance(place, OwnAddress) else place[1]
+    given = setting.port if isinstance(setting, OwnAddress) else setting[1]
     return choice.host, port if given is None else given
 
 

@@ -33,7 +33,7 @@ from ...gossip.values.effects import (
 from ...gossip.values.member import Address, Identity, Member
 from ...gossip.values.vitals import Vitals
 from ..config.seed_sources import Seed
-from .seeds import resolve
+from .seeds import resolve_seeds
 from .stream import FRAME_BYTES, StreamServer, ask
 from .timers import Timers, suspended_seconds
 from .udp import RECEIVE_BYTES, Traffic, UdpSocket
@@ -338,7 +338,7 @@ class Driver:
 
     @trio.lowlevel.enable_ki_protection
     async def _resolve(self) -> None:
-        addresses, failures = await resolve(dict.fromkeys((*self._seeds, *self._named)))
+        addresses, failures = await resolve_seeds(dict.fromkeys((*self._seeds, *self._named)))
         now = trio.current_time()
         logged = {
             name: at for name, at in self._unresolved.items() if name in failures and now - at < UNRESOLVED_SECONDS

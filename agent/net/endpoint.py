@@ -20,7 +20,7 @@ from ..errors import NoRoute, ShoalError
 from .advertise import advertised, is_found
 from .choice import Choice, choose, with_port
 from .driver import Driver
-from .seeds import resolve
+from .seeds import resolve_seeds
 from .udp import UdpSocket, bind_pair, zone_of
 
 log: structlog.typing.FilteringBoundLogger = structlog.get_logger("shoal.agent")
@@ -119,7 +119,7 @@ class AddressWatch:
             except NoRoute as error:
                 self.missing = error.message
                 # Seeds given by name can also select a route, once resolved.
-                self._known = (*(await resolve(self._gossip.seeds))[0], *self._remembered)
+                self._known = (*(await resolve_seeds(self._gossip.seeds))[0], *self._remembered)
             except ShoalError as error:
                 self.missing = error.message
             else:

@@ -28,7 +28,7 @@ def check_seeds(seeds: Iterable[Seed]) -> None:
             srv.check_library(seed.name)
 
 
-async def resolve(seeds: Iterable[Seed]) -> tuple[list[Address], dict[str, str]]:
+async def resolve_seeds(seeds: Iterable[Seed]) -> tuple[list[Address], dict[str, str]]:
     """Returns all addresses of all seeds, IPv4 and IPv6, and the reason for each seed without one."""
     found, failures = await resolve_each(seeds)
     return list(dict.fromkeys(address for addresses in found.values() for address in addresses)), failures

@@ -82,8 +82,8 @@ class RecordPayload:
     def encode(self) -> bytes:
         clock = None if self.clock is None else [self.clock.unix, self.clock.ticks, self.clock.step]
         # A label is written as its position in the sorted list, which is shorter than its key.
-        places = {key: place for place, key in enumerate(self.capabilities.labels)}
-        sources = [[places[key], of.uid, of.detected] for key, of in self.sources.items() if key in places]
+        positions = {key: position for position, key in enumerate(self.capabilities.labels)}
+        sources = [[positions[key], of.uid, of.detected] for key, of in self.sources.items() if key in positions]
         later = [clock, sources] if sources else [clock] if clock else []
         return packed([self.name, self.agent_version, self.capabilities.to_wire(), *later])
 
@@ -155,8 +155,8 @@ class SchedulePayload:
 
 
 def _schedulable(value: object, path: str) -> Schedulable:
-    place: int = _SCHEDULE_PLACE(value, path)
-    return _SCHEDULES[place]
+    position: int = _SCHEDULE_POSITION(value, path)
+    return _SCHEDULES[position]
 
 
 def reason_of(value: object) -> str:
@@ -216,13 +216,13 @@ class EnginesPayload:
         return cls(Engines(**unpacked(_ENGINES, data, "engines")))
 
 
-def _limited(data: bytes, most: int, place: str) -> None:
+def _limited(data: bytes, most: int, path: str) -> None:
     """Raises PayloadError for more bytes than an agent sends.
 
     Decoding 16 KiB of small rows takes 40 ms, in which this node answers nobody.
     """
     if len(data) > _LATER * most:
-        raise PayloadError(f"{place}: {len(data)} bytes; an agent sends at most {most}")
+        raise PayloadError(f"{path}: {len(data)} bytes; an agent sends at most {most}")
 
 
 def _models(value: object, path: str) -> tuple[ResidentModel, ...]:
@@ -266,7 +266,7 @@ def packed(value: object) -> bytes:
     return packed
 
 
-def unpacked(check: Check, data: bytes, place: str) -> Any:
+def unpacked(check: Check, data: bytes, path: str) -> Any:
     """Decodes msgpack and checks the value. Raises PayloadError, which names the field.
 
     Gossip limits a section to 16 KiB, and msgpack allocates nothing for a length that is only claimed.
@@ -274,9 +274,9 @@ def unpacked(check: Check, data: bytes, place: str) -> Any:
     try:
         value: Any = _codec.unpackb(data, strict_map_key=False)
     except (ValueError, TypeError, _codec.UnpackException, RecursionError) as error:
-        raise PayloadError(f"{place}: not msgpack: {error}") from error
+        raise PayloadError(f"{path}: not msgpack: {error}") from error
     try:
-        return check(value, place)
+        return check(value, path)
     except ValueRefused as error:
         raise PayloadError(str(error)) from error
 
@@ -289,7 +289,7 @@ def _read_by(read: Callable[[object], object]) -> Check:
 _ANYTHING = Check(lambda value, _path: value)
 _TEXT = text(_SECTION_BYTES, empty=True)
 _NUMBER = integer(INT_MIN, INT_MAX)
-_SCHEDULE_PLACE = integer(0, len(_SCHEDULES) - 1)
+_SCHEDULE_POSITION = integer(0, len(_SCHEDULES) - 1)
 _READING = integer(1 - _CLOCK_LIMIT, _CLOCK_LIMIT - 1)
 
 # The fields of each section, in wire order. The first fields of a record can be decoded without the rest.

@@ -41,7 +41,7 @@ class VitalsSampler:
             await trio.sleep_until(self._soon(SAMPLE_SECONDS))
 
 
-def row(found: Mapping[str, CapValue], reserved_mb: int) -> Vitals:
+def vitals_from(found: Mapping[str, CapValue], reserved_mb: int) -> Vitals:
     """Converts detected vitals to gossip's fields; absent ones are unknown."""
     pressure = pressure_level(_number(found, "psi_memory_some_avg10_centi"))
     told: dict[str, Any] = {**found, "pressure": pressure, "reserved_mb": reserved_mb}

@@ -61,17 +61,17 @@ class File:
     is_config: bool = False
 
 
-def service_files(program: Path, documents: Mapping[str, str], places: InstallPaths = LOCAL) -> list[File]:
+def service_files(program: Path, documents: Mapping[str, str], paths: InstallPaths = LOCAL) -> list[File]:
     """Returns all files. `program`: the `shoal` to run. `documents`: manual pages and completions."""
     return [
         *(
-            File(f"{places.units}/{unit}", _shipped(unit).replace(_BY_PATH, f"{program} "))
+            File(f"{paths.units}/{unit}", _shipped(unit).replace(_BY_PATH, f"{program} "))
             for unit in ("shoal.service", "shoal-online.service", "shoal.socket")
         ),
-        File(f"{places.sysusers}/shoal.conf", _shipped("shoal.sysusers")),
-        File(f"{places.tmpfiles}/shoal.conf", _shipped("shoal.tmpfiles")),
+        File(f"{paths.sysusers}/shoal.conf", _shipped("shoal.sysusers")),
+        File(f"{paths.tmpfiles}/shoal.conf", _shipped("shoal.tmpfiles")),
         File("etc/shoal/shoal.toml", example(), is_config=True),
-        *(File(places.document(name), content) for name, content in documents.items()),
+        *(File(paths.document(name), content) for name, content in documents.items()),
     ]
 
 
@@ -83,9 +83,9 @@ def installed_paths() -> list[str]:
 
 def why_unreachable(program: Path) -> str:
     """Returns why the user of the service cannot run a program, or ""."""
-    for place in (*reversed(program.resolve().parents), program.resolve()):
-        if not place.stat().st_mode & stat.S_IXOTH:
-            return f"{place} is not accessible for other users"
+    for path in (*reversed(program.resolve().parents), program.resolve()):
+        if not path.stat().st_mode & stat.S_IXOTH:
+            return f"{path} is not accessible for other users"
     return ""
 
 

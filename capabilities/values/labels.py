@@ -11,6 +11,7 @@ from types import MappingProxyType
 
 import attrs
 
+from . import errors
 from .errors import ValueRefused
 from .foreign import known_as
 from .values import Kind, check_key
@@ -313,16 +314,9 @@ _SIMILARITY = 0.7
 
 def nearest(name: str, among: Iterable[str] | None = None) -> str | None:
     """Returns the most similar name, or None. By default it searches all well-known labels and node facts."""
-    import difflib
-
     candidates = sorted((*LABELS, *NODE_FACTS) if among is None else among)
     other = known_as(name)
-    if other in candidates:
-        return other
-    found = difflib.get_close_matches(name, candidates, n=1, cutoff=_SIMILARITY)
-    if not found and name.lower() != name:
-        found = difflib.get_close_matches(name.lower(), candidates, n=1, cutoff=_SIMILARITY)
-    return found[0] if found else None
+    return other if other in candidates else errors.nearest(name, candidates, _SIMILARITY)
 
 
 PREFIX = "shoal"

@@ -8,6 +8,7 @@ from typing import Any
 import attrs
 
 from ...capabilities.record.record import NodeCapabilities
+from ...capabilities.values.errors import nearest
 from ..nodes.naming import NodeNames
 from ..nodes.node_record import NodeRecord
 from ..request.errors import UnknownNode
@@ -73,11 +74,7 @@ class View:
         matches = self.matching(node)
         if len(matches) == 1:
             return matches[0]
-        # `labels.nearest` does not fit: it knows synonyms of labels, and is too strict for short names.
-        from difflib import get_close_matches  # late, because only mistakes need it
-
-        close = get_close_matches(node, {record.name for record in self}, n=1)
-        raise UnknownNode(node, close[0] if close else None, len(matches))
+        raise UnknownNode(node, nearest(node, sorted(record.name for record in self)), len(matches))
 
     def capabilities_of(self, node: str) -> NodeCapabilities | None:
         """Returns the capabilities of the only `matching` node; otherwise None."""

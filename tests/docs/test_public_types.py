@@ -33,13 +33,14 @@ def test_every_public_type_is_known(package, tmp_path):
     assert "Type completeness score: 100%" in done.stdout, done.stdout
 
 
-@pytest.mark.parametrize("package", PACKAGES)
+@pytest.mark.parametrize("package", [*PACKAGES, "agent.aio", "agent.cli", "agent.client", "agent.client.values"])
 def test_no_module_of_its_own_leaks_into_a_package(package):
     program = f"""
 import types
 import shoal.{package} as package
 shown = [name for name in dir(package) if not name.startswith("_")]
-print([name for name in shown if isinstance(getattr(package, name), types.ModuleType)], len(shown) > 5)
+is_whole = set(package.__all__) <= set(dir(package))
+print([name for name in shown if isinstance(getattr(package, name), types.ModuleType)], is_whole)
 """
     done = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, check=True, timeout=60)
     assert done.stdout.strip() == "[] True"

@@ -35,7 +35,7 @@ from ...node.claims.ledger import (
 from ..agent_handle import AgentHandle
 from ..arguments import Argument
 from ..caller import Level
-from ..node_maps import NODE, find_node, node_row
+from ..node_maps import NODE, find_node, node_to_map
 from ..registry import Answer, Call, Command, Reach, Request
 from ..remote import ATTEMPT_LENGTH, first_part
 from ..task_arguments import REQUIREMENT_BYTES, parse
@@ -237,7 +237,7 @@ def _against(agent: AgentHandle, task: Task, reserved_mb: int) -> str:
 
 def _denied(agent: AgentHandle, node: NodeRecord, why: str) -> Answer:
     fresh = agent.view.get(node.node_id) or node
-    vitals = node_row(fresh, labels=False, now=agent.now(), here=agent.node_id)["vitals"]
+    vitals = node_to_map(fresh, labels=False, now=agent.now(), here=agent.node_id)["vitals"]
     return {"granted": False, "reason": why, "vitals": vitals, **_nothing(node)}
 
 

@@ -12,7 +12,7 @@ from ....gossip.values.address import address_text
 from ....gossip.values.member import Address
 from ...config.addresses import NoAddress, seed
 from ...errors import Refused, TryAgain
-from ...net.seeds import resolve as look_up
+from ...net.seeds import resolve_seeds
 from ..agent_handle import AgentHandle
 from ..arguments import Argument, refuse
 from ..caller import Level
@@ -40,7 +40,7 @@ async def _silence(addresses: Sequence[Address]) -> TryAgain:
     said = f"{address_text(addresses[0])} did not answer" if one else f"none of {len(addresses)} addresses answered"
     unresolved: dict[str, str] = {}
     with trio.move_on_after(_LOOK_UP_SECONDS):
-        _, unresolved = await look_up(addresses)
+        _, unresolved = await resolve_seeds(addresses)
     if unresolved:
         reasons = "; ".join(f"{seed} does not resolve: {why}" for seed, why in unresolved.items())
         return TryAgain(f"{said}: {reasons}", hint="correct the name, or the DNS settings")

@@ -15,7 +15,7 @@ from ... import __version__
 from ..answers import AT_ONCE_EACH, REVIEWED, Answer, Later, Pages
 from ..arguments import Argument
 from ..caller import Level
-from ..node_maps import LABELS, NODE, NodeRows, by_name, find_node, in_pages, view_map, whole_row
+from ..node_maps import LABELS, NODE, NodeMaps, by_name, find_node, in_pages, view_map, whole_row
 from ..registry import PROTOCOL, Call, Command, Query, Request, greeting
 from ..task_arguments import REQUIREMENT_BYTES, parse
 from .labels import sources_map
@@ -72,7 +72,7 @@ def members(request: Request) -> Pages | Later:
         )
         warnings = list(likely_mistakes(view, wanted, most=REVIEWED))
         head: Answer = {"isolated": view.isolated, "view": view_map(view, now, token), "warnings": warnings}
-        return in_pages(chosen, head, NodeRows(labels=arguments["labels"], now=now, here=view.here))
+        return in_pages(chosen, head, NodeMaps(labels=arguments["labels"], now=now, here=view.here))
 
     return Later(work) if wanted.node_keys and len(view) > AT_ONCE_EACH else work()
 

@@ -28,11 +28,11 @@ from ..arguments import Argument
 from ..node_maps import (
     LABELS,
     NODE,
-    NodeRows,
+    NodeMaps,
     find_node,
     in_pages,
     named,
-    node_row,
+    node_to_map,
     rounded_age,
     view_map,
     with_whole_nodes,
@@ -104,7 +104,7 @@ class _Query(NamedTuple):
         if arguments["explain"] and not found.nodes:
             told = explain_find(view, wanted, now=now, options=options)
             head["explanation"] = with_whole_nodes(explanation_map(told), view, now)
-        return in_pages(found.nodes, head, NodeRows(arguments["labels"], now, view.here))
+        return in_pages(found.nodes, head, NodeMaps(arguments["labels"], now, view.here))
 
 
 def place(request: Request) -> Answer | Later:
@@ -165,8 +165,8 @@ class Placement(NamedTuple):
         answer: Answer = {
             **decision_map(decision),
             "nodes": [
-                self.row(node.record, score(node) if place else decision.fit_score)
-                for place, node in enumerate(decision.chosen)
+                self.row(node.record, score(node) if rank else decision.fit_score)
+                for rank, node in enumerate(decision.chosen)
             ],
             "task": checks.task_map(self.task),
             "view": view_map(self.view, self.now, self.token),
@@ -196,7 +196,7 @@ class Placement(NamedTuple):
         """Returns a chosen node or the runner-up."""
         assert record is not None  # noqa: S101 - the facts of a view are made of its records
         return {
-            **node_row(record, labels=self.labels, now=self.now, here=self.view.here),
+            **node_to_map(record, labels=self.labels, now=self.now, here=self.view.here),
             "fit_score": fit_score,
             "is_local": record.node_id == self.view.here,
             "tier": record.tier(self.now).name.lower(),

@@ -18,7 +18,7 @@ from ....placement.experience.history import History, history_to_plain
 from ....placement.experience.observations import Observations
 from ....placement.index.view import View
 from ....placement.nodes.node_record import NodeRecord
-from ...cluster.record_rows import record_row
+from ...cluster.record_maps import record_to_map
 from ..agent_handle import AgentHandle
 from ..node_maps import in_pages
 from ..registry import Answer, Call, Request, Stream, StreamSender
@@ -66,7 +66,7 @@ class Difference:
                 continue
             is_known = self._capabilities.get(node_id, _UNKNOWN) is record.capabilities
             self._records[node_id], self._capabilities[node_id] = record, record.capabilities
-            yield record_row(record, with_capabilities=not is_known)
+            yield record_to_map(record, with_capabilities=not is_known)
 
     def history(self, state: ClusterState) -> Answer:
         """Returns the recorded runs and failures if they have changed; `epoch` as in `ClusterState`."""

@@ -12,7 +12,7 @@ from ....capabilities.values.checks import flag, text
 from ...cluster.subscriptions import VITALS, Missed, NodeEvent, Subscription
 from ..agent_handle import AgentHandle
 from ..arguments import Argument
-from ..node_maps import LABELS, NodeRows, by_name, in_pages, node_row
+from ..node_maps import LABELS, NodeMaps, by_name, in_pages, node_to_map
 from ..registry import Answer, Call, Pages, Request, Stream, StreamSender
 
 # Limit of a token in bytes. Valid ones have about 30.
@@ -67,7 +67,7 @@ async def _changes(subscription: Subscription, request: Request, outlet: StreamS
 async def _snapshot(event: str, request: Request, outlet: StreamSender) -> None:
     # All parts are from one view. Changes during the sending are in the queue.
     view, token = request.agent.view, request.agent.watchers.token
-    rows = NodeRows(labels=request.arguments["labels"], now=request.agent.now(), here=view.here)
+    rows = NodeMaps(labels=request.arguments["labels"], now=request.agent.now(), here=view.here)
     about = {"isolated": view.isolated, "token": token}
     await send_parts(event, in_pages(by_name(view), {}, rows), outlet, about)
 
@@ -84,7 +84,7 @@ async def send_parts(event: str, pages: Pages, outlet: StreamSender, about: Answ
 def _delta(change: NodeEvent, request: Request) -> dict[str, Any]:
     labels, now, here = request.arguments["labels"], request.agent.now(), request.agent.view.here
     node, other = (
-        None if record is None else node_row(record, labels=labels, now=now, here=here)
+        None if record is None else node_to_map(record, labels=labels, now=now, here=here)
         for record in (change.record, change.other)
     )
     return {

@@ -122,17 +122,17 @@ def _operation(route: Route, name: str) -> dict[str, Any]:
     }
 
 
-def _parameter(argument: Argument, place: str) -> dict[str, Any]:
+def _parameter(argument: Argument, location: str) -> dict[str, Any]:
     schema = argument.check.schema
     kinds = {part.get("type") for part in schema.get("anyOf", (schema,))}
-    found: dict[str, Any] = {"name": argument.name, "in": place}
-    if argument.is_required or place == "path":
+    found: dict[str, Any] = {"name": argument.name, "in": location}
+    if argument.is_required or location == "path":
         found["required"] = True
     if "object" in kinds:
         # A map in a query string is written as JSON.
         return {**found, "content": {JSON: {"schema": schema}}}
     if "array" in kinds:
-        found["style"], found["explode"] = ("simple" if place == "path" else "form"), False
+        found["style"], found["explode"] = ("simple" if location == "path" else "form"), False
     return {**found, "schema": schema}
 
 

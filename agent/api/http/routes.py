@@ -12,7 +12,8 @@ from http import HTTPStatus
 
 import attrs
 
-from ...errors import UnknownCall, UsageError, nearest
+from ....capabilities.values.errors import nearest
+from ...errors import UnknownCall, UsageError
 from ..registry import Call, Command, Query
 from .faults import HttpFault
 

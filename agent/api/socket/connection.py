@@ -28,7 +28,7 @@ from ...errors import (
 )
 from ..answers import Later, Pages, Part
 from ..caller import Caller
-from ..node_maps import NodeRows
+from ..node_maps import NodeMaps
 from ..registry import Api, Command, Query, Stream, greeting
 from ..shares import Hold
 from ..turns import SLICE_SECONDS
@@ -279,7 +279,7 @@ class ServerConnection:
     def _put_part(self, asked: RequestId, part: Part) -> bool:
         """Sends one part. Returns True when more follow."""
         message = {"id": asked, "more": True} if part.more else {"id": asked}
-        if self._is_compact and isinstance(part.writer, NodeRows):
+        if self._is_compact and isinstance(part.writer, NodeMaps):
             self._put({**message, "ok": part.head, "compact": part.writer.compact(part.items)})
         else:
             self._put({**message, "ok": {**part.head, part.name: []}}, list(map(part.writer.packed, part.items)))

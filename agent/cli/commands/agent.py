@@ -18,7 +18,7 @@ if TYPE_CHECKING:
     from typing import Any
 
     from ...config.config import Config
-    from ...config.own_address import Place
+    from ...config.own_address import AddressSetting
 
 
 # Wildcard addresses, which bind all addresses of the machine.
@@ -86,8 +86,8 @@ def _missing_here(config: Config) -> Iterator[str]:
     """Warns about configured paths and addresses that are missing here. The file may be for another machine."""
     from pathlib import Path
 
-    for name, place in (("gossip.bind", config.gossip.bind), ("gossip.advertise", config.gossip.advertise)):
-        if place is not None and (fault := _fault_here(place, is_bound=name == "gossip.bind")) is not None:
+    for name, setting in (("gossip.bind", config.gossip.bind), ("gossip.advertise", config.gossip.advertise)):
+        if setting is not None and (fault := _fault_here(setting, is_bound=name == "gossip.bind")) is not None:
             yield f"{name}: {fault}"
     directory = Path(config.api.socket).parent
     if config.names_socket and config.api.socket and not directory.is_dir():
@@ -97,7 +97,7 @@ def _missing_here(config: Config) -> Iterator[str]:
         yield f"node.state_dir: {state} is not a directory"
 
 
-def _fault_here(place: Place, *, is_bound: bool) -> str | None:
+def _fault_here(setting: AddressSetting, *, is_bound: bool) -> str | None:
     """Returns why this machine cannot bind or advertise an address now; None if it can."""
     from ...config.addresses import is_elsewhere
     from ...net.advertise import broadcast_fault
@@ -105,7 +105,7 @@ def _fault_here(place: Place, *, is_bound: bool) -> str | None:
     from ...net.netlink import local_addresses
 
     try:
-        host = choose(place).host
+        host = choose(setting).host
     except ShoalError as error:
         return error.message
     own = {str(each.host) for each in local_addresses()}  # empty on systems that do not report their addresses

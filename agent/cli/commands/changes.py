@@ -5,8 +5,9 @@ from __future__ import annotations
 import argparse
 import sys
 
+from ....capabilities.values.errors import nearest
 from ...config.label_text import small_amount
-from ...errors import NoMatch, Partial, Refused, UnknownNode, UsageError, nearest
+from ...errors import NoMatch, Partial, Refused, UnknownNode, UsageError
 from .. import output
 from ..command import FORMATS, OUTCOME_FORMATS, Parser, Subcommand, agent, by_key, duration, label, nothing, whole
 from ..text import by_count

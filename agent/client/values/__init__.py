@@ -29,3 +29,7 @@ __all__ = [
     "Vitals",
     "nodes_of",
 ]
+
+
+def __dir__() -> list[str]:
+    return __all__

@@ -25,7 +25,7 @@ from ..clock import ClockReading
 from ..hardware import Detected, checked, detected, disk_warnings, free_mib, pretended_gpus
 from ..sections import CONFIGURED, UNKNOWN_USER, LabelSource, RecordPayload
 from ..state.directory import StateDirectory
-from ..vitals import pretended, row
+from ..vitals import pretended, vitals_from
 from .reloaded import Reloaded
 from .runtime_labels import RuntimeLabels
 from .size_limit import CONFIGURED_SHARE, label_bytes, surplus
@@ -229,8 +229,8 @@ class OwnRecord:
     def vitals(self) -> Vitals:
         """Measures this machine's load. A simulated node reports an idle machine."""
         if not self._config.enabled:
-            return row(pretended(self.record.labels), reserved_mb=self.reserved())
-        return row({**self._known.vitals, **survey.sample_vitals()}, reserved_mb=self.reserved())
+            return vitals_from(pretended(self.record.labels), reserved_mb=self.reserved())
+        return vitals_from({**self._known.vitals, **survey.sample_vitals()}, reserved_mb=self.reserved())
 
     @property
     def record(self) -> NodeCapabilities:

@@ -3,7 +3,7 @@
 import pickle
 
 import pytest
-from shoal.agent.api.node_maps import node_row
+from shoal.agent.api.node_maps import node_to_map
 from shoal.agent.client.values import Node
 from shoal.agent.embedding.node_values import node_value
 from shoal.agent.errors import UsageError
@@ -34,7 +34,7 @@ FULL = NodeRecord(
 def test_a_node_keeps_the_fields_of_its_answer_whenever_they_are_read(record, labels):
     nodes = {now: node_value(record, now, FULL.node_id, labels=labels) for now in (9.0, 11.0, 14.5)}
     for now, node in nodes.items():
-        sent = Node.of(node_row(record, labels=labels, now=now, here=FULL.node_id))
+        sent = Node.of(node_to_map(record, labels=labels, now=now, here=FULL.node_id))
         copy = pickle.loads(pickle.dumps(node))
         assert sent == node == copy != node._replace(weight=1)
         assert (hash(node), repr(node), type(copy)) == (hash(sent), repr(sent), Node)

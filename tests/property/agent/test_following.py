@@ -9,7 +9,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from shoal.agent.api.caller import Caller, Level
 from shoal.agent.api.calls.table import api_for
-from shoal.agent.api.node_maps import node_row
+from shoal.agent.api.node_maps import node_to_map
 from shoal.agent.client.protocol import Events
 from shoal.agent.client.values import Change, Node
 from shoal.agent.cluster.subscriptions import NodeEvent, Watchers
@@ -204,7 +204,7 @@ class Watcher:
         def plain(node):
             return node._replace(since_s=None, age_s=None)
 
-        rows = (node_row(record, labels=True, now=source.now(), here=HERE) for record in source.view)
+        rows = (node_to_map(record, labels=True, now=source.now(), here=HERE) for record in source.view)
         wanted = {row["node_id"]: plain(Node.of(row)) for row in rows}
         assert {node_id: plain(node) for node_id, node in self.nodes.items()} == wanted
         assert (self.isolated, self.token) == (source.view.isolated, source.watchers.token)

@@ -2,7 +2,7 @@ import attrs
 import msgpack
 import pytest
 from shoal.agent.api import node_maps
-from shoal.agent.api.node_maps import NodeRows, node_row
+from shoal.agent.api.node_maps import NodeMaps, node_to_map
 from shoal.agent.client.compact_rows import expand
 from shoal.agent.client.frames import LENGTH_BYTES, REPLY_BYTES, encode, pack_fields
 from shoal.agent.errors import BadFrame
@@ -24,8 +24,8 @@ NODE = NodeRecord(
 @pytest.mark.parametrize("here", ["", NODE.node_id])
 def test_a_packed_row_is_the_plain_one_at_each_time(labels, here):
     for now in (11.0, 12.5):
-        packed = NodeRows(labels=labels, now=now, here=here).packed(NODE)
-        assert msgpack.unpackb(packed) == node_row(NODE, labels=labels, now=now, here=here)
+        packed = NodeMaps(labels=labels, now=now, here=here).packed(NODE)
+        assert msgpack.unpackb(packed) == node_to_map(NODE, labels=labels, now=now, here=here)
 
 
 def emptied(value):
@@ -42,13 +42,13 @@ def test_compact_rows_expand_to_the_plain_ones_whatever_a_caller_did_to_earlier_
     busy = attrs.evolve(NODE, runtimes=(runtime,), gpus_taken=(1,), schedule_note=ScheduleNote(since=2, deadline=30))
     records = [NODE, busy, NodeRecord(node_id="b" * 32)]
     for now in (11.0, 12.5):
-        writer = NodeRows(labels=labels, now=now, here=NODE.node_id)
+        writer = NodeMaps(labels=labels, now=now, here=NODE.node_id)
         rows = expand(msgpack.unpackb(msgpack.packb(writer.compact(records))))
         assert [list(row.items()) for row in rows] == [list(writer.as_map(record).items()) for record in records]
         emptied(rows)
 
 
-ROW = NodeRows(labels=False, now=0, here="").compact([NODE])[2]
+ROW = NodeMaps(labels=False, now=0, here="").compact([NODE])[2]
 
 
 @pytest.mark.parametrize(
@@ -69,7 +69,7 @@ def test_junk_in_place_of_compact_rows_is_a_bad_frame(junk):
 
 
 def test_a_changed_record_is_packed_anew():
-    rows = NodeRows(labels=True, now=11.0, here="")
+    rows = NodeMaps(labels=True, now=11.0, here="")
     rows.packed(NODE)
     changed = attrs.evolve(NODE, capabilities=NodeCapabilities({"arch": "arm64"}))
     assert msgpack.unpackb(rows.packed(changed))["labels"] == {"arch": "arm64"}
@@ -78,18 +78,18 @@ def test_a_changed_record_is_packed_anew():
 def test_new_vitals_do_not_pack_the_labels_again(monkeypatch):
     packed = []
     monkeypatch.setattr(node_maps, "pack_fields", lambda fields: packed.append(fields) or pack_fields(fields))
-    rows = NodeRows(labels=True, now=11.0, here="")
+    rows = NodeMaps(labels=True, now=11.0, here="")
     first = attrs.evolve(NODE, capabilities=NodeCapabilities({"arch": "arm64"}))
     for record in (first, attrs.evolve(first, vitals=NodeVitals(load1_centi=6))):
-        assert msgpack.unpackb(rows.packed(record)) == node_row(record, labels=True, now=11.0, here="")
+        assert msgpack.unpackb(rows.packed(record)) == node_to_map(record, labels=True, now=11.0, here="")
     assert sum("labels" in fields for fields in packed) == 1
 
 
 def test_a_node_without_a_record_has_no_labels():
     unknown = attrs.evolve(NODE, capabilities=None)
     for labels in (True, ("arch",), False):
-        row = msgpack.unpackb(NodeRows(labels=labels, now=11.0, here="").packed(unknown))
-        assert row == node_row(unknown, labels=labels, now=11.0, here="")
+        row = msgpack.unpackb(NodeMaps(labels=labels, now=11.0, here="").packed(unknown))
+        assert row == node_to_map(unknown, labels=labels, now=11.0, here="")
 
 
 @pytest.mark.parametrize("count", [0, 1, 15, 16, 70_000])

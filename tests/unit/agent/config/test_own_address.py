@@ -4,7 +4,7 @@ import ipaddress
 
 import pytest
 from shoal.agent.config.addresses import NoAddress
-from shoal.agent.config.own_address import OwnAddress, advertised_place, bind_place, is_outward
+from shoal.agent.config.own_address import OwnAddress, advertise_setting, bind_setting, is_outward
 
 NET, NET6 = ipaddress.ip_network("10.0.0.0/8"), ipaddress.ip_network("fd00::/8")
 
@@ -31,7 +31,7 @@ NET, NET6 = ipaddress.ip_network("10.0.0.0/8"), ipaddress.ip_network("fd00::/8")
     ],
 )
 def test_what_may_be_bound(text, place):
-    assert bind_place(text) == place
+    assert bind_setting(text) == place
 
 
 @pytest.mark.parametrize(
@@ -54,27 +54,27 @@ def test_what_may_be_bound(text, place):
 )
 def test_a_mistake_is_reported_with_a_correction(text, says):
     with pytest.raises(NoAddress, match=says):
-        bind_place(text)
+        bind_setting(text)
 
 
 def test_an_ipv6_address_that_only_looks_so_is_taken():
-    assert bind_place("2001:db8::1:8080")[0] == "2001:db8::1:8080"
-    assert bind_place("[::1:7931]") == ("::1:7931", 7931)
+    assert bind_setting("2001:db8::1:8080")[0] == "2001:db8::1:8080"
+    assert bind_setting("[::1:7931]") == ("::1:7931", 7931)
 
 
 def test_what_others_may_be_told():
-    assert advertised_place("") is None
-    assert advertised_place("eth0") == OwnAddress("eth0")
-    assert advertised_place("10.0.0.0/8:9") == OwnAddress(network=NET, port=9)
+    assert advertise_setting("") is None
+    assert advertise_setting("eth0") == OwnAddress("eth0")
+    assert advertise_setting("10.0.0.0/8:9") == OwnAddress(network=NET, port=9)
     with pytest.raises(NoAddress, match="it means all addresses"):
-        advertised_place("0.0.0.0")
+        advertise_setting("0.0.0.0")
     with pytest.raises(NoAddress, match="between 1 and 65535"):
-        advertised_place("eth0:0")
+        advertise_setting("eth0:0")
 
 
 @pytest.mark.parametrize("text", ["eth0:7931", "10.0.0.0/8:9", "[fd00::/8]:9"])
 def test_a_rule_reads_back_from_its_text(text):
-    assert str(bind_place(text)) == text
+    assert str(bind_setting(text)) == text
 
 
 @pytest.mark.parametrize(
@@ -82,4 +82,4 @@ def test_a_rule_reads_back_from_its_text(text):
     [("lo", False), ("127.0.0.0/8", False), ("eth0", True), ("10.0.0.0/8", True), ("::1", False), (":1", True)],
 )
 def test_whether_others_reach_it_is_known_before_it_is_bound(text, outward):
-    assert is_outward(bind_place(text)) is outward
+    assert is_outward(bind_setting(text)) is outward

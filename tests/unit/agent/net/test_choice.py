@@ -4,7 +4,7 @@ import ipaddress
 import socket
 
 import pytest
-from shoal.agent.config.own_address import bind_place
+from shoal.agent.config.own_address import bind_setting
 from shoal.agent.errors import AddressUnusable
 from shoal.agent.net.choice import Choice, choose
 from shoal.agent.net.netlink import LocalAddress, _parsed, local_addresses
@@ -39,7 +39,7 @@ MACHINE = [
     ],
 )
 def test_the_address_that_is_meant(rule, host, why):
-    assert choose(bind_place(rule), MACHINE) == Choice(host, why)
+    assert choose(bind_setting(rule), MACHINE) == Choice(host, why)
 
 
 @pytest.mark.parametrize(
@@ -51,13 +51,13 @@ def test_the_address_that_is_meant(rule, host, why):
 )
 def test_an_address_that_is_not_there_may_come(rule, says):
     with pytest.raises(AddressUnusable, match=says) as caught:
-        choose(bind_place(rule), MACHINE)
+        choose(bind_setting(rule), MACHINE)
     assert caught.value.passes
 
 
 def test_a_machine_without_any_address_says_so():
     with pytest.raises(AddressUnusable, match="available: none"):
-        choose(bind_place("eth0"), [])
+        choose(bind_setting("eth0"), [])
 
 
 # Answers of the kernel

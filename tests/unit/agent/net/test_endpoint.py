@@ -6,7 +6,7 @@ import attrs
 import pytest
 import trio
 from shoal.agent.config.config import GossipConfig
-from shoal.agent.config.own_address import bind_place
+from shoal.agent.config.own_address import bind_setting
 from shoal.agent.errors import AddressInUse, NoRoute
 from shoal.agent.net import endpoint
 from shoal.agent.net.choice import Choice
@@ -55,7 +55,7 @@ async def test_gossip_is_bound_again_when_the_rule_names_another_address(nursery
     now, driver = [Choice("10.0.0.7", "one")], Driver()
     monkeypatch.setattr(endpoint, "choose", lambda _rule: now[0])
     monkeypatch.setattr(endpoint, "bind_pair", lambda host, _port: (host, None))
-    watch = AddressWatch(GossipConfig(bind=bind_place("eth0")), driver, found())
+    watch = AddressWatch(GossipConfig(bind=bind_setting("eth0")), driver, found())
     nursery.start_soon(watch.run)
     await trio.sleep(1.5 * LOOK_SECONDS)
     assert (driver.moves, watch.why) == ([], "one")
@@ -111,7 +111,7 @@ async def test_a_seed_with_a_name_and_a_node_of_the_last_run_show_the_way(autoju
         return [("10.0.0.8", 7931)], {}
 
     monkeypatch.setattr(endpoint, "open_endpoint", opened)
-    monkeypatch.setattr(endpoint, "resolve", resolve)
+    monkeypatch.setattr(endpoint, "resolve_seeds", resolve)
     before = ("10.0.0.9", 7931)
     config = GossipConfig(bind=("0.0.0.0", 7931), seeds=(("seed.example", 7931),))
     await AddressWatch(config, Driver(), NoRoute("0.0.0.0"), [before]).wait()
@@ -136,7 +136,7 @@ async def test_a_missing_address_is_waited_for(autojump_clock, monkeypatch):
 
 
 def test_only_the_address_is_corrected_and_only_while_there_is_none():
-    wrong, right = (GossipConfig(bind=bind_place(name)) for name in ("eht0", "eth0"))
+    wrong, right = (GossipConfig(bind=bind_setting(name)) for name in ("eht0", "eth0"))
     assert AddressWatch(wrong, Driver(), NoRoute("::")).correct(right) == right
     assert AddressWatch(wrong, Driver(), found()).correct(right) == wrong
     with_key = attrs.evolve(right, key_file="/etc/shoal/gossip.key")

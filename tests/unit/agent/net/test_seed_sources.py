@@ -12,7 +12,7 @@ from shoal.agent.config.seed_sources import FileSeed, SrvSeed
 from shoal.agent.errors import BadConfiguration
 from shoal.agent.net import srv
 from shoal.agent.net.seed_file import MOST_BYTES, MOST_SEEDS, read_seeds
-from shoal.agent.net.seeds import check_seeds, resolve
+from shoal.agent.net.seeds import check_seeds, resolve_seeds
 
 NAME = "_shoal._udp.example."
 
@@ -72,11 +72,11 @@ def server(monkeypatch):
 async def test_the_targets_of_a_record_are_seeds_with_their_ports(server):
     server.records[NAME] = ["20 0 7000 10.0.0.3.", "10 1 7931 10.0.0.1.", "10 9 7931 10.0.0.2."]
     assert srv.targets(NAME, 5.0) == [("10.0.0.2", 7931), ("10.0.0.1", 7931), ("10.0.0.3", 7000)]
-    found, failures = await resolve([SrvSeed(NAME), ("10.0.0.1", 7931)])
+    found, failures = await resolve_seeds([SrvSeed(NAME), ("10.0.0.1", 7931)])
     assert sorted(found) == [("10.0.0.1", 7931), ("10.0.0.2", 7931), ("10.0.0.3", 7000)]
     assert failures == {}
     server.records[NAME] = ["10 0 7931 10.0.0.9."]
-    assert (await resolve([SrvSeed(NAME)]))[0] == [("10.0.0.9", 7931)], "the record is looked up again"
+    assert (await resolve_seeds([SrvSeed(NAME)]))[0] == [("10.0.0.9", 7931)], "the record is looked up again"
 
 
 @pytest.mark.parametrize(
@@ -91,7 +91,7 @@ async def test_the_targets_of_a_record_are_seeds_with_their_ports(server):
 async def test_a_record_that_names_nobody_says_why(server, records, says):
     if records is not None:
         server.records[NAME] = records
-    found, failures = await resolve([SrvSeed(NAME), ("10.0.0.1", 7931)])
+    found, failures = await resolve_seeds([SrvSeed(NAME), ("10.0.0.1", 7931)])
     assert found == [("10.0.0.1", 7931)]
     assert says in failures[f"srv:{NAME}"]
 
@@ -121,12 +121,12 @@ def test_without_the_library_the_configuration_says_what_to_install(monkeypatch)
 async def test_a_file_of_seeds_is_read_again_and_a_wrong_line_takes_no_other_along(tmp_path):
     file = tmp_path / "seeds"
     file.write_text("\ufeff# ours\n10.0.0.1\n\n10.0.0.256  # a slip\n[2001:db8::1]:7000\n10.0.0.1:7931\nsrv:x\n")
-    found, failures = await resolve([FileSeed(str(file))])
+    found, failures = await resolve_seeds([FileSeed(str(file))])
     assert sorted(found) == [("10.0.0.1", 7931), ("2001:db8::1", 7000)]
     assert set(failures) == {f"file:{file}:4", f"file:{file}:7"}
     assert "expected a host name or an IP address" in failures[f"file:{file}:4"]
     file.write_text("10.0.0.2\n")
-    assert await resolve([FileSeed(str(file))]) == ([("10.0.0.2", 7931)], {})
+    assert await resolve_seeds([FileSeed(str(file))]) == ([("10.0.0.2", 7931)], {})
 
 
 def test_a_file_that_is_none_is_told_and_waits_for_nobody(tmp_path):

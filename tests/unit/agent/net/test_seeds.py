@@ -2,7 +2,7 @@ import socket
 
 import pytest
 import trio
-from shoal.agent.net.seeds import LOOKUP_SECONDS, resolve
+from shoal.agent.net.seeds import LOOKUP_SECONDS, resolve_seeds
 
 
 class Resolver(trio.abc.HostnameResolver):
@@ -43,13 +43,13 @@ def resolver():
 
 async def test_an_address_needs_no_lookup(resolver):
     resolver()
-    found, failures = await resolve([("10.0.0.7", 7931), ("2001:db8::1", 7000)])
+    found, failures = await resolve_seeds([("10.0.0.7", 7931), ("2001:db8::1", 7000)])
     assert (sorted(found), failures) == ([("10.0.0.7", 7931), ("2001:db8::1", 7000)], {})
 
 
 async def test_a_name_gives_all_its_addresses_of_both_kinds_once(resolver):
     resolver(a=["10.0.0.7", "2001:db8::7", "::ffff:10.0.0.7"], b=["10.0.0.7", "10.0.0.8"])
-    found, failures = await resolve([("a.example", 7931), ("b.example", 7931), ("10.0.0.8", 7931)])
+    found, failures = await resolve_seeds([("a.example", 7931), ("b.example", 7931), ("10.0.0.8", 7931)])
     assert sorted(found) == [("10.0.0.7", 7931), ("10.0.0.8", 7931), ("2001:db8::7", 7931)]
     assert failures == {}
 
@@ -58,7 +58,7 @@ async def test_each_failing_seed_is_named_and_costs_no_other(resolver):
     resolver(
         gone=socket.gaierror(-2, "Name or service not known"), odd=UnicodeError("label too long"), good=["10.0.0.9"]
     )
-    found, failures = await resolve([("gone.example", 1), ("odd.example", 2), ("good.example", 3)])
+    found, failures = await resolve_seeds([("gone.example", 1), ("odd.example", 2), ("good.example", 3)])
     assert found == [("10.0.0.9", 3)]
     assert set(failures) == {"gone.example:1", "odd.example:2"}
     assert "not known" in failures["gone.example:1"]
@@ -67,7 +67,9 @@ async def test_each_failing_seed_is_named_and_costs_no_other(resolver):
 async def test_a_resolver_that_hangs_delays_the_others_only_briefly(resolver, autojump_clock):
     resolver(good=["10.0.0.9"])
     started = trio.current_time()
-    found, failures = await resolve([("hangs.example", 7931), ("hangs-too.example", 7931), ("good.example", 7931)])
+    found, failures = await resolve_seeds(
+        [("hangs.example", 7931), ("hangs-too.example", 7931), ("good.example", 7931)]
+    )
     assert found == [("10.0.0.9", 7931)]
     assert set(failures) == {"hangs.example:7931", "hangs-too.example:7931"}
     assert "did not answer within 5 s" in failures["hangs.example:7931"]
@@ -77,13 +79,13 @@ async def test_a_resolver_that_hangs_delays_the_others_only_briefly(resolver, au
 async def test_a_name_is_looked_up_at_every_try(resolver):
     """Reported as alertmanager#1661. The name cannot be resolved, then has a wrong address, then the right one."""
     made = resolver(seed=socket.gaierror(-3, "Temporary failure in name resolution"))
-    assert (await resolve([("seed", 7931)]))[0] == []
+    assert (await resolve_seeds([("seed", 7931)]))[0] == []
     made.answers["seed"] = ["10.0.0.1"]
-    assert (await resolve([("seed", 7931)]))[0] == [("10.0.0.1", 7931)]
+    assert (await resolve_seeds([("seed", 7931)]))[0] == [("10.0.0.1", 7931)]
     made.answers["seed"] = ["10.0.0.2"]
-    assert (await resolve([("seed", 7931)]))[0] == [("10.0.0.2", 7931)]
+    assert (await resolve_seeds([("seed", 7931)]))[0] == [("10.0.0.2", 7931)]
     assert made.asked == ["seed"] * 3
 
 
 async def test_no_seeds_are_no_addresses():
-    assert await resolve([]) == ([], {})
+    assert await resolve_seeds([]) == ([], {})
