@@ -266,7 +266,7 @@ class KeyManager:
                     f" cancel it with shoal keys remove {target}"
                 ),
             )
-        if new is None or new == target:
+        if new is None or (new == target and not brought):
             return target
         if text is None:
             _checked(self._wanted.use, new)

@@ -1,0 +1,40 @@
+"""An attacker with the leaked key talks to single nodes, while the operator follows the README."""
+
+import pytest
+from shoal.agent.node.keys.authority import prove
+from shoal.agent.node.keys.document import Document, Report
+from shoal.gossip import Section, State, key_id, key_text
+from shoal.gossip.wire.items import digest_of
+
+OLD, NEW, EVIL, WORSE = (bytes([number]) * 32 for number in range(1, 5))
+
+
+@pytest.fixture
+def nodes(cluster):
+    """Two nodes on which the operator has installed the new key."""
+    made = [cluster.add(number) for number in (1, 2)]
+    for node in made:
+        node.install(key_text(NEW), everywhere=False)
+    return made
+
+
+@pytest.fixture
+def forge(cluster):
+    """Sends a forged document to one node."""
+
+    def send(node, epoch, keys, *, key=OLD, **fields):
+        carried = tuple(other for other in keys if other in {EVIL, WORSE})
+        made = prove(Document(epoch=epoch, ids=tuple(map(key_id, keys)), carried=carried, **fields), key)
+        payload = Report(order=made.order, ids=made.ids, document=made).encode()
+        cluster.sections[9] = Section(1, epoch, digest_of(payload), payload)
+        node.heard(cluster.member(9, State.ALIVE))
+
+    return send
+
+
+def test_a_forged_rotation_to_the_new_key_does_not_replace_that_of_the_operator(cluster, nodes, forge):
+    forge(nodes[0], 1, (NEW, OLD), target=key_id(NEW))
+    nodes[0].rotate(None, key_id(NEW))
+    cluster.spread()
+    forge(nodes[1], 5, (EVIL,))
+    assert cluster.rings() == [(NEW, OLD)] * 2
