@@ -214,7 +214,7 @@ class KeyManager:
         target = self._held.document.target
         over = all(known == target for has in (*live.values(), *gone.values()) for known in has)
         found = ring_facts(ring, live, gone, target="" if over else target, stored=self._state is not None)
-        keys = (attrs.evolve(key, removed=key.id in self._held.removed) for key in found.keys)
+        keys = (attrs.evolve(key, removed=self._held.is_removed_for_all(key.id)) for key in found.keys)
         return attrs.evolve(found, keys=tuple(keys))
 
     def install(self, text: str, *, everywhere: bool = True) -> str:
@@ -293,12 +293,12 @@ class KeyManager:
         """
         document = self._held.document
         known = wanted in self._wanted.ids
-        if not known and wanted in self._held.removed:
+        # A key that only other nodes have, for example from their key files, is removed there.
+        elsewhere = not known and any(facts.id == wanted and not facts.removed for facts in self.facts().keys)
+        if not known and not elsewhere and wanted in self._held.removed:
             if now:
                 self.drop()
             return
-        # A key that only other nodes have, for example from their key files, is removed there.
-        elsewhere = not known and any(facts.id == wanted for facts in self.facts().keys)
         ring = self._wanted if elsewhere else _checked(self._wanted.remove, wanted)
         if not force and wanted != self._held.document.target:
             used = self._facts_of(ring.in_use)

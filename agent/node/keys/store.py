@@ -41,6 +41,10 @@ class StoredKeys:
     def rank(self, key: str) -> int:
         return self.ranks.get(key, 0)
 
+    def is_removed_for_all(self, key: str) -> bool:
+        """Returns True if the document removes the key. An earlier one may have reached only this node."""
+        return key in self.removed and key in self.document.removed
+
     def above(self) -> int:
         """Returns a rank above those of all keys so far."""
         return 1 + max((self.authority, *self.ranks.values()))

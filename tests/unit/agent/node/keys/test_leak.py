@@ -38,3 +38,14 @@ def test_a_forged_rotation_to_the_new_key_does_not_replace_that_of_the_operator(
     cluster.spread()
     forge(nodes[1], 5, (EVIL,))
     assert cluster.rings() == [(NEW, OLD)] * 2
+
+
+def test_a_key_that_an_attacker_removed_on_one_node_can_be_removed_on_all_from_there(cluster, nodes, forge):
+    one = nodes[0]
+    forge(one, 1, (EVIL,), removed=(key_id(OLD),))
+    forge(one, 2, (NEW,), key=EVIL)
+    one.rotate(None, key_id(NEW))
+    assert cluster.rings() == [(NEW,), (NEW, OLD)]
+    assert not any(key.removed for key in one.facts().keys)
+    one.remove(key_id(OLD))
+    assert cluster.rings() == [(NEW,)] * 2
