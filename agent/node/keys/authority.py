@@ -95,12 +95,17 @@ def checkable(held: StoredKeys, ring: KeyRing) -> Document:
     """Returns the document with a proof that a new node can check, which has only the keys in force.
 
     When the key of the first proof is gone, the key in use adds one. That key must not rank higher, or this node would
-    lend its authority to an attacker's document.
+    lend its authority to an attacker's document. A new node does not know the ranks, so it is not enough to compare
+    them: a document that this key has not proven before must also leave no other key.
     """
     document = held.document
     if not document.prover or document.prover in ring.ids or held.rank(ring.in_use) > held.authority:
         return document
     earlier = ((document.prover, document.proof), *document.more_proofs)[:MOST_KEYS]
+    leaves_only_ours = document.ids == (ring.in_use,) and set(document.carried) <= {ring.keys[0]}
+    is_harmless = leaves_only_ours and ring.in_use not in document.removed
+    if not is_harmless and rank_of_proof(document, held, ring.keys[:1]) is None:
+        return document
     return prove(attrs.evolve(document, more_proofs=earlier), ring.keys[0])
 
 

@@ -49,3 +49,16 @@ def test_a_key_that_an_attacker_removed_on_one_node_can_be_removed_on_all_from_t
     assert not any(key.removed for key in one.facts().keys)
     one.remove(key_id(OLD))
     assert cluster.rings() == [(NEW,)] * 2
+
+
+def test_a_node_that_joins_with_the_new_key_does_not_prove_the_keys_of_an_attacker(cluster, nodes, forge):
+    one = nodes[0]
+    forge(one, 1, (OLD, EVIL))
+    one.rotate(None, key_id(NEW))
+    one.use(key_id(NEW))
+    joined = cluster.add(3, NEW)
+    cluster.spread()
+    forge(joined, 9, (NEW, WORSE), key=EVIL, removed=(key_id(EVIL),))
+    cluster.rings()
+    forge(one, 10, (WORSE,), key=WORSE, removed=(key_id(NEW),))
+    assert cluster.rings()[:2] == [(NEW, OLD, EVIL)] * 2
