@@ -283,7 +283,8 @@ class KeyManager:
         if not force:
             lacking = self._facts_of(wanted).lacking
             self._refuse(lacking, f"do not have key {wanted} yet: they would be cut off", "wait, or use --force")
-        if ring != self._wanted:
+        # The document may put a key first that only this node lacks.
+        if ring != self._wanted or self._held.document.ids[:1] not in {(), (wanted,)}:
             self._issue(ring)
 
     def remove(self, wanted: str, *, force: bool = False, now: bool = False) -> None:

@@ -62,3 +62,12 @@ def test_a_node_that_joins_with_the_new_key_does_not_prove_the_keys_of_an_attack
     cluster.rings()
     forge(one, 10, (WORSE,), key=WORSE, removed=(key_id(NEW),))
     assert cluster.rings()[:2] == [(NEW, OLD, EVIL)] * 2
+
+
+def test_the_new_key_can_be_put_in_use_from_a_node_that_has_no_other(cluster, nodes, forge):
+    one, two = nodes
+    forge(one, 1, (NEW,), removed=(key_id(OLD),))
+    two.rotate(None, key_id(NEW))
+    assert cluster.rings() == [(NEW,), (OLD, NEW)]
+    one.use(key_id(NEW))
+    assert cluster.rings() == [(NEW,), (NEW, OLD)]
