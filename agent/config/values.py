@@ -73,7 +73,7 @@ def some_of(*words: str) -> Callable[[Any], tuple[str, ...]]:
     """Returns a check for a list of these words. It drops repetitions."""
 
     def word(value: object) -> object:
-        if value not in words:
+        if of_kind(value, "", "a list of words", str) not in words:
             raise ValueRefused("", f"one of {', '.join(words)}, not {value!r}", value, close_to(value, words))
         return value
 

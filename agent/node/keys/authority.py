@@ -3,7 +3,7 @@
 Any holder of a cluster key can send a document, also an attacker with a leaked one. So each document has a code (keyed
 BLAKE2b, RFC 7693) made with the key that it leads to. A node ranks its keys:
 
-    keys of the key file      0; after the file was changed, above all earlier keys
+    keys of the key file      0; those added to the file later, above all earlier keys
     keys in a document        the rank of the key that proved it
     keys installed `--here`   above all earlier keys: an operator brought them, and they were never sent
 
@@ -74,7 +74,7 @@ def prove(document: Document, key: bytes) -> Document:
 def proved(document: Document, held: StoredKeys, keys: Iterable[bytes]) -> StoredKeys:
     """Returns the state of a document's issuer: the document with proofs that all nodes can check.
 
-    `keys`: those before and after the change. Each proves it if it has the current rank, or that of the new key if this
+    `keys`: those before and after the change. Each proves it, up to the current rank, or that of the new key if this
     is installed on each machine. One proof would not do: a node that was down has only the old key, and a node that has
     just joined has only the new one. Older agents read only the first proof, so that one is by the oldest key.
     """
@@ -82,7 +82,8 @@ def proved(document: Document, held: StoredKeys, keys: Iterable[bytes]) -> Store
     wanted = max(held.authority, held.rank(leads_to))
     oldest_first = sorted(dict.fromkeys(keys), key=lambda key: _turn(key, document.carried))
     rank = max((held.rank(key_id(key)) for key in oldest_first), key=lambda rank: (rank == wanted, rank))
-    first, *others = (key for key in oldest_first if held.rank(key_id(key)) == rank)
+    first = next(key for key in oldest_first if held.rank(key_id(key)) == rank)
+    others = (key for key in oldest_first if key != first and held.rank(key_id(key)) <= rank)
     more = tuple((key_id(key), _code(document, key)) for key in others)
     return adopt(prove(attrs.evolve(document, more_proofs=more), first), held, rank)
 
@@ -198,7 +199,8 @@ def adopt(document: Document, held: StoredKeys, proven: int) -> StoredKeys:
     # A rotation to a key that an operator brought still carries the earlier keys, and an attacker may know those.
     sent = held.authority if held.rank(document.target) == proven else proven
     latest_first = {**dict.fromkeys(map(key_id, document.carried), sent), **held.ranks}
-    ranks = {
-        key: rank for place, (key, rank) in enumerate(latest_first.items()) if place < MOST_REMEMBERED or key in present
-    }
+    ranks = {key: rank for n, (key, rank) in enumerate(latest_first.items()) if n < MOST_REMEMBERED or key in present}
+    # After a cancelled rotation, no key of this rank is left. The key in use inherits it, or no document could follow.
+    if document.ids[0] in (*held.file, *ranks) and all(ranks.get(key, 0) < proven for key in document.ids):
+        ranks[document.ids[0]] = proven
     return attrs.evolve(held, document=document, authority=proven, removed=removed, ranks=ranks)

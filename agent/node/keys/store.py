@@ -129,7 +129,7 @@ def warn_if_exposed(state: StateDirectory | None, ring: KeyRing) -> tuple[str, .
 
 
 def keys_at_start(file: KeyRing, state: StateDirectory | None) -> tuple[StoredKeys, KeyRing]:
-    """Returns the state and the ring with which a node starts. A changed key file outranks all stored keys."""
+    """Returns the state and the ring with which a node starts. New keys in the file outrank all stored keys."""
     stored = stored_keys(state)
     if stored is not None and _has_caught_up(file, stored):
         stored = attrs.evolve(stored, file=file.ids)
@@ -140,17 +140,20 @@ def keys_at_start(file: KeyRing, state: StateDirectory | None) -> tuple[StoredKe
     if stored is not None:
         log.warning("keys.file_changed", keys=", ".join(file.ids))
         ring = with_keys(file, stored.document.ring(file, stored.own, stored.removed).keys)
-        ranks = {**dict.fromkeys(stored.file, 0), **stored.ranks, **dict.fromkeys(file.ids, stored.above())}
+        # An old key that stays in the file beside another one keeps its rank, because it may be the one that leaked.
+        known = {**dict.fromkeys(stored.file, 0), **stored.ranks}
+        brought = (key for key in file.ids if key not in known or len(file.ids) == 1)
+        ranks = {**known, **dict.fromkeys(brought, stored.above())}
         fresh = attrs.evolve(fresh, ranks=ranks, removed=tuple(key for key in stored.removed if key not in file.ids))
     fresh.save_or_keep(state)
     return fresh, ring
 
 
 def _has_caught_up(file: KeyRing, stored: StoredKeys) -> bool:
-    """Returns True if the only new key in the file is the one in use. Operators copy it there after a rotation."""
-    new = [key for key in file.keys if key_id(key) not in stored.file]
-    is_in_use = bool(new) and (*map(key_id, new),) == stored.document.ids[:1]
-    return is_in_use and new[0] in (*stored.document.carried, *stored.own)
+    """Returns True if the only new key in the file is that of the last rotation. Operators copy it there."""
+    new, document = [key for key in file.keys if key_id(key) not in stored.file], stored.document
+    is_latest = len(new) == 1 and key_id(new[0]) in (*document.ids[:1], document.target)
+    return is_latest and new[0] in (*document.carried, *stored.own)
 
 
 def with_keys(ring: KeyRing, others: Iterable[bytes]) -> KeyRing:

@@ -89,7 +89,7 @@ def test_what_can_be_given_is_what_administrators_have():
     assert Config.of({"api": {"group_calls": ["observe", "fail"]}}).api.group_calls == ("observe", "fail")
     for wrong, says in (
         (["obsreve"], "did you mean observe"),
-        (["keys_rotate"], "is not one of"),
+        (["keys_rotate"], "expected one of"),
         ([1], "a list of words"),
     ):
         with pytest.raises(BadConfiguration, match=says):

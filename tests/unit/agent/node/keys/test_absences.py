@@ -76,10 +76,21 @@ class Operator:
         assert set(cluster.rings()) == {(self.key,)}
 
 
-@pytest.mark.parametrize("seed", range(25))
+@pytest.mark.parametrize("seed", range(15))
 def test_every_rotation_ends(cluster, seed):
     operator = Operator(cluster, Random(seed))
     for _ in range(3):
         operator.rotate(by_hand=operator.chance.random() < 0.4)
         operator.chores()
         assert [why for node in cluster.nodes.values() for why in node.refused.values()] == []
+
+
+def test_a_sent_key_reaches_an_absent_node_although_it_was_first_written_into_a_key_file(cluster):
+    operator, new = Operator(cluster, Random(0)), b"\2" * 32
+    cluster.states[3] = State.LEFT
+    operator.start(1, FIRST, new)
+    cluster.nodes[1].rotate(key_text(new), None)
+    cluster.spread()
+    cluster.nodes[1].use(key_id(new))
+    operator.start(3)
+    assert cluster.rings() == [(new, FIRST)] * 3

@@ -71,3 +71,19 @@ def test_the_new_key_can_be_put_in_use_from_a_node_that_has_no_other(cluster, no
     assert cluster.rings() == [(NEW,), (OLD, NEW)]
     one.use(key_id(NEW))
     assert cluster.rings() == [(NEW,), (NEW, OLD)]
+
+
+def test_the_leaked_key_gains_no_rank_when_the_new_one_is_added_to_its_file(cluster, state, forge):
+    cluster.add(1, state=state)
+    node = cluster.add(1, NEW, OLD, state=state)
+    node.rotate(None, key_id(NEW))
+    forge(node, 5, (EVIL,), removed=(key_id(NEW),))
+    assert cluster.rings() == [(NEW, OLD)]
+
+
+def test_keys_can_be_changed_after_a_cancelled_rotation(cluster, nodes):
+    nodes[0].rotate(None, key_id(NEW))
+    nodes[0].remove(key_id(NEW))
+    cluster.rings()
+    nodes[0].rotate(key_text(later := b"\7" * 32), None)
+    assert cluster.rings() == [(OLD, later)] * 2
