@@ -311,7 +311,7 @@ def from_wire(wire: Any) -> ShoalError:
 
 
 def unexpected(error: Exception, message: str) -> ShoalError:
-    """Returns the answer to a call that raised a foreign error: Internal with this message, unless it can pass.
+    """Converts an unexpected exception of a call: to TryAgain if no file descriptor is free, else to Internal.
 
     Any call may need a descriptor, because its code is imported at first use.
     """

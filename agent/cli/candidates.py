@@ -79,7 +79,7 @@ def _candidates(before: Sequence[str], current: str) -> tuple[str, list[str]]:
 
 
 def _unquoted(word: str) -> str:
-    """Removes the quotes around a word. At the cursor, the closing one is missing."""
+    """Removes the quotes around a word. The word being completed may lack its closing quote."""
     return word[1:].removesuffix(word[0]) if word[:1] in ("'", '"') else word
 
 

@@ -27,7 +27,7 @@ class Undelivered(NamedTuple):
     """A packet that could not be delivered."""
 
     to: Address
-    """Its destination."""
+    """Destination of the packet."""
     closed: bool
     """True if the destination itself reports a closed port. False: another machine reports it, or another reason."""
 

@@ -15,7 +15,7 @@ KINDS = frozenset({"gpu", "npu", "tpu", "accelerator"})
 
 _PATTERN = "a pattern with * and ? is written hostname=gpu-*"
 BOUND = "a bound is a number or a version, such as kernel>=6.1; a pattern follows '=': kernel=6.1*"
-_NOT_IN = "write zone not in (a, b)"
+_NOT_IN = "a negated list is written zone not in (a, b)"
 _LIST = "a list is written zone in (a, b)"
 _DEVICES = "devices are written gpu[vram_mb>=24GB]*2"
 _QUOTES = "text is quoted with \" or '"
@@ -42,7 +42,8 @@ _WORDS = {
     "like": _PATTERN, "matches": _PATTERN, "regexp": _PATTERN, "inregexp": _PATTERN, "glob": _PATTERN,
     "contains": "write key=*text*", "set_contains": "write key=*text*", "set_contains_any": "write key=*text*",
     "version": "write kernel>=6.1", "semver": "write kernel>=6.1",
-    "not_in": _NOT_IN, "in": "a list needs parentheses: in (a, b)", "not": "write not in (a, b), or not before a term",
+    "not_in": _NOT_IN, "in": "a list needs parentheses: in (a, b)",
+    "not": "write 'not in (a, b)', or put 'not' before a term",
 }  # fmt: skip
 _MARKS = {
     "*": "a count follows brackets: gpu[]*2",
@@ -54,8 +55,8 @@ _MARKS = {
     ";": JOINED,
     "[": "alternatives are written (a | b)",
     "{": _DEVICES,
-    "-": "write not before a term, such as not container",
-    "~": "write not before a term, such as not container",
+    "-": "put 'not' before a term, such as 'not container'",
+    "~": "put 'not' before a term, such as 'not container'",
     "#": "a requirement has no comments; a value with # is quoted",
     "^": _PATTERN,
     "$": "write the key alone, such as kernel>=6.1",

@@ -203,7 +203,7 @@ def _prometheus(record: NodeCapabilities, vitals: Mapping[str, CapValue]) -> Exp
     texts = [(key, value) for key, value in record.labels.items() if isinstance(value, str)]
     current = [(key, value) for key, value in sorted(vitals.items()) if not isinstance(value, str)]
     lines = [
-        *_family("shoal_capability", "Number or truth of a capability label."),
+        *_family("shoal_capability", "Value of an Int or Bool capability label (true is 1)."),
         *(f"shoal_capability{_tags({'label': key})} {int(value)}" for key, value in numbers),
         *_family("shoal_capability_info", "Text of a capability label."),
         *(f"shoal_capability_info{_tags({'label': key, 'value': value})} 1" for key, value in texts),

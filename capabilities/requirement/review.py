@@ -206,7 +206,7 @@ def _node_warnings(term: Constraint, kind: Kind) -> Iterator[RequirementWarning]
         yield RequirementWarning(kind=WarningKind.NO_SUCH_VALUE, key=term.key, text=text, nearest=f"node.id={short}*")
     wrong = [str(value) for value in values if value not in STATES] if term.key == STATE else []
     if wrong:
-        text = f"no node is ever {wrong[0]!r}: {STATE} is {', '.join(STATES)}"
+        text = f"there is no state {wrong[0]!r}: {STATE} is one of {', '.join(STATES)}"
         yield RequirementWarning(
             kind=WarningKind.NO_SUCH_VALUE, key=STATE, text=text, nearest=nearest(wrong[0], STATES)
         )

@@ -227,10 +227,10 @@ class Node:
         return self._parts.echoes.take(number)
 
     def call(self, node_id: bytes, body: bytes) -> tuple[Address, bytes, int]:
-        """Prepares a call to a member: its address, the frame to send there over TCP, and the number for `called`.
+        """Prepares a call to a member. Returns its address, the TCP frame, and the request number for `called`.
 
         Raises:
-            UnknownNode: the node is not shown here, or its address is unknown.
+            UnknownNode: the node is not in the member table, is a tombstone, or has no known address.
         """
         core = self._core
         entry = core.table.get(node_id)

@@ -57,7 +57,7 @@ class Machine:
     """Number of changes of its address."""
     left: bool = False
     seal: Frames | None = None
-    """Its frames, if they differ from those of a cluster without a key."""
+    """Frame codec of this machine; None for the default of a cluster without a key."""
     held_until: float = 0.0
     """True time until which the process is stopped."""
     asleep: bool = False

@@ -63,7 +63,7 @@ class SyncServer:
         return [] if claimed is None or claimed[0] == host else [items.pack_observed((host, claimed[1]))]
 
     def refused(self, asker: bytes, *, joining: bool, now: float) -> list[bytes] | None:
-        """Returns rows of members to ask instead when too many requests were served; None when this one is accepted."""
+        """Rate-limits sync requests. Returns None to accept one, or else the rows of other members to ask."""
         core = self._core
         if not self._busy(joining=joining, now=now):
             core.count("joins served" if joining else "syncs served")

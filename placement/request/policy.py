@@ -36,7 +36,10 @@ class ScorePolicy:
     weighted_gpu: bool = True
     """5 to 25 points by VRAM and backend; otherwise 25 for any GPU."""
     weighted_turboquant: bool = True
-    """Only for tasks that prefer it, fewer points when unverified; otherwise 15 to 25 for every long-context task."""
+    """True: TurboQuant scores only for tasks that prefer it, and less when unverified.
+
+    False: it scores 15 to 25 points for every long-context task.
+    """
     verified_unified_bonus: bool = True
     """2 more points for verified TurboQuant on unified memory."""
     psi: bool = True

@@ -103,6 +103,6 @@ def connection_limit() -> int:
 
 
 def pidfd_limit() -> int:
-    """Returns how many descriptors may watch processes: the spare ones, or else a few of `OTHER_DESCRIPTORS`."""
+    """Returns the limit of pidfds, which watch client processes: all spare descriptors, but at least `FEWEST`."""
     soft, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
     return max(FEWEST, soft - connection_limit() - OTHER_DESCRIPTORS - RESERVED)

@@ -96,7 +96,7 @@ class Document:
 
 @attrs.frozen(kw_only=True)
 class Report:
-    """The keys of a node, first the one that encrypts, and the order of its document."""
+    """Key report of a node: its key ids, the encrypting key first, and the epoch and digest of its key document."""
 
     order: Order = (0, b"")
     ids: tuple[str, ...] = ()

@@ -30,7 +30,7 @@ class Work(Generic[Answer]):
 
 @attrs.frozen
 class Outcome(Generic[Answer]):
-    """The result of a work, or why there is none (with its errno), and the seconds that it took."""
+    """Outcome of one job: its result, or the reason and errno of its failure, and its duration in seconds."""
 
     answer: Answer | None
     problem: str | None

@@ -98,7 +98,7 @@ class Findings:
     models: list[FoundModel] = attrs.field(factory=list[FoundModel])
     warnings: list[DetectWarning] = attrs.field(factory=list[DetectWarning])
     hidden_gpus: bool = False
-    """There may be GPUs that no probe can see, so finding none does not mean that there is none."""
+    """True if the machine may have GPUs that no probe can see. An empty result then does not mean "no GPU"."""
 
     def warn(self, source: str, reason: object) -> None:
         """Adds a warning that `source` could not be read or is not plausible. The same warning is added once."""

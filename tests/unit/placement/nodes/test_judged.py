@@ -81,7 +81,7 @@ def test_placements_preferences_and_explanations_know_them(view, now):
         ("state=dead", "did you mean node.state?"),
         ("age<30", "did you mean node.age?"),
         ("node.nam=a1", "did you mean node.name?"),
-        ("node.state=failed", "no node is ever 'failed': node.state is alive, suspect, dead, left"),
+        ("node.state=failed", "there is no state 'failed': node.state is one of alive, suspect, dead, left"),
         ("node.name=int(7)", "node.name is Str; node.name=int(7) asks for Int"),
     ],
 )
