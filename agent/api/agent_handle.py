@@ -10,7 +10,7 @@ from ...gossip.values.member import Address
 from ...placement.index.view import View
 from ...placement.nodes.node_record import NodeRecord
 from ..cluster.known_peers import KnownPeer
-from ..cluster.subscriptions import Watchers
+from ..cluster.subscriptions import Subscriptions
 from ..node.claims.claims import Claims
 from ..node.claims.devices import Device
 from ..node.history import Histories
@@ -33,7 +33,7 @@ class AgentHandle(Protocol):
     Methods that change something raise a `ShoalError` when they did not.
     """
 
-    watchers: Watchers
+    watchers: Subscriptions
     histories: Histories
     """The runs and failures that all nodes have recorded."""
     schedule: Schedule

@@ -30,7 +30,7 @@ from .load_bands import LoadBands
 from .names import Names
 from .section_fields import DECODERS, here_and_now, note_here, passing_fields
 from .stated_clock import SHIFT_SECONDS, StatedClock
-from .subscriptions import NodeEvent, Watchers
+from .subscriptions import NodeEvent, Subscriptions
 
 _SECTION_EVENTS: dict[int, str] = {kind: kind.name.lower() for kind in SectionKind}
 _EVENTS = {
@@ -80,7 +80,7 @@ class Roster:
         # Members with newer vitals than in the view. The lock is for readers in other threads.
         self._fresh: dict[str, Member] = {}
         self._swapping = threading.RLock()
-        self.watchers: Watchers = Watchers()
+        self.watchers: Subscriptions = Subscriptions()
         self.large: trio.Event = trio.Event()
         """Set when the view first has `LARGE` nodes."""
         self.log: ClusterLog = ClusterLog()

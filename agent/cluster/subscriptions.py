@@ -69,7 +69,7 @@ class Subscription:
 
     def __init__(
         self,
-        watchers: Watchers,
+        watchers: Subscriptions,
         *,
         vitals: bool,
         limit: int,
@@ -147,7 +147,7 @@ class Subscription:
         return change
 
 
-class Watchers:
+class Subscriptions:
     """The subscriptions. Call `publish` after the view was replaced, so that readers find the change in the view.
 
     After the first `watch`, the latest changes are kept, so that clients can resume after a lost connection. Their

@@ -2,7 +2,10 @@
 
 Start: local socket, state directory and generation, gossip sockets, detection, own record, gossip, local API, READY.
 The local socket comes first, because its lock stops a second agent before it changes anything. The generation must be
-on disk before the first packet, and READY means that the API answers.
+on disk before the first packet, and READY means that the API answers (sd_notify(3)).
+
+READY could also wait for the join, but then a seed that is down would block the boot of every node. Gossip could start
+before detection, but then the others would see a member without a record.
 
 Stop: leave the cluster, then everything else at once. `process.main` runs an agent for a service manager;
 `embed.open_agent` runs one inside another trio program.

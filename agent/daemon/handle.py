@@ -22,7 +22,7 @@ from ..api.caller import Caller
 from ..api.metrics.metric import Family, read_all
 from ..api.remote import ANSWER_SECONDS, Question, answer_of, reported_clock
 from ..cluster.known_peers import KnownPeer
-from ..cluster.subscriptions import Watchers
+from ..cluster.subscriptions import Subscriptions
 from ..config.config import Config
 from ..config.seed_sources import seed_text
 from ..errors import TryAgain
@@ -73,7 +73,7 @@ class RunningAgent:
         self.ready = False
         self.leaving: bool = False
         self.ending: trio.Event = trio.Event()
-        self.watchers: Watchers = parts.roster.watchers
+        self.watchers: Subscriptions = parts.roster.watchers
         self.histories: Histories = parts.histories
         self.schedule: Schedule = parts.schedule
         self.runtimes: Runtimes = parts.runtimes

@@ -9,11 +9,11 @@ import trio
 from ...gossip.values.effects import Change
 from ...placement.nodes.node_record import NodeState
 from .. import __version__
-from ..api.metrics.metric import Kind, Metric, Reading, by_key, one
+from ..api.metrics.metric import Metric, MetricKind, Reading, by_key, one
 from . import process_facts
 from .parts import AgentParts
 
-COUNTER, GAUGE, HISTOGRAM = Kind.COUNTER, Kind.GAUGE, Kind.HISTOGRAM
+COUNTER, GAUGE, HISTOGRAM = MetricKind.COUNTER, MetricKind.GAUGE, MetricKind.HISTOGRAM
 
 # Protocol counters of dropped packets -> the reason in the metric's label.
 _DROPS = {
@@ -117,7 +117,12 @@ def _descriptors(found: int | None) -> Iterator[Reading]:
 
 
 def _metric(
-    name: str, kind: Kind, about: str, read: Callable[[AgentParts], Iterable[Reading]], *labels: str, unit: str = ""
+    name: str,
+    kind: MetricKind,
+    about: str,
+    read: Callable[[AgentParts], Iterable[Reading]],
+    *labels: str,
+    unit: str = "",
 ) -> Metric[AgentParts]:
     return Metric(name=name, kind=kind, help=about, labels=labels, unit=unit, read=read)
 

@@ -13,7 +13,7 @@ from ..api.arguments import taken
 from ..api.calls.watch import RESUME, all_vitals
 from ..client.questions import seconds
 from ..client.values import Change
-from ..cluster.subscriptions import QUEUE, Missed, NodeEvent, Subscription, Watchers
+from ..cluster.subscriptions import QUEUE, Missed, NodeEvent, Subscription, Subscriptions
 
 _Reader = Callable[[NodeEvent | Missed], Change]
 
@@ -105,7 +105,7 @@ class PolledChanges:
 class PolledQueue(Subscription):
     """The queue behind `PolledChanges`: filled in the agent's loop, read in any thread."""
 
-    def __init__(self, watchers: Watchers, *, vitals: bool, must_run: Callable[[], None]) -> None:
+    def __init__(self, watchers: Subscriptions, *, vitals: bool, must_run: Callable[[], None]) -> None:
         """`must_run`: raises AgentClosed when the agent has ended."""
         super().__init__(watchers, vitals=vitals, limit=QUEUE)
         self._changed = threading.Condition()

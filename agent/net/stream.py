@@ -41,7 +41,7 @@ class _Full(Exception):
     """No slot or memory is left for this connection."""
 
 
-class FrameRefused(Exception):
+class StreamRefused(Exception):
     """The other side did not send a complete frame within the limits. The connection cannot be used any more."""
 
 
@@ -53,7 +53,7 @@ class _Closed(Exception):
         self.reset = reset
 
 
-class NoFrame(FrameRefused):
+class NoFrame(StreamRefused):
     """The received bytes are not a frame. `head`: their beginning, for example of an HTTP request."""
 
     def __init__(self, head: bytes, message: str) -> None:
@@ -78,7 +78,7 @@ async def ask(  # noqa: PLR0913 - the request, its limits and its source
                     return await _receive(stream, most=most)
         except _Closed as refusal:
             return Refused(closed=refusal.reset)
-        except (ConnectionRefusedError, trio.BrokenResourceError, FrameRefused):
+        except (ConnectionRefusedError, trio.BrokenResourceError, StreamRefused):
             return Refused()
         except OSError:
             return TimedOut()
@@ -156,7 +156,7 @@ class StreamServer:
                 self._count("streams: too slow" if trio.current_time() >= scope.deadline else "streams: made way")
         except _Full:
             self._count("streams: too many")
-        except FrameRefused:
+        except StreamRefused:
             self._count("streams: no frame")
         except (OSError, trio.BrokenResourceError, trio.ClosedResourceError):
             self._count("streams: broken")
@@ -283,7 +283,7 @@ async def _exactly(stream: trio.SocketStream, count: int, take: Callable[[int], 
     while len(buffer) < count:
         piece = await stream.receive_some(min(PIECE, count - len(buffer)))
         if not piece:
-            raise FrameRefused(f"the connection ended after {len(buffer)} of {count} bytes")
+            raise StreamRefused(f"the connection ended after {len(buffer)} of {count} bytes")
         take(len(piece))
         buffer += piece
     return bytes(buffer)

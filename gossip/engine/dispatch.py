@@ -10,7 +10,7 @@ from collections.abc import Callable, Iterable
 from ..state.core import Core
 from ..state.entry import NEVER
 from ..state.rate_limits import RateLimit
-from ..sync.datagram_sync import Session
+from ..sync.datagram_sync import PagedSync
 from ..values.effects import AnswerCall, Isolation, Outcome, Purpose, Token
 from ..values.member import Address
 from ..wire import codec as wire
@@ -34,7 +34,7 @@ from ..wire.messages import (
     Sync,
 )
 from ..wire.packing import fitting, room_for
-from .frame_reader import FrameReader
+from .packet_reader import PacketReader
 from .parts import NodeParts
 from .pings import Pings
 
@@ -49,7 +49,7 @@ class Dispatch:
     def __init__(self, core: Core, parts: NodeParts) -> None:
         self._core = core
         self._parts = parts
-        self.reader: FrameReader = FrameReader(core, parts)
+        self.reader: PacketReader = PacketReader(core, parts)
         self._pings = Pings(core, parts)
         self._pushes = RateLimit(_PUSHES_A_SECOND)
         self._corrected: dict[bytes, float] = {}
@@ -128,7 +128,7 @@ class Dispatch:
             case _:
                 pass  # push: no action; the next hash comparison shows whether it arrived
 
-    def _paged(self, ended: Session | None, now: float) -> None:
+    def _paged(self, ended: PagedSync | None, now: float) -> None:
         """Passes a finished sync by pages to the parts that may have started it."""
         if ended is not None:
             self._parts.stream_sync.paged(ended, now)

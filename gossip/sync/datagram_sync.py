@@ -49,7 +49,7 @@ class SyncOutcome(Enum):
     SILENT = "no answer"
 
 
-class Session:
+class PagedSync:
     """One sync by pages that this node started."""
 
     __slots__ = (
@@ -87,22 +87,22 @@ class DatagramSync:
         self._core = core
         self._broadcast = broadcast
         self._apply = apply
-        self._sessions: dict[int, Session] = {}
+        self._sessions: dict[int, PagedSync] = {}
 
     # The asking end
 
-    def begin(self, address: Address, *, joining: bool, now: float) -> Session | None:
+    def begin(self, address: Address, *, joining: bool, now: float) -> PagedSync | None:
         """Starts a sync. Returns None when too many are running, or when one with this address is running."""
         sessions = self._sessions
         if len(sessions) >= _MOST_SESSIONS or any(session.address == address for session in sessions.values()):
             return None
-        session = Session(self._core.request_id(), address, self._core.table.buckets, joining=joining)
+        session = PagedSync(self._core.request_id(), address, self._core.table.buckets, joining=joining)
         sessions[session.number] = session
         self._core.count("syncs by pages")
         self._send(session, now)
         return session
 
-    def _send(self, session: Session, now: float) -> None:
+    def _send(self, session: PagedSync, now: float) -> None:
         """Requests the next page."""
         core = self._core
         body = [items.pack_position(session.theirs), items.pack_hashes(session.hashes)]
@@ -118,7 +118,7 @@ class DatagramSync:
         )
         core.wake(Purpose.PAGE, _AGAIN_SECONDS, number=session.number)
 
-    def due(self, number: int, now: float) -> Session | None:
+    def due(self, number: int, now: float) -> PagedSync | None:
         """Handles a timer: requests the next page, or the last one again. Returns the sync if this ends it."""
         session = self._sessions.get(number)
         if session is None:
@@ -129,7 +129,7 @@ class DatagramSync:
         self._send(session, now)
         return None
 
-    def take(self, reply: Paged, now: float) -> Session | None:
+    def take(self, reply: Paged, now: float) -> PagedSync | None:
         """Merges a page. Returns the sync if this ends it."""
         session = self._sessions.get(reply.request)
         if session is None:
@@ -157,7 +157,7 @@ class DatagramSync:
         self._core.wake(Purpose.PAGE, _PAUSE_SECONDS, number=session.number)
         return None
 
-    def _end(self, session: Session, ending: SyncOutcome) -> Session:
+    def _end(self, session: PagedSync, ending: SyncOutcome) -> PagedSync:
         del self._sessions[session.number]
         session.ending = ending
         return session

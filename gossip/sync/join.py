@@ -19,7 +19,7 @@ from ..values.address import address_text
 from ..values.effects import Outcome, Purpose, ResolveSeeds, TimedOut, Token
 from ..values.member import Address, State
 from ..wire.messages import Busy, Flag, Synced
-from .datagram_sync import DatagramSync, Session, SyncOutcome
+from .datagram_sync import DatagramSync, PagedSync, SyncOutcome
 from .stream_sync import StreamSync
 
 _AT_ONCE = 3  # seeds asked in parallel
@@ -71,7 +71,7 @@ class Joiner:
         """True after the first `join`: the caller has seeds, even if none of them resolves."""
         self._healing = False
         self._remembered_at: float | None = None
-        self._paging: list[Session] = []
+        self._paging: list[PagedSync] = []
 
     @property
     def is_asking(self) -> bool:
@@ -240,7 +240,7 @@ class Joiner:
         if session is not None:
             self._paging.append(session)
 
-    def paged(self, ended: Session, now: float) -> None:
+    def paged(self, ended: PagedSync, now: float) -> None:
         """Handles the end of a sync by pages, if this part started it."""
         if ended not in self._paging:
             return

@@ -44,7 +44,7 @@ from ..wire import codec as wire
 from ..wire import items
 from ..wire.messages import Flag, Items, Row, SenderClaim, Summary, Synced
 from ..wire.packing import fitting_prefix
-from .datagram_sync import DatagramSync, Session, SyncOutcome
+from .datagram_sync import DatagramSync, PagedSync, SyncOutcome
 from .pause import Pause
 from .sync_server import BODY_BYTES
 
@@ -76,7 +76,7 @@ class StreamSync:
         self._sections = sections
         self._datagram_sync = datagram_sync
         self._pause = pause
-        self._paging: Session | None = None
+        self._paging: PagedSync | None = None
         self._has_news = False
         self._partner: bytes | None = None
         self._number = 0
@@ -190,7 +190,7 @@ class StreamSync:
             self._paging = self._datagram_sync.begin(entry.claim.address, joining=False, now=now)
         return self._paging is not None
 
-    def paged(self, ended: Session, now: float) -> None:
+    def paged(self, ended: PagedSync, now: float) -> None:
         """Handles the end of a sync by pages, if this part started it."""
         partner = self._partner
         if ended is not self._paging or partner is None:

@@ -9,7 +9,7 @@ from shoal.agent.api.socket.listener import open_listener
 from shoal.agent.api.socket.server import Server
 from shoal.agent.client.frames import REPLY_BYTES, REQUEST_BYTES, FrameReader, encode
 from shoal.agent.cluster.doctor_facts import DoctorFacts
-from shoal.agent.cluster.subscriptions import NodeEvent, Watchers
+from shoal.agent.cluster.subscriptions import NodeEvent, Subscriptions
 from shoal.agent.errors import Refused
 from shoal.agent.node.claims.claims import Claims
 from shoal.agent.node.claims.devices import devices_in
@@ -28,7 +28,7 @@ class FakeBackend:
 
     def __init__(self):
         self.node_id = f"{1:032x}"
-        self.watchers = Watchers()
+        self.watchers = Subscriptions()
         self.operator_labels = {}
         self.configured = {}
         self.label_users = {}

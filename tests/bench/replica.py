@@ -78,11 +78,11 @@ def serve(path, nodes):
     from shoal.agent.api.calls.table import api_for
     from shoal.agent.api.socket.listener import open_listener
     from shoal.agent.api.socket.server import Server
-    from shoal.agent.cluster.subscriptions import Watchers
+    from shoal.agent.cluster.subscriptions import Subscriptions
     from shoal.placement import View
 
     view = View.of(placement.cluster(random.Random(1), nodes), here=f"{0:032x}")
-    trio.run(Server(api_for(socket_queries.Backend(view, Watchers())), open_listener(path, "")).run)
+    trio.run(Server(api_for(socket_queries.Backend(view, Subscriptions())), open_listener(path, "")).run)
 
 
 async def embedded(nodes, queries):

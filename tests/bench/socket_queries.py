@@ -58,7 +58,7 @@ def serve(path):
     from shoal.agent.api.calls.table import api_for
     from shoal.agent.api.socket.listener import open_listener
     from shoal.agent.api.socket.server import Server
-    from shoal.agent.cluster.subscriptions import Watchers
+    from shoal.agent.cluster.subscriptions import Subscriptions
     from shoal.capabilities import NodeCapabilities
     from shoal.placement import NodeRecord, NodeVitals, View
 
@@ -75,7 +75,7 @@ def serve(path):
         )
 
     view = View.of([node(number) for number in range(NODES)], here=f"{0:032x}")
-    trio.run(Server(api_for(Backend(view, Watchers())), open_listener(path, "")).run)
+    trio.run(Server(api_for(Backend(view, Subscriptions())), open_listener(path, "")).run)
 
 
 def measure(client, queries):

@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 import yaml
 from shoal.agent.api.http import api_metrics
-from shoal.agent.api.metrics.metric import Kind
+from shoal.agent.api.metrics.metric import MetricKind
 from shoal.agent.daemon import metrics
 
 TREE = Path(__file__).parents[2]
@@ -39,7 +39,7 @@ def metric_of(name):
     found = METRICS.get(name)
     if found is None and (base := re.sub(r"_(bucket|count|sum)$", "", name)) != name:
         found = METRICS.get(base)
-        return found if found is not None and found.kind is Kind.HISTOGRAM else None
+        return found if found is not None and found.kind is MetricKind.HISTOGRAM else None
     return found
 
 
@@ -62,7 +62,7 @@ def test_counters_are_read_as_rates(expression):
     """The value of a counter depends on the age of the agent and falls to 0 at a restart."""
     for name in _NAME.findall(expression):
         metric = metric_of(name)
-        if metric is not None and (metric.kind is Kind.COUNTER or name.endswith("_bucket")):
+        if metric is not None and (metric.kind is MetricKind.COUNTER or name.endswith("_bucket")):
             assert re.search(rf"(rate|increase)\({name}[{{\[]", expression), name
 
 
@@ -89,7 +89,7 @@ def test_the_panels_do_not_overlap_and_show_what_matters():
 @pytest.mark.parametrize("metric", METRICS.values(), ids=METRICS)
 def test_names_follow_the_conventions(metric):
     assert re.fullmatch(r"(shoal|process)_[a-z]+(_[a-z]+)*", metric.name)
-    assert metric.name.endswith("_total") == (metric.kind is Kind.COUNTER)
+    assert metric.name.endswith("_total") == (metric.kind is MetricKind.COUNTER)
     if metric.unit:
         assert metric.name.removesuffix("_total").endswith(f"_{metric.unit}")
     assert metric.help.endswith(".")

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 from ...errors import ShoalError
-from ..metrics.metric import Kind, Metric, Reading, by_key
+from ..metrics.metric import Metric, MetricKind, Reading, by_key
 from ..registry import Api
 
 
@@ -26,21 +26,21 @@ def _events(api: Api) -> Iterator[Reading]:
 METRICS: tuple[Metric[Api], ...] = (
     Metric(
         name="shoal_api_calls_total",
-        kind=Kind.COUNTER,
+        kind=MetricKind.COUNTER,
         help="Calls of the local API, by name.",
         labels=("call",),
         read=_calls,
     ),
     Metric(
         name="shoal_api_errors_total",
-        kind=Kind.COUNTER,
+        kind=MetricKind.COUNTER,
         help="Calls that ended with an error, by its kind.",
         labels=("kind",),
         read=_errors,
     ),
     Metric(
         name="shoal_api_call_seconds",
-        kind=Kind.HISTOGRAM,
+        kind=MetricKind.HISTOGRAM,
         help="Time from a request to its answer, by call, without streams.",
         labels=("call",),
         unit="seconds",
@@ -48,21 +48,21 @@ METRICS: tuple[Metric[Api], ...] = (
     ),
     Metric(
         name="shoal_api_connections",
-        kind=Kind.GAUGE,
+        kind=MetricKind.GAUGE,
         help="Open connections of clients, by kind: socket, http, or tcp for HTTP on a port.",
         labels=("kind",),
         read=lambda api: by_key(api.connections),
     ),
     Metric(
         name="shoal_api_incidents_total",
-        kind=Kind.COUNTER,
+        kind=MetricKind.COUNTER,
         help="Clients that were refused, stalled, too slow, or had to read the view again.",
         labels=("incident",),
         read=_events,
     ),
     Metric(
         name="shoal_api_watchers",
-        kind=Kind.GAUGE,
+        kind=MetricKind.GAUGE,
         help="Subscriptions to changes of the cluster.",
         read=lambda api: (((), len(api.agent.watchers)),),
     ),

@@ -6,7 +6,7 @@ import math
 from collections.abc import Iterable, Iterator, Sequence
 
 from ....gossip.values.histogram import Histogram
-from .metric import Family, Kind
+from .metric import Family, MetricKind
 
 TEXT = "text/plain; version=0.0.4; charset=utf-8"
 OPENMETRICS = "application/openmetrics-text; version=1.0.0; charset=utf-8"
@@ -46,7 +46,7 @@ def written(families: Iterable[Family], *, openmetrics: bool) -> bytes:
 def _lines(family: Family, *, openmetrics: bool) -> Iterator[str]:
     metric = family.metric
     # In OpenMetrics, the name of a counter has no suffix; in the older format it has.
-    name = metric.name.removesuffix(_TOTAL) if openmetrics and metric.kind is Kind.COUNTER else metric.name
+    name = metric.name.removesuffix(_TOTAL) if openmetrics and metric.kind is MetricKind.COUNTER else metric.name
     yield f"# HELP {name} {metric.help.translate(_ESCAPED_HELP)}"
     yield f"# TYPE {name} {metric.kind}"
     if openmetrics and metric.unit:

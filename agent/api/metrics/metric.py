@@ -20,7 +20,7 @@ Source = TypeVar("Source")
 Reading = tuple[tuple[str, ...], float | Histogram]
 
 
-class Kind(enum.StrEnum):
+class MetricKind(enum.StrEnum):
     """Kinds of metrics, named as in both formats."""
 
     COUNTER = "counter"
@@ -33,7 +33,7 @@ class Metric(Generic[Source]):
     """One metric. `name` ends with `_total` for a counter; `unit` is the suffix before it."""
 
     name: str
-    kind: Kind
+    kind: MetricKind
     help: str
     labels: tuple[str, ...] = ()
     unit: str = ""

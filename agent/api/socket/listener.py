@@ -3,6 +3,8 @@
 The steps are: lock file, test connection, bind under a temporary name, chmod, rename. The lock decides, because the
 kernel releases it when its process dies; a pid file could be out of date. The test connection also finds an agent whose
 lock file was deleted. The rename replaces an old socket at once, so clients always find one with the right permissions.
+The usual unlink and bind would let a second agent take the path from a running one. An abstract socket needs no
+cleanup, but has no permissions. See flock(2), rename(2) and unix(7).
 """
 
 from __future__ import annotations

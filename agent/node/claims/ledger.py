@@ -75,7 +75,7 @@ class Denied(Exception):
     """The claim is not granted. The message tells the caller why."""
 
 
-class Conflict(Denied):
+class ClaimConflict(Denied):
     """The claim id is used for another claim."""
 
 
@@ -122,19 +122,19 @@ class Ledger:
         """Returns the claim that was granted for this request before, or None.
 
         Raises:
-            Conflict: the id is used for another claim.
+            ClaimConflict: the id is used for another claim.
         """
         held = self._claims.get(asked.claim_id)
         if held is None:
             return None
         if (held.holder, held.uid, held.memory_mb) != (asked.holder, asked.uid, asked.memory_mb):
-            raise Conflict("this claim id is used for another claim")
+            raise ClaimConflict("this claim id is used for another claim")
         if asked.gpus:
             is_same = len(asked.gpus) == len(held.gpus) and {*asked.gpus} <= {*held.gpus, *held.uuids}
         else:
             is_same = asked.any_gpus == len(held.gpus)
         if not is_same:
-            raise Conflict("this claim id is used for a claim on other GPUs")
+            raise ClaimConflict("this claim id is used for a claim on other GPUs")
         return held
 
     def grant(self, asked: ClaimRequest, devices: Sequence[Device], now: float) -> Claim:

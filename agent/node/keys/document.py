@@ -95,7 +95,7 @@ class Document:
 
 
 @attrs.frozen(kw_only=True)
-class Report:
+class KeyReport:
     """Key report of a node: its key ids, the encrypting key first, and the epoch and digest of its key document."""
 
     order: Order = (0, b"")
@@ -107,7 +107,7 @@ class Report:
         return packed([_FORMAT, *self.order, [bytes.fromhex(i) for i in self.ids], document])
 
     @classmethod
-    def decode(cls, data: bytes) -> Report:
+    def decode(cls, data: bytes) -> KeyReport:
         """Parses a report. Raises PayloadError, which names the field."""
         told = unpacked(_REPORT, data, "keys")
         return cls(order=(told["epoch"], told["digest"]), ids=told["ids"], document=told["document"])

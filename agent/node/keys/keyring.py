@@ -30,7 +30,7 @@ from ....gossip.wire.seal import Seal
 from ...errors import Refused
 from ..state.directory import StateDirectory
 from .authority import DocumentVerdict, adopt, checkable, is_outdated, judge, next_epoch, proved, rank_of_proof
-from .document import MOST_REMOVED, Document, Order, Report
+from .document import MOST_REMOVED, Document, KeyReport, Order
 from .facts import KeyFacts, RingFacts, ring_facts
 from .reports import Reports
 from .store import StoredKeys, keys_at_start, warn_if_exposed, with_keys
@@ -105,7 +105,7 @@ class KeyManager:
         document = self._held.document
         is_carrier = bool(document.epoch) and self.reports.carrier(document, self._here()) == self._here()
         carried = checkable(self._held, self.ring) if is_carrier else None
-        self._publish(Report(order=document.order, ids=self.ring.ids, document=carried).encode())
+        self._publish(KeyReport(order=document.order, ids=self.ring.ids, document=carried).encode())
 
     def heard(self, member: Member) -> None:
         """Handles a new keys section of a member. A document later than ours is followed at once."""

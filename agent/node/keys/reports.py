@@ -10,7 +10,7 @@ from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from ....gossip.values.member import Address, Member, SectionKind, State
 from ..sections import PayloadError
 from .authority import Witnesses
-from .document import EPOCH_LIMIT, Document, Report
+from .document import EPOCH_LIMIT, Document, KeyReport
 from .facts import Ids
 
 _LIVE = (State.ALIVE, State.SUSPECT)
@@ -21,7 +21,7 @@ class Reports:
 
     def __init__(self, members: Callable[[], Iterable[Member]]) -> None:
         self._members = members
-        self._held: dict[bytes, tuple[tuple[int, int, bytes], Report | None]] = {}
+        self._held: dict[bytes, tuple[tuple[int, int, bytes], KeyReport | None]] = {}
         self._witnesses = Witnesses()
         self.absent: Callable[[], Ids] = dict
         """Returns the keys of nodes that an earlier run knew and this one has not seen yet."""
@@ -30,7 +30,7 @@ class Reports:
         self.answered: Callable[[], Collection[Address]] = tuple
         """Returns the addresses that answered this node."""
 
-    def of(self, member: Member) -> Report | None:
+    def of(self, member: Member) -> KeyReport | None:
         """Returns a member's report; None when it has none that can be decoded."""
         section = member.sections.get(SectionKind.KEYS)
         if section is None or section.generation < member.generation:
@@ -39,13 +39,13 @@ class Reports:
         held = self._held.get(member.node_id)
         if held is None or held[0] != version:
             try:
-                report = Report.decode(section.payload)
+                report = KeyReport.decode(section.payload)
             except PayloadError:
                 report = None
             held = self._held[member.node_id] = (version, report)
         return held[1]
 
-    def _live(self) -> Iterator[tuple[Member, Report]]:
+    def _live(self) -> Iterator[tuple[Member, KeyReport]]:
         for member in self._members():
             if member.state in _LIVE and (report := self.of(member)) is not None:
                 yield member, report

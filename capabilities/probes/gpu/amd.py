@@ -36,7 +36,7 @@ OWN_HEAPS = frozenset({1, 2})
 
 
 @attrs.frozen
-class Node:
+class KfdNode:
     """A GPU in the KFD topology: one per card, or one per partition of a card."""
 
     address: str
@@ -66,7 +66,7 @@ def probe(reader: Reader, facades: Facades) -> Findings:
     return findings
 
 
-def _add_cards(look: Look, cards: Sequence[PciDevice], nodes: Sequence[Node]) -> list[str]:
+def _add_cards(look: Look, cards: Sequence[PciDevice], nodes: Sequence[KfdNode]) -> list[str]:
     """Adds the usable cards to the findings, and returns the addresses of those that the KFD should show but does not.
 
     The KFD shows a GPU if this process can compute on it. If it shows one GPU of a model but not another, the
@@ -86,14 +86,14 @@ def _add_cards(look: Look, cards: Sequence[PciDevice], nodes: Sequence[Node]) ->
     return missing
 
 
-def _is_usable(look: Look, device: PciDevice, nodes: Sequence[Node]) -> bool:
+def _is_usable(look: Look, device: PciDevice, nodes: Sequence[KfdNode]) -> bool:
     """Returns True if AMD's driver uses the device, by its driver link or by files that only this driver creates."""
     if device.driver is not None:
         return device.driver in DRIVERS
     return bool(nodes) or look.exists(f"{device.path}/mem_info_vram_total")
 
 
-def _gpus(look: Look, device: PciDevice, nodes: Sequence[Node]) -> list[Gpu]:
+def _gpus(look: Look, device: PciDevice, nodes: Sequence[KfdNode]) -> list[Gpu]:
     """Returns the device, or its partitions when the KFD shows several."""
     total = _mebibytes(look, f"{device.path}/mem_info_vram_total")
     used = _mebibytes(look, f"{device.path}/mem_info_vram_used")
@@ -120,13 +120,13 @@ def _shared_mb(look: Look, device: int | None, carved: int | None, borrowed: int
     return reachable + (carved or 0) if reachable is not None else None
 
 
-def _is_apu(device: PciDevice, nodes: Sequence[Node], total: int | None) -> bool:
+def _is_apu(device: PciDevice, nodes: Sequence[KfdNode], total: int | None) -> bool:
     if device.device in APU_DEVICES or any(node.version in APU_VERSIONS or node.cpu_cores for node in nodes):
         return True
     return total is not None and total <= CARVE_OUT_MB
 
 
-def _by_node(look: Look, node: Node) -> Gpu:
+def _by_node(look: Look, node: KfdNode) -> Gpu:
     """Returns a GPU that only the KFD shows."""
     gpu = Gpu(vendor="amd", source=NODES, unified=False, integrated=False, vram_mb=node.memory_mb)
     if node.version in APU_VERSIONS or node.device in APU_DEVICES or node.cpu_cores:
@@ -135,9 +135,9 @@ def _by_node(look: Look, node: Node) -> Gpu:
     return gpu
 
 
-def _nodes(look: Look) -> list[Node]:
+def _nodes(look: Look) -> list[KfdNode]:
     """Returns the KFD nodes that can compute. In a container, nodes of other containers' devices cannot be read."""
-    found: list[Node] = []
+    found: list[KfdNode] = []
     for name in look.listing(NODES) or ():
         text = look.text(f"{NODES}/{name}/properties", quiet=(errno.EPERM, *NOT_FOR_THIS_DEVICE))
         properties = _properties(text or "")
@@ -146,7 +146,7 @@ def _nodes(look: Look) -> list[Node]:
         location = properties.get("location_id", 0) & 0xFFFF
         bus, slot, function = location >> 8, location >> 3 & 0x1F, location & 0x7
         found.append(
-            Node(
+            KfdNode(
                 address=f"{properties.get('domain', 0):04x}:{bus:02x}:{slot:02x}.{function}",
                 device=properties.get("device_id", 0),
                 version=properties.get("gfx_target_version", 0),

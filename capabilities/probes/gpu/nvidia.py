@@ -100,9 +100,9 @@ def _by_nvml(reader: Reader, facades: Facades) -> Findings:
     fault = _initialise(facades, findings)
     if fault is not None and fault.code == LIBRARY_NOT_FOUND and not has_card(look):
         return findings  # normal on a machine without an NVIDIA card, so no `gpu_error`
-    from .nvml_session import Session
+    from .nvml_session import NvmlSession
 
-    session = Session(nvml=facades.nvml, look=look, arm=architecture(facades.uname().machine) == "arm64")
+    session = NvmlSession(nvml=facades.nvml, look=look, arm=architecture(facades.uname().machine) == "arm64")
     if fault is not None:
         session.refused("nvmlInit", fault)
         return findings

@@ -60,7 +60,7 @@ class _Unusable(Exception):
 
 
 @attrs.frozen
-class Session:
+class NvmlSession:
     """An open NVML session, valid between nvmlInit and nvmlShutdown."""
 
     nvml: Nvml
@@ -257,7 +257,7 @@ class DeviceFacts:
 class _Asked:
     """Queries one device, remembers the errors, and raises _Unusable on a fatal one."""
 
-    def __init__(self, session: Session) -> None:
+    def __init__(self, session: NvmlSession) -> None:
         self._session = session
         self._codes: list[tuple[str, int]] = []
         self.answers = 0

@@ -12,7 +12,7 @@ from shoal.agent.api.calls.table import api_for
 from shoal.agent.api.node_maps import node_to_map
 from shoal.agent.client.protocol import Events
 from shoal.agent.client.values import Change, Node
-from shoal.agent.cluster.subscriptions import NodeEvent, Watchers
+from shoal.agent.cluster.subscriptions import NodeEvent, Subscriptions
 from shoal.agent.embedding.replica_state import ReplicaState
 from shoal.agent.node.history import Histories
 from shoal.capabilities import NodeCapabilities
@@ -43,7 +43,7 @@ class Source:
 
     def __init__(self):
         self.view = View.of([NodeRecord(node_id=f"{number:032x}") for number in range(3)], here=HERE)
-        self.watchers = Watchers()
+        self.watchers = Subscriptions()
         self.histories = Histories(None, lambda _payload: None, dict)
         self.api = api_for(self)
         self.count = 0

@@ -1,5 +1,5 @@
 import pytest
-from shoal.agent.cluster.subscriptions import KEPT, Missed, NodeEvent, Watchers
+from shoal.agent.cluster.subscriptions import KEPT, Missed, NodeEvent, Subscriptions
 from shoal.placement.nodes.node_record import NodeRecord
 
 
@@ -15,7 +15,7 @@ def taken(subscription):
 
 
 def test_a_subscriber_gets_every_change_in_order():
-    watchers = Watchers()
+    watchers = Subscriptions()
     with watchers.subscribe() as one, watchers.subscribe() as two:
         for kind in ("joined", "record", "failed"):
             watchers.publish(event(kind))
@@ -23,7 +23,7 @@ def test_a_subscriber_gets_every_change_in_order():
 
 
 def test_a_subscriber_that_falls_behind_is_told_once_and_goes_on():
-    watchers = Watchers()
+    watchers = Subscriptions()
     with watchers.subscribe(limit=3) as slow:
         for number in range(100):
             watchers.publish(event("record", f"n{number}"))
@@ -34,7 +34,7 @@ def test_a_subscriber_that_falls_behind_is_told_once_and_goes_on():
 
 
 def test_what_a_slow_reader_has_to_read_is_merged_node_by_node():
-    watchers = Watchers("boot")
+    watchers = Subscriptions("boot")
     with watchers.subscribe(limit=4) as slow:
         watchers.publish(event("record", keys=("rack",)))
         watchers.publish(event("joined", "n2"))
@@ -55,7 +55,7 @@ def test_what_a_slow_reader_has_to_read_is_merged_node_by_node():
 
 
 def test_each_restart_of_a_node_is_told_to_a_slow_reader():
-    watchers = Watchers()
+    watchers = Subscriptions()
     with watchers.subscribe() as slow:
         for _ in range(3):
             watchers.publish(event("replaced"))
@@ -64,7 +64,7 @@ def test_each_restart_of_a_node_is_told_to_a_slow_reader():
 
 
 def test_vitals_of_any_number_of_nodes_wait_once_each_and_behind_what_is_newer():
-    watchers = Watchers()
+    watchers = Subscriptions()
     with watchers.subscribe(vitals=True, limit=3) as slow:
         for _ in range(2):
             for number in range(10):
@@ -74,7 +74,7 @@ def test_vitals_of_any_number_of_nodes_wait_once_each_and_behind_what_is_newer()
 
 
 def test_vitals_stand_where_their_reader_is():
-    watchers = Watchers("boot")
+    watchers = Subscriptions("boot")
     with watchers.watch(vitals=True) as slow:
         watchers.publish(event("vitals", "n2"))
         watchers.publish(event("failed"))
@@ -84,7 +84,7 @@ def test_vitals_stand_where_their_reader_is():
 
 
 def test_vitals_are_only_for_those_who_ask():
-    watchers = Watchers()
+    watchers = Subscriptions()
     with watchers.subscribe() as plain, watchers.subscribe(vitals=True) as all_of_it:
         watchers.publish(event("vitals"))
         assert taken(plain) == []
@@ -92,7 +92,7 @@ def test_vitals_are_only_for_those_who_ask():
 
 
 def test_a_subscription_ends_with_its_block():
-    watchers = Watchers()
+    watchers = Subscriptions()
     with watchers.subscribe() as gone:
         pass
     watchers.publish(event("joined"))
@@ -106,7 +106,7 @@ def resumed(watchers, token):
 
 
 def test_a_watcher_resumes_where_it_was():
-    watchers = Watchers("boot")
+    watchers = Subscriptions("boot")
     with watchers.watch(vitals=False) as first:
         watchers.publish(event("joined"))
         assert first.take().revision == 1
@@ -119,7 +119,7 @@ def test_a_watcher_resumes_where_it_was():
 
 
 def test_a_watcher_of_vitals_resumes_with_those_of_all_nodes():
-    watchers = Watchers("boot")
+    watchers = Subscriptions("boot")
     with watchers.watch(vitals=True):
         watchers.publish(event("failed"))
     with watchers.resume("boot-0", [event("vitals"), event("vitals", "n2")]) as subscription:
@@ -128,7 +128,7 @@ def test_a_watcher_of_vitals_resumes_with_those_of_all_nodes():
 
 
 def test_a_resumed_watcher_hears_what_comes_after():
-    watchers = Watchers("boot")
+    watchers = Subscriptions("boot")
     with watchers.watch(vitals=False):
         watchers.publish(event("joined"))
     with watchers.resume("boot-0") as subscription:
@@ -140,14 +140,14 @@ def test_a_resumed_watcher_hears_what_comes_after():
     "token", ["", "boot", "boot-", "boot-3", "other-1", "boot--1", "boot-x", "boot-²", "-1", "boot-" + "9" * 99]
 )
 def test_a_token_that_is_not_of_this_run_resumes_nothing(token):
-    watchers = Watchers("boot")
+    watchers = Subscriptions("boot")
     with watchers.watch(vitals=False):
         watchers.publish(event("joined"))
     assert watchers.resume(token) is None
 
 
 def test_what_is_not_kept_any_more_resumes_nothing():
-    watchers = Watchers("boot")
+    watchers = Subscriptions("boot")
     with watchers.watch(vitals=False):
         pass
     for number in range(KEPT + 1):
@@ -157,11 +157,11 @@ def test_what_is_not_kept_any_more_resumes_nothing():
 
 
 def test_nothing_is_kept_until_somebody_watches():
-    watchers = Watchers("boot")
+    watchers = Subscriptions("boot")
     with watchers.subscribe():
         assert watchers.is_needed
     assert not watchers.is_needed
     with watchers.watch(vitals=False):
         pass
     assert watchers.is_needed
-    assert Watchers().token != Watchers().token
+    assert Subscriptions().token != Subscriptions().token

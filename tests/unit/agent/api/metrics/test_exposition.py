@@ -4,7 +4,7 @@ import pytest
 from prometheus_client.openmetrics.parser import text_string_to_metric_families as openmetrics
 from prometheus_client.parser import text_string_to_metric_families as prometheus
 from shoal.agent.api.metrics.exposition import wants_openmetrics, written
-from shoal.agent.api.metrics.metric import Family, Kind, Metric, read_all
+from shoal.agent.api.metrics.metric import Family, Metric, MetricKind, read_all
 from shoal.gossip.values.histogram import Histogram
 
 NASTY = 'a "quoted" \\ back\nslash é'
@@ -19,17 +19,17 @@ def histogram():
 
 TWO = [(("1",), 3), ((NASTY,), 4)]
 METRICS = (
-    Metric(name="a_total", kind=Kind.COUNTER, help="A\n\\.", labels=("x",), read=lambda _: TWO),
-    Metric(name="b_bytes", kind=Kind.GAUGE, help="B.", unit="bytes", read=lambda _: [((), 2.5)]),
+    Metric(name="a_total", kind=MetricKind.COUNTER, help="A\n\\.", labels=("x",), read=lambda _: TWO),
+    Metric(name="b_bytes", kind=MetricKind.GAUGE, help="B.", unit="bytes", read=lambda _: [((), 2.5)]),
     Metric(
         name="c_seconds",
-        kind=Kind.HISTOGRAM,
+        kind=MetricKind.HISTOGRAM,
         help="C.",
         unit="seconds",
         labels=("x",),
         read=lambda _: [(("1",), histogram())],
     ),
-    Metric(name="d_total", kind=Kind.COUNTER, help="No reading, so not there.", read=lambda _: []),
+    Metric(name="d_total", kind=MetricKind.COUNTER, help="No reading, so not there.", read=lambda _: []),
 )  # fmt: skip
 
 
@@ -81,7 +81,7 @@ def test_the_format_is_what_the_client_would_rather_have(accept, wanted):
 
 def test_a_family_holds_the_readings_of_one_moment():
     seen = [((), 1)]
-    metric = Metric(name="x", kind=Kind.GAUGE, help="X.", read=lambda _: seen)
+    metric = Metric(name="x", kind=MetricKind.GAUGE, help="X.", read=lambda _: seen)
     (family,) = read_all([metric], None)
     seen.append(((), 2))
     assert family == Family(metric, (((), 1),))

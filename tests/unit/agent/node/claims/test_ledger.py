@@ -3,7 +3,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 from shoal.agent.node.claims.devices import Device, devices_in, devices_of, still_there
-from shoal.agent.node.claims.ledger import HOLD_SECONDS, MOST_CLAIMS, ClaimRequest, Conflict, Denied, Ledger
+from shoal.agent.node.claims.ledger import HOLD_SECONDS, MOST_CLAIMS, ClaimConflict, ClaimRequest, Denied, Ledger
 from shoal.capabilities import parse_requirement
 from shoal.capabilities.probes.access.findings import Gpu
 from shoal.capabilities.values.devices import DeviceGroup
@@ -106,7 +106,7 @@ def test_the_same_again_is_the_same_and_another_thing_a_conflict(ledger):
         {"memory_mb": 100, "any_gpus": 1, "uid": 7},
         {"memory_mb": 100, "any_gpus": 1, "holder": "n2"},
     ):
-        with pytest.raises(Conflict):
+        with pytest.raises(ClaimConflict):
             ledger.known(asked("a", **other))
 
 

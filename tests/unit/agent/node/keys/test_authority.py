@@ -15,7 +15,7 @@ from shoal.agent.node.keys.authority import (
     next_epoch,
     prove,
 )
-from shoal.agent.node.keys.document import EPOCH_LIMIT, Document, Report
+from shoal.agent.node.keys.document import EPOCH_LIMIT, Document, KeyReport
 from shoal.agent.node.keys.store import MOST_REMEMBERED, StoredKeys
 from shoal.gossip import key_id, key_text
 from shoal.gossip.wire.keyring import MOST_KEYS
@@ -105,7 +105,7 @@ def test_agents_that_send_no_proof_are_followed_until_a_key_of_a_higher_rank_rul
 def forged(cluster, epoch, ids, carried=(), removed=(), *, key=OLD):
     """Sends a document that an attacker made with this key to all nodes, as the report of node 9."""
     made = document(epoch, ids, carried, removed, key=key)
-    cluster.tell_forged(Report(order=made.order, ids=made.ids, document=made).encode())
+    cluster.tell_forged(KeyReport(order=made.order, ids=made.ids, document=made).encode())
 
 
 def test_a_leaked_key_can_be_removed_while_an_attacker_uses_it(cluster):
@@ -218,7 +218,7 @@ def test_a_later_epoch_of_a_witness_counts_only_when_it_lasts(cluster, victims):
     made = document(1000, (OLD, NEW), (NEW,))
 
     def keys_after(checks, sent):
-        payload = Report(order=sent.order, ids=made.ids, document=sent if sent.epoch else None).encode()
+        payload = KeyReport(order=sent.order, ids=made.ids, document=sent if sent.epoch else None).encode()
         for number in victims:
             section = cluster.sections[number]
             cluster.sections[number] = section._replace(version=section.version + 1, payload=payload)
@@ -241,7 +241,7 @@ def test_invented_members_never_confirm_an_epoch(cluster, monkeypatch, port):
     cluster.spread()
     true, made = cluster.member, document(1000, (OLD, EVIL), (EVIL,))
     lie = cluster.sections[1]._replace(
-        version=9, payload=Report(order=made.order, ids=made.ids, document=made).encode()
+        version=9, payload=KeyReport(order=made.order, ids=made.ids, document=made).encode()
     )
     cluster.sections |= dict.fromkeys(range(3, 9), lie)
     monkeypatch.setattr(
@@ -335,12 +335,12 @@ def test_a_node_does_not_prove_the_document_of_an_attacker_with_the_key_of_an_op
     one = cluster.add(1)
     one.install(key_text(NEW), everywhere=False)
     forged = attrs.evolve(document(ids=(NEW, EVIL), carried=(EVIL,), removed=(OLD,)), at_once=True)
-    cluster.tell_forged(Report(order=forged.order, ids=forged.ids, document=forged).encode())
+    cluster.tell_forged(KeyReport(order=forged.order, ids=forged.ids, document=forged).encode())
     two = cluster.add(2)
     two.install(key_text(NEW), everywhere=False)
     cluster.spread()
     one.rotate(None, key_id(NEW))
     cluster.spread()
     forged = document(9, ids=(EVIL,), carried=(EVIL,), removed=(NEW,), key=EVIL)
-    cluster.tell_forged(Report(order=forged.order, ids=forged.ids, document=forged).encode())
+    cluster.tell_forged(KeyReport(order=forged.order, ids=forged.ids, document=forged).encode())
     assert [ring[0] for ring in cluster.rings()] == [NEW, NEW]

@@ -5,7 +5,7 @@ import stat
 
 import pytest
 from shoal.agent.errors import BadConfiguration, Refused, StateUnusable
-from shoal.agent.node.keys.document import MOST_REMOVED, Document, Report
+from shoal.agent.node.keys.document import MOST_REMOVED, Document, KeyReport
 from shoal.agent.node.keys.source import ring_of
 from shoal.agent.node.sections import PayloadError
 from shoal.gossip import Section, State, key_id, key_text
@@ -131,12 +131,12 @@ def test_the_others_keep_the_ring_when_its_issuer_is_gone(cluster):
     cluster.add(2)
     cluster.add(3)
     cluster.spread()
-    carriers = [n for n in (1, 2, 3) if Report.decode(cluster.sections[n].payload).document is not None]
+    carriers = [n for n in (1, 2, 3) if KeyReport.decode(cluster.sections[n].payload).document is not None]
     assert carriers == [1]
     cluster.states[1] = State.DEAD
     cluster.sections[1] = Section(1, 9, b"", b"\xc1")  # the member was reaped, so its section is gone
     cluster.spread()
-    carriers = [n for n in (2, 3) if Report.decode(cluster.sections[n].payload).document is not None]
+    carriers = [n for n in (2, 3) if KeyReport.decode(cluster.sections[n].payload).document is not None]
     assert carriers == [2]
     assert cluster.add(4).ring.keys == (OLD,)
     cluster.spread()
@@ -254,7 +254,7 @@ def test_junk_for_a_report_changes_nothing(cluster, junk):
     one, _two = cluster.add(1), cluster.add(2)
     cluster.sections[2] = Section(1, 7, digest_of(junk), junk)
     with pytest.raises(PayloadError):
-        Report.decode(junk)
+        KeyReport.decode(junk)
     for member in cluster.members():
         one.heard(member)
     assert facts(one)[key_id(OLD)] == (1, 1)
@@ -265,14 +265,14 @@ def test_a_report_comes_back_and_what_later_versions_append_is_passed_over():
         epoch=7, issuer=bytes(16), ids=(key_id(NEW), key_id(OLD)), carried=(NEW,), removed=(key_id(OTHER),),
         target=key_id(NEW),
     )  # fmt: skip
-    report = Report(order=document.order, ids=document.ids, document=document)
-    assert Report.decode(report.encode()) == report
+    report = KeyReport(order=document.order, ids=document.ids, document=document)
+    assert KeyReport.decode(report.encode()) == report
     assert len(report.encode()) < 200
     assert "x02" not in repr(report), "keys are never logged"
     largest = Document(
         epoch=1, ids=tuple(map(key_id, KEYS[:8])), carried=tuple(KEYS[:8]), removed=("0" * 8,) * MOST_REMOVED
     )
-    assert len(Report(order=largest.order, ids=largest.ids, document=largest).encode()) < 600
+    assert len(KeyReport(order=largest.order, ids=largest.ids, document=largest).encode()) < 600
 
 
 def test_a_file_is_refused_by_line_and_never_quoted(tmp_path):

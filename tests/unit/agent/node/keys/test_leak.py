@@ -2,7 +2,7 @@
 
 import pytest
 from shoal.agent.node.keys.authority import prove
-from shoal.agent.node.keys.document import Document, Report
+from shoal.agent.node.keys.document import Document, KeyReport
 from shoal.gossip import Section, State, key_id, key_text
 from shoal.gossip.wire.items import digest_of
 
@@ -25,7 +25,7 @@ def forge(cluster):
     def send(node, epoch, keys, *, key=OLD, **fields):
         carried = tuple(other for other in keys if other in {EVIL, WORSE})
         made = prove(Document(epoch=epoch, ids=tuple(map(key_id, keys)), carried=carried, **fields), key)
-        payload = Report(order=made.order, ids=made.ids, document=made).encode()
+        payload = KeyReport(order=made.order, ids=made.ids, document=made).encode()
         cluster.sections[9] = Section(1, epoch, digest_of(payload), payload)
         node.heard(cluster.member(9, State.ALIVE))
 

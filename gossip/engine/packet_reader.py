@@ -22,7 +22,7 @@ from .parts import NodeParts
 _KEY_PINGS_A_SECOND = 4
 
 
-class FrameReader:
+class PacketReader:
     """Opens and parses datagrams and stream requests. It never changes the member table."""
 
     def __init__(self, core: Core, parts: NodeParts) -> None:
