@@ -66,6 +66,7 @@ class EmbeddedAgent(ViewQueries, Queries, ClaimCalls):
         self._caller = Caller(os.getuid(), frozenset(os.getgroups()), Level.ADMIN)
         self._is_child = False
         self._waits: set[trio.CancelScope] = set()
+        self._waits_ended = False
         forks.tell_child(self._in_child)
 
     @property
@@ -242,9 +243,13 @@ class EmbeddedAgent(ViewQueries, Queries, ClaimCalls):
 
     @contextlib.contextmanager
     def _until_end(self) -> Generator[None]:
-        """Ends the block with AgentClosed when the agent ends. The host's tasks may outlive the agent."""
-        self._must_run()
-        with trio.CancelScope() as scope:
+        """Ends the block with AgentClosed when the agent ends. The host's tasks may outlive the agent.
+
+        It cancels the block also after the end. So in the body of `open_agent`, the body's cancellation wins.
+        """
+        if self._is_child:
+            self._must_run()
+        with trio.CancelScope(deadline=-math.inf if self._waits_ended else math.inf) as scope:
             self._waits.add(scope)
             try:
                 yield
@@ -255,6 +260,7 @@ class EmbeddedAgent(ViewQueries, Queries, ClaimCalls):
 
     def end_waits(self) -> None:
         """Wakes all calls that wait. `open_agent` calls this when the agent ends."""
+        self._waits_ended = True
         for scope in self._waits:
             scope.cancel()
 

@@ -67,6 +67,17 @@ CALLS = [
 ]
 
 
+async def test_a_body_that_watches_is_cancelled_by_a_stop_from_outside(config, tmp_path):
+    with Client(str(tmp_path / "one.sock")) as client, pytest.raises(AgentStopped):  # noqa: PT012
+        async with open_agent(config()) as agent, contextlib.aclosing(agent.watch()) as changes:
+            await anext(changes)
+            with trio.CancelScope(shield=True):  # the agent ends between two reads
+                await in_thread(client.leave)
+                await agent._agent.ending.wait()
+            async for _ in changes:
+                pass
+
+
 async def test_an_agent_that_is_ended_from_outside_ends_its_block(config, tmp_path):
     outcome = []
     with pytest.raises(AgentStopped, match="stopped from outside"):  # noqa: PT012
