@@ -52,7 +52,11 @@ def _switch(about: str, flag: str = "") -> Setting:
 
 
 def _choice(*choices: str, about: str, flag: str = "") -> Setting:
-    return Setting(checks.one_of(*choices), help=about, choices=choices, flag=flag)
+    def check(value: object) -> str:
+        """Also takes a subclass of text, such as the enum of a host program."""
+        return checks.one_of(*choices)(str.__str__(value) if isinstance(value, str) else value)
+
+    return Setting(check, help=about, choices=choices, flag=flag)
 
 
 def _text(about: str) -> Setting:

@@ -1,3 +1,4 @@
+import enum
 from pathlib import Path
 
 import pytest
@@ -333,3 +334,8 @@ def test_loopback_is_told_where_the_socket_is_on_loopback(write):
 def test_a_socket_that_somebody_named_is_told_from_the_usual_one(write, tmp_path):
     assert load(write(f'[api]\nsocket = "{tmp_path}/api.sock"\n'), environ={}).names_socket
     assert not load(write(""), environ={}).names_socket
+
+
+def test_a_choice_may_be_the_member_of_a_text_enum():
+    level = enum.StrEnum("Level", ["ERROR"])
+    assert Config.of({"log": {"level": level.ERROR}}).log.level == "error"
