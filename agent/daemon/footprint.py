@@ -108,7 +108,7 @@ def _drop_descriptions(objects: list[object]) -> None:
         elif type(each) is types.ModuleType:
             if each.__name__.startswith(_UNDESCRIBED):
                 each.__doc__ = None
-        elif isinstance(each, type) and str(each.__module__).startswith(_UNDESCRIBED):
+        elif isinstance(each, type) and str(getattr(each, "__module__", "")).startswith(_UNDESCRIBED):
             each.__doc__ = None
 
 

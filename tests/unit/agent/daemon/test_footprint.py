@@ -6,6 +6,7 @@ import subprocess
 import sys
 
 import pytest
+from shoal.agent.daemon.footprint import _drop_descriptions
 
 CODE = """
 import gc, sys
@@ -79,3 +80,10 @@ ctypes.CDLL(None).malloc_stats()
 def test_threads_share_one_heap():
     done = subprocess.run([sys.executable, "-c", HEAPS], capture_output=True, text=True, check=True)
     assert done.stderr.count("Arena ") == 1
+
+
+def test_a_class_without_a_module_is_skipped():
+    """A collection can meet a class that is still being made."""
+    nameless = eval("type('Nameless', (), {'__doc__': 'kept'})", {})
+    _drop_descriptions([nameless])
+    assert nameless.__doc__ == "kept"
