@@ -138,8 +138,13 @@ def write_table(rows: Iterable[Row], columns: Sequence[Column], *, headers: bool
     lines += [[plain(cell(row)) for _, cell in columns] for row in rows]
     width = _terminal_width()
     if width is not None and max(map(len, aligned(lines))) > width:
+        import textwrap
+
+        # Words stay whole, so that ids and paths can be copied.
+        wrapper = textwrap.TextWrapper(width, subsequent_indent="    ", break_long_words=False, break_on_hyphens=False)
         for line in _narrow(lines, width):
-            write(line)
+            for part in wrapper.wrap(line):
+                write(part)
         return
     # Headers always count for the widths, so that both forms look the same.
     for line in list(aligned(lines, painted=colours()))[0 if headers else 1 :]:

@@ -31,6 +31,8 @@ UNWANTED = ("rich", "better_exceptions", "_hashlib", "bz2", "lzma", "_pickle")
 # The standard library does: `singledispatch` reads annotations, and `typing` has a slot named `__doc__`.
 _UNDESCRIBED = ("shoal.", "trio", "structlog")
 
+_TPFLAGS_READY = 1 << 12  # of the C API
+
 # The parameter of mallopt(3) that limits the number of heaps.
 _M_ARENA_MAX = -8
 
@@ -108,8 +110,13 @@ def _drop_descriptions(objects: list[object]) -> None:
         elif type(each) is types.ModuleType:
             if each.__name__.startswith(_UNDESCRIBED):
                 each.__doc__ = None
-        elif isinstance(each, type) and str(getattr(each, "__module__", "")).startswith(_UNDESCRIBED):
+        elif _is_ready_class(each) and str(getattr(each, "__module__", "")).startswith(_UNDESCRIBED):
             each.__doc__ = None
+
+
+def _is_ready_class(found: object) -> bool:
+    """A collection can interrupt the creation of a class. Reading any attribute would then complete it too early."""
+    return issubclass(type(found), type) and bool(vars(type)["__flags__"].__get__(found) & _TPFLAGS_READY)
 
 
 def share_one_heap() -> None:

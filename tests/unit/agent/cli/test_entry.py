@@ -525,3 +525,9 @@ def test_every_command_has_json_output(shoal):
         assert json.loads(shoal(*words, "-o", "json")[1]) == {"text": shoal(*words)[1]}
     done = subprocess.run([*SHOAL, "run", "--profile", "x", "-o", "json"], capture_output=True, check=False)
     assert "profile" in json.loads(done.stdout)["error"]["message"]
+
+
+def test_a_long_cell_is_wrapped_on_a_narrow_terminal(monkeypatch, capsys):
+    monkeypatch.setattr(cli_output, "_terminal_width", lambda: 24)
+    cli_output.write_table([{}], [("CHECK", lambda _: "mtu"), ("FOUND", lambda _: "the largest datagrams arrive")])
+    assert capsys.readouterr().out == "mtu\n  found the largest\n    datagrams arrive\n"
