@@ -54,7 +54,7 @@ def advertised(
 
 
 def _source(bound: str, target: str) -> str | None:
-    """Returns the address on the route to `target`; None without a route, or if others could not use the address.
+    """Returns the local address on the route to `target`; None without a route, or if other nodes could not use it.
 
     A socket bound to 0.0.0.0 receives no IPv6. A link-local source for another kind of target is provisional: the
     kernel takes it for about 1 s, while it checks the machine's new IPv6 address for duplicates.
@@ -74,7 +74,7 @@ def broadcast_fault(host: str) -> str | None:
 
 
 def own_addresses(*, v6: bool) -> list[str]:
-    """Returns the addresses of this machine, without loopback and link-local ones. `v6`: of both families.
+    """Returns the addresses of this machine, except loopback and link-local addresses. `v6`: include IPv6.
 
     Works on Linux only. On other systems the default route decides.
     """

@@ -18,7 +18,7 @@ _SHOWN = 8
 
 @attrs.frozen
 class Choice:
-    """An address and the reason for it; "" if the configuration names it."""
+    """A chosen host address. `why`: the reason for the choice; "" if the configuration gives the address itself."""
 
     host: str
     why: str = ""

@@ -43,32 +43,32 @@ log: structlog.typing.FilteringBoundLogger = structlog.get_logger("shoal.gossip"
 # A timer that is late by this many seconds shows that the loop was blocked or the process stopped. Received packets are
 # then out of date.
 LAG_SECONDS = 1.0
-# Suspend is detected by CLOCK_BOOTTIME moving ahead of CLOCK_MONOTONIC. Smaller differences come from reading both.
+# CLOCK_BOOTTIME gaining this many seconds on CLOCK_MONOTONIC means a suspend. A smaller gain is measurement noise.
 SUSPEND_SECONDS = 0.5
 # Seconds of absence after which packets in the socket's buffer are dropped. Nobody waits for their answers, and the
 # kernel kept only the oldest ones.
 OLD_SECONDS = 10.0
-# Limit of kept notes. The node writes each kind once a minute, so they cover the last minutes.
+# Limit of log events kept in `notes`. The node logs each kind once a minute, so they cover the last minutes.
 KEPT_NOTES = 32
 # Minimum interval between two log lines about the same unresolved seed; seeds are looked up more often than this.
 UNRESOLVED_SECONDS = 60.0
-# Limits for reporting changes: their number in the turn of the input, and the seconds in each later turn. An ack can be
-# delayed by that time.
+# Limits for reporting changes to the observer: how many are reported immediately, and the seconds spent on the rest in
+# each later turn of the event loop. An ack can be delayed by that time.
 CHANGES_AT_ONCE = 32
 TURN_SECONDS = 0.01
-# Limit of addresses that operators added to the seeds; each is resolved and asked without end.
+# Limit of seed addresses added by `join`, because each of them is retried indefinitely.
 MOST_NAMED = 64
 
 
 class Observer(Protocol):
-    """Receives the changes that the node shows, in the same turn."""
+    """Callbacks by which the driver reports changes of members and of this node."""
 
     def changed(self, change: Changed, member: Member | None) -> None: ...
     def isolation(self, *, isolated: bool) -> None: ...
     def reachability(self, found: Reachability, address: Address) -> None: ...
     def conflict(self, conflict: Conflict) -> None: ...
     def identity(self, identity: Identity) -> None:
-        """Stores the identity before it returns, because packets with it follow."""
+        """Must store the identity before returning, because the next packets already use the new identity."""
         ...
 
 
@@ -141,7 +141,7 @@ class Driver:
         self.execute(self.node.join(trio.current_time()))
 
     def publish(self, kind: int, payload: bytes) -> None:
-        """Publishes a section of this node. Raises SectionTooLarge, without a change."""
+        """Publishes a section of this node. Raises SectionTooLarge; then nothing is published."""
         self.execute(self.node.publish(kind, payload, trio.current_time()))
 
     def set_vitals(self, vitals: Vitals) -> None:
@@ -173,7 +173,7 @@ class Driver:
         return number
 
     async def leave(self) -> None:
-        """Leaves the cluster. Returns when others had time to hear it; the caller sets a deadline."""
+        """Leaves the cluster, and waits while the node announces this. The caller must set a deadline."""
         if self._nursery is None:
             return  # gossip has not started, for lack of an address: nobody knows this node
         self.execute(self.node.leave(trio.current_time()))
@@ -276,7 +276,7 @@ class Driver:
             self.timers.drop(self.node.is_obsolete)
 
     def _notice_gap(self, now: float) -> None:
-        """Tells the node about a pause of this process, before it concludes anything from missing packets."""
+        """Detects a pause of this process and tells the node, so that it does not blame peers for the silence."""
         ahead = suspended_seconds()
         slept, self._ahead = ahead - self._ahead, ahead
         late = now - max(self.timers.first, self._awake_at)
@@ -315,7 +315,7 @@ class Driver:
         return reply
 
     async def call(self, node_id: bytes, body: bytes, within: float) -> bytes | None:
-        """Calls the agent of a member. Returns None when there is no answer, or its version does not support calls.
+        """Calls a member's agent. Returns the reply's body; None if that agent is silent or does not support calls.
 
         Raises:
             UnknownNode: gossip's; there is no such member.

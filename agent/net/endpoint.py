@@ -25,7 +25,8 @@ from .udp import UdpSocket, bind_pair, zone_of
 
 log: structlog.typing.FilteringBoundLogger = structlog.get_logger("shoal.agent")
 
-# Seconds between two checks, for example after a new DHCP lease. Others need about as long to suspect this node.
+# Seconds between two checks for a changed address, such as a new DHCP lease. Other nodes need about as long to suspect
+# this node.
 LOOK_SECONDS = 5.0
 # Seconds between two tries to bind while there is no address. Everything else is ready by then, so gossip starts at
 # most this long after the address appears.
@@ -51,7 +52,7 @@ class Endpoint:
 
 
 def open_endpoint(gossip: GossipConfig, known: Iterable[Address] = ()) -> Endpoint:
-    """Binds the sockets of gossip, and finds the address for others. `known`: other nodes, as in `advertised`.
+    """Binds the gossip sockets, and finds the address to advertise. `known`: addresses of peers, see `advertised`.
 
     Raises:
         AddressInUse: another process uses the port.
@@ -69,7 +70,7 @@ def open_endpoint(gossip: GossipConfig, known: Iterable[Address] = ()) -> Endpoi
 
 
 class AddressWatch:
-    """Watches the address of this machine. Binds gossip again if a rule says so, and tells the others.
+    """Watches this machine's address. After a change, rebinds the sockets if needed and advertises the new address.
 
     `missing`: why there is no address yet; "" once gossip is bound.
     """
@@ -108,7 +109,7 @@ class AddressWatch:
 
     @trio.lowlevel.enable_ki_protection
     async def wait(self) -> None:
-        """Returns when gossip is bound. Logs each new reason why it is not."""
+        """Retries until the gossip sockets are bound. Logs each new reason for a failure."""
         while self.missing:
             if self.missing != self._told:
                 self._told = self.missing
@@ -132,7 +133,7 @@ class AddressWatch:
 
     @trio.lowlevel.enable_ki_protection
     async def run(self) -> None:
-        """Follows the address. Keeps the last one while none matches."""
+        """Checks for a changed address every `LOOK_SECONDS`. Keeps the old address while no usable one is found."""
         while is_found(self._gossip.advertise, self._gossip.bind) or "%" in self._choice.host:
             await trio.sleep(LOOK_SECONDS)
             try:
@@ -160,7 +161,7 @@ class AddressWatch:
         self._choice = choice
 
     def _is_stale(self, host: str) -> bool:
-        """Returns True if the interface of a bound link-local address has another number now."""
+        """Returns True if `host` is link-local and its interface index has changed since the sockets were bound."""
         with contextlib.suppress(OSError):  # there is no such interface now
             return "%" in host and zone_of(host) != self._driver.zone
         return False

@@ -29,11 +29,11 @@ class Undelivered(NamedTuple):
     to: Address
     """Destination of the packet."""
     closed: bool
-    """True if the destination itself reports a closed port. False: another machine reports it, or another reason."""
+    """True only for an ICMP "port unreachable" that the destination host itself sent."""
 
 
 def report_errors(sock: socket.socket, *, on: bool = True) -> bool:
-    """Switches the error queue of a socket on or off. Returns True if the system supports it."""
+    """Switches the error queue of a socket on or off. Returns True only if the queue was switched on."""
     queue = getattr(socket, "MSG_ERRQUEUE", None)
     if queue is None:
         return False
@@ -47,7 +47,7 @@ def report_errors(sock: socket.socket, *, on: bool = True) -> bool:
 
 
 def returned(sock: socket.socket) -> Iterator[Undelivered]:
-    """Yields the errors in the queue, at most `MOST_RETURNED`, without local ones.
+    """Yields up to `MOST_RETURNED` ICMP errors from the socket's error queue. Skips errors of local origin.
 
     Raises:
         OSError: the queue cannot be read. It stays full and the socket readable, so switch it off.

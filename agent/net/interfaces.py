@@ -1,6 +1,6 @@
 """The network interfaces of this machine, their addresses, and the local address for a destination.
 
-On Linux without a library; on other systems only the address for a destination is known.
+Interfaces are read on Linux only. On other systems, only `source_towards` gives a result.
 """
 
 import contextlib

@@ -76,7 +76,10 @@ class Links:
             await trio.sleep(LOOK_SECONDS)
 
     async def look(self, changed: Callable[[], None]) -> None:
-        """Checks once, in a thread, because thousands of routes take the kernel some ms."""
+        """Reads interfaces and routes once, and calls `changed` if a link changed.
+
+        Reads in a thread, because thousands of route lookups take several milliseconds.
+        """
         hosts = tuple(self._known)
         special, known = await trio.to_thread.run_sync(self._looked, hosts, abandon_on_cancel=True)
         if special != self._special or any(self._known.get(host) != link for host, link in known.items()):

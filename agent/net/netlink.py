@@ -33,7 +33,7 @@ _SECONDS = 1.0
 
 @attrs.frozen(kw_only=True)
 class LocalAddress:
-    """One address of an interface. `is_second`: the kernel does not choose it by itself."""
+    """One address of an interface. `is_second`: a secondary (IPv4) or temporary (IPv6) address."""
 
     host: IpAddress
     interface: str
@@ -42,7 +42,7 @@ class LocalAddress:
 
 
 def local_addresses() -> list[LocalAddress]:
-    """Returns the usable addresses in the kernel's order; none on other systems, or without an answer."""
+    """Returns this machine's usable addresses in the kernel's order; empty outside Linux, or if netlink fails."""
     if sys.platform != "linux":
         return []
     with contextlib.suppress(OSError):
@@ -52,7 +52,7 @@ def local_addresses() -> list[LocalAddress]:
 
 
 def _dump() -> Iterator[bytes]:
-    """Yields the messages about each address."""
+    """Asks the kernel for all addresses, and yields the body of each RTM_NEWADDR message."""
     with socket.socket(socket.AF_NETLINK, socket.SOCK_RAW | socket.SOCK_CLOEXEC, socket.NETLINK_ROUTE) as sock:
         sock.settimeout(_SECONDS)
         sock.sendto(_HEADER.pack(_HEADER.size + _ADDRESS.size, _RTM_GETADDR, _REQUEST_DUMP, 1, 0) + bytes(8), (0, 0))

@@ -29,13 +29,13 @@ def check_seeds(seeds: Iterable[Seed]) -> None:
 
 
 async def resolve_seeds(seeds: Iterable[Seed]) -> tuple[list[Address], dict[str, str]]:
-    """Returns all addresses of all seeds, IPv4 and IPv6, and the reason for each seed without one."""
+    """Returns the IPv4 and IPv6 addresses of all seeds, and an error message for each seed that failed."""
     found, failures = await resolve_each(seeds)
     return list(dict.fromkeys(address for addresses in found.values() for address in addresses)), failures
 
 
 async def resolve_each(seeds: Iterable[Seed]) -> tuple[dict[Seed, tuple[Address, ...]], dict[str, str]]:
-    """Returns the addresses of each seed, and the reason for each seed without one, by its text."""
+    """Resolves the seeds concurrently. Returns the addresses by seed, and the error messages by the seed's text."""
     found: dict[Seed, tuple[Address, ...]] = {}
     failures: dict[str, str] = {}
 

@@ -29,12 +29,12 @@ SERVED_AT_ONCE = 64
 # Limit in bytes of requests and replies on all connections: the largest size for each of 16 joins at the same time. It
 # limits the memory that many hostile peers together can use.
 HELD_BYTES = 16 * FRAME_BYTES
-# Bytes to read at once, so that a claimed length allocates no memory.
+# Limit of bytes in one read, so that a forged frame length cannot make this node allocate a large buffer.
 PIECE = 1 << 16
 
 
 def _unbounded(_count: int) -> None:
-    """Sets no limit for our own requests: there are few at a time, and each has the limit of a frame."""
+    """Ignores the count of received bytes. Replies to our own requests need no total limit, because they are few."""
 
 
 class _Full(Exception):
@@ -93,7 +93,7 @@ class _OpenStream:
     scope: trio.CancelScope
     held: int = 0
     answering: bool = False
-    """True while a complete request is being answered. Such a connection is not closed for another one."""
+    """True while a complete request is being answered. The connection is not evicted during that time."""
 
 
 class StreamServer:
@@ -193,7 +193,7 @@ class StreamServer:
             self._visits.pop(visit, None)
 
     def _hold(self, visit: _OpenStream, count: int) -> None:
-        """Adds `count` bytes to a connection. Raises _Full."""
+        """Counts `count` more buffered bytes for a connection. Above `HELD_BYTES`, evicts others or raises _Full."""
         visit.held += count
         while self.held > HELD_BYTES:
             self._evict_idle(visit, lambda visit: visit.held)
@@ -249,7 +249,10 @@ async def _connect(to: Address, zone: int, source: str) -> trio.SocketStream:
 
 
 def _bind(sock: socket.socket, sockaddr: tuple[str | int, ...]) -> None:
-    """Sets the source host, if the machine still has that address. Linux chooses the port later, and can share it."""
+    """Binds an outgoing socket to a source host; ignores failure.
+
+    On Linux the port is chosen only at `connect`, so connections to different peers can share a port.
+    """
     with contextlib.suppress(OSError):
         if sys.platform == "linux":
             sock.setsockopt(socket.IPPROTO_IP, _IP_BIND_ADDRESS_NO_PORT, 1)
@@ -290,13 +293,11 @@ async def _exactly(stream: trio.SocketStream, count: int, take: Callable[[int], 
 
 
 async def _until_closed(stream: trio.SocketStream) -> None:
-    """Waits until the client closes first. Its side then has TIME_WAIT, and a reset cannot cut off the reply."""
+    """Waits until the client closes, so that TIME_WAIT falls on the client and no reset cuts off the reply."""
     await stream.receive_some(1)
 
 
-# Lack of descriptors or memory for a connection. This ends when other connections are closed.
-
-# Seconds before the next `accept` in this case.
+# Seconds before `accept` is retried after it failed for lack of file descriptors or memory.
 EXHAUSTED_SECONDS = 0.1
 _CODES = (errno.EMFILE, errno.ENFILE, errno.ENOBUFS, errno.ENOMEM)
 

@@ -38,7 +38,7 @@ class Timers:
             self._sleeping.deadline = when
 
     def due(self, now: float) -> list[Token]:
-        """Removes the timers due at `now` and returns them. New ones wait for the next round."""
+        """Removes the timers due at `now`, and returns their tokens, earliest first."""
         if self.first <= now:
             self.lateness.observe(now - self.first)
         due: list[Token] = []
@@ -47,12 +47,12 @@ class Timers:
         return due
 
     async def sleep(self) -> None:
-        """Sleeps until the earliest timer, also if that one is set or dropped meanwhile."""
+        """Sleeps until the earliest timer is due. `set` and `drop` adjust a sleep in progress."""
         with trio.CancelScope(deadline=self.first) as self._sleeping:
             await trio.sleep_forever()
 
     def drop(self, is_obsolete: Callable[[Token], bool]) -> None:
-        """Removes obsolete timers before the first that still matters, so that the task sleeps longer."""
+        """Removes obsolete timers from the front of the heap, so that the sleeping task does not wake up for them."""
         while self._heap and is_obsolete(self._heap[0][2]):
             heapq.heappop(self._heap)
         if self._heap and self._sleeping is not None:

@@ -95,7 +95,7 @@ class UdpSocket:
         return count
 
     def send(self, data: bytes, to: Address) -> bool:
-        """Sends at once or not at all. Returns False when this machine refused it."""
+        """Sends a datagram without blocking. Returns False if the local kernel refused it."""
         host, port = to
         if self._dual and ":" not in host:
             host = f"::ffff:{host}"
@@ -105,7 +105,7 @@ class UdpSocket:
         return True
 
     def _try_send(self, data: bytes, sockaddr: tuple[str, int]) -> bool:
-        """Tries twice when errors are reported, because the first error may belong to an earlier datagram."""
+        """Sends a datagram. Retries once if the error queue is on: the error may belong to an earlier datagram."""
         for _ in range(2 if self._reports else 1):
             try:
                 self.sock.sendto(data, sockaddr)
@@ -177,7 +177,7 @@ def zone_of(host: str) -> int:
 
 
 def _sockaddr(host: str, port: int) -> tuple[str, int] | tuple[str, int, int, int]:
-    """Returns the address for the kernel, which needs the interface of a link-local one as a separate field."""
+    """Returns the socket address tuple. The `%interface` of a link-local host becomes the scope id."""
     return (host.partition("%")[0], port, 0, zone_of(host)) if "%" in host else (host, port)
 
 

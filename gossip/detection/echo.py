@@ -16,7 +16,7 @@ _MOST = 512
 
 
 class Echoes:
-    """The open echoes."""
+    """Sends diagnostic pings (echoes), and records which of them were answered."""
 
     def __init__(self, core: Core) -> None:
         self._core = core

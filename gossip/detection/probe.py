@@ -45,7 +45,7 @@ class Probe:
         self.unheard: bool = False
         """True if this node had not heard the target for 30 s when the round began (see `sweep`)."""
         self.asked: bool = False
-        """True after relays and TCP were asked."""
+        """True after the indirect probe began: ping requests to relays, and the ping over TCP."""
         self.relays: set[bytes] = set()
         self.nacks: set[bytes] = set()
         self.tcp: Outcome | None = None

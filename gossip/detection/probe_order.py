@@ -32,9 +32,9 @@ class ProbeOrder:
         self._core = core
         self._neighbour_is_next = True
         self._last = core.chance.randbytes(NODE_ID_BYTES)
-        """The last target of the turns."""
+        """The last target of the round-robin over all members."""
         self._last_heard = self._last
-        """The last target among the members heard, in a crowded table."""
+        """The last target of the round-robin over members that this node has heard from (crowded table only)."""
 
     def next(self, now: float) -> bytes | None:
         """Returns the member to probe now, or None if no other member is live."""
@@ -53,7 +53,7 @@ class ProbeOrder:
         return target
 
     def _preferred(self, now: float) -> bytes | None:
-        """Returns the neighbour; in a crowded table, the next of the members that were heard."""
+        """Returns this node's successor on the ring; in a crowded table, the next member that it has heard from."""
         core = self._core
         if not core.admission.crowded(now):
             return self._alive_after(core.identity.node_id)

@@ -35,8 +35,8 @@ _LATE_SECONDS = 10.0
 # Share of the remaining round that a relay may take, so that its nack arrives in time.
 _RELAY_SHARE = 0.8
 _RECENT_SECONDS = 10.0  # relays heard within this time are preferred
-_MOST_MISSED = 1024  # limit of remembered silent relays; each forgotten one may count once more
-_SKIPPED_DRAWS = 8  # draws in one tick, since some targets may have an open round
+_MOST_MISSED = 1024  # limit of remembered silent relays; a forgotten relay may worsen local health again
+_SKIPPED_DRAWS = 8  # tries in one tick to find a target that is not being probed already
 
 
 class Prober:
@@ -81,7 +81,7 @@ class Prober:
                 return
 
     def confirm(self, node_id: bytes, now: float) -> None:
-        """Probes a suspect, outside the normal order, after it refused another member: see `membership.refusal`."""
+        """Probes a suspect out of turn, to confirm that it refuses connections (see `membership.refusal`)."""
         entry = self._core.table.get(node_id)
         if entry is not None and entry.shown is State.SUSPECT and node_id not in self._in_flight:
             self._begin(node_id, now)
@@ -137,7 +137,7 @@ class Prober:
         return probe is None or probe.done
 
     def direct_over(self, request: int, now: float) -> None:
-        """Asks relays and TCP, because no direct ack arrived in time."""
+        """Handles the deadline of the direct ack: asks relays to ping the target, and pings the target over TCP."""
         if self.over(request) or self._probes[request].asked:
             return
         probe = self._probes[request]
@@ -181,7 +181,7 @@ class Prober:
         return entry.heard_at < self._missed.get(entry.node_id, NEVER)
 
     def acked(self, ack: Ack, source: Address | None, now: float) -> None:
-        """Ends the round of this ack. `source`: its address; None when a relay passed it on."""
+        """Ends the probe round that this ack answers. `source`: the ack's source address; None for a relayed ack."""
         probe = self._probes.get(ack.request)
         if probe is None or ack.sender.node_id != probe.target or ack.sender.generation < probe.generation:
             return
@@ -222,7 +222,7 @@ class Prober:
             self.direct_over(message.request, now)
 
     def fallback_answered(self, request: int, outcome: Outcome, now: float) -> Ack | None:
-        """Takes the result of the TCP fallback. Returns the ack, if it is one."""
+        """Handles the outcome of the ping over TCP. Returns the target's ack, or None if there is no valid ack."""
         probe = self._probes.get(request)
         if probe is None or probe.done:
             return None
@@ -248,7 +248,7 @@ class Prober:
             self.round_over(probe.request, now)
 
     def round_over(self, request: int, now: float) -> None:
-        """Ends a round without a direct ack."""
+        """Ends a round that got no ack over UDP. May accuse the target, unless the target answered over TCP."""
         probe = self._probes.get(request)
         if probe is None or probe.done:
             return
@@ -306,7 +306,8 @@ class Prober:
                 core.count("accusations without witness withheld")
                 return False
         confirming = entry.claim.rank is not Rank.ALIVE
-        # The limit restrains a node that receives nothing. In a sweep, nacks prove that this node receives packets.
+        # The limit of unconfirmed suspicions restrains a node that receives nothing. A sweep is exempt if nacks prove
+        # that this node receives packets.
         return confirming or (self._sweep.is_running and bool(probe.nacks)) or self._liveness.may_accuse_unconfirmed()
 
     def _close(self, probe: Probe) -> None:

@@ -49,7 +49,7 @@ class Responder:
         self._relayed: dict[int, _Relayed] = {}
 
     def judge_view(self, ping: Ping, now: float) -> None:
-        """Checks how the sender of a ping sees this node. The ack then already carries a refutation."""
+        """Refutes a ping's claim about this node, if needed. Call it first, so that the ack carries the refutation."""
         if ping.target == self._core.identity.node_id:
             view = Claim(ping.target, ping.target_generation, ping.view_incarnation, ping.view_rank)
             self._refutation.about_me(view, now)
@@ -61,7 +61,7 @@ class Responder:
         return ping.target == mine.node_id and standing(view) > standing(mine)
 
     def judge_ack(self, ack: Ack, now: float) -> None:
-        """Checks how the sender of an ack sees this node, when the ack had no room for the whole row.
+        """Refutes a suspicion of this node that an ack reports in its `view` item, the short form of a row.
 
         Views of other generations are ignored: only a whole row shows another process with this node's id.
         """
@@ -102,7 +102,7 @@ class Responder:
         return b"".join((opening, vitals, *body, *news, *self._relay.fill(room, now)))
 
     def _first(self, sender: SenderClaim, outdated: tuple[bytes, ...], room: int) -> list[bytes]:
-        """Returns this node's own row while it leaves, and the rows that the sender has in an older version.
+        """Returns the most urgent rows for an ack: this node's row if it is leaving, then the rows of `outdated`.
 
         If this node suspects the sender and has no room for the sender's row, a short item reports the suspicion. The
         sender can then refute. The room is small until the sender's address is proven.
@@ -147,7 +147,7 @@ class Responder:
         return True
 
     def relay_over(self, request: int, now: float) -> None:
-        """Handles the end of the time that the asking node allowed: sends a nack."""
+        """Handles the deadline of a relayed ping: sends a nack to the asking node, unless the target has answered."""
         relayed = self._relayed.get(request)
         if relayed is not None and not relayed.answered:
             core = self._core

@@ -22,12 +22,14 @@ from ..state.core import Core
 from ..state.entry import Entry
 from ..values.member import State
 
-# Failures that start the sweep. Each further one adds a probe to each interval, up to `MOST_PROBES`.
+# Failed probes above which the sweep runs. Each further failure adds one probe per interval, up to `MOST_PROBES`.
 FAILURES = 8
-# A relay accepts 25 requests a second (see `responder`), and the normal rounds need some of them.
+# Limit of extra probes per interval. A relay accepts 25 requests a second (see `responder`), and the normal rounds need
+# some of them.
 MOST_PROBES = 16
 _MOST_READ = 512  # entries that are read in one interval
-# Invented members may have been heard once: the attacker can send packets under their ids.
+# Seconds of silence after which a member counts as unheard. "Never heard" would miss invented members, because the
+# attacker can send packets under their ids.
 UNHEARD_SECONDS = 30.0
 
 
@@ -36,7 +38,7 @@ def is_unheard(entry: Entry, now: float) -> bool:
 
 
 class Sweep:
-    """Counts the failed probes of unheard members, and chooses further ones."""
+    """Counts the failed probes of unheard members, and chooses more unheard members to probe."""
 
     def __init__(self, core: Core) -> None:
         self._core = core

@@ -22,14 +22,14 @@ _FIRST_TICK_SHARE = 0.5
 
 
 class Broadcast:
-    """The news that this node spreads: queued rows and sections, their receivers and times."""
+    """Queues rows and sections, and gossips them to random members at each tick."""
 
     def __init__(self, core: Core) -> None:
         self._core = core
         self.rows: Queue[bytes] = Queue()
         self.sections: Queue[tuple[bytes, int]] = Queue()
         self.muted = False
-        """True while a first sync is merged: all other members know this news already."""
+        """True while the first sync is merged. Nothing is queued then, because the other members have that news."""
         self._ticking = False
         self._tick_number = 0
         self._ticked_at = float("-inf")

@@ -43,7 +43,7 @@ class Queue(Generic[Key]):
             del self._levels[level][key]
 
     def take(self, packed: Callable[[Key], bytes | None], budget: int, limit: int) -> list[bytes]:
-        """Returns what fits into `budget` bytes, least-sent first. A subject that was sent `limit` times is removed.
+        """Returns packed items within `budget` bytes, least-sent first. Removes a subject after `limit` sends.
 
         `packed` returns the bytes of a subject, or None when nothing is left to say about it.
         """

@@ -40,7 +40,7 @@ class _Wanted:
 
     def __init__(self, version: tuple[int, int], via: bytes, due: float) -> None:
         self.version = version
-        """Generation and version of the newest one known."""
+        """The newest known (generation, version) of the section."""
         self.via = via
         self.due = due
         self.tries = 0
@@ -59,7 +59,7 @@ class Sections:
         self._scan_at = float("inf")
         self._served = RateLimit(_SERVED_A_SECOND)
         self.held_back = False
-        """True during a join: its sync will bring most of the missing sections."""
+        """True while pulls are postponed during a join, whose sync will bring most of the missing sections."""
 
     def publish(self, kind: int, payload: bytes, now: float) -> bool:
         """Sets a section of this node. Returns False when the payload is unchanged. Raises SectionTooLarge."""
@@ -73,7 +73,7 @@ class Sections:
         return True
 
     def supersede(self, kind: int, version: int, now: float) -> None:
-        """Publishes a section of this node again, with a version above the forged one.
+        """Publishes a section of this node again, with a version above the forged `version`.
 
         If this node never published this kind, the payload is empty, which readers treat as no section.
         """
@@ -116,7 +116,7 @@ class Sections:
             return False
         self._wanted.pop((item.node_id, item.kind), None)
         more = len(section.payload) - (0 if held is None else len(held.payload))
-        # A node that answered this one exists, so its news must arrive. Others may be invented.
+        # The byte limit applies only to members that never answered this node, because they may be invented.
         if more > 0 and entry.reached is None and self._has_no_room(more, now):
             return False
         self._hold(self._core.table.edit(item.node_id), item.kind, section, now)
@@ -125,7 +125,7 @@ class Sections:
         return True
 
     def _has_no_room(self, more: int, now: float) -> bool:
-        """Returns True if all sections together would be too large."""
+        """Counts `more` bytes toward the limit for all stored sections. Returns True if they do not fit."""
         core = self._core
         refusal = core.admission.section_refusal(more, core.table, now)
         if refusal is not None:
@@ -147,7 +147,7 @@ class Sections:
         self._core.changed(entry.node_id, Change.SECTION, kind, again=again)
 
     def missing(self, node_ids: list[bytes]) -> list[Want]:
-        """Returns the sections of these nodes that are known and missing, to be pulled from a member that has them."""
+        """Returns a `Want` for each section version that the rows of these nodes name and this node lacks."""
         return [want for node_id in node_ids for want in self._lacking(node_id)]
 
     def _lacking(self, node_id: bytes) -> list[Want]:

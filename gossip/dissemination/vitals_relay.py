@@ -21,11 +21,11 @@ _LONGEST_DELAY = 2 * LONGEST_PAUSE
 _ITEM_BYTES = items.ITEM_HEADER + 26 + PACKED_BYTES
 _MOST_FRESH = 64  # rows that are relayed; older ones are dropped
 _MOST_SENDS = 6
-_OLDEST = 60.0  # seconds; a member that lacks vitals this old will get newer ones first
+_OLDEST = 60.0  # seconds; older vitals are not relayed, because newer ones will arrive first
 
 
 class VitalsRelay:
-    """Stores and relays vitals. The budget is a token bucket with the bytes of one second."""
+    """Stores and relays vitals. A token bucket limits relaying to `vitals_budget` bytes a second."""
 
     def __init__(self, core: Core) -> None:
         self._core = core
@@ -39,7 +39,7 @@ class VitalsRelay:
         if me.vitals is not None:
             held = Vitals.unpack(me.vitals)
             pause = now - me.vitals_at
-            # A ping does not say how old its vitals are, so a new member would take our clock to be late by their age.
+            # A new member needs fresh vitals: it estimates our clock from them, and a ping does not state their age.
             has_newcomer = self._core.young(now) or now - self._core.restart_seen_at < YOUNG_SECONDS
             is_due = pause >= LONGEST_PAUSE or has_newcomer or is_significant(held, vitals)
             if pause < SHORTEST_PAUSE or not is_due:
@@ -85,9 +85,9 @@ class VitalsRelay:
             del self._fresh[next(iter(self._fresh))]
 
     def correction(self, sender: SenderClaim, packed: bytes) -> bytes:
-        """Returns the stored vitals of a sender when they are newer than those it sends; otherwise nothing.
+        """Returns an item with the sender's stored vitals if their counter is above that of `packed`; else b"".
 
-        Only a forger can have made them, because the owner only counts up. The owner then uses a higher counter.
+        Such stored vitals are forged, because the owner only counts up. The item makes the owner raise its counter.
         """
         entry = self._core.table.get(sender.node_id)
         if entry is None or entry.vitals is None or not packed or entry.vitals_generation != sender.generation:

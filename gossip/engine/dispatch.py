@@ -129,7 +129,7 @@ class Dispatch:
                 pass  # push: no action; the next hash comparison shows whether it arrived
 
     def _paged(self, ended: PagedSync | None, now: float) -> None:
-        """Passes a finished sync by pages to the parts that may have started it."""
+        """Passes a finished datagram sync to `StreamSync` and `Joiner`, because either may have started it."""
         if ended is not None:
             self._parts.stream_sync.paged(ended, now)
             self._parts.joiner.paged(ended, now)
@@ -198,7 +198,7 @@ class Dispatch:
             parts.stream_sync.compare(ack.sender, ack.flags, ack.summary, now)
 
     def _correct(self, peer: bytes, outdated: tuple[bytes, ...], room: int, to: Address, now: float) -> None:
-        """Corrects a member's outdated claims, at most once a second, and only at its known address."""
+        """Sends `peer` the current rows of the `outdated` nodes: at most once a second, only to its known address."""
         core = self._core
         entry = core.table.get(peer)
         if core.paused or entry is None or entry.claim.address != to:
@@ -233,7 +233,7 @@ class Dispatch:
             self._met()
 
     def _met(self) -> None:
-        """Records that another node compared tables with this one, so this node has joined."""
+        """Marks this node as joined after it served a sync, if it now knows a live member."""
         if self._core.table.live:
             self._parts.joiner.met()
 

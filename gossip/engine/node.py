@@ -45,7 +45,7 @@ class Node:
         self._parts = NodeParts(core, remembered)
         self._dispatch = Dispatch(core, self._parts)
 
-    # What is shown
+    # Queries
 
     @property
     def identity(self) -> Identity:
@@ -66,7 +66,7 @@ class Node:
 
     @property
     def isolated(self) -> bool:
-        """True when nothing was heard from any node for the shortest suspicion: the view may be out of date."""
+        """True if no packet arrived for the minimum suspicion timeout. The member table may then be out of date."""
         return self._core.health.isolated
 
     @property
@@ -141,7 +141,7 @@ class Node:
         return None if entry is None or entry.is_tombstone else entry.member()
 
     def snapshot(self) -> tuple[Address, ...]:
-        """Returns addresses for the state file. The next run asks them in addition to its seeds."""
+        """Returns peer addresses for the state file. The next run tries to join them in addition to its seeds."""
         return self._parts.joiner.snapshot()
 
     def seeds(self) -> tuple[Address, ...]:
@@ -155,7 +155,7 @@ class Node:
     # Commands
 
     def forget_address(self, address: Address) -> bool:
-        """Stops looking for the node that had this address in an earlier run. Returns False when there was none."""
+        """Stops contacting an address remembered from an earlier run. Returns False if it was not remembered."""
         return self._parts.joiner.forget((canonical(address[0]), address[1]))
 
     def start(self, now: float) -> list[Effect]:
@@ -168,7 +168,7 @@ class Node:
         return core.taken()
 
     def join(self, _now: float) -> list[Effect]:
-        """Asks the seeds, now and until one of them answers."""
+        """Starts joining the cluster: asks the seeds for a sync, and retries until a seed answers."""
         self._parts.joiner.join()
         return self._core.taken()
 
@@ -184,7 +184,7 @@ class Node:
         return self._core.taken()
 
     def set_vitals(self, vitals: Vitals, now: float) -> list[Effect]:
-        """Takes a measurement; call it about once a second.
+        """Updates this node's vitals; call it about once a second.
 
         The measurement is sent when it differs enough from the last one, or after 30 s.
         """
@@ -223,7 +223,7 @@ class Node:
         return number, self._core.taken()
 
     def echoed(self, number: int) -> bool:
-        """Returns True, once, if that ping was answered."""
+        """Returns True if the `echo` with this number was answered, and then forgets that echo."""
         return self._parts.echoes.take(number)
 
     def call(self, node_id: bytes, body: bytes) -> tuple[Address, bytes, int]:
@@ -294,7 +294,7 @@ class Node:
             self._parts.prober.returned(to)
 
     def lagged(self, seconds: float, now: float) -> list[Effect]:
-        """Records that the caller's event loop ran this late. More than one probe interval counts as a pause."""
+        """Records that the event loop ran `seconds` late. A delay above one probe interval counts as a pause."""
         self._core.health.worsen()
         if seconds > self._core.settings.probe_interval:
             self._gap(seconds, now)

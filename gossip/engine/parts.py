@@ -31,7 +31,7 @@ from .periodic import Periodic
 
 
 class NodeParts:
-    """One object of each part."""
+    """The components of one node's protocol, connected to each other."""
 
     def __init__(self, core: Core, remembered: Iterable[Address]) -> None:
         self.pause: Pause = Pause(core)

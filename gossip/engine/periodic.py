@@ -64,9 +64,9 @@ class Periodic:
             self._joiner.reap(now)
 
     def _heal(self, now: float) -> None:
-        """Pings one lost node per retry interval, with no time limit.
+        """Pings at most one dead node or unreached seed per retry interval.
 
-        So the two halves of a partition find each other again.
+        These pings let the two sides of a partition find each other again.
         """
         core = self._core
         first = self._heal_at == NEVER

@@ -92,9 +92,9 @@ class Pings:
         return outdated
 
     def _is_for_another(self, ping: Ping, source: Address, now: float) -> bool:
-        """Returns True if a ping is for another node id, after telling the sender.
+        """Answers a ping for another node id with `NotMe`, and returns True in that case.
 
-        Also checks how the sender sees this node.
+        If the ping is for this node, refutes its claim about this node where needed.
         """
         core, responder = self._core, self._parts.responder
         responder.judge_view(ping, now)

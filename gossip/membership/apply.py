@@ -57,7 +57,7 @@ class Apply:
 
         `address`: where the sender can be reached, or None when that is unknown.
         """
-        # The address item of a ping request is its target's; there `address` is None.
+        # In a ping request, `items.address` belongs to the target, not the sender, and `address` is None.
         claimed = items.address if items.address == address else None
         verdict = self.hear_sender(sender, address, now, claimed)
         if items.unknown:

@@ -25,9 +25,9 @@ MOST_WAITING_BYTES = 8 << 20
 
 @contextlib.contextmanager
 def arriving(core: Core, broadcast: Broadcast, origin: NewsSource) -> Generator[None]:
-    """Sets the limits for news of this origin while it is merged.
+    """Applies the new-member limits of `origin` to the news that is merged inside the `with` block.
 
-    News of a first sync is not passed on: others know it.
+    News from the first sync is not gossiped, because the other members already have it.
     """
     core.admission.origin, broadcast.muted = origin, origin is NewsSource.JOIN
     yield
@@ -66,7 +66,7 @@ class Backlog:
         return self._bytes >= MOST_WAITING_BYTES
 
     def add(self, job: Job) -> None:
-        """Queues a message. When too many bytes wait, drops its slices and ends it at once."""
+        """Queues a long message. If the backlog has no room, drops the slices; `job.end` is still called."""
         size = sum(map(len, job.slices))
         if self._bytes + size > MOST_WAITING_BYTES:
             self._core.count("long messages refused")

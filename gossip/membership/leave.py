@@ -13,8 +13,8 @@ from ..values.member import Rank, State
 from ..wire import codec as wire
 
 _SECONDS = 2.0  # seconds in which pings are still answered
-_TIMES = 4  # repetitions in this time
-_BURSTS = 3  # receivers of each repetition, in fanouts
+_TIMES = 4  # times that the leave message is sent within `_SECONDS`
+_BURSTS = 3  # receivers of each leave message, as a multiple of `fanout`
 
 
 class Leave:
@@ -46,7 +46,7 @@ class Leave:
             core.wake(Purpose.LEAVE, 0.0)
 
     def again(self, left: int) -> None:
-        """Repeats the message; `left`: repetitions that remain."""
+        """Repeats the leave message, or emits `Left` at the end. `left`: number of remaining repetitions."""
         core = self._core
         if not left or not (core.table.live or core.table.gone):
             core.emit(Left())

@@ -174,8 +174,8 @@ class Liveness:
         elif claim.rank is Rank.SUSPECT or (entry.live and not entry.unconfirmed):
             self._suspicions.begin(entry, now)
         else:
-            # This applies also after a pause of this node: the time for a refutation has passed, and others may have
-            # dropped the entry.
+            # An entry that is unconfirmed after a pause of this node is also shown dead at once: the time to refute has
+            # passed, and other nodes may have dropped the entry.
             self._shown.show(entry, State.DEAD, now)
         self._shown.report(entry, was, renewed=renewed)
         self._shown.keep_age(entry, now, age)

@@ -24,14 +24,15 @@ from ..values import address as addresses
 from ..values.effects import Reachability
 from ..values.member import SectionKind
 
-# Unreachable: this many refutations within this time, and no ping for this many intervals. A reachable member gets one
-# ping each interval on average. It gets none in six intervals with a probability of 1 in 400.
+# This node is unreachable after `_REFUTATIONS` within `_REFUTED_SECONDS` and no ping for `_UNPINGED_INTERVALS`. A
+# reachable member gets one ping per probe interval on average, and none in six with a probability of 1 in 400.
 _REFUTATIONS = 3
 _REFUTED_SECONDS = 60.0
 _UNPINGED_INTERVALS = 6
-# Without any suspicion: no ping for this many intervals. For a reachable node this happens about once in ten years.
+# Probe intervals without a ping after which this node is unreachable even if nobody suspects it. For a reachable node
+# this happens about once in ten years.
 _UNSUSPECTED_INTERVALS = 20
-# Intervals between two repetitions of the section.
+# Probe intervals between two broadcasts of the reachability section, while this node is unreachable.
 _AGAIN_INTERVALS = 5
 
 
@@ -45,7 +46,7 @@ class ReachabilityMonitor:
         self._refuted: deque[float] = deque(maxlen=_REFUTATIONS)
         self._pinged_at = NEVER
         self._expects_pings_since = NEVER
-        """Time since which others are alive, none of them is suspected, and this node runs and hears them."""
+        """Time since which pings are expected: peers are alive, none is suspected, and this node hears them."""
         self._checked_at = self._sent_at = NEVER
         self.unreachable: bool = False
 
@@ -59,10 +60,10 @@ class ReachabilityMonitor:
             self._publish(now, unreachable=True)
 
     def check(self, now: float) -> None:
-        """Checks once an interval whether pings arrive."""
+        """Declares this node unreachable if expected pings do not arrive. Called once per probe interval."""
         core = self._core
         interval = core.settings.probe_interval * core.health.stretch
-        # Invented members attract the pings of the real ones.
+        # Missing pings prove nothing while the table may hold invented members, which attract the pings.
         in_doubt = core.table.suspects or core.admission.crowded(now)
         if not core.table.live or in_doubt or core.health.isolated or now - self._checked_at > 2 * interval:
             self._expects_pings_since = now

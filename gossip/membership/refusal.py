@@ -20,11 +20,11 @@ from itertools import islice
 
 from ..values.member import Claim
 
-# Number of members that probe a suspect at once after a refusal; two of them decide.
+# Number of members that probe a suspect immediately after it refused a connection. Two refusals shorten the suspicion.
 CONFIRMERS = 4
-# Seconds over which they spread their probes, so that a restarting agent does not miss all four.
+# Seconds over which the confirming members spread their probes, so that a restarting agent does not miss all four.
 CONFIRM_SECONDS = 0.5
-# With fewer members alive than this, one refused accuser is enough.
+# With fewer members alive than this, one refused connection is enough to shorten a suspicion.
 _FEW = 4
 # Saves work in `confirms`: a node whose hash is above 64 / N of the range is almost never among the lowest. So of N
 # members only about 64 compute the hashes of all others.
@@ -32,7 +32,7 @@ _LIKELY = 64
 
 
 def suffices(claim: Claim, alive: int) -> bool:
-    """Returns True if enough accusers were refused to end the suspicion early.
+    """Returns True if the suspect refused the connections of enough accusers to be declared dead early.
 
     `alive`: number of members shown alive.
     """
@@ -40,7 +40,7 @@ def suffices(claim: Claim, alive: int) -> bool:
 
 
 def confirms(mine: bytes, claim: Claim, members: Iterable[bytes], count: int) -> bool:
-    """Returns True if this node must confirm a refusal. The members with the lowest rendezvous hashes do.
+    """Returns True if the node `mine` must probe the suspect: it has one of the lowest rendezvous hashes.
 
     All members agree on them without a message (Thaler and Ravishankar, "Using name-based mappings to increase hit
     rates", 1998). If each node decided at random, nobody would probe in one case of fifty. `members`: ids of the

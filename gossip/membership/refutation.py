@@ -41,10 +41,10 @@ from ..wire import codec as wire
 from ..wire.messages import Ack, Head, Row
 from .reachability import ReachabilityMonitor
 
-# Rate limit for answers to forged versions and counters. The next comparison of tables shows the remaining ones again.
+# Rate limit for overriding forged versions and counters. A skipped forgery is found again by the next sync.
 _DEFENCES_A_SECOND = 4
-# Rate limit for claims whose answer may be a new generation, which is written to disk. A push can hold thousands of
-# them. This node hears the remaining ones again in the acks to its pings.
+# Rate limit for claims that may force a new generation, which is written to disk. A push can hold thousands of such
+# claims. This node hears skipped claims again in the acks to its pings.
 _RENEWALS_A_SECOND = 4
 # Rate limit for sending refutations at once; further ones wait for the gossip timer. Without it, forged accusations
 # would make this node flood others (amplification).
@@ -118,7 +118,7 @@ class Refutation:
         return True
 
     def about_my_vitals(self, generation: int, packed: bytes, now: float) -> None:
-        """Continues our vitals counter above a forged one."""
+        """Checks received vitals of this node. If their counter is above ours (forged), supersedes them."""
         core, held = self._core, self._core.me.vitals
         if core.leaving or held is None or generation != core.me.claim.generation:
             return
@@ -165,7 +165,7 @@ class Refutation:
             core.send(b"".join((opening, aim, core.me.vitals or b"", core.origin())), claim.address)
 
     def acked(self, ack: Ack, now: float) -> bool:
-        """Returns True if this ack answers the identity check."""
+        """Ends the identity check if this ack answers it, and resolves an id conflict. Returns False for other acks."""
         claim = self._doubted
         if claim is None or ack.request != self._check_request:
             return False
@@ -218,7 +218,7 @@ class Refutation:
             self._restate(mine._replace(address=address, incarnation=mine.incarnation + 1), now)
 
     def renew(self, generation: int, now: float) -> None:
-        """Starts a new generation; at the end of the range, takes a new node id."""
+        """Starts the given generation. Takes a new node id instead if it reaches `GENERATION_LIMIT`."""
         if generation >= GENERATION_LIMIT:
             self._take_new_id(now)
             return
@@ -258,9 +258,9 @@ class Refutation:
             self._count_from(1, me.vitals, now)
 
     def _count_from(self, counter: int, held: bytes, now: float) -> None:
-        """Sets the counter of our vitals.
+        """Sets the counter of this node's vitals.
 
-        This changes the clock that they count: `Node.clock` jumps, and times stated in it must be published again.
+        The counter defines `Node.clock`, so that clock jumps. Times stated in that clock must be published again.
         """
         me = self._core.me
         me.vitals = counter.to_bytes(COUNTER_BYTES, "big") + held[COUNTER_BYTES:]

@@ -40,7 +40,7 @@ class ShownState:
             entry.ended_at = now
 
     def report(self, entry: Entry, was: State, *, renewed: bool = False) -> None:
-        """Reports the change to watchers; nothing for a tombstone that was never shown."""
+        """Emits `Changed` for the step from `was` to the entry's current state; nothing if it stays a tombstone."""
         if entry.is_tombstone:
             if not entry.live:
                 return

@@ -26,7 +26,8 @@ from ..wire.messages import Ack, Message
 from .apply import Apply
 from .unknown_senders import UnknownSenders
 
-# Limits of waiting requests. The host with the most loses its oldest ones, so that it cannot block other hosts.
+# Limits of requests that wait for their sender's ack. Above a limit, the host that uses the most loses its oldest
+# requests, so that it cannot block other hosts.
 MOST_WAITING = 128
 MOST_WAITING_BYTES = 2 * wire.STREAM_BYTES
 # Limits of open pings over TCP, in total and to one host.
@@ -78,7 +79,7 @@ class StreamSenders:
         return [address for address in (entry.claim.address, entry.validated) if address is not None]
 
     def when_proven(self, message: Message, source: Address, size: int, merge: Merge, now: float) -> None:
-        """Calls `merge` now, later or never, by the rules above. `size`: the bytes of the request."""
+        """Calls `merge` now, after the sender's ack, or never (see the module docstring). `size`: request bytes."""
         core, sender, claimed = self._core, message.sender.node_id, message.items.address
         if self.is_proven(message, source):
             merge(now)
@@ -91,7 +92,8 @@ class StreamSenders:
             if not self.is_known(message):
                 self._unknown_senders.ping_within_limit(claimed, now)
             elif self._has_returned(message) and self._returns.take(now):
-                # Only the ack is merged. Nobody probes a dead member, and one without UDP has no other way back.
+                # Merge only the ack, not the request. A member that is shown dead and has no UDP can rejoin only this
+                # way.
                 self._wait(sender, claimed, lambda _: None, 0, now)
 
     def _has_returned(self, message: Message) -> bool:
@@ -99,7 +101,7 @@ class StreamSenders:
         return entry is not None and (not entry.live or message.sender > entry.claim[:3])
 
     def _wait(self, sender: bytes, address: Address, merge: Merge, size: int, now: float) -> None:
-        """Keeps a request, and pings its sender unless a ping is open."""
+        """Queues a request until its sender acks a ping. Sends that ping unless one is already pending."""
         waiting = self._waiting.get(sender)
         if waiting is None or waiting.address != address:
             waiting = self._waiting[sender] = _Waiting(address, self._unknown_senders.ping(address, now))
@@ -141,7 +143,7 @@ class StreamSenders:
         return True
 
     def unanswered(self, token: Token, now: float) -> None:
-        """Repeats the ping over TCP, because UDP may be blocked."""
+        """Handles the timeout of the UDP ping to a stream's sender: retries over TCP, because UDP may be blocked."""
         core, waiting = self._core, self._open(token.key, token.number)
         if waiting is None:
             return
@@ -164,6 +166,6 @@ class StreamSenders:
 
 
 def _claims_one_address(message: Message) -> bool:
-    """Returns False if the sender's own row names another address than its address item, which is the one proven."""
+    """Returns True unless the sender's own row contradicts the message's address item, which alone is verified."""
     own = (row.claim for row in message.items.rows if row.claim.node_id == message.sender.node_id)
     return all(claim.address == message.items.address for claim in own)

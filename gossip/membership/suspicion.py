@@ -43,7 +43,7 @@ class Suspicions:
         self._shown = shown
 
     def begin(self, entry: Entry, now: float) -> None:
-        """Shows a member as suspect and sets its deadline. A dead claim of another node sets the shortest one."""
+        """Shows a member as suspect and sets its deadline. If a peer claims it dead, the minimum timeout applies."""
         settings, size = self._core.settings, self._core.table.size
         if entry.shown is State.ALIVE and self._core.chance.random() < _SECOND_OPINIONS / size:
             self._core.table.live.probe_next(entry.node_id)
@@ -58,9 +58,9 @@ class Suspicions:
             self._core.wake(Purpose.SUSPICION, deadline - now, key=entry.node_id)
 
     def _refused_until(self, entry: Entry, now: float) -> float:
-        """Returns when refused accusers end the suspicion; infinite if there are not enough of them.
+        """Returns the suspicion's deadline due to refused connections; infinite if too few accusers were refused.
 
-        At the first refused accuser, a few members probe the suspect at once.
+        At the first report of a refusal, schedules a probe if this node is one of the members that must confirm it.
         """
         core, claim = self._core, entry.row.claim
         if not claim.refused:
@@ -89,7 +89,7 @@ class Suspicions:
         self._broadcast.row(node_id, now)
 
     def restart(self, now: float) -> None:
-        """Gives all suspected members their full time again, after a pause of this node."""
+        """Restarts the timeouts of all open suspicions, after a pause of this node."""
         for node_id in list(self._core.table.suspects):
             entry = self._core.table.edit(node_id)
             entry.since = now

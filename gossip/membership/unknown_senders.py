@@ -20,16 +20,16 @@ _PROOFS_A_SECOND = 50
 
 
 class UnknownSenders:
-    """Addresses that were pinged for proof, and the check of the answers."""
+    """Pings unknown senders to verify their addresses, and matches the answers to those pings."""
 
     def __init__(self, core: Core) -> None:
         self._core = core
         self._asked: dict[int, tuple[Address, bytes | None]] = {}
-        """The address of each ping, and the id that answered it first."""
+        """By request id: the pinged address, and the node id that answered first."""
         self._proofs_asked = RateLimit(_PROOFS_A_SECOND)
 
     def expect(self, request: int, address: Address) -> None:
-        """Remembers a ping: a sender that answers with this number received it."""
+        """Records the request id of a ping to `address`, so that an answer with that id proves the address."""
         self._asked[request] = address, None
         if len(self._asked) > _MOST_ASKED:
             del self._asked[next(iter(self._asked))]
@@ -67,7 +67,7 @@ class UnknownSenders:
         return number
 
     def ping_within_limit(self, address: Address, now: float) -> None:
-        """Pings an address that somebody else chose, unless too many were pinged in this second."""
+        """Pings an address taken from an unverified message, unless the rate limit is reached."""
         if self._proofs_asked.take(now):
             self.ping(address, now)
 

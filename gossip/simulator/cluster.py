@@ -77,7 +77,7 @@ class Cluster(Shell):
         return self._put(index, identity, address or simulated_address(index), settings, seal)
 
     def advertise(self, index: int, address: Address) -> None:
-        """Makes a machine that has not started advertise this address. At first nobody can be reached there."""
+        """Sets the advertised address of a machine before its start. The machine's real address does not change."""
         machine = self.machines[index]
         chance = Random(self.chance.getrandbits(64))
         machine.node = Node(machine.identity, machine.node.settings, chance, advertise=address, seal=machine.seal)

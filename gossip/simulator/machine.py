@@ -34,7 +34,7 @@ class Clock:
         self.local, self._true, self.rate = self.at(true), true, rate
 
     def lose(self, seconds: float, true: float) -> None:
-        """Stops the clock for this time, as CLOCK_MONOTONIC does while the machine sleeps."""
+        """Sets the clock back by a suspend of `seconds`, which CLOCK_MONOTONIC does not count."""
         self.local, self._true = self.at(true) - seconds * self.rate, true
 
 
@@ -46,11 +46,11 @@ class Machine:
     address: Address
     node: Node
     identity: Identity
-    """The contents of its state directory."""
+    """The identity stored in the machine's state directory."""
     clock: Clock = attrs.field(factory=Clock)
     up: bool = True
     powered: bool = True
-    """True while the machine runs. When it is off, nothing answers, not even with "no process listens"."""
+    """True while the machine is on. A machine that is off sends nothing, not even TCP resets or ICMP errors."""
     life: int = 0
     """Raised at each crash and restart. Events for an earlier run of the process are dropped."""
     moves: int = 0
@@ -76,7 +76,7 @@ class Machine:
         return self.powered and not self.up and not self.asleep
 
     def accepts(self) -> bool:
-        """Returns whether a packet that arrives now is kept for the process."""
+        """Counts a packet into the stopped process's buffer. Returns False if that is full or the machine sleeps."""
         if self.asleep or self.kept >= _MOST_KEPT:
             return False
         self.kept += 1

@@ -67,7 +67,7 @@ class Partitions:
         self.any = True
 
     def block(self, sources: Iterable[int], targets: Iterable[int], *, streams: bool = True) -> None:
-        """Drops what `sources` send to `targets`, but not the other direction. `streams`: drop these too."""
+        """Drops datagrams from `sources` to `targets`, in that direction only. `streams`: block TCP too."""
         kinds = (False, True) if streams else (False,)
         targets = list(targets)
         self._ways.update((one, other, kind) for one in sources for other in targets for kind in kinds)

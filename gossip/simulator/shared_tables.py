@@ -51,7 +51,7 @@ def _copy(entry: Entry) -> Entry:
 
 
 class SharedRing(Ring):
-    """The ids of a base without this node, with the ids that were added and removed since."""
+    """A `Ring` stored as differences from the shared `BaseTable`. It excludes this node's own id."""
 
     def __init__(self, base: BaseTable, me: bytes) -> None:
         super().__init__()
@@ -70,7 +70,7 @@ class SharedRing(Ring):
     def among(self, ids: Iterable[bytes]) -> list[bytes]:
         if self._ids:
             return super().among(ids)
-        # Every gossip tick asks this, so the usual case makes no call for each id.
+        # Fast path without a method call per id, because gossip ticks call `among` often.
         base, gone = self._base.entries, self._gone
         return [node_id for node_id in ids if node_id in base and node_id not in gone]
 
@@ -107,7 +107,7 @@ class SharedRing(Ring):
 
 
 class SharedTable(Table):
-    """A table over a base. It stores only the entries that this node changed."""
+    """A copy-on-write member table over the shared `BaseTable`. It stores only the entries that this node changed."""
 
     def __init__(self, base: BaseTable, me: Entry, reap_after: float) -> None:
         super().__init__(reap_after)
@@ -153,7 +153,7 @@ class SharedTable(Table):
 
 
 class SharingNode(Node):
-    """A node that starts as a member of a cluster at rest."""
+    """A node that starts with a complete member table, shared with the other simulated nodes."""
 
     def __init__(
         self, identity: Identity, settings: Settings, chance: Random, base: BaseTable, *, advertise: Address

@@ -38,8 +38,8 @@ from .network import UDP_HEADERS, Network, Partitions
 
 # A timer this late is reported to the node as a pause, as in the agent's driver.
 _LAG_SECONDS = 1.0
-# A process that resumes handles all its timers before any packet. Of the two orders that are possible in reality, this
-# is the worse one.
+# Delay in seconds of buffered packets after a process resumes, so that its timers fire first. A real process can see
+# either order; timers first is the worse case.
 _WAKING = 0.0001
 # Tolerance in seconds for rounding, because times are converted between local clocks and true time.
 _ROUNDING = 1e-6
@@ -47,7 +47,7 @@ _ROUNDING = 1e-6
 
 @attrs.frozen
 class ShownChange:
-    """One change that one node showed."""
+    """A change of the member `subject`, as reported by the machine `observer`."""
 
     at: float
     observer: int
@@ -163,7 +163,7 @@ class Shell(ABC):
         self.execute(machine, machine.node.wake(token, local))
 
     def _give(self, machine: Machine, life: int, act: Callable[[float], list[Effect]]) -> None:
-        """Passes an input to this run of a machine's process. A stopped process gets it when it resumes."""
+        """Passes an input to a process, unless its run `life` has ended. A stopped process gets it on resuming."""
         if machine.life != life or not machine.up:
             return
         if machine.held_until > self.now:
@@ -222,7 +222,7 @@ class Shell(ABC):
             self.after(2 * delay, self.deliver_icmp, machine.index, to)
 
     def deliver_icmp(self, index: int, to: Address, *, closed: bool = True) -> None:
-        """Delivers an ICMP message about a datagram to that address, whether real or forged."""
+        """Tells machine `index` by ICMP that its datagram to `to` was undeliverable."""
         self.machine(index).node.returned(to, closed=closed)
 
     def inject(self, index: int, data: bytes, source: Address) -> None:
@@ -244,7 +244,7 @@ class Shell(ABC):
         self.execute(target, target.node.receive(data, source, target.clock.at(self.now)))
 
     def _ask(self, machine: Machine, effect: Ask) -> None:
-        """Simulates a TCP request: one frame each way. It is refused without a process, and silent when cut off."""
+        """Simulates a TCP request. It is refused if the target's process is down, and times out across a partition."""
         asked = _Asked(machine, machine.life, effect)
         machine.stream_bytes_out += len(effect.payload)
         self.after(effect.within / machine.clock.rate, self._settle, asked, TimedOut())

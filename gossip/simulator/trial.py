@@ -24,8 +24,8 @@ _START_TIMEOUT = 120.0
 MOST_STARTED = 256
 _CHANGE_TIMEOUT = 30.0
 _IDLE_SECONDS = 10.0
-_DEATH_LIMITS = 2  # longest suspicions to wait for
-_WARMING = 5  # intervals of a cluster that begins at rest, until round trips are known
+_DEATH_LIMITS = 2  # time to wait for the detection of crashes, in multiples of the longest suspicion
+_WARMING = 5  # probe intervals that an established cluster runs first, to measure round trips
 _PLOT_STEPS, _PLOT_WIDTH = 12, 40
 # Bytes, about the size of a record with 60 labels.
 _RECORD = bytes(440)
@@ -57,20 +57,20 @@ class Report:
     nodes: int
     seed: int
     complete_after: float | None
-    """From the last start until every node showed all others. None for clusters that began at rest."""
+    """Time from the last start until all nodes knew each other. None on a timeout, or above `MOST_STARTED` nodes."""
     change_known: tuple[float, ...]
-    """For each other node, sorted: from a label change until it had the new record."""
+    """Time from a label change until each other node had the new record, sorted."""
     crashed: int
     first_suspected: tuple[float, ...]
-    """For each crash: until the first node suspected it."""
+    """Time from each crash until the first node suspected the crashed node."""
     first_failed: tuple[float, ...]
-    """For each crash: until the first node showed it dead."""
+    """Time from each crash until the first node showed the crashed node as dead."""
     last_failed: tuple[float, ...]
-    """For each crash that all survivors noticed: until the last one did."""
+    """Time from each crash until the last survivor noticed it; only for crashes that all survivors noticed."""
     noticed: tuple[float, ...]
-    """For each crash and survivor, sorted: until this survivor showed it dead."""
+    """Time from each crash until each survivor showed the crashed node as dead, sorted."""
     unnoticed: int
-    """Number of pairs of a crash and a survivor that never showed it dead."""
+    """Number of (crashed node, survivor) pairs in which the survivor never noticed the crash."""
     false_suspicions: int
     """Number of suspicions of running nodes, counted on every observer."""
     false_failures: int
@@ -99,7 +99,7 @@ def run(trial: Trial, progress: Progress = _silent) -> Report:
 
 
 def _measure(cluster: Cluster, trial: Trial, complete_after: float | None, progress: Progress) -> Report:
-    """Measures everything after the start."""
+    """Runs the phases after the start (label change, idle traffic, crashes), and returns the report."""
     early = _false(cluster, {}, Change.SUSPECTED), _false(cluster, {}, Change.FAILED)
     cluster.shown_changes.clear()
     phase = _tick(cluster, "change", progress)
@@ -154,7 +154,7 @@ def summary(report: Report) -> dict[str, float | int | None]:
 
 
 def curves(report: Report) -> dict[str, list[tuple[float, float]]]:
-    """Returns for news and crashes: (seconds, share of the others that know it), in equal steps."""
+    """Returns how a label change and a crash become known, as points (seconds, share of the nodes that know)."""
     return {"change_known": _curve(report.change_known), "crash_noticed": _curve(report.noticed)}
 
 
@@ -214,7 +214,7 @@ def _tick(cluster: Cluster, name: str, progress: Progress) -> _Phase:
 
 
 def _change(cluster: Cluster) -> tuple[float, ...]:
-    """Changes the record of one node, and returns when the others have it."""
+    """Changes the record of one node. Returns the seconds that each other node needed to receive it, sorted."""
     at = cluster.now
     changer = cluster.machines[-1]
     cluster.execute(changer, changer.node.publish(SectionKind.RECORD, _RECORD, at))
@@ -238,7 +238,7 @@ def _idle(cluster: Cluster) -> tuple[float, float]:
 
 
 def _crash(cluster: Cluster, count: int) -> dict[int, float]:
-    """Crashes some nodes, one after another, and waits until all others know. Returns the times by index."""
+    """Crashes `count` random nodes, and waits until the survivors notice. Returns the crash times by machine index."""
     crashed: dict[int, float] = {}
     for victim in cluster.chance.sample(range(1, len(cluster.machines)), min(count, len(cluster.machines) - 1)):
         cluster.run(cluster.chance.random())
@@ -257,12 +257,12 @@ def _crash(cluster: Cluster, count: int) -> dict[int, float]:
 def _after(
     crashed: dict[int, float], seen: Iterable[dict[int, float]], pick: Callable[[Iterable[float]], float]
 ) -> tuple[float, ...]:
-    """Returns, for each crash that was seen, one of the times at which observers saw it, counted from the crash."""
+    """Returns the seconds from each observed crash to the observation that `pick` selects (`min` or `max`)."""
     return tuple(pick(moments.values()) - at for at, moments in zip(crashed.values(), seen, strict=True) if moments)
 
 
 def _false(cluster: Cluster, crashed: dict[int, float], what: Change) -> int:
-    """Returns how often a running node was shown with this change."""
+    """Counts false alarms: reports of the change `what` about a node that had not crashed."""
     count = 0
     for shown_change in cluster.of(what):
         index = cluster.index_of(shown_change.subject)

@@ -25,10 +25,10 @@ from .local_health import LocalHealth
 from .rate_limits import NewMemberLimits
 from .table import Table
 
-# Seconds after a new member in which each packet compares tables. When many nodes start at once, this completes their
-# tables soon.
+# Seconds for which the table counts as young after it gained a member. A young table syncs as soon as hashes differ, so
+# nodes that start together soon know each other.
 YOUNG_SECONDS = 10.0
-# A table counts as quiet when it is unchanged for this many spread times. By then, all news has arrived.
+# A table is quiet when it has not changed for this multiple of `spread_time`. By then, gossip has delivered all news.
 QUIET_SPREADS = 2
 # Limit of `recent`. A relay counts as heard recently for 10 s, and fewer members probe this node in that time.
 _MOST_RECENT = 32
@@ -69,7 +69,7 @@ class Core:
         self.stale = False
         """True after a long absence: until a sync, this node sends no rows about others (see `pause`)."""
         self.accuse_after = NEVER
-        """After a pause, nobody is accused before this time. A sync ends the restriction."""
+        """Time before which this node accuses nobody. A pause sets it, and a complete sync clears it."""
         self.restart_seen_at = NEVER
         """Time when a member last appeared with a new generation."""
         self.rtt: float | None = None
@@ -81,7 +81,7 @@ class Core:
         Then every packet carries the advertised address.
         """
         self.seen_at: Address | None = None
-        """The other address from which a peer last saw packets of this node arrive."""
+        """The source address that a peer last saw on this node's packets, if it is not the advertised address."""
         self._out: list[Effect] = []
         self._bucket = chance.randrange(64)
         claim = Claim(identity.node_id, identity.generation, 0, Rank.ALIVE, advertise)
@@ -89,7 +89,7 @@ class Core:
         self.table.add(self.me, now)
 
     def start(self, now: float) -> None:
-        """Sets the start times. The constructor has no clock."""
+        """Resets the timestamps of this node's entry and of the table to the time when the node starts."""
         self.me.shown_at = self.me.since = now
         self.table.changed_at = now
 
@@ -106,12 +106,12 @@ class Core:
         return claimed
 
     def taken(self) -> list[Effect]:
-        """Returns all effects of the last input, in order."""
+        """Returns the collected effects in order, and empties the list."""
         out, self._out = self._out, []
         return out
 
     def heard_from(self, node_id: bytes) -> None:
-        """Records the sender of the last packet, unless it is a clone: this node must not choose itself as a relay."""
+        """Adds the sender of a packet to `recent`. Skips this node's own id (a clone), which must not be a relay."""
         if node_id == self.identity.node_id:
             return
         recent = self.recent
@@ -126,7 +126,7 @@ class Core:
             self.table.edit(node_id).reached = address
 
     def observed(self, seen: Address | None) -> None:
-        """Records the source address that a peer saw. A peer reports it when it has stored another one for this node.
+        """Handles a peer's report that our packets come from `seen`, not from the address in the peer's table.
 
         If `seen` is the advertised address, the peer has stored a wrong one, for example of the other IP family. This
         node must then send its address too, because table hashes do not cover addresses.
@@ -147,11 +147,11 @@ class Core:
         self._out.append(Ask(token, to, self.streamed(payload, to), within))
 
     def streamed(self, payload: bytes, to: Address) -> bytes:
-        """Returns the frame of a request or reply over TCP, with the advertised address."""
+        """Appends this node's advertised address to a TCP request or reply, and returns the frame."""
         return self.frames.wrap_stream(payload + items.pack_address(self.address), to)
 
     def reply(self, outcome: Outcome) -> Message | None:
-        """Returns the message in a reply over TCP, or None if there is none or it is broken."""
+        """Decodes the reply to a TCP request. Returns None if the request failed or the reply is invalid."""
         if not isinstance(outcome, bytes):
             return None
         try:
@@ -174,7 +174,7 @@ class Core:
         self.counters[what] += 1
 
     def request_id(self) -> int:
-        """Returns a random request id. Its answer proves that the answering node received the packet."""
+        """Returns a random request id. A reply that repeats the id proves that its sender received the request."""
         return self.chance.getrandbits(_REQUEST_BITS)
 
     def quiet_seconds(self) -> float:
@@ -196,7 +196,7 @@ class Core:
         return items.pack_address(self.address) if self.sends_address else b""
 
     def opening(self, kind: int, request: int, now: float) -> bytes:
-        """Returns the first part of a ping or an ack: the hash of the table, and that of one bucket, in turn."""
+        """Packs the fixed part of a ping or ack, with the table hash and the hash of the next bucket in rotation."""
         table = self.table
         bucket = self._bucket = (self._bucket + 1) % len(table.buckets)
         quiet = self.quiet_seconds()

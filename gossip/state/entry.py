@@ -52,11 +52,11 @@ class Entry:
         self.shown: State = shown
         self.shown_at: float = now
         self.since: float = now
-        """Time when this version of the claim first stopped being shown alive here."""
+        """Start of the suspicion: when this node stopped showing the member's current incarnation as alive."""
         self.deadline: float = NEVER
         """Time when the suspicion ends and the member is declared dead."""
         self.refused_at: float | None = None
-        """Time when this node first heard of a refused accuser for this version of the claim."""
+        """Time when this node first heard, during this suspicion, that the member refused an accuser's connection."""
         self.ended_at: float = now
         """Time when the node died or left, according to the oldest report."""
         self.sections: Mapping[int, Section] = NO_SECTIONS
@@ -70,14 +70,14 @@ class Entry:
         self.rtt_spread: float = 0.0
         self.udp_broken: bool = False
         self.validated: Address | None = None
-        """An address that answered an unpredictable request id. It may get more bytes than it sends."""
+        """The member's address, once it has acked a probe. Replies to this address may be larger than requests."""
         self.reached: Address | None = None
         """An address at which the member answered this node, by UDP or TCP. It is stored for the next start."""
         self.is_tombstone: bool = False
         """True if the entry is not shown: it was reaped, or its node had ended before this node heard of it."""
         self.reaped: bool = False
         self.unconfirmed: bool = False
-        """True after a long pause, until another node confirms the entry. Until then only its address is used."""
+        """True from a long pause of this node until a peer confirms the entry. Meanwhile it is not passed on."""
         self.packed: bytes | None = None
         self.hash: int = 0
 
@@ -103,7 +103,7 @@ class Entry:
         return next((head for head in self.row.heads if head.kind == kind), None)
 
     def outgoing_row(self) -> Row:
-        """Returns the row to pass on."""
+        """Returns the row to send to other nodes. A `pending` dead claim is sent as a suspect claim."""
         if self.pending:
             return self.row._replace(claim=self.row.claim._replace(rank=Rank.SUSPECT))
         return self.row

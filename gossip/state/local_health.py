@@ -39,7 +39,7 @@ class LocalHealth:
         return 0.0 if self.heard_at is None else now - self.heard_at
 
     def listen(self, now: float, shortest: float) -> bool:
-        """Returns True when isolation begins: nothing was heard for the shortest suspicion timeout."""
+        """Marks this node as isolated after `shortest` seconds without a packet. Returns True if it was not before."""
         began = not self.isolated and self.silence(now) >= shortest
         self.isolated = self.isolated or began
         return began

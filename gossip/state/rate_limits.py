@@ -12,7 +12,8 @@ from .entry import NEVER, Entry
 # Limit of packets from one source in a second. Members send a few; a joiner of a cluster without TCP sends about a
 # hundred.
 PACKETS_A_SECOND = 250
-# Limit of sources counted in one second. Above it the oldest is forgotten, so forged sources affect nobody else.
+# Limit of source addresses tracked in one second. Above it the least recent source is forgotten, so forged sources
+# cannot lock out real ones.
 _MOST_SOURCES = 2048
 # Limit of new ids in a second, outside a first sync. The largest reported burst is 500 restarts in one second.
 NEW_IDS_A_SECOND = 500
@@ -23,11 +24,11 @@ _RESERVE_SHARE = 20
 TABLE_FULL = "table full"
 # Seconds after a refused id in which the table counts as crowded. By then, probes have declared the invented ids dead.
 CROWDED_SECONDS = 6 * 3600.0
-# Limit of the bytes of all sections, for each entry that the table may have. A usual node publishes 1 KiB.
+# Bytes of sections allowed per table entry; the total limit is this times `max_members`. A usual node publishes 1 KiB.
 SECTION_BYTES_EACH = 4096
-# Seconds between two exact counts of these bytes, because a count reads the whole table.
+# Minimum seconds between two recounts of the stored section bytes, because a recount reads the whole table.
 _COUNT_SECONDS = 10.0
-# Interval in seconds between two notes about refused packets, for each reason.
+# Minimum seconds between two log events about packets that were refused for the same reason.
 NOTE_SECONDS = 60.0
 # Number of seconds with refused packets that are remembered, for `shoal doctor`.
 _SECONDS_KEPT = 256
@@ -74,7 +75,7 @@ class NewMemberLimits:
         self._by_sender: dict[bytes, int] = {}
         self._noted_at = self._refused_at = self._counted_at = NEVER
         self._section_bytes = 0
-        """An upper bound: removed sections are subtracted only at the next count."""
+        """Upper bound of the stored section bytes. Removed sections are subtracted only at the next recount."""
         self._refused: Counter[str] = Counter()
         self.origin = NewsSource.GOSSIP
         """Source of the news that is being merged. `backlog.arriving` sets it."""
@@ -84,7 +85,10 @@ class NewMemberLimits:
         return held >= self._most_members - (0 if answered else self._most_members // _RESERVE_SHARE)
 
     def refusal(self, held: int, sender: bytes, now: float, *, answered: bool = False) -> str | None:
-        """Counts a new id that `sender` brings. Returns why it may not enter a table of `held` entries, or None."""
+        """Counts a new node id reported by `sender`. Returns the reason to refuse the id, or None to admit it.
+
+        `held`: current number of table entries. `answered`: the new node answered a ping.
+        """
         if self.is_full(held, answered=answered):
             return self._count(TABLE_FULL, now)
         if self.origin is NewsSource.JOIN:
@@ -116,7 +120,7 @@ class NewMemberLimits:
         return None
 
     def crowded(self, now: float) -> bool:
-        """Returns whether ids were refused recently. Then the table may hold many that belong to no node."""
+        """Returns True for `CROWDED_SECONDS` after an id or section was refused: the table may hold invented ids."""
         return now - self._refused_at < CROWDED_SECONDS
 
     def _count(self, reason: str, now: float) -> str:
@@ -125,7 +129,7 @@ class NewMemberLimits:
         return reason
 
     def to_note(self, now: float) -> str:
-        """Returns what was refused since the last note, with the reasons; empty before `NOTE_SECONDS` have passed."""
+        """Returns the refusal counts as text to log, and resets them. Returns "" if no log event is due."""
         if not self._refused or now - self._noted_at < NOTE_SECONDS:
             return ""
         refused, self._refused = self._refused, Counter()
@@ -158,7 +162,7 @@ class SourceLimit:
 
 
 class BusySeconds:
-    """Remembers in which seconds something happened. So a burst of a thousand packets counts as one."""
+    """The seconds in which at least one event happened. A burst of packets within one second counts once."""
 
     def __init__(self) -> None:
         self._seconds: deque[int] = deque(maxlen=_SECONDS_KEPT)
@@ -172,7 +176,10 @@ class BusySeconds:
 
 
 class Refusals:
-    """Packets refused for one reason since the last note. A frequent reason thus cannot hide a rare one."""
+    """Counts the packets refused for one reason since that reason was last logged.
+
+    Each reason has its own instance, so that a frequent reason cannot hide a rare one.
+    """
 
     def __init__(self) -> None:
         self._noted_at = NEVER
@@ -185,9 +192,9 @@ class Refusals:
         return self._packets
 
     def take(self, source: Address, now: float) -> tuple[int, list[Address]]:
-        """Counts a packet. Returns the number to note now (0 if it is too early) and the other senders.
+        """Counts a refused packet. Returns the packet count and the other senders to log; `(0, [])` if too early.
 
-        The list has the latest address of each host, for the hosts heard last.
+        The list has one address for each of the most recent hosts, without the host of `source`.
         """
         self._packets += 1
         self._sources.pop(source[0], None)

@@ -11,7 +11,7 @@ _MOST_URGENT = 16
 
 
 def following(ids: list[bytes], node_id: bytes) -> Iterator[bytes]:
-    """Returns all of the sorted `ids`, from the first one above `node_id`. The smallest follows the largest."""
+    """Iterates once over the sorted `ids`, starting after `node_id` and wrapping around at the end."""
     first = bisect_right(ids, node_id)
     return (ids[position % len(ids)] for position in range(first, first + len(ids)))
 
@@ -54,7 +54,7 @@ class Ring:
         return chance.sample(self._ids, min(count, len(self._ids)))
 
     def after(self, node_id: bytes) -> Iterator[bytes]:
-        """Returns every id once, from the one that follows `node_id`."""
+        """Iterates once over all ids, starting after `node_id` and wrapping around at the end."""
         return following(self._ids, node_id)
 
     def probe_next(self, node_id: bytes) -> None:

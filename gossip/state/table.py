@@ -65,9 +65,10 @@ class Table:
         self._count(entry, 0, now)
 
     def packed(self, entry: Entry) -> bytes:
-        """Returns the row item to pass on, without an age."""
+        """Returns the entry's packed row, which is cached. Only the row of a reaped entry includes an age."""
         if entry.packed is None:
-            # A reaped entry is old enough to be reaped wherever it arrives. A sync sends its true age.
+            # A reaped entry is sent with the age `reap_after`, so that receivers reap it too. A sync sends the true
+            # age.
             entry.packed = pack_row(entry.outgoing_row(), self._reap_age if entry.reaped else None)
         return entry.packed
 

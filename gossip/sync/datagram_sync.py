@@ -70,14 +70,14 @@ class PagedSync:
         self.theirs: SyncPosition = BEGIN
         self.mine: SyncPosition = BEGIN
         self.reached: SyncPosition = BEGIN
-        """Position in our table after the page that is on its way."""
+        """The value that `mine` takes once the page in flight is answered."""
         self.tries: int = 0
         self.pages: int = 0
         self.has_news: bool = False
         self.stale: bool = False
         self.ending: SyncOutcome | None = None
         self.busy: tuple[Address, ...] = ()
-        """Members to ask instead."""
+        """Addresses of other members to ask, as named by a busy partner."""
 
 
 class DatagramSync:
@@ -119,7 +119,7 @@ class DatagramSync:
         core.wake(Purpose.PAGE, _AGAIN_SECONDS, number=session.number)
 
     def due(self, number: int, now: float) -> PagedSync | None:
-        """Handles a timer: requests the next page, or the last one again. Returns the sync if this ends it."""
+        """Handles the page timer: requests the next page, or retries. Returns the session if it is given up."""
         session = self._sessions.get(number)
         if session is None:
             return None
@@ -130,7 +130,7 @@ class DatagramSync:
         return None
 
     def take(self, reply: Paged, now: float) -> PagedSync | None:
-        """Merges a page. Returns the sync if this ends it."""
+        """Merges a received page. Returns the session if the sync has ended, else None."""
         session = self._sessions.get(reply.request)
         if session is None:
             self._core.count("replies refused")
@@ -219,7 +219,7 @@ class DatagramSync:
                 yield from ((SyncPosition(phase, entry.node_id, kind), part) for kind, part in parts if kind > sent)
 
     def _parts(self, entry: Entry, phase: int, now: float) -> Iterable[tuple[int, bytes]]:
-        """Yields what one phase sends about a node, each part with its number within the position."""
+        """Yields (`SyncPosition.kind`, packed item) for one entry: its row and vitals, or its sections, by `phase`."""
         if phase == _SECTIONS:
             for kind in sorted(entry.sections):
                 yield kind, items.pack_section(entry.node_id, kind, entry.sections[kind])

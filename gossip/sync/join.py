@@ -26,7 +26,7 @@ _AT_ONCE = 3  # seeds asked in parallel
 _MOST_REMEMBERED = 3  # remembered addresses asked in one try
 _ASK_SECONDS = 5.0
 _BUSY_PAUSE = (0.05, 0.15)
-_REDIRECT = -1  # number of the timer for that pause
+_REDIRECT = -1  # timer number for `_BUSY_PAUSE`, the wait after a busy seed's reply
 # Failed tries between two log events, beginning with the 2nd: about one a minute with the lan profile. The first try
 # often fails when all nodes start at once.
 _NOTED_TRIES = 6
@@ -62,7 +62,7 @@ class Joiner:
         self._waiting: list[Address] = []
         self._redirected: list[Address] = []
         self._merging = 0
-        """Replies of seeds that are being merged."""
+        """Number of seed replies that are being merged."""
         self._number = 0
         self._tries = 0
         self._retry: int | None = None
@@ -143,7 +143,7 @@ class Joiner:
         return max(len(self.unreached()), int(self._seeded))
 
     def snapshot(self) -> tuple[Address, ...]:
-        """Returns the addresses for the next run: those of the members, and the last ones of lost nodes.
+        """Returns the addresses to remember for the next run: of live members, and of the most recently lost nodes.
 
         Only addresses that answered this node are included. Others may be invented, and would be asked indefinitely.
         """
@@ -164,7 +164,7 @@ class Joiner:
         return address is not None and (entry.reached == address or address in self._answered_before)
 
     def reap(self, now: float) -> None:
-        """Drops the remembered addresses after the time in which dead nodes are forgotten."""
+        """Drops remembered addresses that belong to known members, and all of them after `forget_after`."""
         if self._remembered_at is None:
             self._remembered_at = now
         lost = now - self._remembered_at >= self._core.settings.forget_after
@@ -182,7 +182,7 @@ class Joiner:
         self._sections.held_back = False
 
     def retry(self, number: int) -> None:
-        """Handles the timer of a pause."""
+        """Handles the join timer: asks the members that a busy seed named, or starts the next try to join."""
         if number == _REDIRECT:
             self._waiting += self._redirected
             self._redirected = []
@@ -241,7 +241,7 @@ class Joiner:
             self._paging.append(session)
 
     def paged(self, ended: PagedSync, now: float) -> None:
-        """Handles the end of a sync by pages, if this part started it."""
+        """Handles the end of a datagram sync. Ignores syncs that were not started for a join."""
         if ended not in self._paging:
             return
         self._paging.remove(ended)

@@ -20,7 +20,7 @@ STALE_SECONDS = 3600.0
 
 
 class Pause:
-    """Pauses of this node, and when their effects end."""
+    """Restricts accusations and gossip after a pause of this node, until its member table is current again."""
 
     def __init__(self, core: Core) -> None:
         self._core = core
@@ -54,7 +54,7 @@ class Pause:
         return core.stale or now < core.accuse_after
 
     def _wait(self, now: float) -> None:
-        """Trusts the old rows after one sync interval in contact with others.
+        """Ends the stale state, keeping all rows, once this node has been in contact with peers for a sync interval.
 
         When all nodes are stale, as after a night with all machines off, the old rows are as good as any.
         """
@@ -67,7 +67,7 @@ class Pause:
             self._trust(drop=False, now=now)
 
     def confirmed(self, hashes: Iterable[int], *, start: int = 0, stop: int = BUCKETS) -> None:
-        """Confirms the rows in buckets whose hashes are equal to those of a node that is not stale."""
+        """Confirms the entries of each bucket whose hash matches `hashes`, which come from a peer that is not stale."""
         core = self._core
         if not core.stale:
             return

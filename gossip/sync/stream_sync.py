@@ -86,7 +86,7 @@ class StreamSync:
         self._no_news_at: dict[bytes, float] = {}
 
     def compare(self, sender: SenderClaim, flags: int, summary: Summary, now: float) -> None:
-        """Compares the hashes in a ping or ack with our table, and starts a sync by the rules above."""
+        """Compares the hashes of a ping or ack with ours. Schedules a sync by the rules in the module docstring."""
         table = self._core.table
         if summary.table_hash == table.hash:
             self._differs_since = None
@@ -128,7 +128,7 @@ class StreamSync:
             self.schedule(node_id, 0.0)
 
     def begin(self, number: int) -> None:
-        """Sends the request after the random delay."""
+        """Handles the timer set by `schedule`: sends the sync request."""
         if number == self._number and self._partner is not None:
             self._cursor = 0
             self._has_news = False
@@ -191,7 +191,7 @@ class StreamSync:
         return self._paging is not None
 
     def paged(self, ended: PagedSync, now: float) -> None:
-        """Handles the end of a sync by pages, if this part started it."""
+        """Handles the end of a datagram sync. Ignores syncs that `_page` did not start."""
         partner = self._partner
         if ended is not self._paging or partner is None:
             return
@@ -211,7 +211,7 @@ class StreamSync:
                 self._no_news_at = {node: at for node, at in self._no_news_at.items() if now - at < self._interval}
 
     def informed(self, now: float, *, stale: bool) -> None:
-        """Records a complete sync of any kind."""
+        """Tells `Pause` that a sync or join is complete. `stale`: the partner's table is out of date."""
         self._pause.informed(now, stale=stale)
 
     def merge_reply(self, reply: Synced, start: int, now: float, origin: NewsSource, then: OnMerged) -> None:
@@ -225,7 +225,7 @@ class StreamSync:
             has_news = self._apply.hear(reply.sender, parsed.address, parsed, now).has_news
         rows = {row.claim.node_id: row for row in parsed.rows}
         if origin is NewsSource.JOIN:
-            # The seed has our row from the request, and merges it after its ping. A push would only repeat it.
+            # The seed has our row from the request, and merges it once we ack its ping. So do not push the row again.
             rows.setdefault(self._core.me.node_id, self._core.me.row)
 
         def merge(found: Items, later: float) -> None:

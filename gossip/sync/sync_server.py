@@ -21,7 +21,7 @@ _ROWS_BYTES = wire.STREAM_BYTES // 2
 BODY_BYTES = wire.STREAM_BYTES - 4096
 """Limit of a stream message's items: the frame less its header and the hashes."""
 _LONGEST_ROW = 512  # bytes of a row with the most section versions and accusers
-# Limit of requests served within this many seconds, so that many joining nodes spread over the members.
+# Window in seconds for the limits of served joins and syncs below. They spread many joining nodes over the members.
 _BUSY_WINDOW = 0.1
 _MOST_JOINS, _MOST_SYNCS = 16, 4
 _OFFERED = 10  # members that a busy node names
@@ -54,9 +54,9 @@ class SyncServer:
         return wire.message(wire.SYNCED, core.sender_claim, reply, flags=Flag.STALE if core.stale else 0)
 
     def _observed(self, message: Sync, host: str) -> list[bytes]:
-        """Returns the requester's address as seen here, if it claims another host.
+        """Returns an item that tells the requester its source host, if it claims another host; else an empty list.
 
-        A stream does not show its UDP port.
+        The item has the claimed port, because a TCP connection does not show the requester's UDP port.
         """
         entry = self._core.table.get(message.sender.node_id)
         claimed = message.items.address if entry is None else entry.claim.address
@@ -93,8 +93,8 @@ class SyncServer:
                 body.append(items.pack_cursor(bucket))
                 break
             if size > BODY_BYTES - _LONGEST_ROW:
-                # Random node ids never fill one bucket; only invented ones do. Real nodes were added first, so the rest
-                # is skipped.
+                # One bucket fills the whole reply, which only invented ids can cause. Skip the rest of the bucket: its
+                # real nodes were added first.
                 body.append(items.pack_cursor((bucket + 1) % items.BUCKETS))
                 break
             body.append(core.table.packed_with_age(entry, now))

@@ -26,7 +26,7 @@ def canonical(host: str) -> str:
 
 
 def address_text(address: Address) -> str:
-    """Returns host:port for people."""
+    """Formats an address as host:port, with an IPv6 host in brackets."""
     host, port = address
     return f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
 
@@ -42,7 +42,7 @@ def pack(address: Address | None) -> tuple[int, bytes]:
 
 @lru_cache(maxsize=_CACHED)
 def unpack(data: bytes) -> Address:
-    """Parses the 6 or 18 bytes of an address. Raises WireError unless one machine can have this address."""
+    """Parses the 6 or 18 bytes of an address. Raises WireError unless it is a unicast address with a non-zero port."""
     if len(data) == SIZES[V4]:
         host: IPv4Address | IPv6Address = IPv4Address(data[:4])
     elif len(data) == SIZES[V6]:

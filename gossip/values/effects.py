@@ -36,9 +36,9 @@ class Purpose(enum.Enum):
 
 
 class Token(NamedTuple):
-    """Names the purpose of a timer or TCP request, so that the core can ignore one that comes too late.
+    """Identifies a timer or TCP request, so that the core can ignore a result that comes too late.
 
-    The shell only returns it.
+    The shell passes the token back to the core unchanged.
     """
 
     purpose: Purpose
@@ -99,7 +99,7 @@ class TimedOut:
 
 @attrs.frozen
 class ResolveSeeds:
-    """Look up the seeds again, IPv4 and IPv6. Then call `Node.resolved`, even without an address."""
+    """Resolve the seeds again, to IPv4 and IPv6. Then call `Node.resolved`, even if no address was found."""
 
 
 @attrs.frozen
@@ -135,16 +135,16 @@ class Changed:
     node_id: bytes
     what: Change
     section: int | None = None
-    """The kind, when a section changed."""
+    """The kind of the changed section; None for other changes."""
     again: bool = False
-    """True when the payload is the same as in the node's previous run, whose sections had become invalid."""
+    """True if a restarted member published the same section payload as in its previous generation."""
 
 
 @attrs.frozen
 class Isolation:
     """This node became isolated (it hears no other node), or is no longer isolated.
 
-    Answers carry this as a flag; no member is hidden.
+    The agent flags its answers to queries while it is isolated, but still lists all members.
     """
 
     isolated: bool

@@ -26,7 +26,8 @@ GENERATION_LIMIT = 1 << 63  # generations are below it
 INCARNATION_LIMIT = (1 << 32) - 1  # incarnations are below it
 # Half of the range. Only forged claims raise an incarnation this far; the owner then starts a new generation.
 INCARNATION_RENEWAL = 1 << 31
-# Half of the 32 bits of a section's version, for the same reason: a higher version must always exist.
+# A forged section version this high starts a new generation. It is half of the 32-bit range, so that the owner can
+# always publish a higher version.
 SECTION_RENEWAL = 1 << 31
 # Kinds of sections are 1 to 15, because a row has 4 bits for the number of its section versions. With more kinds, two
 # forged rows of 15 kinds each would merge into a row that cannot be packed. That would crash every agent.
@@ -90,7 +91,7 @@ class Claim(NamedTuple):
     accusers: tuple[bytes, ...] = ()
     """Sorted id prefixes of the nodes whose own probe failed; only in a suspect claim."""
     refused: tuple[bytes, ...] = ()
-    """The accusers to whom the machine answered that no agent listens (see `membership.refusal`)."""
+    """The accusers whose TCP connection the suspect's machine refused (see `membership.refusal`)."""
 
 
 class Section(NamedTuple):
@@ -107,13 +108,13 @@ NO_SECTIONS: Mapping[int, Section] = MappingProxyType({})
 
 @attrs.frozen(kw_only=True)
 class Member:
-    """One node as this node shows it."""
+    """A member of the cluster, as the local node sees it."""
 
     node_id: bytes
     generation: int
     incarnation: int
     address: Address | None
-    """None only for a tombstone that arrived without one."""
+    """None only for a tombstone that arrived without an address."""
     state: State
     since: float
     """Time when the state began, on the clock of this node's caller."""
@@ -128,7 +129,7 @@ class Member:
     every node, whatever the wall clocks show.
     """
     udp_broken: bool
-    """True when only its TCP answers, not its UDP."""
+    """True if the member answers pings over TCP, but not over UDP."""
     accusers: tuple[bytes, ...] = ()
     """Id prefixes of the nodes whose own probe failed, `ACCUSER_BYTES` each, while the member is suspect."""
 

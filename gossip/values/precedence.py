@@ -66,7 +66,7 @@ def join(held: Claim, offered: Claim, most_accusers: int) -> Claim:
 
 
 def _among(some: tuple[bytes, ...], accusers: tuple[bytes, ...]) -> tuple[bytes, ...]:
-    """Returns the accusers of `some` that are kept. The lowest ids are kept in any order of merges."""
+    """Returns the ids in `some` that are also in `accusers`."""
     return tuple(each for each in some if each in accusers) if some else some
 
 

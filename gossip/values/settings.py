@@ -45,7 +45,7 @@ class Settings:
     """Longest suspicion, as a multiple of the shortest."""
 
     refused_timeout: float = 3.0
-    """Duration of a suspicion after the machine answered two accusers that no agent listens.
+    """Duration of a suspicion after the suspect's machine refused the TCP connections of two accusers.
 
     At least 3 probe intervals; 0: as long as any other suspicion. A service manager restarts a crashed agent within
     about 2 s.
@@ -54,7 +54,7 @@ class Settings:
     sync_interval: float = 30.0
     """A sync starts when table hashes differ for this long. After a sync without news, the next one waits this long."""
     extra_sync_after: float = 1.0
-    """One more sync this long after joining, because nodes that join at the same time can miss each other."""
+    """Delay of one extra sync after joining, because nodes that join at the same time can miss each other."""
     retry_interval: float = 10.0
     """Time between two pings to lost nodes and unreached seeds. These pings never stop."""
 
@@ -122,8 +122,8 @@ class Settings:
 
     @property
     def most_accusers(self) -> int:
-        """Returns the number of accusers that a suspect row keeps: k + 1.
+        """Limit of accusers in a suspect claim: the first accuser plus Lifeguard's k confirmations.
 
-        It follows from the settings alone, so that all nodes keep the same ones.
+        The limit depends only on the settings, so that all nodes keep the same accusers.
         """
         return max(1, self.suspicion_multiplier - 1)

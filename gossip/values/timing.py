@@ -24,7 +24,7 @@ def timeout(settings: Settings, size: int, confirmations: int) -> float:
 
 
 def refused_timeout(settings: Settings) -> float:
-    """Returns the seconds from the first refused accuser to the end of a suspicion; infinite when switched off."""
+    """Returns the seconds that a suspicion lasts after the first refused connection; infinite if switched off."""
     if not settings.refused_timeout:
         return math.inf
     return max(settings.refused_timeout, 3 * settings.probe_interval)

@@ -39,7 +39,7 @@ class Vitals:
     """
 
     counter: int = 0
-    """Set by `Node.set_vitals`; the higher one wins within a generation.
+    """Version of the vitals, set by `Node.set_vitals`. Within a generation, the higher counter wins.
 
     It counts ticks of 0.1 s since the owner's start, so that others know its clock without comparing wall clocks (see
     `Member.began_at`).
@@ -48,11 +48,11 @@ class Vitals:
     cpu_busy_permille: int | None = None
     ram_available_mb: int | None = None
     reserved_mb: int | None = None
-    """Sum of the claims on the node."""
+    """Memory reserved by all resource claims on the node."""
     gpu_vram_free_mb: int | None = None
     gpu_vram_free_total_mb: int | None = None
     psi_cpu_some_avg10_centi: int | None = None
-    """Hundredths of a percent, averaged over 10 s, like the next two."""
+    """Pressure stall time (PSI) in hundredths of a percent, averaged over 10 s, as in all `psi_` fields."""
     psi_memory_some_avg10_centi: int | None = None
     psi_memory_full_avg10_centi: int | None = None
     thermal_max_celsius: int | None = None

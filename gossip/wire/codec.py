@@ -84,12 +84,12 @@ def opening(kind: int, request: int, sender: SenderClaim, flags: int, summary: S
 
 
 def without_vitals(opening: bytes) -> bytes:
-    """Returns the same opening, with the flag for vitals cleared."""
+    """Clears the VITALS flag in the packed fixed part of a ping or ack."""
     return opening[:1] + bytes((opening[1] & ~Flag.VITALS,)) + opening[2:]
 
 
 def aim(target: bytes, generation: int, view_rank: int, view_incarnation: int) -> bytes:
-    """Packs what follows the opening of a ping: the target, and how the sender sees it."""
+    """Packs the target fields of a ping: the target's id, and the sender's claim about the target."""
     return _PING.pack(target, generation, view_rank, view_incarnation)
 
 

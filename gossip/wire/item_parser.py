@@ -119,7 +119,7 @@ class _Found:
 
     def items(self) -> Items:
         if not (self._ages or self._sections or self._vitals or self._wants or self._unknown or self._single):
-            return Items(tuple(self._rows))  # most gossip; keywords are slow
+            return Items(tuple(self._rows))  # fast path for most gossip: keyword arguments are slow
         return Items(
             rows=tuple(self._rows),
             ages=tuple(self._ages),

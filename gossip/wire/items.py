@@ -137,7 +137,7 @@ def pack_cursor(bucket: int) -> bytes:
 
 
 def generation(value: int, path: str) -> int:
-    """Returns the value. Raises WireError when it is out of range."""
+    """Validates and returns a generation. Raises WireError for the field `path` if it is out of range."""
     if not 0 < value < GENERATION_LIMIT:
         raise WireError(path, "a generation between 1 and 2^63", value)
     return value
@@ -212,7 +212,7 @@ def _parse_row(body: bytes) -> Row:
 
 
 def _parse_refused(body: bytes, end: int, named: list[bytes]) -> tuple[bytes, ...]:
-    """Returns the accusers that were refused. `end`: where the row ends for older versions."""
+    """Returns the accusers in `named` whose refusal bit is set. `end`: offset of the row's optional fields."""
     flags = body[_ROW.size - 2]
     if not flags & _REFUSED_FLAG:
         return ()

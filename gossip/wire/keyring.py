@@ -80,12 +80,12 @@ class KeyRing:
         return self if key in self.keys else KeyRing((*self.keys, key))
 
     def use(self, wanted: str) -> KeyRing:
-        """Makes an installed key the one that encrypts. The one used before still decrypts."""
+        """Returns a ring that encrypts with the installed key of id `wanted`. The previous key still decrypts."""
         chosen = self._find(wanted)
         return KeyRing((chosen, *(key for key in self.keys if key != chosen)))
 
     def remove(self, wanted: str) -> KeyRing:
-        """Removes a key."""
+        """Returns a ring without the key of id `wanted`. The encrypting key cannot be removed."""
         chosen = self._find(wanted)
         if chosen == self.keys[0]:
             raise KeyRefused(f"key {wanted} seals what this node sends; use another one first")

@@ -21,7 +21,7 @@ class Flag:
     QUIET_TABLE: Final = 1
     """The sender's table has not changed for twice the time that gossip needs to reach all members."""
     QUIET_BUCKET: Final = 2
-    """The bucket in this packet has not changed for that time."""
+    """Like `QUIET_TABLE`, but only for the bucket whose hash is in this packet."""
     YOUNG: Final = 4
     """The sender's table gained a member in the last 10 s."""
     RELAYED: Final = 8
@@ -33,7 +33,7 @@ class Flag:
     STALE: Final = 64
     """The sender of the reply was paused for more than an hour. Believe only what it says about itself."""
     BUSY: Final = 128
-    """The request for a page is refused; its rows are members to ask instead."""
+    """The request for a page is refused. The rows of this reply name members to ask instead."""
 
 
 class Head(NamedTuple):
@@ -111,13 +111,13 @@ class SyncPosition(NamedTuple):
 
 
 class ReceiverClaim(NamedTuple):
-    """The claim of an ack's sender about its receiver. A suspected node learns of the suspicion from it. 16 bytes."""
+    """The claim of an ack's sender about the receiver, in 16 bytes. It tells the receiver that it is suspected."""
 
     generation: int
     incarnation: int
     rank: Rank
     refused: bool
-    """True when the suspicion rests on the answer of the receiver's machine that no agent listens."""
+    """True if the receiver's machine refused the TCP connection of an accuser."""
 
 
 class Items(NamedTuple):
@@ -153,7 +153,7 @@ NO_ITEMS = Items()
 
 
 class Ping(NamedTuple):
-    """Asks a node for an ack, and tells it how the sender sees it."""
+    """Asks the target for an ack, and carries the sender's claim about the target."""
 
     request: int
     sender: SenderClaim
@@ -199,7 +199,7 @@ class Nack(NamedTuple):
 
 
 class NotMe(NamedTuple):
-    """Answers a ping for another node id at this address."""
+    """The reply to a ping whose target id is not the id of the node that received it."""
 
     request: int
     sender: SenderClaim
@@ -207,7 +207,7 @@ class NotMe(NamedTuple):
 
 
 class Gossip(NamedTuple):
-    """Carries only news."""
+    """Carries rows and sections, and expects no reply."""
 
     sender: SenderClaim
     items: Items
@@ -222,7 +222,7 @@ class Sync(NamedTuple):
 
 
 class Synced(NamedTuple):
-    """The rows of the buckets that differ; for a joining node also sections and vitals."""
+    """The reply to a Sync: the rows of the buckets that differ; for a joining node also sections and vitals."""
 
     sender: SenderClaim
     flags: int
@@ -242,7 +242,7 @@ class Page(NamedTuple):
 
 
 class Paged(NamedTuple):
-    """The next rows and sections. Without a position, the reply is the last one."""
+    """The reply to a Page: the next rows and sections. The last reply of a sync has no position."""
 
     request: int
     sender: SenderClaim
@@ -294,7 +294,7 @@ class Call(NamedTuple):
 
 
 class CallReply(NamedTuple):
-    """The answer to a call, with its number."""
+    """The reply to a Call, with the same request id."""
 
     request: int
     sender: SenderClaim

@@ -6,8 +6,8 @@ from collections import OrderedDict
 
 # Number of packets by which one sender's packets may overtake each other. Older ones are refused.
 WINDOW = 1024
-# Limit of remembered salts: two for each of some thousand peers. Packets of a forgotten salt could be replayed. Old
-# news of members changes nothing; the handler of calls (`effects.AnswerCall`) must refuse old ones itself.
+# Limit of remembered salts: two per peer, for about 2000 peers. Packets of a forgotten salt could be replayed. Replayed
+# membership news changes nothing, but the handler of `effects.AnswerCall` must refuse replayed calls itself.
 MOST_SALTS = 4096
 
 

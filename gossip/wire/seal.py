@@ -173,7 +173,7 @@ class Seal:
 
 
 class _ReadyKey:
-    """One key, ready for use."""
+    """The cipher, frame header and associated data for one key, computed once."""
 
     __slots__ = ("associated", "cipher", "header")
 
