@@ -24,7 +24,7 @@ _DISK_PASSES = frozenset(
     )
     if hasattr(errno, name)
 )  # fmt: skip
-# The agent itself tries again to write at about this interval.
+# `retry_ms` for a temporary disk error. The agent retries its own failed writes at about the same interval.
 _DISK_RETRY_MS = 5000
 
 
@@ -58,7 +58,7 @@ class ShoalError(Exception):
         self.details = details
 
     def because_of(self, error: OSError) -> Self:
-        """Returns the error itself. Sets `passes` if the system's error can end by itself."""
+        """Marks this error as temporary (`passes`) if its cause `error` is a temporary disk error. Returns self."""
         self.passes = self.passes or error.errno in _DISK_PASSES
         return self
 
@@ -279,7 +279,7 @@ def from_wire(wire: Any) -> ShoalError:
     """Converts the `err` map of a reply to an error. An unknown kind becomes a `ShoalError`.
 
     Raises:
-        BadFrame: it is not a map.
+        BadFrame: `wire` is not a map.
     """
     if type(wire).__name__ != "dict":
         raise BadFrame(f"expected a map as the error of a reply, got {type(wire).__name__}")
@@ -305,9 +305,6 @@ def from_wire(wire: Any) -> ShoalError:
     if type(error) is ShoalError and isinstance(kind, str):
         error.kind = kind
     return error
-
-
-# Suggestions for misspelt keys, commands, calls and nodes.
 
 
 def unexpected(error: Exception, message: str) -> ShoalError:

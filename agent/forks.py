@@ -20,25 +20,25 @@ _told: list[weakref.WeakMethod[Callable[[], None]]] = []
 
 
 def guard_socket(sock: socket.socket) -> socket.socket:
-    """Registers a socket, and returns it. A socket that is garbage-collected is forgotten."""
+    """Registers a socket to be closed in forked children, and returns it. Only a weak reference is kept."""
     _sockets.add(sock)
     return sock
 
 
 def guard(descriptor: int) -> int:
-    """Registers a descriptor, and returns it. Call `release` before closing it."""
+    """Registers a descriptor to be closed in forked children, and returns it. Call `release` before closing it."""
     _descriptors.add(descriptor)
     return descriptor
 
 
 def release(descriptor: int) -> None:
-    """Forgets a descriptor before it is closed, because its number may be reused."""
+    """Undoes `guard`. Call this before closing the descriptor, because its number may be reused."""
     _descriptors.discard(descriptor)
 
 
 @contextlib.contextmanager
 def guarded(descriptor: int) -> Generator[None]:
-    """Registers a descriptor for the duration of the block."""
+    """Closes the descriptor in each child that is forked during the block."""
     guard(descriptor)
     try:
         yield
@@ -47,7 +47,7 @@ def guarded(descriptor: int) -> Generator[None]:
 
 
 def tell_child(method: Callable[[], None]) -> None:
-    """Calls this bound method in each forked child, while its object exists."""
+    """Registers a bound method to be called in each forked child, for as long as the method's object exists."""
     _told[:] = [held for held in _told if held() is not None]
     _told.append(weakref.WeakMethod(method))
 

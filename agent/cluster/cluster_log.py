@@ -30,7 +30,7 @@ _NO_SOURCES: Mapping[str, LabelSource] = MappingProxyType({})
 
 
 class LineLimit:
-    """Limits the lines of each event. `clock`: seconds that never go back."""
+    """Rate limit for log lines: `LINES` for each event name in a window. `clock`: returns monotonic seconds."""
 
     def __init__(self, clock: Callable[[], float] = time.monotonic) -> None:
         self._clock = clock
@@ -209,7 +209,7 @@ def _place(record: NodeRecord) -> dict[str, str]:
 
 
 def _moved(change: NodeChange) -> dict[str, str]:
-    """Returns the previous address as `before`, if it was another one."""
+    """Returns the log field `before` with the node's previous address; empty if the address did not change."""
     before = change.before
     return {} if before is None or before.addr == change.record.addr else {"before": before.addr}
 

@@ -14,11 +14,11 @@ from ..node.keys.facts import REPLACE
 from .doctor_facts import DoctorFacts, PeerFacts
 
 OK, WARNING, PROBLEM = "ok", "warning", "problem"
-# Seconds in which refused packets count. The core reports them once a minute.
+# The doctor reports the packets refused within this many seconds. The gossip core notes refusals once a minute.
 REFUSED_SECONDS = 150.0
-# Refused packets are a problem if they arrive in this many different seconds of that period. A node with another
-# cluster name or key sends one packet each second, while anybody can send a burst: a port scan is no reason for an
-# alarm.
+# Refused packets are a problem if they arrive in this many different seconds within `REFUSED_SECONDS`. A node with
+# another cluster name or key sends one packet each second, while anybody can send a burst: a port scan is no reason for
+# an alarm.
 MANY_SECONDS = 10
 # Local health, from 0 to 8, that counts as a problem. Deadlines are then five times as long.
 LATE_HEALTH = 4
@@ -36,7 +36,7 @@ class Finding:
 
 
 def diagnose(facts: DoctorFacts) -> tuple[Finding, ...]:
-    """Returns the findings of all checks in a fixed order. A check without a problem returns what it saw."""
+    """Runs all checks, and returns their findings in a fixed order. A check that passes gives an `OK` finding."""
     return tuple(finding for check in _CHECKS for finding in check(facts))
 
 
@@ -52,7 +52,10 @@ def _well(check: str, what: str, found: Iterable[Finding]) -> Iterator[Finding]:
 def _check(
     name: str, well: Callable[[DoctorFacts], str]
 ) -> Callable[[Callable[[DoctorFacts], Iterator[tuple[str, str, str]]]], Callable[[DoctorFacts], Iterator[Finding]]]:
-    """Makes a check of a function that yields (level, what, todo) for each problem."""
+    """Returns a decorator that turns a generator of (level, what, todo) into a check.
+
+    `well`: returns the text of the `OK` finding, which is used if the generator yields nothing.
+    """
 
     def wrap(
         look: Callable[[DoctorFacts], Iterator[tuple[str, str, str]]],
@@ -271,7 +274,7 @@ def _state(facts: DoctorFacts) -> Iterator[tuple[str, str, str]]:
 
 @_check("clock", lambda facts: "agrees with the peers" if facts.clocks_ahead else "no peer to compare with")
 def _clock(facts: DoctorFacts) -> Iterator[tuple[str, str, str]]:
-    # The median decides which clock is wrong. If only two differ, both nodes report it.
+    # A clock is wrong if it is far from the median. In a cluster of two nodes, each node reports its own clock.
     middle = -ahead_of_peers([*facts.clocks_ahead.values()])
     todo = "set the clock by NTP; shoal itself compares no wall clocks, but logs, certificates and leases do"
     if own := apart(-middle):

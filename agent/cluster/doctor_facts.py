@@ -11,7 +11,10 @@ from ..node.keys.facts import RingFacts
 
 @attrs.frozen(kw_only=True)
 class PeerFacts:
-    """Another live member. `udp`, `udp_full` and `tcp`: whether it answered; None: not asked."""
+    """Facts about another live member.
+
+    `udp`, `udp_full`, `tcp`: whether it answered a small ping, a full-size ping, a TCP connect. None: not tried.
+    """
 
     name: str
     addr: str
@@ -24,7 +27,7 @@ class PeerFacts:
 
 @attrs.frozen(kw_only=True)
 class Refusal:
-    """Refused packets with one reason, and their latest source."""
+    """The latest refused packet of one host: the reason, the sender's address, and the age in seconds."""
 
     reason: str
     source: str
@@ -57,16 +60,16 @@ class DoctorFacts:
     unresolved: Mapping[str, str] = attrs.field(factory=dict[str, str])
     peers: tuple[PeerFacts, ...] = ()
     listening: tuple[str, ...] = ()
-    """Addresses of missed nodes that accept a connection; when no member is known, of seeds too."""
+    """Addresses of `missed` nodes that accept a TCP connection. Without a live peer, the seeds are tried too."""
     missed: tuple[str, ...] = ()
-    """Nodes that answered in the last run, and are unknown in this one."""
+    """Nodes that answered in the agent's previous run, but have not been seen since the restart."""
     is_starting: bool = False
     """True in the first minute of the agent: the missed nodes may be starting too."""
     refusals: tuple[Refusal, ...] = ()
     refused: int = 0
     """Packets refused within `doctor.REFUSED_SECONDS`."""
     refused_seconds: int = 0
-    """Seconds of that time in which packets were refused."""
+    """Number of different seconds within `doctor.REFUSED_SECONDS` in which packets were refused."""
     dead: tuple[tuple[str, float], ...] = ()
     """Name of each dead member, and the seconds since it is shown dead."""
     is_full: bool = False

@@ -55,7 +55,7 @@ class NodeObserver:
         self._roster.isolation(isolated=isolated)
 
     def reachability(self, found: Reachability, address: Address) -> None:
-        """Logs the change. The core publishes it in a section itself."""
+        """Logs that this node became reachable or unreachable. The gossip core informs the other nodes."""
         if not found.unreachable:
             log.info("agent.reachable", address=address_text(address))
             return
@@ -75,7 +75,8 @@ class NodeObserver:
         try:
             save_identity(self._state, identity)
         except StateUnusable as error:
-            # Continues without storing it. The next start takes the greater of the stored generation and the clock.
+            # The agent runs on with an unsaved identity. The next start still gets a larger generation from the wall
+            # clock.
             log.warning("state.not_saved", error=error.message)
         self.current = identity
         self._roster.identity(identity.node_id)

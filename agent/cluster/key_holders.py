@@ -1,7 +1,7 @@
 """Remembers which keys each node had, also when all agents restart at the same time.
 
-Then a node that stays away is in no member table. Without this memory a rotation would end with "the only key of all
-nodes". That node would come back with an old key and be alone for ever. `PeerMemory` stores the table.
+After a restart of the whole cluster, a node that is still down is in no member table. A key rotation would then
+overlook that node and remove its only key, and the node could never rejoin. `PeerMemory` stores the table.
 """
 
 from __future__ import annotations
@@ -34,7 +34,10 @@ class Holder:
 
 
 class KeyHolders:
-    """The nodes of earlier runs. `keys`: returns the keys of each node that gossip shows, by its id in hex."""
+    """The key ids of the nodes that earlier runs of this agent knew.
+
+    `keys`: a callback that returns the key ids of each current member, by node id in hex.
+    """
 
     def __init__(self, stored: Iterable[object], view: Callable[[], View]) -> None:
         self._view = view
@@ -47,7 +50,7 @@ class KeyHolders:
         self.keys: Callable[[], Mapping[str, tuple[str, ...]]] = dict
 
     def absent(self) -> Mapping[str, Holder]:
-        """Returns the nodes that an earlier run knew and this one has not seen yet."""
+        """Returns the nodes that an earlier run of this agent knew, and that have not been seen since the restart."""
         view = self._view()
         self._before = {node_id: holder for node_id, holder in self._before.items() if view.get(node_id) is None}
         return self._before
@@ -61,7 +64,7 @@ class KeyHolders:
         return None
 
     def rows(self) -> list[object]:
-        """Returns the table for the file; nothing without keys."""
+        """Returns the entry for the peers file that lists each node's key ids; an empty list if no node has keys."""
         view = self._view()
         known = {
             node_id: Holder(record.name, keys)

@@ -1,7 +1,7 @@
 """Stores the addresses of members, so that a cluster that went down completely starts again without seeds.
 
-It also reports nodes that answered in the last run and are missing in this one. After a power failure of all machines,
-a node that does not return is in no member table.
+It also reports nodes that answered in the agent's previous run and have not been seen since. Gossip cannot do that:
+after a power failure of all machines, a node that does not return is in no member table.
 """
 
 from collections.abc import Callable, Iterable, Mapping
@@ -28,8 +28,8 @@ log: structlog.typing.FilteringBoundLogger = structlog.get_logger("shoal.agent")
 PEERS = "peers"
 # Seconds between two writes. Members change slowly, and any valid address is enough.
 SAVE_SECONDS = 60.0
-# Seconds to the first write, for agents that are stopped soon. The pause then grows to the one above, because most
-# members appear right after the start.
+# Seconds to the first write; short, in case the agent is stopped soon. Most members appear right after the start, so
+# the pause then doubles up to `SAVE_SECONDS`.
 FIRST_SAVE_SECONDS = 2.0
 # Seconds before a node is reported as missing. After a power failure, machines can start minutes apart.
 MISSED_SECONDS = 60.0
@@ -78,7 +78,7 @@ def _names(stored: Iterable[object]) -> Mapping[str, KnownPeer]:
 
 
 class PeerMemory:
-    """Stores the members' addresses when they change. Without any member, the old ones are kept."""
+    """Stores the members' addresses when they change. While no member is known, the stored addresses are kept."""
 
     def __init__(self, state: StateDirectory, here: Address, node: Node, view: Callable[[], View]) -> None:
         self._state = state
@@ -92,7 +92,7 @@ class PeerMemory:
         self._saving = False
 
     def missed(self) -> tuple[KnownPeer, ...]:
-        """Returns the nodes that answered in an earlier run and are unknown in this one, at any address."""
+        """Returns the nodes that answered in an earlier run of this agent, and are not in the view at any address."""
         view = self._view()
         addresses = map(address_text, self._node.missing_addresses())
         peers = (self._before.get(address, KnownPeer(address)) for address in addresses)
@@ -130,7 +130,7 @@ class PeerMemory:
             self._save(rows)
 
     def _rows(self) -> list[object]:
-        """Returns the addresses, followed by the nodes at them."""
+        """Returns the content of the peers file: the addresses, the node at each address, and the nodes' key ids."""
         addresses = sorted(address_text(address) for address in self._node.snapshot() if address != self._here)
         there = {record.addr: record for record in self._view().records}
         names: dict[str, list[str]] = {}

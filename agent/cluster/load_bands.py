@@ -4,8 +4,8 @@ from __future__ import annotations
 
 # Lowest load of each band, in percent of the usable CPUs: 100 is one running task for each CPU.
 _BANDS = (("full", 100), ("busy", 50), ("light", 0))
-# A node leaves its band when its load is this much below the edge. Without this, a load at an edge would change the
-# band at each measurement.
+# Hysteresis in percentage points: a node drops to a lower band only when its load is more than this below the edge.
+# Otherwise a load near an edge would change the band at each measurement.
 _MARGIN = 10
 
 
@@ -16,7 +16,7 @@ class LoadBands:
         self._edges: dict[str, int] = {}
 
     def moved(self, node_id: str, load1_centi: int | None, usable_milli: int) -> str:
-        """Returns the new band of the node; empty if it is still the same, or if this is its first load."""
+        """Records a node's load, and returns its new band; "" if the band is unchanged or this is the first sample."""
         if load1_centi is None or usable_milli <= 0:
             return ""
         load, before = 1000 * load1_centi // usable_milli, self._edges.get(node_id)

@@ -2,12 +2,12 @@
 
 from ...placement.nodes.node_record import NodeRecord
 
-# Limit of remembered pairs with one name. A member that changes its name all the time makes new ones without end.
+# Limit of remembered name conflicts. A member that keeps changing its name could otherwise fill the memory.
 _MOST_TOLD = 1024
 
 
 class Names:
-    """The nodes with each name. Fast when nothing changed, because it is called for all new vitals."""
+    """Index of live node ids by name. `note` may run for each update of vitals, so an unchanged name must be cheap."""
 
     def __init__(self) -> None:
         self._name_of: dict[str, str] = {}
@@ -15,7 +15,7 @@ class Names:
         self._told: dict[frozenset[str], None] = {}
 
     def note(self, record: NodeRecord) -> str | None:
-        """Returns the id of another live node with this name; None if there is none, or if it was reported before."""
+        """Indexes the node's name. Returns the id of another live node with that name, once for each pair, or None."""
         node, name = record.node_id, record.name if record.state.is_living else ""
         if self._name_of.get(node, "") == name:
             return None
@@ -34,7 +34,7 @@ class Names:
         return other
 
     def forget(self, node: str) -> None:
-        """Removes a node."""
+        """Removes a node from the index, together with its reported name conflicts."""
         self._remove_name(node)
         if self._told:
             self._told = {pair: None for pair in self._told if node not in pair}

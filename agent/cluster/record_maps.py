@@ -31,7 +31,7 @@ Value = TypeVar("Value")
 
 
 def _usual(kind: type, *, without: Iterable[str] = ()) -> tuple[tuple[str, Any], ...]:
-    """Returns the fields of a class with their defaults, without those that need their own conversion."""
+    """Returns (name, default) for each constructor field of an attrs class, except the fields named in `without`."""
     fields = (field for field in attrs.fields(kind) if field.init)
     return tuple((field.name, field.default) for field in fields if field.name not in without)
 
@@ -47,7 +47,7 @@ _RUNTIME = _usual(Runtime, without=("roles", "actors", "labels"))
 
 
 def record_to_map(record: NodeRecord, *, with_capabilities: bool) -> PlainMap:
-    """Returns the map of a record, without capabilities if the reader has them already."""
+    """Converts a record to plain values. Pass `with_capabilities=False` if the receiver has them already."""
     plain = _unusual_fields(record, _RECORD)
     if record.state is not NodeState.ALIVE:
         plain["state"] = record.state.value
@@ -68,9 +68,11 @@ def record_to_map(record: NodeRecord, *, with_capabilities: bool) -> PlainMap:
 
 
 def record_of(plain: Mapping[str, Any], held: NodeRecord | None) -> NodeRecord:
-    """Returns the record of a map. If capabilities are missing or equal, it has the object of `held`.
+    """Rebuilds a record from the result of `record_to_map`.
 
-    Raises KeyError, TypeError or ValueError if this is not a map.
+    `held`: the node's previous record. Its capabilities object is reused if `plain` omits or repeats the capabilities.
+
+    Raises KeyError, TypeError or ValueError if `plain` is malformed.
     """
     before = None if held is None else held.capabilities
     told = plain.get("capabilities")

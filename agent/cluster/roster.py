@@ -61,8 +61,8 @@ _NO_SOURCES: Mapping[str, LabelSource] = MappingProxyType({})
 class Roster:
     """The members of the cluster, their records, and the history that they share.
 
-    `view` and `histories` are replaced as a whole; read each once for an answer, in any thread. `epoch` plus the clock
-    of vitals gives the time of the agent's `Clock`, which all times here use. `unix` returns that time.
+    `view` and `histories` are immutable snapshots, safe in any thread; read each only once for a query. `unix` returns
+    the time of the agent's `Clock`. `epoch` returns the seconds to add to trio's time to get that time.
     """
 
     def __init__(
@@ -92,7 +92,7 @@ class Roster:
         self._by_accuser: dict[bytes, str] = {}
         """Node ids by their short form in a suspicion."""
         self._bands = LoadBands()
-        # The decoded sections of each node with their versions, because vitals change often, but records do not.
+        # Cache of each node's decoded sections, by version. Vitals change often, but sections rarely do.
         self._decoded: dict[str, dict[int, tuple[tuple[int, int, bytes], dict[str, Any]]]] = {}
         self._clocks: dict[str, StatedClock] = {}
         """The clock of each node that publishes times."""
@@ -157,13 +157,13 @@ class Roster:
             if change.what is Change.VITALS:
                 self._tell_load(node_id, member)
         other = self.view.get(self._names.note(record) or "")
-        # A node without a state directory gets a new id when it is restarted. The old one at this address no longer
-        # exists.
+        # The same name at the same address is no conflict: a node without a state directory gets a new id when it
+        # restarts, and its old id is still listed for a while.
         if other is not None and other.addr != record.addr:
             self._shared_name(record, other)
 
     def _can_wait(self, node_id: str, member: Member) -> bool:
-        """Returns True if vitals can be applied later: nobody watches them, and they do not change the node's clock."""
+        """Returns True if new vitals can be applied lazily: nobody subscribes to them, and the clock offset holds."""
         clock = self._clocks.get(node_id)
         if clock is not None and clock.states_times and abs(self._shift(member, clock) - clock.shift) > SHIFT_SECONDS:
             return False
@@ -178,7 +178,7 @@ class Roster:
         return record.name if record is not None and record.name else node_id[:12]
 
     def label_sources(self, node_id: str) -> Mapping[str, LabelSource]:
-        """Returns the sources of a node's labels that were not detected."""
+        """Returns who set each operator label of a node, by label key. Detected labels have no entry."""
         return self._sources.get(node_id, _NO_SOURCES)
 
     def clocks_ahead(self, step: float) -> Mapping[str, float]:
@@ -191,7 +191,7 @@ class Roster:
             member, record = self._member(bytes.fromhex(node_id)), self._view.get(node_id)
             if member is None or record is None or not record.state.is_living:
                 continue
-            # A reading refers to the clock that the vitals count, so it says nothing before the first ones.
+            # A reading refers to the clock in the node's vitals, so it is useless until vitals have arrived.
             if clock.reading is not None and member.began_at is not None:
                 ahead[node_id] = clock.reading.step - self._shift(member, clock) - step
         return ahead
@@ -202,7 +202,7 @@ class Roster:
         self._tell("isolated" if isolated else "connected", self.view.here)
 
     def links_changed(self) -> None:
-        """Updates the links to all nodes. This is not a change of those nodes, so no event is sent."""
+        """Refreshes `network_class` and `fast_link` of all records after a local network change. Sends no event."""
         with self._swapping:
             for record in self.view.records:
                 member = self._member(bytes.fromhex(record.node_id))
@@ -211,7 +211,7 @@ class Roster:
                     self._view = self.view.replace(attrs.evolve(record, **way))
 
     def _link_to(self, node_id: str, member: Member) -> dict[str, Any]:
-        """Returns the link from this node to another one."""
+        """Returns the record fields `network_class` and `fast_link` for the route from this node to the member."""
         if member.address is None or node_id == self._view.here:
             return {"network_class": "", "fast_link": False}
         network_class, fast = self._link(member.address[0])
@@ -225,7 +225,7 @@ class Roster:
         self._tell("name-conflict", record.node_id, other)
 
     def _tell_load(self, node_id: str, member: Member) -> None:
-        """Reports a node whose load moved into another band. Bands are followed only while somebody listens."""
+        """Publishes a `load` event if the node's load entered another band. Does nothing while no events are needed."""
         held = self._view.get(node_id)
         if held is not None and member.vitals is not None and self.watchers.is_needed:
             band = self._bands.moved(node_id, member.vitals.load1_centi, inventory_of(held.capabilities).usable_milli)
@@ -338,7 +338,7 @@ class Roster:
         return fields
 
     def _remember(self, node_id: str, history: History | None) -> None:
-        """Stores another node's history. Our own section is incomplete, so it is not used."""
+        """Sets another node's entry in `histories`; None removes it. Skips this node: `Histories` has its full data."""
         if history is self.histories.get(node_id) or node_id == self.view.here:
             return
         others = {node: held for node, held in self.histories.items() if node != node_id}

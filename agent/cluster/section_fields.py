@@ -18,15 +18,15 @@ from ..node.runtimes_payload import RuntimesPayload
 from ..node.sections import EnginesPayload, HistoryPayload, PayloadError, RecordPayload, SchedulePayload
 from ..node.vitals import node_vitals
 
-# Detection names the program of a model, placement the backend.
+# Maps the program name that detection reports for a model to the backend name that placement uses.
 _BACKENDS = {LLAMA_SERVER: LLAMA_CPP}
 
 
 def passing_fields(member: Member) -> dict[str, Any]:
-    """Returns the fields that change without an event.
+    """Returns the `NodeRecord` fields that can change without an event for subscribers.
 
-    These are the vitals, the incarnation (a refutation of a suspicion that did not reach us), and the start time of
-    this node, whose record is made before gossip has a clock.
+    Besides the vitals, these are `incarnation` and `since`. The incarnation grows when a node refutes a suspicion that
+    never reached us. Our own `since` is set late, because our record is made before gossip has a clock.
     """
     return {
         "since": member.since,
@@ -77,7 +77,7 @@ def _runtimes_fields(payload: bytes) -> dict[str, Any]:
 
 
 def _claims_fields(payload: bytes) -> dict[str, Any]:
-    """Returns the claimed GPUs. They only avoid useless requests: the node's own agent decides."""
+    """Decodes the claimed GPUs. The list is only a hint that avoids useless requests: the node's own agent decides."""
     try:
         return {"gpus_taken": decode_taken(payload)}
     except PayloadError:
@@ -93,13 +93,16 @@ def _history_fields(payload: bytes) -> dict[str, Any]:
 
 
 def note_here(note: ScheduleNote, epoch: float) -> ScheduleNote:
-    """Converts the times of a note to the clock of vitals."""
+    """Converts the times of a schedule note from its node's clock to our monotonic clock, by subtracting `epoch`."""
     since = None if note.since is None else note.since - epoch
     return attrs.evolve(note, since=since, deadline=None if note.deadline is None else note.deadline - epoch)
 
 
 def here_and_now(engines: Engines, epoch: float) -> Engines:
-    """Converts the published engines to those of placement, with times in the clock of vitals."""
+    """Converts published engines for placement: backend names, and expiry times in our monotonic clock.
+
+    `epoch`: the seconds to subtract from the publishing node's times.
+    """
     if not engines.models:
         return engines
     models = tuple(

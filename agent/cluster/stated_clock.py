@@ -10,13 +10,13 @@ import attrs
 from ...placement.experience.history import History
 from ..node.clock import ClockReading
 
-# Limit in seconds below which a new difference of clocks is ignored. Published times are whole seconds.
+# A node's clock offset is updated only if it changes by more than this. Published times are whole seconds.
 SHIFT_SECONDS = 0.5
 
 
 @attrs.define
 class StatedClock:
-    """The clock of one node: the seconds to add to its times to get times of our `Clock`."""
+    """The clock offset of one node. `shift`: the seconds to add to the node's times to get times of our `Clock`."""
 
     reading: ClockReading | None = None
     states_times: bool = False
@@ -26,7 +26,7 @@ class StatedClock:
     _ours: History | None = None
 
     def move(self, seconds: float) -> None:
-        """Sets a new difference, unless it is within the accuracy of the old one."""
+        """Sets the clock offset to `seconds`, unless that changes it by at most `SHIFT_SECONDS`."""
         if abs(seconds - self.shift) > SHIFT_SECONDS:
             self.shift, self._ours = seconds, None
 

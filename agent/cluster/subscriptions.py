@@ -23,8 +23,8 @@ from ...placement.nodes.node_record import NodeRecord
 # so a queue needs little memory.
 QUEUE = 512
 
-# Changes kept for clients that lost their connection, usually for seconds. Older ones are replaced by a snapshot. They
-# need at most 5 MiB (10 KiB a record), and nothing until a client watches.
+# Limit of changes kept so that a client can resume after a lost connection. A client that is further behind gets a
+# snapshot. The changes need at most 5 MiB (10 KiB a record), and nothing until a client watches.
 KEPT = 512
 
 # Limit of digits in the revision of a token.
@@ -33,8 +33,8 @@ _DIGITS = 18
 # This kind of change is sent only to subscribers that ask for it, because every node has one every few seconds.
 VITALS = "vitals"
 
-# Kinds of change that are never merged. Most of them end a run of the node, with everything that ran on it. A program
-# that restarts its work must see each of them. The others are about another node or claim each time.
+# Kinds of change that are never merged. The first three mark the start or end of a node's run, and a program that
+# restarts lost work must see each of them. The last two name a different node or claim each time.
 _NEVER_MERGED = frozenset({"joined", "replaced", "forgotten", "name-conflict", "claim-lost"})
 
 
@@ -65,7 +65,7 @@ class Missed:
 
 
 class Subscription:
-    """A queue of changes. A context manager, for trio's thread; it ends with the block."""
+    """One subscriber's queue of changes. It receives changes inside its `with` block. Only for trio's thread."""
 
     def __init__(
         self,
@@ -76,7 +76,7 @@ class Subscription:
         after: int | None = None,
         missed: Iterable[NodeEvent] = (),
     ) -> None:
-        """Begins a subscription, now or with `missed`: the changes that followed the revision `after`."""
+        """Creates the queue. To resume, pass the last revision read as `after`, and the later changes as `missed`."""
         self._watchers = watchers
         self._place = watchers.revision if after is None else after
         self.vitals = vitals
@@ -107,7 +107,7 @@ class Subscription:
         if event.kind == VITALS:
             self._vitals[event.node_id] = event
             return
-        self._vitals.pop(event.node_id, None)  # later changes were merged into this one, and it is read first
+        self._vitals.pop(event.node_id, None)  # this event has a newer record than the queued vitals
         key = event.revision if event.kind in _NEVER_MERGED else (event.node_id, event.kind)
         older = self._queue.pop(key, None)
         if older is not None and older.keys:
@@ -135,8 +135,8 @@ class Subscription:
             self._place = event.revision
             return event
         if self._vitals:
-            # The merged changes waited while later ones were read. A reader that resumes after them must not get those
-            # again.
+            # Vitals are delivered last, so their revision may be old. They get the revision of the last change read;
+            # otherwise a client that resumes from them would receive changes twice.
             return attrs.evolve(self._vitals.popitem(last=False)[1], revision=self._place)
         return None
 
@@ -163,14 +163,14 @@ class Subscriptions:
 
     @property
     def token(self) -> str:
-        """The position after the latest change."""
+        """The resume token for the position after the latest change."""
         return self.token_of(self.revision)
 
     def token_of(self, revision: int) -> str:
         return f"{self._boot}-{revision}"
 
     def skip(self, kind: str) -> None:
-        """Counts a change without publishing it, because the revision belongs to the view."""
+        """Counts a change without publishing it. The revision must follow the view even without subscribers."""
         if kind != VITALS:
             self.revision += 1
 
@@ -204,7 +204,7 @@ class Subscriptions:
     def resume(self, token: str, vitals: Iterable[NodeEvent] | None = None) -> Subscription | None:
         """Returns a subscription that begins at this token; None if some changes since then are no longer kept.
 
-        Vitals are not kept. A subscription with vitals begins with the given ones, which are those of all nodes.
+        Vitals are not kept. To subscribe to them too, pass the current vitals of all nodes as `vitals`.
         """
         kept = self.since(token)
         if kept is None:

@@ -200,7 +200,7 @@ class Agent:
 
     @trio.lowlevel.enable_ki_protection
     async def _run_gossip(self, task_status: trio.TaskStatus[None]) -> None:
-        """Runs gossip, as soon as this machine has an address. Ready at once if it has none."""
+        """Runs gossip. If the machine has no address yet, reports the task as started, then waits for an address."""
         parts = self.parts
         if parts.addresses.missing:
             task_status.started()
@@ -213,9 +213,9 @@ class Agent:
 
     @trio.lowlevel.enable_ki_protection
     async def _load_calls(self) -> None:
-        """Imports all calls in a thread when the cluster is large, so that imports do not delay a first answer."""
+        """Imports all API calls in a thread once the cluster is large, so that imports do not delay a first answer."""
         await self.parts.roster.large.wait()
-        # Without a thread or a descriptor now, each call is still imported at its first use.
+        # If no thread or file descriptor is free now, each call is imported at its first use instead.
         with contextlib.suppress(RuntimeError, OSError, ImportError):
             await trio.to_thread.run_sync(lambda: self.api.calls)
 
@@ -241,7 +241,7 @@ def _endpoint(config: Config, known: Sequence[Address], *, waits: bool) -> Endpo
 
 @trio.lowlevel.enable_ki_protection
 async def _keep_trying(state: StateDirectory) -> None:
-    """Retries failed writes to the state directory. Logs each change once."""
+    """Retries failed writes to the state directory. Logs when a write problem appears, changes or ends."""
     told = state.trouble
     while True:
         await trio.sleep(RETRY_SECONDS)

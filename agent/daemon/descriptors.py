@@ -2,13 +2,13 @@
 
 import resource
 
-# The wanted soft limit. Its default of 1024 protects programs that use select(2); this one does not. The hard limit can
-# be a million, and then some started programs would take long, because they close every possible descriptor.
+# The wanted soft limit. The default of 1024 protects programs that use select(2), which the agent does not. The hard
+# limit can be a million, which would slow down child programs that close every possible descriptor.
 WANTED = 16384
 
 
 def raise_descriptor_limit() -> int:
-    """Raises the soft limit of this process as far as the hard limit allows, and returns the result."""
+    """Raises the soft limit of open files to `WANTED`, at most to the hard limit. Returns the resulting limit."""
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     wanted = WANTED if hard == resource.RLIM_INFINITY else min(hard, WANTED)
     if soft == resource.RLIM_INFINITY or soft >= wanted:

@@ -22,9 +22,9 @@ from typing import Any
 # copies of the libraries would need maintenance.
 DEFERRED = ("asyncio", "ssl", "idna", "h11", "uuid", "tempfile")
 
-# Optional libraries that structlog would use for tracebacks on a terminal; they need 40 ms at the start. And OpenSSL,
-# 3.3 MiB: `hashlib` and `hmac` work without it, and `cryptography`, which seals gossip, has its own. And optional
-# parts of `shutil` and `pickle`, because the agent makes no archives and pickles nothing.
+# Modules whose import is blocked. structlog would load the first two for tracebacks, which costs 40 ms at the start.
+# `_hashlib` loads OpenSSL (3.3 MiB): `hashlib` and `hmac` work without it, and `cryptography` has its own copy. The
+# others are optional parts of `shutil` and `pickle`; the agent makes no archives and pickles nothing.
 UNWANTED = ("rich", "better_exceptions", "_hashlib", "bz2", "lzma", "_pickle")
 
 # Packages that never read the annotations of their functions, or the docstrings of their modules and classes.
@@ -136,7 +136,7 @@ def _tune_malloc(name: str, *arguments: int) -> None:
 
 def release_startup_memory() -> None:
     """Frees memory that only the start needed, and excludes the loaded modules from garbage collection."""
-    # The listings of all directories with modules. A later import reads the one that it needs again.
+    # This cache holds the listing of each module directory. A later import lists its directory again.
     sys.path_importer_cache.clear()
     gc.collect()
     # Otherwise each full collection reads all modules again, and copies pages that forked processes share.

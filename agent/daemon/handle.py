@@ -45,10 +45,10 @@ log: structlog.typing.FilteringBoundLogger = structlog.get_logger("shoal.agent")
 
 # Seconds after which `join` reports who did not answer. A name is normally resolved after one or two round trips.
 JOIN_SECONDS = 5.0
-# Seconds between tries to call another node's agent. One that has just started does not know this node, and refuses
-# calls from unknown nodes. All these calls can be repeated safely.
+# Seconds between tries to call another node's agent. An agent that has just started does not know this node yet, and
+# refuses calls from unknown nodes. All calls between agents are idempotent.
 _ASK_AGAIN = (0.3, 0.6)
-# Seeds are sent as JSON, where whole numbers are exact up to 53 bits.
+# Random seeds of placements are cut to 53 bits, because larger integers are not exact in JSON.
 _SEED_SHIFT = 64 - 53
 
 
@@ -148,7 +148,7 @@ class RunningAgent:
         return answer_of(body, question)
 
     def _clock_of(self, node: NodeRecord) -> float:
-        """Returns the estimated clock of another node's vitals. Without vitals, assumes that it started just now."""
+        """Estimates the clock in another node's vitals: seconds since its start. Returns 0 if no vitals arrived yet."""
         member = self._parts.node.member(bytes.fromhex(node.node_id))
         return 0.0 if member is None or member.began_at is None else self.now() - member.began_at
 
@@ -176,7 +176,7 @@ class RunningAgent:
         return [str(warning) for warning in self._parts.own_record.warnings]
 
     def now(self) -> float:
-        """Uses the agent's clock, because queries may run in threads, where trio has no current time."""
+        """Returns trio's monotonic time. Unlike `trio.current_time`, this also works in query threads."""
         return self._clock.current_time()
 
     def unix(self) -> float:
@@ -243,7 +243,7 @@ class RunningAgent:
         return attrs.evolve(changes, needs_restart=waiting)
 
     async def examine(self) -> DoctorFacts:
-        # Only the doctor needs these modules, and most agents are never asked for it.
+        # Imported late to save memory: most agents never run the doctor.
         from .examine import examine
 
         self._must_be_ready()

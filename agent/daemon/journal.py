@@ -41,7 +41,7 @@ def is_journal(stream: TextIO, stated: str) -> bool:
 
 
 class Journal:
-    """Sends entries without a connection, so a restarted journal gets the next one."""
+    """Client of the journal's datagram socket. It keeps no connection, so it survives a restart of journald."""
 
     def __init__(self, path: str, identifier: str = "shoal") -> None:
         self._path = path

@@ -33,8 +33,8 @@ def configure(
     """Sends all events from `level` on to `stream`.
 
     `style` json writes one object on a line. human and auto write text, in colour on a terminal unless NO_COLOR is set.
-    If `stream` leads to the journal, auto sends entries with fields to its socket instead. `for_good` False: existing
-    loggers follow a later configuration.
+    If `stream` leads to the journal, auto sends entries with fields to the journal's socket instead. With
+    `for_good=False`, loggers are not cached, so that a later configuration also applies to them.
     """
     out = sys.stderr if stream is None else stream
     variables = os.environ if environ is None else environ
@@ -120,7 +120,7 @@ class _LineLogger:
 
 
 class _JournalLogger:
-    """Sends entries to the journal. If it refuses one, writes the line to stderr with its priority.
+    """Sends entries to the journal. A refused entry goes to stderr instead, with its priority as a prefix.
 
     The journal reads that prefix (sd-daemon(3)), so only the fields are lost.
     """

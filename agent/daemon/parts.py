@@ -140,11 +140,11 @@ def assemble(
 
 
 def _keys(config: Config, state: StateDirectory | None) -> KeyManager | None:
-    """Returns the keys; None for gossip without encryption."""
+    """Returns the key manager; None for gossip without encryption."""
     file = ring_of(config.gossip.key_file, state, os.environ, where=config.origin("gossip.key_file").where)
     if file is None:
         return None
-    from ..node.keys.keyring import KeyManager  # only an agent with keys needs the memory
+    from ..node.keys.keyring import KeyManager  # imported late to save memory without encryption
 
     return KeyManager(file, config.gossip.cluster, random.SystemRandom(), state=state)
 
@@ -183,7 +183,7 @@ def _connect(parts: AgentParts, config: Config) -> None:
 
 
 def _connect_keys(keys: KeyManager, parts: AgentParts) -> None:
-    """Lets the keys use gossip, name nodes, and count those that were there in an earlier run and may come back."""
+    """Gives the key manager its callbacks: for gossip, for node names, and for absent nodes of an earlier run."""
     node, roster, peers = parts.node, parts.roster, parts.peers
     publish = partial(parts.driver.publish, SectionKind.KEYS)
     keys.connect(here=lambda: node.identity.node_id, members=node.members, publish=publish)

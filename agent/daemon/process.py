@@ -33,7 +33,7 @@ _STILL_STARTING = 30.0
 # Seconds after which an agent that still cannot serve its users ends with exit code 75, so that the service manager
 # starts it again. A unit that is starting holds up the boot (multi-user.target), `systemctl restart` and `apt`.
 _START_SECONDS = 15.0
-# Seconds between two checks of the status line, like the retries of the state directory.
+# Seconds between two checks for a changed status line. Failed state writes are retried at the same interval.
 STATUS_SECONDS = 5.0
 
 
@@ -93,11 +93,11 @@ async def agent_when_possible(
     notifier: Notifier,
     signals: AsyncIterator[int] | None,
 ) -> Agent | None:
-    """Returns the agent when it can serve its users; None when a signal ended the wait.
+    """Calls `make` until it succeeds, and returns the agent; None if a signal ended the wait.
 
-    After exit code 78 a service manager would never try again, even if the disk answers later. So temporary problems
-    are waited for, and each new one is logged once. Without `signals` it does not wait. A missing gossip address is not
-    waited for: the agent starts without it (see `net.endpoint`).
+    After exit code 78 a service manager would never try again, even if the disk answers later. So temporary errors are
+    retried, and each new error is logged once. With `signals=None` there is no retry. A missing gossip address is not
+    waited for here: the agent starts without an address (see `net.endpoint`).
 
     Raises:
         TryAgain: the service manager should start the agent again, because waiting would hold up other units.
@@ -156,7 +156,7 @@ async def _handle_signals(
 
 
 async def _hold(lifeline: int, agent: Agent, notifier: Notifier) -> None:
-    with contextlib.suppress(OSError):  # a regular file or none, which ends at once
+    with contextlib.suppress(OSError):  # a regular file cannot be polled, but reading it does not block
         await trio.lowlevel.wait_readable(lifeline)
     if not os.read(lifeline, 1):
         log.info("agent.stopping", end="standard input")
@@ -191,7 +191,7 @@ _TERMINAL = "/dev/tty"
 
 
 def has_terminal() -> bool:
-    """Returns True if there is a controlling terminal. The kernel removes it before it sends its SIGHUP."""
+    """Returns True if the process has a controlling terminal. After a hangup, this is False before SIGHUP arrives."""
     try:
         os.close(os.open(_TERMINAL, os.O_RDONLY | os.O_NOCTTY | os.O_NONBLOCK))
     except OSError:

@@ -5,8 +5,7 @@ are never compared:
 
 - Inside the agent, times are those of `Clock`: the wall clock at the start, plus the time since then.
 - Other nodes get times of this clock. The record has one `ClockReading`, which relates it to the clock that the vitals
-  count.
-Every receiver of vitals knows that clock (`Member.began_at`), and can convert a time to its own one.
+  count. Every receiver of vitals knows that clock (`Member.began_at`), and can convert the times to its own `Clock`.
 - The state files and answers to people contain wall time.
 """
 
@@ -23,9 +22,9 @@ import attrs
 from ...gossip.values.member import Member
 from ...gossip.values.vitals import TICK
 
-# Seconds of difference that are reported. Clocks set by NTP differ by ms.
+# Wall clocks that differ by more than this many seconds cause a warning. Clocks set by NTP differ by ms.
 APART_SECONDS = 60.0
-# Seconds below which a difference is rounding, or a correction by NTP.
+# Clock readings that differ by up to this many seconds count as equal: the cause is rounding or NTP.
 _STEP_SECONDS = 1.0
 _BOOT_ID = Path("/proc/sys/kernel/random/boot_id")
 
@@ -39,7 +38,7 @@ def boot_id() -> str:
 
 
 def elapsed() -> float:
-    """Returns seconds that also count while the machine sleeps, if the system has such a clock."""
+    """Returns monotonic seconds. They include the time in suspend if the system has CLOCK_BOOTTIME."""
     boottime = getattr(time, "CLOCK_BOOTTIME", None)
     if boottime is not None:
         with contextlib.suppress(OSError):
@@ -48,9 +47,9 @@ def elapsed() -> float:
 
 
 class Clock:
-    """Unix time in seconds that continues from the wall clock at the start.
+    """A clock in Unix seconds that never jumps: the wall clock at the agent's start, plus the elapsed time.
 
-    `step`: changes of the wall clock since then.
+    `step`: seconds by which the wall clock was set forward since the start.
     """
 
     def __init__(
@@ -110,7 +109,7 @@ class ClockReading:
         return cls(unix=int(unix), ticks=int((vitals_clock - unix % 1) / TICK), step=round(clock.step))
 
     def still_holds(self, other: ClockReading) -> bool:
-        """Returns True if another reading gives the same relation, so that it need not be published."""
+        """Returns True if the newer reading `other` has the same clock offsets, so that it need not be published."""
         moved = (other.unix - self.unix) - (other.ticks - self.ticks) * TICK
         return abs(moved) <= _STEP_SECONDS and abs(other.step - self.step) <= _STEP_SECONDS
 
@@ -118,8 +117,8 @@ class ClockReading:
 def shift(member: Member, reading: ClockReading | None, epoch: float) -> float:
     """Returns the seconds to add to a time of `member` to get a time of our `Clock`.
 
-    `epoch`: our `Clock` minus the caller's clock. Returns 0 for a node without a reading or vitals, as if the clocks
-    were equal.
+    `epoch`: our `Clock` minus the monotonic clock of `Member.began_at`. Returns 0 for a node without a reading or
+    vitals, as if the clocks were equal.
     """
     if reading is None or member.began_at is None:
         return 0.0
@@ -138,7 +137,7 @@ def ahead_of_peers(peers_ahead: list[float]) -> float:
 
 
 def apart(ahead: float) -> str:
-    """Describes the difference of a clock; "" up to `APART_SECONDS`."""
+    """Formats a clock offset in seconds as text, such as "5 min ahead"; "" for offsets up to `APART_SECONDS`."""
     if abs(ahead) <= APART_SECONDS:
         return ""
     amount, unit = next((abs(ahead) / length, unit) for length, unit in _UNITS if abs(ahead) >= 2 * length)

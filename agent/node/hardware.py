@@ -32,7 +32,7 @@ _REAL = ("arch", "os")
 
 @attrs.frozen(kw_only=True)
 class Detected:
-    """The record without operator labels, the warnings, and the vitals from GPU drivers.
+    """The result of hardware detection: the record (without operator labels), warnings, and GPU vitals.
 
     `checked`: the warnings of the last GPU check. `gpus`: the devices that answered it.
     """
@@ -51,7 +51,7 @@ class Detected:
 
 
 async def detected(config: DetectConfig) -> Detected:
-    """Detects the machine. A simulated node takes only architecture and system from it, and runs no hooks.
+    """Detects the hardware in a thread. A simulated node keeps only the labels `arch` and `os`, and runs no hooks.
 
     Files of `labels_dir` still count, because they contain an operator's labels.
     """
@@ -70,7 +70,7 @@ async def detected(config: DetectConfig) -> Detected:
 
 
 def machine(config: DetectConfig) -> Facades:
-    """Returns the facades of this machine, with the users whose engines are trusted. Unknown users are ignored."""
+    """Returns the system interfaces for probes, set to trust the engines of `engine_users`. Skips unknown users."""
     found = set(own_users())
     for user in config.engine_users:
         with contextlib.suppress(KeyError, OverflowError):
@@ -89,7 +89,7 @@ def _pretended(found: survey.Detection, labels_dir: str) -> Detected:
 
 
 def pretended_gpus(labels: Mapping[str, CapValue]) -> tuple[DeviceGroup, ...]:
-    """Returns the GPUs of a simulated node: as many equal ones as its labels say."""
+    """Returns the GPUs of a simulated node: `gpu_count` identical devices, as its `gpu_*` labels describe them."""
     count, name = labels.get("gpu_count"), labels.get("gpu_name")
     if type(count) is not int or not 0 < count <= MAX_COUNT:
         return ()

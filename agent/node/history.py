@@ -30,8 +30,8 @@ _HISTORY = "history"
 # Seconds for which records are collected before they are stored and published together. The first one after a pause
 # goes out at once.
 TELL_SECONDS = 2.0
-# Seconds for which the merged history is cached, because merging takes some ms in a large cluster. Own records count at
-# once.
+# Seconds for which the merged history is cached, because merging takes some ms in a large cluster. Records made on this
+# node enter the cache at once.
 JOIN_SECONDS = 1.0
 
 
@@ -47,8 +47,8 @@ class _Joined:
 class Histories:
     """This node's history, and the merged state for placements. `others` returns the histories of other nodes.
 
-    That mapping is immutable. Recording is only for trio's thread; `state` may be called in any thread. Times are whole
-    seconds of `clock`.
+    The mapping from `others` must be immutable. Record only in trio's thread; `state` may be called in any thread.
+    Times are whole seconds of `clock`.
     """
 
     def __init__(
@@ -122,7 +122,7 @@ class Histories:
             self._publish(payload)
 
     def close(self) -> None:
-        """Stores what `run` has not stored yet."""
+        """Saves the history if it has records that `run` has not saved yet."""
         if self._untold.is_set():
             self.save()
 
@@ -150,7 +150,7 @@ class Histories:
             await trio.sleep(TELL_SECONDS)
 
     def _folded(self) -> History:
-        """Returns our own history including the latest runs. Call it only under the lock."""
+        """Merges the pending observations into this node's history, and returns it. The caller must hold the lock."""
         if self._pending:
             runs, self._pending = self._pending, []
             self._own = attrs.evolve(self._own, observations=self._own.observations.merged(runs))
@@ -173,7 +173,7 @@ class Histories:
         self._untold.set()
 
     def _all(self, now: float | None) -> ClusterState:
-        """Returns the merged history. Without `now`, the cache is not used."""
+        """Returns the merged history of all nodes. With `now`, other nodes' records may be up to `JOIN_SECONDS` old."""
         others = self._others()
         with self._lock:
             own, held = self._folded(), self._joined
@@ -203,7 +203,7 @@ def _state_of(histories: Iterable[History]) -> ClusterState:
 
 
 def _pruned(history: History, unix: float) -> History:
-    """Removes what is too old. Overridden failures stay until their original expiry."""
+    """Removes old observations and expired failures. Overridden failures also stay until they expire."""
     return History(
         observations=history.observations.pruned(unix),
         failures=Failures(record for record in history.failures if record.expires_at > unix),

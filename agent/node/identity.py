@@ -67,7 +67,7 @@ def save_identity(state: StateDirectory | None, identity: Identity) -> None:
 
 
 def machine_id() -> str:
-    """Returns the machine id of the operating system; "" if there is none, so that copies cannot be detected."""
+    """Returns the machine id of the operating system, or "". Without an id, a copied state directory goes unnoticed."""
     for path in MACHINE_ID_FILES:
         with contextlib.suppress(OSError, UnicodeDecodeError):
             found = Path(path).read_text(encoding="ascii").strip()

@@ -1,4 +1,4 @@
-"""The runtimes published on this node, each while its connection is open.
+"""The runtimes published on this node. Each stays published while its connection to the agent is open.
 
 When a runtime's process ends, the kernel closes its connection, and the runtime is withdrawn at once. Nothing is
 stored: after a restart of the agent, runtimes publish themselves again.
@@ -25,7 +25,7 @@ _QUARTERS = 3
 
 
 class Runtimes:
-    """The runtimes on this node. `publish` gets the section."""
+    """The runtimes on this node. `publish` is called with the encoded gossip section after each change."""
 
     def __init__(self, publish: Callable[[bytes], None]) -> None:
         self._publish = publish
@@ -62,7 +62,8 @@ class Runtimes:
         self._held[number], self._owners[number] = runtime, uid
         self._publish(payload)
         log.info("runtime.published", runtime=runtime.name, instance=runtime.instance, handle=runtime.handle)
-        # A generator would also withdraw when it is garbage-collected, in any thread or in a forked child.
+        # Not @contextmanager: its generator would also withdraw the runtime when garbage-collected, in any thread or in
+        # a forked child.
         block = contextlib.ExitStack()
         block.callback(self._withdraw, number)
         return block

@@ -23,7 +23,7 @@ _SCHEDULE = "schedule"
 
 
 class Schedule:
-    """The current schedule. `publish` gets it encoded.
+    """This node's schedule (open, cordoned, draining) and weight. `publish` is called with each new gossip section.
 
     Times are those of `clock`. The file has wall time, because that clock starts again in each run.
     """
@@ -56,10 +56,10 @@ class Schedule:
     ) -> bool:
         """Changes the given values. Returns False when nothing changed.
 
-        Another state removes the old reason and deadline. `deadline_s`: seconds from now.
+        A change of `schedulable` clears the old reason and deadline. `deadline_s`: seconds from now.
 
         Raises:
-            StateUnusable: it cannot be stored; nothing changed.
+            StateUnusable: the schedule cannot be stored; nothing changed.
         """
         now, held = int(self._clock.unix()), self.current
         wanted = held if schedulable in (None, held.schedulable) else SchedulePayload(weight=held.weight, since=now)

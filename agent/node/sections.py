@@ -40,7 +40,7 @@ _CLOCK_LIMIT = 1 << 40
 HISTORY_BYTES = 4 << 10
 # Limit in bytes: more models than any machine has loaded.
 ENGINES_BYTES = 4 << 10
-# A later version may send additional fields, so twice these bytes are decoded.
+# Sections up to this multiple of the two limits above are still decoded, because later versions may add fields.
 _LATER = 2
 
 
@@ -217,7 +217,7 @@ class EnginesPayload:
 
 
 def _limited(data: bytes, most: int, path: str) -> None:
-    """Raises PayloadError for more bytes than an agent sends.
+    """Raises PayloadError if `data` is more than `_LATER` times as long as `most`, the limit for senders.
 
     Decoding 16 KiB of small rows takes 40 ms, in which this node answers nobody.
     """
@@ -269,7 +269,7 @@ def packed(value: object) -> bytes:
 def unpacked(check: Check, data: bytes, path: str) -> Any:
     """Decodes msgpack and checks the value. Raises PayloadError, which names the field.
 
-    Gossip limits a section to 16 KiB, and msgpack allocates nothing for a length that is only claimed.
+    Memory is bounded: gossip limits a section to 16 KiB, and msgpack allocates nothing for a forged length field.
     """
     try:
         value: Any = _codec.unpackb(data, strict_map_key=False)

@@ -13,7 +13,7 @@ from ...placement.nodes.node_record import NodeVitals
 
 # Seconds between two samples. Averages of load and pressure change more slowly.
 SAMPLE_SECONDS = 1.0
-# Vitals that gossip carries as the index of a word, and those that are numbers everywhere.
+# Gossip carries the vitals in `_WORDS` as an index into a list of level names. All other vitals are plain numbers.
 _WORDS = {"thermal_state": THERMAL_STATES, "pressure": PRESSURES, "power_source": POWER_SOURCES}
 _NUMBERS = tuple(field.name for field in attrs.fields(NodeVitals) if field.name not in _WORDS)
 
@@ -21,7 +21,7 @@ _NUMBERS = tuple(field.name for field in attrs.fields(NodeVitals) if field.name 
 class VitalsSampler:
     """Samples about once a second. A sample takes less than 1 ms, so it needs no thread.
 
-    `soon`: returns a time near a delay at which the process wakes up anyway, to save CPU time.
+    `soon`: converts a delay to a nearby time at which the process wakes up anyway, which saves CPU time.
     """
 
     def __init__(

@@ -1,4 +1,4 @@
-"""Decides what happens when another agent withdraws a claim that it forwarded, because its caller gets no answer.
+"""Handles the withdrawal of a forwarded claim. The forwarding agent withdraws a claim if its caller gets no answer.
 
 A plain release would be wrong in two ways. It travels on another connection, so it can overtake the claim. And the
 call may be one of several with the same claim id: a caller that was answered would lose its GPU without knowing it.
@@ -27,7 +27,7 @@ class Attempts:
         """Fence -> attempt, for claims that no other call has repeated or renewed; oldest first."""
 
     def check(self, attempt: str) -> None:
-        """Raises Denied if the withdrawal of this attempt has overtaken it."""
+        """Raises Denied if this attempt is withdrawn already: the withdrawal arrived before the claim request."""
         if attempt in self._withdrawn:
             raise Denied("the caller has cancelled this claim")
 
@@ -38,7 +38,7 @@ class Attempts:
             del self._only[next(iter(self._only))]
 
     def used(self, claim: Claim, attempt: str = "") -> None:
-        """Notes a repetition or renewal. If it is another call, its caller now relies on the claim."""
+        """Records a repeated request or a renewal. Once another call has used the claim, no withdrawal can end it."""
         if self._only.get(claim.fence) != attempt:
             self._only.pop(claim.fence, None)
 

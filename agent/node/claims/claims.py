@@ -41,7 +41,7 @@ class _Waiting:
 class Claims:
     """The active claims. `changed` is called when the reservation changes.
 
-    `publish` receives the section with the claimed GPUs whenever they change, `lost` the id of each lost claim.
+    `publish` is called with the gossip section when the claimed GPUs change. `lost` is called with a lost claim's id.
     """
 
     def __init__(self, state: StateDirectory | None, clock: Clock, boot: Callable[[], str] | None = None) -> None:
@@ -76,8 +76,8 @@ class Claims:
         claim, or "".
 
         Raises:
-            Denied: it cannot be granted.
-            StateUnusable: it cannot be stored, so it is not granted.
+            Denied: the claim cannot be granted.
+            StateUnusable: the claim cannot be stored, so it is not granted.
         """
         now = self._now()
         self._expire(now)
@@ -91,7 +91,7 @@ class Claims:
             raise
         self._attempts.used(claim, asked.attempt)
         await self._keep(claim, known)
-        if known is not None and not self.ledger.has(known):  # it has ended during the write
+        if known is not None and not self.ledger.has(known):  # the claim ended during the write
             return await self.claim(asked, devices, against)
         return claim
 
@@ -116,7 +116,7 @@ class Claims:
         return claim
 
     async def release(self, claim_id: str) -> Claim | None:
-        """Ends a claim, even if the disk refuses the write. It is then written later, or expires there."""
+        """Ends a claim and returns it; None if it is unknown. A failed write is retried later and raises no error."""
         claim = self.ledger.release(claim_id)
         if claim is not None:
             self.outcomes["released"] += 1
@@ -154,7 +154,7 @@ class Claims:
         return bool(over)
 
     def report_lost(self, claim_id: str, fence: int) -> None:
-        """Calls `lost` once for a grant, although the task that renews it may notice the same loss later."""
+        """Calls `lost` at most once for each grant. Both the expiry and the renewing task may report the same loss."""
         if fence not in self._reported:
             self._reported.append(fence)
             self.lost(claim_id)
@@ -196,7 +196,7 @@ class Claims:
         self.tell()
 
     def tell(self) -> None:
-        """Publishes the claimed GPUs if they have changed, and at the start."""
+        """Publishes the claimed GPUs if they differ from those last published. Also called once at the start."""
         if self.ledger.gpus != self._published:
             self._published = self.ledger.gpus
             self.publish(encode_taken(self._published))
@@ -207,7 +207,7 @@ class Claims:
         return self._state is not None and self._on_disk < self._revision and not self._writing.locked()
 
     async def _write_or_tell(self) -> None:
-        """Writes the ledger. Logs an error, and `run` tries again."""
+        """Writes the ledger. A failed write is logged instead of raised, and `run` retries it."""
         try:
             await self._write()
             self._problem = ""
@@ -247,7 +247,7 @@ class Claims:
 
 
 def _from_plain(row: Any, now: float, shift: float) -> Claim:
-    """Returns a stored claim. `shift`: seconds to add to its time. It never gets more than its original duration."""
+    """Decodes a stored claim. Its expiry moves by `shift` seconds, but to at most one TTL after `now`."""
     ttl = float(row["ttl"])
     return Claim(
         claim_id=str(row["claim_id"]),
@@ -265,7 +265,6 @@ def _from_plain(row: Any, now: float, shift: float) -> Claim:
 
 
 def _log_fields(claim: Claim) -> dict[str, Any]:
-    """Returns the log fields of a claim."""
     return {
         "claim": claim.claim_id,
         "holder": claim.holder[:12],

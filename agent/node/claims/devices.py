@@ -20,7 +20,7 @@ from ....capabilities.values.devices import DeviceGroup
 
 @attrs.frozen
 class Device:
-    """One GPU. `group` has its facts, as a group of one."""
+    """One GPU. `group` describes its hardware, as a `DeviceGroup` with a count of 1."""
 
     index: int
     group: DeviceGroup
@@ -37,13 +37,13 @@ def devices_of(gpus: Iterable[Gpu]) -> tuple[Device, ...]:
 
 
 def devices_in(groups: Iterable[DeviceGroup]) -> tuple[Device, ...]:
-    """Returns the GPUs of a record without detected single devices, such as that of a simulated node."""
+    """Expands the GPU groups of a record into single devices. Used for simulated nodes, which detect no GPUs."""
     single = (attrs.evolve(group, count=1) for group in groups if group.kind == "gpu" for _ in range(group.count))
     return tuple(Device(index, group) for index, group in enumerate(single))
 
 
 def still_there(devices: Sequence[Device], answering: Sequence[Gpu]) -> tuple[Device, ...]:
-    """Returns the devices that answered a check, each with its index.
+    """Returns the `devices` that are among the GPUs `answering` a health check. Their indices do not change.
 
     Devices without a uuid are indistinguishable, so only their number per vendor is matched.
     """

@@ -17,12 +17,12 @@ import attrs
 from ....capabilities.requirement.requirement import PlacementRequirement
 from .devices import Device, suitable_devices
 
-# Seconds after which a claim with `hold` expires unless it is renewed, because its caller died before starting.
+# Seconds after which a claim with `hold` expires unless renewed. Frees the claim of a caller that dies early.
 HOLD_SECONDS = 15.0
 # Limit of a lease in seconds. An unlimited one would stay when its owner forgets it.
 LONGEST_TTL_SECONDS = 7 * 86400.0
-# The same for users who are not administrators. A claim keeps work away from a node as `cordon` does, so it must end
-# soon after its owner stops renewing it.
+# Limit of a lease in seconds for users who are not administrators. A claim keeps work away from a node as `cordon`
+# does, so it must end soon after its owner stops renewing it.
 GROUP_TTL_SECONDS = 3600.0
 # Limit of claims on a node.
 MOST_CLAIMS = 1024
@@ -48,7 +48,7 @@ class ClaimRequest:
     hold: bool = False
     note: str = ""
     attempt: str = ""
-    """The name of the call, if another agent forwarded it (see `attempts`)."""
+    """Random id of the forwarding call, if another agent forwarded this request (see `attempts`)."""
 
 
 @attrs.frozen(kw_only=True)
@@ -194,15 +194,15 @@ class Ledger:
         return device
 
     def _holds(self, device: Device) -> bool:
-        """Returns True if a claim has the device. Compares uuids if it has one, because indices can change."""
+        """Returns True if a claim reserves the device. Compares by uuid where possible, because indices can change."""
         if device.uuid is None:
             return device.index in self.gpus
         return any(device.uuid in claim.uuids for claim in self._claims.values())
 
     def renew(self, claim_id: str, ttl: float | None, now: float, longest: float = LONGEST_TTL_SECONDS) -> Claim | None:
-        """Extends a claim. Returns None when it has ended, because its resources may be reserved by others.
+        """Extends a claim to `ttl` seconds from now. Returns None if it has ended: others may have its resources now.
 
-        Without `ttl` the claim is extended by its own one, at most by `longest`, and never ends earlier than before.
+        Without `ttl`, the claim's stored TTL is used, capped at `longest`, and the claim is never shortened.
         """
         held = self._claims.get(claim_id)
         if held is None:
@@ -222,7 +222,7 @@ class Ledger:
         return held is not None and held.fence == claim.fence
 
     def take_back(self, claim: Claim, before: Claim | None) -> bool:
-        """Undoes all changes of a claim since `before`, unless it has ended. Returns True if there were any."""
+        """Rolls an active claim back to `before`; None removes the claim. Returns True if the ledger changed."""
         if not self.has(claim) or self._claims[claim.claim_id] is before:
             return False
         if before is None:

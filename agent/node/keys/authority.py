@@ -1,7 +1,7 @@
 """Decides which key document a node follows: by its proof, the rank of the proving key, and its epoch.
 
-Any holder of a cluster key can send a document, also an attacker with a leaked one. So each document has a code (keyed
-BLAKE2b, RFC 7693) made with the key that it leads to. A node ranks its keys:
+Any holder of a cluster key can send a document, also an attacker with a leaked key. So each document has a proof: a MAC
+(keyed BLAKE2b, RFC 7693) made with the key that the document switches to. A node ranks its keys:
 
     keys of the key file      0; those added to the file later, above all earlier keys
     keys in a document        the rank of the key that proved it
@@ -34,7 +34,7 @@ from .store import MOST_REMEMBERED, StoredKeys
 EPOCH_STEP = 64
 # Limit of epochs that a node may be behind, for example with an old backup of its state directory.
 MOST_BEHIND = 1 << 16
-# Checks in a row, one a second, after which an epoch is believed.
+# Consecutive checks, one a second, in which an epoch must be reported before `Witnesses` trusts it.
 LASTING_CHECKS = 120
 _PERSON = b"shoal-keys"
 
@@ -59,9 +59,9 @@ def next_epoch(epoch: int) -> int:
 
 
 def ahead(epoch: int, of: int) -> int:
-    """Returns by how many steps an epoch is ahead of another, modulo their number.
+    """Returns by how many steps `epoch` is ahead of the epoch `of`, with wrap-around.
 
-    Earlier ones are more than half ahead.
+    If `epoch` is behind, the result is more than half of `EPOCH_LIMIT`.
     """
     return (epoch - of) % (EPOCH_LIMIT - 1)
 
@@ -72,11 +72,12 @@ def prove(document: Document, key: bytes) -> Document:
 
 
 def proved(document: Document, held: StoredKeys, keys: Iterable[bytes]) -> StoredKeys:
-    """Returns the state of a document's issuer: the document with proofs that all nodes can check.
+    """Adds proofs to a document that this node issues, and returns this node's key state after adopting it.
 
-    `keys`: those before and after the change. Each proves it, up to the current rank, or that of the new key if this
-    is installed on each machine. One proof would not do: a node that was down has only the old key, and a node that has
-    just joined has only the new one. Older agents read only the first proof, so that one is by the oldest key.
+    `keys`: the keys before and after the change. Each adds a proof, unless it ranks above both the current authority
+    and the key that the document switches to. One proof is not enough: a node that was down has only the old key, and a
+    node that has just joined has only the new key. Older agents read only the first proof, which is therefore made with
+    the oldest key of the highest proving rank.
     """
     leads_to = document.target if document.target in map(key_id, held.own) else document.ids[0]
     wanted = max(held.authority, held.rank(leads_to))
@@ -93,11 +94,11 @@ def _turn(key: bytes, carried: Sequence[bytes]) -> int:
 
 
 def checkable(held: StoredKeys, ring: KeyRing) -> Document:
-    """Returns the document with a proof that a new node can check, which has only the keys in force.
+    """Returns the held document, if possible with a proof that a new node can check with only the current keys.
 
-    When the key of the first proof is gone, the key in use adds one. That key must not rank higher, or this node would
-    lend its authority to an attacker's document. A new node does not know the ranks, so it is not enough to compare
-    them: a document that this key has not proven before must also leave no other key.
+    If the key of the first proof was removed, the encrypting key adds a proof. That key must not outrank the document,
+    or this node would lend its authority to an attacker's document. Ranks alone are not enough, because a new node does
+    not know them. So the key must also have proven the document before, or be the only key that the document keeps.
     """
     document = held.document
     if not document.prover or document.prover in ring.ids or held.rank(ring.in_use) > held.authority:
@@ -115,12 +116,18 @@ def _code(document: Document, key: bytes) -> bytes:
 
 
 def is_outdated(epoch: int, held: int) -> bool:
-    """Returns True for the epoch of a node that was down. Its document has proofs by old keys, which is no attack."""
+    """Returns True if `epoch` is 1 to `EPOCH_STEP` behind our epoch `held`, as for a node that was down.
+
+    The document of that node has proofs by old keys, which is not an attack.
+    """
     return 0 < held - epoch <= EPOCH_STEP
 
 
 def judge(document: Document, held: StoredKeys, keys: Iterable[bytes], epochs: Sequence[int]) -> DocumentVerdict:
-    """Checks a document. `keys`: those of this node. `epochs`: see `Witnesses`."""
+    """Decides whether this node follows, ignores or refuses a member's key document.
+
+    `keys`: the keys that this node has. `epochs`: the result of `Witnesses.believed`.
+    """
     proven = rank_of_proof(document, held, keys)
     if proven is not None and proven > held.authority:
         return DocumentVerdict.FOLLOW
@@ -134,7 +141,7 @@ def judge(document: Document, held: StoredKeys, keys: Iterable[bytes], epochs: S
 
 
 class Witnesses:
-    """The epochs that a node without a document believes.
+    """Tracks which reported epochs a node can trust while it has no key document yet.
 
     An operator named the seeds, so their first reports count at once. Later, one frame can forge the report of any
     member, until that member answers it. So later reports count only if they persist over several checks. The majority
@@ -146,7 +153,7 @@ class Witnesses:
         self._checks: dict[int, int] = {}
 
     def met(self, of_seeds: Mapping[Address, int]) -> None:
-        """Records the epochs that seeds report now."""
+        """Records the first epoch that each seed reports. Later reports do not replace it."""
         self._first = {**of_seeds, **self._first}
 
     def check(self, of_seeds: Mapping[Address, int], of_members: Sequence[int]) -> None:
@@ -160,7 +167,10 @@ class Witnesses:
 
 
 def _judge_first(epoch: int, credible: Sequence[int]) -> DocumentVerdict:
-    """Judges the epoch of a node's first document. Without a credible epoch, the cluster never changed its keys."""
+    """Accepts a node's first document if its epoch is within `EPOCH_STEP` of a `credible` epoch.
+
+    Without credible epochs it is compared with 0, the epoch of a cluster that never changed its keys.
+    """
     step = min((min(ahead(epoch, known), ahead(known, epoch)) for known in credible), default=epoch)
     return DocumentVerdict.FOLLOW if step <= EPOCH_STEP else DocumentVerdict.FAR
 
@@ -172,12 +182,15 @@ def _judge_epoch(order: Order, held: Order) -> DocumentVerdict:
         return DocumentVerdict.FOLLOW if order[1] > held[1] else DocumentVerdict.KNOWN
     if step <= EPOCH_STEP:
         return DocumentVerdict.FOLLOW
-    # The last epochs come just before 1, but only a forger sends one to a young cluster.
+    # No wrap-around here: the highest epochs precede 1, but only a forger sends them to a young cluster.
     return DocumentVerdict.KNOWN if 0 < held[0] - order[0] <= MOST_BEHIND else DocumentVerdict.FAR
 
 
 def rank_of_proof(document: Document, held: StoredKeys, keys: Iterable[bytes]) -> int | None:
-    """Returns the highest rank of a proving key; 0 without a proof (older agents); None for a false one."""
+    """Returns the highest rank among the `keys` that prove the document; None if no proof is valid.
+
+    A document without proofs, as older agents send it, has rank 0.
+    """
     if not document.prover:
         return 0
     proofs = dict((*document.more_proofs, (document.prover, document.proof)))
@@ -188,10 +201,10 @@ def rank_of_proof(document: Document, held: StoredKeys, keys: Iterable[bytes]) -
 
 
 def adopt(document: Document, held: StoredKeys, proven: int) -> StoredKeys:
-    """Returns the state of a node that follows the document.
+    """Returns this node's key state after it follows the document. `proven`: the rank of the document's proof.
 
-    Removed keys never come back, and a proof cannot remove a key with a higher rank. The ranks of present keys and the
-    latest others are kept. Otherwise somebody who sends new keys without end would fill memory and disk.
+    Removed keys never come back, and a proof cannot remove a key with a higher rank. Ranks are kept only for present
+    keys and the latest `MOST_REMEMBERED` keys. Otherwise an endless stream of new keys would fill memory and disk.
     """
     gone = [key for key in document.removed if held.rank(key) <= proven]
     removed = tuple(dict.fromkeys((*held.removed, *gone)))[-MOST_REMEMBERED:]

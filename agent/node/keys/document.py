@@ -46,18 +46,18 @@ class Document:
     target: str = ""
     prover: str = ""
     proof: bytes = b""
-    """Code over the other fields with the key `prover` (see `authority`). Older agents send none."""
+    """MAC of `packed()`, made with the key whose id is `prover` (see `authority`). Older agents send no proof."""
     at_once: bool = False
     """Removed keys are refused at once, without a grace period. Not part of the digest."""
     more_proofs: tuple[tuple[str, bytes], ...] = ()
-    """Further (key id, code), for nodes that lack `prover`. Older agents ignore them."""
+    """Further proofs as (key id, MAC), for nodes that lack the key `prover`. Older agents ignore them."""
 
     @property
     def order(self) -> Order:
         return (self.epoch, blake2b(self.packed(), digest_size=_DIGEST_BYTES).digest()) if self.epoch else (0, b"")
 
     def packed(self) -> bytes:
-        """Returns the bytes for digest and proof."""
+        """Returns the encoded fields that the digest and the proofs cover."""
         return packed(self.plain())
 
     def plain(self) -> list[object]:

@@ -14,10 +14,10 @@ REPLACE = "other users may know the keys: shoal keys gen --out new.key, then sho
 
 @attrs.frozen(kw_only=True)
 class KeyFacts:
-    """One key, and the members (node ids in hex) that have it.
+    """The spread of one key: how many live members have and use it, and which do not (node ids in hex).
 
-    `gone_lacking`: dead or left members that did not have it, and may come back. `removed`: it was removed, and members
-    that still have it accept its frames for some seconds.
+    `gone_lacking`: dead or left members that did not have the key, and may come back. `removed`: the key was removed,
+    but members that still have it accept its frames during a grace period.
     """
 
     id: str
@@ -32,7 +32,7 @@ class KeyFacts:
 
 @attrs.frozen(kw_only=True)
 class RingFacts:
-    """The keys in the cluster. `members`: number of live ones; `gone`: dead or left members that may come back."""
+    """The keys in the cluster. `members`: number of live members; `gone`: dead or left members that may come back."""
 
     in_use: str
     target: str

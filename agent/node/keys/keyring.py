@@ -74,7 +74,7 @@ class KeyManager:
     def connect(
         self, *, here: Callable[[], bytes], members: Callable[[], Iterable[Member]], publish: Callable[[bytes], None]
     ) -> None:
-        """`here`: returns our node id. `members`: returns all that gossip shows. `publish`: sends our report."""
+        """Sets the gossip callbacks: `here` returns our node id, `members` all members; `publish` sends our report."""
         self._here = here
         self._publish = publish
         self.reports: Reports = Reports(members)
@@ -114,7 +114,7 @@ class KeyManager:
         self.wake()
 
     def reconsider(self) -> None:
-        """Checks refused first documents again, because a seed or the majority may have confirmed an epoch since."""
+        """Rechecks documents that were refused for a distant epoch, because peers may have confirmed that epoch."""
         if self.refused and not self._held.document.epoch:
             epochs = self.reports.epochs(is_check=True)
             for document, member in self.reports.documents():
@@ -197,7 +197,7 @@ class KeyManager:
         self.tell()
 
     def _note_holders(self) -> None:
-        """Tells the encryption which nodes have the current key. With only one key this is not needed."""
+        """Tells the `Seal` which addresses have the encrypting key. A ring with only one key does not need this."""
         ring = self.ring
         self.seal.holders = frozenset() if len(ring.keys) == 1 else self.reports.holders(ring.in_use)
 
@@ -235,7 +235,7 @@ class KeyManager:
             ranks = {**held.ranks, key_id(key): held.above()}
             removed = tuple(other for other in held.removed if other != key_id(key))
             self._change(attrs.evolve(held, own=own, ranks=ranks, removed=removed))
-            for document, member in self.reports.documents():  # the new key may prove one that was refused
+            for document, member in self.reports.documents():  # the new key may prove a document that was refused
                 self._weigh(document, member, self.reports.epochs())
         return key_id(key)
 
@@ -283,12 +283,12 @@ class KeyManager:
         if not force:
             lacking = self._facts_of(wanted).lacking
             self._refuse(lacking, f"do not have key {wanted} yet: they would be cut off", "wait, or use --force")
-        # The document may put a key first that only this node lacks.
+        # Our ring can be unchanged while the document names another encrypting key, which this node lacks.
         if ring != self._wanted or self._held.document.ids[:1] not in {(), (wanted,)}:
             self._issue(ring)
 
     def remove(self, wanted: str, *, force: bool = False, now: bool = False) -> None:
-        """Removes a key on all nodes. Refused while a member may lack the one in use.
+        """Removes a key on all nodes. Refused while a member may lack the encrypting key.
 
         The key is accepted for `LINGER_SECONDS` more, or with `now` not at all.
         """
@@ -342,7 +342,7 @@ class KeyManager:
 
 
 def _checked(change: Callable[[Any], Any], argument: object) -> Any:
-    """Applies a change to the ring, and converts its error to one of the agent."""
+    """Returns `change(argument)`. Converts gossip's KeyRefused to the agent's Refused."""
     try:
         return change(argument)
     except KeyRefused as error:

@@ -17,14 +17,14 @@ _LIVE = (State.ALIVE, State.SUSPECT)
 
 
 class Reports:
-    """The reports of the members' current runs. `members`: returns all that gossip shows."""
+    """The key reports that members published since their last restart. `members`: returns all members of gossip."""
 
     def __init__(self, members: Callable[[], Iterable[Member]]) -> None:
         self._members = members
         self._held: dict[bytes, tuple[tuple[int, int, bytes], KeyReport | None]] = {}
         self._witnesses = Witnesses()
         self.absent: Callable[[], Ids] = dict
-        """Returns the keys of nodes that an earlier run knew and this one has not seen yet."""
+        """Returns the key ids of nodes that an earlier run of this agent knew, and that have not been seen since."""
         self.seeds: Callable[[], Collection[Address]] = tuple
         """Returns the seed addresses that an operator gave this node."""
         self.answered: Callable[[], Collection[Address]] = tuple
@@ -57,7 +57,7 @@ class Reports:
         return None if report is None else report.document
 
     def epochs(self, *, is_check: bool = False) -> list[int]:
-        """Returns the epochs that a node without a document believes. `is_check`: see `Witnesses.check`."""
+        """Returns the epochs to trust while this node has no document. `is_check`: also runs `Witnesses.check`."""
         live = [member for member in self._members() if member.state in _LIVE]
         of_seeds = self._epochs_at(self.seeds(), live)
         self._witnesses.met(of_seeds)
@@ -68,7 +68,7 @@ class Reports:
     def _epochs_at(self, addresses: Collection[Address], members: Iterable[Member]) -> dict[Address, int]:
         """Returns the lowest epoch that is reported at each of these addresses.
 
-        Ids do not count, because one frame can invent hundreds, and they are declared dead only slowly.
+        Counts by address, not by node id: one forged frame can invent hundreds of ids, which are declared dead slowly.
         """
         epochs: dict[Address, int] = {}
         for member in members:
@@ -85,9 +85,9 @@ class Reports:
         return frozenset(m.address for m, report in self._live() if m.address is not None and key in report.ids)
 
     def carrier(self, document: Document, here: bytes) -> bytes:
-        """Returns the node that sends the document: of those that follow it, its issuer, or else the first by id.
+        """Returns the id of the live follower that gossips the document: the issuer, or else the lowest id.
 
-        `here`: the id of this node, which follows it.
+        A follower is a node that has adopted the document. `here`: the id of this node, which is a follower.
         """
         order = document.order
         followers = {here, *(m.node_id for m, report in self._live() if report.order == order)}

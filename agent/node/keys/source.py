@@ -37,7 +37,7 @@ def ring_of(path: str, state: StateDirectory | None, environ: Mapping[str, str],
 
 
 def _check_stored(state: StateDirectory) -> None:
-    """Refuses stored keys without a key file. Their mode is no reason to refuse them: `StateDirectory` corrects it."""
+    """Raises BadConfiguration if the state directory holds keys. Called when no key file is configured."""
     stored = state.file(KEYS)
     try:
         if not state.has(KEYS):

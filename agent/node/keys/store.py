@@ -26,7 +26,7 @@ MOST_REMEMBERED = 64
 
 @attrs.frozen(kw_only=True)
 class StoredKeys:
-    """The stored state of the keys. `file`: ids of the keys in the key file at that time."""
+    """The key state that is kept on disk. `file`: ids of the keys that the key file had when the state was saved."""
 
     document: Document = attrs.field(factory=Document)
     own: tuple[bytes, ...] = attrs.field(default=(), repr=False)
@@ -42,7 +42,7 @@ class StoredKeys:
         return self.ranks.get(key, 0)
 
     def is_removed_for_all(self, key: str) -> bool:
-        """Returns True if the document removes the key. An earlier one may have reached only this node."""
+        """Returns True if the current document removes the key. An earlier document may have reached only this node."""
         return key in self.removed and key in self.document.removed
 
     def above(self) -> int:
@@ -94,7 +94,7 @@ class StoredKeys:
             more = [[*map(bytes.fromhex, pair)] for pair in value.get("more_proofs", ())]
             document = Document.from_plain([*fields, bytes.fromhex(value["target"]), *proof, False, more])
         ranks = {str(key): int(rank) for key, rank in dict(value.get("ranks", {})).items()}
-        # The document may name keys that it had no right to remove. It counts only in files of older agents.
+        # The document may list keys that it had no right to remove. Its list is used only for old files without "gone".
         removed = map(str, value.get("gone", document.removed))
         own = tuple(parse_key(key) for key in value["own"])
         return cls(
@@ -121,7 +121,7 @@ def stored_keys(state: StateDirectory | None) -> StoredKeys | None:
 
 
 def warn_if_exposed(state: StateDirectory | None, ring: KeyRing) -> tuple[str, ...]:
-    """Returns the ids of the keys, with a warning in the log, if other users could read the stored ones; else none."""
+    """Logs a warning and returns the ring's key ids if other users could read the stored keys. Otherwise returns ()."""
     if state is None or KEYS not in state.exposed:
         return ()
     log.warning("keys.exposed", file=str(state.file(KEYS)), keys=", ".join(ring.ids), hint=REPLACE)

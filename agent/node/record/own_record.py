@@ -32,7 +32,7 @@ from .size_limit import CONFIGURED_SHARE, label_bytes, surplus
 
 log: structlog.typing.FilteringBoundLogger = structlog.get_logger("shoal.detect")
 
-# Seconds that the start waits for the detection if there are hook programs; without them it takes a third of that.
+# Seconds that the start waits for a detection with hook programs. Detection without hooks takes a third of this time.
 PROGRAMS_SECONDS = 1.0
 
 
@@ -288,7 +288,7 @@ class OwnRecord:
         Raises:
             BadArgument: an invalid key or value.
             Refused: the record would be too large.
-            StateUnusable: they cannot be stored, and are removed again.
+            StateUnusable: the labels cannot be stored; the change is undone.
         """
         self._change(self._set.adding(labels, uid))
 

@@ -1,4 +1,4 @@
-"""The labels that users set at run time, and the user who set each. `OwnRecord` puts them over the others.
+"""Labels that users set at run time, and who set each. They override detected and configured labels (`OwnRecord`).
 
 They are stored in the state directory, so they outlive the process.
 """
@@ -23,7 +23,8 @@ from .size_limit import LABEL_SHARE, label_bytes
 log: structlog.typing.FilteringBoundLogger = structlog.get_logger("shoal.detect")
 
 _FILE = "labels"
-# An entry in the file with the user of each label. It is not a valid key, so older agents ignore it with a warning.
+# Key of the file entry that maps each label to its uid. It is not a valid label key, so older agents ignore the entry
+# with a warning.
 _USERS = ":users"
 
 
@@ -34,7 +35,7 @@ def is_administrators(uid: int) -> bool:
 
 @attrs.frozen
 class RuntimeLabels:
-    """`users`: the uid for each key, as far as it is known."""
+    """The labels set at run time. `users`: the uid that set each key, where known."""
 
     values: Mapping[str, CapValue] = attrs.field(factory=dict[str, CapValue])
     users: Mapping[str, int] = attrs.field(factory=dict[str, int])
@@ -57,11 +58,11 @@ class RuntimeLabels:
         state.save(_FILE, {**self.values, **({_USERS: self.users} if self.users else {})})
 
     def adding(self, labels: Mapping[str, CapValue], uid: int | None) -> RuntimeLabels:
-        """Returns these labels and the new ones. `uid`: the user who sets them.
+        """Returns a copy with `labels` added. `uid`: the user who sets them.
 
         Raises:
             BadArgument: an invalid key or value.
-            Refused: together they are too large for the record.
+            Refused: the run-time labels together would exceed `LABEL_SHARE`.
         """
         try:
             for key, value in labels.items():
@@ -80,10 +81,10 @@ class RuntimeLabels:
         return RuntimeLabels(values, self.users if uid is None else {**self.users, **dict.fromkeys(labels, uid)})
 
     def without_replaced(self, said: Collection[str], may_override: Callable[[int], bool]) -> RuntimeLabels:
-        """Returns these labels without those in `said`, unless the user who set one `may_override` it.
+        """Returns the labels without the keys in `said`. A label stays if the user who set it `may_override`.
 
-        A member of the group cannot override a label of the configuration. One that was set before the configuration
-        had the key must not do so either.
+        `said`: the keys that belong to detection or the configuration. An ordinary user must not override these keys,
+        not even with a label that was set before the configuration had the key.
         """
         replaced = [key for key in self.values if key in said and not may_override(self.users.get(key, UNKNOWN_USER))]
         if not replaced:

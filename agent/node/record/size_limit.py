@@ -14,8 +14,8 @@ from ....capabilities.values.errors import RecordError
 from ....capabilities.values.labels import lookup
 from ....capabilities.values.values import CapValue
 
-# Limit in bytes of labels set at run time: half of the record, so that members of the group cannot fill it. Detected
-# and configured labels need much less than the other half.
+# Limit in bytes of labels set at run time: half of the record, so that users in `api.group` cannot fill the record.
+# Detected and configured labels need much less than the other half.
 LABEL_SHARE = 8 * 1024
 # Bytes that configured labels must leave for detected ones; otherwise the configuration is refused. A large machine
 # with 60 labels and 16 device groups needs less than 2 KiB.
@@ -26,7 +26,7 @@ Labels = Mapping[str, CapValue]
 
 
 def label_bytes(labels: Labels) -> int:
-    """Returns the size of these labels in a record; one more than the limit if they are too large."""
+    """Returns the encoded size of the labels in bytes; `MAX_RECORD_BYTES + 1` if they do not fit into a record."""
     try:
         return len(NodeCapabilities(labels).to_wire())
     except RecordError:
@@ -38,7 +38,7 @@ def surplus(
 ) -> frozenset[str]:
     """Returns the keys to omit until the record `fits`. `chosen`: the labels set at run time.
 
-    If it does not fit without all of them, returns all; the caller notices it.
+    If the record never fits, returns all keys that may be omitted. Publishing the record then fails.
     """
     aside: frozenset[str] = frozenset()
     hooks = {key: value for key, value in detected.items() if lookup(key) is None}

@@ -186,15 +186,15 @@ class StateDirectory:
         self._absent.discard(name)
 
     def keep(self, name: str, value: Any) -> None:
-        """Keeps a value that the disk refused for the next `retry`. A later value with the same name replaces it."""
+        """Queues a value for the next `retry` to write. A later value with the same name replaces it."""
         with self._writing:
             self._kept[name] = value
 
     def retry(self) -> None:
-        """Writes the kept values.
+        """Writes the values that `keep` has queued.
 
-        A value is not kept if its caller got the write error. For these, a test write shows whether the disk works
-        again.
+        A failed `save` without `keep` leaves nothing to write. In that case a test write shows whether the disk works
+        again, and clears `failed`.
         """
         with self._writing:
             names = list(self._kept)
@@ -226,7 +226,7 @@ class StateDirectory:
 
     @property
     def trouble(self) -> str:
-        """One line about what is not on disk; "" when everything is."""
+        """A status line that names the files whose last write failed, and the reason; "" if no write failed."""
         failed = dict(self.failed)  # another thread may write
         if not failed:
             return ""
@@ -265,8 +265,8 @@ class StateDirectory:
 def load_checked(state: StateDirectory | None, name: str, decode: Callable[[Any], _Value]) -> _Value | None:
     """Returns the decoded value of `name`, or None. If `decode` refuses it, the file is set aside with that reason.
 
-    A file with a right sum and a wrong shape comes from another version. It must not keep the agent down, so the errors
-    of reading a wrong type count as refusals too.
+    A file with a valid checksum but a wrong structure comes from another version, and must not prevent the start. So
+    TypeError, LookupError and similar errors of `decode` also count as refusals.
     """
     if state is None or (value := state.load(name)) is None:
         return None

@@ -50,7 +50,7 @@ def open_own(name: str, inside: int) -> int:
 
 
 def open_lock(path: Path, inside: int) -> int:
-    """Opens the file to lock. If the disk is read-only: an existing file, or the directory itself."""
+    """Opens or creates the lock file. On a full or read-only disk, opens it read-only, or else the directory itself."""
     flags = os.O_CLOEXEC | os.O_NOFOLLOW
     with contextlib.suppress(OSError):
         facts = os.stat("lock", dir_fd=inside, follow_symlinks=False)
@@ -68,7 +68,7 @@ def open_lock(path: Path, inside: int) -> int:
 
 
 def write_file(inside: int, name: str, document: dict[str, Any]) -> None:
-    """Replaces a file of the directory. Removes the temporary file if it cannot be completed."""
+    """Atomically replaces `NAME.json` in the directory with descriptor `inside`. Leaves no temporary file on errors."""
     draft = f".{name}.draft"
     remove_file(inside, draft)
     try:

@@ -42,7 +42,7 @@ def open_directory(path: Path, mode: int | None = None) -> int:
 
 
 def is_own(facts: os.stat_result) -> bool:
-    """Returns True for a regular file of this user or root. Any other one may be planted."""
+    """Returns True for a regular file owned by this user or root. An attacker may have planted any other file."""
     return stat.S_ISREG(facts.st_mode) and facts.st_uid in {0, os.geteuid()}
 
 
@@ -90,7 +90,7 @@ def _step(here: int, name: str, mode: int | None, *, makes: bool) -> int:
     """Opens one component without following a link. Creates a missing directory if `makes`."""
     flags = _O_PATH | os.O_NOFOLLOW | os.O_CLOEXEC
     try:
-        # O_DIRECTORY also mounts what is mounted on first use, such as a home directory by autofs.
+        # O_DIRECTORY also triggers automounts, such as a home directory by autofs.
         return os.open(name, flags | os.O_DIRECTORY, dir_fd=here)
     except NotADirectoryError:
         return os.open(name, flags, dir_fd=here)
