@@ -89,7 +89,7 @@ class Client(Queries):
             if self._wire is None or not self._wire.is_open:
                 self._wire = await self._connect(ends, patience)
                 self._has_met = True
-                if self._closed:  # meanwhile, when `close` did not know this connection
+                if self._closed:  # `close` ran during the connect, and could not end this connection
                     self._wire.end(closed())
             return self._wire
 
@@ -162,7 +162,7 @@ class Client(Queries):
         return field(await self.call("release", questions.given(claim_id=claim_id, node=node)), "released", bool)
 
     async def claims(self, node: AnyNode | None = None) -> list[dict[str, Any]]:
-        """Returns the claims on a node, by default this one, oldest first."""
+        """Returns the claims on a node, oldest first. The default is the agent's own node."""
         return field(await self.call("claims", questions.given(node=node)), "claims", list)
 
     async def place_claim(self, task: Any, claim_id: str, **more: Any) -> dict[str, Any]:
@@ -197,7 +197,7 @@ class Client(Queries):
         return field(await self.call("labels_list"), "labels", dict)
 
     async def reload(self, timeout: float = 60.0) -> dict[str, Any]:
-        """Repeats the detection, which takes seconds with broken hardware."""
+        """Makes the agent detect its node's capabilities again. Broken hardware can make this take seconds."""
         return await self.call("reload", {}, timeout)
 
     async def doctor(self, timeout: float = 60.0) -> dict[str, Any]:
@@ -205,7 +205,7 @@ class Client(Queries):
         return await self.call("doctor", {}, timeout)
 
     async def keys_list(self) -> dict[str, Any]:
-        """Returns the cluster's keys by id, how many of `members` have and use each, `in_use`, and `target`."""
+        """Returns `keys` with member counts, and the ids of the key `in_use` and of the rotation `target`."""
         return await self.call("keys_list")
 
     async def keys_install(self, key: str, *, here: bool = False) -> str:
@@ -213,11 +213,11 @@ class Client(Queries):
         return field(await self.call("keys_install", {"key": key, "here": here}), "id", str)
 
     async def keys_use(self, key: str, *, force: bool = False) -> None:
-        """Encrypts with the installed key of this id on all nodes."""
+        """Makes all nodes encrypt with an installed key. `key` is the id of that key."""
         await self.call("keys_use", {"id": key, "force": force})
 
     async def keys_rotate(self, key: str | None = None, *, to: str | None = None) -> dict[str, Any]:
-        """Rotates to a new key (base64), or `to` the installed one with this id. Returns what `keys_list` does."""
+        """Rotates to a new `key` (base64), or to the installed key with the id `to`. Answers like `keys_list`."""
         return await self.call("keys_rotate", questions.given(key=key, id=to))
 
     async def keys_remove(self, key: str, *, force: bool = False) -> None:

@@ -83,7 +83,7 @@ class Queries(ABC):
     async def members(
         self, requirement: object = "", *, labels: Labels = True, states: Iterable[str] | None = None
     ) -> Members:
-        """Returns all known nodes by name, also dead and cordoned ones. `states`: alive, suspect, dead or left."""
+        """Returns all known nodes, even dead or cordoned, sorted by name. `states`: alive, suspect, dead or left."""
         return await self._ask(questions.members(requirement, labels=labels, states=states))
 
     async def show(self, node: AnyNode | None = None) -> ShownNode:
@@ -95,7 +95,7 @@ class Queries(ABC):
         await self.call("labels_set", questions.given(labels=labels))
 
     async def unset_labels(self, keys: str | Iterable[str]) -> list[str]:
-        """Removes one label, or several, and returns the keys that were set."""
+        """Removes one label, or several. Returns the keys of the labels that existed and were removed."""
         return questions.read(itemgetter("unset"), await self.call("labels_unset", questions.label_keys(keys)))
 
     async def observe(
@@ -117,7 +117,7 @@ class Queries(ABC):
         return questions.read(itemgetter("lifted"), await self.call("override", questions.given(node=node, task=task)))
 
     async def history(self, node: AnyNode | None = None) -> list[dict[str, Any]]:
-        """Returns the failures and runs that still count, of one node or all."""
+        """Returns the unexpired records of failures and runs, for one node or for all nodes."""
         return questions.read(itemgetter("history"), await self.call("history", questions.given(node=node)))
 
     async def cordon(
@@ -136,7 +136,7 @@ class Queries(ABC):
         await self.call("uncordon", questions.given(node=node))
 
     async def weight(self, weight: int, node: AnyNode | None = None, *, reason: str | None = None) -> None:
-        """Sets a node's share of new work, from 0 (no work) to 100. The node is chosen as in `cordon`."""
+        """Sets a node's share of new work, from 0 (no work) to 100. Naming another `node` needs encryption."""
         await self.call("weight", questions.given(weight=weight, node=node, reason=reason))
 
     async def status(self) -> dict[str, Any]:

@@ -227,7 +227,10 @@ def silent(path: str) -> Unreachable:
 
 @contextlib.asynccontextmanager
 async def within(seconds: float, path: str) -> AsyncGenerator[None]:
-    """Limits the time of the block. Raises Unreachable, because the agent itself reports deadlines earlier."""
+    """Raises Unreachable if the block takes longer than `seconds`.
+
+    The error is not DeadlinePassed, because a responsive agent would have reported the deadline earlier.
+    """
     try:
         async with asyncio.timeout(seconds):
             yield

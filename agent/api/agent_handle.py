@@ -30,7 +30,7 @@ if TYPE_CHECKING:
 class AgentHandle(Protocol):
     """The agent as handlers use it, in trio's thread. Only `async` methods may wait.
 
-    Methods that change something raise a `ShoalError` when they did not.
+    A method that changes state raises a `ShoalError` if it cannot make the change.
     """
 
     watchers: Subscriptions
@@ -62,11 +62,11 @@ class AgentHandle(Protocol):
 
     @property
     def detected_labels(self) -> Mapping[str, CapValue]:
-        """The detected labels. An operator's label with the same key replaces one."""
+        """The detected labels. An operator's label overrides the detected label with the same key."""
         ...
 
     def label_sources(self, node_id: str) -> Mapping[str, LabelSource]:
-        """Returns the sources of a node's labels that were not detected."""
+        """Returns who set each of a node's operator labels, by key. Detected labels have no entry."""
         ...
 
     @property
@@ -85,14 +85,17 @@ class AgentHandle(Protocol):
         ...
 
     async def ask_node(self, node: NodeRecord, call: str, arguments: Mapping[str, Any], caller: Caller) -> Answer:
-        """Returns the answer of another node's agent to a call of this user.
+        """Forwards a call to the agent of `node` on behalf of `caller`, and returns the answer.
 
-        Raises TryAgain when it does not answer.
+        Raises TryAgain when that agent does not answer.
         """
         ...
 
     def clock(self) -> float:
-        """Returns the seconds of the clock that this node's vitals carry. Other nodes use it instead of wall time."""
+        """Returns the clock that this node publishes in its vitals, in seconds.
+
+        Other nodes timestamp their calls to this node with that clock, because wall clocks can differ.
+        """
         ...
 
     def now(self) -> float:
@@ -105,7 +108,7 @@ class AgentHandle(Protocol):
 
     @property
     def wall_step(self) -> float:
-        """Add this to a time of `unix` to get wall time for people."""
+        """Offset in seconds to add to a `unix()` time to get the wall-clock time that is shown to people."""
         ...
 
     @property
@@ -114,7 +117,7 @@ class AgentHandle(Protocol):
         ...
 
     def next_seed(self) -> int:
-        """Returns a new seed for a placement without one."""
+        """Returns a new seed for a placement whose caller gave no seed."""
         ...
 
     def status(self) -> Mapping[str, Any]:
@@ -151,9 +154,9 @@ class AgentHandle(Protocol):
         ...
 
     def forget_missed(self, wanted: str) -> KnownPeer | None:
-        """Stops looking for a node of the last run that has not answered in this one.
+        """Stops looking for a peer that was known before the agent's restart and has not answered since.
 
-        Returns None when there is none.
+        Returns the peer, or None if `wanted` names no such peer.
         """
         ...
 

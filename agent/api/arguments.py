@@ -40,7 +40,7 @@ def check_arguments(declared: Sequence[Argument], given: object) -> dict[str, An
     """Returns all declared arguments with their checked values or defaults.
 
     Raises:
-        BadArgument: one is missing, unknown, or invalid.
+        BadArgument: an argument is missing, unknown, or invalid.
     """
     found: Mapping[str, Any] = {} if given is None else taken(_ARGUMENTS, given, "args")
     checked: dict[str, Any] = {}
@@ -71,7 +71,7 @@ class KeptArguments:
     def check(self, call: str, declared: Sequence[Argument], given: Any) -> Mapping[str, Any]:
         """See `check_arguments`."""
         try:
-            # Unlike equality, the encoding tells 1 from true and 1.0. It is never decoded.
+            # The key is marshalled, because `==` would treat 1, True and 1.0 as the same. It is never unmarshalled.
             key = call, marshal.dumps(given, 2)
         except ValueError:
             return check_arguments(declared, given)
@@ -89,8 +89,8 @@ def taken(check: Check, value: object, path: str) -> Any:
     """Returns the typed value of an argument, or of a part of it.
 
     Raises:
-        BadRequirement: a requirement in it does not parse.
-        BadArgument: it is invalid.
+        BadRequirement: a requirement in the value does not parse.
+        BadArgument: the value is invalid.
     """
     try:
         return check.run(value, path)

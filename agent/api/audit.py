@@ -12,23 +12,23 @@ from .caller import Caller
 
 log: structlog.typing.FilteringBoundLogger = structlog.get_logger("shoal.audit")
 
-# Seconds in which frequent calls that differ only in their arguments are written as one line. A runtime records many
-# runs a second.
+# Window in seconds of the log's rate limits. `_SUMMED_CALLS` get one line per window, user and outcome, because a
+# runtime records many runs a second.
 SUMMED_SECONDS = 60.0
-# Limits of lines in that time for each user, call and outcome: of calls that succeeded, and of refused ones. A flood of
-# lines would fill the disk. And systemd's journal drops lines above 10 000 in 30 s, also those about other calls.
+# Limits of lines per window, user, call and outcome: for successful calls, and for refused calls. A flood would fill
+# the disk. Also, systemd's journal drops lines above 10 000 in 30 s, including those about other calls.
 _MOST_DONE = 1000
 _MOST_REFUSED = 10
-# Limit of users and calls that are combined at the same time. Above it, each call has its own line.
+# Limit of tracked (call, user, outcome) combinations. Further combinations are logged without a rate limit.
 _SUMMED = 256
 _SHOWN_CHARACTERS = 200
-# Stands for all users of other nodes.
+# Pseudo uid under which the failed calls of all users of other nodes share one rate limit.
 _NODES = -2
 _SUMMED_CALLS = frozenset({"observe", "renew"})
 
 
 class Audited(Protocol):
-    """A call, as far as the log reads it."""
+    """The attributes of a call that the audit log reads."""
 
     @property
     def name(self) -> str: ...
@@ -66,7 +66,7 @@ class Audit:
         log.info("api.write", call=call.name, uid=uid, outcome=outcome, **asked_on, **shown, **summed)
 
     def close(self) -> None:
-        """Logs the calls that were combined and not written yet."""
+        """Logs the counts of calls that the rate limit suppressed and that no line has reported yet."""
         for (call, uid, outcome), (_, _, more) in self._since.items():
             if more:
                 who = uid if uid >= 0 else "unknown"

@@ -58,7 +58,7 @@ class Caller:
 def identify(
     connection: socket.socket, *, agent_uid: int, group: int | None, group_calls: frozenset[str] = frozenset()
 ) -> Caller:
-    """Returns the caller of a connected Unix socket. Raises OSError when the system does not report it.
+    """Returns the caller of a connected Unix socket. Raises OSError if the peer's credentials are unavailable.
 
     Root and the agent's user have the level admin, members of the socket's `group` write, all others read. Members of
     the group may also use `group_calls`.

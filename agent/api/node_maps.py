@@ -25,7 +25,7 @@ from ..errors import UnknownNode, UsageError
 from .answers import Answer, Pages, Part, RowWriter
 from .arguments import Argument
 
-# Rows in one reply. Even with the largest records it is below the limit of a reply, and takes a few ms to encode.
+# Rows in one reply. Even with the largest records, a page fits `REPLY_BYTES` and takes a few ms to encode.
 PAGE_ROWS = 256
 _KEYS_MOST = 256
 
@@ -42,21 +42,21 @@ NODE: Check = text()
 def node_to_map(record: NodeRecord, *, labels: Labels, now: float, here: str) -> dict[str, Any]:
     """Returns one node, always with the same fields; unknown ones are None.
 
-    Only `labels` can be absent, if not requested. `vitals_age_ms`: since the vitals were measured. `since_ms`: since
-    the answering node shows this state.
+    Only `labels` can be absent, if not requested. `vitals_age_ms`: time since the vitals were measured. `since_ms`: how
+    long the answering agent has shown the node in this state.
     """
     row = _lasting(record) | as_seen(_passing(record), now, here)
     return row if labels is False else {**row, **_labels(record.capabilities, labels)}
 
 
 def _whole_node(row: dict[str, Any], view: View, now: float) -> dict[str, Any]:
-    """Adds the fields of `node_to_map` to a map that only names a node, or a client would show defaults for them."""
+    """Completes a partial node map with the fields of `node_to_map`. Clients would show defaults for missing fields."""
     record = view.get(row["node_id"])
     return row if record is None else node_to_map(record, labels=False, now=now, here=view.here) | row
 
 
 def with_whole_nodes(explanation: dict[str, Any], view: View, now: float) -> dict[str, Any]:
-    """Applies `_whole_node` to an explanation. Labels stay out: it may have thousands of nodes, and has no pages."""
+    """Completes each node map in an explanation. Omits labels, because one reply may hold thousands of nodes."""
     lists = ("chosen", "eligible", "excluded", "near_misses", "would_fit")
     rows = {name: [_whole_node(row, view, now) for row in explanation[name]] for name in lists}
     return {**explanation, **rows, "node": explanation["node"] and _whole_node(explanation["node"], view, now)}
@@ -85,7 +85,7 @@ def _lasting(record: NodeRecord) -> dict[str, Any]:
 
 
 def _passing(record: NodeRecord) -> dict[str, Any]:
-    """Returns the fields that differ between answers, in the form that `as_seen` completes."""
+    """Returns the raw timestamps and node id that `as_seen` converts to ages and the `here` flag for each answer."""
     return {
         "here": record.node_id,
         "since_ms": record.since,
@@ -98,10 +98,9 @@ def _passing(record: NodeRecord) -> dict[str, Any]:
 class NodeMaps(NamedTuple):
     """Writes the records of one answer as rows; see `node_to_map`.
 
-    Most of a row follows from its record alone. That part is packed once and kept with the record, and is dropped with
-    it. A cache by node id would need a limit, and a notice of each change. All labels are kept with the capabilities,
-    which outlive many records, because new vitals arrive every second. Chosen labels are packed each time, because each
-    caller may choose others.
+    Most fields of a row depend only on the record, so they are packed once and cached on the record. A cache by node id
+    would need a size limit and invalidation. The full set of labels is cached on the capabilities, which outlive many
+    records, because new vitals arrive every second. Subsets of labels differ by caller, and are packed each time.
     """
 
     labels: Labels
@@ -153,7 +152,7 @@ def runtime_map(runtime: Runtime) -> dict[str, Any]:
 def _labels(
     capabilities: NodeCapabilities | None, keys: Literal[True] | tuple[str, ...]
 ) -> dict[str, dict[str, CapValue] | None]:
-    """Returns the field `labels` of a row, with all labels or those of `keys`; None if the record is missing."""
+    """Returns the field `labels` of a row: all labels, or only `keys`. Its value is None without `capabilities`."""
     if capabilities is None:
         return {"labels": None}
     found = capabilities.labels
@@ -187,7 +186,7 @@ def _engines(engines: Engines, now: float) -> dict[str, Any]:
 def view_map(view: View, now: float, token: str) -> dict[str, Any]:
     """Describes the view behind an answer: number of nodes, age, and whether this node is isolated.
 
-    `token`: the position in the changes, read before the view, so that a watch from there misses nothing.
+    `token`: the resume token for `watch`. Read it before the view, so that a watch resumed from it misses nothing.
     """
     ages = ages_of(view, now)
     return {
@@ -242,7 +241,7 @@ def find_node(view: View, wanted: str, *, gone: bool = False) -> NodeRecord:
     """Returns the node that `wanted` means (see `View.matching`). `gone`: prefer a dead or left one.
 
     Raises:
-        UnknownNode: there is none; the hint is the nearest name.
+        UnknownNode: no node matches; the hint is the nearest name.
         UsageError: several nodes match.
     """
     candidates = view.matching(wanted)

@@ -58,7 +58,7 @@ class Request:
         """Forwards this call to the agent of `node`, with `more` arguments, and returns its answer.
 
         Raises:
-            Refused: the call came from another node, which would hide behind this one.
+            Refused: the call came from another node; forwarding it again would hide its origin.
         """
         if self.caller.node:
             raise Refused("an agent forwards only the calls of its own users", hint=f"ask {node.name or node.node_id}")
@@ -70,7 +70,7 @@ class StreamSender(Protocol):
     """Sends the answers of a stream."""
 
     async def send(self, answer: Answer) -> None:
-        """Sends one answer when the client has credit and reads."""
+        """Sends one answer. Waits while the client has no flow-control credit, or its send buffer is full."""
         ...
 
 
@@ -180,7 +180,7 @@ class Api:
         self.placed: dict[tuple[int, str], tuple[str, int, str | None]] = {}
         """(uid, claim id) -> node id, fit score and tool of the latest grants of `place_claim`, oldest first."""
         self.placing: WeakValueDictionary[tuple[int, str], trio.Lock] = WeakValueDictionary()
-        """Locks by the same key, so that a repeated call waits for the first one."""
+        """Locks by (uid, claim id), so that a repeated `place_claim` waits for the first call."""
 
     @property
     def calls(self) -> tuple[Call, ...]:
@@ -203,7 +203,7 @@ class Api:
         return found
 
     def request(self, call: Call, arguments: object, caller: Caller) -> Request:
-        """Returns a request that may run.
+        """Checks the caller's permission and the arguments, and returns the request for the call's handler.
 
         Raises:
             NoPermission: the caller's level is too low.
@@ -218,7 +218,7 @@ class Api:
         return Request(checked, self.agent, self, caller, given)
 
     def took(self, call: str, began: float) -> None:
-        """Records the duration of a call that began at this time of `now`."""
+        """Records the duration of a call. `began`: the value of `agent.now()` at its start."""
         self.seconds[call].observe(self.agent.now() - began)
 
     def count(self, what: str) -> None:

@@ -36,7 +36,7 @@ FRESH_SECONDS = ANSWER_SECONDS
 # Hex digits in the name of an attempt: too many to guess or to repeat.
 ATTEMPT_LENGTH = 32
 _UID_LIMIT = 1 << 32
-# Limit of the rows in one answer, in bytes; the rest is for the fields beside them.
+# Limit of the rows in one answer, in bytes. It leaves 2 KiB of the body for the answer's other fields.
 _PART_BYTES = BODY_BYTES - 2048
 
 
@@ -53,10 +53,10 @@ class Question:
     """The permission level of the user on the node where the call was made."""
     clock: float
     attempt: str = ""
-    """See `Caller`. It is not an argument, because older agents refuse unknown arguments."""
+    """Id of a forwarded claim (see `Caller`). Not in `arguments`, because older agents refuse unknown arguments."""
 
     def encode(self) -> bytes:
-        """Returns the bytes. Raises Refused when it is too long."""
+        """Encodes the call as one frame. Raises Refused if it exceeds `BODY_BYTES`."""
         return encode(
             {
                 "to": self.node_id,
@@ -73,7 +73,7 @@ class Question:
 
 
 def answer_of(body: bytes, question: Question) -> Answer:
-    """Parses an answer and checks it, because any holder of the key can run the other agent.
+    """Parses and validates another agent's answer. It is untrusted: any holder of the cluster key can run an agent.
 
     Raises:
         ShoalError: the other agent refused; the message is its own.
@@ -100,7 +100,7 @@ class _Late(Refused):
 
 
 def reported_clock(body: bytes) -> float | None:
-    """Returns the target's clock, if it refused the call because of a wrong one."""
+    """Returns the clock reading that the target sends when it refuses a call as late; None for other answers."""
     clock = _message(body).get("clock")
     return clock if isinstance(clock, float) else None
 
@@ -118,7 +118,7 @@ def first_part(rows: Iterable[Answer]) -> list[Answer]:
 
 
 async def answer(api: Api, sender: bytes, body: bytes) -> bytes:
-    """Answers a call of the agent with this node id."""
+    """Runs a call from the agent with the node id `sender`, and returns the encoded answer or error."""
     node = sender.hex()
     try:
         return encode({"ok": await _run(api, node, _message(body))}, BODY_BYTES)
@@ -175,7 +175,7 @@ def _audit(api: Api, call: Command, arguments: object, caller: Caller, outcome: 
 
 
 def _check_target(agent: AgentHandle, message: Mapping[str, Any]) -> None:
-    """Raises Refused unless the call is for this process."""
+    """Raises Refused unless the call names this node's id and generation, and its timestamp is fresh."""
     if message.get("to") != agent.node_id:
         raise Refused(
             f"the call is for the node {shown(message.get('to'))}, but this is {agent.node_id}", hint="repeat the call"

@@ -4,14 +4,14 @@ A user may hold as much as is still free (Choudhury and Hahne, "Dynamic Queue Le
 One user alone gets half, two get a third each, and something is always free for the next one. A fixed limit for each
 user would be too low for a single runtime, or would let two users take everything.
 
-One such amount counts connections, another one the bytes held for slow clients.
+The agent has two `Shares`: for connections, and for the bytes buffered for slow clients.
 """
 
 from __future__ import annotations
 
 
 class Shares:
-    """The amount `total`, and what each user holds of it. A user is any hashable value, here a uid."""
+    """A limited amount, `total`, and how much of it each user holds, by uid."""
 
     def __init__(self, total: int) -> None:
         self.total = total
@@ -26,7 +26,7 @@ class Shares:
     def take(self, user: int, amount: int = 1, *, beyond: int = 0) -> bool:
         """Gives the user `amount` more, or nothing. Returns True when it was given.
 
-        `beyond`: for users without a share limit; they may exceed the total by this much.
+        `beyond`: if not 0, the per-user limit does not apply, and the total may be exceeded by this much.
         """
         free = self.total - self.held
         mine = self._by_user.get(user, 0)

@@ -77,7 +77,7 @@ def options(value: object, path: str) -> CallOptions:
     return CallOptions(options_from_map(value, path), seeded=_fields(value).get("seed") is not None)
 
 
-# A query is ordered by load alone.
+# Options that `find` refuses, because only `place` makes a random choice among nodes.
 _NOT_OF_A_FIND = ("seed", "pick")
 _FIND_FIELDS = {name: of for name, of in options.schema["properties"].items() if name not in _NOT_OF_A_FIND}
 

@@ -16,12 +16,13 @@ import trio
 
 T = TypeVar("T")
 
-# Seconds in each turn. The shortest probe deadline allows a delay of 40 ms, and other tasks share each turn.
+# Seconds of client work per turn of the event loop. The shortest probe deadline allows a delay of 40 ms, and other
+# tasks share each turn.
 SLICE_SECONDS = 0.002
 
 
 class ByUser(Generic[T]):
-    """A queue from which the users take turns. The items of one user keep their order."""
+    """A round-robin queue over users. The items of one user keep their order."""
 
     def __init__(self) -> None:
         self._items: dict[int, deque[T]] = {}
@@ -33,7 +34,7 @@ class ByUser(Generic[T]):
         self._items.setdefault(uid, deque()).append(item)
 
     def taken(self) -> Iterator[T]:
-        """Removes and yields the items."""
+        """Removes and yields the items, one from each user in turn."""
         while self._items:
             uid = next(iter(self._items))
             items = self._items.pop(uid)
@@ -44,7 +45,7 @@ class ByUser(Generic[T]):
 
 
 class Turns:
-    """The turns of the clients of one agent. `run` must be running while `take` is used."""
+    """Shares event-loop time fairly among an agent's clients. `run` must be running while `take` is used."""
 
     def __init__(self) -> None:
         self._spent = 0.0

@@ -1,6 +1,6 @@
 """The shape of each call's answer. The OpenAPI document and the table in agent/README.md are generated from it.
 
-Another program may be behind the socket, so a command checks each answer before it reads it.
+Another program may be behind the socket, so CLI commands check each answer before they read it.
 """
 
 from __future__ import annotations
@@ -67,7 +67,7 @@ _PLACED = Fields(
 )
 _CHOSEN = _PLACED.also({"ok": FLAG.where(bool, "true")})
 _EXPLAINED = {"explanation": EXPLANATION}
-# The node on which it was recorded, and the user there.
+# The node and the user that recorded a run or failure.
 _RECORDED = {"recorded_by": TEXT, "recorded_by_name": TEXT, "uid": nullable(INT)}
 _RUN = Fields(
     {

@@ -1,4 +1,4 @@
-"""The client that the commands use. It is separate from `answers`, which the agent imports without needing a client."""
+"""The validating client of the CLI. It is not in `answers`, because the agent imports that module without a client."""
 
 from __future__ import annotations
 

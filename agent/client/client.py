@@ -41,8 +41,8 @@ _KEPT = 4
 class Client(Queries):
     """A client of one agent. It connects when needed, also after the connection was lost and in a forked child.
 
-    If the connection was closed, a reading call is repeated. It waits some seconds for an agent that answered before
-    and is restarted. All calls wait while the agent's backlog is full. `timeout`: default limit in seconds for every
+    If the connection was closed, a read-only call is repeated. If the agent has answered before, the call waits up to 5
+    s for it to restart. All calls wait while the agent's backlog is full. `timeout`: default limit in seconds for every
     call.
 
     Raises (every method that asks the agent):
@@ -113,7 +113,7 @@ class Client(Queries):
             return answer
 
     def _kept(self, *, checked: bool) -> ClientConnection | None:
-        """Returns a free connection, if any. `checked`: skips those that the agent closed, which costs system calls."""
+        """Takes an idle connection from the pool, if any. `checked`: skips closed connections (costs system calls)."""
         self._of_this_process()
         with self._lock:
             self._must_be_open()
@@ -126,7 +126,7 @@ class Client(Queries):
         return None
 
     def _opened(self, ends: float, patience: float) -> ClientConnection:
-        """Returns a new connection that `close` knows. Raises AgentClosed when the client was closed meanwhile."""
+        """Opens a connection and registers it for `close`. Raises AgentClosed if the client was closed meanwhile."""
         connection = self._connect(ends, patience)
         with self._lock:
             if self._closed:
@@ -221,7 +221,7 @@ class Client(Queries):
         return field(self.call("release", questions.given(claim_id=claim_id, node=node)), "released", bool)
 
     def claims(self, node: AnyNode | None = None) -> list[dict[str, Any]]:
-        """Returns the claims on a node, by default this one, oldest first."""
+        """Returns the claims on a node, oldest first. The default is the agent's own node."""
         return field(self.call("claims", questions.given(node=node)), "claims", list)
 
     def place_claim(self, task: Any, claim_id: str, **more: Any) -> dict[str, Any]:
@@ -258,7 +258,7 @@ class Client(Queries):
         return field(self.call("labels_list"), "labels", dict)
 
     def reload(self, timeout: float = 60.0) -> dict[str, Any]:
-        """Repeats the detection, which takes seconds with broken hardware.
+        """Makes the agent detect its node's capabilities again. Broken hardware can make this take seconds.
 
         Returns `added`, `removed` and `changed` labels, `devices_changed`, `needs_restart` and `warnings`.
         """
@@ -269,7 +269,7 @@ class Client(Queries):
         return self.call("doctor", {}, timeout)
 
     def keys_list(self) -> dict[str, Any]:
-        """Returns the cluster's keys by id, how many of `members` have and use each, `in_use`, and `target`."""
+        """Returns `keys` with member counts, and the ids of the key `in_use` and of the rotation `target`."""
         return self.call("keys_list")
 
     def keys_install(self, key: str, *, here: bool = False) -> str:
@@ -277,11 +277,11 @@ class Client(Queries):
         return field(self.call("keys_install", {"key": key, "here": here}), "id", str)
 
     def keys_use(self, key: str, *, force: bool = False) -> None:
-        """Encrypts with the installed key of this id on all nodes."""
+        """Makes all nodes encrypt with an installed key. `key` is the id of that key."""
         self.call("keys_use", {"id": key, "force": force})
 
     def keys_rotate(self, key: str | None = None, *, to: str | None = None) -> dict[str, Any]:
-        """Rotates to a new key (base64), or `to` the installed one with this id. Returns what `keys_list` does."""
+        """Rotates to a new `key` (base64), or to the installed key with the id `to`. Answers like `keys_list`."""
         return self.call("keys_rotate", questions.given(key=key, id=to))
 
     def keys_remove(self, key: str, *, force: bool = False) -> None:

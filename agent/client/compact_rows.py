@@ -31,7 +31,7 @@ _labels = functools.lru_cache(_KEPT)(decode)
 
 
 def expand(compact: Any) -> list[dict[str, Any]]:
-    """Returns the plain rows. They share nothing that a caller could change.
+    """Expands compact rows to plain node maps. The maps are copies, so changing them does not affect the caches.
 
     Raises:
         BadFrame: these are not compact rows.

@@ -17,7 +17,7 @@ if TYPE_CHECKING:
 
 
 class ClientConnection:
-    """A connected socket, and the first message of the agent."""
+    """One blocking connection to the agent. `greeted`: the agent's `hello` message has arrived."""
 
     def __init__(self, path: str, timeout: float) -> None:
         self._path = path
@@ -31,12 +31,12 @@ class ClientConnection:
         self._socket.close()
 
     def shut(self) -> None:
-        """Ends the connection for another thread that waits on it. That thread then closes it."""
+        """Shuts the socket down to wake another thread that is blocked on it. That thread then closes the socket."""
         with contextlib.suppress(OSError):
             self._socket.shutdown(socket.SHUT_RDWR)
 
     def is_open(self) -> bool:
-        """Returns False if the agent has ended this unused connection. Only then is there anything to read."""
+        """Returns False if the agent has closed this idle connection. An idle socket is readable only in that case."""
         self._socket.settimeout(0)
         try:
             self._socket.recv(1, socket.MSG_PEEK)
@@ -52,7 +52,7 @@ class ClientConnection:
         return pages.answer
 
     def stream(self, call: str, args: Mapping[str, Any], timeout: float) -> Iterator[dict[str, Any]]:
-        imported("shoal.agent.forks").guard_socket(self._socket)  # late, because most commands have no stream
+        imported("shoal.agent.forks").guard_socket(self._socket)  # imported late: most commands have no stream
         request = self._send(call, {**args, "credit": protocol.CREDIT}, timeout)
         try:
             yield from self._events(request)

@@ -1,6 +1,6 @@
 """Frames of the local socket as bytes: `u32 little-endian length | msgpack map`.
 
-Any bytes give messages or one `BadFrame`. Feeding them in pieces gives the same result as feeding them at once.
+Any input yields messages or raises `BadFrame`. The result does not depend on how the input is split into chunks.
 """
 
 from __future__ import annotations
@@ -20,20 +20,22 @@ REQUEST_BYTES = 1 << 20
 # Limit of a reply in bytes: a page of 256 nodes with the largest records (16 KiB), doubled for everything else.
 REPLY_BYTES = 16 << 20
 LENGTH_BYTES = 4
-# Consumed bytes are removed from the buffer in steps of this size. Otherwise each of many small frames would copy it.
+# Consumed bytes are removed from the buffer in steps of this size, to avoid copying the buffer for each small frame.
 _CUT_BYTES = 64 << 10
-# The first byte of a msgpack map: plus the number of its entries if there are up to 15, else followed by that number.
+# Type bytes of msgpack maps. A fixmap adds its entry count (up to 15) to the byte; a map 16 has a 2-byte count next.
 _FIXMAP, _MAP_16 = 0x80, 0xDE
 # msgpack has no type annotations.
 _codec: Any = msgpack
 
 
 def encode(message: Mapping[str, Any], limit: int, rows: Sequence[bytes] | None = None) -> bytes:
-    """Returns one frame with `message`. `rows`: encoded items for the last value of `message`, an empty list.
+    """Encodes `message` as one frame.
+
+    `rows`: already encoded items, inserted into the empty list that must be the last value of `message`.
 
     Raises:
         BadArgument: msgpack cannot encode a value: an object, a number over 64 bits, or text that is not Unicode.
-        Refused: it is longer than `limit` bytes.
+        Refused: the encoded message is longer than `limit` bytes.
     """
     try:
         payload: bytes = _codec.packb(message)

@@ -1,4 +1,4 @@
-"""Imports at first use that a fork cannot interrupt.
+"""Lazy imports that are safe against a fork in another thread.
 
 Clients import some modules late, so that commands start fast. If another thread forks meanwhile, the child inherits a
 half-made module and its lock, and hangs at its first call. So a fork waits until such an import has ended.
@@ -33,8 +33,9 @@ def imported(name: str) -> Any:
 
 def replicas() -> Any:
     """Returns the module of the replicas."""
-    # First, so that its hook is older than ours while the other modules create their loggers. A fork during this line
-    # makes `logging` print an ignored error. To import it with every client would slow down all of them.
+    # Import `logging` first, so that our fork hook runs before its hook while other modules create their loggers. A
+    # fork during this line makes `logging` print an ignored error. Importing it at the top would slow down every
+    # client.
     imported("logging")
     return imported("shoal.agent.embedding.replica")
 

@@ -21,16 +21,16 @@ RECEIVE_BYTES = 256 << 10
 GRACE_S = 2.0
 # Limit of the deadline of a request in seconds: a day.
 LONGEST_SECONDS = 24 * 3600
-# Replies of a stream that the agent may send in advance, and after how many the client allows more.
+# Flow control of streams: the agent may send `CREDIT` replies ahead; the client adds credit every `REFILL` replies.
 CREDIT = 64
 REFILL = 32
 # Seconds that a program waits for an agent that answered before and is restarted.
 RESTART_SECONDS = 5.0
 # Seconds between two tries to connect.
 PAUSE_SECONDS = 0.02
-# Streams that hold something. A client waits for their end, so that its next call finds the claim or runtime gone.
+# Streams that hold a claim or runtime. A client waits for their end, so that its next call sees the release.
 HOLDING = frozenset({"claim_held", "publish_runtime"})
-# Limit in seconds of that wait. The agent gives another node 3 s to release a claim.
+# Limit in seconds to wait for the end of a `HOLDING` stream. The agent gives another node 3 s to release a claim.
 ENDING_SECONDS = 4.0
 # Calls that a client repeats after a lost connection: they change nothing, or the caller's id makes them unique.
 REPEATABLE = frozenset(
@@ -44,7 +44,7 @@ REPEATABLE = frozenset(
 class Gone(Unreachable):
     """The agent closed the connection before the reply.
 
-    If the connection was an old one, it may have been restarted.
+    On a reused connection, this may mean that the agent was restarted.
     """
 
 
@@ -102,7 +102,7 @@ def request(number: int, call: str, args: Mapping[str, Any], **fields: int) -> b
 
 
 def milliseconds(timeout: float) -> int:
-    """Returns a timeout as the agent expects it."""
+    """Converts a timeout in seconds to whole milliseconds, at least 1, for `deadline_ms`."""
     return max(1, int(timeout * 1000))
 
 

@@ -51,8 +51,8 @@ class Queries(ABC):
         spread, prefer, prefer_local and fallbacks. `explain`: an empty answer says why. `review`: `warnings` contains
         probable mistakes.
 
-        `key`: the identity of the work, such as an actor's id. It orders the nodes instead of the load. The first node
-        is the key's home on all nodes with the same view. The next one replaces it when it leaves.
+        `key`: the identity of the work, such as an actor's id. Nodes are then ordered by the key instead of by load.
+        All agents with the same view return the same first node for a key. If that node leaves, the second takes over.
         """
         options = questions.with_choice(options, key=key)
         asked = questions.find(requirement, limit, labels=labels, options=options, explain=explain, review=review)
@@ -108,7 +108,7 @@ class Queries(ABC):
     def members(
         self, requirement: object = "", *, labels: Labels = True, states: Iterable[str] | None = None
     ) -> Members:
-        """Returns all known nodes by name, also dead and cordoned ones. `states`: alive, suspect, dead or left."""
+        """Returns all known nodes, even dead or cordoned, sorted by name. `states`: alive, suspect, dead or left."""
         return self._ask(questions.members(requirement, labels=labels, states=states))
 
     def show(self, node: AnyNode | None = None) -> ShownNode:
@@ -119,12 +119,12 @@ class Queries(ABC):
         """Sets labels of the agent's node, all or none, and publishes them. On return, the agent's view has them.
 
         Raises:
-            Refused: they do not fit into the record.
+            Refused: the labels do not fit into the node's record.
         """
         self.call("labels_set", questions.given(labels=labels))
 
     def unset_labels(self, keys: str | Iterable[str]) -> list[str]:
-        """Removes one label, or several, and returns the keys that were set."""
+        """Removes one label, or several. Returns the keys of the labels that existed and were removed."""
         return questions.read(itemgetter("unset"), self.call("labels_unset", questions.label_keys(keys)))
 
     def observe(
@@ -152,7 +152,7 @@ class Queries(ABC):
         return questions.read(itemgetter("lifted"), self.call("override", questions.given(node=node, task=task)))
 
     def history(self, node: AnyNode | None = None) -> list[dict[str, Any]]:
-        """Returns the failures and runs that still count, of one node or all."""
+        """Returns the unexpired records of failures and runs, for one node or for all nodes."""
         return questions.read(itemgetter("history"), self.call("history", questions.given(node=node)))
 
     def cordon(self, node: AnyNode | None = None, *, reason: str | None = None, deadline_s: int | None = None) -> None:
@@ -167,7 +167,7 @@ class Queries(ABC):
         self.call("uncordon", questions.given(node=node))
 
     def weight(self, weight: int, node: AnyNode | None = None, *, reason: str | None = None) -> None:
-        """Sets a node's share of new work, from 0 (no work) to 100. The node is chosen as in `cordon`."""
+        """Sets a node's share of new work, from 0 (no work) to 100. Naming another `node` needs encryption."""
         self.call("weight", questions.given(weight=weight, node=node, reason=reason))
 
     def status(self) -> dict[str, Any]:

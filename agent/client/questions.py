@@ -26,7 +26,7 @@ if TYPE_CHECKING:
 
 # Imported late, because commands use plain maps.
 _VALUES = "shoal.agent.client.values"
-# Types whose text is not a requirement. `None` would be read as a label with this name.
+# Types whose `str()` is not a requirement. For example, `None` would be read as a label named "None".
 _NO_TEXT = frozenset({"NoneType", "bool", "int", "float", "bytes", "bytearray", "list", "tuple", "dict", "set"})
 # `str(member)` would give the name of an enum's member instead of its value.
 _AS_BASE: dict[type, Callable[[Any], Any]] = {str: str.__str__, int: int, float: float, bytes: bytes}
@@ -37,7 +37,7 @@ _SCALARS = frozenset({*_BASES, bool, type(None)})
 def requirement_text(requirement: object) -> str:
     """Returns a requirement as text: text itself, or an object whose `str()` is the text.
 
-    Raises BadArgument for others.
+    Raises BadArgument for None, numbers, bytes and built-in collections.
     """
     if type(requirement) is str:
         return requirement
@@ -95,10 +95,10 @@ def with_choice(options: Mapping[str, Any] | None, **chosen: Any) -> Mapping[str
 
 
 def address_texts(addresses: Any) -> list[str]:
-    """Returns addresses as text, from texts or (host, port) pairs, or a single one.
+    """Converts one address or several, each text or a (host, port) pair, to a list of texts.
 
     Raises:
-        BadArgument: one is neither.
+        BadArgument: an address is neither text nor a pair.
     """
     if isinstance(addresses, str) or _is_pair(addresses):
         addresses = [addresses]
@@ -138,7 +138,7 @@ def labels_argument(labels: Labels) -> bool | list[str]:
 
 
 def seconds(timeout: object, most: float = LONGEST_SECONDS) -> float:
-    """Returns a timeout, by default at most the longest of a request. Raises BadArgument if it is not a number."""
+    """Returns `timeout` clamped to between 0 and `most` seconds. Raises BadArgument if it is not a number."""
     if not isinstance(timeout, (int, float)) or timeout != timeout:  # noqa: PLR0124 - NaN
         raise BadArgument(f"argument timeout: expected a number of seconds, got {timeout!r}", path="timeout")
     return max(0, min(timeout, most))
@@ -155,7 +155,7 @@ def label_keys(keys: str | Iterable[str]) -> dict[str, Any]:
 
 
 def read(make: Callable[[Any], Any], answer: Any) -> Any:
-    """Converts an answer to a value. Raises BadFrame for an unknown form."""
+    """Returns `make(answer)`. Raises BadFrame if the answer lacks the fields or types that `make` expects."""
     try:
         return make(answer)
     except (KeyError, TypeError, ValueError, AttributeError) as error:

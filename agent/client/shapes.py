@@ -66,7 +66,7 @@ def nullable(shape: Check) -> Check:
 
 
 def mismatch(error: ValueRefused) -> str:
-    """Says what an answer holds, and where. It names only the type, because the value can be hostile."""
+    """Describes an answer's invalid field for an error message. Names only its type, because values can be hostile."""
     kind = error.got if isinstance(error.got, type) else type(error.got)
     got = "nothing" if error.got is ABSENT else "null" if kind is type(None) else kind.__name__
     where = f" at {error.path}" if error.path and error.path.isprintable() else ""

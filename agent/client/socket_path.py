@@ -21,7 +21,7 @@ LONGEST_PATH_BYTES = 103
 
 
 def serving_path(environ: Mapping[str, str], uid: int) -> str:
-    """Returns the default path for an agent: that of the system for root, otherwise the user's own."""
+    """Returns the agent's default socket path: from the environment, else system-wide for root, else per user."""
     if given := environ.get(VARIABLE):
         return given
     if managed := environ.get("RUNTIME_DIRECTORY"):  # systemd creates this directory for a unit
@@ -37,7 +37,7 @@ def http_beside(path: str) -> str:
 
 
 def owner_of(path: str) -> int | None:
-    """Returns the owner of a file, or of a link itself."""
+    """Returns the uid of a file's owner, without following a symlink; None if `lstat` fails."""
     try:
         return os.lstat(path).st_uid
     except OSError:
@@ -50,9 +50,9 @@ def asking_path(
     exists: Callable[[str], bool] = os.path.exists,
     owner: Callable[[str], int | None] = owner_of,
 ) -> str:
-    """Returns the default path for a client: the user's own agent if there is one, otherwise that of the system.
+    """Returns a client's default socket path: the user's own socket if it exists, else the system-wide socket.
 
-    In a shared directory anybody could create this path, so it must belong to the user.
+    Anybody could create the user's path under /tmp, so there the socket's directory must belong to the user.
     """
     if given := environ.get(VARIABLE):
         return given
@@ -86,7 +86,7 @@ def _configured(path: str) -> str | None:
 
 
 def client_path(given: str | os.PathLike[str] | None) -> str:
-    """Returns the socket of a client: the given one, or the usual one. Raises BadArgument if it is not a path."""
+    """Returns a client's socket path: `given`, or else the default. Raises BadArgument if `given` is not a path."""
     try:
         return os.fspath(given or asking_path(os.environ, os.getuid()))
     except TypeError as error:

@@ -73,7 +73,7 @@ class ThreadedAgent(EmbeddedAgent):
                 change = changes.poll(quiet_s) or self._mark("bookmark", change.token)
 
     def on_change(self, call: Callable[[Change], object], *, vitals: bool = False) -> Callable[[], None]:
-        """Calls a function with each change from now on, in the agent's thread. Returns a function that ends this.
+        """Passes each change from now on to `call`, in the agent's thread. Returns a function that unsubscribes.
 
         The agent waits for `call`, so it must be fast, such as `loop.call_soon_threadsafe(queue.put_nowait, change)`.
         Its exceptions are logged, also SystemExit.
@@ -134,7 +134,7 @@ class ThreadedAgent(EmbeddedAgent):
         try:
             yield claim
         finally:
-            # an agent that is ending cannot release it; the claim expires
+            # A stopping agent cannot release the claim, which then expires.
             with contextlib.suppress(ShoalError):
                 stop()
                 self.release(claim_id, node=claim)
@@ -177,7 +177,7 @@ class ThreadedAgent(EmbeddedAgent):
         return self._start(run)
 
     def _start(self, work: Callable[..., Awaitable[None]], *args: Any) -> Callable[[], None]:
-        """Runs a task in the agent's loop. Returns a function that ends it, for any thread."""
+        """Starts a task in the agent's loop. Returns a function that cancels the task from any thread."""
         scope = trio.CancelScope()
 
         async def run() -> None:
@@ -216,7 +216,7 @@ class AgentThread:
         return self._error
 
     def start(self) -> ThreadedAgent:
-        """Starts the agent. It answers when this returns. Call it once."""
+        """Starts the agent, and returns it once it is ready for queries. May be called only once."""
         if self._pid is not None:
             raise UsageError("this agent was started already", hint="create a new AgentThread")
         self._thread = threading.Thread(target=self._run, name=_THREAD_NAME, daemon=False)

@@ -123,7 +123,7 @@ class PolledQueue(Subscription):
             self._changed.notify_all()
 
     def end(self) -> None:
-        """Ends all waiting, because the agent ends."""
+        """Wakes all threads that wait in `poll`, and makes later polls return without waiting."""
         with self._changed:
             self._ended = True
             self._changed.notify_all()

@@ -49,7 +49,7 @@ class ClaimCalls(ABC):
         return (await self._awaited("release", questions.given(claim_id=claim_id, node=node)))["released"]
 
     async def claims(self, node: AnyNode | None = None) -> list[Answer]:
-        """Returns the claims on a node, by default this one, oldest first."""
+        """Returns the claims on a node, oldest first. The default is the agent's own node."""
         return (await self._awaited("claims", questions.given(node=node)))["claims"]
 
     async def place_claim(self, task: Any, claim_id: str, **more: Any) -> Answer:

@@ -27,9 +27,9 @@ from ..errors import AddressInUse, AgentStopped, BadConfiguration, SocketInUse, 
 from .embedded import EmbeddedAgent
 from .forked_loop import ExitOnLeave
 
-# Tries to find or start an agent. Another program may start one in between.
+# Limit of attempts to find or start an agent. Another program may start its agent between our check and our start.
 _LOCAL_TRIES = 3
-# Limit in seconds for the machine's agent, so that a stopped one does not delay the host program.
+# Limit in seconds for the machine's agent to answer `hello`, so that a hung agent does not block the host program.
 _ANSWER_SECONDS = 2.0
 
 __all__ = ["EmbeddedAgent", "open_agent", "open_local_agent", "run_agent"]
@@ -75,13 +75,13 @@ async def open_as(kind: type[Kind], config: Config | None) -> AsyncGenerator[Kin
     async def end_body() -> None:
         await agent.ending.wait()
         body.cancel()
-        embedded.end_waits()  # a cancelled body may still wait for one of them, in a thread
+        embedded.end_waits()  # a cancelled body may still be blocked in an agent call, in a thread
 
     try:
         _running[embedded] = trio.lowlevel.current_trio_token()
         async with trio.open_nursery() as nursery:
             await nursery.start(run)
-            scope.shield = True  # from here on only `stop` ends it, so that it can leave
+            scope.shield = True  # from here on only `stop` ends the agent, so that it can leave the cluster
             nursery.start_soon(end_body)
             try:
                 with body, ExitOnLeave():
@@ -118,12 +118,12 @@ async def run_agent(
 async def open_local_agent(config: Config | None = None) -> AsyncGenerator[EmbeddedAgent | Client]:
     """Returns the machine's agent if one answers; otherwise runs one for the duration of the block.
 
-    So two libraries in one program can share an agent. Both kinds have the methods of `Queries`, with the same answers.
-    A client blocks the loop during a call, for some tenths of a ms. An agent that runs in this loop is returned itself,
-    and still ends with the block that started it.
+    This lets two libraries in one program share an agent. `Client` and `EmbeddedAgent` both have the methods of
+    `Queries`, with the same answers. A client blocks the loop during a call, for some tenths of a ms. An agent that
+    already runs in this loop is returned without a client, and still ends with the block that started it.
 
     Raises:
-        ShoalError: none answers, and none could be started; see `open_agent`.
+        ShoalError: no agent answers, and none could be started; see `open_agent`.
     """
     config = _checked(config)
     for last in range(_LOCAL_TRIES):
@@ -143,7 +143,7 @@ async def open_local_agent(config: Config | None = None) -> AsyncGenerator[Embed
 
 
 def _import_calls() -> None:
-    """Imports what a daemon imports at first use. By then a host program may have no free descriptor, or be forking."""
+    """Imports the lazily loaded modules now. Later, the host program may have no free descriptor, or be forking."""
     for name in ("client.answers", "cluster.doctor", "daemon.examine", *(f"api.calls.{each}" for each in MODULES)):
         import_module(f"..{name}", __package__)
 
@@ -162,6 +162,6 @@ def _answering_node(client: Client) -> str | None:
 
 
 def _in_this_loop(node_id: str) -> EmbeddedAgent | None:
-    """Finds an agent by its id, because several paths can lead to one socket."""
+    """Returns the agent with this id if it runs in the current trio loop. Socket paths are not unique, but ids are."""
     here = trio.lowlevel.current_trio_token()
     return next((agent for agent, loop in _running.copy().items() if loop is here and agent.token[0] == node_id), None)

@@ -140,7 +140,7 @@ class EmbeddedAgent(ViewQueries, Queries, ClaimCalls):
         """Publishes a runtime of the host program for the duration of the block (see `Client.published`).
 
         Raises:
-            Refused: this instance is published already, or there are too many.
+            Refused: this instance is published already, or the node has too many runtimes.
         """
         given = questions.given(runtime=runtime, instance=instance, handle=handle, **more)
         self._must_run()
@@ -225,8 +225,8 @@ class EmbeddedAgent(ViewQueries, Queries, ClaimCalls):
         """Joins through these addresses, given as text or pairs. Returns how many answered within a few seconds.
 
         Raises:
-            BadArgument: one is not an address.
-            TryAgain: none answered.
+            BadArgument: an address is invalid.
+            TryAgain: no address answered.
         """
         return (await self._awaited("join", {"addresses": questions.address_texts(addresses)}))["answered"]
 
@@ -282,7 +282,7 @@ class EmbeddedAgent(ViewQueries, Queries, ClaimCalls):
     def _in_loop(self, run: Callable[..., Result], *args: Any) -> Result:
         """Runs a function in the agent's thread, and waits for it.
 
-        After AgentClosed or UsageError, nothing was done.
+        If the agent's thread cannot be reached, raises AgentClosed or UsageError without running the function.
         """
         if self._is_child:
             self._must_run()  # the child has no agent's thread, and would wait without end

@@ -33,9 +33,9 @@ class _Asked:
 
 
 class _NodeOfView(Node):
-    """A node that reads a record, as it was at the time of one answer. It is compared and pickled as any `Node`.
+    """A `Node` that reads its fields from a `NodeRecord` on access. It is compared and pickled like any `Node`.
 
-    The inherited fields have the same name and value in the record.
+    Properties that are not overridden here read the record's attribute of the same name.
     """
 
     __slots__ = ("_asked",)

@@ -38,7 +38,7 @@ from .node_values import chosen_value, node_values, picture_value
 if TYPE_CHECKING:
     from ..client.questions import AnyNode, Labels
 
-# The engine imports these at first use. By then a host program may have no free descriptor, or be forking.
+# Placement would import these modules lazily, when the host program may have no free descriptor, or be forking.
 import_module("difflib")
 import_module("shoal.capabilities.requirement.contradictions")
 import_module("shoal.capabilities.requirement.format")
@@ -47,7 +47,8 @@ import_module("shoal.capabilities.requirement.format")
 class Snapshot(NamedTuple):
     """A view in memory, and the other data for placements.
 
-    `token`: read before the view. `cut_off_s`: None unless the view is no longer updated.
+    `token`: the resume token, read before the view. `cut_off_s`: seconds since a disconnected replica last heard its
+    agent; otherwise None.
     """
 
     view: View
@@ -65,11 +66,11 @@ class ViewQueries(ABC):
 
     @abstractmethod
     def _held(self) -> Snapshot:
-        """Returns the current view. Raises AgentClosed when there is none any more."""
+        """Returns a snapshot of the current view. Raises AgentClosed if the agent or replica was closed."""
 
     @abstractmethod
     def _next_seed(self) -> int:
-        """Returns a new seed for a placement without one."""
+        """Returns a new seed for a placement whose caller gave no seed."""
 
     def find(  # noqa: PLR0913 - the arguments of the call, each with a default
         self,

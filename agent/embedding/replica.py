@@ -62,7 +62,7 @@ class Replica(ViewQueries, Client):
         return self._state.next_seed()
 
     def _begin(self) -> None:
-        """Starts the thread if none runs in this process. Returns when there is a copy."""
+        """Starts the replication thread if this process has none. Returns once a copy of the view exists."""
         self._of_this_process()
         with self._beginning:
             if not self._thread.is_alive():
@@ -113,7 +113,7 @@ class AsyncReplica(AsyncClient):
         return getattr(self._state, call)(**args)
 
     async def _following(self) -> asyncio.Future[None]:
-        """Starts the task if none runs in this event loop. The returned future ends with the first copy."""
+        """Starts the replication task if this event loop has none. Returns a future for the task's first message."""
         home = (os.getpid(), asyncio.get_running_loop())
         if self._begun is None or self._task is None or self._task.done() or self._at != home:
             self._state.cut_off()
@@ -141,7 +141,7 @@ def _obey(message: Mapping[str, Any] | None, state: ReplicaState, begun: Future[
 
 
 def _ended(error: ShoalError, state: ReplicaState, begun: Future[None] | asyncio.Future[None]) -> None:
-    """Notes that the copy is no longer updated. The next query starts again."""
+    """Marks the copy as cut off, and passes the error to a waiting first query. The next query restarts replication."""
     state.cut_off()
     if not begun.done():
         begun.set_exception(error)

@@ -52,7 +52,7 @@ class ReplicaState(ViewQueries):
         return "" if self._copy is None else self._copy.token
 
     def take(self, message: Mapping[str, Any]) -> None:
-        """Updates the copy.
+        """Applies one message of the `replicate` stream to the copy.
 
         Raises:
             BadFrame: this is not a message of the stream.
@@ -89,7 +89,7 @@ class ReplicaState(ViewQueries):
         return _Copy(view=view, state=state, token=field(message, "token", str), ahead=ahead)
 
     def cut_off(self) -> None:
-        """Notes the end of the stream. Answers report it until the next message."""
+        """Marks the copy as disconnected. Answers have `picture.cut_off_s` set until the next message arrives."""
         self._is_connected = False
 
     def held(self) -> Snapshot:

@@ -42,9 +42,9 @@ CALL_SECONDS = 9.0
 # Limit in seconds for the answer of one node, so that there is time for others after one or two silent ones. A grant
 # takes one write to disk.
 _NODE_SECONDS = 3.0
-# Limit of remembered grants, about 1 MiB. A call that repeats a forgotten one may claim a second node.
+# Limit of remembered grants, about 1 MiB. Repeating a call after its grant was evicted may claim a second node.
 _MOST_PLACED = 4096
-# MiB that a task without a memory request uses above its minimum.
+# MiB added to `min_free_ram_mb` to size the claim of a task that has no memory request.
 _BESIDE_FLOOR_MB = 1024
 # Fields of the answer that are None without a granted claim.
 _OF_THE_CHOSEN = ("node", "claim", "fit_score", "is_local", "tool", "runner_up", "decided_by")
@@ -70,8 +70,9 @@ async def place_claim(request: Request) -> Answer:
 async def _repeated(request: Request, until: float, node_id: str, fit_score: int, tool: str | None) -> Answer | None:
     """Answers with the node that granted this claim id before. Returns None if the claim or the node is gone.
 
-    The view cannot decide this, because the claim itself may have filled the node. The node is first asked for its
-    claims: it would grant an ended claim again, even against the options. If it is silent, no other node is asked.
+    A new placement might reject that node, because the claim itself may have filled it. The node's claims are listed
+    first: claiming at once would grant an ended claim again, even if the options now exclude the node. If the node does
+    not answer, no other node is asked.
     """
     record = request.agent.view.get(node_id)
     if record is None or record.state.is_gone:
@@ -101,14 +102,14 @@ async def _choose_and_claim(request: Request, until: float) -> Answer:
     full = _without_gpus(request.agent.view, count)
 
     async def decide(avoid: tuple[str, ...], when: str) -> tuple[Decision, Answer]:
-        """Chooses by the current view, in a thread, because many nodes take some ms."""
+        """Places the task on the current view. Uses a thread, because a large cluster takes milliseconds."""
         placement = Placement.of(request, attrs.evolve(options, avoid=(*options.avoid, *avoid)))
         return await trio.to_thread.run_sync(_decide, placement._replace(task=_with_gpus(task, count)), when)
 
     while True:
         decision, answer = await decide((*full, *(row["node_id"] for row in denied)), when)
         if not decision.ok and full:
-            full = ()  # according to the view; a GPU may have been released since
+            full = ()  # also try the nodes that look full: a GPU may have been released since
             continue
         if not decision.ok or len(denied) >= _TRIES or trio.current_time() >= until:
             break
@@ -130,7 +131,7 @@ def _refused(answer: Answer, denied: list[dict[str, Any]]) -> Answer:
 
 
 def _with_gpus(task: Task, count: int) -> Task:
-    """Returns the task for nodes with this many GPUs. Otherwise all tries could go to nodes that have none."""
+    """Adds `gpu_count>=count` to the task's requirement, so that no tries are spent on nodes with too few GPUs."""
     if count:
         with contextlib.suppress(
             RequirementError
@@ -170,7 +171,7 @@ def _options(request: Request) -> Options:
 
 
 def _decide(placement: Placement, when: str) -> tuple[Decision, Answer]:
-    """Returns the decision and its answer. The answer is made first, so that nothing delays it after a grant."""
+    """Returns the decision and its answer map. The map is built before claiming, so a grant is returned at once."""
     decision = placement.decide()
     return decision, placement.explained(decision, when)
 

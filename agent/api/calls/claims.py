@@ -52,7 +52,7 @@ _OF_A_CLAIM = (
     *("expires_s", "state", "holder", "uid", "note"),
 )
 DEFAULT_TTL_S = 60
-# Limit in seconds to withdraw a forwarded claim. The caller waits meanwhile, also one that has cancelled.
+# Limit in seconds to withdraw a forwarded claim. The caller waits for the withdrawal even if it has cancelled.
 WITHDRAW_SECONDS = 1.0
 
 
@@ -96,7 +96,7 @@ async def claim(request: Request) -> Answer:
 
 
 async def _forward_claim(request: Request, node: NodeRecord) -> Answer:
-    """Asks the agent of another node. Withdraws the claim if that agent may grant it without the caller knowing."""
+    """Forwards a claim to the agent of `node`. Withdraws the claim if the outcome is unknown, as after a timeout."""
     caller = attrs.evolve(request.caller, attempt=secrets.token_hex(ATTEMPT_LENGTH // 2))
     try:
         return await attrs.evolve(request, caller=caller).forward(node, "claim")
@@ -178,8 +178,8 @@ def _target(request: Request) -> NodeRecord:
 def check_ttl(request: Request, node: NodeRecord | None) -> None:
     """Raises NoPermission when a caller who is not an administrator wants a lease over `GROUP_TTL_SECONDS`.
 
-    The first agent and that of the claimed `node` both check this. Without encryption, the second one cannot know who
-    is an administrator elsewhere.
+    Both the caller's agent and the agent of the claimed `node` run this check. Without encryption, the claimed node
+    treats no remote caller as an administrator.
     """
     ttl, caller, agent = request.arguments["ttl_s"], request.caller, request.agent
     if ttl is None or ttl <= GROUP_TTL_SECONDS or caller.level is Level.ADMIN:
@@ -198,8 +198,8 @@ def check_ttl(request: Request, node: NodeRecord | None) -> None:
 def _check_owner(request: Request, held: Claim | None) -> None:
     """Raises NoPermission unless the caller made the claim, on the same node, or is an administrator.
 
-    In a cluster with encryption, administrators of all nodes may end it. Otherwise administrators of this node may, and
-    root of the node where it was made. That root gains nothing: its agent could name any user as the caller anyway.
+    With encryption, administrators of all nodes pass. Without it, administrators of this node pass, and root on the
+    node where the claim was made. This gives root no new power: its agent could name any user as the caller anyway.
     """
     caller = request.caller
     here = caller.node or request.agent.node_id

@@ -21,7 +21,7 @@ from ..registry import Answer, Call, Command, Request
 
 # Limit of addresses in one call. A few are enough, because gossip brings the others.
 _ADDRESSES_MOST = 64
-# Seconds to look up why nobody answered. The resolver has the answers already.
+# Limit in seconds for finding the names that do not resolve, after a failed join. The join has just looked them up.
 _LOOK_UP_SECONDS = 1.0
 
 

@@ -1,8 +1,8 @@
 """Held claims: the agent renews them for their caller, and releases them when the caller is gone.
 
-The end of the connection is not enough to tell that, because a child of the caller may have inherited the socket. So
-held claims and published runtimes also watch the process. Watching all connections would double their descriptors.
-A pid can have been reused only if the caller ended before the watch began. The call then ends with the connection.
+A connection can outlive its caller, because a child process may have inherited the socket. So held claims and published
+runtimes also watch the caller's process with a pidfd. Doing that for all connections would double their descriptors. If
+the caller exits and its pid is reused before the pidfd is opened, the call ends with the connection.
 """
 
 from __future__ import annotations
@@ -96,7 +96,7 @@ async def renew_until_lost(
 ) -> str:
     """Renews a claim until that fails or its lease ends. Then tells the watchers of this agent, and returns the reason.
 
-    `asked`: the arguments of the claim. `sent`: the time of trio before that call. `granted`: its answer.
+    `asked`: the arguments of the `claim` call. `sent`: trio's time just before that call. `granted`: its answer.
     """
     ttl, node = float(asked.get("ttl_s", DEFAULT_TTL_S)), granted["node_id"]
     ends = _lease_end(sent, min(HOLD_SECONDS, ttl) if asked.get("hold") else ttl, granted)
@@ -111,15 +111,15 @@ async def renew_until_lost(
 
 
 def _lease_end(sent: float, ttl: float, answer: Answer) -> float:
-    """Returns when a lease ends. It counts from the request, because the answer may have been slow.
+    """Returns trio's time at which a lease ends: `ttl` after the request was `sent`, because answers can be slow.
 
-    `expires_s` is less if an earlier call made the claim.
+    The answer's `expires_s` shortens the lease if an earlier call had already made the claim.
     """
     return min(sent + ttl, trio.current_time() + answer["expires_s"])
 
 
 async def _kept(ends: float, ttl: float, renew_once: Callable[[], Awaitable[Answer]]) -> str:
-    """Renews a claim until that fails, and returns the reason. A single failed renewal is repeated in time."""
+    """Renews a claim until it is lost, and returns the reason. Retries after TryAgain while the lease has time left."""
     with trio.move_on_at(ends) as lease:
         while True:
             await trio.sleep(min(max(0.0, lease.deadline - trio.current_time()) / 3, _RENEW_SECONDS))

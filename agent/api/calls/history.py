@@ -128,7 +128,7 @@ def _who(record: FailureRecord | Observation, agent: AgentHandle) -> dict[str, A
 
 
 def _warnings(agent: AgentHandle) -> Answer:
-    """Returns a warning if this machine's wall clock is wrong, because people read the times by it."""
+    """Returns a warning if this machine's wall clock is wrong, because history times are shown in wall-clock time."""
     return {"warnings": [agent.clock_warning] if agent.clock_warning else []}
 
 

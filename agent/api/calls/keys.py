@@ -18,7 +18,7 @@ if TYPE_CHECKING:
 
 # Limit of the text of a key. A valid one has 44 characters. The text never appears in a message.
 _KEY_TEXT = 256
-# Limit of node names in a list of those that lack a key.
+# Limit of names in each list of nodes, such as the nodes that lack a key.
 _NAMED = 20
 
 
@@ -112,7 +112,7 @@ def held(agent: AgentHandle) -> KeyManager:
 
 @checked({"type": "string", "minLength": 1, "maxLength": _KEY_TEXT, "format": "password"})
 def _secret(value: object, path: str) -> str:
-    """Checks a text without repeating it in the error."""
+    """Checks the text of a secret key, and never includes that text in an error."""
     return text(_KEY_TEXT)(value if type(value) is str else "", path)
 
 

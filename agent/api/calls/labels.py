@@ -1,4 +1,4 @@
-"""Calls about the labels of this node: list, set and unset those of operators, and detect the others again."""
+"""Calls about this node's labels: list, set and unset operator labels, and repeat the detection."""
 
 from __future__ import annotations
 
@@ -44,8 +44,8 @@ def _is_configured(source: LabelSource) -> bool:
 def _may_override(request: Request, keys: Iterable[str]) -> None:
     """Raises NoPermission if the user may not replace these labels.
 
-    Other nodes place work by them. The group may not change values from detection or from an administrator. A
-    well-known key that was not detected is protected too, because the machine lacks this feature.
+    Other nodes place work by these labels. Members of the socket's group may not change values from detection or from
+    an administrator. A well-known key that was not detected is protected too: the machine lacks this feature.
     """
     sources = request.agent.label_sources(request.agent.node_id)
     for key in keys:
@@ -55,7 +55,7 @@ def _may_override(request: Request, keys: Iterable[str]) -> None:
 
 
 def _protected_by(key: str, detected: CapValue | None, source: LabelSource | None) -> str:
-    """Returns the source of the current value, for the message; empty if the group may change it."""
+    """Returns why a label is protected, as a phrase for the error message; empty if it is not protected."""
     if detected is not None:
         return f"was detected as {detected!r}"
     if lookup(key) is not None:
@@ -97,7 +97,7 @@ async def labels_unset(request: Request) -> Answer:
     return {"unset": list(unset), "labels": dict(request.agent.operator_labels)}
 
 
-# A key that may be set. Keys that became names of node facts later can still be removed.
+# Check for the key of a new label. `_KEY` is looser, so that a label whose key was later reserved can be removed.
 _NEW_KEY = Check(check_label_key, {"type": "string", "minLength": 1})
 _KEY = Check(check_key, {"type": "string", "minLength": 1})
 _VALUE = Check(check_value, {"type": ["string", "integer", "boolean"]})

@@ -42,7 +42,7 @@ from ..task_arguments import ALWAYS, NEVER, REQUIREMENT_BYTES, CallOptions, pars
 
 # A limit above the size of any cluster.
 _MANY = 1_000_000
-# Limit of nodes for a placement in the event loop. With more, it takes ms, so it runs in a thread.
+# Limit of nodes for a placement in the event loop. Larger placements take milliseconds, and run in a thread.
 _AT_ONCE = 200
 
 
@@ -179,7 +179,7 @@ class Placement(NamedTuple):
         return answer
 
     def explained(self, decision: Decision, when: str, node: str | None = None, cap: int = DEFAULT_CAP) -> Answer:
-        """Returns `answer`, with the explanation if `when` asks for one."""
+        """Returns `self.answer(decision)`, with an explanation if `when` (never, failure or always) asks for one."""
         answer = self.answer(decision)
         if checks.is_explained(when, ok=decision.ok):
             told = explain_decision(decision, self.view, node=node, cap=cap)
@@ -193,7 +193,7 @@ class Placement(NamedTuple):
         return list(unknown_nodes(self.view, self.options))
 
     def row(self, record: NodeRecord | None, fit_score: int) -> dict[str, Any]:
-        """Returns a chosen node or the runner-up."""
+        """Returns the map of a chosen node or of the runner-up, with its fit score, tier and age."""
         assert record is not None  # noqa: S101 - the facts of a view are made of its records
         return {
             **node_to_map(record, labels=self.labels, now=self.now, here=self.view.here),

@@ -24,7 +24,7 @@ from ..node_maps import in_pages
 from ..registry import Answer, Call, Request, Stream, StreamSender
 from .watch import RESUME, send_parts
 
-# Longest time in seconds between two messages. They bring vitals, and show the reader that the agent runs.
+# Longest time in seconds between two messages. Messages carry new vitals, and serve as the agent's heartbeat.
 TELL_SECONDS = 1.0
 # Seconds in which changes are collected for one message. To compare 10 000 nodes takes about 0.5 ms.
 GATHER_SECONDS = 0.05
@@ -44,14 +44,14 @@ class Difference:
 
     @classmethod
     def since(cls, view: View, changed: Iterable[str]) -> Difference:
-        """Returns the state of a reader that has the whole view, except for changes of these nodes and all vitals."""
+        """Returns the state for a resuming reader, which knows the capabilities of all but the `changed` nodes."""
         found = cls()
         found._capabilities = {record.node_id: record.capabilities for record in view}
         found._capabilities |= dict.fromkeys(changed, _UNKNOWN)
         return found
 
     def gone(self, view: View) -> list[str]:
-        """Returns the nodes that are no longer in the view."""
+        """Returns the ids of nodes that the reader knows but the view no longer has, and forgets these nodes."""
         gone = [node_id for node_id in self._capabilities if node_id not in view]
         for node_id in gone:
             del self._capabilities[node_id]

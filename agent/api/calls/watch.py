@@ -73,7 +73,7 @@ async def _snapshot(event: str, request: Request, outlet: StreamSender) -> None:
 
 
 async def send_parts(event: str, pages: Pages, outlet: StreamSender, about: Answer) -> None:
-    """Sends an event, in parts if it has many nodes. The last part contains `about`, which concerns all of them."""
+    """Sends an event, in parts if it has many nodes. The fields in `about` are sent only with the last part."""
     for part in pages.parts:
         if part.more:
             await outlet.send({"event": event, "partial": True, **part.as_map()})

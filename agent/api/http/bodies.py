@@ -27,7 +27,7 @@ def text_of(value: Any) -> bytes:
 
 
 def pieces(answer: Answer | Pages) -> Iterator[bytes]:
-    """Yields the body of an answer in pieces; most have only one."""
+    """Yields the JSON body of an answer in chunks. Only an answer with several pages has more than one chunk."""
     if not isinstance(answer, Pages):
         yield text_of(answer) + b"\n"
         return

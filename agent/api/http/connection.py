@@ -34,7 +34,7 @@ IDLE_SECONDS = 60.0
 # Limits in seconds for the headers from their first byte, and then for the body.
 HEAD_SECONDS = 10.0
 BODY_SECONDS = 30.0
-# Limit in seconds for a client that closed its sending side and waits for a command. It may also be gone.
+# Limit in seconds for a command after its client closed the sending side, which looks the same as a disconnect.
 ENDED_SECONDS = 60.0
 # Seconds between two heartbeats on a stream. Proxies and browsers give up after a minute or two. If the client is gone,
 # sending the second heartbeat fails.
@@ -199,7 +199,7 @@ class HttpConnection:
     async def _answer_command(self, call: Command, request: Request, asked: RoutedCall) -> None:
         """Runs a command, answers it, and writes the audit log.
 
-        `then` also runs if the client or deadline ended the command, because it had started.
+        The `call.then` hook also runs after a disconnect or a passed deadline, because the command had started.
         """
         outcome, then, began = Cancelled.kind, call.then, self._api.agent.now()
         try:
@@ -242,7 +242,7 @@ class HttpConnection:
             self._end()
 
     async def _beside(self, helper: Callable[[], Awaitable[None]], run: Callable[[], Awaitable[Any]]) -> Any:
-        """Runs the work together with a helper task, then cancels the helper. Raises errors without a group."""
+        """Awaits `run` while `helper` runs in a task, then cancels `helper`. Errors of `run` are raised unwrapped."""
         answer, failure = None, None
         async with trio.open_nursery() as nursery:
             nursery.start_soon(helper)

@@ -25,7 +25,7 @@ from .query_text import from_body, from_query, joined
 from .routes import GET, Routes, allow, no_such_method
 
 TEXT = "text/plain; charset=utf-8"
-# The header with the last position of a client of server-sent events, and the argument for it.
+# The header in which a client of server-sent events sends its last token, and the stream argument that gets it.
 _LAST_EVENT_ID, _RESUME = "last-event-id", "resume"
 
 
@@ -40,7 +40,7 @@ class RoutedCall:
 
 @attrs.frozen(kw_only=True)
 class StaticAnswer:
-    """A static answer."""
+    """A complete HTTP response that needs no API call, such as the status page, a health check or the metrics."""
 
     body: bytes
     media_type: str
@@ -53,7 +53,7 @@ class StaticAnswer:
 
 
 class HttpDispatch:
-    """One API by HTTP. `loopback`: it is served by TCP, where every user of the machine can connect."""
+    """Routes HTTP requests to one `Api`. `loopback`: requests come by TCP, where every local user can connect."""
 
     def __init__(self, api: Api, *, loopback: bool) -> None:
         self.api = api
@@ -74,7 +74,7 @@ class HttpDispatch:
         """Returns the call or document of a request.
 
         Raises:
-            HttpFault, ShoalError: it does not exist, or not with this method.
+            HttpFault, ShoalError: the origin, path, method or form of the arguments is refused.
         """
         check_origin(request.authority, request.headers, loopback=self._loopback)
         make = self._documents.get(request.path)
@@ -125,7 +125,7 @@ class HttpDispatch:
 
 
 def _scope(given: Sequence[tuple[str, str]]) -> trio.CancelScope:
-    """Returns the deadline of a command's caller. Raises BadArgument."""
+    """Returns a cancel scope for the `deadline_ms` query parameter. Raises BadArgument if the value is invalid."""
     checked = check_arguments((DEADLINE,), from_query((DEADLINE,), given))
     return trio.CancelScope(deadline=trio.current_time() + checked[DEADLINE.name] / 1000)
 

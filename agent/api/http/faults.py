@@ -62,7 +62,7 @@ def malformed(what: str, status: HTTPStatus = HTTPStatus.BAD_REQUEST) -> HttpFau
 
 
 def fault_of(error: ShoalError) -> HttpFault:
-    """Converts an error of a call."""
+    """Converts a call's error to an HTTP fault with the matching status, and `Retry-After` if the error has a delay."""
     headers: dict[str, str] = {}
     if error.retry_ms is not None:
         headers["retry-after"] = str(max(1, round(error.retry_ms / 1000)))

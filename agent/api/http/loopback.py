@@ -27,7 +27,8 @@ _ANYBODY = Caller(UNKNOWN_UID, frozenset(), Level.READ)
 class LoopbackListener:
     """A listening TCP socket with the methods of `socket.listener.Listener`.
 
-    `missing`: its address, if this machine does not have it yet. Then no client comes, and the server tries again.
+    `missing`: the wanted address, if this machine does not have it yet. `sock` is then a placeholder, and the server
+    retries the bind periodically.
     """
 
     path: str
@@ -63,7 +64,7 @@ def listen(address: Address) -> LoopbackListener:
 
     Raises:
         AddressInUse: another process uses the port.
-        AddressUnusable: the system refuses it permanently.
+        AddressUnusable: the system permanently refuses the address.
     """
     try:
         return _bound(address)

@@ -4,9 +4,8 @@
 
 - Limits for the headers, their lines, and the body.
 - Protection against request smuggling. h11 accepts bare line feeds and folded lines, as RFC 9112 allows. A proxy may
-  parse
-them differently, and see another request. So this module refuses both. It also refuses a request with two
-Content-Length headers, or with both Content-Length and Transfer-Encoding.
+  parse them differently, and see another request. So this module refuses both. It also refuses a request with two
+  Content-Length headers, or with both Content-Length and Transfer-Encoding.
 - After a request with a chunked body the connection is closed, so that no chunk can hide another request.
 
 Headers are passed to h11 only when complete, and a body only up to its length. So pipelined requests wait in this

@@ -3,8 +3,7 @@
 A browser sends requests for any page, also to loopback. Three headers reveal them:
 
 - `Host`: with DNS rebinding, a site's name resolves to 127.0.0.1, and the browser treats it as the same origin. `Host`
-  then
-has the name of the site instead of a loopback address.
+  then has the name of the site instead of a loopback address.
 - `Origin`: sent with every POST from another site, and with all requests of its scripts.
 - `Sec-Fetch-Site`: sent with all requests by browsers since 2023, including those for images.
 
@@ -22,7 +21,7 @@ from ...errors import NoPermission
 from .faults import HttpFault
 
 _NAMES = frozenset({"localhost"})
-# Values for pages that may read the answers: the status page, and an address that a person typed.
+# Accepted values of `Sec-Fetch-Site`: requests of the status page, and URLs that a person typed.
 _OWN_SITES = frozenset({"same-origin", "none"})
 
 
@@ -50,7 +49,7 @@ def check_origin(authority: str, headers: Mapping[str, str], *, loopback: bool) 
 def is_loopback(authority: str) -> bool:
     """Returns True if a host, with or without a port, is a loopback name or address.
 
-    The port is ignored. Behind `ssh -L` it differs, and a site cannot use it to hide its host.
+    The port number is ignored: `ssh -L` changes it, and the host alone reveals a foreign site.
     """
     host, _, port = authority.rpartition(":") if _has_port(authority) else (authority, "", "")
     if port and not (port.isascii() and port.isdigit()):

@@ -38,7 +38,7 @@ def http(api: Api, *, loopback: bool) -> ServerProtocol:
 
 
 def _refusal(error: ShoalError) -> bytes:
-    """Returns the answer to a client whose request is not read."""
+    """Returns the HTTP error response for a connection that is refused before its request is read."""
     from .faults import PROBLEM, fault_of, problem
     from .message import Exchange
 

@@ -54,7 +54,7 @@ def from_query(declared: Sequence[Argument], pairs: Iterable[tuple[str, str]]) -
 
 
 def value_of(schema: Schema, texts: Sequence[str], path: str) -> Any:
-    """Converts one or more texts to the type of the schema. A list accepts several, or one with commas."""
+    """Converts a query parameter's values to the schema's type. A list is repeated values, or comma-separated."""
     kinds = {part.get("type"): part for part in schema.get("anyOf", (schema,))}
     text = texts[0]
     is_switch = "boolean" in kinds and len(texts) == 1 and text in _SWITCHES
@@ -96,7 +96,7 @@ def from_body(body: bytes, media_type: str) -> dict[str, Any]:
 
 
 def joined(first: dict[str, Any], then: dict[str, Any]) -> dict[str, Any]:
-    """Joins the arguments from two places of a request. Raises BadArgument for one that is in both."""
+    """Merges the arguments from two parts of a request. Raises BadArgument if an argument is in both."""
     for name in first.keys() & then.keys():
         raise refuse(name, "it is given twice: in the body, and in the path or query")
     return {**first, **then}

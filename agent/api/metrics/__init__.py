@@ -1,1 +1,1 @@
-"""Metrics: their declarations, their text formats for Prometheus, and those of the API."""
+"""Metrics: their declarations, and their text formats for Prometheus."""

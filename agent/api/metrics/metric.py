@@ -21,7 +21,7 @@ Reading = tuple[tuple[str, ...], float | Histogram]
 
 
 class MetricKind(enum.StrEnum):
-    """Kinds of metrics, named as in both formats."""
+    """Kinds of metrics, named as in the Prometheus and OpenMetrics text formats."""
 
     COUNTER = "counter"
     GAUGE = "gauge"

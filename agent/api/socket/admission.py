@@ -20,10 +20,10 @@ CONNECTIONS = 8192
 RESERVED = 64
 # Descriptors that are kept for everything else: gossip, files, detection, libraries.
 OTHER_DESCRIPTORS = 256
-# Minimum of connections, even with few descriptors. A lack of descriptors is handled.
+# Lower bound of the connection limit, even with few descriptors. The server survives running out of descriptors.
 FEWEST = 64
-# Age in seconds from which a connection may be closed for an administrator. A younger one may be in the middle of its
-# call.
+# Age in seconds from which a connection may be evicted to admit an administrator. A younger connection may be in the
+# middle of its call.
 SETTLED_SECONDS = 1.0
 
 
@@ -31,7 +31,8 @@ SETTLED_SECONDS = 1.0
 class AdmittedClient:
     """One accepted connection.
 
-    `scope` ends it; `since`: trio's time. `is_ended`: it was closed for an administrator.
+    `scope`: cancel it to close the connection. `since`: trio's time of admission. `is_ended`: the connection was
+    evicted to admit an administrator.
     """
 
     uid: int
@@ -59,9 +60,8 @@ class Admission:
     def admit(self, caller: Caller, now: float) -> AdmittedClient | None:
         """Returns a slot for the connection, or None. Release the slot with `leave`.
 
-        An administrator always gets one. If the reserve is used up too, the user with the most connections loses one.
-        The youngest above the minimum age is closed, because connection pools and watches are opened first and live
-        long.
+        An administrator always gets a slot. If the reserve is used up too, the user with the most connections loses the
+        youngest connection older than `SETTLED_SECONDS`. Older connections tend to be pools and watches.
         """
         is_admin = caller.level is Level.ADMIN
         if not self._shares.take(caller.uid, beyond=RESERVED if is_admin else 0):
@@ -77,7 +77,7 @@ class Admission:
         return seat
 
     def leave(self, seat: AdmittedClient) -> None:
-        """Releases the slot of a connection. Does nothing if it was closed for an administrator."""
+        """Releases the slot of a connection. Does nothing if `admit` has already evicted the connection."""
         if seat in self._seats.get(seat.uid, ()):
             self._remove(seat)
 

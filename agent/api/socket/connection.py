@@ -126,7 +126,7 @@ class ServerConnection:
                 return b""
 
     async def _answer_all(self, nursery: trio.Nursery) -> bool:
-        """Answers all complete requests. Returns True when there was one."""
+        """Answers all completely received requests. Returns True if there was at least one."""
         before = self._requests
         while (rest := await self._api.turns.take(self._caller.uid, lambda: self._answer_some(nursery))) is not None:
             await rest()
@@ -149,7 +149,7 @@ class ServerConnection:
         return None
 
     def _answer(self, message: dict[str, Any], nursery: trio.Nursery) -> Callable[[], Awaitable[None]] | None:
-        """Answers one request at once, or starts it. Returns a function for an answer that needs waiting."""
+        """Answers or starts one request. For a long query, returns an async function that finishes the answer."""
         asked: RequestId | None = None
         try:
             asked = request_id(message)
@@ -214,7 +214,7 @@ class ServerConnection:
     ) -> None:
         """Runs one command or stream, sends its result, and passes the outcome to `audit`.
 
-        `then` also runs if the client or deadline ended the command, because it had started.
+        The `command.then` hook also runs after a cancellation or a passed deadline, because the command had started.
         """
         outcome, began = Cancelled.kind, self._api.agent.now()
         then = None if command is None else command.then

@@ -43,7 +43,7 @@ class HandedListener:
         return self.sock.fileno() >= 0 and _identity(self.path) != self._file
 
     def identify(self, sock: socket.socket, group_calls: frozenset[str]) -> Caller:
-        """Returns the caller of a connection. Raises OSError when the system does not name it."""
+        """Returns the caller of a connection. Raises OSError if the peer's credentials are unavailable."""
         return identify(sock, agent_uid=os.getuid(), group=self.group, group_calls=group_calls)
 
     def find_group(self) -> bool:
@@ -72,7 +72,7 @@ def take_handed(environment: MutableMapping[str, str] = os.environ) -> socket.so
     """Takes the socket that systemd handed to this process, if any; child processes do not inherit it.
 
     Raises:
-        BadConfiguration: it is not one listening Unix stream socket.
+        BadConfiguration: systemd passed anything other than exactly one listening Unix stream socket.
     """
     pid, count, _ = (environment.pop(f"LISTEN_{name}", "") for name in ("PID", "FDS", "FDNAMES"))
     if pid != str(os.getpid()) or count in ("", "0"):

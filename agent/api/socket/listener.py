@@ -1,4 +1,4 @@
-"""The file of the local socket: takes it without a race, and never from a running agent.
+"""Binds the path of the local socket without a race, and never takes the path from a running agent.
 
 The steps are: lock file, test connection, bind under a temporary name, chmod, rename. The lock decides, because the
 kernel releases it when its process dies; a pid file could be out of date. The test connection also finds an agent whose
@@ -32,14 +32,14 @@ log: structlog.typing.FilteringBoundLogger = structlog.get_logger("shoal.agent")
 BACKLOG = 4096
 # Seconds for the test connection. No answer in this time counts as a running agent too.
 _TEST_SECONDS = 1.0
-# Tries to lock the file. An ending agent can delete it between our opening and locking.
+# Limit of attempts to lock the lock file. A stopping agent can delete the file between our open and flock.
 _LOCK_TRIES = 100
 _WRITABLE_BY_OTHERS = 0o022
 
 
 @attrs.define
 class Listener:
-    """A listening socket that owns its file until `close`. `group` is None when the wanted one does not exist.
+    """A listening socket that owns its file until `close`. `group`: the gid; None if the group could not be set.
 
     `missing_group`: the name of a group that did not exist yet, for `find_group`; "" for none.
 
@@ -67,13 +67,13 @@ class Listener:
         return _identity(f"{self.path}.lock") == _key(os.fstat(self._lock))
 
     def identify(self, sock: socket.socket, group_calls: frozenset[str]) -> Caller:
-        """Returns the caller of a connection. Raises OSError when the system does not report it."""
+        """Returns the caller of a connection. Raises OSError if the peer's credentials are unavailable."""
         return identify(sock, agent_uid=os.getuid(), group=self.group, group_calls=group_calls)
 
     def find_group(self) -> bool:
-        """Gives the socket to the missing group if there is one of this name now. Returns True if so.
+        """Looks up `missing_group` again, and makes it the group of the socket file. Returns True on success.
 
-        Groups of a directory service appear when it answers, which can be after the start of the agent.
+        Groups from a directory service such as LDAP may appear only after the agent has started.
         """
         group = group_id(self.missing_group)
         if group is None:
@@ -87,7 +87,7 @@ class Listener:
         return True
 
     def bound_again(self) -> Listener:
-        """Returns a new listener at the path. This one then accepts no new clients; close it with `retire`.
+        """Returns a new listener at the same path. The old listener gets no more clients; close it with `retire`.
 
         Raises:
             ShoalError: as in `open_listener`, for example when another agent has the path.
@@ -107,7 +107,7 @@ class Listener:
             raise _explained(self.path, error) from error
 
     def retire(self, successor: Listener) -> None:
-        """Closes what the new listener does not use."""
+        """Closes this listener's socket, and its lock descriptors unless `successor` has taken them over."""
         self.sock.close()
         for held, taken in ((self._lock, successor._lock), (self._directory, successor._directory)):
             if held is not None and held != taken:
@@ -129,14 +129,14 @@ class Listener:
 def open_listener(path: str, group: str, *, makes_directory: bool = True) -> Listener:
     """Listens on `path`, which only its owner and `group` may use.
 
-    The directory of a default path is created, and closed to other users if it is open to them. That of a configured
-    path (`makes_directory` False) must exist, because with a misspelt path no client would find the agent. Its mode is
-    not changed, because others may use it too.
+    With `makes_directory` (for default paths), the directory is created, and other users lose write access to it.
+    Without it, the directory must exist, because with a misspelt path no client would find the agent. Its mode is then
+    not changed, because other programs may use it too.
 
     Raises:
-        SocketInUse: another agent is there.
-        BadConfiguration: something else is there, or the path cannot be used.
-        NoPermission: this user may not create it.
+        SocketInUse: another agent uses the path.
+        BadConfiguration: the path exists and is not a socket, or cannot be used.
+        NoPermission: this user may not create the socket.
     """
     try:
         if not makes_directory and not Path(path).parent.exists():
@@ -183,7 +183,7 @@ def _listen(path: str, group: int | None, lock: int, missing_group: str) -> List
 
 
 def _make_directory(directory: Path, *, closes: bool = False) -> None:
-    """Creates the directory. In a shared place, only its owner can look inside.
+    """Creates the socket's directory if it is missing: mode 0755 for root, 0700 for other users.
 
     `closes`: removes write permission of other users from a directory of this user. Some container runtimes create
     volumes with mode 0777.
@@ -211,7 +211,7 @@ def _make_directory(directory: Path, *, closes: bool = False) -> None:
 def _held_directory(directory: Path) -> int | None:
     """Returns a descriptor with a shared flock on the directory, if this user owns it; otherwise None.
 
-    Other directories, such as /tmp, must still be cleaned.
+    The lock stops systemd-tmpfiles from cleaning the directory, so shared directories such as /tmp are not locked.
     """
     try:
         handle = os.open(directory, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
@@ -248,7 +248,7 @@ def _take_lock(path: str) -> int:
 def _remove_planted_lock(path: str) -> None:
     """Deletes a lock file of another user, who could keep it locked for ever, unless an agent answers on the path.
 
-    In a shared directory such as /tmp, anybody can put one there. Only root may delete it.
+    In a shared directory such as /tmp, anybody can create the lock file. The deletion then works only for root.
     """
     with contextlib.suppress(OSError):
         if not is_own(Path(f"{path}.lock").lstat()):

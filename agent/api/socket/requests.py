@@ -66,7 +66,7 @@ class RequestInFlight:
         self.scope.cancel()
 
     def ended_early(self) -> ShoalError:
-        """Returns the error for a cancelled request."""
+        """Returns the error for an interrupted request: Cancelled if the client cancelled, else DeadlinePassed."""
         if self._cancelled:
             return Cancelled("the client cancelled the call")
         return DeadlinePassed("the deadline passed before there was an answer")
@@ -106,7 +106,7 @@ def add_credit(flights: Mapping[RequestId, RequestInFlight], arguments: object) 
 
 
 def cancel(flights: Mapping[RequestId, RequestInFlight], arguments: object) -> Answer:
-    """Answers `cancel`: ends a command or stream. Returns whether there was one."""
+    """Answers `cancel`: ends a command or stream. `found` is false if no request with this id was running."""
     checked = check_arguments(_CANCEL_ARGUMENTS, arguments)
     request_in_flight = flights.get(checked["id"])
     if request_in_flight is not None:

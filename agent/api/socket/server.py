@@ -168,7 +168,7 @@ class Server:
         )
 
     async def _next_turn(self) -> None:
-        """Waits for a client, or for other tasks if accepted clients have not been started yet."""
+        """Waits for a new connection. Only yields to the event loop if accepted connections still await their tasks."""
         if self._accepted:
             await trio.lowlevel.checkpoint()
         else:

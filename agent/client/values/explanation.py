@@ -25,7 +25,7 @@ class Excluded(NamedTuple):
 
 
 class Total(NamedTuple):
-    """One condition, the number of nodes that it excludes, and the first names."""
+    """One condition, the number of nodes that it excludes, and the names of the first few of these nodes."""
 
     text: str
     nodes: int
@@ -45,8 +45,8 @@ class Explanation(OfPicture):
     """The reasons for an answer.
 
     `verdict` is fits, busy, gone, infeasible (no known node can ever fit) or unknown. Lists are limited; counts cover
-    all nodes. `relax` and `hints`: what to change. `asked`: about the requested node, with its `rank` among those that
-    fit, from 1. The nodes have no labels; `show(node)` returns them.
+    all nodes. `relax` and `hints`: what to change. `asked`: the node given as `explain(node=...)`, with its reasons.
+    `rank`: that node's position among the nodes that fit, from 1. The nodes have no labels; `show(node)` returns them.
     """
 
     verdict: str

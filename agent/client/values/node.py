@@ -1,4 +1,4 @@
-"""A node, and the state of the view behind an answer, as values."""
+"""A node, its vitals and its runtimes, as values."""
 
 from __future__ import annotations
 
@@ -10,13 +10,13 @@ from typing import Any, Concatenate, NamedTuple, ParamSpec
 from ...errors import BadFrame, UsageError
 
 Label = bool | int | str
-"""A fact of a node with its type. Types are never converted."""
+"""The value of a node's label. Values are never converted between these types."""
 
 _NO_LABELS: Mapping[str, Label] = MappingProxyType({})
 
 
 def reduced(kind: type, fields: Mapping[str, Any]) -> tuple[Any, ...]:
-    """Returns the `__reduce__` of a value, so that it can go into an actor's message. Pickle refuses read-only maps."""
+    """Returns a `__reduce__` result for `kind(**fields)`. Read-only maps, which pickle refuses, travel as dicts."""
     maps = {name: dict(fields[name]) for name in fields if isinstance(fields[name], MappingProxyType)}
     return _restored, (kind, {**fields, **maps}, tuple(maps))
 
@@ -222,7 +222,7 @@ class Node:
         return self._source.schedule_deadline_s
 
     def _asdict(self) -> dict[str, Any]:
-        """Returns the fields by name, as the named tuples among the values do."""
+        """Returns the fields by name, like `NamedTuple._asdict`."""
         return dict(zip(_Fields._fields, _all_fields(self), strict=True))
 
     def _replace(self, **changes: Any) -> Node:
@@ -241,7 +241,7 @@ class Node:
         return reduced(Node, self._asdict())
 
     def __repr__(self) -> str:
-        """Shows which node this is, without its hundred facts, so that an answer can be printed and logged."""
+        """Shows only name, address, state and token, so that a printed or logged answer stays short."""
         return f"Node({self.name!r}, {self.addr!r}, {self.state!r}, token={self.token!r})"
 
     @property
@@ -252,7 +252,7 @@ class Node:
 
     @property
     def token(self) -> tuple[str, int]:
-        """The fencing token: node id and generation. Each run of the node has another one."""
+        """The fencing token: node id and generation. The token changes each time the node's agent restarts."""
         return self.node_id, self.generation
 
     @property
@@ -283,7 +283,7 @@ class Node:
         if type(row.get("node_id")) is not str:
             raise BadFrame("a node in the answer has no id")
         vitals, since, age = row.get("vitals"), row.get("since_ms"), row.get("vitals_age_ms")
-        # By position: Python would pass so many keywords through a dict.
+        # Positional arguments are faster: Python would pass this many keywords through a dict.
         return cls(
             row["node_id"],
             row.get("name") or "",

@@ -126,7 +126,7 @@ class Decision(OfPicture):
     """The outcome of a placement. If no node fits, `ok` is False and `nodes` empty.
 
     `node`: the best one. `seed`: decides between equal nodes; the same seed on the same view gives the same answer.
-    `decided_by`: the rank key in which it differs from the `runner_up`. `task`: including what was inferred.
+    `decided_by`: the rank key in which `node` differs from `runner_up`. `task`: the task, with its inferred fields.
 
     After `place(..., claim=True)`, `ok` means that the node granted the `claim`, which has `claim_id`, `fence`,
     `memory_mb`, `gpus` and `expires_s`. `denied`: the nodes that refused before.

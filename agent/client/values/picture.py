@@ -9,10 +9,10 @@ from typing import Any, NamedTuple, Protocol
 class Picture(NamedTuple):
     """The state of the view behind an answer.
 
-    `token`: its position in the changes, `BOOT-REVISION`. `boot` differs in each run of the agent; the revision counts
-    the changes in that run, without vitals. Ages are those of the vitals of living nodes, in seconds. `isolated`: the
-    agent hears no other node, so many may be missing. `cut_off_s`: for how long a replica has not heard its agent;
-    otherwise None.
+    `token`: the resume token for `watch`, `BOOT-REVISION`. BOOT differs in each run of the agent; REVISION counts the
+    changes in that run, without vitals. Ages are those of the vitals of living nodes, in seconds. `isolated`: the agent
+    hears no other node, so many nodes may be missing. `cut_off_s`: seconds since a disconnected replica last heard its
+    agent; otherwise None.
     """
 
     known: int = 0
