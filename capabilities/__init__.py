@@ -84,7 +84,7 @@ __all__ = [
     "review",
 ]
 
-# The modules that have the public names, each after those that it imports.
+# The modules that define the public names, in dependency order.
 _MODULES = (
     "values.errors", "values.values", "values.devices", "record.record", "requirement.faults", "requirement.terms",
     "requirement.patterns", "requirement.versions", "requirement.failing", "requirement.requirement",

@@ -40,7 +40,7 @@ SUMMARY = frozenset({
     "gpu_compute_capability", "gpu_memory_unified", "gpu_integrated", "gpu_homogeneous", "gpu_shared_memory_mb",
     "gpu_memory_mb",
 })  # fmt: skip
-# Labels that only the drivers provide. They are taken from the new answers when a GPU was removed.
+# Labels that only the vendors' probes set. When a GPU is removed, they are replaced by the probes' new results.
 FROM_DRIVERS = frozenset({
     "gpu_error", "gpu_failed_count", "gpu_missing_count", "gpu_amd_count", "gpu_intel_count", "gpu_mig",
     "gpu_visible_count",
@@ -49,7 +49,11 @@ FROM_DRIVERS = frozenset({
 
 @attrs.frozen(kw_only=True)
 class GpuCheck:
-    """The record to publish from now on, the removed devices, free GPU memory, warnings, and the `gpus` that answer."""
+    """Result of a GPU check.
+
+    `record`: the record to publish from now on. `withdrawn`: the devices removed from the record. `vitals`: free GPU
+    memory. `gpus`: the GPUs that still respond.
+    """
 
     record: NodeCapabilities
     withdrawn: tuple[DeviceGroup, ...]

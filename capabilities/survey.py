@@ -34,9 +34,9 @@ __all__ = [
 
 Probe = Callable[[Reader, Facades], Findings]
 
-# Limit in seconds for a probe that reads /proc and /sys, which normally takes ms. A longer one hangs in the kernel.
+# Timeout in seconds of a probe. Reading /proc and /sys takes ms, so a probe that needs longer hangs in the kernel.
 PROBE_SECONDS = 5.0
-# Limits of probes that wait for something else with their own deadlines.
+# Longer timeouts for the probes that wait for NVML or for hooks, which have their own deadlines.
 SLOW_SECONDS: Mapping[str, float] = {
     "nvidia": nvidia.NVML_SECONDS + PROBE_SECONDS,
     "probes.d": hooks.HOOK_SECONDS + PROBE_SECONDS,
@@ -72,7 +72,7 @@ class Directories:
     probes: str | None = "/etc/shoal/probes.d"
 
 
-# Sources with the labels of operators.
+# Names of the probes whose labels come from the operator, not from detection.
 ADDED = frozenset({"probes.d", "labels.d"})
 
 # Limit of warnings from one detection, over all probes.
@@ -151,7 +151,7 @@ def _answer(name: str, outcome: Outcome[Findings]) -> Findings:
 
 
 def _overridden(parts: Iterable[Findings]) -> Iterator[Findings]:
-    """Yields warnings about labels that both a hook and a file set. The later part counts."""
+    """Yields warnings about labels that both a hook and a label file set. The value later in `parts` wins."""
     sources: dict[str, str] = {}
     for part in parts:
         warnings = Findings(part.probe)
@@ -163,9 +163,9 @@ def _overridden(parts: Iterable[Findings]) -> Iterator[Findings]:
 
 
 def _fitting(parts: Sequence[Findings], whole: Findings) -> NodeCapabilities:
-    """Returns the record of all parts. If it is too large to be sent, the labels of operators are left out.
+    """Merges the probes' findings into a record. If that is too large to send, the operator's labels are left out.
 
-    Detected labels alone always fit. `whole` gets the warnings.
+    Detected labels alone always fit. Warnings are added to `whole`.
     """
     devices = group_devices(device for part in parts for device in part.devices)
     if len(devices) > MAX_GROUPS:
@@ -193,10 +193,10 @@ _sampler_lock = threading.Lock()
 
 
 def sample_vitals(reader: Reader | None = None, facades: Facades | None = None) -> dict[str, CapValue]:
-    """Returns the current vitals; `cpu_busy_permille` from the second call on. Never raises.
+    """Returns the current vitals (load, free memory ...); the first samples lack `cpu_busy_permille`. Never raises.
 
-    Without arguments it uses one sampler of this process, which caches its file lists. With arguments it uses a new one
-    each time; to sample another machine repeatedly, keep a `Sampler`.
+    Calls without arguments share one `Sampler`, which caches its file lists. A call with arguments creates a new
+    `Sampler`; to sample another machine repeatedly, keep your own.
     """
     global _sampler  # noqa: PLW0603 - one machine, one sampler
     if reader is not None or facades is not None:
@@ -230,7 +230,7 @@ def sample_engines(reader: Reader | None = None, facades: Facades | None = None)
 
 
 def free_space(paths: Sequence[str], facades: Facades | None = None) -> dict[str, int | None]:
-    """Returns the free MiB of some paths; None for one that cannot be read in time.
+    """Returns the free disk space in MiB for each path; None for a path that cannot be read in time.
 
     Call it from a thread: a dead mount takes `storage.USAGE_SECONDS`.
     """

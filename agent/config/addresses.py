@@ -21,7 +21,7 @@ class NoAddress(ValueError):
 
 
 def bind_address(value: object) -> Address:
-    """Parses an address of this machine to bind, or all of them; port 0 takes any free port."""
+    """Parses an address to bind: an IP address of this machine, or the wildcard. Port 0 means any free port."""
     host, port = _split(value, lowest_port=0)
     host = _literal(host)
     if not ipaddress.ip_address(host).is_unspecified and (fault := _unreachable(host)) is not None:
@@ -82,7 +82,7 @@ def _unreachable(host: str) -> str | None:
 
 
 def seed(value: object) -> Address:
-    """Parses the name or address of a node to join. Names are resolved again at every try."""
+    """Parses the host name or IP address of a node to join. A host name is returned unresolved."""
     host, port = _split(value, lowest_port=1)
     try:
         literal = _literal(host)
@@ -96,7 +96,7 @@ def seed(value: object) -> Address:
 
 
 def is_elsewhere(host: str) -> bool:
-    """Returns True for an address outside loopback; False for a name."""
+    """Returns True if `host` is an IP address other than loopback. Returns False for every host name."""
     try:
         return not ipaddress.ip_address(host).is_loopback
     except ValueError:
@@ -104,7 +104,7 @@ def is_elsewhere(host: str) -> bool:
 
 
 def _split(value: object, lowest_port: int, default_port: int = GOSSIP_PORT) -> tuple[str, int]:
-    """Returns host and port of a text, or of a pair that a program passes."""
+    """Returns the host and port of an address that is given as text or as a (host, port) tuple."""
     if isinstance(value, tuple):
         return _pair(cast("Sequence[object]", value), lowest_port, default_port)
     if not isinstance(value, str) or not value:

@@ -33,7 +33,10 @@ from .settings import NO_SOCKET, SETTINGS, Setting, flag_of
 
 @attrs.frozen(kw_only=True)
 class NodeConfig:
-    """`name` "": use the host name. `state_dir` "": store nothing, so each start is a new node."""
+    """The `[node]` section.
+
+    An empty `name` means the host name. With an empty `state_dir` nothing is stored, so each start is a new node.
+    """
 
     name: str = ""
     state_dir: str = ""
@@ -42,7 +45,11 @@ class NodeConfig:
 
 @attrs.frozen(kw_only=True)
 class GossipConfig:
-    """`bind` with port 0 takes any free port. `advertise` None: the bound address. Seeds may be host names."""
+    """The `[gossip]` section.
+
+    Port 0 in `bind` means any free port. If `advertise` is None, the bound address is advertised. Seeds may be host
+    names.
+    """
 
     bind: AddressSetting = ("127.0.0.1", GOSSIP_PORT)
     advertise: AddressSetting | None = None
@@ -61,9 +68,9 @@ _LONGEST_PATH = LONGEST_PATH_BYTES - len(".4194304")
 
 @attrs.frozen(kw_only=True)
 class ApiConfig:
-    """`socket` and `http_socket` are resolved when loading (see `socket_path`). `group` owns both, if it exists.
+    """The `[api]` section. Socket paths are resolved when loading (see `socket_path`).
 
-    `socket` "", `http_socket` "" or `http` None: do not open this one.
+    `group` owns both sockets, if that group exists. An empty path disables its socket; `http` None disables TCP.
     """
 
     socket: str = attrs.field(factory=lambda: serving_path(os.environ, os.getuid()))
@@ -76,7 +83,7 @@ class ApiConfig:
 
 @attrs.frozen(kw_only=True)
 class LogConfig:
-    """`format` auto is for people. In the journal it omits the time (see `logs.configure`)."""
+    """The `[log]` section. The format `auto` is human-readable, and omits timestamps in the systemd journal."""
 
     level: str = "info"
     format: str = "auto"
@@ -84,10 +91,11 @@ class LogConfig:
 
 @attrs.frozen(kw_only=True)
 class DetectConfig:
-    """`enabled` false simulates a node: its record has only arch, os, the operator's labels, and the GPUs in them.
+    """The `[detect]` section.
 
-    The free space of `disk_paths` and of the state directory is monitored. `engine_users` contains `ollama` by default,
-    because the package of ollama runs it as this user, and nobody can log in as it.
+    With `enabled` false the node is simulated: its record has only arch, os, the operator's labels, and the GPUs that
+    these labels describe. The free space of `disk_paths` and of the state directory is monitored. `engine_users` has
+    `ollama` by default, because ollama's package runs the server under that account, which allows no login.
     """
 
     enabled: bool = True
@@ -103,7 +111,10 @@ def _frozen(labels: Mapping[str, CapValue]) -> Mapping[str, CapValue]:
 
 @attrs.frozen
 class Origin:
-    """The source of a value: default, file, environment, credential, flag or code. `where` names the place."""
+    """The source of a value: default, file, environment, credential, flag or code.
+
+    `where` is the exact location, such as a file and line, or the name of a variable.
+    """
 
     source: str
     where: str
@@ -129,7 +140,7 @@ class Config:
         Addresses may be text or (host, port) pairs. `{"api": "none"}` opens no local socket.
 
         Raises:
-            BadConfiguration: as for a file.
+            BadConfiguration: a setting is unknown or invalid, or contradicts another setting.
         """
         if not hasattr(settings, "items"):
             raise BadConfiguration(f"expected a map of settings, got {type(settings).__name__}")
@@ -170,7 +181,7 @@ def load(
     """Builds the configuration of `shoal run`. `path`: file or directory. `flags`: text of each flag by `section.key`.
 
     Raises:
-        BadConfiguration: all problems, one on a line, each with its place and the nearest valid name.
+        BadConfiguration: lists all problems, one per line, each with its location and the nearest valid name.
     """
     variables = os.environ if environ is None else environ
     files = configuration_files(path)
@@ -194,7 +205,7 @@ def build(
         values["gossip"]["key_file"] = keys
         origins["gossip.key_file"] = Origin("credential", f"${CREDENTIALS_VARIABLE}/{CREDENTIAL}")
     if values["detect"].get("enabled") is False:
-        # A simulated node does not use the real machine's label files unless they are set.
+        # A simulated node ignores the real machine's label files, unless `labels_dir` is set explicitly.
         values["detect"].setdefault("labels_dir", "")
     _take_bound_port(values["gossip"])
     _complete_sockets(values["api"], os.environ if environ is None else environ)
@@ -218,7 +229,7 @@ def build(
 
 
 def _collect(given: Iterable[Given]) -> tuple[dict[str, dict[str, Any]], dict[str, Origin], dict[str, str]]:
-    """Returns the valid values by section, their origins by path, and each problem with its place."""
+    """Returns the valid values by section, their origins by `section.key`, and the location of each problem."""
     values: dict[str, dict[str, Any]] = {section: {} for section in _ALL_SECTIONS}
     origins: dict[str, Origin] = {}
     problems: dict[str, str] = {}
@@ -234,7 +245,7 @@ def _collect(given: Iterable[Given]) -> tuple[dict[str, dict[str, Any]], dict[st
 
 
 def _complete_sockets(api: dict[str, Any], environ: Mapping[str, str]) -> None:
-    """Sets both socket paths: the default for one that is not given, "" for one that is switched off."""
+    """Fills in both socket paths in `api`: an unset path gets its default, and a disabled socket gets ""."""
     api["socket"] = api.get("socket") or serving_path(environ, os.getuid())
     if api["socket"] == NO_SOCKET:
         api["socket"] = ""
@@ -248,7 +259,7 @@ def _complete_sockets(api: dict[str, Any], environ: Mapping[str, str]) -> None:
 
 
 def _take_bound_port(gossip: dict[str, Any]) -> None:
-    """Adds the bound port to an advertised address without a port. Port 0, which means any free port, is kept."""
+    """Gives the port of `bind` to an advertised address without a port. If `bind` has port 0, the port stays 0."""
     told, bound = gossip.get("advertise"), gossip.get("bind", GossipConfig().bind)
     if isinstance(told, tuple) and told[1] == 0:
         gossip["advertise"] = (told[0], bound[1] if isinstance(bound, tuple) else bound.port)
@@ -299,7 +310,7 @@ def _contradictions(config: Config) -> Iterator[tuple[str, str]]:
 
 
 def _api_none(item: Given) -> Given:
-    """Handles `api = "none"` (or None in code) instead of a section: it closes all sockets."""
+    """Converts the shorthand `api = "none"` (None in code) to `api.socket = "none"`. Other items are unchanged."""
     if (item.section, item.key) == ("api", None) and (item.value is None or item.value == NO_SOCKET):
         return attrs.evolve(item, key="socket", value=NO_SOCKET)
     return item

@@ -22,12 +22,12 @@ _LABELS = """\
 # region = "us-east"
 # rack = 7
 """
-# Defaults that depend on the user: here those of the service, as its unit sets them.
+# These defaults depend on the user who runs the agent. The example shows the values of the systemd service.
 _OF_THE_SERVICE = {("api", "socket"): "/run/shoal/api.sock", ("api", "http_socket"): "/run/shoal/http.sock"}
 
 
 def example() -> str:
-    """Returns the whole file. Without the # before each setting, it has the default values."""
+    """Returns the text of the example file. Every setting is commented out and shows its default."""
     return "\n".join([_HEAD, *_sections(), _LABELS])
 
 

@@ -1,6 +1,6 @@
-"""Reads configuration files and environment variables into single settings with their places.
+"""Reads configuration files and environment variables into individual settings, each with its source location.
 
-`tomllib` reports no line numbers. A simple scan finds the line of a key for messages, or none.
+`tomllib` reports no line numbers. For error messages, a simple scan looks for the line of a key; the scan may miss it.
 """
 
 from __future__ import annotations
@@ -66,7 +66,7 @@ def configuration_files(path: str | None) -> list[Path]:
 def open_to_all(files: Iterable[Path]) -> Iterator[str]:
     """Yields a warning for each file that every user may change, as after `shoal config example > FILE` with umask 0.
 
-    It decides who may use the agent, and which programs run. A group may be allowed to change it.
+    The configuration decides who may use the agent and which programs run. Group-writable files get no warning.
     """
     for file in files:
         mode = stat.S_IMODE(file.stat().st_mode)
@@ -77,14 +77,14 @@ def open_to_all(files: Iterable[Path]) -> Iterator[str]:
 def _unreadable(path: Path, error: OSError) -> ShoalError:
     """Returns the error for an unreadable file.
 
-    A disk that does not answer gets another exit code, so systemd tries again.
+    A transient failure gives TryAgain, whose exit code makes systemd restart the agent.
     """
     text = f"{path}: cannot be read: {error.strerror}"
     return TryAgain(text) if BadConfiguration(text).because_of(error).passes else BadConfiguration(text)
 
 
 def from_file(path: Path, sections: Container[str]) -> Iterator[Given]:
-    """Yields the settings of one file, in its order. An unknown section, or one that is not a table, has no key.
+    """Yields the settings of one file in order. A section that is unknown or not a table yields one item, key None.
 
     Raises:
         BadConfiguration: the file cannot be read, or is not TOML.

@@ -1,6 +1,6 @@
 """Reads key files, after checking that no other user can read them. Uses only the standard library.
 
-A file has one base64 key on a line, and the first one encrypts. Blank lines and lines beginning with # are skipped.
+A file has one base64 key per line; the first key encrypts. Blank lines and lines beginning with # are skipped.
 Without `gossip.key_file`, the agent uses the systemd credential `CREDENTIAL`, which has the same form.
 """
 
@@ -56,7 +56,10 @@ def read_lines(path: str, environ: Mapping[str, str]) -> list[tuple[int, str]]:
 
 
 def check_private(path: str, facts: os.stat_result, by_others: int = _BY_OTHERS) -> None:
-    """Raises BadConfiguration unless it is a regular file of this user or root that nobody else can access."""
+    """Raises BadConfiguration unless the key file is a regular file, owned by this user or root, and private.
+
+    `facts`: the file's stat result. `by_others`: the permission bits that must not be set.
+    """
     if not stat.S_ISREG(facts.st_mode):
         raise BadConfiguration(f"the key file {path} is not a regular file")
     if facts.st_uid not in {0, os.geteuid()}:

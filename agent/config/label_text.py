@@ -1,7 +1,7 @@
 """Parses the value of a label in a flag, variable or argument.
 
-The rules are those of the requirement language, so that a label can be found by the text that set it. Text that the
-language requires in quotes, for example with a blank, is a Str here without quotes too.
+The rules are those of the requirement language, so the text that sets a label also finds it. One difference: text that
+needs quotes in a requirement, such as text with a space, needs no quotes here.
 """
 
 from __future__ import annotations
@@ -15,13 +15,13 @@ _INT = re.compile(r"-?(?:0|[1-9][0-9]*)")
 _INT_MIN, _INT_MAX = -(2**63), 2**63 - 1
 # Limit of characters of an Int: 64 bits have 19 digits and a sign.
 _INT_CHARACTERS = 20
-# A whole number of MiB below this one was probably meant in GiB.
+# Threshold in MiB: a smaller amount without a unit was probably meant in GiB.
 _BARE_MB = 64
 _QUOTES = ('"', "'")
 
 
 class NoLabelText(ValueError):
-    """Not a valid value. The message says why."""
+    """Text that cannot be parsed as the value of a label. The message says why."""
 
 
 def label_from_text(given: str) -> bool | int | str:

@@ -14,7 +14,7 @@ NAME_CHARACTERS = 253
 _NAME = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]*")
 # A name that looks like a node id is refused, because it could be confused with another node.
 _ID = re.compile(r"[0-9a-f]{32}")
-# If fewer characters of a host name are valid, the converted name would not be recognised.
+# Minimum of letters and digits in a converted host name. With fewer, nobody would recognise the host.
 _LEAST_KEPT = 2
 # Digits of the node id in a generated name; `shoal show` accepts this prefix.
 _ID_DIGITS = 8

@@ -18,7 +18,7 @@ from .addresses import GOSSIP_PORT, HTTP_PORT, NoAddress, advertised_address, bi
 
 Network = ipaddress.IPv4Network | ipaddress.IPv6Network
 
-# Linux limits interface names to 15 characters. Only digits and dots mean a misspelt address.
+# Linux limits interface names to 15 characters. A letter is required, so a misspelt IPv4 address does not match.
 _INTERFACE = re.compile(r"(?=.*[A-Za-z])[A-Za-z0-9_][A-Za-z0-9_.@-]{0,14}")
 _PORT = re.compile(r"[0-9]{1,5}")
 _LOOPBACKS = ("lo", "lo0")
@@ -27,7 +27,10 @@ _WANTED = "expected an IP address, an interface such as eth0, or a network such 
 
 @attrs.frozen
 class OwnAddress:
-    """The address of an interface, or the address in a network; exactly one is set. `port` None: the caller decides."""
+    """A rule that selects an address of this machine, either by `interface` or by `network`.
+
+    If `port` is None, the caller chooses the port.
+    """
 
     interface: str = ""
     network: Network | None = None
@@ -60,7 +63,10 @@ def bind_setting(value: object) -> AddressSetting:
 
 
 def advertise_setting(value: object) -> AddressSetting | None:
-    """Parses the advertised address, or None for an empty text. Without a port, the bound one is used."""
+    """Parses `gossip.advertise`; returns None for an empty text.
+
+    A missing port becomes 0 (None in an `OwnAddress`), which stands for the port of `gossip.bind`.
+    """
     if value == "":
         return None
     if not isinstance(value, str):
@@ -85,17 +91,17 @@ def ip_version(setting: AddressSetting | None) -> int:
 
 
 def is_outward(setting: AddressSetting) -> bool:
-    """Returns True if other machines may reach it."""
+    """Returns True if the setting is not loopback, so other machines may be able to reach the address."""
     if isinstance(setting, OwnAddress):
         return not setting.is_loopback
     return not ipaddress.ip_address(setting[0]).is_loopback
 
 
 def _rule(text: str, lowest_port: int) -> OwnAddress | None:
-    """Parses a rule. Returns None when the text looks like an address.
+    """Parses an interface or a network, with an optional port. Returns None for other text, such as an IP address.
 
     Raises:
-        NoAddress: it is neither a rule nor an address.
+        NoAddress: the port or the network is invalid.
     """
     where, port = _split(text, lowest_port)
     if "/" in where:
@@ -106,7 +112,7 @@ def _rule(text: str, lowest_port: int) -> OwnAddress | None:
 
 
 def _split(text: str, lowest_port: int) -> tuple[str, int | None]:
-    """Splits a rule into host and port, written as for addresses."""
+    """Splits `host:port` or `[host]:port` into host and port. The port is None if the text has none."""
     if text.startswith("["):
         where, bracket, port = text[1:].partition("]")
         if not bracket or not (port == "" or port.startswith(":")):
@@ -144,7 +150,7 @@ def _without_name(text: str) -> str:
 
 
 def _check_brackets(text: str) -> None:
-    """Refuses an IPv6 address without brackets that ends with a port, because it would be read as another address."""
+    """Raises NoAddress for an IPv6 address with a port but no brackets: the port could pass as part of the address."""
     host, _, port = text.rpartition(":")
     if host.count(":") < 2 or text.startswith("[") or not _PORT.fullmatch(port):
         return

@@ -1,4 +1,4 @@
-"""The profiles of timings by name. Imports gossip only when needed, for a fast command line."""
+"""The named timing profiles of gossip. The gossip package is imported lazily, so the command line starts fast."""
 
 from __future__ import annotations
 

@@ -20,7 +20,7 @@ _NAME_CHARACTERS = 253
 
 @attrs.frozen
 class SrvSeed:
-    """The targets and ports of an SRV record (RFC 2782), looked up again at every try."""
+    """A seed that names an SRV record (RFC 2782). The record is looked up again at every join attempt."""
 
     name: str
 
@@ -30,7 +30,7 @@ class SrvSeed:
 
 @attrs.frozen
 class FileSeed:
-    """The addresses in a file, one on a line, read again at every try."""
+    """A seed that names a file with one address per line. The file is read again at every join attempt."""
 
     path: str
 
@@ -45,7 +45,7 @@ def seed_source(value: Any) -> Seed:
     """Parses one entry of `gossip.seeds`.
 
     Raises:
-        NoAddress: it is not valid; the message says what was expected.
+        NoAddress: the entry is invalid; the message says what was expected.
     """
     if isinstance(value, str):
         if value.startswith(_SRV):

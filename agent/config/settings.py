@@ -22,7 +22,7 @@ GROUP_CALLS = (
     "observe", "fail", "override", "labels_override", "cordon", "uncordon", "drain", "weight", "reload", "join",
     "forget",
 )  # fmt: skip
-# The value of a path that disables this socket.
+# A socket whose path is set to this word is disabled.
 NO_SOCKET = "none"
 
 

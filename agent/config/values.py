@@ -1,7 +1,7 @@
 """Checks of single values, from TOML or from the text of a flag or variable.
 
-They add to `capabilities.values.checks`. The caller adds the name and source of the setting to a refusal, and leaves
-out the value, which may be a secret in the wrong line. Checks of a single address are in `addresses`.
+These checks extend `capabilities.values.checks`. The caller adds the setting's name and source to an error. It omits
+the value, which may be a secret pasted into the wrong line. Checks of a single address are in `addresses`.
 """
 
 from __future__ import annotations
@@ -43,7 +43,7 @@ def path(value: object) -> str:
 
 
 def _list(item: Callable[[Any], object], wanted: str) -> Check:
-    """Returns a check for a list. Unlike `list_of`, its refusal has an example."""
+    """Returns a check that applies `item` to each element of a list. `wanted` describes the elements in errors."""
 
     def check(value: Any, where: str) -> tuple[object, ...]:
         return tuple(map(item, of_kind(value, where, f"a list of {wanted}", list, tuple)))
@@ -100,7 +100,7 @@ def whole_from_text(given: str) -> object:
 
 
 def label(key: str, value: object) -> CapValue:
-    """Checks an operator's label by the rules for records."""
+    """Checks that an operator's label is valid in a capability record, and returns the label's typed value."""
     try:
         check_label_key(key, "the key")
         return label_value(key, value, "the value")

@@ -1,4 +1,4 @@
-"""The files of the service and their paths, without I/O: for the package, an installation and a dry run."""
+"""Paths and contents of the service's files, for packaging, installation and dry runs. Writes nothing."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ class InstallPaths:
     zsh: str
 
     def document(self, name: str) -> str:
-        """Returns the path of a manual page, by its name, or of a completion script, by its shell."""
+        """Returns the install path of a manual page (`name` such as `shoal.1`) or completion script (`bash`)."""
         if name in ("bash", "zsh", "fish"):
             return {
                 "bash": f"{self.share}/bash-completion/completions/shoal",
@@ -54,7 +54,7 @@ PACKAGE = InstallPaths(
 
 @attrs.frozen
 class File:
-    """A file of the service, by its path below the root. `is_config`: an existing one is never changed."""
+    """A file to install; `path` is relative to the root. With `is_config`, an existing file is never overwritten."""
 
     path: str
     content: str
@@ -62,7 +62,10 @@ class File:
 
 
 def service_files(program: Path, documents: Mapping[str, str], paths: InstallPaths = LOCAL) -> list[File]:
-    """Returns all files. `program`: the `shoal` to run. `documents`: manual pages and completions."""
+    """Returns all files to install.
+
+    `program`: the `shoal` executable that the units run. `documents`: manual pages and completion scripts by name.
+    """
     return [
         *(
             File(f"{paths.units}/{unit}", _shipped(unit).replace(_BY_PATH, f"{program} "))

@@ -23,9 +23,10 @@ _AFTER_REMOVAL = (("systemctl", "daemon-reload"),)
 
 
 class Installer:
-    """Writes below `root`. `dry`: only print the steps. `tell` gets one line for each step.
+    """Installs or removes the service's files under the directory `root`.
 
-    Commands of systemd run only if the root is that of this machine and systemd runs on it.
+    `tell` is called with one line per step. With `dry`, steps are reported but not done. systemd commands run only if
+    `root` is `/` and the machine runs systemd.
     """
 
     def __init__(self, tell: Callable[[str], object], root: Path = Path("/"), *, dry: bool = False) -> None:
@@ -37,7 +38,7 @@ class Installer:
         """Writes files that are missing or differ. An existing configuration is not changed.
 
         Raises:
-            NoPermission: this user cannot write the root.
+            NoPermission: this user cannot write under the root directory.
             ShoalError: a command of systemd failed; the message contains its output.
         """
         for file in files:
@@ -56,7 +57,7 @@ class Installer:
         """Stops the service and removes its files. Keeps configuration, state and user, and prints their paths.
 
         Raises:
-            NoPermission: this user cannot write the root.
+            NoPermission: this user cannot write under the root directory.
             ShoalError: a command of systemd failed.
         """
         there = [self._root / path for path in installed_paths() if _content(self._root / path) is not None]
@@ -112,7 +113,7 @@ def _make_directory(path: Path) -> None:
 
 
 def check_program(program: Path, why: str) -> None:
-    """Raises Refused with `why`, if it is not empty: the user of the service cannot run the program."""
+    """Raises Refused unless `why` is empty. `why`: the reason that the service's user cannot run `program`."""
     if why:
         raise Refused(
             f"the user of the service cannot run {program}: {why}",

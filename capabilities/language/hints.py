@@ -67,14 +67,14 @@ _MARKS = {
 }  # fmt: skip
 
 
-# Characters that a value has only within quotes, with what they were probably meant for.
+# Characters that are allowed only in quoted values. `_MEANT_BY` has hints for some of them.
 _NOT_BARE = re.compile("[;$^{}`\u201c\u201d\u201e\u2018\u2019\u201a\u00ab\u00bb]")
 _MEANT_BY = {";": JOINED, "$": _PATTERN, "^": _PATTERN, "{": _LIST, "}": _LIST}
 
-# Characters before a position that are searched for what was meant.
+# Number of characters before a syntax error that are examined to choose a hint.
 _AROUND_CHARACTERS = 80
 _COUNT = "a count follows brackets: gpu[]*2"
-# (end of the text before the position, text from there on, hint). The first match counts.
+# Rows: (pattern just before the error position, pattern at that position, hint). The first matching row wins.
 _AROUND = tuple(
     (re.compile(f"(?:{end})\\Z", re.IGNORECASE), re.compile(start, re.IGNORECASE), hint)
     for end, start, hint in (
@@ -117,7 +117,7 @@ def hint_at(text: str, at: int) -> str:
 
 
 def operator_hint(found: str, before: str = "", after: str = "") -> str:
-    """Returns the operator that was probably meant. `before`, `after`: the text around it."""
+    """Returns a hint for the unknown operator `found`. `before`, `after`: the text around the operator."""
     if found == ":" and before.lower().rpartition("/")[2] in KINDS:
         return _DEVICES
     if found == "!" and after.lower().startswith("in"):
@@ -128,7 +128,7 @@ def operator_hint(found: str, before: str = "", after: str = "") -> str:
 
 
 def function_hint(name: str, meant: str | None) -> str:
-    """Returns the function that was probably meant. `meant`: the one with the nearest spelling."""
+    """Returns a hint for the unknown function `name`. `meant`: the known function with the nearest spelling."""
     if name.lower() in KINDS:
         return _DEVICES
     name = name.rpartition(".")[2]

@@ -74,7 +74,7 @@ class _Parser(Scanner):
             self.fail(str(error), at=0, hint="ask for less, or use several requirements")
 
     def either(self, *, depth: int, in_device: bool) -> list[Constraint]:
-        """Parses alternatives; a single one is returned as it is."""
+        """Parses alternatives joined by `or` into an `AnyOf`. Without an `or`, returns the terms unwrapped."""
         start = self.skip()
         alternatives = [self.together(depth=depth, in_device=in_device)]
         while self.take_or():
@@ -134,7 +134,7 @@ class _Parser(Scanner):
         return self.build(start, lambda: terms.AnyOf(alternatives))
 
     def runtime(self, start: int) -> list[Constraint]:
-        """Parses `runtime(name, actor=type, role=name)`: one instance that has all of these."""
+        """Parses `runtime(name, actor=type, role=name)`: one runtime instance must have all listed actors and roles."""
         self.at += 1
         name = self.bare("the name of a runtime")
         asked: list[tuple[str, str]] = []
@@ -220,7 +220,7 @@ class _Parser(Scanner):
             return self.ranged(key, ends, start, in_device=in_device)
         value = self.value(key, in_device=in_device)
         if isinstance(value, Glob):
-            # Like `!=` for a value: the label must exist with another text.
+            # As with `!=` on a plain value, the label must exist: it must be a text that does not match.
             return [value] if operator == "=" else [Glob(key, "*"), terms.Not(value)]
         maker = terms.Equals if operator == "=" else terms.NotEquals
         return self.build(start, lambda: maker(key, value))
@@ -287,7 +287,7 @@ class _Parser(Scanner):
         return self.read(start, lambda: read_bound(key, raw, operator, in_device=in_device))
 
     def read(self, at: int, reader: Callable[[], Read]) -> Read:
-        """Reads a value, and reports an error at its column."""
+        """Returns `reader()`. An AmountError becomes a syntax error at position `at`."""
         try:
             return reader()
         except AmountError as error:
@@ -309,7 +309,7 @@ class _Parser(Scanner):
             self.fail(f"a device has no field {shown(key)}", at=at, hint=hint)
 
     def build(self, at: int, make: Callable[[], Constraint], *, value_at: int | None = None) -> list[Constraint]:
-        """Makes a term, and reports an error at its column, or at that of its value."""
+        """Returns `[make()]`. A failure becomes a syntax error at `at`, or at `value_at` if the value is at fault."""
         try:
             return [make()]
         except (ValueRefused, RequirementError) as error:
@@ -321,7 +321,7 @@ class _Parser(Scanner):
 def _bounded(key: str, operator: str, bound: int | str) -> Constraint:
     """Returns the term for a bound.
 
-    For an Int, `<8` is `<=7`. Versions have no neighbours, so each operator has a term.
+    For an Int, `<8` becomes `<=7`. A version has no predecessor or successor, so each operator has its own class.
     """
     if type(bound) is str:
         return _VERSIONS[operator](key, bound)

@@ -1,4 +1,4 @@
-"""Reads words, values and marks of the text form, and reports errors with their column."""
+"""Reads the words, values and punctuation of a requirement's text, and reports errors with their column."""
 
 import re
 from typing import NoReturn

@@ -137,7 +137,7 @@ def _own_key(key: str) -> str:
 
 
 def _readings(key: str, raw: str) -> list[CapValue]:
-    """Returns the possible values of a selector's text: in the type of its label, or in all types if unknown."""
+    """Returns the typed values that `raw` can stand for: in the label's type, or in any type for an unknown label."""
     label = label_of(key, in_device=False)
     read: list[CapValue] = [raw]
     if raw in (TRUE, FALSE):

@@ -1,4 +1,4 @@
-"""Parses a value by the label that it is compared with: a number, an amount of memory, a version."""
+"""Parses a value in a requirement. The label decides whether it is a number, an amount of memory or a version."""
 
 import re
 
@@ -9,7 +9,7 @@ from ..values.labels import Form, lookup
 from ..values.values import CapValue, Kind
 
 _VERSION = re.compile(r"v[0-9].*", re.DOTALL)
-# For an unknown label, a bound written like these is an amount of memory; `1.1b` and `24H2` are versions.
+# For an unknown label, a bound that ends in one of these units is an amount of memory; `1.1b` and `24H2` are versions.
 _UNIT_LIKE = re.compile(r"[KMGTP]i?|[KMGTPkmgtp]i?[Bb]")
 
 

@@ -1,1 +1,1 @@
-"""Probes: functions that detect one kind of hardware or software each. File access and facades are arguments."""
+"""Probes: functions that each detect one kind of hardware or software, through a `Reader` and `Facades`."""

@@ -29,7 +29,7 @@ _DNS = re.compile(r"[a-z0-9](?:[a-z0-9-]*[a-z0-9])?(?:\.[a-z0-9](?:[a-z0-9-]*[a-
 
 @attrs.frozen
 class Exported:
-    """The text, and the labels (or `devices`) that it does not contain completely."""
+    """Result of an export. `lossy`: keys of the labels that were changed or omitted, and `devices` if omitted."""
 
     text: str
     lossy: tuple[str, ...]
@@ -81,7 +81,10 @@ def _ray(record: NodeCapabilities, vitals: Mapping[str, CapValue]) -> Exported:
 
 
 def _kubernetes_pairs(record: NodeCapabilities) -> Iterator[tuple[str, str | None, bool]]:
-    """Yields (key, `name=value`, both unchanged). If two keys become the same name, the second one has None."""
+    """Yields (key, `name=value` for Kubernetes, True if nothing was lost) for each label.
+
+    If two keys map to the same name, the second key gets None instead of `name=value`.
+    """
     seen: set[str] = set()
     for key, value in record.labels.items():
         name = kubernetes_name(key)
@@ -141,7 +144,10 @@ def _slurm(record: NodeCapabilities, vitals: Mapping[str, CapValue]) -> Exported
 
 
 def _slurm_sizes(record: NodeCapabilities) -> Iterator[str]:
-    """Yields CPUs and memory; the topology only if its product equals the number of CPUs, as Slurm requires."""
+    """Yields Slurm's CPU and memory fields.
+
+    Sockets, cores and threads are included only if their product equals the number of CPUs, as Slurm requires.
+    """
     sockets, cores, cpus = (_int(record, key) for key in ("cpu_sockets", "cpu_physical", "cpu_count"))
     if cpus is not None:
         yield f"CPUs={cpus}"
@@ -170,7 +176,7 @@ SLURM_FIELDS = frozenset({"hostname", "cpu_sockets", "cpu_physical", "cpu_count"
 
 
 def _slurm_resources(record: NodeCapabilities) -> list[str]:
-    """Returns the GPUs by model. Slurm finds their location itself."""
+    """Returns Slurm's Gres entries, `gpu:MODEL:COUNT`. Slurm locates the GPUs itself."""
     counts: Counter[str] = Counter()
     for group in record.devices:
         if group.kind == "gpu":
@@ -198,7 +204,7 @@ def _htcondor(record: NodeCapabilities, vitals: Mapping[str, CapValue]) -> Expor
 
 
 def _prometheus(record: NodeCapabilities, vitals: Mapping[str, CapValue]) -> Exported:
-    """Exports the text format for a textfile collector: numbers as gauges, texts as labels of a constant."""
+    """Exports Prometheus text for a textfile collector: numbers as gauges, texts as labels of an info metric."""
     numbers = [(key, value) for key, value in record.labels.items() if not isinstance(value, str)]
     texts = [(key, value) for key, value in record.labels.items() if isinstance(value, str)]
     current = [(key, value) for key, value in sorted(vitals.items()) if not isinstance(value, str)]
@@ -220,7 +226,7 @@ def _family(name: str, meaning: str) -> tuple[str, str]:
 
 
 def _device_tags(group: DeviceGroup) -> dict[str, str]:
-    # A label with the usable memory of a card is redundant, and would only create another time series.
+    # Omit `memory_mb` if it equals `vram_mb`: the redundant label would only create another time series.
     hidden = {"memory_mb"} if group.memory_mb == group.vram_mb else set[str]()
     facts = {name: _plain(value) for name, value in group.facts.items() if name not in hidden}
     return {"kind": group.kind, **facts}

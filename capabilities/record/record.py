@@ -57,7 +57,7 @@ class NodeCapabilities:
     devices: tuple[DeviceGroup, ...] = attrs.field(default=(), converter=_groups)
     unlisted: tuple[tuple[int, CapValue], ...] = attrs.field(default=(), converter=_sorted_unlisted, kw_only=True)
     derived: dict[object, Any] = attrs.field(factory=dict[object, Any], init=False, repr=False)
-    """Values that callers computed from this record and keep with it; each caller has its own key."""
+    """A cache for values that callers compute from this record; each caller uses its own key."""
 
     def get(self, key: str, default: CapValue | None = None) -> CapValue | None:
         return self.labels.get(key, default)
@@ -195,7 +195,7 @@ def _pack_group(group: DeviceGroup) -> list[object]:
 
 
 def _code(name: str, codes: dict[str, int]) -> Name:
-    """Returns the code of a kind or vendor. Unknown codes from newer versions are returned unchanged (see `_coded`)."""
+    """Returns the wire code of a device kind or vendor, or the name if it has no code. `code_17` becomes 17."""
     found = _CODE_NAME.fullmatch(name)
     number = int(found[1]) if found is not None else MAX_CODE + 1
     if number <= MAX_CODE and number not in codes.values():

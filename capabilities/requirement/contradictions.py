@@ -1,8 +1,8 @@
 """Finds terms that no record can satisfy together, by trying values.
 
-All terms about one label are tested with a few candidates. These are listed values, bounds and their neighbours, a true
-and a false value of each type, and no value. If any value satisfies all terms, one of these does, because every other
-term excludes only few neighbours. Texts are handled without trying (`_some_text`).
+All terms about one label are tested with a few candidate values: listed values, bounds and their neighbours, a true and
+a false value of each type, and a missing label. If any value satisfies all terms, some candidate does too, because the
+terms exclude fewer neighbours of a bound than are tried. Texts are handled separately (`_some_text`).
 """
 
 from collections.abc import Collection, Iterator, Sequence
@@ -19,7 +19,7 @@ from .versions import VersionBound
 
 @attrs.frozen
 class _Conflict:
-    """The smallest set of conflicting terms. `own`: all of them are inside the group that was examined."""
+    """A minimal set of conflicting terms, as text. `own`: the conflict needs no term of an enclosing group."""
 
     terms: tuple[str, ...]
     own: bool = True
@@ -33,7 +33,7 @@ def refuse_contradictions(terms: Sequence[Constraint]) -> None:
 
 
 def _conflict(terms: Sequence[Constraint], around: Sequence[Scalar], *, in_device: bool) -> _Conflict | None:
-    """Returns the first conflict among these terms, or with the terms `around` them."""
+    """Returns the first conflict among `terms`, or between them and the terms of enclosing groups (`around`)."""
     own = [term for term in terms if not isinstance(term, (AnyOf, Devices))]
     for key in dict.fromkeys(term.key for term in own):
         inside = [term for term in own if term.key == key]
@@ -54,7 +54,7 @@ def _conflict(terms: Sequence[Constraint], around: Sequence[Scalar], *, in_devic
 
 
 def _in_alternatives(term: AnyOf, around: Sequence[Scalar], *, in_device: bool) -> _Conflict | None:
-    """Returns a conflict within one alternative, or one of all alternatives with the terms around them."""
+    """Returns a conflict if any alternative contradicts itself, or if every alternative contradicts `around`."""
     clashes = [_conflict(terms, around, in_device=in_device) for terms in term.alternatives]
     for clash in clashes:
         if clash is not None and clash.own:
@@ -68,7 +68,7 @@ def _in_alternatives(term: AnyOf, around: Sequence[Scalar], *, in_device: bool) 
 
 
 def _possible(terms: Sequence[Scalar]) -> bool:
-    """Returns True if some value, or none, satisfies all these terms about one label."""
+    """Returns True if all these terms about one label can hold together, for some value or for a missing label."""
     if len(terms) < 2:
         return True
     excluded = {typed(value) for term in terms for value in _ruled_out(term)}
@@ -110,7 +110,7 @@ def _some_text(terms: Sequence[Scalar], excluded: Collection[tuple[str, CapValue
 
 
 def _core(terms: list[Scalar]) -> list[Scalar]:
-    """Returns the terms without those that the conflict does not need."""
+    """Reduces conflicting terms to a minimal subset that still conflicts."""
     core = list(terms)
     for term in terms:
         without = [other for other in core if other is not term]
@@ -146,7 +146,7 @@ def _candidates(terms: Sequence[Scalar]) -> Iterator[CapValue | None]:
 
 
 def _ints(terms: Sequence[Scalar]) -> Iterator[int]:
-    """Yields neighbours of the bounds, one more than the other terms can exclude."""
+    """Yields candidate integers from the tightest bound inwards, more of them than the terms can exclude."""
     lows = [term.bound for term in terms if isinstance(term, MinInt)]
     highs = [term.bound for term in terms if isinstance(term, MaxInt)]
     refused = [term.term for term in terms if isinstance(term, Not)]

@@ -114,7 +114,7 @@ def explain(
 
 
 def explain_labels(constraints: Sequence[Term], record: "NodeCapabilities") -> tuple[FailingTerm, ...]:
-    """Returns the same as `explain` for terms that need no devices, without matching any."""
+    """Returns the terms that do not hold. A faster `explain` for requirements without device terms."""
     failing: tuple[FailingTerm, ...] = ()
     for position, term in enumerate(constraints):
         if (kind := term.fault(record.labels)) is not None:

@@ -105,7 +105,7 @@ def write_value(key: str, value: CapValue, *, in_device: bool = False) -> str:
 
 
 def _write_pattern(term: Glob, *, in_device: bool) -> str:
-    """Returns a pattern, unquoted if it can be read as one."""
+    """Returns the text of a pattern: bare if the parser would read that as a pattern, else `glob("...")`."""
     label = label_of(term.key, in_device=in_device)
     bare = has_wildcard(term.pattern) and ".." not in term.pattern and _BARE_PATTERN.fullmatch(term.pattern)
     return term.pattern if bare and (label is None or label.kind is Kind.STR) else f"glob({quote(term.pattern)})"

@@ -24,13 +24,16 @@ if TYPE_CHECKING:
 
 # Limit of device terms in a requirement: one test examines 2^8 sets of terms.
 MAX_DEVICE_TERMS = 8
-# Limit of tests. `same` on different fields makes the search exponential in theory; real machines need dozens. Above
-# the limit the answer is "does not fit", which never promises a missing device.
+# Limit of tests of Hall's condition in one search. `same` on different fields makes the search exponential in theory;
+# real machines need dozens. Above the limit the answer is "does not fit", so no missing device is ever promised.
 MAX_TESTS = 1024
 
 
 def fits(terms: Sequence[Constraint], record: "NodeCapabilities") -> bool:
-    """Returns True if the devices can satisfy all these terms together; each is a `Devices`, or an `AnyOf` with one."""
+    """Returns True if the record's devices can satisfy all these terms together.
+
+    Each term is a `Devices` term, or an `AnyOf` that contains a `Devices` term.
+    """
     demands = [term for term in terms if isinstance(term, Devices)]
     choices = [term for term in terms if isinstance(term, AnyOf)]
     return _choose(demands, choices, record)
@@ -65,7 +68,7 @@ def eligible(term: Devices, group: DeviceGroup) -> bool:
 
 
 def serves(demands: Sequence[Devices], groups: Sequence[DeviceGroup]) -> bool:
-    """Returns True if separate devices can satisfy all demands."""
+    """Returns True if the device groups can satisfy all demands, with no device serving two demands."""
     if len(demands) == 1 and demands[0].same is None:
         return sum(group.count for group in groups if eligible(demands[0], group)) >= demands[0].count
     # Equal demands are adjacent, so that the search can skip their permutations.
@@ -74,7 +77,10 @@ def serves(demands: Sequence[Devices], groups: Sequence[DeviceGroup]) -> bool:
 
 
 def most(term: Devices, kept: Sequence[Constraint], record: "NodeCapabilities") -> int:
-    """Returns how many devices are available for the term beside the kept terms, when this is below its count."""
+    """Returns the largest count with which `term` would fit together with the `kept` terms.
+
+    Call it only for a term that does not fit: the result is always below `term.count`.
+    """
     low, high = 0, min(term.count, sum(group.count for group in record.devices if group.kind == term.kind) + 1)
     while high - low > 1:
         middle = (low + high) // 2
@@ -87,14 +93,14 @@ def most(term: Devices, kept: Sequence[Constraint], record: "NodeCapabilities") 
 
 @attrs.define
 class _Class:
-    """Groups with the same value in the field of a `same` term, as positions in the record."""
+    """The device groups that share one value in the field of a `same` term. `members`: their indexes in the record."""
 
     value: CapValue
     members: set[int] = attrs.field(factory=set[int])
 
 
 class _Search:
-    """One search. Bit i of `masks[g]`: group g can serve demand i."""
+    """A backtracking search that assigns device groups to demands. Bit i of `masks[g]`: group g can serve demand i."""
 
     def __init__(self, demands: Sequence[Devices], groups: Sequence[DeviceGroup]) -> None:
         self.demands = demands
@@ -119,7 +125,10 @@ class _Search:
         return list(found.values())
 
     def _assign(self, pending: list[int], classes: dict[int, list[_Class]], masks: list[int], first: int) -> bool:
-        """Chooses a class for each pending `same` demand. `first`: the class of an equal demand before it."""
+        """Returns True if each pending `same` demand can get a class of groups so that all demands fit.
+
+        `first`: index of the first class to try; this skips permutations of equal demands.
+        """
         if not self._enough(masks):
             return False
         if not pending:

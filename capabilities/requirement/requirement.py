@@ -40,7 +40,7 @@ class PlacementRequirement:
     node_keys: frozenset[str] = attrs.field(init=False, eq=False, repr=False)
     """The node facts (`NODE_FACTS`) and runtimes in the requirement, which are not labels of a record."""
     label_keys: frozenset[str] = attrs.field(init=False, eq=False, repr=False)
-    """The other labels, and kinds of devices."""
+    """The label keys and device kinds in the requirement: all keys that are not in `node_keys`."""
 
     def __attrs_post_init__(self) -> None:
         total = sum(weight(term) for term in self.constraints)
@@ -83,7 +83,7 @@ class PlacementRequirement:
         return explain(self.constraints, record)
 
     def is_empty(self) -> bool:
-        """Returns True if it matches every node, even without a record."""
+        """Returns True if the requirement has no terms. It then matches every node, even a node without a record."""
         return not self.constraints
 
     def with_terms(self, *constraints: Constraint) -> "PlacementRequirement":

@@ -57,7 +57,7 @@ class RequirementWarning:
 
 @attrs.define
 class _Known:
-    """The requested keys and kinds of devices that the records have."""
+    """A summary of the known records: their device kinds, and the types and presence of the requirement's keys."""
 
     records: list[NodeCapabilities]
     types: dict[str, set[Kind]] = attrs.field(factory=dict[str, set[Kind]])
@@ -157,7 +157,7 @@ def _absence_warnings(term: Constraint, known: _Known) -> Iterator[RequirementWa
 
 
 def _in_type(term: Constraint, types: set[Kind]) -> str:
-    """Returns the term with its value in the type of the label, as advice; "" if that is not possible."""
+    """Returns advice such as `; write rack=5`, with the value converted to the label's type; "" if impossible."""
     if not isinstance(term, (Equals, NotEquals)) or len(types) != 1:
         return ""
     word = str(term.value).lower()

@@ -1,7 +1,7 @@
 """Keys of a requirement that ask for an actor runtime on a node, instead of a label.
 
-`runtime(thespian, actor=Resizer, role=worker)` becomes the key `runtime/thespian/actor/Resizer/role/worker`. It is true
-if one instance of the runtime has all of these. Because it is a key, it needs no new kind of term: it can be negated,
+`runtime(thespian, actor=Resizer, role=worker)` becomes the key `runtime/thespian/actor/Resizer/role/worker`. The key is
+true if one instance of the runtime has all listed actors and roles. A key needs no new kind of term: it can be negated,
 used in alternatives, and written back as text.
 """
 
@@ -22,7 +22,7 @@ ACTOR, ROLE = "actor", "role"
 
 @attrs.frozen
 class RuntimeKey:
-    """The parsed key. The names are sorted, so that equal questions have equal keys."""
+    """A parsed runtime key. Actors and roles are sorted, so their order in a requirement does not change the key."""
 
     name: str
     actors: tuple[str, ...] = ()
@@ -40,7 +40,7 @@ class RuntimeKey:
 
 
 def runtime_key(name: str, asked: Iterable[tuple[str, str]] = ()) -> RuntimeKey:
-    """Returns the key for a runtime with these pairs of `actor` or `role` and a name.
+    """Returns the key for the runtime `name`. `asked`: pairs such as ("actor", "Resizer") or ("role", "worker").
 
     Raises:
         ValueRefused: a name cannot be part of a key, or a pair is neither actor nor role.

@@ -47,7 +47,7 @@ class Equals:
 
 @attrs.frozen
 class NotEquals:
-    """The label exists with this type and another value."""
+    """The label exists, has the type of `value`, and differs from `value`."""
 
     op: ClassVar[str] = "not_equals"
     key: str = attrs.field(converter=term_key)
@@ -295,7 +295,7 @@ Constraint: TypeAlias = Term | Devices
 
 
 def device_terms(term: Constraint) -> int:
-    """Returns the number of `Devices` terms in this one, itself included. With none, `fault` checks it."""
+    """Returns the number of `Devices` terms in `term`, itself included. If 0, `term.fault` can check the term."""
     if isinstance(term, Devices):
         return 1
     return term.device_terms if isinstance(term, AnyOf) else 0

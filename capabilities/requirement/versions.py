@@ -1,8 +1,8 @@
 """The order of versions, and terms with a version bound: `kernel>=4.18.0-372.9`, `tool_go_version<1.22`.
 
-A version consists of dotted numbers (with or without a leading `v`) and a rest. The numbers are compared first, so 5.15
-equals 5.15.0. Then the rest is compared piece by piece. `~` and words for pre-releases sort before the end, other words
-after it, and numbers after words. So 1.10.0-rc1 < 1.10.0 < 6.18.44-amd64, and 4.18.0-372.9 < 4.18.0-372.9.1.el8.
+A version consists of dotted numbers (with or without a leading `v`) and a suffix. The numbers are compared first; 5.15
+equals 5.15.0. Then the suffix is compared piece by piece, in this order: `~`, pre-release words, the end of the text,
+other words, numbers. So 1.10.0-rc1 < 1.10.0 < 6.18.44-amd64, and 4.18.0-372.9 < 4.18.0-372.9.1.el8.
 
 Existing orders do not fit. Semantic versioning makes `6.18.44-amd64` a pre-release and ignores `+k0s.0`; rpm sorts
 `rc1` after the release. Labels of kernels, distributions and Kubernetes builds mix all these forms.
@@ -39,7 +39,8 @@ _PRE = {
 _SHORT = {"a": "alpha", "b": "beta", "c": "rc"}
 _TILDE, _BEFORE, _WORD, _NUMBER = -2.0, -1.0, 1.0, 2.0
 _END: Piece = (0.0,)
-# These sort after all variants of a version (`el8.x86_64` after 372.9), and after all versions with the same numbers.
+# Sentinels for `_past`. `_PAST_WORDS` sorts after any word (`el8` in 372.9.el8) but before any number. `_PAST_ALL`
+# sorts after every piece.
 _PAST_WORDS: Piece = (1.5,)
 _PAST_ALL: Piece = (3.0,)
 
@@ -85,7 +86,7 @@ def _piece(word: str) -> Piece:
 
 
 def _past(text: str) -> VersionKey:
-    """Returns the key after all variants of this version: 6.1.0-13-amd64 is 6.1, not a later version."""
+    """Returns a sort key just above this version and its variants. For example, 6.1.0-13-amd64 is a variant of 6.1."""
     pieces = _pieces(text)
     return parse_version(text) or (), (*pieces, _PAST_WORDS if pieces else _PAST_ALL)
 
@@ -105,7 +106,7 @@ class VersionBound:
 
     op: ClassVar[str]
     upward: ClassVar[bool]
-    """True: versions from `edge` on satisfy it; False: those below."""
+    """True for a lower bound (versions >= `edge` match); False for an upper bound (versions < `edge` match)."""
     key: str = attrs.field(converter=term_key)
     version: str = attrs.field(converter=_version_text)
     edge: VersionKey = attrs.field(init=False, eq=False, repr=False)

@@ -11,7 +11,7 @@ from .errors import CapabilityError, ValueRefused
 from .labels import Form, form_for, lookup
 from .values import INT_MAX, CapValue, Kind, check_value
 
-# Bytes. The names are case-sensitive.
+# Unit -> its size in bytes. Units are case-sensitive.
 UNITS = {
     "KB": 10**3, "MB": 10**6, "GB": 10**9, "TB": 10**12, "PB": 10**15,
     "KiB": 2**10, "MiB": 2**20, "GiB": 2**30, "TiB": 2**40, "PiB": 2**50,
@@ -21,7 +21,7 @@ UNITS = {
     "Ki": 2**10, "Mi": 2**20, "Gi": 2**30, "Ti": 2**40, "Pi": 2**50,
 }  # fmt: skip
 MEBIBYTE = 2**20
-# Seconds.
+# Unit of time -> its length in seconds.
 TIMES = {"s": 1, "m": 60, "h": 3600, "d": 86400}
 
 # Limit of characters in an Int: 64 bits have 19 digits and a sign. Longer ones are refused before conversion.
@@ -73,7 +73,10 @@ def _seconds(key: str, raw: str) -> int:
 
 
 def _mebibytes(key: str, raw: str) -> int:
-    """Returns the whole MiB of an amount. One between 0 and 1 MiB is an error, because every node would satisfy it."""
+    """Converts an amount such as `24GB` to MiB, rounded down.
+
+    A non-zero amount below 1 MiB is an error: it would become 0, a lower bound that every node satisfies.
+    """
     found = AMOUNT.fullmatch(raw)
     if found is None:
         raise AmountError(problem=f"{key} is an amount of memory", hint=f"write a number of MiB or {key}>=24GB")
@@ -98,7 +101,7 @@ def _nearest_unit(unit: str) -> str:
 
 
 def label_value(key: str, value: object, path: str) -> CapValue:
-    """Returns the value of a label that a person or program wrote: `64GiB` for `ram_mb` is 65536.
+    """Checks a label's value, and converts units for numeric labels: `64GiB` for `ram_mb` becomes 65536.
 
     If the value stayed text, the node would fail every bound such as `ram_mb>=16GiB`.
 

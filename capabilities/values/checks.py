@@ -21,7 +21,7 @@ Schema = Mapping[str, "Any"]
 
 
 class Check:
-    """One check. `schema`: the accepted values, empty where no document shows them."""
+    """A validator for one value. `schema`: JSON Schema of the accepted values; empty if no API document needs it."""
 
     __slots__ = ("run", "schema")
 
@@ -47,7 +47,7 @@ class Check:
 
 
 def checked(schema: Schema) -> Callable[[Callable[[Any, str], Any]], Check]:
-    """Makes a check of a function that raises `ValueRefused`: `@checked({"type": "boolean"})`."""
+    """Returns a decorator that turns a function raising `ValueRefused` into a `Check` with this schema."""
     return lambda run: Check(run, schema)
 
 
@@ -106,14 +106,17 @@ def one_of(*choices: str) -> Check:
 
 
 def of_kind(value: object, path: str, wanted: str, *kinds: type) -> Any:
-    """Checks for one of these types or a subclass."""
+    """Returns `value` if it is an instance of one of `kinds`; otherwise raises ValueRefused."""
     if not isinstance(value, kinds):
         raise ValueRefused(path, wanted, type(value))
     return value
 
 
 def list_of(check_item: Check, *, most: int | None, least: int = 0) -> Check:
-    """Returns a check for a list. With `most` None it can have any length, for data whose bytes have a limit."""
+    """Returns a check for a list of `least` to `most` items.
+
+    `most` None disables both bounds. Use that only for data whose size in bytes is already limited.
+    """
 
     def check(value: Any, path: str) -> tuple[Any, ...]:
         items: Sequence[Any] = of_kind(value, path, "a list", list, tuple)
@@ -212,7 +215,7 @@ def either(plain: Check, other: Check, when: type) -> Check:
 
 
 def any_of(*checks: Check) -> Check:
-    """Returns a check that tries these in their order. If all refuse, it raises the error of the last."""
+    """Returns a check that tries `checks` in order. If all of them fail, it raises the error of the last check."""
 
     def check(value: object, path: str) -> Any:
         for each in checks[:-1]:

@@ -28,7 +28,7 @@ def shown(value: object) -> str:
 
 
 def nearest(name: str, names: Iterable[str], similarity: float = 0.6) -> str | None:
-    """Returns the most similar of `names`, in any case, or None.
+    """Returns the entry of `names` most similar to `name`, ignoring case; None if no entry is similar enough.
 
     With the default `similarity`, two typing mistakes in a short word still match, and unrelated words do not.
     """

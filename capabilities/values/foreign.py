@@ -1,6 +1,6 @@
 """Names that other systems have for facts about a machine, with shoal's names for the same facts.
 
-Selectors of Kubernetes translate a name if its values are the same too. Hints and warnings suggest all of them.
+The selector parser translates only the names in `KUBERNETES`, whose values match shoal's. Hints use all names.
 """
 
 # Labels of Kubernetes nodes with the same values: of the kubelet, of NVIDIA's GPU feature discovery, and of
@@ -21,7 +21,8 @@ KUBERNETES = {
     "feature.node.kubernetes.io/cpu-cpuid.FMA3": "cpu_feature_fma",
 }  # fmt: skip
 
-# Names in lower case. Their spelling is too different from ours, or their values have another form.
+# Other systems' names (lower case) -> shoal's names, for hints only. Fuzzy matching would miss these names, or their
+# values have another form.
 _OTHERS = {
     # Everyday words
     "cpus": "cpu_count", "ncpus": "cpu_count", "cores": "cpu_physical", "sockets": "cpu_sockets", "ram": "ram_mb",
@@ -56,7 +57,7 @@ _SCOPES = ("attr.", "node.", "meta.", "target.", "my.")
 
 
 def known_as(name: str) -> str | None:
-    """Returns shoal's name for a name of another system; None when there is no special one."""
+    """Returns shoal's key for a name that another system uses (`ncpus` gives `cpu_count`); None if not listed."""
     if name in KUBERNETES:
         return KUBERNETES[name]
     plain = unscoped(name.lower())
@@ -70,6 +71,6 @@ def known_value(key: str, value: str) -> str:
 
 
 def unscoped(name: str) -> str:
-    """Removes a prefix such as `attr.` or `TARGET.`, which says whose attribute it is."""
+    """Removes a scope prefix of Nomad or HTCondor, such as `attr.` or `TARGET.`, from an attribute name."""
     scope = next((scope for scope in _SCOPES if name.lower().startswith(scope)), "")
     return name[len(scope) :]

@@ -153,7 +153,7 @@ _FEATURES: tuple[tuple[int, str], ...] = (
     (110, "vmx"), (111, "svm"),
 )  # fmt: skip
 
-# Programs: (code, name after `tool_`). The next code is the program's version.
+# Programs: (code, name after `tool_`). The label `tool_<name>_version` has code + 1.
 _TOOLS: tuple[tuple[int, str], ...] = (
     (112, "docker"), (114, "podman"), (116, "git"), (118, "go"), (120, "python"), (122, "ollama"),
     (124, "llama_server"), (126, "containerd"), (128, "gcc"), (130, "clang"), (132, "cmake"), (134, "make"),
@@ -207,7 +207,7 @@ _NODE: tuple[tuple[str, Kind, str, str], ...] = (
 
 
 def form_for(name: str, unit: str = "") -> Form:
-    """Returns the written form of an Int. `_mb` always means MiB, for any label."""
+    """Returns the notation for values of the Int label `name`. A name that ends in `_mb` always means MiB."""
     if name.endswith("_mb"):
         return Form.MEBIBYTES
     if unit == "s":

@@ -44,7 +44,7 @@ def same(left: CapValue, right: CapValue) -> bool:
 
 
 def typed(value: CapValue) -> tuple[str, CapValue]:
-    """Returns a key that is equal only for values that are the `same`."""
+    """Returns a key for sets and dicts that includes the type, so `True` and `1` stay distinct."""
     return type(value).__name__, value
 
 

@@ -16,7 +16,7 @@ from .reader import reason
 
 Answer = TypeVar("Answer")
 
-# Name of the work -> the lock that its thread holds until it ends.
+# Name of a job that timed out -> the lock that the job's thread holds until it ends.
 _hanging: dict[str, _thread.LockType] = {}
 
 
@@ -39,9 +39,9 @@ class Outcome(Generic[Answer]):
 
 
 def run_all(works: Mapping[str, Work[Answer]]) -> dict[str, Outcome[Answer]]:
-    """Runs all works at once. Returns when each has ended or exceeded its limit; never raises.
+    """Runs all jobs in parallel. Returns when each job has ended or exceeded its time limit; never raises.
 
-    Names are global to the process: a work is not started while an earlier one with its name still hangs.
+    Names are global to the process: a job is not started while an earlier job of the same name still hangs.
     """
     started = time.monotonic()
     runners = {name: _Runner(work, name) for name, work in works.items()}
@@ -54,7 +54,7 @@ def run_one(name: str, run: Callable[[], Answer], seconds: float) -> Outcome[Ans
 
 
 class _Runner(Generic[Answer]):
-    """Runs one work in a thread, which holds `ended` until it has written the outcome."""
+    """Runs one job in a thread. The lock `_ended` is held until the thread has stored the outcome."""
 
     def __init__(self, work: Work[Answer], name: str) -> None:
         self._work = work

@@ -109,21 +109,21 @@ class Findings:
             self.warnings.append(warning)
 
     def label(self, key: str, value: CapValue | None, source: str) -> None:
-        """Sets a label. None, an empty value, and values that labels cannot have leave it absent."""
+        """Sets a label, unless the value is None, an empty text or invalid. An invalid value adds a warning."""
         kept = self._checked(value, key, source)
         if kept is not None:
             self.labels[key] = kept
             self.sources[key] = source
 
     def vital(self, key: str, value: CapValue | None, source: str) -> None:
-        """Sets a vital, with the same rules as `label`."""
+        """Sets a vital (a changing measurement, such as load). Skips the same values as `label`."""
         kept = self._checked(value, key, source)
         if kept is not None:
             self.vitals[key] = kept
             self.sources[key] = source
 
     def engine(self, key: str, value: CapValue | None, source: str) -> None:
-        """Sets a fact about engines. Here an empty Str is a value: it means none."""
+        """Sets a fact about inference engines. Unlike `label`, it keeps an empty text, which means an empty list."""
         kept = value if value == "" and type(value) is str else self._checked(value, key, source)
         if kept is not None:
             self.engines[key] = kept

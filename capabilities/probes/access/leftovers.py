@@ -20,7 +20,7 @@ _WRITES = os.O_WRONLY | os.O_RDWR
 def end_writers(descriptor: int) -> int:
     """Kills the other processes that can write to this pipe, and returns their number.
 
-    `descriptor`: its reading end.
+    `descriptor`: the read end of the pipe.
     """
     status = os.fstat(descriptor)
     if not stat.S_ISFIFO(status.st_mode) or not hasattr(os, "pidfd_open"):
@@ -62,7 +62,10 @@ def _holds(pid: int, pipe: str) -> bool:
 
 
 def _writes(pid: int, descriptor: str) -> bool:
-    """Returns True if the descriptor is a writing end. Readers are this process and its new children."""
+    """Returns True if the process opened the descriptor for writing.
+
+    Readers must not be killed: they are this process and the children that it has just forked.
+    """
     text = (_PROC / str(pid) / "fdinfo" / descriptor).read_text(encoding="ascii")
     flags = next(line.split()[1] for line in text.splitlines() if line.startswith("flags:"))
     return bool(int(flags, 8) & _WRITES)

@@ -62,7 +62,7 @@ def own_users() -> frozenset[int]:
 
 @attrs.frozen(kw_only=True)
 class Facades:
-    """The parts of the machine besides its files. Each may raise OSError.
+    """Replaceable functions through which probes access the machine, apart from reading files. Each may raise OSError.
 
     `http`: GETs a URL. `run`: runs a program. `open_for_write`: opens a device for reading and writing, and closes it.
     `wall_clock`: seconds since 1970. `foreign`: basic facts on systems other than Linux. `engine_users`: users whose

@@ -1,4 +1,4 @@
-"""NVML by function name. All failures become one exception with NVML's error code.
+"""Calls functions of NVML (NVIDIA Management Library) by name. Failures become `NvmlFault` with NVML's error code.
 
 Two distributions install a module `pynvml`, in many versions. So each function is looked up when it is called, and a
 missing one gives the same error as a function that the driver lacks. The module needs megabytes. It is imported at the
@@ -50,7 +50,7 @@ class NvmlFault(Exception):
 
 
 class Nvml(Protocol):
-    """NVML by function name.
+    """Interface for calling NVML functions by name.
 
     Raises NvmlFault, and UnicodeDecodeError for results that the module cannot decode. `version`: name of the constant
     for a versioned structure, such as `nvmlMemory_v2`.
@@ -95,11 +95,11 @@ class SystemNvml:
 
 
 class NvmlDecodeError(Exception):
-    """The module failed on data from the library: text that is not UTF-8, or an unknown number."""
+    """`pynvml` could not decode a result of NVML, such as text that is not UTF-8, or an unknown number."""
 
 
 def called(nvml: Nvml, name: str, *arguments: object, version: str | None = None) -> object:
-    """Calls one function. Raises NvmlFault, or NvmlDecodeError for any other exception of the module."""
+    """Calls the NVML function `name`. Raises NvmlFault, or NvmlDecodeError for any other exception of `pynvml`."""
     try:
         return nvml.call(name, *arguments, version=version)
     except NvmlFault:

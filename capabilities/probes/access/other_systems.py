@@ -1,4 +1,4 @@
-"""Basic facts on systems without /proc and /sys, by psutil and sysctl. Imported only there."""
+"""Reads basic facts with psutil and sysctl. Imported only on systems without /proc and /sys."""
 
 import ctypes
 import ctypes.util

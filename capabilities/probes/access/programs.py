@@ -115,7 +115,7 @@ def _end_writers(selector: selectors.BaseSelector) -> None:
 
 
 def _read_part(descriptor: int, text: bytearray, limit: int) -> bool:
-    """Reads available output. Returns False at its end; raises OSError above `limit` bytes in all."""
+    """Appends available output to `text`. Returns False at EOF; raises OSError if `text` exceeds `limit` bytes."""
     part = os.read(descriptor, 65536)
     text += part
     if len(text) > limit:
@@ -140,7 +140,7 @@ def _ended_with(child: subprocess.Popen[bytes], deadline: float) -> int:
 def _has_ended(child: subprocess.Popen[bytes]) -> bool:
     """Returns True if the program has ended, and then kills its children.
 
-    The program is not reaped before, so that its process group id cannot be reused.
+    The program is left unreaped, so its process group id cannot be reused before the group is killed.
     """
     if not hasattr(os, "waitid") or os.waitid(os.P_PID, child.pid, os.WEXITED | os.WNOHANG | os.WNOWAIT) is None:
         return False

@@ -19,9 +19,9 @@ LIST_ENTRIES = 65536
 SET_MEMBERS = 65536
 # Limit of characters in a kernel list: enough for every second number up to `SET_MEMBERS`.
 LIST_CHARACTERS = 256 * 1024
-# Errors that mean absence, which is a normal answer.
+# Errors that mean that a file, device or process does not exist. They cause no warning.
 ABSENT = frozenset({errno.ENOENT, errno.ENOTDIR, errno.ENODEV, errno.ENXIO, errno.ESRCH})
-# Errors of attributes on healthy machines: the device sleeps, is unplugged, or does not support them.
+# Errors that sysfs attributes give on healthy machines: the device sleeps, is unplugged, or lacks the attribute.
 NOT_FOR_THIS_DEVICE = frozenset({errno.EINVAL, errno.ENODATA, errno.EOPNOTSUPP, errno.EAGAIN})
 
 _INTEGER = re.compile(r"[+-]?[0-9]{1,20}", re.ASCII)
@@ -75,7 +75,7 @@ def read_bytes(path: str, limit: int) -> bytes:
 
 
 class CachedReader:
-    """Reads everything once per detection, so that probes can read the same files.
+    """A `Reader` that caches results for one detection, so a file that several probes need is read once.
 
     Threads may share it; in the worst case two of them read the same file.
     """
@@ -101,7 +101,7 @@ class CachedReader:
 
 @attrs.define
 class _Memory(Generic[Answer]):
-    """The answers and failures of one method, by path."""
+    """A cache of the results and errors of one `Reader` method, by path."""
 
     _ask: Callable[[str], Answer]
     _answers: dict[str, Answer] = attrs.field(factory=dict[str, Answer])
@@ -123,9 +123,9 @@ class _Memory(Generic[Answer]):
 
 @attrs.frozen
 class Look:
-    """Look-ups for one probe that never raise: absence gives None, a failure None and a warning.
+    """File access for one probe that never raises. A missing file gives None; other errors also add a warning.
 
-    `quiet`: errno values that give no warning for this file.
+    The `quiet` argument of a method lists more errno values that add no warning.
     """
 
     reader: Reader
@@ -135,7 +135,7 @@ class Look:
         return self._asked(self.reader.read_text, path, quiet)
 
     def line(self, path: str, *, quiet: Collection[int] = ()) -> str | None:
-        """Returns the content of a one-line file without blanks; None when empty."""
+        """Returns the content of a one-line file without surrounding whitespace; None if empty or unreadable."""
         text = self.text(path, quiet=quiet)
         return (text.strip(" \t\r\n\0") or None) if text is not None else None
 
@@ -196,7 +196,7 @@ class Look:
 
 
 def reason(error: BaseException) -> str:
-    """Returns the reason of an error as operators search for it: `EACCES: Permission denied`."""
+    """Formats an error for a warning, with the name of its errno if it has one: `EACCES: Permission denied`."""
     if isinstance(error, OSError) and error.errno is not None:
         return f"{errno.errorcode.get(error.errno, error.errno)}: {os.strerror(error.errno)}"
     return f"{type(error).__name__}: {error}"

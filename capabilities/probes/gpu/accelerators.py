@@ -20,15 +20,15 @@ WSL_DRIVER = "dxgkrnl"
 GOOGLE = 0x1AE0
 # Device numbers of Google's TPUs from the second generation on. Their device class varies.
 TPUS = frozenset({0x0027, 0x0056, 0x005E, 0x0062, 0x0063, 0x006F, 0x0076})
-# Intel's programmable cards, which have the same class as its NPUs.
+# PCI device ids of Intel's FPGA cards, which have the same PCI class as Intel's NPUs.
 NO_NPUS = frozenset({0x09C4, 0x09C5, 0x0B2B, 0x0B2C, 0x0B30, 0xBCBD, 0xBCC0, 0xBCC1, 0xBCCE})
 
 
 @attrs.frozen
 class Vendor:
-    """A vendor of accelerators: its name, the kind of its devices, and their device numbers.
+    """A vendor of accelerators: its name, the kind of its devices, and their PCI device ids (`numbers`).
 
-    Without numbers, its devices are those of the accelerator and co-processor classes.
+    If `numbers` is empty, devices are recognised by PCI class: accelerator or co-processor.
     """
 
     name: str
@@ -63,8 +63,8 @@ MAKERS = {
 }
 
 
-# Drivers of neural processors on a chip, which have no PCI vendor number. The last one is Rockchip's own, which
-# makes a graphics device.
+# Drivers of on-chip NPUs, which have no PCI vendor id. RKNPU is Rockchip's own driver, which registers its NPU as a
+# graphics (DRM) device.
 ON_CHIP = {
     "rocket": Vendor("rockchip", "npu"), "ethosu": Vendor("arm", "npu"), "RKNPU": Vendor("rockchip", "npu"),
 }  # fmt: skip
@@ -92,8 +92,7 @@ def probe(reader: Reader, facades: Facades) -> Findings:
     by_class = _by_class(look)
     if on_bus is None and by_class is None:
         return findings
-    # The kernel's accelerator class lists the devices on the bus again. It is used for vendors that the bus does not
-    # show.
+    # /sys/class/accel lists PCI devices too. To avoid counting twice, use it only for vendors not found on the bus.
     makers = {item.maker for item in on_bus or ()}
     found = [*(on_bus or ()), *(item for item in by_class or () if item.maker not in makers)]
     for kind in ("tpu", "npu"):
@@ -118,7 +117,7 @@ def _on_bus(look: Look) -> list[Accelerator] | None:
 
 
 def _by_class(look: Look) -> list[Accelerator] | None:
-    """Returns the devices in the kernel's accelerator class; each names its vendor, or is on a chip."""
+    """Returns the accelerators in /sys/class/accel, and on-chip NPUs that register as graphics devices."""
     names = look.listing(ACCEL)
     found: list[Accelerator] = []
     for name in names or ():
@@ -145,6 +144,6 @@ def _maker(vendor: int, kind: int, number: int | None) -> Vendor | None:
         return maker if number in TPUS or kind >> 16 in (ACCELERATOR_CLASS, 0x08, 0xFF) else None
     if maker.name == "intel" and number in NO_NPUS:
         return None
-    # Intel's co-processors encrypt and compress.
+    # Intel's co-processors are for encryption and compression, so they do not count as accelerators.
     accepted = kind >> 16 == ACCELERATOR_CLASS or (kind >> 8 == COPROCESSOR_CLASS and maker.name != "intel")
     return maker if accepted else None

@@ -26,10 +26,10 @@ APU_DEVICES = frozenset({
 APU_VERSIONS = frozenset({
     70000, 80001, 90002, 90009, 90012, 100303, 100305, 100306, 100307, 110003, 110500, 110501, 110502, 110503,
 })  # fmt: skip
-# GPU memory in MiB up to which a GPU is an APU: firmware reserves this much by default, and no supported card has so
-# little.
+# A GPU with at most this many MiB is taken for an APU. Firmware reserves this much for an APU by default, and every
+# supported discrete card has more.
 CARVE_OUT_MB = 1024
-# APUs with one memory for everything. Their driver reports parts of it both as GPU and as main memory.
+# APUs whose CPU and GPU share one memory pool. The driver reports parts of the pool as both GPU and main memory.
 ONE_MEMORY = frozenset({0x74A0})
 # Heap types of the KFD that are the device's own memory.
 OWN_HEAPS = frozenset({1, 2})
@@ -37,7 +37,7 @@ OWN_HEAPS = frozenset({1, 2})
 
 @attrs.frozen
 class KfdNode:
-    """A GPU in the KFD topology: one per card, or one per partition of a card."""
+    """A GPU as listed by the KFD, AMD's kernel driver for compute: a whole card, or one partition of a card."""
 
     address: str
     device: int
@@ -127,7 +127,7 @@ def _is_apu(device: PciDevice, nodes: Sequence[KfdNode], total: int | None) -> b
 
 
 def _by_node(look: Look, node: KfdNode) -> Gpu:
-    """Returns a GPU that only the KFD shows."""
+    """Builds a `Gpu` from a KFD node alone, for machines where no AMD card is visible on the PCI bus."""
     gpu = Gpu(vendor="amd", source=NODES, unified=False, integrated=False, vram_mb=node.memory_mb)
     if node.version in APU_VERSIONS or node.device in APU_DEVICES or node.cpu_cores:
         shared = _shared_mb(look, node.device, node.memory_mb, None)

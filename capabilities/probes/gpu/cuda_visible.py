@@ -13,7 +13,7 @@ def visible_count(
 ) -> int:
     """Returns how many of `count` devices are visible under `variable`. `ids`: their UUIDs; None is unknown.
 
-    `instances`: UUIDs of MIG instances. CUDA shows only one of them, and then no other device.
+    `instances`: UUIDs of MIG instances. CUDA shows at most one MIG instance, and no other device beside it.
     """
     seen: set[object] = set()
     for entry in map(str.strip, variable.split(",")):

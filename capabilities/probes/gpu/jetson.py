@@ -45,7 +45,7 @@ def gpu(look: Look) -> Gpu | None:
 
 
 def _chip(look: Look) -> tuple[str | None, str | None]:
-    """Returns the chip, and the file that proves it. The release file alone does not name the chip."""
+    """Returns the Tegra chip's name and the file that identified it. The name is None for an unidentified chip."""
     for tree in TREES:
         match = re.search(r"nvidia,(tegra[0-9]{3})", look.text(f"{tree}/compatible") or "")
         if match is not None and match[1] in CHIPS:

@@ -1,4 +1,4 @@
-"""Detects NVIDIA GPUs by NVML, with a deadline. Without NVML, reports why, or uses the device tree."""
+"""Detects NVIDIA GPUs by NVML, with a deadline. If NVML fails, looks for a Jetson GPU or reports the failure."""
 
 import re
 
@@ -53,7 +53,7 @@ def has_card(look: Look) -> bool:
 def _compare(look: Look, facades: Facades, shown: int | None) -> None:
     """Reports GPUs that are on the PCI bus and missing in NVML. A failed GPU stays in the list of PCI devices.
 
-    A container sees the whole bus but may use only some GPUs. So this is checked there only if it was given all.
+    A container sees the whole bus but may use only some GPUs, so a container is checked only if it was given all GPUs.
     """
     devices = pci_devices(look)
     inside = container_kind(look, facades)[0] is not None

@@ -28,7 +28,7 @@ from . import jetson
 from .cuda_visible import visible_count
 from .pci import normal_address, numa_node
 
-# Limits of GPUs and of instances for each. More means an invalid answer.
+# Limits of GPUs per machine and of MIG instances per GPU. A larger count from NVML is treated as invalid.
 MOST_GPUS = 256
 MOST_INSTANCES = 16
 # MIG instances to try when the driver does not report their maximum; all generations so far have at most seven.
@@ -37,7 +37,7 @@ MIB = 1024 * 1024
 
 # Errors after which a device is unusable.
 FATAL = frozenset({GPU_IS_LOST, RESET_REQUIRED})
-# Errors of healthy devices without a feature, of old drivers, and in containers.
+# Errors that cause no warning: they are normal for devices without a feature, old drivers, and containers.
 ORDINARY = frozenset({NOT_SUPPORTED, FUNCTION_NOT_FOUND})
 
 # Compute capabilities that only systems on chip have, where CPU and GPU share one memory.
@@ -112,7 +112,10 @@ class NvmlSession:
         return count
 
     def _looked_at(self, index: int, handles: list[object], facts: "list[DeviceFacts]") -> bool:
-        """Adds one device. Returns False when it is lost. A device of another user is no error."""
+        """Queries device `index`, and appends to `handles` and `facts`. Returns False if the device has failed.
+
+        A device that this process may not open is skipped, and does not count as failed.
+        """
         try:
             handle = self._handle(index)
             if handle is not None:
@@ -232,7 +235,7 @@ class NvmlSession:
         return numa_node(self.look, normal_address(bus_id)) if bus_id and "/" not in bus_id else None
 
     def ask(self, name: str, *arguments: object, version: str | None = None) -> object | None:
-        """Returns one answer; None, with a warning unless the error is ordinary."""
+        """Calls the NVML function `name`. On failure returns None, and warns unless the error is in `ORDINARY`."""
         try:
             return called(self.nvml, name, *arguments, version=version)
         except NvmlFault as fault:

@@ -1,7 +1,7 @@
 """Detects GPUs of systems on chip, which are not on a PCI bus, by their Linux graphics drivers.
 
-A device is identified by its driver, never by a device file. A chip has one GPU of a maker, even if several drivers
-serve it. The display is a separate device, and its driver can have a render node too.
+A device is identified by its driver, never by a device file. At most one GPU per vendor is counted, even if several
+drivers serve it. The display controller is a separate device, whose driver can have a render node too.
 """
 
 import re

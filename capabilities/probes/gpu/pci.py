@@ -64,8 +64,7 @@ class PciDevice:
 def pci_devices(look: Look) -> list[PciDevice] | None:
     """Returns all PCI devices with a readable vendor; None when the bus cannot be listed. `kind` 0: unknown class.
 
-    A virtual function is a part of the device that its `physfn` names. It counts only where the whole device is not
-    visible, as in a guest.
+    An SR-IOV virtual function is listed only if its physical device (`physfn`) is not visible, as in a guest.
     """
     names = look.listing(PCI)
     if names is None:
@@ -93,7 +92,7 @@ def pci_devices(look: Look) -> list[PciDevice] | None:
 
 
 def gpu_devices(look: Look) -> list[PciDevice] | None:
-    """Returns the GPUs on the bus, or else those of graphics drivers; None when neither can be read."""
+    """Returns the GPUs on the PCI bus, with /sys/class/drm as the fallback; None when neither can be listed."""
     devices = pci_devices(look)
     if devices is None:
         devices = _cards(look)

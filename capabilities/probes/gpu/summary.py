@@ -32,7 +32,7 @@ def summarise(findings: Findings, gpus: Sequence[Gpu], *, hidden: bool = False) 
 
 
 def _common_traits(findings: Findings, counted: Sequence[Gpu], source: str) -> None:
-    """Sets the most frequent name, and the traits that are known of every GPU."""
+    """Sets `gpu_name` to the most frequent name, and `gpu_memory_unified` and `gpu_integrated` if known for all."""
     names = Counter(gpu.name for gpu in counted if gpu.name is not None)
     if names:
         most = max(names.values())

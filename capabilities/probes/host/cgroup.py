@@ -18,17 +18,17 @@ from ..access.reader import Look, Reader, integer
 from .mounts import Mount, mounts
 from .platform import container_kind
 
-# Limit of nested groups, against invalid paths. No container runtime nests deeper.
+# Limit of cgroup nesting, as a guard against invalid paths. No container runtime nests deeper.
 LEVELS = 64
 # Limit of hierarchies. Version 1 has about a dozen controllers.
 HIERARCHIES = 64
-# Values from here on mean no limit. Kernels write about 2^63 or 2^64; no machine has 2^60 bytes.
+# A memory limit of this size or more means unlimited. Kernels write about 2^63 or 2^64; no machine has 2^60 bytes.
 UNLIMITED = 2**60
 # Default period in cgroup v2, if cpu.max has only the quota.
 PERIOD_MICROSECONDS = 100_000
-# Default weights: nobody has requested a share.
+# The kernel's defaults of cpu.shares (version 1) and cpu.weight (version 2).
 DEFAULT_SHARES, DEFAULT_WEIGHT = 1024, 100
-# The weight for "no request", and the highest weight of the kernel.
+# The kernel's range of cpu.shares. The lowest value means that no CPU was requested.
 LEAST_SHARES, MOST_SHARES = 2, 262_144
 # The mount point of version 2 on hybrid systems.
 UNIFIED = "/sys/fs/cgroup/unified"
@@ -46,10 +46,11 @@ ONLINE = "/sys/devices/system/cpu/online"
 
 @attrs.frozen
 class Groups:
-    """The directories of this process's groups by controller, from its own group to the root of the mount.
+    """The cgroup directories of this process, from its own cgroup up to the root of the mount.
 
-    `contained`: a container runtime may have made them, so weights are requests. `orchestrated`: an orchestrator made
-    them that sets a weight for every container, so even default values are requests.
+    `one`: version 1, by controller. `two`: version 2. `contained`: a container runtime may have made the cgroups, so a
+    CPU weight stands for a CPU request. `orchestrated`: an orchestrator sets a weight for every container, so even the
+    default weight stands for a request.
     """
 
     version: int | None
@@ -67,7 +68,7 @@ class Groups:
 
 @attrs.frozen
 class MemoryLevel:
-    """One group with a memory limit, in bytes. `used`: without file pages that can be dropped at once."""
+    """One cgroup with a memory limit. Amounts are in bytes; `used` excludes the inactive page cache."""
 
     path: str
     limit: int
@@ -125,7 +126,7 @@ def cpu_quota_milli(look: Look, groups: Groups) -> tuple[int | None, str]:
 
 
 def cpuset(look: Look, groups: Groups) -> tuple[frozenset[int] | None, str]:
-    """Returns the CPUs of the nearest group that names any, and the file."""
+    """Returns the CPUs of the innermost cgroup with a non-empty cpuset, and the path of the file that lists them."""
     version, levels = groups.of("cpuset")
     names = ("cpuset.cpus.effective", "cpuset.cpus") if version == 2 else ("cpuset.effective_cpus", "cpuset.cpus")
     for level in levels:
@@ -161,7 +162,7 @@ def memory_levels(look: Look, groups: Groups) -> Iterator[MemoryLevel]:
 def _hidden_level(look: Look, levels: tuple[str, ...]) -> Iterator[MemoryLevel]:
     """Yields the lowest limit of all ancestors in version 1, including those outside a container's view.
 
-    The nearest visible group reports it. How much other groups use of this limit is unknown.
+    The limit is in memory.stat of the innermost visible cgroup. The usage of other cgroups under this limit is unknown.
     """
     statistics = ((level, look.text(f"{level}/memory.stat")) for level in levels)
     level, text = next(((level, text) for level, text in statistics if text is not None), (levels[0], None))
@@ -172,7 +173,7 @@ def _hidden_level(look: Look, levels: tuple[str, ...]) -> Iterator[MemoryLevel]:
 
 
 def memory_used(look: Look, level: str, version: int) -> int | None:
-    """Returns the bytes used in a group, without file pages that the kernel drops first."""
+    """Returns the bytes used by the cgroup in directory `level`, excluding the inactive page cache."""
     current = look.integer(f"{level}/memory.current" if version == 2 else f"{level}/memory.usage_in_bytes")
     if current is None or current < 0:
         return None
@@ -189,7 +190,7 @@ def _statistic(text: str | None, key: str) -> int | None:
 
 
 def _guaranteed_milli(look: Look, groups: Groups, *, orchestrated: bool) -> tuple[int | None, str]:
-    """Returns the CPU request of the orchestrator, as far as it can be derived from the weight."""
+    """Returns the container's CPU request in milli-CPUs, derived from its cgroup weight, and the weight's file."""
     version, levels = groups.of("cpu")
     for level in levels:
         path = f"{level}/cpu.weight" if version == 2 else f"{level}/cpu.shares"
@@ -205,7 +206,7 @@ def _guaranteed_milli(look: Look, groups: Groups, *, orchestrated: bool) -> tupl
 
 
 def _possible_milli(look: Look, groups: Groups, milli: int | None) -> int | None:
-    """Reduces a request to the CPUs that exist and to the quota: a weight can be higher than both."""
+    """Caps a CPU request (milli-CPUs) at the online CPUs and the cgroup quota; a weight can imply more than both."""
     if milli is None:
         return None
     online, quota = look.members(ONLINE), cpu_quota_milli(look, groups)[0]
@@ -213,7 +214,7 @@ def _possible_milli(look: Look, groups: Groups, milli: int | None) -> int | None
 
 
 def _least_shares(weight: int) -> int:
-    """Returns the smallest shares that a runtime converts to this weight.
+    """Returns the smallest `cpu.shares` value that a container runtime converts to this `cpu.weight`.
 
     There are two conversions: a linear one (runc before 1.3.2, crun before 1.23) and a newer curve through (1024, 100).
     A container cannot detect the runtime's version, so the smaller result is used as a lower bound.

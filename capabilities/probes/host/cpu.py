@@ -76,9 +76,9 @@ def _affinity(look: Look, facades: Facades) -> frozenset[int]:
 
 
 def _kernel_numbers(online: frozenset[int], allowed: frozenset[int]) -> frozenset[int]:
-    """Returns the online CPUs under the kernel's numbers, which the other files use; empty when unknown.
+    """Returns the online CPUs in the kernel's numbering, which the per-CPU sysfs files use; empty when unknown.
 
-    LXCFS renumbers the online list in a container, but neither the affinity nor those files.
+    In a container, LXCFS renumbers the `online` list, but not the affinity mask (`allowed`) or the per-CPU files.
     """
     if not online or allowed <= online:
         return online
@@ -86,7 +86,7 @@ def _kernel_numbers(online: frozenset[int], allowed: frozenset[int]) -> frozense
 
 
 def _usable(look: Look, online: frozenset[int], allowed: frozenset[int]) -> None:
-    """Sets the CPUs that may be used: the minimum of affinity, cpuset and quota.
+    """Sets `cpu_usable_milli`: the minimum of CPU affinity, cgroup cpuset and cgroup quota.
 
     Affinity and cpuset use the kernel's CPU numbers, so they are intersected. The online list can have other numbers:
     LXCFS renumbers it in containers but not the affinity. If a set is not part of that list, only its size counts.
@@ -106,7 +106,7 @@ def _usable(look: Look, online: frozenset[int], allowed: frozenset[int]) -> None
 
 
 def _tighter(first: frozenset[int], second: frozenset[int]) -> frozenset[int]:
-    """Returns the common CPUs of two limits, or the smaller set if they number the CPUs differently."""
+    """Returns the intersection of two CPU sets or, if they have no CPU in common, the smaller non-empty set."""
     return first & second or min((first or second, second), key=len)
 
 
@@ -188,7 +188,7 @@ def _hybrid(look: Look, online: frozenset[int], cores: dict[int, object], arch: 
 
 
 def _by_capacity(look: Look, online: frozenset[int]) -> tuple[frozenset[int], frozenset[int]]:
-    """Returns the CPUs above the lowest capacity, and those with it. Both are empty if any capacity is unknown."""
+    """Returns (fast CPUs, slow CPUs); slow CPUs have the lowest `cpu_capacity`. Both are empty if any is unknown."""
     capacities = {cpu: look.integer(f"{CPU}/cpu{cpu}/cpu_capacity") or 0 for cpu in sorted(online)}
     least = min(capacities.values(), default=0)
     if least <= 0:
@@ -198,7 +198,7 @@ def _by_capacity(look: Look, online: frozenset[int]) -> tuple[frozenset[int], fr
 
 
 def _core_count(cpus: Iterable[int], cores: dict[int, object]) -> int:
-    """Returns the number of cores of some CPUs. A CPU with an unknown core counts as one."""
+    """Returns the number of physical cores behind these logical CPUs. A CPU missing in `cores` counts as one core."""
     return len({cores.get(cpu, ("cpu", cpu)) for cpu in cpus})
 
 

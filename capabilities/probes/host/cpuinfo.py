@@ -11,7 +11,7 @@ CPUINFO = "/proc/cpuinfo"
 # Limit of lines: about thirty for each of 8192 processors.
 LINES = 250_000
 
-# Feature label -> its names in cpuinfo, one of which is enough.
+# Feature label -> its flags in cpuinfo. Any one of the flags sets the label.
 X86_WORDS: dict[str, tuple[str, ...]] = {
     "avx": ("avx",), "avx2": ("avx2",), "avx512": ("avx512f",), "amx": ("amx_tile",), "fma": ("fma",),
     "bf16": ("avx512_bf16", "amx_bf16", "avx_bf16"), "sse4_1": ("sse4_1",), "sse4_2": ("sse4_2",), "ssse3": ("ssse3",),

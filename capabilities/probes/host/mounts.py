@@ -26,7 +26,7 @@ class Mount:
 
     @classmethod
     def plain(cls, point: str) -> "Mount":
-        """Returns a mount at a usual path, for systems whose table cannot be read."""
+        """Returns a stand-in mount with only a mount point, for use when the mount table has no matching entry."""
         return cls(device="", root="/", point=point, kind="", source="", options=frozenset())
 
 
@@ -43,7 +43,7 @@ def mounts(look: Look) -> list[Mount]:
 
 
 def mount_at(found: Iterable[Mount], point: str) -> Mount | None:
-    """Returns the visible mount at this path: the last one."""
+    """Returns the visible mount at this mount point. Of several stacked mounts, the last is visible."""
     last = None
     for mount in found:
         if mount.point == point and mount.kind != "rootfs":

@@ -58,7 +58,7 @@ def _rdma(look: Look) -> None:
     listed = look.listing(RDMA)
     if listed is None:
         return
-    # A virtual function is a part of the card that its `physfn` names. Guests see only the function.
+    # Skip an SR-IOV virtual function if its physical card (`physfn`) is listed too. Guests see only the function.
     cards = {look.link_name(f"{RDMA}/{device}/device") for device in listed} - {None}
     devices = [device for device in listed if look.link_name(f"{RDMA}/{device}/device/physfn") not in cards]
     active = 0

@@ -32,7 +32,7 @@ ONLY_VIRTUAL = frozenset({"vmware", "virtualbox", "bochs", "parallels", "bhyve",
 # A clock source that exists only in guests of this hypervisor.
 GUEST_CLOCKS = (("kvm-clock", "kvm"), ("hyperv", "hyperv"), ("xen", "xen"))
 
-# (file in the firmware table, beginning of its text, cloud), where one text is enough.
+# Rows: (DMI file, prefix of its content, cloud). One matching row identifies the cloud.
 CLOUDS = (
     ("sys_vendor", "Amazon EC2", "aws"), ("bios_vendor", "Amazon EC2", "aws"), ("product_version", "amazon", "aws"),
     ("product_name", "Google Compute Engine", "gcp"), ("sys_vendor", "DigitalOcean", "digitalocean"),
@@ -54,7 +54,7 @@ AZURE_TAG = "7783-7084-3265-9085-8269-3286-77"
 # A physical machine at Google or Amazon.
 _BARE_METAL = re.compile(r"metal\b", re.IGNORECASE)
 
-# Control groups of containers, for runtimes without other marks. The hosts of containers are not in such groups.
+# Patterns in cgroup paths that identify a container runtime. Processes of the host are not in such cgroups.
 GROUP_MARKS = (
     (re.compile(r"/kubepods"), "kubernetes"),
     (re.compile(r"/docker[-/][0-9a-f]{12}"), "docker"),
@@ -64,12 +64,12 @@ GROUP_MARKS = (
     (re.compile(r"/garden/"), "garden"),
     (re.compile(r"cri-containerd-[0-9a-f]{12}"), "containerd"),
 )
-# Files that runtimes mount into a container, and where they come from.
+# A runtime bind-mounts `MOUNTED_FILES` into a container. A part of their source path identifies the runtime.
 MOUNT_MARKS = (("/kubelet/pods/", "kubernetes"), ("/docker/containers/", "docker"), ("/overlay-containers/", "podman"))
 MOUNTED_FILES = frozenset({"/etc/hosts", "/etc/hostname", "/etc/resolv.conf"})
-# Values of the variable `container` that are not the name of the kind. WSL is not a container.
+# Values of the environment variable `container` -> `container_kind`, where the two differ. WSL is not a container.
 CONTAINER_WORDS: dict[str, str | None] = {"wsl": None, "lxc-libvirt": "lxc"}
-# Kinds that only say that there is a container. Any other mark is better.
+# Generic container kinds that name no runtime. They are used only if nothing more specific is found.
 ANY_CONTAINER = frozenset({"oci", "other", "container-other"})
 
 
@@ -229,7 +229,7 @@ def container_kind(look: Look, facades: Facades) -> tuple[str | None, str]:
 def _owns_its_disk(look: Look) -> bool:
     """Returns True if `/` is a whole file system on a disk, without the usual mounts of a container.
 
-    A machine whose image was made from a container still has the container's marks, but is not one.
+    A machine whose image was built from a container still has marker files such as /.dockerenv, but is no container.
     """
     found = mounts(look)
     root = mount_at(found, "/")
@@ -240,7 +240,7 @@ def _owns_its_disk(look: Look) -> bool:
 
 
 def _named_kind(look: Look, facades: Facades) -> tuple[str | None, str]:
-    """Returns the kind that the container's manager set in the first process or in a file."""
+    """Returns the container kind that the container manager declares in /run or the environment, and its source."""
     environ = look.text("/proc/1/environ", quiet=(errno.EACCES, errno.EPERM)) or ""
     variables: Iterable[str] = environ.split("\0")
     declared = next((text.removeprefix("container=") for text in variables if text.startswith("container=")), None)

@@ -14,7 +14,7 @@ BLOCK = "/sys/class/block"
 WHOLE = "/sys/block"
 NUMBERS = "/sys/dev/block"
 
-# Seconds for one file system. A dead mount never answers.
+# Timeout in seconds for reading the usage of one file system. A dead mount never answers.
 USAGE_SECONDS = 2.0
 # Limit of devices under one file system, with LVM on RAID on partitions.
 STACK = 512
@@ -90,7 +90,7 @@ def usages(facades: Facades, paths: Sequence[str], findings: Findings) -> Mappin
 
 
 def _root(look: Look, root: Mount) -> None:
-    """Sets class and name of the disk under `/`. In a container, an overlay hides them."""
+    """Sets `disk_root_class` and `disk_root_device`. Both stay unset if `/` is an overlay, as in most containers."""
     if root.kind in NETWORK_SYSTEMS or root.kind in VIRTUAL_SYSTEMS:
         look.findings.label(
             "disk_root_class", "network" if root.kind in NETWORK_SYSTEMS else "virtual", f"mount {root.kind}"
@@ -106,7 +106,7 @@ def _root(look: Look, root: Mount) -> None:
 
 
 def _device_name(look: Look, root: Mount) -> str | None:
-    """Returns the kernel's name of a mounted device, by its number or by the mounted name."""
+    """Returns the kernel's name of a mount's block device, found by device number or else by the mount's source."""
     if root.device and not root.device.startswith("0:"):
         name = look.link_name(f"{NUMBERS}/{root.device}")
         if name is not None:
@@ -158,7 +158,7 @@ def _below(look: Look, device: str) -> Sequence[str]:
         return slaves
     whole = _whole_of(look, device)
     if whole != device:
-        # A partition of a RAID or device-mapper disk consists of the devices of the whole.
+        # For a partition, continue with its parent, which may itself be a RAID or device-mapper device.
         return [whole]
     if device.startswith("loop"):
         backing = _under_file(look, look.line(f"{_base(look, device)}/loop/backing_file"))
@@ -169,7 +169,7 @@ def _below(look: Look, device: str) -> Sequence[str]:
 def _under_file(look: Look, path: str | None) -> str | None:
     """Returns the block device of the file system that contains a file; None when it is not visible from here.
 
-    If the file seems to be on the root file system, which is itself in the file, the path belongs to another system.
+    The file backs a loop device under `/`, so it cannot be on `/`. A path that seems to be there gives None.
     """
     if path is None or not path.startswith("/"):
         return None
@@ -186,8 +186,8 @@ def _mount_of_file(look: Look, path: str) -> Mount | None:
 def _distinct(look: Look, disks: Iterable[str]) -> list[str]:
     """Removes duplicates: a drive with two ports appears as one disk for each path to it.
 
-    Its paths have the same World Wide ID, or belong to the same multipath disk. Some NVMe drives share an invalid ID,
-    but never their serial number.
+    Paths to one drive have the same World Wide ID, or belong to the same multipath device. Serial numbers are compared
+    too, because some different NVMe drives report the same invalid ID.
     """
     found: dict[object, str] = {}
     for disk in disks:
@@ -210,7 +210,7 @@ def _base(look: Look, name: str) -> str:
 
 
 def _whole_of(look: Look, name: str) -> str:
-    """Returns the disk of a partition: the parent directory of its link, or by the form of its name."""
+    """Returns the disk that contains a partition, or `name` itself if it is not a partition."""
     target = look.link(f"{BLOCK}/{name}")
     if target is not None:
         parent = target.rstrip("/").split("/")[-2:-1]
@@ -263,7 +263,7 @@ def _hardware_class(look: Look, base: str, disk: str) -> str | None:
 
 
 def _is_remote_nvme(look: Look, base: str) -> bool:
-    """Returns True if the transport of all its controllers is a network."""
+    """Returns True if all controllers of the NVMe disk at sysfs path `base` use a network transport."""
     transport = look.line(f"{base}/device/transport", quiet=NOT_FOR_THIS_DEVICE)
     paths = {transport} if transport is not None else set[str]()
     for name in look.listing(f"{base}/device") or () if transport is None else ():

@@ -10,7 +10,7 @@ from ..access.reader import Look, Reader
 
 SYSTEMS = {"Linux": "linux", "Darwin": "darwin", "Windows": "windows", "FreeBSD": "freebsd"}
 
-# Limit of characters that are parsed; such files have about 1 KB.
+# Limit of characters that `shell_fields` parses; a file such as os-release has about 1 KB.
 FIELDS_CHARACTERS = 32 * 1024
 
 # The kernel's host name before anybody sets one.
@@ -41,7 +41,10 @@ def probe(reader: Reader, facades: Facades) -> Findings:
 
 
 def architecture(machine: str) -> str:
-    """Returns the common name of an architecture, its own name if unknown, or `unknown` if it is not readable."""
+    """Converts uname's machine name to the value of `arch`: `x86_64` is `amd64`.
+
+    An unlisted name is returned in lower case; a malformed name gives `unknown`.
+    """
     known = ARCHITECTURES.get(machine) or ARCHITECTURES.get(machine.lower())
     if known is not None:
         return known
@@ -56,7 +59,7 @@ def _named(look: Look, key: str, path: str, otherwise: str) -> None:
 
 
 def _kernel_numbers(findings: Findings) -> None:
-    """Sets the leading numbers of the release. The rest has no common form (`5.15.153.1-microsoft-standard`)."""
+    """Sets `kernel_major` and `kernel_minor` from the label `kernel`. The rest of a release has no common form."""
     match = _RELEASE.match(str(findings.labels.get("kernel", "")))
     if match is not None:
         findings.label("kernel_major", int(match[1]), findings.sources["kernel"])

@@ -38,7 +38,7 @@ def probe(reader: Reader, facades: Facades) -> Findings:
 
 
 def joined_names(names: list[str]) -> str:
-    """Joins the names by comma, as many as fit into a Str."""
+    """Joins the names with commas, and stops before the result exceeds the 256 bytes of a label value."""
     kept = ""
     for name in names:
         longer = f"{kept},{name}" if kept else name
@@ -49,7 +49,7 @@ def joined_names(names: list[str]) -> str:
 
 
 def ollama_version(look: Look, facades: Facades) -> tuple[str, str] | None:
-    """Returns the version of a running server. Builds without a version report 0.0.0 or ""."""
+    """Returns the version of a running, trusted ollama server and its source. An unversioned build gives ""."""
     url = f"{ollama_address(look, facades)}/api/version"
     version = _version_answer(facades, url)
     if version is None or not is_trusted_server(look, facades, url, "ollama"):
@@ -58,7 +58,7 @@ def ollama_version(look: Look, facades: Facades) -> tuple[str, str] | None:
 
 
 def ollama_address(look: Look, facades: Facades) -> str:
-    """Returns `http://host:port` of ollama, from this environment, its process or its unit."""
+    """Returns ollama's `http://host:port`, by OLLAMA_HOST of this process, ollama's process or its systemd unit."""
     value = facades.environment("OLLAMA_HOST") or _host_of_process(look, facades) or _host_of_unit(look) or ""
     return address_of(value)
 
@@ -205,7 +205,7 @@ def _option(arguments: list[str], *names: str) -> str | None:
 
 
 def _processes(look: Look, name: str) -> Iterator[tuple[str, list[str]]]:
-    """Yields the processes with this name and their arguments. A zombie has none, and is skipped."""
+    """Yields (pid, arguments) of each process with this name. Zombies have no arguments and are skipped."""
     for pid in look.listing("/proc") or ():
         if not pid.isdecimal() or _quiet(look, f"/proc/{pid}/comm").strip() != name:
             continue
@@ -220,7 +220,7 @@ def _environ(look: Look, pid: str) -> dict[str, str]:
 
 
 def _quiet(look: Look, path: str) -> str:
-    """Reads a file of a process without warnings: it may end at any time, or belong to another user."""
+    """Reads a file under /proc/PID; returns "" without a warning if the process has ended or access is denied."""
     return look.text(path, quiet=range(1, 256)) or ""
 
 

@@ -21,7 +21,7 @@ GRACE_SECONDS = 0.5
 
 
 def run_directory(reader: Reader, facades: Facades, directory: str) -> Findings:
-    """Returns the labels of all hooks in a directory. They run in the order of their names, and later ones override."""
+    """Runs all hooks in a directory in parallel, and returns their labels. Hooks later in name order override."""
     findings = Findings("probes.d")
     paths: list[str] = []
     for path, status in ordinary_files(reader, facades, directory, findings):

@@ -93,9 +93,9 @@ def trusted(facades: Facades, path: str, findings: Findings) -> FileStatus | Non
 
 
 def add(findings: Findings, labels: Mapping[str, CapValue], source: str) -> None:
-    """Adds labels that an operator wrote, also empty texts and false.
+    """Adds an operator's labels to `findings`. Unlike `Findings.label`, it keeps empty texts.
 
-    They override labels of other sources, with a warning that names both.
+    A label that is already set is overridden, with a warning that names both sources.
     """
     for key, value in labels.items():
         if key in findings.labels:
@@ -190,7 +190,7 @@ def typed(text: str) -> CapValue:
 
 
 def checked(items: Iterable[tuple[str, object, str]], path: str, findings: Findings) -> dict[str, CapValue]:
-    """Returns the valid labels among (key, value, position). Others give a warning. The last one of a key counts."""
+    """Returns the valid labels among (key, value, position), and warns of the rest. A key's last value wins."""
     labels: dict[str, CapValue] = {}
     positions: dict[str, str] = {}
     for key, value, where in items:

@@ -60,7 +60,7 @@ def _users_of(look: Look, pid: str) -> tuple[int, ...]:
 
 
 def _listeners(look: Look, host: str, port: int) -> set[int]:
-    """Returns the users whose sockets accept connections to this address: those bound to it, else to all addresses.
+    """Returns the uids that listen on `host:port` or, if there are none, on the wildcard address with that port.
 
     Sockets on other addresses do not count. Otherwise anybody could hide a real engine, by listening on 127.0.0.3.
     """

@@ -42,13 +42,13 @@ PRESENT: dict[str, tuple[str, ...]] = {
     "psql": ("psql",), "redis-server": ("redis-server",), "helm": ("helm",),
 }  # fmt: skip
 
-# A dotted version after the word, or after the program's name at the beginning of a line.
+# A dotted version with an optional `v` and suffix, such as `v1.22.3-rc1`.
 _DOTTED = r"v?([0-9]+(?:\.[0-9]+)+[0-9A-Za-z.+~-]*)"
 
 
 @attrs.frozen
 class Tool:
-    """A program with a version label: its commands, the argument for the version, and the form of the output."""
+    """A program with a version label. `argument` makes it print its version, and the pattern `says` extracts that."""
 
     name: str
     commands: tuple[str, ...]

@@ -22,7 +22,7 @@ COLDEST, HOTTEST = 1, 150
 # Limit of a battery's charge in percent. A new battery can have more than its nominal capacity.
 FULLEST_PERCENT = 110
 
-# Margin below its first limit within which a sensor counts as `fair`, in 1/1000 C.
+# Margin in 1/1000 C: a sensor at most this far below its lowest limit has the thermal state `fair`.
 WARM = 5_000
 # Trip points at which the machine slows down, and at which it shuts down. An `active` one only starts a fan.
 SLOWING_TRIPS, ENDING_TRIPS = frozenset({"passive"}), frozenset({"hot", "critical"})
@@ -76,7 +76,7 @@ def averages(text: str) -> dict[str, int]:
 
 
 def pressure_vitals(cpu: str, memory: str) -> dict[str, int]:
-    """Returns the vitals in two pressure files. Before Linux 5.13, the one for the CPU has no `full`."""
+    """Returns the `psi_*` vitals from the contents of /proc/pressure/cpu and /proc/pressure/memory."""
     found: dict[str, int] = {}
     for key, text, line in (
         ("psi_cpu_some_avg10_centi", cpu, "some"),
@@ -164,9 +164,9 @@ def thermal_state(look: Look, limits: Iterable[ThermalLimits]) -> str | None:
 
 
 def _trips(look: Look, zone: str) -> tuple[int | None, int | None]:
-    """Returns the highest trip point that slows the machine down, and the lowest one that shuts it down.
+    """Returns a thermal zone's highest throttling temperature and lowest shutdown temperature, in 1/1000 C.
 
-    If several slow it down, the lower ones only start the monitoring.
+    If a zone has several throttling trip points, the lower ones only start the monitoring.
     """
     kinds: dict[bool, list[int]] = {True: [], False: []}
     for number in range(TRIPS):
@@ -180,7 +180,7 @@ def _trips(look: Look, zone: str) -> tuple[int | None, int | None]:
 
 
 def _limit(look: Look, path: str) -> int | None:
-    """Returns a plausible limit; None for 0 or a very high value, which firmware writes for unused limits."""
+    """Reads a temperature limit in 1/1000 C; None for 0 or a very high value, which mark an unused limit."""
     value = look.integer(path, quiet=NOT_FOR_THIS_DEVICE)
     return value if value is not None and COLDEST <= value // 1000 <= HOTTEST else None
 

@@ -70,7 +70,7 @@ class Sampler:
         return found
 
     def _refresh(self, *, listed: bool) -> None:
-        """Reads the slow sensors in a thread, unless the last one still hangs.
+        """Reads the slow sensors in a new thread, unless the previous thread is still running.
 
         The first sample waits up to `FIRST_SECONDS` for the thread.
         """
