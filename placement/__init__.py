@@ -129,7 +129,7 @@ __all__ = [
 ]
 
 
-# Every agent keeps a view, but most are never asked. So the modules that answer are imported at their first use.
+# Every agent keeps a view, but most never get a query. So the query and placement modules are imported at first use.
 _AT_FIRST_USE = (
     *(".request.policy", ".request.infer_task", ".rules.headroom", ".rules.situation", ".rules.filter", ".rules.score"),
     *(".find", ".rules.rank", ".rules.select", ".placing", ".explain.feasibility", ".explain.explanation"),

@@ -30,8 +30,8 @@ class Found:
     """The answer of a query.
 
     `matching`: number of nodes that satisfy the requirement, before any limit. `fallback`: index of the fallback
-    requirement that was used, or None for the first requirement. `isolated`: the node is cut off, so the view may lack
-    many nodes.
+    requirement that was used, or None for the main requirement. `isolated`: the local node is cut off from the cluster,
+    so the view may lack many nodes.
     """
 
     nodes: tuple[NodeRecord, ...]
@@ -50,10 +50,10 @@ def find_suitable_nodes(
 ) -> Found:
     """Returns the nodes that take new work and satisfy the requirement, best first.
 
-    Order: tier, preferred weight, load in eighths of a usable CPU (unknown last), allocatable GiB (most first), name,
-    node id. With a `key`, only the order of the key. Policy and seed do not apply. A node without a record matches only
-    an empty requirement. Dead, left, cordoned and draining nodes are never returned. Suspects come last, or not at all
-    with `strict`.
+    Order: tier, points from `options.prefer`, load in eighths of a usable CPU (unknown last), node weight, allocatable
+    GiB (most first), name, node id. With `options.key`, rendezvous hashing alone sets the order. Policy and seed do not
+    apply. A node without a record matches only a requirement that needs no labels. Dead, left, cordoned and draining
+    nodes are never returned. Suspects come last, or not at all with `strict`.
 
     With a `count` above 1, or a spread, the answer is exactly `count` nodes that satisfy the options together, or none.
     `limit` is then ignored.
@@ -65,8 +65,8 @@ def find_suitable_nodes(
         raise OptionRefused("limit", "a whole number from 1, or none", limit)
     if options is not NO_OPTIONS or requirement.node_keys:
         return _search(view, requirement, limit, now, options)
-    # A runtime asks the same question for each of its actors. Without options and `node.age`, the time matters only
-    # through the set of fresh nodes. The answer is kept with the view, so any change of the cluster drops it.
+    # The answer is cached, because an actor runtime repeats one query for each actor. Without options and `node.age`,
+    # time affects only the set of fresh nodes. The cache belongs to the view, so any change of the cluster drops it.
     fresh = view.index.fresh(now)
     question = Found, requirement, limit, fresh
     found: Found | None = view.derived.get(question)
@@ -77,7 +77,7 @@ def find_suitable_nodes(
 
 
 def _search_labels(view: View, requirement: PlacementRequirement, limit: int | None, fresh: int) -> Found | None:
-    """Returns the answer of `_search` without options; None if the index cannot count the nodes exactly.
+    """Answers a query without options from the index. Returns None if the index is not exact; use `_search` then.
 
     Most queries are of this kind, and preparing a `Situation` takes longer than their search.
     """
@@ -92,9 +92,9 @@ def _search_labels(view: View, requirement: PlacementRequirement, limit: int | N
 
 
 def _are_confirmed(index: Index, requirement: PlacementRequirement, mask: int, rows: list[IndexedNode]) -> bool:
-    """Returns True if the evaluator accepts these nodes of the set, because the index only preselects.
+    """Returns True if all `rows`, which the index preselected as part of `mask`, really satisfy the requirement.
 
-    It sees each node once for a requirement, and again when the node's capabilities change.
+    Accepted nodes are cached per requirement, and checked again when their capabilities change.
     """
     before = confirmed = index.facets.confirmed.get(requirement, 0)
     if not mask & ~confirmed:
@@ -111,13 +111,13 @@ def _are_confirmed(index: Index, requirement: PlacementRequirement, mask: int, r
 
 
 def _preselected(index: Index, requirement: PlacementRequirement) -> tuple[int, bool]:
-    """Returns the nodes that take work and may satisfy the requirement, and True if all of them do."""
+    """Returns the bitset of schedulable nodes that may satisfy the requirement, and True if all certainly do."""
     satisfying, exact = index.facets.satisfying(requirement) if requirement.constraints else (-1, True)
     return index.present & index.schedulable & satisfying, exact
 
 
 def query_situation(view: View, requirement: PlacementRequirement, now: float, options: Options) -> Situation:
-    """Returns the situation of a query on this view."""
+    """Wraps the requirement in a `Situation`, so that the filter rules can check a query like a task."""
     task = Task(requirement=requirement)
     return Situation(
         task, now=now, options=options, query=True, capabilities_of=view.capabilities_of, matching=view.matching
@@ -150,12 +150,12 @@ def nodes_that_satisfy(view: View, requirement: PlacementRequirement, *, now: fl
 
 
 def suitable_in_order(view: View, situation: Situation) -> tuple[NodeRecord, ...]:
-    """Returns all nodes that satisfy the query, best first, even if the options ask for a set."""
+    """Returns all nodes that satisfy the query, best first, without choosing a group by `count` or spread."""
     return _Query(view, situation, situation.task.requirement or PlacementRequirement()).first(None)[0]
 
 
 class _Query:
-    """One requirement on one view: a set of slots, sorted only as far as the caller reads."""
+    """The nodes of a view that match one requirement, held as a bitset and sorted lazily."""
 
     def __init__(self, view: View, situation: Situation, requirement: PlacementRequirement) -> None:
         self._index = view.index
@@ -177,18 +177,18 @@ class _Query:
         return tuple(islice(self._ordered(wanted), wanted)), count
 
     def set_of_nodes(self) -> tuple[tuple[NodeRecord, ...], int]:
-        """Returns a whole set of nodes or none, and the number of all matching ones."""
+        """Returns `options.count` nodes that satisfy the options together (or none), and the number of all matches."""
         count = self._mask.bit_count()
         return take(tuple(self._ordered(count)), self._situation), count
 
     def _ordered(self, wanted: int) -> Iterator[NodeRecord]:
-        """Returns all nodes of the set, best first, each checked. Fast if about `wanted` of them are read."""
+        """Iterates over the matching nodes, best first, rechecking each. Fastest if about `wanted` nodes are read."""
         situation = self._situation
         judged = (record for record in self._asked_order(wanted) if not standing_against(record, situation))
         return judged if situation.options.prefer_local is None else self._local_first(judged)
 
     def _local_first(self, judged: Iterator[NodeRecord]) -> Iterator[NodeRecord]:
-        """Yields the same nodes, with the deciding one first if `_local_over` prefers it."""
+        """Yields the nodes of `judged`, with the local node moved to the front if `_local_over` prefers it."""
         best = next(judged, None)
         if best is None:
             return
@@ -221,7 +221,7 @@ class _Query:
         return sum(wish.weight for wish in wishes if meets(record, wish.requirement, self._situation.now))
 
     def _local_over(self, best: NodeRecord) -> NodeRecord:
-        """Returns the deciding node if it is preferred, fits, and is not much more loaded than the best one."""
+        """Returns the local node if it fits and its load is within `prefer_local` of `best`; otherwise `best`."""
         margin, local, now = self._situation.options.prefer_local, self._index.get(self._here), self._situation.now
         if margin is None or local is None or not self._mask >> self._index.slot_of[local.node_id] & 1:
             return best
@@ -230,7 +230,7 @@ class _Query:
 
 
 def _best(index: Index, mask: int, fresh: int, wanted: int) -> list[IndexedNode]:
-    """Returns the first nodes of the set, by tier and then by load."""
+    """Returns the best `wanted` nodes of the bitset `mask`, ordered by tier and then by load."""
     rows: list[IndexedNode] = []
     for tier in _tiers(index, mask, fresh):
         if tier and (left := wanted - len(rows)):
@@ -239,13 +239,13 @@ def _best(index: Index, mask: int, fresh: int, wanted: int) -> list[IndexedNode]
 
 
 def _tiers(index: Index, mask: int, fresh: int) -> tuple[int, int, int]:
-    """Returns the fresh, the stale and the suspect nodes of the set."""
+    """Splits `mask` into three bitsets: fresh, stale and suspect nodes."""
     alive = mask & ~index.suspect
     return alive & fresh, alive & ~fresh, mask ^ alive
 
 
 def _by_load(index: Index, mask: int, wanted: int) -> Iterable[IndexedNode]:
-    """Returns the nodes of the set by load. Sorts a small set; for a large one, walks through the stored order."""
+    """Returns the nodes in `mask`, least loaded first. Sorts a small set; filters `index.by_load` for a large set."""
     count = mask.bit_count()
     if count * count * _SORT_COST <= wanted * index.rows.size:
         return sorted(index.rows.chosen(mask), key=attrgetter("load"))

@@ -92,7 +92,7 @@ class Pool(Sequence[NodeFacts]):
         return tuple(member.facts for member in self._candidates.members.chosen(self.mask))
 
     def _preselected(self) -> tuple[int, bool]:
-        """Returns the nodes that may be eligible, and True if all of them are."""
+        """Returns the bitset of nodes that may be eligible, and True if all certainly are."""
         index, asked = self._index, self._situation
         mask = index.present & index.schedulable & index.facets.everyone
         if asked.task.is_apple or asked.options.names_nodes or asked.policy.filter != FilterPolicy.default:
@@ -129,7 +129,10 @@ class Pool(Sequence[NodeFacts]):
         return wide_mask((slot_of[node] for node in nodes if node in slot_of), self._index.rows.size)
 
     def leading(self, ranking: Ranking, without: Sequence[NodeFacts]) -> tuple[Sequence[NodeFacts], int]:
-        """Returns the best nodes by the first rank keys, or the home of `options.key`; and the number of these keys."""
+        """Returns the nodes that tie for best on the first N rank keys, and N. Skips the nodes in `without`.
+
+        With `options.key`, returns only the first node in rendezvous-hash order.
+        """
         options, policy = self._situation.options, self._situation.policy
         taken = self._slots(node.node_id for node in without)
         if options.key:
@@ -144,7 +147,7 @@ class Pool(Sequence[NodeFacts]):
         return self._view.derived.get(self._question) or (self._best_scored(tier, ranking.scorer), 2)
 
     def narrowed(self, tied: Sequence[NodeFacts], decided: int) -> None:
-        """Keeps the best nodes with the view. A runtime places many equal actors, and only their seeds differ."""
+        """Caches the tied best nodes in the view, because actor runtimes repeat a placement with only a new seed."""
         if self._question is not None:
             self._view.remember(self._question, (tied, decided))
 
@@ -166,8 +169,8 @@ class Pool(Sequence[NodeFacts]):
     def _best_scored(self, mask: int, scorer: Scorer) -> list[NodeFacts]:
         """Returns the nodes with the highest fit score.
 
-        Nodes with reservations, failures or less than the default weight are scored one by one. These things only lower
-        a score, so that few of the nodes can be the best.
+        Nodes with reservations, failures or a reduced weight are scored one by one. These factors only lower a score,
+        so a node is skipped if it cannot reach the best score even without them.
         """
         candidates, usual = self._candidates, scorer.unremarkable_points
         single = mask & (self._remarkable | candidates.weighed)

@@ -26,10 +26,10 @@ if TYPE_CHECKING:
 FILES = "files"
 WORDS = "words"
 
-# Limit in seconds for the agent. Without an answer there are no names.
+# Timeout in seconds for asking the agent. If it does not answer, no names are offered.
 _ANSWER_SECONDS = 2.0
 _LEADING = {"--socket": "PATH", "-o": "FORMAT", "--output": "FORMAT"}
-# Names of arguments in the help, by the kind of their values.
+# Metavars (argument names in the help), grouped by what completes them: files, nodes or label keys.
 _FILE_NAMES = frozenset(
     {"PATH", "FILE", "SOCKET", "HTTP_SOCKET", "STATE_DIR", "KEY_FILE", "LABELS_DIR", "PROBES_DIR", "DISK_PATHS"}
 )
@@ -37,7 +37,7 @@ _NODE_NAMES = frozenset({"NODE"})
 _LABEL_NAMES = frozenset({"KEY", "LABEL", "LABEL[:SKEW]", "REQ", "REQUIREMENT", "SEL", "[WEIGHT:]REQ"})
 # The keys of `capabilities.values.labels.NODE_FACTS`, whose import would delay each Tab.
 _NODE_FACTS = ("node.address", "node.age", "node.id", "node.name", "node.state")
-# Arguments that are a list with commas.
+# Metavars of arguments that take a comma-separated list.
 _LISTS = frozenset({"KEYS", "GROUP_CALLS"})
 # The part of a requirement before its last term, whose key is completed.
 _BEFORE_TERM = re.compile(r"(?:.*(?:[,(|!:&]|\b(?:and|or|not) )\s*)?")
@@ -95,14 +95,17 @@ def _joined(words: Sequence[str]) -> list[str]:
 
 
 def _leading_value(before: Sequence[str], current: str) -> tuple[str, list[str]] | None:
-    """Returns the values of an option before the command."""
+    """Completes the value of `--socket` or `-o` before the command. Returns None if the cursor is elsewhere."""
     if not before or before[-1] not in _LEADING or _command(before[:-1])[0]:
         return None
     return (FILES, []) if _LEADING[before[-1]] == "PATH" else _of(FORMATS, current)
 
 
 def _command(before: Sequence[str]) -> tuple[str, list[str]]:
-    """Returns the command ("" if incomplete), and the words after it, or those of the incomplete command."""
+    """Returns the command name and the words after it, skipping leading options.
+
+    If the words name no complete command yet, returns "" and these words.
+    """
     position = 0
     while position < len(before) and before[position].startswith("-"):
         position += 2 if before[position] in _LEADING else 1
@@ -115,7 +118,7 @@ def _command(before: Sequence[str]) -> tuple[str, list[str]]:
 
 
 def _first_words(given: Sequence[str]) -> list[str]:
-    """Returns the actions that can follow these words, or all commands at the beginning."""
+    """Returns the actions of the command group in `given`; if `given` is empty, all commands and leading options."""
     if given:
         return [name.partition(" ")[2] for name in COMMANDS if name.partition(" ")[0] == given[0] and " " in name]
     return [*dict.fromkeys(name.partition(" ")[0] for name in COMMANDS), "--socket", "--output", "--help"]
@@ -159,7 +162,7 @@ def _values(action: argparse.Action, current: str, before: Sequence[str]) -> tup
 
 
 def _label_candidates(before: Sequence[str], current: str, more: Iterable[str]) -> list[str]:
-    """Returns the requirement with each key that its last term can have: a known label, or one of `more`."""
+    """Completes the label key at the end of the requirement `current`, from the cluster's label keys and `more`."""
     start = _BEFORE_TERM.match(current)
     done = start[0] if start is not None else ""
     if not _KEY_START.fullmatch(current[len(done) :]):
@@ -178,7 +181,7 @@ def _ask(
     rows: str,
     read: Callable[[Sequence[dict[str, Any]]], Iterable[str]],
 ) -> Iterable[str]:
-    """Returns the harmless words that `read` finds in a list of the agent's answer; none when no agent answers."""
+    """Calls the agent, and returns the shell-safe words that `read` extracts from `answer[rows]`; none on an error."""
     from ..client.client import Client
 
     path = next((value for word, value in pairwise(before) if word == "--socket"), None)

@@ -32,7 +32,11 @@ STATES = (*LIVE_STATES, *GONE_STATES)
 
 
 class NodeColumn:
-    """One column. `value`: None when unknown. `field`: the name in CSV, with the unit."""
+    """A column of a node list.
+
+    `cell` gives a row's text for tables; `value` gives its value for sorting and CSV, or None when unknown. `field` is
+    the CSV header, with the unit. `labels` are the label keys that the column reads.
+    """
 
     def __init__(
         self,
@@ -57,7 +61,7 @@ class NodeColumn:
 
 
 def _text_of(cell: Callable[[Row], object]) -> Callable[[Row], Value]:
-    """Returns a function for the text of a cell as a value; None for an empty one."""
+    """Returns the default `value` function of a column: the cell's text, or None if the cell is empty or `-`."""
 
     def value(row: Row) -> Value:
         text = str(cell(row))
@@ -102,7 +106,7 @@ def _gpu(row: Row) -> str:
 
 
 def schedule_text(row: Row) -> str:
-    """Returns the schedule with the operator's reason: `draining 5m, 9m left: kernel update`."""
+    """Formats a node's cordon or drain state with the operator's reason: `draining 5m, 9m left: kernel update`."""
     text = str(row["schedulable"])
     if row["schedule_since_s"] is not None:
         text += f" {output.age(row['schedule_since_s'] * 1000)}"
@@ -183,7 +187,7 @@ def column_named(key: str, option: str) -> NodeColumn:
     """Returns the column with this key.
 
     Raises:
-        UsageError: there is none. `option`: the option that named it. The hint is the nearest key.
+        UsageError: no column has this key. The message names the command-line `option`, the hint the nearest key.
     """
     if key.startswith(_LABEL) and len(key) > len(_LABEL):
         name = key.removeprefix(_LABEL)
@@ -205,7 +209,7 @@ def columns_named(text: str) -> list[NodeColumn]:
     """Returns the columns of a list such as `name,load,label:zone`, each once.
 
     Raises:
-        UsageError: one is unknown, or there are none or too many.
+        UsageError: a column is unknown, or the list is empty or too long.
     """
     keys = dict.fromkeys(key.strip() for key in text.split(",") if key.strip())
     if not 0 < len(keys) <= _COLUMNS_MOST:

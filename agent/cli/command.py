@@ -59,7 +59,7 @@ class Parser(argparse.ArgumentParser):
             if word in ("-o--", f"{word.partition('=')[0]}=--") and word[0] == "-":
                 # argparse would ignore this value and return a list.
                 self.error(f"argument {word[:-2].rstrip('=')}: expected one argument")
-        # Allows options between positional arguments. The usual parsing of argparse then loses optional ones.
+        # Intermixed parsing allows options between positionals; plain parsing would lose optional positionals there.
         options, unknown = self.parse_known_intermixed_args(arguments)
         if unknown:
             self.error(f"unrecognized arguments: {' '.join(unknown)}{self._nearest(unknown[0])}")
@@ -244,7 +244,7 @@ def read_input(most: int) -> str:
     """Reads stdin as text, up to `most` characters, without the byte order mark of editors on Windows.
 
     Raises:
-        UsageError: it is not text.
+        UsageError: the input cannot be decoded as text.
     """
     try:
         return sys.stdin.read(most).removeprefix("\ufeff")

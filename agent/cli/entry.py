@@ -32,8 +32,8 @@ _SYNONYMS = {
 }  # fmt: skip
 # Options with a value that may stand before the command.
 _LEADING = ("--socket", "--output", "-o")
-# Commands for which `--socket` is the flag of the setting api.socket. They neither ignore nor refuse it: with an alias,
-# `run` then listens where the other commands connect.
+# Commands in which `--socket` sets api.socket. With `alias shoal='shoal --socket PATH'`, `shoal run` therefore listens
+# where the other commands connect.
 _SETS_SOCKET = ("run", "config check", "config show")
 _HELP = ("-h", "--help")
 _SHOWN_EXAMPLES = ("run", "members", "find", "place", "explain")
@@ -43,7 +43,7 @@ _INTERRUPTED = 128 + 2
 
 
 def main(arguments: Sequence[str] | None = None) -> int:
-    """Runs one command. Returns the exit code of `errors`, or 2 for wrong usage."""
+    """Runs one command and returns its exit code. The codes of errors are defined in `agent.errors`."""
     _fill_streams()
     for stream in (sys.stdout, sys.stderr):
         if reconfigure := getattr(stream, "reconfigure", None):
@@ -94,14 +94,14 @@ def _failed(error: ShoalError, words: Sequence[str]) -> int:
 
 
 def _fill_streams() -> None:
-    """Opens closed standard streams, so that no other file gets their descriptors, and writing does not fail."""
+    """Replaces closed standard streams with /dev/null, so that writes succeed and no file gets their descriptors."""
     for name, mode in (("stdin", "r"), ("stdout", "w"), ("stderr", "w")):
         if getattr(sys, name) is None:
             setattr(sys, name, open(os.devnull, mode, encoding="utf-8"))  # noqa: PTH123, SIM115 - pathlib is slow to import; stays open
 
 
 def _give_up_output(stream: TextIO) -> None:
-    """Writes or drops buffered output. Otherwise the error would appear again when the interpreter ends."""
+    """Flushes the stream. If that fails, redirects it to /dev/null, so that Python's flush at exit cannot fail too."""
     try:
         stream.flush()
     except (OSError, ValueError):
@@ -222,7 +222,7 @@ def _named(words: list[str]) -> tuple[str, list[str]]:
     """Returns the command at the beginning of the words, and the rest.
 
     Raises:
-        UsageError: there is none. The hint is the nearest name.
+        UsageError: the words name no command. The hint suggests the nearest command.
     """
     first, following = words[0], words[1:]
     if first in COMMANDS:

@@ -21,7 +21,7 @@ _VERDICTS = {
 _ALONE = "this node does not fit, and it knows no other node; if you expect others, run shoal doctor"
 _ASK_LESS = "ask for less"
 _WAIT = "wait until the node has more free memory, or ask for less"
-# What to do about a node that has only this problem.
+# Advice for a near miss, by the kind of the only reason that excludes the node.
 _ADVICE = {
     "unreachable": "run shoal doctor on {name}",
     "cordoned": "shoal uncordon {name}",
@@ -51,7 +51,7 @@ _RANKS = {
 def explanation_lines(answer: Plain, asked: Plain, *, whole: bool) -> Iterator[str]:
     """Yields the lines for an answer with an `explanation`.
 
-    `asked`: the options that were sent. `whole`: not shortened.
+    `asked`: the options that were sent to the agent. `whole`: show all sections, and do not shorten their lists.
     """
     report: Plain = answer["explanation"]
     is_alone = report["verdict"] == "infeasible" and answer["view"]["known"] == 1 and not report["would_fit"]
@@ -101,7 +101,7 @@ def view_text(view: Plain) -> str:
 
 
 def task_text(task: Plain) -> str:
-    """Returns what a task needs. Shown because a part may be inferred from the description."""
+    """Formats the needs of a task, so that the user sees what was inferred from the description."""
     parts = [f"{task['workload_class']}" if "workload_class" in task else ""]
     if tools := task.get("required_tools"):
         parts.append(f"tools {', '.join(tools)}")

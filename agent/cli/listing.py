@@ -49,7 +49,7 @@ def declare_listing(parser: Parser) -> None:
 
 
 class Listing:
-    """The list that the options describe. `keys`: the columns of a plain table."""
+    """Writes a node list in the format, columns and order that the options ask for. `keys`: the default columns."""
 
     def __init__(self, options: argparse.Namespace, keys: Sequence[str] = FIND_KEYS) -> None:
         self.quiet: bool = options.quiet
@@ -75,7 +75,7 @@ class Listing:
 
     @property
     def labels(self) -> bool | list[str]:
-        """The labels that the agent must send. A table of ten thousand nodes should not contain all of them."""
+        """The label keys to request from the agent (True: all, False: none). Fewer labels keep large answers small."""
         if self.form in ("json", "jsonl"):
             return True
         columns: list[NodeColumn] = self._columns if self.form in _WITH_COLUMNS else []
@@ -96,7 +96,7 @@ class Listing:
 
 
 def repeated(options: argparse.Namespace, once: Callable[[], int]) -> int:
-    """Runs a command once, or with `--watch` until Ctrl-C, also while the agent restarts."""
+    """Runs a command once, or repeats it until Ctrl-C with `--watch`. Repeating survives a restart of the agent."""
     if options.watch is None:
         return once()
     on_screen = sys.stdout.isatty() and os.environ.get("TERM") not in (None, "", "dumb")

@@ -20,7 +20,7 @@ if TYPE_CHECKING:
 _PAINTS = {"alive": "32", "suspect": "33", "dead": "31", "left": "2", "failed": "31", "suspected": "33", "joined": "32"}
 # Text that is one argument in every shell, and never an option.
 _WORD = re.compile(r"[A-Za-z0-9][A-Za-z0-9._/@:+-]*")
-# Units of amounts in tables. Below ten of a unit there is one decimal.
+# Units of amounts in tables, with their size in MiB. Values below 100 are shown with one decimal.
 _UNITS = ((1 << 20, "T"), (1 << 10, "G"))
 _TIMES = ((86400, "d"), (3600, "h"), (60, "m"))
 # A spreadsheet interprets text with such a beginning as a formula (CWE-1236).
@@ -53,7 +53,7 @@ def source(of: Row | None, *, here: bool = True) -> str:
 
 
 def user(uid: object) -> str:
-    """Returns the name of a user of this machine, or the number."""
+    """Returns the name of the local user with this uid, or `uid N` if there is no such user."""
     import pwd
 
     try:
@@ -71,7 +71,7 @@ def write_outcome(answer: Row, text: str, form: str) -> None:
 
 
 def write_json(value: object, *, indent: int | None = 2) -> None:
-    """Writes JSON. If the terminal could interpret a character, all non-ASCII characters are escaped."""
+    """Writes JSON. Non-ASCII characters are escaped if any character is unprintable or stdout is not UTF-8."""
     import json
 
     text = json.dumps(value, indent=indent, ensure_ascii=False)
@@ -81,7 +81,7 @@ def write_json(value: object, *, indent: int | None = 2) -> None:
 
 
 def write_rows(answer: Row, rows: Sequence[Row], form: str, columns: Sequence[Column], *, headers: bool = True) -> None:
-    """Writes a list: the `answer` as JSON, one row on a line as JSON lines, names, or a table of `columns`."""
+    """Writes a list in the format `form`: the whole `answer` as JSON, or `rows` as JSON lines, names or a table."""
     if form == "json":
         write_json(answer)
     elif form == "jsonl":
@@ -117,7 +117,7 @@ def _csv_cell(value: object) -> str:
 
 
 def write_words(rows: Iterable[Row]) -> None:
-    """Writes one shell word for each row: its name, or its node id. Rows without a valid one are skipped.
+    """Writes each row's name, or its node id if the name is not shell-safe. Skips rows where neither is safe.
 
     `ssh $(shoal find REQ -o name)` must not pass an option or command to ssh. The agent checks names too, but it may be
     an older version, or another program on the socket.
@@ -146,7 +146,7 @@ def write_table(rows: Iterable[Row], columns: Sequence[Column], *, headers: bool
             for part in wrapper.wrap(line):
                 write(part)
         return
-    # Headers always count for the widths, so that both forms look the same.
+    # Headers count for the column widths even when omitted, so that --no-headers keeps the same layout.
     for line in list(aligned(lines, painted=colours()))[0 if headers else 1 :]:
         write(line)
 
@@ -193,7 +193,7 @@ def aligned(lines: Sequence[Sequence[str]], *, painted: bool = False) -> Iterato
 
 
 def write_pairs(pairs: Iterable[tuple[str, object]]) -> None:
-    """Writes facts about one thing, one on a line."""
+    """Writes one aligned `key  value` line for each pair. Skips empty values."""
     shown = [(escaped(key), plain(value)) for key, value in pairs if value not in (None, "")]
     width = max((len(key) for key, _ in shown), default=0)
     for key, value in shown:
@@ -216,7 +216,7 @@ def labels(row: Row) -> Row:
 
 
 def amount(mebibytes: object) -> str:
-    """Returns MiB as a short amount."""
+    """Formats MiB for a table, such as `512M` or `7.5G`; `-` when unknown."""
     if type(mebibytes) is not int:
         return "-"
     for size, unit in _UNITS:

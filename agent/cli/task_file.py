@@ -64,7 +64,7 @@ def _parsed(text: str, where: str) -> dict[str, Any]:
 
 
 def _unfit(value: Any, path: str) -> Iterator[str]:
-    """Yields path and reason for each value that a message cannot contain."""
+    """Yields an error text with the path for each nested value that cannot be sent to the agent as msgpack."""
     kind = type(value).__name__
     if kind == "dict":
         for key, item in value.items():
@@ -82,6 +82,6 @@ def _unfit(value: Any, path: str) -> Iterator[str]:
 
 
 def _unfit_text(text: str, path: str) -> Iterator[str]:
-    """Checks a text, because JSON can contain unpaired surrogates."""
+    """Yields an error text if `text` has an unpaired surrogate, which JSON allows but UTF-8 cannot encode."""
     if not text.isascii() and any("\ud800" <= character <= "\udfff" for character in text):
         yield f"{path or 'a key'}: the text is not valid Unicode"

@@ -1,4 +1,4 @@
-"""Options that describe a placement: a task in words, flags or a file, and the options of the choice."""
+"""Command-line arguments of a placement: the task (as words, flags or a file) and the options for choosing nodes."""
 
 from __future__ import annotations
 
@@ -64,7 +64,7 @@ def declare_task(parser: Parser) -> None:
 
 
 def declare_options(parser: Parser, *, placing: bool) -> None:
-    """Adds the options that `find`, `explain` and `place` share, and those only for placements."""
+    """Adds the options that `find`, `explain` and `place` share. With `placing`, also adds the options of `place`."""
     preference = "a requirement that nodes should preferably satisfy"
     preference = f"a backend ({', '.join(BACKENDS)}), or {preference}" if placing else preference
     add = parser.add_argument
@@ -117,10 +117,10 @@ def declare_options(parser: Parser, *, placing: bool) -> None:
 
 
 def task_arguments(options: argparse.Namespace) -> dict[str, Any]:
-    """Returns the arguments `task`, `options` and `policy`. Flags override the file.
+    """Builds the arguments `task`, `options` and `policy` of the `place` call. Flags override the task file.
 
     Raises:
-        UsageError: there is no such file, or it is not valid TOML or JSON.
+        UsageError: no task was given, the task file is missing or invalid, or a flag is invalid.
     """
     task = _task(options)
     selection, policy = _table(task, "options"), _table(task, "policy")
@@ -143,7 +143,7 @@ def task_arguments(options: argparse.Namespace) -> dict[str, Any]:
 
 
 def work_argument(options: argparse.Namespace) -> dict[str, Any]:
-    """Returns the argument `task` of a call about a kind of work; empty without one."""
+    """Builds the `task` argument of the calls `observe`, `fail` and `override`; empty if no work was described."""
     task = _task(options)
     for table in ("options", "policy"):
         task.pop(table, None)
@@ -218,7 +218,7 @@ def _task(options: argparse.Namespace) -> dict[str, Any]:
 
 
 def _preference(text: str) -> dict[str, Any]:
-    """Parses `REQ` or `WEIGHT:REQ`. A key never begins with a digit."""
+    """Parses `REQ` or `WEIGHT:REQ`. The forms cannot be confused, because no label key begins with a digit."""
     number, colon, requirement = text.partition(":")
     digits = number[1:] if number[:1] == "-" else number
     if not (colon and digits.isascii() and digits.isdigit()):
@@ -246,7 +246,7 @@ def _seed(text: str) -> int:
 
 
 def _table(task: dict[str, Any], name: str) -> dict[str, Any]:
-    """Removes a table from the task's file, and returns it."""
+    """Pops the sub-table `name` from the parsed task, and returns it; empty if there is none."""
     table: dict[str, Any] = task.pop(name, None) or {}
     if not hasattr(table, "keys"):
         raise UsageError(f"{name}: expected a table")
@@ -259,7 +259,7 @@ def _put(into: dict[str, Any], name: str, value: object) -> None:
 
 
 def _add(into: dict[str, Any], name: str, values: list[str] | None) -> None:
-    """Adds the values of flags to the list in the file."""
+    """Appends flag values to the list `into[name]`, which may already hold values from the task file."""
     if values:
         held: Any = into.get(name)
         into[name] = [*held, *values] if isinstance(held, list) else values

@@ -9,7 +9,7 @@ _SHOWN_CHARACTERS = 100
 
 
 def with_caret(error: BadRequirement, text: str) -> BadRequirement:
-    """Returns the error with the text and a caret under the column."""
+    """Returns a copy of the error that quotes the requirement `text`, with a caret under the faulty column."""
     column = error.details.get("column")
     if not isinstance(column, int):
         return error

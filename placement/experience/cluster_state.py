@@ -17,8 +17,9 @@ _NOTHING: Mapping[str, int] = MappingProxyType({})
 class ClusterState:
     """Reservations in MiB per node (by `NodeFacts.key`), observations, and failures.
 
-    `epoch` plus the `now` of a call gives the clock of the recorded times. It is 0 when both clocks are the same. In an
-    agent it is wall time minus monotonic time, because recorded times must stay valid after a reboot.
+    Add `epoch` to the `now` of a call to compare it with the times of observations and failures. In an agent, `epoch`
+    is wall time minus monotonic time, because recorded times must stay valid after a reboot. It is 0 if both use the
+    same clock.
     """
 
     reservations: Mapping[str, int] = _NOTHING

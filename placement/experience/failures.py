@@ -17,10 +17,11 @@ from ..request.folding import folded
 _DAY = 24 * 3600.0
 _LONGEST = 7 * _DAY
 
-# Seconds by which two nodes can disagree about a time on a third node's clock, after a minute of its vitals.
+# Tolerance in seconds for converted timestamps. Two nodes that have received a third node's vitals for a minute can
+# still differ by this much in their estimates of its clock.
 READING_SECONDS = 10.0
 
-# Limit of remembered scopes in an agent. The one that expires first is dropped first.
+# Limit of failure records (one per scope) in an agent. The record that expires first is dropped first.
 MAX_FAILURES = 1024
 
 
@@ -93,7 +94,7 @@ class FailureScope:
 
 @attrs.frozen(kw_only=True)
 class FailureRecord:
-    """The failures of one scope: the worst kind, their number, and until when they count."""
+    """The failures of one scope: their worst kind, their number, and the time at which the record expires."""
 
     scope: FailureScope
     failure_class: str = attrs.field(converter=str)
@@ -101,9 +102,9 @@ class FailureRecord:
     expires_at: float = 0.0
     overridden: bool = False
     recorded_by: str = ""
-    """Id of the node where it was last recorded or overridden."""
+    """Id of the node where the failure was last recorded or overridden."""
     uid: int | None = None
-    """The user on that node who recorded or overrode it, or None when unknown."""
+    """The user on the node `recorded_by` who recorded or overrode the failure; None when unknown."""
 
     @property
     def is_blocking(self) -> bool:
@@ -118,26 +119,26 @@ class FailureRecord:
         return max(0.0, now - (self.expires_at - held))
 
     def bounded(self, now: float) -> FailureRecord:
-        """Returns the record with its expiry limited to the one of a failure recorded now."""
+        """Returns the record with its expiry capped, so that it lasts no longer than if it were recorded at `now`."""
         latest = now + backoff_seconds(self.count) + (READING_SECONDS if self.overridden else 0.0)
         return self if self.expires_at <= latest else attrs.evolve(self, expires_at=latest)
 
     def lifted(self, uid: int | None = None) -> FailureRecord:
-        """Returns the record overridden by this user.
+        """Returns a copy that is marked as overridden by the user `uid`.
 
-        Two nodes can convert the same time with a difference of some seconds. The overriding record therefore expires
-        later by more than that. Otherwise the original record could win on another node.
+        The copy expires `READING_SECONDS` later than the original. Merging keeps the later expiry, so the override wins
+        even on a node that converts the timestamps slightly differently.
         """
         expires = self.expires_at + READING_SECONDS
         return attrs.evolve(self, overridden=True, expires_at=expires, recorded_by="", uid=uid)
 
     def order(self) -> tuple[int, int, int, tuple[str, ...]]:
-        """Returns the sort key: the record that decides comes first."""
+        """Returns the sort key for precedence: narrowest scope first, then highest severity, then highest count."""
         return -self.scope.narrowness, -severity(self.failure_class), -self.count, self.scope.fields
 
 
 class Failures:
-    """The remembered failures, immutable. True if there are any."""
+    """An immutable collection of failure records. It is falsy when empty."""
 
     __slots__ = ("_by_scope", "_records")
 
@@ -159,7 +160,7 @@ class Failures:
         return self._scopes().get(scope.normalised())
 
     def recorded(self, scope: FailureScope, failure_class: str, now: float, uid: int | None = None) -> Failures:
-        """Returns the failures with one more, recorded by this user. A milder kind does not replace a worse one."""
+        """Returns a copy with one more failure in this scope. The scope's record keeps its most severe kind."""
         held = self.get(scope)
         count, worst = 1, failure_class
         if held is not None:
@@ -189,7 +190,7 @@ class Failures:
         return Failures(record for record in self._records if record.is_active(now))
 
     def narrowest(self, target: FailureScope, now: float) -> FailureRecord | None:
-        """Returns the active record that decides for the target. A narrow mild one hides a broad blocking one.
+        """Returns the matching active record with the narrowest scope, even if a broader record is more severe.
 
         Placement uses the faster `deciding`. The test vectors need this form, because their targets also name tools.
         """
@@ -197,7 +198,7 @@ class Failures:
         return min(active, key=FailureRecord.order, default=None)
 
     def deciding(self, workload_class: str, now: float) -> DecidingFailures:
-        """Prepares `narrowest` for many nodes and one class of work."""
+        """Returns a lookup of each node's `narrowest` record for this class of work."""
         return DecidingFailures(self._records, workload_class, now)
 
     def merged(self, other: Iterable[FailureRecord]) -> Failures:
@@ -234,7 +235,7 @@ def _holds(record: FailureRecord) -> tuple[float, bool, int, int, str]:
 
 
 class DecidingFailures:
-    """The deciding failure of each node for one class of work, computed once."""
+    """A lookup of the active failure record that takes precedence on each node, for one class of work."""
 
     __slots__ = ("_anywhere", "_by_node")
 
@@ -251,12 +252,12 @@ class DecidingFailures:
 
     @property
     def anywhere(self) -> FailureRecord | None:
-        """The record about all nodes, or None."""
+        """The record whose scope names no node and so applies to all nodes, or None."""
         return self._anywhere
 
     @property
     def nodes(self) -> Iterable[tuple[str, FailureRecord]]:
-        """Node name in lower case -> its record."""
+        """Pairs of a node (`NodeFacts.key` in lower case) and the record that takes precedence for it."""
         return self._by_node.items()
 
     def of(self, node: str) -> FailureRecord | None:

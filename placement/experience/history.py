@@ -1,7 +1,7 @@
 """Observations and failures as plain lists, for the state directory and for gossip.
 
-The gossip section holds the newest ones, within a byte limit. Each node publishes only what was recorded on it. Readers
-merge the histories of all nodes, so nothing is counted twice.
+The gossip section holds the newest entries, within a byte limit. Each node publishes only the entries that were
+recorded locally, so nothing is counted twice when readers merge the histories of all nodes.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ VERSION = 1
 _MOST_ROWS = 1 << 16
 # Limit of counts and measures. Another node can send any number, and the sums of all nodes must fit in 64 bits.
 _MEASURE_MOST = 1 << 40
-# Limit in bytes of a row without its texts.
+# Bytes budgeted for an encoded row, not counting its strings.
 _ROW_BYTES = 48
 _ID_BYTES = 16
 
@@ -54,14 +54,14 @@ class History:
         )
 
     def recorded_by(self, node_id: str) -> History:
-        """Returns the history marked as recorded on this node."""
+        """Returns a copy in which every entry is marked as recorded on the node `node_id`."""
         return History(
             observations=Observations(attrs.evolve(seen, recorded_by=node_id) for seen in self.observations),
             failures=Failures(attrs.evolve(record, recorded_by=node_id) for record in self.failures),
         )
 
     def bounded(self, now: float) -> History:
-        """Returns the history with impossible times corrected: no run in the future, no failure that counts too long.
+        """Returns a copy with impossible times capped: runs at `now`, failure expiries at a full backoff from `now`.
 
         Another node, or a file written under a different clock, can contain any time.
         """
@@ -74,7 +74,7 @@ class History:
 
 
 def joined(histories: Iterable[History]) -> History:
-    """Merges the histories of all nodes: adds up runs of one scope, and keeps the failure that counts longest."""
+    """Merges the histories of all nodes. For each scope, adds up the runs and keeps the failure that expires last."""
     all_of_them = tuple(histories)
     return History(
         observations=Observations(seen for history in all_of_them for seen in history.observations),
@@ -85,7 +85,8 @@ def joined(histories: Iterable[History]) -> History:
 def history_to_plain(history: History, most_bytes: int | None = None) -> list[object]:
     """Returns plain lists for msgpack or JSON.
 
-    `most_bytes` keeps the longest-lasting failures, then the newest runs.
+    With `most_bytes`, rows are added until this size is reached: first failures, by latest expiry, then the newest
+    runs.
     """
     held = sorted(history.failures, key=lambda record: (-record.expires_at, record.scope.fields))
     newest = history.observations.newest(len(history.observations))

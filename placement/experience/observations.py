@@ -67,7 +67,7 @@ class Observation:
     recorded_by: str = ""
     """Id of the node where the latest run was recorded."""
     uid: int | None = None
-    """The user on that node who recorded it, or None when unknown."""
+    """The user on the node `recorded_by` who recorded the latest run; None when unknown."""
 
     def is_fresh(self, now: float) -> bool:
         """Returns True if the time is known and at most `FRESH_SECONDS` ago."""
@@ -132,7 +132,7 @@ def _scope_tool(task: Task) -> str:
 
 
 class Observations:
-    """The remembered observations, immutable. True if there are any."""
+    """An immutable collection of observations, one per scope. It is falsy when empty."""
 
     __slots__ = ("_by_key",)
 
@@ -159,7 +159,7 @@ class Observations:
         return self._by_key.get(scope.key)
 
     def fresh_by_node(self, shape: tuple[str, str, str, str], now: float) -> Mapping[str, Observation]:
-        """Returns the fresh observations of this shape: node name in lower case -> observation."""
+        """Returns the fresh observations with this `ObservationScope.shape`, by `NodeFacts.key` in lower case."""
         found = {key[0]: seen for key, seen in self._by_key.items() if key[1:] == shape and seen.is_fresh(now)}
         return MappingProxyType(found)
 

@@ -51,7 +51,7 @@ _NAMES_PER_TOTAL = 5
 
 @attrs.frozen(kw_only=True)
 class Eligible:
-    """A node that fits, in rank order."""
+    """A node that fits, with its fit score, headroom and tier."""
 
     node: NodeFacts
     fit_score: int | None
@@ -62,7 +62,7 @@ class Eligible:
 
 @attrs.frozen
 class Total:
-    """The number of nodes that one condition excludes, and the first of them."""
+    """The number of nodes that one condition excludes, and the names of the first five."""
 
     item: Item
     count: int
@@ -71,7 +71,7 @@ class Total:
 
 @attrs.frozen(kw_only=True)
 class WhyNot:
-    """One node: its rank among the eligible ones (from 1), or all reasons against it."""
+    """The result for the node that the caller asked about: its rank (from 1), or all reasons that exclude it."""
 
     node: NodeFacts
     rank: int | None
@@ -80,7 +80,9 @@ class WhyNot:
 
 @attrs.frozen(kw_only=True)
 class Explanation:
-    """The whole explanation. `eligible`, `excluded`, and `chosen` of a query are limited; the counts are of all nodes.
+    """The explanation of a placement or query.
+
+    The lists of nodes are cut at `cap` entries, except `chosen` of a placement. The counts cover all nodes.
 
     `would_fit`: dead and left nodes that would fit if they were alive. `places`: for each label of a spread or
     anti-affinity, the number of eligible nodes with each value, most first.
@@ -174,7 +176,7 @@ class _Answer:
 
 def _explanation(answer: _Answer, view: View, node: str | None, cap: int) -> Explanation:
     situation, excluded = answer.situation, answer.filtered.excluded
-    # Nodes that are gone explain nothing, so they are only counted.
+    # Dead and left nodes count as excluded, but are omitted from the reasons, totals and near misses.
     is_anyone_gone = view.index.present.bit_count() < len(view)
     there = [one for one in excluded if not one[0].state.is_gone] if is_anyone_gone else excluded
     misses = failing_once(there)

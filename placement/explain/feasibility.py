@@ -53,7 +53,7 @@ _AMOUNTS = frozenset((ReasonKind.MEMORY_REQUEST, ReasonKind.MIN_FREE_RAM, Reason
 def verdict_of(
     chosen: Sequence[NodeFacts], eligible: Sequence[NodeFacts], excluded: Sequence[Excluded], situation: Situation
 ) -> Verdict:
-    """Returns the verdict on a whole answer. A set of nodes is possible if the capable nodes can form it.
+    """Returns the verdict on a whole answer, by checking if busy, unknown or gone nodes could satisfy the request.
 
     If several verdicts apply, the one that is easiest to act on wins: wait, then check unknown nodes, then restart
     nodes.
@@ -65,7 +65,7 @@ def verdict_of(
     if take(capable, situation):
         return Verdict.BUSY
     capable += (node for node, verdict in each if verdict is Verdict.UNKNOWN)
-    # The label values of a node without a record are unknown, so it is only counted.
+    # Nodes without a record have unknown labels. So only the number of nodes is checked, not spread or anti-affinity.
     if len(capable) >= situation.options.count and _adds(each):
         return Verdict.UNKNOWN
     gone = [held.node for held in would_fit(excluded)]
@@ -77,7 +77,7 @@ def _adds(each: Iterable[tuple[NodeFacts, Verdict]]) -> bool:
 
 
 def node_verdict(node: NodeFacts, reasons: Iterable[Reason], situation: Situation) -> Verdict:
-    """Returns whether an excluded node could take the task later."""
+    """Classifies an excluded node: BUSY if it could take the task later, INFEASIBLE if not, or UNKNOWN."""
     if node.state.is_gone or node.status == Status.UNREACHABLE:
         return Verdict.INFEASIBLE
     if node.status != Status.COMPLETE:
@@ -117,7 +117,7 @@ def would_fit(excluded: Iterable[Excluded]) -> tuple[WouldFit, ...]:
 
 @attrs.frozen(order=True)
 class Item:
-    """One condition: a rule, or one term of the requirement (`term`, from 0)."""
+    """A condition that can exclude nodes: a filter rule, or the requirement's term with the index `term` (from 0)."""
 
     kind: ReasonKind
     term: int = -1
@@ -176,7 +176,10 @@ _NAMES = {
 
 @attrs.frozen
 class NearMiss:
-    """A node that fails one condition. `short`: the missing share of the wanted amount; 1 if it has no amount."""
+    """A node that fails exactly one condition.
+
+    `short`: the shortfall as a fraction of the wanted amount; 1 if the condition is not numeric.
+    """
 
     node: NodeFacts
     item: Item
@@ -196,7 +199,7 @@ def failing_once(excluded: Iterable[Excluded]) -> list[Excluded]:
 
 
 def near_misses(failing: Iterable[Excluded], most: int) -> tuple[NearMiss, ...]:
-    """Returns the closest of the nodes that are `failing_once`, closest first."""
+    """Returns up to `most` nodes from the result of `failing_once`, smallest shortfall first."""
     closest = heapq.nsmallest(most, failing, key=lambda one: (_missed_by(one[1][0]), one[0].name, one[0].node_id))
     return tuple(
         NearMiss(node, _item(reason, next(iter(reason.terms), None)), reason, _missed_by(reason))

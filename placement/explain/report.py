@@ -1,4 +1,4 @@
-"""Explains a decision in sentences. The kinds are constant, for programs; the texts are for people."""
+"""Explains a decision as `Line`s. Each line has a stable `kind` for programs and a sentence for people."""
 
 from __future__ import annotations
 

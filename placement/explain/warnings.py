@@ -63,7 +63,7 @@ def _review(
 
 
 def _or_backend(warning: RequirementWarning) -> RequirementWarning:
-    """Suggests a backend for an unknown key under `prefer`. A task names backends in its own field."""
+    """Suggests the nearest backend name for an unknown label key in `prefer`, unless a label is already suggested."""
     if warning.kind is not WarningKind.UNKNOWN_KEY or warning.nearest is not None:
         return warning
     backend = nearest(warning.key, BACKENDS)
@@ -88,5 +88,5 @@ def _unknown_labels(options: Options, records: Sequence[NodeCapabilities]) -> It
 
 
 def _records(view: View, most: int | None) -> list[NodeCapabilities]:
-    """Returns the known records. Those of gone nodes count: a key that only they have is not mistyped."""
+    """Returns the capabilities of up to `most` nodes. Includes dead and left nodes, whose keys are not typos."""
     return [record.capabilities for record in islice(view, most) if record.capabilities is not None]

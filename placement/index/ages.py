@@ -32,7 +32,7 @@ def ages_of(view: View, now: float) -> Ages:
 
 
 def _times(view: View) -> tuple[float, float, int, int]:
-    """Returns the latest and earliest time of vitals, the nodes with vitals, and the number of those without."""
+    """Returns the latest and earliest `vitals_at`, the bitset of live nodes with vitals, and how many have none."""
     index = view.index
     timed, blocks = index.present & index.timed, index.by_age.blocks
     latest = _first((block[::-1] for block in reversed(blocks)), timed)

@@ -9,7 +9,7 @@ from array import array
 from collections.abc import Iterable
 
 _WORD_BITS = 64
-# With at least one bit in this many set, `itertools.compress` over all slots is faster than finding each bit.
+# A bitset is dense if at least 1 in `_DENSE` bits is set. `itertools.compress` is then faster than finding each bit.
 _DENSE = 32
 _AS_FLAGS = bytes.maketrans(b"01", b"\0\1")
 _AS_DIGITS = bytes.maketrans(b"\0\1", b"01")
@@ -24,7 +24,7 @@ def mask_of(slots: Iterable[int]) -> int:
 
 
 def wide_mask(slots: Iterable[int], size: int) -> int:
-    """Returns the set of many slots below `size`, in one pass."""
+    """Returns the bitset of these slots, which must be below `size`. Faster than `mask_of` for many slots."""
     data = bytearray(size // 8 + 1)
     for slot in slots:
         data[slot >> 3] |= 1 << (slot & 7)
@@ -32,7 +32,7 @@ def wide_mask(slots: Iterable[int], size: int) -> int:
 
 
 def mask_where(flags: Iterable[bool]) -> int:
-    """Returns the set of the slots whose flag is true, from one flag for each slot."""
+    """Returns the bitset in which bit `i` is set if the `i`-th flag is true."""
     return int(bytes(flags).translate(_AS_DIGITS)[::-1] or b"0", 2)
 
 

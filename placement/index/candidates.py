@@ -32,7 +32,7 @@ K = TypeVar("K")
 
 # Cost of updating one node, relative to its cost in a rebuild. If many nodes changed, a rebuild is faster.
 _MOVE_COST = 16
-# The masks of `Candidates` that follow from one fact each.
+# Names of the `Candidates` bitsets that each stand for one boolean property of a node.
 _FLAGS = ("guarded", "turboquant", "ollama", "weighed", "reserving")
 _NO_FLAGS = (False,) * len(_FLAGS)
 _ANY_AMOUNT: Entry = (float("-inf"),)
@@ -41,7 +41,7 @@ _ANY_AMOUNT: Entry = (float("-inf"),)
 class Candidate:
     """The node in a slot, with the values under which it is indexed.
 
-    Its `NodeFacts` are made when they are first read, because a placement reads those of a few nodes only.
+    Its `NodeFacts` are built at first use, because a placement reads the facts of only a few nodes.
     """
 
     __slots__ = ("_facts", "_here", "flags", "kind", "memory", "points", "record", "tools")
@@ -81,7 +81,7 @@ class Candidate:
 
 
 def _by_slot(rows: Slots[IndexedNode], here: str, known: Iterable[Candidate | None]) -> Iterator[Candidate | None]:
-    """Yields the candidate of each slot. Reuses those of `known` whose record has not changed."""
+    """Yields a `Candidate` for each slot, or None for an empty slot. Reuses unchanged candidates from `known`."""
     for slot, (row, old) in enumerate(zip(rows, chain(known, repeat(None)), strict=False)):
         if row is None:
             yield None
@@ -94,7 +94,7 @@ def _masks(groups: Mapping[K, list[int]], size: int) -> dict[K, int]:
 
 
 def _by_each(groups: Mapping[frozenset[str], list[int]], size: int) -> dict[str, int]:
-    """Returns a mask for each name, from the slots that have each set of names."""
+    """Converts a map of name set -> slots to a map of single name -> bitset of all slots that have this name."""
     masks: dict[str, int] = {}
     for names, mask in _masks(groups, size).items():
         for name in names:
@@ -104,7 +104,7 @@ def _by_each(groups: Mapping[frozenset[str], list[int]], size: int) -> dict[str,
 
 @attrs.frozen(kw_only=True, eq=False)
 class Candidates:
-    """The nodes with sets of their slots, for placements."""
+    """The placement index: a `Candidate` for each node, and bitsets of nodes by tool, hardware, score and memory."""
 
     here: str
     members: Slots[Candidate]
@@ -121,12 +121,12 @@ class Candidates:
     """Tool in lower case -> the nodes that have it."""
     kinds: Mapping[HardwareKind, int]
     by_points: Mapping[int, int]
-    """The part of the fit score that depends on the node alone -> the nodes with it."""
+    """Bitsets of nodes by `Candidate.points`, the part of the fit score that does not depend on the task."""
     by_memory: Order
 
     @classmethod
     def of(cls, rows: Slots[IndexedNode], here: str, known: Candidates | None = None) -> Candidates:
-        """Returns the candidates for these rows. Reuses those of `known` whose record has not changed."""
+        """Builds the candidates for these rows. Reuses each member of `known` whose record has not changed."""
         members = in_slots(_by_slot(rows, here, () if known is None else known.members))
         equipped: dict[frozenset[str], list[int]] = defaultdict(list)
         kinds: dict[HardwareKind, list[int]] = defaultdict(list)
@@ -167,7 +167,7 @@ class Candidates:
     def by_name(self) -> tuple[NodeFacts, ...]:
         """Returns all nodes sorted by name and id.
 
-        So the order is the same on every node with the same data, and does not depend on when nodes were added.
+        Agents with the same data thus get the same order, no matter when they learned of each node.
         """
         held = [member.facts for member in self.members if member is not None]
         # Two stable sorts by text need no tuple for each node.
@@ -179,7 +179,7 @@ class Candidates:
         return sum(max(0, member.record.reserved) for member in self.members.chosen(mask & self.reserving))
 
     def fitting(self, task: Task) -> int:
-        """Returns the nodes with the required tools and memory; for a heavy task, without those that a guard excludes.
+        """Returns the bitset of nodes that have the task's tools and memory and, for a heavy task, pass the guards.
 
         The sets only preselect. The evaluator checks the chosen nodes again.
         """
@@ -189,9 +189,9 @@ class Candidates:
         return mask & ~self.guarded if task.is_heavy else mask
 
     def by_task_points(self, mask: int, task_points: Callable[[HardwareKind], int]) -> Mapping[int, int]:
-        """Returns the nodes of the mask by the points that a task gives to their hardware.
+        """Groups the nodes in `mask` by the points that a task gives their hardware. Returns points -> bitset.
 
-        The fit score is the sum of these and the node's own points. Many nodes share both, so sets of such nodes are
+        The fit score is these points plus `Candidate.points`. Many nodes share both numbers, so whole groups are
         compared instead of single nodes.
         """
         found: dict[int, int] = {}
@@ -202,7 +202,7 @@ class Candidates:
         return found
 
     def best_score(self, by_task_points: Mapping[int, int]) -> int:
-        """Returns the highest fit score of these nodes; -1 if there are none."""
+        """Returns the highest fit score among the nodes grouped in `by_task_points`; -1 if there are none."""
         levels, best = sorted(self.by_points.items(), reverse=True), -1
         for added, held in by_task_points.items():
             points = next(points for points, level in levels if held & level)
@@ -210,7 +210,7 @@ class Candidates:
         return best
 
     def reaching(self, least: int, by_task_points: Mapping[int, int]) -> int:
-        """Returns the nodes that have at least this fit score."""
+        """Returns the bitset of the nodes in `by_task_points` whose fit score is at least `least`."""
         levels, reached = sorted(self.by_points.items(), reverse=True), 0
         for added, held in by_task_points.items():
             for points, level in levels:
@@ -232,7 +232,7 @@ class Candidates:
         return mask
 
     def at_least(self, amount_mb: int) -> int:
-        """Returns the nodes that may have this much memory for new work."""
+        """Returns the bitset of nodes with at least `amount_mb` allocatable. Unknown memory use counts as idle."""
         return self.by_memory.between((amount_mb,) if amount_mb > 0 else _ANY_AMOUNT, (float("inf"),))
 
 
@@ -259,7 +259,7 @@ def _kind(member: Candidate | None) -> frozenset[HardwareKind]:
 
 
 def _moved(sets: Mapping[K, int], slot: int, old: frozenset[K], new: frozenset[K]) -> Mapping[K, int]:
-    """Returns the sets after the slot moved from those of `old` to those of `new`. Empty sets are removed."""
+    """Returns `sets` with the slot's bit moved from the keys in `old` to the keys in `new`. Drops empty bitsets."""
     if old == new:
         return sets
     changed, bit = dict(sets), 1 << slot

@@ -20,7 +20,7 @@ from .label_facet import Facet, Labelled
 # Limit of remembered labels. Programs repeat the same queries. Without the limit, a client that always asks for new
 # labels would fill the memory.
 _MAX_FACETS = 256
-# Limit of remembered requirements, for the same reasons.
+# Limit of requirements with cached answers, so that a client with ever new requirements cannot fill the memory.
 _MAX_ANSWERS = 64
 
 
@@ -62,7 +62,7 @@ class DeviceFacet:
 
 
 class Facets:
-    """The facets of one set of records. Each is built at the first query for it, and updated from then on."""
+    """The inverted indexes (facets) for labels and devices. Each is built at its first query, then kept up to date."""
 
     __slots__ = ("_answers", "_by_key", "_devices", "_nodes", "confirmed", "everyone")
 
@@ -85,7 +85,7 @@ class Facets:
         """The slots whose record the evaluator has accepted, by requirement."""
 
     def confirm(self, requirement: PlacementRequirement, slots: int) -> None:
-        """Sets an entry of `confirmed`, also for all other views with the same records."""
+        """Caches the bitset of nodes verified to satisfy the requirement. Views with the same records share it."""
         if len(self.confirmed) >= _MAX_ANSWERS:
             self.confirmed.clear()
         self.confirmed[requirement] = slots
@@ -119,7 +119,7 @@ class Facets:
         return facets
 
     def satisfying(self, requirement: PlacementRequirement) -> tuple[int, bool]:
-        """Returns the slots that may satisfy the requirement, and True if all of them do.
+        """Returns the bitset of nodes that may satisfy the requirement, and True if all certainly do.
 
         False means that each node still has to be checked. Node facts are not in the record, and alternatives that
         combine labels and devices are not resolved here. For a requirement with only node facts the result is -1 (all

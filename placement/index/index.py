@@ -48,7 +48,7 @@ _MASKS: Mapping[str, Callable[[NodeRecord], bool]] = {
 
 
 class LatestCandidates:
-    """The candidates of the latest placement. A view shares this object with all views that are made from it.
+    """A cache of the `Candidates` that the last placement used, shared by a view and all views derived from it.
 
     Updating the candidates with each view would double the cost of an update. Building them anew for each view is too
     slow: the view would be out of date before they are ready.
@@ -62,7 +62,7 @@ class LatestCandidates:
         latest = self._latest
         if latest is not None and latest[0] is rows and latest[1].here == here:
             return latest[1]
-        from .candidates import Candidates, up_to_date  # with the rules, which only a placement needs
+        from .candidates import Candidates, up_to_date  # imported late: only placements need the rules it loads
 
         if latest is None or latest[1].here != here:
             candidates = Candidates.of(rows, here)
@@ -74,7 +74,7 @@ class LatestCandidates:
 
 @attrs.frozen(kw_only=True, eq=False)
 class Index:
-    """The records, and the sets and sequences over them. Masks are sets of slots."""
+    """The node records, with bitsets and sorted sequences over them. Each `int` field is a bitset of slots."""
 
     rows: Slots[IndexedNode]
     slot_of: Mapping[str, int]
@@ -116,22 +116,22 @@ class Index:
         return None if row is None else row.record
 
     def fresh(self, now: float) -> int:
-        """Returns the nodes with fresh vitals."""
+        """Returns the bitset of nodes whose vitals are at most `STALE_AFTER_SECONDS` old."""
         blocks, limit = self.by_age.blocks, now - STALE_AFTER_SECONDS
         if not blocks or blocks[0][0][0] >= limit:  # even the oldest are fresh
             return self.timed
         return self.timed & ~self.by_age.before((limit,))
 
     def candidates(self, here: str) -> Candidates:
-        """Returns the candidates for placements."""
+        """Returns the placement index as seen from the node `here`, building or updating it if needed."""
         return self._candidates.of(self.rows, here)
 
     def by_key(self, key: str, mask: int) -> Sequence[int]:
-        """Returns the slots of the mask in the order of a key, regardless of load (see `key_orders`)."""
+        """Returns the slots in `mask` in rendezvous-hash order for `key` (see `key_orders`)."""
         return self._key_orders.slots(key, mask, self.rows)
 
     def replaced(self, record: NodeRecord) -> Index:
-        """Returns the index with this record in place of its node's old one, or added."""
+        """Returns a new index with this record, which replaces any earlier record of the same node."""
         slot = self.slot_of.get(record.node_id)
         if slot is None:
             return self._added(record)

@@ -32,7 +32,7 @@ class KeyOrders:
         self._bytes = 0
 
     def slots(self, key: str, mask: int, rows: Slots[IndexedNode]) -> Sequence[int]:
-        """Returns the slots of the mask, the home of the key first. `rows`: those of the current index."""
+        """Returns the slots in `mask` in rendezvous-hash order for `key`. `rows` must be from the current index."""
         number = word(key)
         held = self._held.get((number, mask))
         return self._ordered(number, mask, rows) if held is None else held

@@ -1,4 +1,4 @@
-"""One label over all nodes: the sets of nodes whose value satisfies a term.
+"""The inverted index (facet) of one label: finds the nodes whose value satisfies a term.
 
 A facet with few values has one bitset for each value, and lets the term check each value. A facet with many values
 sorts them, which is faster for ranges and equality. An index may only skip nodes that the capability evaluator would
@@ -22,11 +22,10 @@ from .sorted_blocks import Entry, Order
 Typed: TypeAlias = tuple[int, CapValue]
 Labelled: TypeAlias = Iterable[tuple[int, NodeCapabilities]]
 
-# Limit of different values up to which a label has one bitset for each. Above it, a sorted sequence is cheaper.
+# Up to this many distinct values, a label has one bitset per value. With more, a sorted sequence is cheaper.
 _FEW = 64
-# Limit of remembered terms for each label. `Facets` forgets its answers when any label of any node changes, and these
-# need not be computed again then: a pattern over 10 000 names takes over 1 ms. Without the limit, a client that always
-# asks for new ones would fill the memory.
+# Limit of cached terms per label, so that a client with ever new terms cannot fill the memory. Unlike the cache in
+# `Facets`, this cache survives changes of other labels. That matters: a pattern over 10 000 names takes over 1 ms.
 _MAX_MEMO = 64
 
 _RANKS = {bool: 0, int: 1, str: 2}
@@ -59,7 +58,7 @@ class Facet:
         self._values = values
         self._order = order
         self._versions = versions
-        """The texts that are versions, sorted as versions.
+        """The string values that parse as versions, in version order.
 
         Built at the first version term, and updated from then on.
         """
@@ -107,11 +106,11 @@ class Facet:
 
     @property
     def is_crowded(self) -> bool:
-        """True if it has far too many values for one bitset each, and should be rebuilt."""
+        """True if the facet has too many values for one bitset each, and should be rebuilt as a sorted sequence."""
         return self._values is not None and len(self._values) > 2 * _FEW
 
     def satisfying(self, term: Scalar, everyone: int) -> int:
-        """Returns the slots whose label satisfies the term, out of `everyone`, the slots with a record."""
+        """Returns the bitset of nodes that satisfy the term. `everyone`: the bitset of all nodes with a record."""
         known = self._memo.get(term)
         if known is None:
             known = self._few(term) if self._values is not None else self._many(term)
@@ -167,7 +166,7 @@ class Facet:
 
     def _equal(self, value: CapValue) -> int:
         entry = _typed(value)
-        # Slots are never negative, and never greater than infinity.
+        # Entries end with their slot, so this range covers the value in every slot.
         return (self._order or Order()).between(entry, (*entry, float("inf")))
 
     def _any(self, values: Iterable[CapValue]) -> int:
@@ -177,9 +176,9 @@ class Facet:
         return mask
 
     def _matching(self, term: Glob) -> int:
-        """Returns the texts that match a pattern.
+        """Returns the bitset of nodes whose value matches the glob pattern.
 
-        Only texts with its literal prefix are checked; `gpu-*` needs no check.
+        Only values that start with the pattern's literal prefix are checked; `gpu-*` needs no check.
         """
         order = self._order or Order()
         low, high = (_STR, term.prefix), _after_prefix(term.prefix)

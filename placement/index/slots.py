@@ -45,7 +45,7 @@ class Slots(Generic[T]):
         return [item for item in found if item is not None]
 
     def in_order(self, mask: int, order: Iterable[Entry]) -> Iterator[T]:
-        """Yields the items in a set of slots, in the order of entries that end with their slot."""
+        """Yields the items whose slot is in `mask`, following `order`. Each entry of `order` ends with a slot."""
         blocks, data = self._blocks, mask.to_bytes((self.size >> 3) + 1, "little")
         for entry in order:
             slot: int = entry[-1]
@@ -67,7 +67,7 @@ class Slots(Generic[T]):
         return found
 
     def set(self, slot: int, item: T | None) -> Slots[T]:
-        """Returns the array with the item in this slot, which may be the next new one."""
+        """Returns a copy with the item in this slot. A slot equal to `size` appends the item."""
         at, inside = slot >> _SHIFT, slot & _INSIDE
         blocks = list(self._blocks)
         if at == len(blocks):

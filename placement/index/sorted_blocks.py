@@ -32,7 +32,7 @@ class Order:
         self._masks = masks
         self._prefixes: tuple[int, ...] | None = None
         self._last_cut = ((0, 0), 0)
-        """Position and answer of the last `before`. Each query asks for the stale nodes, and they rarely change."""
+        """Cached position and result of the last `before`. Every query asks for the stale nodes, which seldom vary."""
 
     @classmethod
     def of(cls, entries: Iterable[Entry]) -> Order:
@@ -64,7 +64,7 @@ class Order:
         return Order(tuple(blocks), tuple(masks))
 
     def before(self, key: Entry) -> int:
-        """Returns the slots of all entries that sort before the key, which may be the beginning of an entry."""
+        """Returns the bitset of the slots whose entries sort before `key`. The key may be a prefix of an entry."""
         at = bisect_left(self._blocks, (key,))
         if at == 0:
             return 0
@@ -100,7 +100,7 @@ def _mask(block: Block) -> int:
 
 
 def _block_of(blocks: list[Block], entry: Entry) -> int:
-    """Returns the position of the block that contains the entry, or should."""
+    """Returns the position of the block that contains the entry, or into which it would be inserted."""
     at = bisect_left(blocks, (entry,))
     if at < len(blocks) and blocks[at][0] == entry:
         return at

@@ -20,7 +20,7 @@ _MOST_DERIVED = 64
 
 @attrs.frozen(eq=False)
 class View:
-    """The known nodes, the deciding node (`here`, a node id), and whether it is cut off from most others.
+    """A snapshot of the known nodes. `here`: id of the local node. `isolated`: it is cut off from most other nodes.
 
     A change returns a new view. The time for this does not depend on the number of nodes, unless a node is added or
     removed. Readers of the old view are not disturbed. Dead and left nodes can be in the view, to explain answers; they
@@ -31,7 +31,7 @@ class View:
     here: str = ""
     isolated: bool = False
     derived: dict[object, Any] = attrs.field(factory=dict[object, Any], init=False, repr=False)
-    """Values that callers computed from this view and keep with it; each caller has its own key."""
+    """A cache for values computed from this view. Each caller uses its own keys."""
 
     def remember(self, question: object, answer: object) -> None:
         """Puts an answer into `derived`, which holds at most `_MOST_DERIVED`."""
@@ -45,7 +45,7 @@ class View:
         return cls(Index.of(records), here, isolated)
 
     def replace(self, record: NodeRecord) -> View:
-        """Returns a view with this record in place of its node's old one, or added.
+        """Returns a new view with this record, which replaces any earlier record of the same node.
 
         Pass the same `capabilities` object while the capabilities have not changed. Then the facets need no update.
         """
@@ -70,14 +70,14 @@ class View:
         return names.matching(wanted)
 
     def named(self, node: str) -> NodeRecord:
-        """Returns the only `matching` node. Raises UnknownNode if there are none or several."""
+        """Returns the node with this id, name or id prefix. Raises UnknownNode if none or several match."""
         matches = self.matching(node)
         if len(matches) == 1:
             return matches[0]
         raise UnknownNode(node, nearest(node, sorted(record.name for record in self)), len(matches))
 
     def capabilities_of(self, node: str) -> NodeCapabilities | None:
-        """Returns the capabilities of the only `matching` node; otherwise None."""
+        """Returns the capabilities of the node with this id, name or id prefix; None unless exactly one matches."""
         matches = self.matching(node)
         return matches[0].capabilities if len(matches) == 1 else None
 

@@ -60,7 +60,7 @@ _NO_INVENTORY = Inventory()
 
 
 def inventory_of(have: NodeCapabilities | None) -> Inventory:
-    """Returns the inventory of a record. It is kept with the record, which outlives thousands of vitals."""
+    """Returns the inventory for these capabilities. It is cached, because they change far less often than vitals."""
     if have is None:
         return _NO_INVENTORY
     inventory: Inventory | None = have.derived.get(Inventory)
@@ -118,13 +118,13 @@ def _status_without_record(record: NodeRecord) -> Status:
 
 
 def tools_of(record: NodeRecord, inventory: Inventory) -> tuple[str, ...]:
-    """Returns the installed tools. A running llama-server counts as one."""
+    """Returns the installed tools. A running llama-server counts as installed."""
     runs = record.engines is not None and record.engines.llama_server_running and record.capabilities is not None
     return (*inventory.tools, LLAMA_SERVER) if runs and "llama_server" not in inventory.tools else inventory.tools
 
 
 def resources_of(record: NodeRecord, inventory: Inventory) -> Resources | None:
-    """Returns the amounts and load of a node; None without its capabilities."""
+    """Returns the hardware and load of a node; None if its capabilities are unknown."""
     if record.capabilities is None:
         return None
     now = record.vitals or _NO_VITALS
@@ -166,7 +166,7 @@ def _str_label(have: NodeCapabilities, key: str) -> str:
 
 
 def _gpus(have: NodeCapabilities) -> tuple[Gpu, ...]:
-    """Returns one GPU per group of equal devices, because scores use only the best. Without devices, uses labels."""
+    """Returns one `Gpu` per group of equal GPUs, as only the best is scored. Uses labels if no GPU is listed."""
     gpus = [_gpu(group.vendor or "", group.vram_mb or 0) for group in have.devices if group.kind == "gpu"]
     if not gpus and have.labels.get("gpu_nvidia") is True:
         return (_gpu("nvidia", _int_label(have, "gpu_vram_mb")),)

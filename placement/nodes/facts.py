@@ -32,7 +32,7 @@ MACHINE_KINDS = 1024
 
 
 class Status(enum.StrEnum):
-    """Degrees of knowledge about a node."""
+    """Completeness of a node's facts. PARTIAL: no record yet. ERROR: unreadable record. UNREACHABLE: dead or left."""
 
     COMPLETE = "complete"
     PARTIAL = "partial"
@@ -176,7 +176,7 @@ class NodeFacts:
     resources: Resources | None = None
     reserved_mb: int = 0
     allocatable_mb_cached: int = attrs.field(default=0, kw_only=True)
-    """MiB computed by the caller. A positive value replaces the computed one."""
+    """Allocatable MiB supplied by the caller. If positive, it overrides the value computed from `resources`."""
     system_reserve_mb: int = 0
     tools: tuple[str, ...] = ()
     ollama: Ollama | None = None
@@ -212,7 +212,7 @@ class NodeFacts:
 
     @property
     def free_mb(self) -> int:
-        """MiB from which headroom and fit score start. The caller's value counts even without resources."""
+        """Allocatable MiB for headroom and fit score. Uses `allocatable_mb_cached` even if `resources` is None."""
         return self.allocatable_mb_cached if self.allocatable_mb_cached > 0 else self.allocatable_mb
 
     @property

@@ -25,8 +25,8 @@ _NO_LABELS = NodeCapabilities()
 def judged_by(node: NodeRecord | NodeFacts, requirement: PlacementRequirement, now: float) -> NodeCapabilities | None:
     """Returns the record to check the requirement against, or None for a node without a record.
 
-    None satisfies only an empty requirement. A requirement of node facts alone gets these facts, even without a record.
-    `now` uses the clock of `vitals_at`.
+    None satisfies only an empty requirement. If the requirement has only node facts such as `node.name`, they are
+    returned even for a node without a record. `now` uses the clock of `vitals_at`.
     """
     record = node.capabilities
     if not requirement.node_keys:

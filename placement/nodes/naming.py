@@ -23,7 +23,7 @@ def is_id_prefix(wanted: str, node_id: str) -> bool:
 
 
 class NodeNames(Generic[Node]):
-    """Finds nodes by the rule. The table of names is built at the first word that is not an id."""
+    """Finds nodes by id, name or id prefix. The table of names is built only when a lookup by id first fails."""
 
     def __init__(self, nodes: Callable[[], Iterable[Node]], by_id: Callable[[str], Node | None]) -> None:
         self._nodes = nodes
@@ -31,7 +31,7 @@ class NodeNames(Generic[Node]):
         self._by_name: dict[str, list[Node]] | None = None
 
     def matching(self, wanted: str) -> Sequence[Node]:
-        """Returns all nodes that the word can mean."""
+        """Returns the nodes whose id, else name, else id prefix is `wanted`. Prefers living nodes to gone nodes."""
         if exact := self._by_id(wanted) or self._by_id(wanted.lower()):
             return (exact,)
         found = self._names().get(wanted) or [node for node in self._nodes() if is_id_prefix(wanted, node.node_id)]

@@ -53,7 +53,7 @@ class Schedulable(enum.StrEnum):
 
 @attrs.frozen(kw_only=True)
 class ScheduleNote:
-    """An operator's note on a schedule or weight: the reason, its start, and its deadline (seconds of `now`).
+    """An operator's note on a cordon, drain or weight: reason, start and deadline (times on the clock of `now`).
 
     At the deadline of a drain, the work on the node should have ended. A cordon should be lifted at its deadline. The
     agent does nothing at that time; the operator or the runtime decides.
@@ -105,7 +105,8 @@ class NodeVitals:
 class ResidentModel:
     """A model that an engine has in memory.
 
-    `expires_at`: when it is unloaded, in seconds of `now`. An explicit `warmth` (0 to 1) replaces this.
+    `expires_at`: time at which the engine unloads the model, on the clock of `now`. `warmth` (0 to 1), if set,
+    overrides the value that `warmth_at` computes from this time.
     """
 
     name: str
@@ -169,9 +170,9 @@ class NodeRecord:
     udp_broken: bool = False
     unreachable: bool = False
     since: float | None = None
-    """The time at which the deciding node began to show this state, in seconds of `now`."""
+    """Time at which the local agent saw the node enter its current `state`, on the clock of `now`."""
     derived: dict[object, Any] = attrs.field(factory=dict[object, Any], init=False, eq=False, repr=False)
-    """Values that callers computed from this record and keep with it; each caller has its own key."""
+    """A cache for values computed from this record. Each caller uses its own keys."""
 
     def get(self, label: str, default: CapValue | None = None) -> CapValue | None:
         """Returns the value of a label, or `default` when the node has no such label or no record."""
@@ -183,7 +184,7 @@ class NodeRecord:
 
     @property
     def gone_at(self) -> float | None:
-        """The time since which it is shown as dead or left, in seconds of `now`; None for other states."""
+        """Time at which the node was marked dead or left, on the clock of `now`; None in other states."""
         return self.since if self.state.is_gone else None
 
     @property

@@ -33,7 +33,7 @@ _INDEX = ("scan filesystem", "vectorize", "embed", "embeddings")
 _BATCH = ("batch script", "batch job", "run python", "data processing", "process data")
 _OTHER_BACKENDS = ("mlx", *_RUNTIME_LLAMA, *_RUNTIME_APPLE)
 
-# Free MiB that a model needs, by the largest size that is named. The first matching row counts.
+# Free MiB that a model needs, by keywords in the description such as its size. The first matching row applies.
 _FLOORS = (
     (("70b",), 12288),
     (("13b", "14b", "32b", "34b", "heavy"), 8192),
@@ -202,7 +202,7 @@ def _task_of(description: str, words: _Words, workload_class: str) -> Task:
 
 
 def _secondary_tools(words: _Words, *, ollama: bool) -> list[str]:
-    """Returns the tools of other classes that the text also names."""
+    """Returns the tools that the description implies, whichever class of work was chosen for it."""
     tools: list[str] = []
     if _is_repo(words):
         tools.append("git")

@@ -65,7 +65,7 @@ class Spread:
 
 @attrs.frozen(kw_only=True)
 class AntiAffinity:
-    """The chosen nodes all have different values of the label, also different from the nodes in `apart_from`."""
+    """Requires a different value of the label on each chosen node. Values of the `apart_from` nodes are excluded."""
 
     label: str
     apart_from: tuple[str, ...] = ()
@@ -124,7 +124,7 @@ class Options:
 
     @property
     def asks_for_a_set(self) -> bool:
-        """True if the answer is a set of nodes that is valid only as a whole."""
+        """True if the call asks for an all-or-nothing group of nodes: `count` is above 1, or `spread` is set."""
         return self.count > 1 or self.spread is not None
 
     @property

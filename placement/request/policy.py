@@ -34,11 +34,11 @@ class ScorePolicy:
     """Terms of the fit score. The contract names two policies: `documented` and `weighted`."""
 
     weighted_gpu: bool = True
-    """5 to 25 points by VRAM and backend; otherwise 25 for any GPU."""
+    """True: a GPU scores 5 to 25 points, by VRAM and backend. False: any GPU scores 25."""
     weighted_turboquant: bool = True
-    """True: TurboQuant scores only for tasks that prefer it, and less when unverified.
+    """True: unverified TurboQuant scores 5 to 10 points. False: it scores 15 to 25, like verified TurboQuant.
 
-    False: it scores 15 to 25 points for every long-context task.
+    In both cases, only tasks that prefer TurboQuant get these points.
     """
     verified_unified_bonus: bool = True
     """2 more points for verified TurboQuant on unified memory."""
@@ -56,7 +56,11 @@ class ScorePolicy:
 
 @attrs.frozen(kw_only=True)
 class RankPolicy:
-    """The order of nodes. `exact` compares memory to the MiB first; `banded` the fit score, then steps of 1 GiB."""
+    """Settings of the ranking.
+
+    `exact` compares allocatable memory first, to the MiB. `banded` compares the fit score first, then memory in steps
+    of 1 GiB.
+    """
 
     by_score: bool = False
     """Compares the fit score before the documented keys, and orders equal nodes by a seeded hash."""

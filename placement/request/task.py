@@ -87,7 +87,7 @@ class Task:
 
     @cached_property
     def wanted_runtime(self) -> str:
-        """The engine whose resident models count; empty when the task names none."""
+        """The task's inference engine, or "". Nodes with models loaded in this engine rank higher."""
         if self.is_apple:
             return APPLE_TOOL
         if OLLAMA in self.lower_tools:

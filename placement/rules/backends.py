@@ -1,4 +1,4 @@
-"""Ranks a node by its support for the preferred backends, and by their models that it has in memory."""
+"""Rank keys for inference: a node's support for the preferred backends, and the models that it has loaded."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ _HOT, _WARM = 0.9, 0.5
 
 
 def backend_rank(node: NodeFacts, task: Task) -> int:
-    """Returns 0 to 4: the best support over all preferred backends."""
+    """Rates the node's support for each backend that the task prefers from 0 to 4, and returns the highest rating."""
     return max((_RANKS[backend](node) for backend in task.lower_backends if backend in _RANKS), default=0)
 
 

@@ -36,7 +36,7 @@ def request_seed(here: str, counter: int) -> int:
 
 
 def rendezvous(key: int, node_id: str, weight: int) -> float:
-    """Returns the node's value for the key; the node with the greatest one gets the key (rendezvous hashing).
+    """Returns the node's rendezvous-hash score for the key. The node with the highest score gets the key.
 
     A node with twice the weight gets twice as many keys.
     """

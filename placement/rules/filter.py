@@ -68,8 +68,8 @@ class Reason(NamedTuple):
     """One reason against one node. `wanted` and `actual` are in the units of its kind.
 
     `terms`: the failing terms of the requirement, for `constraint`. For a cordon or drain, `wanted` is the number of
-    seconds to its deadline (negative when passed) and `actual` the operator's reason. `beside`: a weaker reason that
-    this one includes: when the memory request is not met, the minimum of free memory may not be met either.
+    seconds to its deadline (negative when passed) and `actual` the operator's reason. `beside`: on a `memory_request`
+    reason, the `min_free_ram` reason if the node fails that rule too.
     """
 
     kind: ReasonKind
@@ -78,7 +78,7 @@ class Reason(NamedTuple):
     terms: tuple[FailingTerm, ...] = ()
     beside: Reason | None = None
     for_seconds: float | None = None
-    """Seconds since the node is dead or left (`status`), or since an operator closed it."""
+    """Seconds since the node died or left, or since an operator cordoned it, drained it or set its weight to 0."""
 
 
 @attrs.frozen
@@ -90,7 +90,7 @@ class Filtered:
 
 
 def filter_candidates(nodes: Iterable[NodeFacts], situation: Situation) -> Filtered:
-    """Separates the nodes that can take the task from the others, with all reasons against each of those."""
+    """Splits the nodes into eligible and excluded. Each excluded node comes with all reasons against it."""
     eligible: list[NodeFacts] = []
     excluded: list[tuple[NodeFacts, tuple[Reason, ...]]] = []
     nodes = tuple(nodes)
@@ -154,7 +154,7 @@ def _incomplete(node: NodeFacts, situation: Situation) -> list[Reason]:
 
 
 def standing_against(node: NodeRecord | NodeFacts, situation: Situation) -> list[Reason]:
-    """Returns the reasons that do not depend on amounts: operator, options of the call, and requirement."""
+    """Returns the reasons that apply to queries too: unreachable, cordon, drain, weight 0, options, requirement."""
     reasons: list[Reason] = []
     if node.unreachable:
         reasons.append(Reason(Kind.UNREACHABLE))
@@ -180,7 +180,7 @@ def standing_against(node: NodeRecord | NodeFacts, situation: Situation) -> list
 
 
 def _closed(node: NodeRecord | NodeFacts, now: float) -> Iterator[Reason]:
-    """Yields an operator's decision against new work, with reason, duration, and time to the deadline."""
+    """Yields the reasons for a cordon, a drain or weight 0, with the operator's note and its times."""
     record = node if isinstance(node, NodeRecord) else node.record
     note = NO_NOTE if record is None else record.schedule_note
     since = None if note.since is None else max(0.0, now - note.since)
@@ -193,7 +193,7 @@ def _closed(node: NodeRecord | NodeFacts, now: float) -> Iterator[Reason]:
 
 
 def guards_against(resources: Resources, policy: FilterPolicy) -> list[Reason]:
-    """Returns the guards that exclude this node from heavy tasks, with at most one reason each."""
+    """Returns the reasons against heavy tasks on this node: memory pressure, and low battery or else overheating."""
     reasons: list[Reason] = []
     if policy.pressure_guard:
         reasons += _pressure(resources)
@@ -206,7 +206,7 @@ def guards_against(resources: Resources, policy: FilterPolicy) -> list[Reason]:
 
 
 def _pressure(resources: Resources) -> list[Reason]:
-    """Returns at most one reason. A source spelled in another case is accepted, and reported as a general one."""
+    """Returns at most one memory-pressure reason. A `pressure_source` not in lower case gives PRESSURE_OTHER."""
     if resources.psi_full_avg10 > PSI_FULL_LIMIT:
         return [Reason(Kind.PRESSURE_PSI_FULL, PSI_FULL_LIMIT, resources.psi_full_avg10)]
     source = resources.pressure_source
@@ -220,7 +220,7 @@ def _pressure(resources: Resources) -> list[Reason]:
 
 
 def _amounts(node: NodeFacts, situation: Situation) -> list[Reason]:
-    """Compares the memory with the request or minimum of the task, and with the peak of earlier runs."""
+    """Returns the reasons for too little memory: below the task's request or minimum, or an earlier run's peak."""
     task, available = situation.task, node.allocatable_at_best_mb
     reasons: list[Reason] = []
     floor = min_free_ram_for_node(node, task)

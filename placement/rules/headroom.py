@@ -9,7 +9,7 @@ from ..nodes.facts import NodeFacts
 from ..request.infer_task import peak_hint
 from ..request.task import Task
 
-# Verified TurboQuant needs about a sixth of the memory for long contexts, but at least this much.
+# Verified TurboQuant needs about a sixth of the memory for long contexts, but at least 1 GiB.
 _TURBOQUANT_SHARE = 6
 _TURBOQUANT_FLOOR_MB = 1024
 
@@ -21,7 +21,7 @@ NOT_MET = -1
 
 
 def min_free_ram_for_node(node: NodeFacts, task: Task) -> int:
-    """Returns the free MiB that the task needs on this node. Verified TurboQuant reduces them.
+    """Returns the free MiB that the task needs on this node; less if it can use verified TurboQuant there.
 
     The result is never above the task's minimum, even if that is below `_TURBOQUANT_FLOOR_MB`.
     """

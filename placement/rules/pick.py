@@ -1,4 +1,4 @@
-"""Picks nodes from the eligible ones: the best, the better of two random ones, a random good one, or by a key.
+"""Picks among the eligible nodes: the best, the better of two random nodes, or a random node of the best fifth.
 
 Views are about a second old. So if all callers took the best node, they would all choose the same one. Taking the
 better of two random nodes spreads the load nearly as well as complete knowledge (Mitzenmacher 2001), so claims do this.
@@ -51,7 +51,7 @@ def _one(ranking: Ranking, among: Sequence[NodeFacts], turn: int) -> NodeFacts:
 
 
 def _two(seed: int, turn: int, count: int) -> tuple[int, ...]:
-    """Returns two different positions in a list of `count`, or the only one."""
+    """Returns two different pseudo-random indices below `count`; only index 0 if `count` is 1."""
     if count == 1:
         return (0,)
     first = mixed(seed, 2 * turn) % count
@@ -60,7 +60,7 @@ def _two(seed: int, turn: int, count: int) -> tuple[int, ...]:
 
 
 def _several(ranking: Ranking) -> tuple[NodeFacts, ...]:
-    """Picks the nodes one after the other, each among those that the options still allow."""
+    """Picks `options.count` nodes one by one, each among the nodes that spread and anti-affinity still allow."""
     left = list(ranking.candidates)
     state = SpreadState(left, ranking.situation)
     taken: list[NodeFacts] = []

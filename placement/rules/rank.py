@@ -33,7 +33,7 @@ _UNKNOWN_PRESSURE = len(PRESSURES)
 _UNKNOWN_PEAK = 1 << 62
 # Limit of nodes to fetch from `Leaders`, group by group. For more, it is faster to score all candidates once.
 _FEW = 100
-# The last keys of every order: the seeded hash or the name, and the node id.
+# Number of tie-breaking keys at the end of every order: the seeded hash or the name, then the node id.
 _TIE_BREAKERS = 2
 
 
@@ -46,7 +46,7 @@ class RankKey:
 
 
 class _Winner(NamedTuple):
-    """The best node. It tied with others until the key at `position`; `rivals` are the next best by that key."""
+    """The best node. The rank key at `position` separated it from `tied`; `rivals` came second on that key."""
 
     node: NodeFacts
     rivals: Sequence[NodeFacts]
@@ -55,14 +55,17 @@ class _Winner(NamedTuple):
 
 
 class Leaders(Protocol):
-    """A source of candidates that can quickly return the best ones by the first keys."""
+    """An index that finds the best candidates on the first few rank keys without comparing all candidates."""
 
     def leading(self, ranking: Ranking, without: Sequence[NodeFacts]) -> tuple[Sequence[NodeFacts], int]:
-        """Returns the best candidates by the first keys, and the number of these keys; ignores those in `without`."""
+        """Returns the candidates that tie for best on the first N rank keys, and N. Skips the nodes in `without`."""
         ...
 
     def narrowed(self, tied: Sequence[NodeFacts], decided: int) -> None:
-        """Receives the best of the last `leading` result by the first `decided` keys, which do not use the seed."""
+        """Offers a result for caching: the nodes from the last `leading` call still tied after `decided` rank keys.
+
+        These keys do not depend on the seed.
+        """
         ...
 
     def reserved_mb(self) -> int:
@@ -71,7 +74,7 @@ class Leaders(Protocol):
 
 
 class Ranking:
-    """The keys and fit scores for one situation and set of candidates."""
+    """Orders a set of candidates for one placement call, by comparing their rank keys."""
 
     __slots__ = ("_leaders", "_reserved", "_winner", "candidates", "keys", "scorer", "situation")
 
@@ -99,7 +102,7 @@ class Ranking:
         return list(self._ordered(self.candidates if among is None else among, 0))
 
     def first(self, count: int) -> list[NodeFacts]:
-        """Returns the first `count` of `sorted`. With leaders, a few are found without scoring all candidates."""
+        """Returns the best `count` candidates in order. With `Leaders`, a small count needs no full scoring."""
         if self._leaders is None or count > _FEW:
             return list(islice(self._ordered(self.candidates, 0), count))
         found: list[NodeFacts] = []
@@ -108,7 +111,7 @@ class Ranking:
         return found
 
     def _ordered(self, tied: Sequence[NodeFacts], position: int) -> Iterator[NodeFacts]:
-        """Yields nodes that are equal in the first `position` keys, and sorts only as far as it is read."""
+        """Yields the nodes of `tied`, best first, sorting lazily. They must tie on the first `position` keys."""
         if len(tied) <= 1 or position == len(self.keys):
             yield from tied
             return
@@ -119,10 +122,9 @@ class Ranking:
             yield from self._ordered(groups[value], position + 1)
 
     def best(self, among: Sequence[NodeFacts]) -> NodeFacts:
-        """Returns the first of `sorted`, without sorting.
+        """Returns the best node of `among`, a non-empty subset of the candidates, without sorting.
 
-        Each key compares only nodes that are equal in the keys before it. `among`: some of the candidates, at least
-        one.
+        Each rank key is computed only for the nodes that tie for best on all earlier keys.
         """
         if among is not self.candidates:
             return self._best(among, 0).node
@@ -162,7 +164,7 @@ class Ranking:
         return _Winner(tied[0], (), len(self.keys), tied)
 
     def local_over(self, chosen: NodeFacts) -> NodeFacts:
-        """Returns the deciding node if the call prefers it, it is eligible, and nearly as good as the chosen one."""
+        """Returns the local node if it is eligible and within `prefer_local` points of `chosen`; else `chosen`."""
         margin = self.situation.options.prefer_local
         if margin is None or chosen.is_local:
             return chosen
@@ -172,7 +174,7 @@ class Ranking:
         return local if self.scorer.score(local) >= self.scorer.score(chosen) - margin else chosen
 
     def sorted_with_local(self) -> list[NodeFacts]:
-        """Returns `sorted` with the deciding node first, if `local_over` prefers it."""
+        """Returns the candidates best first, with the local node moved to the front if `local_over` prefers it."""
         ordered = self.sorted()
         if not ordered:
             return ordered
@@ -211,7 +213,7 @@ class Ranking:
         return (*keys, RankKey("node_id", lambda node: node.node_id))
 
     def _documented(self, band: int) -> list[RankKey]:
-        """Returns the documented keys 1 to 9, with the names used in explanations."""
+        """Returns the rank keys that all policies share, from memory to reservations. `band`: MiB per memory step."""
         task, now = self.situation.task, self.situation.now
         runtime = task.wanted_runtime
         keys = [RankKey("allocatable_ram", lambda node: -(node.allocatable_mb // band))]
@@ -248,7 +250,7 @@ class Ranking:
         return node.reserved_mb / self.reserved_total_mb if node.reserved_mb > 0 else 0.0
 
     def _observations(self) -> list[RankKey]:
-        """Returns the keys for earlier runs: present, successful, low peaks, fast, many runs."""
+        """Returns the rank keys for earlier runs: has any, last succeeded, lower memory peaks, faster, more runs."""
         seen = self.situation.observation
 
         def key(name: str, value: Callable[[Observation], int], absent: int) -> RankKey:
@@ -269,7 +271,7 @@ class Ranking:
 
 
 def _with_value(nodes: Sequence[NodeFacts], values: list[Any], wanted: object) -> Sequence[NodeFacts]:
-    """Returns the nodes whose value of a key is the wanted one."""
+    """Returns the nodes whose entry in the parallel list `values` equals `wanted`."""
     if values.count(wanted) == len(nodes):
         return nodes
     return [node for node, value in zip(nodes, values, strict=True) if value == wanted]
@@ -297,7 +299,7 @@ def _pressure(node: NodeFacts) -> int:
 
 
 def _reservation_ratio(node: NodeFacts) -> float:
-    """Returns the reserved share of the memory for work; 1 when the node has none."""
+    """Returns reserved memory divided by reservable memory; 1 if the node has no reservable memory."""
     if not node.reserved_mb and node.allocatable_mb > 0 >= node.allocatable_mb_cached:
         return 0.0
     reservable = node.reservable_mb

@@ -33,7 +33,7 @@ _PSI_SHARE, _MOST_PSI = 0.25, 25
 _EASY_LOAD, _LOAD_SCALE, _MOST_LOAD = 1.5, 10, 15
 _HDD = 15
 _SOFT_FAILURE = 10
-# Limit of kinds of task whose hardware points are kept. Programs place few kinds; others would fill the memory.
+# Limit of task kinds with cached hardware points. Programs use few kinds; an unbounded cache could fill the memory.
 _TASK_KINDS = 16
 
 
@@ -72,7 +72,7 @@ class Scorer:
         self._kinds = _known_points(
             policy, task.lower_backends, task.prefers_turboquant, task.context_tokens, task.is_heavy
         )
-        """For each kind of machine, `points_of` and `gpu_points`."""
+        """Cached results of `points_of` and `gpu_points`, by kind of hardware."""
         reservations = situation.state.reservations
         self._skew = Skew(reservations, self._task.memory_request_mb) if policy.skew and len(reservations) > 1 else None
         self.is_stateful: bool = self._skew is not None or (policy.soft_failures and situation.deciding is not None)
@@ -116,7 +116,7 @@ class Scorer:
 
     @property
     def unremarkable_points(self) -> int:
-        """Points from the cluster's state for a node without reservations and failures."""
+        """The `state_points` (0 or negative) of any node that has no reservations and no failures."""
         return 0 if self._skew is None else -self._skew.penalty_of(0, added=True)
 
     def state_points(self, node: NodeFacts) -> int:
@@ -159,7 +159,7 @@ def node_points(
 
 
 def _psi(resources: Resources) -> int:
-    """Returns a quarter of a point for each percent of memory pressure. Without PSI on Linux, the stall is used."""
+    """Returns the memory-pressure penalty: 0.25 points per percent of PSI `some` (else Linux stall), at most 25."""
     pressure = resources.psi_some_avg10
     if pressure <= 0 and resources.pressure_source == LINUX_PSI:
         pressure = resources.stall_avg10
@@ -212,7 +212,7 @@ _SKEW_LEAST, _SKEW_MOST = 5, 15
 
 
 class Skew:
-    """Computes the skew penalty from sums over all nodes, so that it depends only on the node's own reservation."""
+    """Computes the penalty for making the cluster's reservations more uneven, in constant time per node."""
 
     __slots__ = ("_known", "_penalties", "_request", "_squares", "_total")
 
@@ -224,10 +224,10 @@ class Skew:
         self._penalties: dict[tuple[int, bool], int] = {}
 
     def penalty(self, node: NodeFacts) -> int:
-        """Returns 0, or 5 to 15 points if the task would make the distribution more uneven.
+        """Returns 5 to 15 points if the task on this node would make reservations more uneven; otherwise 0.
 
-        A node without an entry in the state is added with its own reservation. With one entry there is nothing to
-        compare.
+        A node that is missing from `reservations` counts with its own `reserved_mb`. The penalty is 0 if `reservations`
+        has fewer than two nodes.
         """
         if len(self._known) <= 1:
             return 0
@@ -235,7 +235,7 @@ class Skew:
         return self.penalty_of(node.reserved_mb if held is None else held, added=held is None)
 
     def penalty_of(self, amount: int, *, added: bool) -> int:
-        """Returns the penalty for any node with this reservation. `added`: the state has no entry for it."""
+        """Returns the penalty for a node with `amount` MiB reserved. `added`: the node is not in `reservations`."""
         penalty = self._penalties.get((amount, added))
         if penalty is None:
             penalty = self._penalties[amount, added] = self._penalty(amount, added=added)

@@ -17,7 +17,7 @@ from .situation import Situation
 
 
 class Decision:
-    """The chosen nodes, or none. Everything else is computed at first use, from the same view and situation."""
+    """The result of a placement: the chosen nodes, if any. Score, runner-up and reasons are computed at first use."""
 
     def __init__(
         self,
@@ -67,7 +67,7 @@ class Decision:
 
     @cached_property
     def filtered(self) -> Filtered:
-        """The eligible and excluded nodes, with all reasons. Those that were ranked are not checked again."""
+        """The eligible and excluded nodes, with all reasons. Ranked nodes count as eligible without a second check."""
         ranked = set(map(id, self.ranking.candidates))
         rest = filter_candidates((node for node in self.nodes if id(node) not in ranked), self.situation)
         return Filtered(tuple(node for node in self.nodes if id(node) in ranked), rest.excluded)

@@ -29,7 +29,7 @@ CapabilitiesOf = Callable[[str], "NodeCapabilities | None"]
 
 
 class Situation:
-    """One call: a task, its options, the state and policy that apply, and the time.
+    """The inputs of one placement or query: task, options, cluster state, policy and time.
 
     Values that all nodes are compared with are looked up once, here. `query`: only capabilities count, so a node
     without a record can satisfy an empty requirement. `capabilities_of` and `matching` are the methods of a `View`;
@@ -89,7 +89,7 @@ class Situation:
             self.deciding = state.failures.deciding(task.workload_class, then) or None
 
     def instead(self, requirement: PlacementRequirement) -> Situation:
-        """Returns the same call with another requirement."""
+        """Returns a copy whose task has this requirement, for trying a fallback."""
         return Situation(
             attrs.evolve(self.task, requirement=requirement),
             self.state,
@@ -102,7 +102,7 @@ class Situation:
         )
 
     def among(self, nodes: Sequence[NodeRecord | NodeFacts]) -> Situation:
-        """Returns the same call with `avoid` looked up in these nodes, unless it was looked up before."""
+        """Returns the situation with the names in `options.avoid` resolved against `nodes`, if not yet resolved."""
         if self._matching is not None or not self.options.avoid:
             return self
         bound = copy.copy(self)
@@ -111,7 +111,7 @@ class Situation:
         return bound
 
     def avoids(self, node: NodeRecord | NodeFacts) -> bool:
-        """Returns True if `avoid` names the node. If no other nodes are known, the node is checked alone."""
+        """Returns True if `options.avoid` names the node. Unresolved names are matched against this node alone."""
         return (node.node_id or node.name) in (self if self._matching else self.among((node,))).avoided
 
     def observation(self, node: NodeFacts) -> Observation | None:
@@ -119,17 +119,17 @@ class Situation:
         return self.observed.get(folded(node.key)) if self.observed else None
 
     def failure(self, node: NodeFacts) -> FailureRecord | None:
-        """Returns the failure that decides for this class of work on the node."""
+        """Returns the active failure record that takes precedence for the task's class of work on the node."""
         return None if self.deciding is None else self.deciding.of(node.key)
 
 
 def _ids(words: Iterable[str], matching: Matching) -> frozenset[str]:
-    """Returns the ids of all nodes that the words can mean; the name for a node without an id."""
+    """Resolves ids, names and id prefixes to the ids of all matching nodes. A node without an id gives its name."""
     return frozenset(node.node_id or node.name for word in words for node in matching(word))
 
 
 def _apart_values(options: Options, capabilities_of: CapabilitiesOf | None) -> frozenset[tuple[str, type, object]]:
-    """Returns label, type and value of the nodes that the anti-affinity keeps apart."""
+    """Returns (label, type, value) for each value of the anti-affinity label that an `apart_from` node has."""
     wanted = options.anti_affinity
     if wanted is None or capabilities_of is None:
         return frozenset()

@@ -10,7 +10,7 @@ from ..nodes.facts import NodeFacts
 from ..nodes.node_record import NodeRecord
 from .situation import Situation, Value
 
-# Limit of steps in the search that both options together need. Above it the answer is that no set exists.
+# Limit of backtracking steps when spread and anti-affinity are both set. At the limit, the search reports no valid set.
 _MOST_TRIES = 20_000
 
 Node = TypeVar("Node", NodeFacts, NodeRecord)
@@ -32,12 +32,12 @@ class SpreadState:
 
     @property
     def is_free(self) -> bool:
-        """True if neither option is set, so that any nodes are allowed."""
+        """True if neither spread nor anti-affinity is set, so that any combination of nodes is allowed."""
         return self._spread is None and self._apart is None
 
     @property
     def has_both(self) -> bool:
-        """True if both options are set. Then taking the first allowed nodes can miss a valid set."""
+        """True if both spread and anti-affinity are set. A greedy choice can then miss a valid set."""
         return self._spread is not None and self._apart is not None
 
     def allows(self, node: NodeFacts | NodeRecord) -> bool:
@@ -49,7 +49,7 @@ class SpreadState:
         return after - min(self._count.values()) <= self._spread.max_skew
 
     def first_of_each_value(self, ordered: Sequence[Node]) -> Sequence[Node]:
-        """Returns the first node of each pair of label values.
+        """Returns the first node for each pair of (spread label value, anti-affinity label value).
 
         Nodes with the same pair are interchangeable, and anti-affinity allows only one of them.
         """
@@ -103,8 +103,8 @@ def _value(node: NodeFacts | NodeRecord, label: str) -> Value:
 def _greedy(ordered: Sequence[Node], state: SpreadState, count: int) -> tuple[Node, ...]:
     """Takes the first allowed node in each step.
 
-    With only one of the two options this finds a set if there is one. Taking a node never excludes a value that
-    another choice would have left open.
+    With only spread or only anti-affinity, this finds a valid set whenever one exists. Taking a node never excludes a
+    value that another choice would have left open.
     """
     left = list(ordered)
     taken: list[Node] = []

@@ -156,7 +156,7 @@ def _joined(first: tuple[str, ...], then: tuple[str, ...]) -> tuple[str, ...]:
 
 
 def _made(kind: Callable[..., Any], check: Check) -> Check:
-    """Returns a check for a map with the arguments of `kind`."""
+    """Returns a check that validates a map with `check`, then passes its fields to the constructor `kind`."""
     return Check(lambda value, path: kind(**check(value, path)), check.schema)
 
 
@@ -195,7 +195,7 @@ options_from_map: Check = _options(_OPTIONS)
 
 _RANKS = {"exact": RankPolicy.exact, "banded": RankPolicy.banded}
 _SCORES = {"documented": ScorePolicy.documented, "weighted": ScorePolicy.weighted}
-# The part of a policy that each switch is in.
+# Name of each boolean switch -> the field of `Policy` that holds it: filter, score or rank.
 _SWITCHES = {
     switch.name: part
     for part, kind in (("filter", FilterPolicy), ("score", ScorePolicy), ("rank", RankPolicy))

@@ -115,7 +115,7 @@ def _fault_here(setting: AddressSetting, *, is_bound: bool) -> str | None:
 
 
 def _looked_at(options: argparse.Namespace, config: Config) -> list[str]:
-    """Returns the sources of the configuration that were read. Without files, names the path that was searched."""
+    """Lists the files and other sources of the configuration. If no file was found, lists the searched path."""
     from ...config.files import DEFAULT_DIRECTORY, configuration_files, configuration_path
 
     path = configuration_path(options.config)
@@ -168,7 +168,7 @@ def _load(options: argparse.Namespace) -> Config:
 
 
 def _plain(value: Any) -> object:
-    """Returns a setting for JSON; addresses and rules as text."""
+    """Converts a setting's value to JSON types. Addresses and address rules become text."""
     from ....gossip.values.address import address_text
 
     if type(value).__name__ != "tuple":
@@ -232,7 +232,7 @@ def _default(section: str, key: str) -> str:
 def _run(parser: Parser) -> None:
     from ...daemon.footprint import collecting_once, defer_imports
 
-    # Before the settings: their defaults load half of what the agent needs.
+    # This must precede `_settings`, which imports half of the agent's modules to get the defaults.
     defer_imports()
     with collecting_once():
         _settings(parser)
@@ -250,7 +250,7 @@ def _config_show(parser: Parser) -> None:
 
 def _config_check(parser: Parser) -> None:
     _settings(parser)
-    # Other programs take the path here. It is parsed only so that the error can point to --config.
+    # Users may pass the path as a positional, as in other programs. It is parsed so the error can suggest --config.
     parser.add_argument("path", nargs="?", help=argparse.SUPPRESS)
 
 

@@ -24,7 +24,7 @@ _LABEL_COLUMNS: Sequence[output.Column] = (
     ("VALUE", lambda row: row["value"]),
     ("SOURCE", lambda row: output.source(row.get("source"))),
 )
-# Seconds to leave; the protocol needs two.
+# Timeout in seconds for `shoal leave`. Announcing the leave takes 2 s.
 _LEAVE_S = 10.0
 # The highest weight. The agent checks it too.
 _USUAL_WEIGHT = 100
@@ -57,7 +57,7 @@ def forget(options: argparse.Namespace) -> int:
 def _forget_dead(options: argparse.Namespace) -> int:
     """Forgets all dead nodes.
 
-    Ends with `partial` when the agent could not forget some, for example because one came back.
+    Raises Partial if the agent could not forget some nodes, for example because a node came back.
     """
     if options.node is not None:
         raise UsageError("give a node or --all-dead, not both")
@@ -139,7 +139,7 @@ def labels_set(options: argparse.Namespace) -> int:
 
 
 def labels_unset(options: argparse.Namespace) -> int:
-    """Removes labels. Ends with `partial` when some were not set."""
+    """Removes labels. Raises Partial if some of the labels were not set, and NoMatch if none was set."""
     shoal = agent(options)
     unset = shoal.unset_labels(options.key)
     missing = [key for key in options.key if key not in unset]
@@ -153,7 +153,7 @@ def labels_unset(options: argparse.Namespace) -> int:
 
 
 def reload(options: argparse.Namespace) -> int:
-    """Prints the changes to stdout, and warnings and settings that need a restart to stderr."""
+    """Makes the agent reload. Prints changes to stdout; prints warnings and settings that need a restart to stderr."""
     answer = agent(options).reload()
     if options.output == "json":
         output.write_json(answer)

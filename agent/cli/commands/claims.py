@@ -15,7 +15,7 @@ if TYPE_CHECKING:
 
 
 def claim(options: argparse.Namespace) -> int:
-    """Claims resources. Ends with `refused` and the reason when the node's agent does not grant it."""
+    """Claims memory and GPUs. If the node refuses, reports its reason and exits with the code of `Refused`."""
     wanted: dict[str, Any] = {
         "ttl_s": int(options.ttl),
         "hold": options.hold,
@@ -102,7 +102,7 @@ def _device(text: str) -> int | str:
     return text
 
 
-# `GROUP_TTL_SECONDS` of the ledger, which client commands do not import.
+# The limit of 1h repeats `GROUP_TTL_SECONDS` of the claims ledger, which client commands do not import.
 _TIMES = "duration of the claim, such as 30s or 1h; more than 1h needs sudo"
 
 

@@ -66,7 +66,7 @@ _ASKED = ("words", "--")
 
 
 class _Completion(Subcommand):
-    """Answers the scripts without a parser, because argparse drops or interprets words such as `--`."""
+    """The `completion` command. It handles `completion words` without argparse, which would interpret `--`."""
 
     def main(self, name: str, arguments: Sequence[str]) -> int:
         if tuple(arguments[:2]) != _ASKED:

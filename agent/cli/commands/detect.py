@@ -18,7 +18,7 @@ if TYPE_CHECKING:
     from ...config.config import Config
 
 
-# The same as `capabilities.record.exports.FORMS`, which is not imported only to print the help.
+# A copy of `capabilities.record.exports.FORMS`, so that printing the help need not import that module.
 EXPORTS = ("nfd", "k8s-labels", "nomad-meta", "ray-labels", "slurm", "htcondor", "prometheus")
 
 # Groups of labels by the beginning of their keys, in the order of the output.
@@ -56,7 +56,7 @@ def detect(options: argparse.Namespace) -> int:
 
 
 def _survey(path: str | None) -> tuple[Detection, frozenset[str]]:
-    """Returns the record that an agent with this configuration would publish, and the keys of the labels in its files.
+    """Detects this machine as an agent would. Returns the result, and the keys of the configured labels.
 
     Labels set at run time are known only to a running agent.
     """
@@ -76,7 +76,7 @@ def _survey(path: str | None) -> tuple[Detection, frozenset[str]]:
 
 
 def _configuration(path: str | None) -> Config:
-    """Returns the agent's configuration. An invalid one at the default path gives only a warning.
+    """Loads the agent's configuration. If the files at the default path are invalid, warns and uses the defaults.
 
     Raises:
         BadConfiguration: the configuration at `path` is invalid.
@@ -110,7 +110,7 @@ def _export(form: str, found: Detection) -> int:
 
 
 def _rows(found: Detection, operator: frozenset[str]) -> Iterator[tuple[str, dict[str, Any]]]:
-    """Yields (group, row): labels by group, then devices, then vitals."""
+    """Yields (group name, row) in output order: labels by group, devices, vitals, engines and their models."""
     labels = found.record.labels
     groups = {key: "operator" if key in operator else _group(key) for key in labels}
     names = [name for name, _ in GROUPS] + ["operator", "other"]

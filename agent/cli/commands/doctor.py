@@ -14,7 +14,7 @@ if TYPE_CHECKING:
     from typing import Any
 
 
-# Limit in seconds. Silent peers and resolvers need their time.
+# Timeout in seconds for the `doctor` call. It is long because checks wait for unresponsive peers and DNS resolvers.
 _PATIENCE_S = 60.0
 _COLUMNS: Sequence[output.Column] = (
     ("CHECK", lambda row: row["check"]),
@@ -24,7 +24,7 @@ _COLUMNS: Sequence[output.Column] = (
 
 
 def doctor(options: argparse.Namespace) -> int:
-    """Returns 0 when there is no problem, otherwise 1; also when no agent answers."""
+    """Prints the findings and their remedies. Returns 1 if there is a problem or no agent answers, otherwise 0."""
     answer = _answer(options)
     if options.output == "json":
         output.write_json(answer)

@@ -21,7 +21,7 @@ _FAILURES = (
     "exec-crash", "thermal-failure", "battery-failure", "backend-misfit", "tool-missing", "resource-exhaustion",
     "network-failure", "timeout", "operator-abort", "unknown",
 )  # fmt: skip
-# A failure without a kind of work.
+# Shown as the kind of work for a failure that applies to all kinds.
 _ALL_WORK = "all work"
 
 
@@ -119,7 +119,7 @@ def _state(row: Mapping[str, Any]) -> str:
 
 
 def _recorded(row: Mapping[str, Any]) -> str:
-    """Returns who recorded a row. The user is shown as a uid, because only that machine knows the name."""
+    """Returns the user and node that recorded a row. The user is a uid, because only that node knows the user name."""
     node = row.get("recorded_by_name") or str(row.get("recorded_by", ""))[:12]
     uid = row.get("uid")
     return (f"uid {uid} on " if uid is not None else "on ") + node if node else "-"

@@ -18,11 +18,11 @@ if TYPE_CHECKING:
     from typing import Any
 
 
-# For completion: the ids of the keys.
+# Source of key ids for shell completion: the call, the list in its answer, and the field of each row.
 _IDS = ("keys_list", "keys", "id")
 # Seconds between two checks while waiting for gossip, which needs about a second.
 _POLL_S = 0.2
-# Limit in seconds for an agent that is restarted during a rotation.
+# Default timeout of a whole rotation in seconds, long enough for an agent to restart meanwhile.
 _ROTATION_TIMEOUT_S = 300.0
 # Seconds to wait for nodes that are down or left: enough for a restart of their agent.
 _RESTART_S = 10.0
@@ -84,7 +84,7 @@ def remove(options: argparse.Namespace) -> int:
         {"id": options.id, **answer}, f"key {options.id} is removed: {_accepted(answer)}", options.output
     )
     if answer["cut_off"] and options.output == "json":
-        return Partial.exit_code  # the answer names them
+        return Partial.exit_code  # the JSON answer already names the nodes that are cut off
     if answer["cut_off"]:
         raise Partial(
             f"these nodes cannot rejoin, because they have only older keys: {_named(answer['cut_off'])}",
@@ -124,7 +124,7 @@ def rotate(options: argparse.Namespace) -> int:
 
 
 class _Rotation:
-    """One rotation. Each step waits until every member has completed it."""
+    """A key rotation in three steps: install, use, remove. Each step waits until every member has completed it."""
 
     def __init__(self, options: argparse.Namespace, target: str) -> None:
         self.target = target
@@ -167,8 +167,8 @@ class _Rotation:
     def _remove(self, others: Mapping[str, bool], gone: Sequence[str]) -> None:
         """Removes the old keys when every member has the new one.
 
-        `others`: for each old key, True if it is already removed and in its grace period. If only
-        nodes that are down lack the new key, ends with `partial` and their names.
+        `others` maps each old key id to True if the key is already removed and in its grace period. `gone` names dead
+        or left nodes that lack the new key. Raises Partial if they do not return in time.
         """
         # Asks the agent no more than needed, because each request is a line in its log.
         if gone:
@@ -188,7 +188,7 @@ class _Rotation:
         self._check_deadline(f"remove {', '.join(others)}: still installed on some nodes")
 
     def _gone_without(self, answer: Mapping[str, Any]) -> Sequence[str]:
-        """Returns the dead and left nodes without the new key, when all others have and use it."""
+        """Returns the dead and left nodes that lack the new key; empty until all live members use that key."""
         key = next((key for key in answer["keys"] if key["id"] == self.target), None)
         if key is None or not key["have"] == key["using"] == answer["members"]:
             return ()
@@ -213,7 +213,7 @@ class _Rotation:
         return self._ask("keys_list")
 
     def _ask(self, call: str, key: str | None = None) -> dict[str, Any]:
-        """Calls the agent. Waits while it restarts."""
+        """Calls the agent. Retries until the rotation's deadline while the agent is unreachable."""
         while True:
             try:
                 return agent(self._options).call(call, {} if key is None else {"id": key})

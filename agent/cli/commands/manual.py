@@ -18,7 +18,7 @@ TYPE_CHECKING = False
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator
 
-# Width of a line in the source, where each hyphen needs two characters.
+# Column at which the roff source is wrapped. It leaves room for the backslash that escapes each hyphen.
 _WIDTH = 72
 COMMANDS_PAGE, SETTINGS_PAGE = "shoal.1", "shoal.toml.5"
 _SYNOPSIS = r""".B shoal

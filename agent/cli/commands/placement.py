@@ -23,7 +23,7 @@ if TYPE_CHECKING:
     from typing import Any
 
 
-# Limit in seconds. An explanation for very many nodes takes seconds.
+# Timeout in seconds for the agent's answer. An explanation for a very large cluster takes seconds.
 _PATIENCE_S = 60.0
 # Exit code of `explain REQ NODE` if this node does not fit, to distinguish it from a cluster without any fitting node.
 _THIS_ONE_UNFIT = 6
@@ -128,7 +128,7 @@ def _text_at(args: object, path: str) -> str:
 
 
 def _nothing(answer: Mapping[str, Any], asked: Mapping[str, Any], form: str, *, whole: bool = False) -> int:
-    """Explains on stderr why no node fits. The JSON output contains this already."""
+    """Explains on stderr why no node fits, unless the output is JSON. Returns the exit code."""
     if form != "json":
         print("shoal:", end=" ", file=sys.stderr)
         for line in explanation_lines(answer, asked, whole=whole):
@@ -137,7 +137,7 @@ def _nothing(answer: Mapping[str, Any], asked: Mapping[str, Any], form: str, *, 
 
 
 def _about(answer: Mapping[str, Any], *, wide: bool) -> list[str]:
-    """Returns additional lines about a placement."""
+    """Returns the lines below the table of chosen nodes: the task's needs, the runner-up, and the age of the data."""
     lines: list[str] = []
     if asked := task_text(answer["task"]):
         lines.append(f"asked for {asked}")

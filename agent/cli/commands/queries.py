@@ -98,7 +98,7 @@ def show(options: argparse.Namespace) -> int:
 
 
 def wait(options: argparse.Namespace) -> int:
-    """Waits for members. Also waits for the agent itself, because scripts start it in the line before."""
+    """Waits until enough nodes are alive. Also waits for the local agent, which a script may have just started."""
     until = time.monotonic() + options.timeout
     announced = False
     while True:
@@ -170,7 +170,7 @@ def _peers(missed: list[dict[str, Any]]) -> str:
 
 
 def _joined(answer: dict[str, Any]) -> str | None:
-    """Returns whether this node has joined a cluster, for people; None if unknown."""
+    """Returns the text of the `joined` line of `shoal status`; None if the agent did not report it."""
     seeds, joined = answer.get("seeds", ()), answer.get("joined")
     if joined is None:
         return None
@@ -227,7 +227,7 @@ def _write_node(node: dict[str, Any]) -> None:
 
 
 def _labels(node: dict[str, Any]) -> dict[str, Any]:
-    """Returns the labels; for those of an operator, also who set them and what they replace."""
+    """Returns each label's value as text. Operator labels also show who set them, and any detected value they hide."""
     sources: dict[str, Any] = node.get("label_sources") or {}
     labels: dict[str, Any] = node.get("labels") or {}
     here = bool(node.get("here"))

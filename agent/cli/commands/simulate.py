@@ -14,7 +14,7 @@ from ..text import counted
 
 
 def simulate(options: argparse.Namespace) -> int:
-    """Returns 1 when a crash was not detected, or a live node was declared dead."""
+    """Runs the simulation and prints its report. Returns 1 if a crash was missed or a live node was declared dead."""
     from ....gossip.simulator import trial
 
     crashes: int = min(1, options.nodes - 1) if options.crash is None else options.crash

@@ -65,7 +65,7 @@ def _installer(options: argparse.Namespace) -> Installer:
 
 
 def _program(options: argparse.Namespace) -> Path:
-    """Returns the program for the service: by default the one that is running."""
+    """Returns the executable for the service: `--program`, or else the `shoal` beside the running Python."""
     if options.program is not None:
         named = Path(options.program)
         if not named.is_absolute():

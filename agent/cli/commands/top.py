@@ -28,7 +28,7 @@ if TYPE_CHECKING:
 
 _EVERY_S = 2.0
 _LEAST_S = 0.2
-# Limit in seconds for an answer. Keys are not read meanwhile.
+# Timeout in seconds for the agent's answer. It is short because key presses are not read during a call.
 _PATIENCE_S = 2.0
 # Limit of events that wait to be shown.
 _WAITING = 1000
@@ -72,7 +72,7 @@ def _must_be_a_terminal() -> None:
 
 
 def _live(screen: Screen, state: TopState, refresh: Callable[[], None], events: queue.Queue[str], every: float) -> None:
-    """Shows the cluster, reads keys, and asks the agent again, until a key ends it."""
+    """Runs the main loop until the user quits: draws, reads keys, and refreshes the data each `every` seconds."""
     asked_at, wanted = time.monotonic(), state.wanted
     while True:
         while not events.empty():

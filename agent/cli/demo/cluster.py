@@ -20,15 +20,15 @@ STOP_SECONDS = 6.0
 
 
 class DemoFailed(Exception):
-    """The demo did not work as announced."""
+    """A step of the demo failed or timed out."""
 
 
 class Cluster:
     """Agents on loopback, by name. `directory` contains all their files.
 
-    Processes are started, polled and killed under `defer_signals`. A signal in between could leave an unknown process
-    behind, or the lock of a `Popen` taken, so that `stop` would wait for ever. Each process stops by itself when this
-    one ends in any way, unless `detach` was called.
+    Processes are started, polled and killed under `defer_signals`. Otherwise a signal could leave an untracked process
+    behind, or leave a `Popen` locked, which would block `stop` for ever. The agents stop by themselves when the demo
+    process ends in any way, unless `detach` was called.
     """
 
     def __init__(
@@ -40,7 +40,7 @@ class Cluster:
         self._clients: dict[str, Client] = {}
 
     def start(self, name: str, labels: Mapping[str, object], *, simulated: bool, seed: str | None = None) -> None:
-        """Starts one agent. `address` waits until it answers. In its own session it does not get Ctrl-C."""
+        """Starts an agent in a new session, so that Ctrl-C does not reach it. Use `address` to wait for the agent."""
         config = self.directory / f"{name}.toml"
         config.write_text(self._configuration(name, labels, simulated=simulated, seed=seed), encoding="utf-8")
         with (self.directory / f"{name}.log").open("ab") as log, self._defer_signals():
@@ -57,7 +57,7 @@ class Cluster:
         """Waits until an agent answers, and returns its gossip address.
 
         Raises:
-            DemoFailed: it does not answer; the message contains its log.
+            DemoFailed: the agent does not answer; the message contains the end of its log.
         """
         until = time.monotonic() + START_SECONDS
         while time.monotonic() < until and self._is_running(name):
@@ -102,7 +102,7 @@ class Cluster:
 
     @staticmethod
     def _close_stdin(process: subprocess.Popen[bytes], last_bytes: bytes = b"") -> None:
-        """Closes the pipe whose end stops the process (`--until-eof`). May be called again."""
+        """Closes an agent's stdin, if still open. The agent then stops (`--until-eof`), unless it got `last_bytes`."""
         if process.stdin is not None and not process.stdin.closed:
             with contextlib.suppress(BrokenPipeError), process.stdin as stdin:
                 stdin.write(last_bytes)

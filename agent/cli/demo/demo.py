@@ -180,7 +180,7 @@ def _fail_and_return(cluster: Cluster, own: str) -> None:
 
 
 def _run(cluster: Cluster, name: str, *arguments: str) -> None:
-    """Prints a command and its output."""
+    """Runs a `shoal` command against the agent `name`, and prints the command line and its output."""
     _say(f"$ shoal {shlex.join(arguments)}")
     environment = cluster.environment(SHOAL_API_SOCKET=cluster.socket(name))
     done = subprocess.run(  # noqa: S603 - our own command line

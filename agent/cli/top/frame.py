@@ -147,7 +147,7 @@ def _line(cells: Sequence[str], widths: Sequence[int], columns: Sequence[NodeCol
     return "  ".join(placed).rstrip()
 
 
-# Percentage from which a load is highlighted.
+# CPU or memory use in percent at which a node's row is highlighted.
 _FULL_PERCENT = 90
 
 

@@ -56,7 +56,7 @@ def keys(text: str) -> Iterator[str]:
 
 
 class Screen:
-    """The terminal during the view. A context manager, for the main thread."""
+    """A context manager that puts the terminal into full-screen mode and restores it. For the main thread only."""
 
     def __init__(self, *, painted: bool) -> None:
         self._painted = painted
@@ -149,7 +149,10 @@ class Screen:
             data = data[os.write(self._out, data) :]
 
     def wait(self, most_s: float) -> list[str]:
-        """Returns the keys pressed within `most_s` seconds; none after a change of size. `eof`: the terminal ended."""
+        """Waits up to `most_s` seconds for key presses, and returns them.
+
+        A resize ends the wait early. A closed terminal gives the key `eof`.
+        """
         ready, _, _ = select.select([self._in, self._woken], [], [], max(0.0, most_s))
         if self._woken in ready:
             with contextlib.suppress(BlockingIOError):
@@ -164,7 +167,7 @@ class Screen:
 
 
 def _nothing(_number: int, _frame: FrameType | None) -> None:
-    """Does nothing. The signal itself ends the wait."""
+    """Handles SIGWINCH by doing nothing. With a handler set, the signal wakes `Screen.wait` through the wakeup fd."""
 
 
 def _end(number: int, _frame: FrameType | None) -> NoReturn:

@@ -39,7 +39,7 @@ def _percent(value: Value) -> str:
 
 BUSY = NodeColumn("cpu", lambda row: _percent(_busy(row)), _busy)
 USED = NodeColumn("mem", lambda row: _percent(_used(row)), _used, labels=("ram_mb",))
-# The columns in order. If they do not fit, those in `_DROPPED` are left out.
+# The columns in display order. A narrow terminal omits columns in the order of `frame._DROPPED`.
 SHOWN = (
     COLUMNS["name"], COLUMNS["state"], COLUMNS["since"], BUSY, COLUMNS["load"], COLUMNS["cpus"], USED, COLUMNS["free"],
     COLUMNS["ram"], COLUMNS["gpu"], COLUMNS["address"], COLUMNS["note"],
@@ -64,7 +64,7 @@ class TopState:
         self.paused: bool = False
         self.shows_help: bool = False
         self.problem = ""
-        """Why the data shown is not current."""
+        """Error or warnings of the last refresh, shown instead of the totals; empty if there are none."""
         self.status: dict[str, Any] = {}
         self.rows: Sequence[Row] = ()
         self.events: list[str] = []
@@ -74,11 +74,11 @@ class TopState:
         return in_order(self.rows, self.sort, reverse=self.reverse)
 
     def add_event(self, line: str) -> None:
-        """Adds an event, and drops the oldest."""
+        """Adds an event line, and keeps only the last `EVENTS` lines."""
         self.events = [*self.events, line][-EVENTS:]
 
     def press(self, key: str) -> bool:
-        """Handles a key. Returns False when it ends the view."""
+        """Handles a key press. Returns False if the user quits."""
         if self.typing is not None:
             self._type(key)
         elif key in _QUIT:
