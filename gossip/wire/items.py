@@ -165,7 +165,7 @@ def parse_row(body: bytes) -> tuple[Row, int | None]:
     _need("row", body, _ROW.size)
     if not body[_ROW.size - 2] & _AGE_FLAG:
         return _parse_row(body), None
-    _need("row with age", body, _ROW.size + _AGE.size)
+    _need("row with age", body, _row_size(body) + _AGE.size)
     (age,) = _AGE.unpack_from(body, _row_size(body))
     return _parse_row.__wrapped__(body), age
 

@@ -138,3 +138,14 @@ def test_no_flipped_bit_passes(carried: list[Row], data: st.DataObject):
     flipped[bit // 8] ^= 1 << bit % 8
     with pytest.raises(WireError):
         frames.unwrap(bytes(flipped))
+
+
+@pytest.mark.parametrize("kind", range(items.VIEW + 2))
+def test_an_item_of_any_length_gives_a_typed_error_or_a_value(kind: int):
+    """Random bytes seldom form an item with a right length. A short row with an age once raised `struct.error`."""
+    for flags in range(64):
+        for counts in (0, 0x01, 0x10):
+            body = b"\1" * 28 + bytes([flags, counts]) + b"\1" * 40
+            for length in range(len(body)):
+                with contextlib.suppress(WireError):
+                    item_parser.parse(items.pack_item(kind, body[:length]), 0)
