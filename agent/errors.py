@@ -1,7 +1,7 @@
 """The errors of the agent, its socket and its command line: one class for each outcome that callers can act on.
 
 `kind` is the name of the error on the wire, and never changes its meaning. `exit_code` is that of the command line. The
-module imports nothing at the top, so that client commands start fast.
+module imports almost nothing, so that client commands start fast.
 """
 
 from __future__ import annotations

@@ -234,7 +234,7 @@ def free_space(paths: Sequence[str], facades: Facades | None = None) -> dict[str
 
     Call it from a thread: a dead mount takes `storage.USAGE_SECONDS`.
     """
-    found = storage.usages(facades or system_facades(), paths, Findings("storage"))
+    found = storage.usages(facades or system_facades(), [*dict.fromkeys(paths)], Findings("storage"))
     return {path: found[path].free // storage.MIB if path in found else None for path in paths}
 
 

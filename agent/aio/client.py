@@ -37,8 +37,9 @@ class Client(Queries):
     """A client of one agent, for the tasks of one event loop at a time.
 
     It connects when needed, also after the connection was lost, in another event loop, and in a forked child. If the
-    connection ends before an answer, a reading call is repeated. A writing one raises Unreachable, because it may have
-    been executed. Cancelling a task cancels its call at the agent. `timeout`: default limit in seconds for every call.
+    connection ends before an answer, read-only calls, `claim`, `renew` and `release` are repeated. Other calls raise
+    Unreachable, because they may have been executed. Cancelling a task cancels its call at the agent. `timeout`:
+    default limit in seconds for every call.
     """
 
     def __init__(self, socket_path: str | os.PathLike[str] | None = None, timeout: float = 10.0) -> None:

@@ -187,6 +187,7 @@ def usage() -> str:
 
 def group_usage(group: str) -> str:
     """Returns the usage of the commands that begin with this word."""
+    default = f"The default is shoal {group} {_DEFAULTS[group]}. " if group in _DEFAULTS else ""
     names = [f"{group} {action}" for action in _actions(group)]
     width = max(map(len, names))
     return "\n".join(
@@ -195,7 +196,7 @@ def group_usage(group: str) -> str:
             "",
             *(f"  {name:<{width}}  {COMMANDS[name][1]}" for name in names),
             "",
-            f"The default is shoal {group} {_DEFAULTS[group]}. Help for one action: shoal {group} ACTION --help.",
+            f"{default}Help for one action: shoal {group} ACTION --help.",
         ]
     )
 
@@ -233,6 +234,8 @@ def _named(words: list[str]) -> tuple[str, list[str]]:
         if rest and rest[0] in actions:
             return f"{first} {rest[0]}", [*leading, *rest[1:]]
         if not rest or rest[0].startswith("-"):
+            if first not in _DEFAULTS:
+                raise UsageError(f"the command {first} needs an action: {' or '.join(actions)}")
             return f"{first} {_DEFAULTS[first]}", following
         raise _unknown(f"{first} {rest[0]}", [f"{first} {action}" for action in actions])
     if first.startswith("-"):

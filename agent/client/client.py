@@ -41,9 +41,9 @@ _KEPT = 4
 class Client(Queries):
     """A client of one agent. It connects when needed, also after the connection was lost and in a forked child.
 
-    If the connection was closed, a read-only call is repeated. If the agent has answered before, the call waits up to 5
-    s for it to restart. All calls wait while the agent's backlog is full. `timeout`: default limit in seconds for every
-    call.
+    If the connection was closed, read-only calls, `claim`, `renew` and `release` are repeated. If the agent has
+    answered before, they wait up to 5 s for it to restart. All calls wait while the agent's backlog is full.
+    `timeout`: default limit in seconds for every call.
 
     Raises (every method that asks the agent):
         Unreachable: no agent answers; the message names the socket.

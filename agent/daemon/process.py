@@ -156,6 +156,7 @@ async def _handle_signals(
 
 
 async def _hold(lifeline: int, agent: Agent, notifier: Notifier) -> None:
+    """Stops the agent when the descriptor is closed. If a byte comes first, it runs on (`shoal demo --keep`)."""
     with contextlib.suppress(OSError):  # a regular file cannot be polled, but reading it does not block
         await trio.lowlevel.wait_readable(lifeline)
     if not os.read(lifeline, 1):

@@ -120,7 +120,7 @@ class EmbeddedAgent(ViewQueries, Queries, ClaimCalls):
 
     @trio.lowlevel.enable_ki_protection
     def _command(self, command: Command, args: Mapping[str, Any]) -> Answer:
-        return _at_once(command.run(self._agent.api.request(command, args, self._caller)))
+        return _at_once(self._agent.api.run_here(command, args, self._caller))
 
     def _held(self) -> Snapshot:
         self._must_run()
@@ -211,7 +211,7 @@ class EmbeddedAgent(ViewQueries, Queries, ClaimCalls):
         command = self._agent.api.call(call)
         assert isinstance(command, Command)  # noqa: S101 - the call is declared as a command
         with self._until_end():
-            return await command.run(self._agent.api.request(command, questions.plain(args), self._caller))
+            return await self._agent.api.run_here(command, questions.plain(args), self._caller)
 
     async def joined(self) -> None:
         """Waits until the agent has joined a cluster. Without seeds this may never happen."""

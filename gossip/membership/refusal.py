@@ -4,7 +4,7 @@ Silence has many causes (packet loss, a partition, an overloaded node), so it ne
 few: the agent has ended, has not started yet, or a packet filter rejects. So two members that got a reset shorten the
 suspicion to `refused_timeout`. The alternatives were:
 
-an ICMP message alone           an attacker who guesses the port can forge it; it only makes a probe round shorter
+an ICMP message alone           an attacker who guesses the port can forge it
 dead at the first refusal       wrong for a crashed agent that is restarted within 2 s
 one accuser                     a filter that rejects a single peer would suffice; used only with fewer than 4 alive
 FIN of permanent connections    the fastest (Akka, Erlang), but each node must keep connections open

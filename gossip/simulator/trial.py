@@ -11,7 +11,6 @@ from collections.abc import Callable, Iterable
 import attrs
 
 from ..values.effects import Change
-from ..values.member import SectionKind
 from ..values.settings import Settings
 from ..values.timing import timeout
 from .cluster import Cluster, Network
@@ -217,7 +216,7 @@ def _change(cluster: Cluster) -> tuple[float, ...]:
     """Changes the record of one node. Returns the seconds that each other node needed to receive it, sorted."""
     at = cluster.now
     changer = cluster.machines[-1]
-    cluster.execute(changer, changer.node.publish(SectionKind.RECORD, _RECORD, at))
+    cluster.publish(changer.index, _RECORD)
 
     def known() -> dict[int, float]:
         return cluster.first_seen(Change.SECTION, changer.index)

@@ -67,7 +67,7 @@ def amount(most: int) -> Check:
 
     def check(value: object, path: str) -> int:
         if isinstance(value, str):
-            if value.isdigit() and 0 < int(value[:_DIGITS]) < _BARE_MB:
+            if value.isdecimal() and 0 < int(value[:_DIGITS]) < _BARE_MB:
                 raise ValueRefused(path, f"an amount with its unit, such as {value}GiB or {value}MiB", value)
             try:
                 value = read_int(path, value, Form.MEBIBYTES)

@@ -151,6 +151,8 @@ def messages() -> str:
         "PULLED",
         "PAGE",
         "PAGED",
+        "CALL",
+        "CALLED",
     ]
     rows = [
         (str(getattr(codec, name)), f"`{name.lower()}`", str(fixed.get(name, codec.HEADER_BYTES))) for name in names

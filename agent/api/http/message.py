@@ -127,8 +127,7 @@ class Exchange:
     def whole(self, status: int, headers: Mapping[str, str], body: bytes, *, close: bool = False) -> bytes:
         """Returns an answer of known length."""
         begun = self.begin(status, {**headers, "content-length": str(len(body))}, close=close)
-        bare = self._head is not None and self._head.method == b"HEAD"
-        return begun + (b"" if bare or not body else self.part(body)) + self.end()
+        return begun + self.part(body) + self.end()
 
     def begin(self, status: int, headers: Mapping[str, str], *, close: bool = False) -> bytes:
         """Returns the headers of an answer. Without a length, the body is chunked."""
@@ -139,7 +138,8 @@ class Exchange:
         )
 
     def part(self, data: bytes) -> bytes:
-        return self._sent(h11.Data(data=data))
+        is_bare = self._head is not None and self._head.method == b"HEAD"
+        return b"" if is_bare or not data else self._sent(h11.Data(data=data))
 
     def end(self) -> bytes:
         return self._sent(h11.EndOfMessage())

@@ -121,7 +121,7 @@ def _text_at(args: object, path: str) -> str:
     held: Any = args
     for part in path.replace("[", ".").replace("]", "").split("."):
         try:
-            held = held[int(part) if part.isdigit() else part]
+            held = held[int(part) if part.isdecimal() else part]
         except (LookupError, TypeError, ValueError):
             return ""
     return held if isinstance(held, str) else ""

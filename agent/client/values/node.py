@@ -248,7 +248,7 @@ class Node:
     def address(self) -> tuple[str, int] | None:
         """`addr` as (host, port); None when unknown. Calls with addresses accept both forms."""
         host, _, port = self.addr.rpartition(":")
-        return (host.strip("[]"), int(port)) if port.isdigit() else None
+        return (host.strip("[]"), int(port)) if port.isdecimal() else None
 
     @property
     def token(self) -> tuple[str, int]:

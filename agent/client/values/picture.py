@@ -28,7 +28,7 @@ class Picture(NamedTuple):
     def revision(self) -> int:
         """The number of changes in this run of the agent; 0 if unknown."""
         number = self.token.rpartition("-")[2]
-        return int(number) if number.isdigit() else 0
+        return int(number) if number.isdecimal() else 0
 
     @classmethod
     def of(cls, plain: Mapping[str, Any]) -> Picture:

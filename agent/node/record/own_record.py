@@ -126,7 +126,7 @@ class OwnRecord:
         """
         async with self._looking:
             known = await detected(detect)
-            record, before = self.record, (self._known, self._config, self._configured, self._set)
+            record, before = self.record, (self._known, self._config, self._configured, self._set, self._aside)
             self._known, self._config, self._configured = known, detect, configured
             try:
                 self._drop_replaced()
@@ -134,7 +134,7 @@ class OwnRecord:
                     self.fit()
                 self._publish_if_new(record)
             except (ShoalError, GossipError):
-                self._known, self._config, self._configured, self._set = before
+                self._known, self._config, self._configured, self._set, self._aside = before
                 raise
         self._logged &= set(self.warnings)
         self._log(self.warnings)

@@ -14,8 +14,8 @@ from typing import cast
 
 from ...values.amounts import label_value
 from ...values.errors import ValueRefused
-from ...values.labels import PREFIX
-from ...values.values import CapValue, check_key
+from ...values.labels import PREFIX, check_label_key
+from ...values.values import CapValue
 from ..access.findings import Findings
 from ..access.machine import Facades, FileStatus
 from ..access.reader import Look, Reader, reason
@@ -198,7 +198,7 @@ def checked(items: Iterable[tuple[str, object, str]], path: str, findings: Findi
             findings.warn(path, f"{where}: {key} comes from an export of a record, which is never read back")
             continue
         try:
-            labels[check_key(key, "key")] = label_value(key, value, key)
+            labels[check_label_key(key, "key")] = label_value(key, value, key)
         except ValueRefused as refused:
             hint = "; a key with a dot needs quotes" if isinstance(value, dict) else ""
             findings.warn(f"{path}, {where}", f"{refused}{hint}")

@@ -550,3 +550,14 @@ async def test_a_group_that_was_asked_for_and_is_not_there_is_told(config, group
         async with open_agent(attrs.evolve(chosen, api=api, origins=origins)):
             pass
     assert [entry["group"] for entry in logs if entry["event"] == "api.no_group"] == ([group] if warned else [])
+
+
+async def test_writes_of_the_host_program_are_audited(config, monkeypatch):
+    lines = []
+    monkeypatch.setattr("shoal.agent.api.audit.Audit.write", lambda _, call, *rest: lines.append((call.name, rest[-1])))
+    async with open_agent(config()) as agent:
+        agent.cordon()
+        await agent.claims()
+        with pytest.raises(Refused):
+            await agent.renew("none")
+    assert lines == [("cordon", "ok"), ("renew", "refused")]

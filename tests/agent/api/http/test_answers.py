@@ -349,3 +349,12 @@ async def test_metrics_are_served_in_both_formats(http_client):
         status, headers, body = await client.receive()
         assert headers["content-type"].startswith("application/openmetrics-text; version=1.0.0")
         assert body.endswith(b"# EOF\n")
+
+
+async def test_head_of_an_answer_in_pieces_has_no_body(http_client, backend, make_node):
+    backend.view = backend.view.of([make_node(n) for n in range(3 * PAGE_ROWS)], here=backend.node_id)
+    async with http_client() as client:
+        await client.send("HEAD", "/v1/members")
+        status, _, body = await client.receive()
+        assert (status, body) == (200, b"")
+        assert (await client.ask("GET", "/v1/version"))[0] == 200

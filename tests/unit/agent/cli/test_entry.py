@@ -531,3 +531,9 @@ def test_a_long_cell_is_wrapped_on_a_narrow_terminal(monkeypatch, capsys):
     monkeypatch.setattr(cli_output, "_terminal_width", lambda: 24)
     cli_output.write_table([{}], [("CHECK", lambda _: "mtu"), ("FOUND", lambda _: "the largest datagrams arrive")])
     assert capsys.readouterr().out == "mtu\n  found the largest\n    datagrams arrive\n"
+
+
+@pytest.mark.parametrize("group", sorted({name.split()[0] for name in COMMANDS if " " in name}))
+def test_each_group_has_help_and_can_be_typed_alone(shoal, group):
+    assert shoal(group, "--help")[0] == 0
+    assert shoal(group, "--nonsense")[0] == 2

@@ -12,6 +12,7 @@ from shoal.placement import (
     Task,
 )
 from shoal.placement.wire.requests import (
+    amount_mb,
     options_from_map,
     policy_from_map,
     task_from_map,
@@ -140,3 +141,8 @@ def test_a_policy_is_named_and_its_rules_can_be_switched_off():
         policy_from_map({"without": ["skews"]})
     with pytest.raises(ValueRefused, match="one of exact, banded"):
         policy_from_map({"rank": "other"})
+
+
+def test_a_superscript_is_no_amount():
+    with pytest.raises(ValueRefused):
+        amount_mb("²", "memory")

@@ -5,7 +5,7 @@ from pathlib import Path
 import pytest
 from shoal.capabilities.probes.access.findings import Findings
 from shoal.capabilities.probes.software.hooks import run_directory
-from shoal.capabilities.probes.software.label_files import feature_labels, read_directory, toml_labels
+from shoal.capabilities.probes.software.label_files import checked, feature_labels, read_directory, toml_labels
 from shoal.capabilities.survey import Directories, detect
 
 DIR = "/etc/shoal/labels.d"
@@ -275,3 +275,8 @@ def test_a_directory_that_is_a_link_of_another_user_is_not_read(tmp_path, owner)
     found = detect(directories=Directories(labels=str(link), probes=None))
     assert ("rack" in found.record.labels) == (owner == 0)
     assert any("it is a link of user 1000" in str(warning) for warning in found.warnings) == (owner != 0)
+
+
+def test_a_file_cannot_set_the_facts_of_a_node_or_its_runtimes():
+    items = [(key, "x", "line 1") for key in ("node.name", "runtime/ray", "rack")]
+    assert checked(items, "file", Findings("labels")) == {"rack": "x"}
