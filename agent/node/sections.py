@@ -116,7 +116,7 @@ def _sources(value: object, keys: tuple[str, ...]) -> Iterator[tuple[str, LabelS
     for row in cast("list[object]", value)[: len(keys)] if type(value) is list else ():
         try:
             told = _SOURCE(row, "source")
-            yield keys[told["place"]], LabelSource(told["uid"], told["detected"])
+            yield keys[told["place"]], LabelSource(told["uid"], told.get("detected"))
         except (ValueRefused, IndexError):
             continue
 

@@ -157,3 +157,9 @@ def test_a_flipped_bit_gives_a_value_or_the_one_error(kind, payload, place, bit)
 @pytest.mark.parametrize("opening", [b"\x91", b"\x81\x91", b"\x81\xa0", b"\xc7\x00\xff", b"\xdd\xff\xff\xff\xff"])
 def test_depth_and_claimed_lengths_give_the_one_error(kind, opening):
     decoded(kind, opening * (16 * 1024 // len(opening)))
+
+
+def test_a_label_source_may_end_before_the_detected_value():
+    data = msgpack.packb(["peer", "1.0", NodeCapabilities({"rack": 1}).to_wire(), None, [[0, 1000]]])
+    source = RecordPayload.decode(data).sources["rack"]
+    assert (source.uid, source.detected) == (1000, None)
