@@ -97,6 +97,7 @@ class Prober:
         for request, probe in list(self._probes.items()):
             if probe.sent_at > limit:
                 return
+            self._close(probe)  # still open after a pause; its target would never be probed again
             del self._probes[request]
 
     def _begin(self, target: bytes, now: float) -> None:
@@ -185,6 +186,8 @@ class Prober:
         probe = self._probes.get(ack.request)
         if probe is None or ack.sender.node_id != probe.target or ack.sender.generation < probe.generation:
             return
+        if self._core.table.get(probe.target) is None:
+            return  # removed since the ping
         entry = self._core.table.edit(probe.target)
         if source is not None:
             self._measure(entry, now - probe.sent_at)
@@ -257,9 +260,9 @@ class Prober:
         if isinstance(probe.tcp, bytes):
             core.count("probes acked by stream")
             core.health.improve()
-            entry = core.table.edit(probe.target)
-            if not entry.udp_broken:
-                entry.udp_broken = True
+            entry = core.table.get(probe.target)
+            if entry is not None and not entry.udp_broken:
+                core.table.edit(probe.target).udp_broken = True
                 core.changed(probe.target, Change.UDP_BROKEN)
             return
         core.count("probes failed")
