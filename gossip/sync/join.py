@@ -246,6 +246,7 @@ class Joiner:
             return
         self._paging.remove(ended)
         if ended.ending is SyncOutcome.COMPLETE:
+            self._stream_sync.confirm_equal(ended)
             self._complete(now, stale=ended.stale)
         elif ended.ending is SyncOutcome.BUSY:
             self._redirect(ended.busy)

@@ -198,9 +198,13 @@ class StreamSync:
         self._paging = self._partner = None
         if ended.ending is SyncOutcome.COMPLETE:
             self._has_news = ended.has_news
-            if not ended.stale:
-                self._pause.confirmed(ended.partner)
+            self.confirm_equal(ended)
             self._complete(partner, now, stale=ended.stale)
+
+    def confirm_equal(self, ended: PagedSync) -> None:
+        """Confirms the rows that a complete datagram sync left out because both nodes have them."""
+        if not ended.stale:
+            self._pause.confirmed(ended.partner)
 
     def _complete(self, partner: bytes, now: float, *, stale: bool) -> None:
         self._partner = None

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 from shoal.gossip import Ask, Change, Changed, Node, Note, Rank, Send, State, Wake
-from shoal.gossip.values.effects import Purpose
+from shoal.gossip.values.effects import Purpose, TimedOut
 from shoal.gossip.wire import codec as wire
 from shoal.gossip.wire import items
 from shoal.gossip.wire.messages import Flag, Ping
@@ -132,3 +132,20 @@ def test_a_stale_node_still_answers_and_still_shows_its_members(kit, node):
     opening = wire.opening(wire.PING, 5, kit.speaker(2), 0, (0, bytes(8), 0, 0, 0))
     ping = kit.frames.wrap(opening + wire.aim(kit.id(1), 1000, Rank.ALIVE, 0))
     assert any(isinstance(e, Send) for e in node.receive(ping, kit.address(2), 11.0))
+
+
+def test_a_join_by_datagrams_confirms_the_rows_of_equal_buckets(kit, told, node):
+    seed = kit.node(2)
+    for number in (1, 3):
+        told(seed, kit.row(number), sender=number)
+    node.resumed(HOUR, 10.0)
+    (ask,) = asks(node.resolved([seed.address], 10.0))
+    effects = node.answered(ask.token, TimedOut(), 15.0)
+    for _ in range(5):
+        effects = kit.answer_pings(effects, node, seed, 15.0)
+        timers = [e.token for e in effects if isinstance(e, Wake) and e.token.purpose is Purpose.PAGE]
+        effects = [effect for token in timers for effect in node.wake(token, 15.0)]
+    assert node.joined
+    assert not node._core.stale
+    # The seed does not send the row of 3, because both nodes have it. Nothing confirms 4.
+    assert {m.node_id for m in node.members()} == {kit.id(number) for number in (1, 2, 3)}
