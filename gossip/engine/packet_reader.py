@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from ..state.core import Core
 from ..state.rate_limits import BusySeconds, RateLimit, Refusals, SourceLimit
+from ..values import address as addresses
 from ..values.address import address_text
 from ..values.errors import FrameRefused, FrameReplayed, KeyUnknown, TypeUnknown, WireError
 from ..values.member import Address
@@ -46,6 +47,9 @@ class PacketReader:
             if datagram and not self._sources.take(source, now):
                 core.count("packets over the limit of their source")
                 return None
+            if datagram:
+                # The source can become a member's address, so it must be one that other nodes accept in a row.
+                addresses.unpack(addresses.pack(source)[1])
             return wire.decode(payload)
         except FrameReplayed as refusal:
             core.count(f"refused: {refusal.path}")

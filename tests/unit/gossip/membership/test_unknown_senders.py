@@ -170,3 +170,13 @@ def test_a_new_version_without_an_address_waits_for_its_row(kit, node):
 def test_every_stream_says_where_its_sender_is(kit, node):
     reply, _ = node.serve(ping(kit, 2), kit.address(2), 0.0)
     assert wire.decode(kit.frames.unwrap(reply)).items.address == kit.address(1)
+
+
+@pytest.mark.parametrize("source", [("10.0.0.2", 0), ("0.0.0.0", 7931), ("::", 7931)])
+def test_a_source_that_no_row_may_hold_does_not_become_an_address(kit, source):
+    """Other nodes would refuse each message with that row, including the reply to a join."""
+    node = kit.node(1)
+    node.meet(kit.speaker(2), kit.address(2))
+    node.receive(kit.gossip(2, incarnation=1), source, 1.0)
+    assert kit.opened(node.publish(1, b"record", 1.0))
+    assert node.member(kit.id(2)).address == kit.address(2)
