@@ -284,7 +284,7 @@ def from_wire(wire: Any) -> ShoalError:
     if type(wire).__name__ != "dict":
         raise BadFrame(f"expected a map as the error of a reply, got {type(wire).__name__}")
     given: Mapping[Any, Any] = wire
-    kind = given.get("kind")
+    kind, message = given.get("kind"), given.get("msg")
     hint = given.get("hint")
     retry_ms = given.get("retry_ms")
     details = {
@@ -293,11 +293,11 @@ def from_wire(wire: Any) -> ShoalError:
         if type(key) is str and key.isidentifier() and key not in _OWN_FIELDS and type(value) in (int, str)
     }
     # Skip the subclass constructor: it would build its own message, but the agent already sent one.
-    of_kind = ShoalError.by_kind.get(str(kind), ShoalError)
+    of_kind = ShoalError.by_kind.get(kind, ShoalError) if isinstance(kind, str) else ShoalError
     error = of_kind.__new__(of_kind)
     ShoalError.__init__(
         error,
-        str(given.get("msg", "the agent gave no reason")),
+        message if isinstance(message, str) else "the agent gave no reason",
         hint=hint if isinstance(hint, str) else None,
         retry_ms=retry_ms if type(retry_ms) is int else None,
         **details,

@@ -82,5 +82,8 @@ def _shown(call: Audited, arguments: object) -> dict[str, str]:
 
 
 def _cut(value: object) -> str:
-    text = value if isinstance(value, str) else repr(value)
+    try:
+        text = value if isinstance(value, str) else repr(value)
+    except RecursionError:
+        return "(nested too deeply)"
     return text if len(text) <= _SHOWN_CHARACTERS else text[:_SHOWN_CHARACTERS] + "..."
