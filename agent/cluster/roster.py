@@ -28,7 +28,7 @@ from .cluster_log import ClusterLog, NodeChange
 from .differences import changed_labels, changed_runtimes
 from .load_bands import LoadBands
 from .names import Names
-from .section_fields import DECODERS, here_and_now, note_here, passing_fields
+from .section_fields import DECODERS, fields_of, here_and_now, note_here, passing_fields
 from .stated_clock import SHIFT_SECONDS, StatedClock
 from .subscriptions import NodeEvent, Subscriptions
 
@@ -323,15 +323,14 @@ class Roster:
         fields: dict[str, Any] = {}
         known = self._decoded.setdefault(node_id, {})
         for kind, section in member.sections.items():
-            decode = DECODERS.get(kind)
-            if decode is None or (kind != SectionKind.RECORD and section.generation < member.generation):
+            if kind not in DECODERS or (kind != SectionKind.RECORD and section.generation < member.generation):
                 continue
             if not section.payload and kind != SectionKind.RECORD:
                 continue  # empty: the owner replaced a forged section that it never published
             version = (section.generation, section.version, section.digest)
             held = known.get(kind)
             if held is None or held[0] != version:
-                held = known[kind] = (version, decode(section.payload))
+                held = known[kind] = (version, fields_of(kind, section.payload))
                 if bad := held[1].pop("bad_name", ""):
                     self.log.bad_name(node_id, bad)
             fields |= held[1]

@@ -9,6 +9,7 @@ from collections.abc import Callable
 from typing import Any
 
 import attrs
+import structlog
 
 from ...gossip.values.member import Member, SectionKind
 from ...placement.nodes.node_record import Engines, ResidentModel, Schedulable, ScheduleNote
@@ -17,6 +18,8 @@ from ..node.claims.payload import decode_taken
 from ..node.runtimes_payload import RuntimesPayload
 from ..node.sections import EnginesPayload, HistoryPayload, PayloadError, RecordPayload, SchedulePayload
 from ..node.vitals import node_vitals
+
+log: structlog.typing.FilteringBoundLogger = structlog.get_logger("shoal.agent")
 
 # Maps the program name that detection reports for a model to the backend name that placement uses.
 _BACKENDS = {LLAMA_SERVER: LLAMA_CPP}
@@ -34,6 +37,19 @@ def passing_fields(member: Member) -> dict[str, Any]:
         "vitals": None if member.vitals is None else node_vitals(member.vitals),
         "vitals_at": member.vitals_at,
     }
+
+
+def fields_of(kind: int, payload: bytes) -> dict[str, Any]:
+    """Decodes a section. After a bug in the decoder, the section counts as one that cannot be decoded.
+
+    Elsewhere a bug ends the agent, and systemd starts it again. But gossip brings a section to every agent, also after
+    each restart, so it would keep the whole cluster down. Decoders change no state, so it is safe to go on.
+    """
+    try:
+        return DECODERS[kind](payload)
+    except Exception:
+        log.exception("section.decoder_failed", kind=int(kind))
+        return DECODERS[kind](b"")
 
 
 def _record_fields(payload: bytes) -> dict[str, Any]:

@@ -116,10 +116,7 @@ def rotate(options: argparse.Namespace) -> int:
     outcome = {"id": rotation.target, "members": rotation.members}
     text = f"key {rotation.target} is the only key of all {rotation.members} nodes"
     output.write_outcome(outcome, text, options.output)
-    print(
-        "replace the old key in each node's key file; a node without a state directory reads only that file",
-        file=sys.stderr,
-    )
+    print("replace the key in each node's key file; a node without state reads only that file", file=sys.stderr)
     return 0
 
 
