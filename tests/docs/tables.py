@@ -359,6 +359,7 @@ EVENT_MEANINGS = {
     "runtime.published": "a runtime of this node is published",
     "runtime.withdrawn": "a runtime of this node is no longer published",
     "section.forged": "another node published a section as this node; this node replaced it",
+    "section.decoder_failed": "a bug in shoal: a section of a member could not be read, and is ignored",
     "seed.unresolved": "the name of a seed has no address now",
     "state.came_late": "a disk with its own state was mounted after the start",
     "state.copied": "the state directory was copied from another machine, so this node takes a new id",

@@ -68,7 +68,7 @@ runs = st.builds(
     scope=st.builds(ObservationScope, node=nodes, workload_class=words, backend=words, tool=words, model_name=words),
     observed_at=amounts.map(float),
     success=st.booleans(),
-    wall_ms=amounts.map(lambda wall: wall + 1),
+    wall_ms=st.integers(1, 2**40),  # the decoder caps larger measures
     peak_ram_mb=amounts,
     peak_vram_mb=amounts,
     samples=st.integers(1, 2**20),
@@ -110,6 +110,8 @@ def test_what_was_encoded_comes_back(payload):
 @given(records | schedules | engines, st.lists(plain, max_size=4))
 def test_what_a_later_version_appends_is_passed_over(payload, more):
     fields = msgpack.unpackb(payload.encode(), strict_map_key=False)
+    # A later version appends after the optional fields, which `encode` leaves out when they are empty.
+    fields += {RecordPayload: [None, []], SchedulePayload: ["", None, None]}.get(type(payload), [])
     assert type(payload).decode(msgpack.packb([*fields, *more])) == payload
 
 
