@@ -2,10 +2,13 @@
 
 from __future__ import annotations
 
+import contextlib
+from collections.abc import Generator
 from typing import Any, Protocol, cast
 
 import structlog
 
+from ..errors import Cancelled, Internal, ShoalError
 from .agent_handle import AgentHandle
 from .arguments import Argument
 from .caller import Caller
@@ -34,6 +37,9 @@ class Audited(Protocol):
     def name(self) -> str: ...
 
     @property
+    def writes(self) -> bool: ...
+
+    @property
     def arguments(self) -> tuple[Argument, ...]: ...
 
 
@@ -47,6 +53,8 @@ class Audit:
 
     def write(self, call: Audited, arguments: object, caller: Caller, outcome: str) -> None:
         """Logs one call. `outcome`: ok, or the kind of the error."""
+        if not call.writes:
+            return  # calls that only read must not fill the log
         most = 1 if call.name in _SUMMED_CALLS else _MOST_DONE if outcome == "ok" else _MOST_REFUSED
         # The agent of another node can name any user.
         who = _NODES if caller.node and outcome != "ok" else caller.uid
@@ -64,6 +72,19 @@ class Audit:
         uid = caller.uid if caller.uid >= 0 else "unknown"
         asked_on = {"asked_on": caller.node} if caller.node else {}
         log.info("api.write", call=call.name, uid=uid, outcome=outcome, **asked_on, **shown, **summed)
+
+    @contextlib.contextmanager
+    def around(self, call: Audited, arguments: object, caller: Caller) -> Generator[None]:
+        """Logs the call that the block runs, with the block's outcome."""
+        outcome = Cancelled.kind
+        try:
+            yield
+            outcome = "ok"
+        except Exception as error:
+            outcome = error.kind if isinstance(error, ShoalError) else Internal.kind
+            raise
+        finally:
+            self.write(call, arguments, caller, outcome)
 
     def close(self) -> None:
         """Logs the counts of calls that the rate limit suppressed and that no line has reported yet."""

@@ -21,7 +21,7 @@ from ...gossip.values.histogram import Histogram
 from ...placement.nodes.node_record import NodeRecord
 from .. import __version__
 from ..config.settings import GROUP_CALLS
-from ..errors import Cancelled, Internal, NoPermission, Refused, ShoalError, UnknownCall
+from ..errors import NoPermission, Refused, UnknownCall
 from .agent_handle import AgentHandle
 from .answers import Answer, Later, Pages
 from .arguments import Argument, KeptArguments, check_arguments
@@ -218,18 +218,9 @@ class Api:
         return Request(checked, self.agent, self, caller, given)
 
     async def run_here(self, command: Command, arguments: object, caller: Caller) -> Answer:
-        """Runs a command of the program that embeds the agent, and writes the audit line as the sockets do."""
-        outcome = Cancelled.kind
-        try:
-            answer = await command.run(self.request(command, arguments, caller))
-            outcome = "ok"
-        except Exception as error:
-            outcome = error.kind if isinstance(error, ShoalError) else Internal.kind
-            raise
-        finally:
-            if command.writes:
-                self.audit.write(command, arguments, caller, outcome)
-        return answer
+        """Runs a command of the program that embeds the agent."""
+        with self.audit.around(command, arguments, caller):
+            return await command.run(self.request(command, arguments, caller))
 
     def took(self, call: str, began: float) -> None:
         """Records the duration of a call. `began`: the value of `agent.now()` at its start."""

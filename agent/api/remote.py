@@ -162,16 +162,10 @@ async def _run(api: Api, sender: str, message: Mapping[str, Any]) -> Answer:
         api.count("late calls of nodes")
         raise
     except ShoalError as error:
-        _audit(api, call, arguments, caller, error.kind)
+        api.audit.write(call, arguments, caller, error.kind)
         raise
-    _audit(api, call, arguments, caller, "ok")
+    api.audit.write(call, arguments, caller, "ok")
     return answered
-
-
-def _audit(api: Api, call: Command, arguments: object, caller: Caller, outcome: str) -> None:
-    """Logs a call that changes something. Calls that only read are not logged, so that they cannot fill the log."""
-    if call.writes:
-        api.audit.write(call, arguments, caller, outcome)
 
 
 def _check_target(agent: AgentHandle, message: Mapping[str, Any]) -> None:

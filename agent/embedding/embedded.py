@@ -18,7 +18,7 @@ from .. import forks
 from ..api.answers import whole_answer
 from ..api.caller import Caller, Level
 from ..api.calls import watch
-from ..api.calls.runtimes import published_answer, runtime_of
+from ..api.calls.runtimes import publish_here, published_answer
 from ..api.node_maps import find_node
 from ..api.registry import Answer, Command, Query, Reach
 from ..client import questions
@@ -144,9 +144,7 @@ class EmbeddedAgent(ViewQueries, Queries, ClaimCalls):
         """
         given = questions.given(runtime=runtime, instance=instance, handle=handle, **more)
         self._must_run()
-        call = self._agent.api.call("publish_runtime")
-        shown = runtime_of(self._agent.api.request(call, given, self._caller).arguments)
-        held = self._in_loop(self._handle.runtimes.published, shown)
+        held = self._in_loop(publish_here, self._agent.api, given, self._caller)
         try:
             yield published_answer(self._handle)
         finally:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
+from contextlib import ExitStack
 from typing import Any
 
 from ....placement.nodes.runtimes import Runtime
@@ -10,8 +11,8 @@ from ...errors import Cancelled
 from ...node.runtimes_payload import FIELDS
 from ..agent_handle import AgentHandle
 from ..arguments import Argument
-from ..caller import Level
-from ..registry import Answer, Call, Request, Stream, StreamSender
+from ..caller import Caller, Level
+from ..registry import Answer, Api, Call, Request, Stream, StreamSender
 from .held import ENDED, process_ended
 
 
@@ -26,6 +27,14 @@ async def publish_runtime(request: Request, outlet: StreamSender) -> None:
         await outlet.send(published_answer(agent))
         await process_ended(request)
     raise Cancelled(ENDED)
+
+
+def publish_here(api: Api, given: Mapping[str, Any], caller: Caller) -> ExitStack:
+    """Publishes a runtime of the program that embeds the agent. Closing the result withdraws the runtime."""
+    call = api.call("publish_runtime")
+    assert isinstance(call, Stream)  # noqa: S101 - the call is declared as a stream
+    with api.audit.around(call, given, caller):
+        return api.agent.runtimes.published(runtime_of(api.request(call, given, caller).arguments))
 
 
 def published_answer(agent: AgentHandle) -> Answer:

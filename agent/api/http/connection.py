@@ -312,7 +312,7 @@ class HttpConnection:
         self._send(fault.status, headers, problem(fault), close=close or isinstance(fault.error, BadFrame))
 
     def _audit(self, call: Call, arguments: object, outcome: str) -> None:
-        if not isinstance(call, Query) and call.writes:
+        if not isinstance(call, Query):
             self._api.audit.write(call, arguments, self._caller, outcome)
 
     def _broken(self, reason: str) -> None:

@@ -245,8 +245,7 @@ class ServerConnection:
                 then(self._api.agent)
 
     def _audit(self, call: Command | Stream, arguments: object, outcome: str) -> None:
-        if call.writes:
-            self._api.audit.write(call, arguments, self._caller, outcome)
+        self._api.audit.write(call, arguments, self._caller, outcome)
 
     async def _put_long(self, asked: RequestId, call: Query, answer: Later | Pages) -> None:
         """Sends an answer that is computed in a thread or comes in parts."""

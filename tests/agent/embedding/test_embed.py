@@ -4,6 +4,7 @@ import contextlib
 import shutil
 import socket
 import threading
+from types import SimpleNamespace
 
 import attrs
 import pytest
@@ -554,10 +555,11 @@ async def test_a_group_that_was_asked_for_and_is_not_there_is_told(config, group
 
 async def test_writes_of_the_host_program_are_audited(config, monkeypatch):
     lines = []
-    monkeypatch.setattr("shoal.agent.api.audit.Audit.write", lambda _, call, *rest: lines.append((call.name, rest[-1])))
+    log = SimpleNamespace(info=lambda _event, **fields: lines.append((fields["call"], fields["outcome"])))
+    monkeypatch.setattr("shoal.agent.api.audit.log", log)
     async with open_agent(config()) as agent:
         agent.cordon()
         await agent.claims()
-        with pytest.raises(Refused):
+        with agent.published("ray", "main", "here"), pytest.raises(Refused):
             await agent.renew("none")
-    assert lines == [("cordon", "ok"), ("renew", "refused")]
+    assert lines == [("cordon", "ok"), ("publish_runtime", "ok"), ("renew", "refused")]
