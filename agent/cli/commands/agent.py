@@ -231,10 +231,12 @@ def _default(section: str, key: str) -> str:
 
 def _run(parser: Parser) -> None:
     from ...daemon.footprint import collecting_once, defer_imports
+    from ...daemon.lazy_methods import defer_methods
 
     # This must precede `_settings`, which imports half of the agent's modules to get the defaults.
     defer_imports()
     with collecting_once():
+        defer_methods()
         _settings(parser)
     parser.add_argument(
         "--until-eof",

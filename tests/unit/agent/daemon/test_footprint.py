@@ -25,6 +25,8 @@ with socket.socket() as nobody:
 loaded = {name for name in sys.modules if getattr(sys.modules[name], '__file__', None)}
 print(*sorted(loaded & set(sys.argv[1].split(','))))
 assert gc.get_threshold() == thresholds and not gc.callbacks, 'garbage is collected as usual after the imports'
+from shoal.gossip.values.effects import Wake
+assert not callable(vars(Wake)["__repr__"]), "an unused method is not compiled"
 import asyncio
 assert asyncio.run(asyncio.sleep(0, 'slept')) == 'slept', 'a deferred module works when it is used'
 from ssl import SSLContext
@@ -38,6 +40,7 @@ NEVER = (
     "shoal.agent.node.keys.keyring", "shoal.gossip.wire.seal", "shoal.agent.api.calls.nodes",
     "shoal.placement.explain.explanation", "shoal.capabilities.language.parser", "shoal.agent.daemon.metrics",
     "shoal.capabilities.probes.gpu.nvml_session", "shoal.agent.client.answers", "shoal.placement.rules.filter",
+    "tomllib",
 )  # fmt: skip
 
 
