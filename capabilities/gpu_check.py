@@ -12,7 +12,7 @@ from types import MappingProxyType
 import attrs
 
 from .probes.access.deadline import Work, run_all
-from .probes.access.findings import DetectWarning, Findings, Gpu
+from .probes.access.findings import DetectedGpu, DetectWarning, Findings
 from .probes.access.machine import Facades, system_facades
 from .probes.access.reader import CachedReader, Reader, SystemReader
 from .probes.gpu import amd, apple, intel, nvidia, on_chip
@@ -59,7 +59,7 @@ class GpuCheck:
     withdrawn: tuple[DeviceGroup, ...]
     vitals: Mapping[str, CapValue]
     warnings: tuple[DetectWarning, ...]
-    gpus: tuple[Gpu, ...] = ()
+    gpus: tuple[DetectedGpu, ...] = ()
 
 
 def check_gpus(record: NodeCapabilities, reader: Reader | None = None, facades: Facades | None = None) -> GpuCheck:
@@ -87,13 +87,15 @@ def check_gpus(record: NodeCapabilities, reader: Reader | None = None, facades: 
     )
 
 
-def _matched(held: Sequence[DeviceGroup], found: Sequence[Gpu]) -> tuple[list[Gpu], tuple[DeviceGroup, ...]]:
+def _matched(
+    held: Sequence[DeviceGroup], found: Sequence[DetectedGpu]
+) -> tuple[list[DetectedGpu], tuple[DeviceGroup, ...]]:
     """Returns the GPUs of the record that still answer, and those that do not.
 
     A GPU that the record does not list is ignored until the next full detection.
     """
     left = list(found)
-    kept: list[Gpu] = []
+    kept: list[DetectedGpu] = []
     gone: list[DeviceGroup] = []
     for group in held:
         answering = [gpu for gpu in left if _is_of(gpu, group)][: group.count]
@@ -105,14 +107,14 @@ def _matched(held: Sequence[DeviceGroup], found: Sequence[Gpu]) -> tuple[list[Gp
     return kept, tuple(gone)
 
 
-def _is_of(gpu: Gpu, group: DeviceGroup) -> bool:
+def _is_of(gpu: DetectedGpu, group: DeviceGroup) -> bool:
     """Returns True if a GPU belongs to a group. A fact that could not be read this time is ignored."""
     now = gpu.group()
     names = ("vendor", "model", "vram_mb", "compute", "numa", "mig", "unified")
     return all(getattr(now, name) in (None, getattr(group, name)) for name in names)
 
 
-def _as_recorded(gpu: Gpu, group: DeviceGroup) -> Gpu:
+def _as_recorded(gpu: DetectedGpu, group: DeviceGroup) -> DetectedGpu:
     """Returns the GPU, with unknown facts taken from the record."""
     return attrs.evolve(
         gpu,

@@ -11,8 +11,8 @@ from types import MappingProxyType
 
 import attrs
 
-from .probes.access.deadline import Outcome, Work, run_all, run_one
-from .probes.access.findings import DetectWarning, Findings, FoundModel, Gpu, model_slug
+from .probes.access.deadline import JobOutcome, Work, run_all, run_one
+from .probes.access.findings import DetectedGpu, DetectWarning, Findings, FoundModel, model_slug
 from .probes.access.machine import Facades, own_users, system_facades
 from .probes.access.reader import CachedReader, Reader, SystemReader
 from .probes.gpu import accelerators, amd, apple, intel, nvidia, on_chip
@@ -28,11 +28,25 @@ from .values.values import CapValue, check_key
 
 # The interface of detection. Other folders import these names from here, and nothing from `probes`.
 __all__ = [
-    "ADDED", "WARNINGS", "DetectWarning", "Detection", "Directories", "EngineFacts", "Facades", "Gpu", "detect",
-    "distinct", "free_space", "model_slug", "own_users", "sample_engines", "sample_vitals", "system_facades",
+    "ADDED",
+    "WARNINGS",
+    "DetectWarning",
+    "DetectedGpu",
+    "Detection",
+    "Directories",
+    "EngineFacts",
+    "Facades",
+    "detect",
+    "distinct",
+    "free_space",
+    "model_slug",
+    "own_users",
+    "sample_engines",
+    "sample_vitals",
+    "system_facades",
 ]  # fmt: skip
 
-Probe = Callable[[Reader, Facades], Findings]
+ProbeFunction = Callable[[Reader, Facades], Findings]
 
 # Timeout in seconds of a probe. Reading /proc and /sys takes ms, so a probe that needs longer hangs in the kernel.
 PROBE_SECONDS = 5.0
@@ -42,7 +56,7 @@ SLOW_SECONDS: Mapping[str, float] = {
     "probes.d": hooks.HOOK_SECONDS + PROBE_SECONDS,
 }
 
-PROBES: Mapping[str, Probe] = MappingProxyType(
+PROBES: Mapping[str, ProbeFunction] = MappingProxyType(
     {
         "system": system.probe,
         "cpu": cpu.probe,
@@ -94,7 +108,7 @@ class Detection:
     engines: Mapping[str, CapValue]
     models: tuple[FoundModel, ...]
     seconds: Mapping[str, float]
-    gpus: tuple[Gpu, ...] = ()
+    gpus: tuple[DetectedGpu, ...] = ()
 
 
 def detect(
@@ -120,7 +134,7 @@ def detect(
     return joined(run_all(works))
 
 
-def joined(outcomes: Mapping[str, Outcome[Findings]]) -> Detection:
+def joined(outcomes: Mapping[str, JobOutcome[Findings]]) -> Detection:
     """Merges the results of the probes, in their order; later ones override."""
     found = [_answer(name, outcome) for name, outcome in outcomes.items()]
     whole = Findings("gpus")
@@ -141,7 +155,7 @@ def joined(outcomes: Mapping[str, Outcome[Findings]]) -> Detection:
     )
 
 
-def _answer(name: str, outcome: Outcome[Findings]) -> Findings:
+def _answer(name: str, outcome: JobOutcome[Findings]) -> Findings:
     """Returns what a probe found, or a warning if it failed."""
     if outcome.answer is not None:
         return outcome.answer

@@ -128,7 +128,7 @@ def _search(view: View, requirement: PlacementRequirement, limit: int | None, no
     found = [0] * (1 + len(options.fallbacks))
     for position, asked in enumerate((requirement, *options.fallbacks)):
         situation = query_situation(view, asked, now, options)
-        query = _Query(view, situation, asked)
+        query = _Matches(view, situation, asked)
         nodes, found[position] = query.set_of_nodes() if options.asks_for_a_set else query.first(limit)
         if nodes or (found[position] and not options.asks_for_a_set):
             taken = position - 1 if position else None
@@ -151,10 +151,10 @@ def nodes_that_satisfy(view: View, requirement: PlacementRequirement, *, now: fl
 
 def suitable_in_order(view: View, situation: Situation) -> tuple[NodeRecord, ...]:
     """Returns all nodes that satisfy the query, best first, without choosing a group by `count` or spread."""
-    return _Query(view, situation, situation.task.requirement or PlacementRequirement()).first(None)[0]
+    return _Matches(view, situation, situation.task.requirement or PlacementRequirement()).first(None)[0]
 
 
-class _Query:
+class _Matches:
     """The nodes of a view that match one requirement, held as a bitset and sorted lazily."""
 
     def __init__(self, view: View, situation: Situation, requirement: PlacementRequirement) -> None:

@@ -29,7 +29,7 @@ if TYPE_CHECKING:
     from typing import Any, Self
 
     from .. import AsyncReplica
-    from ..client.questions import AnyAddress, AnyNode, Labels
+    from ..client.questions import AnyAddress, AnyNode, LabelSelection
     from ..client.values import Change
 
 
@@ -226,7 +226,7 @@ class Client(Queries):
         await self.call("keys_remove", {"id": key, "force": force})
 
     async def watch(
-        self, *, labels: Labels = True, vitals: bool = False, bookmarks: bool = False, resume: str = ""
+        self, *, labels: LabelSelection = True, vitals: bool = False, bookmarks: bool = False, resume: str = ""
     ) -> AsyncIterator[Change]:
         """Yields changes without end (see `watch` of the blocking client)."""
         token = resume
@@ -253,7 +253,7 @@ class Client(Queries):
             await self._wait_until_back()
 
     async def events(
-        self, *, labels: Labels = True, vitals: bool = False, resume: str = ""
+        self, *, labels: LabelSelection = True, vitals: bool = False, resume: str = ""
     ) -> AsyncGenerator[dict[str, Any]]:
         """Yields the changes of `watch` as plain maps. Raises `Gone` when the agent is gone."""
         args = questions.given(labels=questions.labels_argument(labels), vitals=vitals, resume=resume or None)

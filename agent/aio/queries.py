@@ -12,7 +12,7 @@ if TYPE_CHECKING:
     from collections.abc import Iterable, Mapping
     from typing import Any
 
-    from ..client.questions import AnyNode, Labels, Question
+    from ..client.questions import AnyNode, LabelSelection, Question
     from ..client.values import Decision, Explanation, Found, Label, Members, Node, ShownNode
 
 
@@ -34,7 +34,7 @@ class Queries(ABC):
         requirement: object = "",
         limit: int | None = None,
         *,
-        labels: Labels = True,
+        labels: LabelSelection = True,
         key: str | None = None,
         options: Mapping[str, Any] | None = None,
         explain: bool = False,
@@ -60,7 +60,7 @@ class Queries(ABC):
         key: str | None = None,
         seed: int | None = None,
         explain: str = "never",
-        labels: Labels = True,
+        labels: LabelSelection = True,
         claim: bool | Mapping[str, Any] = False,
     ) -> Decision:
         """Chooses the node, or nodes, for a task. If none fits, `ok` is False."""
@@ -81,7 +81,7 @@ class Queries(ABC):
         return await self._ask(questions.explain(requirement, task=task, node=node, options=options, limit=limit))
 
     async def members(
-        self, requirement: object = "", *, labels: Labels = True, states: Iterable[str] | None = None
+        self, requirement: object = "", *, labels: LabelSelection = True, states: Iterable[str] | None = None
     ) -> Members:
         """Returns all known nodes, even dead or cordoned, sorted by name. `states`: alive, suspect, dead or left."""
         return await self._ask(questions.members(requirement, labels=labels, states=states))

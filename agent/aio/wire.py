@@ -19,7 +19,7 @@ if TYPE_CHECKING:
     from typing import Any
 
 
-class _Answer:
+class _PendingAnswer:
     """The answer to one call, which may come in parts."""
 
     def __init__(self, whole: asyncio.Future[dict[str, Any]]) -> None:
@@ -36,7 +36,7 @@ class _Answer:
             self._whole.set_exception(error)
 
 
-class _Stream:
+class _EventBuffer:
     """Received events of a stream that are not read yet. The credit given to the agent limits their number."""
 
     def __init__(self) -> None:
@@ -70,7 +70,7 @@ class Wire(asyncio.Protocol):
         self._path = path
         self._pid = os.getpid()
         self._reader = FrameReader(REPLY_BYTES)
-        self._waiting: dict[int, _Answer | _Stream] = {}
+        self._waiting: dict[int, _PendingAnswer | _EventBuffer] = {}
         self._last_id = 0
         self._greeted = False
         self._error: BaseException | None = None
@@ -96,7 +96,7 @@ class Wire(asyncio.Protocol):
     async def ask(self, call: str, args: Mapping[str, Any], timeout: float) -> dict[str, Any]:
         """Returns the answer to one call. Cancelling the caller cancels the call at the agent."""
         whole: asyncio.Future[dict[str, Any]] = asyncio.get_running_loop().create_future()
-        number = self._send(_Answer(whole), call, args, deadline_ms=protocol.milliseconds(timeout))
+        number = self._send(_PendingAnswer(whole), call, args, deadline_ms=protocol.milliseconds(timeout))
         try:
             await self._writable.wait()
             return await whole
@@ -105,7 +105,7 @@ class Wire(asyncio.Protocol):
 
     async def stream(self, call: str, args: Mapping[str, Any]) -> AsyncGenerator[dict[str, Any]]:
         """Yields the answers of a stream until the generator is closed."""
-        replies, events, used = _Stream(), protocol.Events(), 0
+        replies, events, used = _EventBuffer(), protocol.Events(), 0
         number = self._send(replies, call, {**args, "credit": protocol.CREDIT})
         try:
             while True:
@@ -123,7 +123,7 @@ class Wire(asyncio.Protocol):
         finally:
             self._forget(number, unanswered=True)
 
-    async def _finish(self, number: int, replies: _Stream) -> None:
+    async def _finish(self, number: int, replies: _EventBuffer) -> None:
         """Cancels a stream, and waits until the agent has ended it."""
         self._write("cancel", {"id": number})
         with contextlib.suppress(ShoalError, TimeoutError):
@@ -131,7 +131,7 @@ class Wire(asyncio.Protocol):
                 while (await replies.next_reply()).get("more"):
                     pass
 
-    def _send(self, waiting: _Answer | _Stream, call: str, args: Mapping[str, Any], **fields: int) -> int:
+    def _send(self, waiting: _PendingAnswer | _EventBuffer, call: str, args: Mapping[str, Any], **fields: int) -> int:
         if self._error is not None:
             raise self._error
         number = self._write(call, args, **fields)

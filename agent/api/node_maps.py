@@ -34,12 +34,12 @@ _ENGINES = ("ollama_running", "llama_server_running", "llama_server_port")
 _DEVICE = tuple(field.name for field in attrs.fields(DeviceGroup) if field.init)
 
 # Selects the labels in the rows: all, none, or these keys.
-Labels = bool | tuple[str, ...]
+LabelSelection = bool | tuple[str, ...]
 LABELS = Argument("labels", either(flag, list_of(text(), most=_KEYS_MOST), bool), default=True)
 NODE: Check = text()
 
 
-def node_to_map(record: NodeRecord, *, labels: Labels, now: float, here: str) -> dict[str, Any]:
+def node_to_map(record: NodeRecord, *, labels: LabelSelection, now: float, here: str) -> dict[str, Any]:
     """Returns one node, always with the same fields; unknown ones are None.
 
     Only `labels` can be absent, if not requested. `vitals_age_ms`: time since the vitals were measured. `since_ms`: how
@@ -103,7 +103,7 @@ class NodeMaps(NamedTuple):
     records, because new vitals arrive every second. Subsets of labels differ by caller, and are packed each time.
     """
 
-    labels: Labels
+    labels: LabelSelection
     now: float
     here: str
 

@@ -15,7 +15,7 @@ TYPE_CHECKING = False
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Sequence
 
-    from .output import Row
+    from .output import TableRow
 
     Value = bool | int | float | str | None
 
@@ -41,8 +41,8 @@ class NodeColumn:
     def __init__(
         self,
         key: str,
-        cell: Callable[[Row], object],
-        value: Callable[[Row], Value] | None = None,
+        cell: Callable[[TableRow], object],
+        value: Callable[[TableRow], Value] | None = None,
         *,
         field: str = "",
         labels: Sequence[str] = (),
@@ -50,7 +50,7 @@ class NodeColumn:
         self.key = key
         self.header: str = key.removeprefix(_LABEL).upper()
         self.cell = cell
-        self.value: Callable[[Row], Value] = value or _text_of(cell)
+        self.value: Callable[[TableRow], Value] = value or _text_of(cell)
         self.field: str = field or key
         self.labels = labels
 
@@ -60,42 +60,42 @@ class NodeColumn:
         return self.header, self.cell
 
 
-def _text_of(cell: Callable[[Row], object]) -> Callable[[Row], Value]:
+def _text_of(cell: Callable[[TableRow], object]) -> Callable[[TableRow], Value]:
     """Returns the default `value` function of a column: the cell's text, or None if the cell is empty or `-`."""
 
-    def value(row: Row) -> Value:
+    def value(row: TableRow) -> Value:
         text = str(cell(row))
         return None if text in ("-", "") else text
 
     return value
 
 
-def _label(key: str) -> Callable[[Row], str]:
+def _label(key: str) -> Callable[[TableRow], str]:
     return lambda row: str(output.labels(row).get(key, "-"))
 
 
-def _label_value(key: str) -> Callable[[Row], Value]:
+def _label_value(key: str) -> Callable[[TableRow], Value]:
     return lambda row: output.labels(row).get(key)
 
 
-def _vital(key: str) -> Callable[[Row], Value]:
+def _vital(key: str) -> Callable[[TableRow], Value]:
     return lambda row: output.vital(row, key)
 
 
-def _seconds(key: str) -> Callable[[Row], Value]:
+def _seconds(key: str) -> Callable[[TableRow], Value]:
     return lambda row: None if row.get(key) is None else row[key] // 1000
 
 
-def _load(row: Row) -> Value:
+def _load(row: TableRow) -> Value:
     centi = _vital("load1_centi")(row)
     return centi / 100 if isinstance(centi, int) else None
 
 
-def _name(row: Row) -> str:
+def _name(row: TableRow) -> str:
     return row.get("name") or row["node_id"][:12]
 
 
-def _gpu(row: Row) -> str:
+def _gpu(row: TableRow) -> str:
     found = output.labels(row)
     count, name = found.get("gpu_count"), found.get("gpu_name")
     if not count and found.get("gpu_nvidia") is not True:
@@ -105,7 +105,7 @@ def _gpu(row: Row) -> str:
     return f"{count or 1} x {name or 'GPU'}{memory}{taken}"
 
 
-def schedule_text(row: Row) -> str:
+def schedule_text(row: TableRow) -> str:
     """Formats a node's cordon or drain state with the operator's reason: `draining 5m, 9m left: kernel update`."""
     text = str(row["schedulable"])
     if row["schedule_since_s"] is not None:
@@ -116,7 +116,7 @@ def schedule_text(row: Row) -> str:
     return f"{text}: {row['schedule_reason']}" if row["schedule_reason"] else text
 
 
-def _note(row: Row) -> str:
+def _note(row: TableRow) -> str:
     notes = ["here"] if row["here"] else []
     if row["schedulable"] != "yes":
         notes.append(str(row["schedulable"]))
@@ -200,7 +200,7 @@ def column_named(key: str, option: str) -> NodeColumn:
     return column
 
 
-def _label_cell(row: Row, key: str) -> str:
+def _label_cell(row: TableRow, key: str) -> str:
     value = output.labels(row).get(key)
     return "-" if value is None else label_text(value)
 
@@ -217,20 +217,20 @@ def columns_named(text: str) -> list[NodeColumn]:
     return [column_named(key, "--columns") for key in keys]
 
 
-def in_order(rows: Iterable[Row], column: NodeColumn, *, reverse: bool) -> list[Row]:
+def in_order(rows: Iterable[TableRow], column: NodeColumn, *, reverse: bool) -> list[TableRow]:
     """Sorts rows by the value of a column.
 
     Rows without a value come last in both directions; equal ones keep their order.
     """
-    known: list[Row] = []
-    unknown: list[Row] = []
+    known: list[TableRow] = []
+    unknown: list[TableRow] = []
     for row in rows:
         (unknown if column.value(row) is None else known).append(row)
     known.sort(key=lambda row: _sortable(column, row), reverse=reverse)
     return known + unknown
 
 
-def _sortable(column: NodeColumn, row: Row) -> tuple[int, bool | int | float | str]:
+def _sortable(column: NodeColumn, row: TableRow) -> tuple[int, bool | int | float | str]:
     """Returns a sort key. Numbers come before texts, because the type of a label can differ between nodes."""
     value = column.value(row)
     if column.key == "state" and value in STATES:

@@ -13,8 +13,8 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
     from typing import Any
 
-    Row = Mapping[str, Any]
-    Column = tuple[str, Callable[[Row], object]]
+    TableRow = Mapping[str, Any]
+    Column = tuple[str, Callable[[TableRow], object]]
 
 
 _PAINTS = {"alive": "32", "suspect": "33", "dead": "31", "left": "2", "failed": "31", "suspected": "33", "joined": "32"}
@@ -36,13 +36,13 @@ def write(text: str) -> None:
     sys.stdout.write(text + "\n")
 
 
-def warn(answer: Row) -> None:
+def warn(answer: TableRow) -> None:
     """Writes the warnings of an answer to stderr."""
     for warning in answer.get("warnings") or ():
         print(f"warning: {plain(warning)}", file=sys.stderr)
 
 
-def source(of: Row | None, *, here: bool = True) -> str:
+def source(of: TableRow | None, *, here: bool = True) -> str:
     """Returns where a label comes from. Users of other machines are shown by uid."""
     if not of:
         return "detected"
@@ -62,7 +62,7 @@ def user(uid: object) -> str:
         return f"uid {uid}"
 
 
-def write_outcome(answer: Row, text: str, form: str) -> None:
+def write_outcome(answer: TableRow, text: str, form: str) -> None:
     """Writes the result of a command: a line for people, or the whole answer as JSON."""
     if form == "json":
         write_json(answer)
@@ -80,7 +80,9 @@ def write_json(value: object, *, indent: int | None = 2) -> None:
     write(text if readable else json.dumps(value, indent=indent))
 
 
-def write_rows(answer: Row, rows: Sequence[Row], form: str, columns: Sequence[Column], *, headers: bool = True) -> None:
+def write_rows(
+    answer: TableRow, rows: Sequence[TableRow], form: str, columns: Sequence[Column], *, headers: bool = True
+) -> None:
     """Writes a list in the format `form`: the whole `answer` as JSON, or `rows` as JSON lines, names or a table."""
     if form == "json":
         write_json(answer)
@@ -94,7 +96,7 @@ def write_rows(answer: Row, rows: Sequence[Row], form: str, columns: Sequence[Co
 
 
 def write_csv(
-    rows: Iterable[Row], fields: Sequence[tuple[str, Callable[[Row], object]]], *, headers: bool = True
+    rows: Iterable[TableRow], fields: Sequence[tuple[str, Callable[[TableRow], object]]], *, headers: bool = True
 ) -> None:
     """Writes CSV (RFC 4180, with LF) with plain numbers; unknown values are empty.
 
@@ -116,7 +118,7 @@ def _csv_cell(value: object) -> str:
     return f"'{text}" if isinstance(value, str) and text.startswith(_FORMULA) else text
 
 
-def write_words(rows: Iterable[Row]) -> None:
+def write_words(rows: Iterable[TableRow]) -> None:
     """Writes each row's name, or its node id if the name is not shell-safe. Skips rows where neither is safe.
 
     `ssh $(shoal find REQ -o name)` must not pass an option or command to ssh. The agent checks names too, but it may be
@@ -133,7 +135,7 @@ def is_word(text: str) -> bool:
     return _WORD.fullmatch(text) is not None
 
 
-def write_table(rows: Iterable[Row], columns: Sequence[Column], *, headers: bool = True) -> None:
+def write_table(rows: Iterable[TableRow], columns: Sequence[Column], *, headers: bool = True) -> None:
     lines = [[escaped(header) for header, _ in columns]]
     lines += [[plain(cell(row)) for _, cell in columns] for row in rows]
     width = _terminal_width()
@@ -210,8 +212,8 @@ def plain(value: object) -> str:
     return ("true" if value else "false") if isinstance(value, bool) else escaped(str(value))
 
 
-def labels(row: Row) -> Row:
-    found: Row | None = row.get("labels")
+def labels(row: TableRow) -> TableRow:
+    found: TableRow | None = row.get("labels")
     return found or {}
 
 
@@ -240,17 +242,17 @@ def value_type(value: bool | int | str) -> str:  # noqa: FBT001 - a value, not a
     return "Bool" if isinstance(value, bool) else "Int" if isinstance(value, int) else "Str"
 
 
-def vital(row: Row, key: str) -> Any:
-    found: Row | None = row.get("vitals")
+def vital(row: TableRow, key: str) -> Any:
+    found: TableRow | None = row.get("vitals")
     return found.get(key) if found else None
 
 
-def load(row: Row) -> str:
+def load(row: TableRow) -> str:
     """Returns the load average of the last minute."""
     centi = vital(row, "load1_centi")
     return f"{centi / 100:.2f}" if isinstance(centi, int) else "-"
 
 
-def free(row: Row) -> str:
+def free(row: TableRow) -> str:
     """Returns the free memory."""
     return amount(vital(row, "ram_available_mb"))

@@ -28,7 +28,7 @@ if TYPE_CHECKING:
     from typing import Any, Self
 
     from .. import Replica
-    from .questions import AnyAddress, AnyNode, Labels
+    from .questions import AnyAddress, AnyNode, LabelSelection
     from .values import Change
 
 
@@ -289,7 +289,7 @@ class Client(Queries):
         self.call("keys_remove", {"id": key, "force": force})
 
     def watch(
-        self, *, labels: Labels = True, vitals: bool = False, bookmarks: bool = False, resume: str = ""
+        self, *, labels: LabelSelection = True, vitals: bool = False, bookmarks: bool = False, resume: str = ""
     ) -> Iterator[Change]:
         """Yields changes without end, on a separate connection.
 
@@ -328,7 +328,9 @@ class Client(Queries):
                 self.version()
                 return
 
-    def events(self, *, labels: Labels = True, vitals: bool = False, resume: str = "") -> Iterator[dict[str, Any]]:
+    def events(
+        self, *, labels: LabelSelection = True, vitals: bool = False, resume: str = ""
+    ) -> Iterator[dict[str, Any]]:
         """Yields the changes of `watch` as plain maps."""
         yield from self._stream("watch", questions.watch(labels, vitals=vitals, resume=resume))
 

@@ -12,7 +12,7 @@ if TYPE_CHECKING:
     from collections.abc import Iterable, Mapping
     from typing import Any
 
-    from .questions import AnyNode, Labels, Question
+    from .questions import AnyNode, LabelSelection, Question
     from .values import Decision, Explanation, Found, Label, Members, Node, ShownNode
 
 
@@ -39,7 +39,7 @@ class Queries(ABC):
         requirement: object = "",
         limit: int | None = None,
         *,
-        labels: Labels = True,
+        labels: LabelSelection = True,
         key: str | None = None,
         options: Mapping[str, Any] | None = None,
         explain: bool = False,
@@ -73,7 +73,7 @@ class Queries(ABC):
         key: str | None = None,
         seed: int | None = None,
         explain: str = "never",
-        labels: Labels = True,
+        labels: LabelSelection = True,
         claim: bool | Mapping[str, Any] = False,
     ) -> Decision:
         """Chooses the node, or nodes, for a task. If none fits, `ok` is False.
@@ -106,7 +106,7 @@ class Queries(ABC):
         return self._ask(questions.explain(requirement, task=task, node=node, options=options, limit=limit))
 
     def members(
-        self, requirement: object = "", *, labels: Labels = True, states: Iterable[str] | None = None
+        self, requirement: object = "", *, labels: LabelSelection = True, states: Iterable[str] | None = None
     ) -> Members:
         """Returns all known nodes, even dead or cordoned, sorted by name. `states`: alive, suspect, dead or left."""
         return self._ask(questions.members(requirement, labels=labels, states=states))

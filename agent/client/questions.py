@@ -19,7 +19,7 @@ if TYPE_CHECKING:
 
     from .values import Change, Decision, Explanation, Found, Members, Node, ShownNode
 
-    Labels = bool | Iterable[str]
+    LabelSelection = bool | Iterable[str]
     AnyAddress = str | tuple[str, int]
     AnyNode = str | Node | Mapping[str, Any]
     Question = tuple[str, dict[str, Any], Callable[[Mapping[str, Any]], Any]]
@@ -128,7 +128,7 @@ def _no_address(value: object) -> BadArgument:
     )
 
 
-def labels_argument(labels: Labels) -> bool | list[str]:
+def labels_argument(labels: LabelSelection) -> bool | list[str]:
     """Returns the selection of labels: all, none, or these keys. Raises BadArgument."""
     if isinstance(labels, bool):
         return labels
@@ -144,7 +144,7 @@ def seconds(timeout: object, most: float = LONGEST_SECONDS) -> float:
     return max(0, min(timeout, most))
 
 
-def watch(labels: Labels, **switches: object) -> dict[str, Any]:
+def watch(labels: LabelSelection, **switches: object) -> dict[str, Any]:
     """Returns the arguments of the stream `watch`, without the switches that are off."""
     return {"labels": labels_argument(labels), **{name: value for name, value in switches.items() if value}}
 
@@ -169,7 +169,7 @@ def find(  # noqa: PLR0913 - the arguments of the call, each with a default
     requirement: object,
     limit: int | None,
     *,
-    labels: Labels,
+    labels: LabelSelection,
     options: Mapping[str, Any] | None,
     explain: bool,
     review: bool,
@@ -185,7 +185,7 @@ def place(  # noqa: PLR0913 - the arguments of the call
     options: Mapping[str, Any] | None,
     policy: Mapping[str, Any] | None,
     explain: str,
-    labels: Labels,
+    labels: LabelSelection,
     claim: Any,
 ) -> Question:
     args = given(task=task, options=options, policy=policy, explain=explain, labels=labels_argument(labels))
@@ -209,7 +209,7 @@ def explain(
     return "explain", args, _explanation
 
 
-def members(requirement: object, *, labels: Labels, states: Iterable[str] | None) -> Question:
+def members(requirement: object, *, labels: LabelSelection, states: Iterable[str] | None) -> Question:
     args = given(requirement=requirement_text(requirement), states=states)
     args["labels"] = labels_argument(labels)
     return "members", args, _members

@@ -16,7 +16,7 @@ from ...gossip.values.address import address_text
 from ...gossip.values.member import Address
 from .addresses import GOSSIP_PORT, HTTP_PORT, NoAddress, advertised_address, bind_address
 
-Network = ipaddress.IPv4Network | ipaddress.IPv6Network
+IpNetwork = ipaddress.IPv4Network | ipaddress.IPv6Network
 
 # Linux limits interface names to 15 characters. A letter is required, so a misspelt IPv4 address does not match.
 _INTERFACE = re.compile(r"(?=.*[A-Za-z])[A-Za-z0-9_][A-Za-z0-9_.@-]{0,14}")
@@ -33,7 +33,7 @@ class OwnAddress:
     """
 
     interface: str = ""
-    network: Network | None = None
+    network: IpNetwork | None = None
     port: int | None = None
 
     @property
@@ -129,7 +129,7 @@ def _split(text: str, lowest_port: int) -> tuple[str, int | None]:
     return where, int(port)
 
 
-def _network(text: str) -> Network:
+def _network(text: str) -> IpNetwork:
     try:
         return ipaddress.ip_network(text)
     except ValueError:

@@ -33,7 +33,7 @@ from .embed import open_as
 from .embedded import CALL_SECONDS, EmbeddedAgent
 
 if TYPE_CHECKING:
-    from ..client.questions import AnyAddress, AnyNode, Labels
+    from ..client.questions import AnyAddress, AnyNode, LabelSelection
 
 log: structlog.typing.FilteringBoundLogger = structlog.get_logger("shoal.agent")
 
@@ -51,7 +51,7 @@ class ThreadedAgent(EmbeddedAgent):
 
     _queues: weakref.WeakSet[PolledQueue]
 
-    def changes(self, *, labels: Labels = True, vitals: bool = False) -> PolledChanges:  # pyright: ignore[reportIncompatibleMethodOverride]
+    def changes(self, *, labels: LabelSelection = True, vitals: bool = False) -> PolledChanges:  # pyright: ignore[reportIncompatibleMethodOverride]
         """Returns the changes from now on, to be polled: `with agent.changes() as changes: changes.poll(1.0)`."""
         self._must_run()
         convert, queue = self._converter(labels), self._new_queue(vitals=vitals)
@@ -59,7 +59,7 @@ class ThreadedAgent(EmbeddedAgent):
         return PolledChanges(queue, convert, lambda: self._close(queue))
 
     def watch(  # pyright: ignore[reportIncompatibleMethodOverride]
-        self, *, labels: Labels = True, vitals: bool = False, bookmarks: bool = False, resume: str = ""
+        self, *, labels: LabelSelection = True, vitals: bool = False, bookmarks: bool = False, resume: str = ""
     ) -> Iterator[Change]:
         """Yields a `snapshot` with all nodes, then each change (see `Client.watch`). Raises AgentClosed at the end."""
         self._must_run()

@@ -20,7 +20,7 @@ from ..client import questions
 from ..errors import BadRequirement
 
 if TYPE_CHECKING:
-    from ..client.questions import Labels
+    from ..client.questions import LabelSelection
 
 
 # Programs repeat their requirements, and the search for contradictions takes longer than a query.
@@ -37,7 +37,7 @@ def requirement_of(requirement: object) -> PlacementRequirement:
     return requirement
 
 
-def label_keys(labels: Labels) -> bool | tuple[str, ...]:
+def label_keys(labels: LabelSelection) -> bool | tuple[str, ...]:
     keys = questions.labels_argument(labels)
     return keys if isinstance(keys, bool) else taken(LABELS.check, keys, LABELS.name)
 

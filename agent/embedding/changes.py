@@ -15,7 +15,7 @@ from ..client.questions import seconds
 from ..client.values import Change
 from ..cluster.subscriptions import QUEUE, Missed, NodeEvent, Subscription, Subscriptions
 
-_Reader = Callable[[NodeEvent | Missed], Change]
+_ChangeConverter = Callable[[NodeEvent | Missed], Change]
 
 
 def begin_watch(agent: AgentHandle, queue: Subscription, resume: str) -> str:
@@ -40,7 +40,10 @@ class Changes:
     """
 
     def __init__(
-        self, subscription: Subscription, change_of: _Reader, until_end: Callable[[], AbstractContextManager[None]]
+        self,
+        subscription: Subscription,
+        change_of: _ChangeConverter,
+        until_end: Callable[[], AbstractContextManager[None]],
     ) -> None:
         self._until_end = until_end
         self._subscription = subscription
@@ -78,7 +81,7 @@ class PolledChanges:
     A reader that is too slow gets one `resync` with all nodes instead of the missed changes.
     """
 
-    def __init__(self, queue: PolledQueue, change_of: _Reader, close: Callable[[], None]) -> None:
+    def __init__(self, queue: PolledQueue, change_of: _ChangeConverter, close: Callable[[], None]) -> None:
         self._queue = queue
         self._change_of = change_of
         self._close = close

@@ -36,7 +36,7 @@ from .node_values import node_value, node_values
 from .queries import Snapshot, ViewQueries
 
 if TYPE_CHECKING:
-    from ..client.questions import AnyAddress, Labels
+    from ..client.questions import AnyAddress, LabelSelection
 
 Result = TypeVar("Result")
 
@@ -152,7 +152,7 @@ class EmbeddedAgent(ViewQueries, Queries, ClaimCalls):
             if not self._agent.ending.is_set() and not self._is_child:
                 self._in_loop(held.close)
 
-    def changes(self, *, labels: Labels = True, vitals: bool = False) -> Changes:
+    def changes(self, *, labels: LabelSelection = True, vitals: bool = False) -> Changes:
         """Returns the changes from now on, in a limited queue: `with agent.changes() as changes`.
 
         Raises:
@@ -163,7 +163,7 @@ class EmbeddedAgent(ViewQueries, Queries, ClaimCalls):
         return Changes(self._handle.watchers.subscribe(vitals=vitals), self._converter(labels), self._until_end)
 
     async def watch(
-        self, *, labels: Labels = True, vitals: bool = False, bookmarks: bool = False, resume: str = ""
+        self, *, labels: LabelSelection = True, vitals: bool = False, bookmarks: bool = False, resume: str = ""
     ) -> AsyncIterator[Change]:
         """Yields a `snapshot` with all nodes, then each change. See `Client.watch` and `changes`."""
         self._must_run()
@@ -182,7 +182,7 @@ class EmbeddedAgent(ViewQueries, Queries, ClaimCalls):
     def _mark(self, kind: str, token: str) -> Change:
         return Change(kind, token=token, isolated=self._handle.view.isolated)
 
-    def _converter(self, labels: Labels) -> Callable[[NodeEvent | Missed], Change]:
+    def _converter(self, labels: LabelSelection) -> Callable[[NodeEvent | Missed], Change]:
         return functools.partial(self.change_of, labels=label_keys(labels))
 
     def _all_nodes(self, kind: str, *, labels: bool | tuple[str, ...]) -> Change:

@@ -14,7 +14,7 @@ from ...placement.index.ages import ages_of
 from ...placement.index.view import View
 from ...placement.nodes.facts import NodeFacts
 from ...placement.nodes.node_record import NodeRecord
-from ..api.node_maps import Labels
+from ..api.node_maps import LabelSelection
 from ..client.values import Node, Picture, Runtime, Vitals
 
 _NO_LABELS: Mapping[str, CapValue] = MappingProxyType({})
@@ -23,12 +23,12 @@ _runtime = attrgetter("name", *Runtime._fields[1:])
 
 
 @attrs.define
-class _Asked:
+class _AnswerContext:
     """The data that all nodes of one answer share. Never changed; a frozen class is slower to create."""
 
     now: float
     here: str
-    keys: Labels
+    keys: LabelSelection
     fit_score: int | None
 
 
@@ -40,7 +40,7 @@ class _NodeOfView(Node):
 
     __slots__ = ("_asked",)
     _source: NodeRecord
-    _asked: _Asked
+    _asked: _AnswerContext
     # `node_values` sets both slots. A constructor in Python would double the time for each node.
     __init__: Any = object.__init__
 
@@ -107,10 +107,10 @@ class _NodeOfView(Node):
 
 
 def node_values(
-    records: Iterable[NodeRecord], now: float, here: str, *, labels: Labels = True, fit_score: int | None = None
+    records: Iterable[NodeRecord], now: float, here: str, *, labels: LabelSelection = True, fit_score: int | None = None
 ) -> tuple[Node, ...]:
     """Converts records to the same nodes that the socket would return."""
-    asked = _Asked(now, here, labels, fit_score)
+    asked = _AnswerContext(now, here, labels, fit_score)
     nodes: list[Node] = []
     for record in records:
         node = _NodeOfView()
@@ -119,11 +119,11 @@ def node_values(
     return tuple(nodes)
 
 
-def node_value(record: NodeRecord, now: float, here: str, *, labels: Labels = True) -> Node:
+def node_value(record: NodeRecord, now: float, here: str, *, labels: LabelSelection = True) -> Node:
     return node_values((record,), now, here, labels=labels)[0]
 
 
-def chosen_value(node: NodeFacts, fit_score: int, now: float, here: str, *, labels: Labels) -> Node:
+def chosen_value(node: NodeFacts, fit_score: int, now: float, here: str, *, labels: LabelSelection) -> Node:
     """Converts a node of a placement, with its fit score and tier."""
     assert node.record is not None  # noqa: S101 - the facts of a view are made of its records
     return node_values((node.record,), now, here, labels=labels, fit_score=fit_score)[0]

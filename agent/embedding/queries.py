@@ -36,7 +36,7 @@ from .arguments import asked_options, find_options, label_keys, policy_of, requi
 from .node_values import chosen_value, node_values, picture_value
 
 if TYPE_CHECKING:
-    from ..client.questions import AnyNode, Labels
+    from ..client.questions import AnyNode, LabelSelection
 
 # Placement would import these modules lazily, when the host program may have no free descriptor, or be forking.
 import_module("difflib")
@@ -77,7 +77,7 @@ class ViewQueries(ABC):
         requirement: object = "",
         limit: int | None = None,
         *,
-        labels: Labels = True,
+        labels: LabelSelection = True,
         key: str | None = None,
         options: Mapping[str, Any] | Options | None = None,
         explain: bool = False,
@@ -120,7 +120,7 @@ class ViewQueries(ABC):
         key: str | None = None,
         seed: int | None = None,
         explain: str = checks.NEVER,
-        labels: Labels = True,
+        labels: LabelSelection = True,
         claim: bool | Mapping[str, Any] = False,
     ) -> Decision:
         """See `Queries.place`. With `claim`, the agent decides, so the arguments must be text and maps."""

@@ -56,10 +56,10 @@ def parse_requirement(text: str) -> PlacementRequirement:
     """Parses a requirement. Raises RequirementSyntaxError, which has the column."""
     if type(text) is not str or len(text) > MAX_TEXT:
         raise RequirementSyntaxError("", 1, f"wanted a text of at most {MAX_TEXT} characters")
-    return _Parser(text).requirement()
+    return _RequirementParser(text).requirement()
 
 
-class _Parser(Scanner):
+class _RequirementParser(Scanner):
     """Recursive descent over the text. Methods return lists of terms that must all hold."""
 
     def requirement(self) -> PlacementRequirement:

@@ -209,7 +209,7 @@ def decode_record(data: bytes) -> NodeCapabilities:
         raise RecordError(path="record", problem=f"wanted bytes, got {shown(data)}")
     if len(data) > MAX_RECORD_BYTES:
         raise RecordError(path="record", problem=f"{len(data)} bytes; at most {MAX_RECORD_BYTES}")
-    reader = _Reader(data)
+    reader = _MsgpackReader(data)
     parts = reader.array("record", least=_RECORD_ITEMS)
     (version,) = reader.scalars(1, "version")
     if type(version) is not int or version != VERSION:
@@ -232,7 +232,7 @@ def decode_record(data: bytes) -> NodeCapabilities:
         raise RecordError(path=error.path, problem=f"wanted {error.wanted}, got {shown(error.got)}") from error
 
 
-def _named(reader: "_Reader") -> Iterator[tuple[Name, CapValue]]:
+def _named(reader: "_MsgpackReader") -> Iterator[tuple[Name, CapValue]]:
     """Yields all labels, by name, or by code if the code is unknown here."""
     for path, value in (("trues", True), ("falses", False)):
         for name in reader.scalars(reader.array(path), path):
@@ -256,7 +256,7 @@ def _known(name: object, path: str) -> Name:
     return name if label is None else label.name
 
 
-def _group(reader: "_Reader", path: str) -> DeviceGroup:
+def _group(reader: "_MsgpackReader", path: str) -> DeviceGroup:
     items = reader.array(path, least=len(_GROUP_FIELDS))
     names = (*_GROUP_FIELDS, _GROUP_MEMORY)[:items]
     fields: dict[str, Any] = dict(zip(names, reader.scalars(len(names), path), strict=True))
@@ -279,7 +279,7 @@ def _coded(value: object, names: dict[int, str], path: str) -> object:
     return names.get(value, f"code_{value}")
 
 
-class _Reader:
+class _MsgpackReader:
     """Reads arrays and scalars of a msgpack value one by one, so that invalid nested data is never constructed."""
 
     def __init__(self, data: bytes) -> None:

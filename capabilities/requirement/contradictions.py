@@ -18,7 +18,7 @@ from .versions import VersionBound
 
 
 @attrs.frozen
-class _Conflict:
+class _Contradiction:
     """A minimal set of conflicting terms, as text. `own`: the conflict needs no term of an enclosing group."""
 
     terms: tuple[str, ...]
@@ -32,7 +32,7 @@ def refuse_contradictions(terms: Sequence[Constraint]) -> None:
         raise ContradictionError(conflict.terms)
 
 
-def _conflict(terms: Sequence[Constraint], around: Sequence[Scalar], *, in_device: bool) -> _Conflict | None:
+def _conflict(terms: Sequence[Constraint], around: Sequence[Scalar], *, in_device: bool) -> _Contradiction | None:
     """Returns the first conflict among `terms`, or between them and the terms of enclosing groups (`around`)."""
     own = [term for term in terms if not isinstance(term, (AnyOf, Devices))]
     for key in dict.fromkeys(term.key for term in own):
@@ -41,7 +41,7 @@ def _conflict(terms: Sequence[Constraint], around: Sequence[Scalar], *, in_devic
         for together in (inside, [*outside, *inside]):
             if not _possible(together):
                 texts = tuple(write_term(term, in_device=in_device) for term in _core(together))
-                return _Conflict(texts, own=together is inside)
+                return _Contradiction(texts, own=together is inside)
     for term in terms:
         found = None
         if isinstance(term, Devices):
@@ -53,7 +53,7 @@ def _conflict(terms: Sequence[Constraint], around: Sequence[Scalar], *, in_devic
     return None
 
 
-def _in_alternatives(term: AnyOf, around: Sequence[Scalar], *, in_device: bool) -> _Conflict | None:
+def _in_alternatives(term: AnyOf, around: Sequence[Scalar], *, in_device: bool) -> _Contradiction | None:
     """Returns a conflict if any alternative contradicts itself, or if every alternative contradicts `around`."""
     clashes = [_conflict(terms, around, in_device=in_device) for terms in term.alternatives]
     for clash in clashes:
@@ -64,7 +64,7 @@ def _in_alternatives(term: AnyOf, around: Sequence[Scalar], *, in_device: bool) 
     involved = {text for clash in clashes if clash is not None for text in clash.terms}
     outside = dict.fromkeys(write_term(outer, in_device=in_device) for outer in around)
     named = [text for text in outside if text in involved]
-    return _Conflict((*named, write_term(term, in_device=in_device)), own=False)
+    return _Contradiction((*named, write_term(term, in_device=in_device)), own=False)
 
 
 def _possible(terms: Sequence[Scalar]) -> bool:

@@ -9,7 +9,7 @@ from collections.abc import Iterable
 from typing import TypeAlias
 
 from ..values.devices import DEVICE_FIELDS
-from ..values.labels import Form, Label, form_for, lookup
+from ..values.labels import Form, LabelDefinition, form_for, lookup
 from ..values.quoting import quote
 from ..values.values import CapValue, Kind
 from . import terms
@@ -28,11 +28,11 @@ _BARE = re.compile(r"[A-Za-z_][A-Za-z0-9_.\-/:+@]*")
 _BARE_PATTERN = re.compile(r"[A-Za-z0-9_*?][A-Za-z0-9_.\-/:+@*?]*")
 
 
-def label_of(key: str, *, in_device: bool) -> Label | None:
+def label_of(key: str, *, in_device: bool) -> LabelDefinition | None:
     return DEVICE_FIELDS.get(key) if in_device else lookup(key)
 
 
-def form_of(key: str, label: Label | None) -> Form:
+def form_of(key: str, label: LabelDefinition | None) -> Form:
     return label.form if label is not None else form_for(key)
 
 

@@ -11,7 +11,7 @@ from types import MappingProxyType
 import attrs
 
 from .errors import ValueRefused
-from .labels import Form, Label, Role
+from .labels import Form, LabelDefinition, Role
 from .values import CapValue, Kind, check_bool, check_int, check_str
 
 # Limit of devices in a group, far above real machines. It keeps sums small for hostile records.
@@ -22,13 +22,13 @@ MAX_GROUPS = 64
 KIND_PATTERN = re.compile(r"[a-z][a-z0-9_]{0,31}")
 
 # The fields that a `Devices` term can use: `gpu[vram_mb>=24GB, compute>=8.9]`.
-DEVICE_FIELDS: Mapping[str, Label] = MappingProxyType(
+DEVICE_FIELDS: Mapping[str, LabelDefinition] = MappingProxyType(
     {
         row.name: row
         for row in (
-            Label(name="vendor", kind=Kind.STR, meaning="maker: nvidia, amd, intel ...", role=Role.DEVICE),
-            Label(name="model", kind=Kind.STR, meaning="model as a slug: a100-sxm4-80gb", role=Role.DEVICE),
-            Label(
+            LabelDefinition(name="vendor", kind=Kind.STR, meaning="maker: nvidia, amd, intel ...", role=Role.DEVICE),
+            LabelDefinition(name="model", kind=Kind.STR, meaning="model as a slug: a100-sxm4-80gb", role=Role.DEVICE),
+            LabelDefinition(
                 name="vram_mb",
                 kind=Kind.INT,
                 meaning="memory of one device; unknown when it is the machine's",
@@ -36,7 +36,7 @@ DEVICE_FIELDS: Mapping[str, Label] = MappingProxyType(
                 form=Form.MEBIBYTES,
                 role=Role.DEVICE,
             ),
-            Label(
+            LabelDefinition(
                 name="compute",
                 kind=Kind.INT,
                 meaning="compute capability: 8.9 is 809",
@@ -44,10 +44,12 @@ DEVICE_FIELDS: Mapping[str, Label] = MappingProxyType(
                 form=Form.HUNDREDS,
                 role=Role.DEVICE,
             ),
-            Label(name="numa", kind=Kind.INT, meaning="NUMA node of the device", role=Role.DEVICE),
-            Label(name="mig", kind=Kind.BOOL, meaning="an instance of a divided GPU", role=Role.DEVICE),
-            Label(name="unified", kind=Kind.BOOL, meaning="shares the memory of the machine", role=Role.DEVICE),
-            Label(
+            LabelDefinition(name="numa", kind=Kind.INT, meaning="NUMA node of the device", role=Role.DEVICE),
+            LabelDefinition(name="mig", kind=Kind.BOOL, meaning="an instance of a divided GPU", role=Role.DEVICE),
+            LabelDefinition(
+                name="unified", kind=Kind.BOOL, meaning="shares the memory of the machine", role=Role.DEVICE
+            ),
+            LabelDefinition(
                 name="memory_mb",
                 kind=Kind.INT,
                 meaning="memory that a job can use on one device, its own or shared",

@@ -44,7 +44,7 @@ class Role(enum.Enum):
 
 
 @attrs.frozen
-class Label:
+class LabelDefinition:
     """One well-known name. `code`: None if it has no binary form. `only_true`: the label is absent instead of false."""
 
     name: str
@@ -215,27 +215,29 @@ def form_for(name: str, unit: str = "") -> Form:
     return Form.HUNDREDS if unit == "a*100+b" else Form.PLAIN
 
 
-def _feature(name: str, code: int | None = None) -> Label:
+def _feature(name: str, code: int | None = None) -> LabelDefinition:
     meaning = "instruction set common to all online CPUs"
-    return Label(name="cpu_feature_" + name, kind=BOOL, meaning=meaning, code=code, only_true=True)
+    return LabelDefinition(name="cpu_feature_" + name, kind=BOOL, meaning=meaning, code=code, only_true=True)
 
 
-def _tool(name: str, code: int | None = None) -> Label:
-    return Label(name="tool_" + name, kind=BOOL, meaning="the program is installed", code=code, only_true=True)
+def _tool(name: str, code: int | None = None) -> LabelDefinition:
+    return LabelDefinition(
+        name="tool_" + name, kind=BOOL, meaning="the program is installed", code=code, only_true=True
+    )
 
 
-def _tool_version(name: str, code: int | None = None) -> Label:
-    return Label(name=f"tool_{name}_version", kind=STR, meaning="version of the program", code=code)
+def _tool_version(name: str, code: int | None = None) -> LabelDefinition:
+    return LabelDefinition(name=f"tool_{name}_version", kind=STR, meaning="version of the program", code=code)
 
 
-def _accelerator(name: str, code: int | None = None) -> Label:
+def _accelerator(name: str, code: int | None = None) -> LabelDefinition:
     meaning = "usable accelerators of this vendor other than GPUs"
-    return Label(name="accelerator_" + name, kind=INT, meaning=meaning, code=code, unit="devices")
+    return LabelDefinition(name="accelerator_" + name, kind=INT, meaning=meaning, code=code, unit="devices")
 
 
-def _all_labels() -> dict[str, Label]:
+def _all_labels() -> dict[str, LabelDefinition]:
     rows = [
-        Label(name=name, kind=kind, meaning=meaning, code=code, unit=unit, form=form_for(name, unit))
+        LabelDefinition(name=name, kind=kind, meaning=meaning, code=code, unit=unit, form=form_for(name, unit))
         for code, name, kind, unit, meaning in _TABLE
     ]
     rows.extend(_feature(name, code) for code, name in _FEATURES)
@@ -245,19 +247,21 @@ def _all_labels() -> dict[str, Label]:
     return {row.name: row for row in rows}
 
 
-def _unlabelled(table: Iterable[tuple[str, Kind, str, str]], role: Role) -> Mapping[str, Label]:
+def _unlabelled(table: Iterable[tuple[str, Kind, str, str]], role: Role) -> Mapping[str, LabelDefinition]:
     rows = (
-        Label(name=name, kind=kind, meaning=meaning, unit=unit, form=form_for(name, unit), role=role)
+        LabelDefinition(name=name, kind=kind, meaning=meaning, unit=unit, form=form_for(name, unit), role=role)
         for name, kind, unit, meaning in table
     )
     return MappingProxyType({row.name: row for row in rows})
 
 
-LABELS: Mapping[str, Label] = MappingProxyType(_all_labels())
-BY_CODE: Mapping[int, Label] = MappingProxyType({row.code: row for row in LABELS.values() if row.code is not None})
-VITALS: Mapping[str, Label] = _unlabelled(_VITALS, Role.VITAL)
-ENGINES: Mapping[str, Label] = _unlabelled(_ENGINES, Role.ENGINE)
-NODE_FACTS: Mapping[str, Label] = _unlabelled(_NODE, Role.NODE)
+LABELS: Mapping[str, LabelDefinition] = MappingProxyType(_all_labels())
+BY_CODE: Mapping[int, LabelDefinition] = MappingProxyType(
+    {row.code: row for row in LABELS.values() if row.code is not None}
+)
+VITALS: Mapping[str, LabelDefinition] = _unlabelled(_VITALS, Role.VITAL)
+ENGINES: Mapping[str, LabelDefinition] = _unlabelled(_ENGINES, Role.ENGINE)
+NODE_FACTS: Mapping[str, LabelDefinition] = _unlabelled(_NODE, Role.NODE)
 
 
 # Prefix of keys for published runtimes (`requirement.runtime_keys`). No label may begin with it.
@@ -269,7 +273,7 @@ def is_node_key(key: str) -> bool:
     return key in NODE_FACTS or key.startswith(RUNTIME_PREFIX)
 
 
-def lookup(name: str) -> Label | None:
+def lookup(name: str) -> LabelDefinition | None:
     """Returns the label, vital, engine fact, node fact, or member of an open family (`tool_*`) with this name."""
     known = LABELS.get(name) or VITALS.get(name) or ENGINES.get(name) or NODE_FACTS.get(name)
     if known is not None:

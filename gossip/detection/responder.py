@@ -11,7 +11,7 @@ from ..dissemination.vitals_relay import VitalsRelay
 from ..membership.refutation import Refutation
 from ..state.core import Core
 from ..values.effects import Purpose
-from ..values.member import ACCUSER_BYTES, Address, Claim, Rank
+from ..values.member import ACCUSER_BYTES, Address, LivenessClaim, Rank
 from ..values.precedence import standing
 from ..wire import codec as wire
 from ..wire import items
@@ -51,13 +51,13 @@ class Responder:
     def judge_view(self, ping: Ping, now: float) -> None:
         """Refutes a ping's claim about this node, if needed. Call it first, so that the ack carries the refutation."""
         if ping.target == self._core.identity.node_id:
-            view = Claim(ping.target, ping.target_generation, ping.view_incarnation, ping.view_rank)
+            view = LivenessClaim(ping.target, ping.target_generation, ping.view_incarnation, ping.view_rank)
             self._refutation.about_me(view, now)
 
     def accuses(self, ping: Ping) -> bool:
         """Returns True if a ping shows this node as suspect, dead or left, or in a version that it has not reached."""
         mine = self._core.me.claim
-        view = Claim(ping.target, ping.target_generation, ping.view_incarnation, ping.view_rank)
+        view = LivenessClaim(ping.target, ping.target_generation, ping.view_incarnation, ping.view_rank)
         return ping.target == mine.node_id and standing(view) > standing(mine)
 
     def judge_ack(self, ack: Ack, now: float) -> None:
@@ -68,7 +68,9 @@ class Responder:
         core, seen = self._core, ack.items.view
         if seen is not None and seen.generation == core.identity.generation and seen.rank in _DOUBTED:
             refused = (ack.sender.node_id[:ACCUSER_BYTES],) if seen.refused else ()
-            claim = Claim(core.identity.node_id, seen.generation, seen.incarnation, seen.rank, None, refused, refused)
+            claim = LivenessClaim(
+                core.identity.node_id, seen.generation, seen.incarnation, seen.rank, None, refused, refused
+            )
             self._refutation.about_me(claim, now)
 
     def meant_for_another(self, ping: Ping) -> bool:

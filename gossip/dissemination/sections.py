@@ -33,7 +33,7 @@ _SCAN_SECONDS = 0.05
 _ASK_SECONDS = 5.0
 
 
-class _Wanted:
+class _MissingSection:
     """A section that this node knows of and does not have."""
 
     __slots__ = ("asked", "due", "tries", "version", "via")
@@ -53,7 +53,7 @@ class Sections:
     def __init__(self, core: Core, broadcast: Broadcast) -> None:
         self._core = core
         self._broadcast = broadcast
-        self._wanted: dict[tuple[bytes, int], _Wanted] = {}
+        self._wanted: dict[tuple[bytes, int], _MissingSection] = {}
         self._asks: dict[int, list[tuple[bytes, int]]] = {}
         self._next_ask = 0
         self._scan_at = float("inf")
@@ -170,7 +170,7 @@ class Sections:
             self._core.count("sections not pulled: too many")
             return
         wait = spread_time(self._core.settings, self._core.table.size) * (1 + self._core.chance.random())
-        self._wanted[key] = _Wanted(version, via, now + wait)
+        self._wanted[key] = _MissingSection(version, via, now + wait)
         self._schedule_scan(wait, now)
 
     def _schedule_scan(self, after: float, now: float) -> None:
@@ -206,7 +206,7 @@ class Sections:
                 return
             self._pull(source, keys[:_MOST_WANTS])
 
-    def _source(self, owner: bytes, wanted: _Wanted) -> bytes | None:
+    def _source(self, owner: bytes, wanted: _MissingSection) -> bytes | None:
         """Returns the member to ask: the sender of the row, then a random member, then the owner.
 
         Returns None after the last try.

@@ -18,7 +18,7 @@ from ..wire.frames import PAYLOAD_BYTES
 from ..wire.items import pack_row
 from ..wire.messages import (
     Ack,
-    Call,
+    CallRequest,
     Flag,
     Gossip,
     Message,
@@ -256,7 +256,7 @@ class Dispatch:
                 return core.message(wire.PUSHED)
             case Pull():
                 return parts.sections.serve(message, now)
-            case Call():
+            case CallRequest():
                 self._call(message)
                 return None
             case _:
@@ -269,7 +269,7 @@ class Dispatch:
         if isinstance(message, Sync):
             self._met()
 
-    def _call(self, call: Call) -> None:
+    def _call(self, call: CallRequest) -> None:
         """Passes a call to the agent. Refuses callers that are not in the member table with the claimed address."""
         core, sender = self._core, call.sender.node_id
         entry = core.table.get(sender)

@@ -15,7 +15,7 @@ from ..dissemination.vitals_relay import VitalsRelay
 from ..state.core import Core
 from ..state.rate_limits import NewsSource
 from ..values import precedence
-from ..values.member import Address, Claim, Rank, SectionKind
+from ..values.member import Address, LivenessClaim, Rank, SectionKind
 from ..wire.messages import Ack, Head, Items, Ping, Row, SenderClaim, VitalsItem
 from .backlog import Backlog, Job
 from .liveness import Liveness, RowVerdict
@@ -83,7 +83,7 @@ class Apply:
         if entry is None:
             if address is None:
                 return RowVerdict.IGNORED
-            verdict = self._accept_sender(Row(Claim(*sender, Rank.ALIVE, address)), now)
+            verdict = self._accept_sender(Row(LivenessClaim(*sender, Rank.ALIVE, address)), now)
         else:
             claim = entry.row.claim
             if claim.generation == sender.generation and claim.incarnation == sender.incarnation:
@@ -94,7 +94,7 @@ class Apply:
                 # A new incarnation may have a new address, which this packet lacks. Wait for the sender's row.
                 return RowVerdict.IGNORED
             else:
-                row = Row(Claim(*sender, Rank.ALIVE, address or claim.address))
+                row = Row(LivenessClaim(*sender, Rank.ALIVE, address or claim.address))
                 verdict = self._accept_sender(row, now)
         if self._core.table.get(sender.node_id) is None:
             return RowVerdict.IGNORED  # the limit of new ids refused it
@@ -111,7 +111,7 @@ class Apply:
         one of the two (see `precedence`). If it is not the member's own, the member gets a correction and answers with
         a new incarnation.
         """
-        verdict = self._accept_sender(Row(Claim(*sender, Rank.ALIVE, claimed)), now)
+        verdict = self._accept_sender(Row(LivenessClaim(*sender, Rank.ALIVE, claimed)), now)
         entry = self._core.table.get(sender.node_id)
         return verdict if entry is not None and entry.claim.address == claimed else RowVerdict.OUTDATED
 

@@ -21,7 +21,7 @@ from ..state.core import Core
 from ..state.entry import Entry
 from ..state.rate_limits import TABLE_FULL, RateLimit
 from ..values.effects import Change
-from ..values.member import ACCUSER_BYTES, Claim, Rank, State
+from ..values.member import ACCUSER_BYTES, LivenessClaim, Rank, State
 from ..values.precedence import capped, join, outdated, same_version
 from ..values.timing import most_unconfirmed
 from ..wire import codec as wire
@@ -83,7 +83,7 @@ class Liveness:
             self._core.table.edit(claim.node_id).unconfirmed = False
         return verdict
 
-    def _refuses(self, claim: Claim, via: bytes, now: float) -> bool:
+    def _refuses(self, claim: LivenessClaim, via: bytes, now: float) -> bool:
         """Returns True if a limit keeps this new id out. Pings the node if the table's reserve could take it."""
         core, held = self._core, len(self._core.table)
         refusal = core.admission.refusal(held, via, now, answered=via == claim.node_id)
@@ -146,7 +146,7 @@ class Liveness:
             self._broadcast.row(entry.node_id, now, first=claim.rank is Rank.ALIVE)
         return RowVerdict.NEWER
 
-    def _settle(self, entry: Entry, before: Claim, now: float, age: int | None) -> None:
+    def _settle(self, entry: Entry, before: LivenessClaim, now: float, age: int | None) -> None:
         """Updates the shown state after the claim changed."""
         claim = entry.row.claim
         renewed = claim.generation > before.generation

@@ -18,7 +18,7 @@ from collections.abc import Iterable
 from hashlib import blake2b
 from itertools import islice
 
-from ..values.member import Claim
+from ..values.member import LivenessClaim
 
 # Number of members that probe a suspect immediately after it refused a connection. Two refusals shorten the suspicion.
 CONFIRMERS = 4
@@ -31,7 +31,7 @@ _FEW = 4
 _LIKELY = 64
 
 
-def suffices(claim: Claim, alive: int) -> bool:
+def suffices(claim: LivenessClaim, alive: int) -> bool:
     """Returns True if the suspect refused the connections of enough accusers to be declared dead early.
 
     `alive`: number of members shown alive.
@@ -39,7 +39,7 @@ def suffices(claim: Claim, alive: int) -> bool:
     return len(claim.refused) >= (2 if alive >= _FEW else 1)
 
 
-def confirms(mine: bytes, claim: Claim, members: Iterable[bytes], count: int) -> bool:
+def confirms(mine: bytes, claim: LivenessClaim, members: Iterable[bytes], count: int) -> bool:
     """Returns True if the node `mine` must probe the suspect: it has one of the lowest rendezvous hashes.
 
     All members agree on them without a message (Thaler and Ravishankar, "Using name-based mappings to increase hit

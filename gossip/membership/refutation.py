@@ -32,8 +32,8 @@ from ..values.member import (
     INCARNATION_RENEWAL,
     NODE_ID_BYTES,
     SECTION_RENEWAL,
-    Claim,
     Identity,
+    LivenessClaim,
     Rank,
 )
 from ..values.vitals import COUNTER_BYTES, COUNTER_RENEWAL, TICK
@@ -65,10 +65,10 @@ class Refutation:
         self._renewals = RateLimit(_RENEWALS_A_SECOND)
         self._noted: dict[str, float] = {}
         self._bursts = RateLimit(_BURSTS_A_SECOND)
-        self._doubted: Claim | None = None
+        self._doubted: LivenessClaim | None = None
         self._check_request = 0
 
-    def about_me(self, claim: Claim, now: float) -> bool:
+    def about_me(self, claim: LivenessClaim, now: float) -> bool:
         """Checks a claim about this node.
 
         Returns True when this node changed its own claim or started the identity check.
@@ -138,7 +138,7 @@ class Refutation:
             self._noted[event] = now
             self._core.note(event, hint="a member, or another holder of the key, forges values of this node", **fields)
 
-    def _start_identity_check(self, claim: Claim, now: float) -> bool:
+    def _start_identity_check(self, claim: LivenessClaim, now: float) -> bool:
         """Starts the identity check: pings the address of a claim that only a process with our id can have made."""
         core = self._core
         if self._doubted is not None:
@@ -199,7 +199,7 @@ class Refutation:
             self._core.observed(claim.address)
         self._supersede(claim, now)
 
-    def _supersede(self, claim: Claim, now: float) -> None:
+    def _supersede(self, claim: LivenessClaim, now: float) -> None:
         """Publishes a claim about this node that is greater than `claim`."""
         mine = self._core.me.claim
         if claim.generation > mine.generation or claim.rank is Rank.LEFT:
@@ -266,7 +266,7 @@ class Refutation:
         me.vitals = counter.to_bytes(COUNTER_BYTES, "big") + held[COUNTER_BYTES:]
         me.began_at = now - TICK * counter
 
-    def _restate(self, claim: Claim, now: float) -> None:
+    def _restate(self, claim: LivenessClaim, now: float) -> None:
         """Stores a new claim about this node, and sends it at once."""
         core, before = self._core, self._core.me.claim
         core.me.row = Row(claim, core.me.row.heads)

@@ -39,7 +39,7 @@ Merge = Callable[[float], object]
 """Merges one request; the argument is the current time."""
 
 
-class _Waiting:
+class _PendingProof:
     """One ping, and the requests that wait for its answer."""
 
     __slots__ = ("address", "merges", "request", "size")
@@ -58,7 +58,7 @@ class StreamSenders:
         self._core = core
         self._apply = apply
         self._unknown_senders = unknown_senders
-        self._waiting: dict[bytes, _Waiting] = {}
+        self._waiting: dict[bytes, _PendingProof] = {}
         self._streams: dict[Token, str] = {}
         """The host of each open ping over TCP."""
         self._returns = RateLimit(_RETURNS_A_SECOND)
@@ -104,14 +104,14 @@ class StreamSenders:
         """Queues a request until its sender acks a ping. Sends that ping unless one is already pending."""
         waiting = self._waiting.get(sender)
         if waiting is None or waiting.address != address:
-            waiting = self._waiting[sender] = _Waiting(address, self._unknown_senders.ping(address, now))
+            waiting = self._waiting[sender] = _PendingProof(address, self._unknown_senders.ping(address, now))
             self._core.wake(Purpose.PROOF, self._core.settings.probe_timeout, sender, waiting.request)
         waiting.merges.append(merge)
         waiting.size += size
         self._make_room(lambda each: len(each.merges), MOST_WAITING)
         self._make_room(lambda each: each.size, MOST_WAITING_BYTES)
 
-    def _make_room(self, used: Callable[[_Waiting], int], most: int) -> None:
+    def _make_room(self, used: Callable[[_PendingProof], int], most: int) -> None:
         by_host = Counter[str]()
         for each in self._waiting.values():
             by_host[each.address[0]] += used(each)
@@ -124,7 +124,7 @@ class StreamSenders:
     def _drop(self, sender: bytes) -> None:
         self._core.counters[_UNPROVEN] += len(self._waiting.pop(sender).merges)
 
-    def _open(self, sender: bytes, request: int) -> _Waiting | None:
+    def _open(self, sender: bytes, request: int) -> _PendingProof | None:
         waiting = self._waiting.get(sender)
         return waiting if waiting is not None and waiting.request == request else None
 

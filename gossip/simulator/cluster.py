@@ -22,7 +22,7 @@ from ..values.effects import Change
 from ..values.member import BOOT_ID_BYTES, NODE_ID_BYTES, Address, Identity, Section, SectionKind, State
 from ..values.settings import Settings
 from ..wire.frames import Frames
-from .machine import Clock, Machine
+from .machine import Machine, SimulatedClock
 from .network import Network, simulated_address
 from .shared_tables import BaseTable, SharingNode
 from .shell import Shell, ShownChange
@@ -96,7 +96,7 @@ class Cluster(Shell):
     ) -> Machine:
         chance = Random(self.chance.getrandbits(64))
         node = Node(identity, settings or self.settings, chance, advertise=address, seal=seal)
-        machine = Machine(index, address, node, identity, clock=Clock(local=index * UPTIME_SECONDS))
+        machine = Machine(index, address, node, identity, clock=SimulatedClock(local=index * UPTIME_SECONDS))
         machine.seal = seal
         self.machines.append(machine)
         self.by_address[address] = machine

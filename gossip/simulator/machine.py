@@ -14,7 +14,7 @@ _MOST_KEPT = 256
 
 
 @attrs.define(eq=False)
-class Clock:
+class SimulatedClock:
     """A monotonic clock that can drift, and a wall clock that can be wrong."""
 
     rate: float = 1.0
@@ -47,7 +47,7 @@ class Machine:
     node: Node
     identity: Identity
     """The identity stored in the machine's state directory."""
-    clock: Clock = attrs.field(factory=Clock)
+    clock: SimulatedClock = attrs.field(factory=SimulatedClock)
     up: bool = True
     powered: bool = True
     """True while the machine is on. A machine that is off sends nothing, not even TCP resets or ICMP errors."""

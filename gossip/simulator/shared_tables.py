@@ -13,7 +13,7 @@ from ..engine.node import Node
 from ..state.entry import Entry
 from ..state.ring import Ring, following
 from ..state.table import Table
-from ..values.member import Address, Claim, Identity, Rank, Section, State
+from ..values.member import Address, Identity, LivenessClaim, Rank, Section, State
 from ..values.settings import Settings
 from ..wire.items import BUCKETS, digest_of
 from ..wire.messages import Head, Row
@@ -38,7 +38,7 @@ def _entry(identity: Identity, address: Address, payloads: Mapping[int, bytes]) 
     made = identity.generation
     sections = {kind: Section(made, _FIRST_VERSION, digest_of(payload), payload) for kind, payload in payloads.items()}
     heads = tuple(Head(kind, _FIRST_VERSION, sections[kind].digest) for kind in sorted(sections))
-    entry = Entry(Row(Claim(identity.node_id, made, 0, Rank.ALIVE, address), heads), State.ALIVE, 0.0)
+    entry = Entry(Row(LivenessClaim(identity.node_id, made, 0, Rank.ALIVE, address), heads), State.ALIVE, 0.0)
     entry.sections = sections
     return entry
 

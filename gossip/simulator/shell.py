@@ -245,7 +245,7 @@ class Shell(ABC):
 
     def _ask(self, machine: Machine, effect: Ask) -> None:
         """Simulates a TCP request. It is refused if the target's process is down, and times out across a partition."""
-        asked = _Asked(machine, machine.life, effect)
+        asked = _TcpRequest(machine, machine.life, effect)
         machine.stream_bytes_out += len(effect.payload)
         self.after(effect.within / machine.clock.rate, self._settle, asked, TimedOut())
         target = self.by_address.get(effect.to)
@@ -257,7 +257,7 @@ class Shell(ABC):
         elif target.up:
             self.after(way, self._serve, target, target.life, asked)
 
-    def _serve(self, target: Machine, life: int, asked: _Asked) -> None:
+    def _serve(self, target: Machine, life: int, asked: _TcpRequest) -> None:
         machine = asked.machine
         if target.life != life or not target.up:
             self._settle(asked, Refused(closed=target.refuses))
@@ -271,7 +271,7 @@ class Shell(ABC):
             self.after(self.network.delay(self.chance), self._settle, asked, Refused() if reply is None else reply)
         self.execute(target, effects)
 
-    def _settle(self, asked: _Asked, outcome: Outcome) -> None:
+    def _settle(self, asked: _TcpRequest, outcome: Outcome) -> None:
         if not asked.settled:
             asked.settled = True
             machine, token = asked.machine, asked.effect.token
@@ -279,7 +279,7 @@ class Shell(ABC):
 
 
 @attrs.define(eq=False)
-class _Asked:
+class _TcpRequest:
     """One TCP request from its start to its outcome."""
 
     machine: Machine

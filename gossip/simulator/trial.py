@@ -41,7 +41,7 @@ class Trial:
     seed: int = 1
 
 
-Progress = Callable[[str, float], None]
+OnProgress = Callable[[str, float], None]
 """Called about once in each virtual second, with the phase and the seconds since the start of the trial."""
 
 
@@ -78,7 +78,7 @@ class Report:
     idle_packets_per_second: float
 
 
-def run(trial: Trial, progress: Progress = _silent) -> Report:
+def run(trial: Trial, progress: OnProgress = _silent) -> Report:
     """Runs a trial. The same parameters give the same report."""
     network = Network(loss=trial.loss)
     complete_after: float | None = None
@@ -97,7 +97,7 @@ def run(trial: Trial, progress: Progress = _silent) -> Report:
     return _measure(cluster, trial, complete_after, progress)
 
 
-def _measure(cluster: Cluster, trial: Trial, complete_after: float | None, progress: Progress) -> Report:
+def _measure(cluster: Cluster, trial: Trial, complete_after: float | None, progress: OnProgress) -> Report:
     """Runs the phases after the start (label change, idle traffic, crashes), and returns the report."""
     early = _false(cluster, {}, Change.SUSPECTED), _false(cluster, {}, Change.FAILED)
     cluster.shown_changes.clear()
@@ -191,7 +191,7 @@ def _of(observers: set[int], seen: dict[int, float]) -> dict[int, float]:
 class _Phase:
     """Reports progress in each virtual second, until it ends."""
 
-    def __init__(self, cluster: Cluster, name: str, progress: Progress) -> None:
+    def __init__(self, cluster: Cluster, name: str, progress: OnProgress) -> None:
         self._cluster = cluster
         self.name = name
         self._progress = progress
@@ -206,7 +206,7 @@ class _Phase:
         self._over = True
 
 
-def _tick(cluster: Cluster, name: str, progress: Progress) -> _Phase:
+def _tick(cluster: Cluster, name: str, progress: OnProgress) -> _Phase:
     phase = _Phase(cluster, name, progress)
     phase.report()
     return phase

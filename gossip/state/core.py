@@ -13,7 +13,7 @@ from random import Random
 from ..values.effects import Ask, Change, Changed, Effect, Note, Outcome, Purpose, Send, Token, Wake
 from ..values.errors import WireError
 from ..values.histogram import Histogram
-from ..values.member import Address, Claim, Identity, Rank, SectionKind, State
+from ..values.member import Address, Identity, LivenessClaim, Rank, SectionKind, State
 from ..values.settings import Settings
 from ..values.timing import spread_time
 from ..wire import codec as wire
@@ -84,7 +84,7 @@ class Core:
         """The source address that a peer last saw on this node's packets, if it is not the advertised address."""
         self._out: list[Effect] = []
         self._bucket = chance.randrange(64)
-        claim = Claim(identity.node_id, identity.generation, 0, Rank.ALIVE, advertise)
+        claim = LivenessClaim(identity.node_id, identity.generation, 0, Rank.ALIVE, advertise)
         self.me: Entry = Entry(Row(claim), State.ALIVE, now)
         self.table.add(self.me, now)
 

@@ -7,7 +7,7 @@ from collections.abc import Mapping
 from hashlib import blake2b
 from types import MappingProxyType
 
-from ..values.member import NO_SECTIONS, Address, Claim, Member, Rank, Section, State
+from ..values.member import NO_SECTIONS, Address, LivenessClaim, Member, Rank, Section, State
 from ..values.vitals import Vitals
 from ..wire.items import pack_vitals
 from ..wire.messages import Head, Row
@@ -82,7 +82,7 @@ class Entry:
         self.hash: int = 0
 
     @property
-    def claim(self) -> Claim:
+    def claim(self) -> LivenessClaim:
         return self.row.claim
 
     @property

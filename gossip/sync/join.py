@@ -18,7 +18,7 @@ from ..state.rate_limits import NewsSource
 from ..values.address import address_text
 from ..values.effects import Outcome, Purpose, ResolveSeeds, TimedOut, Token
 from ..values.member import Address, State
-from ..wire.messages import Busy, Flag, Synced
+from ..wire.messages import Flag, Synced, SyncRefusal
 from .datagram_sync import DatagramSync, PagedSync, SyncOutcome
 from .stream_sync import StreamSync
 
@@ -228,7 +228,7 @@ class Joiner:
         reply = self._core.reply(outcome)
         if isinstance(reply, Synced):
             self._take(reply, address, cursor, now)
-        elif isinstance(reply, Busy):
+        elif isinstance(reply, SyncRefusal):
             self._redirect([row.claim.address for row in reply.items.rows])
         elif not self.joined and (isinstance(outcome, TimedOut) or self._tries):
             self._page(address, now)

@@ -80,7 +80,7 @@ class Identity:
     """8 random bytes of this process. They distinguish a second process with the same node id from an old claim."""
 
 
-class Claim(NamedTuple):
+class LivenessClaim(NamedTuple):
     """A statement about the liveness of one node. A tuple, because simulations create millions."""
 
     node_id: bytes

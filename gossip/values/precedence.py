@@ -22,24 +22,24 @@ The merge is a state-based CRDT (Shapiro et al., "Conflict-free replicated data 
 
 from __future__ import annotations
 
-from .member import Address, Claim, Rank
+from .member import Address, LivenessClaim, Rank
 
 
-def standing(claim: Claim) -> tuple[int, bool, int, int]:
+def standing(claim: LivenessClaim) -> tuple[int, bool, int, int]:
     """Returns the key by which claims are ordered."""
     return claim.generation, claim.rank is Rank.LEFT, claim.incarnation, claim.rank
 
 
-def same_version(one: Claim, other: Claim) -> bool:
+def same_version(one: LivenessClaim, other: LivenessClaim) -> bool:
     return one.generation == other.generation and one.incarnation == other.incarnation
 
 
-def outdated(offered: Claim, held: Claim) -> bool:
+def outdated(offered: LivenessClaim, held: LivenessClaim) -> bool:
     """Returns whether `offered` has an older version than `held`. Then its sender should get the newer claim."""
     return standing(offered)[:3] < standing(held)[:3]
 
 
-def capped(claim: Claim, most_accusers: int) -> Claim:
+def capped(claim: LivenessClaim, most_accusers: int) -> LivenessClaim:
     """Returns the claim with at most the number of accusers that the cluster keeps."""
     if len(claim.accusers) <= most_accusers:
         return claim
@@ -47,7 +47,7 @@ def capped(claim: Claim, most_accusers: int) -> Claim:
     return claim._replace(accusers=accusers, refused=_among(claim.refused, accusers))
 
 
-def join(held: Claim, offered: Claim, most_accusers: int) -> Claim:
+def join(held: LivenessClaim, offered: LivenessClaim, most_accusers: int) -> LivenessClaim:
     """Returns the merged claim. It is `held` itself when `offered` has nothing new."""
     mine, theirs = standing(held), standing(offered)
     if mine[:3] != theirs[:3]:

@@ -22,9 +22,8 @@ from .item_parser import parse, parse_long
 from .messages import (
     ANYONE,
     Ack,
-    Busy,
-    Call,
     CallReply,
+    CallRequest,
     Flag,
     Gossip,
     Items,
@@ -43,6 +42,7 @@ from .messages import (
     Summary,
     Sync,
     Synced,
+    SyncRefusal,
 )
 
 PING, ACK, PING_REQUEST, NACK, NOT_ME, GOSSIP, SYNC, SYNCED, BUSY, PUSH, PUSHED, PULL, PULLED, PAGE, PAGED = range(
@@ -68,10 +68,15 @@ STREAM_BYTES = 1 << 20
 BODY_BYTES = 32 * 1024
 
 _RANKS = tuple(Rank)
-_PLAIN: dict[int, type[Nack | NotMe | Call | CallReply]] = {NACK: Nack, NOT_ME: NotMe, CALL: Call, CALLED: CallReply}
-_STREAMED: dict[int, type[Gossip | Busy | Pushed | Pull | Pulled]] = {
+_PLAIN: dict[int, type[Nack | NotMe | CallRequest | CallReply]] = {
+    NACK: Nack,
+    NOT_ME: NotMe,
+    CALL: CallRequest,
+    CALLED: CallReply,
+}
+_STREAMED: dict[int, type[Gossip | SyncRefusal | Pushed | Pull | Pulled]] = {
     GOSSIP: Gossip,
-    BUSY: Busy,
+    BUSY: SyncRefusal,
     PUSHED: Pushed,
     PULL: Pull,
     PULLED: Pulled,

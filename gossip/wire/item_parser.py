@@ -39,7 +39,7 @@ def parse(data: bytes, start: int, *, most: int = MOST_ITEMS) -> Items:
     """Parses all items from `start` to the end, at most `most` of them. Raises WireError."""
     if start == len(data):
         return NO_ITEMS
-    found = _Found()
+    found = _ItemCollector()
     for count, (kind, begin, stop) in enumerate(_items(data, start)):
         if count >= most:
             raise WireError("items", f"at most {most}", count + 1)
@@ -56,7 +56,7 @@ def parse_long(data: bytes, start: int) -> Items:
     """
     if len(data) - start <= SLICE_BYTES:
         return parse(data, start)
-    found, slices, pieces, size = _Found(), list[bytes](), list[bytes](), 0
+    found, slices, pieces, size = _ItemCollector(), list[bytes](), list[bytes](), 0
     for count, (kind, begin, stop) in enumerate(_items(data, start)):
         if count >= MOST_STREAM_ITEMS:
             raise WireError("items", f"at most {MOST_STREAM_ITEMS}", count + 1)
@@ -87,7 +87,7 @@ def _items(data: bytes, start: int) -> Iterator[tuple[int, int, int]]:
         start = stop
 
 
-class _Found:
+class _ItemCollector:
     """Collects the items of one message."""
 
     def __init__(self) -> None:

@@ -22,7 +22,7 @@ from ..values.member import (
     SECTION_KIND_LIMIT,
     SECTION_LIMIT,
     Address,
-    Claim,
+    LivenessClaim,
     Rank,
     Section,
 )
@@ -113,7 +113,7 @@ def pack_position(position: SyncPosition) -> bytes:
     return pack_item(POSITION, _POSITION.pack(*position))
 
 
-def pack_view(claim: Claim) -> bytes:
+def pack_view(claim: LivenessClaim) -> bytes:
     """Packs how this node sees the receiver of an ack, in a third of the bytes of a row."""
     flags = claim.rank | (_VIEW_REFUSED if claim.refused else 0)
     return pack_item(VIEW, _VIEW.pack(claim.generation, claim.incarnation, flags))
@@ -199,7 +199,7 @@ def _parse_row(body: bytes) -> Row:
         named = [body[i : i + ACCUSER_BYTES] for i in range(at, heads_at, ACCUSER_BYTES)]
         accusers = tuple(sorted(set(named)))
         refused = _parse_refused(body, size, named)
-    claim = Claim(
+    claim = LivenessClaim(
         node_id,
         generation(claimed_generation, "row generation"),
         incarnation(claimed_incarnation, "row incarnation"),

@@ -1,15 +1,15 @@
 """Messages between nodes, as values. `codec` decodes them, so every field has its type and range.
 
 Over UDP: Ping, Ack, PingRequest, Nack, NotMe, Gossip, and Page -> Paged where TCP is blocked. Over TCP, one request and
-one reply per connection: Sync -> Synced or Busy, Push -> Pushed, Pull -> Pulled or Busy, Ping -> Ack,
-Call -> CallReply.
+one reply per connection: Sync -> Synced or SyncRefusal, Push -> Pushed, Pull -> Pulled or SyncRefusal,
+Ping -> Ack, CallRequest -> CallReply.
 """
 
 from __future__ import annotations
 
 from typing import Final, NamedTuple
 
-from ..values.member import Address, Claim, Rank, Section
+from ..values.member import Address, LivenessClaim, Rank, Section
 
 ANYONE = bytes(16)
 """The target of a ping to an address whose node id is not known, such as a seed's."""
@@ -47,7 +47,7 @@ class Head(NamedTuple):
 class Row(NamedTuple):
     """A claim about a node with the versions of its sections. Gossip consists of rows."""
 
-    claim: Claim
+    claim: LivenessClaim
     heads: tuple[Head, ...] = ()
     """Sorted by kind."""
 
@@ -250,7 +250,7 @@ class Paged(NamedTuple):
     items: Items
 
 
-class Busy(NamedTuple):
+class SyncRefusal(NamedTuple):
     """Refuses a sync or pull, and names members to ask instead."""
 
     sender: SenderClaim
@@ -285,7 +285,7 @@ class Pulled(NamedTuple):
     items: Items
 
 
-class Call(NamedTuple):
+class CallRequest(NamedTuple):
     """A call of the sender's agent to the receiver's agent, in `items.body`."""
 
     request: int
@@ -294,7 +294,7 @@ class Call(NamedTuple):
 
 
 class CallReply(NamedTuple):
-    """The reply to a Call, with the same request id."""
+    """The reply to a CallRequest, with the same request id."""
 
     request: int
     sender: SenderClaim
@@ -310,13 +310,13 @@ Message = (
     | Gossip
     | Sync
     | Synced
-    | Busy
+    | SyncRefusal
     | Push
     | Pushed
     | Pull
     | Pulled
     | Page
     | Paged
-    | Call
+    | CallRequest
     | CallReply
 )

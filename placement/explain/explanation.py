@@ -127,7 +127,7 @@ def explain_placement(  # noqa: PLR0913 - the arguments of `place`, plus `node` 
 
 def explain_decision(decision: Decision, view: View, *, node: str | None = None, cap: int = DEFAULT_CAP) -> Explanation:
     """Explains a decision that was made on this view."""
-    answer = _Answer(
+    answer = _ExplanationInput(
         situation=decision.situation,
         filtered=decision.filtered,
         ordered=decision.ranking.first(cap) if node is None else decision.eligible,
@@ -158,12 +158,12 @@ def explain_find(  # noqa: PLR0913 - the arguments of a find, plus `node` and `c
     if options.asks_for_a_set:
         ordered = tuple(facts[record.node_id] for record in suitable_in_order(view, situation))
     return _explanation(
-        _Answer(situation=situation, filtered=filtered, ordered=ordered, chosen=chosen), view, node, cap
+        _ExplanationInput(situation=situation, filtered=filtered, ordered=ordered, chosen=chosen), view, node, cap
     )
 
 
 @attrs.frozen(kw_only=True)
-class _Answer:
+class _ExplanationInput:
     """The input of an explanation, for placements and queries."""
 
     situation: Situation
@@ -174,7 +174,7 @@ class _Answer:
     lines: tuple[Line, ...] = ()
 
 
-def _explanation(answer: _Answer, view: View, node: str | None, cap: int) -> Explanation:
+def _explanation(answer: _ExplanationInput, view: View, node: str | None, cap: int) -> Explanation:
     situation, excluded = answer.situation, answer.filtered.excluded
     # Dead and left nodes count as excluded, but are omitted from the reasons, totals and near misses.
     is_anyone_gone = view.index.present.bit_count() < len(view)
@@ -223,7 +223,7 @@ def _eligible(nodes: Sequence[NodeFacts], view: View, situation: Situation) -> I
         )
 
 
-def _why_not(answer: _Answer, view: View, node: str) -> WhyNot:
+def _why_not(answer: _ExplanationInput, view: View, node: str) -> WhyNot:
     record = view.named(node)
     rank = next((at for at, held in enumerate(answer.ordered, 1) if held.node_id == record.node_id), None)
     facts = facts_of(record, view.here)

@@ -26,7 +26,7 @@ from ..rules.score import clamped, node_points
 from .bits import mask_where, wide_mask, with_bit
 from .indexed_node import IndexedNode
 from .slots import Slots, in_slots
-from .sorted_blocks import Entry, Order
+from .sorted_blocks import Order, SortEntry
 
 K = TypeVar("K")
 
@@ -35,7 +35,7 @@ _MOVE_COST = 16
 # Names of the `Candidates` bitsets that each stand for one boolean property of a node.
 _FLAGS = ("guarded", "turboquant", "ollama", "weighed", "reserving")
 _NO_FLAGS = (False,) * len(_FLAGS)
-_ANY_AMOUNT: Entry = (float("-inf"),)
+_ANY_AMOUNT: SortEntry = (float("-inf"),)
 
 
 class Candidate:
@@ -58,7 +58,7 @@ class Candidate:
         self.record: NodeRecord = record
         self.points: int = points
         """The part of the weighted fit score that depends only on the node."""
-        self.memory: Entry = at_best, slot
+        self.memory: SortEntry = at_best, slot
         self.kind: HardwareKind = kind_of(have, turboquant)
         self.tools: frozenset[str] = in_lower_case(tools)
         self.flags: tuple[bool, ...] = (
@@ -131,7 +131,7 @@ class Candidates:
         equipped: dict[frozenset[str], list[int]] = defaultdict(list)
         kinds: dict[HardwareKind, list[int]] = defaultdict(list)
         levels: dict[int, list[int]] = defaultdict(list)
-        memory: list[Entry] = []
+        memory: list[SortEntry] = []
         for member in filter(None, members):
             slot = member.memory[-1]
             equipped[member.tools].append(slot)

@@ -7,7 +7,7 @@ import attrs
 from ..nodes import memory_budget as memory
 from ..nodes.derive import inventory_of
 from ..nodes.node_record import USUAL_WEIGHT, NodeRecord
-from .sorted_blocks import Entry
+from .sorted_blocks import SortEntry
 
 # Greater than every known load: a node with unknown load comes last in its tier.
 UNKNOWN_LOAD = 1 << 62
@@ -39,8 +39,8 @@ class IndexedNode:
     """A record in its slot, with its entries in the sorted sequences."""
 
     record: NodeRecord
-    load: Entry
-    age: Entry | None
+    load: SortEntry
+    age: SortEntry | None
 
 
 def indexed(record: NodeRecord, slot: int) -> IndexedNode:

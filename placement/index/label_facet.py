@@ -17,7 +17,7 @@ from ...capabilities.requirement.terms import Compared, Scalar
 from ...capabilities.requirement.versions import VersionBound, version_key
 from ...capabilities.values.values import CapValue
 from .bits import wide_mask
-from .sorted_blocks import Entry, Order
+from .sorted_blocks import Order, SortEntry
 
 Typed: TypeAlias = tuple[int, CapValue]
 Labelled: TypeAlias = Iterable[tuple[int, NodeCapabilities]]
@@ -31,7 +31,7 @@ _MAX_MEMO = 64
 _RANKS = {bool: 0, int: 1, str: 2}
 _INT, _AFTER_INT, _STR = 1, 2, 2
 _LAST_CHARACTER = "\U0010ffff"
-_LAST_VERSION: Entry = ((float("inf"),),)
+_LAST_VERSION: SortEntry = ((float("inf"),),)
 _FALSY: tuple[CapValue, ...] = (False, 0, "")
 
 
@@ -199,12 +199,12 @@ class Facet:
         return self._versions.before(term.edge)
 
 
-def _after_prefix(prefix: str) -> Entry:
+def _after_prefix(prefix: str) -> SortEntry:
     """Returns the first key after all texts with this prefix."""
     stem = prefix.rstrip(_LAST_CHARACTER)
     return (_STR, stem[:-1] + chr(ord(stem[-1]) + 1)) if stem else (_STR + 1,)
 
 
-def _version_entry(value: CapValue | None, slot: int) -> Entry | None:
+def _version_entry(value: CapValue | None, slot: int) -> SortEntry | None:
     key = version_key(value) if type(value) is str else None
     return None if key is None else (*key, slot)

@@ -8,7 +8,7 @@ from operator import itemgetter
 from typing import Generic, TypeVar, cast
 
 from .bits import is_sparse, selectors, slots_of
-from .sorted_blocks import Entry
+from .sorted_blocks import SortEntry
 
 T = TypeVar("T")
 
@@ -44,7 +44,7 @@ class Slots(Generic[T]):
             found = list(compress(self, selectors(mask)))
         return [item for item in found if item is not None]
 
-    def in_order(self, mask: int, order: Iterable[Entry]) -> Iterator[T]:
+    def in_order(self, mask: int, order: Iterable[SortEntry]) -> Iterator[T]:
         """Yields the items whose slot is in `mask`, following `order`. Each entry of `order` ends with a slot."""
         blocks, data = self._blocks, mask.to_bytes((self.size >> 3) + 1, "little")
         for entry in order:
@@ -52,7 +52,7 @@ class Slots(Generic[T]):
             if data[slot >> 3] >> (slot & 7) & 1 and (item := blocks[slot >> _SHIFT][slot & _INSIDE]) is not None:
                 yield item
 
-    def all_in_order(self, mask: int, order: Iterable[Entry]) -> list[T]:
+    def all_in_order(self, mask: int, order: Iterable[SortEntry]) -> list[T]:
         """Returns the items of `in_order` as a list. This is faster if all of them are read."""
         items, is_chosen = list(self), selectors(mask | 1 << self.size)
         return cast("list[T]", [items[slot] for slot in map(_slot, order) if is_chosen[slot]])

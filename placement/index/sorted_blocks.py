@@ -14,8 +14,8 @@ from typing import Any
 
 from .bits import mask_of
 
-Entry = tuple[Any, ...]
-Block = tuple[Entry, ...]
+SortEntry = tuple[Any, ...]
+Block = tuple[SortEntry, ...]
 
 # Entries in a block. An update copies one block, and a range searches the blocks at its ends; the blocks in between are
 # ORed. With 64, both parts cost about the same for ten thousand entries.
@@ -35,7 +35,7 @@ class Order:
         """Cached position and result of the last `before`. Every query asks for the stale nodes, which seldom vary."""
 
     @classmethod
-    def of(cls, entries: Iterable[Entry]) -> Order:
+    def of(cls, entries: Iterable[SortEntry]) -> Order:
         """Returns the sequence of these entries."""
         # Sorting by the first value is fast, and leaves few tuples to compare.
         ordered = sorted(sorted(entries, key=itemgetter(0)))
@@ -46,13 +46,13 @@ class Order:
     def blocks(self) -> tuple[Block, ...]:
         return self._blocks
 
-    def __iter__(self) -> Iterator[Entry]:
+    def __iter__(self) -> Iterator[SortEntry]:
         return chain.from_iterable(self._blocks)
 
     def __len__(self) -> int:
         return sum(map(len, self._blocks))
 
-    def moved(self, old: Entry | None, new: Entry | None) -> Order:
+    def moved(self, old: SortEntry | None, new: SortEntry | None) -> Order:
         """Returns the sequence with `new` in place of `old`. `old` None: only add; `new` None: only remove."""
         if old == new:
             return self
@@ -63,7 +63,7 @@ class Order:
             _put_in(blocks, masks, new)
         return Order(tuple(blocks), tuple(masks))
 
-    def before(self, key: Entry) -> int:
+    def before(self, key: SortEntry) -> int:
         """Returns the bitset of the slots whose entries sort before `key`. The key may be a prefix of an entry."""
         at = bisect_left(self._blocks, (key,))
         if at == 0:
@@ -78,11 +78,11 @@ class Order:
             self._last_cut = (at, inside), slots
         return slots
 
-    def between(self, low: Entry, high: Entry) -> int:
+    def between(self, low: SortEntry, high: SortEntry) -> int:
         """Returns the slots of all entries from `low` up to, but not including, `high`."""
         return self.before(high) & ~self.before(low)
 
-    def entries(self, low: Entry, high: Entry) -> Iterator[Entry]:
+    def entries(self, low: SortEntry, high: SortEntry) -> Iterator[SortEntry]:
         """Yields the entries from `low` up to, but not including, `high`."""
         first = max(0, bisect_left(self._blocks, (low,)) - 1)
         for block in self._blocks[first : bisect_left(self._blocks, (high,))]:
@@ -99,7 +99,7 @@ def _mask(block: Block) -> int:
     return mask_of(map(itemgetter(-1), block))
 
 
-def _block_of(blocks: list[Block], entry: Entry) -> int:
+def _block_of(blocks: list[Block], entry: SortEntry) -> int:
     """Returns the position of the block that contains the entry, or into which it would be inserted."""
     at = bisect_left(blocks, (entry,))
     if at < len(blocks) and blocks[at][0] == entry:
@@ -107,7 +107,7 @@ def _block_of(blocks: list[Block], entry: Entry) -> int:
     return max(0, at - 1)
 
 
-def _take_out(blocks: list[Block], masks: list[int], entry: Entry) -> None:
+def _take_out(blocks: list[Block], masks: list[int], entry: SortEntry) -> None:
     at = _block_of(blocks, entry)
     block = blocks[at]
     inside = bisect_left(block, entry)
@@ -127,7 +127,7 @@ def _join(blocks: list[Block], masks: list[int], at: int) -> None:
         masks[at : at + 2] = [masks[at] | masks[at + 1]]
 
 
-def _put_in(blocks: list[Block], masks: list[int], entry: Entry) -> None:
+def _put_in(blocks: list[Block], masks: list[int], entry: SortEntry) -> None:
     if not blocks:
         blocks.append((entry,))
         masks.append(1 << entry[-1])

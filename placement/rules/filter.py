@@ -61,9 +61,6 @@ class ReasonKind(enum.StrEnum):
     MISSING_TOOLS = "missing_tools"
 
 
-Kind = ReasonKind
-
-
 class Reason(NamedTuple):
     """One reason against one node. `wanted` and `actual` are in the units of its kind.
 
@@ -117,11 +114,11 @@ def reasons_against(node: NodeFacts, situation: Situation) -> tuple[Reason, ...]
     if policy.failure_memory and situation.deciding is not None:
         failure = situation.failure(node)
         if failure is not None and failure.is_blocking:
-            reasons.append(Reason(Kind.FAILURE_MEMORY, None, failure))
+            reasons.append(Reason(ReasonKind.FAILURE_MEMORY, None, failure))
     if task.min_free_ram_mb or task.memory_request_mb or situation.observed:
         reasons += _amounts(node, situation)
     if task.required_tools and (missing := [tool for tool in task.required_tools if not provides(node, tool)]):
-        reasons.append(Reason(Kind.MISSING_TOOLS, tuple(missing)))
+        reasons.append(Reason(ReasonKind.MISSING_TOOLS, tuple(missing)))
     return tuple(reasons)
 
 
@@ -132,8 +129,8 @@ def provides(node: NodeFacts, tool: str) -> bool:
 
 def _apple(node: NodeFacts) -> list[Reason]:
     if not node.is_local:
-        return [Reason(Kind.APPLE_FM_NOT_LOCAL)]
-    return [] if node.apple_ready else [Reason(Kind.APPLE_FM_NOT_READY)]
+        return [Reason(ReasonKind.APPLE_FM_NOT_LOCAL)]
+    return [] if node.apple_ready else [Reason(ReasonKind.APPLE_FM_NOT_READY)]
 
 
 def _incomplete(node: NodeFacts, situation: Situation) -> list[Reason]:
@@ -149,33 +146,33 @@ def _incomplete(node: NodeFacts, situation: Situation) -> list[Reason]:
     if node.state.is_gone:
         since = None if node.record is None else node.record.gone_at
         for_seconds = None if since is None else max(0.0, situation.now - since)
-        return [Reason(Kind.STATUS, Status.COMPLETE.value, node.state.value, for_seconds=for_seconds)]
-    return [Reason(Kind.STATUS, Status.COMPLETE.value, str(node.status))]
+        return [Reason(ReasonKind.STATUS, Status.COMPLETE.value, node.state.value, for_seconds=for_seconds)]
+    return [Reason(ReasonKind.STATUS, Status.COMPLETE.value, str(node.status))]
 
 
 def standing_against(node: NodeRecord | NodeFacts, situation: Situation) -> list[Reason]:
     """Returns the reasons that apply to queries too: unreachable, cordon, drain, weight 0, options, requirement."""
     reasons: list[Reason] = []
     if node.unreachable:
-        reasons.append(Reason(Kind.UNREACHABLE))
+        reasons.append(Reason(ReasonKind.UNREACHABLE))
     if node.schedulable is not Schedulable.YES or node.weight <= 0:
         reasons += _closed(node, situation.now)
     if situation.options.strict and node.state is NodeState.SUSPECT:
-        reasons.append(Reason(Kind.SUSPECT))
+        reasons.append(Reason(ReasonKind.SUSPECT))
     requirement = situation.task.requirement
     record = node.capabilities
     if requirement is not None:
         seen = record if not requirement.node_keys else judged_by(node, requirement, situation.now)
         if failing := requirement.check(seen):
-            reasons.append(Reason(Kind.CONSTRAINT, None, None, failing))
+            reasons.append(Reason(ReasonKind.CONSTRAINT, None, None, failing))
     if situation.options.avoid and situation.avoids(node):
-        reasons.append(Reason(Kind.AVOIDED))
+        reasons.append(Reason(ReasonKind.AVOIDED))
     for label in situation.labels_needed:
         value = None if record is None else record.get(label)
         if value is None:
-            reasons.append(Reason(Kind.LABEL_NEEDED, label))
+            reasons.append(Reason(ReasonKind.LABEL_NEEDED, label))
         elif (label, type(value), value) in situation.apart_values:
-            reasons.append(Reason(Kind.ANTI_AFFINITY, label, value))
+            reasons.append(Reason(ReasonKind.ANTI_AFFINITY, label, value))
     return reasons
 
 
@@ -186,10 +183,10 @@ def _closed(node: NodeRecord | NodeFacts, now: float) -> Iterator[Reason]:
     since = None if note.since is None else max(0.0, now - note.since)
     left = None if note.deadline is None else int(note.deadline - now)
     if node.schedulable is not Schedulable.YES:
-        kind = Kind.CORDONED if node.schedulable is Schedulable.CORDONED else Kind.DRAINING
+        kind = ReasonKind.CORDONED if node.schedulable is Schedulable.CORDONED else ReasonKind.DRAINING
         yield Reason(kind, left, note.reason or None, for_seconds=since)
     if node.weight <= 0:
-        yield Reason(Kind.WEIGHT_ZERO, None, note.reason or None, for_seconds=since)
+        yield Reason(ReasonKind.WEIGHT_ZERO, None, note.reason or None, for_seconds=since)
 
 
 def guards_against(resources: Resources, policy: FilterPolicy) -> list[Reason]:
@@ -199,22 +196,22 @@ def guards_against(resources: Resources, policy: FilterPolicy) -> list[Reason]:
         reasons += _pressure(resources)
     battery = resources.battery_percent
     if policy.battery_guard and battery is not None and battery < BATTERY_FLOOR and resources.power_source != "ac":
-        reasons.append(Reason(Kind.BATTERY_LOW, BATTERY_FLOOR, battery))
+        reasons.append(Reason(ReasonKind.BATTERY_LOW, BATTERY_FLOOR, battery))
     elif policy.thermal_guard and resources.thermal_state.lower() in _HOT:
-        reasons.append(Reason(Kind.THERMAL, "below serious", resources.thermal_state))
+        reasons.append(Reason(ReasonKind.THERMAL, "below serious", resources.thermal_state))
     return reasons
 
 
 def _pressure(resources: Resources) -> list[Reason]:
     """Returns at most one memory-pressure reason. A `pressure_source` not in lower case gives PRESSURE_OTHER."""
     if resources.psi_full_avg10 > PSI_FULL_LIMIT:
-        return [Reason(Kind.PRESSURE_PSI_FULL, PSI_FULL_LIMIT, resources.psi_full_avg10)]
+        return [Reason(ReasonKind.PRESSURE_PSI_FULL, PSI_FULL_LIMIT, resources.psi_full_avg10)]
     source = resources.pressure_source
     if source.lower() == LINUX_PSI and resources.stall_avg10 >= STALL_LIMIT:
-        kind = Kind.PRESSURE_LINUX_STALL if source == LINUX_PSI else Kind.PRESSURE_OTHER
+        kind = ReasonKind.PRESSURE_LINUX_STALL if source == LINUX_PSI else ReasonKind.PRESSURE_OTHER
         return [Reason(kind, STALL_LIMIT, resources.stall_avg10)]
     if source.lower() == DARWIN_PRESSURE and resources.pressure.lower() == "high":
-        kind = Kind.PRESSURE_DARWIN_HIGH if source == DARWIN_PRESSURE else Kind.PRESSURE_OTHER
+        kind = ReasonKind.PRESSURE_DARWIN_HIGH if source == DARWIN_PRESSURE else ReasonKind.PRESSURE_OTHER
         return [Reason(kind, "below high", resources.pressure)]
     return []
 
@@ -225,13 +222,13 @@ def _amounts(node: NodeFacts, situation: Situation) -> list[Reason]:
     reasons: list[Reason] = []
     floor = min_free_ram_for_node(node, task)
     short = floor > 0 and (node.resources is None or available < floor)
-    below = Reason(Kind.MIN_FREE_RAM, floor, available) if short else None
+    below = Reason(ReasonKind.MIN_FREE_RAM, floor, available) if short else None
     if task.memory_request_mb > 0 and available < task.memory_request_mb:
-        reasons.append(Reason(Kind.MEMORY_REQUEST, task.memory_request_mb, available, beside=below))
+        reasons.append(Reason(ReasonKind.MEMORY_REQUEST, task.memory_request_mb, available, beside=below))
     elif below is not None:
         reasons.append(below)
     if situation.observed and situation.policy.filter.empirical_peak:
         seen = situation.observation(node)
         if seen is not None and seen.peak_ram_mb > 0 and available < seen.peak_ram_mb:
-            reasons.append(Reason(Kind.EMPIRICAL_PEAK_RAM, seen.peak_ram_mb, available))
+            reasons.append(Reason(ReasonKind.EMPIRICAL_PEAK_RAM, seen.peak_ram_mb, available))
     return reasons

@@ -1,9 +1,20 @@
-"""Folders and modules stay small enough to be read at a glance."""
+"""Folders and modules stay small enough to be read at a glance, and a class name has one meaning."""
 
+import re
+from collections import Counter
 from pathlib import Path
 
 TREE = Path(__file__).parents[2]
 PACKAGES = ("agent", "gossip", "capabilities", "placement")
+
+# Class names that may be defined again, by reason. Each mention allows one more class.
+SHARED_NAMES = {
+    "the client's form of a value in the agent": "Decision Explanation Found Line NearMiss Runtime Total Vitals",
+    "the blocking and the async form": "Client Queries",
+    "the agent's error, under the base class of gossip": "UnknownNode",
+    "the agent's error, under the base class of placement": "UnknownNode",
+    "two meanings, but users import both: from shoal.gossip and from shoal.agent": "Change Node Refused",
+}
 
 
 def modules(*folders):
@@ -18,3 +29,9 @@ def test_no_folder_has_more_than_16_entries():
 
 def test_no_module_has_more_than_350_lines():
     assert [path for path in modules(*PACKAGES) if path.read_text().count("\n") > 350] == []
+
+
+def test_no_class_name_is_defined_twice_without_a_reason():
+    source = "".join(path.read_text() for path in modules(*PACKAGES))
+    names = re.findall(r"^ *class _?(\w+)[(:]", source, re.MULTILINE)
+    assert Counter(names) - Counter(set(names)) == Counter(" ".join(SHARED_NAMES.values()).split())

@@ -47,7 +47,7 @@ def joined(parts: list[bytes]) -> bytes:
 def gossip_messages() -> list[bytes]:
     """Returns payloads of all kinds of messages, with all kinds of items."""
     from shoal.gossip import Rank, Vitals
-    from shoal.gossip.values.member import Claim, Section
+    from shoal.gossip.values.member import LivenessClaim, Section
     from shoal.gossip.wire import codec as wire
     from shoal.gossip.wire import items
     from shoal.gossip.wire.messages import Flag, Head, Row, SenderClaim, Summary, Want
@@ -55,9 +55,9 @@ def gossip_messages() -> list[bytes]:
     me, other = SenderClaim(b"a" * 16, 1000, 3), b"b" * 16
     section = Section(1000, 2, items.digest_of(b"payload"), b"payload")
     rows = [
-        items.pack_row(Row(Claim(other, 1000, 1, Rank.ALIVE, ("10.0.0.7", 7931)), (Head(1, 2, b"d" * 8),))),
-        items.pack_row(Row(Claim(b"c" * 16, 1000, 1, Rank.SUSPECT, ("fd00::7", 7931), (b"x" * 8, b"y" * 8)))),
-        items.pack_row(Row(Claim(b"e" * 16, 1000, 1, Rank.DEAD, None)), 3600),
+        items.pack_row(Row(LivenessClaim(other, 1000, 1, Rank.ALIVE, ("10.0.0.7", 7931)), (Head(1, 2, b"d" * 8),))),
+        items.pack_row(Row(LivenessClaim(b"c" * 16, 1000, 1, Rank.SUSPECT, ("fd00::7", 7931), (b"x" * 8, b"y" * 8)))),
+        items.pack_row(Row(LivenessClaim(b"e" * 16, 1000, 1, Rank.DEAD, None)), 3600),
     ]
     more = [items.pack_section(other, 1, section), items.pack_want(Want(other, 1000, 1, 2)), items.pack_address(THERE)]
     summary = Summary(2, b"d" * 8, 77, 5, 78)

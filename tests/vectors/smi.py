@@ -5,7 +5,7 @@ import re
 from collections.abc import Sequence
 
 import attrs
-from shoal.capabilities.probes.access.findings import Findings, Gpu, readable
+from shoal.capabilities.probes.access.findings import DetectedGpu, Findings, readable
 from shoal.capabilities.probes.gpu.summary import summarise
 
 # A placeholder such as `[N/A]`, `[Not Supported]` or `[Unknown Error]`.
@@ -37,8 +37,8 @@ def _is_header(row: dict[str, str]) -> bool:
     return all(cell.partition(" [")[0] == name for name, cell in row.items())
 
 
-def _gpu(row: dict[str, str]) -> Gpu:
-    gpu = Gpu(vendor="nvidia", name=readable(_known(row.get("name", ""))), source=SOURCE)
+def _gpu(row: dict[str, str]) -> DetectedGpu:
+    gpu = DetectedGpu(vendor="nvidia", name=readable(_known(row.get("name", ""))), source=SOURCE)
     capability = re.fullmatch(r"([0-9]{1,2})\.([0-9]{1,2})", row.get("compute_cap", ""))
     return attrs.evolve(
         gpu,

@@ -4,7 +4,7 @@ import importlib.util
 from pathlib import Path
 
 import pytest
-from shoal.capabilities.probes.access.deadline import Outcome
+from shoal.capabilities.probes.access.deadline import JobOutcome
 from shoal.capabilities.survey import PROBES, joined
 
 HERE = Path(__file__).parent
@@ -31,7 +31,7 @@ PRETEND = load("machine").Pretend
 
 def facts_of(given):
     machine = PRETEND(given)
-    probes = {name: Outcome(probe(machine.reader, machine.facades), None, 0.0) for name, probe in PROBES.items()}
+    probes = {name: JobOutcome(probe(machine.reader, machine.facades), None, 0.0) for name, probe in PROBES.items()}
     found = joined(probes)
     warnings = "\n".join(map(str, found.warnings))
     return {**found.vitals, **found.engines, **found.record.labels, "warnings": warnings}

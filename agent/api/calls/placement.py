@@ -58,7 +58,7 @@ def find(request: Request) -> Pages | Later:
     options = named(view, arguments["options"])
     if arguments["strict"]:
         options = attrs.evolve(options, strict=True)
-    query = _Query(view, wanted, options, now, token, arguments)
+    query = _FindCall(view, wanted, options, now, token, arguments)
     if len(view) > AT_ONCE_EACH and query.reads_each_node:
         return Later(lambda: query.answer(query.search()))
     found = query.search()
@@ -66,7 +66,7 @@ def find(request: Request) -> Pages | Later:
     return Later(lambda: query.answer(found)) if is_slow else query.answer(found)
 
 
-class _Query(NamedTuple):
+class _FindCall(NamedTuple):
     """One call of `find` with all its data, so that it can run in a thread."""
 
     view: View

@@ -226,7 +226,7 @@ class HttpConnection:
         if http.wants_head:
             self._send(HTTPStatus.OK, {"content-type": text.media_type}, b"")
             return
-        sender, outcome = _StreamSender(self, text), Cancelled.kind
+        sender, outcome = _HttpStreamSender(self, text), Cancelled.kind
         try:
             await self._beside(sender.beat, lambda: call.run(request, sender))
             outcome = "ok"
@@ -321,7 +321,7 @@ class HttpConnection:
         self._scope.cancel()
 
 
-class _StreamSender:
+class _HttpStreamSender:
     """The `StreamSender` for HTTP. The response begins with the first event, so an earlier error has its own status."""
 
     def __init__(self, connection: HttpConnection, text: StreamText) -> None:

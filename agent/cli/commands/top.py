@@ -24,7 +24,7 @@ TYPE_CHECKING = False
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-    from ..output import Row
+    from ..output import TableRow
 
 _EVERY_S = 2.0
 _LEAST_S = 0.2
@@ -96,7 +96,7 @@ def _refresh(client: CheckedClient, state: TopState) -> None:
         state.problem = f"NOT CURRENT: {error.message}"
 
 
-def _ask(client: CheckedClient, state: TopState) -> Row:
+def _ask(client: CheckedClient, state: TopState) -> TableRow:
     """Puts the current data into the state. Returns the answer of `members`."""
     answer = client.call("members", {"labels": sorted({*LABELS, *state.sort.labels}), "requirement": state.wanted})
     state.status = client.call("status")

@@ -16,7 +16,7 @@ if TYPE_CHECKING:
     from collections.abc import Iterator, Mapping
     from typing import Any
 
-    Row = Mapping[str, Any]
+    TableRow = Mapping[str, Any]
 
 
 # Limit of labels in one line. A driver update can change dozens.
@@ -43,10 +43,10 @@ class LastSeen:
 
     def __init__(self, *, painted: bool) -> None:
         self._painted = painted
-        self._rows: dict[str, Row] = {}
+        self._rows: dict[str, TableRow] = {}
         self._goes_on = False
 
-    def lines(self, event: Row) -> Iterator[str]:
+    def lines(self, event: TableRow) -> Iterator[str]:
         if "nodes" in event:
             # A large snapshot comes in parts.
             self._rows = (self._rows if self._goes_on else {}) | {node["node_id"]: node for node in event["nodes"]}
@@ -60,7 +60,7 @@ class LastSeen:
             self._rows[event["node_id"]] = node
         yield self._line(event, node or before or {"node_id": event["node_id"]}, _change_line(event, before, node))
 
-    def _line(self, event: Row, node: Row, detail: str) -> str:
+    def _line(self, event: TableRow, node: TableRow, detail: str) -> str:
         stamp = time.strftime("%H:%M:%S", time.localtime(event.get("at")))
         word = output.plain(f"{event['event']:<10}")
         cells = (f"{_name(node):<20}", f"{node.get('state', ''):<8}", f"{node.get('addr', ''):<21}", detail)
@@ -68,7 +68,7 @@ class LastSeen:
         return f"{stamp}  {output.paint(word) if self._painted else word}  {rest}"
 
 
-def _change_line(event: Row, before: Row | None, node: Row | None) -> str:
+def _change_line(event: TableRow, before: TableRow | None, node: TableRow | None) -> str:
     """Returns what changed, as one line for people."""
     kind, was = event["event"], before or {}
     if node is None:
@@ -95,7 +95,7 @@ def _change_line(event: Row, before: Row | None, node: Row | None) -> str:
     return ""
 
 
-def _record(was: Row, node: Row) -> str:
+def _record(was: TableRow, node: TableRow) -> str:
     if node["error"] is not None:
         return f"record unreadable: {node['error']}"
     old, new = output.labels(was), output.labels(node)
@@ -111,7 +111,7 @@ def _differs(old: object, new: object) -> bool:
     return old != new or type(old) is not type(new)
 
 
-def _label(key: str, old: Row, new: Row) -> str:
+def _label(key: str, old: TableRow, new: TableRow) -> str:
     if key not in new:
         return f"-{key}"
     if key not in old:
@@ -119,11 +119,11 @@ def _label(key: str, old: Row, new: Row) -> str:
     return f"{key} {output.plain(old[key])} -> {output.plain(new[key])}"
 
 
-def _nodes(event: Row) -> list[Row]:
+def _nodes(event: TableRow) -> list[TableRow]:
     return event["nodes"] if "nodes" in event else [event.get("node") or {"node_id": event["node_id"]}]
 
 
-def _name(node: Row) -> str:
+def _name(node: TableRow) -> str:
     return output.plain(node.get("name") or node["node_id"][:12])
 
 

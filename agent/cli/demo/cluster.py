@@ -23,7 +23,7 @@ class DemoFailed(Exception):
     """A step of the demo failed or timed out."""
 
 
-class Cluster:
+class DemoCluster:
     """Agents on loopback, by name. `directory` contains all their files.
 
     Processes are started, polled and killed under `defer_signals`. Otherwise a signal could leave an untracked process

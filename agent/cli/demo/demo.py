@@ -20,7 +20,7 @@ from types import MappingProxyType
 
 from ...client.client import Client
 from ...errors import ShoalError
-from .cluster import Cluster, DemoFailed
+from .cluster import DemoCluster, DemoFailed
 
 # The simulated hardware. Amounts in MiB.
 HARDWARE: Mapping[str, Mapping[str, bool | int | str]] = MappingProxyType(
@@ -61,7 +61,7 @@ def main(*, keep: bool = False) -> int:
     """Runs the demo. Returns 0 when everything worked. `keep`: leave the cluster running."""
     interrupts = Interrupts()
     directory = Path(tempfile.mkdtemp(prefix="shoal-demo-"))
-    cluster = Cluster(directory, defer_signals=interrupts.held)
+    cluster = DemoCluster(directory, defer_signals=interrupts.held)
     kept = False
     try:
         try:
@@ -127,7 +127,7 @@ class Interrupts:
         self._holding += 1
 
 
-def _show(cluster: Cluster) -> None:
+def _show(cluster: DemoCluster) -> None:
     _say("Starting five agents on 127.0.0.1: one shows this machine, four simulate other hardware ...")
     started = time.monotonic()
     own = (platform.node().partition(".")[0] or "this-machine")[:63]
@@ -152,7 +152,7 @@ def _show(cluster: Cluster) -> None:
     _fail_and_return(cluster, own)
 
 
-def _fail_and_return(cluster: Cluster, own: str) -> None:
+def _fail_and_return(cluster: DemoCluster, own: str) -> None:
     with Client(cluster.socket(own)) as client:
         before = client.show(VICTIM)
     survivors = [name for name in cluster.names() if name != VICTIM]
@@ -179,7 +179,7 @@ def _fail_and_return(cluster: Cluster, own: str) -> None:
     )
 
 
-def _run(cluster: Cluster, name: str, *arguments: str) -> None:
+def _run(cluster: DemoCluster, name: str, *arguments: str) -> None:
     """Runs a `shoal` command against the agent `name`, and prints the command line and its output."""
     _say(f"$ shoal {shlex.join(arguments)}")
     environment = cluster.environment(SHOAL_API_SOCKET=cluster.socket(name))
@@ -194,7 +194,7 @@ def _knows_all(client: Client) -> bool:
     return len(nodes) == len(HARDWARE) + 1 and all(node.labels for node in nodes)
 
 
-def _state(cluster: Cluster, name: str) -> str:
+def _state(cluster: DemoCluster, name: str) -> str:
     return cluster.client(name).show(VICTIM).state
 
 
@@ -206,7 +206,7 @@ def _wait(what: str, holds: Callable[[], bool], within: float = 20.0) -> None:
         time.sleep(POLL_SECONDS)
 
 
-def _explain_how_to_talk(cluster: Cluster) -> None:
+def _explain_how_to_talk(cluster: DemoCluster) -> None:
     _say(f"The cluster keeps running; its files are in {cluster.directory}. Use any of its agents:")
     for name in cluster.names():
         _say(f"  shoal --socket {shlex.quote(cluster.socket(name))} members")

@@ -11,7 +11,7 @@ if TYPE_CHECKING:
     from collections.abc import Sequence
 
     from ..columns import NodeColumn
-    from ..output import Row
+    from ..output import TableRow
 
 # Minimum size for a table.
 LEAST_WIDTH, LEAST_HEIGHT = 40, 8
@@ -35,11 +35,11 @@ _HELP = (
     "mem  part of the memory that is in use     since in this state, as this node sees it",
 )
 
-Line = tuple[str, str]
+StyledLine = tuple[str, str]
 """A line, and its SGR colour code or ""."""
 
 
-def frame(state: TopState, width: int, height: int, clock: str) -> list[Line]:
+def frame(state: TopState, width: int, height: int, clock: str) -> list[StyledLine]:
     """Returns `height` lines of at most `width` printable characters."""
     if width < LEAST_WIDTH or height < LEAST_HEIGHT:
         text = f"needs at least {LEAST_WIDTH} x {LEAST_HEIGHT}"
@@ -54,11 +54,11 @@ def frame(state: TopState, width: int, height: int, clock: str) -> list[Line]:
     return _cut([*head, *table, *below, *foot], width)
 
 
-def _filled(lines: list[Line], width: int, height: int) -> list[Line]:
+def _filled(lines: list[StyledLine], width: int, height: int) -> list[StyledLine]:
     return _cut([*lines, *[("", "")] * (height - len(lines))][:height], width)
 
 
-def _cut(lines: Sequence[Line], width: int) -> list[Line]:
+def _cut(lines: Sequence[StyledLine], width: int) -> list[StyledLine]:
     return [(plain(text)[:width], paint) for text, paint in lines]
 
 
@@ -91,19 +91,19 @@ def _int(value: object) -> int:
     return value if type(value) is int else 0
 
 
-def _prompt(state: TopState) -> Line:
+def _prompt(state: TopState) -> StyledLine:
     return (_KEYS, _DIM) if state.typing is None else (f"filter: {state.typing}_", _TITLE)
 
 
-def _events(state: TopState, most: int) -> list[Line]:
+def _events(state: TopState, most: int) -> list[StyledLine]:
     if most < 2:
         return []
     latest = state.events[-(most - 1) :]
-    lines: list[Line] = [("EVENTS", _HEAD), *((line, "") for line in latest or ["no change since the start"])]
+    lines: list[StyledLine] = [("EVENTS", _HEAD), *((line, "") for line in latest or ["no change since the start"])]
     return lines + [("", "")] * (most - len(lines))
 
 
-def _table(state: TopState, width: int, height: int) -> list[Line]:
+def _table(state: TopState, width: int, height: int) -> list[StyledLine]:
     rows = state.in_order
     offset = max(0, min(state.offset, len(rows) - (height - 1)))
     shown = rows[offset : offset + height - 1]
@@ -119,12 +119,12 @@ def _table(state: TopState, width: int, height: int) -> list[Line]:
             for line in cells:
                 del line[at]
     widths[0] = max(_NAME_LEAST, min(widths[0], width - sum(widths[1:]) - 2 * (len(widths) - 1)))
-    lines: list[Line] = [(_line([column.header for column in columns], widths, columns).ljust(width), _HEAD)]
+    lines: list[StyledLine] = [(_line([column.header for column in columns], widths, columns).ljust(width), _HEAD)]
     lines += [(_line(line, widths, columns), _paint(row)) for line, row in zip(cells, shown, strict=True)]
     return lines + [("", "")] * (height - len(lines))
 
 
-def _cell(column: NodeColumn, row: Row) -> str:
+def _cell(column: NodeColumn, row: TableRow) -> str:
     most = {"name": _NAME_MOST, "gpu": _GPU_MOST, "note": _NOTE_MOST}.get(column.key)
     return plain(column.cell(row))[:most]
 
@@ -151,7 +151,7 @@ def _line(cells: Sequence[str], widths: Sequence[int], columns: Sequence[NodeCol
 _FULL_PERCENT = 90
 
 
-def _paint(row: Row) -> str:
+def _paint(row: TableRow) -> str:
     if row["state"] in GONE_STATES:
         return _BAD if row["state"] == "dead" else _DIM
     if row["state"] == "suspect" or row["schedulable"] != "yes":

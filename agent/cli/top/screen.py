@@ -17,7 +17,7 @@ if TYPE_CHECKING:
     from types import FrameType, TracebackType
     from typing import Any, NoReturn, Self
 
-    from .frame import Line
+    from .frame import StyledLine
 
 # Switches to the alternate screen, without cursor and line wrapping; and back.
 _ENTER = "\x1b[?1049h\x1b[?25l\x1b[?7l"
@@ -136,7 +136,7 @@ class Screen:
             return 80, 24
         return found.columns or 80, found.lines or 24
 
-    def show(self, lines: Sequence[Line]) -> None:
+    def show(self, lines: Sequence[StyledLine]) -> None:
         """Writes all lines at once over the old ones."""
         painted = [
             f"\x1b[{paint}m{text}\x1b[0m\x1b[K" if paint and self._painted else f"{text}\x1b[K" for text, paint in lines

@@ -11,7 +11,7 @@ if TYPE_CHECKING:
     from typing import Any
 
     from ..columns import Value
-    from ..output import Row
+    from ..output import TableRow
 
 # Limit of kept events: more than a terminal shows.
 EVENTS = 200
@@ -21,12 +21,12 @@ _QUIT = ("q", "Q", "eof")
 _SCROLL = {"up": -1, "k": -1, "down": 1, "j": 1, "page-up": -10, "page-down": 10, "home": -(1 << 30), "end": 1 << 30}
 
 
-def _busy(row: Row) -> Value:
+def _busy(row: TableRow) -> Value:
     permille = vital(row, "cpu_busy_permille")
     return permille / 10 if isinstance(permille, int) else None
 
 
-def _used(row: Row) -> Value:
+def _used(row: TableRow) -> Value:
     total, free = labels(row).get("ram_mb"), vital(row, "ram_available_mb")
     if not isinstance(total, int) or not isinstance(free, int) or total <= 0:
         return None
@@ -66,11 +66,11 @@ class TopState:
         self.problem = ""
         """Error or warnings of the last refresh, shown instead of the totals; empty if there are none."""
         self.status: dict[str, Any] = {}
-        self.rows: Sequence[Row] = ()
+        self.rows: Sequence[TableRow] = ()
         self.events: list[str] = []
 
     @property
-    def in_order(self) -> list[Row]:
+    def in_order(self) -> list[TableRow]:
         return in_order(self.rows, self.sort, reverse=self.reverse)
 
     def add_event(self, line: str) -> None:

@@ -74,7 +74,7 @@ class Runtime(NamedTuple):
         return cls(plain["runtime"], plain["instance"], plain["handle"], *names, labels, plain.get("slots"))
 
 
-class _Fields(NamedTuple):
+class _NodeFields(NamedTuple):
     """The arguments of `Node`, in their order and with their defaults."""
 
     node_id: str
@@ -101,7 +101,7 @@ class _Fields(NamedTuple):
     schedule_deadline_s: int | None = None
 
 
-_all_fields = attrgetter(*_Fields._fields)
+_all_fields = attrgetter(*_NodeFields._fields)
 _P = ParamSpec("_P")
 
 
@@ -129,9 +129,9 @@ class Node:
     __slots__ = ("_source",)
     __match_args__ = ("node_id", "name", "addr", "state", "generation")
 
-    @_typed_as(_Fields)
+    @_typed_as(_NodeFields)
     def __init__(self, *fields: Any, **named: Any) -> None:
-        self._source: Any = _Fields(*fields, **named)
+        self._source: Any = _NodeFields(*fields, **named)
 
     @property
     def node_id(self) -> str:
@@ -223,7 +223,7 @@ class Node:
 
     def _asdict(self) -> dict[str, Any]:
         """Returns the fields by name, like `NamedTuple._asdict`."""
-        return dict(zip(_Fields._fields, _all_fields(self), strict=True))
+        return dict(zip(_NodeFields._fields, _all_fields(self), strict=True))
 
     def _replace(self, **changes: Any) -> Node:
         """Returns a copy with these fields changed."""

@@ -31,7 +31,7 @@ _LOOK_SECONDS = 5.0
 
 
 @attrs.define
-class _Waiting:
+class _PendingWrite:
     """The number of calls that wait for a claim to be stored, and the claim's last confirmed state."""
 
     answered: Claim | None
@@ -58,7 +58,7 @@ class Claims:
         """Number of granted, denied, released and expired claims in this run."""
         self._attempts = Attempts()
         self._writing = trio.Lock()
-        self._waiting: dict[int, _Waiting] = {}
+        self._waiting: dict[int, _PendingWrite] = {}
         self._revision = self._on_disk = 0
         self._news = trio.Event()
         self._problem = ""
@@ -172,7 +172,7 @@ class Claims:
         A grant, its repetition and its renewals may wait together, and fail in any order. So only the last of them
         undoes anything: an earlier one cannot know if the others will succeed.
         """
-        waiting = self._waiting.setdefault(claim.fence, _Waiting(before))
+        waiting = self._waiting.setdefault(claim.fence, _PendingWrite(before))
         waiting.calls += 1
         try:
             self._tell()

@@ -14,7 +14,7 @@ import attrs
 from ....capabilities.requirement.matching import eligible
 from ....capabilities.requirement.requirement import PlacementRequirement
 from ....capabilities.requirement.terms import Devices
-from ....capabilities.survey import Gpu
+from ....capabilities.survey import DetectedGpu
 from ....capabilities.values.devices import DeviceGroup
 
 
@@ -31,7 +31,7 @@ class Device:
         return name == (self.index if isinstance(name, int) else self.uuid)
 
 
-def devices_of(gpus: Iterable[Gpu]) -> tuple[Device, ...]:
+def devices_of(gpus: Iterable[DetectedGpu]) -> tuple[Device, ...]:
     """Returns the detected GPUs, numbered in the order of their drivers."""
     return tuple(Device(index, gpu.group(), gpu.uuid) for index, gpu in enumerate(gpus))
 
@@ -42,7 +42,7 @@ def devices_in(groups: Iterable[DeviceGroup]) -> tuple[Device, ...]:
     return tuple(Device(index, group) for index, group in enumerate(single))
 
 
-def still_there(devices: Sequence[Device], answering: Sequence[Gpu]) -> tuple[Device, ...]:
+def still_there(devices: Sequence[Device], answering: Sequence[DetectedGpu]) -> tuple[Device, ...]:
     """Returns the `devices` that are among the GPUs `answering` a health check. Their indices do not change.
 
     Devices without a uuid are indistinguishable, so only their number per vendor is matched.

@@ -26,7 +26,7 @@ import attrs
 
 from ....gossip.values.member import Address
 from ....gossip.wire.keyring import MOST_KEYS, KeyRing, key_id
-from .document import EPOCH_LIMIT, PROOF_BYTES, Document, Order
+from .document import EPOCH_LIMIT, PROOF_BYTES, Document, DocumentOrder
 from .store import MOST_REMEMBERED, StoredKeys
 
 # Limit of epochs that a document may be ahead. A rotation needs three. A node that missed twenty rotations needs a new
@@ -175,7 +175,7 @@ def _judge_first(epoch: int, credible: Sequence[int]) -> DocumentVerdict:
     return DocumentVerdict.FOLLOW if step <= EPOCH_STEP else DocumentVerdict.FAR
 
 
-def _judge_epoch(order: Order, held: Order) -> DocumentVerdict:
+def _judge_epoch(order: DocumentOrder, held: DocumentOrder) -> DocumentVerdict:
     """Compares epochs. For equal ones (two operators at the same time) the greater digest counts."""
     step = ahead(order[0], held[0])
     if step == 0:

@@ -26,7 +26,7 @@ _DIGEST_BYTES = 8
 PROOF_BYTES = 16
 _NODE_BYTES = 16
 
-Order = tuple[int, bytes]
+DocumentOrder = tuple[int, bytes]
 """Epoch and digest, which order the documents."""
 
 
@@ -53,7 +53,7 @@ class Document:
     """Further proofs as (key id, MAC), for nodes that lack the key `prover`. Older agents ignore them."""
 
     @property
-    def order(self) -> Order:
+    def order(self) -> DocumentOrder:
         return (self.epoch, blake2b(self.packed(), digest_size=_DIGEST_BYTES).digest()) if self.epoch else (0, b"")
 
     def packed(self) -> bytes:
@@ -98,7 +98,7 @@ class Document:
 class KeyReport:
     """Key report of a node: its key ids, the encrypting key first, and the epoch and digest of its key document."""
 
-    order: Order = (0, b"")
+    order: DocumentOrder = (0, b"")
     ids: tuple[str, ...] = ()
     document: Document | None = None
 

@@ -30,7 +30,7 @@ from ....gossip.wire.seal import Seal
 from ...errors import Refused
 from ..state.directory import StateDirectory
 from .authority import DocumentVerdict, adopt, checkable, is_outdated, judge, next_epoch, proved, rank_of_proof
-from .document import MOST_REMOVED, Document, KeyReport, Order
+from .document import MOST_REMOVED, Document, DocumentOrder, KeyReport
 from .facts import KeyFacts, RingFacts, ring_facts
 from .reports import Reports
 from .store import StoredKeys, keys_at_start, warn_if_exposed, with_keys
@@ -59,7 +59,7 @@ class KeyManager:
     def __init__(self, file: KeyRing, cluster: str, chance: Any, *, state: StateDirectory | None) -> None:
         self._file = file
         self._state = state
-        self.refused: dict[tuple[bytes, Order], str] = {}
+        self.refused: dict[tuple[bytes, DocumentOrder], str] = {}
         """Refused documents by member and order, with the reason, for the doctor."""
         self.name_of: Callable[[str], str] = lambda node: node[:12]
         """Returns the name of a node by its id in hex, for messages."""

@@ -29,7 +29,7 @@ class Work(Generic[Answer]):
 
 
 @attrs.frozen
-class Outcome(Generic[Answer]):
+class JobOutcome(Generic[Answer]):
     """Outcome of one job: its result, or the reason and errno of its failure, and its duration in seconds."""
 
     answer: Answer | None
@@ -38,7 +38,7 @@ class Outcome(Generic[Answer]):
     error_number: int | None = None
 
 
-def run_all(works: Mapping[str, Work[Answer]]) -> dict[str, Outcome[Answer]]:
+def run_all(works: Mapping[str, Work[Answer]]) -> dict[str, JobOutcome[Answer]]:
     """Runs all jobs in parallel. Returns when each job has ended or exceeded its time limit; never raises.
 
     Names are global to the process: a job is not started while an earlier job of the same name still hangs.
@@ -48,7 +48,7 @@ def run_all(works: Mapping[str, Work[Answer]]) -> dict[str, Outcome[Answer]]:
     return {name: runner.outcome(started + works[name].seconds) for name, runner in runners.items()}
 
 
-def run_one(name: str, run: Callable[[], Answer], seconds: float) -> Outcome[Answer]:
+def run_one(name: str, run: Callable[[], Answer], seconds: float) -> JobOutcome[Answer]:
     """Runs one function with a deadline, from within a probe."""
     return run_all({name: Work(run, seconds)})[name]
 
@@ -59,32 +59,32 @@ class _Runner(Generic[Answer]):
     def __init__(self, work: Work[Answer], name: str) -> None:
         self._work = work
         self._name = name
-        self._outcome: Outcome[Answer] | None = None
+        self._outcome: JobOutcome[Answer] | None = None
         self._ended = _thread.allocate_lock()
         before = _hanging.get(name)
         if before is not None and before.locked():
-            self._outcome = Outcome(None, "still hangs from an earlier try", 0.0)
+            self._outcome = JobOutcome(None, "still hangs from an earlier try", 0.0)
             return
         self._ended.acquire()
         try:
             _thread.start_new_thread(self._run, ())
         except RuntimeError as error:
-            self._outcome = Outcome(None, f"no thread: {error}", 0.0)
+            self._outcome = JobOutcome(None, f"no thread: {error}", 0.0)
             self._ended.release()
 
     def _run(self) -> None:
         started = time.monotonic()
         try:
-            self._outcome = Outcome(self._work.run(), None, time.monotonic() - started)
+            self._outcome = JobOutcome(self._work.run(), None, time.monotonic() - started)
         except Exception as error:  # noqa: BLE001 - a probe's fault is a warning, never a crash
             number = error.errno if isinstance(error, OSError) else None
-            self._outcome = Outcome(None, reason(error), time.monotonic() - started, number)
+            self._outcome = JobOutcome(None, reason(error), time.monotonic() - started, number)
         finally:
             self._ended.release()
 
-    def outcome(self, deadline: float) -> Outcome[Answer]:
+    def outcome(self, deadline: float) -> JobOutcome[Answer]:
         if self._ended.acquire(timeout=max(0.0, deadline - time.monotonic())):
             self._ended.release()
         else:
             _hanging[self._name] = self._ended
-        return self._outcome or Outcome(None, f"no answer within {self._work.seconds:g} s", self._work.seconds)
+        return self._outcome or JobOutcome(None, f"no answer within {self._work.seconds:g} s", self._work.seconds)

@@ -30,7 +30,7 @@ class DetectWarning:
 
 
 @attrs.frozen(kw_only=True)
-class Gpu:
+class DetectedGpu:
     """One usable GPU or MIG instance. None is unknown; amounts in MiB; `compute` 809 means 8.9.
 
     `shared_mb`: main memory that a unified device can use. `free_mb`: free memory of the device itself. `uuid`: the
@@ -92,7 +92,7 @@ class Findings:
     labels: dict[str, CapValue] = attrs.field(factory=dict[str, CapValue])
     sources: dict[str, str] = attrs.field(factory=dict[str, str])
     devices: list[DeviceGroup] = attrs.field(factory=list[DeviceGroup])
-    gpus: list[Gpu] = attrs.field(factory=list[Gpu])
+    gpus: list[DetectedGpu] = attrs.field(factory=list[DetectedGpu])
     vitals: dict[str, CapValue] = attrs.field(factory=dict[str, CapValue])
     engines: dict[str, CapValue] = attrs.field(factory=dict[str, CapValue])
     models: list[FoundModel] = attrs.field(factory=list[FoundModel])

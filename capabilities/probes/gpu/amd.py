@@ -5,7 +5,7 @@ from collections.abc import Mapping, Sequence
 
 import attrs
 
-from ..access.findings import Findings, Gpu, readable
+from ..access.findings import DetectedGpu, Findings, readable
 from ..access.machine import Facades, is_linux
 from ..access.reader import NOT_FOR_THIS_DEVICE, Look, Reader, integer
 from ..host.memory import machine_memory_mb
@@ -93,12 +93,12 @@ def _is_usable(look: Look, device: PciDevice, nodes: Sequence[KfdNode]) -> bool:
     return bool(nodes) or look.exists(f"{device.path}/mem_info_vram_total")
 
 
-def _gpus(look: Look, device: PciDevice, nodes: Sequence[KfdNode]) -> list[Gpu]:
+def _gpus(look: Look, device: PciDevice, nodes: Sequence[KfdNode]) -> list[DetectedGpu]:
     """Returns the device, or its partitions when the KFD shows several."""
     total = _mebibytes(look, f"{device.path}/mem_info_vram_total")
     used = _mebibytes(look, f"{device.path}/mem_info_vram_used")
     name = readable(product_name(look, device))
-    gpu = Gpu(vendor="amd", name=name, numa=device.numa, source=device.path)
+    gpu = DetectedGpu(vendor="amd", name=name, numa=device.numa, source=device.path)
     if _is_apu(device, nodes, total):
         borrowed = _mebibytes(look, f"{device.path}/mem_info_gtt_total")
         shared = _shared_mb(look, device.device, total, borrowed)
@@ -126,9 +126,9 @@ def _is_apu(device: PciDevice, nodes: Sequence[KfdNode], total: int | None) -> b
     return total is not None and total <= CARVE_OUT_MB
 
 
-def _by_node(look: Look, node: KfdNode) -> Gpu:
-    """Builds a `Gpu` from a KFD node alone, for machines where no AMD card is visible on the PCI bus."""
-    gpu = Gpu(vendor="amd", source=NODES, unified=False, integrated=False, vram_mb=node.memory_mb)
+def _by_node(look: Look, node: KfdNode) -> DetectedGpu:
+    """Builds a `DetectedGpu` from a KFD node alone, for machines where no AMD card is visible on the PCI bus."""
+    gpu = DetectedGpu(vendor="amd", source=NODES, unified=False, integrated=False, vram_mb=node.memory_mb)
     if node.version in APU_VERSIONS or node.device in APU_DEVICES or node.cpu_cores:
         shared = _shared_mb(look, node.device, node.memory_mb, None)
         return attrs.evolve(gpu, unified=True, integrated=True, vram_mb=None, shared_mb=shared)

@@ -1,7 +1,7 @@
 """Detects the GPU and neural engine of Apple processors under macOS. For Linux see `on_chip`."""
 
 from ...values.devices import DeviceGroup
-from ..access.findings import Findings, Gpu
+from ..access.findings import DetectedGpu, Findings
 from ..access.machine import Facades, is_linux
 from ..access.reader import Reader
 
@@ -17,7 +17,7 @@ def probe(_reader: Reader, facades: Facades) -> Findings:
     memory = basics.get("ram_mb")
     name = basics.get("cpu_model")
     findings.gpus.append(
-        Gpu(
+        DetectedGpu(
             vendor="apple",
             name=name if isinstance(name, str) else None,
             shared_mb=memory if type(memory) is int else None,

@@ -2,7 +2,7 @@
 
 import re
 
-from ..access.findings import Findings, Gpu, readable
+from ..access.findings import DetectedGpu, Findings, readable
 from ..access.machine import Facades, is_linux
 from ..access.reader import NOT_FOR_THIS_DEVICE, Look, Reader
 from ..host.memory import machine_memory_mb
@@ -31,10 +31,10 @@ def probe(reader: Reader, facades: Facades) -> Findings:
     return findings
 
 
-def _gpu(look: Look, device: PciDevice) -> Gpu:
+def _gpu(look: Look, device: PciDevice) -> DetectedGpu:
     integrated = PROCESSOR_GRAPHICS.fullmatch(device.address) is not None
     memory = None if integrated else _card_memory_mb(look, device)
-    return Gpu(
+    return DetectedGpu(
         vendor="intel",
         name=readable(product_name(look, device)),
         vram_mb=memory,

@@ -2,7 +2,7 @@
 
 import re
 
-from ..access.findings import Gpu
+from ..access.findings import DetectedGpu
 from ..access.reader import Look
 from ..host.memory import machine_memory_mb
 
@@ -27,13 +27,13 @@ RELEASE = "/etc/nv_tegra_release"
 FREE_DRIVER = "/sys/module/nouveau"
 
 
-def gpu(look: Look) -> Gpu | None:
+def gpu(look: Look) -> DetectedGpu | None:
     """Returns the integrated GPU of a Jetson; None on other machines."""
     chip, source = _chip(look)
     if source is None or look.exists(FREE_DRIVER):
         return None
     name, compute = CHIPS.get(chip or "", (None, None))
-    return Gpu(
+    return DetectedGpu(
         vendor="nvidia",
         name=f"NVIDIA {name}" if name is not None else None,
         compute=compute,

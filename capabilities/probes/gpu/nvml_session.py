@@ -10,7 +10,7 @@ from typing import cast
 
 import attrs
 
-from ..access.findings import Gpu, readable
+from ..access.findings import DetectedGpu, readable
 from ..access.nvml import (
     FUNCTION_NOT_FOUND,
     GPU_IS_LOST,
@@ -162,7 +162,7 @@ class NvmlSession:
 
     def _device(self, handle: object) -> "DeviceFacts":
         """Returns all facts about one device. Raises _Unusable if an answer says that it is lost."""
-        asked = _Asked(self)
+        asked = _DeviceQueries(self)
         name = readable(text(asked("nvmlDeviceGetName", handle)))
         mode = numbers(asked("nvmlDeviceGetMigMode", handle))
         compute = _compute(numbers(asked("nvmlDeviceGetCudaComputeCapability", handle)))
@@ -173,7 +173,7 @@ class NvmlSession:
         if asked.answers == 0 and UNKNOWN in asked.codes:
             raise _Unusable(NvmlFault(UNKNOWN))
         divided = mode[0] == 1 if mode else None
-        parent = Gpu(
+        parent = DetectedGpu(
             vendor="nvidia",
             name=name,
             compute=compute,
@@ -195,7 +195,7 @@ class NvmlSession:
             brand=BRANDS.get(brand) if isinstance(brand, int) else None,
         )
 
-    def _whole(self, parent: Gpu, memory: tuple[int | None, int | None], *, refused: bool) -> Gpu:
+    def _whole(self, parent: DetectedGpu, memory: tuple[int | None, int | None], *, refused: bool) -> DetectedGpu:
         total, free = memory
         unified = parent.compute in INTEGRATED_COMPUTE or _INTEGRATED_NAME.search(parent.name or "") is not None
         # Every discrete GPU reports its memory. On Arm, "not supported" means that the GPU shares the main memory.
@@ -206,7 +206,7 @@ class NvmlSession:
             parent, vram_mb=total, free_mb=free, unified=False if known else None, integrated=False if known else None
         )
 
-    def _instances(self, asked: "_Asked", handle: object) -> list[object]:
+    def _instances(self, asked: "_DeviceQueries", handle: object) -> list[object]:
         """Returns the handles of a GPU's MIG instances. Unused positions answer "not found"."""
         most = asked("nvmlDeviceGetMaxMigDeviceCount", handle)
         if type(most) is not int or not 0 < most <= MOST_INSTANCES:
@@ -214,14 +214,14 @@ class NvmlSession:
         handles = (asked("nvmlDeviceGetMigDeviceHandleByIndex", handle, position) for position in range(most))
         return [instance for instance in handles if instance is not None]
 
-    def _instance(self, asked: "_Asked", instance: object, parent: Gpu) -> Gpu:
+    def _instance(self, asked: "_DeviceQueries", instance: object, parent: DetectedGpu) -> DetectedGpu:
         name = readable(text(asked("nvmlDeviceGetName", instance))) or parent.name
         total, free = self._memory(asked, instance)
         uuid = readable(text(asked("nvmlDeviceGetUUID", instance)))
         own = attrs.evolve(parent, name=name, vram_mb=total, free_mb=free, uuid=uuid)
         return attrs.evolve(own, mig=True, unified=False, integrated=False)
 
-    def _memory(self, asked: "_Asked", handle: object) -> tuple[int | None, int | None]:
+    def _memory(self, asked: "_DeviceQueries", handle: object) -> tuple[int | None, int | None]:
         """Returns total and free memory in MiB. Some libraries support only the old or only the new structure."""
         for version in (None, "nvmlMemory_v2"):
             answer = asked("nvmlDeviceGetMemoryInfo", handle, version=version)
@@ -250,14 +250,14 @@ class NvmlSession:
 class DeviceFacts:
     """One physical device: its usable GPUs or MIG instances, and the values for the summary."""
 
-    gpus: list[Gpu]
+    gpus: list[DetectedGpu]
     instances: list[object]
     divided: bool | None
     ecc: bool | None
     brand: str | None
 
 
-class _Asked:
+class _DeviceQueries:
     """Queries one device, remembers the errors, and raises _Unusable on a fatal one."""
 
     def __init__(self, session: NvmlSession) -> None:

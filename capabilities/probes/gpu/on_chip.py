@@ -6,7 +6,7 @@ drivers serve it. The display controller is a separate device, whose driver can 
 
 import re
 
-from ..access.findings import Findings, Gpu, readable
+from ..access.findings import DetectedGpu, Findings, readable
 from ..access.machine import Facades, is_linux
 from ..access.reader import NOT_FOR_THIS_DEVICE, Look, Reader
 from ..host.memory import machine_memory_mb
@@ -51,10 +51,10 @@ def probe(reader: Reader, facades: Facades) -> Findings:
     return findings
 
 
-def _gpu(look: Look, maker: str | None, path: str) -> Gpu:
+def _gpu(look: Look, maker: str | None, path: str) -> DetectedGpu:
     name = _apple_name(look) if maker == "apple" else look.line(f"{path}/gpu_model", quiet=NOT_FOR_THIS_DEVICE)
     memory = machine_memory_mb(look)
-    return Gpu(vendor=maker, name=readable(name), shared_mb=memory, unified=True, integrated=True, source=path)
+    return DetectedGpu(vendor=maker, name=readable(name), shared_mb=memory, unified=True, integrated=True, source=path)
 
 
 def _driver(look: Look, name: str) -> str | None:

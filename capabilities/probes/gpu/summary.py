@@ -10,10 +10,10 @@ from collections.abc import Sequence
 import attrs
 
 from ...values.devices import DeviceGroup
-from ..access.findings import Findings, Gpu
+from ..access.findings import DetectedGpu, Findings
 
 
-def summarise(findings: Findings, gpus: Sequence[Gpu], *, hidden: bool = False) -> None:
+def summarise(findings: Findings, gpus: Sequence[DetectedGpu], *, hidden: bool = False) -> None:
     """Sets the labels and vitals for GPUs of all vendors, and the device groups.
 
     `hidden`: there may be GPUs that no probe can see, so `gpu_count` is not 0 but unknown.
@@ -31,7 +31,7 @@ def summarise(findings: Findings, gpus: Sequence[Gpu], *, hidden: bool = False) 
         _memory(findings, counted, source)
 
 
-def _common_traits(findings: Findings, counted: Sequence[Gpu], source: str) -> None:
+def _common_traits(findings: Findings, counted: Sequence[DetectedGpu], source: str) -> None:
     """Sets `gpu_name` to the most frequent name, and `gpu_memory_unified` and `gpu_integrated` if known for all."""
     names = Counter(gpu.name for gpu in counted if gpu.name is not None)
     if names:
@@ -57,7 +57,7 @@ def _models(findings: Findings, groups: Sequence[DeviceGroup], source: str) -> N
         findings.label("gpu_homogeneous", len(kinds) == 1, source)
 
 
-def _memory(findings: Findings, counted: Sequence[Gpu], source: str) -> None:
+def _memory(findings: Findings, counted: Sequence[DetectedGpu], source: str) -> None:
     """Sets the labels for dedicated memory: minimum, maximum, total.
 
     Minimum and total are omitted if any GPU's memory is unknown or shared.

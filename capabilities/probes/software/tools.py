@@ -14,7 +14,7 @@ from typing import cast
 import attrs
 
 from ...values.labels import tool_label, tool_version_label
-from ..access.deadline import Outcome, Work, run_all
+from ..access.deadline import JobOutcome, Work, run_all
 from ..access.findings import Findings
 from ..access.machine import Facades
 from ..access.programs import PROGRAM_SECONDS
@@ -93,7 +93,7 @@ def probe(reader: Reader, facades: Facades) -> Findings:
     return findings
 
 
-def _note(findings: Findings, name: str, outcome: Outcome[tuple[str, str] | None]) -> None:
+def _note(findings: Findings, name: str, outcome: JobOutcome[tuple[str, str] | None]) -> None:
     if outcome.problem is not None:
         findings.warn(f"version of {name}", outcome.problem)
     if outcome.answer is None:

@@ -9,7 +9,7 @@ from random import Random
 from hypothesis import given
 from hypothesis import strategies as st
 from shoal.gossip import Identity, Node, Settings
-from shoal.gossip.values.member import Claim, Rank
+from shoal.gossip.values.member import LivenessClaim, Rank
 from shoal.gossip.values.precedence import capped, join, standing
 from shoal.gossip.wire import codec as wire
 from shoal.gossip.wire.frames import PlainFrames
@@ -27,22 +27,22 @@ def place(generation: int, incarnation: int) -> tuple[str, int]:
 
 
 @st.composite
-def claims(draw: st.DrawFn) -> Claim:
+def claims(draw: st.DrawFn) -> LivenessClaim:
     generation, incarnation = draw(st.integers(1, 3)), draw(st.integers(0, 3))
     rank = draw(st.sampled_from(Rank))
     names = draw(st.sets(st.integers(1, 6), max_size=5)) if rank is Rank.SUSPECT else ()
     accusers = tuple(sorted(bytes([name]) * 8 for name in names))
     address = draw(st.sampled_from([place(generation, incarnation), None]))
     refused = tuple(each for each in accusers if draw(st.booleans()))
-    return capped(Claim(SUBJECT, generation, incarnation, rank, address, accusers, refused), MOST)
+    return capped(LivenessClaim(SUBJECT, generation, incarnation, rank, address, accusers, refused), MOST)
 
 
-def joined(one: Claim, other: Claim) -> Claim:
+def joined(one: LivenessClaim, other: LivenessClaim) -> LivenessClaim:
     return join(one, other, MOST)
 
 
 @given(claims(), claims(), claims())
-def test_laws(a: Claim, b: Claim, c: Claim):
+def test_laws(a: LivenessClaim, b: LivenessClaim, c: LivenessClaim):
     assert joined(a, a) is a
     assert joined(a, b) == joined(b, a)
     assert joined(joined(a, b), c) == joined(a, joined(b, c))
@@ -52,7 +52,7 @@ def test_laws(a: Claim, b: Claim, c: Claim):
 
 
 @given(st.lists(claims(), min_size=2, max_size=5))
-def test_all_orders_give_one_claim(heard: list[Claim]):
+def test_all_orders_give_one_claim(heard: list[LivenessClaim]):
     assert len({reduce(joined, order) for order in permutations(heard)}) == 1
 
 
@@ -65,7 +65,7 @@ def holder() -> Node:
 
 
 @given(st.lists(claims(), min_size=1, max_size=4), st.randoms(use_true_random=False))
-def test_nodes_that_hear_the_same_in_any_order_hold_the_same(heard: list[Claim], chance: Random):
+def test_nodes_that_hear_the_same_in_any_order_hold_the_same(heard: list[LivenessClaim], chance: Random):
     packets = [FRAMES.wrap(wire.message(wire.GOSSIP, TELLER, (pack_row(Row(claim)),))) for claim in heard]
     one, other = holder(), holder()
     for packet in packets:

@@ -10,7 +10,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 from shoal.gossip import Identity, KeyRefused, KeyRing, Node, Seal, Send, Settings, parse_key
 from shoal.gossip.values.errors import FrameRefused
-from shoal.gossip.values.member import Claim, Rank
+from shoal.gossip.values.member import LivenessClaim, Rank
 from shoal.gossip.wire import codec as wire
 from shoal.gossip.wire.items import pack_row
 from shoal.gossip.wire.messages import Row, SenderClaim
@@ -37,7 +37,7 @@ def state(node: Node) -> object:
 rows = st.builds(
     Row,
     st.builds(
-        Claim,
+        LivenessClaim,
         st.integers(1, 4).map(lambda n: bytes([n]) * 16),
         st.integers(1, 3),
         st.integers(0, 3),

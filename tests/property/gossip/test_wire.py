@@ -13,7 +13,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 from shoal.gossip import GossipError, Identity, Node, Settings, Vitals, WireError
 from shoal.gossip.values import address
-from shoal.gossip.values.member import SECTION_KIND_LIMIT, Claim, Rank, Section
+from shoal.gossip.values.member import SECTION_KIND_LIMIT, LivenessClaim, Rank, Section
 from shoal.gossip.wire import codec as wire
 from shoal.gossip.wire import item_parser, items
 from shoal.gossip.wire.frames import PlainFrames
@@ -41,7 +41,7 @@ def rows(draw: st.DrawFn) -> Row:
     rank = draw(st.sampled_from(Rank))
     accusers = tuple(sorted(draw(st.sets(digests, max_size=5)))) if rank is Rank.SUSPECT else ()
     place = draw(st.one_of(st.none(), addresses))
-    return Row(Claim(draw(ids), draw(generations), draw(incarnations), rank, place, accusers), draw(heads))
+    return Row(LivenessClaim(draw(ids), draw(generations), draw(incarnations), rank, place, accusers), draw(heads))
 
 
 speakers = st.builds(SenderClaim, ids, generations, incarnations)

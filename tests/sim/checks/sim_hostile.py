@@ -8,7 +8,7 @@ from random import Random
 from shoal.gossip import Change, Rank, SectionKind, Settings, State, Vitals
 from shoal.gossip.simulator.cluster import Cluster
 from shoal.gossip.state.rate_limits import NEW_IDS_A_SECOND
-from shoal.gossip.values.member import GENERATION_LIMIT, INCARNATION_LIMIT, Claim, Section
+from shoal.gossip.values.member import GENERATION_LIMIT, INCARNATION_LIMIT, LivenessClaim, Section
 from shoal.gossip.values.timing import timeout
 from shoal.gossip.wire import codec as wire
 from shoal.gossip.wire import items
@@ -73,7 +73,7 @@ class Liar:
 
     def _invented(self):
         place = (f"10.200.{self._chance.randrange(250)}.{self._chance.randrange(250)}", 7931)
-        return items.pack_row(Row(Claim(self._chance.randbytes(16), 7, 0, Rank.ALIVE, place)))
+        return items.pack_row(Row(LivenessClaim(self._chance.randbytes(16), 7, 0, Rank.ALIVE, place)))
 
     def _accuse(self, victim):
         claim = self._about().claim

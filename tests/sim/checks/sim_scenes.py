@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from shoal.gossip import Change, Rank, SectionKind, State
 from shoal.gossip.simulator.cluster import Network
-from shoal.gossip.values.member import Claim
+from shoal.gossip.values.member import LivenessClaim
 from shoal.gossip.values.timing import most_unconfirmed, shortest
 from shoal.gossip.wire import codec as wire
 from shoal.gossip.wire.frames import PlainFrames
@@ -194,7 +194,9 @@ def spoofed_flood_is_not_amplified(seed, *, count=8, packets=200, unknown_sender
         opening = wire.opening(wire.PING, number, speaker, 0, (0, bytes(8), 1, 0, 1))
         data = FRAMES.wrap(opening + aim)
         if unknown_senders and number % 2:
-            rows = [pack_row(Row(Claim(cluster.chance.randbytes(16), 1, 0, Rank.ALIVE, FOREIGN))) for _ in range(15)]
+            rows = [
+                pack_row(Row(LivenessClaim(cluster.chance.randbytes(16), 1, 0, Rank.ALIVE, FOREIGN))) for _ in range(15)
+            ]
             data = FRAMES.wrap(wire.message(wire.GOSSIP, speaker, rows))
         received += len(data)
         cluster.inject(1, data, FOREIGN)
@@ -228,7 +230,7 @@ def limits_are_refused(seed, *, count=12):
     target = claim_of(cluster, 4)
     for rank in (Rank.ALIVE, Rank.DEAD, Rank.LEFT):
         for generation, incarnation in (((1 << 63), 0), ((1 << 64) - 1, 0), (target.generation, (1 << 32) - 1)):
-            claim = Claim(target.node_id, generation, incarnation, rank, target.address)
+            claim = LivenessClaim(target.node_id, generation, incarnation, rank, target.address)
             for observer in range(count):
                 inject(cluster, observer, 9, claim)
     cluster.run(30.0)

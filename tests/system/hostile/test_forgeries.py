@@ -7,7 +7,7 @@ import pytest
 from network_lab import PORT
 from packet_recorder import HEADERS, Recorder
 from shoal.gossip import Rank
-from shoal.gossip.values.member import Claim
+from shoal.gossip.values.member import LivenessClaim
 from shoal.gossip.wire import codec as wire
 from shoal.gossip.wire.frames import PlainFrames
 from shoal.gossip.wire.items import pack_row
@@ -39,7 +39,7 @@ def forgeries(agent, victim, chance):
         opening = wire.opening(wire.PING, chance.getrandbits(64), speaker, 0, (0, bytes(8), 1, 0, 1))
         yield opening + wire.aim(target, generation, Rank.ALIVE, 0)
         yield opening + wire.aim(chance.randbytes(16), generation, Rank.ALIVE, 0)
-        rows = [pack_row(Row(Claim(chance.randbytes(16), 1, 0, Rank.ALIVE, place))) for _ in range(12)]
+        rows = [pack_row(Row(LivenessClaim(chance.randbytes(16), 1, 0, Rank.ALIVE, place))) for _ in range(12)]
         yield wire.message(wire.GOSSIP, speaker, rows)
         yield wire.ping_request(chance.getrandbits(64), speaker, (chance.randbytes(16), generation, 500), place)
         yield wire.message(wire.SYNC, speaker, rows)

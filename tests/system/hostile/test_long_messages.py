@@ -15,7 +15,7 @@ import pytest
 from shoal.agent.net.stream import FRAME_BYTES
 from shoal.gossip import Rank
 from shoal.gossip.state.rate_limits import NEW_IDS_A_SECOND_OF_ONE
-from shoal.gossip.values.member import Claim
+from shoal.gossip.values.member import LivenessClaim
 from shoal.gossip.wire import codec as wire
 from shoal.gossip.wire.frames import PlainFrames
 from shoal.gossip.wire.items import BUCKETS, pack_address, pack_hashes, pack_row
@@ -41,7 +41,9 @@ def address_of(agent):
 def push(member, count, seed):
     """Returns a push of invented rows in the name of a member."""
     chance = Random(seed)
-    rows = [pack_row(Row(Claim(chance.randbytes(16), 5, 0, Rank.ALIVE, ("127.0.9.1", 1 + n)))) for n in range(count)]
+    rows = [
+        pack_row(Row(LivenessClaim(chance.randbytes(16), 5, 0, Rank.ALIVE, ("127.0.9.1", 1 + n)))) for n in range(count)
+    ]
     return FRAMES.wrap_stream(wire.message(wire.PUSH, speaker(member), [*rows, pack_address(address_of(member))]))
 
 
@@ -106,7 +108,7 @@ def test_a_stranger_that_answers_no_ping_cannot_say_that_a_member_left(agents, j
     one = agents("one").start().ready()
     two = joined("two", one)
     before, stranger = speaker(two), SenderClaim(b"\7" * 16, 1, 0)
-    left = pack_row(Row(Claim(*before, Rank.LEFT, address_of(two))))
+    left = pack_row(Row(LivenessClaim(*before, Rank.LEFT, address_of(two))))
     for kind in (wire.SYNC, wire.PUSH):
         body = [pack_hashes([0] * BUCKETS), left, pack_address(("127.0.0.1", 9))]
         assert send(one, FRAMES.wrap_stream(wire.message(kind, stranger, body)))

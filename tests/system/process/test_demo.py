@@ -7,7 +7,7 @@ import sys
 
 import psutil
 import pytest
-from shoal.agent.cli.demo.cluster import Cluster
+from shoal.agent.cli.demo.cluster import DemoCluster
 from shoal.agent.cli.demo.demo import Interrupts
 
 DEMO = (sys.executable, "-u", "-m", "shoal.agent.cli", "demo")
@@ -107,7 +107,7 @@ def test_a_demo_that_is_told_to_stop_leaves_nothing(demo, directory, number, mom
 
 
 def test_what_was_killed_is_stopped_with_the_others(directory):
-    class Sleepers(Cluster):
+    class Sleepers(DemoCluster):
         @staticmethod
         def command(*_arguments):
             return [sys.executable, "-c", "import sys; sys.stdin.read()"]
@@ -159,13 +159,13 @@ def test_a_demo_that_is_kept_says_how_to_talk_to_it_and_how_to_stop_it(demo, dir
     assert ours(directory) == []
 
 
-@pytest.mark.parametrize("step", [Cluster.kill, Cluster.address])
+@pytest.mark.parametrize("step", [DemoCluster.kill, DemoCluster.address])
 def test_a_signal_inside_popen_does_not_block_the_cleanup(directory, monkeypatch, step):
     """`Popen.poll` takes a lock before its `try`. After an exception there, `wait` would block for ever."""
     monkeypatch.setattr(signal, "signal", lambda *_: None)
-    monkeypatch.setattr(Cluster, "command", lambda *_: ["sleep", "20"])
+    monkeypatch.setattr(DemoCluster, "command", lambda *_: ["sleep", "20"])
     interrupts = Interrupts()
-    cluster = Cluster(directory, defer_signals=interrupts.held)
+    cluster = DemoCluster(directory, defer_signals=interrupts.held)
     cluster.start("a", {}, simulated=True)
     lock = cluster._processes["a"]._waitpid_lock
 

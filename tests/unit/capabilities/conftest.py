@@ -25,13 +25,13 @@ def pretend():
 @pytest.fixture(scope="session")
 def detected():
     """Returns all values that are detected on such a machine. Runs the probes in sequence, which is faster in tests."""
-    from shoal.capabilities.probes.access.deadline import Outcome
+    from shoal.capabilities.probes.access.deadline import JobOutcome
     from shoal.capabilities.survey import PROBES, joined
 
     def facts(given):
         machine = PRETEND(given)
         found = joined(
-            {name: Outcome(probe(machine.reader, machine.facades), None, 0.0) for name, probe in PROBES.items()}
+            {name: JobOutcome(probe(machine.reader, machine.facades), None, 0.0) for name, probe in PROBES.items()}
         )
         return {**found.vitals, **found.engines, **found.record.labels}
 

@@ -7,7 +7,7 @@ from random import Random
 import pytest
 from shoal.gossip import Address, Identity, Node, Rank, Send, Settings
 from shoal.gossip.values.errors import WireError
-from shoal.gossip.values.member import Claim, Section
+from shoal.gossip.values.member import LivenessClaim, Section
 from shoal.gossip.wire import codec as wire
 from shoal.gossip.wire.frames import PlainFrames
 from shoal.gossip.wire.items import digest_of
@@ -72,7 +72,7 @@ class Kit:
         self, number: int, rank: Rank = Rank.ALIVE, *, generation=GENERATION, incarnation=0, accusers=(), refused=()
     ):
         prefixes, some = (tuple(sorted(self.id(each)[:8] for each in ids)) for ids in (accusers, refused))
-        return Claim(self.id(number), generation, incarnation, rank, self.address(number), prefixes, some)
+        return LivenessClaim(self.id(number), generation, incarnation, rank, self.address(number), prefixes, some)
 
     def row(self, number: int, rank: Rank = Rank.ALIVE, *, heads: tuple[Head, ...] = (), **claim) -> Row:
         return Row(self.claim(number, rank, **claim), heads)

@@ -14,7 +14,7 @@ from shoal.gossip.state.rate_limits import (
 )
 from shoal.gossip.values.effects import Purpose
 from shoal.gossip.values.errors import WireError
-from shoal.gossip.values.member import Claim
+from shoal.gossip.values.member import LivenessClaim
 from shoal.gossip.wire import codec as wire
 from shoal.gossip.wire import item_parser, items
 from shoal.gossip.wire.messages import Head, Row
@@ -22,7 +22,8 @@ from shoal.gossip.wire.messages import Head, Row
 
 def rows(count, *, start=0, rank=Rank.ALIVE):
     claims = (
-        Claim((start + n).to_bytes(16, "little"), 5, 0, rank, ("10.9.0.1", 1 + n % 60000)) for n in range(1, count + 1)
+        LivenessClaim((start + n).to_bytes(16, "little"), 5, 0, rank, ("10.9.0.1", 1 + n % 60000))
+        for n in range(1, count + 1)
     )
     return [items.pack_row(Row(claim)) for claim in claims]
 
@@ -131,7 +132,7 @@ def test_a_join_to_a_big_cluster_meets_no_bound(kit):
     seed, joiner = kit.node(1), kit.node(2)
     seed._core.admission.origin = NewsSource.JOIN
     for n in range(1, 5001):
-        claim = Claim(n.to_bytes(16, "little"), 5, 0, Rank.ALIVE, ("10.9.0.1", n))
+        claim = LivenessClaim(n.to_bytes(16, "little"), 5, 0, Rank.ALIVE, ("10.9.0.1", n))
         seed._parts.liveness.accept(Row(claim), kit.id(1), 0.5)
     seed._core.admission.origin = NewsSource.GOSSIP
     seed.publish(SectionKind.RECORD, b"of the seed", 0.0)

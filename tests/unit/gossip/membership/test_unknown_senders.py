@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 from shoal.gossip import Node, Rank, Send
-from shoal.gossip.values.member import Claim
+from shoal.gossip.values.member import LivenessClaim
 from shoal.gossip.wire import codec as wire
 from shoal.gossip.wire import items
 from shoal.gossip.wire.messages import ANYONE, Ack, Ping, Row, Summary, SyncPosition
@@ -130,7 +130,7 @@ def test_a_seed_with_several_addresses_is_met_and_then_known_by_its_own(kit, nod
 
 def test_another_node_at_the_claimed_address_ends_the_check_though_unknown(kit, node):
     node.meet(kit.speaker(2), kit.address(2))
-    claim = Claim(kit.id(1), 1000, 3, Rank.ALIVE, kit.address(9))
+    claim = LivenessClaim(kit.id(1), 1000, 3, Rank.ALIVE, kit.address(9))
     effects = node.receive(kit.gossip(2, items.pack_row(Row(claim))), kit.address(2), 1.0)
     ((check, _),) = [(message, to) for message, to in kit.opened(effects, Ping) if to == kit.address(9)]
     assert node._core.paused
@@ -162,7 +162,7 @@ def test_a_new_version_without_an_address_waits_for_its_row(kit, node):
     opening = wire.opening(wire.PING, 0, reborn, 0, NOTHING)
     node.serve(kit.frames.wrap(opening + wire.aim(ANYONE, 0, 0, 0)), source, 1.0)
     assert node.member(kit.id(2)).generation == 1000
-    moved = Claim(kit.id(2), 2000, 0, Rank.ALIVE, kit.address(77))
+    moved = LivenessClaim(kit.id(2), 2000, 0, Rank.ALIVE, kit.address(77))
     node.receive(kit.gossip(2, items.pack_row(Row(moved)), generation=2000), kit.address(77), 1.1)
     assert (node.member(kit.id(2)).generation, node.member(kit.id(2)).address) == (2000, kit.address(77))
 

@@ -8,7 +8,7 @@ from shoal.gossip.state.table import differing_buckets
 from shoal.gossip.values.effects import Purpose
 from shoal.gossip.wire import codec as wire
 from shoal.gossip.wire import items
-from shoal.gossip.wire.messages import ANYONE, Busy, Flag, Ping, Sync
+from shoal.gossip.wire.messages import ANYONE, Flag, Ping, Sync, SyncRefusal
 
 DAY = 24 * 3600.0
 
@@ -109,7 +109,7 @@ def test_a_busy_seed_names_members_and_one_is_asked_soon(kit, told):
         told(seed, kit.row(number), sender=number)
     (ask,) = [e for e in joiner.resolved([kit.address(1)], 0.0) if isinstance(e, Ask)]
     replies = [seed.serve(ask.payload, kit.address(2), 1.0)[0] for _ in range(17)]
-    assert isinstance(wire.decode(kit.frames.unwrap(replies[-1])), Busy)
+    assert isinstance(wire.decode(kit.frames.unwrap(replies[-1])), SyncRefusal)
     (wake,) = joiner.answered(ask.token, replies[-1], 1.0)
     assert 0.05 <= wake.after <= 0.15
     (again,) = [e for e in joiner.wake(wake.token, 1.1) if isinstance(e, Ask)]

@@ -5,7 +5,7 @@ from hypothesis import strategies as st
 from shoal.agent.node.claims.devices import Device, devices_in, devices_of, still_there
 from shoal.agent.node.claims.ledger import HOLD_SECONDS, MOST_CLAIMS, ClaimConflict, ClaimRequest, Denied, Ledger
 from shoal.capabilities import parse_requirement
-from shoal.capabilities.probes.access.findings import Gpu
+from shoal.capabilities.probes.access.findings import DetectedGpu
 from shoal.capabilities.values.devices import DeviceGroup
 
 BASE = ClaimRequest(claim_id="a", holder="n1", uid=1000, ttl=60.0)
@@ -55,7 +55,7 @@ def test_a_gpu_is_granted_once(ledger, wanted, why):
 
 
 def gpu(uuid=None, **facts):
-    return Gpu(vendor="nvidia", uuid=uuid, **facts)
+    return DetectedGpu(vendor="nvidia", uuid=uuid, **facts)
 
 
 MIXED = devices_of([gpu("GPU-a", vram_mb=81920), gpu("GPU-b", vram_mb=15360), gpu("GPU-c", vram_mb=24576)])
