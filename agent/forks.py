@@ -16,7 +16,7 @@ from collections.abc import Callable, Generator
 
 _sockets: weakref.WeakSet[socket.socket] = weakref.WeakSet()
 _descriptors: set[int] = set()
-_told: list[weakref.WeakMethod[Callable[[], None]]] = []
+_callbacks: list[weakref.WeakMethod[Callable[[], None]]] = []
 
 
 def guard_socket(sock: socket.socket) -> socket.socket:
@@ -46,10 +46,10 @@ def guarded(descriptor: int) -> Generator[None]:
         release(descriptor)
 
 
-def tell_child(method: Callable[[], None]) -> None:
+def call_in_child(method: Callable[[], None]) -> None:
     """Registers a bound method to be called in each forked child, for as long as the method's object exists."""
-    _told[:] = [held for held in _told if held() is not None]
-    _told.append(weakref.WeakMethod(method))
+    _callbacks[:] = [held for held in _callbacks if held() is not None]
+    _callbacks.append(weakref.WeakMethod(method))
 
 
 def _in_child() -> None:
@@ -65,7 +65,7 @@ def _in_child() -> None:
         with contextlib.suppress(OSError):
             os.close(descriptor)
     _descriptors.clear()
-    for held in _told:
+    for held in _callbacks:
         method = held()
         if method is not None:
             method()

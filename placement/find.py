@@ -85,24 +85,26 @@ def _search_labels(view: View, requirement: PlacementRequirement, limit: int | N
     if not exact:
         return None
     count = mask.bit_count()
-    rows = _best(view.index, mask, fresh, count if limit is None else min(limit, count))
-    if not _are_confirmed(view.index, requirement, mask, rows):
+    indexed_nodes = _best(view.index, mask, fresh, count if limit is None else min(limit, count))
+    if not _are_confirmed(view.index, requirement, mask, indexed_nodes):
         return None
-    return Found(nodes=tuple([row.record for row in rows]), matching=count, isolated=view.isolated)
+    return Found(nodes=tuple([node.record for node in indexed_nodes]), matching=count, isolated=view.isolated)
 
 
-def _are_confirmed(index: Index, requirement: PlacementRequirement, mask: int, rows: list[IndexedNode]) -> bool:
-    """Returns True if all `rows`, which the index preselected as part of `mask`, really satisfy the requirement.
+def _are_confirmed(
+    index: Index, requirement: PlacementRequirement, mask: int, indexed_nodes: list[IndexedNode]
+) -> bool:
+    """Returns True if all `indexed_nodes`, which the index preselected for `mask`, really satisfy the requirement.
 
     Accepted nodes are cached per requirement, and checked again when their capabilities change.
     """
     before = confirmed = index.facets.confirmed.get(requirement, 0)
     if not mask & ~confirmed:
         return True
-    for row in rows:
-        bit = 1 << row.load[-1]
+    for node in indexed_nodes:
+        bit = 1 << node.load[-1]
         if not confirmed & bit:
-            if not requirement.satisfied_by(row.record.capabilities):
+            if not requirement.satisfied_by(node.record.capabilities):
                 return False
             confirmed |= bit
     if confirmed != before:
@@ -144,8 +146,8 @@ def nodes_that_satisfy(view: View, requirement: PlacementRequirement, *, now: fl
     if requirement.is_empty():
         return list(view)
     mask, exact = view.index.facets.satisfying(requirement)
-    rows = view.index.rows
-    held = view if mask < 0 else (row.record for row in rows.chosen(mask))
+    indexed_nodes = view.index.indexed_nodes
+    held = view if mask < 0 else (node.record for node in indexed_nodes.chosen(mask))
     return [record for record in held if exact or meets(record, requirement, now)]
 
 
@@ -166,9 +168,9 @@ class _Matches:
             self._mask &= ~self._index.suspect
         # Terms and options that the bitsets cannot decide are checked node by node, so that the count is exact.
         if not exact or situation.options.names_nodes:
-            for row in self._index.rows.chosen(self._mask):
-                if standing_against(row.record, situation):
-                    self._mask &= ~(1 << row.load[-1])
+            for node in self._index.indexed_nodes.chosen(self._mask):
+                if standing_against(node.record, situation):
+                    self._mask &= ~(1 << node.load[-1])
 
     def first(self, limit: int | None) -> tuple[tuple[NodeRecord, ...], int]:
         """Returns the best nodes, and the number of all matching ones."""
@@ -203,22 +205,28 @@ class _Matches:
     def _asked_order(self, wanted: int) -> Iterator[NodeRecord]:
         options = self._situation.options
         if options.key:
-            rows = self._index.rows
-            return (row.record for slot in self._index.by_key(options.key, self._mask) if (row := rows[slot]))
+            indexed_nodes = self._index.indexed_nodes
+            return (
+                node.record for slot in self._index.by_key(options.key, self._mask) if (node := indexed_nodes[slot])
+            )
         if options.prefer:
             return self._by_preference()
         tiers = _tiers(self._index, self._mask, self._index.fresh(self._situation.now))
-        return (row.record for tier in tiers for row in _by_load(self._index, tier, wanted))
+        return (node.record for tier in tiers for node in _by_load(self._index, tier, wanted))
 
     def _by_preference(self) -> Iterator[NodeRecord]:
         now = self._situation.now
-        rows = self._index.rows.chosen(self._mask)
-        rows.sort(key=lambda row: (row.record.tier(now), -self._points(row.record), row.load))
-        return (row.record for row in rows)
+        indexed_nodes = self._index.indexed_nodes.chosen(self._mask)
+        indexed_nodes.sort(key=lambda node: (node.record.tier(now), -self._points(node.record), node.load))
+        return (node.record for node in indexed_nodes)
 
     def _points(self, record: NodeRecord) -> int:
-        wishes = self._situation.options.prefer
-        return sum(wish.weight for wish in wishes if meets(record, wish.requirement, self._situation.now))
+        preferences = self._situation.options.prefer
+        return sum(
+            preference.weight
+            for preference in preferences
+            if meets(record, preference.requirement, self._situation.now)
+        )
 
     def _local_over(self, best: NodeRecord) -> NodeRecord:
         """Returns the local node if it fits and its load is within `prefer_local` of `best`; otherwise `best`."""
@@ -231,11 +239,11 @@ class _Matches:
 
 def _best(index: Index, mask: int, fresh: int, wanted: int) -> list[IndexedNode]:
     """Returns the best `wanted` nodes of the bitset `mask`, ordered by tier and then by load."""
-    rows: list[IndexedNode] = []
+    indexed_nodes: list[IndexedNode] = []
     for tier in _tiers(index, mask, fresh):
-        if tier and (left := wanted - len(rows)):
-            rows += islice(_by_load(index, tier, left), left)
-    return rows
+        if tier and (left := wanted - len(indexed_nodes)):
+            indexed_nodes += islice(_by_load(index, tier, left), left)
+    return indexed_nodes
 
 
 def _tiers(index: Index, mask: int, fresh: int) -> tuple[int, int, int]:
@@ -247,8 +255,8 @@ def _tiers(index: Index, mask: int, fresh: int) -> tuple[int, int, int]:
 def _by_load(index: Index, mask: int, wanted: int) -> Iterable[IndexedNode]:
     """Returns the nodes in `mask`, least loaded first. Sorts a small set; filters `index.by_load` for a large set."""
     count = mask.bit_count()
-    if count * count * _SORT_COST <= wanted * index.rows.size:
-        return sorted(index.rows.chosen(mask), key=attrgetter("load"))
+    if count * count * _SORT_COST <= wanted * index.indexed_nodes.size:
+        return sorted(index.indexed_nodes.chosen(mask), key=attrgetter("load"))
     if wanted >= count:
-        return index.rows.all_in_order(mask, index.by_load)
-    return index.rows.in_order(mask, index.by_load)
+        return index.indexed_nodes.all_in_order(mask, index.by_load)
+    return index.indexed_nodes.in_order(mask, index.by_load)

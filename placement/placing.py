@@ -126,7 +126,7 @@ class Pool(Sequence[NodeFacts]):
 
     def _slots(self, nodes: Iterable[str]) -> int:
         slot_of = self._index.slot_of
-        return wide_mask((slot_of[node] for node in nodes if node in slot_of), self._index.rows.size)
+        return wide_mask((slot_of[node] for node in nodes if node in slot_of), self._index.indexed_nodes.size)
 
     def leading(self, ranking: Ranking, without: Sequence[NodeFacts]) -> tuple[Sequence[NodeFacts], int]:
         """Returns the nodes that tie for best on the first N rank keys, and N. Skips the nodes in `without`.

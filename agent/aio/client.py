@@ -82,21 +82,21 @@ class Client(Queries):
                         raise
                 await asyncio.sleep(PAUSE_SECONDS)
 
-    async def _connected(self, ends: float, patience: float) -> Wire:
-        """Returns the connection, connecting if needed. `patience`: seconds to wait for an agent that is restarting."""
+    async def _connected(self, ends: float, retry_seconds: float) -> Wire:
+        """Returns the connection, connecting if needed. `retry_seconds`: how long to wait for a restarting agent."""
         self._drop_foreign_connection()
         async with self._connecting:
             self._must_be_open()
             if self._wire is None or not self._wire.is_open:
-                self._wire = await self._connect(ends, patience)
+                self._wire = await self._connect(ends, retry_seconds)
                 self._has_met = True
                 if self._closed:  # `close` ran during the connect, and could not end this connection
                     self._wire.end(closed())
             return self._wire
 
-    async def _connect(self, ends: float, patience: float) -> Wire:
+    async def _connect(self, ends: float, retry_seconds: float) -> Wire:
         loop = asyncio.get_running_loop()
-        until = min(ends, loop.time() + patience)
+        until = min(ends, loop.time() + retry_seconds)
         while True:
             try:
                 return await connect(self.socket_path)

@@ -55,7 +55,7 @@ class Listing:
         self.quiet: bool = options.quiet
         self.form: str = "name" if options.quiet else options.output
         self._headers: bool = not options.no_headers
-        self._refuse_what_says_nothing(options)
+        self._refuse_useless_options(options)
         if options.columns is not None:
             self._columns = columns_named(options.columns)
         else:
@@ -64,7 +64,7 @@ class Listing:
         self._reverse = (options.sort or "").startswith("-")
         self._sort = column_named(key, "--sort") if options.sort is not None else None
 
-    def _refuse_what_says_nothing(self, options: argparse.Namespace) -> None:
+    def _refuse_useless_options(self, options: argparse.Namespace) -> None:
         if self.quiet and options.output_given and options.output != "name":
             raise UsageError(f"-q prints only names, and cannot be used with -o {options.output}")
         for given, option in ((options.columns is not None, "--columns"), (options.no_headers, "--no-headers")):

@@ -89,8 +89,8 @@ class Client(Queries):
         ends = time.monotonic() + (self.timeout if timeout is None else questions.seconds(timeout))
         repeats, has_met = is_repeatable(call), self._has_met
         while True:
-            patience = RESTART_SECONDS if has_met and repeats else 0.0
-            connection = self._kept(checked=not repeats) or self._opened(ends, patience)
+            retry_seconds = RESTART_SECONDS if has_met and repeats else 0.0
+            connection = self._kept(checked=not repeats) or self._opened(ends, retry_seconds)
             try:
                 answer = connection.ask(call, args or {}, max(0.001, ends - time.monotonic()))
             except Gone:
@@ -125,9 +125,9 @@ class Client(Queries):
                 connection.close()
         return None
 
-    def _opened(self, ends: float, patience: float) -> ClientConnection:
+    def _opened(self, ends: float, retry_seconds: float) -> ClientConnection:
         """Opens a connection and registers it for `close`. Raises AgentClosed if the client was closed meanwhile."""
-        connection = self._connect(ends, patience)
+        connection = self._connect(ends, retry_seconds)
         with self._lock:
             if self._closed:
                 connection.close()
@@ -136,8 +136,8 @@ class Client(Queries):
             self._has_met = True
         return connection
 
-    def _connect(self, ends: float, patience: float) -> ClientConnection:
-        until = min(ends, time.monotonic() + patience)
+    def _connect(self, ends: float, retry_seconds: float) -> ClientConnection:
+        until = min(ends, time.monotonic() + retry_seconds)
         while True:
             try:
                 return ClientConnection(self.socket_path, max(0.001, ends - time.monotonic()))

@@ -25,7 +25,7 @@ class ClientConnection:
         self._last_id = 0
         self._socket = _connect(path, timeout)
         self.greeted: bool = False
-        self._heard = False
+        self._has_received = False
 
     def close(self) -> None:
         self._socket.close()
@@ -87,7 +87,7 @@ class ClientConnection:
     def _send(self, call: str, args: Mapping[str, Any], timeout: float, **fields: int) -> int:
         frame = self._request(call, args, **fields)
         self._socket.settimeout(timeout + protocol.GRACE_S)
-        self._heard = False
+        self._has_received = False
         try:
             self._socket.sendall(frame)
         except OSError as error:
@@ -105,7 +105,7 @@ class ClientConnection:
         while True:
             message = self._message()
             if "hello" in message and not self.greeted:
-                self.greeted, self._heard = True, False  # the greeting is not a part of the reply
+                self.greeted, self._has_received = True, False  # the greeting is not a part of the reply
                 protocol.agree(protocol.field(message, "hello", dict))
                 continue
             if message.get("id") in (request, None) or not {"ok", "err"} & message.keys():
@@ -126,12 +126,12 @@ class ClientConnection:
                 raise Unreachable(f"the connection to the agent on {self._path} broke: {error.strerror}") from error
             if not data:
                 raise self._ended()
-            self._heard = True
+            self._has_received = True
             self._reader.feed(data)
         return message
 
     def _ended(self) -> Unreachable:
-        kind = Unreachable if self._heard else protocol.Gone
+        kind = Unreachable if self._has_received else protocol.Gone
         return kind(f"the agent on {self._path} closed the connection", hint="the agent may be stopping")
 
     def _drain(self) -> None:

@@ -48,7 +48,7 @@ class NodeObserver:
         if change.what is not Change.SECTION:
             self._keys.wake()
         elif change.section == SectionKind.KEYS and member is not None:
-            self._keys.heard(member)
+            self._keys.on_report(member)
 
     def isolation(self, *, isolated: bool) -> None:
         log.warning("agent.isolated" if isolated else "agent.connected")

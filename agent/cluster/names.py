@@ -3,7 +3,7 @@
 from ...placement.nodes.node_record import NodeRecord
 
 # Limit of remembered name conflicts. A member that keeps changing its name could otherwise fill the memory.
-_MOST_TOLD = 1024
+_MOST_REPORTED = 1024
 
 
 class Names:
@@ -12,7 +12,7 @@ class Names:
     def __init__(self) -> None:
         self._name_of: dict[str, str] = {}
         self._holders: dict[str, dict[str, None]] = {}
-        self._told: dict[frozenset[str], None] = {}
+        self._reported: dict[frozenset[str], None] = {}
 
     def note(self, record: NodeRecord) -> str | None:
         """Indexes the node's name. Returns the id of another live node with that name, once for each pair, or None."""
@@ -26,18 +26,18 @@ class Names:
         holders = self._holders.setdefault(name, {})
         other = next(iter(holders), None)
         holders[node] = None
-        if other is None or (pair := frozenset((node, other))) in self._told:
+        if other is None or (pair := frozenset((node, other))) in self._reported:
             return None
-        self._told[pair] = None
-        if len(self._told) > _MOST_TOLD:
-            del self._told[next(iter(self._told))]
+        self._reported[pair] = None
+        if len(self._reported) > _MOST_REPORTED:
+            del self._reported[next(iter(self._reported))]
         return other
 
     def forget(self, node: str) -> None:
         """Removes a node from the index, together with its reported name conflicts."""
         self._remove_name(node)
-        if self._told:
-            self._told = {pair: None for pair in self._told if node not in pair}
+        if self._reported:
+            self._reported = {pair: None for pair in self._reported if node not in pair}
 
     def _remove_name(self, node: str) -> None:
         name = self._name_of.pop(node, None)

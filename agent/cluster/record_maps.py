@@ -75,8 +75,8 @@ def record_of(plain: Mapping[str, Any], held: NodeRecord | None) -> NodeRecord:
     Raises KeyError, TypeError or ValueError if `plain` is malformed.
     """
     before = None if held is None else held.capabilities
-    told = plain.get("capabilities")
-    capabilities = before if "capabilities" not in plain else None if told is None else _capabilities_of(told)
+    encoded = plain.get("capabilities")
+    capabilities = before if "capabilities" not in plain else None if encoded is None else _capabilities_of(encoded)
     vitals, engines, note = plain.get("vitals"), plain.get("engines"), plain.get("schedule_note")
     return NodeRecord(
         **_known(plain, _RECORD),
@@ -85,7 +85,7 @@ def record_of(plain: Mapping[str, Any], held: NodeRecord | None) -> NodeRecord:
         capabilities=before if capabilities == before else capabilities,
         vitals=None if vitals is None else _made(NodeVitals, vitals),
         schedule_note=NO_NOTE if note is None else _made(ScheduleNote, note),
-        runtimes=tuple(_runtime_of(told) for told in plain.get("runtimes", ())),
+        runtimes=tuple(_runtime_of(runtime) for runtime in plain.get("runtimes", ())),
         engines=None if engines is None else _engines_of(engines),
     )
 

@@ -127,7 +127,7 @@ class Roster:
         if member is not None and change.what is Change.VITALS and self._can_wait(node_id, member):
             with self._swapping:
                 self._fresh[node_id] = member
-            self._tell_load(node_id, member)
+            self._publish_load(node_id, member)
             return
         if member is None:
             self._decoded.pop(node_id, None)
@@ -140,7 +140,7 @@ class Roster:
             self.log.forgotten(node_id, self.view.get(node_id))
             with self._swapping:
                 self._view = self.view.remove(node_id)
-            self._tell(self._event_name(change), node_id)
+            self._publish_change(self._event_name(change), node_id)
             return
         before, sources = (self.view.get(node_id), self.histories), self.label_sources(node_id)
         record = self._record(node_id, member)
@@ -152,10 +152,10 @@ class Roster:
             self.large.set()
         # A restarted node publishes its sections again: no event if nothing changed.
         if not change.again or before != (record, self.histories):
-            self._tell(self._event_name(change), node_id, before=before[0])
+            self._publish_change(self._event_name(change), node_id, before=before[0])
             self._log(change, member, before[0], sources)
             if change.what is Change.VITALS:
-                self._tell_load(node_id, member)
+                self._publish_load(node_id, member)
         other = self.view.get(self._names.note(record) or "")
         # The same name at the same address is no conflict: a node without a state directory gets a new id when it
         # restarts, and its old id is still listed for a while.
@@ -199,7 +199,7 @@ class Roster:
     def isolation(self, *, isolated: bool) -> None:
         with self._swapping:
             self._view = self.view.with_isolated(isolated=isolated)
-        self._tell("isolated" if isolated else "connected", self.view.here)
+        self._publish_change("isolated" if isolated else "connected", self.view.here)
 
     def links_changed(self) -> None:
         """Refreshes `network_class` and `fast_link` of all records after a local network change. Sends no event."""
@@ -218,25 +218,25 @@ class Roster:
         return {"network_class": network_class, "fast_link": fast}
 
     def conflict(self) -> None:
-        self._tell("conflict", self.view.here)
+        self._publish_change("conflict", self.view.here)
 
     def _shared_name(self, record: NodeRecord, other: NodeRecord) -> None:
         self.log.shared_name(record, other)
-        self._tell("name-conflict", record.node_id, other)
+        self._publish_change("name-conflict", record.node_id, other)
 
-    def _tell_load(self, node_id: str, member: Member) -> None:
+    def _publish_load(self, node_id: str, member: Member) -> None:
         """Publishes a `load` event if the node's load entered another band. Does nothing while no events are needed."""
         held = self._view.get(node_id)
         if held is not None and member.vitals is not None and self.watchers.is_needed:
             band = self._bands.moved(node_id, member.vitals.load1_centi, inventory_of(held.capabilities).usable_milli)
             if band:
-                self._tell("load", node_id, detail=band)
+                self._publish_change("load", node_id, detail=band)
 
     def claim_lost(self, claim_id: str, node_id: str) -> None:
         """Reports that a claim on this node ended although its owner did not release it."""
-        self._tell("claim-lost", node_id, detail=claim_id)
+        self._publish_change("claim-lost", node_id, detail=claim_id)
 
-    def _tell(
+    def _publish_change(
         self,
         kind: str,
         node_id: str,
@@ -265,7 +265,7 @@ class Roster:
         if record is None or (node_id == self._view.here and change.what is not Change.REFUTED):
             return
         is_record = change.what is Change.SECTION and change.section == SectionKind.RECORD
-        told = NodeChange(
+        event = NodeChange(
             record=record,
             before=before,
             accusers=self._accusers(member) if change.what is Change.SUSPECTED else (),
@@ -273,7 +273,7 @@ class Roster:
             sources=self.label_sources(node_id),
             old_sources=old_sources,
         )
-        self.log.changed(change.what, told)
+        self.log.changed(change.what, event)
 
     def _accusers(self, member: Member) -> tuple[str, ...]:
         """Returns the names of the nodes that suspect a member, or the beginnings of their ids if unknown."""

@@ -69,11 +69,11 @@ def _record_fields(payload: bytes) -> dict[str, Any]:
 def _schedule_fields(payload: bytes) -> dict[str, Any]:
     """Decodes a schedule. If it cannot be decoded, the node gets no new work."""
     try:
-        told = SchedulePayload.decode(payload)
+        schedule = SchedulePayload.decode(payload)
     except PayloadError as error:
         return {"schedulable": Schedulable.CORDONED, "error": str(error)}
-    note = ScheduleNote(reason=told.reason, since=told.since, deadline=told.deadline)
-    return {"schedulable": told.schedulable, "weight": told.weight, "schedule_note": note}
+    note = ScheduleNote(reason=schedule.reason, since=schedule.since, deadline=schedule.deadline)
+    return {"schedulable": schedule.schedulable, "weight": schedule.weight, "schedule_note": note}
 
 
 def _engines_fields(payload: bytes) -> dict[str, Any]:

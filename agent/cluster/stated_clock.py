@@ -22,7 +22,7 @@ class StatedClock:
     states_times: bool = False
     shift: float = 0.0
     _stated: History | None = None
-    _heard_at: float = 0.0
+    _received_at: float = 0.0
     _ours: History | None = None
 
     def move(self, seconds: float) -> None:
@@ -33,7 +33,7 @@ class StatedClock:
     def in_own_clock(self, stated: History, unix: float, node_id: str) -> History:
         """Returns the node's history in our clock, with impossible times corrected."""
         if stated is not self._stated:
-            self._stated, self._heard_at, self._ours = stated, unix, None
+            self._stated, self._received_at, self._ours = stated, unix, None
         if self._ours is None:
-            self._ours = stated.shifted(self.shift).bounded(self._heard_at).recorded_by(node_id)
+            self._ours = stated.shifted(self.shift).bounded(self._received_at).recorded_by(node_id)
         return self._ours

@@ -10,7 +10,7 @@ def unreachable_text(node: Node) -> str:
     """Returns one sentence for status, doctor and service manager; empty while others reach this node."""
     if not node.unreachable:
         return ""
-    told = f"other nodes cannot reach {address_text(node.address)}"
+    problem = f"other nodes cannot reach {address_text(node.address)}"
     if node.seen_at is not None and node.seen_at != node.address:
-        return f"{told}; packets of this node arrive from {address_text(node.seen_at)}"
-    return f"{told}, although they receive this node's packets"
+        return f"{problem}; packets of this node arrive from {address_text(node.seen_at)}"
+    return f"{problem}, although they receive this node's packets"

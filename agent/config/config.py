@@ -186,13 +186,13 @@ def load(
     variables = os.environ if environ is None else environ
     files = configuration_files(path)
     given = [item for file in files for item in from_file(file, _ALL_SECTIONS)]
-    found, strangers = from_environment(variables, dict.fromkeys(_ALL_SECTIONS))
+    found, unknown_names = from_environment(variables, dict.fromkeys(_ALL_SECTIONS))
     given += found
     for name, text in (flags or {}).items():
         section, _, key = name.partition(".")
         shown = f"--label {key}" if section == "labels" else flag_of(section, key)
         given.append(Given(section, key, text, "flag", shown, is_text=True))
-    unknown = (f"the variable {name} names no section of the configuration" for name in strangers)
+    unknown = (f"the variable {name} names no section of the configuration" for name in unknown_names)
     return build(given, environ=variables, warnings=(*unknown, *open_to_all(files)))
 
 
@@ -260,9 +260,9 @@ def _complete_sockets(api: dict[str, Any], environ: Mapping[str, str]) -> None:
 
 def _take_bound_port(gossip: dict[str, Any]) -> None:
     """Gives the port of `bind` to an advertised address without a port. If `bind` has port 0, the port stays 0."""
-    told, bound = gossip.get("advertise"), gossip.get("bind", GossipConfig().bind)
-    if isinstance(told, tuple) and told[1] == 0:
-        gossip["advertise"] = (told[0], bound[1] if isinstance(bound, tuple) else bound.port)
+    advertised, bound = gossip.get("advertise"), gossip.get("bind", GossipConfig().bind)
+    if isinstance(advertised, tuple) and advertised[1] == 0:
+        gossip["advertise"] = (advertised[0], bound[1] if isinstance(bound, tuple) else bound.port)
 
 
 def _warnings(config: Config) -> Iterator[str]:
@@ -270,11 +270,11 @@ def _warnings(config: Config) -> Iterator[str]:
     yield from filter(None, (small_amount(key, value) for key, value in config.labels.items()))
     if not config.detect.enabled and "detect.probes_dir" in config.origins:
         yield f"the programs in {config.detect.probes_dir} are not run, because detect.enabled is false"
-    bound, told = ip_version(config.gossip.bind), ip_version(config.gossip.advertise)
-    if bound and told and bound != told:
+    bound, advertised = ip_version(config.gossip.bind), ip_version(config.gossip.advertise)
+    if bound and advertised and bound != advertised:
         yield (
             f"gossip.bind accepts only IPv{bound}, and gossip.advertise announces an"
-            f" IPv{told} address: this works only behind a forwarder"
+            f" IPv{advertised} address: this works only behind a forwarder"
         )
     if is_outward(config.gossip.bind):
         return
@@ -297,13 +297,13 @@ def _contradictions(config: Config) -> Iterator[tuple[str, str]]:
             "gossip.bind",
             f"other machines can reach {host}: set gossip.key_file, or gossip.allow_plaintext = true",
         )
-    told = config.gossip.advertise
+    advertised = config.gossip.advertise
     # The reverse is valid behind a forwarder: bound to loopback, and advertised with the forwarder's address.
-    if told is not None and not is_outward(told) and is_outward(bound):
+    if advertised is not None and not is_outward(advertised) and is_outward(bound):
         yield (
             "gossip.advertise",
             (
-                f"other machines cannot reach the loopback address {host_of(told)}, and"
+                f"other machines cannot reach the loopback address {host_of(advertised)}, and"
                 f" gossip.bind is {host}: leave this setting empty"
             ),
         )

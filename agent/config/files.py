@@ -123,7 +123,7 @@ def _read(path: Path) -> str:
 def from_environment(environ: Mapping[str, str], sections: Mapping[str, Any]) -> tuple[list[Given], list[str]]:
     """Returns the values of `SHOAL_SECTION_KEY` variables, and the names of unknown variables with this prefix."""
     found: list[Given] = []
-    strangers: list[str] = []
+    unknown_names: list[str] = []
     for variable in sorted(environ):
         if not variable.startswith("SHOAL_") or variable == CONFIG_VARIABLE or _SERVICE_LINK.fullmatch(variable):
             continue
@@ -131,8 +131,8 @@ def from_environment(environ: Mapping[str, str], sections: Mapping[str, Any]) ->
         if section in sections and key:
             found.append(Given(section, key, environ[variable], "environment", variable, is_text=True))
         else:
-            strangers.append(variable)
-    return found, strangers
+            unknown_names.append(variable)
+    return found, unknown_names
 
 
 def line_of(content: str, keys: tuple[str, ...]) -> int | None:

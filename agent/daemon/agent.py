@@ -164,11 +164,11 @@ class Agent:
             parts.own_record.publish()
         except Refused as error:
             raise BadConfiguration(f"this node's record: {error.message}", hint=error.hint) from error
-        parts.schedule.tell()
-        parts.claims.tell()
-        parts.histories.tell()
+        parts.schedule.announce()
+        parts.claims.announce()
+        parts.histories.announce()
         if parts.keys is not None:
-            parts.keys.tell()
+            parts.keys.announce()
             nursery.start_soon(parts.keys.run)
             nursery.start_soon(parts.keys.run_removals)
         await nursery.start(self._run_gossip)

@@ -67,7 +67,7 @@ class EmbeddedAgent(ViewQueries, Queries, ClaimCalls):
         self._is_child = False
         self._waits: set[trio.CancelScope] = set()
         self._waits_ended = False
-        forks.tell_child(self._in_child)
+        forks.call_in_child(self._in_child)
 
     @property
     def view(self) -> View:

@@ -22,7 +22,7 @@ class ExitOnLeave:
     def __enter__(self) -> None:
         self._is_child = False
         self._thread: int | None = threading.get_ident()
-        forks.tell_child(self._in_child)
+        forks.call_in_child(self._in_child)
 
     def __exit__(self, _kind: object, error: BaseException | None, _traceback: object) -> None:
         self._thread = None

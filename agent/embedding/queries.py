@@ -93,14 +93,14 @@ class ViewQueries(ABC):
             raise refuse(error.field, f"expected {error.wanted}") from error
         keys = label_keys(labels)
         is_empty = not found.nodes
-        is_told = explain and is_empty
+        is_explained = explain and is_empty
         return Found(
             nodes=node_values(found.nodes, now, view.here, labels=keys),
             matching=found.matching,
             fallback=found.fallback,
             warnings=tuple(likely_mistakes(view, wanted, chosen, most=REVIEWED)) if review or is_empty else (),
             explanation=_explanation(held, lambda: explain_find(view, wanted, now=now, options=chosen))
-            if is_told
+            if is_explained
             else None,
             _picture=lambda: _picture(held),
         )
@@ -130,7 +130,7 @@ class ViewQueries(ABC):
         held, why = self._held(), taken(checks.why, questions.plain(explain), "explain")
         asked, keys = _task(task), label_keys(labels)
         placed = self._placed(held, asked, asked_options(options, key=key, seed=seed), policy_of(policy))
-        is_told = checks.is_explained(why, ok=placed.ok)
+        is_explained = checks.is_explained(why, ok=placed.ok)
         other = placed.runner_up
 
         def value(node: Any) -> Node:
@@ -148,7 +148,7 @@ class ViewQueries(ABC):
             runner_up=None if other is None else value(other),
             task=MappingProxyType(checks.task_map(asked)),
             warnings=tuple(unknown_nodes(held.view, placed.situation.options)),
-            explanation=_explanation(held, lambda: explain_decision(placed, held.view)) if is_told else None,
+            explanation=_explanation(held, lambda: explain_decision(placed, held.view)) if is_explained else None,
         )
 
     def explain(

@@ -81,7 +81,7 @@ class Replica(ViewQueries, Client):
     def _follow(self, begun: Future[None]) -> None:
         try:
             for message in self._followed("replicate", {}, self._state.token):
-                _obey(message, self._state, begun)
+                _apply_message(message, self._state, begun)
         except ShoalError as error:
             _ended(error, self._state, begun)
 
@@ -126,12 +126,14 @@ class AsyncReplica(AsyncClient):
     async def _follow(self, begun: asyncio.Future[None]) -> None:
         try:
             async for message in self._followed("replicate", {}, self._state.token):
-                _obey(message, self._state, begun)
+                _apply_message(message, self._state, begun)
         except ShoalError as error:
             _ended(error, self._state, begun)
 
 
-def _obey(message: Mapping[str, Any] | None, state: ReplicaState, begun: Future[None] | asyncio.Future[None]) -> None:
+def _apply_message(
+    message: Mapping[str, Any] | None, state: ReplicaState, begun: Future[None] | asyncio.Future[None]
+) -> None:
     if message is None:
         state.cut_off()
     else:

@@ -43,7 +43,7 @@ class ReplicaState(ViewQueries):
     def __init__(self, clock: Callable[[], float] = time.monotonic) -> None:
         self._clock = clock
         self._copy: _Copy | None = None
-        self._heard_at = clock()
+        self._received_at = clock()
         self._is_connected = False
 
     @property
@@ -64,7 +64,7 @@ class ReplicaState(ViewQueries):
                 f"this client cannot read the agent's view: {type(error).__name__} {error}",
                 hint="the agent may have another version",
             ) from error
-        self._copy, self._heard_at, self._is_connected = copy, self._clock(), True
+        self._copy, self._received_at, self._is_connected = copy, self._clock(), True
 
     def _after(self, message: Mapping[str, Any]) -> _Copy:
         ahead, before = message["now"] - self._clock(), self._copy
@@ -95,7 +95,7 @@ class ReplicaState(ViewQueries):
     def held(self) -> Snapshot:
         """Returns the current copy; empty before the first message."""
         copy, now = self._copy or _NOTHING, self._clock()
-        silent = max(0.0, now - self._heard_at)
+        silent = max(0.0, now - self._received_at)
         is_following = self._is_connected and silent < SILENT_SECONDS
         return Snapshot(copy.view, now + copy.ahead, copy.token, lambda: copy.state, None if is_following else silent)
 

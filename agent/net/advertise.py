@@ -33,8 +33,8 @@ def advertised(
         if fault := broadcast_fault(choice.host):
             hint = "give the address at which others reach this node"
             raise BadConfiguration(f"gossip.advertise: {fault}", hint=hint)
-        told, port = with_port(choice, configured, bound[1])
-        return (told, port or bound[1]), choice.why
+        advertised, port = with_port(choice, configured, bound[1])
+        return (advertised, port or bound[1]), choice.why
     host, port = bound
     if not _is_every(host):
         return bound, ""

@@ -83,7 +83,7 @@ class AddressWatch:
         self._driver = driver
         self._remembered = tuple(known)
         self._known = self._remembered
-        self._told = ""
+        self._logged_error = ""
         self.missing: str = ""
         if isinstance(found, ShoalError):
             self.missing = found.message
@@ -111,8 +111,8 @@ class AddressWatch:
     async def wait(self) -> None:
         """Retries until the gossip sockets are bound. Logs each new reason for a failure."""
         while self.missing:
-            if self.missing != self._told:
-                self._told = self.missing
+            if self.missing != self._logged_error:
+                self._logged_error = self.missing
                 log.warning("agent.waiting", error=self.missing, hint="gossip starts by itself when this problem ends")
             await trio.sleep(RETRY_SECONDS)
             try:
@@ -129,7 +129,7 @@ class AddressWatch:
                 self._here = found.address
                 self._driver.move(found.address)
                 log.info("agent.bound", address=address_text(found.address), why=self.why)
-        self._told = ""
+        self._logged_error = ""
 
     @trio.lowlevel.enable_ki_protection
     async def run(self) -> None:
@@ -139,9 +139,9 @@ class AddressWatch:
             try:
                 self._follow()
             except ShoalError as error:
-                self._tell_once(error)
+                self._log_once(error)
             else:
-                self._told = ""
+                self._logged_error = ""
 
     def _follow(self) -> None:
         self._bind_again(choose(self._gossip.bind))
@@ -171,9 +171,9 @@ class AddressWatch:
         self._here = address
         self._driver.move(address)
 
-    def _tell_once(self, error: ShoalError) -> None:
+    def _log_once(self, error: ShoalError) -> None:
         """Logs once that no address matches the rule. A missing route is not logged, because it often ends soon."""
-        if not isinstance(error, NoRoute) and error.message != self._told:
+        if not isinstance(error, NoRoute) and error.message != self._logged_error:
             hint = error.hint or "the agent continues by itself when this problem ends"
             log.warning("agent.no_address", error=error.message, hint=hint)
-            self._told = error.message
+            self._logged_error = error.message

@@ -58,8 +58,8 @@ def returned(sock: socket.socket) -> Iterator[Undelivered]:
         except BlockingIOError:
             return
         for level, kind, data in ancillary:
-            told = (level, kind) in {(socket.IPPROTO_IP, _IP_RECVERR), (socket.IPPROTO_IPV6, _IPV6_RECVERR)}
-            if told and (found := _parsed(bytes(data), address)) is not None:
+            is_error = (level, kind) in {(socket.IPPROTO_IP, _IP_RECVERR), (socket.IPPROTO_IPV6, _IPV6_RECVERR)}
+            if is_error and (found := _parsed(bytes(data), address)) is not None:
                 yield found
 
 

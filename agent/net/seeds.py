@@ -96,9 +96,9 @@ async def _of_names(names: Sequence[Address], failures: dict[str, str]) -> tuple
 async def _of_name(name: Address) -> tuple[Address, ...]:
     """Returns all addresses of a name. Raises _Failed."""
     try:
-        rows: list[Any] = await trio.socket.getaddrinfo(*name, type=socket.SOCK_DGRAM)
+        infos: list[Any] = await trio.socket.getaddrinfo(*name, type=socket.SOCK_DGRAM)
     except UnicodeError as error:
         raise _Failed(str(error)) from None
     except OSError as error:
         raise _Failed(error.strerror or str(error)) from None
-    return tuple(canonical(row[4]) for row in rows)
+    return tuple(canonical(info[4]) for info in infos)

@@ -47,9 +47,12 @@ def targets(name: str, seconds: float) -> list[Address]:
         raise NoRecord(f"no name server answered within {seconds:.0f} s") from None
     except Exception as error:  # noqa: BLE001 a bad reply of a name server must not crash the agent
         raise NoRecord(f"{type(error).__name__}: {error}") from None
-    rows = sorted(((row.priority, -row.weight, str(row.target), int(row.port)) for row in answer), key=lambda row: row)
+    records = sorted(
+        ((record.priority, -record.weight, str(record.target), int(record.port)) for record in answer),
+        key=lambda record: record,
+    )
     # A target of "." means that the service does not exist.
-    found = [(host.rstrip("."), port) for _, _, host, port in rows if host != "." and port > 0]
+    found = [(host.rstrip("."), port) for _, _, host, port in records if host != "." and port > 0]
     if not found:
         raise NoRecord("the record says that the service is not offered")
     return found[:MOST_TARGETS]

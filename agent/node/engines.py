@@ -39,14 +39,14 @@ class EngineMonitor:
         self._known = known
         self._warned: set[str] = set()
         self._clock = clock or Clock()
-        self._told = Engines()
+        self._published = Engines()
 
     @trio.lowlevel.enable_ki_protection
     async def run(self) -> None:
         while True:
             found = await trio.to_thread.run_sync(self._look, abandon_on_cancel=True)
             self._warn(found)
-            self._tell(engines(found, round(self._clock.step)))
+            self._announce(engines(found, round(self._clock.step)))
             await trio.sleep(LOOK_SECONDS)
 
     def _look(self) -> survey.EngineFacts:
@@ -60,10 +60,10 @@ class EngineMonitor:
                 self._warned.add(warning)
                 log.warning("engines.warning", what=warning)
 
-    def _tell(self, found: Engines) -> None:
+    def _announce(self, found: Engines) -> None:
         seen = found.ollama_running or found.llama_server_running or found.models
-        if found != self._told and (seen or self._told != Engines()):
-            self._told = found
+        if found != self._published and (seen or self._published != Engines()):
+            self._published = found
             self._publish(EnginesPayload(found).encode())
 
 

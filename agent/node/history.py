@@ -29,7 +29,7 @@ log: structlog.typing.FilteringBoundLogger = structlog.get_logger("shoal.agent")
 _HISTORY = "history"
 # Seconds for which records are collected before they are stored and published together. The first one after a pause
 # goes out at once.
-TELL_SECONDS = 2.0
+PUBLISH_SECONDS = 2.0
 # Seconds for which the merged history is cached, because merging takes some ms in a large cluster. Records made on this
 # node enter the cache at once.
 JOIN_SECONDS = 1.0
@@ -66,8 +66,8 @@ class Histories:
         self._own = _stored(state, self.clock)
         self._pending: list[Observation] = []
         self._joined: _Joined | None = None
-        self._untold = trio.Event()
-        self._told: bytes | None = None
+        self._unpublished = trio.Event()
+        self._published: bytes | None = None
 
     @property
     def own(self) -> History:
@@ -91,7 +91,7 @@ class Histories:
             self._succeeded(
                 FailureScope(node=seen.scope.node, workload_class=seen.scope.workload_class), seen.observed_at
             )
-        self._untold.set()
+        self._unpublished.set()
 
     def fail(
         self, scope: FailureScope, failure_class: str, unix: float, uid: int | None = None
@@ -113,17 +113,17 @@ class Histories:
         """The failures that all nodes recorded."""
         return self._all(None).failures
 
-    def tell(self) -> None:
+    def announce(self) -> None:
         """Publishes our history if it changed. An empty history is published only to replace a non-empty one."""
         own = self.own
         payload = HistoryPayload(own).encode()
-        if payload != self._told and (self._told is not None or own.observations or own.failures):
-            self._told = payload
+        if payload != self._published and (self._published is not None or own.observations or own.failures):
+            self._published = payload
             self._publish(payload)
 
     def close(self) -> None:
         """Saves the history if it has records that `run` has not saved yet."""
-        if self._untold.is_set():
+        if self._unpublished.is_set():
             self.save()
 
     def save(self) -> None:
@@ -138,16 +138,16 @@ class Histories:
 
     @trio.lowlevel.enable_ki_protection
     async def run(self) -> None:
-        """Publishes and stores new records, collected for `TELL_SECONDS`."""
+        """Publishes and stores new records, collected for `PUBLISH_SECONDS`."""
         while True:
-            await self._untold.wait()
-            self._untold = trio.Event()
+            await self._unpublished.wait()
+            self._unpublished = trio.Event()
             with self._lock:
                 self._own = _pruned(self._folded(), self.clock.unix())
-            self.tell()
+            self.announce()
             if self._state is not None:
                 await trio.to_thread.run_sync(self.save)
-            await trio.sleep(TELL_SECONDS)
+            await trio.sleep(PUBLISH_SECONDS)
 
     def _folded(self) -> History:
         """Merges the pending observations into this node's history, and returns it. The caller must hold the lock."""
@@ -170,7 +170,7 @@ class Histories:
                 self._joined = attrs.evolve(joined, state=state)
             else:
                 self._joined = None
-        self._untold.set()
+        self._unpublished.set()
 
     def _all(self, now: float | None) -> ClusterState:
         """Returns the merged history of all nodes. With `now`, other nodes' records may be up to `JOIN_SECONDS` old."""

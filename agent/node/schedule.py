@@ -37,7 +37,7 @@ class Schedule:
         stored = load_checked(state, _SCHEDULE, lambda value: _from_plain(value, self._clock))
         self.current: SchedulePayload = _not_in_future(stored or SchedulePayload(), int(self._clock.unix()))
 
-    def tell(self) -> None:
+    def announce(self) -> None:
         """Publishes the stored schedule at the start, unless it is the default."""
         if self.current != SchedulePayload():
             self._publish(self.current.encode())

@@ -90,16 +90,16 @@ class RecordPayload:
     @classmethod
     def decode(cls, data: bytes) -> "RecordPayload":
         """Decodes a record. Raises PayloadError, which names the field."""
-        told = unpacked(_RECORD, data, "record")
-        capabilities: NodeCapabilities = told["capabilities"]
-        name = told["name"]
+        fields = unpacked(_RECORD, data, "record")
+        capabilities: NodeCapabilities = fields["capabilities"]
+        name = fields["name"]
         return cls(
             name=name if is_name(name) else "",
-            agent_version=told["agent_version"],
+            agent_version=fields["agent_version"],
             capabilities=capabilities,
             bad_name="" if is_name(name) else name,
-            clock=told.get("clock"),
-            sources=dict(_sources(told.get("sources"), tuple(capabilities.labels))),
+            clock=fields.get("clock"),
+            sources=dict(_sources(fields.get("sources"), tuple(capabilities.labels))),
         )
 
 
@@ -115,8 +115,8 @@ def _sources(value: object, keys: tuple[str, ...]) -> Iterator[tuple[str, LabelS
     """Yields the label sources by key, without invalid ones."""
     for row in cast("list[object]", value)[: len(keys)] if type(value) is list else ():
         try:
-            told = _SOURCE(row, "source")
-            yield keys[told["place"]], LabelSource(told["uid"], told.get("detected"))
+            fields = _SOURCE(row, "source")
+            yield keys[fields["place"]], LabelSource(fields["uid"], fields.get("detected"))
         except (ValueRefused, IndexError):
             continue
 

@@ -21,15 +21,15 @@ _NUMBERS = tuple(field.name for field in attrs.fields(NodeVitals) if field.name 
 class VitalsSampler:
     """Samples about once a second. A sample takes less than 1 ms, so it needs no thread.
 
-    `soon`: converts a delay to a nearby time at which the process wakes up anyway, which saves CPU time.
+    `next_due`: converts a delay to a nearby time at which the process wakes up anyway, which saves CPU time.
     """
 
     def __init__(
-        self, sample: Callable[[], Vitals], deliver: Callable[[Vitals], None], soon: Callable[[float], float]
+        self, sample: Callable[[], Vitals], deliver: Callable[[Vitals], None], next_due: Callable[[float], float]
     ) -> None:
         self._sample = sample
         self._deliver = deliver
-        self._soon = soon
+        self._next_due = next_due
 
     def once(self) -> None:
         self._deliver(self._sample())
@@ -38,25 +38,25 @@ class VitalsSampler:
     async def run(self) -> None:
         while True:
             self.once()
-            await trio.sleep_until(self._soon(SAMPLE_SECONDS))
+            await trio.sleep_until(self._next_due(SAMPLE_SECONDS))
 
 
 def vitals_from(found: Mapping[str, CapValue], reserved_mb: int) -> Vitals:
     """Converts detected vitals to gossip's fields; absent ones are unknown."""
     pressure = pressure_level(_number(found, "psi_memory_some_avg10_centi"))
-    told: dict[str, Any] = {**found, "pressure": pressure, "reserved_mb": reserved_mb}
-    numbers = {name: _number(told, name) for name in _NUMBERS}
-    levels = {name: words.index(told[name]) for name, words in _WORDS.items() if told.get(name) in words}
+    fields: dict[str, Any] = {**found, "pressure": pressure, "reserved_mb": reserved_mb}
+    numbers = {name: _number(fields, name) for name in _NUMBERS}
+    levels = {name: words.index(fields[name]) for name, words in _WORDS.items() if fields.get(name) in words}
     return Vitals(**numbers, **levels)
 
 
 def node_vitals(vitals: Vitals) -> NodeVitals:
     """Converts gossip's vitals to those of placement. Levels that only newer versions know are unknown."""
-    told: dict[str, Any] = {name: getattr(vitals, name) for name in _NUMBERS}
+    fields: dict[str, Any] = {name: getattr(vitals, name) for name in _NUMBERS}
     for name, words in _WORDS.items():
         level = getattr(vitals, name)
-        told[name] = words[level] if level is not None and level < len(words) else None
-    return NodeVitals(**told)
+        fields[name] = words[level] if level is not None and level < len(words) else None
+    return NodeVitals(**fields)
 
 
 def pretended(labels: Mapping[str, CapValue]) -> dict[str, CapValue]:

@@ -25,12 +25,12 @@ _AFTER_REMOVAL = (("systemctl", "daemon-reload"),)
 class Installer:
     """Installs or removes the service's files under the directory `root`.
 
-    `tell` is called with one line per step. With `dry`, steps are reported but not done. systemd commands run only if
+    `report` is called with one line per step. With `dry`, steps are reported but not done. systemd commands run only if
     `root` is `/` and the machine runs systemd.
     """
 
-    def __init__(self, tell: Callable[[str], object], root: Path = Path("/"), *, dry: bool = False) -> None:
-        self._tell = tell
+    def __init__(self, report: Callable[[str], object], root: Path = Path("/"), *, dry: bool = False) -> None:
+        self._report = report
         self._root = root
         self._dry = dry
 
@@ -45,11 +45,11 @@ class Installer:
             path = self._root / file.path
             there = _content(path)
             if there == file.content.encode():
-                self._tell(f"unchanged  {path}")
+                self._report(f"unchanged  {path}")
             elif there is not None and file.is_config:
-                self._tell(f"kept       {path} (existing configuration)")
+                self._report(f"kept       {path} (existing configuration)")
             else:
-                self._tell(f"{'written ' if there is None else 'replaced'}   {path}")
+                self._report(f"{'written ' if there is None else 'replaced'}   {path}")
                 self._write(path, file.content)
         self._run_all(_AFTER_INSTALL)
 
@@ -64,13 +64,13 @@ class Installer:
         if any(path.name == "shoal.service" for path in there):
             self._run_all(_BEFORE_REMOVAL)
         for path in there:
-            self._tell(f"removed    {path}")
+            self._report(f"removed    {path}")
             if not self._dry:
                 self._remove(path)
         self._run_all(_AFTER_REMOVAL)
         for name in ("etc/shoal", "var/lib/shoal"):
             if (self._root / name).exists():
-                self._tell(f"kept       {self._root / name} (your data; remove it by hand)")
+                self._report(f"kept       {self._root / name} (your data; remove it by hand)")
 
     def _write(self, path: Path, content: str) -> None:
         if self._dry:
@@ -96,7 +96,7 @@ class Installer:
         if self._root != Path("/") or not _BOOTED.exists():
             return
         for command in commands:
-            self._tell(f"ran        {' '.join(command)}")
+            self._report(f"ran        {' '.join(command)}")
             if not self._dry:
                 _run(command)
 

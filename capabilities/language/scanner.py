@@ -97,10 +97,10 @@ class Scanner:
         found = (_VALUE if wild else _BARE).match(self.text, self.skip())
         if found is None:
             self.unexpected(wanted)
-        strange = invalid_character(found[0])
-        if strange is not None:
-            character = found[0][strange[0]]
-            self.fail(f"{character} in a value without quotes", at=self.at + strange[0], hint=strange[1])
+        invalid = invalid_character(found[0])
+        if invalid is not None:
+            character = found[0][invalid[0]]
+            self.fail(f"{character} in a value without quotes", at=self.at + invalid[0], hint=invalid[1])
         self.at = found.end()
         return found[0]
 

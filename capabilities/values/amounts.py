@@ -87,8 +87,8 @@ def _mebibytes(key: str, raw: str) -> int:
     digits = int(whole + fraction)
     amount = digits * size // (10 ** len(fraction) * MEBIBYTE)
     if digits and not amount:
-        is_slip = unit[0] == "K" and int(whole) > 0
-        hint = f"did you mean {whole}MiB or {whole}GiB?" if is_slip else "the smallest amount is 1MiB"
+        is_likely_typo = unit[0] == "K" and int(whole) > 0
+        hint = f"did you mean {whole}MiB or {whole}GiB?" if is_likely_typo else "the smallest amount is 1MiB"
         raise UnitError(problem=f"{raw} is less than 1 MiB", hint=hint)
     return amount
 

@@ -24,8 +24,8 @@ KIND_PATTERN = re.compile(r"[a-z][a-z0-9_]{0,31}")
 # The fields that a `Devices` term can use: `gpu[vram_mb>=24GB, compute>=8.9]`.
 DEVICE_FIELDS: Mapping[str, LabelDefinition] = MappingProxyType(
     {
-        row.name: row
-        for row in (
+        definition.name: definition
+        for definition in (
             LabelDefinition(name="vendor", kind=Kind.STR, meaning="maker: nvidia, amd, intel ...", role=Role.DEVICE),
             LabelDefinition(name="model", kind=Kind.STR, meaning="model as a slug: a100-sxm4-80gb", role=Role.DEVICE),
             LabelDefinition(

@@ -58,8 +58,8 @@ class ValueRefused(CapabilityError):
         return ValueRefused(path, self.wanted, self.got, self.hint)
 
     def __str__(self) -> str:
-        said = f"{self.path}: " if self.path else ""
-        return f"{said}wanted {self.wanted}, got {shown(self.got)}" + (f"; {self.hint}" if self.hint else "")
+        prefix = f"{self.path}: " if self.path else ""
+        return f"{prefix}wanted {self.wanted}, got {shown(self.got)}" + (f"; {self.hint}" if self.hint else "")
 
 
 class RecordError(CapabilityError):

@@ -236,28 +236,28 @@ def _accelerator(name: str, code: int | None = None) -> LabelDefinition:
 
 
 def _all_labels() -> dict[str, LabelDefinition]:
-    rows = [
+    definitions = [
         LabelDefinition(name=name, kind=kind, meaning=meaning, code=code, unit=unit, form=form_for(name, unit))
         for code, name, kind, unit, meaning in _TABLE
     ]
-    rows.extend(_feature(name, code) for code, name in _FEATURES)
+    definitions.extend(_feature(name, code) for code, name in _FEATURES)
     for code, name in _TOOLS:
-        rows.extend((_tool(name, code), _tool_version(name, code + 1)))
-    rows.extend(_accelerator(name, code) for code, name in _ACCELERATORS)
-    return {row.name: row for row in rows}
+        definitions.extend((_tool(name, code), _tool_version(name, code + 1)))
+    definitions.extend(_accelerator(name, code) for code, name in _ACCELERATORS)
+    return {definition.name: definition for definition in definitions}
 
 
 def _unlabelled(table: Iterable[tuple[str, Kind, str, str]], role: Role) -> Mapping[str, LabelDefinition]:
-    rows = (
+    definitions = (
         LabelDefinition(name=name, kind=kind, meaning=meaning, unit=unit, form=form_for(name, unit), role=role)
         for name, kind, unit, meaning in table
     )
-    return MappingProxyType({row.name: row for row in rows})
+    return MappingProxyType({definition.name: definition for definition in definitions})
 
 
 LABELS: Mapping[str, LabelDefinition] = MappingProxyType(_all_labels())
 BY_CODE: Mapping[int, LabelDefinition] = MappingProxyType(
-    {row.code: row for row in LABELS.values() if row.code is not None}
+    {definition.code: definition for definition in LABELS.values() if definition.code is not None}
 )
 VITALS: Mapping[str, LabelDefinition] = _unlabelled(_VITALS, Role.VITAL)
 ENGINES: Mapping[str, LabelDefinition] = _unlabelled(_ENGINES, Role.ENGINE)

@@ -34,7 +34,7 @@ class Probe:
         "sent_at",
         "target",
         "tcp",
-        "unheard",
+        "was_silent",
     )
 
     def __init__(self, request: int, target: bytes, generation: int, now: float) -> None:
@@ -42,7 +42,7 @@ class Probe:
         self.target: bytes = target
         self.generation: int = generation
         self.sent_at: float = now
-        self.unheard: bool = False
+        self.was_silent: bool = False
         """True if this node had not heard the target for 30 s when the round began (see `sweep`)."""
         self.asked: bool = False
         """True after the indirect probe began: ping requests to relays, and the ping over TCP."""
@@ -61,7 +61,7 @@ class Probe:
         refused = not tcp_asked or (self.tcp is not None and not isinstance(self.tcp, bytes))
         return bool(self.relays) and self.nacks >= self.relays and refused
 
-    def refused(self, heard_at: float) -> bool:
-        """Returns whether the target's machine said that no agent listens. `heard_at`: last packet of the target."""
+    def refused(self, last_contact: float) -> bool:
+        """Returns whether the target's machine said that no agent listens. `last_contact`: the target's last packet."""
         reset = isinstance(self.tcp, Refused) and self.tcp.closed
-        return reset and not self.contradicted and not self.send_failed and heard_at <= self.sent_at
+        return reset and not self.contradicted and not self.send_failed and last_contact <= self.sent_at

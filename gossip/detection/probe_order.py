@@ -33,7 +33,7 @@ class ProbeOrder:
         self._neighbour_is_next = True
         self._last = core.chance.randbytes(NODE_ID_BYTES)
         """The last target of the round-robin over all members."""
-        self._last_heard = self._last
+        self._last_in_contact = self._last
         """The last target of the round-robin over members that this node has heard from (crowded table only)."""
 
     def next(self, now: float) -> bytes | None:
@@ -57,14 +57,14 @@ class ProbeOrder:
         core = self._core
         if not core.admission.crowded(now):
             return self._alive_after(core.identity.node_id)
-        heard = self._alive_after(self._last_heard, heard=True)
-        self._last_heard = heard or self._last_heard
-        return heard
+        in_contact = self._alive_after(self._last_in_contact, in_contact=True)
+        self._last_in_contact = in_contact or self._last_in_contact
+        return in_contact
 
-    def _alive_after(self, node_id: bytes, *, heard: bool = False) -> bytes | None:
+    def _alive_after(self, node_id: bytes, *, in_contact: bool = False) -> bytes | None:
         """Returns the next member on the ring that is shown alive."""
         for following in self._core.table.live.after(node_id):
             entry = self._core.table.get(following)
-            if entry is not None and entry.shown is State.ALIVE and (entry.heard_at > NEVER or not heard):
+            if entry is not None and entry.shown is State.ALIVE and (entry.last_contact > NEVER or not in_contact):
                 return following
         return None

@@ -27,7 +27,7 @@ from ..wire.messages import Ack, Nack, NotMe
 from .probe import Probe
 from .probe_order import ProbeOrder
 from .round_trip import direct_timeout, estimated
-from .sweep import Sweep, is_unheard
+from .sweep import Sweep, is_silent
 
 # Acks up to this late still update the round-trip estimate. Otherwise a slow peer would always get a deadline that it
 # cannot meet.
@@ -106,7 +106,7 @@ class Prober:
         if entry is None or entry.claim.address is None:
             return
         probe = Probe(core.request_id(), target, entry.claim.generation, now)
-        probe.unheard = is_unheard(entry, now)
+        probe.was_silent = is_silent(entry, now)
         self._unknown_senders.expect(probe.request, entry.claim.address)
         self._probes[probe.request] = self._in_flight[target] = probe
         core.count("probes sent")
@@ -124,13 +124,13 @@ class Prober:
         return b"".join((opening, aim, core.me.vitals or b"", *rest))
 
     def _is_swept(self, entry: Entry, now: float) -> bool:
-        return is_unheard(entry, now) and self._sweep.is_running
+        return is_silent(entry, now) and self._sweep.is_running
 
     def _rest(self, used: int, now: float) -> list[bytes]:
         origin = self._core.origin()
-        room = PAYLOAD_BYTES - used - VITALS_BYTES - len(origin)
-        news = self._broadcast.fill(room)
-        return [origin, *news, *self._relay.fill(room - sum(map(len, news)), now)]
+        free_bytes = PAYLOAD_BYTES - used - VITALS_BYTES - len(origin)
+        news = self._broadcast.fill(free_bytes)
+        return [origin, *news, *self._relay.fill(free_bytes - sum(map(len, news)), now)]
 
     def over(self, request: int) -> bool:
         """Returns whether this round has ended."""
@@ -174,12 +174,12 @@ class Prober:
         drawn = core.chance.sample(recent, len(recent)) + core.table.live.sample(core.chance, wanted + 1)
         entries = [core.table.get(node_id) for node_id in dict.fromkeys(drawn) if node_id != target]
         usable = [entry for entry in entries if entry is not None and entry.shown is State.ALIVE]
-        usable.sort(key=lambda entry: (self._silent(entry), now - entry.heard_at > _RECENT_SECONDS))
+        usable.sort(key=lambda entry: (self._silent(entry), now - entry.last_contact > _RECENT_SECONDS))
         return usable[:wanted]
 
     def _silent(self, entry: Entry) -> bool:
         """Returns whether this relay failed to send a nack and was not heard since."""
-        return entry.heard_at < self._missed.get(entry.node_id, NEVER)
+        return entry.last_contact < self._missed.get(entry.node_id, NEVER)
 
     def acked(self, ack: Ack, source: Address | None, now: float) -> None:
         """Ends the probe round that this ack answers. `source`: the ack's source address; None for a relayed ack."""
@@ -200,7 +200,7 @@ class Prober:
             self._close(probe)
             self._core.count("probes acked")
             self._core.health.improve()
-            if probe.unheard:
+            if probe.was_silent:
                 self._sweep.answered()
 
     def _measure(self, entry: Entry, sample: float) -> None:
@@ -239,7 +239,7 @@ class Prober:
         ack = self._core.reply(frame)
         if not isinstance(ack, Ack) or ack.sender.node_id != probe.target or ack.request != probe.request:
             return None
-        self._apply.hear(ack.sender, ack.items.address, ack.items, now)
+        self._apply.merge_message(ack.sender, ack.items.address, ack.items, now)
         self._apply.report(ack, now)
         entry = self._core.table.get(probe.target)
         if entry is not None and entry.claim.address is not None:
@@ -267,11 +267,11 @@ class Prober:
             return
         core.count("probes failed")
         self._update_local_health(probe, now)
-        if probe.unheard and probe.nacks:
+        if probe.was_silent and probe.nacks:
             self._sweep.failed()
         if not probe.send_failed and self._may_accuse(probe, now):
             entry = core.table.get(probe.target)
-            refused = entry is not None and probe.refused(entry.heard_at)
+            refused = entry is not None and probe.refused(entry.last_contact)
             self._liveness.accuse(probe.target, now, refused=refused)
 
     def _update_local_health(self, probe: Probe, now: float) -> None:
@@ -288,8 +288,8 @@ class Prober:
                 self._missed[relay] = now
         if len(self._missed) > _MOST_MISSED:
             del self._missed[next(iter(self._missed))]
-        heard = (core.health.heard_at or NEVER) > probe.sent_at
-        if probe.nacks or heard:
+        had_contact = (core.health.last_contact or NEVER) > probe.sent_at
+        if probe.nacks or had_contact:
             core.health.worsen(missing - len(probe.nacks))
 
     def _may_accuse(self, probe: Probe, now: float) -> bool:

@@ -77,9 +77,9 @@ class Responder:
         return ping.target not in {self._core.identity.node_id, ANYONE}
 
     def to_ping(
-        self, ping: Ping, outdated: tuple[bytes, ...], room: int, now: float, *, seen: Address | None = None
+        self, ping: Ping, outdated: tuple[bytes, ...], free_bytes: int, now: float, *, seen: Address | None = None
     ) -> bytes:
-        """Returns the ack, with at most `room` bytes of payload.
+        """Returns the ack, with at most `free_bytes` bytes of payload.
 
         `outdated`: members that the sender knows in an older version. `seen`: the source address of the ping, if it
         differs from the address that the sender advertises.
@@ -87,23 +87,23 @@ class Responder:
         core = self._core
         opening = core.opening(wire.ACK, ping.request, now)
         vitals = core.me.vitals or b""
-        if len(opening) + len(vitals) > room:
+        if len(opening) + len(vitals) > free_bytes:
             vitals = b""
             opening = wire.without_vitals(opening)
         if ping.sender.node_id == core.identity.node_id:
             return b"".join((opening, vitals, items.pack_boot_id(core.identity.boot_id)))
-        room -= len(opening) + len(vitals)
+        free_bytes -= len(opening) + len(vitals)
         observed = b"" if seen is None else items.pack_observed(seen)
-        body = fitting([core.origin(), observed, self._relay.correction(ping.sender, ping.vitals)], room)
-        room -= sum(map(len, body))
-        first = self._first(ping.sender, outdated, room)
+        body = fitting([core.origin(), observed, self._relay.correction(ping.sender, ping.vitals)], free_bytes)
+        free_bytes -= sum(map(len, body))
+        first = self._first(ping.sender, outdated, free_bytes)
         body += first
-        room -= sum(map(len, first))
-        news = self._broadcast.fill(room)
-        room -= sum(map(len, news))
-        return b"".join((opening, vitals, *body, *news, *self._relay.fill(room, now)))
+        free_bytes -= sum(map(len, first))
+        news = self._broadcast.fill(free_bytes)
+        free_bytes -= sum(map(len, news))
+        return b"".join((opening, vitals, *body, *news, *self._relay.fill(free_bytes, now)))
 
-    def _first(self, sender: SenderClaim, outdated: tuple[bytes, ...], room: int) -> list[bytes]:
+    def _first(self, sender: SenderClaim, outdated: tuple[bytes, ...], free_bytes: int) -> list[bytes]:
         """Returns the most urgent rows for an ack: this node's row if it is leaving, then the rows of `outdated`.
 
         If this node suspects the sender and has no room for the sender's row, a short item reports the suspicion. The
@@ -114,9 +114,9 @@ class Responder:
         rows = [core.table.packed(e) for e in map(core.table.get, subjects) if e is not None]
         held = core.table.get(sender.node_id)
         doubted = held is not None and held.claim.rank in _DOUBTED and held.claim[:3] == sender
-        if held is not None and doubted and len(core.table.packed(held)) > room:
+        if held is not None and doubted and len(core.table.packed(held)) > free_bytes:
             rows.insert(0, items.pack_view(held.claim))
-        return fitting(rows, room)
+        return fitting(rows, free_bytes)
 
     def ping_for(self, request: PingRequest, source: Address, now: float) -> None:
         """Pings the target for another node, and sends a nack in time if it does not answer. Only members are pinged.

@@ -4,7 +4,7 @@ SWIM finds a dead node soon because every member probes. Invented members do not
 probe 20 000 of them, and would show them alive meanwhile. The alternatives were:
 
 a ping before any row is believed    a joining node would ping the whole cluster before it can answer a query
-dropping all unheard members         in a large cluster, these are most of the real members
+dropping all silent members         in a large cluster, these are most of the real members
 a sweep, as here                     the usual rounds and suspicions, so a real member can always refute
 
 Only failures that a relay witnessed count, so a node that is cut off does not sweep. Each answer halves the count, so
@@ -28,34 +28,34 @@ FAILURES = 8
 # some of them.
 MOST_PROBES = 16
 _MOST_READ = 512  # entries that are read in one interval
-# Seconds of silence after which a member counts as unheard. "Never heard" would miss invented members, because the
+# Seconds without a packet after which a member counts as silent. "Never heard" would miss invented members, because the
 # attacker can send packets under their ids.
-UNHEARD_SECONDS = 30.0
+SILENT_SECONDS = 30.0
 
 
-def is_unheard(entry: Entry, now: float) -> bool:
-    return now - entry.heard_at > UNHEARD_SECONDS
+def is_silent(entry: Entry, now: float) -> bool:
+    return now - entry.last_contact > SILENT_SECONDS
 
 
 class Sweep:
-    """Counts the failed probes of unheard members, and chooses more unheard members to probe."""
+    """Counts the failed probes of silent members, and chooses more silent members to probe."""
 
     def __init__(self, core: Core) -> None:
         self._core = core
         self._failures = 0
         self._last = core.identity.node_id
-        self._read_in_vain = 0
+        self._skipped = 0
 
     @property
     def is_running(self) -> bool:
         return self._failures > FAILURES
 
     def failed(self) -> None:
-        """Records that neither this node nor a relay reached an unheard member."""
+        """Records that neither this node nor a relay reached a silent member."""
         self._failures = min(self._failures + 1, FAILURES + MOST_PROBES)
 
     def answered(self) -> None:
-        """Records that an unheard member answered its probe."""
+        """Records that a silent member answered its probe."""
         self._failures //= 2
 
     def targets(self, now: float) -> list[bytes]:
@@ -65,13 +65,13 @@ class Sweep:
             return found
         for node_id in islice(table.live.after(self._last), _MOST_READ):
             self._last = node_id
-            self._read_in_vain += 1
+            self._skipped += 1
             entry = table.get(node_id)
-            if entry is not None and entry.shown is State.ALIVE and is_unheard(entry, now):
+            if entry is not None and entry.shown is State.ALIVE and is_silent(entry, now):
                 found.append(node_id)
-                self._read_in_vain = 0
+                self._skipped = 0
                 if len(found) == self._failures - FAILURES:
                     break
-        if self._read_in_vain >= len(table.live):
-            self._failures = self._read_in_vain = 0
+        if self._skipped >= len(table.live):
+            self._failures = self._skipped = 0
         return found

@@ -102,8 +102,8 @@ class Broadcast:
         """
         core, table = self._core, self._core.table
         suspects, chance = table.suspects, core.chance
-        heard = table.live.among(core.recent) if suspects or core.admission.crowded(now) else []
-        sure = chance.sample(heard, min(len(heard), (count + 1) // 2))
+        recent = table.live.among(core.recent) if suspects or core.admission.crowded(now) else []
+        sure = chance.sample(recent, min(len(recent), (count + 1) // 2))
         drawn = table.live.sample(chance, _DRAWN_SHARE * count if suspects else count)
         receivers = list(dict.fromkeys([*sure, *drawn]))
         if suspects:

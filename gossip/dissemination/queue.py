@@ -7,7 +7,7 @@ from itertools import chain
 from typing import Generic, TypeVar
 
 SMALLEST_ROW = 33  # bytes of a row without address and sections: with less space than this, packing stops
-_MOST_MISFITS = 3  # packing stops after this many items did not fit
+_MOST_SKIPPED = 3  # packing stops after this many items did not fit
 
 Key = TypeVar("Key")
 
@@ -48,16 +48,16 @@ class Queue(Generic[Key]):
         `packed` returns the bytes of a subject, or None when nothing is left to say about it.
         """
         chosen: list[tuple[Key, bytes | None]] = []
-        misfits = 0
+        skipped = 0
         for key in chain.from_iterable(filter(None, self._levels)):
-            if budget < SMALLEST_ROW or misfits == _MOST_MISFITS:
+            if budget < SMALLEST_ROW or skipped == _MOST_SKIPPED:
                 break
             data = packed(key)
             if data is None or len(data) <= budget:
                 chosen.append((key, data))
                 budget -= len(data or b"")
             else:
-                misfits += 1
+                skipped += 1
         for key, data in chosen:
             self._sent(key, limit, gone=data is None)
         return [data for _, data in chosen if data is not None]

@@ -266,7 +266,7 @@ class Sections:
         if not self._served.take(now):
             core.count("pulls refused busy")
             return wire.message(wire.BUSY, core.sender_claim)
-        room = wire.STREAM_BYTES // 2
+        free_bytes = wire.STREAM_BYTES // 2
         body: list[bytes] = []
         for want in message.items.wants[:_MOST_WANTS]:
             entry = core.table.get(want.node_id)
@@ -274,8 +274,8 @@ class Sections:
             if held is None or (held.generation, held.version) < (want.generation, want.version):
                 continue
             data = items.pack_section(want.node_id, want.kind, held)
-            room -= len(data)
-            if room < 0:
+            free_bytes -= len(data)
+            if free_bytes < 0:
                 break
             body.append(data)
         return wire.message(wire.PULLED, core.sender_claim, body)

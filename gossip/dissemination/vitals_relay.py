@@ -96,14 +96,14 @@ class VitalsRelay:
             return b""
         return items.pack_vitals(sender.node_id, sender.generation, 0.0, entry.vitals)
 
-    def fill(self, room: int, now: float) -> list[bytes]:
-        """Returns vitals of other nodes for a packet, within `room` bytes and the budget."""
+    def fill(self, free_bytes: int, now: float) -> list[bytes]:
+        """Returns vitals of other nodes for a packet, within `free_bytes` bytes and the budget."""
         budget = self._core.settings.vitals_budget
         if not self._fresh or not budget:
             return []
         self._tokens = min(float(budget), self._tokens + (now - self._filled_at) * budget)
         self._filled_at = now
-        count = int(min(room, self._tokens) // _ITEM_BYTES)
+        count = int(min(free_bytes, self._tokens) // _ITEM_BYTES)
         if count <= 0:
             return []
         table, body = self._core.table, list[bytes]()

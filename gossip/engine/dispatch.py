@@ -33,7 +33,7 @@ from ..wire.messages import (
     Row,
     Sync,
 )
-from ..wire.packing import fitting, room_for
+from ..wire.packing import fitting, reply_limit
 from .packet_reader import PacketReader
 from .parts import NodeParts
 from .pings import Pings
@@ -81,17 +81,17 @@ class Dispatch:
         if message.sender.node_id == self._core.identity.node_id:
             self._on_own_id(message, source, now)
             return
-        self._heard(now)
-        room = len(data) - self._core.frames.overhead
+        self._note_contact(now)
+        free_bytes = len(data) - self._core.frames.overhead
         match message:
             case Page():
-                self._page(message, room, source, now)
+                self._page(message, free_bytes, source, now)
             case Paged():
                 self._paged(self._parts.datagram_sync.take(message, now), now)
             case Ack() if self._parts.stream_senders.acked(message, now):
                 pass
             case _:
-                self._on_message(message, source, room, now)
+                self._on_message(message, source, free_bytes, now)
 
     def serve(self, payload: bytes, source: Address, now: float) -> bytes | None:
         """Handles one stream request. Returns the frame of the reply, or None."""
@@ -99,7 +99,7 @@ class Dispatch:
         if message is None:
             return None
         if message.sender.node_id != self._core.identity.node_id:
-            self._heard(now)
+            self._note_contact(now)
         reply = self._reply(message, source, len(payload), now)
         return None if reply is None else self._core.streamed(reply, source)
 
@@ -111,7 +111,7 @@ class Dispatch:
         """Passes the outcome of a TCP request to the part that made it."""
         parts = self._parts
         if isinstance(outcome, bytes):
-            self._heard(now)
+            self._note_contact(now)
         match token.purpose:
             case Purpose.JOIN:
                 parts.joiner.answered(token.number, outcome, now)
@@ -134,9 +134,9 @@ class Dispatch:
             self._parts.stream_sync.paged(ended, now)
             self._parts.joiner.paged(ended, now)
 
-    def _heard(self, now: float) -> None:
+    def _note_contact(self, now: float) -> None:
         """Records that a valid packet arrived. Ends the isolation of this node."""
-        if self._core.health.heard(now):
+        if self._core.health.note_contact(now):
             self._core.emit(Isolation(isolated=False))
 
     def _on_own_id(self, message: Message, source: Address, now: float) -> None:
@@ -146,20 +146,20 @@ class Dispatch:
         elif isinstance(message, Ack) and not self._parts.stream_senders.acked(message, now):
             self._parts.refutation.acked(message, now)
 
-    def _on_message(self, message: Message, source: Address, room: int, now: float) -> None:
+    def _on_message(self, message: Message, source: Address, free_bytes: int, now: float) -> None:
         parts = self._parts
-        if not parts.unknown_senders.believed(message):
-            self._on_unknown_sender(message, source, room, now)
+        if not parts.unknown_senders.is_trusted(message):
+            self._on_unknown_sender(message, source, free_bytes, now)
             return
         address = parts.unknown_senders.sender_address(message, source)
-        outdated = parts.apply.hear(message.sender, address, message.items, now).outdated
+        outdated = parts.apply.merge_message(message.sender, address, message.items, now).outdated
         if (asked := parts.unknown_senders.answered(message)) is not None:
             self._core.reached(message.sender.node_id, asked)
         match message:
             case Gossip():
                 pass
             case Ping():
-                self._pings.from_member(message, outdated, room, source, now)
+                self._pings.from_member(message, outdated, free_bytes, source, now)
                 return
             case Ack():
                 self._take_ack(message, source, now)
@@ -173,16 +173,16 @@ class Dispatch:
             case _:
                 self._core.count("stream messages in datagrams")
         if outdated:
-            self._correct(message.sender.node_id, outdated, room, source, now)
+            self._correct(message.sender.node_id, outdated, free_bytes, source, now)
 
-    def _on_unknown_sender(self, message: Message, source: Address, room: int, now: float) -> None:
+    def _on_unknown_sender(self, message: Message, source: Address, free_bytes: int, now: float) -> None:
         """Ignores the contents of an unknown sender's message, and asks the sender to prove its address."""
         if isinstance(message, Ping):
-            self._pings.from_unknown_sender(message, room, source, now)
+            self._pings.from_unknown_sender(message, free_bytes, source, now)
             return
         if isinstance(message, NotMe):
             self._parts.refutation.unanswered(message.request, now)
-        self._parts.unknown_senders.ask_for_proof(source, room, now)
+        self._parts.unknown_senders.ask_for_proof(source, free_bytes, now)
 
     def _take_ack(self, ack: Ack, source: Address, now: float) -> None:
         parts = self._parts
@@ -197,7 +197,7 @@ class Dispatch:
         if not relayed:
             parts.stream_sync.compare(ack.sender, ack.flags, ack.summary, now)
 
-    def _correct(self, peer: bytes, outdated: tuple[bytes, ...], room: int, to: Address, now: float) -> None:
+    def _correct(self, peer: bytes, outdated: tuple[bytes, ...], free_bytes: int, to: Address, now: float) -> None:
         """Sends `peer` the current rows of the `outdated` nodes: at most once a second, only to its known address."""
         core = self._core
         entry = core.table.get(peer)
@@ -209,7 +209,7 @@ class Dispatch:
         known = [entry for entry in map(core.table.get, outdated) if entry is not None]
         # Without section versions, a row is no longer than the one that it corrects.
         rows = [core.table.packed(each) if validated else pack_row(Row(each.outgoing_row().claim)) for each in known]
-        body = fitting(rows, room_for(room, validated=validated) - wire.HEADER_BYTES - len(core.origin()))
+        body = fitting(rows, reply_limit(free_bytes, validated=validated) - wire.HEADER_BYTES - len(core.origin()))
         if not body:
             return
         if len(self._corrected) >= _MOST_CORRECTED:
@@ -217,18 +217,18 @@ class Dispatch:
         self._corrected[peer] = now
         core.send(core.message(wire.GOSSIP, body), to)
 
-    def _page(self, page: Page, room: int, source: Address, now: float) -> None:
+    def _page(self, page: Page, free_bytes: int, source: Address, now: float) -> None:
         """Answers one page of a sync without TCP. The reply is never longer than the request."""
         parts = self._parts
         busy: Iterable[bytes] | None = None
         if page.items.position is not None and page.items.position.begins:
             busy = parts.sync_server.refused(page.sender.node_id, joining=bool(page.flags & Flag.JOINING), now=now)
-        room = min(room, PAYLOAD_BYTES)
-        known = parts.unknown_senders.believed(page)
+        free_bytes = min(free_bytes, PAYLOAD_BYTES)
+        known = parts.unknown_senders.is_trusted(page)
         if not known:
-            parts.unknown_senders.ask_for_proof(source, room, now)
-            room -= wire.PING_BYTES + len(self._core.origin()) + self._core.frames.overhead
-        self._core.send(parts.datagram_sync.serve(page, room, now, busy=busy, merge=known), source)
+            parts.unknown_senders.ask_for_proof(source, free_bytes, now)
+            free_bytes -= wire.PING_BYTES + len(self._core.origin()) + self._core.frames.overhead
+        self._core.send(parts.datagram_sync.serve(page, free_bytes, now, busy=busy, merge=known), source)
         if known:
             self._met()
 
@@ -265,7 +265,7 @@ class Dispatch:
 
     def _merge(self, message: Message, now: float) -> None:
         """Merges a sync request or a push whose sender is proven."""
-        self._parts.apply.hear(message.sender, message.items.address, message.items, now)
+        self._parts.apply.merge_message(message.sender, message.items.address, message.items, now)
         if isinstance(message, Sync):
             self._met()
 

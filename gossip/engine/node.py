@@ -319,6 +319,6 @@ class Node:
         core.frames.renew()
         parts.broadcast.clear()
         parts.suspicions.restart(now)
-        core.health.heard_at = now if core.health.heard_at is not None else None
+        core.health.last_contact = now if core.health.last_contact is not None else None
         parts.pause.begin(seconds, now)
         parts.stream_sync.with_anyone()

@@ -23,7 +23,7 @@ from ..wire.messages import (
     ANYONE,
     Ping,
 )
-from ..wire.packing import room_for
+from ..wire.packing import reply_limit
 from .parts import NodeParts
 
 _NOT_ME_A_SECOND = 50
@@ -37,7 +37,9 @@ class Pings:
         self._parts = parts
         self._not_me = RateLimit(_NOT_ME_A_SECOND)
 
-    def from_member(self, ping: Ping, outdated: tuple[bytes, ...], room: int, source: Address, now: float) -> None:
+    def from_member(
+        self, ping: Ping, outdated: tuple[bytes, ...], free_bytes: int, source: Address, now: float
+    ) -> None:
         """Answers a member's ping over UDP. The caller has merged its items, as for every datagram of a member."""
         core, parts = self._core, self._parts
         parts.apply.report(ping, now)
@@ -49,12 +51,12 @@ class Pings:
         validated = entry is not None and entry.validated == source
         is_other_source = entry is not None and entry.claim.address != source and ping.items.address is None
         ack = parts.responder.to_ping(
-            ping, outdated, room_for(room, validated=validated), now, seen=source if is_other_source else None
+            ping, outdated, reply_limit(free_bytes, validated=validated), now, seen=source if is_other_source else None
         )
         core.send(ack, source)
         parts.stream_sync.compare(ping.sender, ping.flags, ping.summary, now)
 
-    def from_unknown_sender(self, ping: Ping, room: int, source: Address, now: float) -> None:
+    def from_unknown_sender(self, ping: Ping, free_bytes: int, source: Address, now: float) -> None:
         """Answers a ping over UDP, then uses the remaining bytes for a ping that proves the sender's address.
 
         A ping that this node would have to refute gets no ack. Its sender repeats it as a member.
@@ -63,10 +65,10 @@ class Pings:
         if not parts.responder.accuses(ping):
             if self._is_for_another(ping, source, now):
                 return
-            ack = parts.responder.to_ping(ping, (), min(room, wire.ACK_BYTES + VITALS_BYTES), now)
+            ack = parts.responder.to_ping(ping, (), min(free_bytes, wire.ACK_BYTES + VITALS_BYTES), now)
             core.send(ack, source)
-            room -= len(ack) + core.frames.overhead
-        parts.unknown_senders.ask_for_proof(source, room, now)
+            free_bytes -= len(ack) + core.frames.overhead
+        parts.unknown_senders.ask_for_proof(source, free_bytes, now)
 
     def from_stream(self, ping: Ping, size: int, source: Address, now: float) -> bytes:
         """Returns the answer to a ping over TCP. Merges its contents, because a node without UDP has no other way."""
@@ -86,7 +88,7 @@ class Pings:
     def _merge(self, ping: Ping, now: float) -> tuple[bytes, ...]:
         """Merges the TCP ping of a proven sender. Returns the nodes about which the sender has older claims."""
         parts = self._parts
-        outdated = parts.apply.hear(ping.sender, ping.items.address, ping.items, now).outdated
+        outdated = parts.apply.merge_message(ping.sender, ping.items.address, ping.items, now).outdated
         parts.apply.report(ping, now)
         parts.responder.judge_view(ping, now)
         return outdated

@@ -52,14 +52,14 @@ class Apply:
         self._refutation = refutation
         self._backlog = backlog
 
-    def hear(self, sender: SenderClaim, address: Address | None, items: Items, now: float) -> MergeResult:
+    def merge_message(self, sender: SenderClaim, address: Address | None, items: Items, now: float) -> MergeResult:
         """Merges a message: the sender's own claim, then its items.
 
         `address`: where the sender can be reached, or None when that is unknown.
         """
         # In a ping request, `items.address` belongs to the target, not the sender, and `address` is None.
         claimed = items.address if items.address == address else None
-        verdict = self.hear_sender(sender, address, now, claimed)
+        verdict = self.merge_sender(sender, address, now, claimed)
         if items.unknown:
             self._core.counters["items of unknown type"] += items.unknown
         taken = self.take(items, sender.node_id, now) if items else NOTHING_TAKEN
@@ -71,7 +71,7 @@ class Apply:
             return MergeResult(taken.has_news, (sender.node_id, *taken.outdated))
         return taken
 
-    def hear_sender(
+    def merge_sender(
         self, sender: SenderClaim, address: Address | None, now: float, claimed: Address | None = None
     ) -> RowVerdict:
         """Merges the claim that the sender of a packet makes about itself.
@@ -89,7 +89,7 @@ class Apply:
             if claim.generation == sender.generation and claim.incarnation == sender.incarnation:
                 verdict = RowVerdict.KNOWN if claim.rank is Rank.ALIVE else RowVerdict.OUTDATED
                 if claimed not in {None, claim.address}:
-                    verdict = self._hear_of_address(sender, claimed, now)
+                    verdict = self._merge_address(sender, claimed, now)
             elif address is None and sender[1:] > (claim.generation, claim.incarnation):
                 # A new incarnation may have a new address, which this packet lacks. Wait for the sender's row.
                 return RowVerdict.IGNORED
@@ -99,12 +99,12 @@ class Apply:
         if self._core.table.get(sender.node_id) is None:
             return RowVerdict.IGNORED  # the limit of new ids refused it
         entry = self._core.table.edit(sender.node_id)
-        entry.heard_at = now
+        entry.last_contact = now
         entry.unconfirmed = False
-        self._core.heard_from(sender.node_id)
+        self._core.note_sender(sender.node_id)
         return verdict
 
-    def _hear_of_address(self, sender: SenderClaim, claimed: Address | None, now: float) -> RowVerdict:
+    def _merge_address(self, sender: SenderClaim, claimed: Address | None, now: float) -> RowVerdict:
         """Handles a member that claims another address than the one stored, for example IPv6 instead of IPv4.
 
         Both addresses have the same version, so a comparison of tables shows no difference. All nodes choose the same

@@ -42,7 +42,7 @@ from ..wire.messages import Ack, Head, Row
 from .reachability import ReachabilityMonitor
 
 # Rate limit for overriding forged versions and counters. A skipped forgery is found again by the next sync.
-_DEFENCES_A_SECOND = 4
+_OVERRIDES_A_SECOND = 4
 # Rate limit for claims that may force a new generation, which is written to disk. A push can hold thousands of such
 # claims. This node hears skipped claims again in the acks to its pings.
 _RENEWALS_A_SECOND = 4
@@ -61,7 +61,7 @@ class Refutation:
         self._broadcast = broadcast
         self._sections = sections
         self._reachability = reachability
-        self._defences = RateLimit(_DEFENCES_A_SECOND)
+        self._overrides = RateLimit(_OVERRIDES_A_SECOND)
         self._renewals = RateLimit(_RENEWALS_A_SECOND)
         self._noted: dict[str, float] = {}
         self._bursts = RateLimit(_BURSTS_A_SECOND)
@@ -106,7 +106,7 @@ class Refutation:
             return False
         mine = {kind: Head(kind, held.version, held.digest) for kind, held in core.me.sections.items()}
         forged = [head for head in heads if head > mine.get(head.kind, Head(head.kind, 0, b""))]
-        if not forged or not self._defences.take(now):
+        if not forged or not self._overrides.take(now):
             return bool(forged)
         self._note("section.forged", now, kind=forged[0].kind, version=forged[0].version)
         if any(head.version >= SECTION_RENEWAL for head in forged):
@@ -122,7 +122,7 @@ class Refutation:
         core, held = self._core, self._core.me.vitals
         if core.leaving or held is None or generation != core.me.claim.generation:
             return
-        if packed[:COUNTER_BYTES] <= held[:COUNTER_BYTES] or not self._defences.take(now):
+        if packed[:COUNTER_BYTES] <= held[:COUNTER_BYTES] or not self._overrides.take(now):
             return
         counter = int.from_bytes(packed[:COUNTER_BYTES], "big")
         self._note("vitals.forged", now, counter=counter)

@@ -138,7 +138,7 @@ class StreamSenders:
         del self._waiting[sender]
         for merge in waiting.merges:
             merge(now)
-        self._apply.hear(ack.sender, waiting.address, ack.items, now)
+        self._apply.merge_message(ack.sender, waiting.address, ack.items, now)
         self._core.reached(sender, waiting.address)
         return True
 

@@ -34,7 +34,7 @@ class UnknownSenders:
         if len(self._asked) > _MOST_ASKED:
             del self._asked[next(iter(self._asked))]
 
-    def believed(self, message: Message) -> bool:
+    def is_trusted(self, message: Message) -> bool:
         """Returns True if the sender is a member, or answered a ping of this node."""
         return self._core.table.get(message.sender.node_id) is not None or self.answered(message) is not None
 
@@ -77,8 +77,8 @@ class UnknownSenders:
         opening = wire.without_vitals(core.opening(wire.PING, number, now))
         return b"".join((opening, wire.aim(ANYONE, 0, Rank.ALIVE, 0), core.origin()))
 
-    def ask_for_proof(self, address: Address, room: int, now: float) -> None:
-        """Pings an unknown sender to prove its address, if the ping needs at most `room` bytes."""
+    def ask_for_proof(self, address: Address, free_bytes: int, now: float) -> None:
+        """Pings an unknown sender to prove its address, if the ping needs at most `free_bytes` bytes."""
         self._core.count("packets of unknown senders")
-        if room >= wire.PING_BYTES + len(self._core.origin()):
+        if free_bytes >= wire.PING_BYTES + len(self._core.origin()):
             self.ping_within_limit(address, now)

@@ -110,7 +110,7 @@ class Core:
         out, self._out = self._out, []
         return out
 
-    def heard_from(self, node_id: bytes) -> None:
+    def note_sender(self, node_id: bytes) -> None:
         """Adds the sender of a packet to `recent`. Skips this node's own id (a clone), which must not be a relay."""
         if node_id == self.identity.node_id:
             return

@@ -26,8 +26,8 @@ class Entry:
         "deadline",
         "ended_at",
         "hash",
-        "heard_at",
         "is_tombstone",
+        "last_contact",
         "packed",
         "reached",
         "reaped",
@@ -65,7 +65,7 @@ class Entry:
         self.vitals_at: float = NEVER
         self.began_at: float | None = None
         """Earliest estimate of the time when the member's vitals counter was 0, on this node's clock."""
-        self.heard_at: float = NEVER
+        self.last_contact: float = NEVER
         self.rtt: float | None = None
         self.rtt_spread: float = 0.0
         self.udp_broken: bool = False

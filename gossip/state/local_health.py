@@ -11,7 +11,7 @@ class LocalHealth:
 
     def __init__(self) -> None:
         self.score: int = 0
-        self.heard_at: float | None = None
+        self.last_contact: float | None = None
         """Time when the last valid packet arrived; None before the first."""
         self.isolated: bool = False
 
@@ -28,15 +28,15 @@ class LocalHealth:
         """Lowers the multiplier, after a probe that was answered."""
         self.score = max(0, self.score - 1)
 
-    def heard(self, now: float) -> bool:
+    def note_contact(self, now: float) -> bool:
         """Records a valid packet. Returns True if it ends isolation."""
-        self.heard_at = now
+        self.last_contact = now
         ended, self.isolated = self.isolated, False
         return ended
 
     def silence(self, now: float) -> float:
         """Returns the seconds since the last valid packet; 0 for a node that never received one."""
-        return 0.0 if self.heard_at is None else now - self.heard_at
+        return 0.0 if self.last_contact is None else now - self.last_contact
 
     def listen(self, now: float, shortest: float) -> bool:
         """Marks this node as isolated after `shortest` seconds without a packet. Returns True if it was not before."""

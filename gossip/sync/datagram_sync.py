@@ -106,12 +106,12 @@ class DatagramSync:
         """Requests the next page."""
         core = self._core
         body = [items.pack_position(session.theirs), items.pack_hashes(session.hashes)]
-        room = PAYLOAD_BYTES - wire.HEADER_BYTES - sum(map(len, body))
+        free_bytes = PAYLOAD_BYTES - wire.HEADER_BYTES - sum(map(len, body))
         if session.partner:
-            page, session.reached = self._page(session.mine, session.unequal, room, now)
+            page, session.reached = self._page(session.mine, session.unequal, free_bytes, now)
         else:
             page = [core.table.packed(core.me)]
-        body += [*page, items.pack_padding(room - sum(map(len, page)))]
+        body += [*page, items.pack_padding(free_bytes - sum(map(len, page)))]
         flags = Flag.JOINING if session.joining else 0
         core.send(
             wire.message(wire.PAGE, core.sender_claim, body, request=session.number, flags=flags), session.address
@@ -140,7 +140,7 @@ class DatagramSync:
             session.busy = tuple(row.claim.address for row in reply.items.rows if row.claim.address is not None)
             return self._end(session, SyncOutcome.BUSY)
         with arriving(self._core, self._broadcast, NewsSource.JOIN if session.joining else NewsSource.SYNC):
-            taken = self._apply.hear(reply.sender, reply.items.address, reply.items, now)
+            taken = self._apply.merge_message(reply.sender, reply.items.address, reply.items, now)
         session.has_news = taken.has_news or session.has_news
         if reply.items.hashes:
             session.partner = reply.items.hashes
@@ -164,16 +164,16 @@ class DatagramSync:
 
     # The serving end
 
-    def serve(self, message: Page, room: int, now: float, *, busy: Iterable[bytes] | None, merge: bool) -> bytes:
-        """Returns the reply, with at most `room` bytes of payload.
+    def serve(self, message: Page, free_bytes: int, now: float, *, busy: Iterable[bytes] | None, merge: bool) -> bytes:
+        """Returns the reply, with at most `free_bytes` bytes of payload.
 
         `busy`: rows of members to ask instead. `merge`: merge the contents of the request.
         """
         core = self._core
-        room -= wire.HEADER_BYTES
+        free_bytes -= wire.HEADER_BYTES
         flags = Flag.STALE if core.stale else 0
         if busy is not None:
-            body = [*fitting_prefix(busy, room)]
+            body = [*fitting_prefix(busy, free_bytes)]
             return wire.message(wire.PAGED, core.sender_claim, body, request=message.request, flags=Flag.BUSY)
         position = message.items.position or END
         body: list[bytes] = []
@@ -181,8 +181,8 @@ class DatagramSync:
             body.append(items.pack_hashes(core.table.buckets))
         unequal = differing_buckets(core.table.buckets, message.items.hashes)
         if merge:
-            self._apply.hear(message.sender, message.items.address, message.items, now)
-        page, position = self._page(position, unequal, room - items.POSITION_BYTES - sum(map(len, body)), now)
+            self._apply.merge_message(message.sender, message.items.address, message.items, now)
+        page, position = self._page(position, unequal, free_bytes - items.POSITION_BYTES - sum(map(len, body)), now)
         body += page
         if position != END:
             body.append(items.pack_position(position))
@@ -191,14 +191,14 @@ class DatagramSync:
     # Both ends
 
     def _page(
-        self, after: SyncPosition, buckets: Container[int], room: int, now: float
+        self, after: SyncPosition, buckets: Container[int], free_bytes: int, now: float
     ) -> tuple[list[bytes], SyncPosition]:
         """Returns the rows and sections after a position within these buckets, as many as fit, and the new position."""
         body: list[bytes] = []
         position = after
         for reached, part in self._parts_after(after, buckets, now):
-            if len(part) <= room:
-                room -= len(part)
+            if len(part) <= free_bytes:
+                free_bytes -= len(part)
                 body.append(part)
                 position = reached
             elif body:  # otherwise the part is larger than a page, and is skipped: it needs TCP

@@ -226,7 +226,7 @@ class StreamSync:
         sender = reply.sender.node_id
         parsed, slices = reply.items._replace(bulk=()), reply.items.bulk
         with arriving(self._core, self._broadcast, origin):
-            has_news = self._apply.hear(reply.sender, parsed.address, parsed, now).has_news
+            has_news = self._apply.merge_message(reply.sender, parsed.address, parsed, now).has_news
         rows = {row.claim.node_id: row for row in parsed.rows}
         if origin is NewsSource.JOIN:
             # The seed has our row from the request, and merges it once we ack its ping. So do not push the row again.
@@ -246,22 +246,22 @@ class StreamSync:
         else:
             end(now)
 
-    def _push_and_pull(self, reply: Synced, heard: Mapping[bytes, Row], start: int, now: float) -> bool:
+    def _push_and_pull(self, reply: Synced, their_rows: Mapping[bytes, Row], start: int, now: float) -> bool:
         """Pushes what the reply's sender lacks, and pulls what this node lacks. Returns True if either was needed."""
         core, sender = self._core, reply.sender.node_id
         core.observed(reply.items.observed)
         if not reply.flags & Flag.STALE:
             self._pause.confirmed(reply.items.hashes, start=start, stop=reply.items.cursor or items.BUCKETS)
-        newer = self._newer_than_theirs(reply, heard, start, now)
+        newer = self._newer_than_theirs(reply, their_rows, start, now)
         if newer and (entry := core.table.get(sender)) is not None and entry.claim.address is not None:
             payload = wire.message(wire.PUSH, core.sender_claim, newer)
             core.ask(Token(Purpose.PUSH), entry.claim.address, payload, _ASK_SECONDS)
-        wants = self._sections.missing(list(heard))
+        wants = self._sections.missing(list(their_rows))
         if wants:
             self._sections.ask(sender, wants)
         return bool(newer) or bool(wants)
 
-    def _newer_than_theirs(self, reply: Synced, heard: Mapping[bytes, Row], start: int, now: float) -> list[bytes]:
+    def _newer_than_theirs(self, reply: Synced, their_rows: Mapping[bytes, Row], start: int, now: float) -> list[bytes]:
         """Returns our rows and sections that are newer than those of the reply, in the buckets that it covered."""
         core = self._core
         covered = range(start, reply.items.cursor or items.BUCKETS)
@@ -273,7 +273,7 @@ class StreamSync:
             bucket = bucket_of(node_id)
             if bucket not in differing or bucket not in covered or entry.reaped:
                 continue
-            theirs = heard.get(node_id)
+            theirs = their_rows.get(node_id)
             if theirs is None or self._newer(entry, theirs):
                 rows.append(core.table.packed_with_age(entry, now))
                 sections += _newer_sections(entry, theirs)

@@ -70,8 +70,8 @@ def _about_trust(decision: Decision, node: NodeFacts) -> Iterator[Line]:
     if tier is Tier.SUSPECT:
         yield Line("suspect", "suspected to be down; no better node fits")
     elif tier is Tier.STALE:
-        heard = "has not sent its load yet" if age is None else f"sent its load {age:.0f} s ago"
-        yield Line("stale", f"{heard}; no node with newer data fits")
+        load_age = "has not sent its load yet" if age is None else f"sent its load {age:.0f} s ago"
+        yield Line("stale", f"{load_age}; no node with newer data fits")
 
 
 def _about_context(decision: Decision, node: NodeFacts) -> Iterator[Line]:

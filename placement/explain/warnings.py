@@ -29,13 +29,13 @@ def likely_mistakes(
 
     `of_task`: for a task, an unknown key under `prefer` may be a backend. `most`: limit of records that are examined.
     """
-    wishes = [wish.requirement for wish in options.prefer]
+    preferences = [preference.requirement for preference in options.prefer]
     wanted = [one for one in (requirement, *options.fallbacks) if one is not None and not one.is_empty()]
     found = list(unknown_nodes(view, options))
-    if wanted or wishes or options.labels_needed:
+    if wanted or preferences or options.labels_needed:
         records = _records(view, most)
         found += (str(warning) for one in wanted for warning in _review(view, one, records))
-        missed = [warning for one in wishes for warning in review(one, records)]
+        missed = [warning for one in preferences for warning in review(one, records)]
         found += (str(_or_backend(warning) if of_task else warning) for warning in missed)
         found += _unknown_labels(options, records)
     return tuple(dict.fromkeys(found))

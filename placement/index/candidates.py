@@ -80,13 +80,15 @@ class Candidate:
         return self._facts[0]
 
 
-def _by_slot(rows: Slots[IndexedNode], here: str, known: Iterable[Candidate | None]) -> Iterator[Candidate | None]:
+def _by_slot(
+    indexed_nodes: Slots[IndexedNode], here: str, known: Iterable[Candidate | None]
+) -> Iterator[Candidate | None]:
     """Yields a `Candidate` for each slot, or None for an empty slot. Reuses unchanged candidates from `known`."""
-    for slot, (row, old) in enumerate(zip(rows, chain(known, repeat(None)), strict=False)):
-        if row is None:
+    for slot, (node, old) in enumerate(zip(indexed_nodes, chain(known, repeat(None)), strict=False)):
+        if node is None:
             yield None
         else:
-            yield old if old is not None and old.record is row.record else Candidate(row.record, here, slot)
+            yield old if old is not None and old.record is node.record else Candidate(node.record, here, slot)
 
 
 def _masks(groups: Mapping[K, list[int]], size: int) -> dict[K, int]:
@@ -125,9 +127,9 @@ class Candidates:
     by_memory: Order
 
     @classmethod
-    def of(cls, rows: Slots[IndexedNode], here: str, known: Candidates | None = None) -> Candidates:
-        """Builds the candidates for these rows. Reuses each member of `known` whose record has not changed."""
-        members = in_slots(_by_slot(rows, here, () if known is None else known.members))
+    def of(cls, indexed_nodes: Slots[IndexedNode], here: str, known: Candidates | None = None) -> Candidates:
+        """Builds the candidates for these nodes. Reuses each member of `known` whose record has not changed."""
+        members = in_slots(_by_slot(indexed_nodes, here, () if known is None else known.members))
         equipped: dict[frozenset[str], list[int]] = defaultdict(list)
         kinds: dict[HardwareKind, list[int]] = defaultdict(list)
         levels: dict[int, list[int]] = defaultdict(list)
@@ -142,9 +144,9 @@ class Candidates:
         return cls(
             here=here,
             members=members,
-            tools=_by_each(equipped, rows.size),
-            kinds=_masks(kinds, rows.size),
-            by_points=_masks(levels, rows.size),
+            tools=_by_each(equipped, indexed_nodes.size),
+            kinds=_masks(kinds, indexed_nodes.size),
+            by_points=_masks(levels, indexed_nodes.size),
             by_memory=Order.of(memory),
             **dict(zip(_FLAGS, map(mask_where, columns), strict=False)),
         )
@@ -236,13 +238,13 @@ class Candidates:
         return self.by_memory.between((amount_mb,) if amount_mb > 0 else _ANY_AMOUNT, (float("inf"),))
 
 
-def up_to_date(candidates: Candidates, rows: Slots[IndexedNode], changed: Sequence[int]) -> Candidates:
-    """Returns the candidates after the rows in these slots changed."""
-    if len(changed) * _MOVE_COST > rows.size:
-        return Candidates.of(rows, candidates.here, candidates)
+def up_to_date(candidates: Candidates, indexed_nodes: Slots[IndexedNode], changed: Sequence[int]) -> Candidates:
+    """Returns the candidates after the nodes in these slots changed."""
+    if len(changed) * _MOVE_COST > indexed_nodes.size:
+        return Candidates.of(indexed_nodes, candidates.here, candidates)
     for slot in changed:
-        row = rows[slot] if slot < rows.size else None
-        candidates = candidates.moved(slot, None if row is None else row.record)
+        node = indexed_nodes[slot] if slot < indexed_nodes.size else None
+        candidates = candidates.moved(slot, None if node is None else node.record)
     return candidates
 
 

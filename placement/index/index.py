@@ -57,18 +57,18 @@ class LatestCandidates:
     def __init__(self) -> None:
         self._latest: tuple[Slots[IndexedNode], Candidates] | None = None
 
-    def of(self, rows: Slots[IndexedNode], here: str) -> Candidates:
-        """Returns the candidates for these rows. Can be called in any thread."""
+    def of(self, indexed_nodes: Slots[IndexedNode], here: str) -> Candidates:
+        """Returns the candidates for these nodes. Can be called in any thread."""
         latest = self._latest
-        if latest is not None and latest[0] is rows and latest[1].here == here:
+        if latest is not None and latest[0] is indexed_nodes and latest[1].here == here:
             return latest[1]
         from .candidates import Candidates, up_to_date  # imported late: only placements need the rules it loads
 
         if latest is None or latest[1].here != here:
-            candidates = Candidates.of(rows, here)
+            candidates = Candidates.of(indexed_nodes, here)
         else:
-            candidates = up_to_date(latest[1], rows, rows.changed_since(latest[0]))
-        self._latest = rows, candidates
+            candidates = up_to_date(latest[1], indexed_nodes, indexed_nodes.changed_since(latest[0]))
+        self._latest = indexed_nodes, candidates
         return candidates
 
 
@@ -76,7 +76,7 @@ class LatestCandidates:
 class Index:
     """The node records, with bitsets and sorted sequences over them. Each `int` field is a bitset of slots."""
 
-    rows: Slots[IndexedNode]
+    indexed_nodes: Slots[IndexedNode]
     slot_of: Mapping[str, int]
     unused: tuple[int, ...] = ()
     """Slots of removed nodes, to be used again."""
@@ -96,24 +96,26 @@ class Index:
     def of(cls, records: Iterable[NodeRecord]) -> Index:
         unique = {record.node_id: record for record in records}
         nodes = [indexed(record, slot) for slot, record in enumerate(unique.values())]
-        rows = in_slots(nodes)
+        indexed_nodes = in_slots(nodes)
         masks: dict[str, Any] = {name: mask_where(map(test, unique.values())) for name, test in _MASKS.items()}
         return cls(
-            rows=rows,
+            indexed_nodes=indexed_nodes,
             slot_of=MappingProxyType({node_id: slot for slot, node_id in enumerate(unique)}),
             by_load=Order.of(node.load for node in nodes),
             by_age=Order.of(node.age for node in nodes if node.age is not None),
-            facets=Facets(lambda: _labelled(rows), mask_where(node.record.capabilities is not None for node in nodes)),
+            facets=Facets(
+                lambda: _labelled(indexed_nodes), mask_where(node.record.capabilities is not None for node in nodes)
+            ),
             **masks,
         )
 
     def records(self) -> Iterator[NodeRecord]:
-        return (row.record for row in self.rows if row is not None)
+        return (node.record for node in self.indexed_nodes if node is not None)
 
     def get(self, node_id: str) -> NodeRecord | None:
         slot = self.slot_of.get(node_id)
-        row = None if slot is None else self.rows[slot]
-        return None if row is None else row.record
+        node = None if slot is None else self.indexed_nodes[slot]
+        return None if node is None else node.record
 
     def fresh(self, now: float) -> int:
         """Returns the bitset of nodes whose vitals are at most `STALE_AFTER_SECONDS` old."""
@@ -124,18 +126,18 @@ class Index:
 
     def candidates(self, here: str) -> Candidates:
         """Returns the placement index as seen from the node `here`, building or updating it if needed."""
-        return self._candidates.of(self.rows, here)
+        return self._candidates.of(self.indexed_nodes, here)
 
     def by_key(self, key: str, mask: int) -> Sequence[int]:
         """Returns the slots in `mask` in rendezvous-hash order for `key` (see `key_orders`)."""
-        return self._key_orders.slots(key, mask, self.rows)
+        return self._key_orders.slots(key, mask, self.indexed_nodes)
 
     def replaced(self, record: NodeRecord) -> Index:
         """Returns a new index with this record, which replaces any earlier record of the same node."""
         slot = self.slot_of.get(record.node_id)
         if slot is None:
             return self._added(record)
-        old = self.rows[slot]
+        old = self.indexed_nodes[slot]
         return self._moved(slot, old, indexed(record, slot), self.slot_of, self.unused)
 
     def removed(self, node_id: str) -> Index:
@@ -144,10 +146,10 @@ class Index:
         if slot is None:
             return self
         slot_of = {key: at for key, at in self.slot_of.items() if at != slot}
-        return self._moved(slot, self.rows[slot], None, slot_of, (*self.unused, slot))
+        return self._moved(slot, self.indexed_nodes[slot], None, slot_of, (*self.unused, slot))
 
     def _added(self, record: NodeRecord) -> Index:
-        slot, unused = (self.unused[-1], self.unused[:-1]) if self.unused else (self.rows.size, ())
+        slot, unused = (self.unused[-1], self.unused[:-1]) if self.unused else (self.indexed_nodes.size, ())
         slot_of = {**self.slot_of, record.node_id: slot}
         return self._moved(slot, None, indexed(record, slot), slot_of, unused)
 
@@ -159,7 +161,7 @@ class Index:
         slot_of: Mapping[str, int],
         unused: tuple[int, ...],
     ) -> Index:
-        rows = self.rows.set(slot, new)
+        indexed_nodes = self.indexed_nodes.set(slot, new)
         record = None if new is None else new.record
         masks = {
             name: with_bit(getattr(self, name), slot, on=record is not None and test(record))
@@ -167,13 +169,13 @@ class Index:
         }
         keeps_keys = old is not None and record is not None and old.record.weight == record.weight
         return Index(
-            rows=rows,
+            indexed_nodes=indexed_nodes,
             slot_of=slot_of,
             unused=unused,
             by_load=self.by_load.moved(None if old is None else old.load, None if new is None else new.load),
             by_age=self.by_age.moved(None if old is None else old.age, None if new is None else new.age),
             facets=self.facets.moved(
-                lambda: _labelled(rows),
+                lambda: _labelled(indexed_nodes),
                 slot,
                 None if old is None else old.record.capabilities,
                 None if record is None else record.capabilities,
@@ -184,7 +186,7 @@ class Index:
         )
 
 
-def _labelled(rows: Slots[IndexedNode]) -> Iterator[tuple[int, NodeCapabilities]]:
-    for slot, row in enumerate(rows):
-        if row is not None and row.record.capabilities is not None:
-            yield slot, row.record.capabilities
+def _labelled(indexed_nodes: Slots[IndexedNode]) -> Iterator[tuple[int, NodeCapabilities]]:
+    for slot, node in enumerate(indexed_nodes):
+        if node is not None and node.record.capabilities is not None:
+            yield slot, node.record.capabilities

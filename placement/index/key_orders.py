@@ -31,16 +31,16 @@ class KeyOrders:
         self._held: dict[tuple[int, int], Sequence[int]] = {}
         self._bytes = 0
 
-    def slots(self, key: str, mask: int, rows: Slots[IndexedNode]) -> Sequence[int]:
-        """Returns the slots in `mask` in rendezvous-hash order for `key`. `rows` must be from the current index."""
+    def slots(self, key: str, mask: int, indexed_nodes: Slots[IndexedNode]) -> Sequence[int]:
+        """Returns the slots in `mask` in rendezvous-hash order for `key`. `indexed_nodes` must be up to date."""
         number = word(key)
         held = self._held.get((number, mask))
-        return self._ordered(number, mask, rows) if held is None else held
+        return self._ordered(number, mask, indexed_nodes) if held is None else held
 
-    def _ordered(self, number: int, mask: int, rows: Slots[IndexedNode]) -> Sequence[int]:
+    def _ordered(self, number: int, mask: int, indexed_nodes: Slots[IndexedNode]) -> Sequence[int]:
         found = [
-            (-rendezvous(number, row.record.node_id, row.record.weight), row.record.node_id, row.load[-1])
-            for row in rows.chosen(mask)
+            (-rendezvous(number, node.record.node_id, node.record.weight), node.record.node_id, node.load[-1])
+            for node in indexed_nodes.chosen(mask)
         ]
         order = array("I", [slot for _, _, slot in sorted(found)])
         size = _BYTES_EACH + len(order) * order.itemsize + mask.bit_length() // 8

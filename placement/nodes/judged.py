@@ -34,8 +34,8 @@ def judged_by(node: NodeRecord | NodeFacts, requirement: PlacementRequirement, n
     if record is None and requirement.label_keys:
         return None
     facts = node_facts(node, now)
-    row = node if isinstance(node, NodeRecord) else node.record
-    runtimes = () if row is None else row.runtimes
+    node_record = node if isinstance(node, NodeRecord) else node.record
+    runtimes = () if node_record is None else node_record.runtimes
     facts |= {key: True for key in requirement.node_keys if runtimes and meant(runtimes, key)}
     return (record or _NO_LABELS).beside(facts)
 

@@ -240,8 +240,8 @@ class Ranking:
         return tier_of(node.state, node.vitals_at, self.situation.now)
 
     def _prefer(self, node: NodeFacts) -> int:
-        wishes, now = self.situation.options.prefer, self.situation.now
-        return -sum(wish.weight for wish in wishes if meets(node, wish.requirement, now))
+        preferences, now = self.situation.options.prefer, self.situation.now
+        return -sum(preference.weight for preference in preferences if meets(node, preference.requirement, now))
 
     def _gpu(self, node: NodeFacts) -> int:
         return -self.scorer.gpu_points(node.hardware_kind)

@@ -45,7 +45,7 @@ def settled(kind: str, nodes: int) -> tuple[Node, Frames]:
     node.set_vitals(Vitals(ram_available_mb=1000), 0.0)
     frames = frames_of(kind, 2)
     for number in range(2, nodes + 1):
-        node._parts.apply.hear_sender(SenderClaim(node_id(number), GENERATION, 0), place(number), number / 400)
+        node._parts.apply.merge_sender(SenderClaim(node_id(number), GENERATION, 0), place(number), number / 400)
     for turn in range(100):
         node.wake(Token(Purpose.GOSSIP, number=node._parts.broadcast._tick_number), 10.0 + turn)
     return node, frames

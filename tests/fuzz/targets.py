@@ -115,7 +115,7 @@ class OneNode:
     def check(self, data: bytes) -> None:
         node, now = self.make(), 0.0
         node.start(now)
-        node._parts.apply.hear_sender(self.member, THERE, now)  # the messages of a stranger would not be merged
+        node._parts.apply.merge_sender(self.member, THERE, now)  # the messages of a stranger would not be merged
         for number, payload in enumerate(pieces(data)):
             now += 0.3
             frame = self.frames.wrap(payload)

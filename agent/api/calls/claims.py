@@ -92,7 +92,7 @@ async def claim(request: Request) -> Answer:
         granted = await agent.claims.claim(asked, agent.gpus, lambda reserved: _against(agent, task, reserved))
     except Denied as why:
         return _denied(agent, node, str(why))
-    return {"granted": True, "reason": None, "vitals": None, **_row(agent, node, granted)}
+    return {"granted": True, "reason": None, "vitals": None, **_claim_map(agent, node, granted)}
 
 
 async def _forward_claim(request: Request, node: NodeRecord) -> Answer:
@@ -122,7 +122,7 @@ async def renew(request: Request) -> Answer:
             f"this node has no claim {claim_id!r}; it may have expired or been released",
             hint="make a new claim; others may hold the resources now",
         )
-    return _row(agent, node, renewed)
+    return _claim_map(agent, node, renewed)
 
 
 async def release(request: Request) -> Answer:
@@ -150,13 +150,13 @@ async def claims(request: Request) -> Answer:
     if node.node_id != request.agent.node_id:
         return await _all_claims(request, node)
     agent, after = request.agent, request.arguments["after"]
-    told = [held for held in agent.claims.ledger if held.fence > after and agent.claims.left(held) > 0]
-    rows = (_row(agent, node, held) for held in told)
+    active = [held for held in agent.claims.ledger if held.fence > after and agent.claims.left(held) > 0]
+    rows = (_claim_map(agent, node, held) for held in active)
     answer = {"node_id": node.node_id, "name": node.name, "reserved_mb": agent.claims.reserved_mb}
     if not request.caller.node:
         return {**answer, "claims": [*rows]}
     part = first_part(rows)
-    return {**answer, "claims": part, "more": len(part) < len(told)}
+    return {**answer, "claims": part, "more": len(part) < len(active)}
 
 
 async def _all_claims(request: Request, node: NodeRecord) -> Answer:
@@ -245,7 +245,7 @@ def _nothing(node: NodeRecord) -> dict[str, Any]:
     return {**_where(node), **dict.fromkeys(_OF_A_CLAIM)}
 
 
-def _row(agent: AgentHandle, node: NodeRecord, held: Claim) -> dict[str, Any]:
+def _claim_map(agent: AgentHandle, node: NodeRecord, held: Claim) -> dict[str, Any]:
     return {
         **_where(node),
         "claim_id": held.claim_id,

@@ -37,14 +37,16 @@ async def join(request: Request) -> Answer:
 async def _silence(addresses: Sequence[Address]) -> TryAgain:
     """Returns the error when nobody answered, with the names that do not resolve."""
     one = len(addresses) == 1
-    said = f"{address_text(addresses[0])} did not answer" if one else f"none of {len(addresses)} addresses answered"
+    message = f"{address_text(addresses[0])} did not answer" if one else f"none of {len(addresses)} addresses answered"
     unresolved: dict[str, str] = {}
     with trio.move_on_after(_LOOK_UP_SECONDS):
         _, unresolved = await resolve_seeds(addresses)
     if unresolved:
         reasons = "; ".join(f"{seed} does not resolve: {why}" for seed, why in unresolved.items())
-        return TryAgain(f"{said}: {reasons}", hint="correct the name, or the DNS settings")
-    return TryAgain(said, hint="check that an agent of this cluster runs at the address, and that UDP and TCP reach it")
+        return TryAgain(f"{message}: {reasons}", hint="correct the name, or the DNS settings")
+    return TryAgain(
+        message, hint="check that an agent of this cluster runs at the address, and that UDP and TCP reach it"
+    )
 
 
 async def leave(request: Request) -> Answer:

@@ -31,7 +31,7 @@ _RELEASE_SECONDS = 3.0
 ENDED = "the process that opened this connection has ended"
 
 
-async def claim_held(request: Request, outlet: StreamSender) -> None:
+async def claim_held(request: Request, sender: StreamSender) -> None:
     """Makes a claim for as long as the caller is connected: renews it, and releases it at the end.
 
     The first answer is that of `claim`. If the claim is lost, for example because the node died, a second and last
@@ -40,11 +40,11 @@ async def claim_held(request: Request, outlet: StreamSender) -> None:
     sent = trio.current_time()
     granted = await claim(request)
     if granted.get("granted") is not True:
-        await outlet.send(granted)
+        await sender.send(granted)
         return
     about = {"node": granted["node_id"], "claim_id": request.arguments["claim_id"]}
     try:
-        await outlet.send(granted)
+        await sender.send(granted)
         renewal = request.api.request(request.api.call("renew"), about, request.caller)
         lost = ENDED
         async with trio.open_nursery() as nursery:
@@ -55,7 +55,7 @@ async def claim_held(request: Request, outlet: StreamSender) -> None:
         with trio.move_on_after(_RELEASE_SECONDS, shield=True), contextlib.suppress(ShoalError):
             await release(request.api.request(request.api.call("release"), about, request.caller))
     # After the release, because a dead client gives no credit for this answer.
-    await outlet.send({"lost": lost, "claim_id": about["claim_id"]})
+    await sender.send({"lost": lost, "claim_id": about["claim_id"]})
 
 
 @trio.lowlevel.enable_ki_protection

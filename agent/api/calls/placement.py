@@ -102,8 +102,8 @@ class _FindCall(NamedTuple):
         if arguments["review"] or not found.nodes:
             head["warnings"] = list(likely_mistakes(view, wanted, options, most=REVIEWED))
         if arguments["explain"] and not found.nodes:
-            told = explain_find(view, wanted, now=now, options=options)
-            head["explanation"] = with_whole_nodes(explanation_map(told), view, now)
+            explanation = explain_find(view, wanted, now=now, options=options)
+            head["explanation"] = with_whole_nodes(explanation_map(explanation), view, now)
         return in_pages(found.nodes, head, NodeMaps(arguments["labels"], now, view.here))
 
 
@@ -128,8 +128,11 @@ def explain(request: Request) -> Answer | Later:
     options = named(view, asked.options)
 
     def work() -> Answer:
-        told = explain_find(view, wanted, now=now, options=options, node=node, cap=arguments["limit"])
-        return {"explanation": with_whole_nodes(explanation_map(told), view, now), "view": view_map(view, now, token)}
+        explanation = explain_find(view, wanted, now=now, options=options, node=node, cap=arguments["limit"])
+        return {
+            "explanation": with_whole_nodes(explanation_map(explanation), view, now),
+            "view": view_map(view, now, token),
+        }
 
     return Later(work)
 
@@ -182,8 +185,8 @@ class Placement(NamedTuple):
         """Returns `self.answer(decision)`, with an explanation if `when` (never, failure or always) asks for one."""
         answer = self.answer(decision)
         if checks.is_explained(when, ok=decision.ok):
-            told = explain_decision(decision, self.view, node=node, cap=cap)
-            answer["explanation"] = with_whole_nodes(explanation_map(told), self.view, self.now)
+            explanation = explain_decision(decision, self.view, node=node, cap=cap)
+            answer["explanation"] = with_whole_nodes(explanation_map(explanation), self.view, self.now)
         return answer
 
     def _warnings(self) -> list[str]:

@@ -25,7 +25,7 @@ from ..registry import Answer, Call, Request, Stream, StreamSender
 from .watch import RESUME, send_parts
 
 # Longest time in seconds between two messages. Messages carry new vitals, and serve as the agent's heartbeat.
-TELL_SECONDS = 1.0
+HEARTBEAT_SECONDS = 1.0
 # Seconds in which changes are collected for one message. To compare 10 000 nodes takes about 0.5 ms.
 GATHER_SECONDS = 0.05
 # Limit in bytes of the recorded runs and failures. They are packed in the event loop, in a few milliseconds.
@@ -77,7 +77,7 @@ class Difference:
         return {"history": history_to_plain(history, HISTORY_BYTES), "epoch": state.epoch}
 
 
-async def replicate(request: Request, outlet: StreamSender) -> None:
+async def replicate(request: Request, sender: StreamSender) -> None:
     """Sends the agent's view to a replica, then what has changed, at least once a second. Never ends by itself.
 
     The first answer is a `snapshot`. It is `resumed` if `resume` is the token of the last answer and all changes since
@@ -89,16 +89,16 @@ async def replicate(request: Request, outlet: StreamSender) -> None:
         event = "snapshot" if changed is None else "resumed"
         sent = Difference() if changed is None else Difference.since(agent.view, changed)
         while True:
-            await _send(event, sent, agent, outlet)
+            await _send(event, sent, agent, sender)
             event = "changed"
-            with trio.move_on_after(TELL_SECONDS):
+            with trio.move_on_after(HEARTBEAT_SECONDS):
                 await news.next_change()
                 await trio.sleep(GATHER_SECONDS)
             while news.take() is not None:
                 pass
 
 
-async def _send(event: str, sent: Difference, agent: AgentHandle, outlet: StreamSender) -> None:
+async def _send(event: str, sent: Difference, agent: AgentHandle, sender: StreamSender) -> None:
     """Sends one message, in parts if it has many nodes. The last part says when the view was taken."""
     view = agent.view
     about: Answer = {
@@ -109,7 +109,7 @@ async def _send(event: str, sent: Difference, agent: AgentHandle, outlet: Stream
         "gone": sent.gone(view),
         **sent.history(agent.histories.state(agent.now(), agent.unix())),
     }
-    await send_parts(event, in_pages(sent.rows(view), {}), outlet, about)
+    await send_parts(event, in_pages(sent.rows(view), {}), sender, about)
 
 
 CALLS: tuple[Call, ...] = (Stream(name="replicate", run=replicate, arguments=(RESUME,)),)

@@ -16,7 +16,7 @@ from ..registry import Answer, Api, Call, Request, Stream, StreamSender
 from .held import ENDED, process_ended
 
 
-async def publish_runtime(request: Request, outlet: StreamSender) -> None:
+async def publish_runtime(request: Request, sender: StreamSender) -> None:
     """Publishes a runtime on all nodes until the caller cancels, disconnects or ends. Answers once, when published.
 
     Requirements name it with `runtime(name, actor=..., role=...)`. Answers contain its `handle`.
@@ -24,7 +24,7 @@ async def publish_runtime(request: Request, outlet: StreamSender) -> None:
     agent, caller = request.agent, request.caller
     uid = None if caller.level is Level.ADMIN else caller.uid
     with agent.runtimes.published(runtime_of(request.arguments), uid):
-        await outlet.send(published_answer(agent))
+        await sender.send(published_answer(agent))
         await process_ended(request)
     raise Cancelled(ENDED)
 

@@ -22,7 +22,7 @@ BOOKMARK_SECONDS = 5.0
 RESUME = Argument("resume", text(_TOKEN_BYTES, empty=True), default="")
 
 
-async def watch(request: Request, outlet: StreamSender) -> None:
+async def watch(request: Request, sender: StreamSender) -> None:
     """Sends a snapshot of the nodes, then every change, until the client cancels. Parts of a snapshot have `partial`.
 
     Each complete answer has a `token`. A new watch with the last one as `resume` begins with `resumed` and the missed
@@ -33,12 +33,12 @@ async def watch(request: Request, outlet: StreamSender) -> None:
     resumed = watchers.resume(token, all_vitals(request.agent) if vitals else None) if token else None
     if resumed is not None:
         with resumed as subscription:
-            await outlet.send({"event": "resumed", "isolated": request.agent.view.isolated, "token": token})
-            await _changes(subscription, request, outlet)
+            await sender.send({"event": "resumed", "isolated": request.agent.view.isolated, "token": token})
+            await _changes(subscription, request, sender)
         return
     with watchers.watch(vitals=vitals) as subscription:
-        await _snapshot("resync" if token else "snapshot", request, outlet)
-        await _changes(subscription, request, outlet)
+        await _snapshot("resync" if token else "snapshot", request, sender)
+        await _changes(subscription, request, sender)
 
 
 def all_vitals(agent: AgentHandle) -> Iterator[NodeEvent]:
@@ -47,7 +47,7 @@ def all_vitals(agent: AgentHandle) -> Iterator[NodeEvent]:
     return (NodeEvent(kind=VITALS, node_id=record.node_id, record=record, at=at) for record in agent.view)
 
 
-async def _changes(subscription: Subscription, request: Request, outlet: StreamSender) -> None:
+async def _changes(subscription: Subscription, request: Request, sender: StreamSender) -> None:
     while True:
         change = None
         with trio.move_on_after(BOOKMARK_SECONDS if request.arguments["bookmarks"] else math.inf):
@@ -56,29 +56,29 @@ async def _changes(subscription: Subscription, request: Request, outlet: StreamS
         change = change or subscription.take()
         if change is None:
             agent = request.agent
-            await outlet.send({"event": "bookmark", "isolated": agent.view.isolated, "token": agent.watchers.token})
+            await sender.send({"event": "bookmark", "isolated": agent.view.isolated, "token": agent.watchers.token})
         elif isinstance(change, Missed):
             request.api.count("resync")
-            await _snapshot("resync", request, outlet)
+            await _snapshot("resync", request, sender)
         else:
-            await outlet.send(_delta(change, request))
+            await sender.send(_delta(change, request))
 
 
-async def _snapshot(event: str, request: Request, outlet: StreamSender) -> None:
+async def _snapshot(event: str, request: Request, sender: StreamSender) -> None:
     # All parts are from one view. Changes during the sending are in the queue.
     view, token = request.agent.view, request.agent.watchers.token
     rows = NodeMaps(labels=request.arguments["labels"], now=request.agent.now(), here=view.here)
     about = {"isolated": view.isolated, "token": token}
-    await send_parts(event, in_pages(by_name(view), {}, rows), outlet, about)
+    await send_parts(event, in_pages(by_name(view), {}, rows), sender, about)
 
 
-async def send_parts(event: str, pages: Pages, outlet: StreamSender, about: Answer) -> None:
+async def send_parts(event: str, pages: Pages, sender: StreamSender, about: Answer) -> None:
     """Sends an event, in parts if it has many nodes. The fields in `about` are sent only with the last part."""
     for part in pages.parts:
         if part.more:
-            await outlet.send({"event": event, "partial": True, **part.as_map()})
+            await sender.send({"event": event, "partial": True, **part.as_map()})
         else:
-            await outlet.send({"event": event, **part.as_map(), **about})
+            await sender.send({"event": event, **part.as_map(), **about})
 
 
 def _delta(change: NodeEvent, request: Request) -> dict[str, Any]:

@@ -101,7 +101,7 @@ class HttpConnection:
             await self._answer(request)
             if self._has_begun:
                 return False
-            await self._outbox.room()
+            await self._outbox.wait_for_space()
             if not self._exchange.next_cycle():
                 return True
             if self._exchange.pending:
@@ -191,7 +191,7 @@ class HttpConnection:
             self._outbox.put(self._exchange.part(part))
         while (part := await self._api.turns.take(self._caller.uid, lambda: next(parts, None))) is not None:
             await trio.lowlevel.checkpoint()
-            await self._outbox.room()
+            await self._outbox.wait_for_space()
             self._outbox.put(self._exchange.part(part))
         self._end()
         self._api.took(call.name, began)
@@ -290,7 +290,7 @@ class HttpConnection:
         """Sends a part of a stream, then waits if the client does not read."""
         self._outbox.put(self._exchange.part(data))
         await trio.lowlevel.checkpoint()
-        await self._outbox.room()
+        await self._outbox.wait_for_space()
 
     def _begin(self, headers: Mapping[str, str]) -> None:
         self._has_begun = True

@@ -47,7 +47,7 @@ class Admission:
     def __init__(self, limit: int | None = None) -> None:
         """`limit`: total of connections; by default as many as the descriptors of this process allow."""
         self._shares = Shares(connection_limit() if limit is None else limit)
-        self._seats: dict[int, dict[AdmittedClient, None]] = {}
+        self._admitted: dict[int, dict[AdmittedClient, None]] = {}
 
     @property
     def limit(self) -> int:
@@ -72,26 +72,26 @@ class Admission:
             victim.is_ended = True
             victim.scope.cancel()
             self._shares.take(caller.uid, beyond=RESERVED)
-        seat = AdmittedClient(caller.uid, now)
-        self._seats.setdefault(caller.uid, {})[seat] = None
-        return seat
+        client = AdmittedClient(caller.uid, now)
+        self._admitted.setdefault(caller.uid, {})[client] = None
+        return client
 
-    def leave(self, seat: AdmittedClient) -> None:
+    def leave(self, client: AdmittedClient) -> None:
         """Releases the slot of a connection. Does nothing if `admit` has already evicted the connection."""
-        if seat in self._seats.get(seat.uid, ()):
-            self._remove(seat)
+        if client in self._admitted.get(client.uid, ()):
+            self._remove(client)
 
     def _least_missed(self, now: float) -> AdmittedClient:
-        most = max(self._seats.values(), key=len)
-        settled = (seat for seat in reversed(most) if now - seat.since >= SETTLED_SECONDS)
+        most = max(self._admitted.values(), key=len)
+        settled = (client for client in reversed(most) if now - client.since >= SETTLED_SECONDS)
         return next(settled, next(iter(most)))
 
-    def _remove(self, seat: AdmittedClient) -> None:
-        seats = self._seats[seat.uid]
-        del seats[seat]
-        if not seats:
-            del self._seats[seat.uid]
-        self._shares.give_back(seat.uid)
+    def _remove(self, client: AdmittedClient) -> None:
+        clients = self._admitted[client.uid]
+        del clients[client]
+        if not clients:
+            del self._admitted[client.uid]
+        self._shares.give_back(client.uid)
 
 
 def connection_limit() -> int:

@@ -130,7 +130,7 @@ class ServerConnection:
         before = self._requests
         while (rest := await self._api.turns.take(self._caller.uid, lambda: self._answer_some(nursery))) is not None:
             await rest()
-            await self._outbox.room()
+            await self._outbox.wait_for_space()
         return self._requests > before
 
     def _answer_some(self, nursery: trio.Nursery) -> Callable[[], Awaitable[None]] | None:
@@ -272,7 +272,7 @@ class ServerConnection:
         more = True
         while more:
             await trio.lowlevel.checkpoint()
-            await self._outbox.room()
+            await self._outbox.wait_for_space()
             more = await self._api.turns.take(self._caller.uid, lambda: self._put_part(asked, next(parts)))
 
     def _put_part(self, asked: RequestId, part: Part) -> bool:

@@ -22,8 +22,8 @@ STALLED_SECONDS = 60.0
 class Outbox:
     """The sending side of one non-blocking socket.
 
-    `put` never waits; after much data, await `room`. `held`: the buffered bytes, as part of the user's share. `broken`
-    is called with a reason when the client is gone, reads nothing, or exceeds that share. It must end the connection;
+    `put` never waits; after much data, await `wait_for_space`. `held`: buffered bytes, part of the user's share.
+    `broken` gets a reason when the client is gone, reads nothing, or exceeds that share. It must end the connection;
     then call `close`.
     """
 
@@ -56,7 +56,7 @@ class Outbox:
         self._queue.clear()
         self._held.become(0)
 
-    async def room(self) -> None:
+    async def wait_for_space(self) -> None:
         """Waits until less than `HELD_BYTES` are buffered."""
         while self.full:
             await self._waiting.park()

@@ -54,7 +54,7 @@ class RequestInFlight:
             self.credit -= 1
         self._put({"id": self.request_id, "ok": answer, "more": True})
         await trio.lowlevel.checkpoint()
-        await self._outbox.room()
+        await self._outbox.wait_for_space()
 
     def add_credit(self, frames: int) -> None:
         if self.credit is not None:
@@ -96,19 +96,19 @@ def take_credit(arguments: Any) -> tuple[Any, int | None]:
     return {name: arguments[name] for name in arguments if name != "credit"}, credit
 
 
-def add_credit(flights: Mapping[RequestId, RequestInFlight], arguments: object) -> Answer:
+def add_credit(in_flight: Mapping[RequestId, RequestInFlight], arguments: object) -> Answer:
     """Answers `credit`: allows a stream to send more answers. Ignored for a stream that has ended."""
     checked = check_arguments(_CREDIT_ARGUMENTS, arguments)
-    request_in_flight = flights.get(checked["stream"])
+    request_in_flight = in_flight.get(checked["stream"])
     if request_in_flight is not None:
         request_in_flight.add_credit(checked["add"])
     return {}
 
 
-def cancel(flights: Mapping[RequestId, RequestInFlight], arguments: object) -> Answer:
+def cancel(in_flight: Mapping[RequestId, RequestInFlight], arguments: object) -> Answer:
     """Answers `cancel`: ends a command or stream. `found` is false if no request with this id was running."""
     checked = check_arguments(_CANCEL_ARGUMENTS, arguments)
-    request_in_flight = flights.get(checked["id"])
+    request_in_flight = in_flight.get(checked["id"])
     if request_in_flight is not None:
         request_in_flight.cancel()
     return {"found": request_in_flight is not None}

@@ -38,9 +38,9 @@ ACCEPTED = 128
 # Connections whose task starts in one turn of the loop; each takes about 200 us.
 STARTED = 16
 # Answers computed in threads at the same time. More would only slow down the event loop, which shares the interpreter.
-THINKING = 1
+WORKER_THREADS = 1
 # Seconds between two log lines about a lack of descriptors or connections.
-TOLD_SECONDS = 60.0
+LOG_SECONDS = 60.0
 
 
 class Listening(Protocol):
@@ -105,9 +105,9 @@ class Server:
         self._is_first = beside is None
         self._waiting = trio.CancelScope()
         self._accepted: ByUser[tuple[socket.socket, Caller, AdmittedClient]] = ByUser()
-        self._lost_told = ""
+        self._logged_loss = ""
         self.thread_limit: trio.CapacityLimiter = (
-            trio.CapacityLimiter(THINKING) if beside is None else beside.thread_limit
+            trio.CapacityLimiter(WORKER_THREADS) if beside is None else beside.thread_limit
         )
         self.admission: Admission = Admission() if beside is None else beside.admission
         api.most_pidfds = pidfd_limit()
@@ -128,7 +128,7 @@ class Server:
                     for accepted in itertools.islice(self._accepted.taken(), STARTED):
                         nursery.start_soon(self._serve, *accepted)
         finally:
-            for sock, _caller, _seat in self._accepted.taken():
+            for sock, _caller, _client in self._accepted.taken():
                 sock.close()
             self._api.audit.close()
             self._listener.close()
@@ -146,15 +146,15 @@ class Server:
         """
         lost = self._listener
         if not lost.is_lost:
-            self._lost_told = ""
+            self._logged_loss = ""
             if (group := lost.missing_group) and await trio.to_thread.run_sync(lost.find_group):
                 log.info("api.group_found", path=lost.path, group=group)
             return
         try:
             found = await trio.to_thread.run_sync(lost.bound_again)
         except ShoalError as error:
-            if error.message != self._lost_told:
-                self._lost_told = error.message
+            if error.message != self._logged_loss:
+                self._logged_loss = error.message
                 log.warning("api.socket_lost", path=lost.path, error=error.message)
             return
         self._listener = found
@@ -184,21 +184,21 @@ class Server:
             except OSError as error:
                 if not is_exhaustion(error):
                     continue  # the client was gone before it was accepted
-                self._tell_exhausted(error)
+                self._log_exhausted(error)
                 if not self._accepted:
                     await trio.sleep(EXHAUSTED_SECONDS)
                 return
             self._admit(sock)
 
-    def _tell_exhausted(self, error: OSError) -> None:
+    def _log_exhausted(self, error: OSError) -> None:
         now = trio.current_time()
-        if now - self._exhausted_at >= TOLD_SECONDS:
+        if now - self._exhausted_at >= LOG_SECONDS:
             self._exhausted_at = now
             log.warning("api.exhausted", error=error.strerror)
 
-    def _tell_full(self, caller: Caller) -> None:
+    def _log_full(self, caller: Caller) -> None:
         now = trio.current_time()
-        if now - self._full_at >= TOLD_SECONDS:
+        if now - self._full_at >= LOG_SECONDS:
             self._full_at = now
             log.warning("api.full", uid=caller.uid, connections=self.admission.count, limit=self.admission.limit)
 
@@ -209,32 +209,32 @@ class Server:
         except OSError:
             sock.close()
             return
-        seat = self.admission.admit(caller, trio.current_time())
-        if seat is None:
+        client = self.admission.admit(caller, trio.current_time())
+        if client is None:
             self._api.count("connections turned away")
             self._refuse_client(sock, caller)
             return
-        self._accepted.put(caller.uid, (sock, caller, seat))
+        self._accepted.put(caller.uid, (sock, caller, client))
 
     @trio.lowlevel.enable_ki_protection
-    async def _serve(self, sock: socket.socket, caller: Caller, seat: AdmittedClient) -> None:
+    async def _serve(self, sock: socket.socket, caller: Caller, client: AdmittedClient) -> None:
         self._api.connections[self._protocol.name] += 1
         try:
-            with seat.scope:
+            with client.scope:
                 await self._protocol.serve(sock, self._api, caller, self.thread_limit)
-            if seat.is_ended:
+            if client.is_ended:
                 self._api.count("connections ended for an administrator")
         except Exception:
             log.exception("api.connection_failed", uid=caller.uid)
             self._api.count(Internal.kind)
         finally:
-            self.admission.leave(seat)
+            self.admission.leave(client)
             self._api.connections[self._protocol.name] -= 1
             trio.lowlevel.notify_closing(sock)
             sock.close()
 
     def _refuse_client(self, sock: socket.socket, caller: Caller) -> None:
-        self._tell_full(caller)
+        self._log_full(caller)
         error = Busy("this user has reached the agent's limit of connections", retry_ms=1000)
         with sock:
             try:

@@ -24,7 +24,7 @@ if TYPE_CHECKING:
 
 
 # Timeout in seconds for the agent's answer. An explanation for a very large cluster takes seconds.
-_PATIENCE_S = 60.0
+_TIMEOUT_S = 60.0
 # Exit code of `explain REQ NODE` if this node does not fit, to distinguish it from a cluster without any fitting node.
 _THIS_ONE_UNFIT = 6
 
@@ -57,7 +57,7 @@ def _found(options: argparse.Namespace, listing: Listing, args: dict[str, Any]) 
     if not answer["nodes"]:
         return _code(answer["explanation"]) if listing.quiet else _nothing(answer, args["options"], listing.form)
     if not listing.quiet:
-        _tell_fallback(answer, options)
+        _report_fallback(answer, options)
     return 0
 
 
@@ -80,7 +80,7 @@ def place(options: argparse.Namespace) -> int:
         output.write_table(answer["nodes"], _CHOSEN_WIDE if options.output == "wide" else _CHOSEN)
         for line in _about(answer, wide=options.output == "wide"):
             output.write(line)
-        _tell_fallback(answer, options)
+        _report_fallback(answer, options)
         if whole:
             _write(reason_lines(answer, whole=True))
     return 0
@@ -111,7 +111,7 @@ def _code(explanation: Mapping[str, Any], unfit: int = NoMatch.exit_code) -> int
 
 def _ask(options: argparse.Namespace, call: str, args: dict[str, Any]) -> dict[str, Any]:
     try:
-        return agent(options).call(call, args, _PATIENCE_S)
+        return agent(options).call(call, args, _TIMEOUT_S)
     except BadRequirement as error:
         raise with_caret(error, _text_at(args, str(error.details.get("path", "")))) from None
 
@@ -153,7 +153,7 @@ def _about(answer: Mapping[str, Any], *, wide: bool) -> list[str]:
     return lines
 
 
-def _tell_fallback(answer: Mapping[str, Any], options: argparse.Namespace) -> None:
+def _report_fallback(answer: Mapping[str, Any], options: argparse.Namespace) -> None:
     taken = answer["fallback"]
     if taken is not None:
         texts: list[str] = options.fallback or []

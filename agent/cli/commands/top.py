@@ -29,7 +29,7 @@ if TYPE_CHECKING:
 _EVERY_S = 2.0
 _LEAST_S = 0.2
 # Timeout in seconds for the agent's answer. It is short because key presses are not read during a call.
-_PATIENCE_S = 2.0
+_TIMEOUT_S = 2.0
 # Limit of events that wait to be shown.
 _WAITING = 1000
 _AGAIN_S = 1.0
@@ -44,7 +44,7 @@ def top(options: argparse.Namespace) -> int:
     name = key.removeprefix("-")
     column = _COLUMNS.get(name) or (column_named(name, "--sort") if name else None)
     state = TopState(column, reverse=key.startswith("-") if key else None, wanted=options.filter or "")
-    client = CheckedClient(options.socket or None, timeout=_PATIENCE_S)
+    client = CheckedClient(options.socket or None, timeout=_TIMEOUT_S)
     try:
         answer = _ask(client, state)
     except BadRequirement as error:
@@ -111,7 +111,7 @@ def _listen(socket: str | None, events: queue.Queue[str]) -> None:
     last_seen = LastSeen(painted=False)
     while True:
         try:
-            for event in CheckedClient(socket, timeout=_PATIENCE_S).events():
+            for event in CheckedClient(socket, timeout=_TIMEOUT_S).events():
                 for line in last_seen.lines(event):
                     if "nodes" not in event and not events.full():
                         events.put_nowait(line)

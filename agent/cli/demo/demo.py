@@ -68,7 +68,7 @@ def main(*, keep: bool = False) -> int:
             interrupts.begin()
             _show(cluster)
             if keep:
-                _explain_how_to_talk(cluster)
+                _print_usage(cluster)
                 cluster.detach()
                 kept = True
         finally:
@@ -87,7 +87,7 @@ def main(*, keep: bool = False) -> int:
             finally:
                 shutil.rmtree(directory, ignore_errors=True)
     if not kept:
-        _say("All agents are stopped and their files removed. Next: `shoal run`, and README.md for three machines.")
+        _print("All agents are stopped and their files removed. Next: `shoal run`, and README.md for three machines.")
     return 0
 
 
@@ -128,7 +128,7 @@ class Interrupts:
 
 
 def _show(cluster: DemoCluster) -> None:
-    _say("Starting five agents on 127.0.0.1: one shows this machine, four simulate other hardware ...")
+    _print("Starting five agents on 127.0.0.1: one shows this machine, four simulate other hardware ...")
     started = time.monotonic()
     own = (platform.node().partition(".")[0] or "this-machine")[:63]
     own = f"{own}-here" if own in HARDWARE else own
@@ -140,7 +140,7 @@ def _show(cluster: DemoCluster) -> None:
         cluster.address(name)
     ready = time.monotonic()
     _wait("every agent to know all five with their records", lambda: all(_knows_all(c) for c in cluster.clients()))
-    _say(
+    _print(
         f"All agents were ready after {ready - started:.1f} s, and {time.monotonic() - ready:.2f} s later "
         "every agent knew all five nodes and their hardware.\n"
     )
@@ -156,13 +156,15 @@ def _fail_and_return(cluster: DemoCluster, own: str) -> None:
     with Client(cluster.socket(own)) as client:
         before = client.show(VICTIM)
     survivors = [name for name in cluster.names() if name != VICTIM]
-    _say(f"Killing {VICTIM} with SIGKILL; the other agents must detect it ...")
+    _print(f"Killing {VICTIM} with SIGKILL; the other agents must detect it ...")
     killed = time.monotonic()
     cluster.kill(VICTIM)
     _wait("every other agent to detect the failure", lambda: all(_state(cluster, name) == "dead" for name in survivors))
-    _say(f"Every one of the {len(survivors)} other agents showed it as dead after {time.monotonic() - killed:.1f} s.\n")
+    _print(
+        f"Every one of the {len(survivors)} other agents showed it as dead after {time.monotonic() - killed:.1f} s.\n"
+    )
     _run(cluster, own, "find", QUESTIONS[0])
-    _say(f"Starting {VICTIM} again with its state directory ...")
+    _print(f"Starting {VICTIM} again with its state directory ...")
     again = time.monotonic()
     cluster.start(VICTIM, HARDWARE[VICTIM], simulated=True, seed=cluster.address(own))
     _wait(
@@ -173,7 +175,7 @@ def _fail_and_return(cluster: DemoCluster, own: str) -> None:
         after = client.show(VICTIM)
     if after.node_id != before.node_id or after.generation <= before.generation:
         raise DemoFailed(f"{VICTIM} came back as {after.node_id} in generation {after.generation}")
-    _say(
+    _print(
         f"All agents showed it alive again after {time.monotonic() - again:.1f} s: the same node {after.node_id[:8]}, "
         f"generation {before.generation} -> {after.generation}.\n"
     )
@@ -181,12 +183,12 @@ def _fail_and_return(cluster: DemoCluster, own: str) -> None:
 
 def _run(cluster: DemoCluster, name: str, *arguments: str) -> None:
     """Runs a `shoal` command against the agent `name`, and prints the command line and its output."""
-    _say(f"$ shoal {shlex.join(arguments)}")
+    _print(f"$ shoal {shlex.join(arguments)}")
     environment = cluster.environment(SHOAL_API_SOCKET=cluster.socket(name))
     done = subprocess.run(  # noqa: S603 - our own command line
         cluster.command(*arguments), env=environment, timeout=20, check=False, capture_output=True, text=True
     )
-    _say(done.stdout + done.stderr)
+    _print(done.stdout + done.stderr)
 
 
 def _knows_all(client: Client) -> bool:
@@ -206,13 +208,13 @@ def _wait(what: str, holds: Callable[[], bool], within: float = 20.0) -> None:
         time.sleep(POLL_SECONDS)
 
 
-def _explain_how_to_talk(cluster: DemoCluster) -> None:
-    _say(f"The cluster keeps running; its files are in {cluster.directory}. Use any of its agents:")
+def _print_usage(cluster: DemoCluster) -> None:
+    _print(f"The cluster keeps running; its files are in {cluster.directory}. Use any of its agents:")
     for name in cluster.names():
-        _say(f"  shoal --socket {shlex.quote(cluster.socket(name))} members")
+        _print(f"  shoal --socket {shlex.quote(cluster.socket(name))} members")
     pids = " ".join(str(pid) for pid in cluster.pids())
-    _say(f"Stop it with:\n  kill {pids}; rm -r {shlex.quote(str(cluster.directory))}")
+    _print(f"Stop it with:\n  kill {pids}; rm -r {shlex.quote(str(cluster.directory))}")
 
 
-def _say(text: str) -> None:
+def _print(text: str) -> None:
     print(text, flush=True)

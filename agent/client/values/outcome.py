@@ -110,13 +110,13 @@ class Found(OfPicture):
     @classmethod
     def of(cls, answer: Mapping[str, Any]) -> Found:
         """Reads the answer of the call `find`."""
-        picture, told = Picture.of(answer.get("view") or {}), answer.get("explanation")
+        picture, explanation = Picture.of(answer.get("view") or {}), answer.get("explanation")
         return cls(
             nodes=nodes_of(answer["nodes"]),
             matching=answer.get("total", len(answer["nodes"])),
             fallback=answer.get("fallback"),
             warnings=tuple(answer.get("warnings") or ()),
-            explanation=None if told is None else Explanation.of(told, picture),
+            explanation=None if explanation is None else Explanation.of(explanation, picture),
             _picture=lambda: picture,
         )
 
@@ -170,7 +170,7 @@ class Decision(OfPicture):
     @classmethod
     def of(cls, answer: Mapping[str, Any]) -> Decision:
         """Reads the answer of the call `place` or `place_claim`."""
-        other, told = answer.get("runner_up"), answer.get("explanation")
+        other, explanation = answer.get("runner_up"), answer.get("explanation")
         task: Mapping[str, Any] = answer.get("task") or {}
         picture = Picture.of(answer.get("view") or {})
         return cls(
@@ -189,5 +189,5 @@ class Decision(OfPicture):
                 {name: tuple(task[name]) if type(task[name]) is list else task[name] for name in task}
             ),
             warnings=tuple(answer.get("warnings") or ()),
-            explanation=None if told is None else Explanation.of(told, picture),
+            explanation=None if explanation is None else Explanation.of(explanation, picture),
         )

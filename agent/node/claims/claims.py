@@ -121,8 +121,8 @@ class Claims:
         if claim is not None:
             self.outcomes["released"] += 1
             log.info("claim.released", **_log_fields(claim))
-            self._tell()
-            await self._write_or_tell()
+            self._on_change()
+            await self._write_or_log()
         return claim
 
     async def withdraw(self, claim_id: str, attempt: str) -> Claim | None:
@@ -135,7 +135,7 @@ class Claims:
         while True:
             now = self._now()
             if self._expire(now) or self._is_behind:
-                await self._write_or_tell()
+                await self._write_or_log()
             self._news = trio.Event()
             left = max(0.0, self.ledger.next_end - now)
             with trio.move_on_after(min(left, _LOOK_SECONDS) if len(self.ledger) or self._is_behind else float("inf")):
@@ -150,7 +150,7 @@ class Claims:
             self.report_lost(claim.claim_id, claim.fence)
         if over:
             self._revision += 1  # the next write removes them from the disk
-            self._tell()
+            self._on_change()
         return bool(over)
 
     def report_lost(self, claim_id: str, fence: int) -> None:
@@ -175,7 +175,7 @@ class Claims:
         waiting = self._waiting.setdefault(claim.fence, _PendingWrite(before))
         waiting.calls += 1
         try:
-            self._tell()
+            self._on_change()
             await self._write()
             await trio.lowlevel.checkpoint_if_cancelled()  # the writing thread does not notice a cancellation
             if waiting.answered is None:
@@ -188,14 +188,14 @@ class Claims:
                 del self._waiting[claim.fence]
                 if self.ledger.take_back(claim, waiting.answered):
                     self._revision += 1  # another write may have stored it meanwhile
-                    self._tell()
+                    self._on_change()
 
-    def _tell(self) -> None:
+    def _on_change(self) -> None:
         self._news.set()
         self.changed()
-        self.tell()
+        self.announce()
 
-    def tell(self) -> None:
+    def announce(self) -> None:
         """Publishes the claimed GPUs if they differ from those last published. Also called once at the start."""
         if self.ledger.gpus != self._published:
             self._published = self.ledger.gpus
@@ -206,7 +206,7 @@ class Claims:
         """True if the disk does not have the current ledger, and no write is running."""
         return self._state is not None and self._on_disk < self._revision and not self._writing.locked()
 
-    async def _write_or_tell(self) -> None:
+    async def _write_or_log(self) -> None:
         """Writes the ledger. A failed write is logged instead of raised, and `run` retries it."""
         try:
             await self._write()

@@ -126,7 +126,7 @@ def is_outdated(epoch: int, held: int) -> bool:
 def judge(document: Document, held: StoredKeys, keys: Iterable[bytes], epochs: Sequence[int]) -> DocumentVerdict:
     """Decides whether this node follows, ignores or refuses a member's key document.
 
-    `keys`: the keys that this node has. `epochs`: the result of `Witnesses.believed`.
+    `keys`: the keys that this node has. `epochs`: the result of `Witnesses.trusted_epochs`.
     """
     proven = rank_of_proof(document, held, keys)
     if proven is not None and proven > held.authority:
@@ -161,7 +161,7 @@ class Witnesses:
         majority = sorted(of_members)[(len(of_members) - 1) // 2] if of_members else 0
         self._checks = {epoch: self._checks.get(epoch, 0) + 1 for epoch in (*of_seeds.values(), majority)}
 
-    def believed(self) -> list[int]:
+    def trusted_epochs(self) -> list[int]:
         lasting = (epoch for epoch, checks in self._checks.items() if checks >= LASTING_CHECKS)
         return [epoch for epoch in (*self._first.values(), *lasting) if epoch]
 

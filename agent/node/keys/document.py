@@ -88,9 +88,9 @@ class Document:
         """
         # An attacker can find another key with the same 32 bits of id. So a sent key never replaces one that is here.
         held = {key_id(key): key for key in (*self.carried, *known.keys, *own)}
-        told, mine = ([i for i in ids if i in held and i not in removed] for ids in (self.ids, [*map(key_id, own)]))
-        wanted = [*dict.fromkeys((*told, *mine))]
-        kept = [*dict.fromkeys((*wanted[:1], *reversed(mine), *told))][:MOST_KEYS]
+        reported, mine = ([i for i in ids if i in held and i not in removed] for ids in (self.ids, [*map(key_id, own)]))
+        wanted = [*dict.fromkeys((*reported, *mine))]
+        kept = [*dict.fromkeys((*wanted[:1], *reversed(mine), *reported))][:MOST_KEYS]
         return KeyRing(tuple(held[i] for i in wanted if i in kept)) if wanted else known
 
 
@@ -109,8 +109,8 @@ class KeyReport:
     @classmethod
     def decode(cls, data: bytes) -> KeyReport:
         """Parses a report. Raises PayloadError, which names the field."""
-        told = unpacked(_REPORT, data, "keys")
-        return cls(order=(told["epoch"], told["digest"]), ids=told["ids"], document=told["document"])
+        fields = unpacked(_REPORT, data, "keys")
+        return cls(order=(fields["epoch"], fields["digest"]), ids=fields["ids"], document=fields["document"])
 
 
 _ID_DATA = bytes_of(_ID_BYTES)

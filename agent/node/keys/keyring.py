@@ -100,16 +100,16 @@ class KeyManager:
 
     # Sending and receiving
 
-    def tell(self) -> None:
+    def announce(self) -> None:
         """Publishes our report. Does nothing if it has not changed."""
         document = self._held.document
         is_carrier = bool(document.epoch) and self.reports.carrier(document, self._here()) == self._here()
         carried = checkable(self._held, self.ring) if is_carrier else None
         self._publish(KeyReport(order=document.order, ids=self.ring.ids, document=carried).encode())
 
-    def heard(self, member: Member) -> None:
+    def on_report(self, member: Member) -> None:
         """Handles a new keys section of a member. A document later than ours is followed at once."""
-        if (document := self.reports.heard(member)) is not None and member.node_id != self._here():
+        if (document := self.reports.on_report(member)) is not None and member.node_id != self._here():
             self._weigh(document, member, self.reports.epochs())
         self.wake()
 
@@ -147,7 +147,7 @@ class KeyManager:
             self._wake = trio.Event()
             self.reconsider()
             self._note_holders()
-            self.tell()
+            self.announce()
             await trio.sleep(CARRIER_SECONDS)
 
     @trio.lowlevel.enable_ki_protection
@@ -194,7 +194,7 @@ class KeyManager:
         self._note_holders()
         if ring != before:
             log.info("keys.changed", in_use=ring.in_use, installed=", ".join(ring.ids), was=", ".join(before.ids))
-        self.tell()
+        self.announce()
 
     def _note_holders(self) -> None:
         """Tells the `Seal` which addresses have the encrypting key. A ring with only one key does not need this."""

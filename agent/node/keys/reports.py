@@ -50,7 +50,7 @@ class Reports:
             if member.state in _LIVE and (report := self.of(member)) is not None:
                 yield member, report
 
-    def heard(self, member: Member) -> Document | None:
+    def on_report(self, member: Member) -> Document | None:
         """Takes a member's new report. Returns the document that it carries."""
         report = self.of(member)
         self._witnesses.met(self._epochs_at(self.seeds(), (member,)))
@@ -63,7 +63,7 @@ class Reports:
         self._witnesses.met(of_seeds)
         if is_check:
             self._witnesses.check(of_seeds, [0, *self._epochs_at(set(self.answered()), live).values()])  # 0: this node
-        return self._witnesses.believed()
+        return self._witnesses.trusted_epochs()
 
     def _epochs_at(self, addresses: Collection[Address], members: Iterable[Member]) -> dict[Address, int]:
         """Returns the lowest epoch that is reported at each of these addresses.

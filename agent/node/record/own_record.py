@@ -61,7 +61,7 @@ class OwnRecord:
         self._state = state
         self._send = send
         self._set: RuntimeLabels = RuntimeLabels.stored(state)
-        self._aside: frozenset[str] = frozenset()
+        self._omitted: frozenset[str] = frozenset()
         """Keys that do not fit into the record (see `fit`)."""
         self._known = Detected()
         self._is_partial = False
@@ -73,7 +73,7 @@ class OwnRecord:
         self.reserved: Callable[[], int] = lambda: 0
         self.may_override: Callable[[int], bool] = lambda _uid: True
         """Returns True if a user may replace labels of detection and configuration."""
-        self._told_clock: ClockReading | None = None
+        self._published_clock: ClockReading | None = None
 
     async def detect(self) -> None:
         """Detects this machine in a thread. Does not wait for slow hook programs; `complete` does."""
@@ -91,11 +91,11 @@ class OwnRecord:
 
     def _drop_replaced(self) -> None:
         """Removes run-time labels that now hide a detected or configured label, unless their user may override it."""
-        said = self._known.record.labels.keys() | self._configured.keys()
-        said |= set(
+        defined = self._known.record.labels.keys() | self._configured.keys()
+        defined |= set(
             filter(lookup, self._set.values)
         )  # a missing well-known key means that detection did not find the feature
-        kept = self._set.without_replaced(said, self.may_override)
+        kept = self._set.without_replaced(defined, self.may_override)
         if kept is not self._set:
             self._set = kept
             if self._state is not None:
@@ -126,15 +126,15 @@ class OwnRecord:
         """
         async with self._looking:
             known = await detected(detect)
-            record, before = self.record, (self._known, self._config, self._configured, self._set, self._aside)
+            record, before = self.record, (self._known, self._config, self._configured, self._set, self._omitted)
             self._known, self._config, self._configured = known, detect, configured
             try:
                 self._drop_replaced()
-                if self._aside:
+                if self._omitted:
                     self.fit()
                 self._publish_if_new(record)
             except (ShoalError, GossipError):
-                self._known, self._config, self._configured, self._set, self._aside = before
+                self._known, self._config, self._configured, self._set, self._omitted = before
                 raise
         self._logged &= set(self.warnings)
         self._log(self.warnings)
@@ -206,11 +206,11 @@ class OwnRecord:
                 hint="use fewer or shorter labels",
             )
         detected, configured = self._known.record.labels, self._configured
-        self._aside = surplus(detected, configured, self._set.values, self._fits_without)
+        self._omitted = surplus(detected, configured, self._set.values, self._fits_without)
         self._log(self._no_room())
 
-    def _fits_without(self, aside: frozenset[str]) -> bool:
-        self._aside = aside
+    def _fits_without(self, omitted: frozenset[str]) -> bool:
+        self._omitted = omitted
         try:
             return len(self.payload()) <= SECTION_LIMIT
         except Refused:
@@ -218,12 +218,12 @@ class OwnRecord:
 
     def _no_room(self) -> tuple[DetectWarning, ...]:
         problem = "not published: the record is full; shorten or unset labels"
-        return tuple(DetectWarning("labels", key, problem) for key in sorted(self._aside))
+        return tuple(DetectWarning("labels", key, problem) for key in sorted(self._omitted))
 
     def keep_clock(self) -> None:
         """Publishes the record again when its clock reading is no longer valid, because a clock was changed."""
         reading = self.read_clock()
-        if reading is not None and (self._told_clock is None or not self._told_clock.still_holds(reading)):
+        if reading is not None and (self._published_clock is None or not self._published_clock.still_holds(reading)):
             self.publish()
 
     def vitals(self) -> Vitals:
@@ -235,8 +235,8 @@ class OwnRecord:
     @property
     def record(self) -> NodeCapabilities:
         detected = self._known.record
-        if self._aside:
-            kept = {key: value for key, value in detected.labels.items() if lookup(key) or key not in self._aside}
+        if self._omitted:
+            kept = {key: value for key, value in detected.labels.items() if lookup(key) or key not in self._omitted}
             detected = attrs.evolve(detected, labels=kept)
         record = detected.with_labels(self._in_record(self._configured)).with_labels(self._in_record(self._set.values))
         return record if self._config.enabled else attrs.evolve(record, devices=pretended_gpus(record.labels))
@@ -247,9 +247,9 @@ class OwnRecord:
         return self._known.gpus if self._config.enabled else devices_in(self.record.devices)
 
     def _in_record(self, labels: Mapping[str, CapValue]) -> Mapping[str, CapValue]:
-        if not self._aside:
+        if not self._omitted:
             return labels
-        return {key: value for key, value in labels.items() if key not in self._aside}
+        return {key: value for key, value in labels.items() if key not in self._omitted}
 
     @property
     def operator_labels(self) -> dict[str, CapValue]:
@@ -274,10 +274,10 @@ class OwnRecord:
 
     def payload(self) -> bytes:
         """Returns the encoded record. Raises Refused when it is too large."""
-        self._told_clock = self.read_clock()
+        self._published_clock = self.read_clock()
         try:
             return RecordPayload(
-                self._name, self._version, self.record, clock=self._told_clock, sources=self.sources
+                self._name, self._version, self.record, clock=self._published_clock, sources=self.sources
             ).encode()
         except RecordError as error:
             raise Refused(str(error), hint="use fewer or shorter labels") from error
@@ -307,10 +307,10 @@ class OwnRecord:
         return gone
 
     def _change(self, labels: RuntimeLabels) -> None:
-        before = self._set, self._aside
+        before = self._set, self._omitted
         self._set = labels
         published = False
-        if self._aside:
+        if self._omitted:
             self.fit()
         try:
             self.publish()
@@ -318,7 +318,7 @@ class OwnRecord:
             if self._state is not None:
                 labels.save(self._state)
         except (ShoalError, GossipError):
-            self._set, self._aside = before
+            self._set, self._omitted = before
             if published:
                 self.publish()
             raise

@@ -80,13 +80,15 @@ class RuntimeLabels:
             )
         return RuntimeLabels(values, self.users if uid is None else {**self.users, **dict.fromkeys(labels, uid)})
 
-    def without_replaced(self, said: Collection[str], may_override: Callable[[int], bool]) -> RuntimeLabels:
-        """Returns the labels without the keys in `said`. A label stays if the user who set it `may_override`.
+    def without_replaced(self, defined: Collection[str], may_override: Callable[[int], bool]) -> RuntimeLabels:
+        """Returns the labels without the keys in `defined`. A label stays if the user who set it `may_override`.
 
-        `said`: the keys that belong to detection or the configuration. An ordinary user must not override these keys,
+        `defined`: the keys from detection or the configuration. An ordinary user must not override these keys,
         not even with a label that was set before the configuration had the key.
         """
-        replaced = [key for key in self.values if key in said and not may_override(self.users.get(key, UNKNOWN_USER))]
+        replaced = [
+            key for key in self.values if key in defined and not may_override(self.users.get(key, UNKNOWN_USER))
+        ]
         if not replaced:
             return self
         log.warning("labels.replaced", keys=", ".join(replaced), hint="detection or the configuration sets them now")

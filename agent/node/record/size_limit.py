@@ -40,14 +40,14 @@ def surplus(
 
     If the record never fits, returns all keys that may be omitted. Publishing the record then fails.
     """
-    aside: frozenset[str] = frozenset()
+    omitted: frozenset[str] = frozenset()
     hooks = {key: value for key, value in detected.items() if lookup(key) is None}
     for layer in (chosen, configured, hooks):
         for key in sorted(layer, key=lambda key: (-_bytes(key, layer[key]), key)):
-            if fits(aside):
-                return aside
-            aside |= {key}
-    return aside
+            if fits(omitted):
+                return omitted
+            omitted |= {key}
+    return omitted
 
 
 def _bytes(key: str, value: CapValue) -> int:

@@ -242,7 +242,7 @@ class StateDirectory:
         mode = os.fstat(inside).st_mode
         if mode & _WRITABLE_BY_OTHERS:
             os.fchmod(inside, stat.S_IMODE(mode) & ~_WRITABLE_BY_OTHERS)
-            self._mended(self.path, mode)
+            self._warn_of_mode(self.path, mode)
 
     def _read(self, file: Path) -> bytes:
         """Returns the content of a file. Removes permissions of others, with a warning."""
@@ -252,12 +252,12 @@ class StateDirectory:
             mode = os.fstat(handle).st_mode
             if mode & _OTHERS:
                 self.exposed.add(file.stem)
-                self._mended(file, mode)
+                self._warn_of_mode(file, mode)
                 with contextlib.suppress(OSError):  # a file of root, or a read-only disk: see `load`
                     os.fchmod(handle, FILE_MODE)
             return content.read()
 
-    def _mended(self, path: Path, mode: int) -> None:
+    def _warn_of_mode(self, path: Path, mode: int) -> None:
         fields = {"path": str(path), "was": f"{stat.S_IMODE(mode):04o}"}
         self.warnings.append(("state.mode_mended", fields))
 

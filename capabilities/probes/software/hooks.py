@@ -49,8 +49,8 @@ def _run(facades: Facades, path: str) -> tuple[dict[str, CapValue], Findings]:
     found = Findings("probes.d")
     answer = facades.run((path,), seconds=HOOK_SECONDS, limit=FILE_BYTES, unprivileged=True)
     if answer.code != 0:
-        complaint = cleaned(answer.errors.strip().partition("\n")[0])[:200]
+        error_line = cleaned(answer.errors.strip().partition("\n")[0])[:200]
         how = f"ended by signal {-answer.code}" if answer.code < 0 else f"ended with status {answer.code}"
-        found.warn(path, f"{how}{': ' if complaint else ''}{complaint}; its labels are not used")
+        found.warn(path, f"{how}{': ' if error_line else ''}{error_line}; its labels are not used")
         return {}, found
     return feature_labels(answer.output, path, found, facades.wall_clock()), found

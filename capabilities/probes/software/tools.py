@@ -48,12 +48,12 @@ _DOTTED = r"v?([0-9]+(?:\.[0-9]+)+[0-9A-Za-z.+~-]*)"
 
 @attrs.frozen
 class Tool:
-    """A program with a version label. `argument` makes it print its version, and the pattern `says` extracts that."""
+    """A program with a version label. `argument` makes it print its version, and `version_pattern` extracts that."""
 
     name: str
     commands: tuple[str, ...]
     argument: str
-    says: re.Pattern[str]
+    version_pattern: re.Pattern[str]
 
 
 TOOLS = (
@@ -106,9 +106,9 @@ def _note(findings: Findings, name: str, outcome: JobOutcome[tuple[str, str] | N
         findings.label(tool_version_label(name), version, source)
 
 
-def version_in(output: str, says: re.Pattern[str]) -> str | None:
+def version_in(output: str, version_pattern: re.Pattern[str]) -> str | None:
     """Returns the version in the output of a program, from any line."""
-    match = says.search(output)
+    match = version_pattern.search(output)
     version = match[1].rstrip(".-+~") if match is not None else None
     return None if version in NO_VERSIONS else version
 
@@ -137,7 +137,7 @@ def _version(look: Look, facades: Facades, tool: Tool, path: str | None) -> tupl
         if error.errno in (errno.ENOENT, errno.EACCES, errno.ENOEXEC):
             return None
         raise
-    version = version_in(f"{answer.output}\n{answer.errors}", tool.says)
+    version = version_in(f"{answer.output}\n{answer.errors}", tool.version_pattern)
     return (version, f"{path} {tool.argument}") if version is not None else None
 
 

@@ -397,7 +397,7 @@ async def test_what_other_nodes_recorded_counts_and_can_be_overridden(answer, ba
     assert not (await answer("place", task=TASK))["ok"]
     assert len((await answer("override", node="n2"))["lifted"]) == 1
     assert (await answer("place", task=TASK))["ok"]
-    backend.histories.tell()
+    backend.histories.announce()
     (told,) = HistoryPayload.decode(backend.told[-1]).history.failures
     assert (told.overridden, told.scope) == (True, scope)
 

@@ -150,7 +150,7 @@ def gossip(agent, forger, sender, version):
         payload = forger.section(kind, sender.node_id, int(parts.clock.unix()), version)
         section = Section(sender.generation, version, items.digest_of(payload), payload)
         body.append(items.pack_section(sender.node_id, kind, section))
-    parts.node._parts.apply.hear_sender(sender, source, now)
+    parts.node._parts.apply.merge_sender(sender, source, now)
     frame = parts.node._core.frames.wrap(wire.message(wire.GOSSIP, sender, body))
     parts.driver.execute(parts.node.receive(frame, source, now))
 

@@ -56,7 +56,7 @@ def test_texts(text):
     assert slug == model_slug(slug)
     assert readable(text) is None or readable(readable(text)) == readable(text)
     for tool in TOOLS:
-        version = version_in(text, tool.says)
+        version = version_in(text, tool.version_pattern)
         assert version is None or version[0].isdigit()
 
 

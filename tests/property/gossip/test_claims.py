@@ -60,7 +60,7 @@ def holder() -> Node:
     """Returns a node that knows the sender of the claims."""
     identity = Identity(node_id=b"n" * 16, generation=1, boot_id=b"b" * 8)
     node = Node(identity, Settings.lan(), Random(1), advertise=("10.1.0.1", 1))
-    node._parts.apply.hear_sender(TELLER, THERE, 0.0)
+    node._parts.apply.merge_sender(TELLER, THERE, 0.0)
     return node
 
 

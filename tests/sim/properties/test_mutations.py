@@ -200,13 +200,13 @@ def boot_ids_ignored(patch):
 
 def unknown_senders_accepted(patch):
     """Datagrams from unknown senders are accepted like those of members."""
-    patch(UnknownSenders, "believed", lambda *_: True)
+    patch(UnknownSenders, "is_trusted", lambda *_: True)
 
 
 def answers_without_proof(patch):
     """Every request gets a full answer, although its source address may be forged."""
     for module in (dispatch, pings):
-        patch(module, "room_for", lambda _bytes, **_: 1100)
+        patch(module, "reply_limit", lambda _bytes, **_: 1100)
 
 
 def no_bounds_on_claims(patch):

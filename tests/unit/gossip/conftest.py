@@ -26,7 +26,7 @@ class Acquainted(Node):
 
     def meet(self, speaker, address, now=0.0):
         """Makes a member of a sender, as its answer to a ping would. Returns the effects."""
-        self._parts.apply.hear_sender(speaker, address, now)
+        self._parts.apply.merge_sender(speaker, address, now)
         return self._core.taken()
 
     def _greeted(self, data, source, now):

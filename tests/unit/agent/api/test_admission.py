@@ -37,7 +37,7 @@ def test_an_administrator_can_connect_when_others_use_all_connections():
     for uid in range(1, 200):
         admitted(connections, Caller(uid, frozenset(), Level.READ), 100)
     assert len(admitted(connections, ROOT, 10)) == 10
-    assert not any(seat.is_ended for seats in connections._seats.values() for seat in seats)
+    assert not any(seat.is_ended for seats in connections._admitted.values() for seat in seats)
 
 
 def test_with_the_reserve_full_a_connection_of_the_user_with_the_most_is_closed():

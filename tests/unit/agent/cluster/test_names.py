@@ -4,10 +4,10 @@ from shoal.placement import NodeRecord
 
 def test_pairs_with_one_name_are_not_remembered_without_end(monkeypatch):
     """A member that changes its name all the time makes new pairs."""
-    monkeypatch.setattr(names, "_MOST_TOLD", 3)
+    monkeypatch.setattr(names, "_MOST_REPORTED", 3)
     known = names.Names()
     for name in "abcde":
         assert known.note(NodeRecord(node_id=f"id of {name}", name=name)) is None
     told = [known.note(NodeRecord(node_id="changing", name=name)) for name in "abcdea"]
     assert told == [f"id of {name}" for name in "abcdea"], "the oldest pair is forgotten, and told again"
-    assert len(known._told) == 3
+    assert len(known._reported) == 3

@@ -8,7 +8,7 @@ import trio
 from shoal.agent.errors import StateUnusable
 from shoal.agent.node import history as histories_module
 from shoal.agent.node.clock import Clock
-from shoal.agent.node.history import JOIN_SECONDS, TELL_SECONDS, Histories
+from shoal.agent.node.history import JOIN_SECONDS, PUBLISH_SECONDS, Histories
 from shoal.agent.node.sections import HISTORY_BYTES, HistoryPayload
 from shoal.agent.node.state.directory import StateDirectory
 from shoal.placement import FailureClass, FailureScope, History, Observation, Observations, ObservationScope
@@ -44,7 +44,7 @@ class Cluster:
 
     def spread(self):
         for node in self.nodes.values():
-            node.tell()
+            node.announce()
 
 
 @pytest.fixture
@@ -205,7 +205,7 @@ def test_a_success_deletes_failures_that_only_this_node_has(cluster):
 def test_lifting_what_nobody_holds_changes_nothing(cluster):
     one = cluster.nodes["one"]
     one.lift(GO)
-    one.tell()
+    one.announce()
     assert cluster.sections == {}
 
 
@@ -222,7 +222,7 @@ def test_the_section_stays_small_and_holds_the_latest(cluster):
     for number in range(500):
         one.observe(run(node=f"{number:032x}", at=UNIX + number, success=False))
     one.fail(GO, FailureClass.EXEC_CRASH, UNIX)
-    one.tell()
+    one.announce()
     assert HISTORY_BYTES / 2 < len(cluster.sections["one"]) <= HISTORY_BYTES
     told = cluster.history("one")
     assert [record.scope for record in told.failures] == [GO]
@@ -241,9 +241,9 @@ async def test_changes_are_told_together_and_the_first_at_once(autojump_clock, n
     assert len(told) == 1
     for number in range(5):
         node.observe(run(at=time.time(), work=f"w{number}"))
-    await trio.sleep(TELL_SECONDS / 2)
+    await trio.sleep(PUBLISH_SECONDS / 2)
     assert len(told) == 1
-    await trio.sleep(TELL_SECONDS)
+    await trio.sleep(PUBLISH_SECONDS)
     assert len(told) == 2
     assert len(HistoryPayload.decode(told[1]).history.observations) == 6
 
@@ -268,7 +268,7 @@ async def test_what_was_recorded_survives_a_restart(state):
     again = Histories(state, told.append, dict)
     assert holds(again, unix=now + 1) == holds(node, unix=now + 1)
     assert list(again.own.observations) == list(node.own.observations)
-    again.tell()
+    again.announce()
     assert len(told) == 1, "other nodes do not need the data of an earlier run"
 
 

@@ -41,7 +41,7 @@ def clock(time):
 
 def test_a_schedulable_node_publishes_no_schedule(state, told, clock):
     schedule = Schedule(state, told.append, clock)
-    schedule.tell()
+    schedule.announce()
     assert (schedule.current, told) == (SchedulePayload(), [])
     assert not schedule.change(Schedulable.YES)
     assert told == []
@@ -54,7 +54,7 @@ def test_a_change_is_told_and_holds_after_a_restart(state, told, kind, clock):
     assert not schedule.change(kind)
     assert [SchedulePayload.decode(payload) for payload in told] == [SchedulePayload(kind, since=5000)]
     again = Schedule(state, told.append, clock)
-    again.tell()
+    again.announce()
     assert again.current == SchedulePayload(kind, since=5000)
     assert told[1] == told[0]
     again.change(Schedulable.YES)

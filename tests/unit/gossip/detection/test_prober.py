@@ -458,5 +458,5 @@ def test_probes_are_counted_and_measured(bench):
 
 def test_a_node_that_heard_its_clone_is_not_its_own_relay(kit):
     node = kit.node(1)
-    node._core.heard_from(kit.id(1))
+    node._core.note_sender(kit.id(1))
     assert node._parts.prober._relays_for(kit.id(2), 0.0) == []

@@ -2,7 +2,7 @@
 
 import pytest
 from shoal.gossip import Rank
-from shoal.gossip.detection.sweep import FAILURES, MOST_PROBES, UNHEARD_SECONDS, Sweep
+from shoal.gossip.detection.sweep import FAILURES, MOST_PROBES, SILENT_SECONDS, Sweep
 
 UNHEARD = range(10, 10 + 2 * MOST_PROBES)
 
@@ -47,4 +47,4 @@ def test_it_ends_when_all_are_suspected(kit, told, node):
 
 
 def test_one_packet_does_not_protect_a_member_for_ever(kit, node):
-    assert kit.id(9) in after(node, 1000).targets(1.0 + UNHEARD_SECONDS)
+    assert kit.id(9) in after(node, 1000).targets(1.0 + SILENT_SECONDS)

@@ -28,7 +28,7 @@ class Cluster:
         node = KeyManager(KeyRing.of(keys or (OLD,)), "shoal", Random(number), state=state)
         node.connect(here=lambda: bytes([number]) * 16, members=self.members, publish=publish)
         self.nodes[number], self.states[number] = node, State.ALIVE
-        node.tell()
+        node.announce()
         return node
 
     def members(self):
@@ -46,16 +46,16 @@ class Cluster:
         version = self.sections[9].version + 1 if 9 in self.sections else 1
         self.sections[9] = Section(1, version, digest_of(payload), payload)
         for node in self.nodes.values():
-            node.heard(self.member(9, State.ALIVE))
+            node.on_report(self.member(9, State.ALIVE))
 
     def spread(self):
         for _ in range(4):
             for number, node in self.nodes.items():
                 if self.states[number] is State.ALIVE:
                     for member in list(self.members()):
-                        node.heard(member)
+                        node.on_report(member)
                     node.reconsider()
-                    node.tell()
+                    node.announce()
 
     def rings(self):
         """Returns the key ring of each node, after all sections have spread and removed keys have expired."""

@@ -78,7 +78,7 @@ def test_a_node_without_a_document_believes_its_seeds_and_the_majority(epoch, se
     witnesses = Witnesses()
     for _ in range(LASTING_CHECKS):
         witnesses.check(dict(enumerate(seeds)), members)
-    verdict = judge(document(epoch), StoredKeys(), [OLD], witnesses.believed())
+    verdict = judge(document(epoch), StoredKeys(), [OLD], witnesses.trusted_epochs())
     assert verdict is (DocumentVerdict.FOLLOW if follows else DocumentVerdict.FAR)
 
 
@@ -222,7 +222,7 @@ def test_a_later_epoch_of_a_witness_counts_only_when_it_lasts(cluster, victims):
         for number in victims:
             section = cluster.sections[number]
             cluster.sections[number] = section._replace(version=section.version + 1, payload=payload)
-            one.heard(cluster.member(number, cluster.states[number]))
+            one.on_report(cluster.member(number, cluster.states[number]))
         for _ in range(checks):
             one.reconsider()
         return one.ring.keys
@@ -249,7 +249,7 @@ def test_invented_members_never_confirm_an_epoch(cluster, monkeypatch, port):
         "member",
         lambda n, state: attrs.evolve(true(n, state), address=("10.0.0.1", port if port and n > 2 else n)),
     )
-    one.heard(cluster.member(8, cluster.states[8]))
+    one.on_report(cluster.member(8, cluster.states[8]))
     for _ in range(2 * LASTING_CHECKS):
         one.reconsider()
     assert one.ring.keys == (OLD,)

@@ -43,7 +43,7 @@ def test_a_removed_key_opens_frames_a_while_longer_and_is_reported_until_then(cl
     # Node two does not know of the removal. Node one answers it with the old key until two has the news.
     here, there = ("10.0.0.1", 1), ("10.0.0.2", 2)
     assert one.seal.unwrap(two.seal.wrap(b"ping"), there) == b"ping"
-    two.heard(next(cluster.members()))
+    two.on_report(next(cluster.members()))
     late = one.seal.wrap(b"sealed with the old key", there)
     two.remove(key_id(OLD), force=True)
     assert two.ring.keys == (NEW, OLD)
@@ -256,7 +256,7 @@ def test_junk_for_a_report_changes_nothing(cluster, junk):
     with pytest.raises(PayloadError):
         KeyReport.decode(junk)
     for member in cluster.members():
-        one.heard(member)
+        one.on_report(member)
     assert facts(one)[key_id(OLD)] == (1, 1)
 
 

@@ -27,7 +27,7 @@ def forge(cluster):
         made = prove(Document(epoch=epoch, ids=tuple(map(key_id, keys)), carried=carried, **fields), key)
         payload = KeyReport(order=made.order, ids=made.ids, document=made).encode()
         cluster.sections[9] = Section(1, epoch, digest_of(payload), payload)
-        node.heard(cluster.member(9, State.ALIVE))
+        node.on_report(cluster.member(9, State.ALIVE))
 
     return send
 

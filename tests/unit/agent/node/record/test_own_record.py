@@ -260,14 +260,14 @@ async def test_a_record_that_grew_sets_stored_labels_aside_and_takes_them_back(m
     own_record.fit()
     own_record.publish()
     assert {"tiny", *many(20, "configured"), *DETECTED} <= published.labels.keys()
-    assert 0 < len(own_record._aside) < 40
-    assert {warning.source for warning in own_record.warnings if "not published" in str(warning)} >= own_record._aside
+    assert 0 < len(own_record._omitted) < 40
+    assert {warning.source for warning in own_record.warnings if "not published" in str(warning)} >= own_record._omitted
     assert len(state.load("labels")) == 71, "no stored label is lost"
-    assert own_record.operator_labels.keys() >= own_record._aside, (
+    assert own_record.operator_labels.keys() >= own_record._omitted, (
         "labels that are not published are listed and can be removed"
     )
-    own_record.unset_labels([key for key in many(70, "stored") if key not in own_record._aside][:50])
-    assert own_record._aside == frozenset()
+    own_record.unset_labels([key for key in many(70, "stored") if key not in own_record._omitted][:50])
+    assert own_record._omitted == frozenset()
     assert len(own_record.operator_labels) == 41
     assert own_record.operator_labels.items() <= published.labels.items()
 
@@ -277,8 +277,8 @@ async def test_configured_labels_give_way_after_those_set_at_run_time(make, publ
     own_record = await make(configured=many(50, "configured"))
     own_record.fit()
     own_record.publish()
-    assert any(key.startswith("set") for key in own_record._aside)
-    assert own_record._aside.isdisjoint(many(50, "configured"))
+    assert any(key.startswith("set") for key in own_record._omitted)
+    assert own_record._omitted.isdisjoint(many(50, "configured"))
     assert DETECTED.items() <= published.labels.items(), "detected labels stay"
     with pytest.raises(Refused, match="configured labels take"):
         (await make(configured=many(70, "configured"))).fit()
