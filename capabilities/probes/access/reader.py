@@ -122,7 +122,7 @@ class _Memory(Generic[Answer]):
 
 
 @attrs.frozen
-class Look:
+class ProbeFiles:
     """File access for one probe that never raises. A missing file gives None; other errors also add a warning.
 
     The `quiet` argument of a method lists more errno values that add no warning.

@@ -10,7 +10,7 @@ import attrs
 from ...values.devices import DeviceGroup
 from ..access.findings import Findings
 from ..access.machine import Facades, is_linux
-from ..access.reader import Look, Reader
+from ..access.reader import ProbeFiles, Reader
 from .pci import ACCELERATOR_CLASS, COPROCESSOR_CLASS, DRM, gpu_devices, hexadecimal, pci_devices
 
 ACCEL = "/sys/class/accel"
@@ -83,13 +83,13 @@ def probe(reader: Reader, facades: Facades) -> Findings:
     findings = Findings("accelerators")
     if not is_linux(facades):
         return findings
-    look = Look(reader, findings)
-    gpus = gpu_devices(look)
+    files = ProbeFiles(reader, findings)
+    gpus = gpu_devices(files)
     if gpus is not None:
         findings.label("gpu_pci_count", len(gpus), "/sys/bus/pci/devices")
-        findings.hidden_gpus = any(device.driver == WSL_DRIVER for device in pci_devices(look) or ())
-    on_bus = _on_bus(look)
-    by_class = _by_class(look)
+        findings.hidden_gpus = any(device.driver == WSL_DRIVER for device in pci_devices(files) or ())
+    on_bus = _on_bus(files)
+    by_class = _by_class(files)
     if on_bus is None and by_class is None:
         return findings
     # /sys/class/accel lists PCI devices too. To avoid counting twice, use it only for vendors not found on the bus.
@@ -103,8 +103,8 @@ def probe(reader: Reader, facades: Facades) -> Findings:
     return findings
 
 
-def _on_bus(look: Look) -> list[Accelerator] | None:
-    devices = pci_devices(look)
+def _on_bus(files: ProbeFiles) -> list[Accelerator] | None:
+    devices = pci_devices(files)
     if devices is None:
         return None
     found: list[Accelerator] = []
@@ -116,18 +116,18 @@ def _on_bus(look: Look) -> list[Accelerator] | None:
     return found
 
 
-def _by_class(look: Look) -> list[Accelerator] | None:
+def _by_class(files: ProbeFiles) -> list[Accelerator] | None:
     """Returns the accelerators in /sys/class/accel, and on-chip NPUs that register as graphics devices."""
-    names = look.listing(ACCEL)
+    names = files.listing(ACCEL)
     found: list[Accelerator] = []
     for name in names or ():
         base = f"{ACCEL}/{name}/device"
-        vendor = hexadecimal(look, f"{base}/vendor") if re.fullmatch(r"accel[0-9]+", name) else None
-        maker = MAKERS.get(vendor) if vendor is not None else ON_CHIP.get(look.link_name(f"{base}/driver") or "")
+        vendor = hexadecimal(files, f"{base}/vendor") if re.fullmatch(r"accel[0-9]+", name) else None
+        maker = MAKERS.get(vendor) if vendor is not None else ON_CHIP.get(files.link_name(f"{base}/driver") or "")
         if maker is not None:
             found.append(Accelerator(maker, None))
-    for name in look.listing(DRM) or ():
-        maker = ON_CHIP.get(look.link_name(f"{DRM}/{name}/device/driver") or "") if name.startswith("render") else None
+    for name in files.listing(DRM) or ():
+        maker = ON_CHIP.get(files.link_name(f"{DRM}/{name}/device/driver") or "") if name.startswith("render") else None
         if maker is not None:
             found.append(Accelerator(maker, None))
     return found if found or names is not None else None

@@ -7,7 +7,7 @@ import attrs
 
 from ..access.findings import DetectedGpu, Findings, readable
 from ..access.machine import Facades, is_linux
-from ..access.reader import NOT_FOR_THIS_DEVICE, Look, Reader, integer
+from ..access.reader import NOT_FOR_THIS_DEVICE, ProbeFiles, Reader, integer
 from ..host.memory import machine_memory_mb
 from ..host.platform import container_kind
 from .pci import AMD, PciDevice, gpu_devices, product_name
@@ -51,22 +51,22 @@ def probe(reader: Reader, facades: Facades) -> Findings:
     findings = Findings("amd")
     if not is_linux(facades):
         return findings
-    look = Look(reader, findings)
-    devices = gpu_devices(look)
-    nodes = _nodes(look)
+    files = ProbeFiles(reader, findings)
+    devices = gpu_devices(files)
+    nodes = _nodes(files)
     cards = [device for device in devices or () if device.vendor == AMD]
-    missing = _add_cards(look, cards, nodes)
-    if missing and container_kind(look, facades)[0] is None:
+    missing = _add_cards(files, cards, nodes)
+    if missing and container_kind(files, facades)[0] is None:
         findings.label("gpu_missing_count", len(missing), NODES)
         findings.warn(NODES, f"does not show {', '.join(missing)}, which the driver has: {len(missing)} missing")
     if not cards:
-        findings.gpus.extend(_by_node(look, node) for node in nodes)
+        findings.gpus.extend(_by_node(files, node) for node in nodes)
     if devices is not None or nodes:
         findings.label("gpu_amd_count", len(findings.gpus), "/sys/bus/pci/devices")
     return findings
 
 
-def _add_cards(look: Look, cards: Sequence[PciDevice], nodes: Sequence[KfdNode]) -> list[str]:
+def _add_cards(files: ProbeFiles, cards: Sequence[PciDevice], nodes: Sequence[KfdNode]) -> list[str]:
     """Adds the usable cards to the findings, and returns the addresses of those that the KFD should show but does not.
 
     The KFD shows a GPU if this process can compute on it. If it shows one GPU of a model but not another, the
@@ -77,31 +77,31 @@ def _add_cards(look: Look, cards: Sequence[PciDevice], nodes: Sequence[KfdNode])
     missing: list[str] = []
     for device in cards:
         own = [node for node in nodes if node.address == device.address]
-        if not _is_usable(look, device, own):
+        if not _is_usable(files, device, own):
             continue
         if own or device.device not in computing:
-            look.findings.gpus.extend(_gpus(look, device, own))
+            files.findings.gpus.extend(_gpus(files, device, own))
         else:
             missing.append(device.address)
     return missing
 
 
-def _is_usable(look: Look, device: PciDevice, nodes: Sequence[KfdNode]) -> bool:
+def _is_usable(files: ProbeFiles, device: PciDevice, nodes: Sequence[KfdNode]) -> bool:
     """Returns True if AMD's driver uses the device, by its driver link or by files that only this driver creates."""
     if device.driver is not None:
         return device.driver in DRIVERS
-    return bool(nodes) or look.exists(f"{device.path}/mem_info_vram_total")
+    return bool(nodes) or files.exists(f"{device.path}/mem_info_vram_total")
 
 
-def _gpus(look: Look, device: PciDevice, nodes: Sequence[KfdNode]) -> list[DetectedGpu]:
+def _gpus(files: ProbeFiles, device: PciDevice, nodes: Sequence[KfdNode]) -> list[DetectedGpu]:
     """Returns the device, or its partitions when the KFD shows several."""
-    total = _mebibytes(look, f"{device.path}/mem_info_vram_total")
-    used = _mebibytes(look, f"{device.path}/mem_info_vram_used")
-    name = readable(product_name(look, device))
+    total = _mebibytes(files, f"{device.path}/mem_info_vram_total")
+    used = _mebibytes(files, f"{device.path}/mem_info_vram_used")
+    name = readable(product_name(files, device))
     gpu = DetectedGpu(vendor="amd", name=name, numa=device.numa, source=device.path)
     if _is_apu(device, nodes, total):
-        borrowed = _mebibytes(look, f"{device.path}/mem_info_gtt_total")
-        shared = _shared_mb(look, device.device, total, borrowed)
+        borrowed = _mebibytes(files, f"{device.path}/mem_info_gtt_total")
+        shared = _shared_mb(files, device.device, total, borrowed)
         return [attrs.evolve(gpu, unified=True, integrated=True, shared_mb=shared)]
     shares = False if total is not None or nodes else None
     gpu = attrs.evolve(gpu, unified=shares, integrated=shares)
@@ -111,9 +111,9 @@ def _gpus(look: Look, device: PciDevice, nodes: Sequence[KfdNode]) -> list[Detec
     return [attrs.evolve(gpu, vram_mb=total, free_mb=free)]
 
 
-def _shared_mb(look: Look, device: int | None, carved: int | None, borrowed: int | None) -> int | None:
+def _shared_mb(files: ProbeFiles, device: int | None, carved: int | None, borrowed: int | None) -> int | None:
     """Returns the memory that an APU can use: the part reserved by firmware, plus what it can borrow."""
-    machine = machine_memory_mb(look)
+    machine = machine_memory_mb(files)
     if device in ONE_MEMORY:
         return machine or carved
     reachable = borrowed or machine
@@ -126,20 +126,20 @@ def _is_apu(device: PciDevice, nodes: Sequence[KfdNode], total: int | None) -> b
     return total is not None and total <= CARVE_OUT_MB
 
 
-def _by_node(look: Look, node: KfdNode) -> DetectedGpu:
+def _by_node(files: ProbeFiles, node: KfdNode) -> DetectedGpu:
     """Builds a `DetectedGpu` from a KFD node alone, for machines where no AMD card is visible on the PCI bus."""
     gpu = DetectedGpu(vendor="amd", source=NODES, unified=False, integrated=False, vram_mb=node.memory_mb)
     if node.version in APU_VERSIONS or node.device in APU_DEVICES or node.cpu_cores:
-        shared = _shared_mb(look, node.device, node.memory_mb, None)
+        shared = _shared_mb(files, node.device, node.memory_mb, None)
         return attrs.evolve(gpu, unified=True, integrated=True, vram_mb=None, shared_mb=shared)
     return gpu
 
 
-def _nodes(look: Look) -> list[KfdNode]:
+def _nodes(files: ProbeFiles) -> list[KfdNode]:
     """Returns the KFD nodes that can compute. In a container, nodes of other containers' devices cannot be read."""
     found: list[KfdNode] = []
-    for name in look.listing(NODES) or ():
-        text = look.text(f"{NODES}/{name}/properties", quiet=(errno.EPERM, *NOT_FOR_THIS_DEVICE))
+    for name in files.listing(NODES) or ():
+        text = files.text(f"{NODES}/{name}/properties", quiet=(errno.EPERM, *NOT_FOR_THIS_DEVICE))
         properties = _properties(text or "")
         if not properties.get("simd_count") or properties.get("vendor_id", AMD) != AMD:
             continue
@@ -151,16 +151,16 @@ def _nodes(look: Look) -> list[KfdNode]:
                 device=properties.get("device_id", 0),
                 version=properties.get("gfx_target_version", 0),
                 cpu_cores=properties.get("cpu_cores_count", 0),
-                memory_mb=_own_memory_mb(look, f"{NODES}/{name}/mem_banks"),
+                memory_mb=_own_memory_mb(files, f"{NODES}/{name}/mem_banks"),
             )
         )
     return found
 
 
-def _own_memory_mb(look: Look, banks: str) -> int | None:
+def _own_memory_mb(files: ProbeFiles, banks: str) -> int | None:
     sizes: list[int] = []
-    for bank in look.listing(banks) or ():
-        properties = _properties(look.text(f"{banks}/{bank}/properties", quiet=(errno.EPERM,)) or "")
+    for bank in files.listing(banks) or ():
+        properties = _properties(files.text(f"{banks}/{bank}/properties", quiet=(errno.EPERM,)) or "")
         if properties.get("heap_type") in OWN_HEAPS:
             sizes.append(properties.get("size_in_bytes", 0))
     return sum(sizes) // MIB or None
@@ -177,7 +177,7 @@ def _properties(text: str) -> Mapping[str, int]:
     return found
 
 
-def _mebibytes(look: Look, path: str) -> int | None:
+def _mebibytes(files: ProbeFiles, path: str) -> int | None:
     """Reads an amount in bytes and returns it in MiB."""
-    value = look.integer(path, quiet=NOT_FOR_THIS_DEVICE)
+    value = files.integer(path, quiet=NOT_FOR_THIS_DEVICE)
     return value // MIB if value is not None and 0 <= value < 2**60 else None

@@ -4,7 +4,7 @@ import re
 
 from ..access.findings import DetectedGpu, Findings, readable
 from ..access.machine import Facades, is_linux
-from ..access.reader import NOT_FOR_THIS_DEVICE, Look, Reader
+from ..access.reader import NOT_FOR_THIS_DEVICE, ProbeFiles, Reader
 from ..host.memory import machine_memory_mb
 from .pci import INTEL, PciDevice, gpu_devices, product_name
 
@@ -21,24 +21,24 @@ def probe(reader: Reader, facades: Facades) -> Findings:
     findings = Findings("intel")
     if not is_linux(facades):
         return findings
-    look = Look(reader, findings)
-    devices = gpu_devices(look)
+    files = ProbeFiles(reader, findings)
+    devices = gpu_devices(files)
     for device in devices or ():
         if device.vendor == INTEL and device.driver in DRIVERS:
-            findings.gpus.append(_gpu(look, device))
+            findings.gpus.append(_gpu(files, device))
     if devices is not None:
         findings.label("gpu_intel_count", len(findings.gpus), "/sys/bus/pci/devices")
     return findings
 
 
-def _gpu(look: Look, device: PciDevice) -> DetectedGpu:
+def _gpu(files: ProbeFiles, device: PciDevice) -> DetectedGpu:
     integrated = PROCESSOR_GRAPHICS.fullmatch(device.address) is not None
-    memory = None if integrated else _card_memory_mb(look, device)
+    memory = None if integrated else _card_memory_mb(files, device)
     return DetectedGpu(
         vendor="intel",
-        name=readable(product_name(look, device)),
+        name=readable(product_name(files, device)),
         vram_mb=memory,
-        shared_mb=machine_memory_mb(look) if integrated else None,
+        shared_mb=machine_memory_mb(files) if integrated else None,
         numa=device.numa,
         unified=integrated,
         integrated=integrated,
@@ -46,14 +46,14 @@ def _gpu(look: Look, device: PciDevice) -> DetectedGpu:
     )
 
 
-def _card_memory_mb(look: Look, device: PciDevice) -> int | None:
+def _card_memory_mb(files: ProbeFiles, device: PciDevice) -> int | None:
     """Returns the memory of a card, which only some drivers report."""
-    names = look.listing(f"{device.path}/drm") or [
-        name for name in look.listing(DRM) or () if look.link_name(f"{DRM}/{name}/device") == device.address
+    names = files.listing(f"{device.path}/drm") or [
+        name for name in files.listing(DRM) or () if files.link_name(f"{DRM}/{name}/device") == device.address
     ]
     for name in names:
         if re.fullmatch(r"card[0-9]+", name):
-            size = look.integer(f"{DRM}/{name}/lmem_total_bytes", quiet=NOT_FOR_THIS_DEVICE)
+            size = files.integer(f"{DRM}/{name}/lmem_total_bytes", quiet=NOT_FOR_THIS_DEVICE)
             if size is not None and 0 < size < 2**60:
                 return size // MIB
     return None

@@ -3,7 +3,7 @@
 import re
 
 from ..access.findings import DetectedGpu
-from ..access.reader import Look
+from ..access.reader import ProbeFiles
 from ..host.memory import machine_memory_mb
 
 # Chip in the device tree's `compatible` -> name and compute capability of its GPU.
@@ -27,10 +27,10 @@ RELEASE = "/etc/nv_tegra_release"
 FREE_DRIVER = "/sys/module/nouveau"
 
 
-def gpu(look: Look) -> DetectedGpu | None:
+def gpu(files: ProbeFiles) -> DetectedGpu | None:
     """Returns the integrated GPU of a Jetson; None on other machines."""
-    chip, source = _chip(look)
-    if source is None or look.exists(FREE_DRIVER):
+    chip, source = _chip(files)
+    if source is None or files.exists(FREE_DRIVER):
         return None
     name, compute = CHIPS.get(chip or "", (None, None))
     return DetectedGpu(
@@ -39,18 +39,18 @@ def gpu(look: Look) -> DetectedGpu | None:
         compute=compute,
         unified=True,
         integrated=True,
-        shared_mb=machine_memory_mb(look),
+        shared_mb=machine_memory_mb(files),
         source=source,
     )
 
 
-def _chip(look: Look) -> tuple[str | None, str | None]:
+def _chip(files: ProbeFiles) -> tuple[str | None, str | None]:
     """Returns the Tegra chip's name and the file that identified it. The name is None for an unidentified chip."""
     for tree in TREES:
-        match = re.search(r"nvidia,(tegra[0-9]{3})", look.text(f"{tree}/compatible") or "")
+        match = re.search(r"nvidia,(tegra[0-9]{3})", files.text(f"{tree}/compatible") or "")
         if match is not None and match[1] in CHIPS:
             return match[1], f"{tree}/compatible"
-        model = look.text(f"{tree}/model") or ""
+        model = files.text(f"{tree}/model") or ""
         if "Jetson" in model:
             return next((chip for word, chip in BOARDS if word in model), None), f"{tree}/model"
-    return None, RELEASE if look.exists(RELEASE) else None
+    return None, RELEASE if files.exists(RELEASE) else None

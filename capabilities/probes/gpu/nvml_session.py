@@ -23,7 +23,7 @@ from ..access.nvml import (
     NvmlFault,
     called,
 )
-from ..access.reader import Look
+from ..access.reader import ProbeFiles
 from . import jetson
 from .cuda_visible import visible_count
 from .pci import normal_address, numa_node
@@ -64,19 +64,19 @@ class NvmlSession:
     """An open NVML session, valid between nvmlInit and nvmlShutdown."""
 
     nvml: Nvml
-    look: Look
+    files: ProbeFiles
     arm: bool
 
     def refused(self, what: str, fault: NvmlFault) -> None:
-        self.look.findings.label("gpu_error", f"nvml:{fault.code}", "NVML")
-        self.look.findings.warn(f"NVML {what}", fault)
+        self.files.findings.label("gpu_error", f"nvml:{fault.code}", "NVML")
+        self.files.findings.warn(f"NVML {what}", fault)
 
     def survey(self, visible: str | None) -> int | None:
         """Detects driver and devices, and returns the number of devices; None when NVML does not report it.
 
         `visible`: the value of CUDA_VISIBLE_DEVICES, if set.
         """
-        findings = self.look.findings
+        findings = self.files.findings
         count = self._count()
         if count is None:
             return None
@@ -107,7 +107,7 @@ class NvmlSession:
         except NvmlDecodeError as garbled:
             count = garbled
         if type(count) is not int or not 0 <= count <= MOST_GPUS:
-            self.look.findings.warn("NVML nvmlDeviceGetCount", f"not a number of GPUs: {count!r}"[:80])
+            self.files.findings.warn("NVML nvmlDeviceGetCount", f"not a number of GPUs: {count!r}"[:80])
             return None
         return count
 
@@ -130,7 +130,7 @@ class NvmlSession:
         return [text(self.ask("nvmlDeviceGetUUID", handle)) for handle in handles]
 
     def _shared_labels(self, facts: "Sequence[DeviceFacts]") -> None:
-        findings = self.look.findings
+        findings = self.files.findings
         for fact in facts:
             findings.gpus.extend(fact.gpus)
         divided = [fact.divided for fact in facts if fact.divided is not None]
@@ -154,7 +154,7 @@ class NvmlSession:
             return called(self.nvml, "nvmlDeviceGetHandleByIndex", index)
         except NvmlFault as fault:
             if fault.code == NO_PERMISSION:
-                self.look.findings.warn(f"NVML device {index}", fault)
+                self.files.findings.warn(f"NVML device {index}", fault)
                 return None
             raise _Unusable(fault) from fault
         except NvmlDecodeError as garbled:
@@ -200,7 +200,7 @@ class NvmlSession:
         unified = parent.compute in INTEGRATED_COMPUTE or _INTEGRATED_NAME.search(parent.name or "") is not None
         # Every discrete GPU reports its memory. On Arm, "not supported" means that the GPU shares the main memory.
         if unified or (total is None and refused and self.arm):
-            return attrs.evolve(parent, unified=True, integrated=True, shared_mb=jetson.machine_memory_mb(self.look))
+            return attrs.evolve(parent, unified=True, integrated=True, shared_mb=jetson.machine_memory_mb(self.files))
         known = total is not None
         return attrs.evolve(
             parent, vram_mb=total, free_mb=free, unified=False if known else None, integrated=False if known else None
@@ -232,7 +232,7 @@ class NvmlSession:
 
     def _numa(self, info: object) -> int | None:
         bus_id = text(field(info, "busId"))
-        return numa_node(self.look, normal_address(bus_id)) if bus_id and "/" not in bus_id else None
+        return numa_node(self.files, normal_address(bus_id)) if bus_id and "/" not in bus_id else None
 
     def ask(self, name: str, *arguments: object, version: str | None = None) -> object | None:
         """Calls the NVML function `name`. On failure returns None, and warns unless the error is in `ORDINARY`."""
@@ -240,9 +240,9 @@ class NvmlSession:
             return called(self.nvml, name, *arguments, version=version)
         except NvmlFault as fault:
             if fault.code not in ORDINARY:
-                self.look.findings.warn(f"NVML {name}", fault)
+                self.files.findings.warn(f"NVML {name}", fault)
         except NvmlDecodeError as garbled:
-            self.look.findings.warn(f"NVML {name}", garbled)
+            self.files.findings.warn(f"NVML {name}", garbled)
         return None
 
 
@@ -282,11 +282,11 @@ class _DeviceQueries:
             # Ordinary cases: a parent of MIG instances hides its memory from a container, or a position has no
             # instance.
             if fault.code not in ORDINARY and name != "nvmlDeviceGetMigDeviceHandleByIndex":
-                self._session.look.findings.warn(f"NVML {name}", fault)
+                self._session.files.findings.warn(f"NVML {name}", fault)
             return None
         except NvmlDecodeError as garbled:
             self.answers += 1
-            self._session.look.findings.warn(f"NVML {name}", garbled)
+            self._session.files.findings.warn(f"NVML {name}", garbled)
             return None
         self.answers += 1
         return answer

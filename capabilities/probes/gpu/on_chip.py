@@ -8,7 +8,7 @@ import re
 
 from ..access.findings import DetectedGpu, Findings, readable
 from ..access.machine import Facades, is_linux
-from ..access.reader import NOT_FOR_THIS_DEVICE, Look, Reader
+from ..access.reader import NOT_FOR_THIS_DEVICE, ProbeFiles, Reader
 from ..host.memory import machine_memory_mb
 
 DRM = "/sys/class/drm"
@@ -30,41 +30,43 @@ def probe(reader: Reader, facades: Facades) -> Findings:
     findings = Findings("on_chip")
     if not is_linux(facades):
         return findings
-    look = Look(reader, findings)
+    files = ProbeFiles(reader, findings)
     known: dict[str, str] = {}
     unknown: dict[str, str] = {}
-    names = look.listing(DRM)
-    findings.hidden_gpus = names is None and look.exists(DRM)
+    names = files.listing(DRM)
+    findings.hidden_gpus = names is None and files.exists(DRM)
     for name in names or ():
-        driver = _driver(look, name)
+        driver = _driver(files, name)
         maker = _maker(driver) if driver is not None else None
         if maker is not None:
             known.setdefault(maker, f"{DRM}/{name}")
         elif driver is not None and name.startswith("render"):
             unknown.setdefault(driver, f"{DRM}/{name}")
     for path, maker in OTHER_CLASSES:
-        if look.exists(path):
+        if files.exists(path):
             known.setdefault(maker, path)
-    findings.gpus.extend(_gpu(look, maker, path) for maker, path in known.items())
+    findings.gpus.extend(_gpu(files, maker, path) for maker, path in known.items())
     if not known:
-        findings.gpus.extend(_gpu(look, None, path) for path in unknown.values())
+        findings.gpus.extend(_gpu(files, None, path) for path in unknown.values())
     return findings
 
 
-def _gpu(look: Look, maker: str | None, path: str) -> DetectedGpu:
-    name = _apple_name(look) if maker == "apple" else look.line(f"{path}/gpu_model", quiet=NOT_FOR_THIS_DEVICE)
-    memory = machine_memory_mb(look)
+def _gpu(files: ProbeFiles, maker: str | None, path: str) -> DetectedGpu:
+    name = _apple_name(files) if maker == "apple" else files.line(f"{path}/gpu_model", quiet=NOT_FOR_THIS_DEVICE)
+    memory = machine_memory_mb(files)
     return DetectedGpu(vendor=maker, name=readable(name), shared_mb=memory, unified=True, integrated=True, source=path)
 
 
-def _driver(look: Look, name: str) -> str | None:
+def _driver(files: ProbeFiles, name: str) -> str | None:
     """Returns the driver of a graphics device that is not on PCI or a similar bus; None for all others."""
     base = f"{DRM}/{name}/device"
-    if re.fullmatch(r"(card|renderD)[0-9]+", name) is None or look.exists(f"{base}/vendor"):
+    if re.fullmatch(r"(card|renderD)[0-9]+", name) is None or files.exists(f"{base}/vendor"):
         return None
-    driver = look.link_name(f"{base}/driver")
+    driver = files.link_name(f"{base}/driver")
     if driver is None:
-        match = re.search(r"^DRIVER=(\S+)$", look.text(f"{base}/uevent", quiet=NOT_FOR_THIS_DEVICE) or "", re.MULTILINE)
+        match = re.search(
+            r"^DRIVER=(\S+)$", files.text(f"{base}/uevent", quiet=NOT_FOR_THIS_DEVICE) or "", re.MULTILINE
+        )
         driver = match[1] if match is not None else None
     return driver if driver is not None and NO_GPUS.match(driver) is None else None
 
@@ -73,7 +75,7 @@ def _maker(driver: str) -> str | None:
     return next((maker for start, maker in MAKERS if driver.startswith(start)), None)
 
 
-def _apple_name(look: Look) -> str | None:
-    words = (look.text("/proc/device-tree/compatible") or "").split("\0")
+def _apple_name(files: ProbeFiles) -> str | None:
+    words = (files.text("/proc/device-tree/compatible") or "").split("\0")
     chip = next((word.removeprefix("apple,") for word in words if re.fullmatch(r"apple,t[0-9]{4}", word)), None)
     return f"Apple {chip}" if chip is not None else None

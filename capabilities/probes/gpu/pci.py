@@ -4,7 +4,7 @@ import re
 
 import attrs
 
-from ..access.reader import NOT_FOR_THIS_DEVICE, Look
+from ..access.reader import NOT_FOR_THIS_DEVICE, ProbeFiles
 
 PCI = "/sys/bus/pci/devices"
 DRM = "/sys/class/drm"
@@ -61,20 +61,20 @@ class PciDevice:
         return compute and self.vendor in (NVIDIA, AMD)
 
 
-def pci_devices(look: Look) -> list[PciDevice] | None:
+def pci_devices(files: ProbeFiles) -> list[PciDevice] | None:
     """Returns all PCI devices with a readable vendor; None when the bus cannot be listed. `kind` 0: unknown class.
 
     An SR-IOV virtual function is listed only if its physical device (`physfn`) is not visible, as in a guest.
     """
-    names = look.listing(PCI)
+    names = files.listing(PCI)
     if names is None:
         return None
     found: list[PciDevice] = []
     for name in names:
-        if look.link_name(f"{PCI}/{name}/physfn") in names:
+        if files.link_name(f"{PCI}/{name}/physfn") in names:
             continue
-        kind = hexadecimal(look, f"{PCI}/{name}/class")
-        vendor = hexadecimal(look, f"{PCI}/{name}/vendor")
+        kind = hexadecimal(files, f"{PCI}/{name}/class")
+        vendor = hexadecimal(files, f"{PCI}/{name}/vendor")
         if vendor is None:
             continue
         found.append(
@@ -82,63 +82,63 @@ def pci_devices(look: Look) -> list[PciDevice] | None:
                 address=name,
                 kind=kind or 0,
                 vendor=vendor,
-                device=hexadecimal(look, f"{PCI}/{name}/device"),
-                driver=look.link_name(f"{PCI}/{name}/driver"),
-                numa=numa_node(look, name),
+                device=hexadecimal(files, f"{PCI}/{name}/device"),
+                driver=files.link_name(f"{PCI}/{name}/driver"),
+                numa=numa_node(files, name),
                 path=f"{PCI}/{name}",
             )
         )
     return found
 
 
-def gpu_devices(look: Look) -> list[PciDevice] | None:
+def gpu_devices(files: ProbeFiles) -> list[PciDevice] | None:
     """Returns the GPUs on the PCI bus, with /sys/class/drm as the fallback; None when neither can be listed."""
-    devices = pci_devices(look)
+    devices = pci_devices(files)
     if devices is None:
-        devices = _cards(look)
+        devices = _cards(files)
     return [device for device in devices if device.is_gpu] if devices is not None else None
 
 
-def _cards(look: Look) -> list[PciDevice] | None:
-    names = look.listing(DRM)
+def _cards(files: ProbeFiles) -> list[PciDevice] | None:
+    names = files.listing(DRM)
     if names is None:
         return None
     found: dict[str, PciDevice] = {}
-    shown = {look.link_name(f"{DRM}/{name}/device") for name in names} - {None}
+    shown = {files.link_name(f"{DRM}/{name}/device") for name in names} - {None}
     for name in names:
         base = f"{DRM}/{name}/device"
-        vendor = hexadecimal(look, f"{base}/vendor") if re.fullmatch(r"card[0-9]+", name) else None
+        vendor = hexadecimal(files, f"{base}/vendor") if re.fullmatch(r"card[0-9]+", name) else None
         if vendor is None:
             continue
-        address = look.link_name(base) or name
-        if look.link_name(f"{base}/physfn") in shown:
+        address = files.link_name(base) or name
+        if files.link_name(f"{base}/physfn") in shown:
             continue
         found[address] = PciDevice(
             address=address,
-            kind=hexadecimal(look, f"{base}/class") or DISPLAY_CLASS << 16,
+            kind=hexadecimal(files, f"{base}/class") or DISPLAY_CLASS << 16,
             vendor=vendor,
-            device=hexadecimal(look, f"{base}/device"),
-            driver=look.link_name(f"{base}/driver") or CARD_DRIVERS.get(vendor),
-            numa=numa_node(look, address),
+            device=hexadecimal(files, f"{base}/device"),
+            driver=files.link_name(f"{base}/driver") or CARD_DRIVERS.get(vendor),
+            numa=numa_node(files, address),
             path=base,
         )
     return list(found.values())
 
 
-def hexadecimal(look: Look, path: str) -> int | None:
+def hexadecimal(files: ProbeFiles, path: str) -> int | None:
     """Parses an attribute in sysfs such as `0x10de`."""
-    line = look.line(path)
+    line = files.line(path)
     if line is None:
         return None
     if re.fullmatch(r"0x[0-9a-fA-F]{1,8}", line) is None:
-        look.findings.warn(path, f"not a hexadecimal number: {line[:40]!r}")
+        files.findings.warn(path, f"not a hexadecimal number: {line[:40]!r}")
         return None
     return int(line, 16)
 
 
-def numa_node(look: Look, address: str) -> int | None:
+def numa_node(files: ProbeFiles, address: str) -> int | None:
     """Returns the NUMA node of a device; None when the firmware does not report it (-1)."""
-    node = look.integer(f"{PCI}/{address}/numa_node", quiet=NOT_FOR_THIS_DEVICE)
+    node = files.integer(f"{PCI}/{address}/numa_node", quiet=NOT_FOR_THIS_DEVICE)
     return node if node is not None and node >= 0 else None
 
 
@@ -148,13 +148,13 @@ def normal_address(bus_id: str) -> str:
     return f"{domain[-4:].zfill(4)}:{rest}" if separator else bus_id.strip().lower()
 
 
-def product_name(look: Look, device: PciDevice) -> str | None:
+def product_name(files: ProbeFiles, device: PciDevice) -> str | None:
     """Returns the product name from the board, or from the system's list of PCI ids."""
-    name = look.line(f"{device.path}/product_name", quiet=NOT_FOR_THIS_DEVICE)
+    name = files.line(f"{device.path}/product_name", quiet=NOT_FOR_THIS_DEVICE)
     if name is not None:
         return name
     for path in NAME_LISTS:
-        text = look.text(path)
+        text = files.text(path)
         if text is not None:
             return listed_name(text, device.vendor, device.device)
     return None

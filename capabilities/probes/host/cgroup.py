@@ -14,7 +14,7 @@ import attrs
 
 from ..access.findings import Findings
 from ..access.machine import Facades
-from ..access.reader import Look, Reader, integer
+from ..access.reader import ProbeFiles, Reader, integer
 from .mounts import Mount, mounts
 from .platform import container_kind
 
@@ -78,25 +78,25 @@ class MemoryLevel:
 def probe(reader: Reader, facades: Facades) -> Findings:
     """Sets `cgroup_version`, and `cpu_guaranteed_milli` if a container has a share of CPU time."""
     findings = Findings("cgroup")
-    look = Look(reader, findings)
-    groups = locate(look)
+    files = ProbeFiles(reader, findings)
+    groups = locate(files)
     findings.label("cgroup_version", groups.version, "/proc/self/cgroup")
-    kind, _ = container_kind(look, facades)
+    kind, _ = container_kind(files, facades)
     orchestrated = groups.orchestrated or kind == "kubernetes" or any(map(facades.environment, ORCHESTRATORS))
     requested = (groups.contained and kind not in SYSTEM_CONTAINERS) or orchestrated
     if requested and not facades.environment(NOMAD):
-        milli, source = _guaranteed_milli(look, groups, orchestrated=orchestrated)
-        findings.label("cpu_guaranteed_milli", _possible_milli(look, groups, milli), source)
+        milli, source = _guaranteed_milli(files, groups, orchestrated=orchestrated)
+        findings.label("cpu_guaranteed_milli", _possible_milli(files, groups, milli), source)
     return findings
 
 
-def locate(look: Look) -> Groups:
+def locate(files: ProbeFiles) -> Groups:
     """Finds the groups of this process by /proc/self/cgroup and the mounts, or at the usual paths."""
-    found = [mount for mount in mounts(look) if mount.kind in ("cgroup", "cgroup2")]
+    found = [mount for mount in mounts(files) if mount.kind in ("cgroup", "cgroup2")]
     one: dict[str, tuple[str, ...]] = {}
     two: tuple[str, ...] = ()
     contained = orchestrated = False
-    for line in (look.text("/proc/self/cgroup") or "").splitlines()[:HIERARCHIES]:
+    for line in (files.text("/proc/self/cgroup") or "").splitlines()[:HIERARCHIES]:
         number, _, rest = line.partition(":")
         controllers, separator, path = rest.partition(":")
         if not separator or not number.isdigit():
@@ -104,81 +104,81 @@ def locate(look: Look) -> Groups:
         contained = contained or path == "/" or _OF_CONTAINERS.search(path) is not None
         orchestrated = orchestrated or _OF_ORCHESTRATORS.search(path) is not None
         if controllers == "":
-            two = _levels(_mount_of_two(look, found), path)
+            two = _levels(_mount_of_two(files, found), path)
         for controller in controllers.split(",") if controllers and not controllers.startswith("name=") else ():
-            one[controller] = _levels(_mount_of_one(look, found, controller), path)
+            one[controller] = _levels(_mount_of_one(files, found, controller), path)
     if not two and not one:
         two = ("/sys/fs/cgroup",)
-    return Groups(version=_version(look, one, two), one=one, two=two, contained=contained, orchestrated=orchestrated)
+    return Groups(version=_version(files, one, two), one=one, two=two, contained=contained, orchestrated=orchestrated)
 
 
-def cpu_quota_milli(look: Look, groups: Groups) -> tuple[int | None, str]:
+def cpu_quota_milli(files: ProbeFiles, groups: Groups) -> tuple[int | None, str]:
     """Returns the lowest CPU quota in thousandths of a CPU (None: unlimited), and the file that sets it."""
     version, levels = groups.of("cpu")
     tightest: int | None = None
     source = ""
     for level in levels:
         path = f"{level}/cpu.max" if version == 2 else f"{level}/cpu.cfs_quota_us"
-        quota = _quota_two(look, path) if version == 2 else _quota_one(look, path, f"{level}/cpu.cfs_period_us")
+        quota = _quota_two(files, path) if version == 2 else _quota_one(files, path, f"{level}/cpu.cfs_period_us")
         if quota is not None and (tightest is None or quota < tightest):
             tightest, source = quota, path
     return tightest, source
 
 
-def cpuset(look: Look, groups: Groups) -> tuple[frozenset[int] | None, str]:
+def cpuset(files: ProbeFiles, groups: Groups) -> tuple[frozenset[int] | None, str]:
     """Returns the CPUs of the innermost cgroup with a non-empty cpuset, and the path of the file that lists them."""
     version, levels = groups.of("cpuset")
     names = ("cpuset.cpus.effective", "cpuset.cpus") if version == 2 else ("cpuset.effective_cpus", "cpuset.cpus")
     for level in levels:
         for name in names:
-            cpus = look.members(f"{level}/{name}")
+            cpus = files.members(f"{level}/{name}")
             if cpus:
                 return cpus, f"{level}/{name}"
     return None, ""
 
 
-def memory_levels(look: Look, groups: Groups) -> Iterator[MemoryLevel]:
+def memory_levels(files: ProbeFiles, groups: Groups) -> Iterator[MemoryLevel]:
     """Yields all groups of this process with a memory limit, and the known limits of invisible ancestors."""
     version, levels = groups.of("memory")
     name = "memory.max" if version == 2 else "memory.limit_in_bytes"
     for index, level in enumerate(levels):
         path = f"{level}/{name}"
-        line = look.line(path)
+        line = files.line(path)
         if line is None or line == "max":
             continue
         limit = integer(line)
         if limit is None or limit <= 0:
             if limit != -1:
-                look.findings.warn(path, f"not a memory limit: {line[:40]!r}")
+                files.findings.warn(path, f"not a memory limit: {line[:40]!r}")
             continue
         # In version 1 without use_hierarchy, an ancestor limits only its own processes.
-        flat = version == 1 and index > 0 and look.line(f"{level}/memory.use_hierarchy") == "0"
+        flat = version == 1 and index > 0 and files.line(f"{level}/memory.use_hierarchy") == "0"
         if limit < UNLIMITED and not flat:
-            yield MemoryLevel(path=path, limit=limit, used=memory_used(look, level, version))
+            yield MemoryLevel(path=path, limit=limit, used=memory_used(files, level, version))
     if version == 1:
-        yield from _hidden_level(look, levels)
+        yield from _hidden_level(files, levels)
 
 
-def _hidden_level(look: Look, levels: tuple[str, ...]) -> Iterator[MemoryLevel]:
+def _hidden_level(files: ProbeFiles, levels: tuple[str, ...]) -> Iterator[MemoryLevel]:
     """Yields the lowest limit of all ancestors in version 1, including those outside a container's view.
 
     The limit is in memory.stat of the innermost visible cgroup. The usage of other cgroups under this limit is unknown.
     """
-    statistics = ((level, look.text(f"{level}/memory.stat")) for level in levels)
+    statistics = ((level, files.text(f"{level}/memory.stat")) for level in levels)
     level, text = next(((level, text) for level, text in statistics if text is not None), (levels[0], None))
     path = f"{level}/memory.stat"
     limit = _statistic(text, "hierarchical_memory_limit")
     if limit is not None and 0 < limit < UNLIMITED:
-        yield MemoryLevel(path=path, limit=limit, used=memory_used(look, level, version=1))
+        yield MemoryLevel(path=path, limit=limit, used=memory_used(files, level, version=1))
 
 
-def memory_used(look: Look, level: str, version: int) -> int | None:
+def memory_used(files: ProbeFiles, level: str, version: int) -> int | None:
     """Returns the bytes used by the cgroup in directory `level`, excluding the inactive page cache."""
-    current = look.integer(f"{level}/memory.current" if version == 2 else f"{level}/memory.usage_in_bytes")
+    current = files.integer(f"{level}/memory.current" if version == 2 else f"{level}/memory.usage_in_bytes")
     if current is None or current < 0:
         return None
     key = "inactive_file" if version == 2 else "total_inactive_file"
-    return max(0, current - (_statistic(look.text(f"{level}/memory.stat"), key) or 0))
+    return max(0, current - (_statistic(files.text(f"{level}/memory.stat"), key) or 0))
 
 
 def _statistic(text: str | None, key: str) -> int | None:
@@ -189,12 +189,12 @@ def _statistic(text: str | None, key: str) -> int | None:
     return None
 
 
-def _guaranteed_milli(look: Look, groups: Groups, *, orchestrated: bool) -> tuple[int | None, str]:
+def _guaranteed_milli(files: ProbeFiles, groups: Groups, *, orchestrated: bool) -> tuple[int | None, str]:
     """Returns the container's CPU request in milli-CPUs, derived from its cgroup weight, and the weight's file."""
     version, levels = groups.of("cpu")
     for level in levels:
         path = f"{level}/cpu.weight" if version == 2 else f"{level}/cpu.shares"
-        value = look.integer(path)
+        value = files.integer(path)
         if value is None:
             continue
         default = value == (DEFAULT_WEIGHT if version == 2 else DEFAULT_SHARES)
@@ -205,11 +205,11 @@ def _guaranteed_milli(look: Look, groups: Groups, *, orchestrated: bool) -> tupl
     return None, ""
 
 
-def _possible_milli(look: Look, groups: Groups, milli: int | None) -> int | None:
+def _possible_milli(files: ProbeFiles, groups: Groups, milli: int | None) -> int | None:
     """Caps a CPU request (milli-CPUs) at the online CPUs and the cgroup quota; a weight can imply more than both."""
     if milli is None:
         return None
-    online, quota = look.members(ONLINE), cpu_quota_milli(look, groups)[0]
+    online, quota = files.members(ONLINE), cpu_quota_milli(files, groups)[0]
     return min(milli, len(online) * 1000 if online else milli, milli if quota is None else quota)
 
 
@@ -231,52 +231,52 @@ def _weight_by_curve(shares: int) -> int:
     return math.ceil(10 ** ((exponent * exponent + 125 * exponent) / 612 - 7 / 34))
 
 
-def _quota_two(look: Look, path: str) -> int | None:
-    words = (look.line(path) or "").split()
+def _quota_two(files: ProbeFiles, path: str) -> int | None:
+    words = (files.line(path) or "").split()
     if not words or words[0] == "max":
         return None
     quota = integer(words[0])
     period = integer(words[1]) if len(words) > 1 else PERIOD_MICROSECONDS
-    return _milli(look, path, quota, period)
+    return _milli(files, path, quota, period)
 
 
-def _quota_one(look: Look, quota_path: str, period_path: str) -> int | None:
-    quota = look.integer(quota_path)
+def _quota_one(files: ProbeFiles, quota_path: str, period_path: str) -> int | None:
+    quota = files.integer(quota_path)
     if quota is None or quota == -1:
         return None
-    return _milli(look, quota_path, quota, look.integer(period_path) or PERIOD_MICROSECONDS)
+    return _milli(files, quota_path, quota, files.integer(period_path) or PERIOD_MICROSECONDS)
 
 
-def _milli(look: Look, path: str, quota: int | None, period: int | None) -> int | None:
+def _milli(files: ProbeFiles, path: str, quota: int | None, period: int | None) -> int | None:
     if quota is None or period is None or quota <= 0 or period <= 0:
-        look.findings.warn(path, "invalid CPU quota: neither a number nor a word for unlimited")
+        files.findings.warn(path, "invalid CPU quota: neither a number nor a word for unlimited")
         return None
     return max(1, quota * 1000 // period)
 
 
-def _version(look: Look, one: dict[str, tuple[str, ...]], two: tuple[str, ...]) -> int | None:
+def _version(files: ProbeFiles, one: dict[str, tuple[str, ...]], two: tuple[str, ...]) -> int | None:
     """Returns 1 if memory or CPU are in a version 1 hierarchy (also on hybrid systems), otherwise 2."""
     if "memory" in one or "cpu" in one:
         return 1
-    if look.exists("/sys/fs/cgroup/cgroup.controllers") or (two and look.exists("/proc/self/cgroup")):
+    if files.exists("/sys/fs/cgroup/cgroup.controllers") or (two and files.exists("/proc/self/cgroup")):
         return 2
-    return 1 if look.exists("/sys/fs/cgroup/memory") else None
+    return 1 if files.exists("/sys/fs/cgroup/memory") else None
 
 
-def _mount_of_two(look: Look, found: list[Mount]) -> Mount:
+def _mount_of_two(files: ProbeFiles, found: list[Mount]) -> Mount:
     for mount in found:
         if mount.kind == "cgroup2":
             return mount
-    hybrid = look.exists(f"{UNIFIED}/cgroup.controllers") or look.exists(f"{UNIFIED}/cgroup.procs")
+    hybrid = files.exists(f"{UNIFIED}/cgroup.controllers") or files.exists(f"{UNIFIED}/cgroup.procs")
     return Mount.plain(UNIFIED if hybrid else "/sys/fs/cgroup")
 
 
-def _mount_of_one(look: Look, found: list[Mount], controller: str) -> Mount:
+def _mount_of_one(files: ProbeFiles, found: list[Mount], controller: str) -> Mount:
     for mount in found:
         if mount.kind == "cgroup" and controller in mount.options:
             return mount
     for name in (controller, "cpu,cpuacct", "cpuacct,cpu"):
-        if controller in name and look.exists(f"/sys/fs/cgroup/{name}"):
+        if controller in name and files.exists(f"/sys/fs/cgroup/{name}"):
             return Mount.plain(f"/sys/fs/cgroup/{name}")
     return Mount.plain(f"/sys/fs/cgroup/{controller}")
 

@@ -4,7 +4,7 @@ import re
 
 from ..access.findings import Findings
 from ..access.machine import Facades, is_linux
-from ..access.reader import Look, Reader, integer
+from ..access.reader import ProbeFiles, Reader, integer
 from .cgroup import locate, memory_levels
 
 MIB = 1024 * 1024
@@ -20,14 +20,14 @@ def probe(reader: Reader, facades: Facades) -> Findings:
     findings = Findings("memory")
     if not is_linux(facades):
         return _foreign(findings, facades)
-    look = Look(reader, findings)
-    sizes = meminfo(look)
-    total = total_kib(look, sizes)
+    files = ProbeFiles(reader, findings)
+    sizes = meminfo(files)
+    total = total_kib(files, sizes)
     available = available_kib(sizes, total)
     limit_bytes: int | None = None
     free_bytes: int | None = None
     limit_source = free_source = MEMINFO
-    for level in memory_levels(look, locate(look)):
+    for level in memory_levels(files, locate(files)):
         if limit_bytes is None or level.limit < limit_bytes:
             limit_bytes, limit_source = level.limit, level.path
         if level.used is not None:
@@ -44,18 +44,18 @@ def probe(reader: Reader, facades: Facades) -> Findings:
     swap = sizes.get("SwapTotal")
     if swap is not None:
         findings.label("swap_mb", swap // KIB_PER_MIB, MEMINFO)
-    _huge_pages(look)
+    _huge_pages(files)
     return findings
 
 
-def meminfo(look: Look) -> dict[str, int]:
+def meminfo(files: ProbeFiles) -> dict[str, int]:
     """Returns the sizes in /proc/meminfo in KiB by name. Other lines and implausible numbers are skipped.
 
     A name can contain anything up to the colon, and some lines have no blank between name and value.
     """
-    text = look.text(MEMINFO)
+    text = files.text(MEMINFO)
     if text is None:
-        look.findings.warn(MEMINFO, "cannot be read: the memory of the machine is unknown")
+        files.findings.warn(MEMINFO, "cannot be read: the memory of the machine is unknown")
         return {}
     sizes: dict[str, int] = {}
     for line in text.splitlines():
@@ -70,12 +70,12 @@ def meminfo(look: Look) -> dict[str, int]:
     return sizes
 
 
-def total_kib(look: Look, sizes: dict[str, int]) -> int | None:
+def total_kib(files: ProbeFiles, sizes: dict[str, int]) -> int | None:
     total = sizes.get("MemTotal")
     if total:
         return total
-    if sizes or look.exists(MEMINFO):
-        look.findings.warn(MEMINFO, "MemTotal is 0" if total == 0 else "no MemTotal that can be read")
+    if sizes or files.exists(MEMINFO):
+        files.findings.warn(MEMINFO, "MemTotal is 0" if total == 0 else "no MemTotal that can be read")
     return None
 
 
@@ -112,13 +112,13 @@ def _limit(findings: Findings, total: int | None, limit_bytes: int | None, sourc
         findings.label("ram_limited", limited, source)
 
 
-def _huge_pages(look: Look) -> None:
+def _huge_pages(files: ProbeFiles) -> None:
     """Sets the huge pages of the whole machine. NUMA nodes without memory have no directory for them."""
     for key, directory in HUGE_PAGES.items():
         path = f"/sys/kernel/mm/hugepages/{directory}/nr_hugepages"
-        count = look.integer(path)
+        count = files.integer(path)
         if count is not None and count >= 0:
-            look.findings.label(key, count, path)
+            files.findings.label(key, count, path)
 
 
 def _foreign(findings: Findings, facades: Facades) -> Findings:
@@ -132,8 +132,8 @@ def _foreign(findings: Findings, facades: Facades) -> Findings:
     return findings
 
 
-def machine_memory_mb(look: Look) -> int | None:
+def machine_memory_mb(files: ProbeFiles) -> int | None:
     """Returns the main memory in MiB, which a unified GPU shares."""
-    match = re.search(r"^MemTotal:\s*([0-9]{1,15}) kB", look.text("/proc/meminfo") or "", re.MULTILINE)
+    match = re.search(r"^MemTotal:\s*([0-9]{1,15}) kB", files.text("/proc/meminfo") or "", re.MULTILINE)
     total = integer(match[1]) if match is not None else None
     return total // 1024 if total else None

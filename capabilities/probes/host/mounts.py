@@ -5,7 +5,7 @@ from collections.abc import Iterable
 
 import attrs
 
-from ..access.reader import Look
+from ..access.reader import ProbeFiles
 
 # Limit of mounts that are read. A host with thousands of containers has about ten thousand.
 MOUNTS = 20_000
@@ -30,13 +30,13 @@ class Mount:
         return cls(device="", root="/", point=point, kind="", source="", options=frozenset())
 
 
-def mounts(look: Look) -> list[Mount]:
+def mounts(files: ProbeFiles) -> list[Mount]:
     """Returns the mounts, oldest first; empty when the table cannot be read."""
-    text = look.text("/proc/self/mountinfo")
+    text = files.text("/proc/self/mountinfo")
     if text is not None:
         return [mount for mount in map(_from_mountinfo, text.splitlines()[:MOUNTS]) if mount is not None]
     for path in ("/proc/self/mounts", "/proc/mounts", "/etc/mtab"):
-        text = look.text(path)
+        text = files.text(path)
         if text is not None:
             return [mount for mount in map(_from_mounts, text.splitlines()[:MOUNTS]) if mount is not None]
     return []

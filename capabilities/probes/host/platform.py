@@ -9,7 +9,7 @@ from collections.abc import Iterable
 
 from ..access.findings import Findings
 from ..access.machine import Facades, is_linux
-from ..access.reader import NOT_FOR_THIS_DEVICE, Look, Reader, reason
+from ..access.reader import NOT_FOR_THIS_DEVICE, ProbeFiles, Reader, reason
 from .cpuinfo import hypervisor_flag, processors
 from .mounts import mount_at, mounts
 from .system import architecture, shell_fields
@@ -78,65 +78,65 @@ def probe(reader: Reader, facades: Facades) -> Findings:
     findings = Findings("platform")
     if not is_linux(facades):
         return findings
-    look = Look(reader, findings)
-    firmware = _firmware(look)
-    wsl = _wsl(look, facades)
+    files = ProbeFiles(reader, findings)
+    firmware = _firmware(files)
+    wsl = _wsl(files, facades)
     findings.label("wsl", wsl, "/proc/sys/kernel/osrelease")
-    virt, source = _virt(look, firmware, architecture(facades.uname().machine))
+    virt, source = _virt(files, firmware, architecture(facades.uname().machine))
     if virt == "vm-other" and wsl:
         # Hyper-V is detected by a clock source that containers do not see. Then only WSL is known.
         virt, source = "wsl", "/proc/sys/kernel/osrelease"
-    elif virt is None and wsl and "WSL2" in (look.line("/proc/sys/kernel/osrelease") or ""):
+    elif virt is None and wsl and "WSL2" in (files.line("/proc/sys/kernel/osrelease") or ""):
         virt, source = "hyperv", "/proc/sys/kernel/osrelease"
     findings.label("virt", virt, source)
-    findings.label("cloud", _cloud(look, firmware), DMI)
-    _container(look, facades)
+    findings.label("cloud", _cloud(files, firmware), DMI)
+    _container(files, facades)
     _kvm(findings, facades)
-    findings.label("tpm", _tpm(look), TPM)
+    findings.label("tpm", _tpm(files), TPM)
     return findings
 
 
-def _firmware(look: Look) -> dict[str, str]:
+def _firmware(files: ProbeFiles) -> dict[str, str]:
     """Returns the readable texts of the firmware table by name. Some are readable only by root."""
     found: dict[str, str] = {}
     for name in sorted({name for name, _, _ in CLOUDS} | {"board_vendor", "bios_version"}):
         for directory in (DMI, "/sys/devices/virtual/dmi/id"):
-            text = look.line(f"{directory}/{name}", quiet=(*NOT_FOR_THIS_DEVICE, errno.EACCES))
+            text = files.line(f"{directory}/{name}", quiet=(*NOT_FOR_THIS_DEVICE, errno.EACCES))
             if text is not None:
                 found.setdefault(name, text)
     return found
 
 
-def _virt(look: Look, firmware: dict[str, str], arch: str) -> tuple[str | None, str]:
+def _virt(files: ProbeFiles, firmware: dict[str, str], arch: str) -> tuple[str | None, str]:
     """Returns the hypervisor's name and its source.
 
     The order matters. Xen, the device tree and IBM Z name the hypervisor themselves, so they come first. All other
     machines give only hints, which `_by_hints` weighs.
     """
-    xen = look.line("/sys/hypervisor/type")
+    xen = files.line("/sys/hypervisor/type")
     if xen == "xen":
         # Domain 0 runs on Xen, but it is the host.
-        return (None if "control_d" in (look.text("/proc/xen/capabilities") or "") else "xen"), "/sys/hypervisor/type"
-    tree = _by_tree(look)
+        return (None if "control_d" in (files.text("/proc/xen/capabilities") or "") else "xen"), "/sys/hypervisor/type"
+    tree = _by_tree(files)
     if tree is not None:
         return tree, "/proc/device-tree"
     if arch == "s390x":
-        return _by_sysinfo(look), "/proc/sysinfo"
-    return _by_hints(look, firmware, arch)
+        return _by_sysinfo(files), "/proc/sysinfo"
+    return _by_hints(files, firmware, arch)
 
 
-def _by_hints(look: Look, firmware: dict[str, str], arch: str) -> tuple[str | None, str]:
+def _by_hints(files: ProbeFiles, firmware: dict[str, str], arch: str) -> tuple[str | None, str]:
     """Returns the hypervisor and its source by the processor's flag, then the clock source, then the firmware.
 
     The firmware comes last, because clouds give their physical and virtual machines the same vendor.
     """
-    blocks = processors(look)
+    blocks = processors(files)
     virtual = hypervisor_flag(blocks)
     text = " ".join(firmware.get(name, "") for name in ("sys_vendor", "product_name", "board_vendor", "bios_vendor"))
     named = _first_named(FIRMWARE, text)
     if arch in ("amd64", "386") and not virtual and any("flags" in block.fields for block in blocks):
         return (named, DMI) if named in ONLY_VIRTUAL else (None, "/proc/cpuinfo")
-    if virtual and (by_clock := _first_named(GUEST_CLOCKS, look.line(CLOCKS) or "")):
+    if virtual and (by_clock := _first_named(GUEST_CLOCKS, files.line(CLOCKS) or "")):
         return by_clock, CLOCKS
     if _BARE_METAL.search(firmware.get("product_name", "")):
         return None, DMI
@@ -149,89 +149,89 @@ def _first_named(table: Iterable[tuple[str, str]], text: str) -> str | None:
     return next((name for word, name in table if word in text), None)
 
 
-def _by_tree(look: Look) -> str | None:
+def _by_tree(files: ProbeFiles) -> str | None:
     """Returns the hypervisor on machines without DMI: from the device tree, or a POWER partition."""
-    compatible = look.text("/proc/device-tree/hypervisor/compatible")
+    compatible = files.text("/proc/device-tree/hypervisor/compatible")
     if compatible is not None:
         words = compatible.split("\0")
         return next((name for word, name in (("linux,kvm", "kvm"), ("xen", "xen"), ("vmware", "vmware"))
                      if any(text.startswith(word) for text in words)), "vm-other")  # fmt: skip
-    if look.exists("/proc/device-tree/ibm,partition-name"):
-        emulated = "qemu" in (look.text("/proc/device-tree/model") or "").lower()
+    if files.exists("/proc/device-tree/ibm,partition-name"):
+        emulated = "qemu" in (files.text("/proc/device-tree/model") or "").lower()
         return "kvm" if emulated else "powervm"
     return None
 
 
-def _by_sysinfo(look: Look) -> str | None:
+def _by_sysinfo(files: ProbeFiles) -> str | None:
     """Returns the innermost hypervisor on IBM Z. A logical partition alone counts as a physical machine."""
-    text = look.text("/proc/sysinfo") or ""
+    text = files.text("/proc/sysinfo") or ""
     match = re.search(r"^VM00 Control Program:\s*(.+)$", text, re.MULTILINE)
     if match is None:
         return None
     return "zvm" if "z/VM" in match[1] else "kvm"
 
 
-def _cloud(look: Look, firmware: dict[str, str]) -> str | None:
+def _cloud(files: ProbeFiles, firmware: dict[str, str]) -> str | None:
     if firmware.get("chassis_asset_tag") == AZURE_TAG:
         return "azure"
     for name, text, cloud in CLOUDS:
         if firmware.get(name, "").startswith(text):
             return cloud
     # Older Amazon machines are Xen guests whose UUID begins with `ec2`.
-    if (look.line("/sys/hypervisor/uuid") or "").startswith("ec2"):
+    if (files.line("/sys/hypervisor/uuid") or "").startswith("ec2"):
         return "aws"
     return "aws" if ".amazon" in firmware.get("bios_version", "") else None
 
 
-def _wsl(look: Look, facades: Facades) -> bool | None:
-    release = look.line("/proc/sys/kernel/osrelease") or facades.uname().release or look.line("/proc/version")
+def _wsl(files: ProbeFiles, facades: Facades) -> bool | None:
+    release = files.line("/proc/sys/kernel/osrelease") or facades.uname().release or files.line("/proc/version")
     if not release:
         return None
     marked = re.search(r"microsoft|WSL", release, re.IGNORECASE) is not None
-    return marked or look.exists("/proc/sys/fs/binfmt_misc/WSLInterop") or look.exists("/run/WSL")
+    return marked or files.exists("/proc/sys/fs/binfmt_misc/WSLInterop") or files.exists("/run/WSL")
 
 
-def _container(look: Look, facades: Facades) -> None:
-    kind, source = container_kind(look, facades)
+def _container(files: ProbeFiles, facades: Facades) -> None:
+    kind, source = container_kind(files, facades)
     if kind is not None:
-        look.findings.label("container", True, source)
-        look.findings.label("container_kind", kind, source)
-    elif any(look.exists(path) for path in ("/proc/self/cgroup", "/proc/self/mountinfo", "/proc/1/environ")):
-        look.findings.label("container", False, "no mark of any container")
+        files.findings.label("container", True, source)
+        files.findings.label("container_kind", kind, source)
+    elif any(files.exists(path) for path in ("/proc/self/cgroup", "/proc/self/mountinfo", "/proc/1/environ")):
+        files.findings.label("container", False, "no mark of any container")
 
 
-def container_kind(look: Look, facades: Facades) -> tuple[str | None, str]:
+def container_kind(files: ProbeFiles, facades: Facades) -> tuple[str | None, str]:
     """Returns the kind of container and its source. An orchestrator is preferred to the runtime under it."""
-    if facades.environment("KUBERNETES_SERVICE_HOST") or look.exists("/var/run/secrets/kubernetes.io"):
+    if facades.environment("KUBERNETES_SERVICE_HOST") or files.exists("/var/run/secrets/kubernetes.io"):
         return "kubernetes", "env KUBERNETES_SERVICE_HOST"
-    groups = look.text("/proc/self/cgroup") or ""
+    groups = files.text("/proc/self/cgroup") or ""
     if "/kubepods" in groups:
         return "kubernetes", "/proc/self/cgroup"
-    stale = _owns_its_disk(look)
+    stale = _owns_its_disk(files)
     for path, kind in (("/.dockerenv", "docker"), ("/.flatpak-info", "flatpak"), ("/.singularity.d", "apptainer")):
-        if look.exists(path) and not stale:
+        if files.exists(path) and not stale:
             return kind, path
-    if look.exists("/run/.containerenv") and not stale:
-        engine = shell_fields(look.text("/run/.containerenv") or "").get("engine", "")
+    if files.exists("/run/.containerenv") and not stale:
+        engine = shell_fields(files.text("/run/.containerenv") or "").get("engine", "")
         return re.split(r"[^a-z]", engine.lower(), maxsplit=1)[0] or "podman", "/run/.containerenv"
-    named = _named_kind(look, facades)
+    named = _named_kind(files, facades)
     if named[0] is not None and named[0] not in ANY_CONTAINER:
         return named
-    grouped = _grouped_kind(look)
+    grouped = _grouped_kind(files)
     if grouped[0] is not None:
         return grouped
-    if look.exists("/proc/vz") and not look.exists("/proc/bc"):
+    if files.exists("/proc/vz") and not files.exists("/proc/bc"):
         return "openvz", "/proc/vz"
-    mounted = _mounted_kind(look)
+    mounted = _mounted_kind(files)
     return mounted if mounted[0] is not None else named
 
 
-def _owns_its_disk(look: Look) -> bool:
+def _owns_its_disk(files: ProbeFiles) -> bool:
     """Returns True if `/` is a whole file system on a disk, without the usual mounts of a container.
 
     A machine whose image was built from a container still has marker files such as /.dockerenv, but is no container.
     """
-    found = mounts(look)
+    found = mounts(files)
     root = mount_at(found, "/")
     whole = (
         root is not None and root.root == "/" and root.source.startswith("/dev/") and root.kind not in ("overlay", "")
@@ -239,14 +239,14 @@ def _owns_its_disk(look: Look) -> bool:
     return whole and not any(mount.point in MOUNTED_FILES for mount in found)
 
 
-def _named_kind(look: Look, facades: Facades) -> tuple[str | None, str]:
+def _named_kind(files: ProbeFiles, facades: Facades) -> tuple[str | None, str]:
     """Returns the container kind that the container manager declares in /run or the environment, and its source."""
-    environ = look.text("/proc/1/environ", quiet=(errno.EACCES, errno.EPERM)) or ""
+    environ = files.text("/proc/1/environ", quiet=(errno.EACCES, errno.EPERM)) or ""
     variables: Iterable[str] = environ.split("\0")
     declared = next((text.removeprefix("container=") for text in variables if text.startswith("container=")), None)
     for word, source in (
-        (look.line("/run/systemd/container"), "/run/systemd/container"),
-        (look.line("/run/host/container-manager"), "/run/host/container-manager"),
+        (files.line("/run/systemd/container"), "/run/systemd/container"),
+        (files.line("/run/host/container-manager"), "/run/host/container-manager"),
         (declared, "/proc/1/environ"),
         (facades.environment("container"), "env container"),
     ):
@@ -257,17 +257,17 @@ def _named_kind(look: Look, facades: Facades) -> tuple[str | None, str]:
     return None, ""
 
 
-def _grouped_kind(look: Look) -> tuple[str | None, str]:
+def _grouped_kind(files: ProbeFiles) -> tuple[str | None, str]:
     for path in ("/proc/self/cgroup", "/proc/1/cgroup"):
-        groups = look.text(path, quiet=(errno.EACCES, errno.EPERM)) or ""
+        groups = files.text(path, quiet=(errno.EACCES, errno.EPERM)) or ""
         for pattern, kind in GROUP_MARKS:
             if pattern.search(groups):
                 return kind, path
     return None, ""
 
 
-def _mounted_kind(look: Look) -> tuple[str | None, str]:
-    for mount in mounts(look):
+def _mounted_kind(files: ProbeFiles) -> tuple[str | None, str]:
+    for mount in mounts(files):
         if mount.kind == "fuse.lxcfs" and mount.point.startswith("/proc/"):
             return "lxc", "/proc/self/mountinfo"
         for mark, kind in MOUNT_MARKS:
@@ -289,15 +289,15 @@ def _kvm(findings: Findings, facades: Facades) -> None:
     findings.label("kvm", True, "/dev/kvm")
 
 
-def _tpm(look: Look) -> int | None:
-    for name in look.listing(TPM) or ():
+def _tpm(files: ProbeFiles) -> int | None:
+    for name in files.listing(TPM) or ():
         base = f"{TPM}/{name}"
-        version = look.integer(f"{base}/tpm_version_major", quiet=NOT_FOR_THIS_DEVICE)
+        version = files.integer(f"{base}/tpm_version_major", quiet=NOT_FOR_THIS_DEVICE)
         if version in (1, 2):
             return version
         # Kernels before 5.6 have only a description.
         for path in (f"{base}/device/description", f"{base}/device/caps", f"{base}/caps"):
-            match = re.search(r"(?:TPM |TCG version: )([12])\.", look.text(path, quiet=NOT_FOR_THIS_DEVICE) or "")
+            match = re.search(r"(?:TPM |TCG version: )([12])\.", files.text(path, quiet=NOT_FOR_THIS_DEVICE) or "")
             if match is not None:
                 return int(match[1])
     return None

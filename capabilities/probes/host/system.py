@@ -6,7 +6,7 @@ import shlex
 from ...values.foreign import ARCHITECTURES
 from ..access.findings import Findings
 from ..access.machine import Facades, is_linux
-from ..access.reader import Look, Reader
+from ..access.reader import ProbeFiles, Reader
 
 SYSTEMS = {"Linux": "linux", "Darwin": "darwin", "Windows": "windows", "FreeBSD": "freebsd"}
 
@@ -24,14 +24,14 @@ _RELEASE = re.compile(r"v?([0-9]{1,6})(?:\.([0-9]{1,6}))?", re.ASCII)
 def probe(reader: Reader, facades: Facades) -> Findings:
     """Sets `arch` and `os` (always), `hostname`, `kernel*` and `distro*`."""
     findings = Findings("system")
-    look = Look(reader, findings)
+    files = ProbeFiles(reader, findings)
     uname = facades.uname()
     findings.label("arch", architecture(uname.machine), "uname")
     findings.label("os", SYSTEMS.get(uname.sysname, uname.sysname.lower() or "linux"), "uname")
     if is_linux(facades):
-        _named(look, "hostname", "/proc/sys/kernel/hostname", uname.nodename)
-        _named(look, "kernel", "/proc/sys/kernel/osrelease", uname.release)
-        _distribution(look)
+        _named(files, "hostname", "/proc/sys/kernel/hostname", uname.nodename)
+        _named(files, "kernel", "/proc/sys/kernel/osrelease", uname.release)
+        _distribution(files)
     else:
         findings.label("hostname", uname.nodename, "uname")
         findings.label("kernel", uname.release, "uname")
@@ -52,10 +52,10 @@ def architecture(machine: str) -> str:
     return plain if re.fullmatch(r"[a-z0-9_.\-]{1,64}", plain) else "unknown"
 
 
-def _named(look: Look, key: str, path: str, otherwise: str) -> None:
-    line = look.line(path)
+def _named(files: ProbeFiles, key: str, path: str, otherwise: str) -> None:
+    line = files.line(path)
     found = line or otherwise
-    look.findings.label(key, None if found == UNSET else found, path if line else "uname")
+    files.findings.label(key, None if found == UNSET else found, path if line else "uname")
 
 
 def _kernel_numbers(findings: Findings) -> None:
@@ -67,20 +67,20 @@ def _kernel_numbers(findings: Findings) -> None:
             findings.label("kernel_minor", int(match[2]), findings.sources["kernel"])
 
 
-def release_numbers(look: Look, facades: Facades) -> tuple[int, int] | None:
+def release_numbers(files: ProbeFiles, facades: Facades) -> tuple[int, int] | None:
     """Returns major and minor number of the kernel's release; None when unknown."""
-    match = _RELEASE.match(look.line("/proc/sys/kernel/osrelease") or facades.uname().release)
+    match = _RELEASE.match(files.line("/proc/sys/kernel/osrelease") or facades.uname().release)
     return (int(match[1]), int(match[2] or 0)) if match is not None else None
 
 
-def _distribution(look: Look) -> None:
+def _distribution(files: ProbeFiles) -> None:
     for path in OS_RELEASE:
-        text = look.text(path)
+        text = files.text(path)
         if text is None:
             continue
         fields = shell_fields(text)
-        look.findings.label("distro", fields.get("ID", "").lower(), path)
-        look.findings.label("distro_version", fields.get("VERSION_ID"), path)
+        files.findings.label("distro", fields.get("ID", "").lower(), path)
+        files.findings.label("distro_version", fields.get("VERSION_ID"), path)
         return
 
 

@@ -8,7 +8,7 @@ from typing import cast
 from ..access.findings import Findings, FoundModel
 from ..access.http import HttpAnswer
 from ..access.machine import Facades, is_linux
-from ..access.reader import Look, Reader
+from ..access.reader import ProbeFiles, Reader
 from .owners import is_trusted_process, is_trusted_server
 
 OLLAMA_PORT = 11434
@@ -27,10 +27,10 @@ _NAME = re.compile(r"[\w .:/@+\-]{1,128}")
 def probe(reader: Reader, facades: Facades) -> Findings:
     """Returns the facts about engines, and all loaded models."""
     findings = Findings("engines")
-    look = Look(reader, findings)
-    known = _ollama(look, facades)
+    files = ProbeFiles(reader, findings)
+    known = _ollama(files, facades)
     if is_linux(facades):
-        _llama_server(look, facades)
+        _llama_server(files, facades)
     if known:
         names = sorted({model.name for model in findings.models})
         findings.engine("models_resident", joined_names(names), "engines")
@@ -48,18 +48,18 @@ def joined_names(names: list[str]) -> str:
     return kept
 
 
-def ollama_version(look: Look, facades: Facades) -> tuple[str, str] | None:
+def ollama_version(files: ProbeFiles, facades: Facades) -> tuple[str, str] | None:
     """Returns the version of a running, trusted ollama server and its source. An unversioned build gives ""."""
-    url = f"{ollama_address(look, facades)}/api/version"
+    url = f"{ollama_address(files, facades)}/api/version"
     version = _version_answer(facades, url)
-    if version is None or not is_trusted_server(look, facades, url, "ollama"):
+    if version is None or not is_trusted_server(files, facades, url, "ollama"):
         return None
     return version, f"GET {url}"
 
 
-def ollama_address(look: Look, facades: Facades) -> str:
+def ollama_address(files: ProbeFiles, facades: Facades) -> str:
     """Returns ollama's `http://host:port`, by OLLAMA_HOST of this process, ollama's process or its systemd unit."""
-    value = facades.environment("OLLAMA_HOST") or _host_of_process(look, facades) or _host_of_unit(look) or ""
+    value = facades.environment("OLLAMA_HOST") or _host_of_process(files, facades) or _host_of_unit(files) or ""
     return address_of(value)
 
 
@@ -94,12 +94,12 @@ def _answer(facades: Facades, url: str) -> HttpAnswer | None:
         return None
 
 
-def _ollama(look: Look, facades: Facades) -> bool:
+def _ollama(files: ProbeFiles, facades: Facades) -> bool:
     """Sets the facts about ollama. Returns True if its loaded models are known."""
-    address = ollama_address(look, facades)
+    address = ollama_address(files, facades)
     running = _version_answer(facades, f"{address}/api/version") is not None
-    running = running and is_trusted_server(look, facades, address, "ollama")
-    look.findings.engine("ollama_running", running, f"GET {address}/api/version")
+    running = running and is_trusted_server(files, facades, address, "ollama")
+    files.findings.engine("ollama_running", running, f"GET {address}/api/version")
     if not running:
         return True
     answer = _answer(facades, f"{address}/api/ps")
@@ -107,13 +107,13 @@ def _ollama(look: Look, facades: Facades) -> bool:
     if answer is not None and answer.status == 200 and models is None and isinstance(answer.json, dict):
         models = []
     if not isinstance(models, list):
-        look.findings.warn(f"GET {address}/api/ps", "no list of loaded models")
+        files.findings.warn(f"GET {address}/api/ps", "no list of loaded models")
         return False
     for model in cast("list[object]", models)[:MODELS]:
         name = field(model, "name") or field(model, "model")
         if isinstance(name, str) and _NAME.fullmatch(name):
             size = field(model, "size_vram")
-            look.findings.models.append(
+            files.findings.models.append(
                 FoundModel(
                     name=name,
                     engine="ollama",
@@ -135,39 +135,39 @@ def _seconds(moment: object) -> int | None:
     return int(seconds) if 0 < seconds < 2**33 else None
 
 
-def _llama_server(look: Look, facades: Facades) -> None:
+def _llama_server(files: ProbeFiles, facades: Facades) -> None:
     """Sets the facts about llama-server: the port of the first process, the models of all."""
     source = "/proc/*/cmdline"
     port: int | None = None
     running = False
-    for pid, arguments in _processes(look, "llama-server"):
-        if not is_trusted_process(look, facades, pid, "llama-server"):
+    for pid, arguments in _processes(files, "llama-server"):
+        if not is_trusted_process(files, facades, pid, "llama-server"):
             continue
-        environ = _environ(look, pid)
+        environ = _environ(files, pid)
         if not running:
             running = True
             port = _port(_option(arguments, "--port"), environ.get("LLAMA_ARG_PORT"))
         name = model_name(arguments, environ)
-        if name is not None and len(look.findings.models) < MODELS:
-            look.findings.models.append(FoundModel(name=name, engine="llama-server", vram_mb=None, expires=None))
-    if not running and _llama_server_answers(look, facades):
+        if name is not None and len(files.findings.models) < MODELS:
+            files.findings.models.append(FoundModel(name=name, engine="llama-server", vram_mb=None, expires=None))
+    if not running and _llama_server_answers(files, facades):
         running, port, source = True, LLAMA_SERVER_PORT, f"GET {LLAMA_MODELS}"
-    look.findings.engine("llama_server_running", running, source)
-    look.findings.engine("llama_server_port", port, source)
+    files.findings.engine("llama_server_running", running, source)
+    files.findings.engine("llama_server_port", port, source)
 
 
-def _llama_server_answers(look: Look, facades: Facades) -> bool:
+def _llama_server_answers(files: ProbeFiles, facades: Facades) -> bool:
     """Returns True if a llama-server answers at its default port, for example from another container."""
     answer = _answer(facades, LLAMA_MODELS)
     models = field(answer.json, "data") if answer is not None and answer.status == 200 and answer.local else None
-    if not isinstance(models, list) or not is_trusted_server(look, facades, LLAMA_MODELS, "llama-server"):
+    if not isinstance(models, list) or not is_trusted_server(files, facades, LLAMA_MODELS, "llama-server"):
         return False
     own = [model for model in cast("list[object]", models)[:MODELS] if field(model, "owned_by") == "llamacpp"]
     for model in own:
         path = field(model, "id")
         name = model_name(["", "--model", path], {}) if isinstance(path, str) else None
         if name is not None:
-            look.findings.models.append(FoundModel(name=name, engine="llama-server"))
+            files.findings.models.append(FoundModel(name=name, engine="llama-server"))
     return bool(own)
 
 
@@ -204,38 +204,38 @@ def _option(arguments: list[str], *names: str) -> str | None:
     return None
 
 
-def _processes(look: Look, name: str) -> Iterator[tuple[str, list[str]]]:
+def _processes(files: ProbeFiles, name: str) -> Iterator[tuple[str, list[str]]]:
     """Yields (pid, arguments) of each process with this name. Zombies have no arguments and are skipped."""
-    for pid in look.listing("/proc") or ():
-        if not pid.isdecimal() or _quiet(look, f"/proc/{pid}/comm").strip() != name:
+    for pid in files.listing("/proc") or ():
+        if not pid.isdecimal() or _quiet(files, f"/proc/{pid}/comm").strip() != name:
             continue
-        arguments = _quiet(look, f"/proc/{pid}/cmdline").removesuffix("\0").split("\0")
+        arguments = _quiet(files, f"/proc/{pid}/cmdline").removesuffix("\0").split("\0")
         if arguments[0]:
             yield pid, arguments
 
 
-def _environ(look: Look, pid: str) -> dict[str, str]:
-    entries = (entry.partition("=") for entry in _quiet(look, f"/proc/{pid}/environ").split("\0"))
+def _environ(files: ProbeFiles, pid: str) -> dict[str, str]:
+    entries = (entry.partition("=") for entry in _quiet(files, f"/proc/{pid}/environ").split("\0"))
     return {name: value for name, _, value in entries if name}
 
 
-def _quiet(look: Look, path: str) -> str:
+def _quiet(files: ProbeFiles, path: str) -> str:
     """Reads a file under /proc/PID; returns "" without a warning if the process has ended or access is denied."""
-    return look.text(path, quiet=range(1, 256)) or ""
+    return files.text(path, quiet=range(1, 256)) or ""
 
 
-def _host_of_process(look: Look, facades: Facades) -> str | None:
-    for pid, arguments in _processes(look, "ollama"):
-        if "serve" in arguments and is_trusted_process(look, facades, pid, "ollama"):
-            return _environ(look, pid).get("OLLAMA_HOST")
+def _host_of_process(files: ProbeFiles, facades: Facades) -> str | None:
+    for pid, arguments in _processes(files, "ollama"):
+        if "serve" in arguments and is_trusted_process(files, facades, pid, "ollama"):
+            return _environ(files, pid).get("OLLAMA_HOST")
     return None
 
 
-def _host_of_unit(look: Look) -> str | None:
+def _host_of_unit(files: ProbeFiles) -> str | None:
     """Returns the address from ollama's unit. The last setting counts; drop-ins override the unit."""
-    drop_ins = [f"{OLLAMA_UNITS[0]}/{name}" for name in look.listing(OLLAMA_UNITS[0]) or () if name.endswith(".conf")]
+    drop_ins = [f"{OLLAMA_UNITS[0]}/{name}" for name in files.listing(OLLAMA_UNITS[0]) or () if name.endswith(".conf")]
     for path in (*reversed(drop_ins), *(f"{directory}/ollama.service" for directory in OLLAMA_UNITS[1:])):
-        found = re.findall(r"^Environment=.*?\bOLLAMA_HOST=([^\s\"']+)", look.text(path) or "", re.MULTILINE)
+        found = re.findall(r"^Environment=.*?\bOLLAMA_HOST=([^\s\"']+)", files.text(path) or "", re.MULTILINE)
         if found:
             return found[-1]
     return None

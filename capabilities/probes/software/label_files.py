@@ -18,7 +18,7 @@ from ...values.labels import PREFIX, check_label_key
 from ...values.values import CapValue
 from ..access.findings import Findings
 from ..access.machine import Facades, FileStatus
-from ..access.reader import Look, Reader, reason
+from ..access.reader import ProbeFiles, Reader, reason
 
 # Limit in bytes of a file or hook output, as in node-feature-discovery.
 FILE_BYTES = 64 * 1024
@@ -41,7 +41,7 @@ def read_directory(reader: Reader, facades: Facades, directory: str) -> Findings
     """Returns the labels of all files in a directory, in the order of their names. Later files override."""
     findings = Findings("labels.d")
     for path, _ in ordinary_files(reader, facades, directory, findings):
-        text = Look(reader, findings).text(path)
+        text = ProbeFiles(reader, findings).text(path)
         if text is None:
             continue
         if len(text.encode("utf-8", "replace")) > FILE_BYTES:
@@ -59,7 +59,7 @@ def ordinary_files(
     reader: Reader, facades: Facades, directory: str, findings: Findings
 ) -> Iterator[tuple[str, FileStatus]]:
     """Yields the trusted files in a directory, without hidden and backup files."""
-    names = Look(reader, findings).listing(directory)
+    names = ProbeFiles(reader, findings).listing(directory)
     if not names or trusted(facades, directory, findings) is None:
         return
     if len(names) > FILES:

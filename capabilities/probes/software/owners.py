@@ -12,35 +12,35 @@ import sys
 import urllib.parse
 
 from ..access.machine import Facades
-from ..access.reader import Look
+from ..access.reader import ProbeFiles
 
 _LISTENING = "0A"
 # Fields of a line in /proc/net/tcp (proc(5)): local address, state and user.
 _LOCAL, _STATE, _USER = 1, 3, 7
 
 
-def is_trusted_process(look: Look, facades: Facades, pid: str, name: str) -> bool:
+def is_trusted_process(files: ProbeFiles, facades: Facades, pid: str, name: str) -> bool:
     """Returns True if the users of the process are trusted; otherwise adds a warning."""
-    users = _users_of(look, pid)
+    users = _users_of(files, pid)
     if not users:
-        return not look.exists("/proc/self/status")
+        return not files.exists("/proc/self/status")
     foreign = [uid for uid in users if uid not in facades.engine_users]
     if foreign:
-        look.findings.warn(name, _foreign(foreign[0]))
+        files.findings.warn(name, _foreign(foreign[0]))
     return not foreign
 
 
-def is_trusted_server(look: Look, facades: Facades, url: str, name: str) -> bool:
+def is_trusted_server(files: ProbeFiles, facades: Facades, url: str, name: str) -> bool:
     """Returns True if the server that answers at this URL is trusted; otherwise adds a warning."""
     parts = urllib.parse.urlsplit(url)
     host, port = parts.hostname or "", parts.port or 80
-    users = _listeners(look, host, port)
-    if not users and look.exists("/proc/net/tcp"):
-        look.findings.warn(f"{name} on port {port}", "not trusted: /proc/net/tcp does not show which user listens")
+    users = _listeners(files, host, port)
+    if not users and files.exists("/proc/net/tcp"):
+        files.findings.warn(f"{name} on port {port}", "not trusted: /proc/net/tcp does not show which user listens")
         return False
     foreign = sorted(uid for uid in users if uid not in facades.engine_users)
     for uid in foreign:
-        look.findings.warn(f"{name} on port {port}", _foreign(uid))
+        files.findings.warn(f"{name} on port {port}", _foreign(uid))
     return not foreign
 
 
@@ -48,18 +48,18 @@ def _foreign(uid: int) -> str:
     return f"not trusted: it runs as user {uid}; detect.engine_users names the trusted users"
 
 
-def _users_of(look: Look, pid: str) -> tuple[int, ...]:
+def _users_of(files: ProbeFiles, pid: str) -> tuple[int, ...]:
     """Returns the real and the effective user of a process: the first two numbers after `Uid:`.
 
     Anybody can start a setuid program, such as su, through a link called llama-server. Its effective user is then root.
     """
-    for line in (look.text(f"/proc/{pid}/status", quiet=range(1, 256)) or "").splitlines():
+    for line in (files.text(f"/proc/{pid}/status", quiet=range(1, 256)) or "").splitlines():
         if line.startswith("Uid:"):
             return tuple(int(number) for number in line.split()[1:3] if number.isdecimal())
     return ()
 
 
-def _listeners(look: Look, host: str, port: int) -> set[int]:
+def _listeners(files: ProbeFiles, host: str, port: int) -> set[int]:
     """Returns the uids that listen on `host:port` or, if there are none, on the wildcard address with that port.
 
     Sockets on other addresses do not count. Otherwise anybody could hide a real engine, by listening on 127.0.0.3.
@@ -68,7 +68,7 @@ def _listeners(look: Look, host: str, port: int) -> set[int]:
     written = _as_written(host)
     wildcards = (*_as_written("0.0.0.0"), *_as_written("::"))  # noqa: S104 - read, not bound
     for path in ("/proc/net/tcp", "/proc/net/tcp6"):
-        for line in (look.text(path, quiet=range(1, 256)) or "").splitlines()[1:]:
+        for line in (files.text(path, quiet=range(1, 256)) or "").splitlines()[1:]:
             fields = line.split()
             if len(fields) <= _USER or fields[_STATE] != _LISTENING or not fields[_USER].isdecimal():
                 continue

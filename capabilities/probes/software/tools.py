@@ -18,7 +18,7 @@ from ..access.deadline import JobOutcome, Work, run_all
 from ..access.findings import Findings
 from ..access.machine import Facades
 from ..access.programs import PROGRAM_SECONDS
-from ..access.reader import Look, Reader
+from ..access.reader import ProbeFiles, Reader
 from .engines import field, ollama_version
 
 # Directories of programs, in addition to PATH, which is short for services.
@@ -75,19 +75,19 @@ DOCKER_SOCKET = "/var/run/docker.sock"
 def probe(reader: Reader, facades: Facades) -> Findings:
     """Sets `tool_<name>`, and `tool_<name>_version` for some."""
     findings = Findings("tools")
-    look = Look(reader, findings)
+    files = ProbeFiles(reader, findings)
     directories = _directories(facades)
     for name, commands in PRESENT.items():
-        path = _found(look, directories, commands)
+        path = _found(files, directories, commands)
         if path is not None:
             findings.label(tool_label(name), True, path)
     asked: dict[str, Work[tuple[str, str] | None]] = {}
     for tool in TOOLS:
-        path = _found(look, directories, tool.commands)
+        path = _found(files, directories, tool.commands)
         if path is not None:
             findings.label(tool_label(tool.name), True, path)
         if path is not None or tool.name in BY_SOCKET:
-            asked[f"version of {tool.name}"] = Work(_asker(look, facades, tool, path), PROGRAM_SECONDS + 1)
+            asked[f"version of {tool.name}"] = Work(_asker(files, facades, tool, path), PROGRAM_SECONDS + 1)
     for tool_name, outcome in run_all(asked).items():
         _note(findings, tool_name.removeprefix("version of "), outcome)
     return findings
@@ -113,20 +113,20 @@ def version_in(output: str, version_pattern: re.Pattern[str]) -> str | None:
     return None if version in NO_VERSIONS else version
 
 
-def _asker(look: Look, facades: Facades, tool: Tool, path: str | None) -> Callable[[], tuple[str, str] | None]:
-    return lambda: _version(look, facades, tool, path)
+def _asker(files: ProbeFiles, facades: Facades, tool: Tool, path: str | None) -> Callable[[], tuple[str, str] | None]:
+    return lambda: _version(files, facades, tool, path)
 
 
-def _version(look: Look, facades: Facades, tool: Tool, path: str | None) -> tuple[str, str] | None:
+def _version(files: ProbeFiles, facades: Facades, tool: Tool, path: str | None) -> tuple[str, str] | None:
     """Returns the version of a tool and its source. Raises OSError when the program fails."""
     by_socket = BY_SOCKET.get(tool.name)
-    reported = by_socket(look, facades) if by_socket is not None else None
+    reported = by_socket(files, facades) if by_socket is not None else None
     if reported is not None and (path is None or reported[0] not in NO_VERSIONS):
         return reported
     if path is None:
         return None
     if tool.name == "go":
-        reported = _go_version(look, path)
+        reported = _go_version(files, path)
         if reported is not None:
             return reported
     if not _is_trusted(facades, path):
@@ -141,9 +141,9 @@ def _version(look: Look, facades: Facades, tool: Tool, path: str | None) -> tupl
     return (version, f"{path} {tool.argument}") if version is not None else None
 
 
-def _docker_version(look: Look, facades: Facades) -> tuple[str, str] | None:
+def _docker_version(files: ProbeFiles, facades: Facades) -> tuple[str, str] | None:
     """Returns the version of the docker server, if this user may access it."""
-    if not look.exists(DOCKER_SOCKET):
+    if not files.exists(DOCKER_SOCKET):
         return None
     try:
         answer = facades.http(f"unix:{DOCKER_SOCKET}:/version")
@@ -157,18 +157,18 @@ def _docker_version(look: Look, facades: Facades) -> tuple[str, str] | None:
     return (version, f"GET {DOCKER_SOCKET}/version") if isinstance(version, str) else None
 
 
-BY_SOCKET: dict[str, Callable[[Look, Facades], tuple[str, str] | None]] = {
+BY_SOCKET: dict[str, Callable[[ProbeFiles, Facades], tuple[str, str] | None]] = {
     "docker": _docker_version,
     "ollama": ollama_version,
 }
 
 
-def _go_version(look: Look, path: str) -> tuple[str, str] | None:
+def _go_version(files: ProbeFiles, path: str) -> tuple[str, str] | None:
     """Returns the version from the file that every Go distribution has."""
-    target = look.link(path)
+    target = files.link(path)
     real = posixpath.normpath(posixpath.join(posixpath.dirname(path), target)) if target else path
     file = posixpath.join(posixpath.dirname(posixpath.dirname(real)), "VERSION")
-    match = re.match(r"go" + _DOTTED, look.text(file) or "")
+    match = re.match(r"go" + _DOTTED, files.text(file) or "")
     return (match[1], file) if match is not None else None
 
 
@@ -177,10 +177,10 @@ def _directories(facades: Facades) -> tuple[str, ...]:
     return tuple(dict.fromkeys((*(entry.rstrip("/") for entry in listed if entry.startswith("/")), *DIRECTORIES)))
 
 
-def _found(look: Look, directories: tuple[str, ...], commands: tuple[str, ...]) -> str | None:
+def _found(files: ProbeFiles, directories: tuple[str, ...], commands: tuple[str, ...]) -> str | None:
     for command in commands:
         for directory in directories:
-            if look.exists(f"{directory}/{command}"):
+            if files.exists(f"{directory}/{command}"):
                 return f"{directory}/{command}"
     return None
 

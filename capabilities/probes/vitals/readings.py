@@ -9,7 +9,7 @@ import attrs
 from ...values.levels import THERMAL_STATES
 from ..access.findings import Findings
 from ..access.machine import Facades, is_linux
-from ..access.reader import NOT_FOR_THIS_DEVICE, Look, Reader
+from ..access.reader import NOT_FOR_THIS_DEVICE, ProbeFiles, Reader
 
 PRESSURE = "/proc/pressure"
 THERMAL = "/sys/class/thermal"
@@ -49,19 +49,19 @@ def probe(reader: Reader, facades: Facades) -> Findings:
         for key in ("load1_centi", "battery", "battery_percent", "power_source"):
             findings.vital(key, basics.get(key), "psutil")
         return findings
-    look = Look(reader, findings)
-    findings.vital("load1_centi", load(look), "/proc/loadavg")
-    _pressure(look)
-    paths = sensors(look)
-    findings.vital("thermal_max_celsius", hottest(look, paths), THERMAL)
-    findings.vital("thermal_state", thermal_state(look, thermal_limits(look, paths)), THERMAL)
-    power(look, supplies(look))
+    files = ProbeFiles(reader, findings)
+    findings.vital("load1_centi", load(files), "/proc/loadavg")
+    _pressure(files)
+    paths = sensors(files)
+    findings.vital("thermal_max_celsius", hottest(files, paths), THERMAL)
+    findings.vital("thermal_state", thermal_state(files, thermal_limits(files, paths)), THERMAL)
+    power(files, supplies(files))
     return findings
 
 
-def load(look: Look) -> int | None:
+def load(files: ProbeFiles) -> int | None:
     """Returns the load average over one minute, in hundredths."""
-    return parse_load(look.text("/proc/loadavg") or "")
+    return parse_load(files.text("/proc/loadavg") or "")
 
 
 def parse_load(text: str) -> int | None:
@@ -89,32 +89,32 @@ def pressure_vitals(cpu: str, memory: str) -> dict[str, int]:
     return found
 
 
-def _pressure(look: Look) -> None:
+def _pressure(files: ProbeFiles) -> None:
     """Sets the pressure vitals. If pressure is switched off in the kernel, the files exist but answer EOPNOTSUPP."""
     off = (errno.EOPNOTSUPP, errno.EINVAL)
-    cpu = look.text(f"{PRESSURE}/cpu", quiet=off)
-    memory = look.text(f"{PRESSURE}/memory", quiet=off)
+    cpu = files.text(f"{PRESSURE}/cpu", quiet=off)
+    memory = files.text(f"{PRESSURE}/memory", quiet=off)
     found = pressure_vitals(cpu or "", memory or "")
     for key, value in found.items():
-        look.findings.vital(key, value, PRESSURE)
-    if found or not look.findings.warnings:
-        look.findings.label("psi_available", bool(found), PRESSURE)
+        files.findings.vital(key, value, PRESSURE)
+    if found or not files.findings.warnings:
+        files.findings.label("psi_available", bool(found), PRESSURE)
 
 
-def sensors(look: Look) -> tuple[str, ...]:
+def sensors(files: ProbeFiles) -> tuple[str, ...]:
     """Returns the files with temperatures: thermal zones, and sensors inside processors."""
-    zones = [f"{THERMAL}/{name}/temp" for name in look.listing(THERMAL) or () if name.startswith("thermal_zone")]
-    for monitor in look.listing(HARDWARE_MONITORS) or ():
+    zones = [f"{THERMAL}/{name}/temp" for name in files.listing(THERMAL) or () if name.startswith("thermal_zone")]
+    for monitor in files.listing(HARDWARE_MONITORS) or ():
         base = f"{HARDWARE_MONITORS}/{monitor}"
-        if look.line(f"{base}/name", quiet=NOT_FOR_THIS_DEVICE) in PROCESSOR_MONITORS:
-            names = look.listing(base) or ()
+        if files.line(f"{base}/name", quiet=NOT_FOR_THIS_DEVICE) in PROCESSOR_MONITORS:
+            names = files.listing(base) or ()
             zones.extend(f"{base}/{name}" for name in names if re.fullmatch(r"temp[0-9]{1,3}_input", name))
     return tuple(zones)
 
 
-def hottest(look: Look, paths: Iterable[str]) -> int | None:
+def hottest(files: ProbeFiles, paths: Iterable[str]) -> int | None:
     """Returns the highest temperature in whole degrees. Failed sensors are ignored."""
-    degrees = [look.integer(path, quiet=NOT_FOR_THIS_DEVICE) for path in paths]
+    degrees = [files.integer(path, quiet=NOT_FOR_THIS_DEVICE) for path in paths]
     known = [value // 1000 for value in degrees if value is not None and COLDEST <= value // 1000 <= HOTTEST]
     return max(known, default=None)
 
@@ -128,7 +128,7 @@ class ThermalLimits:
     ending: int | None
 
 
-def thermal_limits(look: Look, paths: Iterable[str]) -> tuple[ThermalLimits, ...]:
+def thermal_limits(files: ProbeFiles, paths: Iterable[str]) -> tuple[ThermalLimits, ...]:
     """Returns the sensors with known limits: trip points of zones, `crit` and `emergency` of processor sensors.
 
     `max` of a processor sensor is not a limit: for Intel it is where fans run at full speed, for AMD a constant.
@@ -136,20 +136,20 @@ def thermal_limits(look: Look, paths: Iterable[str]) -> tuple[ThermalLimits, ...
     found: list[ThermalLimits] = []
     for path in paths:
         if path.startswith(THERMAL):
-            slowing, ending = _trips(look, path.removesuffix("/temp"))
+            slowing, ending = _trips(files, path.removesuffix("/temp"))
         else:
             stem = path.removesuffix("_input")
-            slowing, ending = _limit(look, f"{stem}_crit"), _limit(look, f"{stem}_emergency")
+            slowing, ending = _limit(files, f"{stem}_crit"), _limit(files, f"{stem}_emergency")
         if slowing is not None or ending is not None:
             found.append(ThermalLimits(path, slowing, ending))
     return tuple(found)
 
 
-def thermal_state(look: Look, limits: Iterable[ThermalLimits]) -> str | None:
+def thermal_state(files: ProbeFiles, limits: Iterable[ThermalLimits]) -> str | None:
     """Returns the state of the worst sensor; None when no sensor with a limit can be read."""
     worst: int | None = None
     for limit in limits:
-        value = look.integer(limit.path, quiet=NOT_FOR_THIS_DEVICE)
+        value = files.integer(limit.path, quiet=NOT_FOR_THIS_DEVICE)
         if value is None or not COLDEST <= value // 1000 <= HOTTEST:
             continue
         first = min(bound for bound in (limit.slowing, limit.ending) if bound is not None)
@@ -163,92 +163,92 @@ def thermal_state(look: Look, limits: Iterable[ThermalLimits]) -> str | None:
     return None if worst is None else THERMAL_STATES[worst]
 
 
-def _trips(look: Look, zone: str) -> tuple[int | None, int | None]:
+def _trips(files: ProbeFiles, zone: str) -> tuple[int | None, int | None]:
     """Returns a thermal zone's highest throttling temperature and lowest shutdown temperature, in 1/1000 C.
 
     If a zone has several throttling trip points, the lower ones only start the monitoring.
     """
     kinds: dict[bool, list[int]] = {True: [], False: []}
     for number in range(TRIPS):
-        kind = look.line(f"{zone}/trip_point_{number}_type", quiet=NOT_FOR_THIS_DEVICE)
+        kind = files.line(f"{zone}/trip_point_{number}_type", quiet=NOT_FOR_THIS_DEVICE)
         if kind is None:
             break
-        value = _limit(look, f"{zone}/trip_point_{number}_temp")
+        value = _limit(files, f"{zone}/trip_point_{number}_temp")
         if value is not None and kind in SLOWING_TRIPS | ENDING_TRIPS:
             kinds[kind in SLOWING_TRIPS].append(value)
     return max(kinds[True], default=None), min(kinds[False], default=None)
 
 
-def _limit(look: Look, path: str) -> int | None:
+def _limit(files: ProbeFiles, path: str) -> int | None:
     """Reads a temperature limit in 1/1000 C; None for 0 or a very high value, which mark an unused limit."""
-    value = look.integer(path, quiet=NOT_FOR_THIS_DEVICE)
+    value = files.integer(path, quiet=NOT_FOR_THIS_DEVICE)
     return value if value is not None and COLDEST <= value // 1000 <= HOTTEST else None
 
 
-def supplies(look: Look) -> tuple[tuple[str, str], ...] | None:
+def supplies(files: ProbeFiles) -> tuple[tuple[str, str], ...] | None:
     """Returns (directory, type) of the machine's own power supplies; None when they cannot be listed.
 
     Batteries of a mouse or headset are excluded, by their scope or by their name.
     """
-    names = look.listing(POWER)
-    if names is None and look.exists(POWER):
+    names = files.listing(POWER)
+    if names is None and files.exists(POWER):
         return None
     found: list[tuple[str, str]] = []
     for name in names or ():
         base = f"{POWER}/{name}"
-        kind = look.line(f"{base}/type", quiet=NOT_FOR_THIS_DEVICE)
-        scope = look.line(f"{base}/scope", quiet=NOT_FOR_THIS_DEVICE)
+        kind = files.line(f"{base}/type", quiet=NOT_FOR_THIS_DEVICE)
+        scope = files.line(f"{base}/scope", quiet=NOT_FOR_THIS_DEVICE)
         outside = scope == "Device" or (scope is None and PERIPHERALS.match(name) is not None)
         if kind is not None and not outside:
             found.append((base, kind))
     return tuple(found)
 
 
-def power(look: Look, found: tuple[tuple[str, str], ...] | None) -> None:
+def power(files: ProbeFiles, found: tuple[tuple[str, str], ...] | None) -> None:
     """Sets the vitals `battery`, `battery_percent` and `power_source`."""
     if found is None:
         return
 
     def line(path: str) -> str | None:
-        return look.line(path, quiet=NOT_FOR_THIS_DEVICE)
+        return files.line(path, quiet=NOT_FOR_THIS_DEVICE)
 
     batteries = [base for base, kind in found if kind == "Battery" and line(f"{base}/present") != "0"]
-    look.findings.vital("battery", bool(batteries), POWER)
+    files.findings.vital("battery", bool(batteries), POWER)
     if not batteries:
-        look.findings.vital("power_source", "ac", POWER)
+        files.findings.vital("power_source", "ac", POWER)
         return
-    look.findings.vital("battery_percent", _charge(look, batteries), POWER)
+    files.findings.vital("battery_percent", _charge(files, batteries), POWER)
     online = [(kind, line(f"{base}/online")) for base, kind in found if kind not in ("Battery", "UPS")]
     states = {line(f"{base}/status") for base in batteries}
     # An unplugged adapter reports 0, but so does an unused USB port.
     if any(state in ("1", "2") for _, state in online):
-        look.findings.vital("power_source", "ac", POWER)
+        files.findings.vital("power_source", "ac", POWER)
     elif "Discharging" in states or ("Mains", "0") in online:
-        look.findings.vital("power_source", "battery", POWER)
+        files.findings.vital("power_source", "battery", POWER)
     elif states & {"Charging", "Full", "Not charging"}:
-        look.findings.vital("power_source", "ac", POWER)
+        files.findings.vital("power_source", "ac", POWER)
     elif online:
-        look.findings.vital("power_source", "battery", POWER)
+        files.findings.vital("power_source", "battery", POWER)
 
 
-def _charge(look: Look, batteries: list[str]) -> int | None:
+def _charge(files: ProbeFiles, batteries: list[str]) -> int | None:
     """Returns the charge of all batteries together in percent, or the mean of their percentages."""
     now = full = 0
     for kind in ("energy", "charge"):
-        amounts = [(_amount(look, f"{base}/{kind}_now"), _amount(look, f"{base}/{kind}_full")) for base in batteries]
+        amounts = [(_amount(files, f"{base}/{kind}_now"), _amount(files, f"{base}/{kind}_full")) for base in batteries]
         known = [(held, most) for held, most in amounts if held is not None and most]
         if len(known) == len(batteries) > 1:
             now, full = sum(held for held, _ in known), sum(most for _, most in known)
             break
         if len(batteries) == 1 and known:
             now, full = known[0]
-    capacities = [look.integer(f"{base}/capacity", quiet=NOT_FOR_THIS_DEVICE) for base in batteries]
+    capacities = [files.integer(f"{base}/capacity", quiet=NOT_FOR_THIS_DEVICE) for base in batteries]
     percents = [min(100, value) for value in capacities if value is not None and 0 <= value <= FULLEST_PERCENT]
     if full and (len(batteries) > 1 or not percents):
         return max(0, min(100, now * 100 // full))
     return sum(percents) // len(percents) if percents else None
 
 
-def _amount(look: Look, path: str) -> int | None:
-    value = look.integer(path, quiet=NOT_FOR_THIS_DEVICE)
+def _amount(files: ProbeFiles, path: str) -> int | None:
+    value = files.integer(path, quiet=NOT_FOR_THIS_DEVICE)
     return value if value is not None and value >= 0 else None

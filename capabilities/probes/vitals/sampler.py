@@ -12,7 +12,7 @@ import threading
 from ...values.values import CapValue
 from ..access.findings import Findings
 from ..access.machine import Facades, is_linux
-from ..access.reader import Look, Reader
+from ..access.reader import ProbeFiles, Reader
 from ..host.cgroup import locate, memory_levels, memory_used
 from ..host.memory import MEMINFO, MIB, available_kib, smaller
 from . import readings as vitals
@@ -57,14 +57,14 @@ class Sampler:
         if self._samples % SLOW_SAMPLES == 0:
             self._refresh(listed=self._samples % LISTED_SAMPLES == 0)
         self._samples += 1
-        look = Look(self._reader, Findings("vitals"))
+        files = ProbeFiles(self._reader, Findings("vitals"))
         found = dict(self._slow)
-        load = vitals.load(look)
+        load = vitals.load(files)
         if load is not None:
             found["load1_centi"] = load
-        cpu, memory = (look.text(f"{vitals.PRESSURE}/{name}") or "" for name in ("cpu", "memory"))
+        cpu, memory = (files.text(f"{vitals.PRESSURE}/{name}") or "" for name in ("cpu", "memory"))
         found.update(vitals.pressure_vitals(cpu, memory))
-        available = self._available_mb(look)
+        available = self._available_mb(files)
         if available is not None:
             found["ram_available_mb"] = available
         return found
@@ -82,32 +82,32 @@ class Sampler:
             self._thread.join(FIRST_SECONDS if self._samples == 0 else 0)
 
     def _read_slow(self, listed: bool) -> None:  # noqa: FBT001 - a thread's argument
-        look = Look(self._reader, Findings("vitals"))
+        files = ProbeFiles(self._reader, Findings("vitals"))
         if listed:
-            self._list(look)
-        vitals.power(look, self._supplies)
-        found = look.findings.vitals
+            self._list(files)
+        vitals.power(files, self._supplies)
+        found = files.findings.vitals
         for key, value in (
-            ("thermal_max_celsius", vitals.hottest(look, self._sensors)),
-            ("thermal_state", vitals.thermal_state(look, self._thermal)),
-            ("cpu_busy_permille", self._busy_permille(look)),
+            ("thermal_max_celsius", vitals.hottest(files, self._sensors)),
+            ("thermal_state", vitals.thermal_state(files, self._thermal)),
+            ("cpu_busy_permille", self._busy_permille(files)),
         ):
             if value is not None:
                 found[key] = value
         self._slow = found
 
-    def _list(self, look: Look) -> None:
-        self._sensors = vitals.sensors(look)
-        self._thermal = vitals.thermal_limits(look, self._sensors)
-        self._supplies = vitals.supplies(look)
-        groups = locate(look)
+    def _list(self, files: ProbeFiles) -> None:
+        self._sensors = vitals.sensors(files)
+        self._thermal = vitals.thermal_limits(files, self._sensors)
+        self._supplies = vitals.supplies(files)
+        groups = locate(files)
         version, _ = groups.of("memory")
-        levels = memory_levels(look, groups)
+        levels = memory_levels(files, groups)
         self._limits = tuple((level.path.rpartition("/")[0], version, level.limit) for level in levels)
 
-    def _busy_permille(self, look: Look) -> int | None:
+    def _busy_permille(self, files: ProbeFiles) -> int | None:
         """Returns the share of time in which the CPUs were busy since the last call; None at the first."""
-        match = _TIMES.match(look.text("/proc/stat") or "")
+        match = _TIMES.match(files.text("/proc/stat") or "")
         times = [int(word[:19]) for word in match[1].split()[:_COLUMNS]] if match is not None else []
         if len(times) <= max(_IDLE_COLUMNS):
             return None
@@ -118,13 +118,13 @@ class Sampler:
         idle = min(passed, max(0, self._times[1] - before[1]))
         return (passed - idle) * 1000 // passed
 
-    def _available_mb(self, look: Look) -> int | None:
-        sizes = {match[1]: int(match[2]) for match in _SIZES.finditer(look.text(MEMINFO) or "")}
+    def _available_mb(self, files: ProbeFiles) -> int | None:
+        sizes = {match[1]: int(match[2]) for match in _SIZES.finditer(files.text(MEMINFO) or "")}
         available = available_kib(sizes, sizes.get("MemTotal") or None)
         if available is None:
             return None
         left: int | None = available * 1024
         for directory, version, limit in self._limits:
-            used = memory_used(look, directory, version)
+            used = memory_used(files, directory, version)
             left = smaller(left, limit if used is None else max(0, limit - used))
         return (left or 0) // MIB

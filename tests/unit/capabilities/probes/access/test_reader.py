@@ -7,7 +7,7 @@ import weakref
 import pytest
 from shoal.capabilities.probes.access.deadline import Work, run_all
 from shoal.capabilities.probes.access.findings import WARNINGS_PER_PROBE, Findings
-from shoal.capabilities.probes.access.reader import CachedReader, Look, SystemReader, integer, members, natural
+from shoal.capabilities.probes.access.reader import CachedReader, ProbeFiles, SystemReader, integer, members, natural
 
 
 @pytest.mark.parametrize(
@@ -76,7 +76,7 @@ def test_a_cached_reader_asks_once():
 def test_a_cached_failure_does_not_keep_the_cache_alive(tmp_path):
     reader = CachedReader(SystemReader())
     for _ in range(2):
-        assert Look(reader, Findings("test")).text(str(tmp_path / "absent")) is None
+        assert ProbeFiles(reader, Findings("test")).text(str(tmp_path / "absent")) is None
     alive = weakref.ref(reader)
     del reader
     assert alive() is None
@@ -85,21 +85,21 @@ def test_a_cached_failure_does_not_keep_the_cache_alive(tmp_path):
 def test_absence_is_no_warning_and_failure_is_one(pretend):
     machine = pretend({"/bad": {"errno": "EIO"}, "/no": {"errno": "ENODEV"}, "/odd": {"errno": "EINVAL"}, "/text": "x"})
     findings = Findings("test")
-    look = Look(machine.reader, findings)
-    assert [look.text(path) for path in ("/bad", "/no", "/none", "/text")] == [None, None, None, "x"]
-    assert look.text("/odd", quiet=(errno.EINVAL,)) is None
-    assert look.integer("/text") is None
+    files = ProbeFiles(machine.reader, findings)
+    assert [files.text(path) for path in ("/bad", "/no", "/none", "/text")] == [None, None, None, "x"]
+    assert files.text("/odd", quiet=(errno.EINVAL,)) is None
+    assert files.integer("/text") is None
     assert [str(warning) for warning in findings.warnings] == [
         "test: /bad: EIO: Input/output error",
         "test: /text: not a number: 'x'",
     ]
-    look.text("/bad")
+    files.text("/bad")
     assert len(findings.warnings) == 2
 
 
 def test_a_path_that_no_system_takes_is_a_warning():
     findings = Findings("test")
-    assert Look(SystemReader(), findings).text("/a\0b") is None
+    assert ProbeFiles(SystemReader(), findings).text("/a\0b") is None
     assert len(findings.warnings) == 1
 
 
