@@ -530,15 +530,21 @@ async def test_one_that_is_alone_does_not_forget_the_others(config, tmp_path):
 async def test_nothing_of_an_agent_stays_open(config):
     import psutil
 
-    process = psutil.Process()
+    async def descriptors():
+        """An agent that stops does not wait for its worker threads. One may still have a netlink socket open."""
+        with trio.fail_after(30):
+            while trio.to_thread.current_default_thread_limiter().borrowed_tokens:  # noqa: ASYNC110 - trio has no event
+                await trio.sleep(0.01)
+        return psutil.Process().num_fds()
+
     async with open_agent(config()):
         """The first one makes what the process keeps: threads, random sources."""
-    before, threads = process.num_fds(), threading.active_count()
+    before, threads = await descriptors(), threading.active_count()
     for _ in range(6):
         with contextlib.suppress(Crash):
             async with open_agent(config()):
                 raise Crash
-    assert process.num_fds() <= before
+    assert await descriptors() <= before
     assert threading.active_count() <= threads + 3, "trio keeps some idle threads for a time"
 
 
