@@ -18,11 +18,15 @@ from typing import Any, cast
 
 import attrs
 import structlog
+import trio
 
 from ...capabilities.values.errors import ValueRefused, shown
+from ...gossip.values.errors import UnknownNode
 from ...gossip.wire.codec import BODY_BYTES
+from ...placement.nodes.node_record import NodeRecord
 from ..client.frames import FrameReader, encode
-from ..errors import BadFrame, Refused, ShoalError, UnknownCall, from_wire, unexpected
+from ..errors import BadFrame, Refused, ShoalError, TryAgain, UnknownCall, from_wire, unexpected
+from ..net.driver import Driver
 from .agent_handle import AgentHandle
 from .caller import Caller, Level
 from .registry import Answer, Api, Command, Reach
@@ -31,6 +35,9 @@ log: structlog.typing.FilteringBoundLogger = structlog.get_logger("shoal.api")
 
 # Seconds to wait for an answer, which can need a write to disk.
 ANSWER_SECONDS = 5.0
+# Seconds between tries to call another node's agent. An agent that has just started does not know this node yet, and
+# refuses calls from unknown nodes. All calls between agents are idempotent.
+_ASK_AGAIN = (0.3, 0.6)
 # Older calls are refused: their caller no longer waits, and an attacker may have recorded them.
 FRESH_SECONDS = ANSWER_SECONDS
 # Hex digits in the name of an attempt: too many to guess or to repeat.
@@ -72,6 +79,59 @@ class Question:
         )
 
 
+class RemoteCalls:
+    """The calling side: sends calls to the agents of other nodes. The function `answer` is the called side."""
+
+    def __init__(self, driver: Driver) -> None:
+        self._driver = driver
+
+    async def ask(self, node: NodeRecord, call: str, arguments: Mapping[str, Any], caller: Caller) -> Answer:
+        """Forwards a call of `caller` to the agent of `node`. Raises that agent's error, or TryAgain for no answer."""
+        if node.state.is_gone:
+            raise TryAgain(
+                f"{node.name or node.node_id} is {node.state.value}: its agent cannot be asked",
+                hint="start the agent there again, or take another node: shoal place finds one",
+            )
+        question = Question(
+            node_id=node.node_id,
+            generation=node.generation,
+            call=call,
+            arguments=arguments,
+            uid=caller.uid,
+            level=caller.level,
+            clock=self._clock_of(node),
+            attempt=caller.attempt,
+        )
+        body = await self._answered(node, question)
+        if (clock := _reported_clock(body)) is not None:
+            body = await self._answered(node, attrs.evolve(question, clock=clock))
+        return answer_of(body, question)
+
+    def _clock_of(self, node: NodeRecord) -> float:
+        """Estimates the clock in another node's vitals: seconds since its start. Returns 0 if no vitals arrived yet."""
+        member = self._driver.node.member(bytes.fromhex(node.node_id))
+        return 0.0 if member is None or member.began_at is None else trio.current_time() - member.began_at
+
+    async def _answered(self, node: NodeRecord, question: Question) -> bytes:
+        """Returns the raw answer. Raises TryAgain when there is none within `ANSWER_SECONDS`."""
+        with trio.move_on_after(ANSWER_SECONDS):
+            for pause in (0.0, *_ASK_AGAIN):
+                await trio.sleep(pause)
+                body = await self._called(bytes.fromhex(node.node_id), question.encode())
+                if body is not None:
+                    return body
+        raise TryAgain(
+            f"the agent of {node.name or node.node_id} at {node.addr} did not answer",
+            hint="does TCP reach it, and is its version as new as this one?",
+        )
+
+    async def _called(self, node_id: bytes, body: bytes) -> bytes | None:
+        try:
+            return await self._driver.call(node_id, body, ANSWER_SECONDS)
+        except UnknownNode:
+            return None
+
+
 def answer_of(body: bytes, question: Question) -> Answer:
     """Parses and validates another agent's answer. It is untrusted: any holder of the cluster key can run an agent.
 
@@ -99,7 +159,7 @@ class _Late(Refused):
     """The call is too old, or the caller has a wrong reading of our clock."""
 
 
-def reported_clock(body: bytes) -> float | None:
+def _reported_clock(body: bytes) -> float | None:
     """Returns the clock reading that the target sends when it refuses a call as late; None for other answers."""
     clock = _message(body).get("clock")
     return clock if isinstance(clock, float) else None

@@ -6,7 +6,11 @@ from collections.abc import Mapping
 
 import attrs
 
+from ...gossip.values.address import address_text
+from ...gossip.values.member import Member, SectionKind
+from ...placement.index.view import View
 from ..node.keys.facts import RingFacts
+from ..node.sections import agent_version
 
 
 @attrs.frozen(kw_only=True)
@@ -23,6 +27,18 @@ class PeerFacts:
     udp: bool | None = None
     udp_full: bool | None = None
     tcp: bool | None = None
+
+    @classmethod
+    def of(cls, member: Member, view: View) -> PeerFacts:
+        """Returns the facts that gossip has brought, without asking the member."""
+        record = view.get(member.node_id.hex())
+        section = member.sections.get(SectionKind.RECORD)
+        return cls(
+            name="" if record is None else record.name,
+            addr="" if member.address is None else address_text(member.address),
+            version=None if section is None else agent_version(section.payload),
+            udp_broken=member.udp_broken,
+        )
 
 
 @attrs.frozen(kw_only=True)

@@ -1,4 +1,4 @@
-"""`Agent`: constructs one agent from its parts, runs them in one nursery, and stops them in order.
+"""`Agent`: puts the local API in front of the parts, runs them in one nursery, and stops them in order.
 
 Start: local socket, state directory and generation, gossip sockets, detection, own record, gossip, local API, READY.
 The local socket comes first, because its lock stops a second agent before it changes anything. The generation must be
@@ -14,24 +14,16 @@ Stop: leave the cluster, then everything else at once. `process.main` runs an ag
 import contextlib
 import functools
 import socket
-import time
-from collections.abc import Callable, Sequence
-from pathlib import Path
+from collections.abc import Callable
 
 import structlog
 import trio
 
-from ...gossip.values.member import Address
 from ..api.calls.table import api_for
 from ..api.registry import Api
 from ..api.remote import answer as answer_node
-from ..cluster.known_peers import remembered
 from ..config.config import Config
-from ..errors import BadConfiguration, Refused, ShoalError
-from ..net.endpoint import Endpoint, open_endpoint
-from ..net.seeds import check_seeds
-from ..node.identity import take_identity
-from ..node.state.directory import RETRY_SECONDS, StateDirectory
+from ..errors import BadConfiguration, Refused
 from .exception_groups import raise_as_it_was, sole_exception
 from .handle import RunningAgent
 from .listeners import open_listeners
@@ -72,18 +64,7 @@ class Agent:
             listeners = open_listeners(config, undo, handed)
             self._has_group = listeners.local is None or listeners.local.group is not None
             self._http_address = "" if listeners.loopback is None else listeners.loopback.path
-            directory = config.node.state_dir
-            state = StateDirectory(Path(directory)) if directory else None
-            if state is not None:
-                undo.callback(state.close)
-            identity = take_identity(state, time.time_ns() // 1_000_000)
-            check_seeds(config.gossip.seeds)
-            known = remembered(state)
-            endpoint = _endpoint(config, known, waits=waits)
-            if isinstance(endpoint, Endpoint):
-                undo.callback(endpoint.close)
-            self.parts: AgentParts = assemble(config, state, identity, endpoint, known)
-            undo.callback(self.parts.driver.close)
+            self.parts: AgentParts = assemble(config, undo, waits=waits)
             self.handle: RunningAgent = RunningAgent(
                 config, self.parts, reread=reread or (lambda: config), stop=self.stop, http=listeners.http_places
             )
@@ -157,33 +138,13 @@ class Agent:
 
     async def _start(self, nursery: trio.Nursery) -> None:
         parts = self.parts
-        # The record refers to the clock of the vitals, so the vitals come first.
-        parts.driver.set_vitals(parts.own_record.vitals())
-        try:
-            parts.own_record.fit()
-            parts.own_record.publish()
-        except Refused as error:
-            raise BadConfiguration(f"this node's record: {error.message}", hint=error.hint) from error
-        parts.schedule.announce()
-        parts.claims.announce()
-        parts.histories.announce()
+        self._publish_own_sections()
         if parts.keys is not None:
-            parts.keys.announce()
             nursery.start_soon(parts.keys.run)
             nursery.start_soon(parts.keys.run_removals)
         await nursery.start(self._run_gossip)
-        nursery.start_soon(parts.sampler.run)
-        nursery.start_soon(parts.own_record.watch)
-        nursery.start_soon(parts.histories.run)
-        nursery.start_soon(parts.claims.run)
-        nursery.start_soon(parts.links.watch, parts.roster.links_changed)
-        nursery.start_soon(parts.roster.log.run)
-        if self._config.detect.enabled:
-            nursery.start_soon(parts.engines.run)
-        if parts.state is not None:
-            nursery.start_soon(_keep_trying, parts.state)
-        if parts.peers is not None:
-            nursery.start_soon(parts.peers.run)
+        for task in parts.tasks(self._config):
+            nursery.start_soon(task)
         for server in self._servers:
             await nursery.start(server.run)
         nursery.start_soon(parts.own_record.complete)
@@ -197,6 +158,22 @@ class Agent:
             **({"why": parts.addresses.why} if parts.addresses.why else {}),
             **({"http": self._http_address} if self._http_address else {}),
         )
+
+    def _publish_own_sections(self) -> None:
+        """Gives gossip everything that this node says about itself, before the first packet is sent."""
+        parts = self.parts
+        # The record refers to the clock of the vitals, so the vitals come first.
+        parts.driver.set_vitals(parts.own_record.vitals())
+        try:
+            parts.own_record.fit()
+            parts.own_record.publish()
+        except Refused as error:
+            raise BadConfiguration(f"this node's record: {error.message}", hint=error.hint) from error
+        parts.schedule.announce()
+        parts.claims.announce()
+        parts.histories.announce()
+        if parts.keys is not None:
+            parts.keys.announce()
 
     @trio.lowlevel.enable_ki_protection
     async def _run_gossip(self, task_status: trio.TaskStatus[None]) -> None:
@@ -227,28 +204,3 @@ class Agent:
         if self._config.node.leave_on_stop or self.handle.leaving:
             with trio.move_on_after(LEAVE_SECONDS):
                 await self.parts.driver.leave()
-
-
-def _endpoint(config: Config, known: Sequence[Address], *, waits: bool) -> Endpoint | ShoalError:
-    """Returns the endpoint of gossip, or the error if there is no address yet and this agent `waits`."""
-    try:
-        return open_endpoint(config.gossip, known)
-    except ShoalError as error:
-        if not (waits and error.passes):
-            raise
-        return error
-
-
-@trio.lowlevel.enable_ki_protection
-async def _keep_trying(state: StateDirectory) -> None:
-    """Retries failed writes to the state directory. Logs when a write problem appears, changes or ends."""
-    told = state.trouble
-    while True:
-        await trio.sleep(RETRY_SECONDS)
-        await trio.to_thread.run_sync(state.retry)
-        if state.trouble != told:
-            told = state.trouble
-            if told:
-                log.warning("state.trouble", what=told)
-            else:
-                log.info("state.written", path=str(state.path))

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import random
 import time
 from collections.abc import Iterable, Mapping, Sequence
 
@@ -11,7 +10,7 @@ import trio
 
 from ...gossip.values.address import address_text
 from ...gossip.values.effects import Note
-from ...gossip.values.member import Address, Member, SectionKind, State
+from ...gossip.values.member import Address, Member, State
 from ...placement.index.view import View
 from .. import __version__
 from ..cluster.doctor import REFUSED_SECONDS
@@ -22,39 +21,38 @@ from ..cluster.unreachable import unreachable_text
 from ..config.config import Config
 from ..config.own_address import is_outward
 from ..config.seed_sources import seed_text
-from ..net.driver import Driver
+from ..net.peer_checks import PeerAnswers, ask_peers, listening_at
 from ..net.seeds import resolve_seeds
-from ..node.sections import agent_version
 from .parts import AgentParts
 
-# Limit of peers to ask: all of a small cluster, a sample of a large one.
-PEERS_ASKED = 64
-# Pings to each peer. At 20 % packet loss, about one peer in twenty fails all three.
-TRIES = 3
-_LOOK_SECONDS = 0.05
-_TCP_SECONDS = 2.0
 _LIVE = (State.ALIVE, State.SUSPECT)
 
 
 async def examine(agent: AgentParts, config: Config) -> DoctorFacts:
-    """Pings up to `PEERS_ASKED` peers by UDP, silent ones by TCP, and resolves the seeds."""
-    gossip, node, state, keys = config.gossip, agent.node, agent.state, agent.keys
+    """Asks the peers and resolves the seeds at the same time, then adds what this agent knows by itself."""
+    node = agent.node
     peers = {m.node_id: m for m in node.members() if m.state in _LIVE and m.node_id != node.identity.node_id}
     unresolved: Mapping[str, str] = {}
-    answers: dict[bytes, _Answers] = {}
     listening: list[str] = []
 
     @trio.lowlevel.enable_ki_protection
     async def look_up() -> None:
         nonlocal unresolved
-        found, unresolved = await resolve_seeds(gossip.seeds)
+        found, unresolved = await resolve_seeds(config.gossip.seeds)
         # Nodes that missed a rotation together have each other as peers, and miss the rest of the cluster.
         absent = _missed_addresses(agent) if peers else (*found, *node.snapshot())
-        listening.extend(await _listening(absent, agent.address))
+        listening.extend(await listening_at(absent, agent.address))
 
     async with trio.open_nursery() as nursery:
         nursery.start_soon(look_up)
-        nursery.start_soon(_ask, agent.driver, peers, answers)
+        answers = await ask_peers(agent.driver, peers)
+    asked = tuple(_peer(member, agent.roster.view, answers.get(node_id)) for node_id, member in peers.items())
+    return attrs.evolve(_own_facts(agent, config), peers=asked, unresolved=unresolved, listening=tuple(listening))
+
+
+def _own_facts(agent: AgentParts, config: Config) -> DoctorFacts:
+    """Returns the facts that need no network."""
+    gossip, node, state, keys = config.gossip, agent.node, agent.state, agent.keys
     bound = gossip.bind if agent.addresses.missing else agent.driver.bound
     return DoctorFacts(
         clocks_ahead=_clocks_ahead(agent),
@@ -72,9 +70,6 @@ async def examine(agent: AgentParts, config: Config) -> DoctorFacts:
         state_trouble=state.trouble if state is not None else "",
         conflicts=agent.observer.conflicts,
         seeds=tuple(map(seed_text, gossip.seeds)),
-        unresolved=unresolved,
-        peers=tuple(_peer(member, agent.roster.view, answers.get(node_id)) for node_id, member in peers.items()),
-        listening=tuple(listening),
         missed=_missed(agent),
         is_starting=time.monotonic() - agent.started_at < MISSED_SECONDS,
         refusals=tuple(refusals(agent.driver.notes)),
@@ -117,78 +112,10 @@ def _clocks_ahead(agent: AgentParts) -> Mapping[str, float]:
     return {agent.roster.name_of(node_id): seconds for node_id, seconds in ahead.items() if node_id != here}
 
 
-@attrs.define
-class _Answers:
-    """The answers of one peer."""
-
-    udp: bool = False
-    udp_full: bool = False
-    tcp: bool | None = None
-
-
-@trio.lowlevel.enable_ki_protection
-async def _ask(driver: Driver, peers: Mapping[bytes, Member], answers: dict[bytes, _Answers]) -> None:
-    chosen = random.sample(sorted(peers), min(PEERS_ASKED, len(peers)))
-    answers |= {node_id: _Answers() for node_id in chosen}
-    wait = 2 * driver.node.settings.probe_timeout
-    for _ in range(TRIES):
-        await _echo_round(driver, answers, wait)
-    async with trio.open_nursery() as nursery:
-        for node_id, answer in answers.items():
-            address = peers[node_id].address
-            if not answer.udp and address is not None:
-                nursery.start_soon(_try_tcp, address, answer)
-
-
-async def _echo_round(driver: Driver, answers: Mapping[bytes, _Answers], wait: float) -> None:
-    """Pings the peers that have not answered, and waits for the answers."""
-    waiting: dict[int, tuple[_Answers, bool]] = {}
-    for node_id, answer in answers.items():
-        for full in (False, True):
-            if not (answer.udp_full if full else answer.udp):
-                number = driver.echo(node_id, full=full)
-                if number is not None:
-                    waiting[number] = (answer, full)
-    until = trio.current_time() + wait
-    while waiting and trio.current_time() < until:
-        await trio.sleep(_LOOK_SECONDS)
-        for number in [number for number in waiting if driver.node.echoed(number)]:
-            answer, full = waiting.pop(number)
-            answer.udp_full, answer.udp = answer.udp_full or full, True
-
-
-@trio.lowlevel.enable_ki_protection
-async def _try_tcp(address: Address, answer: _Answers) -> None:
-    answer.tcp = False
-    with trio.move_on_after(_TCP_SECONDS):
-        try:
-            stream = await trio.open_tcp_stream(*address)
-        except OSError:
-            return
-        await trio.aclose_forcefully(stream)
-        answer.tcp = True
-
-
-async def _listening(addresses: Iterable[Address], here: Address) -> list[str]:
-    """Returns the addresses that accept a connection, except our own."""
-    answers = {address: _Answers() for address in dict.fromkeys(addresses) if address != here}
-    async with trio.open_nursery() as nursery:
-        for address, answer in [*answers.items()][:PEERS_ASKED]:
-            nursery.start_soon(_try_tcp, address, answer)
-    return [address_text(address) for address, answer in answers.items() if answer.tcp]
-
-
-def _peer(member: Member, view: View, answers: _Answers | None) -> PeerFacts:
-    record = view.get(member.node_id.hex())
-    section = member.sections.get(SectionKind.RECORD)
-    return PeerFacts(
-        name="" if record is None else record.name,
-        addr="" if member.address is None else address_text(member.address),
-        version=None if section is None else agent_version(section.payload),
-        udp_broken=member.udp_broken,
-        udp=None if answers is None else answers.udp,
-        udp_full=None if answers is None else answers.udp_full,
-        tcp=None if answers is None else answers.tcp,
+def _peer(member: Member, view: View, answers: PeerAnswers | None) -> PeerFacts:
+    known = PeerFacts.of(member, view)
+    return (
+        known if answers is None else attrs.evolve(known, udp=answers.udp, udp_full=answers.udp_full, tcp=answers.tcp)
     )
 
 

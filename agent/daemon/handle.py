@@ -12,47 +12,35 @@ import structlog
 import trio
 
 from ...capabilities.values.values import CapValue
-from ...gossip.values.address import address_text
-from ...gossip.values.errors import UnknownNode
 from ...gossip.values.member import Address
 from ...placement.index.view import View
 from ...placement.nodes.node_record import NodeRecord
 from ...placement.rules.chance import request_seed
+from ..api.agent_handle import AgentHandle
 from ..api.caller import Caller
 from ..api.metrics.metric import Family, read_all
-from ..api.remote import ANSWER_SECONDS, Question, answer_of, reported_clock
 from ..cluster.known_peers import KnownPeer
-from ..cluster.subscriptions import Subscriptions
 from ..config.config import Config
 from ..config.seed_sources import seed_text
 from ..errors import TryAgain
-from ..net.seeds import resolve_each
-from ..node.claims.claims import Claims
 from ..node.claims.devices import Device
 from ..node.clock import ahead_of_peers, apart
-from ..node.history import Histories
 from ..node.record.reloaded import Reloaded
-from ..node.runtimes import Runtimes
-from ..node.schedule import Schedule
 from ..node.sections import LabelSource
 from .parts import AgentParts
 
 if TYPE_CHECKING:
     from ..cluster.doctor_facts import DoctorFacts
-    from ..node.keys.keyring import KeyManager
 
 log: structlog.typing.FilteringBoundLogger = structlog.get_logger("shoal.agent")
 
 # Seconds after which `join` reports who did not answer. A name is normally resolved after one or two round trips.
 JOIN_SECONDS = 5.0
-# Seconds between tries to call another node's agent. An agent that has just started does not know this node yet, and
-# refuses calls from unknown nodes. All calls between agents are idempotent.
-_ASK_AGAIN = (0.3, 0.6)
 # Random seeds of placements are cut to 53 bits, because larger integers are not exact in JSON.
 _SEED_SHIFT = 64 - 53
 
 
-class RunningAgent:
+class RunningAgent(AgentHandle):
     """Implements `AgentHandle` with the parts of an agent.
 
     `ready`: the agent serves requests. `leaving`: a leave was started. `ending`: it leaves or stops. `reread`: returns
@@ -73,19 +61,18 @@ class RunningAgent:
         self.ready = False
         self.leaving: bool = False
         self.ending: trio.Event = trio.Event()
-        self.watchers: Subscriptions = parts.roster.watchers
-        self.histories: Histories = parts.histories
-        self.schedule: Schedule = parts.schedule
-        self.runtimes: Runtimes = parts.runtimes
-        self.claims: Claims = parts.claims
-        self.keys: KeyManager | None = parts.keys
+        self.watchers = parts.roster.watchers
+        self.histories = parts.histories
+        self.schedule = parts.schedule
+        self.runtimes = parts.runtimes
+        self.claims = parts.claims
+        self.keys = parts.keys
         self._parts = parts
         self._reread = reread
         self._stop = stop
         self._http = http
         self._reloading = trio.Lock()
         self._examining = trio.Lock()
-        self._started = time.monotonic()
         self._placements = itertools.count()
         self._clock = trio.lowlevel.current_clock()
 
@@ -127,49 +114,7 @@ class RunningAgent:
     async def ask_node(
         self, node: NodeRecord, call: str, arguments: Mapping[str, Any], caller: Caller
     ) -> dict[str, Any]:
-        if node.state.is_gone:
-            raise TryAgain(
-                f"{node.name or node.node_id} is {node.state.value}: its agent cannot be asked",
-                hint="start the agent there again, or take another node: shoal place finds one",
-            )
-        question = Question(
-            node_id=node.node_id,
-            generation=node.generation,
-            call=call,
-            arguments=arguments,
-            uid=caller.uid,
-            level=caller.level,
-            clock=self._clock_of(node),
-            attempt=caller.attempt,
-        )
-        body = await self._answered(node, question)
-        if (clock := reported_clock(body)) is not None:
-            body = await self._answered(node, attrs.evolve(question, clock=clock))
-        return answer_of(body, question)
-
-    def _clock_of(self, node: NodeRecord) -> float:
-        """Estimates the clock in another node's vitals: seconds since its start. Returns 0 if no vitals arrived yet."""
-        member = self._parts.node.member(bytes.fromhex(node.node_id))
-        return 0.0 if member is None or member.began_at is None else self.now() - member.began_at
-
-    async def _answered(self, node: NodeRecord, question: Question) -> bytes:
-        """Returns the raw answer. Raises TryAgain when there is none within `ANSWER_SECONDS`."""
-        with trio.move_on_after(ANSWER_SECONDS):
-            for pause in (0.0, *_ASK_AGAIN):
-                await trio.sleep(pause)
-                body = await self._called(bytes.fromhex(node.node_id), question.encode())
-                if body is not None:
-                    return body
-        raise TryAgain(
-            f"the agent of {node.name or node.node_id} at {node.addr} did not answer",
-            hint="does TCP reach it, and is its version as new as this one?",
-        )
-
-    async def _called(self, node_id: bytes, body: bytes) -> bytes | None:
-        try:
-            return await self._parts.driver.call(node_id, body, ANSWER_SECONDS)
-        except UnknownNode:
-            return None
+        return await self._parts.remote.ask(node, call, arguments, caller)
 
     @property
     def warnings(self) -> Sequence[str]:
@@ -216,7 +161,7 @@ class RunningAgent:
             "state_dir": self.config.node.state_dir,
             "disk_free_mb": dict(parts.own_record.free_mib),
             "warnings": list(self.warnings),
-            "uptime_s": round(time.monotonic() - self._started, 3),
+            "uptime_s": round(time.monotonic() - parts.started_at, 3),
             "gossip": {**parts.node.counters, **parts.driver.counters},
         }
 
@@ -277,12 +222,7 @@ class RunningAgent:
         Raises:
             TryAgain: this node has no address yet.
         """
-        if why := self._parts.addresses.missing:
-            raise TryAgain(f"this node cannot join yet: {why}", hint="set gossip.bind, or connect the network")
-        found, _ = await resolve_each(addresses)
-        wanted = [{address_text(one) for one in found[address]} for address in addresses if address in found]
-        answered = 0
-        self._parts.driver.join(addresses)
+        wanted, answered = await self._parts.addresses.join(addresses), 0
         with trio.move_on_after(JOIN_SECONDS), self.watchers.subscribe() as changes:
             while (answered := self._living_of(wanted)) < len(wanted):
                 await changes.next_change()

@@ -1,4 +1,7 @@
-"""Constructs the parts of one agent from its configuration. Starts nothing and sends nothing."""
+"""The composition: constructs the parts of one agent from its configuration. Starts nothing and sends nothing.
+
+Only this module imports all of `node`, `cluster` and `net`. A part gets its neighbours as arguments or callbacks.
+"""
 
 from __future__ import annotations
 
@@ -6,8 +9,10 @@ import os
 import random
 import socket
 import time
-from collections.abc import Sequence
+from collections.abc import Awaitable, Callable, Iterator, Sequence
+from contextlib import ExitStack, closing
 from functools import partial
+from pathlib import Path
 from typing import TYPE_CHECKING
 
 import attrs
@@ -19,8 +24,9 @@ from ...gossip.values.errors import SectionTooLarge
 from ...gossip.values.member import Address, Identity, SectionKind
 from ...gossip.values.vitals import Vitals
 from .. import __version__
+from ..api.remote import RemoteCalls
 from ..cluster.events import NodeObserver
-from ..cluster.known_peers import PeerMemory
+from ..cluster.known_peers import PeerMemory, remembered
 from ..cluster.roster import Roster
 from ..cluster.unreachable import unreachable_text
 from ..config.config import Config, GossipConfig
@@ -28,19 +34,22 @@ from ..config.node_name import name_of_host
 from ..config.profiles import settings_of
 from ..errors import Refused, ShoalError
 from ..net.driver import Driver
-from ..net.endpoint import NOWHERE, AddressWatch, Endpoint
+from ..net.endpoint import NOWHERE, AddressWatch, Endpoint, open_endpoint
 from ..net.links import Links
+from ..net.seeds import check_seeds
 from ..net.udp import unbound_pair
 from ..node.claims.claims import Claims
 from ..node.clock import Clock, ClockReading
 from ..node.engines import EngineMonitor
 from ..node.history import Histories
+from ..node.identity import take_identity
 from ..node.keys.source import ring_of
 from ..node.record.own_record import OwnRecord
 from ..node.record.runtime_labels import is_administrators
 from ..node.runtimes import Runtimes
 from ..node.schedule import Schedule
 from ..node.state.directory import StateDirectory
+from ..node.state.retries import retry_writes
 from ..node.vitals import VitalsSampler
 
 if TYPE_CHECKING:
@@ -70,6 +79,7 @@ class AgentParts:
     peers: PeerMemory | None
     addresses: AddressWatch
     links: Links
+    remote: RemoteCalls
 
     @property
     def address(self) -> Address:
@@ -87,34 +97,62 @@ class AgentParts:
         missing = self.addresses.missing
         return f"no gossip yet: {missing}" if missing else unreachable_text(self.node)
 
+    def tasks(self, config: Config) -> Iterator[Callable[[], Awaitable[object]]]:
+        """Yields the tasks that start after gossip, in any order, and run until the agent stops."""
+        yield from (self.sampler.run, self.own_record.watch, self.histories.run, self.claims.run, self.roster.log.run)
+        yield partial(self.links.watch, self.roster.links_changed)
+        if config.detect.enabled:
+            yield self.engines.run
+        if self.state is not None:
+            yield partial(retry_writes, self.state)
+        if self.peers is not None:
+            yield self.peers.run
 
-def assemble(
+
+def assemble(config: Config, undo: ExitStack, *, waits: bool) -> AgentParts:
+    """Opens the state directory and the gossip sockets, and returns the connected parts. `undo` closes everything.
+
+    `waits`: it is no error if this machine has no address yet.
+
+    Raises:
+        ShoalError: the state directory, a seed, the gossip address or the key file cannot be used.
+    """
+    directory = config.node.state_dir
+    state = undo.enter_context(closing(StateDirectory(Path(directory)))) if directory else None
+    identity = take_identity(state, time.time_ns() // 1_000_000)
+    check_seeds(config.gossip.seeds)
+    known = remembered(state)
+    try:
+        endpoint = undo.enter_context(closing(open_endpoint(config.gossip, known)))
+    except ShoalError as error:
+        if not (waits and error.passes):
+            raise
+        endpoint = error
+    parts = _construct(config, state, identity, endpoint, known)
+    undo.callback(parts.driver.close)
+    _connect(parts, config)
+    return parts
+
+
+def _construct(
     config: Config,
     state: StateDirectory | None,
     identity: Identity,
     endpoint: Endpoint | ShoalError,
     known: Sequence[Address],
 ) -> AgentParts:
-    """Constructs all parts, then connects them. The caller owns the endpoint and the state directory.
-
-    `endpoint`: an error if this machine has no address yet. `known`: addresses of nodes that an earlier run stored.
-
-    Raises:
-        BadConfiguration: an unusable key file.
-    """
+    """Constructs the parts. `endpoint`: an error if there is no address yet. `known`: peers of an earlier run."""
     name = config.node.name or name_of_host(socket.gethostname(), identity.node_id.hex())
-    clock, links = Clock(), Links()
+    clock, links, keys = Clock(), Links(), _keys(config, state)
     is_bound = isinstance(endpoint, Endpoint)
     address, udp, tcp = (endpoint.address, endpoint.udp, endpoint.tcp) if is_bound else (NOWHERE, *unbound_pair())
-    keys = _keys(config, state)
     node = _node(config.gossip, identity, address, keys, known)
     roster = _roster(node, clock, links)
-    peers = None if state is None else PeerMemory(state, address, node, lambda: roster.view)
     observer = NodeObserver(roster, keys, state, identity)
     driver = Driver(node, udp, tcp, seeds=config.gossip.seeds, observer=observer)
     own_record = OwnRecord(name, __version__, config.detect, config.labels, state, send=partial(_send_record, driver))
     publish = {kind: partial(driver.publish, kind) for kind in SectionKind}
-    parts = AgentParts(
+    return AgentParts(
         name=name,
         clock=clock,
         started_at=time.monotonic(),
@@ -131,12 +169,11 @@ def assemble(
         claims=Claims(state, clock),
         runtimes=Runtimes(publish[SectionKind.RUNTIMES]),
         engines=EngineMonitor(publish[SectionKind.ENGINES], clock, config.detect, lambda: own_record.warnings),
-        peers=peers,
+        peers=None if state is None else PeerMemory(state, address, node, lambda: roster.view),
         addresses=AddressWatch(config.gossip, driver, endpoint, known),
         links=links,
+        remote=RemoteCalls(driver),
     )
-    _connect(parts, config)
-    return parts
 
 
 def _keys(config: Config, state: StateDirectory | None) -> KeyManager | None:

@@ -6,7 +6,7 @@ its local users without gossip, and `AddressWatch.wait` binds as soon as there i
 
 import contextlib
 import socket
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 
 import attrs
 import structlog
@@ -16,11 +16,11 @@ from ...gossip.values.address import address_text
 from ...gossip.values.member import Address
 from ..config.addresses import GOSSIP_PORT
 from ..config.config import GossipConfig
-from ..errors import NoRoute, ShoalError
+from ..errors import NoRoute, ShoalError, TryAgain
 from .advertise import advertised, is_found
 from .choice import Choice, choose, with_port
 from .driver import Driver
-from .seeds import resolve_seeds
+from .seeds import resolve_each, resolve_seeds
 from .udp import UdpSocket, bind_pair, zone_of
 
 log: structlog.typing.FilteringBoundLogger = structlog.get_logger("shoal.agent")
@@ -106,6 +106,18 @@ class AddressWatch:
         if self.missing and corrected == gossip:
             self._gossip = corrected
         return self._gossip
+
+    async def join(self, seeds: Sequence[Address]) -> list[set[str]]:
+        """Starts a join from the current address. Returns the addresses of each seed that resolves, as text.
+
+        Raises:
+            TryAgain: this node has no address yet.
+        """
+        if why := self.missing:
+            raise TryAgain(f"this node cannot join yet: {why}", hint="set gossip.bind, or connect the network")
+        found, _ = await resolve_each(seeds)
+        self._driver.join(seeds)
+        return [set(map(address_text, found[seed])) for seed in seeds if seed in found]
 
     @trio.lowlevel.enable_ki_protection
     async def wait(self) -> None:

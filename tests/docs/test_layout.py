@@ -1,8 +1,10 @@
-"""Folders and modules stay small enough to be read at a glance, and a class name has one meaning."""
+"""Folders and modules stay small, a class name has one meaning, and only one module knows all rooms."""
 
 import re
 from collections import Counter
 from pathlib import Path
+
+import grimp
 
 TREE = Path(__file__).parents[2]
 PACKAGES = ("agent", "gossip", "capabilities", "placement")
@@ -35,3 +37,15 @@ def test_no_class_name_is_defined_twice_without_a_reason():
     source = "".join(path.read_text() for path in modules(*PACKAGES))
     names = re.findall(r"^ *class _?(\w+)[(:]", source, re.MULTILINE)
     assert Counter(names) - Counter(set(names)) == Counter(" ".join(SHARED_NAMES.values()).split())
+
+
+def test_only_the_composition_knows_all_rooms_of_the_agent():
+    """Imports inside functions and imports for types count too."""
+    graph = grimp.build_graph("shoal.agent", cache_dir=None)
+
+    def rooms(module):
+        known = {module, *graph.find_modules_directly_imported_by(module)}
+        return {name.removeprefix("shoal.agent.").partition(".")[0] for name in known}
+
+    found = {module for module in graph.modules if rooms(module) >= {"node", "cluster", "net"}}
+    assert found == {"shoal.agent.daemon.parts"}, "move the code into its room, and connect it in daemon/parts.py"

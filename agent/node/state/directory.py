@@ -33,8 +33,6 @@ from .trusted import is_own, open_directory
 _DIRECTORY_MODE = 0o750
 _WRITABLE_BY_OTHERS = 0o022
 _OTHERS = 0o077
-# Seconds between two tries to write what the disk refused.
-RETRY_SECONDS = 5.0
 # Bytes of a test write: more than the usual files of a node.
 _TRIAL_BYTES = 16 * 1024
 _TRIAL = "trial"

@@ -20,7 +20,7 @@ import time
 import shoal.agent.daemon.process  # noqa: F401 - loaded once for all forks
 import trio
 from shoal.agent import Client, cli
-from shoal.agent.daemon import handle
+from shoal.agent.api import remote
 from shoal.agent.errors import ShoalError
 from shoal.agent.net import stream
 from shoal.agent.node.clock import Clock
@@ -60,7 +60,7 @@ def run_agent(config, *more):
 
 
 def run_forwarder(seed):
-    ask_node, send_all = handle.RunningAgent.ask_node, trio.SocketStream.send_all
+    ask_node, send_all = remote.RemoteCalls.ask, trio.SocketStream.send_all
 
     async def ask(agent, node, name, arguments, caller):
         current.set(arguments.get("claim_id", ""))
@@ -70,8 +70,8 @@ def run_forwarder(seed):
         await between_steps(send_all, "before-send", "half-sent")(connection, data[: len(data) // 2])
         await send_all(connection, data[len(data) // 2 :])
 
-    handle.RunningAgent.ask_node, trio.SocketStream.send_all = ask, send_in_halves
-    handle.ANSWER_SECONDS = 60  # a call waits at its step until all others have reached theirs
+    remote.RemoteCalls.ask, trio.SocketStream.send_all = ask, send_in_halves
+    remote.ANSWER_SECONDS = 60  # a call waits at its step until all others have reached theirs
     stream._connect = between_steps(stream._connect, "before-connect")
     stream._receive = between_steps(stream._receive, "before-reply", "after-reply")
     run_agent(CONFIG, "--join", seed)
