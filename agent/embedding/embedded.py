@@ -19,6 +19,7 @@ from ..api.answers import whole_answer
 from ..api.caller import Caller, Level
 from ..api.calls import watch
 from ..api.calls.runtimes import publish_here, published_answer
+from ..api.calls.snapshot import Snapshot
 from ..api.node_maps import find_node
 from ..api.registry import Answer, Command, Query, Reach
 from ..client import questions
@@ -33,7 +34,7 @@ from .arguments import label_keys
 from .changes import Changes, begin_watch
 from .claims import ClaimCalls
 from .node_values import node_value, node_values
-from .queries import Snapshot, ViewQueries
+from .queries import ViewQueries
 
 if TYPE_CHECKING:
     from ..client.questions import AnyAddress, LabelSelection

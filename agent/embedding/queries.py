@@ -6,30 +6,23 @@ The answers are those of a client. Nothing waits or needs an event loop, so quer
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
-from collections.abc import Callable, Mapping
+from collections.abc import Mapping
 from importlib import import_module
 from types import MappingProxyType
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import TYPE_CHECKING, Any
 
-import attrs
-
-from ...placement.experience.cluster_state import ClusterState
-from ...placement.explain.explanation import DEFAULT_CAP, explain_decision, explain_find
-from ...placement.explain.explanation import Explanation as Reasons
-from ...placement.explain.warnings import likely_mistakes, unknown_nodes
+from ...placement.explain.explanation import DEFAULT_CAP
+from ...placement.explain.warnings import unknown_nodes
 from ...placement.find import find_suitable_nodes
-from ...placement.index.view import View
-from ...placement.placing import place as place_task
 from ...placement.request.errors import OptionRefused
 from ...placement.request.options import NO_OPTIONS, Options
 from ...placement.request.policy import Policy
 from ...placement.request.task import Task
 from ...placement.rules.select import Decision as Placed
-from ...placement.wire.replies import explanation_map
 from ..api import task_arguments as checks
-from ..api.answers import REVIEWED, uncollected
 from ..api.arguments import refuse, taken
-from ..api.node_maps import NODE, find_node, named, with_whole_nodes
+from ..api.calls.snapshot import Snapshot, placement_options
+from ..api.node_maps import NODE, named
 from ..client import questions
 from ..client.values import Decision, Explanation, Found, Node, Picture
 from .arguments import asked_options, find_options, label_keys, policy_of, requirement_of
@@ -42,20 +35,6 @@ if TYPE_CHECKING:
 import_module("difflib")
 import_module("shoal.capabilities.requirement.contradictions")
 import_module("shoal.capabilities.requirement.format")
-
-
-class Snapshot(NamedTuple):
-    """A view in memory, and the other data for placements.
-
-    `token`: the resume token, read before the view. `cut_off_s`: seconds since a disconnected replica last heard its
-    agent; otherwise None.
-    """
-
-    view: View
-    now: float
-    token: str
-    state: Callable[[], ClusterState]
-    cut_off_s: float | None = None
 
 
 class ViewQueries(ABC):
@@ -92,16 +71,13 @@ class ViewQueries(ABC):
         except OptionRefused as error:
             raise refuse(error.field, f"expected {error.wanted}") from error
         keys = label_keys(labels)
-        is_empty = not found.nodes
-        is_explained = explain and is_empty
+        warnings, reasons = held.advice(wanted, chosen, found, review=review, explain=explain)
         return Found(
             nodes=node_values(found.nodes, now, view.here, labels=keys),
             matching=found.matching,
             fallback=found.fallback,
-            warnings=tuple(likely_mistakes(view, wanted, chosen, most=REVIEWED)) if review or is_empty else (),
-            explanation=_explanation(held, lambda: explain_find(view, wanted, now=now, options=chosen))
-            if is_explained
-            else None,
+            warnings=warnings,
+            explanation=None if reasons is None else Explanation.of(reasons, _picture(held)),
             _picture=lambda: _picture(held),
         )
 
@@ -148,7 +124,7 @@ class ViewQueries(ABC):
             runner_up=None if other is None else value(other),
             task=MappingProxyType(checks.task_map(asked)),
             warnings=tuple(unknown_nodes(held.view, placed.situation.options)),
-            explanation=_explanation(held, lambda: explain_decision(placed, held.view)) if is_explained else None,
+            explanation=Explanation.of(held.explain_decision(placed), _picture(held)) if is_explained else None,
         )
 
     def explain(
@@ -164,21 +140,16 @@ class ViewQueries(ABC):
         held, asked = self._held(), asked_options(options)
         checks.must_explain_one(is_of_task=task is not None, requirement=requirement, seeded=asked.seeded)
         named_node = questions.given(node=node).get("node")
-        about = None if node is None else find_node(held.view, taken(NODE, named_node, "node")).node_id
+        about = None if node is None else held.node_id(taken(NODE, named_node, "node"))
         cap = DEFAULT_CAP if limit is None else taken(checks.most_rows, questions.plain(limit), "limit")
-        if task is not None:
-            placed = self._placed(held, _task(task), asked, Policy.agent)
-            return _explanation(held, lambda: explain_decision(placed, held.view, node=about, cap=cap))
-        wanted, chosen = requirement_of(requirement), named(held.view, asked.options)
-        return _explanation(
-            held, lambda: explain_find(held.view, wanted, now=held.now, options=chosen, node=about, cap=cap)
-        )
+        if task is None:
+            reasons = held.explain_find(requirement_of(requirement), named(held.view, asked.options), about, cap)
+        else:
+            reasons = held.explain_decision(self._placed(held, _task(task), asked, Policy.agent), about, cap)
+        return Explanation.of(reasons, _picture(held))
 
     def _placed(self, held: Snapshot, task: Task, asked: checks.CallOptions, policy: Policy) -> Placed:
-        seed = asked.options.seed if asked.seeded else self._next_seed()
-        options = named(held.view, attrs.evolve(asked.options, seed=seed))
-        state = held.state()
-        return uncollected(lambda: place_task(held.view, task, state, policy, now=held.now, options=options))
+        return held.place(task, policy, placement_options(held.view, asked, self._next_seed))
 
 
 def _task(task: str | Mapping[str, Any] | Task) -> Task:
@@ -187,7 +158,3 @@ def _task(task: str | Mapping[str, Any] | Task) -> Task:
 
 def _picture(held: Snapshot) -> Picture:
     return picture_value(held.view, held.now, held.token, held.cut_off_s)
-
-
-def _explanation(held: Snapshot, explain: Callable[[], Reasons]) -> Explanation:
-    return Explanation.of(with_whole_nodes(explanation_map(uncollected(explain)), held.view, held.now), _picture(held))

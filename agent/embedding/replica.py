@@ -19,10 +19,11 @@ from typing import TYPE_CHECKING, Any
 
 from ..aio.client import Client as AsyncClient
 from ..aio.wire import silent, within
+from ..api.calls.snapshot import Snapshot
 from ..client.client import Client
 from ..client.protocol import GRACE_S
 from ..errors import ShoalError
-from .queries import Snapshot, ViewQueries
+from .queries import ViewQueries
 from .replica_state import ReplicaState
 
 if TYPE_CHECKING:

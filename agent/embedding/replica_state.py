@@ -13,10 +13,11 @@ from ...placement.experience.cluster_state import NO_STATE, ClusterState
 from ...placement.experience.history import history_from_plain
 from ...placement.index.view import View
 from ...placement.request.errors import PlacementError
+from ..api.calls.snapshot import Snapshot
 from ..client.protocol import field
 from ..cluster.record_maps import record_of
 from ..errors import BadFrame
-from .queries import Snapshot, ViewQueries
+from .queries import ViewQueries
 
 # Seconds of silence after which the copy counts as cut off. The agent sends something every second.
 SILENT_SECONDS = 3.0

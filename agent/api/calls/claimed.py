@@ -28,11 +28,12 @@ from ...errors import ShoalError
 from .. import task_arguments as checks
 from ..arguments import Argument, refuse
 from ..caller import Level
-from ..node_maps import LABELS, named
+from ..node_maps import LABELS
 from ..registry import Answer, Call, Command, Request
 from ..task_arguments import CallOptions
 from .claims import CLAIM_ID, GPUS, NOTE_BYTES, TTL, WITHDRAW_SECONDS, check_ttl
 from .placement import Placement
+from .snapshot import placement_options
 
 # Limit of nodes to ask. Each refusal takes a round trip, and shows that the view is out of date.
 _TRIES = 8
@@ -165,9 +166,8 @@ def _options(request: Request) -> Options:
     options = asked.options
     if options.count != 1:
         raise refuse("options.count", "a call claims only one node", "make one call for each node")
-    seed = options.seed if asked.seeded else request.agent.next_seed()
     pick = Pick.TWO_CHOICES if options.pick is Pick.BEST and not options.key else options.pick
-    return named(request.agent.view, attrs.evolve(options, seed=seed, pick=pick))
+    return attrs.evolve(placement_options(request.agent.view, asked, request.agent.next_seed), pick=pick)
 
 
 def _decide(placement: Placement, when: str) -> tuple[Decision, Answer]:

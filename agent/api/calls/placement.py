@@ -2,43 +2,30 @@
 
 from __future__ import annotations
 
-import functools
-from collections.abc import Callable, Mapping
+from collections.abc import Mapping
 from typing import Any, NamedTuple
 
 import attrs
 
 from ....capabilities.requirement.requirement import PlacementRequirement
 from ....capabilities.values.checks import flag, integer, text
-from ....placement.experience.cluster_state import ClusterState
-from ....placement.explain.explanation import DEFAULT_CAP, explain_decision, explain_find
+from ....placement.explain.explanation import DEFAULT_CAP
 from ....placement.explain.warnings import likely_mistakes, unknown_nodes
 from ....placement.find import Found, find_suitable_nodes
-from ....placement.index.view import View
 from ....placement.nodes.node_record import NodeRecord
-from ....placement.placing import place as place_task
 from ....placement.request.options import NO_OPTIONS, Options
 from ....placement.request.policy import Policy
 from ....placement.request.task import Task
 from ....placement.rules.select import Decision
-from ....placement.wire.replies import decision_map, explanation_map
+from ....placement.wire.replies import decision_map
 from .. import task_arguments as checks
+from ..agent_handle import AgentHandle
 from ..answers import AT_ONCE_EACH, REVIEWED, Answer, Later, Pages
 from ..arguments import Argument
-from ..node_maps import (
-    LABELS,
-    NODE,
-    NodeMaps,
-    find_node,
-    in_pages,
-    named,
-    node_to_map,
-    rounded_age,
-    view_map,
-    with_whole_nodes,
-)
+from ..node_maps import LABELS, NODE, NodeMaps, in_pages, named, node_to_map, rounded_age, view_map
 from ..registry import Call, Query, Request
 from ..task_arguments import ALWAYS, NEVER, REQUIREMENT_BYTES, CallOptions, parse
+from .snapshot import Snapshot, placement_options
 
 # A limit above the size of any cluster.
 _MANY = 1_000_000
@@ -52,59 +39,45 @@ def find(request: Request) -> Pages | Later:
     `selector`: a Kubernetes label selector that must hold too. `warnings` about probable mistakes come
     when no node was found, or with `review`.
     """
-    arguments, token = request.arguments, request.agent.watchers.token
-    view, now = request.agent.view, request.agent.now()
+    arguments, held = request.arguments, _snapshot(request.agent)
+    view = held.view
     wanted = parse(arguments["requirement"], arguments["selector"])
     options = named(view, arguments["options"])
     if arguments["strict"]:
         options = attrs.evolve(options, strict=True)
-    query = _FindCall(view, wanted, options, now, token, arguments)
-    if len(view) > AT_ONCE_EACH and query.reads_each_node:
-        return Later(lambda: query.answer(query.search()))
-    found = query.search()
-    is_slow = not found.nodes and (arguments["explain"] or len(view) > _AT_ONCE)
-    return Later(lambda: query.answer(found)) if is_slow else query.answer(found)
+
+    def search() -> Found:
+        return find_suitable_nodes(view, wanted, arguments["limit"], now=held.now, options=options)
+
+    if len(view) > AT_ONCE_EACH and _reads_each_node(wanted, options):
+        return Later(lambda: _pages(held, wanted, options, search(), arguments))
+    found = search()
+    if not found.nodes and (arguments["explain"] or len(view) > _AT_ONCE):
+        return Later(lambda: _pages(held, wanted, options, found, arguments))
+    return _pages(held, wanted, options, found, arguments)
 
 
-class _FindCall(NamedTuple):
-    """One call of `find` with all its data, so that it can run in a thread."""
+def _reads_each_node(wanted: PlacementRequirement, asked: Options) -> bool:
+    """Returns True if the index alone cannot answer."""
+    return any((asked.names_nodes, asked.prefer, asked.asks_for_a_set, asked.fallbacks, asked.key, wanted.node_keys))
 
-    view: View
-    wanted: PlacementRequirement
-    options: Options
-    now: float
-    token: str
-    arguments: Mapping[str, Any]
 
-    @property
-    def reads_each_node(self) -> bool:
-        """True if the index alone cannot answer."""
-        asked = self.options
-        return any(
-            (asked.names_nodes, asked.prefer, asked.asks_for_a_set, asked.fallbacks, asked.key, self.wanted.node_keys)
-        )
-
-    def search(self) -> Found:
-        return find_suitable_nodes(self.view, self.wanted, self.arguments["limit"], now=self.now, options=self.options)
-
-    def answer(self, found: Found) -> Pages:
-        view, wanted, options, now, token, arguments = self
-        about = view_map(view, now, token)
-        head: Answer = {
-            "total": found.matching,
-            "known": about["known"],
-            "isolated": view.isolated,
-            "fallback": found.fallback,
-            "view": about,
-            "warnings": [],
-            "explanation": None,
-        }
-        if arguments["review"] or not found.nodes:
-            head["warnings"] = list(likely_mistakes(view, wanted, options, most=REVIEWED))
-        if arguments["explain"] and not found.nodes:
-            explanation = explain_find(view, wanted, now=now, options=options)
-            head["explanation"] = with_whole_nodes(explanation_map(explanation), view, now)
-        return in_pages(found.nodes, head, NodeMaps(arguments["labels"], now, view.here))
+def _pages(
+    held: Snapshot, wanted: PlacementRequirement, options: Options, found: Found, arguments: Mapping[str, Any]
+) -> Pages:
+    """Returns the answer of `find`."""
+    warnings, reasons = held.advice(wanted, options, found, review=arguments["review"], explain=arguments["explain"])
+    about = view_map(held.view, held.now, held.token)
+    head: Answer = {
+        "total": found.matching,
+        "known": about["known"],
+        "isolated": held.view.isolated,
+        "fallback": found.fallback,
+        "view": about,
+        "warnings": list(warnings),
+        "explanation": reasons,
+    }
+    return in_pages(found.nodes, head, NodeMaps(arguments["labels"], held.now, held.view.here))
 
 
 def place(request: Request) -> Answer | Later:
@@ -122,17 +95,13 @@ def explain(request: Request) -> Answer | Later:
     checks.must_explain_one(is_of_task=is_of_task, requirement=arguments["requirement"], seeded=asked.seeded)
     if is_of_task:
         return _placed(request, ALWAYS)
-    agent = request.agent
-    token, view, now = agent.watchers.token, agent.view, agent.now()
-    wanted, node = parse(arguments["requirement"]), _node_id(view, arguments["node"])
-    options = named(view, asked.options)
+    held = _snapshot(request.agent)
+    wanted, node = parse(arguments["requirement"]), held.node_id(arguments["node"])
+    options = named(held.view, asked.options)
 
     def work() -> Answer:
-        explanation = explain_find(view, wanted, now=now, options=options, node=node, cap=arguments["limit"])
-        return {
-            "explanation": with_whole_nodes(explanation_map(explanation), view, now),
-            "view": view_map(view, now, token),
-        }
+        reasons = held.explain_find(wanted, options, node, arguments["limit"])
+        return {"explanation": reasons, "view": view_map(held.view, held.now, held.token)}
 
     return Later(work)
 
@@ -140,27 +109,22 @@ def explain(request: Request) -> Answer | Later:
 class Placement(NamedTuple):
     """One placement with all its data, so that it can run in a thread."""
 
-    view: View
+    held: Snapshot
     task: Task
-    state: Callable[[], ClusterState]
     policy: Policy
     options: Options
-    now: float
-    token: str
     labels: bool | tuple[str, ...]
     review: bool
 
     @classmethod
     def of(cls, request: Request, options: Options) -> Placement:
         """Returns the placement of a request's task on the current view."""
-        agent, arguments = request.agent, request.arguments
-        token, now = agent.watchers.token, agent.now()
-        state = functools.partial(agent.histories.state, now, agent.unix())
+        arguments = request.arguments
         labels, review = arguments.get("labels", False), arguments.get("review", False)
-        return cls(agent.view, arguments["task"], state, arguments["policy"], options, now, token, labels, review)
+        return cls(_snapshot(request.agent), arguments["task"], arguments["policy"], options, labels, review)
 
     def decide(self) -> Decision:
-        return place_task(self.view, self.task, self.state(), self.policy, now=self.now, options=self.options)
+        return self.held.place(self.task, self.policy, self.options)
 
     def answer(self, decision: Decision) -> Answer:
         """Returns the outcome, the task, and the age of the data."""
@@ -172,7 +136,7 @@ class Placement(NamedTuple):
                 for rank, node in enumerate(decision.chosen)
             ],
             "task": checks.task_map(self.task),
-            "view": view_map(self.view, self.now, self.token),
+            "view": view_map(self.held.view, self.held.now, self.held.token),
             "warnings": self._warnings(),
             "explanation": None,
         }
@@ -185,34 +149,33 @@ class Placement(NamedTuple):
         """Returns `self.answer(decision)`, with an explanation if `when` (never, failure or always) asks for one."""
         answer = self.answer(decision)
         if checks.is_explained(when, ok=decision.ok):
-            explanation = explain_decision(decision, self.view, node=node, cap=cap)
-            answer["explanation"] = with_whole_nodes(explanation_map(explanation), self.view, self.now)
+            answer["explanation"] = self.held.explain_decision(decision, node, cap)
         return answer
 
     def _warnings(self) -> list[str]:
         """Returns the warnings. Named nodes that do not exist are always reported."""
         if self.review:
-            return list(likely_mistakes(self.view, self.task.requirement, self.options, of_task=True, most=REVIEWED))
-        return list(unknown_nodes(self.view, self.options))
+            return list(
+                likely_mistakes(self.held.view, self.task.requirement, self.options, of_task=True, most=REVIEWED)
+            )
+        return list(unknown_nodes(self.held.view, self.options))
 
     def row(self, record: NodeRecord | None, fit_score: int) -> dict[str, Any]:
         """Returns the map of a chosen node or of the runner-up, with its fit score, tier and age."""
         assert record is not None  # noqa: S101 - the facts of a view are made of its records
         return {
-            **node_to_map(record, labels=self.labels, now=self.now, here=self.view.here),
+            **node_to_map(record, labels=self.labels, now=self.held.now, here=self.held.view.here),
             "fit_score": fit_score,
-            "is_local": record.node_id == self.view.here,
-            "tier": record.tier(self.now).name.lower(),
-            "age_s": rounded_age(record.age(self.now)),
+            "is_local": record.node_id == self.held.view.here,
+            "tier": record.tier(self.held.now).name.lower(),
+            "age_s": rounded_age(record.age(self.held.now)),
         }
 
 
 def _placed(request: Request, when: str) -> Answer | Later:
     arguments, view = request.arguments, request.agent.view
-    asked: CallOptions = arguments["options"]
-    seed = asked.options.seed if asked.seeded else request.agent.next_seed()
-    placement = Placement.of(request, named(view, attrs.evolve(asked.options, seed=seed)))
-    node, cap = _node_id(view, arguments["node"]), arguments["limit"]
+    placement = Placement.of(request, placement_options(view, arguments["options"], request.agent.next_seed))
+    node, cap = placement.held.node_id(arguments["node"]), arguments["limit"]
     if len(view) > _AT_ONCE:
         return Later(lambda: placement.explained(placement.decide(), when, node, cap))
     decision = placement.decide()
@@ -221,8 +184,10 @@ def _placed(request: Request, when: str) -> Answer | Later:
     return placement.answer(decision)
 
 
-def _node_id(view: View, node: str | None) -> str | None:
-    return None if node is None else find_node(view, node).node_id
+def _snapshot(agent: AgentHandle) -> Snapshot:
+    """Reads both clocks now, because the work may have to wait for a thread."""
+    token, now, unix = agent.watchers.token, agent.now(), agent.unix()
+    return Snapshot(agent.view, now, token, lambda: agent.histories.state(now, unix))
 
 
 _REQUIREMENT = Argument("requirement", text(REQUIREMENT_BYTES, empty=True), default="")

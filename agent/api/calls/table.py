@@ -1,4 +1,4 @@
-"""The table of all calls of the local API. Each module of this folder declares its calls in `CALLS`.
+"""The table of all calls of the local API. Each module in `MODULES` declares its calls in `CALLS`.
 
 A module is imported at the first use of one of its calls. On most nodes of a cluster, nobody ever asks for a placement
 or an explanation, and their agents start sooner and stay smaller without that code. The first use then holds the event

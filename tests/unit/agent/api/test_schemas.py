@@ -89,7 +89,7 @@ def test_a_method_sends_arguments_that_the_call_takes(monkeypatch, ask, call, ar
 
 
 def test_the_table_names_every_call_of_every_module():
-    modules = {each.name for each in pkgutil.iter_modules(calls.__path__)} - {"table"}
+    modules = {each.name for each in pkgutil.iter_modules(calls.__path__)} - {"table", "snapshot"}
     declared = {name: importlib.import_module(f"{calls.__name__}.{name}").CALLS for name in modules}
     names = {module: tuple(call.name for call in found) for module, found in declared.items()}
     assert names == MODULES, "enter the call in api/calls/table.py, in the order of CALLS"

@@ -1,0 +1,80 @@
+"""The logic of `find`, `place` and `explain`, on one view at one time.
+
+`calls.placement` turns the results into maps for the socket, `embedding.queries` into values for a host program.
+Replicas use this module without an agent, so it must not import trio or the registry.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import NamedTuple
+
+import attrs
+
+from ....capabilities.requirement.requirement import PlacementRequirement
+from ....placement.experience.cluster_state import ClusterState
+from ....placement.explain.explanation import DEFAULT_CAP, explain_decision, explain_find
+from ....placement.explain.warnings import likely_mistakes
+from ....placement.find import Found
+from ....placement.index.view import View
+from ....placement.placing import place
+from ....placement.request.options import Options
+from ....placement.request.policy import Policy
+from ....placement.request.task import Task
+from ....placement.rules.select import Decision
+from ....placement.wire.replies import explanation_map
+from ..answers import REVIEWED, Answer, uncollected
+from ..node_maps import find_node, named, with_whole_nodes
+from ..task_arguments import CallOptions
+
+
+class Snapshot(NamedTuple):
+    """A view in memory, and the other data for placements. Any thread may use it.
+
+    `token`: the resume token, read before the view. `cut_off_s`: seconds since a disconnected replica last heard its
+    agent; otherwise None.
+    """
+
+    view: View
+    now: float
+    token: str
+    state: Callable[[], ClusterState]
+    cut_off_s: float | None = None
+
+    def advice(
+        self, wanted: PlacementRequirement, options: Options, found: Found, *, review: bool, explain: bool
+    ) -> tuple[tuple[str, ...], Answer | None]:
+        """Returns the warnings and the explanation for the result of a `find`.
+
+        A result with nodes is never explained, and gets warnings only with `review`.
+        """
+        if found.nodes and not review:
+            return (), None
+        warnings = tuple(likely_mistakes(self.view, wanted, options, most=REVIEWED))
+        return warnings, self.explain_find(wanted, options) if explain and not found.nodes else None
+
+    def place(self, task: Task, policy: Policy, options: Options) -> Decision:
+        """Chooses nodes for a task. `options` come from `placement_options`."""
+        return uncollected(lambda: place(self.view, task, self.state(), policy, now=self.now, options=options))
+
+    def explain_find(
+        self, wanted: PlacementRequirement, options: Options, node_id: str | None = None, cap: int = DEFAULT_CAP
+    ) -> Answer:
+        """Explains a `find` as a plain map, with at most `cap` nodes in a list. `node_id`: also explain this node."""
+        view, now = self.view, self.now
+        reasons = uncollected(lambda: explain_find(view, wanted, now=now, options=options, node=node_id, cap=cap))
+        return with_whole_nodes(explanation_map(reasons), view, now)
+
+    def explain_decision(self, decision: Decision, node_id: str | None = None, cap: int = DEFAULT_CAP) -> Answer:
+        """Explains a placement, in the same form as `explain_find`."""
+        reasons = uncollected(lambda: explain_decision(decision, self.view, node=node_id, cap=cap))
+        return with_whole_nodes(explanation_map(reasons), self.view, self.now)
+
+    def node_id(self, node: str | None) -> str | None:
+        """Returns the id of the node that a caller names, if any. Raises the errors of `find_node`."""
+        return None if node is None else find_node(self.view, node).node_id
+
+
+def placement_options(view: View, asked: CallOptions, next_seed: Callable[[], int]) -> Options:
+    """Returns a caller's options with ids in place of node names, and with a new seed if the caller gave none."""
+    return named(view, asked.options if asked.seeded else attrs.evolve(asked.options, seed=next_seed()))
