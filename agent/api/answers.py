@@ -53,6 +53,8 @@ class Pages:
 AT_ONCE_EACH = 1000
 # Limit of records that are examined for warnings. Each takes a few microseconds in the event loop.
 REVIEWED = 2000
+# Limit of the seed of a placement. Seeds are also sent in JSON, which represents integers exactly only up to 53 bits.
+SEED_BITS = 53
 
 
 @attrs.frozen

@@ -14,9 +14,10 @@ from ...capabilities.requirement.requirement import PlacementRequirement
 from ...capabilities.values.checks import Check, checked, integer, one_of, text
 from ...capabilities.values.errors import CapabilityError
 from ...placement.request.options import NO_OPTIONS, Options
+from ...placement.request.policy import Policy
 from ...placement.request.task import Task
 from ...placement.wire.requests import options_from_map, policy_from_map, task_from_map
-from .arguments import bad_requirement, refuse
+from .arguments import Argument, bad_requirement, refuse
 
 # Limit of a requirement in bytes. It takes well under 1 ms to parse.
 REQUIREMENT_BYTES = 16 << 10
@@ -93,6 +94,11 @@ def find_options(value: object, path: str) -> Options:
 
 
 policy = policy_from_map
+
+# Arguments that several calls have.
+REQUIREMENT = Argument("requirement", text(REQUIREMENT_BYTES, empty=True), default="")
+OPTIONS = Argument("options", options, default=CallOptions())
+POLICY = Argument("policy", policy, default=Policy.agent)
 
 
 def must_explain_one(*, is_of_task: bool, requirement: object, seeded: bool) -> None:

@@ -17,6 +17,7 @@ from ...placement.index.view import View
 from ...placement.nodes.node_record import NodeRecord
 from ...placement.rules.chance import request_seed
 from ..api.agent_handle import AgentHandle
+from ..api.answers import SEED_BITS
 from ..api.caller import Caller
 from ..api.metrics.metric import Family, read_all
 from ..cluster.known_peers import KnownPeer
@@ -36,8 +37,6 @@ log: structlog.typing.FilteringBoundLogger = structlog.get_logger("shoal.agent")
 
 # Seconds after which `join` reports who did not answer. A name is normally resolved after one or two round trips.
 JOIN_SECONDS = 5.0
-# Random seeds of placements are cut to 53 bits, because larger integers are not exact in JSON.
-_SEED_SHIFT = 64 - 53
 
 
 class RunningAgent(AgentHandle):
@@ -138,7 +137,7 @@ class RunningAgent(AgentHandle):
         return f"the clock of this machine is {told}, compared with its peers'" if told else ""
 
     def next_seed(self) -> int:
-        return request_seed(self.node_id, next(self._placements)) >> _SEED_SHIFT
+        return request_seed(self.node_id, next(self._placements)) >> (64 - SEED_BITS)
 
     def status(self) -> dict[str, Any]:
         parts, gossip = self._parts, self.config.gossip
@@ -151,7 +150,7 @@ class RunningAgent(AgentHandle):
             "address_why": parts.addresses.why or None,
             "seeds": [seed_text(seed) for seed in gossip.seeds],
             "unreachable": parts.unreachable or None,
-            "missed": [attrs.asdict(peer) for peer in self._missed()],
+            "missed": [] if parts.peers is None else [attrs.asdict(peer) for peer in parts.peers.missed()],
             "schedulable": parts.schedule.current.schedulable.value,
             "weight": parts.schedule.current.weight,
             "cluster": gossip.cluster,
@@ -204,9 +203,6 @@ class RunningAgent(AgentHandle):
 
     def unset_labels(self, keys: Sequence[str]) -> Sequence[str]:
         return self._parts.own_record.unset_labels(keys)
-
-    def _missed(self) -> Sequence[KnownPeer]:
-        return () if self._parts.peers is None else self._parts.peers.missed()
 
     def forget_missed(self, wanted: str) -> KnownPeer | None:
         return None if self._parts.peers is None else self._parts.peers.forget(wanted)

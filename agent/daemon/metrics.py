@@ -107,13 +107,12 @@ def _start_time(parts: AgentParts) -> tuple[Reading]:
     return one(round(parts.clock.unix() - (time.monotonic() - parts.started_at), 3))
 
 
-def _memory(which: str) -> Iterator[Reading]:
-    found = process_facts.memory().get(which)
-    return iter(()) if found is None else iter(one(found))
+def _if_known(value: int | None) -> Iterable[Reading]:
+    return () if value is None else one(value)
 
 
-def _descriptors(found: int | None) -> Iterator[Reading]:
-    return iter(()) if found is None else iter(one(found))
+def _memory(which: str) -> Iterable[Reading]:
+    return _if_known(process_facts.memory().get(which))
 
 
 def _metric(
@@ -241,8 +240,8 @@ METRICS: tuple[Metric[AgentParts], ...] = (
     _metric("process_start_time_seconds", GAUGE, "Unix time of the start.", _start_time, unit="seconds"),
     _metric("process_resident_memory_bytes", GAUGE, "Resident memory.", lambda _: _memory("resident"), unit="bytes"),
     _metric("process_virtual_memory_bytes", GAUGE, "Virtual memory.", lambda _: _memory("virtual"), unit="bytes"),
-    _metric("process_open_fds", GAUGE, "Open descriptors.", lambda _: _descriptors(process_facts.open_descriptors())),
+    _metric("process_open_fds", GAUGE, "Open descriptors.", lambda _: _if_known(process_facts.open_descriptors())),
     _metric(
-        "process_max_fds", GAUGE, "Limit of open descriptors.", lambda _: _descriptors(process_facts.most_descriptors())
+        "process_max_fds", GAUGE, "Limit of open descriptors.", lambda _: _if_known(process_facts.most_descriptors())
     ),
 )

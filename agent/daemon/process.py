@@ -186,15 +186,10 @@ async def _tell_status(agent: Agent, notifier: Notifier) -> None:
             notifier.status(told)
 
 
-# Distinguishes the SIGHUP at the end of a terminal from the one that means reload.
-
-_TERMINAL = "/dev/tty"
-
-
 def has_terminal() -> bool:
     """Returns True if the process has a controlling terminal. After a hangup, this is False before SIGHUP arrives."""
     try:
-        os.close(os.open(_TERMINAL, os.O_RDONLY | os.O_NOCTTY | os.O_NONBLOCK))
+        os.close(os.open("/dev/tty", os.O_RDONLY | os.O_NOCTTY | os.O_NONBLOCK))
     except OSError:
         return False
     return True

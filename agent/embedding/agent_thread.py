@@ -25,7 +25,8 @@ from ..api.calls import watch
 from ..api.registry import Answer
 from ..client.values import Change
 from ..config.config import Config
-from ..errors import AgentClosed, AgentStopped, BadArgument, ShoalError, UsageError
+from ..daemon.agent import Agent
+from ..errors import AgentClosed, BadArgument, ShoalError, UsageError
 from .arguments import label_keys
 from .changes import PolledChanges, PolledQueue, begin_watch
 from .claims import ClaimCalls
@@ -49,7 +50,9 @@ class ThreadedAgent(EmbeddedAgent):
     Methods that wait block the caller for at most `timeout` seconds. In asyncio programs, use `asyncio.to_thread`.
     """
 
-    _queues: weakref.WeakSet[PolledQueue]
+    def __init__(self, agent: Agent) -> None:
+        super().__init__(agent)
+        self._queues: weakref.WeakSet[PolledQueue] = weakref.WeakSet()
 
     def changes(self, *, labels: LabelSelection = True, vitals: bool = False) -> PolledChanges:  # pyright: ignore[reportIncompatibleMethodOverride]
         """Returns the changes from now on, to be polled: `with agent.changes() as changes: changes.poll(1.0)`."""
@@ -141,18 +144,13 @@ class ThreadedAgent(EmbeddedAgent):
 
     def end_queues(self) -> None:
         """Wakes all threads that poll, when the agent ends."""
-        for queue in list(self._open_queues()):
+        for queue in list(self._queues):
             queue.end()
 
     def _new_queue(self, *, vitals: bool) -> PolledQueue:
         queue = PolledQueue(self._handle.watchers, vitals=vitals, must_run=self._must_run)
-        self._open_queues().add(queue)
+        self._queues.add(queue)
         return queue
-
-    def _open_queues(self) -> weakref.WeakSet[PolledQueue]:
-        if not hasattr(self, "_queues"):
-            self._queues = weakref.WeakSet()
-        return self._queues
 
     def _close(self, queue: PolledQueue) -> None:
         queue.end()
@@ -263,8 +261,6 @@ class AgentThread:
     def _run(self) -> None:
         try:
             trio.run(self._serve)
-        except AgentStopped as error:
-            self._error = error
         except ShoalError as error:
             self._error = error
         except BaseException as error:

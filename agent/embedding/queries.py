@@ -5,6 +5,7 @@ The answers are those of a client. Nothing waits or needs an event loop, so quer
 
 from __future__ import annotations
 
+import secrets
 from abc import ABC, abstractmethod
 from collections.abc import Mapping
 from importlib import import_module
@@ -20,6 +21,7 @@ from ...placement.request.policy import Policy
 from ...placement.request.task import Task
 from ...placement.rules.select import Decision as Placed
 from ..api import task_arguments as checks
+from ..api.answers import SEED_BITS
 from ..api.arguments import refuse, taken
 from ..api.calls.snapshot import Snapshot, placement_options
 from ..api.node_maps import NODE, named
@@ -47,9 +49,9 @@ class ViewQueries(ABC):
     def _held(self) -> Snapshot:
         """Returns a snapshot of the current view. Raises AgentClosed if the agent or replica was closed."""
 
-    @abstractmethod
     def _next_seed(self) -> int:
-        """Returns a new seed for a placement whose caller gave no seed."""
+        """Returns a seed for a caller that gave none. It is random, or all replicas would choose the same node."""
+        return secrets.randbits(SEED_BITS)
 
     def find(  # noqa: PLR0913 - the arguments of the call, each with a default
         self,

@@ -59,9 +59,6 @@ class Replica(ViewQueries, Client):
             self._begin()
         return self._state.held()
 
-    def _next_seed(self) -> int:
-        return self._state.next_seed()
-
     def _begin(self) -> None:
         """Starts the replication thread if this process has none. Returns once a copy of the view exists."""
         self._of_this_process()

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import secrets
 import time
 from collections.abc import Callable, Mapping
 from typing import Any
@@ -21,8 +20,6 @@ from .queries import ViewQueries
 
 # Seconds of silence after which the copy counts as cut off. The agent sends something every second.
 SILENT_SECONDS = 3.0
-# Limit of a seed. Seeds are also sent in JSON, which represents integers exactly only up to 53 bits.
-_SEED_BITS = 53
 
 
 @attrs.frozen(kw_only=True)
@@ -102,13 +99,6 @@ class ReplicaState(ViewQueries):
 
     def _held(self) -> Snapshot:
         return self.held()
-
-    def _next_seed(self) -> int:
-        return self.next_seed()
-
-    def next_seed(self) -> int:
-        """Returns a random seed. Otherwise all replicas would choose the same one of two equal nodes."""
-        return secrets.randbits(_SEED_BITS)
 
 
 _NOTHING = _Copy(view=View.of(()), state=NO_STATE, token="", ahead=0.0)

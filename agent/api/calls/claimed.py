@@ -21,7 +21,6 @@ from ....placement.explain.feasibility import Verdict
 from ....placement.index.view import View
 from ....placement.nodes.node_record import NodeRecord
 from ....placement.request.options import MAX_NAMED, Options, Pick
-from ....placement.request.policy import Policy
 from ....placement.request.task import Task
 from ....placement.rules.select import Decision
 from ...errors import ShoalError
@@ -30,8 +29,8 @@ from ..arguments import Argument, refuse
 from ..caller import Level
 from ..node_maps import LABELS
 from ..registry import Answer, Call, Command, Request
-from ..task_arguments import CallOptions
-from .claims import CLAIM_ID, GPUS, NOTE_BYTES, TTL, WITHDRAW_SECONDS, check_ttl
+from ..task_arguments import OPTIONS, POLICY, CallOptions
+from .claims import CLAIM_ID, DEFAULT_TTL_S, GPUS, NOTE_BYTES, TTL, WITHDRAW_SECONDS, check_ttl
 from .placement import Placement
 from .snapshot import placement_options
 
@@ -134,9 +133,8 @@ def _refused(answer: Answer, denied: list[dict[str, Any]]) -> Answer:
 def _with_gpus(task: Task, count: int) -> Task:
     """Adds `gpu_count>=count` to the task's requirement, so that no tries are spent on nodes with too few GPUs."""
     if count:
-        with contextlib.suppress(
-            RequirementError
-        ):  # the requirement cannot take another term; nodes without GPUs will refuse the claim
+        # If the requirement cannot take another term, nodes without GPUs will refuse the claim.
+        with contextlib.suppress(RequirementError):
             wanted = task.requirement or PlacementRequirement()
             return attrs.evolve(task, requirement=wanted.min_int("gpu_count", count))
     return task
@@ -220,11 +218,11 @@ CALLS: tuple[Call, ...] = (
             Argument("task", checks.task),
             CLAIM_ID,
             Argument("gpus", GPUS, default=0),
-            Argument("ttl_s", TTL, default=60),
+            Argument("ttl_s", TTL, default=DEFAULT_TTL_S),
             Argument("hold", flag, default=False),
             Argument("note", text(NOTE_BYTES, empty=True), default=""),
-            Argument("options", checks.options, default=CallOptions()),
-            Argument("policy", checks.policy, default=Policy.agent),
+            OPTIONS,
+            POLICY,
             Argument("explain", checks.why, default=checks.NEVER),
             attrs.evolve(LABELS, default=False),
         ),

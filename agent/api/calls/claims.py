@@ -38,7 +38,7 @@ from ..caller import Level
 from ..node_maps import NODE, find_node, node_to_map
 from ..registry import Answer, Call, Command, Reach, Request
 from ..remote import ATTEMPT_LENGTH, first_part
-from ..task_arguments import REQUIREMENT_BYTES, parse
+from ..task_arguments import REQUIREMENT, parse
 
 _ID_BYTES = 128
 _WORD = re.compile(r"[A-Za-z0-9][A-Za-z0-9._/@:+-]*")
@@ -238,11 +238,7 @@ def _against(agent: AgentHandle, task: Task, reserved_mb: int) -> str:
 def _denied(agent: AgentHandle, node: NodeRecord, why: str) -> Answer:
     fresh = agent.view.get(node.node_id) or node
     vitals = node_to_map(fresh, labels=False, now=agent.now(), here=agent.node_id)["vitals"]
-    return {"granted": False, "reason": why, "vitals": vitals, **_nothing(node)}
-
-
-def _nothing(node: NodeRecord) -> dict[str, Any]:
-    return {**_where(node), **dict.fromkeys(_OF_A_CLAIM)}
+    return {"granted": False, "reason": why, "vitals": vitals, **_where(node), **dict.fromkeys(_OF_A_CLAIM)}
 
 
 def _claim_map(agent: AgentHandle, node: NodeRecord, held: Claim) -> dict[str, Any]:
@@ -288,7 +284,7 @@ CLAIM_ARGUMENTS = (
     Argument("gpus", GPUS, default=0),
     Argument("ttl_s", TTL, default=DEFAULT_TTL_S),
     Argument("hold", flag, default=False),
-    Argument("requirement", text(REQUIREMENT_BYTES, empty=True), default=""),
+    REQUIREMENT,
     Argument("note", text(NOTE_BYTES, empty=True), default=""),
 )
 

@@ -13,7 +13,6 @@ from ....gossip.values.member import Address
 from ...config.addresses import NoAddress, seed
 from ...errors import Refused, TryAgain
 from ...net.seeds import resolve_seeds
-from ..agent_handle import AgentHandle
 from ..arguments import Argument, refuse
 from ..caller import Level
 from ..node_maps import NODE, find_node
@@ -55,10 +54,6 @@ async def leave(request: Request) -> Answer:
     return {}
 
 
-def stop(agent: AgentHandle) -> None:
-    agent.stop()
-
-
 async def forget(request: Request) -> Answer:
     """Replaces a dead or left node by a tombstone on all nodes, or forgets a node known only from the last run."""
     wanted = request.arguments["node"]
@@ -94,7 +89,7 @@ _ADDRESSES = Argument("addresses", list_of(address, most=_ADDRESSES_MOST, least=
 
 CALLS: tuple[Call, ...] = (
     Command(name="join", run=join, arguments=(_ADDRESSES,)),
-    Command(name="leave", run=leave, then=stop),
+    Command(name="leave", run=leave, then=lambda agent: agent.stop()),
     Command(name="forget", run=forget, arguments=(Argument("node", NODE),)),
     # It sends packets to many nodes, so it needs the level write.
     Command(name="doctor", level=Level.WRITE, run=doctor, writes=False),

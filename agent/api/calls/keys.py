@@ -2,13 +2,11 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
 from typing import TYPE_CHECKING
 
 from ....capabilities.values.checks import checked, flag, text
 from ....placement.index.view import View
 from ...errors import Refused
-from ..agent_handle import AgentHandle
 from ..arguments import Argument
 from ..caller import Level
 from ..registry import Answer, Call, Command, Query, Request
@@ -24,7 +22,7 @@ _NAMED = 20
 
 def list_keys(request: Request) -> Answer:
     """Lists all keys that any member has, and the nodes that lack them."""
-    return ring_map(_keys(request), request.agent.view)
+    return _ring_map(_keys(request), request.agent.view)
 
 
 async def install(request: Request) -> Answer:
@@ -37,7 +35,7 @@ async def rotate(request: Request) -> Answer:
     """Starts a rotation to a new `key`, or to an installed one by `id`. With neither, resumes an interrupted one."""
     keys, arguments = _keys(request), request.arguments
     target = keys.rotate(arguments["key"], arguments["id"])
-    return {**ring_map(keys, request.agent.view), "target": target}
+    return {**_ring_map(keys, request.agent.view), "target": target}
 
 
 async def use(request: Request) -> Answer:
@@ -61,7 +59,7 @@ async def remove(request: Request) -> Answer:
     return {"id": request.arguments["id"], "accepted_s": 0 if now else int(LINGER_SECONDS), "cut_off": cut_off}
 
 
-def ring_map(keys: KeyManager, view: View) -> Answer:
+def _ring_map(keys: KeyManager, view: View) -> Answer:
     """Returns the key ring as plain values, with nodes by name, or by id if the name is unknown."""
     facts = keys.facts()
     return {
@@ -89,25 +87,17 @@ def ring_map(keys: KeyManager, view: View) -> Answer:
 def _names(nodes: tuple[str, ...], view: View, keys: KeyManager) -> list[str]:
     records = ((node, view.get(node)) for node in nodes[:_NAMED])
     named = [keys.name_of(node) if record is None or not record.name else record.name for node, record in records]
-    return [*named, *_more(len(nodes) - len(named))]
-
-
-def _more(count: int) -> Iterable[str]:
-    return (f"{count} more",) if count > 0 else ()
+    return [*named, f"{len(nodes) - _NAMED} more"] if len(nodes) > _NAMED else named
 
 
 def _keys(request: Request) -> KeyManager:
-    return held(request.agent)
-
-
-def held(agent: AgentHandle) -> KeyManager:
     """Returns the agent's keys. Raises Refused when it has none."""
-    if agent.keys is None:
+    if request.agent.keys is None:
         raise Refused(
             "this agent gossips without a key",
             hint="set gossip.key_file on every node and restart them; shoal keys gen makes a key",
         )
-    return agent.keys
+    return request.agent.keys
 
 
 @checked({"type": "string", "minLength": 1, "maxLength": _KEY_TEXT, "format": "password"})

@@ -6,7 +6,7 @@ import platform
 from collections import Counter
 
 from ....capabilities.requirement.requirement import PlacementRequirement
-from ....capabilities.values.checks import integer, list_of, one_of, text
+from ....capabilities.values.checks import integer, list_of, one_of
 from ....placement.explain.warnings import likely_mistakes
 from ....placement.find import nodes_that_satisfy
 from ....placement.index.view import View
@@ -17,7 +17,7 @@ from ..arguments import Argument
 from ..caller import Level
 from ..node_maps import LABELS, NODE, NodeMaps, by_name, find_node, in_pages, view_map, whole_row
 from ..registry import PROTOCOL, Call, Command, Query, Request, greeting
-from ..task_arguments import REQUIREMENT_BYTES, parse
+from ..task_arguments import REQUIREMENT, parse
 from .labels import sources_map
 
 # A limit above the size of any cluster.
@@ -101,8 +101,6 @@ def _alive(view: View, wanted: PlacementRequirement, now: float) -> int:
     return sum(record.state is NodeState.ALIVE for record in nodes_that_satisfy(view, wanted, now=now))
 
 
-_REQUIREMENT = Argument("requirement", text(REQUIREMENT_BYTES, empty=True), default="")
-
 CALLS: tuple[Call, ...] = (
     Query(name="hello", answer=hello),
     Query(name="version", answer=version),
@@ -113,7 +111,7 @@ CALLS: tuple[Call, ...] = (
         arguments=(
             LABELS,
             Argument("states", list_of(one_of(*_STATES), most=len(_STATES)), default=()),
-            _REQUIREMENT,
+            REQUIREMENT,
             Argument("nodes", list_of(NODE, most=_NAMED_MOST), default=()),
         ),
     ),
@@ -123,6 +121,6 @@ CALLS: tuple[Call, ...] = (
         level=Level.READ,
         writes=False,
         run=wait,
-        arguments=(Argument("members", integer(1, _MANY)), _REQUIREMENT),
+        arguments=(Argument("members", integer(1, _MANY)), REQUIREMENT),
     ),
 )

@@ -24,7 +24,7 @@ from ..answers import AT_ONCE_EACH, REVIEWED, Answer, Later, Pages
 from ..arguments import Argument
 from ..node_maps import LABELS, NODE, NodeMaps, in_pages, named, node_to_map, rounded_age, view_map
 from ..registry import Call, Query, Request
-from ..task_arguments import ALWAYS, NEVER, REQUIREMENT_BYTES, CallOptions, parse
+from ..task_arguments import ALWAYS, NEVER, OPTIONS, POLICY, REQUIREMENT, REQUIREMENT_BYTES, parse
 from .snapshot import Snapshot, placement_options
 
 # A limit above the size of any cluster.
@@ -190,9 +190,6 @@ def _snapshot(agent: AgentHandle) -> Snapshot:
     return Snapshot(agent.view, now, token, lambda: agent.histories.state(now, unix))
 
 
-_REQUIREMENT = Argument("requirement", text(REQUIREMENT_BYTES, empty=True), default="")
-_OPTIONS = Argument("options", checks.options, default=CallOptions())
-_POLICY = Argument("policy", checks.policy, default=Policy.agent)
 _REVIEW = Argument("review", flag, default=False)
 _ONE_NODE = Argument("node", NODE, default=None)
 _LIMIT = Argument("limit", checks.most_rows, default=DEFAULT_CAP)
@@ -202,7 +199,7 @@ CALLS: tuple[Call, ...] = (
         name="find",
         answer=find,
         arguments=(
-            _REQUIREMENT,
+            REQUIREMENT,
             Argument("selector", text(REQUIREMENT_BYTES, empty=True), default=""),
             Argument("limit", integer(1, _MANY), default=None),
             Argument("strict", flag, default=False),
@@ -217,8 +214,8 @@ CALLS: tuple[Call, ...] = (
         answer=place,
         arguments=(
             Argument("task", checks.task),
-            _OPTIONS,
-            _POLICY,
+            OPTIONS,
+            POLICY,
             Argument("explain", checks.why, default=NEVER),
             _REVIEW,
             _ONE_NODE,
@@ -229,6 +226,6 @@ CALLS: tuple[Call, ...] = (
     Query(
         name="explain",
         answer=explain,
-        arguments=(Argument("task", checks.task, default=None), _REQUIREMENT, _OPTIONS, _POLICY, _ONE_NODE, _LIMIT),
+        arguments=(Argument("task", checks.task, default=None), REQUIREMENT, OPTIONS, POLICY, _ONE_NODE, _LIMIT),
     ),
 )

@@ -18,7 +18,7 @@ import trio
 
 from ...errors import BadFrame, Busy, Cancelled, DeadlinePassed, Internal, NoPermission, ShoalError, unexpected
 from ..caller import Caller
-from ..registry import Answer, Call, Command, Later, Query, Request, Stream
+from ..registry import Answer, Command, Later, Query, Request, Stream
 from ..shares import Hold
 from ..socket.outbox import Outbox
 from .bodies import JSON, JsonLines, ServerSentEvents, StreamText, pieces
@@ -163,7 +163,8 @@ class HttpConnection:
         try:
             request = self._api.request(call, asked.arguments, self._caller)
         except NoPermission as error:
-            self._audit(call, asked.arguments, error.kind)
+            if not isinstance(call, Query):
+                self._api.audit.write(call, asked.arguments, self._caller, error.kind)
             if self._caller.uid == UNKNOWN_UID:
                 error.hint = "the TCP port allows only reading: use the HTTP socket of the agent, or the command line"
             raise
@@ -186,7 +187,7 @@ class HttpConnection:
             self._send(HTTPStatus.OK, {"content-type": JSON}, body)
             self._api.took(call.name, began)
             return
-        self._begin({"content-type": JSON})
+        self.begin_stream({"content-type": JSON})
         for part in (body, following):
             self._outbox.put(self._exchange.part(part))
         while (part := await self._api.turns.take(self._caller.uid, lambda: next(parts, None))) is not None:
@@ -218,7 +219,7 @@ class HttpConnection:
             raise
         finally:
             self._api.took(call.name, began)
-            self._audit(call, asked.arguments, outcome)
+            self._api.audit.write(call, asked.arguments, self._caller, outcome)
             if then is not None:
                 then(self._api.agent)
 
@@ -226,18 +227,9 @@ class HttpConnection:
         if http.wants_head:
             self._send(HTTPStatus.OK, {"content-type": text.media_type}, b"")
             return
-        sender, outcome = _HttpStreamSender(self, text), Cancelled.kind
-        try:
+        sender = _HttpStreamSender(self, text)
+        with self._api.audit.around(call, request.given, self._caller):
             await self._beside(sender.beat, lambda: call.run(request, sender))
-            outcome = "ok"
-        except ShoalError as error:
-            outcome = error.kind
-            raise
-        except Exception:
-            outcome = Internal.kind
-            raise
-        finally:
-            self._audit(call, request.given, outcome)
         if self._has_begun:
             self._end()
 
@@ -283,16 +275,13 @@ class HttpConnection:
                     if not self._sock.recv(_RECEIVE_BYTES):
                         return
 
-    def begin_stream(self, headers: Mapping[str, str]) -> None:
-        self._begin(headers)
-
     async def put_in_stream(self, data: bytes) -> None:
         """Sends a part of a stream, then waits if the client does not read."""
         self._outbox.put(self._exchange.part(data))
         await trio.lowlevel.checkpoint()
         await self._outbox.wait_for_space()
 
-    def _begin(self, headers: Mapping[str, str]) -> None:
+    def begin_stream(self, headers: Mapping[str, str]) -> None:
         self._has_begun = True
         self._outbox.put(self._exchange.begin(HTTPStatus.OK, {**_COMMON, **headers}))
 
@@ -310,10 +299,6 @@ class HttpConnection:
             return
         headers = {"content-type": PROBLEM, **fault.headers}
         self._send(fault.status, headers, problem(fault), close=close or isinstance(fault.error, BadFrame))
-
-    def _audit(self, call: Call, arguments: object, outcome: str) -> None:
-        if not isinstance(call, Query):
-            self._api.audit.write(call, arguments, self._caller, outcome)
 
     def _broken(self, reason: str) -> None:
         if reason == "stalled":

@@ -71,9 +71,8 @@ def listen(address: Address) -> LoopbackListener:
     except AddressUnusable as error:
         if not error.passes:
             raise
-        silent = guard_socket(
-            socket.socket(socket.AF_INET, socket.SOCK_DGRAM)
-        )  # never readable, because it has no port
+        # The placeholder is never readable, because it has no port.
+        silent = guard_socket(socket.socket(socket.AF_INET, socket.SOCK_DGRAM))
         return LoopbackListener(address_text(address), silent, missing=address)
 
 

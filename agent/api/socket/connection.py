@@ -192,11 +192,11 @@ class ServerConnection:
         try:
             request = self._api.request(call, arguments, self._caller)
         except NoPermission as error:
-            self._audit(call, arguments, error.kind)
+            self._api.audit.write(call, arguments, self._caller, error.kind)
             raise
         request_in_flight = RequestInFlight(asked, scope(message), credit, self._put, self._outbox)
         self._in_flight[asked] = request_in_flight
-        audit = functools.partial(self._audit, call, arguments)
+        audit = functools.partial(self._api.audit.write, call, arguments, self._caller)
         if isinstance(call, Stream):
             run = functools.partial(call.run, request, request_in_flight)
             nursery.start_soon(self._run_request, request_in_flight, run, None, audit)
@@ -243,9 +243,6 @@ class ServerConnection:
             audit(outcome)
             if then is not None:
                 then(self._api.agent)
-
-    def _audit(self, call: Command | Stream, arguments: object, outcome: str) -> None:
-        self._api.audit.write(call, arguments, self._caller, outcome)
 
     async def _put_long(self, asked: RequestId, call: Query, answer: Later | Pages) -> None:
         """Sends an answer that is computed in a thread or comes in parts."""

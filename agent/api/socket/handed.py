@@ -18,6 +18,7 @@ import attrs
 from ...errors import BadConfiguration, ShoalError
 from ...forks import guard_socket
 from ..caller import Caller, group_id, identify
+from .listener import file_identity
 
 # The first descriptor after standard input, output and error, as sd_listen_fds(3) defines it.
 _FIRST = 3
@@ -40,7 +41,7 @@ class HandedListener:
     @property
     def is_lost(self) -> bool:
         """Returns True if the path no longer leads to this socket."""
-        return self.sock.fileno() >= 0 and _identity(self.path) != self._file
+        return self.sock.fileno() >= 0 and file_identity(self.path) != self._file
 
     def identify(self, sock: socket.socket, group_calls: frozenset[str]) -> Caller:
         """Returns the caller of a connection. Raises OSError if the peer's credentials are unavailable."""
@@ -101,7 +102,7 @@ def handed_listener(sock: socket.socket, path: str, group: str) -> HandedListene
         BadConfiguration: `path` does not lead to this socket.
     """
     bound = sock.getsockname()
-    file = _identity(path)
+    file = file_identity(path)
     if bound != path or file is None:
         raise BadConfiguration(
             f"systemd listens on {bound or 'no path'}, but api.socket is {path or 'off'}", hint=_HINT
@@ -110,11 +111,3 @@ def handed_listener(sock: socket.socket, path: str, group: str) -> HandedListene
     owner = Path(path).stat().st_gid
     missing = group if wanted is None else ""
     return HandedListener(path, guard_socket(sock.dup()), wanted if owner == wanted else None, file, missing)
-
-
-def _identity(path: str) -> tuple[int, int] | None:
-    try:
-        found = Path(path).lstat()
-    except OSError:
-        return None
-    return found.st_dev, found.st_ino

@@ -60,11 +60,11 @@ class Listener:
         """True if the path or its lock file was deleted or replaced, so that clients do not connect to this socket."""
         if self.sock.fileno() < 0:
             return False
-        return _identity(self.path) != self._file or not self._holds_lock
+        return file_identity(self.path) != self._file or not self._holds_lock
 
     @property
     def _holds_lock(self) -> bool:
-        return _identity(f"{self.path}.lock") == _key(os.fstat(self._lock))
+        return file_identity(f"{self.path}.lock") == _key(os.fstat(self._lock))
 
     def identify(self, sock: socket.socket, group_calls: frozenset[str]) -> Caller:
         """Returns the caller of a connection. Raises OSError if the peer's credentials are unavailable."""
@@ -96,7 +96,7 @@ class Listener:
             _make_directory(Path(self.path).parent)
             lock = self._lock if self._holds_lock else _take_lock(self.path)
             try:
-                if _identity(self.path) != self._file:
+                if file_identity(self.path) != self._file:
                     _refuse_a_living_one(self.path)
                 return _listen(self.path, self.group, lock, self.missing_group)
             except BaseException:
@@ -118,7 +118,7 @@ class Listener:
         if self.sock.fileno() < 0:
             return
         self.sock.close()
-        if _identity(self.path) == self._file:
+        if file_identity(self.path) == self._file:
             with contextlib.suppress(OSError):
                 Path(self.path).unlink()
         _unlock(self.path, self._lock)
@@ -172,7 +172,7 @@ def _listen(path: str, group: int | None, lock: int, missing_group: str) -> List
         beside.chmod(0o660)
         sock.listen(BACKLOG)  # listens only after chmod, so nobody can connect before
         beside.rename(path)
-        file = _identity(path)
+        file = file_identity(path)
         assert file is not None  # noqa: S101 - we hold the lock and renamed it a moment ago
         return Listener(path, sock, group, file, lock, _held_directory(Path(path).parent), missing_group)
     except BaseException:
@@ -237,7 +237,7 @@ def _take_lock(path: str) -> int:
             holder = os.pread(lock, 20, 0).decode("ascii", "replace").strip()
             os.close(lock)
             raise _in_use(path, f" (pid {holder})" if holder else "") from None
-        if _identity(f"{path}.lock") == _key(os.fstat(lock)):
+        if file_identity(f"{path}.lock") == _key(os.fstat(lock)):
             os.ftruncate(lock, 0)
             os.pwrite(lock, str(os.getpid()).encode(), 0)
             return forks.guard(lock)
@@ -262,7 +262,7 @@ def _close(descriptor: int) -> None:
 
 
 def _unlock(path: str, lock: int) -> None:
-    if _identity(f"{path}.lock") == _key(os.fstat(lock)):
+    if file_identity(f"{path}.lock") == _key(os.fstat(lock)):
         with contextlib.suppress(OSError):
             Path(f"{path}.lock").unlink()
     _close(lock)
@@ -290,7 +290,8 @@ def _in_use(path: str, holder: str) -> SocketInUse:
     return SocketInUse(f"another agent{holder} answers on {path}", hint="stop that agent, or choose another --socket")
 
 
-def _identity(path: str) -> tuple[int, int] | None:
+def file_identity(path: str) -> tuple[int, int] | None:
+    """Returns the device and inode of a path, without following a link; None if they cannot be read."""
     try:
         return _key(Path(path).lstat())
     except OSError:
