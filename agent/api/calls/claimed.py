@@ -51,7 +51,11 @@ _OF_THE_CHOSEN = ("node", "claim", "fit_score", "is_local", "tool", "runner_up",
 
 
 async def place_claim(request: Request) -> Answer:
-    """Chooses a node for the task and claims it, within 9 s. `claim` is None if none granted it; `denied` says why."""
+    """Chooses a node for a `task` and reserves its resources, as `place` and `claim` do.
+
+    If the node refuses, the agent tries other nodes, for at most 9 s. `denied` lists the nodes that refused, each with
+    its reason. If no node grants the claim, `ok` is false and `claim` is null.
+    """
     check_ttl(request, None)
     until = trio.current_time() + CALL_SECONDS - WITHDRAW_SECONDS
     placed, key = request.api.placed, (request.caller.uid, request.arguments["claim_id"])

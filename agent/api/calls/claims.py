@@ -57,12 +57,14 @@ WITHDRAW_SECONDS = 1.0
 
 
 async def claim(request: Request) -> Answer:
-    """Reserves memory and GPUs of a node until `release`, or until `ttl_s` has passed.
+    """Reserves memory and GPUs of a node until `release`, or for `ttl_s` seconds.
 
-    If `granted` is false, the answer has the `reason` and the node's `vitals`. The same request with the same
-    `claim_id` is granted only once. `gpus`: indices and uuids, or a number, which reserves the smallest GPUs
-    that satisfy the `gpu[...]` terms of the requirement. With `hold`, the claim first lasts 15 s, and the first `renew`
-    extends it to `ttl_s`. A `ttl_s` over 3600 needs the level admin.
+    If the node refuses, `granted` is false, and the answer has the `reason` and the node's current `vitals`. It is safe
+    to repeat a request: with the same `claim_id`, it reserves only once.
+
+    `gpus` is a list of indices and uuids, or a number. A number reserves the smallest GPUs that satisfy the `gpu[...]`
+    terms of the `requirement`. With `hold`, the claim lasts only 15 s, until the first `renew` extends it to `ttl_s`. A
+    `ttl_s` over 3600 needs the level admin.
     """
     node = _target(request)
     check_ttl(request, node)
@@ -108,7 +110,11 @@ async def _forward_claim(request: Request, node: NodeRecord) -> Answer:
 
 
 async def renew(request: Request) -> Answer:
-    """Extends a claim by its `ttl_s`, or by a new one. More than 3600 s need the level admin."""
+    """Keeps a claim from expiring: it then ends `ttl_s` seconds from now.
+
+    Without `ttl_s`, the claim's previous duration is used again. A `ttl_s` over 3600 needs the level admin. A claim
+    that has ended cannot be renewed: the call fails with `refused`.
+    """
     node = _target(request)
     check_ttl(request, node)
     if node.node_id != request.agent.node_id:
@@ -126,9 +132,10 @@ async def renew(request: Request) -> Answer:
 
 
 async def release(request: Request) -> Answer:
-    """Ends a claim. `released` is false if it had ended already, which is no error.
+    """Ends a claim, so that its memory and GPUs are free again.
 
-    `attempt` is only for agents, which withdraw a claim that they forwarded.
+    It is no error if the claim has ended already; `released` is then false. Clients omit `attempt`: agents use it to
+    withdraw a claim that they forwarded.
     """
     node = _target(request)
     if node.node_id != request.agent.node_id:
@@ -145,7 +152,11 @@ async def release(request: Request) -> Answer:
 
 
 async def claims(request: Request) -> Answer:
-    """Returns the claims on a node, oldest first, and the sum of what they reserve. `after`: only higher fences."""
+    """Lists the claims on a node, oldest first, and the total memory that they reserve.
+
+    Each claim has a `fence`, a number that grows with each grant on that node. With `after`, only claims with a higher
+    fence are listed.
+    """
     node = _target(request)
     if node.node_id != request.agent.node_id:
         return await _all_claims(request, node)

@@ -25,7 +25,7 @@ _LOOK_UP_SECONDS = 1.0
 
 
 async def join(request: Request) -> Answer:
-    """Joins through nodes at these addresses. Fails with `try-again` if none answers."""
+    """Joins the cluster of the agents at these gossip `addresses`. Fails with `try-again` if none answers."""
     addresses = request.arguments["addresses"]
     answered = await request.agent.join(addresses)
     if not answered:
@@ -55,7 +55,11 @@ async def leave(request: Request) -> Answer:
 
 
 async def forget(request: Request) -> Answer:
-    """Replaces a dead or left node by a tombstone on all nodes, or forgets a node known only from the last run."""
+    """Removes a dead or left node that will not return from the member lists of all nodes.
+
+    `node` can also be a peer that this agent knew before its restart and has not heard since. The agent then stops
+    looking for that peer.
+    """
     wanted = request.arguments["node"]
     if not request.agent.view.matching(wanted) and (peer := request.agent.forget_missed(wanted)) is not None:
         return {"node_id": peer.node_id, "name": peer.name or peer.address}
@@ -67,7 +71,10 @@ async def forget(request: Request) -> Answer:
 
 
 async def doctor(request: Request) -> Answer:
-    """Checks this node and its cluster. `well` is true if there is nothing to do. Silent peers make it take seconds."""
+    """Checks this node and its connections to the cluster, and says what to do about each problem.
+
+    `well` is true if all checks pass. The call takes several seconds if a peer does not answer.
+    """
     from ...cluster.doctor import OK, diagnose
 
     findings = diagnose(await request.agent.examine())

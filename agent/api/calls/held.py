@@ -32,10 +32,10 @@ ENDED = "the process that opened this connection has ended"
 
 
 async def claim_held(request: Request, sender: StreamSender) -> None:
-    """Makes a claim for as long as the caller is connected: renews it, and releases it at the end.
+    """Makes a claim that lasts while the caller is connected. The agent renews it, and releases it at the end.
 
-    The first answer is that of `claim`. If the claim is lost, for example because the node died, a second and last
-    answer has `lost` with the reason, up to 3 s after the change `claim-lost`.
+    The first answer is that of `claim`. The claim can be lost, for example when its node dies. A second and last answer
+    then gives the reason in `lost`, up to 3 s after watchers get the event `claim-lost`.
     """
     sent = trio.current_time()
     granted = await claim(request)

@@ -30,7 +30,10 @@ _NO_TASK = Task()
 
 
 async def observe(request: Request) -> Answer:
-    """Records how a run of a task on a node went. A success deletes the failures of this node and class of work."""
+    """Records the outcome, duration and peak memory of one run of a task on a node, for later placements.
+
+    A successful run also deletes the node's recorded failures for the task's workload class.
+    """
     arguments, agent = request.arguments, request.agent
     node = find_node(agent.view, arguments["node"])
     measures = {name: arguments[name] for name in _MEASURES if arguments[name] is not None}
@@ -43,9 +46,10 @@ async def observe(request: Request) -> Answer:
 
 
 async def fail(request: Request) -> Answer:
-    """Records that a node failed at a class of work, and returns until when this counts.
+    """Records that a task failed on a node, which counts against the node when similar tasks are placed.
 
-    Placements compare node and class of work. Tool, backend and surface are stored as well.
+    Tasks are similar if they have the same workload class. `tool`, `backend` and `surface` are stored, but placements
+    do not compare them. The answer says when the record expires.
     """
     arguments, agent = request.arguments, request.agent
     node, unix = find_node(agent.view, arguments["node"]), agent.unix()
@@ -59,7 +63,10 @@ async def fail(request: Request) -> Answer:
 
 
 async def override(request: Request) -> Answer:
-    """Ignores recorded failures of a node, for one class of work or all. Returns these failures."""
+    """Makes placements ignore the recorded failures of a node, for example after a repair.
+
+    With a `task`, only the failures of its workload class are ignored. `lifted` lists the affected failures.
+    """
     arguments, agent = request.arguments, request.agent
     node, unix = find_node(agent.view, arguments["node"]), agent.unix()
     asked: Task | None = arguments["task"]
@@ -75,7 +82,10 @@ async def override(request: Request) -> Answer:
 
 
 def history(request: Request) -> Pages:
-    """Returns the unexpired records of all nodes: first failures, then runs, the latest first."""
+    """Lists the records of `fail` and `observe` that have not expired, for all nodes or for one `node`.
+
+    The failures come first. The runs follow, the latest first.
+    """
     agent = request.agent
     view, unix, wanted = agent.view, agent.unix(), request.arguments["node"]
     node = None if wanted is None else find_node(view, wanted).node_id

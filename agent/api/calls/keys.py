@@ -21,33 +21,45 @@ _NAMED = 20
 
 
 def list_keys(request: Request) -> Answer:
-    """Lists all keys that any member has, and the nodes that lack them."""
+    """Lists the ids of the cluster's encryption keys, and for each key the nodes that do not have it."""
     return _ring_map(_keys(request), request.agent.view)
 
 
 async def install(request: Request) -> Answer:
-    """Installs a key for decryption, on all nodes or only `here`."""
+    """Adds an encryption `key` on all nodes. They then accept packets with it, but do not send with it yet.
+
+    With `here`, only this node gets the key. The answer has the key's `id`, which `keys_use` needs.
+    """
     keys, here = _keys(request), request.arguments["here"]
     return {"id": keys.install(request.arguments["key"], everywhere=not here), "stored": keys.facts().stored}
 
 
 async def rotate(request: Request) -> Answer:
-    """Starts a rotation to a new `key`, or to an installed one by `id`. With neither, resumes an interrupted one."""
+    """Begins to replace the cluster's encryption key: marks a key as the `target` of a rotation on all nodes.
+
+    Give a new `key`, which is installed too, or the `id` of an installed one. With neither, the call returns the target
+    of the unfinished rotation. The caller finishes the rotation with `keys_use` and then `keys_remove` for each old
+    key. The command `shoal keys rotate` does all three steps.
+    """
     keys, arguments = _keys(request), request.arguments
     target = keys.rotate(arguments["key"], arguments["id"])
     return {**_ring_map(keys, request.agent.view), "target": target}
 
 
 async def use(request: Request) -> Answer:
-    """Encrypts with this key on all nodes. Refused while a live node lacks it, unless `force` is set."""
+    """Makes all nodes encrypt their packets with the installed key that has this `id`.
+
+    The call is refused while a live node does not have the key, unless `force` is set.
+    """
     _keys(request).use(request.arguments["id"], force=request.arguments["force"])
     return {"id": request.arguments["id"]}
 
 
 async def remove(request: Request) -> Answer:
-    """Removes a key on all nodes. Refused while a node lacks the one in use, unless `force` is set.
+    """Removes the encryption key with this `id` from all nodes.
 
-    The key is accepted for another `accepted_s` seconds, until the removal has reached all nodes. With `now`, each node
+    The call is refused while a node does not have the key that the cluster now uses, unless `force` is set. Nodes
+    accept the removed key for another `accepted_s` seconds, until all have heard of the removal. With `now`, each node
     refuses it at once. `cut_off` names the dead and left nodes that have no other key.
     """
     keys, now = _keys(request), request.arguments["now"]

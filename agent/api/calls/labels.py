@@ -20,7 +20,10 @@ _LABELS_MOST = 256
 
 
 def labels_list(request: Request) -> Answer:
-    """Lists the labels from configuration and operators, with their `sources`."""
+    """Lists this node's labels that come from the configuration or from `labels_set`.
+
+    `sources` says who set each label. For the detected labels, use `show`.
+    """
     agent = request.agent
     return {"labels": dict(agent.operator_labels), "sources": sources_map(agent.label_sources(agent.node_id))}
 
@@ -68,7 +71,11 @@ def _protected_by(key: str, detected: CapValue | None, source: LabelSource | Non
 
 
 async def reload(request: Request) -> Answer:
-    """Repeats the detection, and returns the changes and all warnings. Slow hooks or broken hardware take seconds."""
+    """Reads the configuration again, repeats the hardware detection, and returns the labels that changed.
+
+    `needs_restart` lists changed settings that apply only after a restart. Slow hooks or broken hardware can delay the
+    answer by seconds.
+    """
     changes = await request.agent.reload()
     return {
         "added": dict(changes.added),
@@ -81,14 +88,22 @@ async def reload(request: Request) -> Answer:
 
 
 async def labels_set(request: Request) -> Answer:
-    """Sets labels, all or none. Labels from detection, configuration or an administrator need the level admin."""
+    """Adds or changes labels of this node, and tells the cluster.
+
+    If one label is refused, none is set. The level admin is needed to replace a label that comes from detection, from
+    the configuration or from an administrator.
+    """
     _may_override(request, request.arguments["labels"])
     request.agent.set_labels(request.arguments["labels"], request.caller.uid)
     return {"labels": dict(request.agent.operator_labels)}
 
 
 async def labels_unset(request: Request) -> Answer:
-    """Removes labels, and returns the keys that were set. Needs the same level as `labels_set`."""
+    """Removes labels that `labels_set` has put on this node.
+
+    `unset` lists the removed keys. A key that the node does not have is ignored. Detected and configured labels cannot
+    be removed. The caller needs the same level as for changing the label with `labels_set`.
+    """
     sources = request.agent.label_sources(request.agent.node_id)
     # Configured labels cannot be unset by anybody: the agent refuses them and says what to do.
     set_here = [key for key in request.arguments["keys"] if key in sources and not _is_configured(sources[key])]

@@ -29,17 +29,17 @@ _STATES = tuple(state.value for state in NodeState)
 
 
 def hello(request: Request) -> Answer:
-    """Returns the protocol range, the node id, the caller's level, and the names of all calls."""
+    """Describes the agent to a client: protocol versions, node id, the caller's permission level, and all calls."""
     return greeting(request.agent.node_id, request.level, request.api.names)
 
 
 def version(_request: Request) -> Answer:
-    """Returns the version of the agent."""
+    """Returns the versions of the agent, of its local protocol, and of Python."""
     return {"version": __version__, "protocol": list(PROTOCOL), "python": platform.python_version()}
 
 
 def status(request: Request) -> Answer:
-    """Returns the state of this agent, the number of nodes in each state, and counters of the API."""
+    """Returns this agent's name, address, settings and counters, and the number of nodes in each state."""
     view = request.agent.view
     states = Counter(record.state.value for record in view)
     return {
@@ -54,9 +54,11 @@ def status(request: Request) -> Answer:
 
 
 def members(request: Request) -> Pages | Later:
-    """Lists nodes by name: all, or those with these `states`, in `nodes`, or that satisfy the `requirement`.
+    """Lists the nodes of the cluster, sorted by name.
 
-    Unlike `find`, it also returns dead, left and cordoned nodes. `warnings`: probable mistakes in the requirement.
+    Three arguments shorten the list: `states`, `nodes` (names or ids) and `requirement`. A node must pass all that are
+    given. Unlike `find`, this call also lists dead, left and cordoned nodes. The answer's `warnings` name probable
+    mistakes in the requirement.
     """
     arguments, token = request.arguments, request.agent.watchers.token
     view, now = request.agent.view, request.agent.now()
@@ -78,7 +80,11 @@ def members(request: Request) -> Pages | Later:
 
 
 def show(request: Request) -> Answer:
-    """Returns everything about one node; without a name, about this one. Only its own agent knows its warnings."""
+    """Returns the details of one node: its state, labels, devices, current load and inference engines.
+
+    `node` is a name, an id or an id prefix; the default is this node. The `warnings` of hardware detection are null for
+    other nodes, because gossip does not carry them.
+    """
     token, view, now = request.agent.watchers.token, request.agent.view, request.agent.now()
     wanted = request.arguments["node"]
     record = find_node(view, request.agent.node_id if wanted is None else wanted)
@@ -89,7 +95,7 @@ def show(request: Request) -> Answer:
 
 
 async def wait(request: Request) -> Answer:
-    """Answers when at least `members` nodes are alive and satisfy the `requirement`, if given."""
+    """Waits until at least `members` nodes are alive. With a `requirement`, only nodes that satisfy it count."""
     wanted = parse(request.arguments["requirement"])
     with request.agent.watchers.subscribe() as subscription:
         while (alive := _alive(request.agent.view, wanted, request.agent.now())) < request.arguments["members"]:

@@ -34,10 +34,11 @@ _AT_ONCE = 200
 
 
 def find(request: Request) -> Pages | Later:
-    """Returns the nodes that satisfy the requirement, least loaded first. With `explain`, says why there are none.
+    """Returns the nodes that satisfy the `requirement` and take new work, least loaded first.
 
-    `selector`: a Kubernetes label selector that must hold too. `warnings` about probable mistakes come
-    when no node was found, or with `review`.
+    `selector` is a Kubernetes label selector that the nodes must match too. If no node is found, `warnings` name
+    probable mistakes in the request, and `explain` adds an `explanation`. With `review`, the agent looks for such
+    mistakes also when it finds nodes.
     """
     arguments, held = request.arguments, _snapshot(request.agent)
     view = held.view
@@ -81,15 +82,20 @@ def _pages(
 
 
 def place(request: Request) -> Answer | Later:
-    """Chooses the node, or nodes, for a task.
+    """Chooses the best node for a `task`, or several with `options.count`. Reserves nothing.
 
-    `explain`: add reasons. `review`: add warnings about probable mistakes.
+    `ok` is false if the task cannot be placed. `explain` says when the answer has an `explanation`: never, on failure,
+    or always. With `review`, `warnings` name probable mistakes in the request. To reserve the node, use `place_claim`.
     """
     return _placed(request, request.arguments["explain"])
 
 
 def explain(request: Request) -> Answer | Later:
-    """Explains the answer of `find` (for a `requirement`) or `place` (for a `task`). `node`: also explain this node."""
+    """Explains which nodes fit a `requirement` or a `task`, and why the others do not.
+
+    Give either a requirement, as for `find`, or a task, as for `place`. `node` adds a report about that node. `limit`
+    shortens the lists of nodes.
+    """
     arguments, asked = request.arguments, request.arguments["options"]
     is_of_task = arguments["task"] is not None
     checks.must_explain_one(is_of_task=is_of_task, requirement=arguments["requirement"], seeded=asked.seeded)

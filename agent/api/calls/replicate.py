@@ -78,10 +78,10 @@ class Difference:
 
 
 async def replicate(request: Request, sender: StreamSender) -> None:
-    """Sends the agent's view to a replica, then what has changed, at least once a second. Never ends by itself.
+    """Keeps a client's copy of the agent's view up to date: sends all nodes, then the changes at least once a second.
 
-    The first answer is a `snapshot`. It is `resumed` if `resume` is the token of the last answer and all changes since
-    are known.
+    The first answer is a `snapshot`. To continue after a lost connection, pass the last `token` as `resume`. If the
+    agent still knows all changes since then, the first answer is `resumed`. The stream runs until the client cancels.
     """
     agent, watchers = request.agent, request.agent.watchers
     with watchers.watch(vitals=False) as news:

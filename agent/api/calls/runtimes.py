@@ -17,9 +17,11 @@ from .held import ENDED, process_ended
 
 
 async def publish_runtime(request: Request, sender: StreamSender) -> None:
-    """Publishes a runtime on all nodes until the caller cancels, disconnects or ends. Answers once, when published.
+    """Tells the cluster that an actor runtime, such as Ray or Dask, runs on this node.
 
-    Requirements name it with `runtime(name, actor=..., role=...)`. Answers contain its `handle`.
+    The agent answers once. It withdraws the runtime when the caller cancels, disconnects or exits. Other programs find
+    the node with the requirement `runtime(name, actor=..., role=...)`. Their answers contain the `handle`, which says
+    how to reach the runtime.
     """
     agent, caller = request.agent, request.caller
     uid = None if caller.level is Level.ADMIN else caller.uid

@@ -23,11 +23,12 @@ RESUME = Argument("resume", text(_TOKEN_BYTES, empty=True), default="")
 
 
 async def watch(request: Request, sender: StreamSender) -> None:
-    """Sends a snapshot of the nodes, then every change, until the client cancels. Parts of a snapshot have `partial`.
+    """Sends a snapshot of all nodes, then one event for each change, until the client cancels.
 
-    Each complete answer has a `token`. A new watch with the last one as `resume` begins with `resumed` and the missed
-    changes. If they are no longer kept, it begins with a snapshot named `resync`. With `bookmarks`, a `bookmark` with
-    the token comes after each 5 s without a change.
+    A large snapshot comes in parts; all but the last have `partial`. Each complete answer has a `token`. To continue
+    after a lost connection, pass the last token as `resume`. The stream then begins with `resumed` and the missed
+    changes. If the agent no longer has them, it sends a new snapshot, named `resync`. With `bookmarks`, the agent sends
+    a `bookmark` with the token after each 5 s without a change.
     """
     watchers, vitals, token = request.agent.watchers, request.arguments["vitals"], request.arguments["resume"]
     resumed = watchers.resume(token, all_vitals(request.agent) if vitals else None) if token else None
