@@ -177,7 +177,10 @@ def _find(args: Mapping[str, Any]) -> Check:
 
 
 def _place(args: Mapping[str, Any]) -> Check:
-    why = args.get("explain")
+    """Returns the shape for `place`. The answer must have the explanation, if requested for its outcome."""
+    why = args.get("explain", "never")
+    if why == "never":
+        return _PLACED
     chosen = _CHOSEN.also(_EXPLAINED) if why == "always" else _CHOSEN
     return any_of(chosen, _PLACED.also({"ok": FLAG.where(lambda ok: not ok, "false"), **_EXPLAINED}))
 

@@ -3,8 +3,10 @@
 import attrs
 import pytest
 from shoal.agent.api.calls import placement as calls_placement
+from shoal.agent.client.answers import check_answer
 from shoal.agent.node.sections import HistoryPayload, SchedulePayload
 from shoal.capabilities import NodeCapabilities
+from shoal.capabilities.values.errors import ValueRefused
 from shoal.placement import (
     FailureClass,
     Failures,
@@ -418,3 +420,13 @@ async def test_labels_that_only_look_alike_are_no_tools(answer, backend, make_no
     record = attrs.evolve(make_node(2), capabilities=NodeCapabilities({"tool_git": 1, "arch": "amd64"}))
     backend.view = View.of([record], here=N1)
     assert not (await answer("place", task={"required_tools": ["git"]}))["ok"]
+
+
+@pytest.mark.parametrize("asked", [{}, {"explain": "never"}])
+async def test_a_failed_placement_needs_an_explanation_only_if_one_was_requested(answer, asked):
+    failed = await answer("place", task={"requirement": "cpu_count>=999"}, **asked)
+    assert (failed["ok"], failed["explanation"]) == (False, None)
+    check_answer("place", asked, failed)
+    for when in ("failure", "always"):
+        with pytest.raises(ValueRefused):
+            check_answer("place", {"explain": when}, failed)
