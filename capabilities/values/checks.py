@@ -115,17 +115,27 @@ def of_kind(value: object, path: str, wanted: str, *kinds: type) -> Any:
 def list_of(check_item: Check, *, most: int | None, least: int = 0) -> Check:
     """Returns a check for a list of `least` to `most` items.
 
-    `most` None disables both bounds. Use that only for data whose size in bytes is already limited.
+    `most` None means no upper bound. Use that only for data whose size in bytes is already limited.
     """
 
     def check(value: Any, path: str) -> tuple[Any, ...]:
         items: Sequence[Any] = of_kind(value, path, "a list", list, tuple)
-        if most is not None and not least <= len(items) <= most:
-            raise ValueRefused(path, f"a list of {least} to {most} items", len(items))
+        if len(items) < least or (most is not None and len(items) > most):
+            raise ValueRefused(path, f"a list of {_sizes(least, most)} items", len(items))
         return tuple(check_item.run(item, f"{path}[{index}]") for index, item in enumerate(items))
 
-    bounds = {} if most is None else {"minItems": least, "maxItems": most}
+    bounds = _size_schema("Items", least, most)
     return Check(check, {"type": "array", "items": check_item.schema, **bounds})
+
+
+def _sizes(least: int, most: int | None) -> str:
+    return f"{least} or more" if most is None else f"{least} to {most}"
+
+
+def _size_schema(noun: str, least: int, most: int | None) -> dict[str, int]:
+    if most is None:
+        return {f"min{noun}": least} if least else {}
+    return {f"min{noun}": least, f"max{noun}": most}
 
 
 def by_text(value: Any, path: str) -> Mapping[str, Any]:
@@ -140,11 +150,11 @@ def by_text(value: Any, path: str) -> Mapping[str, Any]:
 def map_of(check_key: Check, check_value: Check, *, most: int | None, least: int = 0) -> Check:
     def check(value: Any, path: str) -> dict[str, Any]:
         pairs = by_text(value, path)
-        if most is not None and not least <= len(pairs) <= most:
-            raise ValueRefused(path, f"a map of {least} to {most} entries", len(pairs))
+        if len(pairs) < least or (most is not None and len(pairs) > most):
+            raise ValueRefused(path, f"a map of {_sizes(least, most)} entries", len(pairs))
         return {check_key.run(key, path): check_value.run(item, f"{path}.{key}") for key, item in pairs.items()}
 
-    bounds = {} if most is None else {"minProperties": least, "maxProperties": most}
+    bounds = _size_schema("Properties", least, most)
     return Check(check, {"type": "object", "additionalProperties": check_value.schema, **bounds})
 
 

@@ -1,0 +1,19 @@
+"""The bounds of lists and maps."""
+
+import pytest
+from shoal.capabilities.values.checks import flag, list_of, map_of, text
+from shoal.capabilities.values.errors import ValueRefused
+
+
+@pytest.mark.parametrize(
+    ("check", "enough", "bound"),
+    [
+        (list_of(flag, most=None, least=1), (True,), "minItems"),
+        (map_of(text(), flag, most=None, least=1), {"a": True}, "minProperties"),
+    ],
+)
+def test_a_lower_bound_holds_without_an_upper_one(check, enough, bound):
+    assert check(enough, "value") == enough
+    with pytest.raises(ValueRefused, match="1 or more"):
+        check(type(enough)(), "value")
+    assert check.schema[bound] == 1
