@@ -1,4 +1,7 @@
-"""The running agent as the local API uses it. See `api.agent_handle` for the methods."""
+"""The running agent as the local API uses it. See `api.agent_handle` for the methods.
+
+The types of `node` and `cluster` are those of that interface. Sockets and gossip are reached only through the parts.
+"""
 
 from __future__ import annotations
 
@@ -16,22 +19,27 @@ from ...gossip.values.member import Address
 from ...placement.index.view import View
 from ...placement.nodes.node_record import NodeRecord
 from ...placement.rules.chance import request_seed
-from ..api.agent_handle import AgentHandle
 from ..api.answers import SEED_BITS
 from ..api.caller import Caller
 from ..api.metrics.metric import Family, read_all
 from ..cluster.known_peers import KnownPeer
+from ..cluster.subscriptions import Subscriptions
 from ..config.config import Config
 from ..config.seed_sources import seed_text
 from ..errors import TryAgain
+from ..node.claims.claims import Claims
 from ..node.claims.devices import Device
 from ..node.clock import ahead_of_peers, apart
+from ..node.history import Histories
 from ..node.record.reloaded import Reloaded
+from ..node.runtimes import Runtimes
+from ..node.schedule import Schedule
 from ..node.sections import LabelSource
 from .parts import AgentParts
 
 if TYPE_CHECKING:
     from ..cluster.doctor_facts import DoctorFacts
+    from ..node.keys.keyring import KeyManager
 
 log: structlog.typing.FilteringBoundLogger = structlog.get_logger("shoal.agent")
 
@@ -39,7 +47,7 @@ log: structlog.typing.FilteringBoundLogger = structlog.get_logger("shoal.agent")
 JOIN_SECONDS = 5.0
 
 
-class RunningAgent(AgentHandle):
+class RunningAgent:
     """Implements `AgentHandle` with the parts of an agent.
 
     `ready`: the agent serves requests. `leaving`: a leave was started. `ending`: it leaves or stops. `reread`: returns
@@ -60,12 +68,12 @@ class RunningAgent(AgentHandle):
         self.ready = False
         self.leaving: bool = False
         self.ending: trio.Event = trio.Event()
-        self.watchers = parts.roster.watchers
-        self.histories = parts.histories
-        self.schedule = parts.schedule
-        self.runtimes = parts.runtimes
-        self.claims = parts.claims
-        self.keys = parts.keys
+        self.watchers: Subscriptions = parts.roster.watchers
+        self.histories: Histories = parts.histories
+        self.schedule: Schedule = parts.schedule
+        self.runtimes: Runtimes = parts.runtimes
+        self.claims: Claims = parts.claims
+        self.keys: KeyManager | None = parts.keys
         self._parts = parts
         self._reread = reread
         self._stop = stop
