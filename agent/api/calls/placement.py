@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import functools
 from collections.abc import Mapping
 from typing import Any, NamedTuple
 
@@ -19,7 +20,6 @@ from ....placement.request.task import Task
 from ....placement.rules.select import Decision
 from ....placement.wire.replies import decision_map
 from .. import task_arguments as checks
-from ..agent_handle import AgentHandle
 from ..answers import AT_ONCE_EACH, REVIEWED, Answer, Later, Pages
 from ..arguments import Argument
 from ..node_maps import LABELS, NODE, NodeMaps, in_pages, named, node_to_map, rounded_age, view_map
@@ -40,8 +40,8 @@ def find(request: Request) -> Pages | Later:
     probable mistakes in the request, and `explain` adds an `explanation`. With `review`, the agent looks for such
     mistakes also when it finds nodes.
     """
-    arguments, held = request.arguments, _snapshot(request.agent)
-    view = held.view
+    arguments, token, view = request.arguments, request.agent.watchers.token, request.agent.view
+    held = Snapshot(view, request.agent.now(), token)
     wanted = parse(arguments["requirement"], arguments["selector"])
     options = named(view, arguments["options"])
     if arguments["strict"]:
@@ -101,7 +101,8 @@ def explain(request: Request) -> Answer | Later:
     checks.must_explain_one(is_of_task=is_of_task, requirement=arguments["requirement"], seeded=asked.seeded)
     if is_of_task:
         return _placed(request, ALWAYS)
-    held = _snapshot(request.agent)
+    token = request.agent.watchers.token
+    held = Snapshot(request.agent.view, request.agent.now(), token)
     wanted, node = parse(arguments["requirement"]), held.node_id(arguments["node"])
     options = named(held.view, asked.options)
 
@@ -125,9 +126,11 @@ class Placement(NamedTuple):
     @classmethod
     def of(cls, request: Request, options: Options) -> Placement:
         """Returns the placement of a request's task on the current view."""
-        arguments = request.arguments
+        agent, arguments = request.agent, request.arguments
+        token, now = agent.watchers.token, agent.now()
+        held = Snapshot(agent.view, now, token, functools.partial(agent.histories.state, now, agent.unix()))
         labels, review = arguments.get("labels", False), arguments.get("review", False)
-        return cls(_snapshot(request.agent), arguments["task"], arguments["policy"], options, labels, review)
+        return cls(held, arguments["task"], arguments["policy"], options, labels, review)
 
     def decide(self) -> Decision:
         return self.held.place(self.task, self.policy, self.options)
@@ -188,12 +191,6 @@ def _placed(request: Request, when: str) -> Answer | Later:
     if checks.is_explained(when, ok=decision.ok):
         return Later(lambda: placement.explained(decision, when, node, cap))
     return placement.answer(decision)
-
-
-def _snapshot(agent: AgentHandle) -> Snapshot:
-    """Reads both clocks now, because the work may have to wait for a thread."""
-    token, now, unix = agent.watchers.token, agent.now(), agent.unix()
-    return Snapshot(agent.view, now, token, lambda: agent.histories.state(now, unix))
 
 
 _REVIEW = Argument("review", flag, default=False)

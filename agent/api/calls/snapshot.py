@@ -12,7 +12,7 @@ from typing import NamedTuple
 import attrs
 
 from ....capabilities.requirement.requirement import PlacementRequirement
-from ....placement.experience.cluster_state import ClusterState
+from ....placement.experience.cluster_state import NO_STATE, ClusterState
 from ....placement.explain.explanation import DEFAULT_CAP, explain_decision, explain_find
 from ....placement.explain.warnings import likely_mistakes
 from ....placement.find import Found
@@ -38,7 +38,7 @@ class Snapshot(NamedTuple):
     view: View
     now: float
     token: str
-    state: Callable[[], ClusterState]
+    state: Callable[[], ClusterState] = lambda: NO_STATE  # only `place` reads it
     cut_off_s: float | None = None
 
     def advice(
