@@ -35,6 +35,8 @@ _DIGITS = 20
 
 # Separates an error of the arguments from its hint.
 _HINT = "\n  hint: "
+# Options that users guess -> our option, where the spelling gives no hint. The setting of `--join` is gossip.seeds.
+_SYNONYMS = {"--seed": "--join", "--seeds": "--join"}
 
 
 class Parser(argparse.ArgumentParser):
@@ -111,7 +113,10 @@ class Parser(argparse.ArgumentParser):
     def _nearest(self, word: str) -> str:
         from ...capabilities.values.errors import nearest
 
-        close = nearest(word.partition("=")[0], self.option_words()) if word.startswith("-") else None
+        option, known = word.partition("=")[0], self.option_words()
+        if _SYNONYMS.get(option) in known:
+            option = _SYNONYMS[option]
+        close = nearest(option, known) if word.startswith("-") else None
         return f"{_HINT}did you mean {close}?" if close else ""
 
 

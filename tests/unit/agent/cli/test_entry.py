@@ -537,3 +537,12 @@ def test_a_long_cell_is_wrapped_on_a_narrow_terminal(monkeypatch, capsys):
 def test_each_group_has_help_and_can_be_typed_alone(shoal, group):
     assert shoal(group, "--help")[0] == 0
     assert shoal(group, "--nonsense")[0] == 2
+
+
+@pytest.mark.parametrize(
+    ("line", "is_hinted"), [("config check --seed a", True), ("config show --seeds=a", True), ("find --seed 1", False)]
+)
+def test_a_seed_option_hints_at_join_where_the_command_has_that(line, is_hinted, capsys):
+    with pytest.raises(SystemExit, match="2"):
+        cli.main(line.split())
+    assert ("did you mean --join?" in capsys.readouterr().err) == is_hinted
