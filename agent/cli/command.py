@@ -25,8 +25,6 @@ if TYPE_CHECKING:
 
 
 FORMATS = ("table", "wide", "json", "jsonl", "name")
-# Formats for a single result.
-OUTCOME_FORMATS = ("table", "json")
 # Limit in seconds for an answer, so that scripts do not hang on a stopped agent.
 TIMEOUT_S = 10.0
 _DAY_S, _YEAR_D = 24 * 3600, 366
@@ -142,7 +140,7 @@ def offer(action: argparse.Action, words: Iterable[str] = (), *, ask: tuple[str,
 class Subcommand:
     """One command. `declare` adds its arguments to a parser; `run` executes it and returns the exit code.
 
-    A command without `formats` prints only text. With `-o json`, that text becomes the field `text` of one object.
+    `prints_text`: `run` ignores the format. With `-o json`, its text becomes the field `text` of one object.
     """
 
     def __init__(
@@ -150,13 +148,14 @@ class Subcommand:
         declare: Callable[[Parser], object],
         run: Callable[[argparse.Namespace], int],
         *,
-        formats: Sequence[str] = (),
+        formats: Sequence[str] = ("table", "json"),
+        prints_text: bool = False,
         asks_agent: bool = True,
     ) -> None:
         self.declare = declare
         self.run = run
-        self.formats: Sequence[str] = formats or OUTCOME_FORMATS
-        self._prints_text = not formats
+        self.formats: Sequence[str] = formats
+        self._prints_text = prints_text
         self.asks_agent = asks_agent
 
     def parser(self, name: str) -> Parser:

@@ -9,7 +9,7 @@ import sys
 from ... import __version__
 from ...errors import ShoalError, UsageError
 from .. import output
-from ..command import OUTCOME_FORMATS, Parser, Subcommand, by_key, nothing, offer
+from ..command import Parser, Subcommand, by_key, nothing, offer
 from ..text import escaped
 
 TYPE_CHECKING = False
@@ -268,10 +268,10 @@ def _pair(text: str) -> tuple[str, str]:
 
 
 COMMANDS = {
-    "run": Subcommand(_run, run, asks_agent=False),
-    "demo": Subcommand(_demo, demo, asks_agent=False),
-    "version": Subcommand(nothing, version, asks_agent=False, formats=OUTCOME_FORMATS),
-    "config check": Subcommand(_config_check, config_check, asks_agent=False, formats=OUTCOME_FORMATS),
-    "config example": Subcommand(nothing, config_example, asks_agent=False),
-    "config show": Subcommand(_config_show, config_show, asks_agent=False, formats=OUTCOME_FORMATS),
+    "run": Subcommand(_run, run, prints_text=True, asks_agent=False),
+    "demo": Subcommand(_demo, demo, prints_text=True, asks_agent=False),
+    "version": Subcommand(nothing, version, asks_agent=False),
+    "config check": Subcommand(_config_check, config_check, asks_agent=False),
+    "config example": Subcommand(nothing, config_example, prints_text=True, asks_agent=False),
+    "config show": Subcommand(_config_show, config_show, asks_agent=False),
 }

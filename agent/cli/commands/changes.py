@@ -9,7 +9,7 @@ from ....capabilities.values.errors import nearest
 from ...config.label_text import small_amount
 from ...errors import NoMatch, Partial, Refused, UnknownNode, UsageError
 from .. import output
-from ..command import FORMATS, OUTCOME_FORMATS, Parser, Subcommand, agent, by_key, duration, label, nothing, whole
+from ..command import FORMATS, Parser, Subcommand, agent, by_key, duration, label, nothing, whole
 from ..text import by_count
 
 TYPE_CHECKING = False
@@ -249,15 +249,15 @@ def _share(text: str) -> int:
 
 
 COMMANDS = {
-    "join": Subcommand(_addresses, join, formats=OUTCOME_FORMATS),
-    "leave": Subcommand(nothing, leave, formats=OUTCOME_FORMATS),
-    "forget": Subcommand(_node, forget, formats=OUTCOME_FORMATS),
-    "reload": Subcommand(nothing, reload, formats=OUTCOME_FORMATS),
-    "cordon": Subcommand(_cordon_arguments, cordon, formats=OUTCOME_FORMATS),
-    "uncordon": Subcommand(_own_node, uncordon, formats=OUTCOME_FORMATS),
-    "drain": Subcommand(_cordon_arguments, drain, formats=OUTCOME_FORMATS),
-    "weight": Subcommand(_weight, weight, formats=OUTCOME_FORMATS),
+    "join": Subcommand(_addresses, join),
+    "leave": Subcommand(nothing, leave),
+    "forget": Subcommand(_node, forget),
+    "reload": Subcommand(nothing, reload),
+    "cordon": Subcommand(_cordon_arguments, cordon),
+    "uncordon": Subcommand(_own_node, uncordon),
+    "drain": Subcommand(_cordon_arguments, drain),
+    "weight": Subcommand(_weight, weight),
     "labels list": Subcommand(_labels_list_arguments, labels_list, formats=FORMATS),
-    "labels set": Subcommand(_pairs, labels_set, formats=OUTCOME_FORMATS),
-    "labels unset": Subcommand(_keys, labels_unset, formats=OUTCOME_FORMATS),
+    "labels set": Subcommand(_pairs, labels_set),
+    "labels unset": Subcommand(_keys, labels_unset),
 }

@@ -6,7 +6,7 @@ import argparse
 
 from ...errors import Refused
 from .. import output
-from ..command import FORMATS, OUTCOME_FORMATS, Parser, Subcommand, agent, duration, offer, positive
+from ..command import FORMATS, Parser, Subcommand, agent, duration, offer, positive
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -150,8 +150,8 @@ def _node(parser: Parser) -> None:
 
 
 COMMANDS = {
-    "claim": Subcommand(_claim_arguments, claim, formats=OUTCOME_FORMATS),
-    "renew": Subcommand(_renew_arguments, renew, formats=OUTCOME_FORMATS),
-    "release": Subcommand(_id_and_node, release, formats=OUTCOME_FORMATS),
+    "claim": Subcommand(_claim_arguments, claim),
+    "renew": Subcommand(_renew_arguments, renew),
+    "release": Subcommand(_id_and_node, release),
     "claims": Subcommand(_node, claims, formats=FORMATS),
 }

@@ -89,4 +89,4 @@ def _declare(parser: Parser) -> None:
     )
 
 
-COMMANDS = {"completion": _Completion(_declare, _print_script, asks_agent=False)}
+COMMANDS = {"completion": _Completion(_declare, _print_script, prints_text=True, asks_agent=False)}

@@ -6,7 +6,7 @@ import argparse
 
 from ...errors import NoPermission, Unreachable
 from .. import output
-from ..command import OUTCOME_FORMATS, Subcommand, agent, nothing
+from ..command import Subcommand, agent, nothing
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -47,4 +47,4 @@ def _answer(options: argparse.Namespace) -> Mapping[str, Any]:
         return {"well": False, "findings": [finding]}
 
 
-COMMANDS = {"doctor": Subcommand(nothing, doctor, formats=OUTCOME_FORMATS)}
+COMMANDS = {"doctor": Subcommand(nothing, doctor)}

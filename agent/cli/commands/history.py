@@ -6,7 +6,7 @@ import argparse
 
 from ...errors import NoMatch, UsageError
 from .. import output
-from ..command import FORMATS, OUTCOME_FORMATS, Parser, Subcommand, agent, duration, positive, seconds
+from ..command import FORMATS, Parser, Subcommand, agent, duration, positive, seconds
 from ..tasks import BACKENDS, declare_work, work_argument
 from ..text import counted
 
@@ -183,8 +183,8 @@ def _history_arguments(parser: Parser) -> None:
 
 
 COMMANDS = {
-    "observe": Subcommand(_observe_arguments, observe, formats=OUTCOME_FORMATS),
-    "fail": Subcommand(_fail_arguments, fail, formats=OUTCOME_FORMATS),
-    "override": Subcommand(_override_arguments, override, formats=OUTCOME_FORMATS),
+    "observe": Subcommand(_observe_arguments, observe),
+    "fail": Subcommand(_fail_arguments, fail),
+    "override": Subcommand(_override_arguments, override),
     "history": Subcommand(_history_arguments, history, formats=FORMATS),
 }

@@ -10,7 +10,7 @@ import time
 
 from ...errors import Partial, Refused, ShoalError, TryAgain, Unreachable, UsageError
 from .. import output
-from ..command import OUTCOME_FORMATS, Parser, Subcommand, agent, nothing, offer, read_input, seconds
+from ..command import Parser, Subcommand, agent, nothing, offer, read_input, seconds
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -340,10 +340,10 @@ def _remove(parser: Parser) -> None:
 
 
 COMMANDS = {
-    "keys gen": Subcommand(_gen, gen, asks_agent=False, formats=OUTCOME_FORMATS),
-    "keys list": Subcommand(nothing, list_keys, formats=OUTCOME_FORMATS),
-    "keys install": Subcommand(_install, install, formats=OUTCOME_FORMATS),
-    "keys use": Subcommand(_by_id, use, formats=OUTCOME_FORMATS),
-    "keys remove": Subcommand(_remove, remove, formats=OUTCOME_FORMATS),
-    "keys rotate": Subcommand(_rotate, rotate, formats=OUTCOME_FORMATS),
+    "keys gen": Subcommand(_gen, gen, asks_agent=False),
+    "keys list": Subcommand(nothing, list_keys),
+    "keys install": Subcommand(_install, install),
+    "keys use": Subcommand(_by_id, use),
+    "keys remove": Subcommand(_remove, remove),
+    "keys rotate": Subcommand(_rotate, rotate),
 }

@@ -166,4 +166,4 @@ def _manual(parser: Parser) -> None:
     parser.add_argument("page", choices=(COMMANDS_PAGE, SETTINGS_PAGE), help="the page")
 
 
-COMMANDS = {"manual": Subcommand(_manual, manual, asks_agent=False)}
+COMMANDS = {"manual": Subcommand(_manual, manual, prints_text=True, asks_agent=False)}

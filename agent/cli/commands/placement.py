@@ -11,7 +11,7 @@ import sys
 
 from ...errors import BadRequirement, NoMatch, UsageError
 from .. import output
-from ..command import FORMATS, OUTCOME_FORMATS, Parser, Subcommand, agent, positive
+from ..command import FORMATS, Parser, Subcommand, agent, positive
 from ..explanation import explanation_lines, ranked_by, reason_lines, task_text, view_text
 from ..listing import LIST_FORMATS, Listing, declare_listing, repeated
 from ..tasks import declare_options, declare_task, option_arguments, task_arguments
@@ -222,5 +222,5 @@ def _explain_arguments(parser: Parser) -> None:
 COMMANDS = {
     "find": Subcommand(_find_arguments, find, formats=LIST_FORMATS),
     "place": Subcommand(_place_arguments, place, formats=FORMATS),
-    "explain": Subcommand(_explain_arguments, explain, formats=OUTCOME_FORMATS),
+    "explain": Subcommand(_explain_arguments, explain),
 }

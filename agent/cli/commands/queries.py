@@ -10,7 +10,7 @@ from ...config.label_text import label_text
 from ...errors import BadRequirement, DeadlinePassed, TryAgain, UnknownNode, Unreachable
 from .. import output
 from ..columns import MEMBERS_KEYS, STATES, schedule_text
-from ..command import FORMATS, OUTCOME_FORMATS, Parser, Subcommand, agent, nothing, positive, seconds
+from ..command import FORMATS, Parser, Subcommand, agent, nothing, positive, seconds
 from ..listing import LIST_FORMATS, Listing, declare_listing, repeated
 from ..text import by_count, counted, escaped, with_caret
 
@@ -293,5 +293,5 @@ COMMANDS = {
     "status": Subcommand(nothing, status, formats=FORMATS),
     "members": Subcommand(_members_arguments, members, formats=LIST_FORMATS),
     "show": Subcommand(_show_arguments, show, formats=FORMATS),
-    "wait": Subcommand(_wait_arguments, wait, formats=OUTCOME_FORMATS),
+    "wait": Subcommand(_wait_arguments, wait),
 }

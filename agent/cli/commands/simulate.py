@@ -9,7 +9,7 @@ import time
 from ...config.profiles import PROFILES, settings_of
 from ...errors import ShoalError, UsageError
 from .. import output
-from ..command import OUTCOME_FORMATS, Parser, Subcommand, positive
+from ..command import Parser, Subcommand, positive
 from ..text import counted
 
 
@@ -87,4 +87,4 @@ def _arguments(parser: Parser) -> None:
     )
 
 
-COMMANDS = {"simulate": Subcommand(_arguments, simulate, formats=OUTCOME_FORMATS, asks_agent=False)}
+COMMANDS = {"simulate": Subcommand(_arguments, simulate, asks_agent=False)}

@@ -97,6 +97,6 @@ def _install(parser: Parser) -> None:
 
 
 COMMANDS = {
-    "system install": Subcommand(_install, install, asks_agent=False),
-    "system uninstall": Subcommand(_common, uninstall, asks_agent=False),
+    "system install": Subcommand(_install, install, prints_text=True, asks_agent=False),
+    "system uninstall": Subcommand(_common, uninstall, prints_text=True, asks_agent=False),
 }

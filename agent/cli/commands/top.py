@@ -12,7 +12,7 @@ import time
 from ...client.checked import CheckedClient
 from ...errors import BadRequirement, NoPermission, ShoalError, UsageError
 from ..columns import LIVE_STATES, column_named
-from ..command import OUTCOME_FORMATS, Parser, Subcommand, offer, seconds
+from ..command import Parser, Subcommand, offer, seconds
 from ..output import colours, write_json
 from ..text import with_caret
 from ..top.frame import frame
@@ -132,4 +132,4 @@ def _arguments(parser: Parser) -> None:
     )
 
 
-COMMANDS = {"top": Subcommand(_arguments, top, formats=OUTCOME_FORMATS)}
+COMMANDS = {"top": Subcommand(_arguments, top)}
