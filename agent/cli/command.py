@@ -16,7 +16,7 @@ from .table import COMMANDS
 TYPE_CHECKING = False
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Iterator, Sequence
-    from typing import NoReturn, TypeVar
+    from typing import Any, NoReturn, TypeVar
 
     from ..client.checked import CheckedClient
     from ..errors import ShoalError
@@ -217,13 +217,29 @@ def agent(options: argparse.Namespace) -> CheckedClient:
     return CheckedClient(options.socket or None, timeout=TIMEOUT_S)
 
 
+def ask(options: argparse.Namespace, call: str, **args: object) -> dict[str, Any]:
+    """Makes one call to the agent, without the arguments that are None."""
+    return agent(options).call(call, present(**args))
+
+
+def present(**values: object) -> dict[str, Any]:
+    """Returns the values that are not None. An option that the user omitted is None."""
+    return {name: value for name, value in values.items() if value is not None}
+
+
+def pair(text: str) -> tuple[str, str]:
+    """Splits an argument KEY=VALUE."""
+    key, equals, value = text.partition("=")
+    if not equals or not key:
+        raise argparse.ArgumentTypeError(f"expected KEY=VALUE, not {text!r}")
+    return key, value
+
+
 def label(text: str) -> tuple[str, bool | int | str]:
     """Parses an argument KEY=VALUE. The agent checks both parts."""
     from ..config.label_text import NoLabelText, label_from_text
 
-    key, equals, value = text.partition("=")
-    if not equals or not key:
-        raise argparse.ArgumentTypeError(f"expected KEY=VALUE, not {text!r}")
+    key, value = pair(text)
     try:
         return key, label_from_text(value)
     except NoLabelText as error:
@@ -261,11 +277,19 @@ def whole(text: str) -> int | None:
     return int(text) if text.isascii() and text.isdigit() and len(text) <= _DIGITS else None
 
 
-def positive(text: str) -> int:
-    number = whole(text)
-    if number is None or not 0 < number <= 1_000_000:
-        raise argparse.ArgumentTypeError(f"expected a whole number from 1 to 1000000, not {text!r}")
-    return number
+def between(least: int, most: int) -> Callable[[str], int]:
+    """Returns the type of an argument that is a whole number in this range."""
+
+    def parse(text: str) -> int:
+        number = whole(text)
+        if number is None or not least <= number <= most:
+            raise argparse.ArgumentTypeError(f"expected a whole number from {least} to {most}, not {text!r}")
+        return number
+
+    return parse
+
+
+positive: Callable[[str], int] = between(1, 1_000_000)
 
 
 def seconds(text: str) -> float:

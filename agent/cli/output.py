@@ -17,6 +17,8 @@ if TYPE_CHECKING:
     Column = tuple[str, Callable[[TableRow], object]]
 
 
+# The formats in which `write_rows` needs no columns.
+FOR_PROGRAMS = ("json", "jsonl", "name")
 _PAINTS = {"alive": "32", "suspect": "33", "dead": "31", "left": "2", "failed": "31", "suspected": "33", "joined": "32"}
 # Text that is one argument in every shell, and never an option.
 _WORD = re.compile(r"[A-Za-z0-9][A-Za-z0-9._/@:+-]*")
@@ -32,14 +34,21 @@ def colours() -> bool:
     return sys.stdout.isatty() and not os.environ.get("NO_COLOR") and os.environ.get("TERM") != "dumb"
 
 
-def write(text: str) -> None:
-    sys.stdout.write(text + "\n")
+def write(*lines: str) -> None:
+    for line in lines:
+        sys.stdout.write(line + "\n")
 
 
-def warn(answer: TableRow) -> None:
-    """Writes the warnings of an answer to stderr."""
-    for warning in answer.get("warnings") or ():
+def warn(*warnings: object) -> None:
+    for warning in warnings:
         print(f"warning: {plain(warning)}", file=sys.stderr)
+
+
+def warn_of(answer: TableRow, *, isolated: bool = False) -> None:
+    """Writes the warnings of an answer to stderr, and one more if its agent is `isolated`."""
+    warn(*answer.get("warnings", ()))
+    if isolated:
+        warn("this node hears no other node; its data about them may be out of date")
 
 
 def source(of: TableRow | None, *, here: bool = True) -> str:
@@ -62,12 +71,12 @@ def user(uid: object) -> str:
         return f"uid {uid}"
 
 
-def write_outcome(answer: TableRow, text: str, form: str) -> None:
-    """Writes the result of a command: a line for people, or the whole answer as JSON."""
+def write_outcome(form: str, answer: TableRow, *lines: str) -> None:
+    """Writes the result of a command: the whole answer as JSON, or the lines for people."""
     if form == "json":
         write_json(answer)
     else:
-        write(text)
+        write(*lines)
 
 
 def write_json(value: object, *, indent: int | None = 2) -> None:
@@ -145,8 +154,7 @@ def write_table(rows: Iterable[TableRow], columns: Sequence[Column], *, headers:
         # Words stay whole, so that ids and paths can be copied.
         wrapper = textwrap.TextWrapper(width, subsequent_indent="    ", break_long_words=False, break_on_hyphens=False)
         for line in _narrow(lines, width):
-            for part in wrapper.wrap(line):
-                write(part)
+            write(*wrapper.wrap(line))
         return
     # Headers count for the column widths even when omitted, so that --no-headers keeps the same layout.
     for line in list(aligned(lines, painted=colours()))[0 if headers else 1 :]:
@@ -155,8 +163,6 @@ def write_table(rows: Iterable[TableRow], columns: Sequence[Column], *, headers:
 
 def _terminal_width() -> int | None:
     """Returns the width of the terminal; None for a file or pipe."""
-    import os
-
     try:
         if not sys.stdout.isatty():
             return None

@@ -4,12 +4,11 @@ from __future__ import annotations
 
 import argparse
 import os
-import sys
 
 from ..errors import UsageError
-from .command import Parser, offer, positive, whole
+from .command import Parser, offer, positive, present, whole
+from .output import warn
 from .task_file import task_from
-from .text import escaped
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -126,18 +125,14 @@ def task_arguments(options: argparse.Namespace) -> dict[str, Any]:
     selection, policy = _table(task, "options"), _table(task, "policy")
     preferences: list[str] = options.prefer or []
     options.prefer = [preference for preference in preferences if preference not in BACKENDS]
-    _put(task, "min_free_ram_mb", options.min_free_ram)
-    _put(task, "memory_request_mb", options.memory)
-    _put(task, "context_tokens", options.context)
-    _put(task, "prefers_turboquant", options.turboquant)
-    _put(task, "requirement", options.require)
+    task |= present(min_free_ram_mb=options.min_free_ram, memory_request_mb=options.memory)
+    task |= present(context_tokens=options.context, prefers_turboquant=options.turboquant, requirement=options.require)
     _describe(task, options, [preference for preference in preferences if preference in BACKENDS])
     if not task:
         raise UsageError(
             "no task was given", hint="say what to run, in words or with flags: shoal place 'run a 7b model'"
         )
-    for name in ("rank", "score"):
-        _put(policy, name, getattr(options, name))
+    policy |= present(rank=options.rank, score=options.score)
     _add(policy, "without", options.without)
     return {"task": task, "options": {**selection, **option_arguments(options)}, "policy": policy}
 
@@ -155,9 +150,8 @@ def work_argument(options: argparse.Namespace) -> dict[str, Any]:
 
 def option_arguments(options: argparse.Namespace) -> dict[str, Any]:
     """Returns the argument `options` of a find or placement."""
-    chosen: dict[str, Any] = {}
-    for name in ("count", "strict", "avoid", "prefer_local", "pick", "seed", "key"):
-        _put(chosen, name, getattr(options, name, None))
+    names = ("count", "strict", "avoid", "prefer_local", "pick", "seed", "key")
+    chosen = present(**{name: getattr(options, name, None) for name in names})
     if options.spread is not None:
         label, _, skew = options.spread.partition(":")
         chosen["spread"] = {"label": label, "max_skew": _skew(skew), "placed": options.placed or []}
@@ -173,10 +167,9 @@ def option_arguments(options: argparse.Namespace) -> dict[str, Any]:
 
 
 def _describe(task: dict[str, Any], options: argparse.Namespace, backends: list[str]) -> None:
-    _put(task, "workload_class", options.workload_class)
+    task.update(present(workload_class=options.workload_class, infer=False if options.literally else None))
     _add(task, "required_tools", getattr(options, "tool", None))
     _add(task, "preferred_backends", backends)
-    _put(task, "infer", False if options.literally else None)
 
 
 def _task(options: argparse.Namespace) -> dict[str, Any]:
@@ -213,7 +206,7 @@ def _task(options: argparse.Namespace) -> dict[str, Any]:
         )
     if len(words) == 1 and (text.lower().endswith(_FILE_ENDINGS) or text.startswith(_PATH_BEGINNINGS)):
         # Only a warning: `fix pyproject.toml` is a valid description.
-        print(f"warning: there is no file {escaped(text)}, so it is used as the task description", file=sys.stderr)
+        warn(f"there is no file {text}, so it is used as the task description")
     return {"description": text}
 
 
@@ -251,11 +244,6 @@ def _table(task: dict[str, Any], name: str) -> dict[str, Any]:
     if not hasattr(table, "keys"):
         raise UsageError(f"{name}: expected a table")
     return dict(table)
-
-
-def _put(into: dict[str, Any], name: str, value: object) -> None:
-    if value is not None:
-        into[name] = value
 
 
 def _add(into: dict[str, Any], name: str, values: list[str] | None) -> None:

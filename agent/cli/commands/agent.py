@@ -4,12 +4,11 @@ from __future__ import annotations
 
 import argparse
 import os
-import sys
 
 from ... import __version__
 from ...errors import ShoalError, UsageError
 from .. import output
-from ..command import Parser, Subcommand, by_key, nothing, offer
+from ..command import Parser, Subcommand, by_key, nothing, offer, pair
 from ..text import escaped
 
 TYPE_CHECKING = False
@@ -36,8 +35,7 @@ def run(options: argparse.Namespace) -> int:
         from ...daemon.process import main
 
     config = _load(options)
-    for warning in config.warnings:
-        print(escaped(f"warning: {warning}"), file=sys.stderr)
+    output.warn(*config.warnings)
     return main(config, functools.partial(_load, options), lifeline=0 if options.until_eof else None)
 
 
@@ -53,10 +51,8 @@ def version(options: argparse.Namespace) -> int:
     from ...client.client import PROTOCOL
 
     facts = {"version": __version__, "protocol": PROTOCOL, "python": platform.python_version()}
-    if options.output == "json":
-        output.write_json(facts)
-    else:
-        output.write(f"shoal {__version__} (protocol {PROTOCOL}, Python {facts['python']})")
+    text = f"shoal {__version__} (protocol {PROTOCOL}, Python {facts['python']})"
+    output.write_outcome(options.output, facts, text)
     return 0
 
 
@@ -208,7 +204,7 @@ def _settings(parser: Parser) -> None:
     parser.add_argument(
         "--label",
         action="append",
-        type=_pair,
+        type=pair,
         metavar="KEY=VALUE",
         help="a label of this node; may be repeated [SHOAL_LABELS_KEY; default: none]",
     )
@@ -258,13 +254,6 @@ def _config_check(parser: Parser) -> None:
 
 def _demo(parser: Parser) -> None:
     parser.add_argument("--keep", action="store_true", help="keep the five agents running, and print how to reach them")
-
-
-def _pair(text: str) -> tuple[str, str]:
-    key, equals, value = text.partition("=")
-    if not equals or not key:
-        raise argparse.ArgumentTypeError(f"expected KEY=VALUE, not {text!r}")
-    return key, value
 
 
 COMMANDS = {

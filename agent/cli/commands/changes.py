@@ -3,13 +3,23 @@
 from __future__ import annotations
 
 import argparse
-import sys
 
 from ....capabilities.values.errors import nearest
 from ...config.label_text import small_amount
 from ...errors import NoMatch, Partial, Refused, UnknownNode, UsageError
 from .. import output
-from ..command import FORMATS, Parser, Subcommand, agent, by_key, duration, label, nothing, whole
+from ..command import (
+    FORMATS,
+    Parser,
+    Subcommand,
+    agent,
+    ask,
+    between,
+    by_key,
+    duration,
+    label,
+    nothing,
+)
 from ..text import by_count
 
 TYPE_CHECKING = False
@@ -26,20 +36,18 @@ _LABEL_COLUMNS: Sequence[output.Column] = (
 )
 # Timeout in seconds for `shoal leave`. Announcing the leave takes 2 s.
 _LEAVE_S = 10.0
-# The highest weight. The agent checks it too.
-_USUAL_WEIGHT = 100
 
 
 def join(options: argparse.Namespace) -> int:
-    answer = agent(options).call("join", {"addresses": options.address})
+    answer = ask(options, "join", addresses=options.address)
     text = f"{answer['answered']} of {answer['asked']} addresses answered"
-    output.write_outcome(answer, text, options.output)
+    output.write_outcome(options.output, answer, text)
     return 0 if answer["answered"] == answer["asked"] else Partial.exit_code
 
 
 def leave(options: argparse.Namespace) -> int:
     agent(options).leave(_LEAVE_S)
-    output.write_outcome({"left": True}, "left the cluster; the agent stops", options.output)
+    output.write_outcome(options.output, {"left": True}, "left the cluster; the agent stops")
     return 0
 
 
@@ -50,7 +58,7 @@ def forget(options: argparse.Namespace) -> int:
         raise UsageError("no node was given", hint="name a node, or use --all-dead")
     answer = agent(options).forget(options.node)
     text = f"{output.plain(answer['name'] or answer['node_id'])} is forgotten"
-    output.write_outcome(answer, text, options.output)
+    output.write_outcome(options.output, answer, text)
     return 0
 
 
@@ -72,44 +80,40 @@ def _forget_dead(options: argparse.Namespace) -> int:
             refused.append(error.message)
     names = ", ".join(output.plain(answer["name"] or answer["node_id"]) for answer in forgotten)
     text = f"{names} {by_count(len(forgotten), 'is', 'are')} forgotten" if forgotten else "no node is dead"
-    output.write_outcome({"forgotten": forgotten}, text, options.output)
+    output.write_outcome(options.output, {"forgotten": forgotten}, text)
     if refused:
         raise Partial(f"not forgotten: {'; '.join(refused)}")
     return 0
 
 
 def cordon(options: argparse.Namespace) -> int:
-    return _schedule(options, "cordon", "is cordoned: it gets no new work")
+    return _scheduled(options, "cordon", "is cordoned: it gets no new work")
 
 
 def drain(options: argparse.Namespace) -> int:
-    return _schedule(options, "drain", "is draining: it gets no new work, and running work should end")
+    return _scheduled(options, "drain", "is draining: it gets no new work, and running work should end")
 
 
 def uncordon(options: argparse.Namespace) -> int:
-    return _schedule(options, "uncordon", "takes new work")
-
-
-def _schedule(options: argparse.Namespace, call: str, effect: str) -> int:
-    return _scheduled(options, call, effect, {})
+    return _scheduled(options, "uncordon", "takes new work")
 
 
 def weight(options: argparse.Namespace) -> int:
     effect = f"has the weight {options.weight}" + ("" if options.weight else ": it gets no new work")
-    return _scheduled(options, "weight", effect, {"weight": options.weight})
+    return _scheduled(options, "weight", effect, weight=options.weight)
 
 
-def _scheduled(options: argparse.Namespace, call: str, effect: str, args: dict[str, Any]) -> int:
+def _scheduled(options: argparse.Namespace, call: str, effect: str, **args: int) -> int:
     deadline: float | None = getattr(options, "deadline", None)
-    given = {"node": options.node, "reason": options.reason, "deadline_s": None if deadline is None else int(deadline)}
-    answer = agent(options).call(call, args | {name: value for name, value in given.items() if value is not None})
+    deadline_s = None if deadline is None else int(deadline)
+    answer = ask(options, call, **args, node=options.node, reason=options.reason, deadline_s=deadline_s)
     already = "" if answer["changed"] else ", as before"
     left = answer.get("deadline_s")
     within = f", {output.age(left * 1000)} left" if call != "weight" and left is not None and left > 0 else ""
     if call == "uncordon" and not answer["weight"]:
         effect = "would take new work, but has the weight 0"
     text = f"{output.plain(answer['name'] or answer['node_id'])} {effect}{within}{already}"
-    output.write_outcome(answer, text, options.output)
+    output.write_outcome(options.output, answer, text)
     return 0
 
 
@@ -131,10 +135,8 @@ def _every_label(options: argparse.Namespace) -> dict[str, Any]:
 def labels_set(options: argparse.Namespace) -> int:
     given = by_key(options.label)
     agent(options).set_labels(given)
-    for warning in filter(None, (small_amount(key, value) for key, value in given.items())):
-        print(f"warning: {warning}", file=sys.stderr)
-    if options.output == "json":
-        output.write_json({"set": given})
+    output.warn(*filter(None, (small_amount(key, value) for key, value in given.items())))
+    output.write_outcome(options.output, {"set": given})
     return 0
 
 
@@ -144,8 +146,7 @@ def labels_unset(options: argparse.Namespace) -> int:
     unset = shoal.unset_labels(options.key)
     missing = [key for key in options.key if key not in unset]
     if not missing:
-        if options.output == "json":
-            output.write_json({"unset": sorted(unset)})
+        output.write_outcome(options.output, {"unset": sorted(unset)})
         return 0
     close = nearest(missing[0], shoal.labels_list())
     hint = f"did you mean {close}?" if close else "shoal labels list shows the labels that are set"
@@ -155,18 +156,11 @@ def labels_unset(options: argparse.Namespace) -> int:
 def reload(options: argparse.Namespace) -> int:
     """Makes the agent reload. Prints changes to stdout; prints warnings and settings that need a restart to stderr."""
     answer = agent(options).reload()
-    if options.output == "json":
-        output.write_json(answer)
-    else:
-        lines = list(_changes(answer))
-        for line in lines or ["nothing changed"]:
-            output.write(output.plain(line))
-    output.warn(answer)
+    lines = [output.plain(line) for line in _changes(answer)] or ["nothing changed"]
+    output.write_outcome(options.output, answer, *lines)
+    output.warn_of(answer)
     if answer["needs_restart"]:
-        print(
-            f"warning: these changed settings take effect only after a restart: {', '.join(answer['needs_restart'])}",
-            file=sys.stderr,
-        )
+        output.warn(f"these changed settings take effect only after a restart: {', '.join(answer['needs_restart'])}")
     return 0
 
 
@@ -236,16 +230,8 @@ def _cordon_arguments(parser: Parser) -> None:
 
 def _weight(parser: Parser) -> None:
     _own_node(parser)
-    parser.add_argument(
-        "weight", type=_share, metavar="WEIGHT", help="share of new work compared with equally suitable nodes, 0 to 100"
-    )
-
-
-def _share(text: str) -> int:
-    number = whole(text)
-    if number is None or number > _USUAL_WEIGHT:
-        raise argparse.ArgumentTypeError(f"expected a whole number from 0 to {_USUAL_WEIGHT}, not {text!r}")
-    return number
+    about = "share of new work compared with equally suitable nodes, 0 to 100"
+    parser.add_argument("weight", type=between(0, 100), metavar="WEIGHT", help=about)
 
 
 COMMANDS = {

@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 import argparse
+import os
 
 from ...errors import Refused
 from .. import output
-from ..command import FORMATS, Parser, Subcommand, agent, duration, offer, positive
+from ..command import FORMATS, Parser, Subcommand, agent, ask, duration, offer, positive
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -24,10 +25,9 @@ def claim(options: argparse.Namespace) -> int:
         "requirement": options.require,
         "note": options.note,
     }
-    given = {name: value for name, value in wanted.items() if value is not None}
-    answer = agent(options).claim(options.id or _new_id(), node=options.node, **given)
+    answer = agent(options).claim(options.id or os.urandom(8).hex(), node=options.node, **wanted)
     if answer["granted"]:
-        output.write_outcome(answer, _granted(answer), options.output)
+        output.write_outcome(options.output, answer, _granted(answer))
         return 0
     if options.output == "json":
         output.write_json(answer)
@@ -38,30 +38,23 @@ def claim(options: argparse.Namespace) -> int:
 def renew(options: argparse.Namespace) -> int:
     ttl = None if options.ttl is None else int(options.ttl)
     answer = agent(options).renew(options.id, node=options.node, ttl_s=ttl)
-    output.write_outcome(answer, _granted(answer), options.output)
+    output.write_outcome(options.output, answer, _granted(answer))
     return 0
 
 
 def release(options: argparse.Namespace) -> int:
     """Releases a claim. It is no error if the claim has ended already."""
-    about = {"claim_id": options.id, **({} if options.node is None else {"node": options.node})}
-    answer = agent(options).call("release", about)
+    answer = ask(options, "release", claim_id=options.id, node=options.node)
     text = "released" if answer["released"] else "had already ended"
-    output.write_outcome(answer, f"{options.id} {text}", options.output)
+    output.write_outcome(options.output, answer, f"{options.id} {text}")
     return 0
 
 
 def claims(options: argparse.Namespace) -> int:
-    answer = agent(options).call("claims", {} if options.node is None else {"node": options.node})
+    answer = ask(options, "claims", node=options.node)
     rows = [{**held, "name": held["claim_id"]} for held in answer["claims"]]
     output.write_rows(answer, rows, options.output, _COLUMNS)
     return 0
-
-
-def _new_id() -> str:
-    import secrets
-
-    return secrets.token_hex(8)
 
 
 def _granted(answer: Mapping[str, Any]) -> str:

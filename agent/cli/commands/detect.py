@@ -38,10 +38,10 @@ def detect(options: argparse.Namespace) -> int:
     if options.form is not None and (options.output_given or options.explain):
         raise UsageError(f"{'-o' if options.output_given else '--explain'} cannot be used with --as")
     found, operator = _survey(options.config)
-    if options.form is not None:
-        return _export(options.form, found)
     explain = options.explain or options.output == "wide"
-    if options.output == "json":
+    if options.form is not None:
+        _export(options.form, found)
+    elif options.output == "json":
         output.write_json(_whole(found, explain=explain))
     elif options.output == "jsonl":
         for _, row in _rows(found, operator):
@@ -50,8 +50,7 @@ def detect(options: argparse.Namespace) -> int:
         output.write_words(row for _, row in _rows(found, operator))
     else:
         _write_groups(list(_rows(found, operator)), explain=explain)
-    for warning in found.warnings:
-        print(f"warning: {output.plain(warning)}", file=sys.stderr)
+    output.warn(*found.warnings)
     return 0
 
 
@@ -92,21 +91,18 @@ def _configuration(path: str | None) -> Config:
         if chosen is not None:
             raise
         for line in error.message.splitlines():
-            print(f"warning: configuration not used: {output.plain(line)}", file=sys.stderr)
+            output.warn(f"configuration not used: {line}")
         return Config()
 
 
-def _export(form: str, found: Detection) -> int:
+def _export(form: str, found: Detection) -> None:
     """Writes the record in another system's format, and warns about labels that do not fit."""
     from ....capabilities.record.exports import export
 
     exported = export(found.record, form, found.vitals)
     sys.stdout.write(exported.text)
     if exported.lossy:
-        print(f"warning: {form} cannot fully represent these labels: {', '.join(exported.lossy)}", file=sys.stderr)
-    for warning in found.warnings:
-        print(f"warning: {output.plain(warning)}", file=sys.stderr)
-    return 0
+        output.warn(f"{form} cannot fully represent these labels: {', '.join(exported.lossy)}")
 
 
 def _rows(found: Detection, operator: frozenset[str]) -> Iterator[tuple[str, dict[str, Any]]]:

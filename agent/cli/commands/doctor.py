@@ -14,8 +14,6 @@ if TYPE_CHECKING:
     from typing import Any
 
 
-# Timeout in seconds for the `doctor` call. It is long because checks wait for unresponsive peers and DNS resolvers.
-_TIMEOUT_S = 60.0
 _COLUMNS: Sequence[output.Column] = (
     ("CHECK", lambda row: row["check"]),
     ("STATE", lambda row: row["level"]),
@@ -40,7 +38,7 @@ def doctor(options: argparse.Namespace) -> int:
 
 def _answer(options: argparse.Namespace) -> Mapping[str, Any]:
     try:
-        return agent(options).call("doctor", {}, _TIMEOUT_S)
+        return agent(options).doctor()
     except (Unreachable, NoPermission) as error:
         todo = error.hint or "start an agent with shoal run"
         finding = {"check": "agent", "level": "problem", "what": error.message, "todo": todo}

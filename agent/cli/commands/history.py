@@ -6,7 +6,7 @@ import argparse
 
 from ...errors import NoMatch, UsageError
 from .. import output
-from ..command import FORMATS, Parser, Subcommand, agent, duration, positive, seconds
+from ..command import FORMATS, Parser, Subcommand, ask, duration, positive, seconds
 from ..tasks import BACKENDS, declare_work, work_argument
 from ..text import counted
 
@@ -36,23 +36,16 @@ def observe(options: argparse.Namespace) -> int:
     task = work_argument(options)
     if not task:
         raise UsageError("no task was given", hint=f"say what ran: shoal observe {options.node} 'run a 7b model'")
-    args = {"node": options.node, "task": task, **measures}
-    answer = agent(options).call("observe", {name: value for name, value in args.items() if value is not None})
-    output.warn(answer)
-    if options.output == "json":
-        output.write_json(answer)
-    else:
-        seen = answer["observation"]
-        output.write(f"{output.plain(seen['name'])}, {_work(seen)}: {_measures(seen)}")
+    answer = ask(options, "observe", node=options.node, task=task, **measures)
+    output.warn_of(answer)
+    seen = answer["observation"]
+    output.write_outcome(options.output, answer, f"{output.plain(seen['name'])}, {_work(seen)}: {_measures(seen)}")
     return 0
 
 
 def fail(options: argparse.Namespace) -> int:
-    args: dict[str, Any] = {"node": options.node, "failure": options.failure}
-    if task := work_argument(options):
-        args["task"] = task
-    answer = agent(options).call("fail", args)
-    output.warn(answer)
+    answer = ask(options, "fail", node=options.node, failure=options.failure, task=work_argument(options) or None)
+    output.warn_of(answer)
     held = answer["failure"]
     if options.output == "json":
         output.write_json(answer)
@@ -71,25 +64,18 @@ def fail(options: argparse.Namespace) -> int:
 
 
 def override(options: argparse.Namespace) -> int:
-    args: dict[str, Any] = {"node": options.node}
-    if task := work_argument(options):
-        args["task"] = task
-    answer = agent(options).call("override", args)
-    output.warn(answer)
-    if options.output == "json":
-        output.write_json(answer)
-    else:
-        for held in answer["lifted"] or ():
-            output.write(f"{output.plain(held['name'])}: {_work(held)} may run there again")
+    answer = ask(options, "override", node=options.node, task=work_argument(options) or None)
+    output.warn_of(answer)
+    lines = (f"{output.plain(held['name'])}: {_work(held)} may run there again" for held in answer["lifted"])
+    output.write_outcome(options.output, answer, *lines)
     if not answer["lifted"]:
         raise NoMatch(f"no failures are recorded for {options.node}", hint="shoal history lists all failures")
     return 0
 
 
 def history(options: argparse.Namespace) -> int:
-    args = {} if options.node is None else {"node": options.node}
-    answer = agent(options).call("history", args)
-    output.warn(answer)
+    answer = ask(options, "history", node=options.node)
+    output.warn_of(answer)
     if options.since is not None:
         answer["history"] = [row for row in answer["history"] if row["age_s"] <= options.since]
     output.write_rows(answer, answer["history"], options.output, _COLUMNS)
@@ -146,8 +132,8 @@ _COLUMNS: Sequence[output.Column] = (
 )
 
 
-def _node(parser: Parser, about: str = "name, id or id prefix of the node") -> None:
-    parser.add_argument("node", help=about)
+def _node(parser: Parser) -> None:
+    parser.add_argument("node", help="name, id or id prefix of the node")
 
 
 def _observe_arguments(parser: Parser) -> None:

@@ -10,7 +10,7 @@ import time
 
 from ...errors import Partial, Refused, ShoalError, TryAgain, Unreachable, UsageError
 from .. import output
-from ..command import Parser, Subcommand, agent, nothing, offer, read_input, seconds
+from ..command import Parser, Subcommand, agent, ask, nothing, offer, read_input, seconds
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -36,7 +36,7 @@ def gen(options: argparse.Namespace) -> int:
 
     text = key_text(secrets.token_bytes(KEY_BYTES)) + "\n"
     if options.out is None:
-        output.write_outcome({"key": text.rstrip(), "file": None}, text.rstrip(), options.output)
+        output.write_outcome(options.output, {"key": text.rstrip(), "file": None}, text.rstrip())
         return 0
     try:
         handle = os.open(options.out, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, 0o600)
@@ -48,8 +48,7 @@ def gen(options: argparse.Namespace) -> int:
         raise ShoalError(f"{options.out} cannot be created: {error.strerror}") from None
     with os.fdopen(handle, "w", encoding="ascii") as file:
         file.write(text)
-    if options.output == "json":
-        output.write_json({"key": None, "file": options.out})
+    output.write_outcome(options.output, {"key": None, "file": options.out})
     return 0
 
 
@@ -59,29 +58,28 @@ def list_keys(options: argparse.Namespace) -> int:
         output.write_json(answer)
     else:
         output.write_table(answer["keys"], _columns(answer))
-        for line in _remarks(answer):
-            output.write(line)
+        output.write(*_remarks(answer))
     return Partial.exit_code if any(key["in_use"] and key["gone_lacking"] for key in answer["keys"]) else 0
 
 
 def install(options: argparse.Namespace) -> int:
-    answer = agent(options).call("keys_install", {"key": _one_key(options.file), "here": options.here})
+    answer = ask(options, "keys_install", key=_one_key(options.file), here=options.here)
     text = f"key {answer['id']} is installed {'on this node' if options.here else 'and sent to all nodes'}"
-    output.write_outcome(answer, text, options.output)
+    output.write_outcome(options.output, answer, text)
     _warn_unstored(answer)
     return 0
 
 
 def use(options: argparse.Namespace) -> int:
-    agent(options).call("keys_use", {"id": options.id, "force": options.force})
-    output.write_outcome({"id": options.id}, f"key {options.id} is in use", options.output)
+    agent(options).keys_use(options.id, force=options.force)
+    output.write_outcome(options.output, {"id": options.id}, f"key {options.id} is in use")
     return 0
 
 
 def remove(options: argparse.Namespace) -> int:
-    answer = agent(options).call("keys_remove", {"id": options.id, "force": options.force, "now": options.now})
+    answer = ask(options, "keys_remove", id=options.id, force=options.force, now=options.now)
     output.write_outcome(
-        {"id": options.id, **answer}, f"key {options.id} is removed: {_accepted(answer)}", options.output
+        options.output, {"id": options.id, **answer}, f"key {options.id} is removed: {_accepted(answer)}"
     )
     if answer["cut_off"] and options.output == "json":
         return Partial.exit_code  # the JSON answer already names the nodes that are cut off
@@ -103,8 +101,7 @@ def rotate(options: argparse.Namespace) -> int:
     """Rotates the key. Prints progress to stderr. Ends when every member has only the new key."""
     if options.file is not None and options.to is not None:
         raise UsageError("give either a file with the new key or --to with the id of an installed key, not both")
-    given = {"key": None if options.file is None else _one_key(options.file), "id": options.to}
-    begun = agent(options).call("keys_rotate", {name: value for name, value in given.items() if value is not None})
+    begun = agent(options).keys_rotate(None if options.file is None else _one_key(options.file), to=options.to)
     rotation = _Rotation(options, begun["target"])
     _warn_unstored(begun)
     try:
@@ -115,7 +112,7 @@ def rotate(options: argparse.Namespace) -> int:
         raise
     outcome = {"id": rotation.target, "members": rotation.members}
     text = f"key {rotation.target} is the only key of all {rotation.members} nodes"
-    output.write_outcome(outcome, text, options.output)
+    output.write_outcome(options.output, outcome, text)
     print("replace the key in each node's key file; a node without state reads only that file", file=sys.stderr)
     return 0
 
@@ -138,7 +135,7 @@ class _Rotation:
         self._wait("use", "using", "not_using")
         self._returned_by = min(self._until, time.monotonic() + _RESTART_S)
         while True:
-            answer = self._list()
+            answer = self._ask("keys_list")
             others = {key["id"]: key["removed"] for key in answer["keys"] if key["id"] != self.target}
             if not others:
                 self._print_progress(f"remove: {self.members}/{self.members}")
@@ -148,7 +145,7 @@ class _Rotation:
 
     def _wait(self, step: str, what: str, late: str) -> None:
         while True:
-            answer = self._list()
+            answer = self._ask("keys_list")
             key = next((key for key in answer["keys"] if key["id"] == self.target), None)
             if key is None:
                 raise Refused(f"key {self.target} was removed while the rotation ran")
@@ -206,14 +203,11 @@ class _Rotation:
             self.last_line = line
             print(output.plain(line), file=sys.stderr)
 
-    def _list(self) -> dict[str, Any]:
-        return self._ask("keys_list")
-
     def _ask(self, call: str, key: str | None = None) -> dict[str, Any]:
         """Calls the agent. Retries until the rotation's deadline while the agent is unreachable."""
         while True:
             try:
-                return agent(self._options).call(call, {} if key is None else {"id": key})
+                return ask(self._options, call, id=key)
             except Unreachable:
                 self._check_deadline("the agent does not answer")
                 time.sleep(_POLL_S)
@@ -288,7 +282,7 @@ def _remarks(answer: Mapping[str, Any]) -> list[str]:
 
 def _warn_unstored(answer: Mapping[str, Any]) -> None:
     if not answer["stored"]:
-        print("warning: without a state directory this agent keeps the key only until it restarts", file=sys.stderr)
+        output.warn("without a state directory this agent keeps the key only until it restarts")
 
 
 def _gen(parser: Parser) -> None:

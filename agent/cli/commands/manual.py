@@ -72,10 +72,7 @@ def command_page() -> str:
         _title("shoal", 1),
         _section("NAME", r"shoal \- who is in the cluster, what each machine has, and which suits a task"),
         _section("SYNOPSIS", _SYNOPSIS),
-        _section(
-            "DESCRIPTION",
-            _text(_ABOUT),
-        ),
+        _section("DESCRIPTION", _text(_ABOUT)),
         ".SH COMMANDS",
         *map(_command, ALL_COMMANDS),
         _section("EXIT STATUS", _tagged(_EXITS)),
@@ -104,10 +101,7 @@ def settings_page() -> str:
     head = [
         _title("shoal.toml", 5),
         _section("NAME", r"shoal.toml \- configuration of the shoal agent"),
-        _section(
-            "DESCRIPTION",
-            _text(_ABOUT_SETTINGS),
-        ),
+        _section("DESCRIPTION", _text(_ABOUT_SETTINGS)),
     ]
     labels = _section(
         "[labels]", _text('Labels of this node, as KEY = VALUE. Values have types: "true" in quotes is text.')
@@ -121,7 +115,7 @@ def _command(name: str) -> str:
     usage = " ".join(parser.format_usage().removeprefix("usage: ").split())
     lines = [f".SS {_roff(name)}", _text(f"{about[0].upper()}{about[1:]}."), ".PP", f".B {_roff(usage)}"]
     options = [*parser.positionals(), *dict.fromkeys(parser.options_by_word().values())]
-    lines += [_option(each) for each in options if each.dest != "help" and each.help != "==SUPPRESS=="]
+    lines += [_option(each) for each in options if each.dest != "help" and each.help != argparse.SUPPRESS]
     return "\n".join([*lines, ".PP", f"Example: \\fB{_roff(example)}\\fR"])
 
 
@@ -146,7 +140,7 @@ def _tagged(rows: Iterable[tuple[str, str]]) -> str:
 
 def _text(text: str) -> str:
     """Returns text with one sentence on each line, as groff expects."""
-    return "\n".join(_lines(re.sub(r"%%", "%", " ".join(text.split()))))
+    return "\n".join(_lines(" ".join(text.split()).replace("%%", "%")))
 
 
 def _lines(text: str) -> Iterator[str]:

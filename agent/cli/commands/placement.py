@@ -11,7 +11,7 @@ import sys
 
 from ...errors import BadRequirement, NoMatch, UsageError
 from .. import output
-from ..command import FORMATS, Parser, Subcommand, agent, positive
+from ..command import FORMATS, Parser, Subcommand, agent, positive, present
 from ..explanation import explanation_lines, ranked_by, reason_lines, task_text, view_text
 from ..listing import LIST_FORMATS, Listing, declare_listing, repeated
 from ..tasks import declare_options, declare_task, option_arguments, task_arguments
@@ -31,19 +31,10 @@ _THIS_ONE_UNFIT = 6
 
 def find(options: argparse.Namespace) -> int:
     listing = Listing(options)
-    args: dict[str, Any] = {
-        "requirement": options.requirement,
-        "labels": listing.labels,
-        "options": option_arguments(options),
-        "review": True,
-        "explain": True,
-    }
-    if options.selector is not None:
-        args["selector"] = options.selector
-    if options.limit is not None:
-        if options.spread or (options.count or 1) > 1:
-            raise UsageError("--limit cannot be used with --count or --spread, which ask for a fixed number of nodes")
-        args["limit"] = options.limit
+    args = present(requirement=options.requirement, selector=options.selector, limit=options.limit)
+    args |= {"labels": listing.labels, "options": option_arguments(options), "review": True, "explain": True}
+    if options.limit is not None and (options.spread or (options.count or 1) > 1):
+        raise UsageError("--limit cannot be used with --count or --spread, which ask for a fixed number of nodes")
     return repeated(options, lambda: _found(options, listing, args))
 
 
@@ -51,7 +42,7 @@ def _found(options: argparse.Namespace, listing: Listing, args: dict[str, Any]) 
     answer = _ask(options, "find", args)
     if not listing.quiet:
         # If no node fits, the explanation contains the warnings.
-        _warn(answer if answer["nodes"] else {"view": answer["view"]})
+        output.warn_of(answer if answer["nodes"] else {}, isolated=answer["view"]["isolated"])
     if answer["nodes"] or listing.form == "json":
         listing.write(answer)
     if not answer["nodes"]:
@@ -64,41 +55,34 @@ def _found(options: argparse.Namespace, listing: Listing, args: dict[str, Any]) 
 def place(options: argparse.Namespace) -> int:
     args = task_arguments(options)
     whole = options.explain or options.why_not is not None
-    args["explain"] = "always" if whole else "failure"
-    args["review"] = True
-    if options.why_not is not None:
-        args["node"] = options.why_not
+    args |= present(explain="always" if whole else "failure", review=True, node=options.why_not)
     answer = _ask(options, "place", args)
     # If no node fits, the explanation contains the warnings.
-    _warn(answer if answer["ok"] else {"view": answer["view"]})
-    structured = options.output in ("json", "jsonl", "name")
+    output.warn_of(answer if answer["ok"] else {}, isolated=answer["view"]["isolated"])
+    structured = options.output in output.FOR_PROGRAMS
     if structured and (answer["ok"] or options.output == "json"):
         output.write_rows(answer, answer["nodes"], options.output, _CHOSEN)
     if not answer["ok"]:
         return _nothing(answer, args["options"], options.output, whole=whole)
     if not structured:
         output.write_table(answer["nodes"], _CHOSEN_WIDE if options.output == "wide" else _CHOSEN)
-        for line in _about(answer, wide=options.output == "wide"):
-            output.write(line)
+        output.write(*_about(answer, wide=options.output == "wide"))
         _report_fallback(answer, options)
         if whole:
-            _write(reason_lines(answer, whole=True))
+            output.write(*reason_lines(answer, whole=True))
     return 0
 
 
 def explain(options: argparse.Namespace) -> int:
-    args: dict[str, Any] = {"requirement": options.requirement, "options": option_arguments(options)}
-    if options.node is not None:
-        args["node"] = options.node
-    if options.limit is not None:
-        args["limit"] = options.limit
+    args = present(requirement=options.requirement, node=options.node, limit=options.limit)
+    args["options"] = option_arguments(options)
     answer = _ask(options, "explain", args)
     explanation = answer["explanation"]
-    _warn(answer)
+    output.warn_of(answer, isolated=answer["view"]["isolated"])
     if options.output == "json":
         output.write_json(answer)
     else:
-        _write(explanation_lines(answer, args["options"], whole=True))
+        output.write(*explanation_lines(answer, args["options"], whole=True))
     if explanation["node"] is not None:
         return _code(explanation, _THIS_ONE_UNFIT) if explanation["node"]["reasons"] else 0
     return 0 if explanation["chosen"] else _code(explanation)
@@ -159,17 +143,6 @@ def _report_fallback(answer: Mapping[str, Any], options: argparse.Namespace) -> 
         texts: list[str] = options.fallback or []
         which = f" ({texts[taken]})" if taken < len(texts) else ""
         print(f"no node satisfies the requirement: fallback {taken + 1}{which} was taken", file=sys.stderr)
-
-
-def _warn(answer: Mapping[str, Any]) -> None:
-    output.warn(answer)
-    if answer["view"]["isolated"]:
-        print("warning: this node hears no other node; its data about them may be out of date", file=sys.stderr)
-
-
-def _write(lines: Any) -> None:
-    for line in lines:
-        output.write(line)
 
 
 def _note(row: Mapping[str, Any]) -> str:

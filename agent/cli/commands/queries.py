@@ -31,10 +31,8 @@ _FIRST_FACTS = ("name", "node_id", "addr", "cluster", "generation", "version")
 
 def status(options: argparse.Namespace) -> int:
     answer = agent(options).status()
-    if options.output in ("json", "jsonl"):
-        output.write_json(answer, indent=2 if options.output == "json" else None)
-    elif options.output == "name":
-        output.write_words([answer])
+    if options.output in output.FOR_PROGRAMS:
+        output.write_rows(answer, [answer], options.output, ())
     else:
         output.write_pairs(_facts(answer, wide=options.output == "wide"))
         _write_warnings(answer)
@@ -57,8 +55,7 @@ def members(options: argparse.Namespace) -> int:
             raise UnknownNode(error.message, hint=error.hint or hint) from None
         listing.write(answer)
         if not listing.quiet:
-            output.warn(answer)
-            _warn_isolated(answer)
+            output.warn_of(answer, isolated=answer["isolated"])
         return 0
 
     return repeated(options, once)
@@ -82,13 +79,8 @@ def show(options: argparse.Namespace) -> int:
     shoal = agent(options)
     asked: list[dict[str, str]] = [{"node": node} for node in options.nodes] or [{}]
     nodes: list[dict[str, Any]] = [shoal.call("show", args)["node"] for args in asked]
-    if options.output == "json":
-        output.write_json(nodes[0] if len(nodes) == 1 else {"nodes": nodes})
-    elif options.output == "jsonl":
-        for node in nodes:
-            output.write_json(node, indent=None)
-    elif options.output == "name":
-        output.write_words(nodes)
+    if options.output in output.FOR_PROGRAMS:
+        output.write_rows(nodes[0] if len(nodes) == 1 else {"nodes": nodes}, nodes, options.output, ())
     else:
         for position, node in enumerate(nodes):
             if position:
@@ -121,7 +113,7 @@ def wait(options: argparse.Namespace) -> int:
             continue
         except BadRequirement as error:
             raise with_caret(error, options.matching) from None
-        output.write_outcome(answer, f"{answer['alive']} alive", options.output)
+        output.write_outcome(options.output, answer, f"{answer['alive']} alive")
         return 0
 
 
@@ -245,11 +237,6 @@ def _write_warnings(answer: dict[str, Any]) -> None:
         output.write(f"  {output.plain(warning)}")
 
 
-def _warn_isolated(answer: dict[str, Any]) -> None:
-    if answer.get("isolated"):
-        print("warning: this node hears no other node; its data about them may be out of date", file=sys.stderr)
-
-
 def _members_arguments(parser: Parser) -> None:
     parser.add_argument(
         "which",
@@ -260,12 +247,7 @@ def _members_arguments(parser: Parser) -> None:
     parser.add_argument(
         "--filter", metavar="REQ", help="only nodes that satisfy this requirement, such as 'gpu_nvidia, node.age<1m'"
     )
-    parser.add_argument(
-        "--state",
-        action="append",
-        choices=STATES,
-        help="only nodes in this state; may be repeated",
-    )
+    parser.add_argument("--state", action="append", choices=STATES, help="only nodes in this state; may be repeated")
     declare_listing(parser)
 
 

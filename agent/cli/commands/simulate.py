@@ -9,7 +9,7 @@ import time
 from ...config.profiles import PROFILES, settings_of
 from ...errors import ShoalError, UsageError
 from .. import output
-from ..command import Parser, Subcommand, positive
+from ..command import Parser, Subcommand, between, positive
 from ..text import counted
 
 
@@ -62,14 +62,8 @@ def _share(text: str) -> float:
     return value
 
 
-def _count(text: str) -> int:
-    try:
-        return 0 if text == "0" else positive(text)
-    except argparse.ArgumentTypeError:
-        raise argparse.ArgumentTypeError(f"expected a whole number from 0 to 1000000, not {text!r}") from None
-
-
 def _arguments(parser: Parser) -> None:
+    count = between(0, 1_000_000)
     parser.add_argument("--nodes", type=positive, default=64, metavar="N", help="number of nodes [default: 64]")
     parser.add_argument(
         "--loss",
@@ -79,11 +73,11 @@ def _arguments(parser: Parser) -> None:
         help="fraction of packets that are lost, such as 0.05 [default: 0]",
     )
     parser.add_argument(
-        "--crash", type=_count, metavar="N", help="number of nodes that crash at once [default: 1; 0 with --nodes 1]"
+        "--crash", type=count, metavar="N", help="number of nodes that crash at once [default: 1; 0 with --nodes 1]"
     )
     parser.add_argument("--profile", choices=PROFILES, default="lan", help="timings [default: lan]")
     parser.add_argument(
-        "--seed", type=_count, metavar="N", help="random seed; the same seed gives the same run [default: a new seed]"
+        "--seed", type=count, metavar="N", help="random seed; the same seed gives the same run [default: a new seed]"
     )
 
 

@@ -32,8 +32,7 @@ def watch(options: argparse.Namespace) -> int:
         elif form == "name":
             output.write_words(_nodes(event))
         else:
-            for line in last_seen.lines(event):
-                output.write(line)
+            output.write(*last_seen.lines(event))
         sys.stdout.flush()
     return 0
 
