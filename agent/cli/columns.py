@@ -78,6 +78,11 @@ def _label_value(key: str) -> Callable[[TableRow], Value]:
     return lambda row: output.labels(row).get(key)
 
 
+def _amount_column(key: str, label: str) -> NodeColumn:
+    value = _label_value(label)
+    return NodeColumn(key, lambda row: output.amount(value(row)), value, field=label, labels=(label,))
+
+
 def _vital(key: str) -> Callable[[TableRow], Value]:
     return lambda row: output.vital(row, key)
 
@@ -149,13 +154,7 @@ _ALL = (
     NodeColumn("os", _label("os"), labels=("os",)),
     NodeColumn("kernel", _label("kernel"), labels=("kernel",)),
     NodeColumn("cpus", _label("cpu_count"), _label_value("cpu_count"), labels=("cpu_count",)),
-    NodeColumn(
-        "ram",
-        lambda row: output.amount(output.labels(row).get("ram_mb")),
-        _label_value("ram_mb"),
-        field="ram_mb",
-        labels=("ram_mb",),
-    ),
+    _amount_column("ram", "ram_mb"),
     NodeColumn("free", output.free, _vital("ram_available_mb"), field="free_mb"),
     NodeColumn(
         "reserved",
@@ -165,13 +164,7 @@ _ALL = (
     ),
     NodeColumn("load", output.load, _load, field="load1"),
     NodeColumn("gpu", _gpu, labels=("gpu_nvidia", "gpu_count", "gpu_name", "gpu_vram_mb")),
-    NodeColumn(
-        "vram",
-        lambda row: output.amount(output.labels(row).get("gpu_vram_mb")),
-        _label_value("gpu_vram_mb"),
-        field="gpu_vram_mb",
-        labels=("gpu_vram_mb",),
-    ),
+    _amount_column("vram", "gpu_vram_mb"),
     NodeColumn("note", _note, labels=("os",)),
 )
 COLUMNS = {column.key: column for column in _ALL}

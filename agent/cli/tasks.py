@@ -73,46 +73,30 @@ def declare_options(parser: Parser, *, placing: bool) -> None:
     spread = "spread the nodes over the values of a label; counts per value differ by at most SKEW [default SKEW: 1]"
     add("--spread", metavar="LABEL[:SKEW]", help=spread)
     add("--anti-affinity", metavar="LABEL", help="choose nodes that all have different values of this label")
-    add(
-        "--placed",
-        action="append",
-        metavar="NODE",
-        help="a node that already runs this work and counts for --spread and --anti-affinity; repeatable",
-    )
-    add(
-        "--prefer",
-        action="append",
-        metavar="[WEIGHT:]REQ",
-        help=f"{preference}; a negative weight avoids such nodes: --prefer=-5:REQ; repeatable",
-    )
-    add(
-        "--prefer-local",
-        type=positive,
-        metavar="MARGIN",
-        help="choose the local node unless another node's score is higher by more than MARGIN",
-    )
+    placed = "a node that already runs this work and counts for --spread and --anti-affinity; repeatable"
+    add("--placed", action="append", metavar="NODE", help=placed)
+    prefer = f"{preference}; a negative weight avoids such nodes: --prefer=-5:REQ; repeatable"
+    add("--prefer", action="append", metavar="[WEIGHT:]REQ", help=prefer)
+    local = "choose the local node unless another node's score is higher by more than MARGIN"
+    add("--prefer-local", type=positive, metavar="MARGIN", help=local)
     add("--fallback", action="append", metavar="REQ", help="requirement to try instead if no node fits; repeatable")
     key = "order the nodes by a hash of KEY instead of by load, so that all callers get the same order"
     add("--key", metavar="KEY", help=key)
     if placing:
-        offer(
-            add(
-                "--pick",
-                metavar="WAY",
-                help="how to pick among the nodes that fit: best, two_choices or spread [default: best]",
-            ),
-            _PICKS,
-        )
-        add(
-            "--seed",
-            type=_seed,
-            metavar="N",
-            help="random seed that breaks ties; reuse the seed of an earlier answer to repeat it [default: a new seed]",
-        )
-        add("--rank", choices=("banded", "exact"), help="method for ranking the nodes [default: banded]")
-        add("--score", choices=("weighted", "documented"), help="formula of the fit score [default: weighted]")
-        off = f"switch off one rule; repeatable: {', '.join(RULES)}"
-        offer(add("--without", action="append", metavar="RULE", help=off), RULES)
+        _declare_ranking(parser)
+
+
+def _declare_ranking(parser: Parser) -> None:
+    """Adds the options that decide how `place` ranks and picks the nodes that fit."""
+    add = parser.add_argument
+    pick = "how to pick among the nodes that fit: best, two_choices or spread [default: best]"
+    offer(add("--pick", metavar="WAY", help=pick), _PICKS)
+    seed = "random seed that breaks ties; reuse the seed of an earlier answer to repeat it [default: a new seed]"
+    add("--seed", type=_seed, metavar="N", help=seed)
+    add("--rank", choices=("banded", "exact"), help="method for ranking the nodes [default: banded]")
+    add("--score", choices=("weighted", "documented"), help="formula of the fit score [default: weighted]")
+    off = f"switch off one rule; repeatable: {', '.join(RULES)}"
+    offer(add("--without", action="append", metavar="RULE", help=off), RULES)
 
 
 def task_arguments(options: argparse.Namespace) -> dict[str, Any]:

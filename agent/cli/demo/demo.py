@@ -53,6 +53,7 @@ PLACED = ("--tool", "git", "run a 13b model")
 TOO_MUCH = "gpu_nvidia, gpu_count>=4"
 VICTIM = "gpu-box"
 POLL_SECONDS = 0.02
+WAIT_SECONDS = 20.0
 # The exit code that shells use for Ctrl-C.
 INTERRUPTED = 128 + 2
 
@@ -153,8 +154,7 @@ def _show(cluster: DemoCluster) -> None:
 
 
 def _fail_and_return(cluster: DemoCluster, own: str) -> None:
-    with Client(cluster.socket(own)) as client:
-        before = client.show(VICTIM)
+    before = cluster.client(own).show(VICTIM)
     survivors = [name for name in cluster.names() if name != VICTIM]
     _print(f"Killing {VICTIM} with SIGKILL; the other agents must detect it ...")
     killed = time.monotonic()
@@ -171,8 +171,7 @@ def _fail_and_return(cluster: DemoCluster, own: str) -> None:
         "every agent to show the restarted node as alive",
         lambda: all(_state(cluster, name) == "alive" for name in survivors),
     )
-    with Client(cluster.socket(own)) as client:
-        after = client.show(VICTIM)
+    after = cluster.client(own).show(VICTIM)
     if after.node_id != before.node_id or after.generation <= before.generation:
         raise DemoFailed(f"{VICTIM} came back as {after.node_id} in generation {after.generation}")
     _print(
@@ -200,11 +199,11 @@ def _state(cluster: DemoCluster, name: str) -> str:
     return cluster.client(name).show(VICTIM).state
 
 
-def _wait(what: str, holds: Callable[[], bool], within: float = 20.0) -> None:
-    until = time.monotonic() + within
+def _wait(what: str, holds: Callable[[], bool]) -> None:
+    until = time.monotonic() + WAIT_SECONDS
     while not holds():
         if time.monotonic() > until:
-            raise DemoFailed(f"timed out after {within:.0f} s waiting for {what}")
+            raise DemoFailed(f"timed out after {WAIT_SECONDS:.0f} s waiting for {what}")
         time.sleep(POLL_SECONDS)
 
 

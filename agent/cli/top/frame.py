@@ -107,32 +107,20 @@ def _table(state: TopState, width: int, height: int) -> list[StyledLine]:
     rows = state.in_order
     offset = max(0, min(state.offset, len(rows) - (height - 1)))
     shown = rows[offset : offset + height - 1]
-    columns = list(SHOWN)
-    cells = [[_cell(column, row) for column in columns] for row in shown]
-    widths = _widths(columns, cells)
+    needed = {column: max([len(column.header), *(len(_cell(column, row)) for row in shown)]) for column in SHOWN}
     for key in _DROPPED:
-        if sum(widths) + 2 * (len(widths) - 1) <= width:
-            break
-        at = next((position for position, column in enumerate(columns) if column.key == key), None)
-        if at is not None:
-            del columns[at], widths[at]
-            for line in cells:
-                del line[at]
+        if sum(needed.values()) + 2 * (len(needed) - 1) > width:
+            needed = {column: size for column, size in needed.items() if column.key != key}
+    columns, widths = list(needed), list(needed.values())
     widths[0] = max(_NAME_LEAST, min(widths[0], width - sum(widths[1:]) - 2 * (len(widths) - 1)))
     lines: list[StyledLine] = [(_line([column.header for column in columns], widths, columns).ljust(width), _HEAD)]
-    lines += [(_line(line, widths, columns), _paint(row)) for line, row in zip(cells, shown, strict=True)]
+    lines += [(_line([_cell(column, row) for column in columns], widths, columns), _paint(row)) for row in shown]
     return lines + [("", "")] * (height - len(lines))
 
 
 def _cell(column: NodeColumn, row: TableRow) -> str:
     most = {"name": _NAME_MOST, "gpu": _GPU_MOST, "note": _NOTE_MOST}.get(column.key)
     return plain(column.cell(row))[:most]
-
-
-def _widths(columns: Sequence[NodeColumn], cells: Sequence[Sequence[str]]) -> list[int]:
-    return [
-        max([len(column.header), *(len(line[position]) for line in cells)]) for position, column in enumerate(columns)
-    ]
 
 
 _RIGHT = frozenset({"since", "cpu", "load", "cpus", "mem", "free", "ram"})

@@ -13,8 +13,8 @@ import sys
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
-    from collections.abc import Generator, Iterator, Sequence
-    from types import FrameType, TracebackType
+    from collections.abc import Iterator, Sequence
+    from types import FrameType
     from typing import Any, NoReturn, Self
 
     from .frame import StyledLine
@@ -80,21 +80,22 @@ class Screen:
                 self._handlers[number] = signal.signal(number, handler)
             self._take()
         except BaseException:
-            self.__exit__(None, None, None)
+            self.__exit__()
             raise
         return self
 
-    def __exit__(
-        self, _kind: type[BaseException] | None, _error: BaseException | None, _traceback: TracebackType | None
-    ) -> None:
+    def __exit__(self, *_exception: object) -> None:
         # A second Ctrl-C must not interrupt restoring the terminal.
-        with _ignoring_interrupts():
+        on_interrupt = signal.signal(signal.SIGINT, signal.SIG_IGN)
+        try:
             self._give_back()
             for number, handler in self._handlers.items():
                 signal.signal(number, handler)
             signal.set_wakeup_fd(-1)
             os.close(self._woken)
             os.close(self._wake)
+        finally:
+            signal.signal(signal.SIGINT, on_interrupt)
 
     def _take(self) -> None:
         import termios
@@ -172,13 +173,3 @@ def _nothing(_number: int, _frame: FrameType | None) -> None:
 
 def _end(number: int, _frame: FrameType | None) -> NoReturn:
     raise SystemExit(128 + number)
-
-
-@contextlib.contextmanager
-def _ignoring_interrupts() -> Generator[None]:
-    """Ignores Ctrl-C during the block."""
-    before = signal.signal(signal.SIGINT, signal.SIG_IGN)
-    try:
-        yield
-    finally:
-        signal.signal(signal.SIGINT, before)
