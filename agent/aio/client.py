@@ -17,11 +17,11 @@ import contextlib
 import os
 
 from ..client import late_imports, questions
-from ..client.protocol import GRACE_S, PAUSE_SECONDS, RESTART_SECONDS, Gone, NotThere, field, is_repeatable
+from ..client.protocol import GRACE_S, PAUSE_SECONDS, RESTART_SECONDS, Gone, NotThere, closed, field, is_repeatable
 from ..client.socket_path import client_path
 from ..errors import Cancelled, Unreachable
 from .queries import Queries
-from .wire import Wire, closed, connect, within
+from .wire import Wire, connect, within
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -178,11 +178,7 @@ class Client(Queries):
         asked = {"members": members, "requirement": questions.requirement_text(requirement)}
         return field(await self.call("wait", asked, timeout), "alive", int)
 
-    async def join(
-        self,
-        addresses: AnyAddress | Iterable[AnyAddress],
-        timeout: float | None = None,
-    ) -> int:
+    async def join(self, addresses: AnyAddress | Iterable[AnyAddress], timeout: float | None = None) -> int:
         """Joins through these addresses, given as text or (host, port) pairs. Returns how many answered."""
         asked = {"addresses": questions.address_texts(addresses)}
         return field(await self.call("join", asked, timeout), "answered", int)
@@ -256,7 +252,7 @@ class Client(Queries):
         self, *, labels: LabelSelection = True, vitals: bool = False, resume: str = ""
     ) -> AsyncGenerator[dict[str, Any]]:
         """Yields the changes of `watch` as plain maps. Raises `Gone` when the agent is gone."""
-        args = questions.given(labels=questions.labels_argument(labels), vitals=vitals, resume=resume or None)
+        args = questions.watch(labels, vitals=vitals, resume=resume)
         async with contextlib.aclosing(self._stream("watch", args)) as events:
             async for event in events:
                 yield event

@@ -1,4 +1,9 @@
-"""The methods of `client.queries.Queries` for asyncio, with the same arguments, answers and errors."""
+"""The methods of `client.queries.Queries` for asyncio, with the same arguments, answers and errors.
+
+The signatures are written twice on purpose, and a test compares them; the logic is shared in `client.questions`.
+Python's types cannot say that one method returns a value in one subclass and an awaitable in another. Generating this
+module from the blocking one would keep the types, but add a build step.
+"""
 
 from __future__ import annotations
 

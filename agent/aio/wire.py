@@ -10,7 +10,7 @@ from collections import deque
 
 from ..client import protocol
 from ..client.frames import REPLY_BYTES, FrameReader
-from ..errors import AgentClosed, ShoalError, Unreachable, UsageError, from_wire
+from ..errors import ShoalError, from_wire
 from ..forks import guard_socket
 
 TYPE_CHECKING = False
@@ -205,24 +205,13 @@ async def connect(path: str) -> Wire:
         sock.setblocking(False)
         sock.connect(path)
         _, wire = await asyncio.get_running_loop().create_unix_connection(lambda: Wire(path), sock=sock)
-    except OSError as error:
+    except (OSError, ValueError) as error:
         sock.close()
         raise protocol.unreachable(path, error) from error
-    except ValueError as error:
-        sock.close()
-        raise UsageError(f"{path!r} cannot be the path of a socket: {error}") from error
     except BaseException:
         sock.close()
         raise
     return wire
-
-
-def closed() -> AgentClosed:
-    return AgentClosed("this client was closed", hint="create a new client")
-
-
-def silent(path: str) -> Unreachable:
-    return Unreachable(f"the agent on {path} does not answer", hint="the agent may be stopped or overloaded")
 
 
 @contextlib.asynccontextmanager
@@ -235,4 +224,4 @@ async def within(seconds: float, path: str) -> AsyncGenerator[None]:
         async with asyncio.timeout(seconds):
             yield
     except TimeoutError as error:
-        raise silent(path) from error
+        raise protocol.silent(path) from error

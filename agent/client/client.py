@@ -15,10 +15,10 @@ import os
 import time
 from _thread import allocate_lock
 
-from ..errors import AgentClosed, BadFrame, Cancelled, ShoalError, Unreachable
+from ..errors import BadFrame, Cancelled, ShoalError, Unreachable
 from . import late_imports, questions
 from .connection import ClientConnection
-from .protocol import PAUSE_SECONDS, PROTOCOL, RESTART_SECONDS, Gone, NotThere, field, is_repeatable
+from .protocol import PAUSE_SECONDS, PROTOCOL, RESTART_SECONDS, Gone, NotThere, closed, field, is_repeatable
 from .queries import Queries
 from .socket_path import client_path
 
@@ -163,7 +163,7 @@ class Client(Queries):
 
     def _must_be_open(self) -> None:
         if self._closed:
-            raise AgentClosed("this client was closed", hint="create a new client")
+            raise closed()
 
     def _of_this_process(self) -> None:
         """Drops connections inherited by a fork, because two processes would read each other's answers."""

@@ -5,7 +5,7 @@ from __future__ import annotations
 import contextlib
 import socket
 
-from ..errors import Unreachable, UsageError, from_wire
+from ..errors import Unreachable, from_wire
 from . import protocol
 from .frames import REPLY_BYTES, FrameReader
 from .late_imports import imported
@@ -117,9 +117,7 @@ class ClientConnection:
             try:
                 data = self._socket.recv(protocol.RECEIVE_BYTES)
             except TimeoutError as error:
-                raise Unreachable(
-                    f"the agent on {self._path} does not answer", hint="the agent may be stopped or overloaded"
-                ) from error
+                raise protocol.silent(self._path) from error
             except ConnectionError as error:
                 raise self._ended() from error
             except OSError as error:
@@ -149,10 +147,7 @@ def _connect(path: str, timeout: float) -> socket.socket:
     connection.settimeout(timeout)
     try:
         connection.connect(path)  # unlike TCP, this fails at once if the backlog is full; the client tries again
-    except OSError as error:
+    except (OSError, ValueError) as error:
         connection.close()
         raise protocol.unreachable(path, error) from error
-    except ValueError as error:
-        connection.close()
-        raise UsageError(f"{path!r} cannot be the path of a socket: {error}") from error
     return connection

@@ -5,7 +5,7 @@ from __future__ import annotations
 import os
 import stat
 
-from ..errors import BadFrame, NoPermission, Refused, ShoalError, Unreachable, from_wire
+from ..errors import AgentClosed, BadFrame, NoPermission, Refused, ShoalError, Unreachable, UsageError, from_wire
 from . import compact_rows
 from .frames import REQUEST_BYTES, encode
 
@@ -62,7 +62,7 @@ class PageJoiner:
 
     def add(self, reply: Mapping[str, Any]) -> bool:
         """Adds one reply. Returns True if it was the last one."""
-        page = answer_of(reply)
+        page = field(reply, "ok", dict)
         if "compact" in reply:
             page["nodes"] = compact_rows.expand(reply["compact"])
         for key, before in self.answer.items():
@@ -80,7 +80,7 @@ class Events:
 
     def whole(self, reply: Mapping[str, Any]) -> dict[str, Any] | None:
         """Returns the event that a reply completes; None while parts are missing."""
-        event = answer_of(reply)
+        event = field(reply, "ok", dict)
         if event.get("partial"):
             self._nodes += field(event, "nodes", list)
             return None
@@ -127,10 +127,6 @@ def field(answer: Mapping[str, Any], name: str, kind: type) -> Any:
     return value
 
 
-def answer_of(reply: Mapping[str, Any]) -> dict[str, Any]:
-    return field(reply, "ok", dict)
-
-
 def agree(hello: Mapping[str, Any]) -> None:
     protocol: list[Any] = field(hello, "protocol", list)
     if [type(number) for number in protocol] != [int, int]:
@@ -151,7 +147,18 @@ def _is_socket(path: str) -> bool:
         return True
 
 
-def unreachable(path: str, error: OSError) -> ShoalError:
+def closed() -> AgentClosed:
+    return AgentClosed("this client was closed", hint="create a new client")
+
+
+def silent(path: str) -> Unreachable:
+    return Unreachable(f"the agent on {path} does not answer", hint="the agent may be stopped or overloaded")
+
+
+def unreachable(path: str, error: OSError | ValueError) -> ShoalError:
+    """Converts an error of `connect`."""
+    if not isinstance(error, OSError):
+        return UsageError(f"{path!r} cannot be the path of a socket: {error}")
     start = "start one with `shoal run`, or name its socket with --socket or SHOAL_API_SOCKET"
     if isinstance(error, PermissionError):
         return NoPermission(

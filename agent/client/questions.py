@@ -17,7 +17,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Mapping
     from typing import Any
 
-    from .values import Change, Decision, Explanation, Found, Members, Node, ShownNode
+    from .values import Change, Explanation, Node
 
     LabelSelection = bool | Iterable[str]
     AnyAddress = str | tuple[str, int]
@@ -176,7 +176,7 @@ def find(  # noqa: PLR0913 - the arguments of the call, each with a default
 ) -> Question:
     args = given(requirement=requirement_text(requirement), limit=limit, options=options)
     args |= {"labels": labels_argument(labels), "explain": explain, "review": review}
-    return "find", args, _found
+    return "find", args, imported(_VALUES).Found.of
 
 
 def place(  # noqa: PLR0913 - the arguments of the call
@@ -190,11 +190,11 @@ def place(  # noqa: PLR0913 - the arguments of the call
 ) -> Question:
     args = given(task=task, options=options, policy=policy, explain=explain, labels=labels_argument(labels))
     if claim is False:
-        return "place", args, _decision
+        return "place", args, imported(_VALUES).Decision.of
     if claim is not True and not hasattr(claim, "keys"):
         raise BadArgument("argument claim: expected true, false or a map such as {'gpus': 1}", path="claim")
     wanted = {} if claim is True else given(**plain(claim))
-    return "place_claim", {"claim_id": os.urandom(8).hex(), **wanted, **args}, _decision
+    return "place_claim", {"claim_id": os.urandom(8).hex(), **wanted, **args}, imported(_VALUES).Decision.of
 
 
 def explain(
@@ -212,7 +212,7 @@ def explain(
 def members(requirement: object, *, labels: LabelSelection, states: Iterable[str] | None) -> Question:
     args = given(requirement=requirement_text(requirement), states=states)
     args["labels"] = labels_argument(labels)
-    return "members", args, _members
+    return "members", args, imported(_VALUES).Members.of
 
 
 def claim(claim_id: str, node: AnyNode | None, wanted: Mapping[str, Any]) -> dict[str, Any]:
@@ -229,7 +229,7 @@ def place_claim(
 
 
 def show(node: AnyNode | None) -> Question:
-    return "show", given(node=node), _node
+    return "show", given(node=node), imported(_VALUES).ShownNode.of_answer
 
 
 def change(event: Mapping[str, Any]) -> Change:
@@ -242,22 +242,6 @@ def disconnected(token: str) -> Change:
     return imported(_VALUES).Change(kind="disconnected", token=token)
 
 
-def _found(answer: Mapping[str, Any]) -> Found:
-    return imported(_VALUES).Found.of(answer)
-
-
-def _decision(answer: Mapping[str, Any]) -> Decision:
-    return imported(_VALUES).Decision.of(answer)
-
-
 def _explanation(answer: Mapping[str, Any]) -> Explanation:
     values = imported(_VALUES)
     return values.Explanation.of(answer["explanation"], values.Picture.of(answer.get("view") or {}))
-
-
-def _members(answer: Mapping[str, Any]) -> Members:
-    return imported(_VALUES).Members.of(answer)
-
-
-def _node(answer: Mapping[str, Any]) -> ShownNode:
-    return imported(_VALUES).ShownNode.of_answer(answer)

@@ -18,10 +18,10 @@ from concurrent.futures import Future, wait
 from typing import TYPE_CHECKING, Any
 
 from ..aio.client import Client as AsyncClient
-from ..aio.wire import silent, within
+from ..aio.wire import within
 from ..api.calls.snapshot import Snapshot
 from ..client.client import Client
-from ..client.protocol import GRACE_S
+from ..client.protocol import GRACE_S, silent
 from ..errors import ShoalError
 from .queries import ViewQueries
 from .replica_state import ReplicaState
