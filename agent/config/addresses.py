@@ -119,9 +119,13 @@ def _split(value: object, lowest_port: int, default_port: int = GOSSIP_PORT) -> 
     else:
         host, colon, port = value.partition(":")
         port = port if colon else str(default_port)
-    if not re.fullmatch(r"[0-9]{1,5}", port) or not lowest_port <= int(port) < 65536:
-        raise NoAddress(f"expected a port between {lowest_port} and 65535, not {port!r}")
-    return host, int(port)
+    return host, port_number(port, lowest_port)
+
+
+def port_number(text: str, lowest: int) -> int:
+    if not re.fullmatch(r"[0-9]{1,5}", text) or not lowest <= int(text) < 65536:
+        raise NoAddress(f"expected a port between {lowest} and 65535, not {text!r}")
+    return int(text)
 
 
 def _pair(value: Sequence[object], lowest_port: int, default_port: int) -> tuple[str, int]:

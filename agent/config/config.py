@@ -186,7 +186,7 @@ def load(
     variables = os.environ if environ is None else environ
     files = configuration_files(path)
     given = [item for file in files for item in from_file(file, _ALL_SECTIONS)]
-    found, unknown_names = from_environment(variables, dict.fromkeys(_ALL_SECTIONS))
+    found, unknown_names = from_environment(variables, _ALL_SECTIONS)
     given += found
     for name, text in (flags or {}).items():
         section, _, key = name.partition(".")
@@ -217,7 +217,6 @@ def build(
         detect=DetectConfig(**values["detect"]),
         labels=values["labels"],
         origins=MappingProxyType(origins),
-        warnings=warnings,
     )
     config = attrs.evolve(config, warnings=(*warnings, *_warnings(config)))
     for path, problem in _contradictions(config):

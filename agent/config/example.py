@@ -5,10 +5,10 @@ from __future__ import annotations
 import json
 import textwrap
 from collections.abc import Iterator
-from typing import Any, cast
 
 from .config import Config
 from .settings import SETTINGS, flag_of
+from .values import plain_value
 
 _WIDTH = 110
 _HEAD = """\
@@ -43,15 +43,6 @@ def _sections() -> Iterator[str]:
         yield "\n".join(lines) + "\n"
 
 
-def toml(value: Any) -> str:
-    """Returns a value in TOML; an address as text, None as the empty text."""
-    from ...gossip.values.address import address_text
-
-    if isinstance(value, (bool, int)):
-        return json.dumps(value)
-    if isinstance(value, tuple):
-        several = cast("tuple[object, ...]", value)
-        if len(several) == 2 and isinstance(port := several[1], int):
-            return json.dumps(address_text((str(several[0]), port)))
-        return "[" + ", ".join(map(toml, several)) + "]"
-    return json.dumps("" if value is None else str(value))
+def toml(value: object) -> str:
+    """Returns the value of a setting in TOML, which writes these types as JSON does. None is the empty text."""
+    return json.dumps("" if value is None else plain_value(value))

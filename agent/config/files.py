@@ -120,7 +120,7 @@ def _read(path: Path) -> str:
     return content.decode("utf-8-sig")  # without the byte order mark of editors on Windows
 
 
-def from_environment(environ: Mapping[str, str], sections: Mapping[str, Any]) -> tuple[list[Given], list[str]]:
+def from_environment(environ: Mapping[str, str], sections: Container[str]) -> tuple[list[Given], list[str]]:
     """Returns the values of `SHOAL_SECTION_KEY` variables, and the names of unknown variables with this prefix."""
     found: list[Given] = []
     unknown_names: list[str] = []

@@ -14,7 +14,7 @@ import attrs
 
 from ...gossip.values.address import address_text
 from ...gossip.values.member import Address
-from .addresses import GOSSIP_PORT, HTTP_PORT, NoAddress, advertised_address, bind_address
+from .addresses import GOSSIP_PORT, HTTP_PORT, NoAddress, advertised_address, bind_address, is_elsewhere, port_number
 
 IpNetwork = ipaddress.IPv4Network | ipaddress.IPv6Network
 
@@ -94,7 +94,7 @@ def is_outward(setting: AddressSetting) -> bool:
     """Returns True if the setting is not loopback, so other machines may be able to reach the address."""
     if isinstance(setting, OwnAddress):
         return not setting.is_loopback
-    return not ipaddress.ip_address(setting[0]).is_loopback
+    return is_elsewhere(setting[0])
 
 
 def _rule(text: str, lowest_port: int) -> OwnAddress | None:
@@ -122,11 +122,7 @@ def _split(text: str, lowest_port: int) -> tuple[str, int | None]:
         where, _, port = text.partition(":")
     else:
         where, port = text, ""
-    if port == "":
-        return where, None
-    if not _PORT.fullmatch(port) or not lowest_port <= int(port) < 65536:
-        raise NoAddress(f"expected a port between {lowest_port} and 65535, not {port!r}")
-    return where, int(port)
+    return where, port_number(port, lowest_port) if port else None
 
 
 def _network(text: str) -> IpNetwork:

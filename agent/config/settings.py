@@ -26,16 +26,12 @@ GROUP_CALLS = (
 NO_SOCKET = "none"
 
 
-def _as_text(text: str) -> object:
-    return text
-
-
 @attrs.frozen
 class Setting:
     """One setting: its check, and the conversion of text from a flag or variable to the value that TOML would have."""
 
     check: Callable[[Any], object]
-    from_text: Callable[[str], object] = _as_text
+    from_text: Callable[[str], object] = str
     help: str = ""
     flag: str = ""
     """The flag of `shoal run`, if it differs from the key with hyphens."""
@@ -57,10 +53,6 @@ def _choice(*choices: str, about: str, flag: str = "") -> Setting:
         return checks.one_of(*choices)(str.__str__(value) if isinstance(value, str) else value)
 
     return Setting(check, help=about, choices=choices, flag=flag)
-
-
-def _text(about: str) -> Setting:
-    return Setting(kinds.text, help=about)
 
 
 def _path(about: str) -> Setting:
@@ -108,7 +100,7 @@ SETTINGS: Mapping[str, Mapping[str, Setting]] = {
     },
     "api": {
         "socket": _path(f'path of the local socket; {NO_SOCKET} disables it, as does `api = "{NO_SOCKET}"`'),
-        "group": _text("group that may use the local socket"),
+        "group": Setting(kinds.text, help="group that may use the local socket"),
         "group_calls": Setting(
             kinds.some_of(*GROUP_CALLS),
             kinds.list_from_text,

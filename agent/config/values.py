@@ -16,6 +16,7 @@ from ...capabilities.values.checks import Check, close_to, of_kind
 from ...capabilities.values.errors import ValueRefused
 from ...capabilities.values.labels import check_label_key
 from ...capabilities.values.values import CapValue
+from ...gossip.values.address import address_text
 from .node_name import NAME_CHARACTERS, is_name
 from .seed_sources import seed_source
 
@@ -116,3 +117,12 @@ def boolean_from_text(given: str) -> object:
 
 def list_from_text(given: str) -> object:
     return [part.strip() for part in given.split(",") if part.strip()]
+
+
+def plain_value(value: Any) -> object:
+    """Converts a setting's value to JSON types. Addresses and address rules become text."""
+    if type(value).__name__ != "tuple":
+        return value if value is None or isinstance(value, (str, int, float)) else str(value)
+    if len(value) == 2 and type(value[1]) is int:
+        return address_text(value)
+    return [plain_value(item) for item in value]

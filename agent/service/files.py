@@ -26,13 +26,12 @@ class InstallPaths:
 
     def document(self, name: str) -> str:
         """Returns the install path of a manual page (`name` such as `shoal.1`) or completion script (`bash`)."""
-        if name in ("bash", "zsh", "fish"):
-            return {
-                "bash": f"{self.share}/bash-completion/completions/shoal",
-                "zsh": f"{self.zsh}/_shoal",
-                "fish": f"{self.share}/fish/vendor_completions.d/shoal.fish",
-            }[name]
-        return f"{self.share}/man/man{name[-1]}/{name}"
+        scripts = {
+            "bash": f"{self.share}/bash-completion/completions/shoal",
+            "zsh": f"{self.zsh}/_shoal",
+            "fish": f"{self.share}/fish/vendor_completions.d/shoal.fish",
+        }
+        return scripts.get(name, f"{self.share}/man/man{name[-1]}/{name}")
 
 
 # The paths of an installation by an administrator. These files have priority over those of a package.

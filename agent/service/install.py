@@ -124,16 +124,12 @@ def check_program(program: Path, why: str) -> None:
 def _run(command: Sequence[str]) -> None:
     try:
         done = subprocess.run(  # noqa: S603 - one of those above
-            command, capture_output=True, text=True, check=False, timeout=_SECONDS, env=_plain()
+            command, capture_output=True, text=True, check=False, timeout=_SECONDS, env=os.environ | {"LC_ALL": "C"}
         )
     except (OSError, subprocess.TimeoutExpired) as error:
         raise ShoalError(f"{command[0]}: {error}") from error
     if done.returncode != 0:
         raise ShoalError(f"{' '.join(command)} failed: {(done.stderr or done.stdout).strip()}")
-
-
-def _plain() -> dict[str, str]:
-    return {**os.environ, "LC_ALL": "C"}
 
 
 def _content(path: Path) -> bytes | None:

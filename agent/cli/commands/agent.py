@@ -128,9 +128,11 @@ def config_example(_options: argparse.Namespace) -> int:
 
 
 def config_show(options: argparse.Namespace) -> int:
+    from ...config.values import plain_value
+
     config = _load(options)
     rows = [
-        {"name": path, "value": _plain(value), "source": origin.source, "where": origin.where}
+        {"name": path, "value": plain_value(value), "source": origin.source, "where": origin.where}
         for path, value, origin in config.rows()
     ]
     if options.output == "json":
@@ -161,17 +163,6 @@ def _load(options: argparse.Namespace) -> Config:
         # The named directory has no files. The configuration is still complete, so this is only a warning.
         return attrs.evolve(config, warnings=(*config.warnings, f"{path} holds no shoal.toml and no conf.d/*.toml"))
     return config
-
-
-def _plain(value: Any) -> object:
-    """Converts a setting's value to JSON types. Addresses and address rules become text."""
-    from ....gossip.values.address import address_text
-
-    if type(value).__name__ != "tuple":
-        return value if value is None or isinstance(value, (str, int, float)) else str(value)
-    if len(value) == 2 and type(value[1]) is int:
-        return address_text(value)
-    return [_plain(item) for item in value]
 
 
 def _text(value: object) -> str:
@@ -213,12 +204,13 @@ def _settings(parser: Parser) -> None:
 def _default(section: str, key: str) -> str:
     """Returns the default of a setting for its help."""
     from ...config.config import Config
+    from ...config.values import plain_value
 
     if (section, key) == ("api", "socket"):
         return "/run/shoal/api.sock for root, otherwise in $XDG_RUNTIME_DIR/shoal"
     if (section, key) == ("api", "http_socket"):
         return "http.sock beside api.socket"
-    value: Any = _plain(getattr(getattr(Config(), section), key))
+    value: Any = plain_value(getattr(getattr(Config(), section), key))
     if isinstance(value, bool):
         return "yes" if value else "no"
     text = str(value) if type(value).__name__ != "list" else ", ".join(map(str, value))
