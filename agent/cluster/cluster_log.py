@@ -51,6 +51,14 @@ class LineLimit:
             self._waits.set()
         return allowed
 
+    def info(self, event: str, **fields: object) -> None:
+        if self.allows(event):
+            log.info(event, **fields)
+
+    def warning(self, event: str, **fields: object) -> None:
+        if self.allows(event):
+            log.warning(event, **fields)
+
     def sum_up(self) -> None:
         """Logs the number of omitted lines for each window that has ended."""
         now = self._clock()
@@ -92,116 +100,75 @@ class NodeChange:
 class ClusterLog:
     """Logs the changes of other nodes, and this node's refutations. `audit` logs this node's other changes."""
 
-    def __init__(self, limit: LineLimit | None = None) -> None:
-        self._limit = LineLimit() if limit is None else limit
+    def __init__(self) -> None:
+        self._log = LineLimit()
 
     @trio.lowlevel.enable_ki_protection
     async def run(self) -> None:
-        await self._limit.run()
+        await self._log.run()
 
     def changed(self, what: Change, change: NodeChange) -> None:
-        if what in _PROBED and change.record.unreachable:
-            return  # an unreachable node refutes a suspicion every second; `node.unreachable` is logged instead
-        write = _WRITERS.get(what)
-        if write is not None:
-            write(self, change)
+        if what is Change.SECTION:
+            self._section(change)
+        # An unreachable node refutes a suspicion every second; `node.unreachable` is logged instead.
+        elif not (change.record.unreachable and what in (Change.SUSPECTED, Change.REFUTED)):
+            self._membership(what, change)
+
+    def _membership(self, what: Change, change: NodeChange) -> None:
+        record = change.record
+        match what:
+            case Change.JOINED:
+                self._log.info("node.joined", **_place(record), state=str(record.state))
+            case Change.SUSPECTED:
+                by = ", ".join(change.accusers[:_SHOWN_ACCUSERS])
+                self._log.info("node.suspected", **_place(record), **({"by": by} if by else {}))
+            case Change.REFUTED:
+                self._log.info("node.refuted", **_place(record), incarnation=record.incarnation)
+            case Change.FAILED:
+                self._log.warning("node.failed", **_place(record))
+            case Change.LEFT:
+                self._log.info("node.left", **_place(record))
+            case Change.REPLACED:
+                self._log.info("node.replaced", **_place(record), **_moved(change), generation=record.generation)
+            case Change.ADDRESS if _moved(change):  # after a restart, `node.replaced` has logged the address
+                self._log.info("node.moved", **_place(record), **_moved(change))
+            case Change.UDP_BROKEN | Change.UDP_WORKS:
+                self._udp(record)
+            case _:
+                pass
 
     def bad_name(self, node_id: str, name: str) -> None:
-        if self._limit.allows("node.bad_name"):
-            log.warning("node.bad_name", node=node_id, name=name, hint="shown by its id")
+        self._log.warning("node.bad_name", node=node_id, name=name, hint="shown by its id")
 
     def shared_name(self, record: NodeRecord, other: NodeRecord) -> None:
-        if self._limit.allows("node.name_conflict"):
-            others = {"other": other.node_id, "other_address": other.addr}
-            log.warning("node.name_conflict", **_place(record), **others)
+        self._log.warning("node.name_conflict", **_place(record), other=other.node_id, other_address=other.addr)
 
     def forgotten(self, node_id: str, before: NodeRecord | None) -> None:
-        if self._limit.allows("node.forgotten"):
-            log.info("node.forgotten", **(_place(before) if before is not None else {"node": node_id}))
+        self._log.info("node.forgotten", **(_place(before) if before is not None else {"node": node_id}))
 
-    def joined(self, change: NodeChange) -> None:
-        if self._limit.allows("node.joined"):
-            log.info("node.joined", **_place(change.record), state=str(change.record.state))
+    def _udp(self, record: NodeRecord) -> None:
+        if record.udp_broken:
+            hint = "the node answers by TCP, so a firewall probably drops UDP to it"
+            self._log.warning("node.udp_broken", **_place(record), hint=hint)
+        else:
+            self._log.info("node.udp_works", **_place(record))
 
-    def suspected(self, change: NodeChange) -> None:
-        if self._limit.allows("node.suspected"):
-            by = ", ".join(change.accusers[:_SHOWN_ACCUSERS])
-            log.info("node.suspected", **_place(change.record), **({"by": by} if by else {}))
-
-    def refuted(self, change: NodeChange) -> None:
-        if self._limit.allows("node.refuted"):
-            log.info("node.refuted", **_place(change.record), incarnation=change.record.incarnation)
-
-    def failed(self, change: NodeChange) -> None:
-        if self._limit.allows("node.failed"):
-            log.warning("node.failed", **_place(change.record))
-
-    def left(self, change: NodeChange) -> None:
-        if self._limit.allows("node.left"):
-            log.info("node.left", **_place(change.record))
-
-    def replaced(self, change: NodeChange) -> None:
-        if self._limit.allows("node.replaced"):
-            log.info("node.replaced", **_place(change.record), **_moved(change), generation=change.record.generation)
-
-    def moved(self, change: NodeChange) -> None:
-        """Logs a node's new address, unless `node.replaced` has already logged it after a restart."""
-        if _moved(change) and self._limit.allows("node.moved"):
-            log.info("node.moved", **_place(change.record), **_moved(change))
-
-    def udp(self, change: NodeChange) -> None:
-        if change.record.udp_broken:
-            if self._limit.allows("node.udp_broken"):
-                hint = "the node answers by TCP, so a firewall probably drops UDP to it"
-                log.warning("node.udp_broken", **_place(change.record), hint=hint)
-        elif self._limit.allows("node.udp_works"):
-            log.info("node.udp_works", **_place(change.record))
-
-    def section(self, change: NodeChange) -> None:
+    def _section(self, change: NodeChange) -> None:
         """Logs a change of schedule, labels or reachability; other sections are not logged."""
-        record, before = change.record, change.before
+        record, before = change.record, change.before or NodeRecord(node_id="")
         if _standing(before) != _standing(record):
-            self._schedule(record)
-        if record.unreachable != (before is not None and before.unreachable):
-            self._reachability(record)
-        if change.keys:
-            self._labels(change)
-
-    def _schedule(self, record: NodeRecord) -> None:
-        if self._limit.allows("node.schedule"):
             reason = {"reason": record.schedule_note.reason} if record.schedule_note.reason else {}
             standing = {"schedule": str(record.schedulable), "weight": record.weight}
-            log.info("node.schedule", **_place(record), **standing, **reason)
-
-    def _reachability(self, record: NodeRecord) -> None:
-        if record.unreachable:
-            if self._limit.allows("node.unreachable"):
-                log.warning("node.unreachable", **_place(record), hint="the node itself reports this")
-        elif self._limit.allows("node.reachable"):
-            log.info("node.reachable", **_place(record))
-
-    def _labels(self, change: NodeChange) -> None:
-        if self._limit.allows("node.labels"):
-            keys = change.keys
+            self._log.info("node.schedule", **_place(record), **standing, **reason)
+        if record.unreachable and not before.unreachable:
+            self._log.warning("node.unreachable", **_place(record), hint="the node itself reports this")
+        elif before.unreachable and not record.unreachable:
+            self._log.info("node.reachable", **_place(record))
+        if keys := change.keys:
             more = f" and {len(keys) - _SHOWN_LABELS} more" if len(keys) > _SHOWN_LABELS else ""
             authors = {_author(change.sources.get(key, change.old_sources.get(key))) for key in keys}
             labels = ", ".join(keys[:_SHOWN_LABELS]) + more
-            log.info("node.labels", **_place(change.record), labels=labels, set_by=", ".join(sorted(authors)))
-
-
-_PROBED = frozenset({Change.SUSPECTED, Change.REFUTED})
-_WRITERS: dict[Change, Callable[[ClusterLog, NodeChange], None]] = {
-    Change.JOINED: ClusterLog.joined,
-    Change.SUSPECTED: ClusterLog.suspected,
-    Change.REFUTED: ClusterLog.refuted,
-    Change.FAILED: ClusterLog.failed,
-    Change.LEFT: ClusterLog.left,
-    Change.REPLACED: ClusterLog.replaced,
-    Change.ADDRESS: ClusterLog.moved,
-    Change.UDP_BROKEN: ClusterLog.udp,
-    Change.UDP_WORKS: ClusterLog.udp,
-    Change.SECTION: ClusterLog.section,
-}
+            self._log.info("node.labels", **_place(record), labels=labels, set_by=", ".join(sorted(authors)))
 
 
 def _place(record: NodeRecord) -> dict[str, str]:
@@ -214,9 +181,7 @@ def _moved(change: NodeChange) -> dict[str, str]:
     return {} if before is None or before.addr == change.record.addr else {"before": before.addr}
 
 
-def _standing(record: NodeRecord | None) -> tuple[object, ...]:
-    if record is None:
-        record = NodeRecord(node_id="")
+def _standing(record: NodeRecord) -> tuple[object, ...]:
     return record.schedulable, record.weight, record.schedule_note.reason
 
 

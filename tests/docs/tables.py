@@ -418,7 +418,7 @@ class _EventReader:
 
     def _of_call(self, call: ast.Call, function: ast.AST) -> Iterable[tuple[str, str, list[str]]]:
         name = call.func
-        if isinstance(name, ast.Attribute) and isinstance(name.value, ast.Name) and name.value.id == "log":
+        if isinstance(name, ast.Attribute) and ast.unparse(name.value) in {"log", "self._log"}:
             if name.attr in self._LEVELS and call.args:
                 fields = [field for word in call.keywords for field in self._fields(word, function)]
                 yield from ((event, self._LEVELS[name.attr], fields) for event in self._names(call.args[0]))
