@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 
 import attrs
 
@@ -24,6 +24,9 @@ MANY_SECONDS = 10
 LATE_HEALTH = 4
 _NAMED = 8
 
+_Well = Callable[[DoctorFacts], str]
+_Look = Callable[[DoctorFacts], Iterator[tuple[str, str, str]]]
+
 
 @attrs.frozen(kw_only=True)
 class Finding:
@@ -37,45 +40,24 @@ class Finding:
 
 def diagnose(facts: DoctorFacts) -> tuple[Finding, ...]:
     """Runs all checks, and returns their findings in a fixed order. A check that passes gives an `OK` finding."""
-    return tuple(finding for check in _CHECKS for finding in check(facts))
+    return tuple(
+        Finding(check=name, level=level, what=what, todo=todo)
+        for name, well, look in _CHECKS
+        for level, what, todo in list(look(facts)) or [(OK, well(facts), "")]
+    )
 
 
-def _well(check: str, what: str, found: Iterable[Finding]) -> Iterator[Finding]:
-    nothing = True
-    for finding in found:
-        nothing = False
-        yield finding
-    if nothing:
-        yield Finding(check=check, level=OK, what=what)
-
-
-def _check(
-    name: str, well: Callable[[DoctorFacts], str]
-) -> Callable[[Callable[[DoctorFacts], Iterator[tuple[str, str, str]]]], Callable[[DoctorFacts], Iterator[Finding]]]:
-    """Returns a decorator that turns a generator of (level, what, todo) into a check.
+def _check(name: str, well: _Well) -> Callable[[_Look], tuple[str, _Well, _Look]]:
+    """Returns a decorator that turns a generator of (level, what, todo) into an entry of `_CHECKS`.
 
     `well`: returns the text of the `OK` finding, which is used if the generator yields nothing.
     """
-
-    def wrap(
-        look: Callable[[DoctorFacts], Iterator[tuple[str, str, str]]],
-    ) -> Callable[[DoctorFacts], Iterator[Finding]]:
-        def check(facts: DoctorFacts) -> Iterator[Finding]:
-            found = (Finding(check=name, level=level, what=what, todo=todo) for level, what, todo in look(facts))
-            return _well(name, well(facts), found)
-
-        return check
-
-    return wrap
+    return lambda look: (name, well, look)
 
 
 def _known(facts: DoctorFacts) -> str:
     known = f"{_nodes(len(facts.peers), 'other ')} known" if facts.peers else "no other node is known to be up"
-    return f"{known}; known from the last run but not seen yet: {_missed_names(facts)}" if facts.missed else known
-
-
-def _missed_names(facts: DoctorFacts) -> str:
-    return ", ".join(facts.missed[:_NAMED]) + _and_more(len(facts.missed))
+    return f"{known}; known from the last run but not seen yet: {_listed(facts.missed)}" if facts.missed else known
 
 
 @_check("membership", _known)
@@ -84,11 +66,8 @@ def _membership(facts: DoctorFacts) -> Iterator[tuple[str, str, str]]:
         todo = "connect the network; or correct gossip.bind or gossip.advertise, and reload"
         yield PROBLEM, f"no gossip yet: {facts.no_address}", todo
     elif facts.isolated:
-        yield (
-            PROBLEM,
-            "this node hears no other node: data about others is old",
-            "check this machine's network and firewall",
-        )
+        todo = "check this machine's network and firewall"
+        yield PROBLEM, "this node hears no other node: data about others is old", todo
     elif not facts.peers and not facts.seeds:
         yield WARNING, "this node is alone and has no seeds", "set gossip.seeds, or run shoal join ADDRESS"
     elif facts.unreachable:
@@ -102,11 +81,11 @@ def _membership(facts: DoctorFacts) -> Iterator[tuple[str, str, str]]:
         yield PROBLEM, "the member table is full: new nodes are learnt late or not at all", todo
     if facts.dead:
         known = len(facts.peers) + len(facts.dead) + 1
-        names = ", ".join(f"{name}, for {duration(age)}" for name, age in facts.dead[:_NAMED])
+        names = _listed([f"{name}, for {duration(age)}" for name, age in facts.dead])
         todo = "restart these nodes; run shoal forget NODE for a node that will not come back"
-        yield WARNING, f"{len(facts.dead)} of {known} dead: {names}{_and_more(len(facts.dead))}", todo
+        yield WARNING, f"{len(facts.dead)} of {known} dead: {names}", todo
     if facts.missed and not facts.is_starting:
-        what = f"{_nodes(len(facts.missed))} from the last run not seen since the start: {_missed_names(facts)}"
+        what = f"{_nodes(len(facts.missed))} from the last run not seen since the start: {_listed(facts.missed)}"
         yield WARNING, what, "start these nodes; run shoal forget NAME or ADDRESS for a node that will not come back"
     if facts.health >= LATE_HEALTH:
         what = (
@@ -140,11 +119,8 @@ def _mtu(facts: DoctorFacts) -> Iterator[tuple[str, str, str]]:
     short = [peer for peer in facts.peers if peer.udp and peer.udp_full is False]
     if short:
         what = f"small datagrams arrive and those of 1200 bytes do not: {_names(short)}"
-        yield (
-            PROBLEM,
-            what,
-            "a link on the path has an MTU below 1280 and drops larger packets: raise the MTU, or fix the tunnel",
-        )
+        todo = "a link on the path has an MTU below 1280 and drops larger packets: raise the MTU, or fix the tunnel"
+        yield PROBLEM, what, todo
 
 
 @_check("packets", lambda _facts: f"no packets refused in the last {REFUSED_SECONDS:.0f} s")
@@ -180,9 +156,8 @@ def _other_key(facts: DoctorFacts) -> Iterator[tuple[str, str, str]]:
     # Anybody can send a packet with another key, so it counts only for a node without peers.
     addresses = [*dict.fromkeys(facts.listening if facts.peers else (*facts.listening, *met))]
     if addresses and not facts.no_address:
-        named = ", ".join(addresses[:_NAMED]) + _and_more(len(addresses))
         alone = "" if facts.peers else "this node is alone; "
-        what = f"{alone}an agent with another key or cluster name is at {named}"
+        what = f"{alone}an agent with another key or cluster name is at {_listed(addresses)}"
         todo = "were the keys rotated while this node was away? Write the key in use into gossip.key_file and restart"
         yield PROBLEM, what, f"{todo}; otherwise compare gossip.cluster on both nodes"
 
@@ -224,11 +199,8 @@ def _names_check(facts: DoctorFacts) -> Iterator[tuple[str, str, str]]:
         addresses.setdefault(peer.name, []).append(peer.addr)
     for name, where in addresses.items():
         if name and len(where) > 1:
-            yield (
-                WARNING,
-                f"{len(where)} nodes are called {name}: {', '.join(where[:_NAMED])}",
-                "set a different node.name on each of these nodes",
-            )
+            todo = "set a different node.name on each of these nodes"
+            yield WARNING, f"{len(where)} nodes are called {name}: {', '.join(where[:_NAMED])}", todo
 
 
 @_check("identity", lambda _facts: "no other node has this node's id")
@@ -238,11 +210,8 @@ def _identity(facts: DoctorFacts) -> Iterator[tuple[str, str, str]]:
             what = (
                 f"the state directory came from another machine ({fields.get('from_machine', '?')}); a new id was made"
             )
-            yield (
-                WARNING,
-                what,
-                "do not copy state directories; remove /var/lib/shoal from machine images before cloning them",
-            )
+            todo = "do not copy state directories; remove /var/lib/shoal from machine images before cloning them"
+            yield WARNING, what, todo
     for conflict in facts.conflicts:
         todo = "a machine or state directory was cloned while running: give each clone an empty state directory"
         yield PROBLEM, conflict, todo
@@ -282,11 +251,7 @@ def _clock(facts: DoctorFacts) -> Iterator[tuple[str, str, str]]:
     others = {name: apart(ahead - middle) for name, ahead in facts.clocks_ahead.items()}
     wrong = [f"{name} ({by})" for name, by in others.items() if by]
     if wrong:
-        yield (
-            WARNING,
-            f"the clocks of these peers differ from the rest: {', '.join(wrong[:_NAMED])}{_and_more(len(wrong))}",
-            todo,
-        )
+        yield WARNING, f"the clocks of these peers differ from the rest: {_listed(wrong)}", todo
 
 
 @_check("versions", lambda facts: f"all run {facts.version}" if facts.peers else f"this node runs {facts.version}")
@@ -295,7 +260,8 @@ def _versions(facts: DoctorFacts) -> Iterator[tuple[str, str, str]]:
     newest = max([facts.version, *(peer.version or "" for peer in known)], key=_order)
     old = [peer for peer in known if _order(peer.version or "") < _order(newest)]
     if old:
-        yield WARNING, f"older than {newest}: {_names(old, versions=True)}", "update shoal on these nodes"
+        names = _listed([f"{peer.name or peer.addr} ({peer.version})" for peer in old])
+        yield WARNING, f"older than {newest}: {names}", "update shoal on these nodes"
     if _order(facts.version) < _order(newest):
         yield WARNING, f"this node runs {facts.version}, others {newest}", "update shoal on this node"
 
@@ -308,22 +274,16 @@ def _nodes(count: int, which: str = "") -> str:
     return f"{count} {which}node{'' if count == 1 else 's'}"
 
 
-def _and_more(count: int) -> str:
-    return f" and {count - _NAMED} more" if count > _NAMED else ""
+def _listed(names: Sequence[str]) -> str:
+    return ", ".join(names[:_NAMED]) + (f" and {len(names) - _NAMED} more" if len(names) > _NAMED else "")
 
 
 def _asked(facts: DoctorFacts) -> int:
     return sum(peer.udp is not None for peer in facts.peers)
 
 
-def _place(peer: PeerFacts) -> str:
-    return f"{peer.name} at {peer.addr}" if peer.name else peer.addr
-
-
-def _names(peers: list[PeerFacts], *, versions: bool = False) -> str:
-    shown = [f"{p.name or p.addr} ({p.version})" if versions else _place(p) for p in peers[:_NAMED]]
-    more = len(peers) - len(shown)
-    return ", ".join(shown) + (f" and {more} more" if more else "")
+def _names(peers: list[PeerFacts]) -> str:
+    return _listed([f"{peer.name} at {peer.addr}" if peer.name else peer.addr for peer in peers])
 
 
 _CHECKS = (
