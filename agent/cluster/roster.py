@@ -25,12 +25,11 @@ from ...placement.nodes.node_record import NO_NOTE, NodeRecord, NodeState
 from ..node.clock import ClockReading, shift
 from ..node.sections import LabelSource
 from .cluster_log import ClusterLog, NodeChange
-from .differences import changed_labels, changed_runtimes
 from .load_bands import LoadBands
 from .names import Names
 from .section_fields import DECODERS, fields_of, here_and_now, note_here, passing_fields
 from .stated_clock import SHIFT_SECONDS, StatedClock
-from .subscriptions import NodeEvent, Subscriptions
+from .subscriptions import NodeEvent, Subscriptions, changed_labels, changed_runtimes
 
 _SECTION_EVENTS: dict[int, str] = {kind: kind.name.lower() for kind in SectionKind}
 _EVENTS = {
@@ -46,12 +45,7 @@ _EVENTS = {
     Change.UDP_BROKEN: "udp-broken",
     Change.UDP_WORKS: "udp-works",
 }
-_STATES = {
-    State.ALIVE: NodeState.ALIVE,
-    State.SUSPECT: NodeState.SUSPECT,
-    State.DEAD: NodeState.DEAD,
-    State.LEFT: NodeState.LEFT,
-}
+_STATES = {state: NodeState[state.name] for state in State}
 # Number of nodes from which a cluster is large: its records need more memory than the code of all calls.
 LARGE = 250
 _NOTHING_REMEMBERED: Mapping[str, History] = MappingProxyType({})
@@ -130,16 +124,7 @@ class Roster:
             self._publish_load(node_id, member)
             return
         if member is None:
-            self._decoded.pop(node_id, None)
-            self._clocks.pop(node_id, None)
-            self._sources.pop(node_id, None)
-            self._remember(node_id, None)
-            self._by_accuser.pop(change.node_id[:ACCUSER_BYTES], None)
-            self._names.forget(node_id)
-            self._bands.forget(node_id)
-            self.log.forgotten(node_id, self.view.get(node_id))
-            with self._swapping:
-                self._view = self.view.remove(node_id)
+            self._remove(change.node_id)
             self._publish_change(self._event_name(change), node_id)
             return
         before, sources = (self.view.get(node_id), self.histories), self.label_sources(node_id)
@@ -160,7 +145,21 @@ class Roster:
         # The same name at the same address is no conflict: a node without a state directory gets a new id when it
         # restarts, and its old id is still listed for a while.
         if other is not None and other.addr != record.addr:
-            self._shared_name(record, other)
+            self.log.shared_name(record, other)
+            self._publish_change("name-conflict", node_id, other)
+
+    def _remove(self, member_id: bytes) -> None:
+        node_id = member_id.hex()
+        self._decoded.pop(node_id, None)
+        self._clocks.pop(node_id, None)
+        self._sources.pop(node_id, None)
+        self._remember(node_id, None)
+        self._by_accuser.pop(member_id[:ACCUSER_BYTES], None)
+        self._names.forget(node_id)
+        self._bands.forget(node_id)
+        self.log.forgotten(node_id, self.view.get(node_id))
+        with self._swapping:
+            self._view = self.view.remove(node_id)
 
     def _can_wait(self, node_id: str, member: Member) -> bool:
         """Returns True if new vitals can be applied lazily: nobody subscribes to them, and the clock offset holds."""
@@ -219,10 +218,6 @@ class Roster:
 
     def conflict(self) -> None:
         self._publish_change("conflict", self.view.here)
-
-    def _shared_name(self, record: NodeRecord, other: NodeRecord) -> None:
-        self.log.shared_name(record, other)
-        self._publish_change("name-conflict", record.node_id, other)
 
     def _publish_load(self, node_id: str, member: Member) -> None:
         """Publishes a `load` event if the node's load entered another band. Does nothing while no events are needed."""

@@ -76,36 +76,19 @@ def _schedule_fields(payload: bytes) -> dict[str, Any]:
     return {"schedulable": schedule.schedulable, "weight": schedule.weight, "schedule_note": note}
 
 
-def _engines_fields(payload: bytes) -> dict[str, Any]:
-    """Decodes the engines; unknown if they cannot be decoded."""
-    try:
-        return {"engines": EnginesPayload.decode(payload).engines}
-    except PayloadError:
-        return {}
+def _optional(field: str, decode: Callable[[bytes], object]) -> Callable[[bytes], dict[str, Any]]:
+    """Returns the decoder of a section with one field, which keeps its default if the section cannot be decoded.
 
+    This is safe: no client is sent to an unknown runtime, and the node's own agent decides about its claimed GPUs.
+    """
 
-def _runtimes_fields(payload: bytes) -> dict[str, Any]:
-    """Decodes the runtimes; none if they cannot be decoded, so that no client is sent there."""
-    try:
-        return {"runtimes": RuntimesPayload.decode(payload).runtimes}
-    except PayloadError:
-        return {}
+    def fields(payload: bytes) -> dict[str, Any]:
+        try:
+            return {field: decode(payload)}
+        except PayloadError:
+            return {}
 
-
-def _claims_fields(payload: bytes) -> dict[str, Any]:
-    """Decodes the claimed GPUs. The list is only a hint that avoids useless requests: the node's own agent decides."""
-    try:
-        return {"gpus_taken": decode_taken(payload)}
-    except PayloadError:
-        return {}
-
-
-def _history_fields(payload: bytes) -> dict[str, Any]:
-    """Decodes a history; empty if it cannot be decoded."""
-    try:
-        return {"history": HistoryPayload.decode(payload).history}
-    except PayloadError:
-        return {}
+    return fields
 
 
 def note_here(note: ScheduleNote, epoch: float) -> ScheduleNote:
@@ -136,8 +119,8 @@ def here_and_now(engines: Engines, epoch: float) -> Engines:
 DECODERS: dict[int, Callable[[bytes], dict[str, Any]]] = {
     SectionKind.RECORD: _record_fields,
     SectionKind.SCHEDULE: _schedule_fields,
-    SectionKind.RUNTIMES: _runtimes_fields,
-    SectionKind.CLAIMS: _claims_fields,
-    SectionKind.ENGINES: _engines_fields,
-    SectionKind.HISTORY: _history_fields,
+    SectionKind.RUNTIMES: _optional("runtimes", lambda payload: RuntimesPayload.decode(payload).runtimes),
+    SectionKind.CLAIMS: _optional("gpus_taken", decode_taken),
+    SectionKind.ENGINES: _optional("engines", lambda payload: EnginesPayload.decode(payload).engines),
+    SectionKind.HISTORY: _optional("history", lambda payload: HistoryPayload.decode(payload).history),
 }
