@@ -76,8 +76,6 @@ def _why_none(rule: OwnAddress, known: list[LocalAddress]) -> str:
         there = [str(each.host) for each in known if each.host.version == rule.network.version]
         return f"this machine has no address in this network now; it has {_listed(there)}"
     names = list(dict.fromkeys(each.interface for each in known))
-    if rule.interface in names:
-        return "the interface has no usable address now"
     close = nearest(rule.interface, names)
     meant = f"; did you mean {close}?" if close else ""
     return f"no interface of this name has an address now; available: {_listed(names)}{meant}"

@@ -47,10 +47,7 @@ def targets(name: str, seconds: float) -> list[Address]:
         raise NoRecord(f"no name server answered within {seconds:.0f} s") from None
     except Exception as error:  # noqa: BLE001 a bad reply of a name server must not crash the agent
         raise NoRecord(f"{type(error).__name__}: {error}") from None
-    records = sorted(
-        ((record.priority, -record.weight, str(record.target), int(record.port)) for record in answer),
-        key=lambda record: record,
-    )
+    records = sorted((record.priority, -record.weight, str(record.target), int(record.port)) for record in answer)
     # A target of "." means that the service does not exist.
     found = [(host.rstrip("."), port) for _, _, host, port in records if host != "." and port > 0]
     if not found:

@@ -99,18 +99,13 @@ class UdpSocket:
         host, port = to
         if self._dual and ":" not in host:
             host = f"::ffff:{host}"
-        if not self._try_send(data, (host, port)):
-            return False
-        self.sent.add(len(data))
-        return True
-
-    def _try_send(self, data: bytes, sockaddr: tuple[str, int]) -> bool:
-        """Sends a datagram. Retries once if the error queue is on: the error may belong to an earlier datagram."""
+        # With the error queue on, the first error may belong to an earlier datagram.
         for _ in range(2 if self._reports else 1):
             try:
-                self.sock.sendto(data, sockaddr)
+                self.sock.sendto(data, (host, port))
             except OSError:
                 continue
+            self.sent.add(len(data))
             return True
         return False
 

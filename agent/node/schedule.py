@@ -14,7 +14,6 @@ import attrs
 from ...capabilities.values.checks import integer, maybe
 from ...capabilities.values.values import INT_MAX
 from ...placement.nodes.node_record import USUAL_WEIGHT, Schedulable
-from ..errors import StateUnusable
 from .clock import Clock
 from .sections import WEIGHT_LIMIT, SchedulePayload, reason_of
 from .state.directory import StateDirectory, load_checked
@@ -73,19 +72,11 @@ class Schedule:
         )
         if wanted == held:
             return False
-        self._put_in_force(wanted)
-        return True
-
-    def _put_in_force(self, wanted: SchedulePayload) -> None:
-        before, self.current = self.current, wanted
         if self._state is not None:
-            try:
-                plain = _plain(wanted, int(self._clock.step))
-                self._state.save(_SCHEDULE, {**plain, "clock": self._clock.mark()})
-            except StateUnusable:
-                self.current = before
-                raise
-        self._publish(self.current.encode())
+            self._state.save(_SCHEDULE, {**_plain(wanted, int(self._clock.step)), "clock": self._clock.mark()})
+        self.current = wanted
+        self._publish(wanted.encode())
+        return True
 
 
 def _dated(held: SchedulePayload, now: int, **changes: Any) -> SchedulePayload:

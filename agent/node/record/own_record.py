@@ -92,9 +92,8 @@ class OwnRecord:
     def _drop_replaced(self) -> None:
         """Removes run-time labels that now hide a detected or configured label, unless their user may override it."""
         defined = self._known.record.labels.keys() | self._configured.keys()
-        defined |= set(
-            filter(lookup, self._set.values)
-        )  # a missing well-known key means that detection did not find the feature
+        # A missing well-known key means that detection did not find the feature.
+        defined |= set(filter(lookup, self._set.values))
         kept = self._set.without_replaced(defined, self.may_override)
         if kept is not self._set:
             self._set = kept

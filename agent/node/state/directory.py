@@ -122,9 +122,8 @@ class StateDirectory:
             document = json.loads(content)
             if document["sum"] == _sum(document["value"]):
                 if name in self.exposed:
-                    self.keep(
-                        name, document["value"]
-                    )  # if the mode cannot be corrected, writing a new file corrects it
+                    # If the mode cannot be corrected, writing a new file corrects it.
+                    self.keep(name, document["value"])
                 return document["value"]
             why = "the checksum does not match"
         except (ValueError, KeyError, TypeError, RecursionError) as error:

@@ -63,7 +63,7 @@ def _walk(path: Path, mode: int | None) -> int:
         while pending:
             _check_replaceable(os.fstat(here), where)
             name = pending.pop()
-            step = _step(here, name, mode if not pending else _PARENT_MODE, makes=mode is not None)
+            step = _step(here, name, _PARENT_MODE if pending and mode is not None else mode)
             facts = os.fstat(step)
             if not stat.S_ISLNK(facts.st_mode):
                 os.close(here)
@@ -86,8 +86,8 @@ def _walk(path: Path, mode: int | None) -> int:
         os.close(here)
 
 
-def _step(here: int, name: str, mode: int | None, *, makes: bool) -> int:
-    """Opens one component without following a link. Creates a missing directory if `makes`."""
+def _step(here: int, name: str, mode: int | None) -> int:
+    """Opens one component without following a link. With a `mode`, creates a missing directory."""
     flags = _O_PATH | os.O_NOFOLLOW | os.O_CLOEXEC
     try:
         # O_DIRECTORY also triggers automounts, such as a home directory by autofs.
@@ -95,10 +95,10 @@ def _step(here: int, name: str, mode: int | None, *, makes: bool) -> int:
     except NotADirectoryError:
         return os.open(name, flags, dir_fd=here)
     except FileNotFoundError:
-        if not makes:
+        if mode is None:
             raise
     with contextlib.suppress(FileExistsError):  # another process made it meanwhile
-        os.mkdir(name, mode or _PARENT_MODE, dir_fd=here)
+        os.mkdir(name, mode, dir_fd=here)
     return os.open(name, flags, dir_fd=here)
 
 
