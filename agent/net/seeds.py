@@ -1,8 +1,7 @@
 """Resolves seeds: addresses, names, SRV records and files. Each try resolves them again."""
 
-import functools
 import socket
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable
 from typing import Any
 
 import trio
@@ -15,10 +14,6 @@ from .udp import canonical
 
 # Limit in seconds of a lookup, so that a silent resolver does not delay other seeds.
 LOOKUP_SECONDS = 5.0
-
-
-class _Failed(Exception):
-    """This seed has no address now. The message says why."""
 
 
 def check_seeds(seeds: Iterable[Seed]) -> None:
@@ -43,13 +38,17 @@ async def resolve_each(seeds: Iterable[Seed]) -> tuple[dict[Seed, tuple[Address,
     async def look_up(seed: Seed) -> None:
         try:
             with trio.fail_after(LOOKUP_SECONDS):
-                addresses = await _addresses(seed, failures)
-        except _Failed as error:
-            failures[seed_text(seed)] = str(error)
+                addresses = await _entries(seed, failures)
+        except (OSError, UnicodeError, srv.NoRecord) as error:
+            failures[seed_text(seed)] = getattr(error, "strerror", None) or str(error)
         except trio.TooSlowError:
             failures[seed_text(seed)] = f"the resolver did not answer within {LOOKUP_SECONDS:.0f} s"
         else:
-            found[seed] = addresses
+            if not isinstance(seed, tuple):
+                # Each name in a file or record has its own deadline, so one that hangs does not cost the others.
+                addresses, unresolved = await resolve_seeds(addresses)
+                failures.update(unresolved)
+            found[seed] = tuple(addresses)
 
     async with trio.open_nursery() as nursery:
         for seed in seeds:
@@ -57,48 +56,15 @@ async def resolve_each(seeds: Iterable[Seed]) -> tuple[dict[Seed, tuple[Address,
     return found, failures
 
 
-async def _addresses(seed: Seed, failures: dict[str, str]) -> tuple[Address, ...]:
-    """Returns the addresses of one seed.
-
-    Invalid entries of a file or record are added to `failures`. Raises _Failed.
-    """
+async def _entries(seed: Seed, failures: dict[str, str]) -> list[Address]:
+    """Returns the addresses of a name, or the names in a record or file. Adds a file's invalid lines to `failures`."""
     match seed:
         case SrvSeed(name):
-            look = functools.partial(srv.targets, name, LOOKUP_SECONDS)
-            try:
-                return await _of_names(await trio.to_thread.run_sync(look, abandon_on_cancel=True), failures)
-            except srv.NoRecord as error:
-                raise _Failed(str(error)) from None
+            return await trio.to_thread.run_sync(srv.targets, name, LOOKUP_SECONDS, abandon_on_cancel=True)
         case FileSeed(path):
             named, refused = await trio.to_thread.run_sync(read_seeds, path, abandon_on_cancel=True)
             failures.update(refused)
-            return await _of_names(named, failures)
+            return named
         case _:
-            return await _of_name(seed)
-
-
-async def _of_names(names: Sequence[Address], failures: dict[str, str]) -> tuple[Address, ...]:
-    found: list[Address] = []
-
-    @trio.lowlevel.enable_ki_protection
-    async def look_up(name: Address) -> None:
-        try:
-            found.extend(await _of_name(name))
-        except _Failed as error:
-            failures[seed_text(name)] = str(error)
-
-    async with trio.open_nursery() as nursery:
-        for name in names:
-            nursery.start_soon(look_up, name)
-    return tuple(dict.fromkeys(found))
-
-
-async def _of_name(name: Address) -> tuple[Address, ...]:
-    """Returns all addresses of a name. Raises _Failed."""
-    try:
-        infos: list[Any] = await trio.socket.getaddrinfo(*name, type=socket.SOCK_DGRAM)
-    except UnicodeError as error:
-        raise _Failed(str(error)) from None
-    except OSError as error:
-        raise _Failed(error.strerror or str(error)) from None
-    return tuple(canonical(info[4]) for info in infos)
+            infos: list[Any] = await trio.socket.getaddrinfo(*seed, type=socket.SOCK_DGRAM)
+            return [canonical(info[4]) for info in infos]

@@ -2,6 +2,7 @@ import socket
 
 import pytest
 import trio
+from shoal.agent.config.seed_sources import FileSeed
 from shoal.agent.net.seeds import LOOKUP_SECONDS, resolve_seeds
 
 
@@ -89,3 +90,11 @@ async def test_a_name_is_looked_up_at_every_try(resolver):
 
 async def test_no_seeds_are_no_addresses():
     assert await resolve_seeds([]) == ([], {})
+
+
+async def test_a_name_that_hangs_in_a_seed_file_costs_no_other_line(resolver, tmp_path, monkeypatch):
+    monkeypatch.setattr("shoal.agent.net.seeds.LOOKUP_SECONDS", 1.0)  # real time, because a thread reads the file
+    resolver()
+    (tmp_path / "seeds").write_text("hangs.example\n10.0.0.9\n")
+    found, failures = await resolve_seeds([FileSeed(str(tmp_path / "seeds"))])
+    assert (found, list(failures)) == ([("10.0.0.9", 7931)], ["hangs.example:7931"])
