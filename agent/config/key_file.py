@@ -76,9 +76,8 @@ def check_private(path: str, facts: os.stat_result, by_others: int = _BY_OTHERS)
 
 def _read(path: str, by_others: int) -> str:
     # O_NONBLOCK: opening a pipe without a writer would block the start.
-    handle = os.open(path, os.O_RDONLY | os.O_CLOEXEC | os.O_NONBLOCK)
-    with os.fdopen(handle, "rb") as file:
-        check_private(path, os.fstat(handle), by_others)
+    with open(path, "rb", opener=lambda name, flags: os.open(name, flags | os.O_NONBLOCK)) as file:
+        check_private(path, os.fstat(file.fileno()), by_others)
         data = file.read(_FILE_BYTES + 1)
     if len(data) > _FILE_BYTES:
         raise BadConfiguration(f"the key file {path} has more than {_FILE_BYTES} bytes")

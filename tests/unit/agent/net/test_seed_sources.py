@@ -7,6 +7,7 @@ import threading
 import dns.message
 import dns.resolver
 import dns.rrset
+import psutil
 import pytest
 from shoal.agent.config.seed_sources import FileSeed, SrvSeed
 from shoal.agent.errors import BadConfiguration
@@ -151,3 +152,10 @@ def test_a_file_of_very_many_seeds_is_cut_and_says_where(tmp_path):
     found, failures = read_seeds(str(tmp_path / "seeds"))
     assert len(found) == MOST_SEEDS
     assert list(failures) == [f"file:{tmp_path / 'seeds'}:{MOST_SEEDS + 1}"]
+
+
+def test_a_directory_in_place_of_a_seed_file_leaks_no_descriptor(tmp_path):
+    before = psutil.Process().num_fds()
+    for _ in range(20):
+        assert read_seeds(str(tmp_path)) == ([], {f"file:{tmp_path}": "Is a directory"})
+    assert psutil.Process().num_fds() <= before
