@@ -1,7 +1,7 @@
 """This node's own record: detected labels with the operator's labels over them, published after each change."""
 
 import contextlib
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 
 import attrs
@@ -65,7 +65,7 @@ class OwnRecord:
         """Keys that do not fit into the record (see `fit`)."""
         self._known = Detected()
         self._is_partial = False
-        self._logged: set[DetectWarning] = set()
+        self._logged: tuple[DetectWarning, ...] = ()
         # Without the lock, a check that began before a detection could restore old data.
         self._looking = trio.Lock()
         self.free_mib: Mapping[str, int | None] = {}
@@ -87,7 +87,7 @@ class OwnRecord:
                     self._is_partial = True
                     self._known = await detected(attrs.evolve(self._config, probes_dir=""))
         self._drop_replaced()
-        self._log(self.warnings)
+        self._log_warnings()
 
     def _drop_replaced(self) -> None:
         """Removes run-time labels that now hide a detected or configured label, unless their user may override it."""
@@ -135,8 +135,7 @@ class OwnRecord:
             except (ShoalError, GossipError):
                 self._known, self._config, self._configured, self._set, self._omitted = before
                 raise
-        self._logged &= set(self.warnings)
-        self._log(self.warnings)
+        self._log_warnings()
         return Reloaded.between(record, self.record)
 
     async def check(self) -> None:
@@ -150,7 +149,7 @@ class OwnRecord:
                 self._publish_if_new(record)
             except (ShoalError, GossipError) as error:
                 log.warning("record.not_published", error=str(error))
-        self._log(self.warnings)
+        self._log_warnings()
 
     @trio.lowlevel.enable_ki_protection
     async def watch(self) -> None:
@@ -165,7 +164,7 @@ class OwnRecord:
         state = [str(self._state.path)] if self._state is not None else []
         paths = dict.fromkeys([*state, *self._config.disk_paths])
         self.free_mib = await free_mib([*paths]) if paths else {}
-        self._log(disk_warnings(self.free_mib))
+        self._log_warnings()
 
     @property
     def survey_seconds(self) -> Mapping[str, float]:
@@ -177,11 +176,11 @@ class OwnRecord:
         """The current warnings, each once."""
         return survey.distinct((*self._known.warnings, *self._no_room(), *disk_warnings(self.free_mib)))
 
-    def _log(self, warnings: Iterable[DetectWarning]) -> None:
+    def _log_warnings(self) -> None:
         """Logs each warning once, and again only if it was gone in between."""
-        for warning in warnings:
-            if warning not in self._logged and len(self._logged) < survey.WARNINGS:
-                self._logged.add(warning)
+        before, self._logged = self._logged, self.warnings[: survey.WARNINGS]
+        for warning in self._logged:
+            if warning not in before:
                 log.warning("detect.warning", what=str(warning))
 
     def publish(self) -> None:
@@ -206,7 +205,7 @@ class OwnRecord:
             )
         detected, configured = self._known.record.labels, self._configured
         self._omitted = surplus(detected, configured, self._set.values, self._fits_without)
-        self._log(self._no_room())
+        self._log_warnings()
 
     def _fits_without(self, omitted: frozenset[str]) -> bool:
         self._omitted = omitted

@@ -236,3 +236,11 @@ async def test_invented_hardware_is_dropped_when_its_user_may_no_longer_override
     one.may_override = lambda uid: uid == 0
     await one.detect()
     assert one.operator_labels == {"note": "mine", "gpu_vram_mb": 1000}
+
+
+async def test_a_disk_that_is_full_a_second_time_is_logged_again(make, found, logged):
+    one = await make(disk_paths=("/srv",))
+    for free in (1, 1000, 1):
+        found.free = {"/srv": free}
+        await one.measure_disks()
+    assert len(logged()) == 2
