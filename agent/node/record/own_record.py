@@ -86,7 +86,9 @@ class OwnRecord:
                 if slow.cancelled_caught:
                     self._is_partial = True
                     self._known = await detected(attrs.evolve(self._config, probes_dir=""))
+        stored = self._set
         self._drop_replaced()
+        self._store_if_new(stored)
         self._log_warnings()
 
     def _drop_replaced(self) -> None:
@@ -94,12 +96,12 @@ class OwnRecord:
         defined = self._known.record.labels.keys() | self._configured.keys()
         # A missing well-known key means that detection did not find the feature.
         defined |= set(filter(lookup, self._set.values))
-        kept = self._set.without_replaced(defined, self.may_override)
-        if kept is not self._set:
-            self._set = kept
-            if self._state is not None:
-                with contextlib.suppress(ShoalError):  # then the next start drops them again
-                    kept.save(self._state)
+        self._set = self._set.without_replaced(defined, self.may_override)
+
+    def _store_if_new(self, before: RuntimeLabels) -> None:
+        if self._set is not before and self._state is not None:
+            with contextlib.suppress(ShoalError):  # then the next start drops the labels again
+                self._set.save(self._state)
 
     async def complete(self) -> None:
         """Repeats the detection with hook programs if `detect` did not wait for them, and publishes changes."""
@@ -125,7 +127,8 @@ class OwnRecord:
         """
         async with self._looking:
             known = await detected(detect)
-            record, before = self.record, (self._known, self._config, self._configured, self._set, self._omitted)
+            record, stored = self.record, self._set
+            before = self._known, self._config, self._configured, self._set, self._omitted
             self._known, self._config, self._configured = known, detect, configured
             try:
                 self._drop_replaced()
@@ -135,6 +138,7 @@ class OwnRecord:
             except (ShoalError, GossipError):
                 self._known, self._config, self._configured, self._set, self._omitted = before
                 raise
+            self._store_if_new(stored)
         self._log_warnings()
         return Reloaded.between(record, self.record)
 

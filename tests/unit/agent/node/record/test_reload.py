@@ -1,5 +1,7 @@
 """Repeated detection, the GPU check and disk measurements: what the node publishes and logs."""
 
+import contextlib
+
 import attrs
 import pytest
 import structlog
@@ -10,6 +12,7 @@ from shoal.agent.node import hardware as machine
 from shoal.agent.node.record import own_record
 from shoal.agent.node.record.own_record import OwnRecord
 from shoal.agent.node.sections import RecordPayload
+from shoal.agent.node.state.directory import StateDirectory
 from shoal.capabilities import DeviceGroup, NodeCapabilities
 from shoal.capabilities.gpu_check import CHECK_SECONDS, GpuCheck
 from shoal.capabilities.probes.access.findings import DetectWarning
@@ -244,3 +247,15 @@ async def test_a_disk_that_is_full_a_second_time_is_logged_again(make, found, lo
         found.free = {"/srv": free}
         await one.measure_disks()
     assert len(logged()) == 2
+
+
+async def test_a_refused_reload_removes_no_label_from_the_disk(found, publish, tmp_path):
+    with contextlib.closing(StateDirectory(tmp_path / "state")) as state:
+        one = OwnRecord("n1", "0.1.0", DetectConfig(), {}, state, send=publish)
+        one.may_override = lambda uid: uid == 0
+        one.set_labels({"note": "mine"}, 1000)
+        with pytest.raises(Refused):
+            await one.reload(DetectConfig(), {"note": "ours"} | {f"label-{n}": "x" * 200 for n in range(100)})
+        assert "note" in state.load("labels")
+        await one.reload(DetectConfig(), {"note": "ours"})
+        assert "note" not in state.load("labels")
