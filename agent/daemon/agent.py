@@ -133,7 +133,7 @@ class Agent:
             await self._start(nursery)
             task_status.started()
             await self._stopping.wait()
-            await self._say_goodbye()
+            await self._save_and_leave()
             nursery.cancel_scope.cancel()
 
     async def _start(self, nursery: trio.Nursery) -> None:
@@ -196,7 +196,7 @@ class Agent:
         with contextlib.suppress(RuntimeError, OSError, ImportError):
             await trio.to_thread.run_sync(lambda: self.api.calls)
 
-    async def _say_goodbye(self) -> None:
+    async def _save_and_leave(self) -> None:
         """Leaves the cluster, or waits for the end of a leave that was already started."""
         if self.parts.peers is not None:
             self.parts.peers.save()

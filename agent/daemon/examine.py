@@ -130,8 +130,8 @@ def _dead(members: Iterable[Member], roster: Roster) -> Iterable[tuple[str, floa
 def noted_packets(notes: Sequence[tuple[float, Note]]) -> int:
     """Returns the number of refused packets within `REFUSED_SECONDS`."""
     since = time.time() - REFUSED_SECONDS
-    told = (note.fields.get("packets", 1) for at, note in notes if note.event == "packet.refused" and at >= since)
-    return sum(count for count in told if isinstance(count, int))
+    counts = (note.fields.get("packets", 1) for at, note in notes if note.event == "packet.refused" and at >= since)
+    return sum(count for count in counts if isinstance(count, int))
 
 
 def refusals(notes: Sequence[tuple[float, Note]]) -> Iterable[Refusal]:

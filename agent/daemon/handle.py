@@ -141,8 +141,8 @@ class RunningAgent:
     @property
     def clock_warning(self) -> str:
         ahead = self._parts.roster.clocks_ahead(self.wall_step)
-        told = apart(ahead_of_peers([seconds for node, seconds in ahead.items() if node != self.node_id]))
-        return f"the clock of this machine is {told}, compared with its peers'" if told else ""
+        offset = apart(ahead_of_peers([seconds for node, seconds in ahead.items() if node != self.node_id]))
+        return f"the clock of this machine is {offset}, compared with its peers'" if told else ""
 
     def next_seed(self) -> int:
         return request_seed(self.node_id, next(self._placements)) >> (64 - SEED_BITS)

@@ -80,7 +80,7 @@ async def _run_until_stopped(config: Config, reread: Callable[[], Config] | None
             if not agent.stopped.is_set():
                 notifier.ready(agent.summary)
             nursery.start_soon(notifier.watchdog)
-            nursery.start_soon(_tell_status, agent, notifier)
+            nursery.start_soon(_report_status, agent, notifier)
             nursery.start_soon(_reload_when_asked, asked, agent, notifier)
             await agent.stopped.wait()
             nursery.cancel_scope.cancel()
@@ -102,19 +102,21 @@ async def agent_when_possible(
     Raises:
         TryAgain: the service manager should start the agent again, because waiting would hold up other units.
     """
-    told, began = "", trio.current_time()
+    reported, began = "", trio.current_time()
     while True:
         try:
             return make(config, reread)
         except ShoalError as error:
             if signals is None or not error.passes:
                 raise
-            if error.message != told:
-                told = error.message
-                log.warning("agent.waiting", error=told, hint="the start continues by itself when this problem ends")
-            if notifier.is_heard and trio.current_time() - began >= _START_SECONDS:
+            if error.message != reported:
+                reported = error.message
+                log.warning(
+                    "agent.waiting", error=reported, hint="the start continues by itself when this problem ends"
+                )
+            if notifier.has_manager and trio.current_time() - began >= _START_SECONDS:
                 raise TryAgain(error.message, hint=error.hint) from error
-            notifier.waiting(f"waiting: {told}", _STILL_STARTING)
+            notifier.waiting(f"waiting: {reported}", _STILL_STARTING)
         with trio.move_on_after(RETRY_SECONDS):
             async for number in signals:
                 if number != signal.SIGHUP:
@@ -176,14 +178,14 @@ async def _reload_when_asked(asked: trio.MemoryReceiveChannel[None], agent: Agen
         notifier.ready(agent.summary)
 
 
-async def _tell_status(agent: Agent, notifier: Notifier) -> None:
+async def _report_status(agent: Agent, notifier: Notifier) -> None:
     """Tells the service manager each new status line."""
-    told = agent.summary
+    reported = agent.summary
     while True:
         await trio.sleep(STATUS_SECONDS)
-        if agent.summary != told:
-            told = agent.summary
-            notifier.status(told)
+        if agent.summary != reported:
+            reported = agent.summary
+            notifier.status(reported)
 
 
 def has_terminal() -> bool:

@@ -18,36 +18,36 @@ class Notifier:
         self._watchdog = _interval(environment)
 
     @property
-    def is_heard(self) -> bool:
+    def has_manager(self) -> bool:
         """True if a service manager started this process."""
         return bool(self._address)
 
     def ready(self, status: str) -> None:
-        self._tell(f"READY=1\nSTATUS={status}", within=READY_SECONDS)
+        self._notify(f"READY=1\nSTATUS={status}", within=READY_SECONDS)
 
     def status(self, text: str) -> None:
-        self._tell(f"STATUS={text}")
+        self._notify(f"STATUS={text}")
 
     def reloading(self, now_us: int) -> None:
         """Reports a reload, with its monotonic time in us, as Type=notify-reload requires. `ready` ends it."""
-        self._tell(f"RELOADING=1\nMONOTONIC_USEC={now_us}")
+        self._notify(f"RELOADING=1\nMONOTONIC_USEC={now_us}")
 
     def waiting(self, status: str, seconds: float) -> None:
         """Reports that the start continues, and needs at least `seconds` more."""
-        self._tell(f"EXTEND_TIMEOUT_USEC={int(seconds * 1e6)}\nSTATUS={status}")
+        self._notify(f"EXTEND_TIMEOUT_USEC={int(seconds * 1e6)}\nSTATUS={status}")
 
     def stopping(self) -> None:
-        self._tell("STOPPING=1")
+        self._notify("STOPPING=1")
 
     async def watchdog(self) -> None:
         """Pings the watchdog from the event loop, so that a blocked loop leads to a restart."""
         if not self._address or self._watchdog is None:
             return
         while True:
-            self._tell("WATCHDOG=1")
+            self._notify("WATCHDOG=1")
             await trio.sleep(self._watchdog)
 
-    def _tell(self, message: str, within: float = 0.0) -> None:
+    def _notify(self, message: str, within: float = 0.0) -> None:
         if not self._address:
             return
         address = "\0" + self._address[1:] if self._address.startswith("@") else self._address
