@@ -123,6 +123,7 @@ class Responder:
 
         The ping carries no news. The request may be forged, so it must not cause more bytes than it had.
         """
+        self._drop_old(now)
         core = self._core
         entry = core.table.get(request.target)
         if entry is None or not entry.live or entry.claim.address is None or len(self._relayed) >= _MOST_RELAYED:
@@ -137,7 +138,7 @@ class Responder:
         # Wait as long as this node's own rounds would. If TCP is refused as well, the asking node need not wait longer.
         core.wake(Purpose.RELAY, min(request.wait_ms / 1000, direct_timeout(core, entry)), number=mine)
 
-    def pass_on(self, ack: Ack, now: float) -> bool:
+    def pass_on(self, ack: Ack) -> bool:
         """Forwards the ack of a relayed ping to the asking node, even if late. Returns False for any other ack."""
         relayed = self._relayed.get(ack.request)
         if relayed is None or ack.sender.node_id != relayed.target:
@@ -145,18 +146,16 @@ class Responder:
         relayed.answered = True
         opening = wire.opening(wire.ACK, relayed.request, ack.sender, Flag.RELAYED, ack.summary)
         self._core.send(opening, relayed.origin)
-        self.drop_old(now)
         return True
 
-    def relay_over(self, request: int, now: float) -> None:
+    def relay_over(self, request: int) -> None:
         """Handles the deadline of a relayed ping: sends a nack to the asking node, unless the target has answered."""
         relayed = self._relayed.get(request)
         if relayed is not None and not relayed.answered:
             core = self._core
             core.send(core.message(wire.NACK, request=relayed.request), relayed.origin)
-        self.drop_old(now)
 
-    def drop_old(self, now: float) -> None:
+    def _drop_old(self, now: float) -> None:
         for request, relayed in list(self._relayed.items()):
             if now - relayed.at < _RELAYED_SECONDS:
                 return

@@ -57,7 +57,7 @@ class Dispatch:
             Purpose.PROBE: lambda _, now: parts.periodic.tick(now),
             Purpose.DIRECT: lambda token, now: parts.prober.direct_over(token.number, now),
             Purpose.ROUND: lambda token, now: parts.prober.round_over(token.number, now),
-            Purpose.RELAY: lambda token, now: parts.responder.relay_over(token.number, now),
+            Purpose.RELAY: lambda token, _: parts.responder.relay_over(token.number),
             Purpose.SUSPICION: lambda token, now: parts.suspicions.expire(token.key, now),
             Purpose.CONFIRM: lambda token, now: parts.prober.confirm(token.key, now),
             Purpose.GOSSIP: lambda token, now: parts.broadcast.tick(token.number, now),
@@ -186,7 +186,7 @@ class Dispatch:
 
     def _take_ack(self, ack: Ack, source: Address, now: float) -> None:
         parts = self._parts
-        if parts.refutation.acked(ack, now) or parts.responder.pass_on(ack, now):
+        if parts.refutation.acked(ack, now) or parts.responder.pass_on(ack):
             return
         relayed = bool(ack.flags & Flag.RELAYED)
         parts.apply.report(ack, now)

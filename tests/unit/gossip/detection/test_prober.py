@@ -356,6 +356,16 @@ def test_relaying_for_others(kit, bench):
     assert (ack.request, ack.sender, origin) == (42, kit.speaker(3), kit.address(2))
 
 
+def test_a_relay_works_again_after_a_burst_of_requests(kit, bench):
+    three = bench(3)
+    request = kit.frames.wrap(wire.ping_request(42, kit.speaker(2), (kit.id(3), 1000, 400), kit.address(3)))
+    burst = [three.node.receive(request, kit.address(2), 1.0 + number / 100) for number in range(257)]
+    assert kit.opened(burst.pop(), Nack)
+    for effects in burst:
+        three.fire(effects, Purpose.RELAY, 4.0)
+    assert kit.opened(three.node.receive(request, kit.address(2), 20.0), Ping)
+
+
 def test_only_members_are_pinged_for_others(kit, bench):
     two = bench(2)
     request = wire.ping_request(42, kit.speaker(2), (kit.id(66), 1000, 400), kit.address(66))
