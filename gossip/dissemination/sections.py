@@ -236,7 +236,7 @@ class Sections:
         if address is None or not wants:
             self._finish(self._next_ask, 0.0)
             return
-        payload = wire.message(wire.PULL, self._core.sender_claim, map(items.pack_want, wants))
+        payload = wire.message(wire.PULL, self._core.sender_claim, map(items.pack_want, wants[:_MOST_WANTS]))
         token = Token(Purpose.PULL, number=self._next_ask)
         self._core.ask(token, address, payload, _ASK_SECONDS)
 

@@ -8,7 +8,7 @@ from shoal.gossip.state.table import differing_buckets
 from shoal.gossip.values.effects import Purpose
 from shoal.gossip.wire import codec as wire
 from shoal.gossip.wire import items
-from shoal.gossip.wire.messages import ANYONE, Flag, Ping, Sync, SyncRefusal
+from shoal.gossip.wire.messages import ANYONE, Flag, Head, Ping, Sync, SyncRefusal
 
 DAY = 24 * 3600.0
 
@@ -278,3 +278,16 @@ def test_nodes_lost_today_are_pinged_although_many_died_long_ago(kit, told):
     found = [to for now in range(100, 3100, 13) for _, to in kit.opened(node.wake(tick, float(now)), Ping)]
     today, before = found.count(kit.address(2)), sum(kit.address(number) in found for number in range(20, 200))
     assert today > before > 10
+
+
+def test_a_sync_that_shows_many_missing_sections_makes_a_valid_pull(kit, pair, told):
+    seed, joiner = kit.node(1), kit.node(2)
+    heads = tuple(Head(kind, 1, bytes(8)) for kind in range(1, 9))
+    for number in range(10, 150):
+        told(seed, kit.row(number, heads=heads), now=number / 10)
+    joiner.join(20.0)
+    effects = pair.carry(joiner, seed, joiner.resolved([kit.address(1)], 20.0), 20.0)
+    while slices := [e.token for e in effects if isinstance(e, Wake) and e.token.purpose is Purpose.BACKLOG]:
+        effects = pair.carry(joiner, seed, joiner.wake(slices[0], 20.0), 20.0)
+    assert "malformed: items" not in seed.counters
+    assert "Pull" in pair.kinds()
