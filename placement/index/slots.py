@@ -62,7 +62,8 @@ class Slots(Generic[T]):
         found: list[int] = []
         for at, (block, before) in enumerate(zip_longest(self._blocks, old._blocks, fillvalue=())):
             if block is not before:
-                pairs = enumerate(zip_longest(block, before), at << _SHIFT)
+                # A new slot counts even if it is empty, because `set` can only append one slot at a time.
+                pairs = enumerate(zip_longest(block, before, fillvalue=object()), at << _SHIFT)
                 found += [slot for slot, (item, other) in pairs if item is not other]
         return found
 

@@ -1,6 +1,6 @@
 import attrs
 import pytest
-from shoal.placement import NodeState, NodeVitals, Tier, UnknownNode, View
+from shoal.placement import NodeState, NodeVitals, Task, Tier, UnknownNode, View, place
 from shoal.placement.index.bits import mask_of, selectors, slots_of, wide_mask
 from shoal.placement.index.slots import in_slots
 
@@ -83,3 +83,13 @@ def test_slots_grow_one_by_one_and_keep_old_versions():
     assert [list(version) for version in versions[::50]] == [list(range(size)) for size in range(0, 201, 50)]
     assert list(versions[3].set(1, None)) == [0, None, 2]
     assert versions[3].set(1, None).chosen(0b111) == [0, 2]
+
+
+@pytest.mark.parametrize("size", [40, 63, 64])
+def test_a_node_that_came_and_went_between_two_placements_does_not_shift_later_nodes(node, now, size):
+    view = View.of([node(f"n{number}", {}) for number in range(size)])
+    assert place(view, Task(), now=now).ok
+    view = view.replace(node("went", {})).replace(node("stays", {"tool_git": True})).remove("went")
+    assert place(view, Task(required_tools=["git"]), now=now).node.name == "stays"
+    view = view.replace(node("next", {"tool_go": True}))
+    assert place(view, Task(required_tools=["go"]), now=now).node.name == "next"
