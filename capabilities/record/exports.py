@@ -76,8 +76,9 @@ def _ray(record: NodeCapabilities, vitals: Mapping[str, CapValue]) -> Exported:
     """Exports the argument of `ray start --labels`. Ray uses the label syntax of Kubernetes."""
     del vitals
     pairs = list(_kubernetes_pairs(record))
-    text = ",".join(pair for _, pair, _ in pairs if pair is not None and not pair.endswith("="))
-    return Exported(text + "\n", tuple(key for key, _, whole in pairs if not whole))
+    kept = {key: pair for key, pair, _ in pairs if pair is not None and not pair.endswith("=")}
+    lossy = tuple(key for key, _, whole in pairs if not whole or key not in kept)
+    return Exported(",".join(kept.values()) + "\n", lossy)
 
 
 def _kubernetes_pairs(record: NodeCapabilities) -> Iterator[tuple[str, str | None, bool]]:

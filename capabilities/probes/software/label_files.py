@@ -126,7 +126,7 @@ def _parsed(text: str, path: str, findings: Findings) -> dict[str, object]:
 
     TOML forbids this, so the earlier line is removed and the rest parsed again. Raises ValueError for other errors.
     """
-    lines = text.splitlines()
+    lines = text.removesuffix("\n").split("\n")  # `splitlines` also splits at U+2028, which TOML allows in a string
     for _ in range(REPEATED_KEYS):
         try:
             return tomllib.loads("\n".join([*lines, ""]))

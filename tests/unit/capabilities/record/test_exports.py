@@ -146,3 +146,8 @@ def test_of_two_keys_that_become_one_the_second_is_told(form):
 def test_slurm_adds_up_gpus_that_differ_only_in_their_node():
     groups = tuple(DeviceGroup(kind="gpu", vendor="nvidia", model="a100", count=4, numa=numa) for numa in (0, 1))
     assert " Gres=gpu:a100:8 " in export(NodeCapabilities(labels={"arch": "amd64"}, devices=groups), "slurm").text
+
+
+def test_ray_reports_the_empty_label_that_it_leaves_out():
+    exported = export(NodeCapabilities(labels={"arch": "amd64", "note": ""}), "ray-labels")
+    assert (exported.text, exported.lossy) == ("shoal/arch=amd64\n", ("note",))

@@ -280,3 +280,8 @@ def test_a_directory_that_is_a_link_of_another_user_is_not_read(tmp_path, owner)
 def test_a_file_cannot_set_the_facts_of_a_node_or_its_runtimes():
     items = [(key, "x", "line 1") for key in ("node.name", "runtime/ray", "rack")]
     assert checked(items, "file", Findings("labels")) == {"rack": "x"}
+
+
+def test_only_a_line_feed_ends_a_line_of_toml():
+    text = '# was:\u2028rack = 1\r\nnote = "a\u2028b"\r\n'
+    assert toml_labels(text, "f.toml", Findings("labels.d")) == {"note": "a\u2028b"}
