@@ -6,7 +6,6 @@ An operator's check sends them. They never accuse anybody.
 from __future__ import annotations
 
 from ..state.core import Core
-from ..wire import codec as wire
 from ..wire import items
 from ..wire.frames import PAYLOAD_BYTES
 from ..wire.messages import Ack
@@ -32,10 +31,8 @@ class Echoes:
         entry = core.table.get(node_id)
         if entry is None or entry is core.me or entry.claim.address is None:
             return None
-        number, claim = core.request_id(), entry.claim
-        opening = core.opening(wire.PING, number, now)
-        aim = wire.aim(claim.node_id, claim.generation, claim.rank, claim.incarnation)
-        ping = b"".join((opening, aim, core.me.vitals or b"", core.origin()))
+        number = core.request_id()
+        ping = core.ping(entry.claim, number, now)
         if full:
             ping += items.pack_padding(PAYLOAD_BYTES - len(ping))
         core.send(ping, entry.claim.address)

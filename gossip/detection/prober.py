@@ -115,22 +115,16 @@ class Prober:
 
     def ping(self, entry: Entry, request: int, now: float) -> bytes:
         """Returns a ping to a member. News and vitals of others fill the rest of the packet."""
-        core = self._core
-        claim = entry.claim
-        aim = wire.aim(claim.node_id, claim.generation, claim.rank, claim.incarnation)
-        opening = core.opening(wire.PING, request, now)
+        ping = self._core.ping(entry.claim, request, now)
         # News for a member that probably does not exist would be lost, and would flood the owner of its address.
-        rest = [core.origin()] if self._is_swept(entry, now) else self._rest(wire.PING_BYTES, now)
-        return b"".join((opening, aim, core.me.vitals or b"", *rest))
+        if self._is_swept(entry, now):
+            return ping
+        room = PAYLOAD_BYTES - wire.PING_BYTES - VITALS_BYTES - len(self._core.origin())
+        news = self._broadcast.fill(room)
+        return b"".join((ping, *news, *self._relay.fill(room - sum(map(len, news)), now)))
 
     def _is_swept(self, entry: Entry, now: float) -> bool:
         return is_silent(entry, now) and self._sweep.is_running
-
-    def _rest(self, used: int, now: float) -> list[bytes]:
-        origin = self._core.origin()
-        free_bytes = PAYLOAD_BYTES - used - VITALS_BYTES - len(origin)
-        news = self._broadcast.fill(free_bytes)
-        return [origin, *news, *self._relay.fill(free_bytes - sum(map(len, news)), now)]
 
     def over(self, request: int) -> bool:
         """Returns whether this round has ended."""

@@ -131,10 +131,7 @@ class Responder:
             return
         mine = core.request_id()
         self._relayed[mine] = _Relayed(source, request.request, request.target, now)
-        claim = entry.claim
-        aim = wire.aim(claim.node_id, claim.generation, claim.rank, claim.incarnation)
-        opening = wire.without_vitals(core.opening(wire.PING, mine, now))
-        core.send(b"".join((opening, aim, core.origin())), entry.claim.address)
+        core.send(core.ping(entry.claim, mine, now, with_vitals=False), entry.claim.address)
         # Wait as long as this node's own rounds would. If TCP is refused as well, the asking node need not wait longer.
         core.wake(Purpose.RELAY, min(request.wait_ms / 1000, direct_timeout(core, entry)), number=mine)
 

@@ -37,7 +37,6 @@ from ..values.member import (
     Rank,
 )
 from ..values.vitals import COUNTER_BYTES, COUNTER_RENEWAL, TICK
-from ..wire import codec as wire
 from ..wire.messages import Ack, Head, Row
 from .reachability import ReachabilityMonitor
 
@@ -160,9 +159,8 @@ class Refutation:
         """Sends the ping of this identity check, unless the check has ended."""
         core, claim = self._core, self._doubted
         if claim is not None and claim.address is not None and number == self._check_request:
-            opening = core.opening(wire.PING, number, now)
-            aim = wire.aim(core.identity.node_id, claim.generation, Rank.ALIVE, claim.incarnation)
-            core.send(b"".join((opening, aim, core.me.vitals or b"", core.origin())), claim.address)
+            target = Claim(core.identity.node_id, claim.generation, claim.incarnation, Rank.ALIVE)
+            core.send(core.ping(target, number, now), claim.address)
 
     def acked(self, ack: Ack, now: float) -> bool:
         """Ends the identity check if this ack answers it, and resolves an id conflict. Returns False for other acks."""

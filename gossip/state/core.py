@@ -209,10 +209,15 @@ class Core:
             flags |= Flag.YOUNG
         if self.me.vitals is not None:
             flags |= Flag.VITALS
-        version, digest = self._record()
+        record = self.me.sections.get(SectionKind.RECORD)
+        version, digest = _NO_RECORD if record is None else (record.version, record.digest)
         summary = Summary(version, digest, table.hash, bucket, table.buckets[bucket])
         return wire.opening(kind, request, self.sender_claim, flags, summary)
 
-    def _record(self) -> tuple[int, bytes]:
-        held = self.me.sections.get(SectionKind.RECORD)
-        return _NO_RECORD if held is None else (held.version, held.digest)
+    def ping(self, target: Claim, request: int, now: float, *, with_vitals: bool = True) -> bytes:
+        """Packs a ping that tells its target this claim about it. The caller may append items."""
+        opening = self.opening(wire.PING, request, now)
+        aim = wire.aim(target.node_id, target.generation, target.rank, target.incarnation)
+        if with_vitals:
+            return b"".join((opening, aim, self.me.vitals or b"", self.origin()))
+        return b"".join((wire.without_vitals(opening), aim, self.origin()))
