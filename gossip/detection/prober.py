@@ -89,7 +89,7 @@ class Prober:
     def returned(self, to: Address) -> None:
         """Records an ICMP error for a datagram to this address, other than "port closed" from the target itself."""
         for probe in self._in_flight.values():
-            if self._lives_at(probe.target, to):
+            if self._core.table.address_of(probe.target) == to:
                 probe.contradicted = True
 
     def _drop_old(self, now: float) -> None:
@@ -235,9 +235,8 @@ class Prober:
             return None
         self._apply.merge_message(ack.sender, ack.items.address, ack.items, now)
         self._apply.report(ack, now)
-        entry = self._core.table.get(probe.target)
-        if entry is not None and entry.claim.address is not None:
-            self._core.reached(probe.target, entry.claim.address)
+        if address := self._core.table.address_of(probe.target):
+            self._core.reached(probe.target, address)
         return ack
 
     def _end_early(self, probe: Probe, now: float) -> None:
@@ -318,13 +317,9 @@ class Prober:
         A round whose ping was not sent accuses nobody. A relay that got no request is not expected to send a nack.
         """
         for probe in self._in_flight.values():
-            if self._lives_at(probe.target, to):
+            if self._core.table.address_of(probe.target) == to:
                 probe.send_failed = True
-            probe.relays = {relay for relay in probe.relays if not self._lives_at(relay, to)}
-
-    def _lives_at(self, node_id: bytes, address: Address) -> bool:
-        entry = self._core.table.get(node_id)
-        return entry is not None and entry.claim.address == address
+            probe.relays = {relay for relay in probe.relays if self._core.table.address_of(relay) != to}
 
     def heal(self, entry: Entry, now: float) -> None:
         """Pings a dead member outside the rounds, because it may have returned."""

@@ -229,8 +229,7 @@ class Sections:
 
     def ask(self, source: bytes, wants: list[Want], keys: list[tuple[bytes, int]] | None = None) -> None:
         """Pulls sections from a member over TCP."""
-        entry = self._core.table.get(source)
-        address = None if entry is None else entry.claim.address
+        address = self._core.table.address_of(source)
         self._next_ask += 1
         self._asks[self._next_ask] = keys or []
         if address is None or not wants:

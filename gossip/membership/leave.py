@@ -56,6 +56,5 @@ class Leave:
             return
         message = core.message(wire.GOSSIP, (core.table.packed(core.me),))
         for node_id in core.table.live.sample(core.chance, _BURSTS * core.settings.fanout):
-            entry = core.table.get(node_id)
-            if entry is not None and entry.claim.address is not None:
-                core.send(message, entry.claim.address)
+            if address := core.table.address_of(node_id):
+                core.send(message, address)

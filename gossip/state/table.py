@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Iterator
 
+from ..values.member import Address
 from ..wire.items import BUCKETS, pack_row
 from .entry import HASH_MASK, NEVER, Entry, entry_hash
 from .ring import Ring
@@ -48,6 +49,11 @@ class Table:
     def get(self, node_id: bytes) -> Entry | None:
         """Returns an entry for reading."""
         return self._entries.get(node_id)
+
+    def address_of(self, node_id: bytes) -> Address | None:
+        """Returns the address that a node claims; None if the node or its address is unknown."""
+        entry = self.get(node_id)
+        return None if entry is None else entry.row.claim.address
 
     def edit(self, node_id: bytes) -> Entry:
         """Returns an entry for changes. The id must be known."""

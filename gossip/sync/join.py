@@ -112,8 +112,8 @@ class Joiner:
         """Returns addresses to ask besides the seeds: some remembered ones, and after a failed try one live member."""
         core = self._core
         known = core.chance.sample(self.remembered, min(_MOST_REMEMBERED, len(self.remembered)))
-        met = [core.table.get(node_id) for node_id in core.table.live.sample(core.chance, 1 if self._tries else 0)]
-        return known + [each.claim.address for each in met if each is not None and each.claim.address is not None]
+        met = core.table.live.sample(core.chance, 1 if self._tries else 0)
+        return [*known, *filter(None, map(core.table.address_of, met))]
 
     def unreached(self) -> list[Address]:
         """Returns the seeds where no live member is known, and the remembered addresses where no member was found."""

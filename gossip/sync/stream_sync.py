@@ -150,13 +150,13 @@ class StreamSync:
 
     def _ask(self, partner: bytes) -> None:
         core = self._core
-        entry = core.table.get(partner)
-        if entry is None or entry.claim.address is None:
+        address = core.table.address_of(partner)
+        if address is None:
             self._partner = None
             return
         core.count("syncs asked")
         token = Token(Purpose.SYNC, number=self._number)
-        core.ask(token, entry.claim.address, self.request(joining=False, cursor=self._cursor), _ASK_SECONDS)
+        core.ask(token, address, self.request(joining=False, cursor=self._cursor), _ASK_SECONDS)
 
     def answered(self, number: int, outcome: Outcome, now: float) -> None:
         """Handles the reply to our request."""
@@ -173,9 +173,8 @@ class StreamSync:
         """Requests the next buckets after a reply was merged, or ends the sync."""
         if partner != self._partner:
             return
-        entry = self._core.table.get(partner)
-        if entry is not None and entry.claim.address is not None and reply.sender.node_id == partner:
-            self._core.reached(partner, entry.claim.address)
+        if reply.sender.node_id == partner and (address := self._core.table.address_of(partner)):
+            self._core.reached(partner, address)
         self._has_news = has_news or self._has_news
         self._cursor = reply.items.cursor
         if self._cursor:
@@ -253,9 +252,8 @@ class StreamSync:
         if not reply.flags & Flag.STALE:
             self._pause.confirmed(reply.items.hashes, start=start, stop=reply.items.cursor or items.BUCKETS)
         newer = self._newer_than_theirs(reply, their_rows, start, now)
-        if newer and (entry := core.table.get(sender)) is not None and entry.claim.address is not None:
-            payload = wire.message(wire.PUSH, core.sender_claim, newer)
-            core.ask(Token(Purpose.PUSH), entry.claim.address, payload, _ASK_SECONDS)
+        if newer and (address := core.table.address_of(sender)):
+            core.ask(Token(Purpose.PUSH), address, wire.message(wire.PUSH, core.sender_claim, newer), _ASK_SECONDS)
         wants = self._sections.missing(list(their_rows))
         if wants:
             self._sections.ask(sender, wants)
