@@ -6,6 +6,8 @@ asks the member that sent the row, then another member, then the owner.
 
 from __future__ import annotations
 
+from collections.abc import Iterable, Iterator
+
 from ..state.core import Core
 from ..state.entry import Entry
 from ..state.rate_limits import RateLimit
@@ -15,7 +17,8 @@ from ..values.member import SECTION_LIMIT, Section
 from ..values.timing import spread_time
 from ..wire import codec as wire
 from ..wire import items
-from ..wire.messages import Head, Pull, Pulled, SectionItem, Want
+from ..wire.messages import Head, Pull, Pulled, SectionItem, Want, newest_heads
+from ..wire.packing import fitting_prefix
 from .broadcast import Broadcast
 
 _MOST_ASKS = 4  # pulls of this node in progress
@@ -265,25 +268,19 @@ class Sections:
         if not self._served.take(now):
             core.count("pulls refused busy")
             return wire.message(wire.BUSY, core.sender_claim)
-        free_bytes = wire.STREAM_BYTES // 2
-        body: list[bytes] = []
-        for want in message.items.wants[:_MOST_WANTS]:
-            entry = core.table.get(want.node_id)
-            held = None if entry is None else entry.sections.get(want.kind)
-            if held is None or (held.generation, held.version) < (want.generation, want.version):
-                continue
-            data = items.pack_section(want.node_id, want.kind, held)
-            free_bytes -= len(data)
-            if free_bytes < 0:
-                break
-            body.append(data)
+        body = fitting_prefix(self._packed(message.items.wants[:_MOST_WANTS]), wire.STREAM_BYTES // 2)
         return wire.message(wire.PULLED, core.sender_claim, body)
+
+    def _packed(self, wants: Iterable[Want]) -> Iterator[bytes]:
+        for want in wants:
+            entry = self._core.table.get(want.node_id)
+            held = None if entry is None else entry.sections.get(want.kind)
+            if held is not None and (held.generation, held.version) >= (want.generation, want.version):
+                yield items.pack_section(want.node_id, want.kind, held)
 
 
 def _name_in_row(entry: Entry, kind: int, section: Section) -> None:
     """Names the version of a section in the row of its node, unless the row names a newer one."""
-    heads = {head.kind: head for head in entry.row.heads}
-    news = Head(kind, section.version, section.digest)
-    if section.generation == entry.claim.generation and (kind not in heads or news > heads[kind]):
-        heads[kind] = news
-        entry.row = entry.row._replace(heads=tuple(heads[known] for known in sorted(heads)))
+    if section.generation == entry.claim.generation:
+        heads = newest_heads(entry.row.heads, (Head(kind, section.version, section.digest),))
+        entry.row = entry.row._replace(heads=heads)

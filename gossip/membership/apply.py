@@ -16,7 +16,7 @@ from ..state.core import Core
 from ..state.rate_limits import NewsSource
 from ..values import precedence
 from ..values.member import Address, LivenessClaim, Rank, SectionKind
-from ..wire.messages import Ack, Head, Items, Ping, Row, SenderClaim, VitalsItem
+from ..wire.messages import NO_ITEMS, Ack, Head, Items, Ping, Row, SenderClaim, VitalsItem
 from .backlog import Backlog, Job
 from .liveness import Liveness, RowVerdict
 from .refutation import Refutation
@@ -62,7 +62,7 @@ class Apply:
         verdict = self.merge_sender(sender, address, now, claimed)
         if items.unknown:
             self._core.counters["items of unknown type"] += items.unknown
-        taken = self.take(items, sender.node_id, now) if items else NOTHING_TAKEN
+        taken = self.take(items, sender.node_id, now) if items is not NO_ITEMS else NOTHING_TAKEN
         if items.bulk:
             self.take_slices(
                 items.bulk, NewsSource.GOSSIP, lambda found, later: self.take(found, sender.node_id, later)

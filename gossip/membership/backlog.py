@@ -78,9 +78,9 @@ class Backlog:
 
     def next_slice(self, now: float) -> None:
         """Merges one slice of the oldest message, and ends the message after its last slice."""
-        job = self._jobs[0] if self._jobs else None
-        if job is None:
+        if not self._jobs:
             return
+        job = self._jobs[0]
         if job.slices:
             self._merge(job, job.slices.popleft(), now)
         if not job.slices:

@@ -26,7 +26,7 @@ from ..values.precedence import capped, join, outdated, same_version
 from ..values.timing import most_unconfirmed
 from ..wire import codec as wire
 from ..wire.items import pack_row
-from ..wire.messages import Head, Row
+from ..wire.messages import Head, Row, newest_heads
 from .shown_state import ShownState
 from .suspicion import Suspicions
 from .unknown_senders import UnknownSenders
@@ -220,10 +220,4 @@ def _newest(held: Row, offered: Row, generation: int) -> tuple[Head, ...]:
     """Returns the newest version of each section that belongs to this generation."""
     mine = held.heads if held.claim.generation == generation else ()
     theirs = offered.heads if offered.claim.generation == generation else ()
-    if mine == theirs or not theirs:
-        return mine
-    best = {head.kind: head for head in mine}
-    for head in theirs:
-        if head.kind not in best or head > best[head.kind]:
-            best[head.kind] = head
-    return tuple(best[kind] for kind in sorted(best))
+    return mine if mine == theirs or not theirs else newest_heads(mine, theirs)

@@ -223,16 +223,14 @@ class Refutation:
         core = self._core
         core.identity = attrs.evolve(core.identity, generation=generation)
         core.emit(Persist(core.identity))
-        self._date_sections(generation, now)
-        self._restate(core.me.claim._replace(generation=generation, incarnation=0, rank=Rank.ALIVE), now)
+        self._begin_generation(generation, now)
 
     def _take_new_id(self, now: float) -> None:
         core = self._core
         old = core.identity
         node_id = core.chance.randbytes(NODE_ID_BYTES)
-        core.identity = Identity(node_id=node_id, generation=1, boot_id=core.chance.randbytes(BOOT_ID_BYTES))
-        if old.generation + 1 < GENERATION_LIMIT:
-            core.identity = attrs.evolve(core.identity, generation=old.generation)
+        generation = old.generation if old.generation + 1 < GENERATION_LIMIT else 1
+        core.identity = Identity(node_id=node_id, generation=generation, boot_id=core.chance.randbytes(BOOT_ID_BYTES))
         # A clone of this machine would also repeat our nonces.
         core.frames.renew()
         core.emit(Persist(core.identity))
@@ -241,11 +239,10 @@ class Refutation:
         self._broadcast.rows.discard(old.node_id)
         core.me.row = core.me.row._replace(claim=core.me.claim._replace(node_id=node_id))
         core.table.add(core.me, now)
-        self._date_sections(core.identity.generation, now)
-        self._restate(core.me.claim._replace(generation=core.identity.generation, incarnation=0, rank=Rank.ALIVE), now)
+        self._begin_generation(generation, now)
 
-    def _date_sections(self, generation: int, now: float) -> None:
-        """Moves our sections and vitals to a new generation, where their versions begin at 1 again."""
+    def _begin_generation(self, generation: int, now: float) -> None:
+        """Publishes this node's claim in a new generation. Versions of sections and vitals begin at 1 again."""
         me = self._core.me
         me.sections = {
             kind: section._replace(generation=generation, version=1) for kind, section in me.sections.items()
@@ -254,6 +251,7 @@ class Refutation:
         me.row = me.row._replace(heads=heads)
         if me.vitals is not None:
             self._count_from(1, me.vitals, now)
+        self._restate(me.claim._replace(generation=generation, incarnation=0, rank=Rank.ALIVE), now)
 
     def _count_from(self, counter: int, held: bytes, now: float) -> None:
         """Sets the counter of this node's vitals.

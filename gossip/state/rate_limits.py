@@ -183,26 +183,22 @@ class Refusals:
 
     def __init__(self) -> None:
         self._noted_at = NEVER
-        self._packets = 0
-        self._sources: dict[str, Address] = {}
-
-    @property
-    def waiting(self) -> int:
+        self.waiting: int = 0
         """Number of refused packets since the last note."""
-        return self._packets
+        self._sources: dict[str, Address] = {}
 
     def take(self, source: Address, now: float) -> tuple[int, list[Address]]:
         """Counts a refused packet. Returns the packet count and the other senders to log; `(0, [])` if too early.
 
         The list has one address for each of the most recent hosts, without the host of `source`.
         """
-        self._packets += 1
+        self.waiting += 1
         self._sources.pop(source[0], None)
         self._sources[source[0]] = source
         if len(self._sources) > _MOST_NAMED + 1:
             del self._sources[next(iter(self._sources))]
         if now - self._noted_at < NOTE_SECONDS:
             return 0, []
-        packets, others = self._packets, [*self._sources.values()][:-1]
-        self._noted_at, self._packets, self._sources = now, 0, {}
+        packets, others = self.waiting, [*self._sources.values()][:-1]
+        self._noted_at, self.waiting, self._sources = now, 0, {}
         return packets, others

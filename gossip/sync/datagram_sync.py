@@ -52,11 +52,6 @@ class SyncOutcome(Enum):
 class PagedSync:
     """One sync by pages that this node started."""
 
-    __slots__ = (
-        "address", "busy", "ending", "has_news", "hashes", "joining", "mine", "number",
-        "pages", "partner", "reached", "sender", "stale", "theirs", "tries", "unequal",
-    )  # fmt: skip
-
     def __init__(self, number: int, address: Address, hashes: Iterable[int], *, joining: bool) -> None:
         self.number: int = number
         self.address: Address = address
@@ -65,7 +60,6 @@ class PagedSync:
         """Bucket hashes of our table at the start."""
         self.partner: tuple[int, ...] = ()
         """Bucket hashes of the other node's table at the start."""
-        self.sender: bytes = b""
         self.unequal: AbstractSet[int] = frozenset()
         self.theirs: SyncPosition = BEGIN
         self.mine: SyncPosition = BEGIN
@@ -135,7 +129,6 @@ class DatagramSync:
         if session is None:
             self._core.count("replies refused")
             return None
-        session.sender = reply.sender.node_id
         if reply.flags & Flag.BUSY:
             session.busy = tuple(row.claim.address for row in reply.items.rows if row.claim.address is not None)
             return self._end(session, SyncOutcome.BUSY)
@@ -173,7 +166,7 @@ class DatagramSync:
         free_bytes -= wire.HEADER_BYTES
         flags = Flag.STALE if core.stale else 0
         if busy is not None:
-            body = [*fitting_prefix(busy, free_bytes)]
+            body = fitting_prefix(busy, free_bytes)
             return wire.message(wire.PAGED, core.sender_claim, body, request=message.request, flags=Flag.BUSY)
         position = message.items.position or END
         body: list[bytes] = []

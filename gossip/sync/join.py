@@ -283,5 +283,4 @@ class Joiner:
         offered = [address for address in named if address is not None and address != core.address]
         if offered or self.seeds:
             self._redirected.append(core.chance.choice(offered or self.seeds))
-            low, high = _BUSY_PAUSE
-            core.wake(Purpose.JOIN, low + (high - low) * core.chance.random(), number=_REDIRECT)
+            core.wake(Purpose.JOIN, core.chance.uniform(*_BUSY_PAUSE), number=_REDIRECT)

@@ -71,13 +71,9 @@ class Pause:
         core = self._core
         if not core.stale:
             return
-        unequal = differing_buckets(core.table.buckets, hashes)
+        equal = set(range(start, stop)) - differing_buckets(core.table.buckets, hashes)
         for entry in core.table:
-            if (
-                entry.unconfirmed
-                and bucket_of(entry.node_id) not in unequal
-                and start <= bucket_of(entry.node_id) < stop
-            ):
+            if entry.unconfirmed and bucket_of(entry.node_id) in equal:
                 core.table.edit(entry.node_id).unconfirmed = False
 
     def informed(self, now: float, *, stale: bool) -> None:

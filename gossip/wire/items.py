@@ -182,7 +182,7 @@ def _row_size(body: bytes) -> int:
 @lru_cache(maxsize=_CACHED_ROWS)
 def _parse_row(body: bytes) -> Row:
     size = _row_size(body)
-    _need("row", body, size + (_AGE.size if body[_ROW.size - 2] & _AGE_FLAG else 0))
+    _need("row", body, size)
     fixed: tuple[bytes, int, int, int, int] = _ROW.unpack_from(body)
     node_id, claimed_generation, claimed_incarnation, flags, counts = fixed
     at = _ROW.size

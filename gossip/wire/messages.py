@@ -44,6 +44,11 @@ class Head(NamedTuple):
     digest: bytes
 
 
+def newest_heads(held: tuple[Head, ...], offered: tuple[Head, ...]) -> tuple[Head, ...]:
+    """Returns the newest version of each section, sorted by kind."""
+    return tuple({head.kind: head for head in sorted(held + offered)}.values())
+
+
 class Row(NamedTuple):
     """A claim about a node with the versions of its sections. Gossip consists of rows."""
 
