@@ -6,7 +6,7 @@ decision is out of date. With encryption, any holder of the key may call; the ca
 Without encryption, calls that could do harm are refused (`Reach.SEALED`).
 
 A call is valid for `FRESH_SECONDS`. Otherwise an attacker could record an encrypted `cordon` and send it again days
-later. Gossip keeps the counters of only the latest senders (`gossip.wire.replay`), because old gossip does no harm. The
+later. Gossip keeps the counters of only the latest senders (`gossip.wire.seal`), because old gossip does no harm. The
 time is read from the target's own clock, which its vitals contain, because wall clocks can differ by years. A caller
 with a wrong reading gets the right one with the refusal, and calls again.
 """

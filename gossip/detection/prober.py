@@ -24,9 +24,8 @@ from ..values.vitals import PACKED_BYTES as VITALS_BYTES
 from ..wire import codec as wire
 from ..wire.frames import PAYLOAD_BYTES
 from ..wire.messages import Ack, Nack, NotMe
-from .probe import Probe
+from .probe import Probe, direct_timeout, estimated
 from .probe_order import ProbeOrder
-from .round_trip import direct_timeout, estimated
 from .sweep import Sweep, is_silent
 
 # Acks up to this late still update the round-trip estimate. Otherwise a slow peer would always get a deadline that it

@@ -17,7 +17,7 @@ from ..wire import codec as wire
 from ..wire import items
 from ..wire.messages import ANYONE, Ack, Flag, Ping, PingRequest, SenderClaim
 from ..wire.packing import fitting
-from .round_trip import direct_timeout
+from .probe import direct_timeout
 
 # Limit of relayed pings in progress. Above it, the asking node gets a nack.
 _MOST_RELAYED = 256

@@ -14,7 +14,7 @@ from shoal.gossip.values.member import LivenessClaim, Rank
 from shoal.gossip.wire import codec as wire
 from shoal.gossip.wire.items import pack_row
 from shoal.gossip.wire.messages import Row, SenderClaim
-from shoal.gossip.wire.replay import WINDOW, ReplayWindows
+from shoal.gossip.wire.seal import WINDOW, ReplayWindows
 
 KEY = b"\x01" * 32
 HERE = ("10.2.0.1", 1)

@@ -8,7 +8,7 @@ from shoal.gossip.wire.frames import SEAL_BYTES, PlainFrames
 from shoal.gossip.wire.items import pack_row
 from shoal.gossip.wire.keyring import MOST_KEYS
 from shoal.gossip.wire.messages import Gossip
-from shoal.gossip.wire.replay import MOST_SALTS, WINDOW, ReplayWindows
+from shoal.gossip.wire.seal import MOST_SALTS, WINDOW, ReplayWindows
 
 OLD, NEW, OTHER = b"\x01" * 32, b"\x02" * 32, b"\x03" * 32
 HERE, THERE = ("10.0.0.1", 7931), ("10.0.0.2", 7931)
