@@ -6,7 +6,10 @@ The AND of two sets of ten thousand nodes takes less than a microsecond, and int
 from __future__ import annotations
 
 from array import array
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping
+from typing import TypeVar
+
+Key = TypeVar("Key")
 
 _WORD_BITS = 64
 # A bitset is dense if at least 1 in `_DENSE` bits is set. `itertools.compress` is then faster than finding each bit.
@@ -40,6 +43,20 @@ def with_bit(mask: int, slot: int, *, on: bool) -> int:
     """Returns the set with the slot added or removed."""
     bit = 1 << slot
     return mask | bit if on else mask & ~bit
+
+
+def regrouped(sets: Mapping[Key, int], slot: int, old: Key | None, new: Key | None) -> Mapping[Key, int]:
+    """Returns the sets with the slot moved from the key `old` to the key `new`; None is no key. Drops empty sets."""
+    if old == new:
+        return sets
+    changed, bit = dict(sets), 1 << slot
+    if old is not None:
+        changed[old] &= ~bit
+        if not changed[old]:
+            del changed[old]
+    if new is not None:
+        changed[new] = changed.get(new, 0) | bit
+    return changed
 
 
 def slots_of(mask: int) -> list[int]:

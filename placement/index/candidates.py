@@ -23,7 +23,7 @@ from ..request.task import OLLAMA, Task
 from ..rules.filter import guards_against
 from ..rules.headroom import reduced_floor
 from ..rules.score import clamped, node_points
-from .bits import mask_where, wide_mask, with_bit
+from .bits import mask_where, regrouped, wide_mask, with_bit
 from .indexed_node import IndexedNode
 from .slots import Slots, in_slots
 from .sorted_blocks import Order, SortEntry
@@ -159,9 +159,9 @@ class Candidates:
         return Candidates(
             here=self.here,
             members=self.members.set(slot, new),
-            tools=_moved(self.tools, slot, _tools(old), _tools(new)),
-            kinds=_moved(self.kinds, slot, _kind(old), _kind(new)),
-            by_points=_moved(self.by_points, slot, _points(old), _points(new)),
+            tools=_moved_tools(self.tools, slot, old, new),
+            kinds=regrouped(self.kinds, slot, old.kind if old else None, new.kind if new else None),
+            by_points=regrouped(self.by_points, slot, old.points if old else None, new.points if new else None),
             by_memory=self.by_memory.moved(None if old is None else old.memory, None if new is None else new.memory),
             **{name: with_bit(getattr(self, name), slot, on=flag) for name, flag in flags},
         )
@@ -248,27 +248,10 @@ def up_to_date(candidates: Candidates, indexed_nodes: Slots[IndexedNode], change
     return candidates
 
 
-def _points(member: Candidate | None) -> frozenset[int]:
-    return frozenset() if member is None else frozenset((member.points,))
-
-
-def _tools(member: Candidate | None) -> frozenset[str]:
-    return frozenset() if member is None else member.tools
-
-
-def _kind(member: Candidate | None) -> frozenset[HardwareKind]:
-    return frozenset() if member is None else frozenset((member.kind,))
-
-
-def _moved(sets: Mapping[K, int], slot: int, old: frozenset[K], new: frozenset[K]) -> Mapping[K, int]:
-    """Returns `sets` with the slot's bit moved from the keys in `old` to the keys in `new`. Drops empty bitsets."""
-    if old == new:
-        return sets
-    changed, bit = dict(sets), 1 << slot
-    for key in old - new:
-        changed[key] &= ~bit
-        if not changed[key]:
-            del changed[key]
-    for key in new - old:
-        changed[key] = changed.get(key, 0) | bit
-    return changed
+def _moved_tools(
+    tools: Mapping[str, int], slot: int, old: Candidate | None, new: Candidate | None
+) -> Mapping[str, int]:
+    had, has = old.tools if old else frozenset[str](), new.tools if new else frozenset[str]()
+    for tool in had ^ has:
+        tools = regrouped(tools, slot, tool, None) if tool in had else regrouped(tools, slot, None, tool)
+    return tools

@@ -14,7 +14,7 @@ from ...capabilities.requirement.requirement import PlacementRequirement
 from ...capabilities.requirement.terms import AnyOf, Constraint, Devices
 from ...capabilities.values.devices import DeviceGroup
 from ...capabilities.values.labels import is_node_key
-from .bits import wide_mask
+from .bits import regrouped, wide_mask
 from .label_facet import Facet, Labelled
 
 # Limit of remembered labels. Programs repeat the same queries. Without the limit, a client that always asks for new
@@ -40,16 +40,7 @@ class DeviceFacet:
         return cls({devices: wide_mask(held, size) for devices, held in slots.items()})
 
     def moved(self, slot: int, old: tuple[DeviceGroup, ...] | None, new: tuple[DeviceGroup, ...] | None) -> DeviceFacet:
-        if old == new:
-            return self
-        kinds, bit = dict(self.kinds), 1 << slot
-        if old is not None:
-            kinds[old] &= ~bit
-            if not kinds[old]:
-                del kinds[old]
-        if new is not None:
-            kinds[new] = kinds.get(new, 0) | bit
-        return DeviceFacet(kinds)
+        return self if old == new else DeviceFacet(regrouped(self.kinds, slot, old, new))
 
     def satisfying(self, terms: tuple[Constraint, ...]) -> int:
         """Returns the slots whose devices satisfy all these `Devices` terms together."""

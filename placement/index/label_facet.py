@@ -16,7 +16,7 @@ from ...capabilities.requirement.patterns import Glob
 from ...capabilities.requirement.terms import Compared, Scalar
 from ...capabilities.requirement.versions import VersionBound, version_key
 from ...capabilities.values.values import CapValue
-from .bits import wide_mask
+from .bits import regrouped, wide_mask
 from .sorted_blocks import Order, SortEntry
 
 Typed: TypeAlias = tuple[int, CapValue]
@@ -32,6 +32,7 @@ _RANKS = {bool: 0, int: 1, str: 2}
 _INT, _AFTER_INT, _STR = 1, 2, 2
 _LAST_CHARACTER = "\U0010ffff"
 _LAST_VERSION: SortEntry = ((float("inf"),),)
+_NO_ORDER = Order()
 _FALSY: tuple[CapValue, ...] = (False, 0, "")
 
 
@@ -49,7 +50,7 @@ class Facet:
         key: str,
         has: int,
         values: Mapping[Typed, int] | None,
-        order: Order | None,
+        order: Order = _NO_ORDER,
         versions: Order | None = None,
     ) -> None:
         self.key: str = key
@@ -75,7 +76,7 @@ class Facet:
                 slots.setdefault(_typed(value), []).append(slot)
         has = wide_mask((slot for held in slots.values() for slot in held), size)
         if len(slots) <= _FEW:
-            return cls(key, has, {value: wide_mask(held, size) for value, held in slots.items()}, None)
+            return cls(key, has, {value: wide_mask(held, size) for value, held in slots.items()})
         return cls(key, has, None, Order.of((*value, slot) for value, held in slots.items() for slot in held))
 
     def moved(self, slot: int, old: CapValue | None, new: CapValue | None) -> Facet:
@@ -87,16 +88,9 @@ class Facet:
         before = None if old is None else _typed(old)
         after = None if new is None else _typed(new)
         if self._values is not None:
-            values = dict(self._values)
-            if before is not None:
-                values[before] &= ~bit
-                if not values[before]:
-                    del values[before]
-            if after is not None:
-                values[after] = values.get(after, 0) | bit
             # The bitsets stay until there are twice `_FEW` values, so that the form does not switch back and forth.
-            return Facet(self.key, has, values, None)
-        order = (self._order or Order()).moved(
+            return Facet(self.key, has, regrouped(self._values, slot, before, after))
+        order = self._order.moved(
             None if before is None else (*before, slot), None if after is None else (*after, slot)
         )
         versions = self._versions
@@ -150,7 +144,7 @@ class Facet:
                 return self._compared(term)
 
     def _compared(self, term: Compared) -> int:
-        order = self._order or Order()
+        order = self._order
         match term:
             case terms.MinInt():
                 return order.between((_INT, term.bound), (_AFTER_INT,))
@@ -167,7 +161,7 @@ class Facet:
     def _equal(self, value: CapValue) -> int:
         entry = _typed(value)
         # Entries end with their slot, so this range covers the value in every slot.
-        return (self._order or Order()).between(entry, (*entry, float("inf")))
+        return self._order.between(entry, (*entry, float("inf")))
 
     def _any(self, values: Iterable[CapValue]) -> int:
         mask = 0
@@ -180,7 +174,7 @@ class Facet:
 
         Only values that start with the pattern's literal prefix are checked; `gpu-*` needs no check.
         """
-        order = self._order or Order()
+        order = self._order
         low, high = (_STR, term.prefix), _after_prefix(term.prefix)
         if term.is_prefix:
             return order.between(low, high)
@@ -192,7 +186,7 @@ class Facet:
 
     def _bounded(self, term: VersionBound) -> int:
         if self._versions is None:
-            texts = (self._order or Order()).entries((_STR,), (_STR + 1,))
+            texts = self._order.entries((_STR,), (_STR + 1,))
             self._versions = Order.of(filter(None, (_version_entry(text, slot) for _, text, slot in texts)))
         if term.upward:
             return self._versions.between(term.edge, _LAST_VERSION)

@@ -25,10 +25,10 @@ _BLOCK = 64
 class Order:
     """Sorted entries, immutable."""
 
-    __slots__ = ("_blocks", "_last_cut", "_masks", "_prefixes")
+    __slots__ = ("_last_cut", "_masks", "_prefixes", "blocks")
 
     def __init__(self, blocks: tuple[Block, ...] = (), masks: tuple[int, ...] = ()) -> None:
-        self._blocks = blocks
+        self.blocks: tuple[Block, ...] = blocks
         self._masks = masks
         self._prefixes: tuple[int, ...] | None = None
         self._last_cut = ((0, 0), 0)
@@ -42,21 +42,17 @@ class Order:
         blocks = tuple(tuple(ordered[at : at + _BLOCK]) for at in range(0, len(ordered), _BLOCK))
         return cls(blocks, tuple(_mask(block) for block in blocks))
 
-    @property
-    def blocks(self) -> tuple[Block, ...]:
-        return self._blocks
-
     def __iter__(self) -> Iterator[SortEntry]:
-        return chain.from_iterable(self._blocks)
+        return chain.from_iterable(self.blocks)
 
     def __len__(self) -> int:
-        return sum(map(len, self._blocks))
+        return sum(map(len, self.blocks))
 
     def moved(self, old: SortEntry | None, new: SortEntry | None) -> Order:
         """Returns the sequence with `new` in place of `old`. `old` None: only add; `new` None: only remove."""
         if old == new:
             return self
-        blocks, masks = list(self._blocks), list(self._masks)
+        blocks, masks = list(self.blocks), list(self._masks)
         if old is not None:
             _take_out(blocks, masks, old)
         if new is not None:
@@ -65,10 +61,10 @@ class Order:
 
     def before(self, key: SortEntry) -> int:
         """Returns the bitset of the slots whose entries sort before `key`. The key may be a prefix of an entry."""
-        at = bisect_left(self._blocks, (key,))
+        at = bisect_left(self.blocks, (key,))
         if at == 0:
             return 0
-        block = self._blocks[at - 1]
+        block = self.blocks[at - 1]
         inside = bisect_left(block, key)
         if inside == len(block):
             return self._prefix(at)
@@ -84,8 +80,8 @@ class Order:
 
     def entries(self, low: SortEntry, high: SortEntry) -> Iterator[SortEntry]:
         """Yields the entries from `low` up to, but not including, `high`."""
-        first = max(0, bisect_left(self._blocks, (low,)) - 1)
-        for block in self._blocks[first : bisect_left(self._blocks, (high,))]:
+        first = max(0, bisect_left(self.blocks, (low,)) - 1)
+        for block in self.blocks[first : bisect_left(self.blocks, (high,))]:
             yield from block[bisect_left(block, low) : bisect_left(block, high)]
 
     def _prefix(self, blocks: int) -> int:
