@@ -44,14 +44,11 @@ def place(  # noqa: PLR0913 - these are the independent inputs of a placement
     )
     candidates = view.index.candidates(view.here)
 
-    def everyone() -> Sequence[NodeFacts]:
-        return candidates.by_name()
-
     def judged(asked: Situation) -> Decision:
         pool = Pool(view, candidates, asked)
-        decision = Decision(asked, pool, everyone, leaders=pool)
+        decision = Decision(asked, pool, candidates.by_name, leaders=pool)
         if any(reasons_against(node, asked) for node in decision.chosen):
-            return Decision(asked, filter_candidates(pool, asked).eligible, everyone)
+            return Decision(asked, filter_candidates(pool, asked).eligible, candidates.by_name)
         return decision
 
     return decide(situation, judged)
@@ -68,9 +65,7 @@ class Pool(Sequence[NodeFacts]):
         self._situation = situation
         mask, exact = self._preselected()
         if not exact:
-            eligible = filter_candidates(
-                (member.facts for member in candidates.members.chosen(mask)), situation
-            ).eligible
+            eligible = filter_candidates(candidates.facts(mask), situation).eligible
             mask = self._slots(node.node_id for node in eligible)
         self.mask = mask
 
@@ -89,7 +84,7 @@ class Pool(Sequence[NodeFacts]):
 
     @cached_property
     def _nodes(self) -> tuple[NodeFacts, ...]:
-        return tuple(member.facts for member in self._candidates.members.chosen(self.mask))
+        return tuple(self._candidates.facts(self.mask))
 
     def _preselected(self) -> tuple[int, bool]:
         """Returns the bitset of nodes that may be eligible, and True if all certainly are."""
@@ -138,11 +133,11 @@ class Pool(Sequence[NodeFacts]):
         if options.key:
             order = self._index.by_key(options.key, self.mask)
             home = next(slot for slot in order if not taken >> slot & 1)
-            return [member.facts for member in self._candidates.members.chosen(1 << home)], 1
+            return self._candidates.facts(1 << home), 1
         tier = self._best_tier(self.mask & ~taken)
         by_score = policy.rank.by_score and not options.prefer and policy.score == ScorePolicy.weighted
         if not by_score:
-            return [member.facts for member in self._candidates.members.chosen(tier)], 1
+            return self._candidates.facts(tier), 1
         self._question = self._all_but_the_seed(tier)
         return self._view.derived.get(self._question) or (self._best_scored(tier, ranking.scorer), 2)
 
@@ -180,7 +175,7 @@ class Pool(Sequence[NodeFacts]):
 
         usual_nodes = candidates.by_task_points(mask & ~single, unremarkable)
         best = candidates.best_score(usual_nodes)
-        facts = [member.facts for member in candidates.members.chosen(candidates.reaching(best, usual_nodes))]
+        facts = candidates.facts(candidates.reaching(best, usual_nodes))
         if not single:
             return facts
         for member in candidates.members.chosen(

@@ -225,19 +225,13 @@ class Failures:
 
 
 def _holds(record: FailureRecord) -> tuple[float, bool, int, int, str]:
-    return (
-        record.expires_at,
-        record.overridden,
-        record.count,
-        severity(record.failure_class),
-        record.failure_class,
-    )
+    return (record.expires_at, record.overridden, record.count, severity(record.failure_class), record.failure_class)
 
 
 class DecidingFailures:
     """A lookup of the active failure record that takes precedence on each node, for one class of work."""
 
-    __slots__ = ("_anywhere", "_by_node")
+    __slots__ = ("_by_node", "anywhere")
 
     def __init__(self, records: Iterable[FailureRecord], workload_class: str, now: float) -> None:
         self._by_node: dict[str, FailureRecord] = {}
@@ -245,15 +239,11 @@ class DecidingFailures:
         matching = (record for record in records if record.scope.may_be_about(wanted) and record.is_active(now))
         for record in sorted(matching, key=FailureRecord.order):
             self._by_node.setdefault(record.scope.node.lower(), record)
-        self._anywhere = self._by_node.pop("", None)
+        self.anywhere: FailureRecord | None = self._by_node.pop("", None)
+        """The record whose scope names no node and so applies to all nodes, or None."""
 
     def __bool__(self) -> bool:
-        return bool(self._by_node) or self._anywhere is not None
-
-    @property
-    def anywhere(self) -> FailureRecord | None:
-        """The record whose scope names no node and so applies to all nodes, or None."""
-        return self._anywhere
+        return bool(self._by_node) or self.anywhere is not None
 
     @property
     def nodes(self) -> Iterable[tuple[str, FailureRecord]]:
@@ -262,6 +252,6 @@ class DecidingFailures:
 
     def of(self, node: str) -> FailureRecord | None:
         named = self._by_node.get(node.lower())
-        if named is None or self._anywhere is None:
-            return named or self._anywhere
-        return min(named, self._anywhere, key=FailureRecord.order)
+        if named is None or self.anywhere is None:
+            return named or self.anywhere
+        return min(named, self.anywhere, key=FailureRecord.order)

@@ -89,9 +89,8 @@ def history_to_plain(history: History, most_bytes: int | None = None) -> list[ob
     runs.
     """
     held = sorted(history.failures, key=lambda record: (-record.expires_at, record.scope.fields))
-    newest = history.observations.newest(len(history.observations))
     failures, left = _within(1 << 60 if most_bytes is None else most_bytes, map(_failure_row, held))
-    runs, _ = _within(left, map(_run_row, newest))
+    runs, _ = _within(left, map(_run_row, history.observations.newest()))
     return [VERSION, runs, failures]
 
 

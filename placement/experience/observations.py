@@ -167,9 +167,9 @@ class Observations:
         """Returns the observations that are fresh at `now`."""
         return Observations(seen for seen in self if seen.is_fresh(now))
 
-    def newest(self, count: int) -> tuple[Observation, ...]:
-        """Returns at most `count` observations, the latest first."""
-        return tuple(sorted(self, key=lambda seen: (-seen.observed_at, seen.scope.key))[:count])
+    def newest(self) -> tuple[Observation, ...]:
+        """Returns the observations, the latest first."""
+        return tuple(sorted(self, key=lambda seen: (-seen.observed_at, seen.scope.key)))
 
 
 def _merged(by_key: dict[ScopeKey, Observation], others: Iterable[Observation]) -> dict[ScopeKey, Observation]:

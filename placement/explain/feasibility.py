@@ -66,14 +66,10 @@ def verdict_of(
         return Verdict.BUSY
     capable += (node for node, verdict in each if verdict is Verdict.UNKNOWN)
     # Nodes without a record have unknown labels. So only the number of nodes is checked, not spread or anti-affinity.
-    if len(capable) >= situation.options.count and _adds(each):
+    if len(capable) >= situation.options.count and any(verdict is Verdict.UNKNOWN for _, verdict in each):
         return Verdict.UNKNOWN
     gone = [held.node for held in would_fit(excluded)]
     return Verdict.GONE if gone and take([*capable, *gone], situation) else Verdict.INFEASIBLE
-
-
-def _adds(each: Iterable[tuple[NodeFacts, Verdict]]) -> bool:
-    return any(verdict is Verdict.UNKNOWN for _, verdict in each)
 
 
 def node_verdict(node: NodeFacts, reasons: Iterable[Reason], situation: Situation) -> Verdict:

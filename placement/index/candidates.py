@@ -176,6 +176,10 @@ class Candidates:
         held.sort(key=operator.attrgetter("node_id"))
         return tuple(sorted(held, key=operator.attrgetter("name")))
 
+    def facts(self, mask: int) -> list[NodeFacts]:
+        """Returns the facts of these nodes, ascending by slot."""
+        return [member.facts for member in self.members.chosen(mask)]
+
     def reserved_mb(self, mask: int) -> int:
         """Returns the MiB that are reserved on these nodes."""
         return sum(max(0, member.record.reserved) for member in self.members.chosen(mask & self.reserving))

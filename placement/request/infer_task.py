@@ -136,8 +136,8 @@ def classes(words: _Words) -> tuple[str, ...]:
         (words.any(*_RUNTIME_LLAMA), tasks.LLAMA_CLASS),
         (llm, tasks.LOCAL_LLM),
         (_is_repo(words), "repo-analysis"),
-        (words.any(*_GO) or (words.any("go") and words.any("build", "compile", "test")), "go-build"),
-        (words.any(*_DOCKER) or (words.any("docker") and _is_docker(words)), "docker-build"),
+        (_is_go(words), "go-build"),
+        (_is_docker(words), "docker-build"),
         (words.any(*_INDEX) or (words.any("index") and _is_corpus(words)), "indexing-io"),
         (words.any(*_BATCH) or (words.any("batch") and words.any("script", "job")), "batch-script"),
         (long, tasks.LONG_CONTEXT),
@@ -168,8 +168,12 @@ def _is_repo(words: _Words) -> bool:
     )
 
 
+def _is_go(words: _Words) -> bool:
+    return words.any(*_GO) or (words.any("go") and words.any("build", "compile", "test"))
+
+
 def _is_docker(words: _Words) -> bool:
-    return words.any("build", "container", "image", "spin up")
+    return words.any(*_DOCKER) or (words.any("docker") and words.any("build", "container", "image", "spin up"))
 
 
 def _is_corpus(words: _Words) -> bool:
@@ -185,7 +189,12 @@ def _task_of(description: str, words: _Words, workload_class: str) -> Task:
         sized = words.any("llm", "13b", "14b", "32b", "34b", "70b", "inference")
         if names_ollama or (sized and not other_backend):
             tools.append(tasks.OLLAMA)
-    tools += _secondary_tools(words, ollama=names_ollama and not other_backend)
+    # The description can imply more tools, whichever class of work was chosen for it.
+    for implied, name in ((_is_repo, "repo-analysis"), (_is_go, "go-build"), (_is_docker, "docker-build")):
+        if implied(words):
+            tools += PROFILES[name].tools
+    if names_ollama and not other_backend:
+        tools.append(tasks.OLLAMA)
     tokens = _first(words, _CONTEXTS)
     if tokens > 0:
         floor = max(floor, next((mb for least, mb in _CONTEXT_FLOORS if tokens >= least), 0))
@@ -199,20 +208,6 @@ def _task_of(description: str, words: _Words, workload_class: str) -> Task:
         prefers_turboquant=profile.turboquant or tokens > 0,
         preferred_backends=_unique([*profile.backends, *named]),
     )
-
-
-def _secondary_tools(words: _Words, *, ollama: bool) -> list[str]:
-    """Returns the tools that the description implies, whichever class of work was chosen for it."""
-    tools: list[str] = []
-    if _is_repo(words):
-        tools.append("git")
-    if words.any(*_GO) or (words.any("go") and words.any("build", "compile", "test")):
-        tools += ["go", "git"]
-    if words.any(*_DOCKER) or (words.any("docker") and _is_docker(words)):
-        tools.append("docker")
-    if ollama:
-        tools.append(tasks.OLLAMA)
-    return tools
 
 
 def _first(words: _Words, table: Iterable[tuple[tuple[str, ...], int]]) -> int:

@@ -187,11 +187,8 @@ def _unified(hardware_kind: HardwareKind, policy: ScorePolicy) -> int:
     if hardware_kind.memory_topology != UNIFIED:
         return 0
     points = _UNIFIED + min(_MOST_CLASS, 2 * max(0, hardware_kind.memory_class))
-    proved = (
-        hardware_kind.turboquant is not None
-        and hardware_kind.turboquant.supported
-        and hardware_kind.turboquant.verified
-    )
+    turboquant = hardware_kind.turboquant
+    proved = turboquant is not None and turboquant.supported and turboquant.verified
     return points + (_VERIFIED if policy.verified_unified_bonus and proved else 0)
 
 
@@ -226,11 +223,8 @@ class Skew:
     def penalty(self, node: NodeFacts) -> int:
         """Returns 5 to 15 points if the task on this node would make reservations more uneven; otherwise 0.
 
-        A node that is missing from `reservations` counts with its own `reserved_mb`. The penalty is 0 if `reservations`
-        has fewer than two nodes.
+        A node that is missing from `reservations` counts with its own `reserved_mb`.
         """
-        if len(self._known) <= 1:
-            return 0
         held = self._known.get(node.key)
         return self.penalty_of(node.reserved_mb if held is None else held, added=held is None)
 

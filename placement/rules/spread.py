@@ -61,20 +61,16 @@ class SpreadState:
         return tuple(firsts.values())
 
     def add(self, node: NodeFacts | NodeRecord) -> None:
-        self._move(node, 1)
+        if self._spread is not None:
+            self._count[_value(node, self._spread.label)] += 1
+        if self._apart is not None:
+            self._used.add(_value(node, self._apart.label))
 
     def remove(self, node: NodeFacts | NodeRecord) -> None:
-        self._move(node, -1)
-
-    def _move(self, node: NodeFacts | NodeRecord, by: int) -> None:
         if self._spread is not None:
-            self._count[_value(node, self._spread.label)] += by
+            self._count[_value(node, self._spread.label)] -= 1
         if self._apart is not None:
-            value = _value(node, self._apart.label)
-            if by > 0:
-                self._used.add(value)
-            else:
-                self._used.discard(value)
+            self._used.discard(_value(node, self._apart.label))
 
 
 def take(ordered: Sequence[Node], situation: Situation) -> tuple[Node, ...]:

@@ -7,7 +7,7 @@ the path of the field; a requirement that does not parse is its cause.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable
 from functools import lru_cache
 from typing import Any
 
@@ -20,6 +20,7 @@ from ...capabilities.values.checks import Check, checked, fields, flag, integer,
 from ...capabilities.values.errors import CapabilityError, ValueRefused
 from ...capabilities.values.labels import Form
 from ...capabilities.values.values import KEY_CHARACTERS, KEY_PATTERN, check_key
+from ..request import options
 from ..request.errors import TaskRefused
 from ..request.infer_task import infer_requirements
 from ..request.options import AntiAffinity, Options, Pick, Preference, Spread
@@ -52,7 +53,7 @@ def _name(value: object, path: str) -> str:
 
 
 _names = list_of(_name, most=MAX_LIST)
-_nodes = list_of(_name, most=1024)
+_nodes = list_of(_name, most=options.MAX_NAMED)
 _label = Check(check_key, {"type": "string", "pattern": f"^{KEY_PATTERN.pattern}$", "maxLength": KEY_CHARACTERS})
 
 # A text such as `--memory 4` without a unit is refused below this value: nobody means 4 MiB. Numbers in files are
@@ -161,37 +162,31 @@ def _made(kind: Callable[..., Any], check: Check) -> Check:
 
 
 _WAYS = one_of(*Pick)
+_WEIGHT = integer(-options.MAX_WEIGHT, options.MAX_WEIGHT)
+_PREFERENCE = fields({"requirement": requirement_of, "weight": _WEIGHT}, "requirement")
 _OPTIONS = {
-    "count": integer(1, 1024),
+    "count": integer(1, options.MAX_COUNT),
     "strict": flag.described("leave suspect nodes out"),
     "avoid": _nodes,
     "anti_affinity": _made(AntiAffinity, fields({"label": _label, "apart_from": _nodes}, "label")),
     "spread": _made(Spread, fields({"label": _label, "max_skew": integer(1, MAX_LIST), "placed": _nodes}, "label")),
-    "prefer": list_of(
-        _made(Preference, fields({"requirement": requirement_of, "weight": integer(-1000, 1000)}, "requirement")),
-        most=16,
-    ),
-    "prefer_local": integer(0, 1000),
-    "fallbacks": list_of(requirement_of, most=8),
-    "seed": integer(0, (1 << 64) - 1),
+    "prefer": list_of(_made(Preference, _PREFERENCE), most=options.MAX_PREFERENCES),
+    "prefer_local": integer(0, options.MAX_WEIGHT),
+    "fallbacks": list_of(requirement_of, most=options.MAX_FALLBACKS),
+    "seed": integer(0, (1 << options.SEED_BITS) - 1),
     "pick": Check(lambda value, path: Pick(_WAYS(value, path)), _WAYS.schema),
     "key": _name.described("identity of the work, such as an actor id; the same key gives the same order of nodes"),
 }
+_GIVEN_OPTIONS = fields(_OPTIONS)
 
 
-def _options(known: Mapping[str, Check]) -> Check:
-    given = fields(known)
+@checked(_GIVEN_OPTIONS.schema)
+def options_from_map(value: object, path: str) -> Options:
+    try:
+        return Options(**_GIVEN_OPTIONS(value, path))
+    except TaskRefused as error:  # a conflict between options; the error names the field without its path
+        raise ValueRefused(f"{path}.{error.field}" if path else error.field, error.wanted, error.got) from None
 
-    def check(value: object, path: str) -> Options:
-        try:
-            return Options(**given(value, path))
-        except TaskRefused as error:  # a conflict between options; the error names the field without its path
-            raise ValueRefused(f"{path}.{error.field}" if path else error.field, error.wanted, error.got) from None
-
-    return Check(check, given.schema)
-
-
-options_from_map: Check = _options(_OPTIONS)
 
 _RANKS = {"exact": RankPolicy.exact, "banded": RankPolicy.banded}
 _SCORES = {"documented": ScorePolicy.documented, "weighted": ScorePolicy.weighted}
@@ -218,7 +213,6 @@ def policy_from_map(value: object, path: str) -> Policy:
     policy = Policy(
         rank=_RANKS.get(given.get("rank", ""), Policy.agent.rank),
         score=_SCORES.get(given.get("score", ""), Policy.agent.score),
-        filter=FilterPolicy(),
     )
     for switch in given.get("without", ()):
         part = _SWITCHES[switch]

@@ -94,7 +94,7 @@ def history(request: Request) -> Pages:
         (record for record in state.failures if record.expires_at > unix and node in (None, record.scope.node)),
         key=lambda record: (record.scope.fields, record.failure_class),
     )
-    runs = (seen for seen in state.observations.newest(len(state.observations)) if seen.is_fresh(unix))
+    runs = (seen for seen in state.observations.newest() if seen.is_fresh(unix))
     rows = _rows(failures, (seen for seen in runs if node in (None, seen.scope.node)), agent)
     return in_pages(rows, _warnings(agent), name="history")
 
