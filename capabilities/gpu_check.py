@@ -11,7 +11,7 @@ from types import MappingProxyType
 
 import attrs
 
-from .probes.access.deadline import Work, run_all
+from .probes.access.deadline import Work, findings_of, run_all
 from .probes.access.findings import DetectedGpu, DetectWarning, Findings
 from .probes.access.machine import Facades, system_facades
 from .probes.access.reader import CachedReader, Reader, SystemReader
@@ -69,11 +69,7 @@ def check_gpus(record: NodeCapabilities, reader: Reader | None = None, facades: 
         return GpuCheck(record=record, withdrawn=(), vitals=MappingProxyType({}), warnings=())
     files, machine = CachedReader(reader or SystemReader()), facades or system_facades()
     works = {name: Work(partial(probe, files, machine), PROBE_SECONDS) for name, probe in PROBES.items()}
-    parts: list[Findings] = []
-    for name, outcome in run_all(works).items():
-        parts.append(outcome.answer or Findings(name))
-        if outcome.answer is None:
-            parts[-1].warn("probe", outcome.problem)
+    parts = [findings_of(name, outcome) for name, outcome in run_all(works).items()]
     kept, gone = _matched(held, [gpu for part in parts for gpu in part.gpus])
     whole = Findings("gpus")
     gpus.summarise(whole, kept)

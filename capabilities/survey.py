@@ -11,10 +11,10 @@ from types import MappingProxyType
 
 import attrs
 
-from .probes.access.deadline import JobOutcome, Work, run_all, run_one
+from .probes.access.deadline import JobOutcome, Work, findings_of, run_all, run_one
 from .probes.access.findings import DetectedGpu, DetectWarning, Findings, FoundModel, model_slug
 from .probes.access.machine import Facades, own_users, system_facades
-from .probes.access.reader import CachedReader, Reader, SystemReader
+from .probes.access.reader import MIB, CachedReader, Reader, SystemReader
 from .probes.gpu import accelerators, amd, apple, intel, nvidia, on_chip
 from .probes.gpu import summary as gpus
 from .probes.host import cgroup, cpu, memory, network, platform, storage, system
@@ -136,7 +136,7 @@ def detect(
 
 def joined(outcomes: Mapping[str, JobOutcome[Findings]]) -> Detection:
     """Merges the results of the probes, in their order; later ones override."""
-    found = [_answer(name, outcome) for name, outcome in outcomes.items()]
+    found = [findings_of(name, outcome) for name, outcome in outcomes.items()]
     whole = Findings("gpus")
     single = tuple(gpu for part in found for gpu in part.gpus)
     gpus.summarise(whole, single, hidden=any(part.hidden_gpus for part in found))
@@ -145,23 +145,14 @@ def joined(outcomes: Mapping[str, JobOutcome[Findings]]) -> Detection:
     record = _fitting(parts, whole)
     return Detection(
         record=record,
-        vitals=MappingProxyType(_merged(parts, lambda part: part.vitals)),
+        vitals=MappingProxyType(_merged(part.vitals for part in parts)),
         warnings=distinct(warning for part in parts for warning in part.warnings)[:WARNINGS],
         sources=MappingProxyType({key: source for part in parts for key, source in part.sources.items()}),
-        engines=MappingProxyType(_merged(parts, lambda part: part.engines)),
+        engines=MappingProxyType(_merged(part.engines for part in parts)),
         models=tuple(model for part in parts for model in part.models),
         seconds=MappingProxyType({name: outcome.seconds for name, outcome in outcomes.items()}),
         gpus=single,
     )
-
-
-def _answer(name: str, outcome: JobOutcome[Findings]) -> Findings:
-    """Returns what a probe found, or a warning if it failed."""
-    if outcome.answer is not None:
-        return outcome.answer
-    nothing = Findings(name)
-    nothing.warn("probe", outcome.problem)
-    return nothing
 
 
 def _overridden(parts: Iterable[Findings]) -> Iterator[Findings]:
@@ -184,14 +175,14 @@ def _fitting(parts: Sequence[Findings], whole: Findings) -> NodeCapabilities:
     devices = group_devices(device for part in parts for device in part.devices)
     if len(devices) > MAX_GROUPS:
         whole.warn("devices", f"{len(devices)} different groups, only {MAX_GROUPS} are kept")
-    record = _record(_merged(parts, _labels), devices[:MAX_GROUPS], whole)
+    record = _record(_merged(part.labels for part in parts), devices[:MAX_GROUPS], whole)
     if _fits(record):
         return record
     added = {key for part in parts if part.probe in ADDED for key in part.labels}
     what = f"{len(added)} labels make the record too large to send: none of them is used"
     whole.warnings.append(DetectWarning("labels.d", "with probes.d", what))
     detected = [part for part in parts if part.probe not in ADDED]
-    return _record(_merged(detected, _labels), record.devices, whole)
+    return _record(_merged(part.labels for part in detected), record.devices, whole)
 
 
 def distinct(warnings: Iterable[DetectWarning]) -> tuple[DetectWarning, ...]:
@@ -236,10 +227,7 @@ def sample_engines(reader: Reader | None = None, facades: Facades | None = None)
     It asks local servers, so call it from a thread.
     """
     work = partial(engines.probe, reader or SystemReader(), facades or system_facades())
-    outcome = run_one("engines", work, PROBE_SECONDS)
-    found = outcome.answer or Findings("engines")
-    if outcome.answer is None:
-        found.warn("probe", outcome.problem)
+    found = findings_of("engines", run_one("engines", work, PROBE_SECONDS))
     return EngineFacts(MappingProxyType(dict(found.engines)), tuple(found.models), tuple(found.warnings))
 
 
@@ -249,11 +237,7 @@ def free_space(paths: Sequence[str], facades: Facades | None = None) -> dict[str
     Call it from a thread: a dead mount takes `storage.USAGE_SECONDS`.
     """
     found = storage.usages(facades or system_facades(), [*dict.fromkeys(paths)], Findings("storage"))
-    return {path: found[path].free // storage.MIB if path in found else None for path in paths}
-
-
-def _labels(part: Findings) -> Mapping[str, CapValue]:
-    return part.labels
+    return {path: found[path].free // MIB if path in found else None for path in paths}
 
 
 def _fits(record: NodeCapabilities) -> bool:
@@ -264,8 +248,8 @@ def _fits(record: NodeCapabilities) -> bool:
     return True
 
 
-def _merged(parts: Sequence[Findings], which: Callable[[Findings], Mapping[str, CapValue]]) -> dict[str, CapValue]:
-    return {key: value for part in parts for key, value in which(part).items()}
+def _merged(maps: Iterable[Mapping[str, CapValue]]) -> dict[str, CapValue]:
+    return {key: value for each in maps for key, value in each.items()}
 
 
 def _record(labels: Mapping[str, CapValue], devices: tuple[DeviceGroup, ...], whole: Findings) -> NodeCapabilities:

@@ -56,7 +56,7 @@ class Run(Protocol):
 
 
 def own_users() -> frozenset[int]:
-    """Returns root and the user of this process. Inference engines of these users are always trusted."""
+    """Returns root and the user of this process. Files and inference engines of these users are always trusted."""
     return frozenset((0, getattr(os, "geteuid", lambda: 0)()))
 
 

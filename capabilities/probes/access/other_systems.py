@@ -6,8 +6,8 @@ import sys
 from collections.abc import Callable
 
 from ...values.values import CapValue
+from .reader import MIB
 
-MIB = 1024 * 1024
 # Limit in bytes of a sysctl value; the ones used here are shorter.
 SYSCTL_BYTES = 1024
 

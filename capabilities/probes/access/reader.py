@@ -11,8 +11,9 @@ import attrs
 
 from .findings import Findings, cleaned
 
+MIB = 1024 * 1024
 # Limit of a file in bytes. The largest ones are pci.ids (1.5 MiB) and cpuinfo on 512 CPUs (1 MiB).
-READ_BYTES = 8 * 1024 * 1024
+READ_BYTES = 8 * MIB
 # Limit of entries in a directory. /proc of a busy server has tens of thousands.
 LIST_ENTRIES = 65536
 # Limit of numbers in a kernel list of CPUs or NUMA nodes. Kernels support at most 8192 CPUs, so more is invalid.

@@ -7,14 +7,13 @@ import attrs
 
 from ..access.findings import DetectedGpu, Findings, readable
 from ..access.machine import Facades, is_linux
-from ..access.reader import NOT_FOR_THIS_DEVICE, ProbeFiles, Reader, integer
+from ..access.reader import MIB, NOT_FOR_THIS_DEVICE, ProbeFiles, Reader, integer
 from ..host.memory import machine_memory_mb
 from ..host.platform import container_kind
 from .pci import AMD, PciDevice, gpu_devices, product_name
 
 NODES = "/sys/class/kfd/kfd/topology/nodes"
 DRIVERS = frozenset({"amdgpu", "radeon"})
-MIB = 1024 * 1024
 
 # APUs by PCI device number. Their "VRAM" is a part of the main memory.
 APU_DEVICES = frozenset({

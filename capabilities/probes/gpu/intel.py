@@ -4,13 +4,11 @@ import re
 
 from ..access.findings import DetectedGpu, Findings, readable
 from ..access.machine import Facades, is_linux
-from ..access.reader import NOT_FOR_THIS_DEVICE, ProbeFiles, Reader
+from ..access.reader import MIB, NOT_FOR_THIS_DEVICE, ProbeFiles, Reader
 from ..host.memory import machine_memory_mb
-from .pci import INTEL, PciDevice, gpu_devices, product_name
+from .pci import DRM, INTEL, PciDevice, gpu_devices, product_name
 
 DRIVERS = frozenset({"i915", "xe"})
-DRM = "/sys/class/drm"
-MIB = 1024 * 1024
 
 # Processor graphics always have this PCI address. Their virtual functions have a higher function number.
 PROCESSOR_GRAPHICS = re.compile(r"[0-9a-f]{4}:00:02\.[0-7]")

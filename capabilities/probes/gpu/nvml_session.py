@@ -23,8 +23,8 @@ from ..access.nvml import (
     NvmlFault,
     called,
 )
-from ..access.reader import ProbeFiles
-from . import jetson
+from ..access.reader import MIB, ProbeFiles
+from ..host.memory import machine_memory_mb
 from .cuda_visible import visible_count
 from .pci import normal_address, numa_node
 
@@ -33,7 +33,6 @@ MOST_GPUS = 256
 MOST_INSTANCES = 16
 # MIG instances to try when the driver does not report their maximum; all generations so far have at most seven.
 USUAL_INSTANCES = 7
-MIB = 1024 * 1024
 
 # Errors after which a device is unusable.
 FATAL = frozenset({GPU_IS_LOST, RESET_REQUIRED})
@@ -200,7 +199,7 @@ class NvmlSession:
         unified = parent.compute in INTEGRATED_COMPUTE or _INTEGRATED_NAME.search(parent.name or "") is not None
         # Every discrete GPU reports its memory. On Arm, "not supported" means that the GPU shares the main memory.
         if unified or (total is None and refused and self.arm):
-            return attrs.evolve(parent, unified=True, integrated=True, shared_mb=jetson.machine_memory_mb(self.files))
+            return attrs.evolve(parent, unified=True, integrated=True, shared_mb=machine_memory_mb(self.files))
         known = total is not None
         return attrs.evolve(
             parent, vram_mb=total, free_mb=free, unified=False if known else None, integrated=False if known else None

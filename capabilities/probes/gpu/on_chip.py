@@ -10,8 +10,8 @@ from ..access.findings import DetectedGpu, Findings, readable
 from ..access.machine import Facades, is_linux
 from ..access.reader import NOT_FOR_THIS_DEVICE, ProbeFiles, Reader
 from ..host.memory import machine_memory_mb
+from .pci import DRM
 
-DRM = "/sys/class/drm"
 # Beginning of a driver's name -> vendor of its GPUs.
 MAKERS = (
     ("asahi", "apple"), ("msm", "qualcomm"), ("adreno", "qualcomm"), ("panfrost", "arm"), ("panthor", "arm"),

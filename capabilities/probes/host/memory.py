@@ -1,13 +1,13 @@
 """Detects memory: total, effective limit of all control groups, available memory, swap, huge pages."""
 
 import re
+from operator import itemgetter
 
 from ..access.findings import Findings
 from ..access.machine import Facades, is_linux
-from ..access.reader import ProbeFiles, Reader, integer
+from ..access.reader import MIB, ProbeFiles, Reader, integer
 from .cgroup import locate, memory_levels
 
-MIB = 1024 * 1024
 KIB_PER_MIB = 1024
 # Label -> directory under /sys/kernel/mm/hugepages.
 HUGE_PAGES = {"hugepages_2m": "hugepages-2048kB", "hugepages_1g": "hugepages-1048576kB"}
@@ -24,23 +24,15 @@ def probe(reader: Reader, facades: Facades) -> Findings:
     sizes = meminfo(files)
     total = total_kib(files, sizes)
     available = available_kib(sizes, total)
-    limit_bytes: int | None = None
-    free_bytes: int | None = None
-    limit_source = free_source = MEMINFO
-    for level in memory_levels(files, locate(files)):
-        if limit_bytes is None or level.limit < limit_bytes:
-            limit_bytes, limit_source = level.limit, level.path
-        if level.used is not None:
-            free = max(0, level.limit - level.used)
-            if free_bytes is None or free < free_bytes:
-                free_bytes, free_source = free, level.path
+    levels = list(memory_levels(files, locate(files)))
+    limits = [(level.limit, level.path) for level in levels]
     if total is not None:
         findings.label("ram_mb", total // KIB_PER_MIB, MEMINFO)
-    _limit(findings, total, limit_bytes, limit_source)
+    _limit(findings, total, *min(limits, key=itemgetter(0), default=(None, MEMINFO)))
     if available is not None:
-        left = smaller(available * 1024, smaller(limit_bytes, free_bytes))
-        source = MEMINFO if left == available * 1024 else free_source if left == free_bytes else limit_source
-        findings.vital("ram_available_mb", (left or 0) // MIB, source)
+        free = [(max(0, level.limit - level.used), level.path) for level in levels if level.used is not None]
+        left, source = min([(available * 1024, MEMINFO), *free, *limits], key=itemgetter(0))
+        findings.vital("ram_available_mb", left // MIB, source)
     swap = sizes.get("SwapTotal")
     if swap is not None:
         findings.label("swap_mb", swap // KIB_PER_MIB, MEMINFO)
@@ -92,13 +84,6 @@ def available_kib(sizes: dict[str, int], total: int | None) -> int | None:
     pages = sizes.get("Active(file)", 0) + sizes.get("Inactive(file)", 0)
     # Half of the reclaimable slab, like the kernel's own estimate.
     return min(total, free + pages + sizes.get("SReclaimable", 0) // 2)
-
-
-def smaller(left: int | None, right: int | None) -> int | None:
-    """Returns the smaller of two limits, which may be None."""
-    if left is None or right is None:
-        return right if left is None else left
-    return min(left, right)
 
 
 def _limit(findings: Findings, total: int | None, limit_bytes: int | None, source: str) -> None:

@@ -7,7 +7,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from ..access.deadline import Work, run_all
 from ..access.findings import Findings
 from ..access.machine import DiskUsage, Facades, is_linux
-from ..access.reader import NOT_FOR_THIS_DEVICE, ProbeFiles, Reader
+from ..access.reader import MIB, NOT_FOR_THIS_DEVICE, ProbeFiles, Reader
 from .mounts import Mount, mount_at, mounts
 
 BLOCK = "/sys/class/block"
@@ -18,7 +18,6 @@ NUMBERS = "/sys/dev/block"
 USAGE_SECONDS = 2.0
 # Limit of devices under one file system, with LVM on RAID on partitions.
 STACK = 512
-MIB = 1024 * 1024
 
 # Names of block devices that are not disks: loop, memory, optical and floppy devices, and parts of disks.
 NOT_DISKS = re.compile(

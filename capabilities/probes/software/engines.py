@@ -8,7 +8,7 @@ from typing import cast
 from ..access.findings import Findings, FoundModel
 from ..access.http import HttpAnswer
 from ..access.machine import Facades, is_linux
-from ..access.reader import ProbeFiles, Reader
+from ..access.reader import MIB, ProbeFiles, Reader
 from .owners import is_trusted_process, is_trusted_server
 
 OLLAMA_PORT = 11434
@@ -17,7 +17,6 @@ LLAMA_MODELS = f"http://127.0.0.1:{LLAMA_SERVER_PORT}/v1/models"
 # Addresses that mean all interfaces -> the loopback address to ask.
 EVERYWHERE = {"0.0.0.0": "127.0.0.1", "::": "[::1]", "[::]": "[::1]", "": "127.0.0.1"}  # noqa: S104 - read, not bound
 OLLAMA_UNITS = ("/etc/systemd/system/ollama.service.d", "/etc/systemd/system", "/lib/systemd/system")
-MIB = 1024 * 1024
 # Limit of loaded models; no machine has more.
 MODELS = 64
 

@@ -5,7 +5,7 @@ prints features as in `labels.d`. A hook that fails, takes too long or prints to
 killed when it ends.
 """
 
-from collections.abc import Callable
+from functools import partial
 
 from ...values.values import CapValue
 from ..access.deadline import Work, run_all
@@ -29,7 +29,7 @@ def run_directory(reader: Reader, facades: Facades, directory: str) -> Findings:
             paths.append(path)
         else:
             findings.warn(path, "not run: it is not executable")
-    works = {f"hook {path}": Work(_runner(facades, path), HOOK_SECONDS + GRACE_SECONDS) for path in paths}
+    works = {f"hook {path}": Work(partial(_run, facades, path), HOOK_SECONDS + GRACE_SECONDS) for path in paths}
     for path, outcome in zip(paths, run_all(works).values(), strict=True):
         if outcome.answer is None:
             findings.warn(path, outcome.problem)
@@ -38,10 +38,6 @@ def run_directory(reader: Reader, facades: Facades, directory: str) -> Findings:
         findings.warnings.extend(found.warnings)
         add(findings, labels, path)
     return findings
-
-
-def _runner(facades: Facades, path: str) -> Callable[[], tuple[dict[str, CapValue], Findings]]:
-    return lambda: _run(facades, path)
 
 
 def _run(facades: Facades, path: str) -> tuple[dict[str, CapValue], Findings]:

@@ -5,7 +5,6 @@ warning with the file and the line or key; the rest still counts.
 """
 
 import datetime as dt
-import os
 import re
 import tomllib
 from collections.abc import Iterable, Iterator, Mapping
@@ -17,7 +16,7 @@ from ...values.errors import ValueRefused
 from ...values.labels import PREFIX, check_label_key
 from ...values.values import CapValue
 from ..access.findings import Findings
-from ..access.machine import Facades, FileStatus
+from ..access.machine import Facades, FileStatus, own_users
 from ..access.reader import ProbeFiles, Reader, reason
 
 # Limit in bytes of a file or hook output, as in node-feature-discovery.
@@ -79,7 +78,7 @@ def trusted(facades: Facades, path: str, findings: Findings) -> FileStatus | Non
     except OSError as error:
         findings.warn(path, reason(error))
         return None
-    ours = (0, getattr(os, "geteuid", lambda: 0)())
+    ours = own_users()
     if status.link_uid is not None and status.link_uid not in ours:
         findings.warn(path, f"not read: it is a link of user {status.link_uid}, wanted root or the agent's user")
         return None

@@ -5,10 +5,10 @@ the program is run with a deadline, without shell and input, and only if nobody 
 """
 
 import errno
-import os
 import posixpath
 import re
 from collections.abc import Callable
+from functools import partial
 from typing import cast
 
 import attrs
@@ -16,7 +16,7 @@ import attrs
 from ...values.labels import tool_label, tool_version_label
 from ..access.deadline import JobOutcome, Work, run_all
 from ..access.findings import Findings
-from ..access.machine import Facades
+from ..access.machine import Facades, own_users
 from ..access.programs import PROGRAM_SECONDS
 from ..access.reader import ProbeFiles, Reader
 from .engines import field, ollama_version
@@ -87,7 +87,7 @@ def probe(reader: Reader, facades: Facades) -> Findings:
         if path is not None:
             findings.label(tool_label(tool.name), True, path)
         if path is not None or tool.name in BY_SOCKET:
-            asked[f"version of {tool.name}"] = Work(_asker(files, facades, tool, path), PROGRAM_SECONDS + 1)
+            asked[f"version of {tool.name}"] = Work(partial(_version, files, facades, tool, path), PROGRAM_SECONDS + 1)
     for tool_name, outcome in run_all(asked).items():
         _note(findings, tool_name.removeprefix("version of "), outcome)
     return findings
@@ -111,10 +111,6 @@ def version_in(output: str, version_pattern: re.Pattern[str]) -> str | None:
     match = version_pattern.search(output)
     version = match[1].rstrip(".-+~") if match is not None else None
     return None if version in NO_VERSIONS else version
-
-
-def _asker(files: ProbeFiles, facades: Facades, tool: Tool, path: str | None) -> Callable[[], tuple[str, str] | None]:
-    return lambda: _version(files, facades, tool, path)
 
 
 def _version(files: ProbeFiles, facades: Facades, tool: Tool, path: str | None) -> tuple[str, str] | None:
@@ -191,5 +187,4 @@ def _is_trusted(facades: Facades, path: str) -> bool:
         status = facades.status(path)
     except OSError:
         return False
-    mine = status.uid in (0, getattr(os, "geteuid", lambda: 0)())
-    return mine and not status.mode & 0o022
+    return status.uid in own_users() and not status.mode & 0o022

@@ -114,9 +114,7 @@ def sensors(files: ProbeFiles) -> tuple[str, ...]:
 
 def hottest(files: ProbeFiles, paths: Iterable[str]) -> int | None:
     """Returns the highest temperature in whole degrees. Failed sensors are ignored."""
-    degrees = [files.integer(path, quiet=NOT_FOR_THIS_DEVICE) for path in paths]
-    known = [value // 1000 for value in degrees if value is not None and COLDEST <= value // 1000 <= HOTTEST]
-    return max(known, default=None)
+    return max((value // 1000 for path in paths if (value := _temperature(files, path))), default=None)
 
 
 @attrs.frozen
@@ -139,7 +137,7 @@ def thermal_limits(files: ProbeFiles, paths: Iterable[str]) -> tuple[ThermalLimi
             slowing, ending = _trips(files, path.removesuffix("/temp"))
         else:
             stem = path.removesuffix("_input")
-            slowing, ending = _limit(files, f"{stem}_crit"), _limit(files, f"{stem}_emergency")
+            slowing, ending = _temperature(files, f"{stem}_crit"), _temperature(files, f"{stem}_emergency")
         if slowing is not None or ending is not None:
             found.append(ThermalLimits(path, slowing, ending))
     return tuple(found)
@@ -149,8 +147,8 @@ def thermal_state(files: ProbeFiles, limits: Iterable[ThermalLimits]) -> str | N
     """Returns the state of the worst sensor; None when no sensor with a limit can be read."""
     worst: int | None = None
     for limit in limits:
-        value = files.integer(limit.path, quiet=NOT_FOR_THIS_DEVICE)
-        if value is None or not COLDEST <= value // 1000 <= HOTTEST:
+        value = _temperature(files, limit.path)
+        if value is None:
             continue
         first = min(bound for bound in (limit.slowing, limit.ending) if bound is not None)
         if limit.ending is not None and value >= limit.ending:
@@ -173,14 +171,14 @@ def _trips(files: ProbeFiles, zone: str) -> tuple[int | None, int | None]:
         kind = files.line(f"{zone}/trip_point_{number}_type", quiet=NOT_FOR_THIS_DEVICE)
         if kind is None:
             break
-        value = _limit(files, f"{zone}/trip_point_{number}_temp")
+        value = _temperature(files, f"{zone}/trip_point_{number}_temp")
         if value is not None and kind in SLOWING_TRIPS | ENDING_TRIPS:
             kinds[kind in SLOWING_TRIPS].append(value)
     return max(kinds[True], default=None), min(kinds[False], default=None)
 
 
-def _limit(files: ProbeFiles, path: str) -> int | None:
-    """Reads a temperature limit in 1/1000 C; None for 0 or a very high value, which mark an unused limit."""
+def _temperature(files: ProbeFiles, path: str) -> int | None:
+    """Reads a temperature in 1/1000 C; None for an implausible one, which marks a failed sensor or an unused limit."""
     value = files.integer(path, quiet=NOT_FOR_THIS_DEVICE)
     return value if value is not None and COLDEST <= value // 1000 <= HOTTEST else None
 

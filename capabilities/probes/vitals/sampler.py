@@ -12,9 +12,9 @@ import threading
 from ...values.values import CapValue
 from ..access.findings import Findings
 from ..access.machine import Facades, is_linux
-from ..access.reader import ProbeFiles, Reader
+from ..access.reader import MIB, ProbeFiles, Reader
 from ..host.cgroup import locate, memory_levels, memory_used
-from ..host.memory import MEMINFO, MIB, available_kib, smaller
+from ..host.memory import MEMINFO, available_kib
 from . import readings as vitals
 
 # Samples between two reads of sensors (firmware can take ms) and of CPU times (slow to print on many CPUs).
@@ -123,8 +123,8 @@ class Sampler:
         available = available_kib(sizes, sizes.get("MemTotal") or None)
         if available is None:
             return None
-        left: int | None = available * 1024
+        left = available * 1024
         for directory, version, limit in self._limits:
             used = memory_used(files, directory, version)
-            left = smaller(left, limit if used is None else max(0, limit - used))
-        return (left or 0) // MIB
+            left = min(left, limit if used is None else max(0, limit - used))
+        return left // MIB
