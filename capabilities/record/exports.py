@@ -23,7 +23,6 @@ FEATURE_FILE_BYTES = 64 * 1024
 # Formats that include the devices.
 WITH_DEVICES = frozenset({"slurm", "prometheus"})
 
-_NAME = re.compile(r"[A-Za-z0-9](?:[A-Za-z0-9_.-]*[A-Za-z0-9])?")
 _DNS = re.compile(r"[a-z0-9](?:[a-z0-9-]*[a-z0-9])?(?:\.[a-z0-9](?:[a-z0-9-]*[a-z0-9])?)*")
 
 
@@ -47,9 +46,8 @@ def export(record: NodeCapabilities, form: str, vitals: Mapping[str, CapValue] |
     return exported
 
 
-def _nfd(record: NodeCapabilities, vitals: Mapping[str, CapValue]) -> Exported:
+def _nfd(record: NodeCapabilities, _vitals: Mapping[str, CapValue]) -> Exported:
     """Exports a feature file for node-feature-discovery."""
-    del vitals
     lines = ["# exported by shoal; not a complete record"]
     size = len(lines[0]) + 1
     lossy: list[str] = []
@@ -64,17 +62,15 @@ def _nfd(record: NodeCapabilities, vitals: Mapping[str, CapValue]) -> Exported:
     return Exported("\n".join(lines) + "\n", tuple(lossy))
 
 
-def _kubernetes(record: NodeCapabilities, vitals: Mapping[str, CapValue]) -> Exported:
+def _kubernetes(record: NodeCapabilities, _vitals: Mapping[str, CapValue]) -> Exported:
     """Exports arguments of `kubectl label node NAME`, one on a line."""
-    del vitals
     pairs = list(_kubernetes_pairs(record))
     text = "".join(f"{pair}\n" for _, pair, _ in pairs if pair is not None)
     return Exported(text, tuple(key for key, _, whole in pairs if not whole))
 
 
-def _ray(record: NodeCapabilities, vitals: Mapping[str, CapValue]) -> Exported:
+def _ray(record: NodeCapabilities, _vitals: Mapping[str, CapValue]) -> Exported:
     """Exports the argument of `ray start --labels`. Ray uses the label syntax of Kubernetes."""
-    del vitals
     pairs = list(_kubernetes_pairs(record))
     kept = {key: pair for key, pair, _ in pairs if pair is not None and not pair.endswith("=")}
     lossy = tuple(key for key, _, whole in pairs if not whole or key not in kept)
@@ -108,13 +104,11 @@ def kubernetes_name(key: str) -> str:
 
 def kubernetes_value(text: str) -> str:
     """Returns a valid label value: at most 63 letters, digits, `-`, `_` and `.`. May be ""."""
-    fitted = re.sub(r"[^A-Za-z0-9_.-]+", "-", text)[:KUBERNETES_CHARACTERS].strip("-_.")
-    return fitted if not fitted or _NAME.fullmatch(fitted) else ""
+    return re.sub(r"[^A-Za-z0-9_.-]+", "-", text)[:KUBERNETES_CHARACTERS].strip("-_.")
 
 
-def _nomad(record: NodeCapabilities, vitals: Mapping[str, CapValue]) -> Exported:
+def _nomad(record: NodeCapabilities, _vitals: Mapping[str, CapValue]) -> Exported:
     """Exports a client configuration in HCL, with strings as values. Jobs use `${meta.shoal_cpu_count}`."""
-    del vitals
     names: dict[str, str] = {}
     lossy: list[str] = []
     for key, value in record.labels.items():
@@ -130,9 +124,8 @@ def _nomad(record: NodeCapabilities, vitals: Mapping[str, CapValue]) -> Exported
     return Exported("\n".join(["client {", "  meta {", *lines, "  }", "}"]) + "\n", tuple(lossy))
 
 
-def _slurm(record: NodeCapabilities, vitals: Mapping[str, CapValue]) -> Exported:
+def _slurm(record: NodeCapabilities, _vitals: Mapping[str, CapValue]) -> Exported:
     """Exports a node's line of slurm.conf: sizes, GPUs as generic resources, other labels as features."""
-    del vitals
     name = _word(_plain(record.get("hostname", "localhost") or "localhost"))
     features, lossy = _slurm_features(record)
     fields = [f"NodeName={name}", *_slurm_sizes(record)]
@@ -185,9 +178,8 @@ def _slurm_resources(record: NodeCapabilities) -> list[str]:
     return [f"{resource}:{count}" for resource, count in sorted(counts.items())]
 
 
-def _htcondor(record: NodeCapabilities, vitals: Mapping[str, CapValue]) -> Exported:
+def _htcondor(record: NodeCapabilities, _vitals: Mapping[str, CapValue]) -> Exported:
     """Exports attributes of a machine ClassAd, as a startd cron hook prints them. Their names ignore case."""
-    del vitals
     lines: list[str] = []
     lossy: list[str] = []
     seen: set[str] = set()

@@ -89,11 +89,15 @@ class NodeCapabilities:
     @property
     def digest(self) -> bytes:
         """Returns a hash of 8 bytes over the canonical bytes (blake2b)."""
-        return digest_record(self)
+        return hashlib.blake2b(_pack(self), digest_size=DIGEST_BYTES).digest()
 
     def to_wire(self) -> bytes:
         """Encodes the record as canonical bytes. Raises RecordError when it is too large to be sent."""
-        return encode_record(self)
+        data = _pack(self)
+        if len(data) > MAX_RECORD_BYTES:
+            problem = f"{len(data)} bytes on the wire; at most {MAX_RECORD_BYTES}: set fewer or shorter labels"
+            raise RecordError(path="record", problem=problem)
+        return data
 
     @classmethod
     def from_wire(cls, data: bytes) -> "NodeCapabilities":
@@ -154,19 +158,6 @@ _GROUP_MEMORY = "memory_mb"
 
 Name = int | str
 Read = TypeVar("Read")
-
-
-def encode_record(record: NodeCapabilities) -> bytes:
-    """Encodes a record. Raises RecordError above `MAX_RECORD_BYTES`."""
-    data = _pack(record)
-    if len(data) > MAX_RECORD_BYTES:
-        problem = f"{len(data)} bytes on the wire; at most {MAX_RECORD_BYTES}: set fewer or shorter labels"
-        raise RecordError(path="record", problem=problem)
-    return data
-
-
-def digest_record(record: NodeCapabilities) -> bytes:
-    return hashlib.blake2b(_pack(record), digest_size=DIGEST_BYTES).digest()
 
 
 def _pack(record: NodeCapabilities) -> bytes:

@@ -11,7 +11,7 @@ from types import MappingProxyType
 import attrs
 
 from .errors import ValueRefused
-from .labels import Form, LabelDefinition, Role
+from .labels import LabelDefinition, Role, uncoded
 from .values import CapValue, Kind, check_bool, check_int, check_str
 
 # Limit of devices in a group, far above real machines. It keeps sums small for hostile records.
@@ -22,44 +22,17 @@ MAX_GROUPS = 64
 KIND_PATTERN = re.compile(r"[a-z][a-z0-9_]{0,31}")
 
 # The fields that a `Devices` term can use: `gpu[vram_mb>=24GB, compute>=8.9]`.
-DEVICE_FIELDS: Mapping[str, LabelDefinition] = MappingProxyType(
-    {
-        definition.name: definition
-        for definition in (
-            LabelDefinition(name="vendor", kind=Kind.STR, meaning="maker: nvidia, amd, intel ...", role=Role.DEVICE),
-            LabelDefinition(name="model", kind=Kind.STR, meaning="model as a slug: a100-sxm4-80gb", role=Role.DEVICE),
-            LabelDefinition(
-                name="vram_mb",
-                kind=Kind.INT,
-                meaning="memory of one device; unknown when it is the machine's",
-                unit="MiB",
-                form=Form.MEBIBYTES,
-                role=Role.DEVICE,
-            ),
-            LabelDefinition(
-                name="compute",
-                kind=Kind.INT,
-                meaning="compute capability: 8.9 is 809",
-                unit="a*100+b",
-                form=Form.HUNDREDS,
-                role=Role.DEVICE,
-            ),
-            LabelDefinition(name="numa", kind=Kind.INT, meaning="NUMA node of the device", role=Role.DEVICE),
-            LabelDefinition(name="mig", kind=Kind.BOOL, meaning="an instance of a divided GPU", role=Role.DEVICE),
-            LabelDefinition(
-                name="unified", kind=Kind.BOOL, meaning="shares the memory of the machine", role=Role.DEVICE
-            ),
-            LabelDefinition(
-                name="memory_mb",
-                kind=Kind.INT,
-                meaning="memory that a job can use on one device, its own or shared",
-                unit="MiB",
-                form=Form.MEBIBYTES,
-                role=Role.DEVICE,
-            ),
-        )
-    }
+_FIELDS = (
+    ("vendor", Kind.STR, "", "maker: nvidia, amd, intel ..."),
+    ("model", Kind.STR, "", "model as a slug: a100-sxm4-80gb"),
+    ("vram_mb", Kind.INT, "MiB", "memory of one device; unknown when it is the machine's"),
+    ("compute", Kind.INT, "a*100+b", "compute capability: 8.9 is 809"),
+    ("numa", Kind.INT, "", "NUMA node of the device"),
+    ("mig", Kind.BOOL, "", "an instance of a divided GPU"),
+    ("unified", Kind.BOOL, "", "shares the memory of the machine"),
+    ("memory_mb", Kind.INT, "MiB", "memory that a job can use on one device, its own or shared"),
 )
+DEVICE_FIELDS: Mapping[str, LabelDefinition] = uncoded(_FIELDS, Role.DEVICE)
 
 
 def check_kind(kind: object, path: str = "kind") -> str:

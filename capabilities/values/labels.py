@@ -247,7 +247,8 @@ def _all_labels() -> dict[str, LabelDefinition]:
     return {definition.name: definition for definition in definitions}
 
 
-def _unlabelled(table: Iterable[tuple[str, Kind, str, str]], role: Role) -> Mapping[str, LabelDefinition]:
+def uncoded(table: Iterable[tuple[str, Kind, str, str]], role: Role) -> Mapping[str, LabelDefinition]:
+    """Returns well-known names that have no code, from rows of name, type, unit and meaning."""
     definitions = (
         LabelDefinition(name=name, kind=kind, meaning=meaning, unit=unit, form=form_for(name, unit), role=role)
         for name, kind, unit, meaning in table
@@ -259,9 +260,9 @@ LABELS: Mapping[str, LabelDefinition] = MappingProxyType(_all_labels())
 BY_CODE: Mapping[int, LabelDefinition] = MappingProxyType(
     {definition.code: definition for definition in LABELS.values() if definition.code is not None}
 )
-VITALS: Mapping[str, LabelDefinition] = _unlabelled(_VITALS, Role.VITAL)
-ENGINES: Mapping[str, LabelDefinition] = _unlabelled(_ENGINES, Role.ENGINE)
-NODE_FACTS: Mapping[str, LabelDefinition] = _unlabelled(_NODE, Role.NODE)
+VITALS: Mapping[str, LabelDefinition] = uncoded(_VITALS, Role.VITAL)
+ENGINES: Mapping[str, LabelDefinition] = uncoded(_ENGINES, Role.ENGINE)
+NODE_FACTS: Mapping[str, LabelDefinition] = uncoded(_NODE, Role.NODE)
 
 
 # Prefix of keys for published runtimes (`requirement.runtime_keys`). No label may begin with it.
