@@ -65,7 +65,9 @@ class _RequirementParser(Scanner):
     def requirement(self) -> PlacementRequirement:
         constraints: list[Constraint] = []
         if self.peek():
-            constraints = self.either(depth=0, in_device=False)
+            start = self.at
+            found = self.either(depth=0, in_device=False)
+            constraints = found[0] if len(found) == 1 else self.build(start, lambda: terms.AnyOf(found))
         if self.peek():
             self.unexpected("',' or the end")
         try:
@@ -73,15 +75,12 @@ class _RequirementParser(Scanner):
         except RequirementError as error:
             self.fail(str(error), at=0, hint="ask for less, or use several requirements")
 
-    def either(self, *, depth: int, in_device: bool) -> list[Constraint]:
-        """Parses alternatives joined by `or` into an `AnyOf`. Without an `or`, returns the terms unwrapped."""
-        start = self.skip()
+    def either(self, *, depth: int, in_device: bool) -> list[list[Constraint]]:
+        """Parses alternatives joined by `or`."""
         alternatives = [self.together(depth=depth, in_device=in_device)]
         while self.take_or():
             alternatives.append(self.together(depth=depth, in_device=in_device))
-        if len(alternatives) == 1:
-            return alternatives[0]
-        return self.build(start, lambda: terms.AnyOf(alternatives))
+        return alternatives
 
     def together(self, *, depth: int, in_device: bool) -> list[Constraint]:
         found = self.term(depth=depth, in_device=in_device)
@@ -127,9 +126,7 @@ class _RequirementParser(Scanner):
         if depth > MAX_DEPTH:
             self.fail(f"parentheses nest deeper than {MAX_DEPTH}", hint="write out the alternatives")
         self.at += 1
-        alternatives = [self.together(depth=depth, in_device=in_device)]
-        while self.take_or():
-            alternatives.append(self.together(depth=depth, in_device=in_device))
+        alternatives = self.either(depth=depth, in_device=in_device)
         self.expect(")", "',', '|' or ')'")
         return self.build(start, lambda: terms.AnyOf(alternatives))
 
@@ -186,10 +183,8 @@ class _RequirementParser(Scanner):
 
     def same_field(self) -> str | None:
         """Parses `same(field)` if it comes next, and returns the field."""
-        found = _SAME.match(self.text, self.at)
-        if found is None:
+        if self.take_match(_SAME) is None:
             return None
-        self.at = found.end()
         field_at = self.skip()
         field = self.word("a field")
         self.check_field(field, field_at, in_device=True)

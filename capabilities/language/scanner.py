@@ -49,47 +49,40 @@ class Scanner:
 
     def take_in(self) -> str:
         """Reads the beginning of a list. Returns `in`, `not in`, or "" if there is none."""
-        found = self._passed(_IN)
+        found = self.take_match(_IN)
         return "" if found is None else "in" if found[1].lower() == "in" else "not in"
 
     def take_and(self) -> bool:
-        self.skip()
-        return self._passed(_AND) is not None
+        return self.take_match(_AND) is not None
 
     def take_or(self) -> bool:
-        self.skip()
-        return self._passed(_OR) is not None
+        return self.take_match(_OR) is not None
 
     def take_negations(self) -> bool:
         """Reads all `!` and `not`. Returns True if their number is odd."""
         odd = False
-        while True:
-            start = self.skip()
-            if _LABEL_NOT.match(self.text, start):
-                return odd
-            if self._passed(_NOT) is None:
-                return odd
+        while not _LABEL_NOT.match(self.text, self.skip()) and self.take_match(_NOT):
             odd = not odd
+        return odd
 
     def range_ends(self, *, after_sign: bool = False) -> tuple[str, str, int, int] | None:
         """Reads a range. Returns both ends with their positions. `v1..v2` after `=` is a plain word."""
         if after_sign and self.peek() == "v":
             return None
-        self.skip()
-        found = self._passed(_RANGE)
+        found = self.take_match(_RANGE)
         return None if found is None else (found[1], found[2], found.start(1), found.start(2))
 
-    def _passed(self, pattern: re.Pattern[str]) -> re.Match[str] | None:
-        found = pattern.match(self.text, self.at)
+    def take_match(self, pattern: re.Pattern[str]) -> re.Match[str] | None:
+        """Skips blanks, and reads the pattern if it comes next."""
+        found = pattern.match(self.text, self.skip())
         if found is not None:
             self.at = found.end()
         return found
 
     def word(self, wanted: str) -> str:
-        found = _WORD.match(self.text, self.skip())
+        found = self.take_match(_WORD)
         if found is None:
             self.unexpected(wanted)
-        self.at = found.end()
         return found[0]
 
     def bare(self, wanted: str, *, wild: bool = False) -> str:

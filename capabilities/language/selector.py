@@ -50,7 +50,7 @@ class _Selector(Scanner):
             while self.take(","):
                 terms.append(self.term())
         if self.peek():
-            self.refuse("',' or the end")
+            self.unexpected("',' or the end")
         try:
             return PlacementRequirement(terms)
         except RequirementError as error:
@@ -68,10 +68,8 @@ class _Selector(Scanner):
             self.fail(str(error), at=start, hint=_TERMS)
 
     def compared(self, key: str) -> Constraint:
-        self.skip()
-        listed = _LIST.match(self.text, self.at)
+        listed = self.take_match(_LIST)
         if listed is not None:
-            self.at = listed.end()
             values = self.values(key)
             return OneOf(key, values) if listed[1] == "in" else NotOneOf(key, values)
         found = _OPERATOR.match(self.text, self.at)
@@ -90,18 +88,16 @@ class _Selector(Scanner):
         return Equals(key, values[0]) if len(values) == 1 else OneOf(key, values)
 
     def key(self) -> str:
-        found = _KEY.match(self.text, self.skip())
+        found = self.take_match(_KEY)
         if found is None:
-            self.refuse("a key")
-        self.at = found.end()
+            self.unexpected("a key")
         return _own_key(found[0])
 
     def values(self, key: str) -> list[CapValue]:
         found = _readings(key, self.value())
         while self.take(","):
             found += _readings(key, self.value())
-        if not self.take(")"):
-            self.refuse("',' or ')'")
+        self.expect(")", "',' or ')'")
         return found
 
     def value(self) -> str:
@@ -125,7 +121,7 @@ class _Selector(Scanner):
             self.fail(f"wanted a whole number, found {shown(raw)}", at=start, hint=f"such as {key}>5")
         return number
 
-    def refuse(self, wanted: str) -> NoReturn:
+    def unexpected(self, wanted: str) -> NoReturn:
         found = self.peek()
         hint = "values have no quotes in a selector" if found and found in "\"'" else _TERMS
         self.fail(f"wanted {wanted}, " + (f"found {shown(found)}" if found else "but the text ends"), hint=hint)

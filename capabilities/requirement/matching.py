@@ -91,14 +91,6 @@ def most(term: Devices, kept: Sequence[Constraint], record: "NodeCapabilities") 
     return low
 
 
-@attrs.define
-class _Class:
-    """The device groups that share one value in the field of a `same` term. `members`: their indexes in the record."""
-
-    value: CapValue
-    members: set[int] = attrs.field(factory=set[int])
-
-
 class _Search:
     """A backtracking search that assigns device groups to demands. Bit i of `masks[g]`: group g can serve demand i."""
 
@@ -115,16 +107,16 @@ class _Search:
         classes = {i: self._classes(i, masks) for i in together}
         return self._assign(together, classes, masks, first=0)
 
-    def _classes(self, demand: int, masks: list[int]) -> list[_Class]:
+    def _classes(self, demand: int, masks: list[int]) -> list[set[int]]:
+        """Returns the indexes of the groups that can serve a `same` demand: one set for each value of its field."""
         field = self.demands[demand].same or ""
-        found: dict[CapValue, _Class] = {}
+        found: dict[CapValue, set[int]] = {}
         for position, (mask, group) in enumerate(zip(masks, self.groups, strict=True)):
             if mask >> demand & 1:
-                value = group.facts[field]
-                found.setdefault(value, _Class(value)).members.add(position)
+                found.setdefault(group.facts[field], set()).add(position)
         return list(found.values())
 
-    def _assign(self, pending: list[int], classes: dict[int, list[_Class]], masks: list[int], first: int) -> bool:
+    def _assign(self, pending: list[int], classes: dict[int, list[set[int]]], masks: list[int], first: int) -> bool:
         """Returns True if each pending `same` demand can get a class of groups so that all demands fit.
 
         `first`: index of the first class to try; this skips permutations of equal demands.
@@ -136,7 +128,7 @@ class _Search:
         demand, rest = pending[0], pending[1:]
         equal = bool(rest) and self.demands[rest[0]] == self.demands[demand]
         for number in range(first, len(classes[demand])):
-            members = classes[demand][number].members
+            members = classes[demand][number]
             narrowed = [mask if at in members else mask & ~(1 << demand) for at, mask in enumerate(masks)]
             if self._assign(rest, classes, narrowed, first=number if equal else 0):
                 return True

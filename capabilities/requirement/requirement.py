@@ -53,7 +53,7 @@ class PlacementRequirement:
         )
         object.__setattr__(self, "plain", plain)
         object.__setattr__(self, "joint", tuple(term for term in self.constraints if device_terms(term)))
-        keys = frozenset(_keys(self.constraints))
+        keys = frozenset(term.key for term in all_terms(self.constraints))
         of_nodes = frozenset(filter(is_node_key, keys))
         object.__setattr__(self, "node_keys", of_nodes)
         object.__setattr__(self, "label_keys", keys - of_nodes)
@@ -172,13 +172,14 @@ class PlacementRequirement:
         return write_terms(self.constraints)
 
 
-def _keys(constraints: Iterable[Constraint]) -> Iterator[str]:
+def all_terms(constraints: Iterable[Constraint]) -> Iterator[Constraint]:
+    """Yields all terms, also those in alternatives, but not those inside device terms."""
     for term in constraints:
         if isinstance(term, terms.AnyOf):
             for alternative in term.alternatives:
-                yield from _keys(alternative)
+                yield from all_terms(alternative)
         else:
-            yield term.key
+            yield term
 
 
 # A requirement as plain lists, for the socket: `[["min_int", "ram_mb", 4096], ["any_of", [...], [...]]]`.

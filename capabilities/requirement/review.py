@@ -14,8 +14,8 @@ from ..values.quoting import quote
 from ..values.values import CapValue, Kind, kind_of
 from .format import write_term, write_value
 from .patterns import Glob
-from .requirement import PlacementRequirement
-from .terms import AnyOf, Constraint, Devices, Equals, HasLabel, MaxInt, MinInt, NotEquals, OneOf
+from .requirement import PlacementRequirement, all_terms
+from .terms import Constraint, Devices, Equals, HasLabel, MaxInt, MinInt, NotEquals, OneOf
 from .versions import VersionBound
 
 # The states of a node in `node.state`. The enumeration is in placement, which this package must not import.
@@ -71,23 +71,13 @@ def review(requirement: PlacementRequirement, records: Iterable[NodeCapabilities
 
     Without records, there are no warnings about unknown keys.
     """
-    terms = list(_all_terms(requirement.constraints))
+    terms = list(all_terms(requirement.constraints))
     known = _survey({term.key for term in terms if not isinstance(term, Devices)}, list(records))
     found: dict[tuple[WarningKind, str], RequirementWarning] = {}
     for term in terms:
         for warning in _device_warnings(term, known) if isinstance(term, Devices) else _label_warnings(term, known):
             found.setdefault((warning.kind, warning.key), warning)
     return tuple(found.values())
-
-
-def _all_terms(terms: Iterable[Constraint]) -> Iterator[Constraint]:
-    """Yields all terms, also those in alternatives, but not those inside device terms."""
-    for term in terms:
-        if isinstance(term, AnyOf):
-            for alternative in term.alternatives:
-                yield from _all_terms(alternative)
-        else:
-            yield term
 
 
 def _survey(keys: set[str], records: list[NodeCapabilities]) -> _Known:
@@ -217,7 +207,7 @@ def _device_warnings(term: Devices, known: _Known) -> Iterator[RequirementWarnin
         closest = nearest(term.kind, known.devices)
         text = f"no known node has a device of kind {term.kind}"
         yield RequirementWarning(kind=WarningKind.UNKNOWN_DEVICE, key=term.kind, text=text, nearest=closest)
-    for inside in _all_terms(term.where):
+    for inside in all_terms(term.where):
         yield from _unit_warnings(inside, f"{term.kind}.{inside.key}", write_term(inside, in_device=True))
         asked, field = asked_types(inside), DEVICE_FIELDS[inside.key]
         if asked and field.kind not in asked:
