@@ -142,7 +142,7 @@ class RunningAgent:
     def clock_warning(self) -> str:
         ahead = self._parts.roster.clocks_ahead(self.wall_step)
         offset = apart(ahead_of_peers([seconds for node, seconds in ahead.items() if node != self.node_id]))
-        return f"the clock of this machine is {offset}, compared with its peers'" if told else ""
+        return f"the clock of this machine is {offset}, compared with its peers'" if offset else ""
 
     def next_seed(self) -> int:
         return request_seed(self.node_id, next(self._placements)) >> (64 - SEED_BITS)

@@ -118,9 +118,9 @@ class Prober:
         # News for a member that probably does not exist would be lost, and would flood the owner of its address.
         if self._is_swept(entry, now):
             return ping
-        room = PAYLOAD_BYTES - wire.PING_BYTES - VITALS_BYTES - len(self._core.origin())
-        news = self._broadcast.fill(room)
-        return b"".join((ping, *news, *self._relay.fill(room - sum(map(len, news)), now)))
+        free_bytes = PAYLOAD_BYTES - wire.PING_BYTES - VITALS_BYTES - len(self._core.origin())
+        news = self._broadcast.fill(free_bytes)
+        return b"".join((ping, *news, *self._relay.fill(free_bytes - sum(map(len, news)), now)))
 
     def _is_swept(self, entry: Entry, now: float) -> bool:
         return is_silent(entry, now) and self._sweep.is_running

@@ -159,7 +159,7 @@ class Refutation:
         """Sends the ping of this identity check, unless the check has ended."""
         core, claim = self._core, self._doubted
         if claim is not None and claim.address is not None and number == self._check_request:
-            target = Claim(core.identity.node_id, claim.generation, claim.incarnation, Rank.ALIVE)
+            target = LivenessClaim(core.identity.node_id, claim.generation, claim.incarnation, Rank.ALIVE)
             core.send(core.ping(target, number, now), claim.address)
 
     def acked(self, ack: Ack, now: float) -> bool:

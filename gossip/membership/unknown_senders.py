@@ -10,7 +10,7 @@ from __future__ import annotations
 
 from ..state.core import Core
 from ..state.rate_limits import RateLimit
-from ..values.member import Address, Claim, Rank
+from ..values.member import Address, LivenessClaim, Rank
 from ..wire import codec as wire
 from ..wire.messages import ANYONE, Ack, Flag, Message, NotMe, PingRequest
 
@@ -73,7 +73,7 @@ class UnknownSenders:
 
     def proof_ping(self, number: int, now: float) -> bytes:
         """Returns a ping, as short as possible, to an address whose node id is unknown."""
-        return self._core.ping(Claim(ANYONE, 0, 0, Rank.ALIVE), number, now, with_vitals=False)
+        return self._core.ping(LivenessClaim(ANYONE, 0, 0, Rank.ALIVE), number, now, with_vitals=False)
 
     def ask_for_proof(self, address: Address, free_bytes: int, now: float) -> None:
         """Pings an unknown sender to prove its address, if the ping needs at most `free_bytes` bytes."""

@@ -214,7 +214,7 @@ class Core:
         summary = Summary(version, digest, table.hash, bucket, table.buckets[bucket])
         return wire.opening(kind, request, self.sender_claim, flags, summary)
 
-    def ping(self, target: Claim, request: int, now: float, *, with_vitals: bool = True) -> bytes:
+    def ping(self, target: LivenessClaim, request: int, now: float, *, with_vitals: bool = True) -> bytes:
         """Packs a ping that tells its target this claim about it. The caller may append items."""
         opening = self.opening(wire.PING, request, now)
         aim = wire.aim(target.node_id, target.generation, target.rank, target.incarnation)
