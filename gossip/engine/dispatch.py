@@ -10,7 +10,7 @@ from collections.abc import Callable, Iterable
 from ..state.core import Core
 from ..state.entry import NEVER
 from ..state.rate_limits import RateLimit
-from ..sync.datagram_sync import PagedSync
+from ..sync.datagram_sync import EMPTY_PAGE_BYTES, PagedSync
 from ..values.effects import AnswerCall, Isolation, Outcome, Purpose, Token
 from ..values.member import Address
 from ..wire import codec as wire
@@ -226,8 +226,9 @@ class Dispatch:
         free_bytes = min(free_bytes, PAYLOAD_BYTES)
         known = parts.unknown_senders.is_trusted(page)
         if not known:
-            parts.unknown_senders.ask_for_proof(source, free_bytes, now)
-            free_bytes -= wire.PING_BYTES + len(self._core.origin()) + self._core.frames.overhead
+            free_bytes -= self._core.frames.overhead
+            parts.unknown_senders.ask_for_proof(source, free_bytes - EMPTY_PAGE_BYTES, now)
+            free_bytes -= wire.PING_BYTES + len(self._core.origin())
         self._core.send(parts.datagram_sync.serve(page, free_bytes, now, busy=busy, merge=known), source)
         if known:
             self._met()

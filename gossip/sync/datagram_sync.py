@@ -38,6 +38,8 @@ _MOST_SESSIONS = 4
 # Limit of pages in one sync, in case a peer never sends the last page. A table of 10 000 nodes needs fewer.
 _MOST_PAGES = 20_000
 _ROWS, _SECTIONS, _END = range(3)
+# Bytes of a first reply without any row. The shortest valid request has the same size.
+EMPTY_PAGE_BYTES = wire.HEADER_BYTES + items.HASHES_BYTES + items.POSITION_BYTES
 BEGIN, END = SyncPosition(), SyncPosition(_END)
 
 

@@ -53,6 +53,7 @@ _REFUSED = struct.Struct(">H")
 _POSITION = struct.Struct(">B16sB")
 _VIEW = struct.Struct(">QIB")
 _VIEW_REFUSED = 4  # beside the two bits of the rank
+HASHES_BYTES = ITEM_HEADER + _HASHES.size
 POSITION_BYTES = ITEM_HEADER + _POSITION.size
 SECTION_OVERHEAD = ITEM_HEADER + _SECTION.size
 

@@ -180,3 +180,11 @@ def test_a_source_that_no_row_may_hold_does_not_become_an_address(kit, source):
     node.receive(kit.gossip(2, incarnation=1), source, 1.0)
     assert kit.opened(node.publish(1, b"record", 1.0))
     assert node.member(kit.id(2)).address == kit.address(2)
+
+
+@pytest.mark.parametrize("padding", [0, 20, 60, 100, 150, 400])
+def test_a_short_page_and_its_proof_together_stay_within_the_request(kit, node, padding):
+    body = (items.pack_position(SyncPosition()), items.pack_hashes([0] * 64), items.pack_padding(padding))
+    request = kit.frames.wrap(wire.message(wire.PAGE, kit.speaker(9), body, request=7))
+    sent = [effect.data for effect in node.receive(request, VICTIM, 1.0) if isinstance(effect, Send)]
+    assert 0 < sum(map(len, sent)) <= len(request)
