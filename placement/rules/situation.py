@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import copy
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from typing import TYPE_CHECKING
 
@@ -90,29 +89,37 @@ class Situation:
 
     def instead(self, requirement: PlacementRequirement) -> Situation:
         """Returns a copy whose task has this requirement, for trying a fallback."""
+        return self._with(attrs.evolve(self.task, requirement=requirement), self._capabilities_of, self._matching)
+
+    def among(self, nodes: Sequence[NodeRecord | NodeFacts]) -> Situation:
+        """Returns the situation with the node names in its options resolved against `nodes`, if not yet resolved."""
+        if self._matching is not None or not self.options.nodes_named:
+            return self
+        matching = _matching_in(nodes)
+
+        def capabilities_of(word: str) -> NodeCapabilities | None:
+            matches = matching(word)
+            return matches[0].capabilities if len(matches) == 1 else None
+
+        return self._with(self.task, self._capabilities_of or capabilities_of, matching)
+
+    def _with(self, task: Task, capabilities_of: CapabilitiesOf | None, matching: Matching | None) -> Situation:
         return Situation(
-            attrs.evolve(self.task, requirement=requirement),
+            task,
             self.state,
             self.policy,
             now=self.now,
             options=self.options,
             query=self.query,
-            capabilities_of=self._capabilities_of,
-            matching=self._matching,
+            capabilities_of=capabilities_of,
+            matching=matching,
         )
-
-    def among(self, nodes: Sequence[NodeRecord | NodeFacts]) -> Situation:
-        """Returns the situation with the names in `options.avoid` resolved against `nodes`, if not yet resolved."""
-        if self._matching is not None or not self.options.avoid:
-            return self
-        bound = copy.copy(self)
-        bound._matching = matching = NodeNames(lambda: nodes, {node.node_id: node for node in nodes}.get).matching  # noqa: SLF001 - the same class
-        bound.avoided = _ids(self.options.avoid, matching)
-        return bound
 
     def avoids(self, node: NodeRecord | NodeFacts) -> bool:
         """Returns True if `options.avoid` names the node. Unresolved names are matched against this node alone."""
-        return (node.node_id or node.name) in (self if self._matching else self.among((node,))).avoided
+        is_resolved = self._matching is not None or not self.options.avoid
+        avoided = self.avoided if is_resolved else _ids(self.options.avoid, _matching_in((node,)))
+        return (node.node_id or node.name) in avoided
 
     def observation(self, node: NodeFacts) -> Observation | None:
         """Returns the fresh observation of this task on the node."""
@@ -121,6 +128,10 @@ class Situation:
     def failure(self, node: NodeFacts) -> FailureRecord | None:
         """Returns the active failure record that takes precedence for the task's class of work on the node."""
         return None if self.deciding is None else self.deciding.of(node.key)
+
+
+def _matching_in(nodes: Sequence[NodeRecord | NodeFacts]) -> Matching:
+    return NodeNames(lambda: nodes, {node.node_id: node for node in nodes}.get).matching
 
 
 def _ids(words: Iterable[str], matching: Matching) -> frozenset[str]:

@@ -69,3 +69,16 @@ def test_anti_affinity_and_explanations_use_the_rule(view, now):
     explanation = placement.explain_find(view, ANY, now=now, options=options, node="CAFE0")
     assert ids(explanation.chosen) == {"cafe03"}
     assert (explanation.why_not.rank, explanation.hints) == (1, ())
+
+
+@pytest.mark.parametrize(
+    "options",
+    [
+        Options(anti_affinity=AntiAffinity(label="rack", apart_from=("cache", "cafe"))),
+        Options(spread=placement.Spread(label="rack", placed=("cache", "cafe"))),
+    ],
+)
+def test_placed_nodes_count_with_and_without_a_view(view, now, options):
+    facts, situation = [placement.facts_of(record, "") for record in view], Situation(Task(), now=now, options=options)
+    assert ids(placement.place(view, Task(), now=now, options=options).chosen) <= {"abcd01", "abcd02"}
+    assert ids(placement.select_best_node(facts, situation).chosen) in ({"abcd01"}, {"abcd02"})
