@@ -86,7 +86,10 @@ amount_mb: Check = amount(_MAX_MB)
 
 @lru_cache(_HELD)
 def _parsed(text: str) -> PlacementRequirement:
-    asked = parse_requirement(text)
+    return _validated(parse_requirement(text))
+
+
+def _validated(asked: PlacementRequirement) -> PlacementRequirement:
     asked.validate()
     return asked
 
@@ -107,7 +110,7 @@ def requirement_of(value: object, path: str) -> PlacementRequirement:
     if isinstance(value, str):
         value = _text(value, path)
     try:
-        return _parsed(value) if isinstance(value, str) else PlacementRequirement.from_wire(value)
+        return _parsed(value) if isinstance(value, str) else _validated(PlacementRequirement.from_wire(value))
     except CapabilityError as error:
         raise ValueRefused(path, f"a requirement ({error})", value) from error
 

@@ -146,3 +146,10 @@ def test_a_policy_is_named_and_its_rules_can_be_switched_off():
 def test_a_superscript_is_no_amount():
     with pytest.raises(ValueRefused):
         amount_mb("²", "memory")
+
+
+def test_a_contradiction_is_refused_as_text_and_as_lists():
+    asked = PlacementRequirement().min_int("ram_mb", 8).max_int("ram_mb", 4)
+    for form in (str(asked), asked.to_wire()):
+        with pytest.raises(ValueRefused, match="ram_mb"):
+            task_from_map({"requirement": form}, "task")
