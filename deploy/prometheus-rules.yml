@@ -29,7 +29,7 @@ groups:
         for: 1m
         labels: {severity: critical}
         annotations:
-          summary: "no other node reaches {{ $labels.instance }} at the address that it tells"
+          summary: "No other node reaches {{ $labels.instance }} at its announced address"
           todo: "shoal doctor on that machine; set gossip.advertise, or open the gossip port, UDP and TCP"
       - alert: ShoalNotJoined
         expr: shoal_joined == 0 and on() count(shoal_joined) > 1
