@@ -1,7 +1,9 @@
 """Folders and modules stay small, a class name has one meaning, and only one module knows all rooms."""
 
+import ast
 import re
 from collections import Counter
+from importlib.util import resolve_name
 from pathlib import Path
 
 import grimp
@@ -49,3 +51,29 @@ def test_only_the_composition_knows_all_rooms_of_the_agent():
 
     found = {module for module in graph.modules if rooms(module) >= {"node", "cluster", "net"}}
     assert found == {"shoal.agent.daemon.parts"}, "move the code into its room, and connect it in daemon/parts.py"
+
+
+def imports_at_run_time(node):
+    if isinstance(node, ast.ImportFrom):
+        yield node
+    elif not (isinstance(node, ast.If) and ast.unparse(node.test) == "TYPE_CHECKING"):
+        for child in ast.iter_child_nodes(node):
+            yield from imports_at_run_time(child)
+
+
+def source(line, path):
+    package = ".".join(("shoal", *path.relative_to(TREE).parent.parts))
+    return resolve_name("." * line.level + (line.module or ""), package)
+
+
+def test_no_module_of_the_agent_imports_upwards_through_the_public_names():
+    """The layers contract ignores the lazy imports of `shoal.agent`, so it would miss `from .. import open_agent`."""
+    found = {
+        alias.name
+        for path in modules("agent")
+        for line in imports_at_run_time(ast.parse(path.read_text()))
+        if source(line, path) == "shoal.agent"
+        for alias in line.names
+        if not (TREE / "agent" / f"{alias.name}.py").exists()
+    }
+    assert found == {"__version__"}, "import a name from the module that defines it"
