@@ -17,7 +17,7 @@ def pyright(tmp_path, *arguments):
     for each in PACKAGES:
         shutil.copytree(TREE / each, tmp_path / "shoal" / each, ignore=shutil.ignore_patterns("__pycache__"))
     return subprocess.run(
-        ["pyright", *arguments],
+        [sys.executable, "-m", "pyright", *arguments],
         cwd=tmp_path,
         env={**os.environ, "PYTHONPATH": str(tmp_path)},
         capture_output=True,

@@ -86,6 +86,16 @@ def test_with_the_socket_unit_clients_wait_for_an_agent_instead_of_being_refused
     assert run_of(debian)
 
 
+def test_a_user_may_ask_the_agent_after_usermod(debian):
+    install(debian)
+    debian.run("useradd", "ada")
+    members = ("sh", "-c", "setpriv --reuid=ada --regid=ada --init-groups shoal members >/dev/null 2>&1; echo $?")
+    assert debian.run(*members) == "77\n"
+    debian.run("usermod", "-aG", "shoal", "ada")
+    assert debian.run(*members) == "0\n"
+    debian.run("userdel", "ada")
+
+
 def test_removed_it_is_gone_and_comes_back_as_the_same_node(debian):
     install(debian)
     node, _ = run_of(debian)

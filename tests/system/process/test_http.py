@@ -140,6 +140,16 @@ def test_every_curl_of_the_readme_runs(one):
         assert "urn:shoal:error" not in done.stdout, line
 
 
+@WITHOUT_CURL
+def test_the_watching_curl_of_the_readme_gets_a_snapshot(one):
+    (line,) = (line for line in curls() if "/watch" in line)
+    command = [*line.replace("localhost:7932", one.status()["http"][1]).split(), "--silent", "--max-time", "30"]
+    with subprocess.Popen(command, stdout=subprocess.PIPE) as curl:
+        first = curl.stdout.readline()
+        curl.terminate()
+    assert json.loads(first)["event"] == "snapshot"
+
+
 @WITHOUT_NODE
 def test_a_program_in_another_language_finds_a_node_and_follows_changes(one, eventually):
     path = one.status()["http"][0]

@@ -1,7 +1,8 @@
-"""Runs every `shoal` command of the READMEs, on one encrypted agent named as in their examples."""
+"""Runs every `shoal` command of the READMEs, on an encrypted cluster with the nodes of their examples."""
 
 import re
 import shlex
+import signal
 import subprocess
 import sys
 from pathlib import Path
@@ -11,19 +12,24 @@ import pytest
 _ROOT = Path(__file__).parents[3]
 _READMES = [_ROOT / "README.md", *sorted(_ROOT.glob("[a-z]*/README.md")), _ROOT / "agent/client/README.md"]
 READMES = "\n".join(path.read_text(encoding="utf-8") for path in _READMES)
-# Commands that take long are shortened. The cluster has one node, and this machine must not be changed.
+# Commands that take long are shortened. This machine must not be changed.
 REPLACED = {
     "--nodes 200": "--nodes 20",
     "--crash 20": "--crash 2",
-    "--members 3": "--members 1",
-    "small-gpu": "gpu-box",
     "system install": "system install --dry-run --program /bin/sh",
 }
-# Commands that do not end have separate tests.
-LASTING = ("shoal run", "shoal watch", "shoal top")
-# 0: done; 3: no node fits, because this cluster has only one node; 5: refused, such as a second `shoal cordon`.
-# `shoal explain` may also end with 6: this node does not fit.
-EXPECTED = {0, 3, 5}
+# The fixture `agents` runs `shoal run`; `top` needs a terminal, and has its tests in tests/agent/cli/top.
+ELSEWHERE = ("shoal run", "shoal top")
+# All other commands must end with 0.
+EXIT_CODES = {f"shoal explain 'gpu_nvidia, gpu_count>=4' {node}": 6 for node in ("gpu-box", "small-gpu")}
+COMMON = {"ram_mb": 128_000, "cpu_count": 32, "kernel": "6.1.0", "tool_git": True, "role": "web"}
+GPUS = {"gpu_nvidia": True, "gpu_count": 2, "gpu_vram_mb": 24_564}
+NODES = {
+    "gpu-box": GPUS | {"region": "us-east", "zone": "a"},
+    "small-gpu": GPUS | {"region": "us", "zone": "b", "gpu_count": 1},
+    "cpu-box": {"region": "eu", "zone": "c"},
+    "old-box": {"region": "eu", "zone": "c"},
+}
 
 
 def commands():
@@ -34,42 +40,55 @@ def commands():
                 yield re.split(r"\s+#", found[1])[0].strip()
 
 
-COMMANDS = [line for line in dict.fromkeys(commands()) if not line.startswith(LASTING) and "--watch" not in line]
-
-
+WATCHES = [line for line in commands() if "watch" in line]
+COMMANDS = [line for line in dict.fromkeys(commands()) if not line.startswith(ELSEWHERE) and line not in WATCHES]
 SHOAL = [sys.executable, "-m", "shoal.agent.cli"]
 
 
 @pytest.fixture
 def place(directory):
-    (directory / "job.toml").write_text('description = "run a 7b model"\n')
+    """The working directory, with the task file that the README shows."""
+    (directory / "job.toml").write_text(re.search(r"```toml\n(description = .*?)```", READMES, re.DOTALL)[1])
     subprocess.run([*SHOAL, "keys", "gen", "--out", "old.key"], cwd=directory, check=True)
     return directory
 
 
-def test_every_command_of_the_readme_runs(agents, place, clean_environment):
-    assert len(COMMANDS) > 15
-    # The labels of the README's queries: a key that no node has gives a warning about a misspelling.
-    labels = {
-        "gpu_nvidia": True,
-        "gpu_count": 2,
-        "gpu_vram_mb": 24_564,
-        "ram_mb": 64_000,
-        "region": "us-east",
-        "cpu_count": 16,
-        "tool_docker": True,
-        "kernel": "6.1.0",
-    }
-    agent = agents("gpu-box", gossip={"key_file": str(place / "old.key")}, labels=labels).start().ready()
-    variables = clean_environment(SHOAL_API_SOCKET=str(agent.socket))
-    for shown in COMMANDS:
-        line = shown
-        for written, used in REPLACED.items():
-            line = line.replace(written, used)
-        command = [*SHOAL, *shlex.split(line)[1:]]
-        done = subprocess.run(
-            command, cwd=place, env=variables, capture_output=True, text=True, check=False, timeout=120
+@pytest.fixture
+def variables(agents, place, clean_environment, eventually):
+    """Starts the cluster, and returns the environment for commands on `gpu-box`."""
+    gossip, made = {"key_file": str(place / "old.key")}, []
+    for rack, (name, labels) in enumerate(NODES.items()):
+        made.append(
+            agents(name, gossip=gossip, labels=COMMON | labels | {"rack": rack, "hostname": name}).start().ready()
         )
-        expected = EXPECTED | ({6} if line.startswith("shoal explain") else set())
-        assert done.returncode in expected, f"{line}\n{done.stdout}{done.stderr}"
+        gossip["seeds"] = [made[0].address]
+    eventually(lambda: len(made[0].call("find", {"requirement": "has(rack)"})["nodes"]) == len(NODES), "all records")
+    return clean_environment(SHOAL_API_SOCKET=str(made[0].socket))
+
+
+def command_of(line):
+    for written, used in REPLACED.items():
+        line = line.replace(written, used)
+    return [*SHOAL, *shlex.split(line)[1:]]
+
+
+def test_every_command_of_the_readme_runs(place, variables):
+    assert len(COMMANDS) > 15
+    assert set(EXIT_CODES) <= set(COMMANDS)
+    for line in COMMANDS:
+        done = subprocess.run(
+            command_of(line), cwd=place, env=variables, capture_output=True, text=True, check=False, timeout=120
+        )
+        assert done.returncode == EXIT_CODES.get(line, 0), f"{line}\n{done.stdout}{done.stderr}"
         assert "Traceback" not in done.stderr, line
+
+
+def test_every_watch_of_the_readme_shows_the_node_and_ends_with_ctrl_c(variables):
+    assert WATCHES
+    for line in WATCHES:
+        command = ["timeout", "60", *command_of(line)]
+        with subprocess.Popen(command, env=variables, stdout=subprocess.PIPE, stderr=subprocess.STDOUT) as watch:
+            assert any(b"gpu-box" in printed for printed in watch.stdout), line
+            watch.send_signal(signal.SIGINT)
+            assert b"Traceback" not in watch.stdout.read()
+        assert watch.returncode in {0, 130}, line

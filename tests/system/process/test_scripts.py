@@ -1,6 +1,9 @@
-"""Runs every script under `tests/bench` and `tests/fuzz` briefly, so that a broken script is noticed."""
+"""Runs the scripts of `tests/` and `deploy/`, and the long tests, in a small form, so that a broken one is noticed."""
 
+import importlib.util
 import json
+import os
+import runpy
 import shutil
 import subprocess
 import sys
@@ -30,19 +33,24 @@ SMALL = {
     "socket_queries.py": ["5"],
 }
 SECONDS = 240
+PYTEST = ("-m", "pytest", "-q", "-p", "no:cacheprovider")
 
 
-def run(script, *arguments):
-    done = subprocess.run(
-        [sys.executable, str(script), *arguments],
-        capture_output=True,
-        text=True,
-        check=False,
-        timeout=SECONDS,
-        cwd=TREE,
+def attempt(*command, cwd=TREE, **variables):
+    environment = os.environ | variables
+    return subprocess.run(
+        command, capture_output=True, text=True, check=False, timeout=SECONDS, cwd=cwd, env=environment
     )
+
+
+def output(*command, **options):
+    done = attempt(*command, **options)
     assert done.returncode == 0, done.stdout + done.stderr
     return done.stdout
+
+
+def run(*arguments, **options):
+    return output(sys.executable, *arguments, **options)
 
 
 def test_every_bench_has_a_small_run():
@@ -67,3 +75,59 @@ def test_every_fuzz_target_checks_one_input(tmp_path):
     assert len(targets) >= 7
     for target in targets:
         run(FUZZ / "run.py", "--input", str(sample), target)
+
+
+def test_every_fuzz_target_accepts_its_seeds():
+    for name, make in runpy.run_path(str(FUZZ / "targets.py"))["TARGETS"].items():
+        target = make()
+        seeds = target.seeds()
+        assert seeds, name
+        for seed in seeds:
+            target.check(seed)
+
+
+@pytest.mark.skipif(importlib.util.find_spec("atheris") is None, reason="atheris has no wheel for this system")
+def test_the_fuzzer_runs_for_a_second():
+    assert " runs in " in run(FUZZ / "run.py", "--seconds", "1", "seal")
+
+
+def test_the_big_simulations_are_collected_and_one_of_them_runs():
+    assert "1 passed" in run(*PYTEST, "-m", "big", "tests/sim", "-k", "spreads_by_pulls and 1000-6.0-0")
+
+
+def test_a_short_soak_prints_its_figures():
+    """The soak's verdict is not read: it compares memory and threads, which still grow in the first minutes."""
+    small = {"SHOAL_SOAK_SECONDS": "22", "SHOAL_SOAK_AGENTS": "4"}
+    printed = attempt(sys.executable, *PYTEST, "-s", "-m", "soak", "tests/system/cluster/test_soak.py", **small).stdout
+    assert '"agents"' in printed, printed
+    figures, _ = json.JSONDecoder().raw_decode(printed, printed.index('{\n  "agents"'))
+    assert figures["events"]["replaced"] > 0
+    assert figures["false_failures"] == 0
+
+
+@pytest.fixture
+def clone(tmp_path):
+    """Copies the tree without its environment and build results, for scripts that write into it."""
+    ignored = shutil.ignore_patterns(".*", "__pycache__", "*.egg-info", "build", "dist")
+    return shutil.copytree(TREE, tmp_path / "clone", ignore=ignored)
+
+
+def test_the_first_command_of_the_readme_installs_shoal_and_runs_the_demo(clone):
+    assert "showed it as dead after" in output(clone / "deploy/demo", PYTHON=sys.executable)
+
+
+def test_the_lock_script_writes_both_lock_files(clone):
+    files = list(clone.glob("deploy/requirements*.txt"))
+    for file in files:
+        file.unlink()
+    output(clone / "deploy/lock", PYTHON=sys.executable)
+    assert ["\ntrio==" in file.read_text() for file in files] == [True, True]
+
+
+def test_the_table_script_renews_a_stale_table(clone):
+    readme = clone / "gossip/README.md"
+    fresh = readme.read_text(encoding="utf-8")
+    readme.write_text(fresh.replace("| `fanout` |", "| `stale` |"), encoding="utf-8")
+    assert readme.read_text(encoding="utf-8") != fresh
+    run(clone / "tests/docs/tables.py")
+    assert readme.read_text(encoding="utf-8") == fresh
