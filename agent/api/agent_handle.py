@@ -14,7 +14,7 @@ from ..cluster.subscriptions import Subscriptions
 from ..node.claims.claims import Claims
 from ..node.claims.devices import Device
 from ..node.history import Histories
-from ..node.record.reloaded import Reloaded
+from ..node.record.layers import Reloaded
 from ..node.runtimes import Runtimes
 from ..node.schedule import Schedule
 from ..node.sections import LabelSource

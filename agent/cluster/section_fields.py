@@ -14,8 +14,8 @@ import structlog
 from ...gossip.values.member import Member, SectionKind
 from ...placement.nodes.node_record import Engines, ResidentModel, Schedulable, ScheduleNote
 from ...placement.request.task import LLAMA_CPP, LLAMA_SERVER
-from ..node.claims.payload import decode_taken
-from ..node.runtimes_payload import RuntimesPayload
+from ..node.claims.devices import decode_taken
+from ..node.runtimes import RuntimesPayload
 from ..node.sections import EnginesPayload, HistoryPayload, PayloadError, RecordPayload, SchedulePayload
 from ..node.vitals import node_vitals
 

@@ -76,11 +76,9 @@ class Agent:
     @property
     def summary(self) -> str:
         """The status line for the service manager."""
-        trouble = self.parts.state.trouble if self.parts.state is not None else ""
-        here = self.parts.name
-        if not self.parts.addresses.missing:
-            here = f"{here} on {self.parts.addr}"
-        return "; ".join(each for each in (here, trouble, self.parts.unreachable) if each)
+        parts = self.parts
+        here = f"{parts.name} on {parts.addr}" if parts.addr else parts.name
+        return "; ".join(filter(None, (here, parts.state and parts.state.write_error, parts.unreachable)))
 
     @trio.lowlevel.enable_ki_protection
     async def run(self, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
@@ -163,7 +161,7 @@ class Agent:
         """Gives gossip everything that this node says about itself, before the first packet is sent."""
         parts = self.parts
         # The record refers to the clock of the vitals, so the vitals come first.
-        parts.driver.set_vitals(parts.own_record.vitals())
+        parts.send_vitals()
         try:
             parts.own_record.fit()
             parts.own_record.publish()

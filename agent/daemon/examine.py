@@ -67,7 +67,7 @@ def _own_facts(agent: AgentParts, config: Config) -> DoctorFacts:
         joined=node.joined,
         state_dir=config.node.state_dir,
         state_warnings=tuple(state.warnings) if state is not None else (),
-        state_trouble=state.trouble if state is not None else "",
+        state_trouble=state.write_error if state is not None else "",
         conflicts=agent.observer.conflicts,
         seeds=tuple(map(seed_text, gossip.seeds)),
         missed=_missed(agent),

@@ -103,20 +103,20 @@ def _drop_descriptions(objects: list[object]) -> None:
     `python -OO` would drop docstrings too. But it needs separate compiled files, which Debian does not ship for the
     standard library, and a script that pip installs cannot pass the option.
     """
-    for each in objects:
-        if type(each) is types.FunctionType:
-            if str(each.__module__).startswith(_UNDESCRIBED):
-                del each.__annotations__
-        elif type(each) is types.ModuleType:
-            if each.__name__.startswith(_UNDESCRIBED):
-                each.__doc__ = None
-        elif _is_ready_class(each) and str(getattr(each, "__module__", "")).startswith(_UNDESCRIBED):
-            each.__doc__ = None
+    for item in objects:
+        if type(item) is types.FunctionType:
+            if str(item.__module__).startswith(_UNDESCRIBED):
+                del item.__annotations__
+        elif type(item) is types.ModuleType:
+            if item.__name__.startswith(_UNDESCRIBED):
+                item.__doc__ = None
+        elif _is_ready_class(item) and str(getattr(item, "__module__", "")).startswith(_UNDESCRIBED):
+            item.__doc__ = None
 
 
-def _is_ready_class(found: object) -> bool:
+def _is_ready_class(item: object) -> bool:
     """A collection can interrupt the creation of a class. Reading any attribute would then complete it too early."""
-    return issubclass(type(found), type) and bool(vars(type)["__flags__"].__get__(found) & _TPFLAGS_READY)
+    return issubclass(type(item), type) and bool(vars(type)["__flags__"].__get__(item) & _TPFLAGS_READY)
 
 
 def share_one_heap() -> None:

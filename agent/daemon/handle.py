@@ -31,7 +31,7 @@ from ..node.claims.claims import Claims
 from ..node.claims.devices import Device
 from ..node.clock import ahead_of_peers, apart
 from ..node.history import Histories
-from ..node.record.reloaded import Reloaded
+from ..node.record.layers import Reloaded
 from ..node.runtimes import Runtimes
 from ..node.schedule import Schedule
 from ..node.sections import LabelSource
@@ -169,7 +169,7 @@ class RunningAgent:
             "disk_free_mb": dict(parts.own_record.free_mib),
             "warnings": list(self.warnings),
             "uptime_s": round(time.monotonic() - parts.started_at, 3),
-            "gossip": {**parts.node.counters, **parts.driver.counters},
+            "gossip": parts.counters,
         }
 
     def metrics(self) -> Iterator[Family]:

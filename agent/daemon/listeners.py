@@ -30,17 +30,14 @@ class Listeners:
 
     def servers(self, api: Api, config: Config) -> tuple[Server, ...]:
         """Returns a server for each socket. They share their limits."""
-        calls = config.api.group_calls
-        found: list[Server] = []
+        servers: list[Server] = []
         if self.local is not None:
-            found.append(Server(api, self.local, calls))
-        if self.http is not None:
-            protocol = http(api, loopback=False)
-            found.append(Server(api, self.http, calls, protocol=protocol, beside=found[0] if found else None))
-        if self.loopback is not None:
-            protocol = http(api, loopback=True)
-            found.append(Server(api, self.loopback, protocol=protocol, beside=found[0] if found else None))
-        return tuple(found)
+            servers.append(Server(api, self.local, config.api.group_calls))
+        for listener, calls in ((self.http, config.api.group_calls), (self.loopback, ())):
+            if listener is not None:
+                protocol = http(api, loopback=listener is self.loopback)
+                servers.append(Server(api, listener, calls, protocol=protocol, beside=servers[0] if servers else None))
+        return tuple(servers)
 
 
 def open_listeners(config: Config, undo: contextlib.ExitStack, handed: socket.socket | None = None) -> Listeners:

@@ -28,13 +28,13 @@ def configure(
     *,
     stream: TextIO | None = None,
     environ: Mapping[str, str] | None = None,
-    for_good: bool = True,
+    cache_loggers: bool = True,
 ) -> None:
     """Sends all events from `level` on to `stream`.
 
     `style` json writes one object on a line. human and auto write text, in colour on a terminal unless NO_COLOR is set.
     If `stream` leads to the journal, auto sends entries with fields to the journal's socket instead. With
-    `for_good=False`, loggers are not cached, so that a later configuration also applies to them.
+    `cache_loggers=False`, loggers are not cached, so that a later configuration also applies to them.
     """
     out = sys.stderr if stream is None else stream
     variables = os.environ if environ is None else environ
@@ -58,14 +58,14 @@ def configure(
         processors=processors,
         wrapper_class=structlog.make_filtering_bound_logger(_LEVELS[level]),
         logger_factory=lambda *_names: logger,
-        cache_logger_on_first_use=for_good,
+        cache_logger_on_first_use=cache_loggers,
     )
 
 
 def configure_unless_host_did(level: str, style: str) -> None:
     """Configures logging for an embedded agent, unless the host did. The default of structlog would write to stdout."""
     if not structlog.is_configured():
-        configure(level, style, for_good=False)
+        configure(level, style, cache_loggers=False)
 
 
 def _renderer(*, colors: bool) -> structlog.dev.ConsoleRenderer:
@@ -125,8 +125,8 @@ class _JournalLogger:
     The journal reads that prefix (sd-daemon(3)), so only the fields are lost.
     """
 
-    def __init__(self, taker: journal.Journal, lines: _LineLogger) -> None:
-        self._journal = taker
+    def __init__(self, client: journal.Journal, lines: _LineLogger) -> None:
+        self._journal = client
         self._lines = lines
 
     def msg(self, message: str, level: str, fields: Mapping[str, object]) -> None:

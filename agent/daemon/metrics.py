@@ -1,19 +1,21 @@
-"""The metrics of an agent, read from its parts when a client asks."""
+"""The metrics of an agent, read from its parts when a client asks. A metric whose value is unknown is left out."""
 
+import contextlib
+import os
+import resource
 import time
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator
+from pathlib import Path
 
 import trio
 
 from ...gossip.values.effects import Change
+from ...gossip.values.histogram import Histogram
 from ...placement.nodes.node_record import NodeState
 from .. import __version__
 from ..api.metrics.metric import Metric, MetricKind, Reading, by_key, one
-from . import process_facts
 from .parts import AgentParts
-
-COUNTER, GAUGE, HISTOGRAM = MetricKind.COUNTER, MetricKind.GAUGE, MetricKind.HISTOGRAM
 
 # Protocol counters of dropped packets -> the reason in the metric's label.
 _DROPS = {
@@ -23,9 +25,20 @@ _DROPS = {
     "stream messages in datagrams": "stream message",
 }
 _REFUSED, _MALFORMED, _STREAMS = "refused: ", "malformed: ", "streams: "
-# Counters that have a dedicated metric.
-_PROBES = ("probes sent", "probes acked", "probes acked by stream", "probes failed")
-_OWN = {*_PROBES, "accusations", "refuted", "sends failed"}
+# Protocol counters that have their own metric -> its name and help.
+_DEDICATED = {
+    "probes sent": ("shoal_probes_sent_total", "Probe rounds that began."),
+    "probes acked": ("shoal_probes_acked_total", "Probe rounds that were acknowledged."),
+    "probes acked by stream": (
+        "shoal_probes_acked_by_stream_total",
+        "Probe rounds that only TCP answered: UDP does not get through.",
+    ),
+    "probes failed": ("shoal_probes_failed_total", "Probe rounds without an answer."),
+    "accusations": ("shoal_suspicions_total", "Suspicions that this node raised."),
+    "refuted": ("shoal_refutations_total", "Suspicions of this node that it refuted."),
+    "sends failed": ("shoal_sends_failed_total", "Packets this machine refused to send."),
+}
+_TRAFFIC_LABELS = ("transport", "direction")
 _SYNCS = {
     "syncs asked": "asked",
     "syncs served": "served",
@@ -44,16 +57,12 @@ def _changes(parts: AgentParts) -> Iterator[Reading]:
     return (((change.value,), parts.node.changes.get(change, 0)) for change in Change)
 
 
-def _counted(name: str, parts: AgentParts) -> tuple[Reading]:
-    return one(parts.node.counters.get(name, 0))
+def _packets(parts: AgentParts) -> Iterator[Reading]:
+    return ((labels, traffic.packets) for labels, traffic in parts.driver.traffic.items())
 
 
-def _traffic(parts: AgentParts, what: str) -> Iterator[Reading]:
-    return ((way, getattr(traffic, what)) for way, traffic in parts.driver.traffic.items())
-
-
-def _counters(parts: AgentParts) -> dict[str, int]:
-    return {**parts.node.counters, **parts.driver.counters}
+def _bytes(parts: AgentParts) -> Iterator[Reading]:
+    return ((labels, traffic.bytes) for labels, traffic in parts.driver.traffic.items())
 
 
 def _drop_reason(counter: str) -> str:
@@ -65,21 +74,21 @@ def _drop_reason(counter: str) -> str:
 
 def _drops(parts: AgentParts) -> Iterator[Reading]:
     dropped: Counter[str] = Counter()
-    for counter, count in _counters(parts).items():
+    for counter, count in parts.counters.items():
         if reason := _drop_reason(counter):
             dropped[reason] += count
     return by_key(dropped)
 
 
-def _others(parts: AgentParts) -> Iterator[Reading]:
-    known = _OWN | _SYNCS.keys()
-    return by_key(
-        {
-            counter: count
-            for counter, count in _counters(parts).items()
-            if counter not in known and not _drop_reason(counter) and not counter.startswith(_STREAMS)
-        }
-    )
+def _syncs(parts: AgentParts) -> Iterator[Reading]:
+    return by_key({_SYNCS[counter]: count for counter, count in parts.counters.items() if counter in _SYNCS})
+
+
+def _other_events(parts: AgentParts) -> Iterator[Reading]:
+    """Yields the counters that no other metric shows."""
+    for counter, count in sorted(parts.counters.items()):
+        if not (counter in _DEDICATED or counter in _SYNCS or counter.startswith(_STREAMS) or _drop_reason(counter)):
+            yield (counter,), count
 
 
 def _streams(parts: AgentParts) -> Iterator[Reading]:
@@ -107,141 +116,100 @@ def _start_time(parts: AgentParts) -> tuple[Reading]:
     return one(round(parts.clock.unix() - (time.monotonic() - parts.started_at), 3))
 
 
-def _if_known(value: int | None) -> Iterable[Reading]:
-    return () if value is None else one(value)
+def _cpu_seconds(_parts: AgentParts) -> tuple[Reading]:
+    times = os.times()
+    return one(times.user + times.system)
 
 
-def _memory(which: str) -> Iterable[Reading]:
-    return _if_known(process_facts.memory().get(which))
+def _memory(column: int) -> Iterator[Reading]:
+    """Yields a column of proc_pid_statm(5) in bytes. Column 0 is virtual memory, 1 is resident memory."""
+    with contextlib.suppress(OSError, ValueError):
+        pages = Path("/proc/self/statm").read_text(encoding="ascii").split()
+        yield (), int(pages[column]) * resource.getpagesize()
 
 
-def _metric(
-    name: str,
-    kind: MetricKind,
-    about: str,
-    read: Callable[[AgentParts], Iterable[Reading]],
-    *labels: str,
-    unit: str = "",
-) -> Metric[AgentParts]:
+def _open_descriptors(_parts: AgentParts) -> Iterable[Reading]:
+    for directory in ("/proc/self/fd", "/dev/fd"):
+        with contextlib.suppress(OSError):
+            return one(sum(1 for _ in Path(directory).iterdir()) - 1)  # without the descriptor that reads the directory
+    return ()
+
+
+def _descriptor_limit(_parts: AgentParts) -> Iterable[Reading]:
+    limit = resource.getrlimit(resource.RLIMIT_NOFILE)[0]
+    return () if limit == resource.RLIM_INFINITY else one(limit)
+
+
+def _metric(name: str, about: str, read: Callable[[AgentParts], Iterable[Reading]], *labels: str) -> Metric[AgentParts]:
+    """Declares a counter if the name ends with `_total`, otherwise a gauge. The name also gives the unit."""
+    kind = MetricKind.COUNTER if name.endswith("_total") else MetricKind.GAUGE
+    suffix = name.removesuffix("_total").rpartition("_")[2]
+    unit = suffix if suffix in ("seconds", "bytes") else ""
     return Metric(name=name, kind=kind, help=about, labels=labels, unit=unit, read=read)
 
 
+def _dedicated(counter: str) -> Metric[AgentParts]:
+    return _metric(*_DEDICATED[counter], lambda parts: one(parts.node.counters.get(counter, 0)))
+
+
+def _durations(name: str, about: str, read: Callable[[AgentParts], Histogram]) -> Metric[AgentParts]:
+    """Declares a histogram of seconds."""
+    return Metric(name=name, kind=MetricKind.HISTOGRAM, help=about, unit="seconds", read=lambda p: [((), read(p))])
+
+
 METRICS: tuple[Metric[AgentParts], ...] = (
-    _metric("shoal_build_info", GAUGE, "Version of the agent; always 1.", lambda _: (((__version__,), 1),), "version"),
-    _metric("shoal_members", GAUGE, "Nodes in this node's view, itself included, by state.", _members, "state"),
-    _metric("shoal_member_changes_total", COUNTER, "Changes of members in this node's view.", _changes, "change"),
-    _metric("shoal_isolated", GAUGE, "1 while this node hears no other node.", lambda p: one(int(p.node.isolated))),
+    _metric("shoal_build_info", "Version of the agent; always 1.", lambda _: (((__version__,), 1),), "version"),
+    _metric("shoal_members", "Nodes in this node's view, itself included, by state.", _members, "state"),
+    _metric("shoal_member_changes_total", "Changes of members in this node's view.", _changes, "change"),
+    _metric("shoal_isolated", "1 while this node hears no other node.", lambda p: one(int(p.node.isolated))),
     _metric(
         "shoal_unreachable",
-        GAUGE,
         "1 while other nodes cannot reach this node at its address.",
         lambda p: one(int(bool(p.unreachable))),
     ),
-    _metric("shoal_joined", GAUGE, "1 once this node has joined a cluster.", lambda p: one(int(p.node.joined))),
-    _metric("shoal_health_score", GAUGE, "Local health: 0 is good, 8 is worst.", lambda p: one(p.node.health)),
-    _metric("shoal_probes_sent_total", COUNTER, "Probe rounds that began.", lambda p: _counted("probes sent", p)),
-    _metric(
-        "shoal_probes_acked_total",
-        COUNTER,
-        "Probe rounds that were acknowledged.",
-        lambda p: _counted("probes acked", p),
-    ),
-    _metric(
-        "shoal_probes_acked_by_stream_total",
-        COUNTER,
-        "Probe rounds that only TCP answered: UDP does not get through.",
-        lambda p: _counted("probes acked by stream", p),
-    ),
-    _metric(
-        "shoal_probes_failed_total", COUNTER, "Probe rounds without an answer.", lambda p: _counted("probes failed", p)
-    ),
-    _metric(
-        "shoal_suspicions_total", COUNTER, "Suspicions that this node raised.", lambda p: _counted("accusations", p)
-    ),
-    _metric(
-        "shoal_refutations_total", COUNTER, "Suspicions of this node that it refuted.", lambda p: _counted("refuted", p)
-    ),
-    _metric(
-        "shoal_probe_round_trip_seconds",
-        HISTOGRAM,
-        "Time from a direct ping to its ack.",
-        lambda p: (((), p.node.round_trips),),
-        unit="seconds",
-    ),
+    _metric("shoal_joined", "1 once this node has joined a cluster.", lambda p: one(int(p.node.joined))),
+    _metric("shoal_health_score", "Local health: 0 is good, 8 is worst.", lambda p: one(p.node.health)),
+    *map(_dedicated, _DEDICATED),
+    _durations("shoal_probe_round_trip_seconds", "Time from a direct ping to its ack.", lambda p: p.node.round_trips),
     _metric(
         "shoal_traffic_packets_total",
-        COUNTER,
         "Packets of gossip by UDP, requests and replies by TCP.",
-        lambda p: _traffic(p, "packets"),
-        "transport",
-        "direction",
+        _packets,
+        *_TRAFFIC_LABELS,
     ),
     _metric(
-        "shoal_traffic_bytes_total",
-        COUNTER,
-        "Bytes of gossip, without headers of IP, UDP and TCP.",
-        lambda p: _traffic(p, "bytes"),
-        "transport",
-        "direction",
-        unit="bytes",
+        "shoal_traffic_bytes_total", "Bytes of gossip, without headers of IP, UDP and TCP.", _bytes, *_TRAFFIC_LABELS
     ),
-    _metric("shoal_packets_dropped_total", COUNTER, "Dropped packets, by reason.", _drops, "reason"),
-    _metric(
-        "shoal_sends_failed_total",
-        COUNTER,
-        "Packets this machine refused to send.",
-        lambda p: _counted("sends failed", p),
-    ),
-    _metric("shoal_streams_failed_total", COUNTER, "TCP requests that got no answer.", _streams, "reason"),
-    _metric("shoal_news_queued", GAUGE, "Rows and sections that wait to be sent.", lambda p: one(p.node.queued)),
-    _metric(
-        "shoal_syncs_total",
-        COUNTER,
-        "Comparisons of whole tables with other nodes, by kind.",
-        lambda p: by_key({_SYNCS[name]: count for name, count in p.node.counters.items() if name in _SYNCS}),
-        "kind",
-    ),
-    _metric("shoal_protocol_events_total", COUNTER, "Further events of the protocol, by name.", _others, "event"),
-    _metric(
+    _metric("shoal_packets_dropped_total", "Dropped packets, by reason.", _drops, "reason"),
+    _metric("shoal_streams_failed_total", "TCP requests that got no answer.", _streams, "reason"),
+    _metric("shoal_news_queued", "Rows and sections that wait to be sent.", lambda p: one(p.node.queued)),
+    _metric("shoal_syncs_total", "Comparisons of whole tables with other nodes, by kind.", _syncs, "kind"),
+    _metric("shoal_protocol_events_total", "Further events of the protocol, by name.", _other_events, "event"),
+    _durations(
         "shoal_loop_lag_seconds",
-        HISTOGRAM,
         "Delay of timers, which shows how long the agent delays packets.",
-        lambda p: (((), p.driver.timers.lateness),),
-        unit="seconds",
+        lambda p: p.driver.timers.lateness,
     ),
     _metric(
         "shoal_tasks",
-        GAUGE,
         "Tasks of the event loop, those of a host program included.",
         lambda _: one(trio.lowlevel.current_statistics().tasks_living),
     ),
-    _metric("shoal_state_writes_total", COUNTER, "Writes of files of the state directory.", _writes, "outcome"),
-    _metric("shoal_state_unwritten", GAUGE, "Files of the state directory whose last write failed.", _unwritten),
-    _metric("shoal_claims_held", GAUGE, "Active claims on this node.", lambda p: one(len(p.claims.ledger))),
-    _metric("shoal_claims_total", COUNTER, "Claims on this node, by outcome.", _claim_outcomes, "outcome"),
+    _metric("shoal_state_writes_total", "Writes of files of the state directory.", _writes, "outcome"),
+    _metric("shoal_state_unwritten", "Files of the state directory whose last write failed.", _unwritten),
+    _metric("shoal_claims_held", "Active claims on this node.", lambda p: one(len(p.claims.ledger))),
+    _metric("shoal_claims_total", "Claims on this node, by outcome.", _claim_outcomes, "outcome"),
     _metric(
         "shoal_survey_seconds",
-        GAUGE,
         "Duration of each probe in the last detection.",
         lambda p: by_key(p.own_record.survey_seconds),
         "probe",
-        unit="seconds",
     ),
-    _metric(
-        "shoal_warnings", GAUGE, "Warnings of detection about this machine.", lambda p: one(len(p.own_record.warnings))
-    ),
-    _metric(
-        "process_cpu_seconds_total",
-        COUNTER,
-        "CPU time of the agent, user plus system.",
-        lambda _: one(process_facts.cpu_seconds()),
-        unit="seconds",
-    ),
-    _metric("process_start_time_seconds", GAUGE, "Unix time of the start.", _start_time, unit="seconds"),
-    _metric("process_resident_memory_bytes", GAUGE, "Resident memory.", lambda _: _memory("resident"), unit="bytes"),
-    _metric("process_virtual_memory_bytes", GAUGE, "Virtual memory.", lambda _: _memory("virtual"), unit="bytes"),
-    _metric("process_open_fds", GAUGE, "Open descriptors.", lambda _: _if_known(process_facts.open_descriptors())),
-    _metric(
-        "process_max_fds", GAUGE, "Limit of open descriptors.", lambda _: _if_known(process_facts.most_descriptors())
-    ),
+    _metric("shoal_warnings", "Warnings of detection about this machine.", lambda p: one(len(p.own_record.warnings))),
+    _metric("process_cpu_seconds_total", "CPU time of the agent, user plus system.", _cpu_seconds),
+    _metric("process_start_time_seconds", "Unix time of the start.", _start_time),
+    _metric("process_resident_memory_bytes", "Resident memory.", lambda _: _memory(1)),
+    _metric("process_virtual_memory_bytes", "Virtual memory.", lambda _: _memory(0)),
+    _metric("process_open_fds", "Open descriptors.", _open_descriptors),
+    _metric("process_max_fds", "Limit of open descriptors.", _descriptor_limit),
 )

@@ -15,15 +15,12 @@ from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-import attrs
 import trio
 
 from ...gossip.engine.node import Node
 from ...gossip.values.address import address_text
 from ...gossip.values.errors import SectionTooLarge
 from ...gossip.values.member import Address, Identity, SectionKind
-from ...gossip.values.vitals import Vitals
-from .. import __version__
 from ..api.remote import RemoteCalls
 from ..cluster.events import NodeObserver
 from ..cluster.known_peers import PeerMemory, remembered
@@ -40,7 +37,7 @@ from ..net.seeds import check_seeds
 from ..net.udp import unbound_pair
 from ..node.claims.claims import Claims
 from ..node.clock import Clock, ClockReading
-from ..node.engines import EngineMonitor
+from ..node.engines import watch_engines
 from ..node.history import Histories
 from ..node.identity import take_identity
 from ..node.keys.source import ring_of
@@ -49,37 +46,53 @@ from ..node.record.runtime_labels import is_administrators
 from ..node.runtimes import Runtimes
 from ..node.schedule import Schedule
 from ..node.state.directory import StateDirectory
-from ..node.state.retries import retry_writes
-from ..node.vitals import VitalsSampler
+from ..node.vitals import sample_periodically
 
 if TYPE_CHECKING:
     from ..node.keys.keyring import KeyManager
 
 
-@attrs.frozen(kw_only=True)
 class AgentParts:
     """The parts of an agent. `state`, `keys` and `peers` are None if the configuration does not need them."""
 
-    name: str
-    clock: Clock
-    started_at: float
-    state: StateDirectory | None
-    keys: KeyManager | None
-    node: Node
-    roster: Roster
-    observer: NodeObserver
-    driver: Driver
-    own_record: OwnRecord
-    sampler: VitalsSampler
-    schedule: Schedule
-    histories: Histories
-    claims: Claims
-    runtimes: Runtimes
-    engines: EngineMonitor
-    peers: PeerMemory | None
-    addresses: AddressWatch
-    links: Links
-    remote: RemoteCalls
+    def __init__(
+        self,
+        config: Config,
+        state: StateDirectory | None,
+        identity: Identity,
+        endpoint: Endpoint | ShoalError,
+        known: Sequence[Address],
+    ) -> None:
+        """Constructs the parts. `endpoint`: an error if there is no address yet. `known`: peers of an earlier run."""
+        self.name: str = config.node.name or name_of_host(socket.gethostname(), identity.node_id.hex())
+        self.clock: Clock = Clock()
+        self.started_at: float = time.monotonic()
+        self.state: StateDirectory | None = state
+        self.keys: KeyManager | None = _keys(config, state)
+
+        # Gossip, and the other nodes.
+        is_bound = isinstance(endpoint, Endpoint)
+        address, udp, tcp = (endpoint.address, endpoint.udp, endpoint.tcp) if is_bound else (NOWHERE, *unbound_pair())
+        self.node: Node = _node(config.gossip, identity, address, self.keys, known)
+        self.links: Links = Links()
+        self.roster: Roster = _roster(self.node, self.clock, self.links)
+        self.observer: NodeObserver = NodeObserver(self.roster, self.keys, state, identity)
+        self.driver: Driver = Driver(self.node, udp, tcp, seeds=config.gossip.seeds, observer=self.observer)
+        self.addresses: AddressWatch = AddressWatch(config.gossip, self.driver, endpoint, known)
+        self.remote: RemoteCalls = RemoteCalls(self.driver)
+        self.peers: PeerMemory | None = (
+            None if state is None else PeerMemory(state, address, self.node, lambda: self.roster.view)
+        )
+
+        # The sections that this node publishes.
+        publish = {kind: partial(self.driver.publish, kind) for kind in SectionKind}
+        self.own_record: OwnRecord = OwnRecord(self.name, config.detect, config.labels, state, self._send_record)
+        self.schedule: Schedule = Schedule(state, publish[SectionKind.SCHEDULE], self.clock)
+        self.histories: Histories = Histories(
+            state, publish[SectionKind.HISTORY], lambda: self.roster.histories, self.clock
+        )
+        self.claims: Claims = Claims(state, self.clock)
+        self.runtimes: Runtimes = Runtimes(publish[SectionKind.RUNTIMES])
 
     @property
     def address(self) -> Address:
@@ -97,16 +110,37 @@ class AgentParts:
         missing = self.addresses.missing
         return f"no gossip yet: {missing}" if missing else unreachable_text(self.node)
 
+    @property
+    def counters(self) -> dict[str, int]:
+        """The counters of the gossip core and of its sockets."""
+        return {**self.node.counters, **self.driver.counters}
+
     def tasks(self, config: Config) -> Iterator[Callable[[], Awaitable[object]]]:
         """Yields the tasks that start after gossip, in any order, and run until the agent stops."""
-        yield from (self.sampler.run, self.own_record.watch, self.histories.run, self.claims.run, self.roster.log.run)
+        yield from (self.own_record.watch, self.histories.run, self.claims.run, self.roster.log.run)
+        yield partial(sample_periodically, self._sample, self.driver.timers.near)
         yield partial(self.links.watch, self.roster.links_changed)
         if config.detect.enabled:
-            yield self.engines.run
+            publish = partial(self.driver.publish, SectionKind.ENGINES)
+            yield partial(watch_engines, publish, self.clock, config.detect, lambda: self.own_record.warnings)
         if self.state is not None:
-            yield partial(retry_writes, self.state)
+            yield self.state.run
         if self.peers is not None:
             yield self.peers.run
+
+    def send_vitals(self) -> None:
+        """Measures the vitals, and gives them to gossip. Claims count as reservations."""
+        self.driver.set_vitals(self.own_record.vitals(self.claims.reserved_mb))
+
+    def _sample(self) -> None:
+        self.send_vitals()
+        self.own_record.refresh_clock()
+
+    def _send_record(self, payload: bytes) -> None:
+        try:
+            self.driver.publish(SectionKind.RECORD, payload)
+        except SectionTooLarge as error:
+            raise Refused(f"the record would have {error.size} bytes", hint="use fewer or shorter labels") from error
 
 
 def assemble(config: Config, undo: ExitStack, *, waits: bool) -> AgentParts:
@@ -128,52 +162,10 @@ def assemble(config: Config, undo: ExitStack, *, waits: bool) -> AgentParts:
         if not (waits and error.passes):
             raise
         endpoint = error
-    parts = _construct(config, state, identity, endpoint, known)
+    parts = AgentParts(config, state, identity, endpoint, known)
     undo.callback(parts.driver.close)
     _connect(parts, config)
     return parts
-
-
-def _construct(
-    config: Config,
-    state: StateDirectory | None,
-    identity: Identity,
-    endpoint: Endpoint | ShoalError,
-    known: Sequence[Address],
-) -> AgentParts:
-    """Constructs the parts. `endpoint`: an error if there is no address yet. `known`: peers of an earlier run."""
-    name = config.node.name or name_of_host(socket.gethostname(), identity.node_id.hex())
-    clock, links, keys = Clock(), Links(), _keys(config, state)
-    is_bound = isinstance(endpoint, Endpoint)
-    address, udp, tcp = (endpoint.address, endpoint.udp, endpoint.tcp) if is_bound else (NOWHERE, *unbound_pair())
-    node = _node(config.gossip, identity, address, keys, known)
-    roster = _roster(node, clock, links)
-    observer = NodeObserver(roster, keys, state, identity)
-    driver = Driver(node, udp, tcp, seeds=config.gossip.seeds, observer=observer)
-    own_record = OwnRecord(name, __version__, config.detect, config.labels, state, send=partial(_send_record, driver))
-    publish = {kind: partial(driver.publish, kind) for kind in SectionKind}
-    return AgentParts(
-        name=name,
-        clock=clock,
-        started_at=time.monotonic(),
-        state=state,
-        keys=keys,
-        node=node,
-        roster=roster,
-        observer=observer,
-        driver=driver,
-        own_record=own_record,
-        sampler=VitalsSampler(own_record.vitals, partial(_send_vitals, driver, own_record), driver.timers.near),
-        schedule=Schedule(state, publish[SectionKind.SCHEDULE], clock),
-        histories=Histories(state, publish[SectionKind.HISTORY], lambda: roster.histories, clock),
-        claims=Claims(state, clock),
-        runtimes=Runtimes(publish[SectionKind.RUNTIMES]),
-        engines=EngineMonitor(publish[SectionKind.ENGINES], clock, config.detect, lambda: own_record.warnings),
-        peers=None if state is None else PeerMemory(state, address, node, lambda: roster.view),
-        addresses=AddressWatch(config.gossip, driver, endpoint, known),
-        links=links,
-        remote=RemoteCalls(driver),
-    )
 
 
 def _keys(config: Config, state: StateDirectory | None) -> KeyManager | None:
@@ -196,9 +188,9 @@ def _node(
         refused_timeout=float(gossip.refused_timeout),
     )
     # Unpredictable: the random request id proves that an answer comes from the pinged address.
-    chance = random.SystemRandom()
+    rng = random.SystemRandom()
     seal = None if keys is None else keys.seal
-    return Node(identity, settings, chance, advertise=address, seal=seal, remembered=known, now=trio.current_time())
+    return Node(identity, settings, rng, advertise=address, seal=seal, remembered=known, now=trio.current_time())
 
 
 def _roster(node: Node, clock: Clock, links: Links) -> Roster:
@@ -207,12 +199,11 @@ def _roster(node: Node, clock: Clock, links: Links) -> Roster:
 
 
 def _connect(parts: AgentParts, config: Config) -> None:
-    """Sets the callbacks between the parts. Claims count as reservations in the vitals."""
+    """Sets the callbacks between the parts."""
     record, claims, driver, roster = parts.own_record, parts.claims, parts.driver, parts.roster
     record.may_override = partial(_may_override, config.api.group_calls)
     record.read_clock = partial(_read_clock, parts.clock, parts.node)
-    record.reserved = lambda: claims.reserved_mb
-    claims.changed = lambda: driver.set_vitals(record.vitals())
+    claims.changed = parts.send_vitals
     claims.lost = lambda claim_id: roster.claim_lost(claim_id, roster.view.here)
     claims.publish = partial(driver.publish, SectionKind.CLAIMS)
     if parts.keys is not None:
@@ -239,23 +230,11 @@ def _connect_keys(keys: KeyManager, parts: AgentParts) -> None:
     keys.name_of = name
 
 
-def _send_vitals(driver: Driver, record: OwnRecord, vitals: Vitals) -> None:
-    driver.set_vitals(vitals)
-    record.keep_clock()
-
-
-def _send_record(driver: Driver, payload: bytes) -> None:
-    try:
-        driver.publish(SectionKind.RECORD, payload)
-    except SectionTooLarge as error:
-        raise Refused(f"the record would have {error.size} bytes", hint="use fewer or shorter labels") from error
-
-
 def _may_override(group_calls: Sequence[str], uid: int) -> bool:
-    """Tells if a user may replace labels of detection and configuration."""
+    """Returns True if a user may replace labels of detection and configuration."""
     return is_administrators(uid) or "labels_override" in group_calls
 
 
 def _read_clock(clock: Clock, node: Node) -> ClockReading | None:
-    counted = node.clock(trio.current_time())
-    return None if counted is None else ClockReading.of(clock, counted)
+    vitals_clock = node.clock(trio.current_time())
+    return None if vitals_clock is None else ClockReading.of(clock, vitals_clock)

@@ -1,8 +1,9 @@
-"""The process of an agent: logging, signals, and messages to the service manager."""
+"""The process of an agent: logging, limits, signals, and messages to the service manager."""
 
 import contextlib
 import functools
 import os
+import resource
 import signal
 import sys
 import time
@@ -16,7 +17,6 @@ from ..config.config import Config
 from ..errors import ShoalError, TryAgain
 from . import logs
 from .agent import Agent
-from .descriptors import raise_descriptor_limit
 from .exception_groups import sole_exception
 from .footprint import release_startup_memory, share_one_heap
 from .systemd import Notifier
@@ -29,12 +29,16 @@ SWITCH_SECONDS = 0.0005
 # Seconds between two tries to start, while an address or disk is missing.
 RETRY_SECONDS = 2.0
 # Seconds by which each try extends the start timeout of the service manager; more than one try takes.
-_STILL_STARTING = 30.0
+_EXTEND_SECONDS = 30.0
 # Seconds after which an agent that still cannot serve its users ends with exit code 75, so that the service manager
 # starts it again. A unit that is starting holds up the boot (multi-user.target), `systemctl restart` and `apt`.
 _START_SECONDS = 15.0
 # Seconds between two checks for a changed status line. Failed state writes are retried at the same interval.
 STATUS_SECONDS = 5.0
+# The wanted soft limit of open files; each client of the local socket needs one. The default of 1024 protects programs
+# that use select(2), which the agent does not. The hard limit can be a million, which would slow down child programs
+# that close every possible descriptor.
+DESCRIPTORS = 16384
 
 
 def main(config: Config, reread: Callable[[], Config] | None = None, *, lifeline: int | None = None) -> int:
@@ -63,7 +67,7 @@ def main(config: Config, reread: Callable[[], Config] | None = None, *, lifeline
 
 async def _run_until_stopped(config: Config, reread: Callable[[], Config] | None, lifeline: int | None) -> None:
     # Under nohup, the end of the terminal must not stop the agent.
-    stays = signal.getsignal(signal.SIGHUP) is signal.SIG_IGN or not has_terminal()
+    survives_hangup = signal.getsignal(signal.SIGHUP) is signal.SIG_IGN or not has_terminal()
     with trio.open_signal_receiver(signal.SIGTERM, signal.SIGINT, signal.SIGHUP) as signals:
         notifier = Notifier()
         make = functools.partial(Agent, handed=take_handed(), waits=lifeline is None)
@@ -72,9 +76,11 @@ async def _run_until_stopped(config: Config, reread: Callable[[], Config] | None
             return
         ask, asked = trio.open_memory_channel[None](1)
         async with trio.open_nursery() as nursery:
-            nursery.start_soon(functools.partial(_handle_signals, signals, agent, notifier, ask, stays=stays))
+            nursery.start_soon(
+                functools.partial(_handle_signals, signals, agent, notifier, ask, survives_hangup=survives_hangup)
+            )
             if lifeline is not None:
-                nursery.start_soon(_hold, lifeline, agent, notifier)
+                nursery.start_soon(_watch_lifeline, lifeline, agent, notifier)
             await nursery.start(agent.run)
             release_startup_memory()
             if not agent.stopped.is_set():
@@ -116,7 +122,7 @@ async def agent_when_possible(
                 )
             if notifier.has_manager and trio.current_time() - began >= _START_SECONDS:
                 raise TryAgain(error.message, hint=error.hint) from error
-            notifier.waiting(f"waiting: {reported}", _STILL_STARTING)
+            notifier.waiting(f"waiting: {reported}", _EXTEND_SECONDS)
         with trio.move_on_after(RETRY_SECONDS):
             async for number in signals:
                 if number != signal.SIGHUP:
@@ -141,30 +147,32 @@ async def _handle_signals(
     notifier: Notifier,
     reload: trio.MemorySendChannel[None],
     *,
-    stays: bool,
+    survives_hangup: bool,
 ) -> None:
     """Handles signals. SIGHUP reloads; all others, and the end of the terminal, stop the agent.
 
     A reload that has not started yet will read the latest files, so a second one is not queued.
     """
     async for number in signals:
-        if number == signal.SIGHUP and (stays or has_terminal()):
+        if number == signal.SIGHUP and (survives_hangup or has_terminal()):
             with contextlib.suppress(trio.WouldBlock):
                 reload.send_nowait(None)
             continue
-        log.info("agent.stopping", signal=signal.Signals(number).name)
-        notifier.stopping()
-        agent.stop()
+        _stop(agent, notifier, signal=signal.Signals(number).name)
 
 
-async def _hold(lifeline: int, agent: Agent, notifier: Notifier) -> None:
+async def _watch_lifeline(lifeline: int, agent: Agent, notifier: Notifier) -> None:
     """Stops the agent when the descriptor is closed. If a byte comes first, it runs on (`shoal demo --keep`)."""
     with contextlib.suppress(OSError):  # a regular file cannot be polled, but reading it does not block
         await trio.lowlevel.wait_readable(lifeline)
     if not os.read(lifeline, 1):
-        log.info("agent.stopping", end="standard input")
-        notifier.stopping()
-        agent.stop()
+        _stop(agent, notifier, end="standard input")
+
+
+def _stop(agent: Agent, notifier: Notifier, **cause: str) -> None:
+    log.info("agent.stopping", **cause)
+    notifier.stopping()
+    agent.stop()
 
 
 async def _reload_when_asked(asked: trio.MemoryReceiveChannel[None], agent: Agent, notifier: Notifier) -> None:
@@ -195,3 +203,16 @@ def has_terminal() -> bool:
     except OSError:
         return False
     return True
+
+
+def raise_descriptor_limit() -> int:
+    """Raises the soft limit of open files to `DESCRIPTORS`, at most to the hard limit. Returns the new limit."""
+    soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
+    wanted = DESCRIPTORS if hard == resource.RLIM_INFINITY else min(hard, DESCRIPTORS)
+    if soft == resource.RLIM_INFINITY or soft >= wanted:
+        return soft
+    try:
+        resource.setrlimit(resource.RLIMIT_NOFILE, (wanted, hard))
+    except (OSError, ValueError):
+        return soft  # macOS has another limit too
+    return wanted

@@ -59,13 +59,14 @@ class Clock:
         boot: Callable[[], str] = boot_id,
     ) -> None:
         self._wall = wall
-        self._passed = passed
-        self._boot = boot()
+        self._elapsed = passed
+        self.boot: str = boot()
+        """The `boot_id` of this run."""
         self.zero: float = wall() - passed()
         """Unix time at which the elapsed time was 0, by the wall clock at the start. Relates the times of two runs."""
 
     def unix(self) -> float:
-        return self.zero + self._passed()
+        return self.zero + self._elapsed()
 
     @property
     def step(self) -> float:
@@ -74,7 +75,7 @@ class Clock:
 
     def mark(self) -> dict[str, str | float]:
         """Returns the clock data to store beside wall times, so that `set_since` can detect a changed wall clock."""
-        return {"boot": self._boot, "zero": self._wall() - self._passed()}
+        return {"boot": self.boot, "zero": self._wall() - self._elapsed()}
 
     def set_since(self, mark: Any) -> float:
         """Returns the seconds by which the wall clock was set forward since `mark`, which an earlier run may have made.
@@ -82,12 +83,12 @@ class Clock:
         A machine without a clock battery starts in 1970, and gets the right time when the network is there. After a
         reboot the change is unknown, so the result is 0.
         """
-        if not self._boot or not isinstance(mark, dict):
+        if not self.boot or not isinstance(mark, dict):
             return 0.0
         then = cast("dict[str, Any]", mark)
-        if then.get("boot") != self._boot or type(then.get("zero")) is not float:
+        if then.get("boot") != self.boot or type(then.get("zero")) is not float:
             return 0.0
-        return self._wall() - self._passed() - then["zero"]
+        return self._wall() - self._elapsed() - then["zero"]
 
 
 @attrs.frozen(kw_only=True)

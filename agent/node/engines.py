@@ -17,63 +17,46 @@ from .sections import EnginesPayload
 log: structlog.typing.FilteringBoundLogger = structlog.get_logger("shoal.detect")
 
 # Seconds between two checks. Models stay loaded for minutes, and listing all processes takes some ms.
-LOOK_SECONDS = 30.0
+CHECK_SECONDS = 30.0
 
 
-class EngineMonitor:
-    """Checks the engines in a thread, because they may answer slowly.
+@trio.lowlevel.enable_ki_protection
+async def watch_engines(
+    publish: Callable[[bytes], None], clock: Clock, detect: DetectConfig, logged: Callable[[], Iterable[object]]
+) -> None:
+    """Checks the engines every `CHECK_SECONDS`, in a thread, because they may answer slowly.
 
-    Publishes nothing before the first engine was seen.
+    Publishes nothing before the first engine was seen. Logs each warning once. `logged`: returns the warnings of
+    detection, which are in the log already.
     """
-
-    def __init__(
-        self,
-        publish: Callable[[bytes], None],
-        clock: Clock | None = None,
-        detect: DetectConfig | None = None,
-        known: Callable[[], Iterable[object]] = tuple,
-    ) -> None:
-        """`known`: returns the warnings of detection, which are logged already."""
-        self._publish = publish
-        self._detect = detect or DetectConfig()
-        self._known = known
-        self._warned: set[str] = set()
-        self._clock = clock or Clock()
-        self._published = Engines()
-
-    @trio.lowlevel.enable_ki_protection
-    async def run(self) -> None:
-        while True:
-            found = await trio.to_thread.run_sync(self._look, abandon_on_cancel=True)
-            self._warn(found)
-            self._announce(engines(found, round(self._clock.step)))
-            await trio.sleep(LOOK_SECONDS)
-
-    def _look(self) -> survey.EngineFacts:
-        return survey.sample_engines(facades=machine(self._detect))
-
-    def _warn(self, found: survey.EngineFacts) -> None:
-        """Logs each new warning once, except those that detection found too."""
-        known = set(map(str, self._known()))
-        for warning in map(str, found.warnings):
-            if warning not in self._warned | known and len(self._warned) < survey.WARNINGS:
-                self._warned.add(warning)
+    published = Engines()
+    warned: set[str] = set()
+    while True:
+        facts = await trio.to_thread.run_sync(_sample, detect, abandon_on_cancel=True)
+        of_detection = set(map(str, logged()))
+        for warning in map(str, facts.warnings):
+            if warning not in warned | of_detection and len(warned) < survey.WARNINGS:
+                warned.add(warning)
                 log.warning("engines.warning", what=warning)
+        current = engines(facts, round(clock.step))
+        is_any_seen = current.ollama_running or current.llama_server_running or current.models
+        if current != published and (is_any_seen or published != Engines()):
+            published = current
+            publish(EnginesPayload(current).encode())
+        await trio.sleep(CHECK_SECONDS)
 
-    def _announce(self, found: Engines) -> None:
-        seen = found.ollama_running or found.llama_server_running or found.models
-        if found != self._published and (seen or self._published != Engines()):
-            self._published = found
-            self._publish(EnginesPayload(found).encode())
+
+def _sample(detect: DetectConfig) -> survey.EngineFacts:
+    return survey.sample_engines(facades=machine(detect))
 
 
-def engines(found: survey.EngineFacts, step: int = 0) -> Engines:
+def engines(sample: survey.EngineFacts, step: int = 0) -> Engines:
     """Converts detected engines for publishing, with times of the agent's `Clock`.
 
     Engines report in wall time when a model is unloaded. `step`: seconds by which wall time is ahead of the `Clock`.
     """
-    ollama, llama_server = found.facts.get("ollama_running"), found.facts.get("llama_server_running")
-    port = found.facts.get("llama_server_port")
+    ollama, llama_server = sample.facts.get("ollama_running"), sample.facts.get("llama_server_running")
+    port = sample.facts.get("llama_server_port")
     return Engines(
         ollama_running=ollama if type(ollama) is bool else None,
         llama_server_running=llama_server if type(llama_server) is bool else None,
@@ -85,6 +68,6 @@ def engines(found: survey.EngineFacts, step: int = 0) -> Engines:
                 vram_mb=model.vram_mb,
                 expires_at=None if model.expires is None else model.expires - step,
             )
-            for model in found.models
+            for model in sample.models
         ),
     )

@@ -50,45 +50,47 @@ class Detected:
         return survey.distinct((*self.detected, *self.checked))
 
 
-async def detected(config: DetectConfig) -> Detected:
+async def detect_hardware(config: DetectConfig) -> Detected:
     """Detects the hardware in a thread. A simulated node keeps only the labels `arch` and `os`, and runs no hooks.
 
     Files of `labels_dir` still count, because they contain an operator's labels.
     """
     directories = survey.Directories(config.labels_dir or None, (config.probes_dir or None) if config.enabled else None)
     work = functools.partial(survey.detect, facades=machine(config), directories=directories)
-    found = await trio.to_thread.run_sync(work, abandon_on_cancel=True)
+    detection = await trio.to_thread.run_sync(work, abandon_on_cancel=True)
     if not config.enabled:
-        return _pretended(found, config.labels_dir)
+        return _simulated(detection, config.labels_dir)
     return Detected(
-        record=found.record,
-        detected=found.warnings,
-        vitals=_gpu_vitals(found.vitals),
-        gpus=devices_of(found.gpus),
-        seconds=found.seconds,
+        record=detection.record,
+        detected=detection.warnings,
+        vitals=_gpu_vitals(detection.vitals),
+        gpus=devices_of(detection.gpus),
+        seconds=detection.seconds,
     )
 
 
 def machine(config: DetectConfig) -> Facades:
     """Returns the system interfaces for probes, set to trust the engines of `engine_users`. Skips unknown users."""
-    found = set(own_users())
+    uids = set(own_users())
     for user in config.engine_users:
         with contextlib.suppress(KeyError, OverflowError):
-            found.add(int(user) if user.isdecimal() else pwd.getpwnam(user).pw_uid)
-    return attrs.evolve(system_facades(), engine_users=frozenset(found))
+            uids.add(int(user) if user.isdecimal() else pwd.getpwnam(user).pw_uid)
+    return attrs.evolve(system_facades(), engine_users=frozenset(uids))
 
 
-def _pretended(found: survey.Detection, labels_dir: str) -> Detected:
+def _simulated(detection: survey.Detection, labels_dir: str) -> Detected:
     def is_given(source: str) -> bool:
         return bool(labels_dir) and source.startswith(labels_dir)
 
-    labels = found.record.labels.items()
-    kept = {key: value for key, value in labels if key in _REAL or is_given(found.sources.get(key, ""))}
-    warnings = tuple(warning for warning in found.warnings if warning.probe in survey.ADDED or is_given(warning.source))
-    return Detected(record=NodeCapabilities(labels=kept), detected=warnings, seconds=found.seconds)
+    labels = detection.record.labels.items()
+    given = {key: value for key, value in labels if key in _REAL or is_given(detection.sources.get(key, ""))}
+    warnings = tuple(
+        warning for warning in detection.warnings if warning.probe in survey.ADDED or is_given(warning.source)
+    )
+    return Detected(record=NodeCapabilities(labels=given), detected=warnings, seconds=detection.seconds)
 
 
-def pretended_gpus(labels: Mapping[str, CapValue]) -> tuple[DeviceGroup, ...]:
+def simulated_gpus(labels: Mapping[str, CapValue]) -> tuple[DeviceGroup, ...]:
     """Returns the GPUs of a simulated node: `gpu_count` identical devices, as its `gpu_*` labels describe them."""
     count, name = labels.get("gpu_count"), labels.get("gpu_name")
     if type(count) is not int or not 0 < count <= MAX_COUNT:
@@ -108,14 +110,16 @@ def _amount(value: CapValue | None) -> int | None:
     return value if type(value) is int and value >= 0 else None
 
 
-async def checked(known: Detected) -> Detected:
+async def check_gpus(before: Detected) -> Detected:
     """Runs the GPU check: removes GPUs that no longer respond and refreshes free GPU memory."""
-    work = functools.partial(gpu_check.check_gpus, known.record)
-    found = await trio.to_thread.run_sync(work, abandon_on_cancel=True)
-    for group in found.withdrawn:
+    work = functools.partial(gpu_check.check_gpus, before.record)
+    check = await trio.to_thread.run_sync(work, abandon_on_cancel=True)
+    for group in check.withdrawn:
         log.warning("gpu.withdrawn", count=group.count, vendor=group.vendor, model=group.model)
-    gpus = still_there(known.gpus, found.gpus) if found.withdrawn else known.gpus
-    return attrs.evolve(known, record=found.record, checked=found.warnings, vitals=_gpu_vitals(found.vitals), gpus=gpus)
+    gpus = still_there(before.gpus, check.gpus) if check.withdrawn else before.gpus
+    return attrs.evolve(
+        before, record=check.record, checked=check.warnings, vitals=_gpu_vitals(check.vitals), gpus=gpus
+    )
 
 
 async def free_mib(paths: Sequence[str]) -> dict[str, int | None]:
@@ -126,13 +130,15 @@ async def free_mib(paths: Sequence[str]) -> dict[str, int | None]:
 
 def disk_warnings(free: Mapping[str, int | None]) -> tuple[DetectWarning, ...]:
     """Returns warnings about disks with little free space. Their texts do not change while the problem lasts."""
-    found: list[DetectWarning] = []
+    warnings: list[DetectWarning] = []
     for path, amount in free.items():
         if amount is None:
-            found.append(DetectWarning("storage", path, "its free space cannot be read, or its mount does not answer"))
+            warnings.append(
+                DetectWarning("storage", path, "its free space cannot be read, or its mount does not answer")
+            )
         elif amount < LOW_DISK_MB:
-            found.append(DetectWarning("storage", path, f"less than {LOW_DISK_MB} MiB are free"))
-    return tuple(found)
+            warnings.append(DetectWarning("storage", path, f"less than {LOW_DISK_MB} MiB are free"))
+    return tuple(warnings)
 
 
 def _gpu_vitals(vitals: Mapping[str, CapValue]) -> dict[str, CapValue]:

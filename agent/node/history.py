@@ -36,7 +36,7 @@ JOIN_SECONDS = 1.0
 
 
 @attrs.frozen
-class _Joined:
+class _Merged:
     """The merged history. `others`: the histories it was made from, besides our own; `at`: when."""
 
     others: Mapping[str, History]
@@ -63,9 +63,9 @@ class Histories:
         self._publish = publish
         self._others = others
         self._lock = threading.Lock()
-        self._own = _stored(state, self.clock)
+        self._own = _load(state, self.clock)
         self._pending: list[Observation] = []
-        self._joined: _Joined | None = None
+        self._merged: _Merged | None = None
         self._unpublished = trio.Event()
         self._published: bytes | None = None
 
@@ -73,7 +73,7 @@ class Histories:
     def own(self) -> History:
         """The history that was recorded on this node."""
         with self._lock:
-            return self._folded()
+            return self._merge_pending()
 
     def state(self, now: float, unix: float) -> ClusterState:
         """Returns the merged state for a placement.
@@ -81,7 +81,7 @@ class Histories:
         `now`: time of the view's clock; `unix`: the same moment in `Clock`. Own records count at once, those of others
         after at most `JOIN_SECONDS`.
         """
-        return attrs.evolve(self._all(now), epoch=unix - now)
+        return attrs.evolve(self._merged_state(now), epoch=unix - now)
 
     def observe(self, seen: Observation) -> None:
         """Records a run. A successful one deletes the failures of exactly this node and class of work."""
@@ -103,15 +103,15 @@ class Histories:
 
     def lift(self, scope: FailureScope, uid: int | None = None) -> None:
         """Overrides the failures of exactly this scope, including those that other nodes recorded."""
-        held = self.failures.get(scope)
-        if held is not None:
-            lifted = held.lifted(uid)
+        record = self.failures.get(scope)
+        if record is not None:
+            lifted = record.lifted(uid)
             self._record(self.own.failures.succeeded(scope).merged([lifted]), lifted)
 
     @property
     def failures(self) -> Failures:
         """The failures that all nodes recorded."""
-        return self._all(None).failures
+        return self._merged_state(None).failures
 
     def announce(self) -> None:
         """Publishes our history if it changed. An empty history is published only to replace a non-empty one."""
@@ -143,48 +143,48 @@ class Histories:
             await self._unpublished.wait()
             self._unpublished = trio.Event()
             with self._lock:
-                self._own = _pruned(self._folded(), self.clock.unix())
+                self._own = _prune(self._merge_pending(), self.clock.unix())
             self.announce()
             if self._state is not None:
                 await trio.to_thread.run_sync(self.save)
             await trio.sleep(PUBLISH_SECONDS)
 
-    def _folded(self) -> History:
+    def _merge_pending(self) -> History:
         """Merges the pending observations into this node's history, and returns it. The caller must hold the lock."""
         if self._pending:
             runs, self._pending = self._pending, []
             self._own = attrs.evolve(self._own, observations=self._own.observations.merged(runs))
-            if self._joined is not None:
-                state = self._joined.state
+            if self._merged is not None:
+                state = self._merged.state
                 state = attrs.evolve(state, observations=state.observations.merged(runs))
-                self._joined = attrs.evolve(self._joined, state=state)
+                self._merged = attrs.evolve(self._merged, state=state)
         return self._own
 
     def _record(self, failures: Failures, new: FailureRecord | None) -> None:
         """Replaces our own failures. `new`: the added record, or None when some were removed."""
         with self._lock:
-            self._own = attrs.evolve(self._folded(), failures=failures)
-            joined = self._joined
-            if joined is not None and new is not None:
-                state = attrs.evolve(joined.state, failures=joined.state.failures.merged((new,)))
-                self._joined = attrs.evolve(joined, state=state)
+            self._own = attrs.evolve(self._merge_pending(), failures=failures)
+            cached = self._merged
+            if cached is not None and new is not None:
+                state = attrs.evolve(cached.state, failures=cached.state.failures.merged((new,)))
+                self._merged = attrs.evolve(cached, state=state)
             else:
-                self._joined = None
+                self._merged = None
         self._unpublished.set()
 
-    def _all(self, now: float | None) -> ClusterState:
+    def _merged_state(self, now: float | None) -> ClusterState:
         """Returns the merged history of all nodes. With `now`, other nodes' records may be up to `JOIN_SECONDS` old."""
         others = self._others()
         with self._lock:
-            own, held = self._folded(), self._joined
-        if held is not None and (held.others is others or (now is not None and now - held.at < JOIN_SECONDS)):
-            return held.state
-        made = _Joined(others, _state_of([*others.values(), own]), float("-inf") if now is None else now)
+            own, cached = self._merge_pending(), self._merged
+        if cached is not None and (cached.others is others or (now is not None and now - cached.at < JOIN_SECONDS)):
+            return cached.state
+        merged = _Merged(others, _state_of([*others.values(), own]), float("-inf") if now is None else now)
         with self._lock:
             # If something was recorded during the merge, the result is not cached.
-            if self._folded() is own:
-                self._joined = made
-        return made.state
+            if self._merge_pending() is own:
+                self._merged = merged
+        return merged.state
 
     def _succeeded(self, scope: FailureScope, unix: float) -> None:
         own = self._own.failures.get(scope)
@@ -202,7 +202,7 @@ def _state_of(histories: Iterable[History]) -> ClusterState:
     return ClusterState(observations=everything.observations, failures=everything.failures)
 
 
-def _pruned(history: History, unix: float) -> History:
+def _prune(history: History, unix: float) -> History:
     """Removes old observations and expired failures. Overridden failures also stay until they expire."""
     return History(
         observations=history.observations.pruned(unix),
@@ -210,11 +210,11 @@ def _pruned(history: History, unix: float) -> History:
     )
 
 
-def _stored(state: StateDirectory | None, clock: Clock) -> History:
+def _load(state: StateDirectory | None, clock: Clock) -> History:
     """Returns the stored history with impossible times corrected, because the wall clock may have been wrong."""
 
     def decode(value: Any) -> History:
-        now, found = clock.unix(), history_from_plain(value)
-        return _pruned(found.shifted(round(clock.set_since(value[-1]))).bounded(now), now)
+        now, history = clock.unix(), history_from_plain(value)
+        return _prune(history.shifted(round(clock.set_since(value[-1]))).bounded(now), now)
 
     return load_checked(state, _HISTORY, decode) or History()

@@ -70,10 +70,10 @@ def machine_id() -> str:
     """Returns the machine id of the operating system, or "". Without an id, a copied state directory goes unnoticed."""
     for path in MACHINE_ID_FILES:
         with contextlib.suppress(OSError, UnicodeDecodeError):
-            found = Path(path).read_text(encoding="ascii").strip()
+            content = Path(path).read_text(encoding="ascii").strip()
             # Container images have an empty file; systemd writes this word until the first boot has ended.
-            if found not in ("", "uninitialized"):
-                return found
+            if content not in ("", "uninitialized"):
+                return content
     return ""
 
 

@@ -7,21 +7,34 @@ stored: after a restart of the agent, runtimes publish themselves again.
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
+from types import MappingProxyType
+from typing import Any
 
+import attrs
 import structlog
 
+from ...capabilities.requirement.runtime_keys import NAME
+from ...capabilities.values.checks import Check, checked, integer, list_of, map_of, maybe, row_of
+from ...capabilities.values.errors import ValueRefused
+from ...capabilities.values.values import CapValue, check_key, check_value
 from ...placement.nodes.runtimes import Runtime
 from ..errors import Refused
-from .runtimes_payload import RuntimesPayload
+from .sections import packed, unpacked
 
 log: structlog.typing.FilteringBoundLogger = structlog.get_logger("shoal.runtimes")
 
 # Limit of the section in bytes. It is sent to every node after each change.
 SECTION_BYTES = 8 << 10
 MOST_RUNTIMES = 64
-# Share of both limits, in quarters, that one ordinary user may take. The rest stays free for other users.
-_QUARTERS = 3
+# One ordinary user may take three quarters of both limits. The rest stays free for other users.
+_USER_BYTES = SECTION_BYTES * 3 // 4
+_USER_RUNTIMES = MOST_RUNTIMES * 3 // 4
+_HANDLE_CHARACTERS = 256
+_MAX_NAMES = 256
+_MAX_LABELS = 32
+# Limit of rows to decode; a node has at most `MOST_RUNTIMES`.
+_MAX_ROWS = 256
 
 
 class Runtimes:
@@ -29,13 +42,12 @@ class Runtimes:
 
     def __init__(self, publish: Callable[[bytes], None]) -> None:
         self._publish = publish
-        self._held: dict[int, Runtime] = {}
-        self._owners: dict[int, int | None] = {}
-        self._count = 0
+        self._entries: list[tuple[Runtime, int | None]] = []
+        """Each runtime with the uid of its user, oldest first."""
 
     @property
     def current(self) -> tuple[Runtime, ...]:
-        return tuple(self._held.values())
+        return tuple(runtime for runtime, _uid in self._entries)
 
     def published(self, runtime: Runtime, uid: int | None = None) -> contextlib.ExitStack:
         """Publishes the runtime until the end of the returned block. `uid`: its user; None for administrators.
@@ -43,11 +55,11 @@ class Runtimes:
         Raises:
             Refused: this instance is published already, or there are too many for the section or for one user.
         """
-        if any((held.name, held.instance) == (runtime.name, runtime.instance) for held in self._held.values()):
+        if any((other.name, other.instance) == (runtime.name, runtime.instance) for other in self.current):
             raise Refused(
                 f"{runtime.name} {runtime.instance} is published already", hint="withdraw the published instance first"
             )
-        if len(self._held) >= MOST_RUNTIMES:
+        if len(self._entries) >= MOST_RUNTIMES:
             raise Refused(f"a node can have at most {MOST_RUNTIMES} runtimes")
         if uid is not None:
             self._check_share(runtime, uid)
@@ -57,29 +69,98 @@ class Runtimes:
             raise Refused(
                 f"the runtimes of this node take {len(payload)} bytes; the limit is {SECTION_BYTES}", hint=hint
             )
-        self._count += 1
-        number = self._count
-        self._held[number], self._owners[number] = runtime, uid
+        self._entries.append((runtime, uid))
         self._publish(payload)
         log.info("runtime.published", runtime=runtime.name, instance=runtime.instance, handle=runtime.handle)
         # Not @contextmanager: its generator would also withdraw the runtime when garbage-collected, in any thread or in
         # a forked child.
         block = contextlib.ExitStack()
-        block.callback(self._withdraw, number)
+        block.callback(self._withdraw, runtime, uid)
         return block
 
-    def _withdraw(self, number: int) -> None:
-        runtime = self._held.pop(number)
-        del self._owners[number]
+    def _withdraw(self, runtime: Runtime, uid: int | None) -> None:
+        self._entries.remove((runtime, uid))
         log.info("runtime.withdrawn", runtime=runtime.name, instance=runtime.instance)
         self._publish(RuntimesPayload(self.current).encode())
 
     def _check_share(self, runtime: Runtime, uid: int) -> None:
-        own = [*(held for number, held in self._held.items() if self._owners[number] == uid), runtime]
-        size, most = len(RuntimesPayload(tuple(own)).encode()), SECTION_BYTES * _QUARTERS // 4
-        if len(own) > MOST_RUNTIMES * _QUARTERS // 4 or size > most:
+        own = (*(other for other, owner in self._entries if owner == uid), runtime)
+        if len(own) > _USER_RUNTIMES or len(RuntimesPayload(own).encode()) > _USER_BYTES:
             raise Refused(
-                f"one user may publish at most {MOST_RUNTIMES * _QUARTERS // 4}"
-                f" runtimes on this node, with {most} bytes in total",
+                f"one user may publish at most {_USER_RUNTIMES} runtimes on this node,"
+                f" with {_USER_BYTES} bytes in total",
                 hint="withdraw another runtime first; this limit does not apply to root and the agent's user",
             )
+
+
+@checked({"type": "string", "minLength": 1, "maxLength": 64})
+def _name(value: object, path: str) -> str:
+    """Checks a name that requirements can use."""
+    if type(value) is not str or NAME.fullmatch(value) is None:
+        wanted = "at most 64 letters, digits, '_', '.' or '-', beginning with a letter or digit"
+        raise ValueRefused(path, wanted, value)
+    return value
+
+
+@checked({"type": "string", "minLength": 1, "maxLength": _HANDLE_CHARACTERS})
+def _handle(value: object, path: str) -> str:
+    """Checks the address or id of a runtime."""
+    if type(value) is not str or not value.isprintable() or not 0 < len(value) <= _HANDLE_CHARACTERS:
+        raise ValueRefused(path, f"printable text of 1 to {_HANDLE_CHARACTERS} characters", value)
+    return value
+
+
+_names = list_of(_name, most=_MAX_NAMES)
+_value = Check(check_value, {"type": ["string", "integer", "boolean"]})
+_pairs = map_of(Check(check_key, {"type": "string"}), _value, most=_MAX_LABELS)
+
+
+@checked(_pairs.schema)
+def _labels(value: object, path: str) -> Mapping[str, CapValue]:
+    return MappingProxyType(_pairs(value, path))
+
+
+# The checks for the fields of a `Runtime`, in the order of a row.
+FIELDS: Mapping[str, Check] = {
+    "name": _name,
+    "instance": _name,
+    "handle": _handle,
+    "roles": _names,
+    "actors": _names,
+    "labels": _labels,
+    "slots": maybe(integer(0, (1 << 31) - 1)),
+}
+
+
+@attrs.frozen
+class RuntimesPayload:
+    """The section with the runtimes of one node: a msgpack array of rows.
+
+    `decode` leaves out invalid rows, and ignores additional fields of later versions.
+    """
+
+    runtimes: tuple[Runtime, ...] = ()
+
+    def encode(self) -> bytes:
+        return packed([[_row(runtime) for runtime in self.runtimes]])
+
+    @classmethod
+    def decode(cls, data: bytes) -> RuntimesPayload:
+        """Decodes the section. Raises PayloadError when it is not an array of rows."""
+        rows = unpacked(_RUNTIMES, data, "runtimes")["runtimes"]
+        return cls(tuple(runtime for runtime in rows if runtime is not None))
+
+
+def _row(runtime: Runtime) -> list[Any]:
+    return [dict(runtime.labels) if name == "labels" else getattr(runtime, name) for name in FIELDS]
+
+
+def _runtime(row: object, path: str) -> Runtime | None:
+    try:
+        return Runtime(**_ROW(row, path))
+    except ValueRefused:
+        return None
+
+
+_ROW = row_of(FIELDS)
+_RUNTIMES = row_of({"runtimes": list_of(Check(_runtime), most=_MAX_ROWS)})

@@ -60,31 +60,25 @@ class Schedule:
         Raises:
             StateUnusable: the schedule cannot be stored; nothing changed.
         """
-        now, held = int(self._clock.unix()), self.current
-        wanted = held if schedulable in (None, held.schedulable) else SchedulePayload(weight=held.weight, since=now)
-        wanted = _dated(
-            wanted,
-            now,
-            schedulable=wanted.schedulable if schedulable is None else schedulable,
+        now, wanted = int(self._clock.unix()), self.current
+        if schedulable is not None and schedulable != wanted.schedulable:
+            wanted = SchedulePayload(schedulable, wanted.weight)
+        wanted = SchedulePayload(
+            schedulable=wanted.schedulable,
             weight=wanted.weight if weight is None else weight,
             reason=wanted.reason if reason is None else reason,
+            since=now if wanted.since is None else wanted.since,
             deadline=wanted.deadline if deadline_s is None else now + deadline_s,
         )
-        if wanted == held:
+        if wanted.schedulable is Schedulable.YES and wanted.weight == USUAL_WEIGHT:
+            wanted = SchedulePayload()  # the default schedule has no reason and no time
+        if wanted == self.current:
             return False
         if self._state is not None:
             self._state.save(_SCHEDULE, {**_plain(wanted, int(self._clock.step)), "clock": self._clock.mark()})
         self.current = wanted
         self._publish(wanted.encode())
         return True
-
-
-def _dated(held: SchedulePayload, now: int, **changes: Any) -> SchedulePayload:
-    """Returns the schedule after the changes. The default schedule has no reason and no time."""
-    wanted = attrs.evolve(held, **changes)
-    if wanted.schedulable is Schedulable.YES and wanted.weight == USUAL_WEIGHT:
-        return SchedulePayload()
-    return attrs.evolve(wanted, since=now if wanted.since is None else wanted.since)
 
 
 def _not_in_future(stored: SchedulePayload, now: int) -> SchedulePayload:

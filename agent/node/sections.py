@@ -41,7 +41,7 @@ HISTORY_BYTES = 4 << 10
 # Limit in bytes: more models than any machine has loaded.
 ENGINES_BYTES = 4 << 10
 # Sections up to this multiple of the two limits above are still decoded, because later versions may add fields.
-_LATER = 2
+_LENGTH_FACTOR = 2
 
 
 class PayloadError(ValueError):
@@ -187,7 +187,7 @@ class HistoryPayload:
     @classmethod
     def decode(cls, data: bytes) -> "HistoryPayload":
         """Decodes a history. Raises PayloadError, also when it is longer than any agent sends."""
-        _limited(data, HISTORY_BYTES, "history")
+        _check_length(data, HISTORY_BYTES, "history")
         return cls(unpacked(_HISTORY, data, "history"))
 
 
@@ -212,17 +212,17 @@ class EnginesPayload:
     @classmethod
     def decode(cls, data: bytes) -> "EnginesPayload":
         """Decodes the engines. Raises PayloadError, which names the field."""
-        _limited(data, ENGINES_BYTES, "engines")
+        _check_length(data, ENGINES_BYTES, "engines")
         return cls(Engines(**unpacked(_ENGINES, data, "engines")))
 
 
-def _limited(data: bytes, most: int, path: str) -> None:
-    """Raises PayloadError if `data` is more than `_LATER` times as long as `most`, the limit for senders.
+def _check_length(data: bytes, limit: int, path: str) -> None:
+    """Raises PayloadError if `data` is more than `_LENGTH_FACTOR` times as long as `limit`, which senders obey.
 
     Decoding 16 KiB of small rows takes 40 ms, in which this node answers nobody.
     """
-    if len(data) > _LATER * most:
-        raise PayloadError(f"{path}: {len(data)} bytes; an agent sends at most {most}")
+    if len(data) > _LENGTH_FACTOR * limit:
+        raise PayloadError(f"{path}: {len(data)} bytes; an agent sends at most {limit}")
 
 
 def _models(value: object, path: str) -> tuple[ResidentModel, ...]:

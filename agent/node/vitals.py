@@ -18,33 +18,21 @@ _WORDS = {"thermal_state": THERMAL_STATES, "pressure": PRESSURES, "power_source"
 _NUMBERS = tuple(field.name for field in attrs.fields(NodeVitals) if field.name not in _WORDS)
 
 
-class VitalsSampler:
-    """Samples about once a second. A sample takes less than 1 ms, so it needs no thread.
+@trio.lowlevel.enable_ki_protection
+async def sample_periodically(sample: Callable[[], None], next_due: Callable[[float], float]) -> None:
+    """Calls `sample` now, and then about once a second. A sample takes less than 1 ms, so it needs no thread.
 
     `next_due`: converts a delay to a nearby time at which the process wakes up anyway, which saves CPU time.
     """
-
-    def __init__(
-        self, sample: Callable[[], Vitals], deliver: Callable[[Vitals], None], next_due: Callable[[float], float]
-    ) -> None:
-        self._sample = sample
-        self._deliver = deliver
-        self._next_due = next_due
-
-    def once(self) -> None:
-        self._deliver(self._sample())
-
-    @trio.lowlevel.enable_ki_protection
-    async def run(self) -> None:
-        while True:
-            self.once()
-            await trio.sleep_until(self._next_due(SAMPLE_SECONDS))
+    while True:
+        sample()
+        await trio.sleep_until(next_due(SAMPLE_SECONDS))
 
 
-def vitals_from(found: Mapping[str, CapValue], reserved_mb: int) -> Vitals:
+def vitals_from(samples: Mapping[str, CapValue], reserved_mb: int) -> Vitals:
     """Converts detected vitals to gossip's fields; absent ones are unknown."""
-    pressure = pressure_level(_number(found, "psi_memory_some_avg10_centi"))
-    fields: dict[str, Any] = {**found, "pressure": pressure, "reserved_mb": reserved_mb}
+    pressure = pressure_level(_number(samples, "psi_memory_some_avg10_centi"))
+    fields: dict[str, Any] = {**samples, "pressure": pressure, "reserved_mb": reserved_mb}
     numbers = {name: _number(fields, name) for name in _NUMBERS}
     levels = {name: words.index(fields[name]) for name, words in _WORDS.items() if fields.get(name) in words}
     return Vitals(**numbers, **levels)
@@ -59,7 +47,7 @@ def node_vitals(vitals: Vitals) -> NodeVitals:
     return NodeVitals(**fields)
 
 
-def pretended(labels: Mapping[str, CapValue]) -> dict[str, CapValue]:
+def simulated_vitals(labels: Mapping[str, CapValue]) -> dict[str, CapValue]:
     """Returns the vitals of a simulated node: an idle machine with the memory in its labels."""
     vitals: dict[str, CapValue] = {
         "load1_centi": 0,
@@ -74,6 +62,6 @@ def pretended(labels: Mapping[str, CapValue]) -> dict[str, CapValue]:
     return vitals
 
 
-def _number(found: Mapping[str, CapValue], key: str) -> int | None:
-    value = found.get(key)
+def _number(samples: Mapping[str, CapValue], key: str) -> int | None:
+    value = samples.get(key)
     return value if type(value) is int else None

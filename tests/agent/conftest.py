@@ -15,7 +15,7 @@ from shoal.agent.node.claims.claims import Claims
 from shoal.agent.node.claims.devices import devices_in
 from shoal.agent.node.clock import Clock
 from shoal.agent.node.history import Histories
-from shoal.agent.node.record.reloaded import Reloaded
+from shoal.agent.node.record.layers import Reloaded
 from shoal.agent.node.runtimes import Runtimes
 from shoal.agent.node.schedule import Schedule
 from shoal.agent.node.sections import CONFIGURED, LabelSource
@@ -41,7 +41,7 @@ class FakeBackend:
         self.histories = Histories(None, self.told.append, lambda: self.others)
         self.warnings = ()
         self.keys = None
-        self.claims = Claims(None, Clock(self.unix, lambda: self.time), boot=lambda: "boot")
+        self.claims = Claims(None, Clock(self.unix, lambda: self.time, boot=lambda: "boot"))
         self.runtimes = Runtimes(self.told.append)
         self.generation = 1
         self.answers_nodes = True

@@ -8,7 +8,7 @@ from typing import Any
 
 from ....placement.nodes.runtimes import Runtime
 from ...errors import Cancelled
-from ...node.runtimes_payload import FIELDS
+from ...node.runtimes import FIELDS
 from ..agent_handle import AgentHandle
 from ..arguments import Argument
 from ..caller import Caller, Level

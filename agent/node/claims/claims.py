@@ -16,18 +16,16 @@ import structlog
 import trio
 
 from ...errors import StateUnusable
-from ..clock import Clock, boot_id
+from ..clock import Clock
 from ..state.directory import StateDirectory, load_checked
-from .attempts import Attempts
-from .devices import Device
-from .ledger import LONGEST_TTL_SECONDS, MOST_CLAIMS, Claim, ClaimRequest, Denied, Ledger
-from .payload import encode_taken
+from .devices import Device, encode_taken
+from .ledger import LONGEST_TTL_SECONDS, MOST_CLAIMS, Attempts, Claim, ClaimRequest, Denied, Ledger
 
 log: structlog.typing.FilteringBoundLogger = structlog.get_logger("shoal.claims")
 
 _CLAIMS = "claims"
 # Limit in seconds between two checks for expired claims, so that a clock that jumps causes no long delay.
-_LOOK_SECONDS = 5.0
+_CHECK_SECONDS = 5.0
 
 
 @attrs.define
@@ -44,11 +42,10 @@ class Claims:
     `publish` is called with the gossip section when the claimed GPUs change. `lost` is called with a lost claim's id.
     """
 
-    def __init__(self, state: StateDirectory | None, clock: Clock, boot: Callable[[], str] | None = None) -> None:
+    def __init__(self, state: StateDirectory | None, clock: Clock) -> None:
         self._state = state
         self._clock = clock
-        self._boot = (boot or boot_id)()
-        self.ledger: Ledger = self._stored()
+        self.ledger: Ledger = self._load()
         self.changed: Callable[[], None] = lambda: None
         self.publish: Callable[[bytes], None] = lambda _: None
         self._published: frozenset[int] = frozenset()
@@ -60,8 +57,8 @@ class Claims:
         self._writing = trio.Lock()
         self._waiting: dict[int, _PendingWrite] = {}
         self._revision = self._on_disk = 0
-        self._news = trio.Event()
-        self._problem = ""
+        self._wake = trio.Event()
+        self._logged_error = ""
         """The last logged error of a write that no caller waited for."""
 
     @property
@@ -69,10 +66,10 @@ class Claims:
         """MiB reserved by the active claims."""
         return self.ledger.reserved_mb
 
-    async def claim(self, asked: ClaimRequest, devices: Sequence[Device], against: Callable[[int], str]) -> Claim:
+    async def claim(self, asked: ClaimRequest, devices: Sequence[Device], refusal: Callable[[int], str]) -> Claim:
         """Grants a claim, or returns the one that was granted for the same request before.
 
-        `devices`: the GPUs of this node. `against`: takes the reserved MiB, and returns why the node cannot take the
+        `devices`: the GPUs of this node. `refusal`: takes the reserved MiB, and returns why the node cannot take the
         claim, or "".
 
         Raises:
@@ -84,21 +81,21 @@ class Claims:
         try:
             self._attempts.check(asked.attempt)
             known = self.ledger.known(asked)
-            claim = known or self._grant(asked, devices, against, now)
+            claim = known or self._grant(asked, devices, refusal, now)
         except Denied as denied:
             self.outcomes["denied"] += 1
             log.info("claim.denied", claim=asked.claim_id, holder=asked.holder[:12], uid=asked.uid, reason=str(denied))
             raise
         self._attempts.used(claim, asked.attempt)
-        await self._keep(claim, known)
+        await self._store(claim, known)
         if known is not None and not self.ledger.has(known):  # the claim ended during the write
-            return await self.claim(asked, devices, against)
+            return await self.claim(asked, devices, refusal)
         return claim
 
     def _grant(
-        self, asked: ClaimRequest, devices: Sequence[Device], against: Callable[[int], str], now: float
+        self, asked: ClaimRequest, devices: Sequence[Device], refusal: Callable[[int], str], now: float
     ) -> Claim:
-        if why := against(self.ledger.reserved_mb):
+        if why := refusal(self.ledger.reserved_mb):
             raise Denied(why)
         claim = self.ledger.grant(asked, devices, now)
         self._attempts.granted(claim, asked.attempt)
@@ -112,7 +109,7 @@ class Claims:
         claim = self.ledger.renew(claim_id, ttl, now, longest)
         if claim is not None:
             self._attempts.used(claim)
-            await self._keep(claim, before)
+            await self._store(claim, before)
         return claim
 
     async def release(self, claim_id: str) -> Claim | None:
@@ -136,22 +133,22 @@ class Claims:
             now = self._now()
             if self._expire(now) or self._is_behind:
                 await self._write_or_log()
-            self._news = trio.Event()
+            self._wake = trio.Event()
             left = max(0.0, self.ledger.next_end - now)
-            with trio.move_on_after(min(left, _LOOK_SECONDS) if len(self.ledger) or self._is_behind else float("inf")):
-                await self._news.wait()
+            with trio.move_on_after(min(left, _CHECK_SECONDS) if len(self.ledger) or self._is_behind else float("inf")):
+                await self._wake.wait()
 
     def _expire(self, now: float) -> bool:
         """Removes and logs the expired claims. Returns True if there were any."""
-        over = self.ledger.expire(now)
-        for claim in over:
+        expired = self.ledger.expire(now)
+        for claim in expired:
             self.outcomes["expired"] += 1
             log.info("claim.expired", **_log_fields(claim))
             self.report_lost(claim.claim_id, claim.fence)
-        if over:
+        if expired:
             self._revision += 1  # the next write removes them from the disk
             self._on_change()
-        return bool(over)
+        return bool(expired)
 
     def report_lost(self, claim_id: str, fence: int) -> None:
         """Calls `lost` at most once for each grant. Both the expiry and the renewing task may report the same loss."""
@@ -166,7 +163,7 @@ class Claims:
     def _now(self) -> float:
         return self._clock.unix()
 
-    async def _keep(self, claim: Claim, before: Claim | None) -> None:
+    async def _store(self, claim: Claim, before: Claim | None) -> None:
         """Stores a claim. If that fails or is cancelled, restores the state last confirmed to a caller.
 
         A grant, its repetition and its renewals may wait together, and fail in any order. So only the last of them
@@ -191,7 +188,7 @@ class Claims:
                     self._on_change()
 
     def _on_change(self) -> None:
-        self._news.set()
+        self._wake.set()
         self.changed()
         self.announce()
 
@@ -210,12 +207,12 @@ class Claims:
         """Writes the ledger. A failed write is logged instead of raised, and `run` retries it."""
         try:
             await self._write()
-            self._problem = ""
+            self._logged_error = ""
         except StateUnusable as error:
-            if error.message != self._problem:
-                self._problem = error.message
+            if error.message != self._logged_error:
+                self._logged_error = error.message
                 log.warning("claim.not_stored", error=error.message, hint="the write is repeated until it succeeds")
-            self._news.set()
+            self._wake.set()
 
     async def _write(self) -> None:
         """Returns when the current ledger is on disk."""
@@ -228,19 +225,19 @@ class Claims:
                 return
             revision = self._revision
             claims = [attrs.asdict(claim) for claim in self.ledger]
-            value = {"boot": self._boot, "zero": self._clock.zero, "fence": self.ledger.fence, "claims": claims}
+            value = {"boot": self._clock.boot, "zero": self._clock.zero, "fence": self.ledger.fence, "claims": claims}
             await trio.to_thread.run_sync(self._state.save, _CLAIMS, value)
             self._on_disk = revision
 
-    def _stored(self) -> Ledger:
+    def _load(self) -> Ledger:
         """Returns the stored claims of the last run; none after a reboot, because their work has ended."""
 
         def decode(value: Any) -> Ledger:
             # The wall clock may have been set since the last run, by years on a machine without a battery.
-            shift = self._clock.zero - float(value["zero"]) if self._boot and "zero" in value else 0.0
-            found = [_from_plain(row, self._now(), shift) for row in value["claims"][:MOST_CLAIMS]]
+            shift = self._clock.zero - float(value["zero"]) if self._clock.boot and "zero" in value else 0.0
+            claims = [_from_plain(row, self._now(), shift) for row in value["claims"][:MOST_CLAIMS]]
             fence = int(value["fence"])
-            return Ledger(found if value["boot"] == self._boot else (), fence)
+            return Ledger(claims if value["boot"] == self._clock.boot else (), fence)
 
         stored = load_checked(self._state, _CLAIMS, decode)
         return Ledger() if stored is None else stored

@@ -15,7 +15,13 @@ from ....capabilities.requirement.matching import eligible
 from ....capabilities.requirement.requirement import PlacementRequirement
 from ....capabilities.requirement.terms import Devices
 from ....capabilities.survey import DetectedGpu
+from ....capabilities.values.checks import integer, list_of, row_of
 from ....capabilities.values.devices import DeviceGroup
+from ..sections import packed, unpacked
+
+# Limit of GPU indices in a section; no machine has this many devices.
+_MAX_GPUS = 1024
+_TAKEN = row_of({"gpus": list_of(integer(0, _MAX_GPUS - 1), most=_MAX_GPUS)})
 
 
 @attrs.frozen
@@ -49,13 +55,13 @@ def still_there(devices: Sequence[Device], answering: Sequence[DetectedGpu]) -> 
     """
     ids = {gpu.uuid for gpu in answering}
     unnamed = Counter(gpu.vendor for gpu in answering if gpu.uuid is None)
-    found: list[Device] = []
+    remaining: list[Device] = []
     for device in devices:
         if device.uuid is None:
             unnamed[device.group.vendor] -= 1
         if device.uuid in ids if device.uuid is not None else unnamed[device.group.vendor] >= 0:
-            found.append(device)
-    return tuple(found)
+            remaining.append(device)
+    return tuple(remaining)
 
 
 def suitable_devices(requirement: PlacementRequirement | None, devices: Sequence[Device]) -> tuple[Device, ...]:
@@ -66,9 +72,19 @@ def suitable_devices(requirement: PlacementRequirement | None, devices: Sequence
     """
     terms = () if requirement is None else requirement.constraints
     wanted = [term for term in terms if isinstance(term, Devices) and term.kind == "gpu"]
-    accepted = (held for held in devices if not wanted or any(eligible(term, held.group) for term in wanted))
+    accepted = (device for device in devices if not wanted or any(eligible(term, device.group) for term in wanted))
     return tuple(sorted(accepted, key=_size))
 
 
 def _size(device: Device) -> tuple[bool, int, int]:
     return device.group.unified is True, device.group.memory_mb or 0, device.index
+
+
+def encode_taken(gpus: Iterable[int]) -> bytes:
+    """Encodes the gossip section with the claimed GPUs: a msgpack array that contains the list of their indices."""
+    return packed([sorted(gpus)])
+
+
+def decode_taken(data: bytes) -> tuple[int, ...]:
+    """Decodes the indices of the claimed GPUs. Raises PayloadError if the payload is not a list of indices."""
+    return tuple(sorted(set(unpacked(_TAKEN, data, "claims")["gpus"])))

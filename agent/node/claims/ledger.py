@@ -10,6 +10,7 @@ Pure: the time is an argument. `claims` stores the ledger.
 
 from __future__ import annotations
 
+from collections import deque
 from collections.abc import Iterable, Iterator, Sequence
 
 import attrs
@@ -26,6 +27,9 @@ LONGEST_TTL_SECONDS = 7 * 86400.0
 GROUP_TTL_SECONDS = 3600.0
 # Limit of claims on a node.
 MOST_CLAIMS = 1024
+# Limit of remembered attempts. An attempt matters for 5 s; after that, its call is refused as late. If an attempt is
+# forgotten, its claim ends by expiry.
+_MAX_ATTEMPTS = MOST_CLAIMS
 
 
 @attrs.frozen(kw_only=True)
@@ -48,7 +52,7 @@ class ClaimRequest:
     hold: bool = False
     note: str = ""
     attempt: str = ""
-    """Random id of the forwarding call, if another agent forwarded this request (see `attempts`)."""
+    """Random id of the forwarding call, if another agent forwarded this request (see `Attempts`)."""
 
 
 @attrs.frozen(kw_only=True)
@@ -113,10 +117,10 @@ class Ledger:
 
     def expire(self, now: float) -> tuple[Claim, ...]:
         """Removes the expired claims, and returns them."""
-        over = tuple(claim for claim in self if claim.expires_at <= now)
-        for claim in over:
+        expired = tuple(claim for claim in self if claim.expires_at <= now)
+        for claim in expired:
             del self._claims[claim.claim_id]
-        return over
+        return expired
 
     def known(self, asked: ClaimRequest) -> Claim | None:
         """Returns the claim that was granted for this request before, or None.
@@ -178,17 +182,17 @@ class Ledger:
                 raise Denied("one GPU is named twice, by its index and its uuid")
             return [*named.values()]
         free = [device for device in devices if not self._holds(device)]
-        suited = suitable_devices(asked.requirement, free)
-        if len(suited) < asked.any_gpus:
-            unfit = f", of which {len(suited)} satisfy the requirement" if len(suited) < len(free) else ""
+        suitable = suitable_devices(asked.requirement, free)
+        if len(suitable) < asked.any_gpus:
+            unfit = f", of which {len(suitable)} satisfy the requirement" if len(suitable) < len(free) else ""
             raise Denied(f"GPUs wanted {asked.any_gpus}, free {len(free)} of {len(devices)}{unfit}")
-        return suited[: asked.any_gpus]
+        return suitable[: asked.any_gpus]
 
     def _named(self, name: int | str, devices: Sequence[Device]) -> Device:
         device = next((device for device in devices if device.is_called(name)), None)
         if device is None:
-            there = f"the node has {len(devices)}" if devices else "the node has no GPUs"
-            raise Denied(f"there is no GPU {name}: {there}")
+            inventory = f"the node has {len(devices)}" if devices else "the node has no GPUs"
+            raise Denied(f"there is no GPU {name}: {inventory}")
         if self._holds(device):
             raise Denied(f"GPU {name} is reserved by another claim")
         return device
@@ -230,3 +234,41 @@ class Ledger:
         else:
             self._claims[before.claim_id] = before
         return True
+
+
+class Attempts:
+    """Handles the withdrawal of a forwarded claim. The forwarding agent withdraws a claim if its caller gets no answer.
+
+    A plain release would be wrong in two ways. It travels on another connection, so it can overtake the claim. And the
+    call may be one of several with the same claim id: a caller that was answered would lose its GPU without knowing it.
+    So each forwarded claim has a random name, its attempt, and only that attempt is withdrawn. Local calls and older
+    agents have the attempt "", which is never withdrawn.
+
+    Nothing is stored on disk, because a restarted agent refuses all calls for its earlier run.
+    """
+
+    def __init__(self) -> None:
+        self._withdrawn: deque[str] = deque(maxlen=_MAX_ATTEMPTS)
+        self._only: dict[int, str] = {}
+        """Fence -> attempt, for claims that no other call has repeated or renewed; oldest first."""
+
+    def check(self, attempt: str) -> None:
+        """Raises Denied if this attempt is withdrawn already: the withdrawal arrived before the claim request."""
+        if attempt in self._withdrawn:
+            raise Denied("the caller has cancelled this claim")
+
+    def granted(self, claim: Claim, attempt: str) -> None:
+        """Notes the attempt that made a new claim."""
+        self._only[claim.fence] = attempt
+        if len(self._only) > _MAX_ATTEMPTS:
+            del self._only[next(iter(self._only))]
+
+    def used(self, claim: Claim, attempt: str = "") -> None:
+        """Records a repeated request or a renewal. Once another call has used the claim, no withdrawal can end it."""
+        if self._only.get(claim.fence) != attempt:
+            self._only.pop(claim.fence, None)
+
+    def withdraw(self, claim: Claim | None, attempt: str) -> bool:
+        """Notes a withdrawal. Returns True if the claim must end, because only this attempt has asked for it."""
+        self._withdrawn.append(attempt)
+        return claim is not None and self._only.get(claim.fence) == attempt

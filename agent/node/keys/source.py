@@ -3,12 +3,15 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
+from typing import TYPE_CHECKING
 
 from ....gossip.values.errors import KeyRefused
 from ....gossip.wire.keyring import KeyRing, parse_key
 from ...config.key_file import read_lines
 from ...errors import BadConfiguration
-from ..state.directory import StateDirectory
+
+if TYPE_CHECKING:  # `shoal config check` uses this module, and needs no event loop
+    from ..state.directory import StateDirectory
 
 KEYS = "keys"
 

@@ -1,4 +1,4 @@
-"""Labels that users set at run time, and who set each. They override detected and configured labels (`OwnRecord`).
+"""Labels that users set at run time, and who set each. They override detected and configured labels (`layers`).
 
 They are stored in the state directory, so they outlive the process.
 """
@@ -12,20 +12,31 @@ from typing import cast
 import attrs
 import structlog
 
+from ....capabilities.record.record import MAX_RECORD_BYTES, NodeCapabilities
 from ....capabilities.values.checks import Check, by_text
-from ....capabilities.values.errors import CapabilityError
+from ....capabilities.values.errors import CapabilityError, RecordError
 from ....capabilities.values.values import CapValue, check_key, check_value
 from ...errors import BadArgument, Refused
 from ..sections import UNKNOWN_USER
 from ..state.directory import StateDirectory, load_checked
-from .size_limit import LABEL_SHARE, label_bytes
 
 log: structlog.typing.FilteringBoundLogger = structlog.get_logger("shoal.detect")
 
+# Limit in bytes of labels set at run time: half of the record, so that users in `api.group` cannot fill the record.
+# Detected and configured labels need much less than the other half.
+LABEL_SHARE = 8 * 1024
 _FILE = "labels"
 # Key of the file entry that maps each label to its uid. It is not a valid label key, so older agents ignore the entry
 # with a warning.
 _USERS = ":users"
+
+
+def label_bytes(labels: Mapping[str, CapValue]) -> int:
+    """Returns the encoded size of the labels in bytes; `MAX_RECORD_BYTES + 1` if they do not fit into a record."""
+    try:
+        return len(NodeCapabilities(labels).to_wire())
+    except RecordError:
+        return MAX_RECORD_BYTES + 1
 
 
 def is_administrators(uid: int) -> bool:
@@ -54,8 +65,9 @@ class RuntimeLabels:
                 log.warning("state.label_dropped", error=str(error))
         return cls(labels, {key: uid for key, uid in users.items() if key in labels and type(uid) is int and uid >= 0})
 
-    def save(self, state: StateDirectory) -> None:
-        state.save(_FILE, {**self.values, **({_USERS: self.users} if self.users else {})})
+    def save(self, state: StateDirectory | None) -> None:
+        if state is not None:
+            state.save(_FILE, {**self.values, **({_USERS: self.users} if self.users else {})})
 
     def adding(self, labels: Mapping[str, CapValue], uid: int | None) -> RuntimeLabels:
         """Returns a copy with `labels` added. `uid`: the user who sets them.

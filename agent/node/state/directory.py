@@ -24,12 +24,19 @@ from collections.abc import Callable, Generator
 from pathlib import Path
 from typing import Any, TypeVar
 
+import structlog
+import trio
+
 from ....capabilities.values.errors import ValueRefused
 from ... import forks
 from ...errors import StateInUse, StateUnusable
 from .files import FILE_MODE, ForeignFile, open_lock, open_own, state_error, write_file
 from .trusted import is_own, open_directory
 
+log: structlog.typing.FilteringBoundLogger = structlog.get_logger("shoal.agent")
+
+# Seconds between two tries to write what the disk refused.
+RETRY_SECONDS = 5.0
 _DIRECTORY_MODE = 0o750
 _WRITABLE_BY_OTHERS = 0o022
 _OTHERS = 0o077
@@ -44,7 +51,7 @@ class StateDirectory:
     """One agent's state directory, locked until `close`.
 
     `warnings`: damaged or replaced files, as `(event, fields)` for the log. `failed`: why the last write of a name
-    failed. The agent also starts when the disk is full or read-only; `retry` writes the kept values later. `save`,
+    failed. The agent also starts when the disk is full or read-only; `retry` writes the queued values later. `save`,
     `keep` and `retry` may be called in any thread, because a slow write must not block the event loop.
 
     Raises:
@@ -61,7 +68,7 @@ class StateDirectory:
         """Names of the files that other users could access until `load` corrected the mode."""
         self.writes: Counter[bool] = Counter[bool]()
         """Number of successful and failed writes."""
-        self._kept: dict[str, Any] = {}
+        self._queued: dict[str, Any] = {}
         self._absent: set[str] = set()
         """Names that did not exist at the start.
 
@@ -70,14 +77,14 @@ class StateDirectory:
         self._lock: int | None = None
         self._writing = threading.RLock()
         try:
-            self._take()
+            self._create_and_lock()
         except OSError as error:
             unusable = state_error(path, error)
             if not unusable.passes:
                 raise unusable from error
             self.failed["lock"] = error.strerror or str(error)
 
-    def _take(self) -> None:
+    def _create_and_lock(self) -> None:
         """Creates and locks the directory, unless this is done already.
 
         Raises:
@@ -86,9 +93,9 @@ class StateDirectory:
         """
         if self._lock is not None:
             return
-        with _opened(self.path, _DIRECTORY_MODE) as inside:
-            self._close_to_others(inside)
-            lock = open_lock(self.path, inside)
+        with _opened(self.path, _DIRECTORY_MODE) as dir_fd:
+            self._close_to_others(dir_fd)
+            lock = open_lock(self.path, dir_fd)
         try:
             fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
             if not os.access(self.path, os.W_OK | os.X_OK, effective_ids=True) and not _is_read_only(self.path):
@@ -137,8 +144,8 @@ class StateDirectory:
     def has(self, name: str) -> bool:
         """Returns True if this file exists and belongs to this user or root. Does not read it. Raises OSError."""
         try:
-            with _opened(self.path) as inside:
-                return is_own(os.stat(f"{name}.json", dir_fd=inside, follow_symlinks=False))
+            with _opened(self.path) as dir_fd:
+                return is_own(os.stat(f"{name}.json", dir_fd=dir_fd, follow_symlinks=False))
         except FileNotFoundError:
             return False
 
@@ -146,8 +153,8 @@ class StateDirectory:
         """Renames a stored file, so that people can examine it and `save` does not overwrite it. Adds a warning."""
         file = self.file(name)
         aside = file.with_suffix(".damaged")
-        with contextlib.suppress(OSError), _opened(self.path) as inside:
-            os.replace(file.name, aside.name, src_dir_fd=inside, dst_dir_fd=inside)
+        with contextlib.suppress(OSError), _opened(self.path) as dir_fd:
+            os.replace(file.name, aside.name, src_dir_fd=dir_fd, dst_dir_fd=dir_fd)
         self.warnings.append(("state.damaged", {"file": str(file), "set_aside": str(aside), "why": why}))
 
     def save(self, name: str, value: Any) -> None:
@@ -159,33 +166,44 @@ class StateDirectory:
             StateUnusable: the disk refused.
         """
         with self._writing:
-            self._save(name, value)
+            try:
+                self._create_and_lock()
+                with _opened(self.path) as dir_fd:
+                    write_file(dir_fd, name, {"sum": _sum(value), "value": value})
+            except StateInUse as error:
+                raise self._write_failed(name, error.message) from error
+            except OSError as error:
+                raise self._write_failed(name, error.strerror or str(error), error.errno) from error
+            self.writes[True] += 1
+            for done in (name, "lock"):
+                self.failed.pop(done, None)
+            self._queued.pop(name, None)
+            self._absent.discard(name)
 
-    def _save(self, name: str, value: Any) -> None:
-        file = self.file(name)
-        try:
-            self._take()
-            with _opened(self.path) as inside:
-                write_file(inside, name, {"sum": _sum(value), "value": value})
-        except StateInUse as error:
-            self.writes[False] += 1
-            self.failed[name] = error.message
-            raise StateUnusable(str(file), error.message) from error
-        except OSError as error:
-            self.writes[False] += 1
-            why = error.strerror or str(error)
-            self.failed[name] = why
-            raise StateUnusable(str(file), why, error.errno) from error
-        self.writes[True] += 1
-        for done in (name, "lock"):
-            self.failed.pop(done, None)
-        self._kept.pop(name, None)
-        self._absent.discard(name)
+    def _write_failed(self, name: str, why: str, number: int | None = None) -> StateUnusable:
+        """Records a failed write, and returns the error to raise. `number`: its errno."""
+        self.writes[False] += 1
+        self.failed[name] = why
+        return StateUnusable(str(self.file(name)), why, number)
 
     def keep(self, name: str, value: Any) -> None:
         """Queues a value for the next `retry` to write. A later value with the same name replaces it."""
         with self._writing:
-            self._kept[name] = value
+            self._queued[name] = value
+
+    @trio.lowlevel.enable_ki_protection
+    async def run(self) -> None:
+        """Calls `retry` every `RETRY_SECONDS`. Logs when a write error appears, changes or ends."""
+        logged = self.write_error
+        while True:
+            await trio.sleep(RETRY_SECONDS)
+            await trio.to_thread.run_sync(self.retry)
+            if self.write_error != logged:
+                logged = self.write_error
+                if logged:
+                    log.warning("state.trouble", what=logged)
+                else:
+                    log.info("state.written", path=str(self.path))
 
     def retry(self) -> None:
         """Writes the values that `keep` has queued.
@@ -194,35 +212,35 @@ class StateDirectory:
         again, and clears `failed`.
         """
         with self._writing:
-            names = list(self._kept)
+            names = list(self._queued)
         for name in names:
             self._retry(name)
         with self._writing:
-            if self.failed and not self._kept:
+            if self.failed and not self._queued:
                 self._try_disk()
 
     def _retry(self, name: str) -> None:
         """Writes one value, unless a newer one was written, or the file appeared with a disk that was mounted later."""
         file = self.file(name)
         with self._writing, contextlib.suppress(StateUnusable):
-            if name in self._kept and name in self._absent and file.exists():
+            if name in self._queued and name in self._absent and file.exists():
                 # The right state of this node is on that disk. The next start uses it.
-                del self._kept[name]
+                del self._queued[name]
                 self.failed.pop(name, None)
                 self.warnings.append(("state.came_late", {"file": str(file)}))
-            elif name in self._kept:
-                self._save(name, self._kept[name])
+            elif name in self._queued:
+                self.save(name, self._queued[name])
 
     def _try_disk(self) -> None:
         with contextlib.suppress(StateUnusable, OSError):
-            self._save(_TRIAL, "0" * _TRIAL_BYTES)
-            with _opened(self.path) as inside:
-                os.unlink(f"{_TRIAL}.json", dir_fd=inside)
+            self.save(_TRIAL, "0" * _TRIAL_BYTES)
+            with _opened(self.path) as dir_fd:
+                os.unlink(f"{_TRIAL}.json", dir_fd=dir_fd)
             self.failed.clear()
         self.failed.pop(_TRIAL, None)
 
     @property
-    def trouble(self) -> str:
+    def write_error(self) -> str:
         """A status line that names the files whose last write failed, and the reason; "" if no write failed."""
         failed = dict(self.failed)  # another thread may write
         if not failed:
@@ -234,17 +252,17 @@ class StateDirectory:
             forks.release(self._lock)
             os.close(self._lock)
 
-    def _close_to_others(self, inside: int) -> None:
+    def _close_to_others(self, dir_fd: int) -> None:
         """Removes write permission of other users on the directory, with a warning."""
-        mode = os.fstat(inside).st_mode
+        mode = os.fstat(dir_fd).st_mode
         if mode & _WRITABLE_BY_OTHERS:
-            os.fchmod(inside, stat.S_IMODE(mode) & ~_WRITABLE_BY_OTHERS)
+            os.fchmod(dir_fd, stat.S_IMODE(mode) & ~_WRITABLE_BY_OTHERS)
             self._warn_of_mode(self.path, mode)
 
     def _read(self, file: Path) -> bytes:
         """Returns the content of a file. Removes permissions of others, with a warning."""
-        with _opened(self.path) as inside:
-            handle = open_own(file.name, inside)
+        with _opened(self.path) as dir_fd:
+            handle = open_own(file.name, dir_fd)
         with os.fdopen(handle, "rb") as content:
             mode = os.fstat(handle).st_mode
             if mode & _OTHERS:

@@ -26,7 +26,7 @@ class ForeignFile(Exception):
     """A file that this agent did not write. While the directory was open to all, any user could put it there."""
 
 
-def open_own(name: str, inside: int) -> int:
+def open_own(name: str, dir_fd: int) -> int:
     """Opens a file for reading.
 
     Raises `ForeignFile` if it is a symbolic link, is not a regular file, belongs to another user, or is unreadable. For
@@ -34,60 +34,60 @@ def open_own(name: str, inside: int) -> int:
     """
     try:
         # Without O_NONBLOCK, opening a named pipe would wait for ever.
-        handle = os.open(name, os.O_RDONLY | os.O_CLOEXEC | os.O_NOFOLLOW | os.O_NONBLOCK, dir_fd=inside)
+        handle = os.open(name, os.O_RDONLY | os.O_CLOEXEC | os.O_NOFOLLOW | os.O_NONBLOCK, dir_fd=dir_fd)
     except OSError as error:
         if error.errno == errno.ELOOP:
             raise ForeignFile("the file is a symbolic link, which the agent does not follow") from error
         if error.errno == errno.EACCES:
             raise ForeignFile("the agent's user may not read the file") from error
         raise
-    facts = os.fstat(handle)
-    if is_own(facts):
+    status = os.fstat(handle)
+    if is_own(status):
         return handle
     os.close(handle)
-    owner = f"the file belongs to another user (uid {facts.st_uid})"
-    raise ForeignFile(owner if stat.S_ISREG(facts.st_mode) else "it is not a regular file")
+    owner = f"the file belongs to another user (uid {status.st_uid})"
+    raise ForeignFile(owner if stat.S_ISREG(status.st_mode) else "it is not a regular file")
 
 
-def open_lock(path: Path, inside: int) -> int:
+def open_lock(path: Path, dir_fd: int) -> int:
     """Opens or creates the lock file. On a full or read-only disk, opens it read-only, or else the directory itself."""
     flags = os.O_CLOEXEC | os.O_NOFOLLOW
     with contextlib.suppress(OSError):
-        facts = os.stat("lock", dir_fd=inside, follow_symlinks=False)
-        if not is_own(facts):
-            os.unlink("lock", dir_fd=inside)  # its owner could keep it locked
+        status = os.stat("lock", dir_fd=dir_fd, follow_symlinks=False)
+        if not is_own(status):
+            os.unlink("lock", dir_fd=dir_fd)  # its owner could keep it locked
     try:
-        return os.open("lock", flags | os.O_RDWR | os.O_CREAT, FILE_MODE, dir_fd=inside)
+        return os.open("lock", flags | os.O_RDWR | os.O_CREAT, FILE_MODE, dir_fd=dir_fd)
     except OSError as error:
         if not state_error(path, error).passes:
             raise
     try:
-        return os.open("lock", flags | os.O_RDONLY, dir_fd=inside)
+        return os.open("lock", flags | os.O_RDONLY, dir_fd=dir_fd)
     except FileNotFoundError:
-        return os.open(".", os.O_CLOEXEC | os.O_RDONLY | os.O_DIRECTORY, dir_fd=inside)
+        return os.open(".", os.O_CLOEXEC | os.O_RDONLY | os.O_DIRECTORY, dir_fd=dir_fd)
 
 
-def write_file(inside: int, name: str, document: dict[str, Any]) -> None:
-    """Atomically replaces `NAME.json` in the directory with descriptor `inside`. Leaves no temporary file on errors."""
+def write_file(dir_fd: int, name: str, document: dict[str, Any]) -> None:
+    """Atomically replaces `NAME.json` in the directory with descriptor `dir_fd`. Leaves no temporary file on errors."""
     draft = f".{name}.draft"
-    remove_file(inside, draft)
+    remove_file(dir_fd, draft)
     try:
         # O_EXCL: a link that somebody planted there is not followed.
         flags = os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC
-        handle = os.open(draft, flags, FILE_MODE, dir_fd=inside)
+        handle = os.open(draft, flags, FILE_MODE, dir_fd=dir_fd)
         with os.fdopen(handle, "w", encoding="utf-8") as out:
             os.fchmod(handle, FILE_MODE)
             json.dump(document, out)
             out.flush()
             os.fsync(handle)
-        os.replace(draft, f"{name}.json", src_dir_fd=inside, dst_dir_fd=inside)
-        os.fsync(inside)
+        os.replace(draft, f"{name}.json", src_dir_fd=dir_fd, dst_dir_fd=dir_fd)
+        os.fsync(dir_fd)
     except OSError:
         with contextlib.suppress(OSError):
-            remove_file(inside, draft)  # half a file takes the space that the next try needs
+            remove_file(dir_fd, draft)  # half a file takes the space that the next try needs
         raise
 
 
-def remove_file(inside: int, name: str) -> None:
+def remove_file(dir_fd: int, name: str) -> None:
     with contextlib.suppress(FileNotFoundError):
-        os.unlink(name, dir_fd=inside)
+        os.unlink(name, dir_fd=dir_fd)

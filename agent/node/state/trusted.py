@@ -17,7 +17,7 @@ from pathlib import Path
 # Mode of created parent directories. The directory itself gets the caller's mode.
 _PARENT_MODE = 0o755
 # Limit of links in a path, as in the kernel; more are treated as a loop.
-_LINKS = 40
+_MAX_LINKS = 40
 # Opens a link itself, and directories without read permission. Only Linux has it.
 _O_PATH: int = getattr(os, "O_PATH", 0)
 
@@ -29,11 +29,11 @@ def open_directory(path: Path, mode: int | None = None) -> int:
         PermissionError: another user, except root, owns it or a link in the path, or can replace a part of the path.
         OSError: it is missing, is not a directory, or cannot be created.
     """
-    made = mode is not None and not path.exists()
+    is_new = mode is not None and not path.exists()
     handle = _walk(path.absolute(), mode) if _O_PATH else _open_by_path(path, mode)
     try:
         _check_owner(os.fstat(handle))
-        if made and mode is not None:
+        if is_new and mode is not None:
             os.fchmod(handle, mode)
     except BaseException:
         os.close(handle)
@@ -41,9 +41,9 @@ def open_directory(path: Path, mode: int | None = None) -> int:
     return handle
 
 
-def is_own(facts: os.stat_result) -> bool:
+def is_own(status: os.stat_result) -> bool:
     """Returns True for a regular file owned by this user or root. An attacker may have planted any other file."""
-    return stat.S_ISREG(facts.st_mode) and facts.st_uid in {0, os.geteuid()}
+    return stat.S_ISREG(status.st_mode) and status.st_uid in {0, os.geteuid()}
 
 
 def _open_by_path(path: Path, mode: int | None) -> int:
@@ -64,18 +64,18 @@ def _walk(path: Path, mode: int | None) -> int:
             _check_replaceable(os.fstat(here), where)
             name = pending.pop()
             step = _step(here, name, _PARENT_MODE if pending and mode is not None else mode)
-            facts = os.fstat(step)
-            if not stat.S_ISLNK(facts.st_mode):
+            status = os.fstat(step)
+            if not stat.S_ISLNK(status.st_mode):
                 os.close(here)
                 here, where = step, where / name
                 continue
             try:
-                _check_owner(facts)
+                _check_owner(status)
                 target = Path(os.readlink("", dir_fd=step))
             finally:
                 os.close(step)
             links += 1
-            if links > _LINKS:
+            if links > _MAX_LINKS:
                 raise OSError(errno.ELOOP, os.strerror(errno.ELOOP))
             if target.is_absolute():
                 os.close(here)
@@ -102,12 +102,12 @@ def _step(here: int, name: str, mode: int | None) -> int:
     return os.open(name, flags, dir_fd=here)
 
 
-def _check_replaceable(facts: os.stat_result, where: Path) -> None:
+def _check_replaceable(status: os.stat_result, where: Path) -> None:
     """Refuses a directory in which every user can rename others' files, such as /tmp without its sticky bit."""
-    if facts.st_mode & stat.S_IWOTH and not facts.st_mode & stat.S_ISVTX:
+    if status.st_mode & stat.S_IWOTH and not status.st_mode & stat.S_ISVTX:
         raise PermissionError(errno.EPERM, f"every user can replace it: {where} has no sticky bit")
 
 
-def _check_owner(facts: os.stat_result) -> None:
-    if facts.st_uid not in {0, os.geteuid()}:
-        raise PermissionError(errno.EPERM, f"it belongs to the user with id {facts.st_uid}")
+def _check_owner(status: os.stat_result) -> None:
+    if status.st_uid not in {0, os.geteuid()}:
+        raise PermissionError(errno.EPERM, f"it belongs to the user with id {status.st_uid}")

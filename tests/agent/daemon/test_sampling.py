@@ -4,23 +4,19 @@ import socket
 
 import trio
 from shoal.agent.daemon.systemd import Notifier
-from shoal.agent.node.vitals import SAMPLE_SECONDS, VitalsSampler
-from shoal.gossip import Vitals
+from shoal.agent.node.vitals import SAMPLE_SECONDS, sample_periodically
 
 
 async def test_vitals_are_sampled_at_once_and_then_on_a_timer(nursery, autojump_clock):
     taken = []
 
-    def deliver(row):
-        taken.append((trio.current_time(), row))
+    def sample():
+        taken.append(trio.current_time())
 
-    sampler = VitalsSampler(
-        lambda: Vitals(load1_centi=len(taken)), deliver, lambda seconds: trio.current_time() + seconds
-    )
-    nursery.start_soon(sampler.run)
+    nursery.start_soon(sample_periodically, sample, lambda seconds: trio.current_time() + seconds)
     await trio.sleep(3.5 * SAMPLE_SECONDS)
-    assert [when for when, _ in taken] == [0.0, 1.0, 2.0, 3.0]
-    assert [row.load1_centi for _, row in taken] == [0, 1, 2, 3]
+    assert taken == [0.0, 1.0, 2.0, 3.0]
+    assert SAMPLE_SECONDS <= 1.0, "the vitals are sent with pings every second"
 
 
 async def test_the_watchdog_is_pinged_from_the_loop(nursery, tmp_path, autojump_clock):

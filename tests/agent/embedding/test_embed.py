@@ -158,7 +158,7 @@ def let_it_crash(agent):
     def fail(*_args):
         raise Crash("of the agent")
 
-    agent._agent.parts.sampler._sample = fail
+    agent._agent.parts.send_vitals = fail
 
 
 async def test_a_crash_of_the_agent_cancels_the_body_and_is_raised_in_its_place(config, free):

@@ -6,7 +6,7 @@ import attrs
 import pytest
 import trio
 from shoal.agent.cli import entry as cli
-from shoal.agent.node.record.reloaded import Reloaded
+from shoal.agent.node.record.layers import Reloaded
 from shoal.capabilities import DeviceGroup
 
 CHANGES = Reloaded(

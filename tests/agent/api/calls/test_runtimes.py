@@ -1,6 +1,6 @@
 import pytest
 import trio
-from shoal.agent.node.runtimes_payload import RuntimesPayload
+from shoal.agent.node.runtimes import RuntimesPayload
 
 
 @pytest.fixture

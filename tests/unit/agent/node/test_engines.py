@@ -1,8 +1,10 @@
 import attrs
 import pytest
 import trio
+from shoal.agent.config.config import DetectConfig
 from shoal.agent.node import engines as engines_module
-from shoal.agent.node.engines import LOOK_SECONDS, EngineMonitor, engines
+from shoal.agent.node.clock import Clock
+from shoal.agent.node.engines import CHECK_SECONDS, engines, watch_engines
 from shoal.agent.node.sections import ENGINES_BYTES, EnginesPayload, PayloadError
 from shoal.capabilities.probes.access.findings import FoundModel
 from shoal.capabilities.survey import EngineFacts
@@ -69,30 +71,30 @@ async def test_engines_are_published_on_change_and_only_after_one_was_found(nurs
     told, here = [], [found(ollama_running=False, llama_server_running=False)]
     looks = []
 
-    async def look(work, **_):
+    async def look(work, *arguments, **_):
         looks.append(trio.current_time())
-        return work()
+        return work(*arguments)
 
     monkeypatch.setattr(engines_module.trio.to_thread, "run_sync", look)
     monkeypatch.setattr(engines_module.survey, "sample_engines", lambda facades: here[0])
-    nursery.start_soon(EngineMonitor(told.append).run)
-    await trio.sleep(LOOK_SECONDS / 2)
+    nursery.start_soon(watch_engines, told.append, Clock(), DetectConfig(), tuple)
+    await trio.sleep(CHECK_SECONDS / 2)
     assert told == []
     for facts in (found(QWEN, ollama_running=True), found(QWEN, ollama_running=True), found(ollama_running=False)):
         here[0] = facts
-        await trio.sleep(LOOK_SECONDS)
+        await trio.sleep(CHECK_SECONDS)
     assert [EnginesPayload.decode(payload).engines.ollama_running for payload in told] == [True, False]
     assert len(looks) == 4
 
 
 async def test_a_warning_that_detection_has_told_is_not_told_again(nursery, autojump_clock, monkeypatch):
-    async def look(work, **_):
-        return work()
+    async def look(work, *arguments, **_):
+        return work(*arguments)
 
     facts = attrs.evolve(found(), warnings=("foreign ollama", "slow ollama"))
     monkeypatch.setattr(engines_module.trio.to_thread, "run_sync", look)
     monkeypatch.setattr(engines_module.survey, "sample_engines", lambda facades: facts)
     with capture_logs() as lines:
-        nursery.start_soon(EngineMonitor(lambda _: None, known=lambda: ("foreign ollama",)).run)
-        await trio.sleep(LOOK_SECONDS * 2)
+        nursery.start_soon(watch_engines, lambda _: None, Clock(), DetectConfig(), lambda: ("foreign ollama",))
+        await trio.sleep(CHECK_SECONDS * 2)
     assert [line["what"] for line in lines] == ["slow ollama"]

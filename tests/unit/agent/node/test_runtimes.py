@@ -5,8 +5,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 from shoal.agent.errors import Refused
-from shoal.agent.node.runtimes import MOST_RUNTIMES, Runtimes
-from shoal.agent.node.runtimes_payload import RuntimesPayload
+from shoal.agent.node.runtimes import MOST_RUNTIMES, Runtimes, RuntimesPayload
 from shoal.agent.node.sections import PayloadError
 from shoal.placement.nodes.runtimes import Runtime
 

@@ -1,5 +1,5 @@
 import pytest
-from shoal.agent.node.vitals import SAMPLE_SECONDS, VitalsSampler, node_vitals, pretended, vitals_from
+from shoal.agent.node.vitals import node_vitals, simulated_vitals, vitals_from
 from shoal.gossip import Vitals
 
 FOUND = {
@@ -71,14 +71,7 @@ def test_amounts_past_the_fields_are_the_most_they_can_say():
 
 
 def test_a_pretended_machine_is_idle_with_the_memory_that_it_claims():
-    found = pretended({"ram_mb": 131072, "gpu_vram_mb": 24564, "region": "us-east"})
+    found = simulated_vitals({"ram_mb": 131072, "gpu_vram_mb": 24564, "region": "us-east"})
     vitals = vitals_from(found, 0)
     assert (vitals.ram_available_mb, vitals.gpu_vram_free_mb, vitals.load1_centi) == (131072, 24564, 0)
-    assert vitals_from(pretended({"ram_mb": "plenty", "gpu_vram_mb": True}), 0).ram_available_mb is None
-
-
-def test_a_sample_is_handed_on_at_once():
-    taken = []
-    VitalsSampler(lambda: Vitals(load1_centi=len(taken)), taken.append, lambda seconds: seconds).once()
-    assert taken == [Vitals(load1_centi=0)]
-    assert SAMPLE_SECONDS <= 1.0, "the vitals are sent with pings every second"
+    assert vitals_from(simulated_vitals({"ram_mb": "plenty", "gpu_vram_mb": True}), 0).ram_available_mb is None

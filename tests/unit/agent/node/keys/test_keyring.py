@@ -242,7 +242,7 @@ def test_a_change_that_cannot_be_stored_is_refused(cluster, state, monkeypatch):
 
 def test_an_agent_starts_with_a_full_disk(cluster, state, monkeypatch):
     with monkeypatch.context() as patch:
-        patch.setattr(state, "_save", lambda *_: (_ for _ in ()).throw(StateUnusable("keys", "full")))
+        patch.setattr(state, "save", lambda *_: (_ for _ in ()).throw(StateUnusable("keys", "full")))
         assert cluster.add(1, state=state).ring.keys == (OLD,)
         assert state.load("keys") is None
     state.retry()

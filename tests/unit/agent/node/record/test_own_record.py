@@ -1,6 +1,7 @@
 import attrs
 import pytest
 import trio
+from shoal.agent import __version__
 from shoal.agent.config.config import Config, DetectConfig
 from shoal.agent.errors import BadArgument, Refused, StateUnusable
 from shoal.agent.node.record import own_record as surveyor_module
@@ -66,9 +67,7 @@ def detected(monkeypatch):
 @pytest.fixture
 def make(detected, published, state):
     async def make(configured=(), *, keep=True, **detect):
-        made = OwnRecord(
-            "n1", "0.1.0", DetectConfig(**detect), dict(configured), state if keep else None, send=published
-        )
+        made = OwnRecord("n1", DetectConfig(**detect), dict(configured), state if keep else None, send=published)
         await made.detect()
         return made
 
@@ -78,10 +77,11 @@ def make(detected, published, state):
 # The record
 
 
-async def test_the_record_is_what_was_detected_with_the_name(make, detected):
+async def test_the_record_is_what_was_detected_with_the_name(make, detected, published):
     own_record = await make()
-    payload = RecordPayload.decode(own_record.payload())
-    assert (payload.name, payload.agent_version, payload.capabilities.labels) == ("n1", "0.1.0", DETECTED)
+    own_record.publish()
+    (payload,) = published
+    assert (payload.name, payload.agent_version, payload.capabilities.labels) == ("n1", __version__, DETECTED)
     assert [str(warning) for warning in own_record.warnings] != []
     assert detected == [Directories("/etc/shoal/labels.d", "/etc/shoal/probes.d")]
 
@@ -256,18 +256,20 @@ async def test_a_record_that_grew_sets_stored_labels_aside_and_takes_them_back(m
     state.save("labels", many(70, "stored") | {"tiny": 1})
     own_record = await make(configured=many(20, "configured"))
     with pytest.raises(Refused):
-        own_record.payload()
+        own_record.publish()
     own_record.fit()
     own_record.publish()
     assert {"tiny", *many(20, "configured"), *DETECTED} <= published.labels.keys()
-    assert 0 < len(own_record._omitted) < 40
-    assert {warning.source for warning in own_record.warnings if "not published" in str(warning)} >= own_record._omitted
+    assert 0 < len(own_record._layers.omitted) < 40
+    assert {
+        warning.source for warning in own_record.warnings if "not published" in str(warning)
+    } >= own_record._layers.omitted
     assert len(state.load("labels")) == 71, "no stored label is lost"
-    assert own_record.operator_labels.keys() >= own_record._omitted, (
+    assert own_record.operator_labels.keys() >= own_record._layers.omitted, (
         "labels that are not published are listed and can be removed"
     )
-    own_record.unset_labels([key for key in many(70, "stored") if key not in own_record._omitted][:50])
-    assert own_record._omitted == frozenset()
+    own_record.unset_labels([key for key in many(70, "stored") if key not in own_record._layers.omitted][:50])
+    assert own_record._layers.omitted == frozenset()
     assert len(own_record.operator_labels) == 41
     assert own_record.operator_labels.items() <= published.labels.items()
 
@@ -277,8 +279,8 @@ async def test_configured_labels_give_way_after_those_set_at_run_time(make, publ
     own_record = await make(configured=many(50, "configured"))
     own_record.fit()
     own_record.publish()
-    assert any(key.startswith("set") for key in own_record._omitted)
-    assert own_record._omitted.isdisjoint(many(50, "configured"))
+    assert any(key.startswith("set") for key in own_record._layers.omitted)
+    assert own_record._layers.omitted.isdisjoint(many(50, "configured"))
     assert DETECTED.items() <= published.labels.items(), "detected labels stay"
     with pytest.raises(Refused, match="configured labels take"):
         (await make(configured=many(70, "configured"))).fit()
@@ -294,7 +296,7 @@ async def test_files_of_labels_count_on_a_pretended_machine_where_they_are_named
     (files / "ours.toml").write_text('rack = 7\n"bad key" = 1\n')
     (files / "ours.toml").chmod(0o644)
     given = Config.of({"detect": {"enabled": False, "labels_dir": str(files), "probes_dir": "/p"}})
-    own_record = OwnRecord("n1", "0.1.0", given.detect, {}, None, send=[].append)
+    own_record = OwnRecord("n1", given.detect, {}, None, send=[].append)
     await own_record.detect()
     assert set(own_record.record.labels) == {"arch", "os", "rack"}
     assert ["bad key" in str(warning) for warning in own_record.warnings] == [True]
@@ -310,7 +312,7 @@ async def test_a_start_does_not_wait_for_slow_programs_and_their_labels_come_lat
 ):
     """A program in probes.d that hung once delayed the start by 6 s."""
     (tmp_path / "slow").touch()
-    detect = surveyor_module.detected
+    detect = surveyor_module.detect_hardware
 
     async def slow(config):
         if config.probes_dir:
@@ -318,9 +320,9 @@ async def test_a_start_does_not_wait_for_slow_programs_and_their_labels_come_lat
             return attrs.evolve(found := await detect(config), record=found.record.with_labels({"hooked": True}))
         return await detect(config)
 
-    monkeypatch.setattr("shoal.agent.node.record.own_record.detected", slow)
+    monkeypatch.setattr("shoal.agent.node.record.own_record.detect_hardware", slow)
     begun, published = trio.current_time(), []
-    own_record = OwnRecord("n1", "0.1.0", DetectConfig(probes_dir=str(tmp_path)), {}, None, send=published.append)
+    own_record = OwnRecord("n1", DetectConfig(probes_dir=str(tmp_path)), {}, None, send=published.append)
     await own_record.detect()
     assert trio.current_time() - begun <= 2
     assert own_record.record.labels == DETECTED

@@ -91,7 +91,7 @@ def logged(monkeypatch):
 @pytest.fixture
 def make(found, publish):
     async def make(configured=(), **detect):
-        made = OwnRecord("n1", "0.1.0", DetectConfig(**detect), dict(configured), None, send=publish)
+        made = OwnRecord("n1", DetectConfig(**detect), dict(configured), None, send=publish)
         await made.detect()
         return made
 
@@ -251,7 +251,7 @@ async def test_a_disk_that_is_full_a_second_time_is_logged_again(make, found, lo
 
 async def test_a_refused_reload_removes_no_label_from_the_disk(found, publish, tmp_path):
     with contextlib.closing(StateDirectory(tmp_path / "state")) as state:
-        one = OwnRecord("n1", "0.1.0", DetectConfig(), {}, state, send=publish)
+        one = OwnRecord("n1", DetectConfig(), {}, state, send=publish)
         one.may_override = lambda uid: uid == 0
         one.set_labels({"note": "mine"}, 1000)
         with pytest.raises(Refused):

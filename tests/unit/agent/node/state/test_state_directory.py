@@ -131,7 +131,7 @@ def test_a_kill_during_a_save_leaves_one_of_the_saved_values(where, state):
         "import sys, pathlib\n"
         "from shoal.agent.node.state.directory import StateDirectory\n"
         "class Unlocked(StateDirectory):\n"
-        "    def _take(self): pass\n"
+        "    def _create_and_lock(self): pass\n"
         "state = Unlocked(pathlib.Path(sys.argv[1]))\n"
         "print('go', flush=True)\n"
         "number = 0\n"
@@ -571,7 +571,7 @@ def test_writers_in_several_threads_do_not_mix(tmp_path):
         work += [pool.submit(state.retry) for _ in range(40)]
         for each in work:
             each.result()
-    assert state.trouble == ""
+    assert state.write_error == ""
     assert state.writes[False] == 0
     assert state.load("labels") in ({"n": n} for n in range(40))
     state.close()

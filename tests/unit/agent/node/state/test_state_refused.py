@@ -44,13 +44,13 @@ def test_a_full_disk_starts_the_same_node_and_its_generation_is_written_once_the
     state = StateDirectory(disk / "state")
     second = take_identity(state, NOW_MS + 1)
     assert (second.node_id, second.generation) == (first.node_id, NOW_MS + 1)
-    assert "No space left" in state.trouble
+    assert "No space left" in state.write_error
     assert [event for event, _ in state.warnings] == ["state.not_saved"]
     state.retry()
-    assert state.trouble
+    assert state.write_error
     (disk / "filler").unlink()
     state.retry()
-    assert state.trouble == ""
+    assert state.write_error == ""
     state.close()
     third = take_identity(StateDirectory(disk / "state"), 0)
     assert (third.node_id, third.generation) == (first.node_id, NOW_MS + 2)
@@ -62,22 +62,22 @@ def test_a_read_only_disk_is_read_locked_and_written_when_it_can_be(disk):
     remount(disk, "ro")
     state = StateDirectory(disk / "state")
     assert take_identity(state, NOW_MS + 1).node_id == first.node_id
-    assert "Read-only" in state.trouble
+    assert "Read-only" in state.write_error
     with pytest.raises(StateInUse):
         StateDirectory(disk / "state")
     remount(disk, "rw")
     state.retry()
-    assert state.trouble == ""
+    assert state.write_error == ""
 
 
 def test_a_directory_that_cannot_be_made_yet_is_made_later(disk):
     remount(disk, "ro")
     state = StateDirectory(disk / "state")
     identity = take_identity(state, NOW_MS)
-    assert state.trouble
+    assert state.write_error
     remount(disk, "rw")
     state.retry()
-    assert state.trouble == ""
+    assert state.write_error == ""
     with pytest.raises(StateInUse):
         StateDirectory(disk / "state")
     state.close()
@@ -89,11 +89,11 @@ def test_a_refused_write_is_told_until_the_next_one_succeeds_and_leaves_no_half_
     fill(disk)
     with pytest.raises(StateUnusable, match="No space left"):
         state.save("labels", {"a": "b" * 10_000})
-    assert "labels" in state.trouble
+    assert "labels" in state.write_error
     assert [file.name for file in (disk / "state").iterdir()] == ["lock"]
     (disk / "filler").unlink()
     state.retry()
-    assert state.trouble == ""
+    assert state.write_error == ""
     assert [file.name for file in (disk / "state").iterdir()] == ["lock"]
 
 
@@ -106,7 +106,7 @@ def test_a_disk_that_is_mounted_late_keeps_the_identity_of_its_node(disk):
     state = StateDirectory(disk / "state")
     other = take_identity(state, NOW_MS + 1)
     assert other.node_id != first.node_id
-    assert state.trouble
+    assert state.write_error
     if (disk / "state").exists():
         (disk / "state").rename(disk / "empty")
     (disk / "unmounted").rename(disk / "state")

@@ -1,0 +1,126 @@
+"""The layers of this node's record, as one immutable value: detected labels, configured ones, those set at run time.
+
+Later layers override earlier ones. `OwnRecord` makes a changed copy, publishes it, and only then keeps it. So a change
+that is refused leaves nothing to undo.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+
+import attrs
+
+from ....capabilities.record.record import MAX_RECORD_BYTES, NodeCapabilities
+from ....capabilities.values.labels import lookup
+from ....capabilities.values.values import CapValue, same
+from ...config.config import DetectConfig
+from ...errors import Refused
+from ..hardware import Detected, simulated_gpus
+from ..sections import CONFIGURED, UNKNOWN_USER, LabelSource
+from .runtime_labels import RuntimeLabels, label_bytes
+
+# Limit in bytes of configured labels. They must leave 4 KiB for detected ones: a large machine with 60 labels and 16
+# device groups needs less than 2 KiB.
+CONFIGURED_SHARE = MAX_RECORD_BYTES - 4 * 1024
+
+
+@attrs.frozen
+class Layers:
+    """The inputs of the record. `omitted`: keys that do not fit into it (see `fitted`)."""
+
+    detect: DetectConfig
+    configured: Mapping[str, CapValue]
+    runtime: RuntimeLabels
+    hardware: Detected = attrs.field(factory=Detected)
+    omitted: frozenset[str] = frozenset()
+
+    @property
+    def record(self) -> NodeCapabilities:
+        record, added = self.hardware.record, self.operator_labels
+        if self.omitted:
+            labels = {key: value for key, value in record.labels.items() if lookup(key) or key not in self.omitted}
+            record = attrs.evolve(record, labels=labels)
+            added = {key: value for key, value in added.items() if key not in self.omitted}
+        record = record.with_labels(added)
+        return record if self.detect.enabled else attrs.evolve(record, devices=simulated_gpus(record.labels))
+
+    @property
+    def operator_labels(self) -> dict[str, CapValue]:
+        """The configured labels and those set at run time, sorted by key."""
+        return dict(sorted({**self.configured, **self.runtime.values}.items()))
+
+    @property
+    def sources(self) -> dict[str, LabelSource]:
+        """The source of each operator label."""
+        return {
+            key: LabelSource(
+                self.runtime.users.get(key, UNKNOWN_USER) if key in self.runtime.values else CONFIGURED,
+                self.hardware.record.labels.get(key),
+            )
+            for key in self.operator_labels
+        }
+
+    def without_replaced(self, may_override: Callable[[int], bool]) -> Layers:
+        """Removes run-time labels that hide a detected or configured label, unless their user may override it."""
+        # A well-known key is defined even if it is missing: then detection did not find the feature.
+        defined = {*self.hardware.record.labels, *self.configured, *filter(lookup, self.runtime.values)}
+        return attrs.evolve(self, runtime=self.runtime.without_replaced(defined, may_override))
+
+    def check_configured(self) -> None:
+        """Raises Refused if the configured labels take more than `CONFIGURED_SHARE`."""
+        if (size := label_bytes(self.configured)) > CONFIGURED_SHARE:
+            raise Refused(
+                f"configured labels take {size if size <= MAX_RECORD_BYTES else 'too many'} bytes; at"
+                f" most {CONFIGURED_SHARE} fit beside the detected labels",
+                hint="use fewer or shorter labels",
+            )
+
+    def fitted(self, fits: Callable[[Layers], bool]) -> Layers:
+        """Omits labels until the record `fits`. If it never does, omits all that it may, and publishing fails.
+
+        A record can grow by a few bytes, for example by a longer kernel version, and the agent must start anyway. The
+        largest labels go first, so that few are needed: first those set at run time, then configured ones, then those
+        of hooks and `labels.d`. Labels of probes always stay.
+        """
+        layers = attrs.evolve(self, omitted=frozenset())
+        of_hooks = {key: value for key, value in self.hardware.record.labels.items() if lookup(key) is None}
+        for labels in (self.runtime.values, self.configured, of_hooks):
+            for key, _value in sorted(labels.items(), key=_largest_first):
+                if fits(layers):
+                    return layers
+                layers = attrs.evolve(layers, omitted=layers.omitted | {key})
+        return layers
+
+
+def _largest_first(label: tuple[str, CapValue]) -> tuple[int, str]:
+    key, value = label
+    return -len(key) - len(str(value).encode()), key
+
+
+@attrs.frozen(kw_only=True)
+class Reloaded:
+    """The result of a reload. `changed`: old and new value of each label.
+
+    `needs_restart`: other settings that changed, and are not in use yet.
+    """
+
+    added: Mapping[str, CapValue]
+    removed: Mapping[str, CapValue]
+    changed: Mapping[str, tuple[CapValue, CapValue]]
+    devices_changed: bool
+    needs_restart: tuple[str, ...] = ()
+
+    @property
+    def labels_changed(self) -> list[str]:
+        return sorted([*self.added, *self.removed, *self.changed])
+
+    @classmethod
+    def between(cls, before: NodeCapabilities, after: NodeCapabilities) -> Reloaded:
+        """Compares the record before a reload with the one after it."""
+        old, new = before.labels, after.labels
+        return cls(
+            added={key: value for key, value in new.items() if key not in old},
+            removed={key: value for key, value in old.items() if key not in new},
+            changed={key: (old[key], new[key]) for key in old if key in new and not same(old[key], new[key])},
+            devices_changed=before.devices != after.devices,
+        )
