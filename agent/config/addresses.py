@@ -13,6 +13,7 @@ from ...gossip.values.member import Address
 GOSSIP_PORT = 7931
 HTTP_PORT = 7932
 _PORT = re.compile(r":?[0-9]{1,5}")
+_BRACKETED = re.compile(r"\[(?P<host>[^]]*)\](:(?P<port>.*))?", re.DOTALL)
 _HOST = re.compile(r"[A-Za-z0-9_]([A-Za-z0-9_.-]{0,251}[A-Za-z0-9_])?\.?")
 
 
@@ -24,7 +25,7 @@ def bind_address(value: object) -> Address:
     """Parses an address to bind: an IP address of this machine, or the wildcard. Port 0 means any free port."""
     host, port = _split(value, lowest_port=0)
     host = _literal(host)
-    if not ipaddress.ip_address(host).is_unspecified and (fault := _unreachable(host)) is not None:
+    if not is_wildcard(host) and (fault := _unreachable(host)) is not None:
         raise NoAddress(f"expected an address of this machine, not {host}: {fault}")
     return host, port
 
@@ -51,12 +52,8 @@ def advertised_address(value: object) -> Address | None:
     host, port = _split(value, lowest_port=1)
     host = _literal(host)
     if (fault := _unreachable(host)) is not None:
-        way = (
-            "; leave the setting empty to let the routing table decide"
-            if ipaddress.ip_address(host).is_unspecified
-            else ""
-        )
-        raise NoAddress(f"expected an address of this machine that others reach, not {host}: {fault}{way}")
+        advice = "; leave the setting empty to let the routing table decide" if is_wildcard(host) else ""
+        raise NoAddress(f"expected an address of this machine that others reach, not {host}: {fault}{advice}")
     return host, port
 
 
@@ -95,6 +92,11 @@ def seed(value: object) -> Address:
     return literal, port
 
 
+def is_wildcard(host: str) -> bool:
+    """Returns True if the IP address `host` stands for all addresses of a machine."""
+    return ipaddress.ip_address(host).is_unspecified
+
+
 def is_elsewhere(host: str) -> bool:
     """Returns True if `host` is an IP address other than loopback. Returns False for every host name."""
     try:
@@ -109,17 +111,19 @@ def _split(value: object, lowest_port: int, default_port: int = GOSSIP_PORT) -> 
         return _pair(cast("Sequence[object]", value), lowest_port, default_port)
     if not isinstance(value, str) or not value:
         raise NoAddress(f'expected an address such as "10.0.0.7:{default_port}"')
-    if value.startswith("["):
-        host, bracket, port = value[1:].partition("]")
-        if not bracket or (port and not port.startswith(":")):
-            raise NoAddress(f"expected [address]:port, not {value!r}")
-        port = port[1:] if port else str(default_port)
-    elif value.count(":") > 1:
-        host, port = value, str(default_port)
-    else:
-        host, colon, port = value.partition(":")
-        port = port if colon else str(default_port)
-    return host, port_number(port, lowest_port)
+    host, port = split_port(value)
+    if host == value and value.startswith("["):
+        raise NoAddress(f"expected [address]:port, not {value!r}")
+    return host, default_port if port is None else port_number(port, lowest_port)
+
+
+def split_port(text: str) -> tuple[str, str | None]:
+    """Splits `host:port` or `[host]:port`. The port is None if there is none, or if the brackets are misplaced."""
+    if text.startswith("["):
+        match = _BRACKETED.fullmatch(text)
+        return (text, None) if match is None else (match["host"], match["port"])
+    host, _, port = text.partition(":")
+    return (host, port) if text.count(":") == 1 else (text, None)
 
 
 def port_number(text: str, lowest: int) -> int:

@@ -18,91 +18,30 @@ import attrs
 
 from ...capabilities.values.errors import ValueRefused, nearest
 from ...capabilities.values.values import CapValue
-from ...gossip.values.member import Address
 from ..client.socket_path import LONGEST_PATH_BYTES, http_beside, serving_path
 from ..errors import BadConfiguration
 from . import values as kinds
-from .addresses import GOSSIP_PORT, NoAddress, is_elsewhere
+from .addresses import NoAddress, is_elsewhere
 from .files import Given, configuration_files, from_environment, from_file, open_to_all
 from .key_file import CREDENTIAL, CREDENTIALS_VARIABLE, credential
 from .label_text import NoLabelText, label_from_text, small_amount
-from .own_address import AddressSetting, host_of, ip_version, is_outward
-from .seed_sources import Seed
-from .settings import NO_SOCKET, SETTINGS, Setting, flag_of
-
-
-@attrs.frozen(kw_only=True)
-class NodeConfig:
-    """The `[node]` section.
-
-    An empty `name` means the host name. With an empty `state_dir` nothing is stored, so each start is a new node.
-    """
-
-    name: str = ""
-    state_dir: str = ""
-    leave_on_stop: bool = True
-
-
-@attrs.frozen(kw_only=True)
-class GossipConfig:
-    """The `[gossip]` section.
-
-    Port 0 in `bind` means any free port. If `advertise` is None, the bound address is advertised. Seeds may be host
-    names.
-    """
-
-    bind: AddressSetting = ("127.0.0.1", GOSSIP_PORT)
-    advertise: AddressSetting | None = None
-    seeds: tuple[Seed, ...] = ()
-    profile: str = "lan"
-    cluster: str = "shoal"
-    key_file: str = ""
-    allow_plaintext: bool = False
-    max_members: int = 20_000
-    refused_timeout: int = 3
-
+from .own_address import host_of, ip_version, is_outward
+from .settings import (
+    NO_SOCKET,
+    SECTIONS,
+    SETTINGS,
+    ApiConfig,
+    DetectConfig,
+    GossipConfig,
+    LogConfig,
+    NodeConfig,
+    Setting,
+    flag_of,
+)
 
 # Limit of a socket's path in bytes. A socket is first bound with the pid in its name, then renamed.
 _LONGEST_PATH = LONGEST_PATH_BYTES - len(".4194304")
-
-
-@attrs.frozen(kw_only=True)
-class ApiConfig:
-    """The `[api]` section. Socket paths are resolved when loading (see `socket_path`).
-
-    `group` owns both sockets, if that group exists. An empty path disables its socket; `http` None disables TCP.
-    """
-
-    socket: str = attrs.field(factory=lambda: serving_path(os.environ, os.getuid()))
-    group: str = "shoal"
-    group_calls: tuple[str, ...] = ()
-    http_socket: str = attrs.field(default=attrs.Factory(lambda self: http_beside(self.socket), takes_self=True))
-    http: Address | None = None
-    remote_calls: bool = True
-
-
-@attrs.frozen(kw_only=True)
-class LogConfig:
-    """The `[log]` section. The format `auto` is human-readable, and omits timestamps in the systemd journal."""
-
-    level: str = "info"
-    format: str = "auto"
-
-
-@attrs.frozen(kw_only=True)
-class DetectConfig:
-    """The `[detect]` section.
-
-    With `enabled` false the node is simulated: its record has only arch, os, the operator's labels, and the GPUs that
-    these labels describe. The free space of `disk_paths` and of the state directory is monitored. `engine_users` has
-    `ollama` by default, because ollama's package runs the server under that account, which allows no login.
-    """
-
-    enabled: bool = True
-    labels_dir: str = "/etc/shoal/labels.d"
-    probes_dir: str = "/etc/shoal/probes.d"
-    disk_paths: tuple[str, ...] = ()
-    engine_users: tuple[str, ...] = ("ollama",)
+_ALL_SECTIONS = (*SETTINGS, "labels")
 
 
 def _frozen(labels: Mapping[str, CapValue]) -> Mapping[str, CapValue]:
@@ -124,11 +63,11 @@ class Origin:
 class Config:
     """The settings of one agent. `origins` has the source of each value that is not a default, by `section.key`."""
 
-    node: NodeConfig = NodeConfig()
-    gossip: GossipConfig = GossipConfig()
+    node: NodeConfig = attrs.field(factory=NodeConfig)
+    gossip: GossipConfig = attrs.field(factory=GossipConfig)
     api: ApiConfig = attrs.field(factory=ApiConfig)
-    log: LogConfig = LogConfig()
-    detect: DetectConfig = DetectConfig()
+    log: LogConfig = attrs.field(factory=LogConfig)
+    detect: DetectConfig = attrs.field(factory=DetectConfig)
     labels: Mapping[str, CapValue] = attrs.field(factory=dict[str, CapValue], converter=_frozen)
     origins: Mapping[str, Origin] = attrs.field(factory=dict[str, Origin], eq=False)
     warnings: tuple[str, ...] = attrs.field(default=(), eq=False)
@@ -172,9 +111,6 @@ def _from_code(settings: Mapping[str, object]) -> Iterator[Given]:
             yield Given(section, str(key), value, "code", f"{section}.{key}")
 
 
-_ALL_SECTIONS = (*SETTINGS, "labels")
-
-
 def load(
     path: str | None = None, *, environ: Mapping[str, str] | None = None, flags: Mapping[str, str] | None = None
 ) -> Config:
@@ -186,8 +122,8 @@ def load(
     variables = os.environ if environ is None else environ
     files = configuration_files(path)
     given = [item for file in files for item in from_file(file, _ALL_SECTIONS)]
-    found, unknown_names = from_environment(variables, _ALL_SECTIONS)
-    given += found
+    from_variables, unknown_names = from_environment(variables, _ALL_SECTIONS)
+    given += from_variables
     for name, text in (flags or {}).items():
         section, _, key = name.partition(".")
         shown = f"--label {key}" if section == "labels" else flag_of(section, key)
@@ -209,15 +145,8 @@ def build(
         values["detect"].setdefault("labels_dir", "")
     _take_bound_port(values["gossip"])
     _complete_sockets(values["api"], os.environ if environ is None else environ)
-    config = Config(
-        node=NodeConfig(**values["node"]),
-        gossip=GossipConfig(**values["gossip"]),
-        api=ApiConfig(**values["api"]),
-        log=LogConfig(**values["log"]),
-        detect=DetectConfig(**values["detect"]),
-        labels=values["labels"],
-        origins=MappingProxyType(origins),
-    )
+    sections = {name: section(**values[name]) for name, section in SECTIONS.items()}
+    config = Config(**sections, labels=values["labels"], origins=MappingProxyType(origins))
     config = attrs.evolve(config, warnings=(*warnings, *_warnings(config)))
     for path, problem in _contradictions(config):
         problems.setdefault(f"{path}: {problem}", config.origin(path).where or "default")

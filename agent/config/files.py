@@ -122,17 +122,17 @@ def _read(path: Path) -> str:
 
 def from_environment(environ: Mapping[str, str], sections: Container[str]) -> tuple[list[Given], list[str]]:
     """Returns the values of `SHOAL_SECTION_KEY` variables, and the names of unknown variables with this prefix."""
-    found: list[Given] = []
+    given: list[Given] = []
     unknown_names: list[str] = []
     for variable in sorted(environ):
         if not variable.startswith("SHOAL_") or variable == CONFIG_VARIABLE or _SERVICE_LINK.fullmatch(variable):
             continue
         section, _, key = variable.removeprefix("SHOAL_").lower().partition("_")
         if section in sections and key:
-            found.append(Given(section, key, environ[variable], "environment", variable, is_text=True))
+            given.append(Given(section, key, environ[variable], "environment", variable, is_text=True))
         else:
             unknown_names.append(variable)
-    return found, unknown_names
+    return given, unknown_names
 
 
 def line_of(content: str, keys: tuple[str, ...]) -> int | None:

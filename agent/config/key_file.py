@@ -49,27 +49,27 @@ def read_lines(path: str, environ: Mapping[str, str]) -> list[tuple[int, str]]:
         refused = BadConfiguration(f"the key file {path} cannot be read: {error.strerror or error}", hint=hint)
         raise refused.because_of(error) from error
     lines = [(number, line.strip()) for number, line in enumerate(text.splitlines(), 1)]
-    found = [(number, line) for number, line in lines if line and not line.startswith("#")]
-    if not found:
+    key_lines = [(number, line) for number, line in lines if line and not line.startswith("#")]
+    if not key_lines:
         raise BadConfiguration(f"the key file {path} holds no key", hint="create a key with shoal keys gen")
-    return found
+    return key_lines
 
 
-def check_private(path: str, facts: os.stat_result, by_others: int = _BY_OTHERS) -> None:
+def check_private(path: str, status: os.stat_result, by_others: int = _BY_OTHERS) -> None:
     """Raises BadConfiguration unless the key file is a regular file, owned by this user or root, and private.
 
-    `facts`: the file's stat result. `by_others`: the permission bits that must not be set.
+    `status`: the file's stat result. `by_others`: the permission bits that must not be set.
     """
-    if not stat.S_ISREG(facts.st_mode):
+    if not stat.S_ISREG(status.st_mode):
         raise BadConfiguration(f"the key file {path} is not a regular file")
-    if facts.st_uid not in {0, os.geteuid()}:
+    if status.st_uid not in {0, os.geteuid()}:
         raise BadConfiguration(
-            f"the key file {path} belongs to user {facts.st_uid}, not to the user that reads it ({os.geteuid()})",
+            f"the key file {path} belongs to user {status.st_uid}, not to the user that reads it ({os.geteuid()})",
             hint=f"chown {os.geteuid()} {path}",
         )
-    if facts.st_mode & by_others:
+    if status.st_mode & by_others:
         raise BadConfiguration(
-            f"the key file {path} can be used by others: its mode is {stat.S_IMODE(facts.st_mode):04o}",
+            f"the key file {path} can be used by others: its mode is {stat.S_IMODE(status.st_mode):04o}",
             hint=f"chmod 600 {path}; other users may have read the keys, so rotate them",
         )
 

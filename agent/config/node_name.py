@@ -15,7 +15,7 @@ _NAME = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]*")
 # A name that looks like a node id is refused, because it could be confused with another node.
 _ID = re.compile(r"[0-9a-f]{32}")
 # Minimum of letters and digits in a converted host name. With fewer, nobody would recognise the host.
-_LEAST_KEPT = 2
+_MIN_ALPHANUMERIC = 2
 # Digits of the node id in a generated name; `shoal show` accepts this prefix.
 _ID_DIGITS = 8
 
@@ -39,6 +39,6 @@ def name_of_host(given: str, node_id: str) -> str:
     """
     if is_name(given):
         return given
-    kept = re.sub(r"[^A-Za-z0-9._]+", "-", given).strip("-._")[:NAME_CHARACTERS]
-    readable = is_name(kept) and sum(map(str.isalnum, kept)) >= _LEAST_KEPT
-    return kept if readable else f"unnamed-{node_id[:_ID_DIGITS]}"
+    converted = re.sub(r"[^A-Za-z0-9._]+", "-", given).strip("-._")[:NAME_CHARACTERS]
+    readable = is_name(converted) and sum(map(str.isalnum, converted)) >= _MIN_ALPHANUMERIC
+    return converted if readable else f"unnamed-{node_id[:_ID_DIGITS]}"

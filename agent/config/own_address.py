@@ -14,7 +14,16 @@ import attrs
 
 from ...gossip.values.address import address_text
 from ...gossip.values.member import Address
-from .addresses import GOSSIP_PORT, HTTP_PORT, NoAddress, advertised_address, bind_address, is_elsewhere, port_number
+from .addresses import (
+    GOSSIP_PORT,
+    HTTP_PORT,
+    NoAddress,
+    advertised_address,
+    bind_address,
+    is_elsewhere,
+    port_number,
+    split_port,
+)
 
 IpNetwork = ipaddress.IPv4Network | ipaddress.IPv6Network
 
@@ -54,7 +63,7 @@ AddressSetting = Address | OwnAddress
 def bind_setting(value: object) -> AddressSetting:
     """Parses where gossip is bound. `:7931`: all addresses; `localhost`: 127.0.0.1; port 0: any free port."""
     if isinstance(value, str):
-        value = _without_name(value)
+        value = _resolve_localhost(value)
         if value.startswith(":") and _PORT.fullmatch(value[1:]):
             value = f"0.0.0.0{value}"  # noqa: S104 the configuration asks for all addresses
         elif (rule := _rule(value, lowest_port=0)) is not None:
@@ -71,11 +80,11 @@ def advertise_setting(value: object) -> AddressSetting | None:
         return None
     if not isinstance(value, str):
         return _literal(advertised_address, value)
-    value = _without_name(value)
+    value = _resolve_localhost(value)
     if (rule := _rule(value, lowest_port=1)) is not None:
         return rule
     host, port = _literal(advertised_address, value)
-    return host, 0 if _split(value, lowest_port=1)[1] is None else port
+    return host, port if split_port(value)[1] else 0
 
 
 def host_of(setting: AddressSetting) -> str:
@@ -103,26 +112,13 @@ def _rule(text: str, lowest_port: int) -> OwnAddress | None:
     Raises:
         NoAddress: the port or the network is invalid.
     """
-    where, port = _split(text, lowest_port)
+    where, digits = split_port(text)
+    port = port_number(digits, lowest_port) if digits else None
     if "/" in where:
         return OwnAddress(network=_network(where), port=port)
     if _INTERFACE.fullmatch(where) and not _is_address(where):
         return OwnAddress(interface=where, port=port)
     return None
-
-
-def _split(text: str, lowest_port: int) -> tuple[str, int | None]:
-    """Splits `host:port` or `[host]:port` into host and port. The port is None if the text has none."""
-    if text.startswith("["):
-        where, bracket, port = text[1:].partition("]")
-        if not bracket or not (port == "" or port.startswith(":")):
-            return text, None
-        port = port[1:]
-    elif text.count(":") == 1:
-        where, _, port = text.partition(":")
-    else:
-        where, port = text, ""
-    return where, port_number(port, lowest_port) if port else None
 
 
 def _network(text: str) -> IpNetwork:
@@ -139,7 +135,7 @@ def _network(text: str) -> IpNetwork:
     )
 
 
-def _without_name(text: str) -> str:
+def _resolve_localhost(text: str) -> str:
     """Replaces `localhost` by its address, because it would be read as the name of an interface."""
     _check_brackets(text)
     return text.replace("localhost", "127.0.0.1", 1) if text.partition(":")[0] == "localhost" else text
@@ -165,11 +161,11 @@ def _is_address(text: str) -> bool:
 def _literal(check: Callable[[object], Address | None], value: object) -> Address:
     """Parses an address with `check`. The error also mentions interfaces and networks."""
     try:
-        found = check(value)
+        address = check(value)
     except NoAddress as error:
         if str(error).startswith("expected an IP address"):
             raise NoAddress(f"{_WANTED}, not {value!r}") from None
         raise
-    if found is None:
+    if address is None:
         raise NoAddress(f"{_WANTED}, not {value!r}")
-    return found
+    return address

@@ -1,20 +1,26 @@
-"""The table of all settings: the check, the conversion from text, and the help text of each.
+"""The sections of the configuration. Each setting is one field, with its default, its check and its help text.
 
-Help texts, flags, environment variables, valid keys in files, and the table in agent/README.md are generated from it.
+Help texts, flags, environment variables, valid keys in files, and the table in agent/README.md are generated from them.
 """
+
+# ruff: noqa: RUF009 - the helpers return `attrs.field(...)`, not a shared default
 
 from __future__ import annotations
 
+import os
 from collections.abc import Callable, Mapping
 from typing import Any
 
 import attrs
 
 from ...capabilities.values import checks
+from ...gossip.values.member import Address
+from ..client.socket_path import http_beside, serving_path
 from . import values as kinds
-from .addresses import loopback_address
-from .own_address import advertise_setting, bind_setting
+from .addresses import GOSSIP_PORT, loopback_address
+from .own_address import AddressSetting, advertise_setting, bind_setting
 from .profiles import PROFILES
+from .seed_sources import Seed
 
 # Admin calls that `api.group_calls` can allow to the socket's group. `labels_override` is `labels_set` for labels that
 # detection, the configuration or an administrator set. Keys, leaving and stopping always need an administrator.
@@ -43,100 +49,157 @@ class Setting:
         return self.check is checks.flag
 
 
-def _switch(about: str, flag: str = "") -> Setting:
-    return Setting(checks.flag, kinds.boolean_from_text, about, flag)
+def _field(default: object, setting: Setting) -> Any:
+    return attrs.field(default=default, metadata={Setting: setting})
 
 
-def _choice(*choices: str, about: str, flag: str = "") -> Setting:
+def _value(default: object, check: Callable[[Any], object], about: str) -> Any:
+    return _field(default, Setting(check, help=about))
+
+
+def _list(default: tuple[str, ...], check: Callable[[Any], object], about: str, flag: str = "") -> Any:
+    return _field(default, Setting(check, kinds.list_from_text, about, flag))
+
+
+def _number(default: int, check: Callable[[Any], object], about: str) -> Any:
+    return _field(default, Setting(check, kinds.whole_from_text, about))
+
+
+def _switch(about: str, *, default: bool, flag: str = "") -> Any:
+    return _field(default, Setting(checks.flag, kinds.boolean_from_text, about, flag))
+
+
+def _choice(default: str, choices: tuple[str, ...], about: str, flag: str = "") -> Any:
     def check(value: object) -> str:
         """Also takes a subclass of text, such as the enum of a host program."""
         return checks.one_of(*choices)(str.__str__(value) if isinstance(value, str) else value)
 
-    return Setting(check, help=about, choices=choices, flag=flag)
+    return _field(default, Setting(check, help=about, choices=choices, flag=flag))
 
 
-def _path(about: str) -> Setting:
-    return Setting(kinds.path, help=about)
+@attrs.frozen(kw_only=True)
+class NodeConfig:
+    """The `[node]` section. With an empty `state_dir` nothing is stored, so each start is a new node."""
+
+    name: str = _value("", kinds.name_or_empty, "name of this node; empty: the host name")
+    state_dir: str = _value(
+        "", kinds.path, "directory for node id, generation and labels set at run time; empty: store nothing"
+    )
+    leave_on_stop: bool = _switch("leave the cluster when stopped", default=True)
 
 
+@attrs.frozen(kw_only=True)
+class GossipConfig:
+    """The `[gossip]` section. Port 0 in `bind` means any free port."""
+
+    bind: AddressSetting = _value(
+        ("127.0.0.1", GOSSIP_PORT),
+        bind_setting,
+        "address, interface or network (CIDR) of this machine for gossip, with a port",
+    )
+    advertise: AddressSetting | None = _value(
+        None, advertise_setting, "address to announce, or an interface or network that selects it; empty: the bound one"
+    )
+    seeds: tuple[Seed, ...] = _list(
+        (), kinds.seeds, "address or name of a node to join, srv:NAME or file:PATH; may be repeated", "--join"
+    )
+    profile: str = _choice("lan", PROFILES, f"timings: {', '.join(PROFILES)}")
+    cluster: str = _value("shoal", kinds.name, "name of the cluster; packets of other clusters are ignored")
+    key_file: str = _value(
+        "",
+        kinds.path,
+        "file with the cluster's keys; by default the systemd credential gossip.key; without either, no encryption",
+    )
+    max_members: int = _number(
+        20_000,
+        checks.integer(16, 1_000_000),
+        "maximum number of members, including those dead for up to a week;"
+        " above 95 %, new members must answer a ping first",
+    )
+    refused_timeout: int = _number(
+        3,
+        checks.integer(0, 3600),
+        "seconds until a node is shown dead after its machine reports the gossip port closed; at"
+        " least 3 probe intervals; 0: treat it like a silent node",
+    )
+    allow_plaintext: bool = _switch(
+        "allow gossip without encryption on an address that other machines can reach", default=False
+    )
+
+
+@attrs.frozen(kw_only=True)
+class ApiConfig:
+    """The `[api]` section. Socket paths are resolved when loading (see `socket_path`).
+
+    `group` owns both sockets, if that group exists. An empty path disables its socket; `http` None disables TCP.
+    """
+
+    socket: str = _value(
+        attrs.Factory(lambda: serving_path(os.environ, os.getuid())),
+        kinds.path,
+        f'path of the local socket; {NO_SOCKET} disables it, as does `api = "{NO_SOCKET}"`',
+    )
+    group: str = _value("shoal", kinds.text, "group that may use the local socket")
+    group_calls: tuple[str, ...] = _list(
+        (), kinds.some_of(*GROUP_CALLS), f"admin calls that the group may also make; any of: {', '.join(GROUP_CALLS)}"
+    )
+    http_socket: str = _value(
+        attrs.Factory(lambda self: http_beside(self.socket), takes_self=True),
+        kinds.path,
+        f"path of the HTTP socket; {NO_SOCKET} disables it",
+    )
+    http: Address | None = _value(None, loopback_address, "loopback address for read-only HTTP, such as 127.0.0.1:7932")
+    remote_calls: bool = _switch(
+        "accept calls from the agents of other nodes: claims and the schedule of this node", default=True
+    )
+
+
+@attrs.frozen(kw_only=True)
+class LogConfig:
+    """The `[log]` section. The format `auto` is human-readable, and omits timestamps in the systemd journal."""
+
+    level: str = _choice(
+        "info", ("debug", "info", "warning", "error"), "log level: debug, info, warning or error", "--log-level"
+    )
+    format: str = _choice(
+        "auto",
+        ("auto", "human", "json"),
+        "log format: human, json, or auto (human, with colour on a terminal)",
+        "--log-format",
+    )
+
+
+@attrs.frozen(kw_only=True)
+class DetectConfig:
+    """The `[detect]` section.
+
+    With `enabled` false the node is simulated: its record has only arch, os, the operator's labels, and the GPUs that
+    these labels describe. `engine_users` has `ollama` by default, because ollama's package runs the server under that
+    account, which allows no login.
+    """
+
+    enabled: bool = _switch(
+        "detect this machine; false: publish only arch, os and given labels", default=True, flag="--detect"
+    )
+    labels_dir: str = _value("/etc/shoal/labels.d", kinds.path, "directory of files with additional labels")
+    probes_dir: str = _value("/etc/shoal/probes.d", kinds.path, "directory of programs that print additional labels")
+    disk_paths: tuple[str, ...] = _list(
+        (), kinds.absolute_paths, "paths whose free space is monitored, besides the state directory"
+    )
+    engine_users: tuple[str, ...] = _list(
+        ("ollama",), kinds.users, "users whose inference engines are trusted, besides root and the agent's user"
+    )
+
+
+SECTIONS: Mapping[str, type[Any]] = {
+    "node": NodeConfig,
+    "gossip": GossipConfig,
+    "api": ApiConfig,
+    "log": LogConfig,
+    "detect": DetectConfig,
+}
 SETTINGS: Mapping[str, Mapping[str, Setting]] = {
-    "node": {
-        "name": Setting(kinds.name_or_empty, help="name of this node; empty: the host name"),
-        "state_dir": _path("directory for node id, generation and labels set at run time; empty: store nothing"),
-        "leave_on_stop": _switch("leave the cluster when stopped"),
-    },
-    "gossip": {
-        "bind": Setting(
-            bind_setting, help="address, interface or network (CIDR) of this machine for gossip, with a port"
-        ),
-        "advertise": Setting(
-            advertise_setting,
-            help="address to announce, or an interface or network that selects it; empty: the bound one",
-        ),
-        "seeds": Setting(
-            kinds.seeds,
-            kinds.list_from_text,
-            "address or name of a node to join, srv:NAME or file:PATH; may be repeated",
-            "--join",
-        ),
-        "profile": _choice(*PROFILES, about=f"timings: {', '.join(PROFILES)}"),
-        "cluster": Setting(kinds.name, help="name of the cluster; packets of other clusters are ignored"),
-        "key_file": _path(
-            "file with the cluster's keys; by default the systemd credential gossip.key; without either, no encryption"
-        ),
-        "max_members": Setting(
-            checks.integer(16, 1_000_000),
-            kinds.whole_from_text,
-            "maximum number of members, including those dead for up to a week;"
-            " above 95 %, new members must answer a ping first",
-        ),
-        "refused_timeout": Setting(
-            checks.integer(0, 3600),
-            kinds.whole_from_text,
-            "seconds until a node is shown dead after its machine reports the gossip port closed; at"
-            " least 3 probe intervals; 0: treat it like a silent node",
-        ),
-        "allow_plaintext": _switch("allow gossip without encryption on an address that other machines can reach"),
-    },
-    "api": {
-        "socket": _path(f'path of the local socket; {NO_SOCKET} disables it, as does `api = "{NO_SOCKET}"`'),
-        "group": Setting(kinds.text, help="group that may use the local socket"),
-        "group_calls": Setting(
-            kinds.some_of(*GROUP_CALLS),
-            kinds.list_from_text,
-            f"admin calls that the group may also make; any of: {', '.join(GROUP_CALLS)}",
-        ),
-        "http_socket": _path(f"path of the HTTP socket; {NO_SOCKET} disables it"),
-        "http": Setting(loopback_address, help="loopback address for read-only HTTP, such as 127.0.0.1:7932"),
-        "remote_calls": _switch("accept calls from the agents of other nodes: claims and the schedule of this node"),
-    },
-    "log": {
-        "level": _choice(
-            "debug", "info", "warning", "error", about="log level: debug, info, warning or error", flag="--log-level"
-        ),
-        "format": _choice(
-            "auto",
-            "human",
-            "json",
-            about="log format: human, json, or auto (human, with colour on a terminal)",
-            flag="--log-format",
-        ),
-    },
-    "detect": {
-        "enabled": _switch("detect this machine; false: publish only arch, os and given labels", "--detect"),
-        "labels_dir": _path("directory of files with additional labels"),
-        "probes_dir": _path("directory of programs that print additional labels"),
-        "disk_paths": Setting(
-            kinds.absolute_paths,
-            kinds.list_from_text,
-            "paths whose free space is monitored, besides the state directory",
-        ),
-        "engine_users": Setting(
-            kinds.users,
-            kinds.list_from_text,
-            "users whose inference engines are trusted, besides root and the agent's user",
-        ),
-    },
+    name: {field.name: field.metadata[Setting] for field in attrs.fields(section)} for name, section in SECTIONS.items()
 }
 
 

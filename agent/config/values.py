@@ -53,9 +53,9 @@ def _list(item: Callable[[Any], object], wanted: str) -> Check:
 
 
 def _absolute_path(value: object) -> str:
-    if not (found := path(value)).startswith("/"):
-        raise ValueRefused("", f"paths that begin with /, not {found!r}", value)
-    return found
+    if not (expanded := path(value)).startswith("/"):
+        raise ValueRefused("", f"paths that begin with /, not {expanded!r}", value)
+    return expanded
 
 
 def _user(value: object) -> str:

@@ -26,9 +26,10 @@ from ..cluster.events import NodeObserver
 from ..cluster.known_peers import PeerMemory, remembered
 from ..cluster.roster import Roster
 from ..cluster.unreachable import unreachable_text
-from ..config.config import Config, GossipConfig
+from ..config.config import Config
 from ..config.node_name import name_of_host
 from ..config.profiles import settings_of
+from ..config.settings import GossipConfig
 from ..errors import Refused, ShoalError
 from ..net.driver import Driver
 from ..net.endpoint import NOWHERE, AddressWatch, Endpoint, open_endpoint

@@ -158,7 +158,9 @@ async def _handle_signals(
             with contextlib.suppress(trio.WouldBlock):
                 reload.send_nowait(None)
             continue
-        _stop(agent, notifier, signal=signal.Signals(number).name)
+        log.info("agent.stopping", signal=signal.Signals(number).name)
+        notifier.stopping()
+        agent.stop()
 
 
 async def _watch_lifeline(lifeline: int, agent: Agent, notifier: Notifier) -> None:
@@ -166,13 +168,9 @@ async def _watch_lifeline(lifeline: int, agent: Agent, notifier: Notifier) -> No
     with contextlib.suppress(OSError):  # a regular file cannot be polled, but reading it does not block
         await trio.lowlevel.wait_readable(lifeline)
     if not os.read(lifeline, 1):
-        _stop(agent, notifier, end="standard input")
-
-
-def _stop(agent: Agent, notifier: Notifier, **cause: str) -> None:
-    log.info("agent.stopping", **cause)
-    notifier.stopping()
-    agent.stop()
+        log.info("agent.stopping", end="standard input")
+        notifier.stopping()
+        agent.stop()
 
 
 async def _reload_when_asked(asked: trio.MemoryReceiveChannel[None], agent: Agent, notifier: Notifier) -> None:

@@ -4,12 +4,12 @@ import ipaddress
 from collections.abc import Iterable
 
 from ...gossip.values.member import Address
+from ..config.addresses import is_wildcard
 from ..config.own_address import AddressSetting, OwnAddress
 from ..config.seed_sources import Seed
 from ..errors import BadConfiguration, NoRoute
 from .choice import choose, with_port
-from .interfaces import source_towards
-from .netlink import local_addresses
+from .interfaces import local_addresses, source_towards
 
 # Documentation addresses (RFC 5737, RFC 3849). Connecting a UDP socket to them sends nothing, but selects a route.
 _ELSEWHERE = ("192.0.2.1", "2001:db8::1")
@@ -36,7 +36,7 @@ def advertised(
         advertised, port = with_port(choice, configured, bound[1])
         return (advertised, port or bound[1]), choice.why
     host, port = bound
-    if not _is_every(host):
+    if not is_wildcard(host):
         return bound, ""
     for target in (*(seed[0] for seed in seeds if isinstance(seed, tuple)), *_ELSEWHERE):
         local = _source(host, target)
@@ -59,11 +59,11 @@ def _source(bound: str, target: str) -> str | None:
     A socket bound to 0.0.0.0 receives no IPv6. A link-local source for another kind of target is provisional: the
     kernel takes it for about 1 s, while it checks the machine's new IPv6 address for duplicates.
     """
-    found = source_towards(target)
-    if found is None or (":" in found and ":" not in bound):
+    source = source_towards(target)
+    if source is None or (":" in source and ":" not in bound):
         return None
-    here, there = (ipaddress.ip_address(each) for each in (found, target))
-    return None if here.version == 6 and here.is_link_local and not there.is_link_local else found
+    here, there = (ipaddress.ip_address(host) for host in (source, target))
+    return None if here.version == 6 and here.is_link_local and not there.is_link_local else source
 
 
 def broadcast_fault(host: str) -> str | None:
@@ -78,17 +78,13 @@ def own_addresses(*, v6: bool) -> list[str]:
 
     Works on Linux only. On other systems the default route decides.
     """
-    known = (each.host for each in local_addresses() if v6 or each.host.version == 4)
+    known = (address.host for address in local_addresses() if v6 or address.host.version == 4)
     usable = (host for host in known if not (host.is_loopback or host.is_link_local))
     return [str(host) for host in dict.fromkeys(usable) if not (host.is_multicast or host.is_unspecified)]
 
 
-def is_found(configured: AddressSetting | None, bound: AddressSetting) -> bool:
+def can_change(configured: AddressSetting | None, bound: AddressSetting) -> bool:
     """Returns True if a rule or the routing table chooses the address, so that it can change."""
     if isinstance(configured, OwnAddress) or isinstance(bound, OwnAddress):
         return True
-    return configured is None and _is_every(bound[0])
-
-
-def _is_every(host: str) -> bool:
-    return ipaddress.ip_address(host.partition("%")[0]).is_unspecified
+    return configured is None and is_wildcard(bound[0])

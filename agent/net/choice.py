@@ -11,7 +11,7 @@ from ...capabilities.values.errors import nearest
 from ...gossip.values.member import Address
 from ..config.own_address import AddressSetting, OwnAddress
 from ..errors import AddressUnusable
-from .netlink import LocalAddress, local_addresses
+from .interfaces import LocalAddress, local_addresses
 
 _SHOWN = 8
 
@@ -35,12 +35,12 @@ def choose(setting: AddressSetting, addresses: Iterable[LocalAddress] | None = N
     if not isinstance(setting, OwnAddress):
         return Choice(setting[0])
     known = list(local_addresses() if addresses is None else addresses)
-    fitting = sorted((each for each in known if _fits(setting, each)), key=_rank)
-    if not fitting:
+    matching = sorted((address for address in known if _matches(setting, address)), key=_rank)
+    if not matching:
         raise AddressUnusable(str(setting), _why_none(setting, known), errno.EADDRNOTAVAIL)
-    best = fitting[0]
+    best = matching[0]
     of = f" of {best.interface}" if setting.network is not None else ""
-    equals = sum(_is_near(each) == _is_near(best) for each in fitting)
+    equals = sum(_is_link_local(address) == _is_link_local(best) for address in matching)
     more = f", the first of {equals}" if equals > 1 else ""
     what = f"network {setting.network}" if setting.network is not None else f"interface {setting.interface}"
     return Choice(_text(best), f"the address{of} for {what}{more}")
@@ -52,30 +52,30 @@ def with_port(choice: Choice, setting: AddressSetting, port: int) -> Address:
     return choice.host, port if given is None else given
 
 
-def _fits(rule: OwnAddress, address: LocalAddress) -> bool:
+def _matches(rule: OwnAddress, address: LocalAddress) -> bool:
     if rule.network is not None:
         return address.host.version == rule.network.version and address.host in rule.network
     return address.interface == rule.interface
 
 
 def _rank(address: LocalAddress) -> tuple[bool, bool, bool]:
-    return _is_near(address), address.is_second, address.host.version == 6
+    return _is_link_local(address), address.is_secondary, address.host.version == 6
 
 
-def _is_near(address: LocalAddress) -> bool:
+def _is_link_local(address: LocalAddress) -> bool:
     """Returns True for a link-local IPv6 address, which is valid only with its interface."""
     return address.host.version == 6 and address.host.is_link_local
 
 
 def _text(address: LocalAddress) -> str:
-    return f"{address.host}%{address.interface}" if _is_near(address) else str(address.host)
+    return f"{address.host}%{address.interface}" if _is_link_local(address) else str(address.host)
 
 
 def _why_none(rule: OwnAddress, known: list[LocalAddress]) -> str:
     if rule.network is not None:
-        there = [str(each.host) for each in known if each.host.version == rule.network.version]
-        return f"this machine has no address in this network now; it has {_listed(there)}"
-    names = list(dict.fromkeys(each.interface for each in known))
+        hosts = [str(address.host) for address in known if address.host.version == rule.network.version]
+        return f"this machine has no address in this network now; it has {_listed(hosts)}"
+    names = list(dict.fromkeys(address.interface for address in known))
     close = nearest(rule.interface, names)
     meant = f"; did you mean {close}?" if close else ""
     return f"no interface of this name has an address now; available: {_listed(names)}{meant}"

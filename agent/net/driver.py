@@ -57,7 +57,7 @@ UNRESOLVED_SECONDS = 60.0
 CHANGES_AT_ONCE = 32
 TURN_SECONDS = 0.01
 # Limit of seed addresses added by `join`, because each of them is retried indefinitely.
-MOST_NAMED = 64
+MAX_ADDED_SEEDS = 64
 
 
 class Observer(Protocol):
@@ -65,7 +65,7 @@ class Observer(Protocol):
 
     def changed(self, change: Changed, member: Member | None) -> None: ...
     def isolation(self, *, isolated: bool) -> None: ...
-    def reachability(self, found: Reachability, address: Address) -> None: ...
+    def reachability(self, effect: Reachability, address: Address, /) -> None: ...
     def conflict(self, conflict: Conflict) -> None: ...
     def identity(self, identity: Identity) -> None:
         """Must store the identity before returning, because the next packets already use the new identity."""
@@ -88,14 +88,14 @@ class Driver:
         self.timers: Timers = Timers()
         self._streams = StreamServer(tcp, self._serve, self._count)
         self._seeds = tuple(seeds)
-        self._named: tuple[Address, ...] = ()
+        self._added_seeds: tuple[Address, ...] = ()
         self._unresolved: dict[str, float] = {}
         self._changes: deque[Changed] = deque()
         """Changes to report in later turns."""
         self._reported_at_once = 0
         self._observer = observer
         self._awake_at = 0.0
-        self._ahead = suspended_seconds()
+        self._suspended = suspended_seconds()
         self._nursery: trio.Nursery | None = None
         self._left = trio.Event()
         self.answer_call: Callable[[bytes, bytes], Awaitable[bytes]] | None = None
@@ -135,9 +135,9 @@ class Driver:
         self._streams.close()
 
     def join(self, seeds: Iterable[Address] = ()) -> None:
-        """Adds these addresses to the seeds, and asks the seeds until one answers. Keeps the latest `MOST_NAMED`."""
+        """Adds these addresses to the seeds, up to the latest `MAX_ADDED_SEEDS`, and asks all until one answers."""
         latest = dict.fromkeys(seeds)
-        self._named = (*(seed for seed in self._named if seed not in latest), *latest)[-MOST_NAMED:]
+        self._added_seeds = (*(seed for seed in self._added_seeds if seed not in latest), *latest)[-MAX_ADDED_SEEDS:]
         self.execute(self.node.join(trio.current_time()))
 
     def publish(self, kind: int, payload: bytes) -> None:
@@ -252,7 +252,7 @@ class Driver:
     async def _run_timers(self) -> None:
         while True:
             now = trio.current_time()
-            self._notice_gap(now)
+            self._notice_pause(now)
             for token in self.timers.due(now):
                 self.execute(self.node.wake(token, now))
             await self.timers.sleep()
@@ -268,17 +268,17 @@ class Driver:
                     raise
                 continue  # the socket was replaced meanwhile
             now = trio.current_time()
-            self._notice_gap(now)
+            self._notice_pause(now)
             for data, source in self._udp.drain():
                 self.execute(self.node.receive(data, source, now))
             for to, closed in self._udp.returned():
                 self.node.returned(to, closed=closed)
             self.timers.drop(self.node.is_obsolete)
 
-    def _notice_gap(self, now: float) -> None:
+    def _notice_pause(self, now: float) -> None:
         """Detects a pause of this process and tells the node, so that it does not blame peers for the silence."""
-        ahead = suspended_seconds()
-        slept, self._ahead = ahead - self._ahead, ahead
+        suspended = suspended_seconds()
+        slept, self._suspended = suspended - self._suspended, suspended
         late = now - max(self.timers.first, self._awake_at)
         if max(slept, late) > OLD_SECONDS:
             self.counters["datagrams dropped after an absence"] += self._udp.discard()
@@ -321,24 +321,24 @@ class Driver:
             UnknownNode: gossip's; there is no such member.
         """
         to, frame, number = self.node.call(node_id, body)
-        return self.node.called(node_id, number, await self._asked(to, frame, within))
+        return self.node.called(node_id, number, await self._exchange(to, frame, within))
 
-    async def _asked(self, to: Address, payload: bytes, within: float, most: int = FRAME_BYTES) -> Outcome:
+    async def _exchange(self, to: Address, payload: bytes, within: float, limit: int = FRAME_BYTES) -> Outcome:
         self._streams.sent.add(len(payload))
-        outcome = await ask(to, payload, within, self._udp.zone, source=self._udp.address[0], most=most)
+        outcome = await ask(to, payload, within, self._udp.zone, source=self._udp.address[0], limit=limit)
         if isinstance(outcome, bytes):
             self._streams.received.add(len(outcome))
         return outcome
 
     @trio.lowlevel.enable_ki_protection
     async def _ask(self, effect: Ask) -> None:
-        most = RECEIVE_BYTES if effect.is_ping else FRAME_BYTES
-        outcome = await self._asked(effect.to, effect.payload, effect.within, most)
+        limit = RECEIVE_BYTES if effect.is_ping else FRAME_BYTES
+        outcome = await self._exchange(effect.to, effect.payload, effect.within, limit)
         self.execute(self.node.answered(effect.token, outcome, trio.current_time()))
 
     @trio.lowlevel.enable_ki_protection
     async def _resolve(self) -> None:
-        addresses, failures = await resolve_seeds(dict.fromkeys((*self._seeds, *self._named)))
+        addresses, failures = await resolve_seeds(dict.fromkeys((*self._seeds, *self._added_seeds)))
         now = trio.current_time()
         logged = {
             name: at for name, at in self._unresolved.items() if name in failures and now - at < UNRESOLVED_SECONDS

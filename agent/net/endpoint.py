@@ -15,9 +15,9 @@ import trio
 from ...gossip.values.address import address_text
 from ...gossip.values.member import Address
 from ..config.addresses import GOSSIP_PORT
-from ..config.config import GossipConfig
+from ..config.settings import GossipConfig
 from ..errors import NoRoute, ShoalError, TryAgain
-from .advertise import advertised, is_found
+from .advertise import advertised, can_change
 from .choice import Choice, choose, with_port
 from .driver import Driver
 from .seeds import resolve_each, resolve_seeds
@@ -27,7 +27,7 @@ log: structlog.typing.FilteringBoundLogger = structlog.get_logger("shoal.agent")
 
 # Seconds between two checks for a changed address, such as a new DHCP lease. Other nodes need about as long to suspect
 # this node.
-LOOK_SECONDS = 5.0
+CHECK_SECONDS = 5.0
 # Seconds between two tries to bind while there is no address. Everything else is ready by then, so gossip starts at
 # most this long after the address appears.
 RETRY_SECONDS = 2.0
@@ -76,20 +76,20 @@ class AddressWatch:
     """
 
     def __init__(
-        self, gossip: GossipConfig, driver: Driver, found: Endpoint | ShoalError, known: Iterable[Address] = ()
+        self, gossip: GossipConfig, driver: Driver, endpoint: Endpoint | ShoalError, known: Iterable[Address] = ()
     ) -> None:
-        """`found`: the result of `open_endpoint` at the start, with the same `known`."""
+        """`endpoint`: the result of `open_endpoint` at the start, with the same `known`."""
         self._gossip = gossip
         self._driver = driver
         self._remembered = tuple(known)
         self._known = self._remembered
         self._logged_error = ""
         self.missing: str = ""
-        if isinstance(found, ShoalError):
-            self.missing = found.message
-            self._choice, self._here, self._why = Choice(""), NOWHERE, ""
+        if isinstance(endpoint, ShoalError):
+            self.missing = endpoint.message
+            self._choice, self._address, self._why = Choice(""), NOWHERE, ""
         else:
-            self._choice, self._here, self._why = found.choice, found.address, found.why
+            self._choice, self._address, self._why = endpoint.choice, endpoint.address, endpoint.why
 
     @property
     def why(self) -> str:
@@ -115,9 +115,9 @@ class AddressWatch:
         """
         if why := self.missing:
             raise TryAgain(f"this node cannot join yet: {why}", hint="set gossip.bind, or connect the network")
-        found, _ = await resolve_each(seeds)
+        resolved, _ = await resolve_each(seeds)
         self._driver.join(seeds)
-        return [set(map(address_text, found[seed])) for seed in seeds if seed in found]
+        return [set(map(address_text, resolved[seed])) for seed in seeds if seed in resolved]
 
     @trio.lowlevel.enable_ki_protection
     async def wait(self) -> None:
@@ -128,7 +128,7 @@ class AddressWatch:
                 log.warning("agent.waiting", error=self.missing, hint="gossip starts by itself when this problem ends")
             await trio.sleep(RETRY_SECONDS)
             try:
-                found = open_endpoint(self._gossip, self._known)
+                endpoint = open_endpoint(self._gossip, self._known)
             except NoRoute as error:
                 self.missing = error.message
                 # Seeds given by name can also select a route, once resolved.
@@ -136,18 +136,18 @@ class AddressWatch:
             except ShoalError as error:
                 self.missing = error.message
             else:
-                self._driver.bind(found.udp, found.tcp)
-                self._choice, self._why, self.missing = found.choice, found.why, ""
-                self._here = found.address
-                self._driver.move(found.address)
-                log.info("agent.bound", address=address_text(found.address), why=self.why)
+                self._driver.bind(endpoint.udp, endpoint.tcp)
+                self._choice, self._why, self.missing = endpoint.choice, endpoint.why, ""
+                self._address = endpoint.address
+                self._driver.move(endpoint.address)
+                log.info("agent.bound", address=address_text(endpoint.address), why=self.why)
         self._logged_error = ""
 
     @trio.lowlevel.enable_ki_protection
     async def run(self) -> None:
-        """Checks for a changed address every `LOOK_SECONDS`. Keeps the old address while no usable one is found."""
-        while is_found(self._gossip.advertise, self._gossip.bind) or "%" in self._choice.host:
-            await trio.sleep(LOOK_SECONDS)
+        """Checks for a changed address every `CHECK_SECONDS`. Keeps the old address while no usable one is found."""
+        while can_change(self._gossip.advertise, self._gossip.bind) or "%" in self._choice.host:
+            await trio.sleep(CHECK_SECONDS)
             try:
                 self._follow()
             except ShoalError as error:
@@ -157,9 +157,9 @@ class AddressWatch:
 
     def _follow(self) -> None:
         self._bind_again(choose(self._gossip.bind))
-        found, self._why = advertised(self._gossip.advertise, self._driver.bound, self._gossip.seeds, self._known)
-        if found != self._here:
-            self._move(found)
+        address, self._why = advertised(self._gossip.advertise, self._driver.bound, self._gossip.seeds, self._known)
+        if address != self._address:
+            self._move(address)
 
     def _bind_again(self, choice: Choice) -> None:
         """Binds the address that the rule selects now, for example after a new DHCP lease, on the same port.
@@ -179,8 +179,8 @@ class AddressWatch:
         return False
 
     def _move(self, address: Address) -> None:
-        log.info("agent.moved", before=address_text(self._here), after=address_text(address), why=self.why)
-        self._here = address
+        log.info("agent.moved", before=address_text(self._address), after=address_text(address), why=self.why)
+        self._address = address
         self._driver.move(address)
 
     def _log_once(self, error: ShoalError) -> None:

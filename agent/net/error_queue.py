@@ -18,9 +18,9 @@ from ...gossip.values.member import Address
 _IP_RECVERR, _IPV6_RECVERR = 11, 25
 _FROM_NETWORK = (2, 3)  # SO_EE_ORIGIN_ICMP and SO_EE_ORIGIN_ICMP6; 1 is a local error
 _EXTENDED = struct.Struct("=IBBBBII")  # struct sock_extended_err: errno, origin, type, code, padding, two more
-_MOST_ANCILLARY = 512
+_ANCILLARY_BYTES = 512
 # Limit of errors read in one turn, so that many of them do not block the loop.
-MOST_RETURNED = 64
+MAX_RETURNED = 64
 
 
 class Undelivered(NamedTuple):
@@ -47,20 +47,20 @@ def report_errors(sock: socket.socket, *, on: bool = True) -> bool:
 
 
 def returned(sock: socket.socket) -> Iterator[Undelivered]:
-    """Yields up to `MOST_RETURNED` ICMP errors from the socket's error queue. Skips errors of local origin.
+    """Yields up to `MAX_RETURNED` ICMP errors from the socket's error queue. Skips errors of local origin.
 
     Raises:
         OSError: the queue cannot be read. It stays full and the socket readable, so switch it off.
     """
-    for _ in range(MOST_RETURNED):
+    for _ in range(MAX_RETURNED):
         try:
-            _, ancillary, _, address = sock.recvmsg(0, _MOST_ANCILLARY, socket.MSG_ERRQUEUE | socket.MSG_DONTWAIT)
+            _, ancillary, _, address = sock.recvmsg(0, _ANCILLARY_BYTES, socket.MSG_ERRQUEUE | socket.MSG_DONTWAIT)
         except BlockingIOError:
             return
         for level, kind, data in ancillary:
             is_error = (level, kind) in {(socket.IPPROTO_IP, _IP_RECVERR), (socket.IPPROTO_IPV6, _IPV6_RECVERR)}
-            if is_error and (found := _parsed(bytes(data), address)) is not None:
-                yield found
+            if is_error and (error := _parsed(bytes(data), address)) is not None:
+                yield error
 
 
 def _parsed(data: bytes, to: tuple[str, int] | tuple[str, int, int, int] | None) -> Undelivered | None:

@@ -1,7 +1,10 @@
-"""The network interfaces of this machine, their addresses, and the local address for a destination.
+"""Asks the kernel about this machine's network: its addresses, types of interfaces, the source address of a route.
 
-Interfaces are read on Linux only. On other systems, only `source_towards` gives a result.
+Addresses come from rtnetlink(7). The ioctls of netdevice(7) return only one IPv4 address of each interface, and do not
+mark deprecated or unchecked ones. Outside Linux, only `source_towards` gives a result.
 """
+
+from __future__ import annotations
 
 import contextlib
 import fcntl
@@ -11,16 +14,95 @@ import struct
 import sys
 from collections.abc import Iterator
 
-from .netlink import IpAddress, local_addresses
+import attrs
+
 from .udp import canonical
 
+IpAddress = ipaddress.IPv4Address | ipaddress.IPv6Address
+
+# linux/netlink.h and linux/rtnetlink.h
+_RTM_NEWADDR, _RTM_GETADDR = 20, 22
+_NLMSG_ERROR, _NLMSG_DONE = 2, 3
+_REQUEST_DUMP = 0x301
+_IFA_ADDRESS, _IFA_LOCAL, _IFA_BROADCAST, _IFA_FLAGS = 1, 2, 4, 8
+_HEADER = struct.Struct("=IHHII")
+_ADDRESS = struct.Struct("=BBBBI")
+_ATTRIBUTE = struct.Struct("=HH")
+# Flags: secondary (for IPv6: temporary), duplicate, deprecated, and not yet checked for a duplicate.
+_SECONDARY, _UNUSABLE = 0x01, 0x08 | 0x20 | 0x40
+# Limits of the kernel's answer, which comes at once in parts of at most 32 KiB.
+_ANSWER_BYTES, _MAX_ANSWERS = 65536, 256
+_SECONDS = 1.0
 # The ioctl for the hardware type of an interface (netdevice(7)).
 _SIOCGIFHWADDR = 0x8927
 
 
-def addresses(*, v6: bool = True) -> Iterator[tuple[IpAddress, str]]:
-    """Yields each usable address with its interface."""
-    yield from ((each.host, each.interface) for each in local_addresses() if v6 or each.host.version == 4)
+@attrs.frozen(kw_only=True)
+class LocalAddress:
+    """One address of an interface. `is_secondary`: a secondary (IPv4) or temporary (IPv6) address."""
+
+    host: IpAddress
+    interface: str
+    is_secondary: bool = False
+    broadcast: IpAddress | None = None
+
+
+def local_addresses() -> list[LocalAddress]:
+    """Returns this machine's usable addresses in the kernel's order; empty outside Linux, or if netlink fails."""
+    if sys.platform != "linux":
+        return []
+    with contextlib.suppress(OSError):
+        names = dict(socket.if_nameindex())
+        return list(dict.fromkeys(filter(None, (_parsed(message, names) for message in _dump()))))
+    return []
+
+
+def _dump() -> Iterator[bytes]:
+    """Asks the kernel for all addresses, and yields the body of each RTM_NEWADDR message."""
+    with socket.socket(socket.AF_NETLINK, socket.SOCK_RAW | socket.SOCK_CLOEXEC, socket.NETLINK_ROUTE) as sock:
+        sock.settimeout(_SECONDS)
+        sock.sendto(_HEADER.pack(_HEADER.size + _ADDRESS.size, _RTM_GETADDR, _REQUEST_DUMP, 1, 0) + bytes(8), (0, 0))
+        for _ in range(_MAX_ANSWERS):
+            data = sock.recv(_ANSWER_BYTES)
+            while len(data) >= _HEADER.size:
+                length, kind, *_rest = _HEADER.unpack_from(data)
+                if kind in (_NLMSG_DONE, _NLMSG_ERROR) or length < _HEADER.size:
+                    return
+                if kind == _RTM_NEWADDR:
+                    yield data[_HEADER.size : length]
+                data = data[_aligned(length) :]
+
+
+def _parsed(message: bytes, names: dict[int, str]) -> LocalAddress | None:
+    if len(message) < _ADDRESS.size:
+        return None
+    _family, _prefix, flags, _scope, index = _ADDRESS.unpack_from(message)
+    attributes = dict(_attributes(message[_ADDRESS.size :]))
+    if len(wide := attributes.get(_IFA_FLAGS, b"")) == 4:
+        flags = int.from_bytes(wide, sys.byteorder)
+    # On a point-to-point link, IFA_ADDRESS is the address of the other end.
+    host = _address(attributes.get(_IFA_LOCAL, attributes.get(_IFA_ADDRESS, b"")))
+    if host is None or flags & _UNUSABLE or index not in names:
+        return None
+    broadcast = _address(attributes.get(_IFA_BROADCAST, b""))
+    return LocalAddress(host=host, interface=names[index], is_secondary=bool(flags & _SECONDARY), broadcast=broadcast)
+
+
+def _attributes(data: bytes) -> Iterator[tuple[int, bytes]]:
+    while len(data) >= _ATTRIBUTE.size:
+        length, kind = _ATTRIBUTE.unpack_from(data)
+        if length < _ATTRIBUTE.size:
+            return
+        yield kind, data[_ATTRIBUTE.size : length]
+        data = data[_aligned(length) :]
+
+
+def _address(packed: bytes) -> IpAddress | None:
+    return ipaddress.ip_address(packed) if len(packed) in (4, 16) else None
+
+
+def _aligned(length: int) -> int:
+    return (length + 3) & ~3
 
 
 def hardware(name: str) -> int | None:

@@ -16,10 +16,10 @@ from typing import NamedTuple
 
 import trio
 
-from .interfaces import addresses, hardware, source_towards
+from .interfaces import hardware, local_addresses, source_towards
 
 # Seconds between two checks. Interfaces change rarely (a VPN starts, a cable is connected).
-LOOK_SECONDS = 60.0
+CHECK_SECONDS = 60.0
 # Types in if_arp.h: PPP, TUNNEL, TUNNEL6, SIT, IPGRE, IP6GRE, NONE (tun, WireGuard).
 _TUNNELS = frozenset({512, 768, 769, 776, 778, 823, 65534})
 _THUNDERBOLT = "thunderbolt-net"
@@ -43,17 +43,7 @@ CABLE = Link(fast=True)
 class Links:
     """The links to other nodes, by their address."""
 
-    def __init__(
-        self,
-        special: Callable[[], Mapping[str, Link]] | None = None,
-        source: Callable[[str], str | None] | None = None,
-    ) -> None:
-        """`special`: returns the local addresses on tunnels and cables.
-
-        `source`: the local address for a destination.
-        """
-        self._look = special or special_addresses
-        self._source = source or source_towards
+    def __init__(self) -> None:
         self._special: Mapping[str, Link] = {}
         self._known: dict[str, Link] = {}
 
@@ -65,38 +55,41 @@ class Links:
         if link is None:
             if len(self._known) >= _REMEMBERED:
                 self._known.clear()
-            link = self._known[host] = self._by(self._special, host)
+            link = self._known[host] = _link_to(host, self._special)
         return link
 
     @trio.lowlevel.enable_ki_protection
     async def watch(self, changed: Callable[[], None]) -> None:
-        """Checks interfaces and routes every `LOOK_SECONDS`, and calls `changed` after a change."""
+        """Checks interfaces and routes every `CHECK_SECONDS`, and calls `changed` after a change."""
         while True:
-            await self.look(changed)
-            await trio.sleep(LOOK_SECONDS)
+            await self.check(changed)
+            await trio.sleep(CHECK_SECONDS)
 
-    async def look(self, changed: Callable[[], None]) -> None:
+    async def check(self, changed: Callable[[], None]) -> None:
         """Reads interfaces and routes once, and calls `changed` if a link changed.
 
         Reads in a thread, because thousands of route lookups take several milliseconds.
         """
         hosts = tuple(self._known)
-        special, known = await trio.to_thread.run_sync(self._looked, hosts, abandon_on_cancel=True)
+        special, known = await trio.to_thread.run_sync(_read_links, hosts, abandon_on_cancel=True)
         if special != self._special or any(self._known.get(host) != link for host, link in known.items()):
             self._special, self._known = special, known
             changed()
 
-    def _looked(self, hosts: Iterable[str]) -> tuple[Mapping[str, Link], dict[str, Link]]:
-        special = self._look()
-        return special, {host: self._by(special, host) for host in hosts} if special else {}
 
-    def _by(self, special: Mapping[str, Link], host: str) -> Link:
-        return special.get(self._source(host) or "", PLAIN)
+def _read_links(hosts: Iterable[str]) -> tuple[Mapping[str, Link], dict[str, Link]]:
+    """Returns the `special_addresses`, and the link to each host; no links if all of them are plain."""
+    special = special_addresses()
+    return special, {host: _link_to(host, special) for host in hosts} if special else {}
+
+
+def _link_to(host: str, special: Mapping[str, Link]) -> Link:
+    return special.get(source_towards(host) or "", PLAIN)
 
 
 def special_addresses() -> Mapping[str, Link]:
     """Returns the local addresses on tunnels and Thunderbolt cables; on Linux only."""
-    return {str(address): link for address, name in addresses() if (link := _kind(name)) is not PLAIN}
+    return {str(own.host): link for own in local_addresses() if (link := _kind(own.interface)) is not PLAIN}
 
 
 def _kind(name: str) -> Link:

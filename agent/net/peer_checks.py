@@ -1,5 +1,6 @@
 """Tests for `shoal doctor` which peers answer now: to small and full-size pings by UDP, or else by TCP."""
 
+import contextlib
 import random
 from collections.abc import Iterable, Mapping
 
@@ -14,7 +15,7 @@ from .driver import Driver
 PEERS_ASKED = 64
 # Pings to each peer. At 20 % packet loss, about one peer in twenty fails all three.
 TRIES = 3
-_LOOK_SECONDS = 0.05
+_POLL_SECONDS = 0.05
 _TCP_SECONDS = 2.0
 
 
@@ -35,11 +36,12 @@ async def ask_peers(driver: Driver, peers: Mapping[bytes, Member]) -> dict[bytes
     wait = 2 * driver.node.settings.probe_timeout
     for _ in range(TRIES):
         await _echo_round(driver, answers, wait)
-    async with trio.open_nursery() as nursery:
-        for node_id, answer in answers.items():
-            address = peers[node_id].address
-            if not answer.udp and address is not None:
-                nursery.start_soon(_try_tcp, address, answer)
+    silent = {
+        node_id: address for node_id in chosen if not answers[node_id].udp and (address := peers[node_id].address)
+    }
+    accepting = await _accepting(silent.values())
+    for node_id, address in silent.items():
+        answers[node_id].tcp = address in accepting
     return answers
 
 
@@ -47,35 +49,35 @@ async def _echo_round(driver: Driver, answers: Mapping[bytes, PeerAnswers], wait
     """Pings the peers that have not answered, and waits for the answers."""
     waiting: dict[int, tuple[PeerAnswers, bool]] = {}
     for node_id, answer in answers.items():
-        for full in (False, True):
-            if not (answer.udp_full if full else answer.udp):
-                number = driver.echo(node_id, full=full)
-                if number is not None:
-                    waiting[number] = (answer, full)
+        for full, has_answered in ((False, answer.udp), (True, answer.udp_full)):
+            if not has_answered and (number := driver.echo(node_id, full=full)) is not None:
+                waiting[number] = (answer, full)
     until = trio.current_time() + wait
     while waiting and trio.current_time() < until:
-        await trio.sleep(_LOOK_SECONDS)
+        await trio.sleep(_POLL_SECONDS)
         for number in [number for number in waiting if driver.node.echoed(number)]:
             answer, full = waiting.pop(number)
             answer.udp_full, answer.udp = answer.udp_full or full, True
 
 
-@trio.lowlevel.enable_ki_protection
-async def _try_tcp(address: Address, answer: PeerAnswers) -> None:
-    answer.tcp = False
-    with trio.move_on_after(_TCP_SECONDS):
-        try:
-            stream = await trio.open_tcp_stream(*address)
-        except OSError:
-            return
-        await trio.aclose_forcefully(stream)
-        answer.tcp = True
-
-
 async def listening_at(addresses: Iterable[Address], here: Address) -> list[str]:
-    """Returns the addresses that accept a connection, except our own."""
-    answers = {address: PeerAnswers() for address in dict.fromkeys(addresses) if address != here}
+    """Returns the addresses that accept a connection, except our own. Tries at most `PEERS_ASKED`."""
+    others = [address for address in dict.fromkeys(addresses) if address != here][:PEERS_ASKED]
+    accepting = await _accepting(others)
+    return [address_text(address) for address in others if address in accepting]
+
+
+async def _accepting(addresses: Iterable[Address]) -> set[Address]:
+    """Connects to all addresses at once, and returns those that accept within `_TCP_SECONDS`."""
+    accepting: set[Address] = set()
+
+    @trio.lowlevel.enable_ki_protection
+    async def connect(address: Address) -> None:
+        with trio.move_on_after(_TCP_SECONDS), contextlib.suppress(OSError):
+            await trio.aclose_forcefully(await trio.open_tcp_stream(*address))
+            accepting.add(address)
+
     async with trio.open_nursery() as nursery:
-        for address, answer in [*answers.items()][:PEERS_ASKED]:
-            nursery.start_soon(_try_tcp, address, answer)
-    return [address_text(address) for address, answer in answers.items() if answer.tcp]
+        for address in addresses:
+            nursery.start_soon(connect, address)
+    return accepting

@@ -1,37 +1,59 @@
-"""Resolves seeds: addresses, names, SRV records and files. Each try resolves them again."""
+"""Resolves seeds: addresses, names, SRV records and files. Each try resolves them again.
 
+The system's resolver has no function for SRV records (RFC 2782). Implementing it here would need search lists, retries,
+TCP and EDNS. So they need dnspython, which is the optional extra `srv`, and is imported only if a seed needs it.
+"""
+
+import os
 import socket
+import stat
 from collections.abc import Iterable
 from typing import Any
 
 import trio
 
 from ...gossip.values.member import Address
+from ..config.addresses import NoAddress
+from ..config.addresses import seed as parse_seed
 from ..config.seed_sources import FileSeed, Seed, SrvSeed, seed_text
-from . import srv
-from .seed_file import read_seeds
+from ..errors import BadConfiguration
 from .udp import canonical
 
 # Limit in seconds of a lookup, so that a silent resolver does not delay other seeds.
 LOOKUP_SECONDS = 5.0
+# Limits of a seed file. A cluster needs only a few seeds, and each one is resolved and asked.
+MAX_FILE_BYTES = 64 * 1024
+MAX_FILE_SEEDS = 256
+# Limit of targets of one SRV record. Others are ignored.
+MAX_TARGETS = 32
+
+
+class NoRecord(Exception):
+    """The name has no usable SRV record now. The message says why."""
 
 
 def check_seeds(seeds: Iterable[Seed]) -> None:
-    """Raises BadConfiguration when a seed needs a library that is not installed."""
+    """Raises BadConfiguration when a seed needs dnspython, and it is not installed."""
     for seed in seeds:
         if isinstance(seed, SrvSeed):
-            srv.check_library(seed.name)
+            try:
+                _resolver_module()
+            except ImportError as error:
+                raise BadConfiguration(
+                    f"gossip.seeds: {seed} needs the library dnspython, which is not installed",
+                    hint="pip install 'shoal[srv]'",
+                ) from error
 
 
 async def resolve_seeds(seeds: Iterable[Seed]) -> tuple[list[Address], dict[str, str]]:
     """Returns the IPv4 and IPv6 addresses of all seeds, and an error message for each seed that failed."""
-    found, failures = await resolve_each(seeds)
-    return list(dict.fromkeys(address for addresses in found.values() for address in addresses)), failures
+    resolved, failures = await resolve_each(seeds)
+    return list(dict.fromkeys(address for addresses in resolved.values() for address in addresses)), failures
 
 
 async def resolve_each(seeds: Iterable[Seed]) -> tuple[dict[Seed, tuple[Address, ...]], dict[str, str]]:
     """Resolves the seeds concurrently. Returns the addresses by seed, and the error messages by the seed's text."""
-    found: dict[Seed, tuple[Address, ...]] = {}
+    resolved: dict[Seed, tuple[Address, ...]] = {}
     failures: dict[str, str] = {}
 
     @trio.lowlevel.enable_ki_protection
@@ -39,7 +61,7 @@ async def resolve_each(seeds: Iterable[Seed]) -> tuple[dict[Seed, tuple[Address,
         try:
             with trio.fail_after(LOOKUP_SECONDS):
                 addresses = await _entries(seed, failures)
-        except (OSError, UnicodeError, srv.NoRecord) as error:
+        except (OSError, UnicodeError, NoRecord) as error:
             failures[seed_text(seed)] = getattr(error, "strerror", None) or str(error)
         except trio.TooSlowError:
             failures[seed_text(seed)] = f"the resolver did not answer within {LOOKUP_SECONDS:.0f} s"
@@ -48,19 +70,19 @@ async def resolve_each(seeds: Iterable[Seed]) -> tuple[dict[Seed, tuple[Address,
                 # Each name in a file or record has its own deadline, so one that hangs does not cost the others.
                 addresses, unresolved = await resolve_seeds(addresses)
                 failures.update(unresolved)
-            found[seed] = tuple(addresses)
+            resolved[seed] = tuple(addresses)
 
     async with trio.open_nursery() as nursery:
         for seed in seeds:
             nursery.start_soon(look_up, seed)
-    return found, failures
+    return resolved, failures
 
 
 async def _entries(seed: Seed, failures: dict[str, str]) -> list[Address]:
     """Returns the addresses of a name, or the names in a record or file. Adds a file's invalid lines to `failures`."""
     match seed:
         case SrvSeed(name):
-            return await trio.to_thread.run_sync(srv.targets, name, LOOKUP_SECONDS, abandon_on_cancel=True)
+            return await trio.to_thread.run_sync(srv_targets, name, LOOKUP_SECONDS, abandon_on_cancel=True)
         case FileSeed(path):
             named, refused = await trio.to_thread.run_sync(read_seeds, path, abandon_on_cancel=True)
             failures.update(refused)
@@ -68,3 +90,81 @@ async def _entries(seed: Seed, failures: dict[str, str]) -> list[Address]:
         case _:
             infos: list[Any] = await trio.socket.getaddrinfo(*seed, type=socket.SOCK_DGRAM)
             return [canonical(info[4]) for info in infos]
+
+
+def read_seeds(path: str) -> tuple[list[Address], dict[str, str]]:
+    """Reads a seed file: one address or name on a line; `#` begins a comment. Does not block on a pipe or terminal.
+
+    Returns the seeds of the valid lines without duplicates, and the errors by `file:PATH` or `file:PATH:LINE`.
+    """
+    where = f"file:{path}"
+    try:
+        text = _read_text(path)
+    except OSError as error:
+        return [], {where: error.strerror or str(error)}
+    except ValueError as error:
+        return [], {where: str(error)}
+    seeds: dict[Address, None] = {}
+    failures: dict[str, str] = {}
+    for number, line in enumerate(text.splitlines(), 1):
+        given = line.partition("#")[0].strip()
+        if not given:
+            continue
+        if len(seeds) + len(failures) >= MAX_FILE_SEEDS:
+            failures[f"{where}:{number}"] = f"expected at most {MAX_FILE_SEEDS} seeds; the rest is not read"
+            break
+        try:
+            seeds[parse_seed(given)] = None
+        except NoAddress as error:
+            failures[f"{where}:{number}"] = str(error)
+    return list(seeds), failures
+
+
+def _read_text(path: str) -> str:
+    """Reads the file. Raises OSError, or ValueError if it is not a text file within the limits."""
+    with open(path, "rb", opener=lambda name, flags: os.open(name, flags | os.O_NONBLOCK)) as file:
+        if not stat.S_ISREG(os.fstat(file.fileno()).st_mode):
+            raise ValueError("it is not a regular file")
+        content = file.read(MAX_FILE_BYTES + 1)
+    if len(content) > MAX_FILE_BYTES:
+        raise ValueError(f"the file is too large: expected at most {MAX_FILE_BYTES} bytes")
+    try:
+        return content.decode("utf-8-sig")
+    except UnicodeDecodeError as error:
+        raise ValueError(f"expected UTF-8 text, but byte {error.start} is invalid") from None
+
+
+def srv_targets(name: str, seconds: float) -> list[Address]:
+    """Returns the targets of a record with their ports, by priority and weight. Blocks for at most `seconds`.
+
+    Raises:
+        NoRecord: there is none, or no name server answered.
+    """
+    module = _resolver_module()
+    try:
+        answer: Any = resolver().resolve(name, "SRV", lifetime=seconds, search=False)
+    except module.NXDOMAIN:
+        raise NoRecord("there is no such name") from None
+    except module.NoAnswer:
+        raise NoRecord("the name has no SRV record") from None
+    except module.LifetimeTimeout:
+        raise NoRecord(f"no name server answered within {seconds:.0f} s") from None
+    except Exception as error:  # noqa: BLE001 a bad reply of a name server must not crash the agent
+        raise NoRecord(f"{type(error).__name__}: {error}") from None
+    records = sorted((record.priority, -record.weight, str(record.target), int(record.port)) for record in answer)
+    # A target of "." means that the service does not exist.
+    targets = [(host.rstrip("."), port) for _, _, host, port in records if host != "." and port > 0]
+    if not targets:
+        raise NoRecord("the record says that the service is not offered")
+    return targets[:MAX_TARGETS]
+
+
+def resolver() -> Any:
+    """Returns the resolver of this machine with the current resolv.conf."""
+    return _resolver_module().Resolver()
+
+
+def _resolver_module() -> Any:
+    import dns.resolver
+
+    return dns.resolver

@@ -31,6 +31,8 @@ SERVED_AT_ONCE = 64
 HELD_BYTES = 16 * FRAME_BYTES
 # Limit of bytes in one read, so that a forged frame length cannot make this node allocate a large buffer.
 PIECE = 1 << 16
+# Seconds before `accept` is retried after it failed for lack of file descriptors or memory.
+EXHAUSTED_SECONDS = 0.1
 
 
 def _unbounded(_count: int) -> None:
@@ -45,12 +47,8 @@ class StreamRefused(Exception):
     """The other side did not send a complete frame within the limits. The connection cannot be used any more."""
 
 
-class _Closed(Exception):
-    """The address refuses connections. `reset`: by a TCP reset of the target itself."""
-
-    def __init__(self, *, reset: bool) -> None:
-        super().__init__(reset)
-        self.reset = reset
+class _Reset(Exception):
+    """The target itself refused the connection, by a TCP reset."""
 
 
 class NoFrame(StreamRefused):
@@ -62,22 +60,22 @@ class NoFrame(StreamRefused):
 
 
 async def ask(  # noqa: PLR0913 - the request, its limits and its source
-    to: Address, payload: bytes, within: float, zone: int = 0, *, source: str = "", most: int = FRAME_BYTES
+    to: Address, payload: bytes, within: float, zone: int = 0, *, source: str = "", limit: int = FRAME_BYTES
 ) -> Outcome:
     """Sends `payload` as one frame, and reads one frame. `Refused` is a valid outcome too: the machine answered.
 
     `zone`: index of the interface for link-local addresses. `source`: the host to connect from, if it has the family
     of `to`. The kernel might choose another address of this machine, where the receiver does not know this node.
-    `most`: a longer reply counts as refused.
+    `limit`: a longer reply counts as refused.
     """
     with trio.move_on_after(within):
         try:
             async with await _connect(to, zone, source) as stream:
                 with guarded(stream.socket.fileno()):
                     await _send(stream, payload)
-                    return await _receive(stream, most=most)
-        except _Closed as refusal:
-            return Refused(closed=refusal.reset)
+                    return await _receive(stream, limit=limit)
+        except _Reset:
+            return Refused(closed=True)
         except (ConnectionRefusedError, trio.BrokenResourceError, StreamRefused):
             return Refused()
         except OSError:
@@ -113,7 +111,7 @@ class StreamServer:
         self._sock = trio.socket.from_stdlib_socket(sock)
         self._serve = serve
         self._count = count
-        self._visits: dict[_OpenStream, None] = {}
+        self._connections: dict[_OpenStream, None] = {}
         """The open connections, oldest first."""
         self.received: Traffic = Traffic()
         self.sent: Traffic = Traffic()
@@ -121,7 +119,7 @@ class StreamServer:
     @property
     def held(self) -> int:
         """Bytes of requests and replies on all connections."""
-        return sum(visit.held for visit in self._visits)
+        return sum(connection.held for connection in self._connections)
 
     @trio.lowlevel.enable_ki_protection
     async def run(self) -> None:
@@ -137,21 +135,21 @@ class StreamServer:
                     self._count("streams: no descriptors left")
                     await trio.sleep(EXHAUSTED_SECONDS)
                 else:
-                    nursery.start_soon(self._one, stream)
+                    nursery.start_soon(self._serve_connection, stream)
 
     def close(self) -> None:
         self._sock.close()
 
     @trio.lowlevel.enable_ki_protection
-    async def _one(self, stream: trio.SocketStream) -> None:
+    async def _serve_connection(self, stream: trio.SocketStream) -> None:
         try:
             source = canonical(stream.socket.getpeername())
             with (
                 guarded(stream.socket.fileno()),
                 trio.move_on_after(SERVE_SECONDS) as scope,
-                self._place(source[0], scope) as visit,
+                self._slot(source[0], scope) as connection,
             ):
-                await self._exchange(stream, source, visit)
+                await self._exchange(stream, source, connection)
             if scope.cancelled_caught:
                 self._count("streams: too slow" if trio.current_time() >= scope.deadline else "streams: made way")
         except _Full:
@@ -163,40 +161,41 @@ class StreamServer:
         finally:
             await trio.aclose_forcefully(stream)
 
-    async def _exchange(self, stream: trio.SocketStream, source: Address, visit: _OpenStream) -> None:
+    async def _exchange(self, stream: trio.SocketStream, source: Address, connection: _OpenStream) -> None:
         try:
-            request = await _receive(stream, lambda count: self._hold(visit, count))
+            request = await _receive(stream, lambda count: self._hold(connection, count))
         except NoFrame as refusal:
             # Passed on like a datagram that is not a frame, so that it is logged with its source.
             await self._serve(refusal.head, source)
             raise
-        visit.answering = True
+        connection.answering = True
         self.received.add(len(request))
         reply = await self._serve(request, source)
         if reply is not None:
-            self._hold(visit, len(reply))
+            self._hold(connection, len(reply))
             await _send(stream, reply)
             self.sent.add(len(reply))
-            visit.answering = False
-            await _until_closed(stream)
+            connection.answering = False
+            # Wait until the client closes, so that TIME_WAIT falls on the client and no reset cuts off the reply.
+            await stream.receive_some(1)
 
     @contextlib.contextmanager
-    def _place(self, host: str, scope: trio.CancelScope) -> Generator[_OpenStream]:
+    def _slot(self, host: str, scope: trio.CancelScope) -> Generator[_OpenStream]:
         """Holds one of the `SERVED_AT_ONCE` slots for the duration of the connection."""
-        visit = _OpenStream(host, scope)
-        if len(self._visits) >= SERVED_AT_ONCE:
-            self._evict_idle(visit, lambda _: 1)
-        self._visits[visit] = None
+        connection = _OpenStream(host, scope)
+        if len(self._connections) >= SERVED_AT_ONCE:
+            self._evict_idle(connection, lambda _: 1)
+        self._connections[connection] = None
         try:
-            yield visit
+            yield connection
         finally:
-            self._visits.pop(visit, None)
+            self._connections.pop(connection, None)
 
-    def _hold(self, visit: _OpenStream, count: int) -> None:
+    def _hold(self, connection: _OpenStream, count: int) -> None:
         """Counts `count` more buffered bytes for a connection. Above `HELD_BYTES`, evicts others or raises _Full."""
-        visit.held += count
+        connection.held += count
         while self.held > HELD_BYTES:
-            self._evict_idle(visit, lambda visit: visit.held)
+            self._evict_idle(connection, lambda connection: connection.held)
 
     def _evict_idle(self, newcomer: _OpenStream, weigh: Callable[[_OpenStream], int]) -> None:
         """Closes an idle connection to make space for `newcomer`.
@@ -207,22 +206,24 @@ class StreamServer:
             _Full: there is none, or all have less than the newcomer.
         """
         shares: Counter[str] = Counter()
-        for visit in self._visits:
-            shares[visit.host] += weigh(visit)
+        for connection in self._connections:
+            shares[connection.host] += weigh(connection)
 
-        def rank(visit: _OpenStream) -> tuple[int, int]:
-            return shares[visit.host], weigh(visit)
+        def rank(connection: _OpenStream) -> tuple[int, int]:
+            return shares[connection.host], weigh(connection)
 
-        others = [visit for visit in self._visits if not visit.answering and visit is not newcomer]
+        others = [
+            connection for connection in self._connections if not connection.answering and connection is not newcomer
+        ]
         other = max(others, key=rank, default=newcomer)
         if other is newcomer or rank(other) < rank(newcomer):
             raise _Full
-        del self._visits[other]
+        del self._connections[other]
         other.scope.cancel()
 
 
 async def _connect(to: Address, zone: int, source: str) -> trio.SocketStream:
-    """Connects. Raises _Closed when refused, and OSError for other failures.
+    """Connects. Raises _Reset after a TCP reset, and OSError for other failures.
 
     While connecting, the kernel reports ICMP messages separately, because a reset and a forged "port unreachable" have
     the same errno. Afterwards this is switched off, because such a message would close a working connection.
@@ -237,9 +238,11 @@ async def _connect(to: Address, zone: int, source: str) -> trio.SocketStream:
             _bind(raw, (source, 0, *scope))
         await sock.connect((*to, *scope))
     except ConnectionRefusedError as error:
-        reset = not (reports and _got_icmp_error(raw))
+        is_icmp = reports and _got_icmp_error(raw)
         sock.close()
-        raise _Closed(reset=reset) from error
+        if is_icmp:
+            raise
+        raise _Reset from error
     except BaseException:
         sock.close()
         raise
@@ -272,36 +275,26 @@ async def _send(stream: trio.SocketStream, payload: bytes) -> None:
 
 
 async def _receive(
-    stream: trio.SocketStream, take: Callable[[int], None] = _unbounded, most: int = FRAME_BYTES
+    stream: trio.SocketStream, on_read: Callable[[int], None] = _unbounded, limit: int = FRAME_BYTES
 ) -> bytes:
-    head = await _exactly(stream, _LENGTH.size, take)
+    head = await _exactly(stream, _LENGTH.size, on_read)
     (length,) = _LENGTH.unpack(head)
-    if length > most:
-        raise NoFrame(head, f"the frame has {length} bytes; the limit is {most}")
-    return await _exactly(stream, length, take)
+    if length > limit:
+        raise NoFrame(head, f"the frame has {length} bytes; the limit is {limit}")
+    return await _exactly(stream, length, on_read)
 
 
-async def _exactly(stream: trio.SocketStream, count: int, take: Callable[[int], None]) -> bytes:
+async def _exactly(stream: trio.SocketStream, count: int, on_read: Callable[[int], None]) -> bytes:
     buffer = bytearray()
     while len(buffer) < count:
         piece = await stream.receive_some(min(PIECE, count - len(buffer)))
         if not piece:
             raise StreamRefused(f"the connection ended after {len(buffer)} of {count} bytes")
-        take(len(piece))
+        on_read(len(piece))
         buffer += piece
     return bytes(buffer)
 
 
-async def _until_closed(stream: trio.SocketStream) -> None:
-    """Waits until the client closes, so that TIME_WAIT falls on the client and no reset cuts off the reply."""
-    await stream.receive_some(1)
-
-
-# Seconds before `accept` is retried after it failed for lack of file descriptors or memory.
-EXHAUSTED_SECONDS = 0.1
-_CODES = (errno.EMFILE, errno.ENFILE, errno.ENOBUFS, errno.ENOMEM)
-
-
 def is_exhaustion(error: OSError) -> bool:
     """Returns True if `accept` failed for lack of resources."""
-    return error.errno in _CODES
+    return error.errno in (errno.EMFILE, errno.ENFILE, errno.ENOBUFS, errno.ENOMEM)

@@ -4,7 +4,6 @@ A timer is never cancelled: the core ignores a token that no longer matters. One
 them cost less than a task for each timer, because most pings are answered before their deadline.
 """
 
-import contextlib
 import heapq
 import time
 from collections.abc import Callable
@@ -13,6 +12,7 @@ import trio
 
 from ...gossip.values.effects import Token
 from ...gossip.values.histogram import Histogram
+from ..node.clock import elapsed
 
 
 class Timers:
@@ -70,9 +70,4 @@ class Timers:
 
 def suspended_seconds() -> float:
     """Returns the seconds of suspend since the boot: CLOCK_BOOTTIME minus CLOCK_MONOTONIC; 0 without such a clock."""
-    boottime = getattr(time, "CLOCK_BOOTTIME", None)
-    if boottime is None:
-        return 0.0
-    with contextlib.suppress(OSError):
-        return time.clock_gettime(boottime) - time.clock_gettime(time.CLOCK_MONOTONIC)
-    return 0.0
+    return max(0.0, elapsed() - time.monotonic())

@@ -8,6 +8,7 @@ import errno
 import socket
 from collections.abc import Iterator
 
+import attrs
 import trio
 
 from ...gossip.values.address import address_text
@@ -24,21 +25,19 @@ RECEIVE_BYTES = 2048
 # Size of the receive buffer in bytes: a few hundred packets while the loop is busy.
 RECEIVE_BUFFER = 1 << 20
 # Limit of datagrams to discard at once: more than the buffer can hold.
-MOST_WAITING = 1 << 14
+MAX_DISCARDED = 1 << 14
 # Connections that can wait to be accepted. It must be enough when many nodes join at once.
 BACKLOG = 128
 # Tries to find a port that is free for both UDP and TCP.
 PAIR_TRIES = 16
 
 
+@attrs.define
 class Traffic:
     """Packets (or stream messages) and bytes in one direction since the start."""
 
-    __slots__ = ("bytes", "packets")
-
-    def __init__(self) -> None:
-        self.packets: int = 0
-        self.bytes: int = 0
+    packets: int = 0
+    bytes: int = 0
 
     def add(self, size: int) -> None:
         self.packets += 1
@@ -87,10 +86,10 @@ class UdpSocket:
     def discard(self) -> int:
         """Drops the waiting datagrams, and returns their number."""
         count = 0
-        for _ in range(MOST_WAITING // DRAIN):
-            found = sum(1 for _ in self.drain())
-            count += found
-            if found < DRAIN:
+        for _ in range(MAX_DISCARDED // DRAIN):
+            dropped = sum(1 for _ in self.drain())
+            count += dropped
+            if dropped < DRAIN:
                 break
         return count
 

@@ -9,7 +9,7 @@ import trio
 
 from ...capabilities import survey
 from ...placement.nodes.node_record import Engines, ResidentModel
-from ..config.config import DetectConfig
+from ..config.settings import DetectConfig
 from .clock import Clock
 from .hardware import machine
 from .sections import EnginesPayload

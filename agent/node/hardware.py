@@ -19,7 +19,7 @@ from ...capabilities.record.record import NodeCapabilities
 from ...capabilities.survey import DetectWarning, Facades, model_slug, own_users, system_facades
 from ...capabilities.values.devices import MAX_COUNT, DeviceGroup
 from ...capabilities.values.values import CapValue
-from ..config.config import DetectConfig
+from ..config.settings import DetectConfig
 from .claims.devices import Device, devices_of, still_there
 
 log: structlog.typing.FilteringBoundLogger = structlog.get_logger("shoal.detect")

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import stat
 from collections.abc import Mapping
 from pathlib import Path
 
@@ -81,14 +80,6 @@ def installed_paths() -> list[str]:
     """Returns all paths of an installation by an administrator, except the configuration."""
     names = ("shoal.1", "shoal.toml.5", "bash", "zsh", "fish")
     return [file.path for file in service_files(Path(), dict.fromkeys(names, "")) if not file.is_config]
-
-
-def why_unreachable(program: Path) -> str:
-    """Returns why the user of the service cannot run a program, or ""."""
-    for path in (*reversed(program.resolve().parents), program.resolve()):
-        if not path.stat().st_mode & stat.S_IXOTH:
-            return f"{path} is not accessible for other users"
-    return ""
 
 
 def _shipped(name: str) -> str:

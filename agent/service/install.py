@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+import contextlib
 import os
+import stat
 import subprocess
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Generator, Iterable, Sequence
 from pathlib import Path
 
 from ..errors import NoPermission, Refused, ShoalError
@@ -22,6 +24,14 @@ _BEFORE_REMOVAL = (("systemctl", "disable", "--now", "shoal-online.service", "sh
 _AFTER_REMOVAL = (("systemctl", "daemon-reload"),)
 
 
+@contextlib.contextmanager
+def _suggesting_sudo() -> Generator[None]:
+    try:
+        yield
+    except PermissionError as error:
+        raise NoPermission(f"{error.filename}: {error.strerror}", hint="use sudo") from error
+
+
 class Installer:
     """Installs or removes the service's files under the directory `root`.
 
@@ -34,6 +44,7 @@ class Installer:
         self._root = root
         self._dry = dry
 
+    @_suggesting_sudo()
     def install(self, files: Iterable[File]) -> None:
         """Writes files that are missing or differ. An existing configuration is not changed.
 
@@ -43,16 +54,18 @@ class Installer:
         """
         for file in files:
             path = self._root / file.path
-            there = _content(path)
-            if there == file.content.encode():
+            existing = _content(path)
+            if existing == file.content.encode():
                 self._report(f"unchanged  {path}")
-            elif there is not None and file.is_config:
+            elif existing is not None and file.is_config:
                 self._report(f"kept       {path} (existing configuration)")
             else:
-                self._report(f"{'written ' if there is None else 'replaced'}   {path}")
-                self._write(path, file.content)
+                self._report(f"{'written ' if existing is None else 'replaced'}   {path}")
+                if not self._dry:
+                    _write(path, file.content)
         self._run_all(_AFTER_INSTALL)
 
+    @_suggesting_sudo()
     def uninstall(self) -> None:
         """Stops the service and removes its files. Keeps configuration, state and user, and prints their paths.
 
@@ -60,37 +73,17 @@ class Installer:
             NoPermission: this user cannot write under the root directory.
             ShoalError: a command of systemd failed.
         """
-        there = [self._root / path for path in installed_paths() if _content(self._root / path) is not None]
-        if any(path.name == "shoal.service" for path in there):
+        existing = [self._root / path for path in installed_paths() if _content(self._root / path) is not None]
+        if any(path.name == "shoal.service" for path in existing):
             self._run_all(_BEFORE_REMOVAL)
-        for path in there:
+        for path in existing:
             self._report(f"removed    {path}")
             if not self._dry:
-                self._remove(path)
+                path.unlink()
         self._run_all(_AFTER_REMOVAL)
         for name in ("etc/shoal", "var/lib/shoal"):
             if (self._root / name).exists():
                 self._report(f"kept       {self._root / name} (your data; remove it by hand)")
-
-    def _write(self, path: Path, content: str) -> None:
-        if self._dry:
-            return
-        try:
-            _make_directory(path.parent)
-            draft = path.with_name(f".{path.name}.draft")
-            draft.unlink(missing_ok=True)
-            draft.touch(0o644)
-            draft.chmod(0o644)
-            draft.write_text(content, encoding="utf-8")
-            draft.replace(path)
-        except PermissionError as error:
-            raise NoPermission(f"{error.filename}: {error.strerror}", hint="use sudo") from error
-
-    def _remove(self, path: Path) -> None:
-        try:
-            path.unlink()
-        except PermissionError as error:
-            raise NoPermission(f"{error.filename}: {error.strerror}", hint="use sudo") from error
 
     def _run_all(self, commands: Sequence[Sequence[str]]) -> None:
         if self._root != Path("/") or not _BOOTED.exists():
@@ -99,6 +92,17 @@ class Installer:
             self._report(f"ran        {' '.join(command)}")
             if not self._dry:
                 _run(command)
+
+
+def _write(path: Path, content: str) -> None:
+    """Replaces a file atomically. All users may read it."""
+    _make_directory(path.parent)
+    draft = path.with_name(f".{path.name}.draft")
+    draft.unlink(missing_ok=True)
+    draft.touch(0o644)
+    draft.chmod(0o644)
+    draft.write_text(content, encoding="utf-8")
+    draft.replace(path)
 
 
 def _make_directory(path: Path) -> None:
@@ -112,13 +116,14 @@ def _make_directory(path: Path) -> None:
         path.chmod(0o755)
 
 
-def check_program(program: Path, why: str) -> None:
-    """Raises Refused unless `why` is empty. `why`: the reason that the service's user cannot run `program`."""
-    if why:
-        raise Refused(
-            f"the user of the service cannot run {program}: {why}",
-            hint="install shoal where all users can read it, for example in a virtual environment at /opt/shoal",
-        )
+def check_program(program: Path) -> None:
+    """Raises Refused if the user of the service cannot run `program`."""
+    for path in (*reversed(program.resolve().parents), program.resolve()):
+        if not path.stat().st_mode & stat.S_IXOTH:
+            raise Refused(
+                f"the user of the service cannot run {program}: {path} is not accessible for other users",
+                hint="install shoal where all users can read it, for example in a virtual environment at /opt/shoal",
+            )
 
 
 def _run(command: Sequence[str]) -> None:
@@ -137,5 +142,3 @@ def _content(path: Path) -> bytes | None:
         return path.read_bytes()
     except (FileNotFoundError, NotADirectoryError):
         return None
-    except PermissionError as error:
-        raise NoPermission(f"{path}: {error.strerror}", hint="use sudo") from error

@@ -368,7 +368,7 @@ EVENT_MEANINGS = {
     "state.label_dropped": "a stored label is invalid, or the record has no space for it",
     "state.mode_mended": "other users could access a file or directory of the agent; this was corrected",
     "state.not_saved": "a file could not be written to disk; the agent tries again",
-    "state.write_error": "the files that are not on disk now",
+    "state.trouble": "the files that are not on disk now",
     "state.written": "all files are on disk again",
     "vitals.forged": "another node sent vitals as this node; this node replaced them",
 }

@@ -98,7 +98,7 @@ def _fault_here(setting: AddressSetting, *, is_bound: bool) -> str | None:
     from ...config.addresses import is_elsewhere
     from ...net.advertise import broadcast_fault
     from ...net.choice import choose
-    from ...net.netlink import local_addresses
+    from ...net.interfaces import local_addresses
 
     try:
         host = choose(setting).host

@@ -23,12 +23,12 @@ next: write /etc/shoal/shoal.toml (shoal config check), then
 
 
 def install(options: argparse.Namespace) -> int:
-    from ...service.files import LOCAL, PACKAGE, service_files, why_unreachable
+    from ...service.files import LOCAL, PACKAGE, service_files
     from ...service.install import check_program
 
     program = _program(options)
     if options.root == "/":
-        check_program(program, why_unreachable(program))
+        check_program(program)
     documents = {COMMANDS_PAGE: command_page(), SETTINGS_PAGE: settings_page(), **SCRIPTS}
     files = service_files(program, documents, PACKAGE if options.package else LOCAL)
     # The package ships no configuration file, because dpkg would ask about local changes at each upgrade. The file is

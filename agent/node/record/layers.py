@@ -13,7 +13,7 @@ import attrs
 from ....capabilities.record.record import MAX_RECORD_BYTES, NodeCapabilities
 from ....capabilities.values.labels import lookup
 from ....capabilities.values.values import CapValue, same
-from ...config.config import DetectConfig
+from ...config.settings import DetectConfig
 from ...errors import Refused
 from ..hardware import Detected, simulated_gpus
 from ..sections import CONFIGURED, UNKNOWN_USER, LabelSource

@@ -19,7 +19,7 @@ from ....gossip.values.errors import GossipError
 from ....gossip.values.member import SECTION_LIMIT
 from ....gossip.values.vitals import Vitals
 from ... import __version__
-from ...config.config import DetectConfig
+from ...config.settings import DetectConfig
 from ...errors import Refused, ShoalError
 from ..claims.devices import Device, devices_in
 from ..clock import ClockReading

@@ -7,7 +7,7 @@ import struct
 import pytest
 import trio
 from shoal.agent.net import driver as driver_module
-from shoal.agent.net.driver import LAG_SECONDS, MOST_NAMED, OLD_SECONDS, Driver
+from shoal.agent.net.driver import LAG_SECONDS, MAX_ADDED_SEEDS, OLD_SECONDS, Driver
 from shoal.agent.net.udp import DRAIN, bind_pair
 from shoal.gossip import (
     Ask,
@@ -320,7 +320,7 @@ async def test_a_suspend_that_also_made_timers_late_is_told_as_one_gap(start, no
     await trio.testing.wait_all_tasks_blocked()
     ahead[0] = 50.0
     mock_clock.jump(10.0)
-    driver._notice_gap(trio.current_time())  # as when a datagram is read before the timers
+    driver._notice_pause(trio.current_time())  # as when a datagram is read before the timers
     await trio.testing.wait_all_tasks_blocked()
     assert node.log[1:] == [("resumed", 50.0), ("wake", token(1)), ("wake", token(2))]
 
@@ -530,7 +530,7 @@ async def test_of_very_many_addresses_to_join_the_latest_are_kept_beside_the_see
     driver.join()
     await eventually(lambda: node.inputs("resolved"))
     ((_, found),) = node.inputs("resolved")
-    assert sorted(port for _, port in found) == [1, 2, *range(1002 - MOST_NAMED + 1, 1002)]
+    assert sorted(port for _, port in found) == [1, 2, *range(1002 - MAX_ADDED_SEEDS + 1, 1002)]
 
 
 async def test_a_seed_that_does_not_resolve_is_logged_at_once_and_then_once_a_minute(start, node, autojump_clock):

@@ -68,11 +68,11 @@ async def test_an_old_error_fails_no_send_to_another(udp):
 async def test_a_flood_of_them_is_read_in_turns(udp):
     host = peer_of(udp)
     port = free_port(host)
-    for _ in range(3 * error_queue.MOST_RETURNED):
+    for _ in range(3 * error_queue.MAX_RETURNED):
         udp.send(b"anybody?", (host, port))
     with trio.fail_after(5):
         await udp.readable()
-    assert 0 < len(udp.returned()) <= error_queue.MOST_RETURNED
+    assert 0 < len(udp.returned()) <= error_queue.MAX_RETURNED
 
 
 def extended(code: int, origin: int, offender: bytes) -> bytes:

@@ -373,5 +373,5 @@ async def test_a_request_comes_from_the_bound_host_where_that_is_possible(served
 
 
 async def test_a_reply_above_the_limit_of_its_request_is_not_read(served):
-    assert await ask(served.address, b"x", 5.0, most=4) == b"re:x"
-    assert await ask(served.address, b"x", 5.0, most=3) == Refused()
+    assert await ask(served.address, b"x", 5.0, limit=4) == b"re:x"
+    assert await ask(served.address, b"x", 5.0, limit=3) == Refused()

@@ -21,8 +21,8 @@ from shoal.agent.cli.table import COMMANDS
 from shoal.agent.config.label_text import label_from_text
 from shoal.agent.config.settings import SETTINGS, flag_of
 from shoal.agent.errors import StateUnusable, from_wire
-from shoal.agent.net import advertise, netlink
-from shoal.agent.net.netlink import LocalAddress
+from shoal.agent.net import advertise, interfaces
+from shoal.agent.net.interfaces import LocalAddress
 
 SETTING_PATHS = [f"{section}.{key}" for section, keys in SETTINGS.items() for key in keys]
 SHOAL = [sys.executable, "-c", "import sys; from shoal.agent.cli import main; sys.exit(main())"]
@@ -267,7 +267,7 @@ def test_config_check_names_what_this_machine_lacks(shoal, tmp_path, monkeypatch
     host, broadcast = (ipaddress.ip_address(f"10.0.0.{last}") for last in (7, 255))
     here = LocalAddress(host=host, interface="eth0", broadcast=broadcast)
     monkeypatch.setattr(advertise, "local_addresses", lambda: [here])
-    monkeypatch.setattr(netlink, "local_addresses", lambda: [here])
+    monkeypatch.setattr(interfaces, "local_addresses", lambda: [here])
     (tmp_path / "state").touch()
     file = tmp_path / "shoal.toml"
     file.write_text(

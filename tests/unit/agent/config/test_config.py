@@ -2,8 +2,9 @@ import enum
 from pathlib import Path
 
 import pytest
-from shoal.agent.config.config import Config, GossipConfig, load
+from shoal.agent.config.config import Config, load
 from shoal.agent.config.files import FILE_BYTES, line_of
+from shoal.agent.config.settings import GossipConfig
 from shoal.agent.errors import BadConfiguration
 
 ENVIRON = {"XDG_RUNTIME_DIR": "/run/user/7"}

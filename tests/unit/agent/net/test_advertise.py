@@ -4,8 +4,8 @@ import pytest
 from shoal.agent.config.own_address import OwnAddress
 from shoal.agent.errors import BadConfiguration, NoRoute
 from shoal.agent.net import advertise
-from shoal.agent.net.advertise import advertised, is_found, own_addresses
-from shoal.agent.net.netlink import LocalAddress
+from shoal.agent.net.advertise import advertised, can_change, own_addresses
+from shoal.agent.net.interfaces import LocalAddress
 
 
 @pytest.fixture
@@ -82,6 +82,7 @@ def test_the_addresses_of_this_machine_are_those_that_others_could_reach():
     for found in map(ipaddress.ip_address, own_addresses(v6=True)):
         kinds = (found.is_loopback, found.is_link_local, found.is_multicast)
         assert not any(kinds)
+    assert all(":" not in host for host in own_addresses(v6=False))
 
 
 def test_loopback_seeds_lead_to_loopback():
@@ -100,7 +101,7 @@ def test_loopback_seeds_lead_to_loopback():
     ],
 )
 def test_only_what_a_rule_or_the_routing_table_said_can_change(configured, bound, found):
-    assert is_found(configured, bound) is found
+    assert can_change(configured, bound) is found
 
 
 def test_it_is_told_why_the_address_is_this_one(routes, monkeypatch):

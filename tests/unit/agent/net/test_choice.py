@@ -7,7 +7,7 @@ import pytest
 from shoal.agent.config.own_address import bind_setting
 from shoal.agent.errors import AddressUnusable
 from shoal.agent.net.choice import Choice, choose
-from shoal.agent.net.netlink import LocalAddress, _parsed, local_addresses
+from shoal.agent.net.interfaces import LocalAddress, _parsed, local_addresses
 
 
 def at(host, interface, **more):
@@ -17,7 +17,7 @@ def at(host, interface, **more):
 MACHINE = [
     at("127.0.0.1", "lo"),
     at("172.17.0.1", "docker0"),
-    at("10.0.0.9", "eth0", is_second=True),
+    at("10.0.0.9", "eth0", is_secondary=True),
     at("10.0.0.7", "eth0"),
     at("fe80::7", "eth0"),
     at("2001:db8::7", "eth0"),

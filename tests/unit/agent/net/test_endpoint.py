@@ -5,12 +5,12 @@ import errno
 import attrs
 import pytest
 import trio
-from shoal.agent.config.config import GossipConfig
 from shoal.agent.config.own_address import bind_setting
+from shoal.agent.config.settings import GossipConfig
 from shoal.agent.errors import AddressInUse, NoRoute
 from shoal.agent.net import endpoint
 from shoal.agent.net.choice import Choice
-from shoal.agent.net.endpoint import LOOK_SECONDS, RETRY_SECONDS, AddressWatch, Endpoint, open_endpoint
+from shoal.agent.net.endpoint import CHECK_SECONDS, RETRY_SECONDS, AddressWatch, Endpoint, open_endpoint
 from shoal.agent.net.udp import bind_pair
 
 
@@ -42,12 +42,12 @@ async def test_another_address_is_told_and_a_lost_route_changes_nothing(nursery,
 
     monkeypatch.setattr(endpoint, "advertised", advertised)
     nursery.start_soon(AddressWatch(GossipConfig(bind=("0.0.0.0", 7931)), driver, found()).run)
-    await trio.sleep(2.5 * LOOK_SECONDS)
+    await trio.sleep(2.5 * CHECK_SECONDS)
     hosts.clear()
-    await trio.sleep(2 * LOOK_SECONDS)
+    await trio.sleep(2 * CHECK_SECONDS)
     assert driver.moves == []
     hosts.append("10.0.0.99")
-    await trio.sleep(3 * LOOK_SECONDS)
+    await trio.sleep(3 * CHECK_SECONDS)
     assert driver.moves == [("10.0.0.99", 7931)]
 
 
@@ -57,10 +57,10 @@ async def test_gossip_is_bound_again_when_the_rule_names_another_address(nursery
     monkeypatch.setattr(endpoint, "bind_pair", lambda host, _port: (host, None))
     watch = AddressWatch(GossipConfig(bind=bind_setting("eth0")), driver, found())
     nursery.start_soon(watch.run)
-    await trio.sleep(1.5 * LOOK_SECONDS)
+    await trio.sleep(1.5 * CHECK_SECONDS)
     assert (driver.moves, watch.why) == ([], "one")
     now[0] = Choice("10.0.0.8", "two")
-    await trio.sleep(2 * LOOK_SECONDS)
+    await trio.sleep(2 * CHECK_SECONDS)
     assert (driver.moves, watch.why) == ([("10.0.0.8", 7931)], "two")
 
 
@@ -88,12 +88,12 @@ async def test_a_link_local_address_is_bound_again_when_its_interface_was_made_a
     monkeypatch.setattr(endpoint, "bind_pair", bind_again)
     here = Endpoint(None, None, Choice("fe80::7%eth0"), ("fe80::7", 7931), "")
     nursery.start_soon(AddressWatch(GossipConfig(bind=("fe80::7%eth0", 7931)), driver, here).run)
-    await trio.sleep(1.5 * LOOK_SECONDS)
+    await trio.sleep(1.5 * CHECK_SECONDS)
     numbers.clear()
-    await trio.sleep(LOOK_SECONDS)
+    await trio.sleep(CHECK_SECONDS)
     assert driver.bound == ("fe80::7", 7931), "the address does not exist yet"
     numbers.append(8)
-    await trio.sleep(LOOK_SECONDS)
+    await trio.sleep(CHECK_SECONDS)
     assert (driver.bound, driver.zone) == (("fe80::7%eth0", 7931), 8)
 
 

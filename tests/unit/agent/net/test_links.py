@@ -18,13 +18,16 @@ class Machine:
 
 
 @pytest.fixture
-def machine():
-    return Machine()
+def machine(monkeypatch):
+    made = Machine()
+    monkeypatch.setattr(links, "special_addresses", lambda: dict(made.special))
+    monkeypatch.setattr(links, "source_towards", made.source)
+    return made
 
 
 @pytest.fixture
 def found(machine):
-    return Links(lambda: dict(machine.special), machine.source)
+    return Links()
 
 
 def test_without_tunnels_and_cables_nothing_is_asked(machine, found):
@@ -36,7 +39,7 @@ async def test_the_route_decides_and_is_looked_up_once(machine, found):
     machine.special = {"100.64.0.1": VPN, "169.254.7.1": CABLE}
     machine.ways = {"100.64.0.9": "100.64.0.1", "169.254.7.2": "169.254.7.1", "10.0.0.8": "10.0.0.7"}
     changes = []
-    await found.look(lambda: changes.append(found.to("100.64.0.9")))
+    await found.check(lambda: changes.append(found.to("100.64.0.9")))
     assert changes == [VPN]
     hosts = ("100.64.0.9", "169.254.7.2", "10.0.0.8", "no.way")
     assert [found.to(host) for host in hosts] == [VPN, CABLE, PLAIN, PLAIN]
@@ -45,7 +48,7 @@ async def test_the_route_decides_and_is_looked_up_once(machine, found):
     assert machine.asked == []
     # The VPN is down, so its address no longer has a special link. The callback runs.
     machine.special = {}
-    await found.look(lambda: changes.append(found.to("100.64.0.9")))
+    await found.check(lambda: changes.append(found.to("100.64.0.9")))
     assert changes == [VPN, PLAIN]
 
 
@@ -55,7 +58,7 @@ async def test_the_same_interfaces_with_another_way_are_a_change(machine, found)
     changes = []
 
     async def look():
-        await found.look(lambda: changes.append(found.to("10.0.0.8")))
+        await found.check(lambda: changes.append(found.to("10.0.0.8")))
 
     await look()
     await look()
@@ -65,9 +68,9 @@ async def test_the_same_interfaces_with_another_way_are_a_change(machine, found)
     assert changes == [PLAIN, VPN]
 
 
-async def test_it_looks_again_and_again(machine, nursery, autojump_clock):
+async def test_it_looks_again_and_again(found, nursery, autojump_clock, monkeypatch):
     looks, looked = trio.open_memory_channel(0)
-    found = Links(lambda: trio.from_thread.run(looks.send, None) or {})
+    monkeypatch.setattr(links, "special_addresses", lambda: trio.from_thread.run(looks.send, None) or {})
     nursery.start_soon(found.watch, lambda: None)
     for _ in range(3):
         await looked.receive()
@@ -82,14 +85,13 @@ def test_an_interface_is_what_the_kernel_says(tmp_path, monkeypatch):
     names = (*kinds, "gone0")
     monkeypatch.setattr(links, "hardware", kinds.get)
     monkeypatch.setattr(links, "_INTERFACES", tmp_path)
-    monkeypatch.setattr(links, "addresses", lambda: [(f"10.0.0.{place}", name) for place, name in enumerate(names)])
+    own = [interfaces.LocalAddress(host=f"10.0.0.{place}", interface=name) for place, name in enumerate(names)]
+    monkeypatch.setattr(links, "local_addresses", lambda: own)
     assert special_addresses() == {"10.0.0.1": VPN, "10.0.0.2": VPN, "10.0.0.3": CABLE, "10.0.0.4": VPN}
 
 
 def test_addresses_come_with_their_interface():
-    found = [(str(address), name) for address, name in interfaces.addresses()]
-    assert ("127.0.0.1", "lo") in found
-    assert all(":" not in str(address) for address, _ in interfaces.addresses(v6=False))
+    assert ("127.0.0.1", "lo") in [(str(own.host), own.interface) for own in interfaces.local_addresses()]
 
 
 def test_the_route_to_this_machine_uses_its_own_address():

@@ -11,9 +11,8 @@ import psutil
 import pytest
 from shoal.agent.config.seed_sources import FileSeed, SrvSeed
 from shoal.agent.errors import BadConfiguration
-from shoal.agent.net import srv
-from shoal.agent.net.seed_file import MOST_BYTES, MOST_SEEDS, read_seeds
-from shoal.agent.net.seeds import check_seeds, resolve_seeds
+from shoal.agent.net import seeds
+from shoal.agent.net.seeds import MAX_FILE_BYTES, MAX_FILE_SEEDS, check_seeds, read_seeds, resolve_seeds
 
 NAME = "_shoal._udp.example."
 
@@ -65,14 +64,14 @@ def server(monkeypatch):
         asking.nameservers, asking.port = ["127.0.0.1"], made.port
         return asking
 
-    monkeypatch.setattr(srv, "resolver", resolver)
+    monkeypatch.setattr(seeds, "resolver", resolver)
     yield made
     made.close()
 
 
 async def test_the_targets_of_a_record_are_seeds_with_their_ports(server):
     server.records[NAME] = ["20 0 7000 10.0.0.3.", "10 1 7931 10.0.0.1.", "10 9 7931 10.0.0.2."]
-    assert srv.targets(NAME, 5.0) == [("10.0.0.2", 7931), ("10.0.0.1", 7931), ("10.0.0.3", 7000)]
+    assert seeds.srv_targets(NAME, 5.0) == [("10.0.0.2", 7931), ("10.0.0.1", 7931), ("10.0.0.3", 7000)]
     found, failures = await resolve_seeds([SrvSeed(NAME), ("10.0.0.1", 7931)])
     assert sorted(found) == [("10.0.0.1", 7931), ("10.0.0.2", 7931), ("10.0.0.3", 7000)]
     assert failures == {}
@@ -99,20 +98,20 @@ async def test_a_record_that_names_nobody_says_why(server, records, says):
 
 async def test_a_record_of_very_many_is_cut(server):
     server.records[NAME] = [f"0 0 {port} 10.0.0.1." for port in range(1, 40)]
-    assert len(srv.targets(NAME, 5.0)) == srv.MOST_TARGETS
+    assert len(seeds.srv_targets(NAME, 5.0)) == seeds.MAX_TARGETS
 
 
 def test_a_name_server_that_sends_junk_is_no_fault_of_ours(server):
     server.junk = b"\xff" * 40
-    with pytest.raises(srv.NoRecord):
-        srv.targets(NAME, 0.5)
+    with pytest.raises(seeds.NoRecord):
+        seeds.srv_targets(NAME, 0.5)
 
 
 def test_without_the_library_the_configuration_says_what_to_install(monkeypatch):
     def missing():
         raise ImportError("dns")
 
-    monkeypatch.setattr(srv, "_resolver_module", missing)
+    monkeypatch.setattr(seeds, "_resolver_module", missing)
     check_seeds([("10.0.0.1", 7931)])
     with pytest.raises(BadConfiguration, match="needs the library dnspython") as caught:
         check_seeds([SrvSeed(NAME)])
@@ -132,12 +131,12 @@ async def test_a_file_of_seeds_is_read_again_and_a_wrong_line_takes_no_other_alo
 
 def test_a_file_that_is_none_is_told_and_waits_for_nobody(tmp_path):
     os.mkfifo(tmp_path / "pipe")
-    (tmp_path / "large").write_bytes(b"#" * (MOST_BYTES + 1))
+    (tmp_path / "large").write_bytes(b"#" * (MAX_FILE_BYTES + 1))
     (tmp_path / "latin").write_bytes(b"10.0.0.1\n\xe4\n")
     says = {
         "missing": "No such file",
         "pipe": "not a regular file",
-        "large": f"at most {MOST_BYTES} bytes",
+        "large": f"at most {MAX_FILE_BYTES} bytes",
         "latin": "byte 9",
         ".": "Is a directory",
     }
@@ -150,8 +149,8 @@ def test_a_file_that_is_none_is_told_and_waits_for_nobody(tmp_path):
 def test_a_file_of_very_many_seeds_is_cut_and_says_where(tmp_path):
     (tmp_path / "seeds").write_text("".join(f"10.0.{n // 250}.{n % 250 + 1}\n" for n in range(1000)))
     found, failures = read_seeds(str(tmp_path / "seeds"))
-    assert len(found) == MOST_SEEDS
-    assert list(failures) == [f"file:{tmp_path / 'seeds'}:{MOST_SEEDS + 1}"]
+    assert len(found) == MAX_FILE_SEEDS
+    assert list(failures) == [f"file:{tmp_path / 'seeds'}:{MAX_FILE_SEEDS + 1}"]
 
 
 def test_a_directory_in_place_of_a_seed_file_leaks_no_descriptor(tmp_path):

@@ -1,7 +1,7 @@
 import attrs
 import pytest
 import trio
-from shoal.agent.config.config import DetectConfig
+from shoal.agent.config.settings import DetectConfig
 from shoal.agent.node import engines as engines_module
 from shoal.agent.node.clock import Clock
 from shoal.agent.node.engines import CHECK_SECONDS, engines, watch_engines

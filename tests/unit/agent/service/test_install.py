@@ -9,7 +9,7 @@ import pytest
 from shoal.agent.cli import entry
 from shoal.agent.errors import Refused, ShoalError
 from shoal.agent.service import install as installing
-from shoal.agent.service.files import service_files, why_unreachable
+from shoal.agent.service.files import service_files
 from shoal.agent.service.install import Installer, check_program
 
 DOCUMENTS = {"shoal.1": "page", "shoal.toml.5": "page", "bash": "b", "zsh": "z", "fish": "f"}
@@ -94,10 +94,8 @@ def test_what_the_units_user_cannot_run_is_refused(tmp_path):
     program.write_text("#!/bin/sh\n")
     program.chmod(0o755)
     program.parent.chmod(0o700)
-    why = why_unreachable(program)
-    assert "is not accessible for other users" in why
-    with pytest.raises(Refused, match="cannot run") as caught:
-        check_program(program, why)
+    with pytest.raises(Refused, match=r"cannot run .* is not accessible for other users") as caught:
+        check_program(program)
     assert "/opt/shoal" in caught.value.hint
 
 

@@ -2,7 +2,8 @@ import attrs
 import pytest
 import trio
 from shoal.agent import __version__
-from shoal.agent.config.config import Config, DetectConfig
+from shoal.agent.config.config import Config
+from shoal.agent.config.settings import DetectConfig
 from shoal.agent.errors import BadArgument, Refused, StateUnusable
 from shoal.agent.node.record import own_record as surveyor_module
 from shoal.agent.node.record.own_record import OwnRecord

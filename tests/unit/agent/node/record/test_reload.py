@@ -6,7 +6,7 @@ import attrs
 import pytest
 import structlog
 import trio
-from shoal.agent.config.config import DetectConfig
+from shoal.agent.config.settings import DetectConfig
 from shoal.agent.errors import Refused
 from shoal.agent.node import hardware as machine
 from shoal.agent.node.record import own_record
