@@ -38,9 +38,9 @@ async def examine(agent: AgentParts, config: Config) -> DoctorFacts:
     @trio.lowlevel.enable_ki_protection
     async def look_up() -> None:
         nonlocal unresolved
-        found, unresolved = await resolve_seeds(config.gossip.seeds)
+        seeds, unresolved = await resolve_seeds(config.gossip.seeds)
         # Nodes that missed a rotation together have each other as peers, and miss the rest of the cluster.
-        absent = _missed_addresses(agent) if peers else (*found, *node.snapshot())
+        absent = _missed_addresses(agent) if peers else (*seeds, *node.snapshot())
         listening.extend(await listening_at(absent, agent.address))
 
     async with trio.open_nursery() as nursery:
@@ -113,10 +113,8 @@ def _clocks_ahead(agent: AgentParts) -> Mapping[str, float]:
 
 
 def _peer(member: Member, view: View, answers: PeerAnswers | None) -> PeerFacts:
-    known = PeerFacts.of(member, view)
-    return (
-        known if answers is None else attrs.evolve(known, udp=answers.udp, udp_full=answers.udp_full, tcp=answers.tcp)
-    )
+    facts = PeerFacts.of(member, view)
+    return facts if answers is None else attrs.evolve(facts, **attrs.asdict(answers))
 
 
 def _dead(members: Iterable[Member], roster: Roster) -> Iterable[tuple[str, float]]:
@@ -136,10 +134,10 @@ def noted_packets(notes: Sequence[tuple[float, Note]]) -> int:
 
 def refusals(notes: Sequence[tuple[float, Note]]) -> Iterable[Refusal]:
     """Yields the latest refusal of each source host, newest first. `notes`: from the driver, with Unix times."""
-    now, found = time.time(), dict[str, Refusal]()
+    now, by_host = time.time(), dict[str, Refusal]()
     for at, note in reversed(notes):
         if note.event == "packet.refused":
             for source in (str(note.fields["source"]), *filter(None, str(note.fields.get("others", "")).split(", "))):
                 refusal = Refusal(reason=str(note.fields["reason"]), source=source, age_s=round(now - at, 1))
-                found.setdefault(source.rpartition(":")[0], refusal)
-    return found.values()
+                by_host.setdefault(source.rpartition(":")[0], refusal)
+    return by_host.values()

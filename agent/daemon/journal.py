@@ -35,28 +35,23 @@ def is_journal(stream: TextIO, stated: str) -> bool:
     if not device.isdecimal() or not inode.isdecimal():
         return False
     with contextlib.suppress(OSError, ValueError):  # the stream is closed or has no file
-        facts = os.fstat(stream.fileno())
-        return (facts.st_dev, facts.st_ino) == (int(device), int(inode))
+        status = os.fstat(stream.fileno())
+        return (status.st_dev, status.st_ino) == (int(device), int(inode))
     return False
 
 
 class Journal:
     """Client of the journal's datagram socket. It keeps no connection, so it survives a restart of journald."""
 
-    def __init__(self, path: str, identifier: str = "shoal") -> None:
+    def __init__(self, path: str) -> None:
         self._path = path
-        self._identifier = identifier
         self._socket = socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM)
         # A slow journal must not block the event loop.
         self._socket.setblocking(False)
 
     def send(self, message: str, level: str, fields: Mapping[str, object]) -> bool:
         """Sends one entry. Returns False when the journal does not accept it. Field names get the prefix SHOAL_."""
-        entry: dict[str, object] = {
-            "MESSAGE": message,
-            "PRIORITY": priority(level),
-            "SYSLOG_IDENTIFIER": self._identifier,
-        }
+        entry: dict[str, object] = {"MESSAGE": message, "PRIORITY": priority(level), "SYSLOG_IDENTIFIER": "shoal"}
         for name, value in list(fields.items())[:_FIELDS]:
             entry[_field_name(name)] = value
         try:

@@ -124,12 +124,10 @@ async def agent_when_possible(
                 raise TryAgain(error.message, hint=error.hint) from error
             notifier.waiting(f"waiting: {reported}", _EXTEND_SECONDS)
         with trio.move_on_after(RETRY_SECONDS):
-            async for number in signals:
-                if number != signal.SIGHUP:
-                    log.info("agent.stopping", signal=signal.Signals(number).name)
-                    return None
-                config = _read_again(config, reread)
-                break
+            if (number := await anext(signals)) != signal.SIGHUP:
+                log.info("agent.stopping", signal=signal.Signals(number).name)
+                return None
+            config = _read_again(config, reread)
 
 
 def _read_again(config: Config, reread: Callable[[], Config] | None) -> Config:

@@ -26,14 +26,14 @@ log: structlog.typing.FilteringBoundLogger = structlog.get_logger("shoal.runtime
 
 # Limit of the section in bytes. It is sent to every node after each change.
 SECTION_BYTES = 8 << 10
-MOST_RUNTIMES = 64
+MAX_RUNTIMES = 64
 # One ordinary user may take three quarters of both limits. The rest stays free for other users.
 _USER_BYTES = SECTION_BYTES * 3 // 4
-_USER_RUNTIMES = MOST_RUNTIMES * 3 // 4
+_USER_RUNTIMES = MAX_RUNTIMES * 3 // 4
 _HANDLE_CHARACTERS = 256
 _MAX_NAMES = 256
 _MAX_LABELS = 32
-# Limit of rows to decode; a node has at most `MOST_RUNTIMES`.
+# Limit of rows to decode; a node has at most `MAX_RUNTIMES`.
 _MAX_ROWS = 256
 
 
@@ -59,8 +59,8 @@ class Runtimes:
             raise Refused(
                 f"{runtime.name} {runtime.instance} is published already", hint="withdraw the published instance first"
             )
-        if len(self._entries) >= MOST_RUNTIMES:
-            raise Refused(f"a node can have at most {MOST_RUNTIMES} runtimes")
+        if len(self._entries) >= MAX_RUNTIMES:
+            raise Refused(f"a node can have at most {MAX_RUNTIMES} runtimes")
         if uid is not None:
             self._check_share(runtime, uid)
         payload = RuntimesPayload((*self.current, runtime)).encode()

@@ -27,7 +27,7 @@ from ...errors import BadFrame, Internal, NoPermission, Refused, ShoalError, Try
 from ...node.claims.ledger import (
     GROUP_TTL_SECONDS,
     LONGEST_TTL_SECONDS,
-    MOST_CLAIMS,
+    MAX_CLAIMS,
     Claim,
     ClaimRequest,
     Denied,
@@ -174,7 +174,7 @@ async def _all_claims(request: Request, node: NodeRecord) -> Answer:
     """Returns the claims on another node. Its agent answers in parts, because a call between nodes has a size limit."""
     answer = await request.forward(node, "claims")
     rows, more = answer["claims"], answer.pop("more", False)
-    while more is True and 0 < len(rows) < MOST_CLAIMS:
+    while more is True and 0 < len(rows) < MAX_CLAIMS:
         part = await request.forward(node, "claims", after=rows[-1]["fence"])
         rows += part["claims"]
         more = part.get("more") if part["claims"] else False

@@ -19,7 +19,7 @@ from ...errors import StateUnusable
 from ..clock import Clock
 from ..state.directory import StateDirectory, load_checked
 from .devices import Device, encode_taken
-from .ledger import LONGEST_TTL_SECONDS, MOST_CLAIMS, Attempts, Claim, ClaimRequest, Denied, Ledger
+from .ledger import LONGEST_TTL_SECONDS, MAX_CLAIMS, Attempts, Claim, ClaimRequest, Denied, Ledger
 
 log: structlog.typing.FilteringBoundLogger = structlog.get_logger("shoal.claims")
 
@@ -50,7 +50,7 @@ class Claims:
         self.publish: Callable[[bytes], None] = lambda _: None
         self._published: frozenset[int] = frozenset()
         self.lost: Callable[[str], None] = lambda _claim_id: None
-        self._reported: deque[int] = deque(maxlen=MOST_CLAIMS)
+        self._reported: deque[int] = deque(maxlen=MAX_CLAIMS)
         self.outcomes: Counter[str] = Counter[str]()
         """Number of granted, denied, released and expired claims in this run."""
         self._attempts = Attempts()
@@ -66,7 +66,7 @@ class Claims:
         """MiB reserved by the active claims."""
         return self.ledger.reserved_mb
 
-    async def claim(self, asked: ClaimRequest, devices: Sequence[Device], refusal: Callable[[int], str]) -> Claim:
+    async def claim(self, request: ClaimRequest, devices: Sequence[Device], refusal: Callable[[int], str]) -> Claim:
         """Grants a claim, or returns the one that was granted for the same request before.
 
         `devices`: the GPUs of this node. `refusal`: takes the reserved MiB, and returns why the node cannot take the
@@ -79,26 +79,28 @@ class Claims:
         now = self._now()
         self._expire(now)
         try:
-            self._attempts.check(asked.attempt)
-            known = self.ledger.known(asked)
-            claim = known or self._grant(asked, devices, refusal, now)
+            self._attempts.check(request.attempt)
+            known = self.ledger.known(request)
+            claim = known or self._grant(request, devices, refusal, now)
         except Denied as denied:
             self.outcomes["denied"] += 1
-            log.info("claim.denied", claim=asked.claim_id, holder=asked.holder[:12], uid=asked.uid, reason=str(denied))
+            log.info(
+                "claim.denied", claim=request.claim_id, holder=request.holder[:12], uid=request.uid, reason=str(denied)
+            )
             raise
-        self._attempts.used(claim, asked.attempt)
+        self._attempts.used(claim, request.attempt)
         await self._store(claim, known)
         if known is not None and not self.ledger.has(known):  # the claim ended during the write
-            return await self.claim(asked, devices, refusal)
+            return await self.claim(request, devices, refusal)
         return claim
 
     def _grant(
-        self, asked: ClaimRequest, devices: Sequence[Device], refusal: Callable[[int], str], now: float
+        self, request: ClaimRequest, devices: Sequence[Device], refusal: Callable[[int], str], now: float
     ) -> Claim:
         if why := refusal(self.ledger.reserved_mb):
             raise Denied(why)
-        claim = self.ledger.grant(asked, devices, now)
-        self._attempts.granted(claim, asked.attempt)
+        claim = self.ledger.grant(request, devices, now)
+        self._attempts.granted(claim, request.attempt)
         return claim
 
     async def renew(self, claim_id: str, ttl: float | None, longest: float = LONGEST_TTL_SECONDS) -> Claim | None:
@@ -235,7 +237,7 @@ class Claims:
         def decode(value: Any) -> Ledger:
             # The wall clock may have been set since the last run, by years on a machine without a battery.
             shift = self._clock.zero - float(value["zero"]) if self._clock.boot and "zero" in value else 0.0
-            claims = [_from_plain(row, self._now(), shift) for row in value["claims"][:MOST_CLAIMS]]
+            claims = [_from_plain(row, self._now(), shift) for row in value["claims"][:MAX_CLAIMS]]
             fence = int(value["fence"])
             return Ledger(claims if value["boot"] == self._clock.boot else (), fence)
 

@@ -26,10 +26,10 @@ LONGEST_TTL_SECONDS = 7 * 86400.0
 # does, so it must end soon after its owner stops renewing it.
 GROUP_TTL_SECONDS = 3600.0
 # Limit of claims on a node.
-MOST_CLAIMS = 1024
+MAX_CLAIMS = 1024
 # Limit of remembered attempts. An attempt matters for 5 s; after that, its call is refused as late. If an attempt is
 # forgotten, its claim ends by expiry.
-_MAX_ATTEMPTS = MOST_CLAIMS
+_MAX_ATTEMPTS = MAX_CLAIMS
 
 
 @attrs.frozen(kw_only=True)
@@ -122,26 +122,26 @@ class Ledger:
             del self._claims[claim.claim_id]
         return expired
 
-    def known(self, asked: ClaimRequest) -> Claim | None:
+    def known(self, request: ClaimRequest) -> Claim | None:
         """Returns the claim that was granted for this request before, or None.
 
         Raises:
             ClaimConflict: the id is used for another claim.
         """
-        held = self._claims.get(asked.claim_id)
-        if held is None:
+        existing = self._claims.get(request.claim_id)
+        if existing is None:
             return None
-        if (held.holder, held.uid, held.memory_mb) != (asked.holder, asked.uid, asked.memory_mb):
+        if (existing.holder, existing.uid, existing.memory_mb) != (request.holder, request.uid, request.memory_mb):
             raise ClaimConflict("this claim id is used for another claim")
-        if asked.gpus:
-            is_same = len(asked.gpus) == len(held.gpus) and {*asked.gpus} <= {*held.gpus, *held.uuids}
+        if request.gpus:
+            is_same = len(request.gpus) == len(existing.gpus) and {*request.gpus} <= {*existing.gpus, *existing.uuids}
         else:
-            is_same = asked.any_gpus == len(held.gpus)
+            is_same = request.any_gpus == len(existing.gpus)
         if not is_same:
             raise ClaimConflict("this claim id is used for a claim on other GPUs")
-        return held
+        return existing
 
-    def grant(self, asked: ClaimRequest, devices: Sequence[Device], now: float) -> Claim:
+    def grant(self, request: ClaimRequest, devices: Sequence[Device], now: float) -> Claim:
         """Chooses GPUs and adds the claim. The rules of placement have checked the memory before.
 
         A user gets another claim only while holding fewer claims than the ledger has free entries. So one user gets
@@ -151,42 +151,44 @@ class Ledger:
         Raises:
             Denied: a GPU does not exist or is reserved, or the ledger or the user's part of it is full.
         """
-        free = MOST_CLAIMS - len(self._claims)
+        free = MAX_CLAIMS - len(self._claims)
         if not free:
-            raise Denied(f"the node already holds {MOST_CLAIMS} claims, which is the limit")
-        own = sum((held.holder, held.uid) == (asked.holder, asked.uid) for held in self._claims.values())
+            raise Denied(f"the node already holds {MAX_CLAIMS} claims, which is the limit")
+        own = sum(
+            (existing.holder, existing.uid) == (request.holder, request.uid) for existing in self._claims.values()
+        )
         if own >= free:
             raise Denied(f"this user holds {own} claims on the node; the remaining {free} are reserved for other users")
-        taken = sorted(self._choose(asked, devices), key=lambda device: device.index)
+        taken = sorted(self._choose(request, devices), key=lambda device: device.index)
         self.fence += 1
         claim = Claim(
-            claim_id=asked.claim_id,
-            holder=asked.holder,
-            uid=asked.uid,
-            memory_mb=asked.memory_mb,
+            claim_id=request.claim_id,
+            holder=request.holder,
+            uid=request.uid,
+            memory_mb=request.memory_mb,
             gpus=tuple(device.index for device in taken),
             uuids=tuple(device.uuid for device in taken if device.uuid is not None),
-            ttl=asked.ttl,
-            expires_at=now + (min(HOLD_SECONDS, asked.ttl) if asked.hold else asked.ttl),
+            ttl=request.ttl,
+            expires_at=now + (min(HOLD_SECONDS, request.ttl) if request.hold else request.ttl),
             fence=self.fence,
-            is_held=asked.hold,
-            note=asked.note,
+            is_held=request.hold,
+            note=request.note,
         )
         self._claims[claim.claim_id] = claim
         return claim
 
-    def _choose(self, asked: ClaimRequest, devices: Sequence[Device]) -> Sequence[Device]:
-        if asked.gpus:
-            named = {device.index: device for device in (self._named(name, devices) for name in asked.gpus)}
-            if len(named) < len(asked.gpus):
+    def _choose(self, request: ClaimRequest, devices: Sequence[Device]) -> Sequence[Device]:
+        if request.gpus:
+            named = {device.index: device for device in (self._named(name, devices) for name in request.gpus)}
+            if len(named) < len(request.gpus):
                 raise Denied("one GPU is named twice, by its index and its uuid")
             return [*named.values()]
         free = [device for device in devices if not self._holds(device)]
-        suitable = suitable_devices(asked.requirement, free)
-        if len(suitable) < asked.any_gpus:
+        suitable = suitable_devices(request.requirement, free)
+        if len(suitable) < request.any_gpus:
             unfit = f", of which {len(suitable)} satisfy the requirement" if len(suitable) < len(free) else ""
-            raise Denied(f"GPUs wanted {asked.any_gpus}, free {len(free)} of {len(devices)}{unfit}")
-        return suitable[: asked.any_gpus]
+            raise Denied(f"GPUs wanted {request.any_gpus}, free {len(free)} of {len(devices)}{unfit}")
+        return suitable[: request.any_gpus]
 
     def _named(self, name: int | str, devices: Sequence[Device]) -> Device:
         device = next((device for device in devices if device.is_called(name)), None)
@@ -208,12 +210,12 @@ class Ledger:
 
         Without `ttl`, the claim's stored TTL is used, capped at `longest`, and the claim is never shortened.
         """
-        held = self._claims.get(claim_id)
-        if held is None:
+        existing = self._claims.get(claim_id)
+        if existing is None:
             return None
-        ends = max(held.expires_at, now + min(held.ttl, longest)) if ttl is None else now + ttl
-        ttl = held.ttl if ttl is None else ttl
-        claim = self._claims[claim_id] = attrs.evolve(held, ttl=ttl, expires_at=ends, is_held=False)
+        ends = max(existing.expires_at, now + min(existing.ttl, longest)) if ttl is None else now + ttl
+        ttl = existing.ttl if ttl is None else ttl
+        claim = self._claims[claim_id] = attrs.evolve(existing, ttl=ttl, expires_at=ends, is_held=False)
         return claim
 
     def release(self, claim_id: str) -> Claim | None:
@@ -222,8 +224,8 @@ class Ledger:
 
     def has(self, claim: Claim) -> bool:
         """Returns True if this grant has not ended. It may have been renewed."""
-        held = self._claims.get(claim.claim_id)
-        return held is not None and held.fence == claim.fence
+        existing = self._claims.get(claim.claim_id)
+        return existing is not None and existing.fence == claim.fence
 
     def take_back(self, claim: Claim, before: Claim | None) -> bool:
         """Rolls an active claim back to `before`; None removes the claim. Returns True if the ledger changed."""

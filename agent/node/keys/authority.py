@@ -27,13 +27,13 @@ import attrs
 from ....gossip.values.member import Address
 from ....gossip.wire.keyring import MOST_KEYS, KeyRing, key_id
 from .document import EPOCH_LIMIT, PROOF_BYTES, Document, DocumentOrder
-from .store import MOST_REMEMBERED, StoredKeys
+from .store import MAX_REMEMBERED, StoredKeys
 
 # Limit of epochs that a document may be ahead. A rotation needs three. A node that missed twenty rotations needs a new
 # key file.
 EPOCH_STEP = 64
 # Limit of epochs that a node may be behind, for example with an old backup of its state directory.
-MOST_BEHIND = 1 << 16
+MAX_BEHIND = 1 << 16
 # Consecutive checks, one a second, in which an epoch must be reported before `Witnesses` trusts it.
 LASTING_CHECKS = 120
 _PERSON = b"shoal-keys"
@@ -68,10 +68,10 @@ def ahead(epoch: int, of: int) -> int:
 
 def prove(document: Document, key: bytes) -> Document:
     """Returns the document with a proof by this key."""
-    return attrs.evolve(document, prover=key_id(key), proof=_code(document, key))
+    return attrs.evolve(document, prover=key_id(key), proof=_mac(document, key))
 
 
-def proved(document: Document, held: StoredKeys, keys: Iterable[bytes]) -> StoredKeys:
+def add_proofs(document: Document, stored: StoredKeys, keys: Iterable[bytes]) -> StoredKeys:
     """Adds proofs to a document that this node issues, and returns this node's key state after adopting it.
 
     `keys`: the keys before and after the change. Each adds a proof, unless it ranks above both the current authority
@@ -79,39 +79,39 @@ def proved(document: Document, held: StoredKeys, keys: Iterable[bytes]) -> Store
     node that has just joined has only the new key. Older agents read only the first proof, which is therefore made with
     the oldest key of the highest proving rank.
     """
-    leads_to = document.target if document.target in map(key_id, held.own) else document.ids[0]
-    wanted = max(held.authority, held.rank(leads_to))
-    oldest_first = sorted(dict.fromkeys(keys), key=lambda key: _turn(key, document.carried))
-    rank = max((held.rank(key_id(key)) for key in oldest_first), key=lambda rank: (rank == wanted, rank))
-    first = next(key for key in oldest_first if held.rank(key_id(key)) == rank)
-    others = (key for key in oldest_first if key != first and held.rank(key_id(key)) <= rank)
-    more = tuple((key_id(key), _code(document, key)) for key in others)
-    return adopt(prove(attrs.evolve(document, more_proofs=more), first), held, rank)
+    leads_to = document.target if document.target in map(key_id, stored.own) else document.ids[0]
+    wanted = max(stored.authority, stored.rank(leads_to))
+    oldest_first = sorted(dict.fromkeys(keys), key=lambda key: _position(key, document.carried))
+    rank = max((stored.rank(key_id(key)) for key in oldest_first), key=lambda rank: (rank == wanted, rank))
+    first = next(key for key in oldest_first if stored.rank(key_id(key)) == rank)
+    others = (key for key in oldest_first if key != first and stored.rank(key_id(key)) <= rank)
+    more = tuple((key_id(key), _mac(document, key)) for key in others)
+    return adopt(prove(attrs.evolve(document, more_proofs=more), first), stored, rank)
 
 
-def _turn(key: bytes, carried: Sequence[bytes]) -> int:
+def _position(key: bytes, carried: Sequence[bytes]) -> int:
     return carried.index(key) if key in carried else -1
 
 
-def checkable(held: StoredKeys, ring: KeyRing) -> Document:
+def for_newcomers(stored: StoredKeys, ring: KeyRing) -> Document:
     """Returns the held document, if possible with a proof that a new node can check with only the current keys.
 
     If the key of the first proof was removed, the encrypting key adds a proof. That key must not outrank the document,
     or this node would lend its authority to an attacker's document. Ranks alone are not enough, because a new node does
     not know them. So the key must also have proven the document before, or be the only key that the document keeps.
     """
-    document = held.document
-    if not document.prover or document.prover in ring.ids or held.rank(ring.in_use) > held.authority:
+    document = stored.document
+    if not document.prover or document.prover in ring.ids or stored.rank(ring.in_use) > stored.authority:
         return document
     earlier = ((document.prover, document.proof), *document.more_proofs)[:MOST_KEYS]
     leaves_only_ours = document.ids == (ring.in_use,) and set(document.carried) <= {ring.keys[0]}
     is_harmless = leaves_only_ours and ring.in_use not in document.removed
-    if not is_harmless and rank_of_proof(document, held, ring.keys[:1]) is None:
+    if not is_harmless and rank_of_proof(document, stored, ring.keys[:1]) is None:
         return document
     return prove(attrs.evolve(document, more_proofs=earlier), ring.keys[0])
 
 
-def _code(document: Document, key: bytes) -> bytes:
+def _mac(document: Document, key: bytes) -> bytes:
     return blake2b(document.packed(), key=key, person=_PERSON, digest_size=PROOF_BYTES).digest()
 
 
@@ -123,20 +123,20 @@ def is_outdated(epoch: int, held: int) -> bool:
     return 0 < held - epoch <= EPOCH_STEP
 
 
-def judge(document: Document, held: StoredKeys, keys: Iterable[bytes], epochs: Sequence[int]) -> DocumentVerdict:
+def judge(document: Document, stored: StoredKeys, keys: Iterable[bytes], epochs: Sequence[int]) -> DocumentVerdict:
     """Decides whether this node follows, ignores or refuses a member's key document.
 
     `keys`: the keys that this node has. `epochs`: the result of `Witnesses.trusted_epochs`.
     """
-    proven = rank_of_proof(document, held, keys)
-    if proven is not None and proven > held.authority:
+    proven = rank_of_proof(document, stored, keys)
+    if proven is not None and proven > stored.authority:
         return DocumentVerdict.FOLLOW
-    if is_outdated(document.epoch, held.document.epoch):
+    if is_outdated(document.epoch, stored.document.epoch):
         return DocumentVerdict.KNOWN
-    if proven != held.authority:
+    if proven != stored.authority:
         return DocumentVerdict.UNPROVEN if proven is None else DocumentVerdict.OUTRANKED
-    if held.document.epoch:
-        return _judge_epoch(document.order, held.document.order)
+    if stored.document.epoch:
+        return _judge_epoch(document.order, stored.document.order)
     return _judge_first(document.epoch, epochs)
 
 
@@ -152,7 +152,7 @@ class Witnesses:
         self._first: dict[Address, int] = {}
         self._checks: dict[int, int] = {}
 
-    def met(self, of_seeds: Mapping[Address, int]) -> None:
+    def note_first(self, of_seeds: Mapping[Address, int]) -> None:
         """Records the first epoch that each seed reports. Later reports do not replace it."""
         self._first = {**of_seeds, **self._first}
 
@@ -166,12 +166,12 @@ class Witnesses:
         return [epoch for epoch in (*self._first.values(), *lasting) if epoch]
 
 
-def _judge_first(epoch: int, credible: Sequence[int]) -> DocumentVerdict:
-    """Accepts a node's first document if its epoch is within `EPOCH_STEP` of a `credible` epoch.
+def _judge_first(epoch: int, trusted: Sequence[int]) -> DocumentVerdict:
+    """Accepts a node's first document if its epoch is within `EPOCH_STEP` of a `trusted` epoch.
 
     Without credible epochs it is compared with 0, the epoch of a cluster that never changed its keys.
     """
-    step = min((min(ahead(epoch, known), ahead(known, epoch)) for known in credible), default=epoch)
+    step = min((min(ahead(epoch, known), ahead(known, epoch)) for known in trusted), default=epoch)
     return DocumentVerdict.FOLLOW if step <= EPOCH_STEP else DocumentVerdict.FAR
 
 
@@ -183,10 +183,10 @@ def _judge_epoch(order: DocumentOrder, held: DocumentOrder) -> DocumentVerdict:
     if step <= EPOCH_STEP:
         return DocumentVerdict.FOLLOW
     # No wrap-around here: the highest epochs precede 1, but only a forger sends them to a young cluster.
-    return DocumentVerdict.KNOWN if 0 < held[0] - order[0] <= MOST_BEHIND else DocumentVerdict.FAR
+    return DocumentVerdict.KNOWN if 0 < held[0] - order[0] <= MAX_BEHIND else DocumentVerdict.FAR
 
 
-def rank_of_proof(document: Document, held: StoredKeys, keys: Iterable[bytes]) -> int | None:
+def rank_of_proof(document: Document, stored: StoredKeys, keys: Iterable[bytes]) -> int | None:
     """Returns the highest rank among the `keys` that prove the document; None if no proof is valid.
 
     A document without proofs, as older agents send it, has rank 0.
@@ -195,25 +195,25 @@ def rank_of_proof(document: Document, held: StoredKeys, keys: Iterable[bytes]) -
         return 0
     proofs = dict((*document.more_proofs, (document.prover, document.proof)))
     # Of two keys with the same id, the first counts. An attacker may have sent the other.
-    codes = {key_id(key): _code(document, key) for key in reversed([*keys])}
+    codes = {key_id(key): _mac(document, key) for key in reversed([*keys])}
     valid = (key for key, code in codes.items() if hmac.compare_digest(code, proofs.get(key, b"")))
-    return max(map(held.rank, valid), default=None)
+    return max(map(stored.rank, valid), default=None)
 
 
-def adopt(document: Document, held: StoredKeys, proven: int) -> StoredKeys:
+def adopt(document: Document, stored: StoredKeys, proven: int) -> StoredKeys:
     """Returns this node's key state after it follows the document. `proven`: the rank of the document's proof.
 
     Removed keys never come back, and a proof cannot remove a key with a higher rank. Ranks are kept only for present
-    keys and the latest `MOST_REMEMBERED` keys. Otherwise an endless stream of new keys would fill memory and disk.
+    keys and the latest `MAX_REMEMBERED` keys. Otherwise an endless stream of new keys would fill memory and disk.
     """
-    gone = [key for key in document.removed if held.rank(key) <= proven]
-    removed = tuple(dict.fromkeys((*held.removed, *gone)))[-MOST_REMEMBERED:]
-    present = {*document.ids, *held.document.ids, *held.file, *map(key_id, held.own)}
+    gone = [key for key in document.removed if stored.rank(key) <= proven]
+    removed = tuple(dict.fromkeys((*stored.removed, *gone)))[-MAX_REMEMBERED:]
+    present = {*document.ids, *stored.document.ids, *stored.file, *map(key_id, stored.own)}
     # A rotation to a key that an operator brought still carries the earlier keys, and an attacker may know those.
-    sent = held.authority if held.rank(document.target) == proven else proven
-    latest_first = {**dict.fromkeys(map(key_id, document.carried), sent), **held.ranks}
-    ranks = {key: rank for n, (key, rank) in enumerate(latest_first.items()) if n < MOST_REMEMBERED or key in present}
+    sent = stored.authority if stored.rank(document.target) == proven else proven
+    latest_first = {**dict.fromkeys(map(key_id, document.carried), sent), **stored.ranks}
+    ranks = {key: rank for n, (key, rank) in enumerate(latest_first.items()) if n < MAX_REMEMBERED or key in present}
     # After a cancelled rotation, no key of this rank is left. The key in use inherits it, or no document could follow.
-    if document.ids[0] in (*held.file, *ranks) and all(ranks.get(key, 0) < proven for key in document.ids):
+    if document.ids[0] in (*stored.file, *ranks) and all(ranks.get(key, 0) < proven for key in document.ids):
         ranks[document.ids[0]] = proven
-    return attrs.evolve(held, document=document, authority=proven, removed=removed, ranks=ranks)
+    return attrs.evolve(stored, document=document, authority=proven, removed=removed, ranks=ranks)

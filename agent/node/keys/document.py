@@ -18,7 +18,7 @@ from ....gossip.wire.keyring import KEY_BYTES, MOST_KEYS, KeyRing, key_id
 from ..sections import packed, unpacked
 
 # Limit of removed keys in a document. A node that missed more removals may bring a key back.
-MOST_REMOVED = 16
+MAX_REMOVED = 16
 EPOCH_LIMIT = 1 << 32
 _FORMAT = 1
 _ID_BYTES = 4
@@ -67,11 +67,11 @@ class Document:
     @classmethod
     def from_plain(cls, value: object, path: str = "keys.document") -> Document:
         """Parses a document. Raises ValueRefused, which names the field."""
-        found = cls(**_DOCUMENT(value, path))
-        if not found.ids or len(set(found.ids)) != len(found.ids):
-            raise ValueRefused(f"{path}.ids", "at least one key id, without duplicates", found.ids)
+        document = cls(**_DOCUMENT(value, path))
+        if not document.ids or len(set(document.ids)) != len(document.ids):
+            raise ValueRefused(f"{path}.ids", "at least one key id, without duplicates", document.ids)
         # `prover` and `proof` are useless without each other.
-        return found if found.prover and found.proof else attrs.evolve(found, prover="", proof=b"")
+        return document if document.prover and document.proof else attrs.evolve(document, prover="", proof=b"")
 
     def sent(self) -> list[object]:
         """Returns the document with its proof, as it is sent and stored."""
@@ -87,11 +87,13 @@ class Document:
         fill the ring, and no operator could bring a new key.
         """
         # An attacker can find another key with the same 32 bits of id. So a sent key never replaces one that is here.
-        held = {key_id(key): key for key in (*self.carried, *known.keys, *own)}
-        reported, mine = ([i for i in ids if i in held and i not in removed] for ids in (self.ids, [*map(key_id, own)]))
+        by_id = {key_id(key): key for key in (*self.carried, *known.keys, *own)}
+        reported, mine = (
+            [i for i in ids if i in by_id and i not in removed] for ids in (self.ids, [*map(key_id, own)])
+        )
         wanted = [*dict.fromkeys((*reported, *mine))]
-        kept = [*dict.fromkeys((*wanted[:1], *reversed(mine), *reported))][:MOST_KEYS]
-        return KeyRing(tuple(held[i] for i in wanted if i in kept)) if wanted else known
+        preferred = [*dict.fromkeys((*wanted[:1], *reversed(mine), *reported))][:MOST_KEYS]
+        return KeyRing(tuple(by_id[i] for i in wanted if i in preferred)) if wanted else known
 
 
 @attrs.frozen(kw_only=True)
@@ -128,7 +130,7 @@ _DOCUMENT = row_of(
         "issuer": bytes_of(_NODE_BYTES),
         "ids": list_of(_ID, most=MOST_KEYS),
         "carried": list_of(bytes_of(KEY_BYTES), most=MOST_KEYS),
-        "removed": list_of(_ID, most=MOST_REMOVED),
+        "removed": list_of(_ID, most=MAX_REMOVED),
         "target": _or_empty(_ID, ""),
         "prover": _or_empty(_ID, ""),
         "proof": _or_empty(bytes_of(PROOF_BYTES), b""),

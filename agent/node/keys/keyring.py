@@ -29,8 +29,8 @@ from ....gossip.wire.keyring import KeyRing, key_id, parse_key
 from ....gossip.wire.seal import Seal
 from ...errors import Refused
 from ..state.directory import StateDirectory
-from .authority import DocumentVerdict, adopt, checkable, is_outdated, judge, next_epoch, proved, rank_of_proof
-from .document import MOST_REMOVED, Document, DocumentOrder, KeyReport
+from .authority import DocumentVerdict, add_proofs, adopt, for_newcomers, is_outdated, judge, next_epoch, rank_of_proof
+from .document import MAX_REMOVED, Document, DocumentOrder, KeyReport
 from .facts import KeyFacts, RingFacts, ring_facts
 from .reports import Reports
 from .store import StoredKeys, keys_at_start, warn_if_exposed, with_keys
@@ -44,9 +44,9 @@ LINGER_SECONDS = 10.0
 # Seconds between two checks of which node sends the document. This changes only with the members.
 CARRIER_SECONDS = 1.0
 # Limit of remembered refused documents, so that each is logged once.
-_MOST_REFUSED = 64
+_MAX_REFUSED = 64
 # Limit of names in one message.
-_NAMED = 8
+_MAX_NAMES = 8
 
 
 class KeyManager:
@@ -56,7 +56,7 @@ class KeyManager:
     Commands raise Refused, or StateUnusable when the ring cannot be stored; nothing changed then.
     """
 
-    def __init__(self, file: KeyRing, cluster: str, chance: Any, *, state: StateDirectory | None) -> None:
+    def __init__(self, file: KeyRing, cluster: str, rng: Any, *, state: StateDirectory | None) -> None:
         self._file = file
         self._state = state
         self.refused: dict[tuple[bytes, DocumentOrder], str] = {}
@@ -65,10 +65,10 @@ class KeyManager:
         """Returns the name of a node by its id in hex, for messages."""
         self._wake = trio.Event()
         self._removals = trio.Event()
-        self._leaving: tuple[bytes, ...] = ()
-        self._held, ring = keys_at_start(file, state)
+        self._lingering: tuple[bytes, ...] = ()
+        self._stored, ring = keys_at_start(file, state)
         self._wanted = ring
-        self.seal: Seal = Seal(ring, cluster, chance)
+        self.seal: Seal = Seal(ring, cluster, rng)
         self._exposed = warn_if_exposed(state, ring)
 
     def connect(
@@ -96,41 +96,41 @@ class KeyManager:
 
     @property
     def _own(self) -> tuple[bytes, ...]:
-        return (*self._file.keys, *self._held.own)
+        return (*self._file.keys, *self._stored.own)
 
     # Sending and receiving
 
     def announce(self) -> None:
         """Publishes our report. Does nothing if it has not changed."""
-        document = self._held.document
+        document = self._stored.document
         is_carrier = bool(document.epoch) and self.reports.carrier(document, self._here()) == self._here()
-        carried = checkable(self._held, self.ring) if is_carrier else None
+        carried = for_newcomers(self._stored, self.ring) if is_carrier else None
         self._publish(KeyReport(order=document.order, ids=self.ring.ids, document=carried).encode())
 
     def on_report(self, member: Member) -> None:
         """Handles a new keys section of a member. A document later than ours is followed at once."""
         if (document := self.reports.on_report(member)) is not None and member.node_id != self._here():
-            self._weigh(document, member, self.reports.epochs())
+            self._consider(document, member, self.reports.epochs())
         self.wake()
 
     def reconsider(self) -> None:
         """Rechecks documents that were refused for a distant epoch, because peers may have confirmed that epoch."""
-        if self.refused and not self._held.document.epoch:
+        if self.refused and not self._stored.document.epoch:
             epochs = self.reports.epochs(is_check=True)
             for document, member in self.reports.documents():
                 if self.refused.get((member.node_id, document.order)) == DocumentVerdict.FAR.value:
-                    self._weigh(document, member, epochs)
+                    self._consider(document, member, epochs)
                     self.wake()  # for the next check
 
-    def _weigh(self, document: Document, member: Member, epochs: Sequence[int]) -> None:
+    def _consider(self, document: Document, member: Member, epochs: Sequence[int]) -> None:
         """Follows a member's document, or logs once that it is refused."""
-        known = (*self._wanted.keys, *self._own, *self._leaving)
-        verdict = judge(document, self._held, known, epochs)
+        known = (*self._wanted.keys, *self._own, *self._lingering)
+        verdict = judge(document, self._stored, known, epochs)
         if verdict is DocumentVerdict.FOLLOW:
-            self._follow(document, rank_of_proof(document, self._held, known) or 0)
+            self._follow(document, rank_of_proof(document, self._stored, known) or 0)
         elif verdict.is_refusal and (refused := (member.node_id, document.order)) not in self.refused:
             self.refused[refused] = verdict.value
-            if len(self.refused) > _MOST_REFUSED:
+            if len(self.refused) > _MAX_REFUSED:
                 del self.refused[next(iter(self.refused))]
             log.warning(
                 "keys.document_refused", member=member.node_id.hex(), epoch=document.epoch, reason=verdict.value
@@ -155,40 +155,40 @@ class KeyManager:
         while True:
             await self._removals.wait()
             self._removals = trio.Event()
-            leaving = self._leaving
+            lingering = self._lingering
             await trio.sleep(LINGER_SECONDS)
-            self.drop(leaving)
+            self.drop(lingering)
 
-    def drop(self, leaving: Iterable[bytes] | None = None) -> None:
+    def drop(self, lingering: Iterable[bytes] | None = None) -> None:
         """Drops these removed keys, or all, after their grace period."""
-        gone = set(self._leaving if leaving is None else leaving)
-        self._leaving = tuple(key for key in self._leaving if key not in gone)
+        gone = set(self._lingering if lingering is None else lingering)
+        self._lingering = tuple(key for key in self._lingering if key not in gone)
         self._apply()
 
     def _follow(self, document: Document, proven: int) -> None:
-        held = adopt(document, self._held, proven)
+        stored = adopt(document, self._stored, proven)
         for member, order in list(self.refused):
             if order == document.order or is_outdated(order[0], document.epoch):
                 del self.refused[member, order]
-        held.save_or_keep(self._state)
-        self._take(held)
+        stored.save_or_keep(self._state)
+        self._activate(stored)
 
-    def _take(self, held: StoredKeys) -> None:
+    def _activate(self, stored: StoredKeys) -> None:
         before = self._wanted
-        self._held = held
-        self._wanted = held.document.ring(before, self._own, held.removed)
+        self._stored = stored
+        self._wanted = stored.document.ring(before, self._own, stored.removed)
         left = tuple(key for key in before.keys if key not in self._wanted.keys)
-        if held.document.at_once:
-            self._leaving = ()
+        if stored.document.at_once:
+            self._lingering = ()
         elif left:
-            self._leaving = (*self._leaving, *left)
+            self._lingering = (*self._lingering, *left)
             self._removals.set()
         self._apply()
 
     def _apply(self) -> None:
         before = self.ring
-        self._leaving = tuple(key for key in self._leaving if key not in self._wanted.keys)
-        ring = with_keys(self._wanted, self._leaving)
+        self._lingering = tuple(key for key in self._lingering if key not in self._wanted.keys)
+        ring = with_keys(self._wanted, self._lingering)
         # Assign even when unchanged: the setter clears the record of which peer used which key.
         self.seal.ring = ring
         self._note_holders()
@@ -211,36 +211,36 @@ class KeyManager:
         """
         ring = self.ring
         live, gone = self.reports.ids(self._here(), ring.ids)
-        target = self._held.document.target
-        over = all(known == target for has in (*live.values(), *gone.values()) for known in has)
-        found = ring_facts(ring, live, gone, target="" if over else target, stored=self._state is not None)
-        keys = (attrs.evolve(key, removed=self._held.is_removed_for_all(key.id)) for key in found.keys)
-        return attrs.evolve(found, keys=tuple(keys))
+        target = self._stored.document.target
+        has_ended = all(known == target for has in (*live.values(), *gone.values()) for known in has)
+        facts = ring_facts(ring, live, gone, target="" if has_ended else target, stored=self._state is not None)
+        keys = (attrs.evolve(key, removed=self._stored.is_removed_for_all(key.id)) for key in facts.keys)
+        return attrs.evolve(facts, keys=tuple(keys))
 
     def install(self, text: str, *, everywhere: bool = True) -> str:
         """Installs a key for decryption, on all nodes or only here. Returns its id."""
-        key, held = _checked(parse_key, text), self._held
+        key, stored = _or_refuse(parse_key, text), self._stored
         # An attacker sees the id of a new key in the report of the first node, and can remove it on all others. So the
         # removal of a key that this node never had does not stop an operator from installing it.
-        if everywhere or key_id(key) in {*held.file, *held.ranks}:
+        if everywhere or key_id(key) in {*stored.file, *stored.ranks}:
             self._refuse_removed(key)
         if everywhere:
-            ring = _checked(self._wanted.install, key)
-            if key not in self._held.document.carried:
+            ring = _or_refuse(self._wanted.install, key)
+            if key not in self._stored.document.carried:
                 self._issue(ring, install=key)
         elif key not in self._wanted.keys:
             # Only locally installed keys count here, because they displace keys sent by members (see `Document.ring`).
-            own = (*(other for other in held.own if key_id(other) not in held.removed), key)
-            _checked(KeyRing.of, [*dict.fromkeys((*self._file.keys, *own))])
-            ranks = {**held.ranks, key_id(key): held.above()}
-            removed = tuple(other for other in held.removed if other != key_id(key))
-            self._change(attrs.evolve(held, own=own, ranks=ranks, removed=removed))
+            own = (*(other for other in stored.own if key_id(other) not in stored.removed), key)
+            _or_refuse(KeyRing.of, [*dict.fromkeys((*self._file.keys, *own))])
+            ranks = {**stored.ranks, key_id(key): stored.above()}
+            removed = tuple(other for other in stored.removed if other != key_id(key))
+            self._change(attrs.evolve(stored, own=own, ranks=ranks, removed=removed))
             for document, member in self.reports.documents():  # the new key may prove a document that was refused
-                self._weigh(document, member, self.reports.epochs())
+                self._consider(document, member, self.reports.epochs())
         return key_id(key)
 
     def _refuse_removed(self, key: bytes) -> None:
-        if key_id(key) in self._held.removed:
+        if key_id(key) in self._stored.removed:
             raise Refused(
                 f"key {key_id(key)} was removed from this cluster, and removed keys cannot be installed again",
                 hint="create a new key with shoal keys gen",
@@ -253,12 +253,12 @@ class KeyManager:
             Refused: a rotation to another key is running, or none is and no key was given.
         """
         target = self.facts().target
-        new = key_id(_checked(parse_key, text)) if text is not None else wanted
+        new = key_id(_or_refuse(parse_key, text)) if text is not None else wanted
         if new is None and not target:
             raise Refused("no rotation is running", hint="give the new key: shoal keys rotate FILE")
         # A locally installed key takes priority, because an attacker may have started the running rotation.
-        brought = wanted is not None and self._held.rank(wanted) > self._held.authority
-        if target and new not in {None, target} and not brought:
+        is_local = wanted is not None and self._stored.rank(wanted) > self._stored.authority
+        if target and new not in {None, target} and not is_local:
             raise Refused(
                 f"a rotation to key {target} is running",
                 hint=(
@@ -266,25 +266,25 @@ class KeyManager:
                     f" cancel it with shoal keys remove {target}"
                 ),
             )
-        if new is None or (new == target and not brought):
+        if new is None or (new == target and not is_local):
             return target
         if text is None:
-            _checked(self._wanted.use, new)
+            _or_refuse(self._wanted.use, new)
             self._issue(self._wanted, target=new)
         else:
-            key = _checked(parse_key, text)
+            key = _or_refuse(parse_key, text)
             self._refuse_removed(key)
-            self._issue(_checked(self._wanted.install, key), install=key, target=new)
+            self._issue(_or_refuse(self._wanted.install, key), install=key, target=new)
         return new
 
     def use(self, wanted: str, *, force: bool = False) -> None:
         """Encrypts with this key on all nodes. Refused while a live member may lack it."""
-        ring = _checked(self._wanted.use, wanted)
+        ring = _or_refuse(self._wanted.use, wanted)
         if not force:
             lacking = self._facts_of(wanted).lacking
             self._refuse(lacking, f"do not have key {wanted} yet: they would be cut off", "wait, or use --force")
         # Our ring can be unchanged while the document names another encrypting key, which this node lacks.
-        if ring != self._wanted or self._held.document.ids[:1] not in {(), (wanted,)}:
+        if ring != self._wanted or self._stored.document.ids[:1] not in {(), (wanted,)}:
             self._issue(ring)
 
     def remove(self, wanted: str, *, force: bool = False, now: bool = False) -> None:
@@ -292,16 +292,16 @@ class KeyManager:
 
         The key is accepted for `LINGER_SECONDS` more, or with `now` not at all.
         """
-        document = self._held.document
+        document = self._stored.document
         known = wanted in self._wanted.ids
         # A key that only other nodes have, for example from their key files, is removed there.
         elsewhere = not known and any(facts.id == wanted and not facts.removed for facts in self.facts().keys)
-        if not known and not elsewhere and wanted in self._held.removed:
+        if not known and not elsewhere and wanted in self._stored.removed:
             if now:
                 self.drop()
             return
-        ring = self._wanted if elsewhere else _checked(self._wanted.remove, wanted)
-        if not force and wanted != self._held.document.target:
+        ring = self._wanted if elsewhere else _or_refuse(self._wanted.remove, wanted)
+        if not force and wanted != self._stored.document.target:
             used = self._facts_of(ring.in_use)
             self._refuse(used.lacking, f"do not have key {used.id} yet: they would be cut off", "wait, or use --force")
             hint = "start them, or run shoal forget NODE if one will not come back; --force removes the key anyway"
@@ -315,14 +315,14 @@ class KeyManager:
 
     def _refuse(self, nodes: tuple[str, ...], what: str, hint: str) -> None:
         if nodes:
-            names = ", ".join(map(self.name_of, nodes[:_NAMED])) + (", ..." if len(nodes) > _NAMED else "")
+            names = ", ".join(map(self.name_of, nodes[:_MAX_NAMES])) + (", ..." if len(nodes) > _MAX_NAMES else "")
             raise Refused(f"{len(nodes)} of the nodes {what}: {names}", hint=hint)
 
     def _issue(
         self, ring: KeyRing, *, install: bytes = b"", remove: str = "", target: str | None = None, now: bool = False
     ) -> None:
         """Issues a new ring for all nodes. Only keys installed for all nodes are sent with it."""
-        before = self._held.document
+        before = self._stored.document
         carried = tuple(dict.fromkeys((*before.carried, *([install] if install else []))))
         gone = tuple(i for i in before.removed if i not in ring.ids)
         document = Document(
@@ -330,18 +330,18 @@ class KeyManager:
             issuer=self._here(),
             ids=ring.ids,
             carried=tuple(key for key in carried if key in ring.keys),
-            removed=(*gone, remove)[-MOST_REMOVED:] if remove else gone,
+            removed=(*gone, remove)[-MAX_REMOVED:] if remove else gone,
             target=self.facts().target if target is None else target,
             at_once=now,
         )
-        self._change(proved(document, self._held, (*ring.keys, *self._wanted.keys)))
+        self._change(add_proofs(document, self._stored, (*ring.keys, *self._wanted.keys)))
 
-    def _change(self, held: StoredKeys) -> None:
-        held.save(self._state)
-        self._take(held)
+    def _change(self, stored: StoredKeys) -> None:
+        stored.save(self._state)
+        self._activate(stored)
 
 
-def _checked(change: Callable[[Any], Any], argument: object) -> Any:
+def _or_refuse(change: Callable[[Any], Any], argument: object) -> Any:
     """Returns `change(argument)`. Converts gossip's KeyRefused to the agent's Refused."""
     try:
         return change(argument)

@@ -21,7 +21,7 @@ class Reports:
 
     def __init__(self, members: Callable[[], Iterable[Member]]) -> None:
         self._members = members
-        self._held: dict[bytes, tuple[tuple[int, int, bytes], KeyReport | None]] = {}
+        self._decoded: dict[bytes, tuple[tuple[int, int, bytes], KeyReport | None]] = {}
         self._witnesses = Witnesses()
         self.absent: Callable[[], Ids] = dict
         """Returns the key ids of nodes that an earlier run of this agent knew, and that have not been seen since."""
@@ -36,14 +36,14 @@ class Reports:
         if section is None or section.generation < member.generation:
             return None
         version = section[:3]
-        held = self._held.get(member.node_id)
-        if held is None or held[0] != version:
+        cached = self._decoded.get(member.node_id)
+        if cached is None or cached[0] != version:
             try:
                 report = KeyReport.decode(section.payload)
             except PayloadError:
                 report = None
-            held = self._held[member.node_id] = (version, report)
-        return held[1]
+            cached = self._decoded[member.node_id] = (version, report)
+        return cached[1]
 
     def _live(self) -> Iterator[tuple[Member, KeyReport]]:
         for member in self._members():
@@ -53,14 +53,14 @@ class Reports:
     def on_report(self, member: Member) -> Document | None:
         """Takes a member's new report. Returns the document that it carries."""
         report = self.of(member)
-        self._witnesses.met(self._epochs_at(self.seeds(), (member,)))
+        self._witnesses.note_first(self._epochs_at(self.seeds(), (member,)))
         return None if report is None else report.document
 
     def epochs(self, *, is_check: bool = False) -> list[int]:
         """Returns the epochs to trust while this node has no document. `is_check`: also runs `Witnesses.check`."""
         live = [member for member in self._members() if member.state in _LIVE]
         of_seeds = self._epochs_at(self.seeds(), live)
-        self._witnesses.met(of_seeds)
+        self._witnesses.note_first(of_seeds)
         if is_check:
             self._witnesses.check(of_seeds, [0, *self._epochs_at(set(self.answered()), live).values()])  # 0: this node
         return self._witnesses.trusted_epochs()
@@ -98,11 +98,11 @@ class Reports:
 
         `own`: the keys of this node, because its report may be older.
         """
-        shown = list(self._members())
-        self._held = {m.node_id: held for m in shown if (held := self._held.get(m.node_id)) is not None}
+        members = list(self._members())
+        self._decoded = {m.node_id: cached for m in members if (cached := self._decoded.get(m.node_id)) is not None}
         live: dict[bytes, tuple[str, ...]] = {}
         gone: dict[bytes, tuple[str, ...]] = {**self.absent()}
-        for member in shown:
+        for member in members:
             report = self.of(member)
             has = own if member.node_id == here else () if report is None else report.ids
             gone.pop(member.node_id, None)

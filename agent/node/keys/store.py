@@ -21,7 +21,7 @@ from .source import KEYS
 log: structlog.typing.FilteringBoundLogger = structlog.get_logger("shoal.agent")
 
 # Limit of removed keys that a node remembers: more than a year with one rotation a week.
-MOST_REMEMBERED = 64
+MAX_REMEMBERED = 64
 
 
 @attrs.frozen(kw_only=True)
@@ -103,7 +103,7 @@ class StoredKeys:
             file=tuple(str(i) for i in value["file"]),
             ranks=ranks,
             authority=int(value.get("authority", 0)),
-            removed=tuple(dict.fromkeys(removed))[-MOST_REMEMBERED:],
+            removed=tuple(dict.fromkeys(removed))[-MAX_REMEMBERED:],
         )
 
 

@@ -5,7 +5,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 from shoal.agent.errors import Refused
-from shoal.agent.node.runtimes import MOST_RUNTIMES, Runtimes, RuntimesPayload
+from shoal.agent.node.runtimes import MAX_RUNTIMES, Runtimes, RuntimesPayload
 from shoal.agent.node.sections import PayloadError
 from shoal.placement.nodes.runtimes import Runtime
 
@@ -40,7 +40,7 @@ def test_one_instance_is_published_once_and_all_fit_the_section(runtimes, told):
 
 def test_a_node_has_so_many_and_no_more(runtimes):
     with contextlib.ExitStack() as held:
-        for number in range(MOST_RUNTIMES):
+        for number in range(MAX_RUNTIMES):
             held.enter_context(runtimes.published(Runtime(name="r", instance=str(number), handle="h")))
         with pytest.raises(Refused, match="at most"), runtimes.published(RAY):
             pass
@@ -50,7 +50,7 @@ def test_a_node_has_so_many_and_no_more(runtimes):
 def test_one_user_cannot_block_the_runtimes_of_others(runtimes, actors):
     """Neither by the number of runtimes nor by their size."""
     with contextlib.ExitStack() as held:
-        for number in range(MOST_RUNTIMES):
+        for number in range(MAX_RUNTIMES):
             with contextlib.suppress(Refused):
                 runtime = Runtime(name="r", instance=str(number), handle="h", actors=actors)
                 held.enter_context(runtimes.published(runtime, 1001))

@@ -3,7 +3,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 from shoal.agent.node.claims.devices import Device, devices_in, devices_of, still_there
-from shoal.agent.node.claims.ledger import HOLD_SECONDS, MOST_CLAIMS, ClaimConflict, ClaimRequest, Denied, Ledger
+from shoal.agent.node.claims.ledger import HOLD_SECONDS, MAX_CLAIMS, ClaimConflict, ClaimRequest, Denied, Ledger
 from shoal.capabilities import parse_requirement
 from shoal.capabilities.probes.access.findings import DetectedGpu
 from shoal.capabilities.values.devices import DeviceGroup
@@ -130,15 +130,15 @@ def test_a_renewal_without_a_time_is_bounded_and_ends_no_claim_earlier(ledger):
 def test_a_user_of_several_nodes_cannot_fill_the_ledger(ledger):
     """One user with accounts on two nodes once filled the ledger of a third node."""
     for node in range(5):
-        for number in range(MOST_CLAIMS >> (node + 1)):
+        for number in range(MAX_CLAIMS >> (node + 1)):
             ledger.grant(asked(f"a{node}-{number}", holder=f"n{node}"), (), 0.0)
-        with pytest.raises(Denied, match=f"the remaining {MOST_CLAIMS >> (node + 1)} are reserved for other users"):
+        with pytest.raises(Denied, match=f"the remaining {MAX_CLAIMS >> (node + 1)} are reserved for other users"):
             ledger.grant(asked("more", holder=f"n{node}"), (), 0.0)
     ledger.grant(asked("b", uid=1001), (), 0.0)
 
 
 def test_the_ledger_has_a_size_limit(ledger):
-    for number in range(MOST_CLAIMS):
+    for number in range(MAX_CLAIMS):
         ledger.grant(asked(f"a{number}", uid=number), (), 0.0)
     with pytest.raises(Denied, match="which is the limit"):
         ledger.grant(asked("last", uid=-1), (), 0.0)

@@ -16,7 +16,7 @@ from shoal.agent.node.keys.authority import (
     prove,
 )
 from shoal.agent.node.keys.document import EPOCH_LIMIT, Document, KeyReport
-from shoal.agent.node.keys.store import MOST_REMEMBERED, StoredKeys
+from shoal.agent.node.keys.store import MAX_REMEMBERED, StoredKeys
 from shoal.gossip import key_id, key_text
 from shoal.gossip.wire.keyring import MOST_KEYS
 
@@ -180,7 +180,7 @@ def test_keys_that_somebody_sends_without_end_are_not_remembered_without_end(clu
         forged(cluster, epoch, (OLD, *junk), junk)
     stored = state.load("keys")
     assert stored["epoch"] == 99
-    assert len(stored["ranks"]) <= MOST_REMEMBERED + 2 * MOST_KEYS
+    assert len(stored["ranks"]) <= MAX_REMEMBERED + 2 * MOST_KEYS
     assert stored["ranks"][key_id(NEW)] == 1
 
 

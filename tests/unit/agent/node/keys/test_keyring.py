@@ -5,7 +5,7 @@ import stat
 
 import pytest
 from shoal.agent.errors import BadConfiguration, Refused, StateUnusable
-from shoal.agent.node.keys.document import MOST_REMOVED, Document, KeyReport
+from shoal.agent.node.keys.document import MAX_REMOVED, Document, KeyReport
 from shoal.agent.node.keys.source import ring_of
 from shoal.agent.node.sections import PayloadError
 from shoal.gossip import Section, State, key_id, key_text
@@ -155,7 +155,7 @@ def test_a_new_node_with_only_the_new_key_follows_and_raises_no_alarm(cluster):
     new = cluster.add(3, NEW)
     cluster.spread()
     assert new.refused == {}
-    assert new._held.document.order == one._held.document.order
+    assert new._stored.document.order == one._stored.document.order
     new.rotate(key_text(b"\3" * 32), None)
     cluster.spread()
     assert all(b"\3" * 32 in node.ring.keys for node in cluster.nodes.values())
@@ -270,7 +270,7 @@ def test_a_report_comes_back_and_what_later_versions_append_is_passed_over():
     assert len(report.encode()) < 200
     assert "x02" not in repr(report), "keys are never logged"
     largest = Document(
-        epoch=1, ids=tuple(map(key_id, KEYS[:8])), carried=tuple(KEYS[:8]), removed=("0" * 8,) * MOST_REMOVED
+        epoch=1, ids=tuple(map(key_id, KEYS[:8])), carried=tuple(KEYS[:8]), removed=("0" * 8,) * MAX_REMOVED
     )
     assert len(KeyReport(order=largest.order, ids=largest.ids, document=largest).encode()) < 600
 
