@@ -60,6 +60,10 @@ class Layers:
             for key in self.operator_labels
         }
 
+    def differs_from(self, other: Layers) -> bool:
+        """Returns True if other nodes would see a difference: in the record, or in the sources of its labels."""
+        return (self.record, self.sources) != (other.record, other.sources)
+
     def without_replaced(self, may_override: Callable[[int], bool]) -> Layers:
         """Removes run-time labels that hide a detected or configured label, unless their user may override it."""
         # A well-known key is defined even if it is missing: then detection did not find the feature.

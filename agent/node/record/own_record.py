@@ -137,7 +137,7 @@ class OwnRecord:
             if before.omitted:
                 layers.check_configured()
                 layers = layers.fitted(self._fits)
-            if layers.record != before.record:
+            if layers.differs_from(before):
                 self._publish(layers)
             self._keep_detection(layers)
         return Reloaded.between(before.record, layers.record)
@@ -167,7 +167,7 @@ class OwnRecord:
                 return
             hardware = await check_gpus(before.hardware)
             self._layers = attrs.evolve(self._layers, hardware=hardware)
-            if self.record != before.record:
+            if self._layers.differs_from(before):
                 with _logging_refusals():
                     self.publish()
         self._log_warnings()

@@ -7,7 +7,7 @@ from shoal.agent.config.settings import DetectConfig
 from shoal.agent.errors import BadArgument, Refused, StateUnusable
 from shoal.agent.node.record import own_record as surveyor_module
 from shoal.agent.node.record.own_record import OwnRecord
-from shoal.agent.node.sections import RecordPayload
+from shoal.agent.node.sections import CONFIGURED, LabelSource, RecordPayload
 from shoal.agent.node.state.directory import StateDirectory
 from shoal.capabilities import NodeCapabilities, parse_requirement
 from shoal.capabilities.probes.access.findings import DetectWarning
@@ -332,3 +332,12 @@ async def test_a_start_does_not_wait_for_slow_programs_and_their_labels_come_lat
     assert RecordPayload.decode(payload).capabilities.labels["hooked"] is True
     await own_record.complete()
     assert len(published) == 1
+
+
+async def test_a_reload_publishes_the_new_source_of_an_unchanged_label(make, published):
+    own_record = await make()
+    own_record.publish()
+    await own_record.reload(DetectConfig(), {"ram_mb": 16000})
+    assert published[-1].sources == {"ram_mb": LabelSource(CONFIGURED, 16000)}
+    await own_record.reload(DetectConfig(), {})
+    assert published[-1].sources == {}
