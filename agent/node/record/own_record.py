@@ -199,7 +199,10 @@ class OwnRecord:
         """Publishes the record again when its clock reading is no longer valid, because a clock was changed."""
         reading = self.read_clock()
         if reading is not None and (self._published_clock is None or not self._published_clock.still_holds(reading)):
+            # The new reading can be a few bytes longer, and a full record has no space for them.
+            self._layers = self._layers.fitted(self._fits)
             self.publish()
+            self._log_warnings()
 
     def _publish(self, layers: Layers) -> None:
         reading = self.read_clock()

@@ -5,6 +5,7 @@ from shoal.agent import __version__
 from shoal.agent.config.config import Config
 from shoal.agent.config.settings import DetectConfig
 from shoal.agent.errors import BadArgument, Refused, StateUnusable
+from shoal.agent.node.clock import ClockReading
 from shoal.agent.node.record import own_record as surveyor_module
 from shoal.agent.node.record.own_record import OwnRecord
 from shoal.agent.node.sections import CONFIGURED, LabelSource, RecordPayload
@@ -12,6 +13,7 @@ from shoal.agent.node.state.directory import StateDirectory
 from shoal.capabilities import NodeCapabilities, parse_requirement
 from shoal.capabilities.probes.access.findings import DetectWarning
 from shoal.capabilities.survey import Detection, Directories
+from shoal.gossip.values.member import SECTION_LIMIT
 
 DETECTED = {"arch": "amd64", "os": "linux", "ram_mb": 16000, "gpu_nvidia": True}
 
@@ -341,3 +343,26 @@ async def test_a_reload_publishes_the_new_source_of_an_unchanged_label(make, pub
     assert published[-1].sources == {"ram_mb": LabelSource(CONFIGURED, 16000)}
     await own_record.reload(DetectConfig(), {})
     assert published[-1].sources == {}
+
+
+async def test_a_clock_step_omits_a_label_of_a_full_record_instead_of_ending_the_agent(detected, state):
+    """A large step takes 4 bytes more in the record than no step."""
+    sizes = []
+
+    def send(payload):
+        if len(payload) > SECTION_LIMIT:
+            raise Refused("the record is too large")
+        sizes.append(len(payload))
+
+    state.save("labels", {f"label-{number:03}": "x" * 80 for number in range(200)})
+    own_record = OwnRecord("n" * 32, DetectConfig(), {}, state, send)  # up to 255 characters, the header stays the same
+    own_record.read_clock = lambda: ClockReading(unix=1, ticks=1)
+    await own_record.detect()
+    own_record.fit()
+    own_record.publish()
+    own_record._name += "x" * (SECTION_LIMIT - sizes[-1])
+    own_record.publish()
+    assert sizes[-1] == SECTION_LIMIT
+    own_record.read_clock = lambda: ClockReading(unix=1, ticks=1, step=1_800_000_000)
+    own_record.refresh_clock()
+    assert len(sizes) == 3
