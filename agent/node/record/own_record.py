@@ -266,7 +266,7 @@ class OwnRecord:
 
 def _has_programs(config: DetectConfig) -> bool:
     try:
-        return config.enabled and any(Path(config.probes_dir).iterdir())
+        return config.enabled and bool(config.probes_dir) and any(Path(config.probes_dir).iterdir())
     except OSError:
         return False
 

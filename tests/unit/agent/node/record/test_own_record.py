@@ -6,6 +6,7 @@ from shoal.agent.config.config import Config
 from shoal.agent.config.settings import DetectConfig
 from shoal.agent.errors import BadArgument, Refused, StateUnusable
 from shoal.agent.node.clock import ClockReading
+from shoal.agent.node.hardware import Detected
 from shoal.agent.node.record import own_record as surveyor_module
 from shoal.agent.node.record.own_record import OwnRecord
 from shoal.agent.node.sections import CONFIGURED, LabelSource, RecordPayload
@@ -366,3 +367,21 @@ async def test_a_clock_step_omits_a_label_of_a_full_record_instead_of_ending_the
     own_record.read_clock = lambda: ClockReading(unix=1, ticks=1, step=1_800_000_000)
     own_record.refresh_clock()
     assert len(sizes) == 3
+
+
+async def test_without_a_directory_of_programs_a_slow_detection_runs_once(monkeypatch, tmp_path, autojump_clock):
+    """An empty `probes_dir` was taken for the working directory, and its files for hook programs."""
+    (tmp_path / "file").touch()
+    monkeypatch.chdir(tmp_path)
+    runs = []
+
+    async def slow(config):
+        runs.append(config)
+        await trio.sleep(5)
+        return Detected()
+
+    monkeypatch.setattr("shoal.agent.node.record.own_record.detect_hardware", slow)
+    own_record = OwnRecord("n1", DetectConfig(probes_dir=""), {}, None, [].append)
+    await own_record.detect()
+    await own_record.complete()
+    assert len(runs) == 1
