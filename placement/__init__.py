@@ -17,8 +17,7 @@ from .experience.observations import (
     observation_scope_for_requirements,
     recording_scope,
 )
-from .index.ages import Ages, ages_of
-from .index.view import View
+from .index.view import Ages, View, ages_of
 from .nodes.derive import facts_of
 from .nodes.facts import AppleModel, Gpu, NodeFacts, Ollama, Resources, Status, TurboQuant
 from .nodes.node_record import (

@@ -121,9 +121,7 @@ def _preselected(index: Index, requirement: PlacementRequirement) -> tuple[int, 
 def query_situation(view: View, requirement: PlacementRequirement, now: float, options: Options) -> Situation:
     """Wraps the requirement in a `Situation`, so that the filter rules can check a query like a task."""
     task = Task(requirement=requirement)
-    return Situation(
-        task, now=now, options=options, query=True, capabilities_of=view.capabilities_of, matching=view.matching
-    )
+    return Situation(task, now=now, options=options, query=True, matching=view.matching)
 
 
 def _search(view: View, requirement: PlacementRequirement, limit: int | None, now: float, options: Options) -> Found:

@@ -39,9 +39,7 @@ def place(  # noqa: PLR0913 - these are the independent inputs of a placement
 
     A suspect node can be chosen unless `options.strict` is set. See `Decision`.
     """
-    situation = Situation(
-        task, state, policy, now=now, options=options, capabilities_of=view.capabilities_of, matching=view.matching
-    )
+    situation = Situation(task, state, policy, now=now, options=options, matching=view.matching)
     candidates = view.index.candidates(view.here)
 
     def judged(asked: Situation) -> Decision:

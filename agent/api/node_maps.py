@@ -13,8 +13,7 @@ from ...capabilities.values.checks import Check, either, flag, list_of, text
 from ...capabilities.values.devices import DeviceGroup
 from ...capabilities.values.errors import nearest
 from ...capabilities.values.values import CapValue
-from ...placement.index.ages import ages_of
-from ...placement.index.view import View
+from ...placement.index.view import View, ages_of
 from ...placement.nodes.naming import ID_PREFIX
 from ...placement.nodes.node_record import Engines, NodeRecord, NodeVitals
 from ...placement.nodes.runtimes import Runtime

@@ -10,8 +10,7 @@ from typing import Any
 import attrs
 
 from ...capabilities.values.values import CapValue
-from ...placement.index.ages import ages_of
-from ...placement.index.view import View
+from ...placement.index.view import View, ages_of
 from ...placement.nodes.facts import NodeFacts
 from ...placement.nodes.node_record import NodeRecord
 from ..api.node_maps import LabelSelection

@@ -14,8 +14,7 @@ from ...capabilities.requirement.requirement import PlacementRequirement
 from ...capabilities.values.values import CapValue
 from ..experience.cluster_state import NO_STATE, ClusterState
 from ..find import find_suitable_nodes, query_situation, suitable_in_order
-from ..index.ages import Ages, ages_of
-from ..index.view import View
+from ..index.view import Ages, View, ages_of
 from ..nodes.derive import facts_of
 from ..nodes.facts import NodeFacts
 from ..nodes.node_record import Tier, tier_of
@@ -27,7 +26,7 @@ from ..rules.filter import Filtered, Reason, filter_candidates, reasons_against
 from ..rules.headroom import headroom
 from ..rules.score import Scorer
 from ..rules.select import Decision, Line
-from ..rules.situation import Situation
+from ..rules.situation import Situation, typed_value
 from .feasibility import (
     Item,
     NearMiss,
@@ -204,10 +203,10 @@ def _explanation(answer: _ExplanationInput, view: View, node: str | None, cap: i
 
 
 def _places(eligible: Iterable[NodeFacts], label: str) -> tuple[tuple[CapValue, int], ...]:
-    records = (node.capabilities for node in eligible)
-    values = (None if record is None else record.get(label) for record in records)
-    counts = Counter((type(value), value) for value in values if value is not None)
-    return tuple(sorted(((value, count) for (_, value), count in counts.items()), key=lambda at: (-at[1], str(at[0]))))
+    """Returns each value of the label with its number of nodes, most nodes first."""
+    counts = Counter(typed_value(node, label) for node in eligible)
+    places = [(value, count) for (_, value), count in counts.items() if value is not None]
+    return tuple(sorted(places, key=lambda pair: (-pair[1], str(pair[0]))))
 
 
 def _eligible(nodes: Sequence[NodeFacts], view: View, situation: Situation) -> Iterator[Eligible]:

@@ -1,21 +1,24 @@
-"""The view: an immutable snapshot of the cluster that queries read. Each change replaces it as a whole."""
+"""The view: an immutable snapshot of the cluster that queries read. Each change replaces it as a whole.
+
+Every answer also reports the age of the data in its view (`ages_of`).
+"""
 
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Sequence
-from typing import Any
+from typing import Any, NamedTuple
 
 import attrs
 
-from ...capabilities.record.record import NodeCapabilities
 from ...capabilities.values.errors import nearest
 from ..nodes.naming import NodeNames
-from ..nodes.node_record import NodeRecord
+from ..nodes.node_record import STALE_AFTER_SECONDS, NodeRecord
 from ..request.errors import UnknownNode
 from .index import Index
+from .sorted_blocks import Block
 
 # Limit of answers kept with one view. Without it, a client that keeps sending different queries would fill the memory.
-_MOST_DERIVED = 64
+_MAX_DERIVED = 64
 
 
 @attrs.frozen(eq=False)
@@ -34,8 +37,8 @@ class View:
     """A cache for values computed from this view. Each caller uses its own keys."""
 
     def remember(self, question: object, answer: object) -> None:
-        """Puts an answer into `derived`, which holds at most `_MOST_DERIVED`."""
-        if len(self.derived) >= _MOST_DERIVED:
+        """Puts an answer into `derived`, which holds at most `_MAX_DERIVED`."""
+        if len(self.derived) >= _MAX_DERIVED:
             self.derived.clear()
         self.derived[question] = answer
 
@@ -76,11 +79,6 @@ class View:
             return matches[0]
         raise UnknownNode(node, nearest(node, sorted(record.name for record in self)), len(matches))
 
-    def capabilities_of(self, node: str) -> NodeCapabilities | None:
-        """Returns the capabilities of the node with this id, name or id prefix; None unless exactly one matches."""
-        matches = self.matching(node)
-        return matches[0].capabilities if len(matches) == 1 else None
-
     @property
     def records(self) -> tuple[NodeRecord, ...]:
         return tuple(self.index.records())
@@ -93,3 +91,39 @@ class View:
 
     def __contains__(self, node_id: object) -> bool:
         return node_id in self.index.slot_of
+
+
+class Ages(NamedTuple):
+    """Ages of the vitals in seconds, over all alive and suspect nodes; None when no node has sent any.
+
+    `stale`: number of nodes with vitals that are too old. `unknown`: number of nodes without vitals.
+    """
+
+    youngest: float | None
+    oldest: float | None
+    stale: int
+    unknown: int
+
+
+def ages_of(view: View, now: float) -> Ages:
+    """Returns the ages at `now`, a time of the same clock as `NodeRecord.vitals_at`."""
+    youngest, oldest, timed, unknown = view.derived.get(Ages) or _times(view)
+    if not timed:
+        return Ages(None, None, 0, unknown)
+    stale = 0 if oldest >= now - STALE_AFTER_SECONDS else (timed & ~view.index.fresh(now)).bit_count()
+    return Ages(now - youngest if now > youngest else 0.0, now - oldest if now > oldest else 0.0, stale, unknown)
+
+
+def _times(view: View) -> tuple[float, float, int, int]:
+    """Returns the latest and earliest `vitals_at`, the bitset of live nodes with vitals, and how many have none."""
+    index = view.index
+    timed, blocks = index.present & index.timed, index.by_age.blocks
+    latest = _first_time((block[::-1] for block in reversed(blocks)), timed)
+    times = latest, _first_time(blocks, timed), timed, (index.present & ~timed).bit_count()
+    view.remember(Ages, times)
+    return times
+
+
+def _first_time(blocks: Iterable[Block], slots: int) -> float:
+    """Returns the time of the first entry whose slot is in the set; 0 when there is none."""
+    return next((entry[0] for block in blocks for entry in block if slots >> entry[-1] & 1), 0.0)

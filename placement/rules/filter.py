@@ -104,9 +104,9 @@ def filter_candidates(nodes: Iterable[NodeFacts], situation: Situation) -> Filte
 def reasons_against(node: NodeFacts, situation: Situation) -> tuple[Reason, ...]:
     """Returns all reasons why the node cannot take the task; empty when it can."""
     task, policy = situation.task, situation.policy.filter
-    reasons = _apple(node) if task.is_apple else []
+    reasons = _apple_reasons(node) if task.is_apple else []
     if node.status != Status.COMPLETE:
-        reasons += _incomplete(node, situation)
+        reasons += _status_reasons(node, situation)
     reasons += standing_against(node, situation)
     resources = node.resources
     if resources is not None and task.is_heavy:
@@ -116,24 +116,24 @@ def reasons_against(node: NodeFacts, situation: Situation) -> tuple[Reason, ...]
         if failure is not None and failure.is_blocking:
             reasons.append(Reason(ReasonKind.FAILURE_MEMORY, None, failure))
     if task.min_free_ram_mb or task.memory_request_mb or situation.observed:
-        reasons += _amounts(node, situation)
-    if task.required_tools and (missing := [tool for tool in task.required_tools if not provides(node, tool)]):
+        reasons += _memory_reasons(node, situation)
+    if task.required_tools and (missing := [tool for tool in task.required_tools if not _provides(node, tool)]):
         reasons.append(Reason(ReasonKind.MISSING_TOOLS, tuple(missing)))
     return tuple(reasons)
 
 
-def provides(node: NodeFacts, tool: str) -> bool:
+def _provides(node: NodeFacts, tool: str) -> bool:
     """Returns True if the node has the tool. For ollama, `node.ollama` decides, not the list of tools."""
     return node.ollama_usable if tool.lower() == OLLAMA else node.has_tool(tool)
 
 
-def _apple(node: NodeFacts) -> list[Reason]:
+def _apple_reasons(node: NodeFacts) -> list[Reason]:
     if not node.is_local:
         return [Reason(ReasonKind.APPLE_FM_NOT_LOCAL)]
     return [] if node.apple_ready else [Reason(ReasonKind.APPLE_FM_NOT_READY)]
 
 
-def _incomplete(node: NodeFacts, situation: Situation) -> list[Reason]:
+def _status_reasons(node: NodeFacts, situation: Situation) -> list[Reason]:
     """Refuses a node whose facts are incomplete, except for a task that needs only an installed ollama.
 
     This exception does not apply to an unreachable node, which could not start the task. A query only needs a reachable
@@ -156,14 +156,14 @@ def standing_against(node: NodeRecord | NodeFacts, situation: Situation) -> list
     if node.unreachable:
         reasons.append(Reason(ReasonKind.UNREACHABLE))
     if node.schedulable is not Schedulable.YES or node.weight <= 0:
-        reasons += _closed(node, situation.now)
+        reasons += _schedule_reasons(node, situation.now)
     if situation.options.strict and node.state is NodeState.SUSPECT:
         reasons.append(Reason(ReasonKind.SUSPECT))
     requirement = situation.task.requirement
     record = node.capabilities
     if requirement is not None:
-        seen = record if not requirement.node_keys else judged_by(node, requirement, situation.now)
-        if failing := requirement.check(seen):
+        checked = judged_by(node, requirement, situation.now) if requirement.node_keys else record
+        if failing := requirement.check(checked):
             reasons.append(Reason(ReasonKind.CONSTRAINT, None, None, failing))
     if situation.options.avoid and situation.avoids(node):
         reasons.append(Reason(ReasonKind.AVOIDED))
@@ -171,12 +171,12 @@ def standing_against(node: NodeRecord | NodeFacts, situation: Situation) -> list
         value = None if record is None else record.get(label)
         if value is None:
             reasons.append(Reason(ReasonKind.LABEL_NEEDED, label))
-        elif (label, type(value), value) in situation.apart_values:
+        elif (label, (type(value), value)) in situation.apart_values:
             reasons.append(Reason(ReasonKind.ANTI_AFFINITY, label, value))
     return reasons
 
 
-def _closed(node: NodeRecord | NodeFacts, now: float) -> Iterator[Reason]:
+def _schedule_reasons(node: NodeRecord | NodeFacts, now: float) -> Iterator[Reason]:
     """Yields the reasons for a cordon, a drain or weight 0, with the operator's note and its times."""
     record = node if isinstance(node, NodeRecord) else node.record
     note = NO_NOTE if record is None else record.schedule_note
@@ -193,7 +193,7 @@ def guards_against(resources: Resources, policy: FilterPolicy) -> list[Reason]:
     """Returns the reasons against heavy tasks on this node: memory pressure, and low battery or else overheating."""
     reasons: list[Reason] = []
     if policy.pressure_guard:
-        reasons += _pressure(resources)
+        reasons += _pressure_reasons(resources)
     battery = resources.battery_percent
     if policy.battery_guard and battery is not None and battery < BATTERY_FLOOR and resources.power_source != "ac":
         reasons.append(Reason(ReasonKind.BATTERY_LOW, BATTERY_FLOOR, battery))
@@ -202,7 +202,7 @@ def guards_against(resources: Resources, policy: FilterPolicy) -> list[Reason]:
     return reasons
 
 
-def _pressure(resources: Resources) -> list[Reason]:
+def _pressure_reasons(resources: Resources) -> list[Reason]:
     """Returns at most one memory-pressure reason. A `pressure_source` not in lower case gives PRESSURE_OTHER."""
     if resources.psi_full_avg10 > PSI_FULL_LIMIT:
         return [Reason(ReasonKind.PRESSURE_PSI_FULL, PSI_FULL_LIMIT, resources.psi_full_avg10)]
@@ -216,7 +216,7 @@ def _pressure(resources: Resources) -> list[Reason]:
     return []
 
 
-def _amounts(node: NodeFacts, situation: Situation) -> list[Reason]:
+def _memory_reasons(node: NodeFacts, situation: Situation) -> list[Reason]:
     """Returns the reasons for too little memory: below the task's request or minimum, or an earlier run's peak."""
     task, available = situation.task, node.allocatable_at_best_mb
     reasons: list[Reason] = []
@@ -228,7 +228,7 @@ def _amounts(node: NodeFacts, situation: Situation) -> list[Reason]:
     elif below is not None:
         reasons.append(below)
     if situation.observed and situation.policy.filter.empirical_peak:
-        seen = situation.observation(node)
-        if seen is not None and seen.peak_ram_mb > 0 and available < seen.peak_ram_mb:
-            reasons.append(Reason(ReasonKind.EMPIRICAL_PEAK_RAM, seen.peak_ram_mb, available))
+        run = situation.observation(node)
+        if run is not None and run.peak_ram_mb > 0 and available < run.peak_ram_mb:
+            reasons.append(Reason(ReasonKind.EMPIRICAL_PEAK_RAM, run.peak_ram_mb, available))
     return reasons

@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import TYPE_CHECKING
 
 import attrs
 
+from ...capabilities.values.values import CapValue
 from ..experience.cluster_state import NO_STATE, ClusterState
 from ..experience.failures import DecidingFailures, FailureRecord
 from ..experience.observations import Observation, observation_scope_for_requirements
@@ -19,107 +20,74 @@ from ..request.policy import Policy
 from ..request.task import Task
 
 if TYPE_CHECKING:
-    from ...capabilities.record.record import NodeCapabilities
     from ...capabilities.requirement.requirement import PlacementRequirement
 
-Value = tuple[type, object]
+# A label's value with its type, because Python treats `True` and `1` as equal.
+Value = tuple[type, CapValue | None]
 Matching = Callable[[str], Sequence[NodeRecord | NodeFacts]]
-CapabilitiesOf = Callable[[str], "NodeCapabilities | None"]
 
 
+@attrs.define(eq=False)
 class Situation:
     """The inputs of one placement or query: task, options, cluster state, policy and time.
 
     Values that all nodes are compared with are looked up once, here. `query`: only capabilities count, so a node
-    without a record can satisfy an empty requirement. `capabilities_of` and `matching` are the methods of a `View`;
-    they find the nodes that the options name.
+    without a record can satisfy an empty requirement. `matching` is the method of a `View`; it finds the nodes that the
+    options name.
     """
 
-    __slots__ = (
-        "_capabilities_of",
-        "_matching",
-        "apart_values",
-        "avoided",
-        "deciding",
-        "labels_needed",
-        "now",
-        "observed",
-        "options",
-        "placed_values",
-        "policy",
-        "query",
-        "state",
-        "task",
-    )
+    task: Task
+    state: ClusterState = NO_STATE
+    policy: Policy = Policy.contract
+    now: float = attrs.field(kw_only=True)
+    options: Options = attrs.field(default=NO_OPTIONS, kw_only=True)
+    query: bool = attrs.field(default=False, kw_only=True)
+    _matching: Matching | None = attrs.field(default=None, kw_only=True, alias="matching")
 
-    def __init__(  # noqa: PLR0913 - this class bundles the inputs of a call
-        self,
-        task: Task,
-        state: ClusterState = NO_STATE,
-        policy: Policy = Policy.contract,
-        *,
-        now: float,
-        options: Options = NO_OPTIONS,
-        query: bool = False,
-        capabilities_of: CapabilitiesOf | None = None,
-        matching: Matching | None = None,
-    ) -> None:
-        self.task: Task = task
-        self.state: ClusterState = state
-        self.policy: Policy = policy
-        self.now: float = now
-        self.options: Options = options
-        self.query: bool = query
-        self.avoided: frozenset[str] = _ids(options.avoid, matching) if options.avoid and matching else frozenset()
-        self._matching = matching
-        self.labels_needed: tuple[str, ...] = options.labels_needed
-        self.apart_values: frozenset[tuple[str, type, object]] = _apart_values(options, capabilities_of)
-        self.placed_values: tuple[tuple[type, object], ...] = _placed_values(options, capabilities_of)
-        self._capabilities_of = capabilities_of
-        self.observed: Mapping[str, Observation] = {}
-        self.deciding: DecidingFailures | None = None
-        if query:
+    labels_needed: tuple[str, ...] = attrs.field(init=False)
+    avoided: frozenset[str] = attrs.field(init=False, default=frozenset())
+    apart_values: frozenset[tuple[str, Value]] = attrs.field(init=False, default=frozenset())
+    """The anti-affinity label with each value that an `apart_from` node has."""
+    placed_values: tuple[Value, ...] = attrs.field(init=False, default=())
+    """The value of the spread label for each node that already runs a part of the work."""
+    observed: Mapping[str, Observation] = attrs.field(init=False, factory=dict[str, Observation])
+    deciding: DecidingFailures | None = attrs.field(init=False, default=None)
+
+    def __attrs_post_init__(self) -> None:
+        self.labels_needed = self.options.labels_needed
+        if self._matching is not None and self.options.names_nodes:
+            self._resolve_names(self._matching)
+        if self.query:
             return
-        then = now + state.epoch
+        state, then = self.state, self.now + self.state.epoch
         if state.observations:
-            shape = observation_scope_for_requirements("", task).shape
+            shape = observation_scope_for_requirements("", self.task).shape
             self.observed = state.observations.fresh_by_node(shape, then)
         if state.failures:
-            self.deciding = state.failures.deciding(task.workload_class, then) or None
+            self.deciding = state.failures.deciding(self.task.workload_class, then) or None
+
+    def _resolve_names(self, matching: Matching) -> None:
+        self.avoided = _ids(self.options.avoid, matching)
+        if apart := self.options.anti_affinity:
+            values = _values(apart.apart_from, apart.label, matching)
+            self.apart_values = frozenset((apart.label, value) for value in values)
+        if spread := self.options.spread:
+            self.placed_values = _values(spread.placed, spread.label, matching)
 
     def instead(self, requirement: PlacementRequirement) -> Situation:
         """Returns a copy whose task has this requirement, for trying a fallback."""
-        return self._with(attrs.evolve(self.task, requirement=requirement), self._capabilities_of, self._matching)
+        return attrs.evolve(self, task=attrs.evolve(self.task, requirement=requirement))
 
     def among(self, nodes: Sequence[NodeRecord | NodeFacts]) -> Situation:
         """Returns the situation with the node names in its options resolved against `nodes`, if not yet resolved."""
         if self._matching is not None or not self.options.nodes_named:
             return self
-        matching = _matching_in(nodes)
-
-        def capabilities_of(word: str) -> NodeCapabilities | None:
-            matches = matching(word)
-            return matches[0].capabilities if len(matches) == 1 else None
-
-        return self._with(self.task, self._capabilities_of or capabilities_of, matching)
-
-    def _with(self, task: Task, capabilities_of: CapabilitiesOf | None, matching: Matching | None) -> Situation:
-        return Situation(
-            task,
-            self.state,
-            self.policy,
-            now=self.now,
-            options=self.options,
-            query=self.query,
-            capabilities_of=capabilities_of,
-            matching=matching,
-        )
+        names = NodeNames(lambda: nodes, {node.node_id: node for node in nodes}.get)
+        return attrs.evolve(self, matching=names.matching)
 
     def avoids(self, node: NodeRecord | NodeFacts) -> bool:
         """Returns True if `options.avoid` names the node. Unresolved names are matched against this node alone."""
-        is_resolved = self._matching is not None or not self.options.avoid
-        avoided = self.avoided if is_resolved else _ids(self.options.avoid, _matching_in((node,)))
-        return (node.node_id or node.name) in avoided
+        return (node.node_id or node.name) in self.among((node,)).avoided
 
     def observation(self, node: NodeFacts) -> Observation | None:
         """Returns the fresh observation of this task on the node."""
@@ -130,8 +98,10 @@ class Situation:
         return None if self.deciding is None else self.deciding.of(node.key)
 
 
-def _matching_in(nodes: Sequence[NodeRecord | NodeFacts]) -> Matching:
-    return NodeNames(lambda: nodes, {node.node_id: node for node in nodes}.get).matching
+def typed_value(node: NodeRecord | NodeFacts, label: str) -> Value:
+    """Returns the node's value of the label with its type. The value is None if the node lacks the label."""
+    value = None if node.capabilities is None else node.capabilities.get(label)
+    return type(value), value
 
 
 def _ids(words: Iterable[str], matching: Matching) -> frozenset[str]:
@@ -139,25 +109,7 @@ def _ids(words: Iterable[str], matching: Matching) -> frozenset[str]:
     return frozenset(node.node_id or node.name for word in words for node in matching(word))
 
 
-def _apart_values(options: Options, capabilities_of: CapabilitiesOf | None) -> frozenset[tuple[str, type, object]]:
-    """Returns (label, type, value) for each value of the anti-affinity label that an `apart_from` node has."""
-    wanted = options.anti_affinity
-    if wanted is None or capabilities_of is None:
-        return frozenset()
-    return frozenset((wanted.label, *value) for value in _values(wanted.apart_from, wanted.label, capabilities_of))
-
-
-def _placed_values(options: Options, capabilities_of: CapabilitiesOf | None) -> tuple[Value, ...]:
-    """Returns type and value of the spread label, for each node that already runs a part of the work."""
-    wanted = options.spread
-    if wanted is None or capabilities_of is None:
-        return ()
-    return tuple(_values(wanted.placed, wanted.label, capabilities_of))
-
-
-def _values(nodes: Iterable[str], label: str, capabilities_of: CapabilitiesOf) -> Iterator[Value]:
-    for node in nodes:
-        record = capabilities_of(node)
-        value = None if record is None else record.get(label)
-        if value is not None:
-            yield type(value), value
+def _values(words: Iterable[str], label: str, matching: Matching) -> tuple[Value, ...]:
+    """Returns the label's value on each named node that has it. Skips words that match several nodes."""
+    values = (typed_value(nodes[0], label) for nodes in map(matching, words) if len(nodes) == 1)
+    return tuple(value for value in values if value[1] is not None)

@@ -8,10 +8,10 @@ from typing import TypeVar
 
 from ..nodes.facts import NodeFacts
 from ..nodes.node_record import NodeRecord
-from .situation import Situation, Value
+from .situation import Situation, Value, typed_value
 
 # Limit of backtracking steps when spread and anti-affinity are both set. At the limit, the search reports no valid set.
-_MOST_TRIES = 20_000
+_MAX_STEPS = 20_000
 
 Node = TypeVar("Node", NodeFacts, NodeRecord)
 
@@ -27,50 +27,28 @@ class SpreadState:
         self._used: set[Value] = set()
         self._count: Counter[Value] = Counter()
         if self._spread is not None:
-            self._count.update(dict.fromkeys((_value(node, self._spread.label) for node in candidates), 0))
+            self._count.update(dict.fromkeys((typed_value(node, self._spread.label) for node in candidates), 0))
             self._count.update(value for value in situation.placed_values if value in self._count)
 
-    @property
-    def is_free(self) -> bool:
-        """True if neither spread nor anti-affinity is set, so that any combination of nodes is allowed."""
-        return self._spread is None and self._apart is None
-
-    @property
-    def has_both(self) -> bool:
-        """True if both spread and anti-affinity are set. A greedy choice can then miss a valid set."""
-        return self._spread is not None and self._apart is not None
-
     def allows(self, node: NodeFacts | NodeRecord) -> bool:
-        if self._apart is not None and _value(node, self._apart.label) in self._used:
+        if self._apart is not None and typed_value(node, self._apart.label) in self._used:
             return False
         if self._spread is None:
             return True
-        after = self._count[_value(node, self._spread.label)] + 1
+        after = self._count[typed_value(node, self._spread.label)] + 1
         return after - min(self._count.values()) <= self._spread.max_skew
-
-    def first_of_each_value(self, ordered: Sequence[Node]) -> Sequence[Node]:
-        """Returns the first node for each pair of (spread label value, anti-affinity label value).
-
-        Nodes with the same pair are interchangeable, and anti-affinity allows only one of them.
-        """
-        firsts: dict[tuple[Value | None, Value | None], Node] = {}
-        for node in ordered:
-            spread = None if self._spread is None else _value(node, self._spread.label)
-            apart = None if self._apart is None else _value(node, self._apart.label)
-            firsts.setdefault((spread, apart), node)
-        return tuple(firsts.values())
 
     def add(self, node: NodeFacts | NodeRecord) -> None:
         if self._spread is not None:
-            self._count[_value(node, self._spread.label)] += 1
+            self._count[typed_value(node, self._spread.label)] += 1
         if self._apart is not None:
-            self._used.add(_value(node, self._apart.label))
+            self._used.add(typed_value(node, self._apart.label))
 
     def remove(self, node: NodeFacts | NodeRecord) -> None:
         if self._spread is not None:
-            self._count[_value(node, self._spread.label)] -= 1
+            self._count[typed_value(node, self._spread.label)] -= 1
         if self._apart is not None:
-            self._used.discard(_value(node, self._apart.label))
+            self._used.discard(typed_value(node, self._apart.label))
 
 
 def take(ordered: Sequence[Node], situation: Situation) -> tuple[Node, ...]:
@@ -78,22 +56,26 @@ def take(ordered: Sequence[Node], situation: Situation) -> tuple[Node, ...]:
 
     Returns nothing if there is no such set.
     """
-    count = situation.options.count
-    state = SpreadState(ordered, situation)
-    if len(ordered) < count:
+    options = situation.options
+    if len(ordered) < options.count:
         return ()
-    if state.is_free:
-        return tuple(ordered[:count])
-    taken = _greedy(ordered, state, count)
-    if not taken and state.has_both:
-        return _search(state.first_of_each_value(ordered), SpreadState(ordered, situation), count)
-    return taken
+    if not options.labels_needed:
+        return tuple(ordered[: options.count])
+    state = SpreadState(ordered, situation)
+    if options.spread is None or options.anti_affinity is None:
+        return _greedy(ordered, state, options.count)
+    return _search(_first_of_each_kind(ordered, options.labels_needed), state, options.count)
 
 
-def _value(node: NodeFacts | NodeRecord, label: str) -> Value:
-    record = node.capabilities
-    value = None if record is None else record.get(label)
-    return type(value), value
+def _first_of_each_kind(ordered: Sequence[Node], labels: Sequence[str]) -> Sequence[Node]:
+    """Returns the first node for each combination of values of these labels.
+
+    Nodes with the same values are interchangeable, and anti-affinity allows only one of them.
+    """
+    firsts: dict[tuple[Value, ...], Node] = {}
+    for node in ordered:
+        firsts.setdefault(tuple(typed_value(node, label) for label in labels), node)
+    return tuple(firsts.values())
 
 
 def _greedy(ordered: Sequence[Node], state: SpreadState, count: int) -> tuple[Node, ...]:
@@ -114,12 +96,15 @@ def _greedy(ordered: Sequence[Node], state: SpreadState, count: int) -> tuple[No
 
 
 def _search(ordered: Sequence[Node], state: SpreadState, count: int) -> tuple[Node, ...]:
-    """Returns the first valid set in a depth-first search, with at most `_MOST_TRIES` steps."""
+    """Returns the first valid set in a depth-first search, with at most `_MAX_STEPS` steps.
+
+    With both spread and anti-affinity, a greedy choice can miss a valid set. The search tries the greedy choice first.
+    """
     taken: list[int] = []
     start, mask = 0, 0
     # The remaining choices depend on which nodes were chosen, not on their order. So each set is tried once.
     tried: set[int] = set()
-    for _ in range(_MOST_TRIES):
+    for _ in range(_MAX_STEPS):
         untried = (at for at in range(start, len(ordered)) if not mask >> at & 1 and mask | 1 << at not in tried)
         at = next((at for at in untried if state.allows(ordered[at])), None)
         if at is not None:

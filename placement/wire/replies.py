@@ -9,7 +9,7 @@ from ..experience.observations import Observation
 from ..explain.explanation import Eligible, Explanation, Total, WhyNot
 from ..explain.feasibility import NearMiss, Relax, WouldFit
 from ..explain.wording import reason_text
-from ..index.ages import Ages
+from ..index.view import Ages
 from ..nodes.facts import NodeFacts
 from ..rules.filter import Reason
 from ..rules.select import Decision, Line

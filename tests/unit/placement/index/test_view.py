@@ -42,7 +42,7 @@ def test_nodes_are_named_by_id_or_by_a_name_that_is_unique(node):
         view.named("two")
     with pytest.raises(UnknownNode, match="did you mean 'one'"):
         view.named("ones")
-    assert view.capabilities_of("none") is None
+    assert not view.matching("none")
 
 
 @pytest.mark.parametrize(
