@@ -10,7 +10,7 @@ import attrs
 
 from ..capabilities.requirement.requirement import PlacementRequirement
 from .index.index import Index
-from .index.indexed_node import IndexedNode, load_eighths
+from .index.orders import IndexedNode, load_eighths
 from .index.view import View
 from .nodes.judged import meets
 from .nodes.node_record import NodeRecord
@@ -102,7 +102,7 @@ def _are_confirmed(
     if not mask & ~confirmed:
         return True
     for node in indexed_nodes:
-        bit = 1 << node.load[-1]
+        bit = 1 << node.slot
         if not confirmed & bit:
             if not requirement.satisfied_by(node.record.capabilities):
                 return False
@@ -168,7 +168,7 @@ class _Matches:
         if not exact or situation.options.names_nodes:
             for node in self._index.indexed_nodes.chosen(self._mask):
                 if standing_against(node.record, situation):
-                    self._mask &= ~(1 << node.load[-1])
+                    self._mask &= ~(1 << node.slot)
 
     def first(self, limit: int | None) -> tuple[tuple[NodeRecord, ...], int]:
         """Returns the best nodes, and the number of all matching ones."""
@@ -209,7 +209,7 @@ class _Matches:
             )
         if options.prefer:
             return self._by_preference()
-        tiers = _tiers(self._index, self._mask, self._index.fresh(self._situation.now))
+        tiers = self._index.tiers(self._mask, self._index.fresh(self._situation.now))
         return (node.record for tier in tiers for node in _by_load(self._index, tier, wanted))
 
     def _by_preference(self) -> Iterator[NodeRecord]:
@@ -238,16 +238,10 @@ class _Matches:
 def _best(index: Index, mask: int, fresh: int, wanted: int) -> list[IndexedNode]:
     """Returns the best `wanted` nodes of the bitset `mask`, ordered by tier and then by load."""
     indexed_nodes: list[IndexedNode] = []
-    for tier in _tiers(index, mask, fresh):
+    for tier in index.tiers(mask, fresh):
         if tier and (left := wanted - len(indexed_nodes)):
             indexed_nodes += islice(_by_load(index, tier, left), left)
     return indexed_nodes
-
-
-def _tiers(index: Index, mask: int, fresh: int) -> tuple[int, int, int]:
-    """Splits `mask` into three bitsets: fresh, stale and suspect nodes."""
-    alive = mask & ~index.suspect
-    return alive & fresh, alive & ~fresh, mask ^ alive
 
 
 def _by_load(index: Index, mask: int, wanted: int) -> Iterable[IndexedNode]:

@@ -12,7 +12,7 @@ from functools import cached_property
 from typing import overload
 
 from .experience.cluster_state import NO_STATE, ClusterState
-from .index.bits import wide_mask
+from .index.bits import mask_of
 from .index.candidates import Candidates
 from .index.view import View
 from .nodes.facts import HardwareKind, NodeFacts
@@ -119,7 +119,7 @@ class Pool(Sequence[NodeFacts]):
 
     def _slots(self, nodes: Iterable[str]) -> int:
         slot_of = self._index.slot_of
-        return wide_mask((slot_of[node] for node in nodes if node in slot_of), self._index.indexed_nodes.size)
+        return mask_of(slot_of[node] for node in nodes if node in slot_of)
 
     def leading(self, ranking: Ranking, without: Sequence[NodeFacts]) -> tuple[Sequence[NodeFacts], int]:
         """Returns the nodes that tie for best on the first N rank keys, and N. Skips the nodes in `without`.
@@ -166,7 +166,7 @@ class Pool(Sequence[NodeFacts]):
         so a node is skipped if it cannot reach the best score even without them.
         """
         candidates, usual = self._candidates, scorer.unremarkable_points
-        single = mask & (self._remarkable | candidates.weighed)
+        single = mask & (self._remarkable | candidates.weighted)
 
         def unremarkable(hardware_kind: HardwareKind) -> int:
             return scorer.points_of(hardware_kind) + usual

@@ -5,13 +5,14 @@ The AND of two sets of ten thousand nodes takes less than a microsecond, and int
 
 from __future__ import annotations
 
-from array import array
+import functools
+import operator
+from collections import defaultdict
 from collections.abc import Iterable, Mapping
 from typing import TypeVar
 
 Key = TypeVar("Key")
 
-_WORD_BITS = 64
 # A bitset is dense if at least 1 in `_DENSE` bits is set. `itertools.compress` is then faster than finding each bit.
 _DENSE = 32
 _AS_FLAGS = bytes.maketrans(b"01", b"\0\1")
@@ -19,19 +20,25 @@ _AS_DIGITS = bytes.maketrans(b"\0\1", b"01")
 
 
 def mask_of(slots: Iterable[int]) -> int:
-    """Returns the set of these slots."""
-    mask = 0
-    for slot in slots:
-        mask |= 1 << slot
-    return mask
-
-
-def wide_mask(slots: Iterable[int], size: int) -> int:
-    """Returns the bitset of these slots, which must be below `size`. Faster than `mask_of` for many slots."""
-    data = bytearray(size // 8 + 1)
+    """Returns the bitset of these slots."""
+    # Setting each bit in an int would copy the whole int each time.
+    slots = list(slots)
+    data = bytearray(max(slots) // 8 + 1 if slots else 0)
     for slot in slots:
         data[slot >> 3] |= 1 << (slot & 7)
     return int.from_bytes(data, "little")
+
+
+def grouped(keyed_slots: Iterable[tuple[Key, int]]) -> dict[Key, int]:
+    """Returns the bitset of each key's slots."""
+    groups: defaultdict[Key, list[int]] = defaultdict(list)
+    for key, slot in keyed_slots:
+        groups[key].append(slot)
+    return {key: mask_of(slots) for key, slots in groups.items()}
+
+
+def union(masks: Iterable[int]) -> int:
+    return functools.reduce(operator.or_, masks, 0)
 
 
 def mask_where(flags: Iterable[bool]) -> int:
@@ -61,18 +68,11 @@ def regrouped(sets: Mapping[Key, int], slot: int, old: Key | None, new: Key | No
 
 def slots_of(mask: int) -> list[int]:
     """Returns the slots of the set, ascending."""
-    found: list[int] = []
-    width = (mask.bit_length() + _WORD_BITS - 1) // _WORD_BITS
-    words = array("Q", mask.to_bytes(width * (_WORD_BITS // 8), "little"))
-    base = 0
-    for word in words:
-        left = word
-        while left:
-            low = left & -left
-            found.append(base + low.bit_length() - 1)
-            left ^= low
-        base += _WORD_BITS
-    return found
+    slots: list[int] = []
+    while mask:
+        slots.append(mask.bit_length() - 1)
+        mask ^= 1 << slots[-1]
+    return slots[::-1]
 
 
 def is_sparse(mask: int, size: int) -> bool:

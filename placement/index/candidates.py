@@ -7,10 +7,8 @@ nodes that changed since the last one.
 from __future__ import annotations
 
 import operator
-from collections import defaultdict
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from itertools import chain, repeat
-from typing import TypeVar
 
 import attrs
 
@@ -23,17 +21,15 @@ from ..request.task import OLLAMA, Task
 from ..rules.filter import guards_against
 from ..rules.headroom import reduced_floor
 from ..rules.score import clamped, node_points
-from .bits import mask_where, regrouped, wide_mask, with_bit
-from .indexed_node import IndexedNode
+from .bits import grouped, mask_where, regrouped, with_bit
+from .orders import IndexedNode
 from .slots import Slots, in_slots
 from .sorted_blocks import Order, SortEntry
-
-K = TypeVar("K")
 
 # Cost of updating one node, relative to its cost in a rebuild. If many nodes changed, a rebuild is faster.
 _MOVE_COST = 16
 # Names of the `Candidates` bitsets that each stand for one boolean property of a node.
-_FLAGS = ("guarded", "turboquant", "ollama", "weighed", "reserving")
+_FLAGS = ("guarded", "turboquant", "ollama", "weighted", "reserving")
 _NO_FLAGS = (False,) * len(_FLAGS)
 _ANY_AMOUNT: SortEntry = (float("-inf"),)
 
@@ -44,7 +40,7 @@ class Candidate:
     Its `NodeFacts` are built at first use, because a placement reads the facts of only a few nodes.
     """
 
-    __slots__ = ("_facts", "_here", "flags", "kind", "memory", "points", "record", "tools")
+    __slots__ = ("_facts", "_here", "flags", "kind", "memory", "points", "record", "slot", "tools")
 
     def __init__(self, record: NodeRecord, here: str, slot: int) -> None:
         inventory, reserved = inventory_of(record.capabilities), record.reserved
@@ -56,6 +52,7 @@ class Candidate:
             at_best = free if have.free_known else allocatable_if_idle(total, reserved, system)
             points = node_points(record, have, free, ScorePolicy.weighted, is_local=record.node_id == here)
         self.record: NodeRecord = record
+        self.slot: int = slot
         self.points: int = points
         """The part of the weighted fit score that depends only on the node."""
         self.memory: SortEntry = at_best, slot
@@ -80,30 +77,6 @@ class Candidate:
         return self._facts[0]
 
 
-def _by_slot(
-    indexed_nodes: Slots[IndexedNode], here: str, known: Iterable[Candidate | None]
-) -> Iterator[Candidate | None]:
-    """Yields a `Candidate` for each slot, or None for an empty slot. Reuses unchanged candidates from `known`."""
-    for slot, (node, old) in enumerate(zip(indexed_nodes, chain(known, repeat(None)), strict=False)):
-        if node is None:
-            yield None
-        else:
-            yield old if old is not None and old.record is node.record else Candidate(node.record, here, slot)
-
-
-def _masks(groups: Mapping[K, list[int]], size: int) -> dict[K, int]:
-    return {key: wide_mask(slots, size) for key, slots in groups.items()}
-
-
-def _by_each(groups: Mapping[frozenset[str], list[int]], size: int) -> dict[str, int]:
-    """Converts a map of name set -> slots to a map of single name -> bitset of all slots that have this name."""
-    masks: dict[str, int] = {}
-    for names, mask in _masks(groups, size).items():
-        for name in names:
-            masks[name] = masks.get(name, 0) | mask
-    return masks
-
-
 @attrs.frozen(kw_only=True, eq=False)
 class Candidates:
     """The placement index: a `Candidate` for each node, and bitsets of nodes by tool, hardware, score and memory."""
@@ -115,7 +88,7 @@ class Candidates:
     turboquant: int = 0
     """Nodes with verified TurboQuant, which need less memory."""
     ollama: int = 0
-    weighed: int = 0
+    weighted: int = 0
     """Nodes with less than the default weight. Their score is not simply the sum of their points."""
     reserving: int = 0
     """Nodes with reservations."""
@@ -129,32 +102,37 @@ class Candidates:
     @classmethod
     def of(cls, indexed_nodes: Slots[IndexedNode], here: str, known: Candidates | None = None) -> Candidates:
         """Builds the candidates for these nodes. Reuses each member of `known` whose record has not changed."""
-        members = in_slots(_by_slot(indexed_nodes, here, () if known is None else known.members))
-        equipped: dict[frozenset[str], list[int]] = defaultdict(list)
-        kinds: dict[HardwareKind, list[int]] = defaultdict(list)
-        levels: dict[int, list[int]] = defaultdict(list)
-        memory: list[SortEntry] = []
-        for member in filter(None, members):
-            slot = member.memory[-1]
-            equipped[member.tools].append(slot)
-            kinds[member.kind].append(slot)
-            levels[member.points].append(slot)
-            memory.append(member.memory)
+        known_members = () if known is None else known.members
+        members = in_slots(
+            _candidate(node, here, old)
+            for node, old in zip(indexed_nodes, chain(known_members, repeat(None)), strict=False)
+        )
+        occupied = list(filter(None, members))
+        tools: dict[str, int] = {}
+        for names, mask in grouped((member.tools, member.slot) for member in occupied).items():
+            tools |= {name: tools.get(name, 0) | mask for name in names}
         columns = zip(*[_NO_FLAGS if member is None else member.flags for member in members], strict=True)
         return cls(
             here=here,
             members=members,
-            tools=_by_each(equipped, indexed_nodes.size),
-            kinds=_masks(kinds, indexed_nodes.size),
-            by_points=_masks(levels, indexed_nodes.size),
-            by_memory=Order.of(memory),
+            tools=tools,
+            kinds=grouped((member.kind, member.slot) for member in occupied),
+            by_points=grouped((member.points, member.slot) for member in occupied),
+            by_memory=Order.of(member.memory for member in occupied),
             **dict(zip(_FLAGS, map(mask_where, columns), strict=False)),
         )
 
-    def moved(self, slot: int, record: NodeRecord | None) -> Candidates:
-        """Returns the candidates after one node changed; `record` None: the node was removed."""
-        old = self.members[slot] if slot < self.members.size else None
-        new = None if record is None else Candidate(record, self.here, slot)
+    def updated(self, indexed_nodes: Slots[IndexedNode], changed: Sequence[int]) -> Candidates:
+        """Returns the candidates after the nodes in the slots `changed` were added, changed or removed."""
+        if len(changed) * _MOVE_COST > indexed_nodes.size:
+            return Candidates.of(indexed_nodes, self.here, self)
+        candidates = self
+        for slot in changed:
+            candidates = candidates._moved(slot, _candidate(indexed_nodes.get(slot), self.here))
+        return candidates
+
+    def _moved(self, slot: int, new: Candidate | None) -> Candidates:
+        old = self.members.get(slot)
         flags = zip(_FLAGS, _NO_FLAGS if new is None else new.flags, strict=True)
         return Candidates(
             here=self.here,
@@ -171,10 +149,10 @@ class Candidates:
 
         Agents with the same data thus get the same order, no matter when they learned of each node.
         """
-        held = [member.facts for member in self.members if member is not None]
+        nodes = [member.facts for member in self.members if member is not None]
         # Two stable sorts by text need no tuple for each node.
-        held.sort(key=operator.attrgetter("node_id"))
-        return tuple(sorted(held, key=operator.attrgetter("name")))
+        nodes.sort(key=operator.attrgetter("node_id"))
+        return tuple(sorted(nodes, key=operator.attrgetter("name")))
 
     def facts(self, mask: int) -> list[NodeFacts]:
         """Returns the facts of these nodes, ascending by slot."""
@@ -200,29 +178,29 @@ class Candidates:
         The fit score is these points plus `Candidate.points`. Many nodes share both numbers, so whole groups are
         compared instead of single nodes.
         """
-        found: dict[int, int] = {}
+        groups: dict[int, int] = {}
         for hardware_kind, slots in self.kinds.items():
-            if held := slots & mask:
+            if nodes := slots & mask:
                 points = task_points(hardware_kind)
-                found[points] = found.get(points, 0) | held
-        return found
+                groups[points] = groups.get(points, 0) | nodes
+        return groups
 
     def best_score(self, by_task_points: Mapping[int, int]) -> int:
         """Returns the highest fit score among the nodes grouped in `by_task_points`; -1 if there are none."""
         levels, best = sorted(self.by_points.items(), reverse=True), -1
-        for added, held in by_task_points.items():
-            points = next(points for points, level in levels if held & level)
+        for added, nodes in by_task_points.items():
+            points = next(points for points, level in levels if nodes & level)
             best = max(best, clamped(points + added))
         return best
 
     def reaching(self, least: int, by_task_points: Mapping[int, int]) -> int:
         """Returns the bitset of the nodes in `by_task_points` whose fit score is at least `least`."""
         levels, reached = sorted(self.by_points.items(), reverse=True), 0
-        for added, held in by_task_points.items():
+        for added, nodes in by_task_points.items():
             for points, level in levels:
                 if clamped(points + added) < least:
                     break
-                reached |= held & level
+                reached |= nodes & level
         return reached
 
     def _having(self, tool: str) -> int:
@@ -242,14 +220,11 @@ class Candidates:
         return self.by_memory.between((amount_mb,) if amount_mb > 0 else _ANY_AMOUNT, (float("inf"),))
 
 
-def up_to_date(candidates: Candidates, indexed_nodes: Slots[IndexedNode], changed: Sequence[int]) -> Candidates:
-    """Returns the candidates after the nodes in these slots changed."""
-    if len(changed) * _MOVE_COST > indexed_nodes.size:
-        return Candidates.of(indexed_nodes, candidates.here, candidates)
-    for slot in changed:
-        node = indexed_nodes[slot] if slot < indexed_nodes.size else None
-        candidates = candidates.moved(slot, None if node is None else node.record)
-    return candidates
+def _candidate(node: IndexedNode | None, here: str, old: Candidate | None = None) -> Candidate | None:
+    """Returns the candidate for a node, or None for an empty slot. Reuses `old` if it has the same record."""
+    if node is None:
+        return None
+    return old if old is not None and old.record is node.record else Candidate(node.record, here, node.slot)
 
 
 def _moved_tools(

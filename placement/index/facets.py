@@ -5,7 +5,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 
 import attrs
 
@@ -14,8 +14,10 @@ from ...capabilities.requirement.requirement import PlacementRequirement
 from ...capabilities.requirement.terms import AnyOf, Constraint, Devices
 from ...capabilities.values.devices import DeviceGroup
 from ...capabilities.values.labels import is_node_key
-from .bits import regrouped, wide_mask
-from .label_facet import Facet, Labelled
+from .bits import grouped, regrouped, union, with_bit
+from .label_facet import Facet
+from .orders import IndexedNode
+from .slots import Slots
 
 # Limit of remembered labels. Programs repeat the same queries. Without the limit, a client that always asks for new
 # labels would fill the memory.
@@ -23,57 +25,23 @@ _MAX_FACETS = 256
 # Limit of requirements with cached answers, so that a client with ever new requirements cannot fill the memory.
 _MAX_ANSWERS = 64
 
-
-@attrs.frozen
-class DeviceFacet:
-    """The nodes by their list of devices. Clusters have few kinds of machine, so each kind is checked once."""
-
-    kinds: Mapping[tuple[DeviceGroup, ...], int]
-
-    @classmethod
-    def of(cls, nodes: Labelled) -> DeviceFacet:
-        slots: dict[tuple[DeviceGroup, ...], list[int]] = {}
-        size = 0
-        for slot, record in nodes:
-            size = max(size, slot + 1)
-            slots.setdefault(record.devices, []).append(slot)
-        return cls({devices: wide_mask(held, size) for devices, held in slots.items()})
-
-    def moved(self, slot: int, old: tuple[DeviceGroup, ...] | None, new: tuple[DeviceGroup, ...] | None) -> DeviceFacet:
-        return self if old == new else DeviceFacet(regrouped(self.kinds, slot, old, new))
-
-    def satisfying(self, terms: tuple[Constraint, ...]) -> int:
-        """Returns the slots whose devices satisfy all these `Devices` terms together."""
-        asked = PlacementRequirement(terms)
-        mask = 0
-        for devices, slots in self.kinds.items():
-            if asked.satisfied_by(NodeCapabilities(devices=devices)):
-                mask |= slots
-        return mask
+_Answer = tuple[int, bool]
 
 
+@attrs.define(eq=False)
 class Facets:
     """The inverted indexes (facets) for labels and devices. Each is built at its first query, then kept up to date."""
 
-    __slots__ = ("_answers", "_by_key", "_devices", "_nodes", "confirmed", "everyone")
-
-    def __init__(
-        self,
-        nodes: Callable[[], Labelled],
-        everyone: int,
-        by_key: dict[str, Facet] | None = None,
-        devices: DeviceFacet | None = None,
-        answers: dict[PlacementRequirement, tuple[int, bool]] | None = None,
-    ) -> None:
-        self._nodes = nodes
-        self.everyone: int = everyone
-        """The slots of nodes with a record."""
-        self._by_key = {} if by_key is None else by_key
-        self._devices = devices
-        self._answers = {} if answers is None else answers
-        """Answers of `satisfying`. They hold until the record of any node changes; new vitals do not matter."""
-        self.confirmed: dict[PlacementRequirement, int] = {}
-        """The slots whose record the evaluator has accepted, by requirement."""
+    _nodes: Slots[IndexedNode]
+    everyone: int
+    """The slots of nodes with a record."""
+    _by_key: dict[str, Facet] = attrs.field(factory=dict[str, Facet])
+    _by_devices: Mapping[tuple[DeviceGroup, ...], int] | None = None
+    """The slots by list of devices. Clusters have few kinds of machine, so each kind is checked once."""
+    confirmed: dict[PlacementRequirement, int] = attrs.field(factory=dict[PlacementRequirement, int])
+    """The slots whose record the evaluator has accepted, by requirement."""
+    _answers: dict[PlacementRequirement, _Answer] = attrs.field(factory=dict[PlacementRequirement, _Answer])
+    """Answers of `satisfying`. They hold until the record of any node changes; new vitals do not matter."""
 
     def confirm(self, requirement: PlacementRequirement, slots: int) -> None:
         """Caches the bitset of nodes verified to satisfy the requirement. Views with the same records share it."""
@@ -82,32 +50,22 @@ class Facets:
         self.confirmed[requirement] = slots
 
     def moved(
-        self,
-        nodes: Callable[[], Labelled],
-        slot: int,
-        old: NodeCapabilities | None,
-        new: NodeCapabilities | None,
+        self, nodes: Slots[IndexedNode], slot: int, old: NodeCapabilities | None, new: NodeCapabilities | None
     ) -> Facets:
-        """Returns the facets after the record of one node changed. `nodes` returns the records of the new view."""
+        """Returns the facets after the record of one node changed. `nodes`: the nodes of the new view."""
         if old is new:
-            facets = Facets(nodes, self.everyone, self._by_key, self._devices, self._answers)
-            facets.confirmed = self.confirmed
-            return facets
-        bit = 1 << slot
-        everyone = self.everyone & ~bit if new is None else self.everyone | bit
+            return Facets(nodes, self.everyone, self._by_key, self._by_devices, self.confirmed, self._answers)
         by_key: dict[str, Facet] = {}
         for key, facet in tuple(self._by_key.items()):
             moved = facet.moved(slot, None if old is None else old.get(key), None if new is None else new.get(key))
             if not moved.is_crowded:
                 by_key[key] = moved
-        devices = None
-        if self._devices is not None:
-            devices = self._devices.moved(
-                slot, None if old is None else old.devices, None if new is None else new.devices
-            )
-        facets = Facets(nodes, everyone, by_key, devices)
-        facets.confirmed = {requirement: slots & ~bit for requirement, slots in tuple(self.confirmed.items())}
-        return facets
+        by_devices = self._by_devices
+        if by_devices is not None:
+            before, after = None if old is None else old.devices, None if new is None else new.devices
+            by_devices = regrouped(by_devices, slot, before, after)
+        confirmed = {requirement: slots & ~(1 << slot) for requirement, slots in tuple(self.confirmed.items())}
+        return Facets(nodes, with_bit(self.everyone, slot, on=new is not None), by_key, by_devices, confirmed)
 
     def satisfying(self, requirement: PlacementRequirement) -> tuple[int, bool]:
         """Returns the bitset of nodes that may satisfy the requirement, and True if all certainly do.
@@ -126,35 +84,40 @@ class Facets:
     def _satisfying(self, requirement: PlacementRequirement) -> tuple[int, bool]:
         if requirement.node_keys and not requirement.label_keys:
             return -1, False
-        mask, exact = self.everyone, not requirement.node_keys
-        for term in requirement.plain:
-            mask &= self._term(term)
+        mask = self._all_of(requirement.plain)
         devices = tuple(term for term in requirement.joint if isinstance(term, Devices))
-        if len(devices) < len(requirement.joint):
-            exact = False
         if devices and mask:
-            if self._devices is None:
-                self._devices = DeviceFacet.of(self._nodes())
-            mask &= self._devices.satisfying(devices)
-        return mask, exact
+            mask &= self._having(PlacementRequirement(devices))
+        return mask, not requirement.node_keys and len(devices) == len(requirement.joint)
 
-    def _term(self, term: Constraint) -> int:
-        if isinstance(term, Devices) or is_node_key(term.key):
-            return self.everyone
-        if not isinstance(term, AnyOf):
-            return self._facet(term.key).satisfying(term, self.everyone)
-        mask = 0
-        for alternative in term.alternatives:
-            held = self.everyone
-            for inside in alternative:
-                held &= self._term(inside)
-            mask |= held
+    def _all_of(self, terms: Iterable[Constraint]) -> int:
+        """Returns the slots that satisfy all these terms. Terms about devices and node facts are skipped."""
+        mask = self.everyone
+        for term in terms:
+            if isinstance(term, Devices) or is_node_key(term.key):
+                continue
+            if isinstance(term, AnyOf):
+                mask &= union(map(self._all_of, term.alternatives))
+            else:
+                mask &= self._facet(term.key).satisfying(term, self.everyone)
         return mask
+
+    def _having(self, devices: PlacementRequirement) -> int:
+        """Returns the slots whose devices satisfy a requirement that has only `Devices` terms."""
+        if self._by_devices is None:
+            self._by_devices = grouped((record.devices, slot) for slot, record in self._records())
+        kinds = self._by_devices.items()
+        return union(slots for groups, slots in kinds if devices.satisfied_by(NodeCapabilities(devices=groups)))
 
     def _facet(self, key: str) -> Facet:
         facet = self._by_key.get(key)
         if facet is None:
-            facet = Facet.of(key, self._nodes())
+            facet = Facet.of(key, self._records())
             if len(self._by_key) < _MAX_FACETS:
                 self._by_key[key] = facet
         return facet
+
+    def _records(self) -> Iterator[tuple[int, NodeCapabilities]]:
+        for node in self._nodes:
+            if node is not None and node.record.capabilities is not None:
+                yield node.slot, node.record.capabilities

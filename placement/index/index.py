@@ -26,12 +26,10 @@ from typing import TYPE_CHECKING, Any
 
 import attrs
 
-from ...capabilities.record.record import NodeCapabilities
 from ..nodes.node_record import STALE_AFTER_SECONDS, NodeRecord, NodeState
 from .bits import mask_where, with_bit
 from .facets import Facets
-from .indexed_node import IndexedNode, indexed
-from .key_orders import KeyOrders
+from .orders import IndexedNode, KeyOrders, indexed
 from .slots import Slots, in_slots
 from .sorted_blocks import Order
 
@@ -62,12 +60,12 @@ class LatestCandidates:
         latest = self._latest
         if latest is not None and latest[0] is indexed_nodes and latest[1].here == here:
             return latest[1]
-        from .candidates import Candidates, up_to_date  # imported late: only placements need the rules it loads
+        from .candidates import Candidates  # imported late: only placements need the rules it loads
 
         if latest is None or latest[1].here != here:
             candidates = Candidates.of(indexed_nodes, here)
         else:
-            candidates = up_to_date(latest[1], indexed_nodes, indexed_nodes.changed_since(latest[0]))
+            candidates = latest[1].updated(indexed_nodes, indexed_nodes.changed_since(latest[0]))
         self._latest = indexed_nodes, candidates
         return candidates
 
@@ -103,9 +101,7 @@ class Index:
             slot_of=MappingProxyType({node_id: slot for slot, node_id in enumerate(unique)}),
             by_load=Order.of(node.load for node in nodes),
             by_age=Order.of(node.age for node in nodes if node.age is not None),
-            facets=Facets(
-                lambda: _labelled(indexed_nodes), mask_where(node.record.capabilities is not None for node in nodes)
-            ),
+            facets=Facets(indexed_nodes, mask_where(node.record.capabilities is not None for node in nodes)),
             **masks,
         )
 
@@ -124,21 +120,26 @@ class Index:
             return self.timed
         return self.timed & ~self.by_age.before((limit,))
 
+    def tiers(self, mask: int, fresh: int) -> tuple[int, int, int]:
+        """Splits `mask` into the bitsets of fresh, stale and suspect nodes. `fresh`: the result of `fresh()`."""
+        alive = mask & ~self.suspect
+        return alive & fresh, alive & ~fresh, mask ^ alive
+
     def candidates(self, here: str) -> Candidates:
         """Returns the placement index as seen from the node `here`, building or updating it if needed."""
         return self._candidates.of(self.indexed_nodes, here)
 
     def by_key(self, key: str, mask: int) -> Sequence[int]:
-        """Returns the slots in `mask` in rendezvous-hash order for `key` (see `key_orders`)."""
+        """Returns the slots in `mask` in rendezvous-hash order for `key` (see `orders`)."""
         return self._key_orders.slots(key, mask, self.indexed_nodes)
 
     def replaced(self, record: NodeRecord) -> Index:
         """Returns a new index with this record, which replaces any earlier record of the same node."""
         slot = self.slot_of.get(record.node_id)
-        if slot is None:
-            return self._added(record)
-        old = self.indexed_nodes[slot]
-        return self._moved(slot, old, indexed(record, slot), self.slot_of, self.unused)
+        if slot is not None:
+            return self._moved(slot, record, self.slot_of, self.unused)
+        slot = self.unused[-1] if self.unused else self.indexed_nodes.size
+        return self._moved(slot, record, {**self.slot_of, record.node_id: slot}, self.unused[:-1])
 
     def removed(self, node_id: str) -> Index:
         """Returns the index without the node."""
@@ -146,23 +147,14 @@ class Index:
         if slot is None:
             return self
         slot_of = {key: at for key, at in self.slot_of.items() if at != slot}
-        return self._moved(slot, self.indexed_nodes[slot], None, slot_of, (*self.unused, slot))
-
-    def _added(self, record: NodeRecord) -> Index:
-        slot, unused = (self.unused[-1], self.unused[:-1]) if self.unused else (self.indexed_nodes.size, ())
-        slot_of = {**self.slot_of, record.node_id: slot}
-        return self._moved(slot, None, indexed(record, slot), slot_of, unused)
+        return self._moved(slot, None, slot_of, (*self.unused, slot))
 
     def _moved(
-        self,
-        slot: int,
-        old: IndexedNode | None,
-        new: IndexedNode | None,
-        slot_of: Mapping[str, int],
-        unused: tuple[int, ...],
+        self, slot: int, record: NodeRecord | None, slot_of: Mapping[str, int], unused: tuple[int, ...]
     ) -> Index:
+        """Returns the index with this record in the slot; None empties the slot."""
+        old, new = self.indexed_nodes.get(slot), None if record is None else indexed(record, slot)
         indexed_nodes = self.indexed_nodes.set(slot, new)
-        record = None if new is None else new.record
         masks = {
             name: with_bit(getattr(self, name), slot, on=record is not None and test(record))
             for name, test in _MASKS.items()
@@ -175,7 +167,7 @@ class Index:
             by_load=self.by_load.moved(None if old is None else old.load, None if new is None else new.load),
             by_age=self.by_age.moved(None if old is None else old.age, None if new is None else new.age),
             facets=self.facets.moved(
-                lambda: _labelled(indexed_nodes),
+                indexed_nodes,
                 slot,
                 None if old is None else old.record.capabilities,
                 None if record is None else record.capabilities,
@@ -184,9 +176,3 @@ class Index:
             key_orders=self._key_orders if keeps_keys else KeyOrders(),
             **masks,
         )
-
-
-def _labelled(indexed_nodes: Slots[IndexedNode]) -> Iterator[tuple[int, NodeCapabilities]]:
-    for slot, node in enumerate(indexed_nodes):
-        if node is not None and node.record.capabilities is not None:
-            yield slot, node.record.capabilities

@@ -10,17 +10,18 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping
 from typing import TypeAlias
 
+import attrs
+
 from ...capabilities.record.record import NodeCapabilities
 from ...capabilities.requirement import terms
 from ...capabilities.requirement.patterns import Glob
 from ...capabilities.requirement.terms import Compared, Scalar
 from ...capabilities.requirement.versions import VersionBound, version_key
 from ...capabilities.values.values import CapValue
-from .bits import regrouped, wide_mask
+from .bits import grouped, mask_of, regrouped, union, with_bit
 from .sorted_blocks import Order, SortEntry
 
 Typed: TypeAlias = tuple[int, CapValue]
-Labelled: TypeAlias = Iterable[tuple[int, NodeCapabilities]]
 
 # Up to this many distinct values, a label has one bitset per value. With more, a sorted sequence is cheaper.
 _FEW = 64
@@ -40,51 +41,37 @@ def _typed(value: CapValue) -> Typed:
     return _RANKS[type(value)], value
 
 
+@attrs.define(eq=False)
 class Facet:
     """The values of one label over all nodes. Immutable except for a cache of earlier answers."""
 
-    __slots__ = ("_memo", "_order", "_values", "_versions", "has", "key")
+    key: str
+    has: int
+    """The slots of nodes that have the label."""
+    _values: Mapping[Typed, int] | None
+    """The slots by value, if there are few values. Otherwise None, and the values are in `_order`."""
+    _order: Order = _NO_ORDER
+    _versions: Order | None = None
+    """The string values that parse as versions, in version order.
 
-    def __init__(
-        self,
-        key: str,
-        has: int,
-        values: Mapping[Typed, int] | None,
-        order: Order = _NO_ORDER,
-        versions: Order | None = None,
-    ) -> None:
-        self.key: str = key
-        self.has: int = has
-        """The slots of nodes that have the label."""
-        self._values = values
-        self._order = order
-        self._versions = versions
-        """The string values that parse as versions, in version order.
-
-        Built at the first version term, and updated from then on.
-        """
-        self._memo: dict[Scalar, int] = {}
+    Built at the first version term, and updated from then on.
+    """
+    _memo: dict[Scalar, int] = attrs.field(factory=dict[Scalar, int], init=False)
 
     @classmethod
-    def of(cls, key: str, nodes: Labelled) -> Facet:
-        slots: dict[Typed, list[int]] = {}
-        size = 0
-        for slot, record in nodes:
-            size = max(size, slot + 1)
-            value = record.labels.get(key)
-            if value is not None:
-                slots.setdefault(_typed(value), []).append(slot)
-        has = wide_mask((slot for held in slots.values() for slot in held), size)
-        if len(slots) <= _FEW:
-            return cls(key, has, {value: wide_mask(held, size) for value, held in slots.items()})
-        return cls(key, has, None, Order.of((*value, slot) for value, held in slots.items() for slot in held))
+    def of(cls, key: str, nodes: Iterable[tuple[int, NodeCapabilities]]) -> Facet:
+        """Builds the facet of a label from the slot and the capabilities of each node."""
+        entries = [(_typed(value), slot) for slot, record in nodes if (value := record.labels.get(key)) is not None]
+        has = mask_of(slot for _, slot in entries)
+        if len({value for value, _ in entries}) <= _FEW:
+            return cls(key, has, grouped(entries))
+        return cls(key, has, None, Order.of((*value, slot) for value, slot in entries))
 
     def moved(self, slot: int, old: CapValue | None, new: CapValue | None) -> Facet:
         """Returns the facet after the label changed on one node; None: the node does not have the label."""
         if old is new or (type(old) is type(new) and old == new):
             return self
-        bit = 1 << slot
-        has = self.has | bit if new is not None else self.has & ~bit
+        has = with_bit(self.has, slot, on=new is not None)
         before = None if old is None else _typed(old)
         after = None if new is None else _typed(new)
         if self._values is not None:
@@ -107,18 +94,14 @@ class Facet:
         """Returns the bitset of nodes that satisfy the term. `everyone`: the bitset of all nodes with a record."""
         known = self._memo.get(term)
         if known is None:
-            known = self._few(term) if self._values is not None else self._many(term)
+            known = self._many(term) if self._values is None else self._few(term, self._values)
             if len(self._memo) < _MAX_MEMO:
                 self._memo[term] = known
         # A node without the label is checked like an empty record.
         return known | (everyone & ~self.has) if term.fault({}) is None else known
 
-    def _few(self, term: Scalar) -> int:
-        mask = 0
-        for (_, value), slots in (self._values or {}).items():
-            if term.fault({self.key: value}) is None:
-                mask |= slots
-        return mask
+    def _few(self, term: Scalar, values: Mapping[Typed, int]) -> int:
+        return union(slots for (_, value), slots in values.items() if term.fault({self.key: value}) is None)
 
     def _many(self, term: Scalar) -> int:
         match term:
@@ -164,10 +147,7 @@ class Facet:
         return self._order.between(entry, (*entry, float("inf")))
 
     def _any(self, values: Iterable[CapValue]) -> int:
-        mask = 0
-        for value in values:
-            mask |= self._equal(value)
-        return mask
+        return union(map(self._equal, values))
 
     def _matching(self, term: Glob) -> int:
         """Returns the bitset of nodes whose value matches the glob pattern.
@@ -181,8 +161,7 @@ class Facet:
         # Most texts lack the literal part. Searching for it takes a tenth of the time of a pattern match.
         literal = term.literal
         likely = [entry for entry in order.entries(low, high) if literal in entry[1]]
-        held = [slot for _, text, slot in likely if term.fault({self.key: text}) is None]
-        return wide_mask(held, self.has.bit_length())
+        return mask_of(slot for _, text, slot in likely if term.fault({self.key: text}) is None)
 
     def _bounded(self, term: VersionBound) -> int:
         if self._versions is None:

@@ -34,15 +34,14 @@ class Slots(Generic[T]):
     def __iter__(self) -> Iterator[T | None]:
         return chain.from_iterable(self._blocks)
 
+    def get(self, slot: int) -> T | None:
+        """Returns the item in a slot, which may be beyond the end."""
+        return self[slot] if slot < self.size else None
+
     def chosen(self, mask: int) -> list[T]:
         """Returns the items in a set of slots (see `bits`), ascending by slot."""
-        if not mask:
-            return []
-        if is_sparse(mask, self.size):
-            found = [self[slot] for slot in slots_of(mask)]
-        else:
-            found = list(compress(self, selectors(mask)))
-        return [item for item in found if item is not None]
+        items = map(self.__getitem__, slots_of(mask)) if is_sparse(mask, self.size) else compress(self, selectors(mask))
+        return [item for item in items if item is not None]
 
     def in_order(self, mask: int, order: Iterable[SortEntry]) -> Iterator[T]:
         """Yields the items whose slot is in `mask`, following `order`. Each entry of `order` ends with a slot."""
@@ -59,13 +58,13 @@ class Slots(Generic[T]):
 
     def changed_since(self, old: Slots[T]) -> list[int]:
         """Returns the slots with another item than in `old`, ascending. Skips blocks that both share."""
-        found: list[int] = []
+        changed: list[int] = []
         for at, (block, before) in enumerate(zip_longest(self._blocks, old._blocks, fillvalue=())):
             if block is not before:
                 # A new slot counts even if it is empty, because `set` can only append one slot at a time.
                 pairs = enumerate(zip_longest(block, before, fillvalue=object()), at << _SHIFT)
-                found += [slot for slot, (item, other) in pairs if item is not other]
-        return found
+                changed += [slot for slot, (item, other) in pairs if item is not other]
+        return changed
 
     def set(self, slot: int, item: T | None) -> Slots[T]:
         """Returns a copy with the item in this slot. A slot equal to `size` appends the item."""
@@ -81,5 +80,5 @@ class Slots(Generic[T]):
 
 def in_slots(items: Iterable[T | None]) -> Slots[T]:
     """Returns an array with the items in slots 0, 1, 2 ..."""
-    held = tuple(items)
-    return Slots(tuple(held[at : at + _BLOCK] for at in range(0, len(held), _BLOCK)), len(held))
+    flat = tuple(items)
+    return Slots(tuple(flat[at : at + _BLOCK] for at in range(0, len(flat), _BLOCK)), len(flat))

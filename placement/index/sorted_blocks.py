@@ -45,9 +45,6 @@ class Order:
     def __iter__(self) -> Iterator[SortEntry]:
         return chain.from_iterable(self.blocks)
 
-    def __len__(self) -> int:
-        return sum(map(len, self.blocks))
-
     def moved(self, old: SortEntry | None, new: SortEntry | None) -> Order:
         """Returns the sequence with `new` in place of `old`. `old` None: only add; `new` None: only remove."""
         if old == new:

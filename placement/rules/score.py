@@ -88,7 +88,7 @@ class Scorer:
         points += self.points_of(node.hardware_kind)
         if self.is_stateful:
             points += self.state_points(node)
-        return weighed(clamped(points), node.weight)
+        return _weighted(clamped(points), node.weight)
 
     def points_of(self, hardware_kind: HardwareKind) -> int:
         """Returns the points that depend on the task and the node's hardware, not on its load."""
@@ -133,7 +133,7 @@ def clamped(points: int) -> int:
     return min(BEST, max(0, points))
 
 
-def weighed(score: int, weight: int) -> int:
+def _weighted(score: int, weight: int) -> int:
     """Scales a score by the node's weight in percent. Weights above 100 do not raise the score."""
     return score if weight >= USUAL_WEIGHT else score * max(0, weight) // USUAL_WEIGHT
 

@@ -65,8 +65,8 @@ from shoal.placement import (
     select_best_node,
 )
 from shoal.placement.index.candidates import Candidate
-from shoal.placement.index.indexed_node import load_order
 from shoal.placement.index.label_facet import Facet
+from shoal.placement.index.orders import load_order
 from shoal.placement.index.sorted_blocks import Order
 from shoal.placement.nodes.node_record import Engines, Tier
 from shoal.placement.rules import score

@@ -1,7 +1,7 @@
 import attrs
 import pytest
 from shoal.placement import NodeState, NodeVitals, Task, Tier, UnknownNode, View, place
-from shoal.placement.index.bits import mask_of, selectors, slots_of, wide_mask
+from shoal.placement.index.bits import mask_of, selectors, slots_of
 from shoal.placement.index.slots import in_slots
 
 
@@ -70,7 +70,7 @@ def test_reserved_is_what_the_leases_say_or_the_vitals(node):
 @pytest.mark.parametrize("slots", [[], [0], [63, 64, 65], [5, 700, 9999], list(range(0, 300, 2))])
 def test_sets_of_slots(slots):
     mask = mask_of(slots)
-    assert wide_mask(slots, 10_000) == mask
+    assert mask == sum(1 << slot for slot in slots)
     assert slots_of(mask) == slots
     assert [slot for slot, there in enumerate(selectors(mask)) if there] == slots
     assert in_slots(range(10_000)).chosen(mask) == slots

@@ -1,0 +1,94 @@
+"""The orders in which the index returns nodes: by load, by the age of their vitals, and by a caller's key.
+
+The order by a key is weighted rendezvous hashing (Thaler and Ravishankar 1998). The nodes are sorted by a number that
+depends only on the key, the node's id and the node's weight. So agents that know the same nodes compute the same order.
+When a node leaves, only its keys move, each to the next node in that key's order. A ring of hashes (Karger et al. 1997)
+would answer in log N steps instead of N, but needs hundreds of points per node for an even distribution, and a second
+ring for each requirement.
+
+Ordering 1000 nodes by a key takes 0.7 ms. So the order is cached until a node joins, leaves or changes its weight. Load
+and labels change often, but they affect only the set of slots.
+"""
+
+from __future__ import annotations
+
+from array import array
+from collections.abc import Sequence
+
+import attrs
+
+from ..nodes import memory_budget as memory
+from ..nodes.derive import inventory_of
+from ..nodes.node_record import USUAL_WEIGHT, NodeRecord
+from ..rules.chance import rendezvous, word
+from .slots import Slots
+from .sorted_blocks import SortEntry
+
+# Greater than every known load: a node with unknown load comes last in its tier.
+UNKNOWN_LOAD = 1 << 62
+_MIB_PER_GIB = 1024
+
+# Limit of `KeyOrders` in bytes, because callers can send any number of keys. A full cache is cleared.
+_MAX_BYTES = 1 << 20
+# Overhead of one cached order in bytes: the dictionary entry, a tuple, two numbers and the array's header.
+_BYTES_EACH = 256
+
+
+def load_eighths(record: NodeRecord) -> int:
+    """Returns the load per usable CPU in eighths, rounded down; `UNKNOWN_LOAD` when unknown.
+
+    A node with half the default weight counts as twice as loaded.
+    """
+    load = None if record.vitals is None else record.vitals.load1_centi
+    milli = inventory_of(record.capabilities).usable_milli
+    # 8 x (centi / 100) / (milli / 1000), in whole numbers.
+    if load is None or milli <= 0:
+        return UNKNOWN_LOAD
+    return 80 * load * USUAL_WEIGHT // (milli * max(1, record.weight))
+
+
+def load_order(record: NodeRecord) -> tuple[int, int, int, str, str]:
+    """Returns the sort key within a tier: least loaded, greatest weight, most GiB for new work, name, id."""
+    free = None if record.vitals is None else record.vitals.ram_available_mb
+    allocatable = memory.allocatable(inventory_of(record.capabilities).total_mb, free or 0, record.reserved)
+    return load_eighths(record), -record.weight, -(allocatable // _MIB_PER_GIB), record.name, record.node_id
+
+
+@attrs.frozen
+class IndexedNode:
+    """A record in its slot, with its entries in the sorted sequences."""
+
+    record: NodeRecord
+    slot: int
+    load: SortEntry
+    age: SortEntry | None
+
+
+def indexed(record: NodeRecord, slot: int) -> IndexedNode:
+    age = None if record.vitals_at is None else (record.vitals_at, slot)
+    return IndexedNode(record, slot, (*load_order(record), slot), age)
+
+
+class KeyOrders:
+    """A cache of orders, up to `_MAX_BYTES`. It can be used from any thread."""
+
+    def __init__(self) -> None:
+        self._orders: dict[tuple[int, int], Sequence[int]] = {}
+        self._bytes = 0
+
+    def slots(self, key: str, mask: int, indexed_nodes: Slots[IndexedNode]) -> Sequence[int]:
+        """Returns the slots in `mask` in rendezvous-hash order for `key`. `indexed_nodes` must be up to date."""
+        number = word(key)
+        order = self._orders.get((number, mask))
+        if order is None:
+            ranked = sorted(
+                (-rendezvous(number, node.record.node_id, node.record.weight), node.record.node_id, node.slot)
+                for node in indexed_nodes.chosen(mask)
+            )
+            order = array("I", [slot for _, _, slot in ranked])
+            size = _BYTES_EACH + len(order) * order.itemsize + mask.bit_length() // 8
+            if self._bytes + size > _MAX_BYTES:
+                self._orders, self._bytes = {}, 0
+            self._orders[number, mask] = order
+            self._bytes += size
+        return order
