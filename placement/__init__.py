@@ -34,7 +34,7 @@ from .request.errors import OptionRefused, PlacementError, TaskRefused, UnknownN
 from .request.model_name import extract_model_name
 from .request.options import AntiAffinity, Options, Pick, Preference, Spread
 from .request.task import Task
-from .rules.chance import request_seed
+from .rules.hashing import request_seed
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:

@@ -2,17 +2,18 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable
 from itertools import islice
 from operator import attrgetter
 
 import attrs
 
 from ..capabilities.requirement.requirement import PlacementRequirement
+from .index.bits import mask_of
 from .index.index import Index
 from .index.orders import IndexedNode, load_eighths
 from .index.view import View
-from .nodes.judged import meets
+from .nodes.node_labels import meets, preference_points
 from .nodes.node_record import NodeRecord
 from .request.errors import OptionRefused
 from .request.options import NO_OPTIONS, Options
@@ -81,7 +82,7 @@ def _search_labels(view: View, requirement: PlacementRequirement, limit: int | N
 
     Most queries are of this kind, and preparing a `Situation` takes longer than their search.
     """
-    mask, exact = _preselected(view.index, requirement)
+    mask, exact = view.index.preselected(requirement)
     if not exact:
         return None
     count = mask.bit_count()
@@ -112,12 +113,6 @@ def _are_confirmed(
     return True
 
 
-def _preselected(index: Index, requirement: PlacementRequirement) -> tuple[int, bool]:
-    """Returns the bitset of schedulable nodes that may satisfy the requirement, and True if all certainly do."""
-    satisfying, exact = index.facets.satisfying(requirement) if requirement.constraints else (-1, True)
-    return index.present & index.schedulable & satisfying, exact
-
-
 def query_situation(view: View, requirement: PlacementRequirement, now: float, options: Options) -> Situation:
     """Wraps the requirement in a `Situation`, so that the filter rules can check a query like a task."""
     task = Task(requirement=requirement)
@@ -125,15 +120,16 @@ def query_situation(view: View, requirement: PlacementRequirement, now: float, o
 
 
 def _search(view: View, requirement: PlacementRequirement, limit: int | None, now: float, options: Options) -> Found:
-    found = [0] * (1 + len(options.fallbacks))
+    """Answers any query: tries the requirement, then its fallbacks in order."""
+    counts: list[int] = []
     for position, asked in enumerate((requirement, *options.fallbacks)):
-        situation = query_situation(view, asked, now, options)
-        query = _Matches(view, situation, asked)
-        nodes, found[position] = query.set_of_nodes() if options.asks_for_a_set else query.first(limit)
-        if nodes or (found[position] and not options.asks_for_a_set):
-            taken = position - 1 if position else None
-            return Found(nodes=nodes, matching=found[position], fallback=taken, isolated=view.isolated)
-    return Found(nodes=(), matching=found[0], isolated=view.isolated)
+        matches = _Matches(view, query_situation(view, asked, now, options))
+        nodes = take(matches.first(), matches.situation) if options.asks_for_a_set else matches.first(limit)
+        if nodes:
+            fallback = position - 1 if position else None
+            return Found(nodes=nodes, matching=matches.count, fallback=fallback, isolated=view.isolated)
+        counts.append(matches.count)
+    return Found(nodes=(), matching=counts[0], isolated=view.isolated)
 
 
 def nodes_that_satisfy(view: View, requirement: PlacementRequirement, *, now: float) -> list[NodeRecord]:
@@ -144,95 +140,63 @@ def nodes_that_satisfy(view: View, requirement: PlacementRequirement, *, now: fl
     if requirement.is_empty():
         return list(view)
     mask, exact = view.index.facets.satisfying(requirement)
-    indexed_nodes = view.index.indexed_nodes
-    held = view if mask < 0 else (node.record for node in indexed_nodes.chosen(mask))
-    return [record for record in held if exact or meets(record, requirement, now)]
+    records = view if mask < 0 else (node.record for node in view.index.indexed_nodes.chosen(mask))
+    return [record for record in records if exact or meets(record, requirement, now)]
 
 
 def suitable_in_order(view: View, situation: Situation) -> tuple[NodeRecord, ...]:
     """Returns all nodes that satisfy the query, best first, without choosing a group by `count` or spread."""
-    return _Matches(view, situation, situation.task.requirement or PlacementRequirement()).first(None)[0]
+    return _Matches(view, situation).first()
 
 
 class _Matches:
-    """The nodes of a view that match one requirement, held as a bitset and sorted lazily."""
+    """The nodes of a view that match one query, held as a bitset and sorted lazily."""
 
-    def __init__(self, view: View, situation: Situation, requirement: PlacementRequirement) -> None:
-        self._index = view.index
+    def __init__(self, view: View, situation: Situation) -> None:
+        self._index = index = view.index
         self._here = view.here
-        self._situation = situation
-        self._mask, exact = _preselected(view.index, requirement)
+        self.situation = situation
+        self._mask, exact = index.preselected(situation.task.requirement)
         if situation.options.strict:
-            self._mask &= ~self._index.suspect
+            self._mask &= ~index.suspect
         # Terms and options that the bitsets cannot decide are checked node by node, so that the count is exact.
         if not exact or situation.options.names_nodes:
-            for node in self._index.indexed_nodes.chosen(self._mask):
-                if standing_against(node.record, situation):
-                    self._mask &= ~(1 << node.slot)
+            nodes = index.indexed_nodes.chosen(self._mask)
+            self._mask = mask_of(node.slot for node in nodes if not standing_against(node.record, situation))
+        self.count = self._mask.bit_count()
 
-    def first(self, limit: int | None) -> tuple[tuple[NodeRecord, ...], int]:
-        """Returns the best nodes, and the number of all matching ones."""
-        count = self._mask.bit_count()
-        wanted = count if limit is None else min(limit, count)
-        return tuple(islice(self._ordered(wanted), wanted)), count
+    def first(self, limit: int | None = None) -> tuple[NodeRecord, ...]:
+        """Returns the best nodes in order. The evaluator checks each of them again."""
+        wanted = self.count if limit is None else min(limit, self.count)
+        records = (node.record for node in self._ordered(wanted) if not standing_against(node.record, self.situation))
+        best = tuple(islice(records, wanted))
+        if best and (local := self._preferred_local(best[0])) is not None:
+            return (local, *(record for record in best if record is not local))[:wanted]
+        return best
 
-    def set_of_nodes(self) -> tuple[tuple[NodeRecord, ...], int]:
-        """Returns `options.count` nodes that satisfy the options together (or none), and the number of all matches."""
-        count = self._mask.bit_count()
-        return take(tuple(self._ordered(count)), self._situation), count
-
-    def _ordered(self, wanted: int) -> Iterator[NodeRecord]:
-        """Iterates over the matching nodes, best first, rechecking each. Fastest if about `wanted` nodes are read."""
-        situation = self._situation
-        judged = (record for record in self._asked_order(wanted) if not standing_against(record, situation))
-        return judged if situation.options.prefer_local is None else self._local_first(judged)
-
-    def _local_first(self, judged: Iterator[NodeRecord]) -> Iterator[NodeRecord]:
-        """Yields the nodes of `judged`, with the local node moved to the front if `_local_over` prefers it."""
-        best = next(judged, None)
-        if best is None:
-            return
-        first = self._local_over(best)
-        yield first
-        if first is not best:
-            yield best
-        for record in judged:
-            if record is not first:
-                yield record
-
-    def _asked_order(self, wanted: int) -> Iterator[NodeRecord]:
-        options = self._situation.options
+    def _ordered(self, wanted: int) -> Iterable[IndexedNode]:
+        """Returns the matching nodes, best first. Fastest if about `wanted` nodes are read."""
+        index, options, now = self._index, self.situation.options, self.situation.now
         if options.key:
-            indexed_nodes = self._index.indexed_nodes
-            return (
-                node.record for slot in self._index.by_key(options.key, self._mask) if (node := indexed_nodes[slot])
-            )
+            return filter(None, map(index.indexed_nodes.get, index.by_key(options.key, self._mask)))
         if options.prefer:
-            return self._by_preference()
-        tiers = self._index.tiers(self._mask, self._index.fresh(self._situation.now))
-        return (node.record for tier in tiers for node in _by_load(self._index, tier, wanted))
+            return sorted(
+                index.indexed_nodes.chosen(self._mask),
+                key=lambda node: (
+                    node.record.tier(now),
+                    -preference_points(node.record, options.prefer, now),
+                    node.load,
+                ),
+            )
+        return (node for tier in index.tiers(self._mask, index.fresh(now)) for node in _by_load(index, tier, wanted))
 
-    def _by_preference(self) -> Iterator[NodeRecord]:
-        now = self._situation.now
-        indexed_nodes = self._index.indexed_nodes.chosen(self._mask)
-        indexed_nodes.sort(key=lambda node: (node.record.tier(now), -self._points(node.record), node.load))
-        return (node.record for node in indexed_nodes)
-
-    def _points(self, record: NodeRecord) -> int:
-        preferences = self._situation.options.prefer
-        return sum(
-            preference.weight
-            for preference in preferences
-            if meets(record, preference.requirement, self._situation.now)
-        )
-
-    def _local_over(self, best: NodeRecord) -> NodeRecord:
-        """Returns the local node if it fits and its load is within `prefer_local` of `best`; otherwise `best`."""
-        margin, local, now = self._situation.options.prefer_local, self._index.get(self._here), self._situation.now
+    def _preferred_local(self, best: NodeRecord) -> NodeRecord | None:
+        """Returns the local node if it fits and its load is within `prefer_local` of `best`; otherwise None."""
+        margin, local, now = self.situation.options.prefer_local, self._index.get(self._here), self.situation.now
         if margin is None or local is None or not self._mask >> self._index.slot_of[local.node_id] & 1:
-            return best
+            return None
         near = local.tier(now) <= best.tier(now) and load_eighths(local) <= load_eighths(best) + margin
-        return local if near and not standing_against(local, self._situation) else best
+        return local if near and not standing_against(local, self.situation) else None
 
 
 def _best(index: Index, mask: int, fresh: int, wanted: int) -> list[IndexedNode]:

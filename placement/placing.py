@@ -15,7 +15,7 @@ from .experience.cluster_state import NO_STATE, ClusterState
 from .index.bits import mask_of
 from .index.candidates import Candidates
 from .index.view import View
-from .nodes.facts import HardwareKind, NodeFacts
+from .nodes.facts import NodeFacts
 from .request.options import NO_OPTIONS, Options
 from .request.policy import FilterPolicy, Policy, ScorePolicy
 from .request.task import Task
@@ -42,14 +42,14 @@ def place(  # noqa: PLR0913 - these are the independent inputs of a placement
     situation = Situation(task, state, policy, now=now, options=options, matching=view.matching)
     candidates = view.index.candidates(view.here)
 
-    def judged(asked: Situation) -> Decision:
+    def evaluate(asked: Situation) -> Decision:
         pool = Pool(view, candidates, asked)
         decision = Decision(asked, pool, candidates.by_name, leaders=pool)
         if any(reasons_against(node, asked) for node in decision.chosen):
             return Decision(asked, filter_candidates(pool, asked).eligible, candidates.by_name)
         return decision
 
-    return decide(situation, judged)
+    return decide(situation, evaluate)
 
 
 class Pool(Sequence[NodeFacts]):
@@ -58,7 +58,7 @@ class Pool(Sequence[NodeFacts]):
     def __init__(self, view: View, candidates: Candidates, situation: Situation) -> None:
         self._view = view
         self._index = view.index
-        self._question: object = None
+        self._cache_key: object = None
         self._candidates = candidates
         self._situation = situation
         mask, exact = self._preselected()
@@ -87,14 +87,10 @@ class Pool(Sequence[NodeFacts]):
     def _preselected(self) -> tuple[int, bool]:
         """Returns the bitset of nodes that may be eligible, and True if all certainly are."""
         index, asked = self._index, self._situation
-        mask = index.present & index.schedulable & index.facets.everyone
+        mask, exact = index.preselected(asked.task.requirement)
+        mask &= index.facets.everyone
         if asked.task.is_apple or asked.options.names_nodes or asked.policy.filter != FilterPolicy.default:
             return mask, False
-        exact = True
-        requirement = asked.task.requirement
-        if requirement is not None and not requirement.is_empty():
-            satisfying, exact = index.facets.satisfying(requirement)
-            mask &= satisfying
         if asked.options.strict:
             mask &= ~index.suspect
         mask &= self._candidates.fitting(asked.task)
@@ -112,9 +108,9 @@ class Pool(Sequence[NodeFacts]):
     def _too_small(self) -> int:
         """Returns the nodes without enough memory for the peak of earlier runs."""
         mask = 0
-        for node, seen in self._situation.observed.items():
-            if seen.peak_ram_mb > 0:
-                mask |= self._slots((node,)) & ~self._candidates.at_least(seen.peak_ram_mb)
+        for node, run in self._situation.observed.items():
+            if run.peak_ram_mb > 0:
+                mask |= self._slots((node,)) & ~self._candidates.at_least(run.peak_ram_mb)
         return mask
 
     def _slots(self, nodes: Iterable[str]) -> int:
@@ -132,19 +128,20 @@ class Pool(Sequence[NodeFacts]):
             order = self._index.by_key(options.key, self.mask)
             home = next(slot for slot in order if not taken >> slot & 1)
             return self._candidates.facts(1 << home), 1
-        tier = self._best_tier(self.mask & ~taken)
+        tiers = self._index.tiers(self.mask & ~taken, self._index.fresh(self._situation.now))
+        tier = next(filter(None, tiers), 0)
         by_score = policy.rank.by_score and not options.prefer and policy.score == ScorePolicy.weighted
         if not by_score:
             return self._candidates.facts(tier), 1
-        self._question = self._all_but_the_seed(tier)
-        return self._view.derived.get(self._question) or (self._best_scored(tier, ranking.scorer), 2)
+        self._cache_key = self._key_of_order(tier)
+        return self._view.derived.get(self._cache_key) or (self._best_scored(tier, ranking.scorer), 2)
 
     def narrowed(self, tied: Sequence[NodeFacts], decided: int) -> None:
         """Caches the tied best nodes in the view, because actor runtimes repeat a placement with only a new seed."""
-        if self._question is not None:
-            self._view.remember(self._question, (tied, decided))
+        if self._cache_key is not None:
+            self._view.remember(self._cache_key, (tied, decided))
 
-    def _all_but_the_seed(self, tier: int) -> object:
+    def _key_of_order(self, tier: int) -> object:
         """Returns the cache key for the order of these nodes; None if the order depends on cluster state or time."""
         asked = self._situation
         if asked.state.reservations or asked.observed or asked.deciding is not None or asked.task.wanted_runtime:
@@ -155,23 +152,16 @@ class Pool(Sequence[NodeFacts]):
         """Returns the MiB that are reserved on the eligible nodes."""
         return self._candidates.reserved_mb(self.mask)
 
-    def _best_tier(self, mask: int) -> int:
-        alive, fresh = mask & ~self._index.suspect, self._index.fresh(self._situation.now)
-        return alive & fresh or alive & ~fresh or mask
-
     def _best_scored(self, mask: int, scorer: Scorer) -> list[NodeFacts]:
         """Returns the nodes with the highest fit score.
 
         Nodes with reservations, failures or a reduced weight are scored one by one. These factors only lower a score,
         so a node is skipped if it cannot reach the best score even without them.
         """
-        candidates, usual = self._candidates, scorer.unremarkable_points
-        single = mask & (self._remarkable | candidates.weighted)
+        candidates, usual = self._candidates, scorer.default_state_points
+        single = mask & (self._with_state | candidates.weighted)
 
-        def unremarkable(hardware_kind: HardwareKind) -> int:
-            return scorer.points_of(hardware_kind) + usual
-
-        usual_nodes = candidates.by_task_points(mask & ~single, unremarkable)
+        usual_nodes = candidates.by_task_points(mask & ~single, lambda kind: scorer.points_of(kind) + usual)
         best = candidates.best_score(usual_nodes)
         facts = candidates.facts(candidates.reaching(best, usual_nodes))
         if not single:
@@ -186,16 +176,12 @@ class Pool(Sequence[NodeFacts]):
         return facts
 
     @cached_property
-    def _remarkable(self) -> int:
-        """Returns the nodes for which the cluster's state has reservations or failures."""
+    def _with_state(self) -> int:
+        """The nodes for which the cluster's state has reservations or failures."""
         state, deciding = self._situation.state, self._situation.deciding
-        if not state.reservations and deciding is None:
-            return 0
+        if deciding is not None and deciding.anywhere is not None:
+            return self.mask
         mask = self._slots(state.reservations)
         if len(state.reservations) > 1:
             mask |= self._candidates.reserving
-        if deciding is not None:
-            if deciding.anywhere is not None:
-                return self.mask
-            mask |= self._slots(node for node, _ in deciding.nodes)
-        return mask
+        return mask if deciding is None else mask | self._slots(node for node, _ in deciding.nodes)

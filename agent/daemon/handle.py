@@ -18,7 +18,7 @@ from ...capabilities.values.values import CapValue
 from ...gossip.values.member import Address
 from ...placement.index.view import View
 from ...placement.nodes.node_record import NodeRecord
-from ...placement.rules.chance import request_seed
+from ...placement.rules.hashing import request_seed
 from ..api.answers import SEED_BITS
 from ..api.caller import Caller
 from ..api.metrics.metric import Family, read_all

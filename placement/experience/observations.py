@@ -7,7 +7,6 @@ seconds of the clock that `ClusterState.epoch` defines; 0 is an unknown time.
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Mapping
-from types import MappingProxyType
 
 import attrs
 
@@ -137,7 +136,7 @@ class Observations:
     __slots__ = ("_by_key",)
 
     def __init__(self, observations: Iterable[Observation] = ()) -> None:
-        self._by_key = _bounded(_merged({}, observations))
+        self._by_key = _merge({}, observations)
 
     def __len__(self) -> int:
         return len(self._by_key)
@@ -152,7 +151,7 @@ class Observations:
     def merged(self, others: Iterable[Observation]) -> Observations:
         """Returns a copy with `others` added. Observations with the same scope are combined."""
         both = Observations()
-        both._by_key = _bounded(_merged(self._by_key.copy(), others))
+        both._by_key = _merge(self._by_key.copy(), others)
         return both
 
     def get(self, scope: ObservationScope) -> Observation | None:
@@ -160,29 +159,23 @@ class Observations:
 
     def fresh_by_node(self, shape: tuple[str, str, str, str], now: float) -> Mapping[str, Observation]:
         """Returns the fresh observations with this `ObservationScope.shape`, by `NodeFacts.key` in lower case."""
-        found = {key[0]: seen for key, seen in self._by_key.items() if key[1:] == shape and seen.is_fresh(now)}
-        return MappingProxyType(found)
+        return {key[0]: run for key, run in self._by_key.items() if key[1:] == shape and run.is_fresh(now)}
 
     def pruned(self, now: float) -> Observations:
         """Returns the observations that are fresh at `now`."""
-        return Observations(seen for seen in self if seen.is_fresh(now))
+        return Observations(run for run in self if run.is_fresh(now))
 
     def newest(self) -> tuple[Observation, ...]:
         """Returns the observations, the latest first."""
-        return tuple(sorted(self, key=lambda seen: (-seen.observed_at, seen.scope.key)))
+        return tuple(sorted(self, key=lambda run: (-run.observed_at, run.scope.key)))
 
 
-def _merged(by_key: dict[ScopeKey, Observation], others: Iterable[Observation]) -> dict[ScopeKey, Observation]:
-    """Adds `others` to `by_key` in place, combining observations with the same scope. Returns `by_key`."""
+def _merge(by_key: dict[ScopeKey, Observation], others: Iterable[Observation]) -> dict[ScopeKey, Observation]:
+    """Adds `others` to `by_key`, combining those with the same scope. Returns the newest `MAX_OBSERVATIONS`."""
     for observation in others:
         key = observation.scope.key
-        held = by_key.get(key)
-        by_key[key] = observation if held is None else held.merged(observation)
-    return by_key
-
-
-def _bounded(by_key: dict[ScopeKey, Observation]) -> dict[ScopeKey, Observation]:
+        earlier = by_key.get(key)
+        by_key[key] = observation if earlier is None else earlier.merged(observation)
     if len(by_key) <= MAX_OBSERVATIONS:
         return by_key
-    kept = sorted(by_key.items(), key=lambda item: item[1].observed_at)[-MAX_OBSERVATIONS:]
-    return dict(kept)
+    return dict(sorted(by_key.items(), key=lambda item: item[1].observed_at)[-MAX_OBSERVATIONS:])

@@ -17,7 +17,7 @@ from ..find import find_suitable_nodes, query_situation, suitable_in_order
 from ..index.view import Ages, View, ages_of
 from ..nodes.derive import facts_of
 from ..nodes.facts import NodeFacts
-from ..nodes.node_record import Tier, tier_of
+from ..nodes.node_record import Tier
 from ..placing import place
 from ..request.options import NO_OPTIONS, Options
 from ..request.policy import Policy
@@ -25,7 +25,7 @@ from ..request.task import Task
 from ..rules.filter import Filtered, Reason, filter_candidates, reasons_against
 from ..rules.headroom import headroom
 from ..rules.score import Scorer
-from ..rules.select import Decision, Line
+from ..rules.select import Decision
 from ..rules.situation import Situation, typed_value
 from .feasibility import (
     Item,
@@ -40,7 +40,7 @@ from .feasibility import (
     verdict_of,
     would_fit,
 )
-from .report import decision_lines
+from .report import Line, decision_lines
 from .warnings import has_mistyped_key, likely_mistakes
 
 # Limit of entries in each list, for readability and for the size of a reply.
@@ -218,7 +218,7 @@ def _eligible(nodes: Sequence[NodeFacts], view: View, situation: Situation) -> I
             node=node,
             fit_score=None if situation.query else scorer.score(node),
             headroom_mb=headroom(node, situation.task, reserved),
-            tier=tier_of(node.state, node.vitals_at, situation.now),
+            tier=node.tier(situation.now),
         )
 
 

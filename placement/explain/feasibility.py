@@ -11,9 +11,8 @@ import attrs
 
 from ...capabilities.requirement.failing import FailingTerm
 from ...capabilities.requirement.terms import Devices, MaxInt, MinInt
-from ..nodes import memory_budget as memory
-from ..nodes.facts import NodeFacts, Status
-from ..nodes.node_record import Tier, tier_of
+from ..nodes.facts import NodeFacts, Status, allocatable_if_idle
+from ..nodes.node_record import Tier
 from ..rules.filter import Reason, ReasonKind
 from ..rules.situation import Situation
 from ..rules.spread import take
@@ -80,7 +79,7 @@ def node_verdict(node: NodeFacts, reasons: Iterable[Reason], situation: Situatio
         return Verdict.UNKNOWN
     if any(reason.kind in _NEVER or _exceeds(node, reason) for reason in reasons):
         return Verdict.INFEASIBLE
-    fresh = node.vitals_at is None or tier_of(node.state, node.vitals_at, situation.now) is not Tier.STALE
+    fresh = node.vitals_at is None or node.tier(situation.now) is not Tier.STALE
     return Verdict.BUSY if fresh else Verdict.UNKNOWN
 
 
@@ -89,7 +88,7 @@ def _exceeds(node: NodeFacts, reason: Reason) -> bool:
     if reason.kind not in _AMOUNTS or node.resources is None or not isinstance(reason.wanted, int):
         return False
     total = node.resources.ram_total_mb
-    return total > 0 and reason.wanted > memory.reservable(total, total, node.system_reserve_mb)
+    return total > 0 and reason.wanted > allocatable_if_idle(total, 0, node.system_reserve_mb)
 
 
 @attrs.frozen

@@ -5,28 +5,38 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator
 from itertools import islice
 
+import attrs
+
 from ..nodes.facts import NodeFacts, Resources, Status
 from ..nodes.node_record import USUAL_WEIGHT, Tier
 from ..request import task as tasks
-from ..rules.backends import resident
 from ..rules.filter import Reason, ReasonKind
+from ..rules.rank_keys import resident
 from ..rules.score import label_of
-from ..rules.select import Decision, Line
+from ..rules.select import Decision
 from .wording import gib, reason_text
 
 # Number of resident models that a line names. The others are counted.
 _MODELS_NAMED = 3
 
 
-def decision_lines(decision: Decision, most: int | None = None) -> tuple[Line, ...]:
-    """Returns the reasons for the chosen node, or against each node when none was chosen. `most`: limit of lines."""
+@attrs.frozen
+class Line:
+    """One statement about a decision: a constant kind for programs, a sentence for people."""
+
+    kind: str
+    text: str
+
+
+def decision_lines(decision: Decision, limit: int | None = None) -> tuple[Line, ...]:
+    """Returns the reasons for the chosen node, or against each node when none was chosen. `limit`: limit of lines."""
     node = decision.node
-    return tuple(islice(_failure(decision) if node is None else _success(decision, node), most))
+    return tuple(islice(_failure(decision) if node is None else _success(decision, node), limit))
 
 
 def _success(decision: Decision, node: NodeFacts) -> Iterator[Line]:
     yield from _about_task(decision)
-    yield from _about_trust(decision, node)
+    yield from _about_freshness(decision, node)
     task = decision.situation.task
     if node.is_local and tasks.OLLAMA in task.lower_tools:
         yield Line("ollama_on_local", "ollama is on the deciding node")
@@ -41,9 +51,9 @@ def _success(decision: Decision, node: NodeFacts) -> Iterator[Line]:
     yield Line("locality", "on the deciding node" if node.is_local else "on another node")
     if node.resources is not None:
         yield from _about_resources(node, node.resources)
-    found = [tool for tool in task.required_tools if node.has_tool(tool)]
-    if found:
-        yield Line("tools", "has " + ", ".join(_versioned(node, tool) for tool in found))
+    tools = [tool for tool in task.required_tools if node.has_tool(tool)]
+    if tools:
+        yield Line("tools", "has " + ", ".join(_versioned(node, tool) for tool in tools))
     yield from _against_others(decision, node)
     failure = decision.situation.failure(node)
     if failure is not None and not failure.is_blocking:
@@ -58,7 +68,7 @@ def _about_task(decision: Decision) -> Iterator[Line]:
         yield Line("workload_class", f"work of class {workload}")
 
 
-def _about_trust(decision: Decision, node: NodeFacts) -> Iterator[Line]:
+def _about_freshness(decision: Decision, node: NodeFacts) -> Iterator[Line]:
     """Yields a warning if the information about the chosen node is old or doubtful.
 
     Facts without a record exist only in tests.
@@ -89,16 +99,16 @@ def _about_context(decision: Decision, node: NodeFacts) -> Iterator[Line]:
 
 
 def _about_experience(decision: Decision, node: NodeFacts) -> Iterator[Line]:
-    seen = decision.situation.observation(node)
-    if seen is not None:
-        outcome = "" if seen.success else ", the last one failed"
-        peak = f", peak {gib(seen.peak_ram_mb)}" if seen.peak_ram_mb > 0 else ""
-        yield Line("observation_summary", f"{seen.samples} runs here, {seen.wall_ms} ms{peak}{outcome}")
+    run = decision.situation.observation(node)
+    if run is not None:
+        outcome = "" if run.success else ", the last one failed"
+        peak = f", peak {gib(run.peak_ram_mb)}" if run.peak_ram_mb > 0 else ""
+        yield Line("observation_summary", f"{run.samples} runs here, {run.wall_ms} ms{peak}{outcome}")
     runtime = decision.situation.task.wanted_runtime
-    models = [model for model in node.resident_models if runtime and model.engine.lower() == runtime]
-    if models:
+    if models := resident(node, runtime):
         named = ", ".join(model.name for model in models[:_MODELS_NAMED])
-        yield Line("resident_models", f"{runtime} holds {named}" + _more(len(models) - _MODELS_NAMED))
+        more = f" and {len(models) - _MODELS_NAMED} more" if len(models) > _MODELS_NAMED else ""
+        yield Line("resident_models", f"{runtime} holds {named}{more}")
 
 
 def _about_resources(node: NodeFacts, have: Resources) -> Iterator[Line]:
@@ -128,7 +138,7 @@ def _against_others(decision: Decision, node: NodeFacts) -> Iterator[Line]:
     if decision.ranking.ran_better(node, other):
         yield Line("versus_runner_up_observation", "earlier runs went better here than on the runner-up")
     runtime = decision.situation.task.wanted_runtime
-    if resident(node, runtime) > resident(other, runtime):
+    if len(resident(node, runtime)) > len(resident(other, runtime)):
         yield Line("versus_runner_up_resident", "more of the engine's models are resident than on the runner-up")
     if node.reserved_mb < other.reserved_mb:
         yield Line("versus_runner_up_share", "has fewer reservations than the runner-up")
@@ -170,7 +180,3 @@ def _hints(decision: Decision) -> Iterator[Line]:
         yield Line("hint_turboquant", "verified TurboQuant lowers the memory for long contexts to a sixth")
     if task.min_free_ram_mb >= tasks.HEAVY_FLOOR_MB:
         yield Line("hint_small_models", "a smaller model or a shorter context needs less free memory")
-
-
-def _more(count: int) -> str:
-    return f" and {count} more" if count > 0 else ""

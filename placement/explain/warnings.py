@@ -14,7 +14,7 @@ from ...capabilities.values.labels import lookup, nearest
 from ..index.view import View
 from ..request.errors import UnknownNode
 from ..request.options import NO_OPTIONS, Options
-from ..rules.backends import BACKENDS
+from ..request.task import BACKENDS
 
 
 def likely_mistakes(

@@ -12,9 +12,16 @@ from itertools import chain, repeat
 
 import attrs
 
-from ..nodes import memory_budget
 from ..nodes.derive import facts_of, inventory_of, resources_of, tools_of
-from ..nodes.facts import HardwareKind, NodeFacts, allocatable_if_idle, as_in_labels, in_lower_case, kind_of
+from ..nodes.facts import (
+    HardwareKind,
+    NodeFacts,
+    allocatable,
+    allocatable_if_idle,
+    as_in_labels,
+    in_lower_case,
+    kind_of,
+)
 from ..nodes.node_record import USUAL_WEIGHT, NodeRecord
 from ..request.policy import FilterPolicy, ScorePolicy
 from ..request.task import OLLAMA, Task
@@ -48,7 +55,7 @@ class Candidate:
         points = at_best = 0
         if have is not None:
             total, system = inventory.total_mb, inventory.system_reserve_mb
-            free = memory_budget.allocatable(total, have.ram_free_mb, reserved, system)
+            free = allocatable(total, have.ram_free_mb, reserved, system)
             at_best = free if have.free_known else allocatable_if_idle(total, reserved, system)
             points = node_points(record, have, free, ScorePolicy.weighted, is_local=record.node_id == here)
         self.record: NodeRecord = record

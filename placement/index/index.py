@@ -26,6 +26,7 @@ from typing import TYPE_CHECKING, Any
 
 import attrs
 
+from ...capabilities.requirement.requirement import PlacementRequirement
 from ..nodes.node_record import STALE_AFTER_SECONDS, NodeRecord, NodeState
 from .bits import mask_where, with_bit
 from .facets import Facets
@@ -119,6 +120,13 @@ class Index:
         if not blocks or blocks[0][0][0] >= limit:  # even the oldest are fresh
             return self.timed
         return self.timed & ~self.by_age.before((limit,))
+
+    def preselected(self, requirement: PlacementRequirement | None) -> tuple[int, bool]:
+        """Returns the nodes that take work and may satisfy the requirement, and True if all certainly do."""
+        if requirement is None or not requirement.constraints:
+            return self.present & self.schedulable, True
+        satisfying, exact = self.facets.satisfying(requirement)
+        return self.present & self.schedulable & satisfying, exact
 
     def tiers(self, mask: int, fresh: int) -> tuple[int, int, int]:
         """Splits `mask` into the bitsets of fresh, stale and suspect nodes. `fresh`: the result of `fresh()`."""

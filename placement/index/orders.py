@@ -17,10 +17,10 @@ from collections.abc import Sequence
 
 import attrs
 
-from ..nodes import memory_budget as memory
 from ..nodes.derive import inventory_of
+from ..nodes.facts import allocatable
 from ..nodes.node_record import USUAL_WEIGHT, NodeRecord
-from ..rules.chance import rendezvous, word
+from ..rules.hashing import rendezvous, text_hash
 from .slots import Slots
 from .sorted_blocks import SortEntry
 
@@ -50,8 +50,8 @@ def load_eighths(record: NodeRecord) -> int:
 def load_order(record: NodeRecord) -> tuple[int, int, int, str, str]:
     """Returns the sort key within a tier: least loaded, greatest weight, most GiB for new work, name, id."""
     free = None if record.vitals is None else record.vitals.ram_available_mb
-    allocatable = memory.allocatable(inventory_of(record.capabilities).total_mb, free or 0, record.reserved)
-    return load_eighths(record), -record.weight, -(allocatable // _MIB_PER_GIB), record.name, record.node_id
+    for_work = allocatable(inventory_of(record.capabilities).total_mb, free or 0, record.reserved)
+    return load_eighths(record), -record.weight, -(for_work // _MIB_PER_GIB), record.name, record.node_id
 
 
 @attrs.frozen
@@ -78,7 +78,7 @@ class KeyOrders:
 
     def slots(self, key: str, mask: int, indexed_nodes: Slots[IndexedNode]) -> Sequence[int]:
         """Returns the slots in `mask` in rendezvous-hash order for `key`. `indexed_nodes` must be up to date."""
-        number = word(key)
+        number = text_hash(key)
         order = self._orders.get((number, mask))
         if order is None:
             ranked = sorted(

@@ -26,14 +26,13 @@ from .facts import (
     Status,
     TurboQuant,
 )
-from .node_record import Engines, NodeRecord, NodeState, NodeVitals
+from .node_record import Engines, NodeRecord, NodeVitals
 
 _TOOL = "tool_"
 _INTERFACES = {"nvidia": ("cuda",), "amd": ("rocm",), "apple": ("metal",)}
 
 _NO_VITALS = NodeVitals()
 _NO_ENGINES = Engines()
-_STATUS = {state: Status.UNREACHABLE if state.is_gone else Status.COMPLETE for state in NodeState}
 _OLLAMA = {(has, runs): Ollama(installed=has, running=runs) for has in (False, True) for runs in (False, True)}
 
 
@@ -85,14 +84,14 @@ def inventory_of(have: NodeCapabilities | None) -> Inventory:
 def facts_of(record: NodeRecord, here: str) -> NodeFacts:
     """Returns the facts of a node as seen from the deciding node `here` (a node id)."""
     inventory, engines = inventory_of(record.capabilities), record.engines or _NO_ENGINES
-    tools, resources = tools_of(record, inventory), resources_of(record, inventory)
+    tools = tools_of(record, inventory)
     # Positional arguments are faster, here and in `resources_of`: Python passes more than 15 keywords through a dict.
     return NodeFacts(
         record.name or record.node_id,
         record.node_id,
-        _STATUS[record.state] if resources is not None else _status_without_record(record),
+        _status(record),
         record.node_id == here,
-        resources,
+        resources_of(record, inventory),
         record.reserved,
         inventory.system_reserve_mb,
         tools,
@@ -111,9 +110,11 @@ def facts_of(record: NodeRecord, here: str) -> NodeFacts:
     )
 
 
-def _status_without_record(record: NodeRecord) -> Status:
+def _status(record: NodeRecord) -> Status:
     if record.state.is_gone:
         return Status.UNREACHABLE
+    if record.capabilities is not None:
+        return Status.COMPLETE
     return Status.PARTIAL if record.error is None else Status.ERROR
 
 
@@ -127,29 +128,29 @@ def resources_of(record: NodeRecord, inventory: Inventory) -> Resources | None:
     """Returns the hardware and load of a node; None if its capabilities are unknown."""
     if record.capabilities is None:
         return None
-    now = record.vitals or _NO_VITALS
-    some = now.psi_memory_some_avg10_centi
+    vitals = record.vitals or _NO_VITALS
+    some = vitals.psi_memory_some_avg10_centi
     stall = (some or 0) / 100
-    source = DARWIN_PRESSURE if inventory.is_darwin and now.pressure is not None else ""
+    source = DARWIN_PRESSURE if inventory.is_darwin and vitals.pressure is not None else ""
     # A fraction of a core can still run a task.
     cores = (inventory.usable_milli // 1000 or 1) if inventory.usable_milli > 0 else 0
     return Resources(
         cores,
         inventory.total_mb,
-        now.ram_available_mb or 0,
-        now.ram_available_mb is not None,
-        now.pressure or pressure_level(some) or "",
+        vitals.ram_available_mb or 0,
+        vitals.ram_available_mb is not None,
+        vitals.pressure or pressure_level(some) or "",
         source if some is None else LINUX_PSI,
         stall,
         stall,
-        (now.psi_memory_full_avg10_centi or 0) / 100,
+        (vitals.psi_memory_full_avg10_centi or 0) / 100,
         inventory.memory_topology,
         inventory.memory_class,
-        (now.load1_centi or 0) / 100,
+        (vitals.load1_centi or 0) / 100,
         inventory.storage_class,
-        now.battery_percent,
-        now.power_source,
-        now.thermal_state or "",
+        vitals.battery_percent,
+        vitals.power_source,
+        vitals.thermal_state or "",
         inventory.gpus,
     )
 

@@ -14,8 +14,7 @@ import attrs
 
 from ...capabilities.record.record import NodeCapabilities
 from ...capabilities.values.labels import tool_label
-from . import memory_budget as memory
-from .node_record import USUAL_WEIGHT, NodeRecord, NodeState, ResidentModel, Schedulable
+from .node_record import USUAL_WEIGHT, NodeRecord, NodeState, ResidentModel, Schedulable, Tier, tier_of
 
 UNIFIED = "unified"
 """Memory topology where GPU and CPU share the memory."""
@@ -23,6 +22,9 @@ UNIFIED = "unified"
 # Sources of the memory pressure.
 LINUX_PSI = "linux-psi"
 DARWIN_PRESSURE = "darwin-vm-pressure"
+
+# MiB reserved for the system, on nodes without the label `system_reserve_mb`.
+SYSTEM_RESERVE_MB = 1024
 
 NO_SHORTAGE_MB = 1 << 40
 """Free MiB assumed for a node whose total and free memory are unknown."""
@@ -96,24 +98,21 @@ class Resources(NamedTuple):
     gpus: tuple[Gpu, ...] = ()
 
 
-def _allocatable(node: NodeFacts) -> int:
-    have = node.resources
-    if have is None:
-        return 0
-    if node.allocatable_mb_cached > 0:
-        return node.allocatable_mb_cached
-    return memory.allocatable(have.ram_total_mb, have.ram_free_mb, node.reserved_mb, node.system_reserve_mb)
+def allocatable(total_mb: int, free_mb: int, reserved_mb: int, override_mb: int = 0) -> int:
+    """Returns the MiB for new work: min(free, total - system reserve) - reserved, and at least 0.
 
-
-def _allocatable_at_best(node: NodeFacts) -> int:
-    if node.resources is None or node.resources.free_known or node.allocatable_mb_cached > 0:
-        return node.allocatable_mb
-    return allocatable_if_idle(node.resources.ram_total_mb, node.reserved_mb, node.system_reserve_mb)
+    A positive `override_mb` replaces the default system reserve. A total of 0 means unknown, and sets no limit.
+    """
+    for_work = total_mb - (override_mb if override_mb > 0 else SYSTEM_RESERVE_MB)
+    available = for_work if total_mb > 0 and for_work < free_mb else free_mb
+    if reserved_mb > 0:
+        available -= reserved_mb
+    return available if available > 0 else 0
 
 
 def allocatable_if_idle(total_mb: int, reserved_mb: int, system_reserve_mb: int) -> int:
     """Returns the MiB for new work when all memory counts as free."""
-    return memory.allocatable(total_mb, total_mb, reserved_mb, system_reserve_mb) if total_mb > 0 else NO_SHORTAGE_MB
+    return allocatable(total_mb, total_mb, reserved_mb, system_reserve_mb) if total_mb > 0 else NO_SHORTAGE_MB
 
 
 @attrs.frozen(eq=False)
@@ -140,10 +139,6 @@ def kind_of(have: Resources | None, turboquant: TurboQuant | None) -> HardwareKi
     return _shared(have.gpus, have.memory_topology, have.memory_class, have.storage_class, turboquant)
 
 
-def _hardware_kind(node: NodeFacts) -> HardwareKind:
-    return kind_of(node.resources, node.turboquant)
-
-
 @functools.lru_cache(MACHINE_KINDS)
 def in_lower_case(tools: tuple[str, ...]) -> frozenset[str]:
     """Returns the names in lower case. Machines with the same tools share one set."""
@@ -156,17 +151,12 @@ def as_in_labels(tool: str) -> str:
     return tool_label(tool).removeprefix("tool_")
 
 
-def _lower_tools(node: NodeFacts) -> frozenset[str]:
-    return in_lower_case(node.tools)
-
-
 # Without slots, because a frozen class with slots makes a call to set each field.
 @attrs.frozen(slots=False)
 class NodeFacts:
     """A node as filter, rank and score see it.
 
-    The last fields are computed once from the others. Requirements are checked against `record`; facts without a record
-    satisfy only an empty requirement.
+    Requirements are checked against `record`; facts without a record satisfy only an empty requirement.
     """
 
     name: str
@@ -192,14 +182,30 @@ class NodeFacts:
     vitals_at: float | None = None
     record: NodeRecord | None = attrs.field(default=None, eq=False, repr=False)
 
-    allocatable_mb: int = attrs.field(init=False, default=attrs.Factory(_allocatable, takes_self=True))
-    """MiB that new work can get: the first documented rank key."""
-    allocatable_at_best_mb: int = attrs.field(init=False, default=attrs.Factory(_allocatable_at_best, takes_self=True))
-    """MiB that the filter assumes for new work. When free memory is unknown, all memory counts as free."""
-    hardware_kind: HardwareKind = attrs.field(
-        init=False, eq=False, repr=False, default=attrs.Factory(_hardware_kind, takes_self=True)
-    )
-    lower_tools: frozenset[str] = attrs.field(init=False, default=attrs.Factory(_lower_tools, takes_self=True))
+    @functools.cached_property
+    def allocatable_mb(self) -> int:
+        """MiB that new work can get: the first documented rank key."""
+        have = self.resources
+        if have is None:
+            return 0
+        if self.allocatable_mb_cached > 0:
+            return self.allocatable_mb_cached
+        return allocatable(have.ram_total_mb, have.ram_free_mb, self.reserved_mb, self.system_reserve_mb)
+
+    @property
+    def allocatable_at_best_mb(self) -> int:
+        """MiB that the filter assumes for new work. When free memory is unknown, all memory counts as free."""
+        if self.resources is None or self.resources.free_known or self.allocatable_mb_cached > 0:
+            return self.allocatable_mb
+        return allocatable_if_idle(self.resources.ram_total_mb, self.reserved_mb, self.system_reserve_mb)
+
+    @functools.cached_property
+    def hardware_kind(self) -> HardwareKind:
+        return kind_of(self.resources, self.turboquant)
+
+    @functools.cached_property
+    def lower_tools(self) -> frozenset[str]:
+        return in_lower_case(self.tools)
 
     @property
     def key(self) -> str:
@@ -217,9 +223,10 @@ class NodeFacts:
 
     @property
     def reservable_mb(self) -> int:
+        """MiB that would be allocatable if the node had no reservations."""
         if self.resources is None:
             return 0
-        return memory.reservable(self.resources.ram_total_mb, self.resources.ram_free_mb, self.system_reserve_mb)
+        return allocatable(self.resources.ram_total_mb, self.resources.ram_free_mb, 0, self.system_reserve_mb)
 
     @property
     def turboquant_supported(self) -> bool:
@@ -241,6 +248,9 @@ class NodeFacts:
     def apple_ready(self) -> bool:
         model = self.apple
         return model is not None and model.available and model.verified and self.has_tool("apple-foundation-models")
+
+    def tier(self, now: float) -> Tier:
+        return tier_of(self.state, self.vitals_at, now)
 
     def has_tool(self, tool: str) -> bool:
         """Returns True if the node lists the tool, ignoring case.

@@ -29,7 +29,7 @@ class Runtime:
     slots: int | None = None
 
 
-def meant(runtimes: Iterable[Runtime], key: str) -> tuple[Runtime, ...]:
+def matching_runtimes(runtimes: Iterable[Runtime], key: str) -> tuple[Runtime, ...]:
     """Returns the instances that match a key such as `runtime/ray/actor/Resizer`; none for any other key."""
     asked = read_runtime_key(key)
     if asked is None:

@@ -94,7 +94,7 @@ class Options:
     the best one by at most this much. The unit is points of the fit score (placement) or eighths of a CPU's load
     (find). `fallbacks`: other requirements to try in order when no node fits. `seed`: decides between equal nodes and
     in random picks; 0 gives the same order on all nodes. `key`: the identity of the work, such as an actor's id; it
-    orders the nodes by `rules.chance.rendezvous`, not by load.
+    orders the nodes by `rules.hashing.rendezvous`, not by load.
 
     An id can be shortened to a prefix (see `nodes.naming`).
     """

@@ -18,6 +18,8 @@ OLLAMA = "ollama"
 LLAMA_SERVER = "llama-server"
 LLAMA_CPP = "llama.cpp"
 MLX = "mlx"
+# Common names of backends. A task may prefer others too.
+BACKENDS = (MLX, LLAMA_CPP, OLLAMA, APPLE_TOOL, "cuda", "rocm", "metal")
 
 UNKNOWN_CLASS = "unknown"
 LOCAL_LLM = "local-llm-inference"

@@ -14,7 +14,7 @@ import attrs
 
 from ..experience.failures import FailureRecord
 from ..nodes.facts import DARWIN_PRESSURE, LINUX_PSI, NodeFacts, Resources, Status
-from ..nodes.judged import judged_by
+from ..nodes.node_labels import capabilities_for
 from ..nodes.node_record import NO_NOTE, NodeRecord, NodeState, Schedulable
 from ..request.policy import FilterPolicy
 from ..request.task import OLLAMA
@@ -162,7 +162,7 @@ def standing_against(node: NodeRecord | NodeFacts, situation: Situation) -> list
     requirement = situation.task.requirement
     record = node.capabilities
     if requirement is not None:
-        checked = judged_by(node, requirement, situation.now) if requirement.node_keys else record
+        checked = capabilities_for(node, requirement, situation.now) if requirement.node_keys else record
         if failing := requirement.check(checked):
             reasons.append(Reason(ReasonKind.CONSTRAINT, None, None, failing))
     if situation.options.avoid and situation.avoids(node):

@@ -13,13 +13,12 @@ from collections.abc import Sequence
 
 from ..nodes.facts import NodeFacts
 from ..request.options import Pick
-from .chance import mixed
+from .hashing import mix
 from .rank import Ranking
 from .spread import SpreadState, take
 
 # `spread` picks at random from the best fifth of the nodes.
 _FIFTH = 5
-_key = operator.attrgetter("key")
 
 
 def pick_nodes(ranking: Ranking) -> tuple[NodeFacts, ...]:
@@ -28,13 +27,15 @@ def pick_nodes(ranking: Ranking) -> tuple[NodeFacts, ...]:
     if len(ranking.candidates) < options.count:
         return ()
     if options.count == 1 and options.spread is None:
-        return (_one(ranking, ranking.candidates, 0),)
+        return (_pick_one(ranking, ranking.candidates, 0),)
     if options.pick is Pick.BEST:
-        return take(ranking.sorted_with_local(), ranking.situation)
-    return _several(ranking)
+        ordered = ranking.sorted()
+        first = ranking.local_over(ordered[0])
+        return take([first, *(node for node in ordered if node is not first)], ranking.situation)
+    return _pick_several(ranking)
 
 
-def _one(ranking: Ranking, among: Sequence[NodeFacts], turn: int) -> NodeFacts:
+def _pick_one(ranking: Ranking, among: Sequence[NodeFacts], turn: int) -> NodeFacts:
     """Picks one node as `options.pick` says. `turn` makes the random choices within one call differ."""
     options = ranking.situation.options
     match options.pick:
@@ -42,34 +43,34 @@ def _one(ranking: Ranking, among: Sequence[NodeFacts], turn: int) -> NodeFacts:
             chosen = ranking.best(among)
         case Pick.TWO_CHOICES:
             # Sorted by id, because the order in the view depends on when nodes were added.
-            by_id = sorted(among, key=_key)
-            chosen = ranking.best([by_id[at] for at in _two(options.seed, turn, len(by_id))])
+            by_id = sorted(among, key=operator.attrgetter("key"))
+            chosen = ranking.best([by_id[at] for at in _two_indices(options.seed, turn, len(by_id))])
         case Pick.SPREAD:
             ranked = ranking.sorted(among)
-            chosen = ranked[mixed(options.seed, turn) % math.ceil(len(ranked) / _FIFTH)]
+            chosen = ranked[mix(options.seed, turn) % math.ceil(len(ranked) / _FIFTH)]
     return ranking.local_over(chosen) if len(among) == len(ranking.candidates) else chosen
 
 
-def _two(seed: int, turn: int, count: int) -> tuple[int, ...]:
+def _two_indices(seed: int, turn: int, count: int) -> tuple[int, ...]:
     """Returns two different pseudo-random indices below `count`; only index 0 if `count` is 1."""
     if count == 1:
         return (0,)
-    first = mixed(seed, 2 * turn) % count
-    second = mixed(seed, 2 * turn + 1) % (count - 1)
+    first = mix(seed, 2 * turn) % count
+    second = mix(seed, 2 * turn + 1) % (count - 1)
     return first, second + (second >= first)
 
 
-def _several(ranking: Ranking) -> tuple[NodeFacts, ...]:
+def _pick_several(ranking: Ranking) -> tuple[NodeFacts, ...]:
     """Picks `options.count` nodes one by one, each among the nodes that spread and anti-affinity still allow."""
     left = list(ranking.candidates)
     state = SpreadState(left, ranking.situation)
     taken: list[NodeFacts] = []
     for turn in range(ranking.situation.options.count):
-        open_to = [node for node in left if state.allows(node)]
-        if not open_to:
+        allowed = [node for node in left if state.allows(node)]
+        if not allowed:
             # The random choices left no valid node. A set in rank order may still exist.
             return take(ranking.sorted(), ranking.situation)
-        node = _one(ranking, open_to, turn)
+        node = _pick_one(ranking, allowed, turn)
         state.add(node)
         taken.append(node)
         left = [other for other in left if other is not node]

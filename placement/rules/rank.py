@@ -1,48 +1,22 @@
-"""Ranks nodes for a task by a list of named keys; the first key that differs decides.
-
-`RankPolicy.exact` uses the documented order; `banded` compares the fit score first. A key maps a node to a value, and
-smaller is better. Together the keys are a total order, so the input order does not matter.
-
-An observation with an unknown peak comes after one with a known peak. Skipping this comparison would not be
-transitive, so the order would depend on the input.
-"""
+"""Orders the candidates of a placement by their rank keys (see `rank_keys`), and finds the best without sorting."""
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
+from functools import cached_property
 from itertools import islice
 from typing import Any, NamedTuple, Protocol
 
-import attrs
-
-from ...capabilities.values.levels import PRESSURES
-from ..experience.observations import Observation
 from ..nodes.facts import NodeFacts
-from ..nodes.judged import meets
-from ..nodes.node_record import tier_of
-from .backends import backend_rank, resident, warmth
-from .chance import mixed, node_word, rendezvous, word
-from .headroom import headroom, reserved_by_all
+from .headroom import reserved_by_all
+from .rank_keys import RankKey, observation_keys, rank_keys
 from .score import Scorer
 from .situation import Situation
 
-KeyFunction = Callable[[NodeFacts], int | float | str]
-
-_PRESSURE = {level: rank for rank, level in enumerate(PRESSURES)}
-_UNKNOWN_PRESSURE = len(PRESSURES)
-_UNKNOWN_PEAK = 1 << 62
 # Limit of nodes to fetch from `Leaders`, group by group. For more, it is faster to score all candidates once.
 _FEW = 100
 # Number of tie-breaking keys at the end of every order: the seeded hash or the name, then the node id.
 _TIE_BREAKERS = 2
-
-
-@attrs.frozen
-class RankKey:
-    """One key of the order; smaller is better."""
-
-    name: str
-    of: KeyFunction
 
 
 class _Winner(NamedTuple):
@@ -76,26 +50,18 @@ class Leaders(Protocol):
 class Ranking:
     """Orders a set of candidates for one placement call, by comparing their rank keys."""
 
-    __slots__ = ("_leaders", "_reserved", "_winner", "candidates", "keys", "scorer", "situation")
-
     def __init__(self, candidates: Sequence[NodeFacts], situation: Situation, leaders: Leaders | None = None) -> None:
         self.candidates: Sequence[NodeFacts] = candidates
         self.situation: Situation = situation
         self._leaders = leaders
         self.scorer: Scorer = Scorer(situation, situation.policy.score)
-        self._reserved: int | None = None
         self._winner: _Winner | None = None
-        self.keys: tuple[RankKey, ...] = self._keys()
+        self.keys: tuple[RankKey, ...] = tuple(rank_keys(situation, self.scorer, lambda: self.reserved_total_mb))
 
-    @property
+    @cached_property
     def reserved_total_mb(self) -> int:
         """MiB reserved on all candidates, summed when a key needs it."""
-        if self._reserved is None:
-            self._reserved = reserved_by_all(self.candidates) if self._leaders is None else self._leaders.reserved_mb()
-        return self._reserved
-
-    def headroom(self, node: NodeFacts) -> int:
-        return headroom(node, self.situation.task, self.reserved_total_mb)
+        return reserved_by_all(self.candidates) if self._leaders is None else self._leaders.reserved_mb()
 
     def sorted(self, among: Sequence[NodeFacts] | None = None) -> list[NodeFacts]:
         """Returns the candidates, or some of them, best first."""
@@ -105,10 +71,10 @@ class Ranking:
         """Returns the best `count` candidates in order. With `Leaders`, a small count needs no full scoring."""
         if self._leaders is None or count > _FEW:
             return list(islice(self._ordered(self.candidates, 0), count))
-        found: list[NodeFacts] = []
-        while len(found) < min(count, len(self.candidates)):
-            found += islice(self._ordered(*self._leaders.leading(self, found)), count - len(found))
-        return found
+        nodes: list[NodeFacts] = []
+        while len(nodes) < min(count, len(self.candidates)):
+            nodes += islice(self._ordered(*self._leaders.leading(self, nodes)), count - len(nodes))
+        return nodes
 
     def _ordered(self, tied: Sequence[NodeFacts], position: int) -> Iterator[NodeFacts]:
         """Yields the nodes of `tied`, best first, sorting lazily. They must tie on the first `position` keys."""
@@ -165,21 +131,13 @@ class Ranking:
 
     def local_over(self, chosen: NodeFacts) -> NodeFacts:
         """Returns the local node if it is eligible and within `prefer_local` points of `chosen`; else `chosen`."""
-        margin = self.situation.options.prefer_local
+        margin, now = self.situation.options.prefer_local, self.situation.now
         if margin is None or chosen.is_local:
             return chosen
         local = next((node for node in self.candidates if node.is_local), None)
-        if local is None or self._tier(local) > self._tier(chosen):
+        if local is None or local.tier(now) > chosen.tier(now):
             return chosen
         return local if self.scorer.score(local) >= self.scorer.score(chosen) - margin else chosen
-
-    def sorted_with_local(self) -> list[NodeFacts]:
-        """Returns the candidates best first, with the local node moved to the front if `local_over` prefers it."""
-        ordered = self.sorted()
-        if not ordered:
-            return ordered
-        first = self.local_over(ordered[0])
-        return [first, *(node for node in ordered if node is not first)]
 
     def deciding_key(self, better: NodeFacts, worse: NodeFacts) -> str:
         """Returns the name of the first key in which the two nodes differ, or ""."""
@@ -190,84 +148,8 @@ class Ranking:
 
     def ran_better(self, node: NodeFacts, other: NodeFacts) -> bool:
         """Returns True if earlier runs alone would rank the node before the other."""
-        keys = self._observations() if self.situation.observed else ()
+        keys = observation_keys(self.situation)
         return [key.of(node) for key in keys] < [key.of(other) for key in keys]
-
-    def _keys(self) -> tuple[RankKey, ...]:
-        if self.situation.options.key:
-            number = word(self.situation.options.key)
-            home = RankKey("key", lambda node: -rendezvous(number, node.key, node.weight))
-            return home, RankKey("node_id", lambda node: node.node_id)
-        policy = self.situation.policy.rank
-        keys = [RankKey("tier", self._tier)]
-        if self.situation.options.prefer:
-            keys.append(RankKey("prefer", self._prefer))
-        if policy.by_score:
-            keys.append(RankKey("fit_score", lambda node: -self.scorer.score(node)))
-        keys += self._documented(policy.band_mb)
-        if policy.by_score:
-            seed = self.situation.options.seed
-            keys.append(RankKey("hash", lambda node: mixed(seed, node_word(node.key))))
-        else:
-            keys.append(RankKey("name", lambda node: node.name))
-        return (*keys, RankKey("node_id", lambda node: node.node_id))
-
-    def _documented(self, band: int) -> list[RankKey]:
-        """Returns the rank keys that all policies share, from memory to reservations. `band`: MiB per memory step."""
-        task, now = self.situation.task, self.situation.now
-        runtime = task.wanted_runtime
-        keys = [RankKey("allocatable_ram", lambda node: -(node.allocatable_mb // band))]
-        if self.situation.observed:
-            keys += self._observations()
-        if runtime:
-            keys.append(RankKey("resident_models", lambda node: -resident(node, runtime)))
-        if task.preferred_backends:
-            keys.append(RankKey("backend", lambda node: -backend_rank(node, task)))
-        keys.append(RankKey("gpu", self._gpu))
-        keys.append(RankKey("headroom", lambda node: -(self.headroom(node) // band)))
-        if task.prefers_turboquant:
-            keys.append(RankKey("turboquant", _turboquant))
-        if task.wants_unified_memory:
-            keys.append(RankKey("unified_memory", _unified))
-        keys.append(RankKey("pressure", _pressure))
-        if runtime and self.situation.policy.rank.warmth:
-            keys.append(RankKey("warmth", lambda node: -warmth(node, runtime, now)))
-        keys.append(RankKey("reservation_ratio", _reservation_ratio))
-        keys.append(RankKey("reservation_share", self._reservation_share))
-        return keys
-
-    def _tier(self, node: NodeFacts) -> int:
-        return tier_of(node.state, node.vitals_at, self.situation.now)
-
-    def _prefer(self, node: NodeFacts) -> int:
-        preferences, now = self.situation.options.prefer, self.situation.now
-        return -sum(preference.weight for preference in preferences if meets(node, preference.requirement, now))
-
-    def _gpu(self, node: NodeFacts) -> int:
-        return -self.scorer.gpu_points(node.hardware_kind)
-
-    def _reservation_share(self, node: NodeFacts) -> float:
-        return node.reserved_mb / self.reserved_total_mb if node.reserved_mb > 0 else 0.0
-
-    def _observations(self) -> list[RankKey]:
-        """Returns the rank keys for earlier runs: has any, last succeeded, lower memory peaks, faster, more runs."""
-        seen = self.situation.observation
-
-        def key(name: str, value: Callable[[Observation], int], absent: int) -> RankKey:
-            def of(node: NodeFacts) -> int:
-                observation = seen(node)
-                return absent if observation is None else value(observation)
-
-            return RankKey(f"observation_{name}", of)
-
-        return [
-            key("present", lambda _: 0, 1),
-            key("success", lambda run: 0 if run.success else 1, 1),
-            key("peak_ram", lambda run: run.peak_ram_mb or _UNKNOWN_PEAK, 0),
-            key("peak_vram", lambda run: run.peak_vram_mb or _UNKNOWN_PEAK, 0),
-            key("wall", lambda run: run.wall_ms, 0),
-            key("samples", lambda run: -run.samples, 0),
-        ]
 
 
 def _with_value(nodes: Sequence[NodeFacts], values: list[Any], wanted: object) -> Sequence[NodeFacts]:
@@ -280,27 +162,3 @@ def _with_value(nodes: Sequence[NodeFacts], values: list[Any], wanted: object) -
 def rank_candidates(candidates: Iterable[NodeFacts], situation: Situation) -> tuple[NodeFacts, ...]:
     """Returns the nodes, best first. They need not be eligible."""
     return tuple(Ranking(tuple(candidates), situation).sorted())
-
-
-def _turboquant(node: NodeFacts) -> int:
-    return -2 if node.turboquant_verified else -int(node.turboquant_supported)
-
-
-def _unified(node: NodeFacts) -> int:
-    if node.resources is None or not node.unified_memory:
-        return 0
-    return -(1 + max(0, node.resources.memory_class) + int(node.turboquant_verified))
-
-
-def _pressure(node: NodeFacts) -> int:
-    if node.resources is None:
-        return _PRESSURE["high"]
-    return _PRESSURE.get(node.resources.pressure.lower(), _UNKNOWN_PRESSURE)
-
-
-def _reservation_ratio(node: NodeFacts) -> float:
-    """Returns reserved memory divided by reservable memory; 1 if the node has no reservable memory."""
-    if not node.reserved_mb and node.allocatable_mb > 0 >= node.allocatable_mb_cached:
-        return 0.0
-    reservable = node.reservable_mb
-    return node.reserved_mb / reservable if reservable > 0 else 1.0

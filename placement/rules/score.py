@@ -19,18 +19,18 @@ from .headroom import rounded
 from .situation import Situation
 
 BEST = 100
-_MB_PER_POINT, _MOST_RAM = 256, 30
+_MB_PER_POINT, _MAX_RAM = 256, 30
 _PRESSURE = {"none": 25, "low": 20, "medium": 10}
-_MOST_GPU = 25
-_MOST_CORES = 10
+_MAX_GPU = 25
+_MAX_CORES = 10
 _LOCAL = 10
 _FAST_LINK = 15
 _NETWORK = {"direct-lan": 20, "tailscale-direct": -20, "vpn": -20, "relayed": -20}
 # Minimum context tokens, points when verified, points when only announced.
 _TURBOQUANT = ((1_000_000, 25, 10), (256_000, 20, 8), (0, 15, 5))
-_UNIFIED, _MOST_CLASS, _VERIFIED = 8, 8, 2
-_PSI_SHARE, _MOST_PSI = 0.25, 25
-_EASY_LOAD, _LOAD_SCALE, _MOST_LOAD = 1.5, 10, 15
+_UNIFIED, _MAX_CLASS, _VERIFIED = 8, 8, 2
+_PSI_SHARE, _MAX_PSI = 0.25, 25
+_FREE_LOAD, _LOAD_SCALE, _MAX_LOAD = 1.5, 10, 15
 _HDD = 15
 _SOFT_FAILURE = 10
 # Limit of task kinds with cached hardware points. Programs use few kinds; an unbounded cache could fill the memory.
@@ -56,7 +56,7 @@ def compute_task_fit_score(
 
 @functools.lru_cache(_TASK_KINDS)
 def _known_points(*_task_kind: object) -> dict[HardwareKind, tuple[int, int]]:
-    """Returns the shared cache of hardware points. The arguments must cover all that `Scorer._computed` reads."""
+    """Returns the shared cache of hardware points. The arguments must cover all that `Scorer._compute` reads."""
     return {}
 
 
@@ -92,17 +92,17 @@ class Scorer:
 
     def points_of(self, hardware_kind: HardwareKind) -> int:
         """Returns the points that depend on the task and the node's hardware, not on its load."""
-        return (self._kinds.get(hardware_kind) or self._computed(hardware_kind))[0]
+        return (self._kinds.get(hardware_kind) or self._compute(hardware_kind))[0]
 
     def gpu_points(self, hardware_kind: HardwareKind) -> int:
         """Returns the points of the best GPU for the task, without an upper limit; 0 without a GPU."""
-        return (self._kinds.get(hardware_kind) or self._computed(hardware_kind))[1]
+        return (self._kinds.get(hardware_kind) or self._compute(hardware_kind))[1]
 
-    def _computed(self, hardware_kind: HardwareKind) -> tuple[int, int]:
+    def _compute(self, hardware_kind: HardwareKind) -> tuple[int, int]:
         task, policy = self._task, self._policy
         interfaces = [_INTERFACE_OF[name] for name in task.lower_backends if name in _INTERFACE_OF]
         gpu = max([_gpu_points(gpu, interfaces) for gpu in hardware_kind.gpus], default=0)
-        points = min(_MOST_GPU, gpu if policy.weighted_gpu else _MOST_GPU * len(hardware_kind.gpus))
+        points = min(_MAX_GPU, gpu if policy.weighted_gpu else _MAX_GPU * len(hardware_kind.gpus))
         if task.prefers_turboquant:
             points += _turboquant(hardware_kind, task, policy)
         if task.wants_unified_memory:
@@ -115,7 +115,7 @@ class Scorer:
         return points, gpu
 
     @property
-    def unremarkable_points(self) -> int:
+    def default_state_points(self) -> int:
         """The `state_points` (0 or negative) of any node that has no reservations and no failures."""
         return 0 if self._skew is None else -self._skew.penalty_of(0, added=True)
 
@@ -143,7 +143,7 @@ def node_points(
 ) -> int:
     """Returns the points that depend only on the node: memory, pressure, cores, location, load, network."""
     ram, cores = free_mb // _MB_PER_POINT, resources.cpu_cores
-    points = (ram if ram < _MOST_RAM else _MOST_RAM) + (cores if cores < _MOST_CORES else _MOST_CORES)
+    points = (ram if ram < _MAX_RAM else _MAX_RAM) + (cores if cores < _MAX_CORES else _MAX_CORES)
     points += _PRESSURE.get(resources.pressure.lower(), 0)
     if is_local:
         points += _LOCAL
@@ -164,15 +164,15 @@ def _psi(resources: Resources) -> int:
     if pressure <= 0 and resources.pressure_source == LINUX_PSI:
         pressure = resources.stall_avg10
     points = int(_PSI_SHARE * pressure)
-    return points if points < _MOST_PSI else _MOST_PSI
+    return points if points < _MAX_PSI else _MAX_PSI
 
 
 def _load(resources: Resources) -> int:
     """Returns the load penalty: 10 points for each unit of load per core above 1.5, at most 15."""
     if resources.cpu_cores <= 0:
         return 0
-    over = resources.load_1m / resources.cpu_cores - _EASY_LOAD
-    return min(_MOST_LOAD, int(_LOAD_SCALE * over)) if over > 0 else 0
+    over = resources.load_1m / resources.cpu_cores - _FREE_LOAD
+    return min(_MAX_LOAD, int(_LOAD_SCALE * over)) if over > 0 else 0
 
 
 def _turboquant(hardware_kind: HardwareKind, task: Task, policy: ScorePolicy) -> int:
@@ -186,10 +186,10 @@ def _turboquant(hardware_kind: HardwareKind, task: Task, policy: ScorePolicy) ->
 def _unified(hardware_kind: HardwareKind, policy: ScorePolicy) -> int:
     if hardware_kind.memory_topology != UNIFIED:
         return 0
-    points = _UNIFIED + min(_MOST_CLASS, 2 * max(0, hardware_kind.memory_class))
+    points = _UNIFIED + min(_MAX_CLASS, 2 * max(0, hardware_kind.memory_class))
     turboquant = hardware_kind.turboquant
-    proved = turboquant is not None and turboquant.supported and turboquant.verified
-    return points + (_VERIFIED if policy.verified_unified_bonus and proved else 0)
+    verified = turboquant is not None and turboquant.supported and turboquant.verified
+    return points + (_VERIFIED if policy.verified_unified_bonus and verified else 0)
 
 
 def label_of(score: int) -> str:
@@ -205,16 +205,16 @@ def label_of(score: int) -> str:
 # MiB assumed for a task without a memory request.
 _SKEW_DEFAULT_REQUEST_MB = 1024
 _SKEW_SCALE = 30
-_SKEW_LEAST, _SKEW_MOST = 5, 15
+_SKEW_MIN, _SKEW_MAX = 5, 15
 
 
 class Skew:
     """Computes the penalty for making the cluster's reservations more uneven, in constant time per node."""
 
-    __slots__ = ("_known", "_penalties", "_request", "_squares", "_total")
+    __slots__ = ("_penalties", "_request", "_reservations", "_squares", "_total")
 
     def __init__(self, reservations: Mapping[str, int], memory_request_mb: int) -> None:
-        self._known = reservations
+        self._reservations = reservations
         self._request = memory_request_mb if memory_request_mb > 0 else _SKEW_DEFAULT_REQUEST_MB
         self._total = sum(reservations.values())
         self._squares = sum(amount * amount for amount in reservations.values())
@@ -225,8 +225,8 @@ class Skew:
 
         A node that is missing from `reservations` counts with its own `reserved_mb`.
         """
-        held = self._known.get(node.key)
-        return self.penalty_of(node.reserved_mb if held is None else held, added=held is None)
+        amount = self._reservations.get(node.key)
+        return self.penalty_of(node.reserved_mb if amount is None else amount, added=amount is None)
 
     def penalty_of(self, amount: int, *, added: bool) -> int:
         """Returns the penalty for a node with `amount` MiB reserved. `added`: the node is not in `reservations`."""
@@ -236,7 +236,7 @@ class Skew:
         return penalty
 
     def _penalty(self, amount: int, *, added: bool) -> int:
-        count, total, squares = len(self._known), self._total, self._squares
+        count, total, squares = len(self._reservations), self._total, self._squares
         if added:
             count, total, squares = count + 1, total + amount, squares + amount * amount
         more = self._request
@@ -245,7 +245,7 @@ class Skew:
         if after <= before:
             return 0
         grown = (math.sqrt(after) - math.sqrt(before)) / math.sqrt(after)
-        return min(_SKEW_MOST, max(_SKEW_LEAST, rounded(_SKEW_SCALE * grown)))
+        return min(_SKEW_MAX, max(_SKEW_MIN, rounded(_SKEW_SCALE * grown)))
 
 
 # The GPU part of the fit score: only the best GPU of a node counts.
@@ -253,7 +253,7 @@ class Skew:
 _GPU_BASE = 10
 _GPU_PER_BACKEND = 10
 _GPU_MB_PER_POINT = 1024
-_GPU_MOST_VRAM_POINTS = 5
+_GPU_MAX_VRAM_POINTS = 5
 
 # The programming interface that a GPU needs for a backend.
 _INTERFACE_OF = {"cuda": "cuda", "metal": "metal", "mlx": "metal", "rocm": "rocm"}
@@ -264,7 +264,7 @@ def _gpu_points(gpu: Gpu, interfaces: list[str]) -> int:
 
     An Intel GPU without a known interface gets half.
     """
-    points = _GPU_BASE + min(_GPU_MOST_VRAM_POINTS, gpu.vram_mb // _GPU_MB_PER_POINT)
+    points = _GPU_BASE + min(_GPU_MAX_VRAM_POINTS, gpu.vram_mb // _GPU_MB_PER_POINT)
     if interfaces and gpu.capabilities:
         offered = [capability.lower() for capability in gpu.capabilities]
         points += _GPU_PER_BACKEND * sum(1 for interface in interfaces if interface in offered)

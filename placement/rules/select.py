@@ -5,8 +5,6 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Sequence
 from functools import cached_property
 
-import attrs
-
 from ..nodes.facts import NodeFacts
 from ..request.task import OLLAMA, Task
 from .filter import Filtered, filter_candidates
@@ -115,13 +113,16 @@ def select_best_node(nodes: Iterable[NodeFacts], situation: Situation) -> Decisi
     )
 
 
-def decide(situation: Situation, judged: Callable[[Situation], Decision]) -> Decision:
-    """Returns the decision for the first requirement, or for the first fallback that can be met."""
-    first = judged(situation)
+def decide(situation: Situation, evaluate: Callable[[Situation], Decision]) -> Decision:
+    """Returns the decision for the first requirement, or for the first fallback that can be met.
+
+    `evaluate`: returns the decision for one requirement.
+    """
+    first = evaluate(situation)
     if first.ok:
         return first
     for position, requirement in enumerate(situation.options.fallbacks):
-        other = judged(situation.instead(requirement))
+        other = evaluate(situation.instead(requirement))
         if other.ok:
             other.fallback = position
             return other
@@ -139,11 +140,3 @@ def selected_tool(node: NodeFacts, task: Task) -> str:
         if node.has_tool(tool):
             return tool
     return ""
-
-
-@attrs.frozen
-class Line:
-    """One statement about a decision: a constant kind for programs, a sentence for people."""
-
-    kind: str
-    text: str

@@ -8,11 +8,12 @@ from ..experience.failures import FailureRecord
 from ..experience.observations import Observation
 from ..explain.explanation import Eligible, Explanation, Total, WhyNot
 from ..explain.feasibility import NearMiss, Relax, WouldFit
+from ..explain.report import Line
 from ..explain.wording import reason_text
 from ..index.view import Ages
 from ..nodes.facts import NodeFacts
 from ..rules.filter import Reason
-from ..rules.select import Decision, Line
+from ..rules.select import Decision
 
 Plain = dict[str, Any]
 

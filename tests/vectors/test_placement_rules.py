@@ -21,8 +21,7 @@ from shoal.placement.experience.observations import (
     observation_scope_for_requirements,
 )
 from shoal.placement.explain.report import decision_lines
-from shoal.placement.nodes import memory_budget as memory
-from shoal.placement.nodes.facts import AppleModel, Gpu, NodeFacts, Ollama, Resources, TurboQuant
+from shoal.placement.nodes.facts import AppleModel, Gpu, NodeFacts, Ollama, Resources, TurboQuant, allocatable
 from shoal.placement.nodes.node_record import ResidentModel
 from shoal.placement.request.infer_task import infer_requirements
 from shoal.placement.request.model_name import extract_model_name
@@ -246,10 +245,11 @@ def _original_kind(kind):
 def test_memory_model(case):
     given = case["input"]
     total, free, override = given["ram_total_mb"], given["ram_free_mb"], given["system_reserve_mb"]
+    facts = NodeFacts("a", resources=Resources(ram_total_mb=total, ram_free_mb=free), system_reserve_mb=override)
     assert {
-        "system_reserve_mb": max(0, total) - memory.reservable(total, total, override),
-        "reservable_mb": memory.reservable(total, free, override),
-        "allocatable_mb": memory.allocatable(total, free, given["reserved_mb"], override),
+        "system_reserve_mb": max(0, total) - allocatable(total, total, 0, override),
+        "reservable_mb": facts.reservable_mb,
+        "allocatable_mb": allocatable(total, free, given["reserved_mb"], override),
     } == case["expected"]
 
 

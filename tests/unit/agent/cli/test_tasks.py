@@ -17,7 +17,7 @@ from shoal.agent.cli.tasks import (
 )
 from shoal.agent.errors import UsageError
 from shoal.placement.request.options import MAX_WEIGHT, Pick
-from shoal.placement.rules.backends import BACKENDS
+from shoal.placement.request.task import BACKENDS
 from shoal.placement.wire.requests import _SWITCHES, MAX_LIST
 
 

@@ -13,7 +13,7 @@ from shoal.placement import (
     facts_of,
 )
 from shoal.placement.request.task import Task
-from shoal.placement.rules.backends import warmth
+from shoal.placement.rules.rank_keys import warmth
 from shoal.placement.rules.select import selected_tool
 
 

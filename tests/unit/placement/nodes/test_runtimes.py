@@ -3,7 +3,7 @@ import pytest
 from shoal.capabilities import NodeCapabilities, parse_requirement
 from shoal.placement import NodeRecord, Task, View, find_suitable_nodes, place
 from shoal.placement.explain.explanation import explain_find
-from shoal.placement.nodes.runtimes import Runtime, meant
+from shoal.placement.nodes.runtimes import Runtime, matching_runtimes
 
 RAY = Runtime(name="ray", instance="1", handle="10.0.0.7:6379", roles=("worker",), actors=("A",))
 HEAD = Runtime(name="ray", instance="2", handle="10.0.0.7:6380", roles=("head",), actors=("B",))
@@ -49,5 +49,5 @@ def test_placements_and_explanations_know_it_too(view):
 
 
 def test_what_is_meant_is_answered_with_its_handle():
-    assert [runtime.handle for runtime in meant((RAY, HEAD), "runtime/ray/role/head")] == ["10.0.0.7:6380"]
-    assert meant((RAY, attrs.evolve(RAY, name="x")), "gpu_nvidia") == ()
+    assert [runtime.handle for runtime in matching_runtimes((RAY, HEAD), "runtime/ray/role/head")] == ["10.0.0.7:6380"]
+    assert matching_runtimes((RAY, attrs.evolve(RAY, name="x")), "gpu_nvidia") == ()

@@ -8,21 +8,22 @@ module, so a term has the same meaning in all of them.
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
+from collections.abc import Iterable
 
 from ...capabilities.record.record import NodeCapabilities
+from ...capabilities.requirement.requirement import PlacementRequirement
+from ...capabilities.values.values import CapValue
+from ..request.options import Preference
+from .facts import NodeFacts
 from .node_record import NodeRecord
-from .runtimes import meant
-
-if TYPE_CHECKING:
-    from ...capabilities.requirement.requirement import PlacementRequirement
-    from ...capabilities.values.values import CapValue
-    from .facts import NodeFacts
+from .runtimes import matching_runtimes
 
 _NO_LABELS = NodeCapabilities()
 
 
-def judged_by(node: NodeRecord | NodeFacts, requirement: PlacementRequirement, now: float) -> NodeCapabilities | None:
+def capabilities_for(
+    node: NodeRecord | NodeFacts, requirement: PlacementRequirement, now: float
+) -> NodeCapabilities | None:
     """Returns the record to check the requirement against, or None for a node without a record.
 
     None satisfies only an empty requirement. If the requirement has only node facts such as `node.name`, they are
@@ -33,20 +34,21 @@ def judged_by(node: NodeRecord | NodeFacts, requirement: PlacementRequirement, n
         return record
     if record is None and requirement.label_keys:
         return None
-    facts = node_facts(node, now)
-    node_record = node if isinstance(node, NodeRecord) else node.record
-    runtimes = () if node_record is None else node_record.runtimes
-    facts |= {key: True for key in requirement.node_keys if runtimes and meant(runtimes, key)}
-    return (record or _NO_LABELS).beside(facts)
+    return (record or _NO_LABELS).beside(_node_facts(node, requirement.node_keys, now))
 
 
 def meets(node: NodeRecord | NodeFacts, requirement: PlacementRequirement, now: float) -> bool:
     """Returns True if the node satisfies all terms."""
-    return requirement.satisfied_by(judged_by(node, requirement, now))
+    return requirement.satisfied_by(capabilities_for(node, requirement, now))
 
 
-def node_facts(node: NodeRecord | NodeFacts, now: float) -> dict[str, CapValue]:
-    """Returns the node facts by label name (see `capabilities.values.labels.NODE_FACTS`), without unknown ones."""
+def preference_points(node: NodeRecord | NodeFacts, preferences: Iterable[Preference], now: float) -> int:
+    """Returns the sum of the weights of the preferences that the node satisfies."""
+    return sum(preference.weight for preference in preferences if meets(node, preference.requirement, now))
+
+
+def _node_facts(node: NodeRecord | NodeFacts, keys: Iterable[str], now: float) -> dict[str, CapValue]:
+    """Returns the known node facts (see `capabilities.values.labels.NODE_FACTS`), and the runtimes among `keys`."""
     record = node if isinstance(node, NodeRecord) else node.record
     facts: dict[str, CapValue] = {
         "node.name": node.name,
@@ -56,4 +58,6 @@ def node_facts(node: NodeRecord | NodeFacts, now: float) -> dict[str, CapValue]:
     }
     if node.vitals_at is not None:
         facts["node.age"] = max(0, int(now - node.vitals_at))
+    if record is not None and record.runtimes:
+        facts |= {key: True for key in keys if matching_runtimes(record.runtimes, key)}
     return facts

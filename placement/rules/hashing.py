@@ -13,18 +13,18 @@ from collections.abc import Callable
 _MASK = (1 << 64) - 1
 
 
-def word(text: str) -> int:
+def text_hash(text: str) -> int:
     """Returns a 64-bit hash of the text."""
     return int.from_bytes(hashlib.blake2b(text.encode("utf-8", "surrogatepass"), digest_size=8).digest(), "big")
 
 
 # Node ids are few and rarely change. Caching their hashes makes it cheap to order a thousand equal nodes.
-node_word: Callable[[str], int] = functools.lru_cache(maxsize=1 << 14)(word)
+node_hash: Callable[[str], int] = functools.lru_cache(maxsize=1 << 14)(text_hash)
 
 
-def mixed(seed: int, of: int) -> int:
+def mix(seed: int, number: int) -> int:
     """Mixes two numbers so that all 64 bits depend on all bits of both (the finaliser of splitmix64)."""
-    x = (seed * 0x9E3779B97F4A7C15 + of) & _MASK
+    x = (seed * 0x9E3779B97F4A7C15 + number) & _MASK
     x = ((x ^ (x >> 30)) * 0xBF58476D1CE4E5B9) & _MASK
     x = ((x ^ (x >> 27)) * 0x94D049BB133111EB) & _MASK
     return x ^ (x >> 31)
@@ -32,7 +32,7 @@ def mixed(seed: int, of: int) -> int:
 
 def request_seed(here: str, counter: int) -> int:
     """Returns the seed of one request. It differs between deciding nodes, and from one request to the next."""
-    return word(f"{here}:{counter}")
+    return text_hash(f"{here}:{counter}")
 
 
 def rendezvous(key: int, node_id: str, weight: int) -> float:
@@ -40,5 +40,5 @@ def rendezvous(key: int, node_id: str, weight: int) -> float:
 
     A node with twice the weight gets twice as many keys.
     """
-    share = (mixed(key, node_word(node_id)) + 0.5) / (1 << 64)
+    share = (mix(key, node_hash(node_id)) + 0.5) / (1 << 64)
     return weight / -math.log(share) if weight > 0 else 0.0

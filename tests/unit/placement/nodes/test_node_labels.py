@@ -7,7 +7,7 @@ from shoal.placement import NodeState, Options, Preference, Schedulable, View, f
 from shoal.placement.explain.explanation import explain_find
 from shoal.placement.explain.warnings import has_mistyped_key, likely_mistakes
 from shoal.placement.find import nodes_that_satisfy
-from shoal.placement.nodes.judged import judged_by
+from shoal.placement.nodes.node_labels import capabilities_for
 from shoal.placement.placing import place
 from shoal.placement.request.task import Task
 
@@ -48,7 +48,7 @@ def test_terms_of_the_node(view, now, text, members, found):
     wanted = parse_requirement(text)
     assert sorted(record.name for record in nodes_that_satisfy(view, wanted, now=now)) == members.split()
     assert sorted(record.name for record in find_suitable_nodes(view, wanted, now=now).nodes) == found.split()
-    judged = [record.name for record in view if wanted.satisfied_by(judged_by(record, wanted, now))]
+    judged = [record.name for record in view if wanted.satisfied_by(capabilities_for(record, wanted, now))]
     assert sorted(judged) == members.split()
 
 

@@ -1,0 +1,163 @@
+"""The rank keys of a placement, in their order; the first key that differs decides.
+
+`RankPolicy.exact` uses the documented order; `banded` compares the fit score first. A key maps a node to a value, and
+smaller is better. Together the keys are a total order, so the input order does not matter.
+
+An observation with an unknown peak comes after one with a known peak. Skipping this comparison would not be
+transitive, so the order would depend on the input.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from typing import NamedTuple
+
+from ...capabilities.values.levels import PRESSURES
+from ..experience.observations import Observation
+from ..nodes.facts import NodeFacts
+from ..nodes.node_labels import preference_points
+from ..nodes.node_record import ResidentModel
+from ..request.task import APPLE_TOOL, LLAMA_CPP, LLAMA_SERVER, MLX, Task
+from .hashing import mix, node_hash, rendezvous, text_hash
+from .headroom import headroom
+from .score import Scorer
+from .situation import Situation
+
+_PRESSURE = {level: rank for rank, level in enumerate(PRESSURES)}
+_UNKNOWN_PRESSURE = len(PRESSURES)
+_UNKNOWN_PEAK = 1 << 62
+_HOT, _WARM = 0.9, 0.5
+
+
+class RankKey(NamedTuple):
+    """One key of the order; smaller is better."""
+
+    name: str
+    of: Callable[[NodeFacts], int | float | str]
+
+
+def rank_keys(situation: Situation, scorer: Scorer, reserved_total_mb: Callable[[], int]) -> Iterator[RankKey]:
+    """Yields the keys for this situation. `reserved_total_mb` returns the MiB reserved on all candidates."""
+    options, now, by_score = situation.options, situation.now, situation.policy.rank.by_score
+    if options.key:
+        key_hash = text_hash(options.key)
+        yield RankKey("key", lambda node: -rendezvous(key_hash, node.key, node.weight))
+    else:
+        yield RankKey("tier", lambda node: node.tier(now))
+        if options.prefer:
+            yield RankKey("prefer", lambda node: -preference_points(node, options.prefer, now))
+        if by_score:
+            yield RankKey("fit_score", lambda node: -scorer.score(node))
+        yield from _documented_keys(situation, scorer, reserved_total_mb)
+        if by_score:
+            yield RankKey("hash", lambda node: mix(options.seed, node_hash(node.key)))
+        else:
+            yield RankKey("name", lambda node: node.name)
+    yield RankKey("node_id", lambda node: node.node_id)
+
+
+def _documented_keys(situation: Situation, scorer: Scorer, total_mb: Callable[[], int]) -> Iterator[RankKey]:
+    """Yields the keys that all policies share, from memory to reservations."""
+    task, policy = situation.task, situation.policy.rank
+    runtime, band = task.wanted_runtime, policy.band_mb
+    yield RankKey("allocatable_ram", lambda node: -(node.allocatable_mb // band))
+    yield from observation_keys(situation)
+    if runtime:
+        yield RankKey("resident_models", lambda node: -len(resident(node, runtime)))
+    if task.preferred_backends:
+        yield RankKey("backend", lambda node: -_backend(node, task))
+    yield RankKey("gpu", lambda node: -scorer.gpu_points(node.hardware_kind))
+    yield RankKey("headroom", lambda node: -(headroom(node, task, total_mb()) // band))
+    if task.prefers_turboquant:
+        yield RankKey("turboquant", _turboquant)
+    if task.wants_unified_memory:
+        yield RankKey("unified_memory", _unified)
+    yield RankKey("pressure", _pressure)
+    if runtime and policy.warmth:
+        yield RankKey("warmth", lambda node: -warmth(node, runtime, situation.now))
+    yield RankKey("reservation_ratio", _reservation_ratio)
+    yield RankKey("reservation_share", lambda node: node.reserved_mb / total_mb() if node.reserved_mb > 0 else 0.0)
+
+
+def observation_keys(situation: Situation) -> list[RankKey]:
+    """Returns the keys for earlier runs: has any, last succeeded, lower memory peaks, faster, more runs."""
+    if not situation.observed:
+        return []
+
+    def key(name: str, value: Callable[[Observation], int], absent: int) -> RankKey:
+        def of(node: NodeFacts) -> int:
+            observation = situation.observation(node)
+            return absent if observation is None else value(observation)
+
+        return RankKey(f"observation_{name}", of)
+
+    return [
+        key("present", lambda _: 0, 1),
+        key("success", lambda run: 0 if run.success else 1, 1),
+        key("peak_ram", lambda run: run.peak_ram_mb or _UNKNOWN_PEAK, 0),
+        key("peak_vram", lambda run: run.peak_vram_mb or _UNKNOWN_PEAK, 0),
+        key("wall", lambda run: run.wall_ms, 0),
+        key("samples", lambda run: -run.samples, 0),
+    ]
+
+
+def _turboquant(node: NodeFacts) -> int:
+    return -2 if node.turboquant_verified else -int(node.turboquant_supported)
+
+
+def _unified(node: NodeFacts) -> int:
+    if node.resources is None or not node.unified_memory:
+        return 0
+    return -(1 + max(0, node.resources.memory_class) + int(node.turboquant_verified))
+
+
+def _pressure(node: NodeFacts) -> int:
+    if node.resources is None:
+        return _PRESSURE["high"]
+    return _PRESSURE.get(node.resources.pressure.lower(), _UNKNOWN_PRESSURE)
+
+
+def _reservation_ratio(node: NodeFacts) -> float:
+    """Returns reserved memory divided by reservable memory; 1 if the node has no reservable memory."""
+    if not node.reserved_mb and node.allocatable_mb > 0 >= node.allocatable_mb_cached:
+        return 0.0
+    reservable = node.reservable_mb
+    return node.reserved_mb / reservable if reservable > 0 else 1.0
+
+
+def _backend(node: NodeFacts, task: Task) -> int:
+    """Rates the node's support for each backend that the task prefers from 0 to 4, and returns the highest rating."""
+    return max((_RANKS[backend](node) for backend in task.lower_backends if backend in _RANKS), default=0)
+
+
+def _apple(node: NodeFacts) -> int:
+    return 4 if node.is_local and node.apple_ready else 0
+
+
+def _llama(node: NodeFacts) -> int:
+    served, listed = node.has_tool(LLAMA_SERVER), _lists(node, LLAMA_CPP)
+    return 2 + listed if served else int(listed)
+
+
+def _mlx(node: NodeFacts) -> int:
+    listed, unified = _lists(node, MLX), node.unified_memory
+    return 2 + unified if listed else int(unified)
+
+
+_RANKS = {APPLE_TOOL: _apple, LLAMA_CPP: _llama, MLX: _mlx}
+
+
+def _lists(node: NodeFacts, backend: str) -> bool:
+    """Returns True if the node's TurboQuant list names the backend, even where TurboQuant is not supported."""
+    return node.turboquant is not None and any(name.lower() == backend for name in node.turboquant.backends)
+
+
+def resident(node: NodeFacts, runtime: str) -> list[ResidentModel]:
+    """Returns the models that the node has in memory for this engine; none if `runtime` is empty."""
+    return [model for model in node.resident_models if runtime and model.engine.lower() == runtime]
+
+
+def warmth(node: NodeFacts, runtime: str, now: float) -> int:
+    """Returns 2 if a model of this engine has over 90 % of its keep-alive time left, 1 if over 50 %, otherwise 0."""
+    warmest = max((model.warmth_at(now) for model in resident(node, runtime)), default=0.0)
+    return 2 if warmest > _HOT else int(warmest > _WARM)
