@@ -151,12 +151,30 @@ def as_in_labels(tool: str) -> str:
     return tool_label(tool).removeprefix("tool_")
 
 
+def _allocatable(node: NodeFacts) -> int:
+    have = node.resources
+    if have is None:
+        return 0
+    if node.allocatable_mb_cached > 0:
+        return node.allocatable_mb_cached
+    return allocatable(have.ram_total_mb, have.ram_free_mb, node.reserved_mb, node.system_reserve_mb)
+
+
+def _hardware_kind(node: NodeFacts) -> HardwareKind:
+    return kind_of(node.resources, node.turboquant)
+
+
+def _lower_tools(node: NodeFacts) -> frozenset[str]:
+    return in_lower_case(node.tools)
+
+
 # Without slots, because a frozen class with slots makes a call to set each field.
 @attrs.frozen(slots=False)
 class NodeFacts:
     """A node as filter, rank and score see it.
 
-    Requirements are checked against `record`; facts without a record satisfy only an empty requirement.
+    The last fields are computed once from the others. Requirements are checked against `record`; facts without a record
+    satisfy only an empty requirement.
     """
 
     name: str
@@ -182,15 +200,12 @@ class NodeFacts:
     vitals_at: float | None = None
     record: NodeRecord | None = attrs.field(default=None, eq=False, repr=False)
 
-    @functools.cached_property
-    def allocatable_mb(self) -> int:
-        """MiB that new work can get: the first documented rank key."""
-        have = self.resources
-        if have is None:
-            return 0
-        if self.allocatable_mb_cached > 0:
-            return self.allocatable_mb_cached
-        return allocatable(have.ram_total_mb, have.ram_free_mb, self.reserved_mb, self.system_reserve_mb)
+    allocatable_mb: int = attrs.field(init=False, default=attrs.Factory(_allocatable, takes_self=True))
+    """MiB that new work can get: the first documented rank key."""
+    hardware_kind: HardwareKind = attrs.field(
+        init=False, eq=False, repr=False, default=attrs.Factory(_hardware_kind, takes_self=True)
+    )
+    lower_tools: frozenset[str] = attrs.field(init=False, default=attrs.Factory(_lower_tools, takes_self=True))
 
     @property
     def allocatable_at_best_mb(self) -> int:
@@ -198,14 +213,6 @@ class NodeFacts:
         if self.resources is None or self.resources.free_known or self.allocatable_mb_cached > 0:
             return self.allocatable_mb
         return allocatable_if_idle(self.resources.ram_total_mb, self.reserved_mb, self.system_reserve_mb)
-
-    @functools.cached_property
-    def hardware_kind(self) -> HardwareKind:
-        return kind_of(self.resources, self.turboquant)
-
-    @functools.cached_property
-    def lower_tools(self) -> frozenset[str]:
-        return in_lower_case(self.tools)
 
     @property
     def key(self) -> str:

@@ -16,7 +16,7 @@ from ...capabilities.values.levels import PRESSURES
 from ..experience.observations import Observation
 from ..nodes.facts import NodeFacts
 from ..nodes.node_labels import preference_points
-from ..nodes.node_record import ResidentModel
+from ..nodes.node_record import ResidentModel, tier_of
 from ..request.task import APPLE_TOOL, LLAMA_CPP, LLAMA_SERVER, MLX, Task
 from .hashing import mix, node_hash, rendezvous, text_hash
 from .headroom import headroom
@@ -43,7 +43,7 @@ def rank_keys(situation: Situation, scorer: Scorer, reserved_total_mb: Callable[
         key_hash = text_hash(options.key)
         yield RankKey("key", lambda node: -rendezvous(key_hash, node.key, node.weight))
     else:
-        yield RankKey("tier", lambda node: node.tier(now))
+        yield RankKey("tier", lambda node: tier_of(node.state, node.vitals_at, now))
         if options.prefer:
             yield RankKey("prefer", lambda node: -preference_points(node, options.prefer, now))
         if by_score:
