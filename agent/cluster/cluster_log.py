@@ -7,10 +7,9 @@ of each event are written in `WINDOW_SECONDS`, followed by one line with the num
 from __future__ import annotations
 
 import time
-from collections.abc import Callable, Mapping
-from types import MappingProxyType
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from itertools import islice
 
-import attrs
 import structlog
 import trio
 
@@ -26,8 +25,6 @@ _SHOWN_LABELS = 20
 # Limit of accusers in one line.
 _SHOWN_ACCUSERS = 4
 
-_NO_SOURCES: Mapping[str, LabelSource] = MappingProxyType({})
-
 
 class LineLimit:
     """Rate limit for log lines: `LINES` for each event name in a window. `clock`: returns monotonic seconds."""
@@ -36,19 +33,19 @@ class LineLimit:
         self._clock = clock
         # event -> start of its window, lines written, lines omitted
         self._windows: dict[str, tuple[float, int, int]] = {}
-        self._waits = trio.Event()
+        self._has_omitted = trio.Event()
 
     def allows(self, event: str) -> bool:
         """Returns True if one more line of this event may be written, and counts it."""
         now = self._clock()
-        began, written, left_out = self._windows.get(event, (now, 0, 0))
+        began, written, omitted = self._windows.get(event, (now, 0, 0))
         if now - began >= WINDOW_SECONDS:
-            self._sum(event, left_out)
-            began, written, left_out = now, 0, 0
+            self._log_omitted(event, omitted)
+            began, written, omitted = now, 0, 0
         allowed = written < LINES
-        self._windows[event] = (began, written + allowed, left_out + (not allowed))
+        self._windows[event] = (began, written + allowed, omitted + (not allowed))
         if not allowed:
-            self._waits.set()
+            self._has_omitted.set()
         return allowed
 
     def info(self, event: str, **fields: object) -> None:
@@ -62,39 +59,23 @@ class LineLimit:
     def sum_up(self) -> None:
         """Logs the number of omitted lines for each window that has ended."""
         now = self._clock()
-        for event, (began, _, left_out) in list(self._windows.items()):
+        for event, (began, _, omitted) in list(self._windows.items()):
             if now - began >= WINDOW_SECONDS:
                 del self._windows[event]
-                self._sum(event, left_out)
+                self._log_omitted(event, omitted)
 
     @trio.lowlevel.enable_ki_protection
     async def run(self) -> None:
         """Logs the number of omitted lines soon after each window, even without a new event."""
         while True:
-            await self._waits.wait()
-            self._waits = trio.Event()
+            await self._has_omitted.wait()
+            self._has_omitted = trio.Event()
             await trio.sleep(WINDOW_SECONDS)
             self.sum_up()
 
-    def _sum(self, event: str, left_out: int) -> None:
-        if left_out:
-            log.warning("log.more", of=event, lines=left_out, seconds=int(WINDOW_SECONDS))
-
-
-@attrs.frozen(kw_only=True)
-class NodeChange:
-    """One change: the node as it is and was in the view, and who caused it.
-
-    `accusers`: names of the nodes whose probes failed; empty when others report the death. `keys`: the changed labels.
-    `sources` and `old_sources`: where the node's labels come from now and came from before.
-    """
-
-    record: NodeRecord
-    before: NodeRecord | None = None
-    accusers: tuple[str, ...] = ()
-    keys: tuple[str, ...] = ()
-    sources: Mapping[str, LabelSource] = _NO_SOURCES
-    old_sources: Mapping[str, LabelSource] = _NO_SOURCES
+    def _log_omitted(self, event: str, omitted: int) -> None:
+        if omitted:
+            log.warning("log.more", of=event, lines=omitted, seconds=int(WINDOW_SECONDS))
 
 
 class ClusterLog:
@@ -107,31 +88,28 @@ class ClusterLog:
     async def run(self) -> None:
         await self._log.run()
 
-    def changed(self, what: Change, change: NodeChange) -> None:
-        if what is Change.SECTION:
-            self._section(change)
+    def membership(self, what: Change, before: NodeRecord | None, record: NodeRecord, accusers: Iterable[str]) -> None:
+        """Logs a change of a node's state or address. `accusers`: names of the nodes whose probes failed."""
         # An unreachable node refutes a suspicion every second; `node.unreachable` is logged instead.
-        elif not (change.record.unreachable and what in (Change.SUSPECTED, Change.REFUTED)):
-            self._membership(what, change)
-
-    def _membership(self, what: Change, change: NodeChange) -> None:
-        record = change.record
+        if record.unreachable and what in (Change.SUSPECTED, Change.REFUTED):
+            return
+        moved = {} if before is None or before.addr == record.addr else {"before": before.addr}
         match what:
             case Change.JOINED:
-                self._log.info("node.joined", **_place(record), state=str(record.state))
+                self._log.info("node.joined", **_node_fields(record), state=str(record.state))
             case Change.SUSPECTED:
-                by = ", ".join(change.accusers[:_SHOWN_ACCUSERS])
-                self._log.info("node.suspected", **_place(record), **({"by": by} if by else {}))
+                by = ", ".join(islice(accusers, _SHOWN_ACCUSERS))
+                self._log.info("node.suspected", **_node_fields(record), **({"by": by} if by else {}))
             case Change.REFUTED:
-                self._log.info("node.refuted", **_place(record), incarnation=record.incarnation)
+                self._log.info("node.refuted", **_node_fields(record), incarnation=record.incarnation)
             case Change.FAILED:
-                self._log.warning("node.failed", **_place(record))
+                self._log.warning("node.failed", **_node_fields(record))
             case Change.LEFT:
-                self._log.info("node.left", **_place(record))
+                self._log.info("node.left", **_node_fields(record))
             case Change.REPLACED:
-                self._log.info("node.replaced", **_place(record), **_moved(change), generation=record.generation)
-            case Change.ADDRESS if _moved(change):  # after a restart, `node.replaced` has logged the address
-                self._log.info("node.moved", **_place(record), **_moved(change))
+                self._log.info("node.replaced", **_node_fields(record), **moved, generation=record.generation)
+            case Change.ADDRESS if moved:  # after a restart, `node.replaced` has logged the address
+                self._log.info("node.moved", **_node_fields(record), **moved)
             case Change.UDP_BROKEN | Change.UDP_WORKS:
                 self._udp(record)
             case _:
@@ -141,47 +119,46 @@ class ClusterLog:
         self._log.warning("node.bad_name", node=node_id, name=name, hint="shown by its id")
 
     def shared_name(self, record: NodeRecord, other: NodeRecord) -> None:
-        self._log.warning("node.name_conflict", **_place(record), other=other.node_id, other_address=other.addr)
+        self._log.warning("node.name_conflict", **_node_fields(record), other=other.node_id, other_address=other.addr)
 
     def forgotten(self, node_id: str, before: NodeRecord | None) -> None:
-        self._log.info("node.forgotten", **(_place(before) if before is not None else {"node": node_id}))
+        self._log.info("node.forgotten", **(_node_fields(before) if before is not None else {"node": node_id}))
 
     def _udp(self, record: NodeRecord) -> None:
         if record.udp_broken:
             hint = "the node answers by TCP, so a firewall probably drops UDP to it"
-            self._log.warning("node.udp_broken", **_place(record), hint=hint)
+            self._log.warning("node.udp_broken", **_node_fields(record), hint=hint)
         else:
-            self._log.info("node.udp_works", **_place(record))
+            self._log.info("node.udp_works", **_node_fields(record))
 
-    def _section(self, change: NodeChange) -> None:
-        """Logs a change of schedule, labels or reachability; other sections are not logged."""
-        record, before = change.record, change.before or NodeRecord(node_id="")
-        if _standing(before) != _standing(record):
+    def section(
+        self, before: NodeRecord | None, record: NodeRecord, keys: Sequence[str], sources: Mapping[str, LabelSource]
+    ) -> None:
+        """Logs a change of schedule, labels or reachability; other sections are not logged.
+
+        `keys`: the changed labels. `sources`: the author of each operator label, also of a removed one.
+        """
+        before = before or NodeRecord(node_id="")
+        if _schedule(before) != _schedule(record):
             reason = {"reason": record.schedule_note.reason} if record.schedule_note.reason else {}
-            standing = {"schedule": str(record.schedulable), "weight": record.weight}
-            self._log.info("node.schedule", **_place(record), **standing, **reason)
+            schedule = {"schedule": str(record.schedulable), "weight": record.weight}
+            self._log.info("node.schedule", **_node_fields(record), **schedule, **reason)
         if record.unreachable and not before.unreachable:
-            self._log.warning("node.unreachable", **_place(record), hint="the node itself reports this")
+            self._log.warning("node.unreachable", **_node_fields(record), hint="the node itself reports this")
         elif before.unreachable and not record.unreachable:
-            self._log.info("node.reachable", **_place(record))
-        if keys := change.keys:
+            self._log.info("node.reachable", **_node_fields(record))
+        if keys:
             more = f" and {len(keys) - _SHOWN_LABELS} more" if len(keys) > _SHOWN_LABELS else ""
-            authors = {_author(change.sources.get(key, change.old_sources.get(key))) for key in keys}
+            authors = {_author(sources.get(key)) for key in keys}
             labels = ", ".join(keys[:_SHOWN_LABELS]) + more
-            self._log.info("node.labels", **_place(record), labels=labels, set_by=", ".join(sorted(authors)))
+            self._log.info("node.labels", **_node_fields(record), labels=labels, set_by=", ".join(sorted(authors)))
 
 
-def _place(record: NodeRecord) -> dict[str, str]:
+def _node_fields(record: NodeRecord) -> dict[str, str]:
     return {"node": record.node_id, "name": record.name or record.node_id[:12], "address": record.addr}
 
 
-def _moved(change: NodeChange) -> dict[str, str]:
-    """Returns the log field `before` with the node's previous address; empty if the address did not change."""
-    before = change.before
-    return {} if before is None or before.addr == change.record.addr else {"before": before.addr}
-
-
-def _standing(record: NodeRecord) -> tuple[object, ...]:
+def _schedule(record: NodeRecord) -> tuple[object, ...]:
     return record.schedulable, record.weight, record.schedule_note.reason
 
 

@@ -24,8 +24,10 @@ MANY_SECONDS = 10
 LATE_HEALTH = 4
 _NAMED = 8
 
-_Well = Callable[[DoctorFacts], str]
-_Look = Callable[[DoctorFacts], Iterator[tuple[str, str, str]]]
+# The level, the problem and the next step of each finding.
+_Problems = Iterator[tuple[str, str, str]]
+_Finder = Callable[[DoctorFacts], _Problems]
+_OkText = Callable[[DoctorFacts], str]
 
 
 @attrs.frozen(kw_only=True)
@@ -42,17 +44,17 @@ def diagnose(facts: DoctorFacts) -> tuple[Finding, ...]:
     """Runs all checks, and returns their findings in a fixed order. A check that passes gives an `OK` finding."""
     return tuple(
         Finding(check=name, level=level, what=what, todo=todo)
-        for name, well, look in _CHECKS
-        for level, what, todo in list(look(facts)) or [(OK, well(facts), "")]
+        for name, ok_text, find in _CHECKS
+        for level, what, todo in list(find(facts)) or [(OK, ok_text(facts), "")]
     )
 
 
-def _check(name: str, well: _Well) -> Callable[[_Look], tuple[str, _Well, _Look]]:
+def _check(name: str, ok_text: _OkText) -> Callable[[_Finder], tuple[str, _OkText, _Finder]]:
     """Returns a decorator that turns a generator of (level, what, todo) into an entry of `_CHECKS`.
 
-    `well`: returns the text of the `OK` finding, which is used if the generator yields nothing.
+    `ok_text`: returns the text of the `OK` finding, which is used if the generator yields nothing.
     """
-    return lambda look: (name, well, look)
+    return lambda find: (name, ok_text, find)
 
 
 def _known(facts: DoctorFacts) -> str:
@@ -61,7 +63,7 @@ def _known(facts: DoctorFacts) -> str:
 
 
 @_check("membership", _known)
-def _membership(facts: DoctorFacts) -> Iterator[tuple[str, str, str]]:
+def _membership(facts: DoctorFacts) -> _Problems:
     if facts.no_address:
         todo = "connect the network; or correct gossip.bind or gossip.advertise, and reload"
         yield PROBLEM, f"no gossip yet: {facts.no_address}", todo
@@ -95,13 +97,13 @@ def _membership(facts: DoctorFacts) -> Iterator[tuple[str, str, str]]:
 
 
 @_check("seeds", lambda facts: f"{len(facts.seeds)} given, all names resolve" if facts.seeds else "none given")
-def _seeds(facts: DoctorFacts) -> Iterator[tuple[str, str, str]]:
+def _seeds(facts: DoctorFacts) -> _Problems:
     for seed, why in facts.unresolved.items():
         yield PROBLEM, f"the seed {seed} does not resolve: {why}", "correct gossip.seeds, or the DNS settings"
 
 
 @_check("udp", lambda facts: f"{_nodes(_asked(facts))} asked, all answer" if _asked(facts) else "no nodes to ask")
-def _udp(facts: DoctorFacts) -> Iterator[tuple[str, str, str]]:
+def _udp(facts: DoctorFacts) -> _Problems:
     silent = [peer for peer in facts.peers if peer.udp is False]
     broken = [peer for peer in facts.peers if peer.tcp or (peer.udp_broken and not peer.udp)]
     gone = [peer for peer in silent if peer not in broken]
@@ -115,7 +117,7 @@ def _udp(facts: DoctorFacts) -> Iterator[tuple[str, str, str]]:
 
 
 @_check("mtu", lambda _facts: "the largest datagrams get through")
-def _mtu(facts: DoctorFacts) -> Iterator[tuple[str, str, str]]:
+def _mtu(facts: DoctorFacts) -> _Problems:
     short = [peer for peer in facts.peers if peer.udp and peer.udp_full is False]
     if short:
         what = f"small datagrams arrive and those of 1200 bytes do not: {_names(short)}"
@@ -124,7 +126,7 @@ def _mtu(facts: DoctorFacts) -> Iterator[tuple[str, str, str]]:
 
 
 @_check("packets", lambda _facts: f"no packets refused in the last {REFUSED_SECONDS:.0f} s")
-def _packets(facts: DoctorFacts) -> Iterator[tuple[str, str, str]]:
+def _packets(facts: DoctorFacts) -> _Problems:
     for refusal in facts.refusals:
         if refusal.age_s > REFUSED_SECONDS:
             continue
@@ -150,11 +152,11 @@ def _remedy(reason: str) -> str:
 
 
 @_check("cluster key", lambda facts: "agrees with the peers" if facts.peers else "no packets with another key")
-def _other_key(facts: DoctorFacts) -> Iterator[tuple[str, str, str]]:
+def _other_key(facts: DoctorFacts) -> _Problems:
     """Detects that this node missed a rotation of the keys: it receives packets but cannot decrypt them."""
-    met = [refusal.source for refusal in facts.refusals if refusal.reason.startswith(WRONG_KEY)]
+    senders = [refusal.source for refusal in facts.refusals if refusal.reason.startswith(WRONG_KEY)]
     # Anybody can send a packet with another key, so it counts only for a node without peers.
-    addresses = [*dict.fromkeys(facts.listening if facts.peers else (*facts.listening, *met))]
+    addresses = [*dict.fromkeys(facts.listening if facts.peers else (*facts.listening, *senders))]
     if addresses and not facts.no_address:
         alone = "" if facts.peers else "this node is alone; "
         what = f"{alone}an agent with another key or cluster name is at {_listed(addresses)}"
@@ -163,7 +165,7 @@ def _other_key(facts: DoctorFacts) -> Iterator[tuple[str, str, str]]:
 
 
 @_check("encryption", lambda facts: f"key {facts.ring.in_use}" if facts.ring else "none, on loopback only")
-def _encryption(facts: DoctorFacts) -> Iterator[tuple[str, str, str]]:
+def _encryption(facts: DoctorFacts) -> _Problems:
     ring = facts.ring
     if ring is None:
         if not facts.loopback:
@@ -185,15 +187,15 @@ def _encryption(facts: DoctorFacts) -> Iterator[tuple[str, str, str]]:
         yield WARNING, f"other users could read {facts.state_dir}/keys.json, with the keys {named}", REPLACE
     for reason in facts.refused_keys:
         what = f"a member sends a key document that this node refuses: {reason}"
-        todo = "an attacker may have a key of this cluster; rotate to a key installed with --here"
-        todo += (
-            ". If this node is new and you trust the member, run shoal join ADDRESS with its address from shoal members"
+        todo = (
+            "an attacker may have a key of this cluster; rotate to a key installed with --here. If this node is new and"
+            " you trust the member, run shoal join ADDRESS with its address from shoal members"
         )
         yield PROBLEM, what, todo
 
 
 @_check("names", lambda _facts: "all node names are unique")
-def _names_check(facts: DoctorFacts) -> Iterator[tuple[str, str, str]]:
+def _names_check(facts: DoctorFacts) -> _Problems:
     addresses: dict[str, list[str]] = {facts.name: ["this node"]}
     for peer in facts.peers:
         addresses.setdefault(peer.name, []).append(peer.addr)
@@ -204,7 +206,7 @@ def _names_check(facts: DoctorFacts) -> Iterator[tuple[str, str, str]]:
 
 
 @_check("identity", lambda _facts: "no other node has this node's id")
-def _identity(facts: DoctorFacts) -> Iterator[tuple[str, str, str]]:
+def _identity(facts: DoctorFacts) -> _Problems:
     for event, fields in facts.state_warnings:
         if event == "state.copied":
             what = (
@@ -218,7 +220,7 @@ def _identity(facts: DoctorFacts) -> Iterator[tuple[str, str, str]]:
 
 
 @_check("state", lambda facts: f"kept in {facts.state_dir}")
-def _state(facts: DoctorFacts) -> Iterator[tuple[str, str, str]]:
+def _state(facts: DoctorFacts) -> _Problems:
     if not facts.state_dir:
         yield WARNING, "there is no state directory: each start is a new node", "set node.state_dir"
     if facts.state_trouble:
@@ -242,7 +244,7 @@ def _state(facts: DoctorFacts) -> Iterator[tuple[str, str, str]]:
 
 
 @_check("clock", lambda facts: "agrees with the peers" if facts.clocks_ahead else "no peer to compare with")
-def _clock(facts: DoctorFacts) -> Iterator[tuple[str, str, str]]:
+def _clock(facts: DoctorFacts) -> _Problems:
     # A clock is wrong if it is far from the median. In a cluster of two nodes, each node reports its own clock.
     middle = -ahead_of_peers([*facts.clocks_ahead.values()])
     todo = "set the clock by NTP; shoal itself compares no wall clocks, but logs, certificates and leases do"
@@ -255,18 +257,18 @@ def _clock(facts: DoctorFacts) -> Iterator[tuple[str, str, str]]:
 
 
 @_check("versions", lambda facts: f"all run {facts.version}" if facts.peers else f"this node runs {facts.version}")
-def _versions(facts: DoctorFacts) -> Iterator[tuple[str, str, str]]:
+def _versions(facts: DoctorFacts) -> _Problems:
     known = [peer for peer in facts.peers if peer.version is not None]
-    newest = max([facts.version, *(peer.version or "" for peer in known)], key=_order)
-    old = [peer for peer in known if _order(peer.version or "") < _order(newest)]
+    newest = max([facts.version, *(peer.version or "" for peer in known)], key=_version_key)
+    old = [peer for peer in known if _version_key(peer.version or "") < _version_key(newest)]
     if old:
         names = _listed([f"{peer.name or peer.addr} ({peer.version})" for peer in old])
         yield WARNING, f"older than {newest}: {names}", "update shoal on these nodes"
-    if _order(facts.version) < _order(newest):
+    if _version_key(facts.version) < _version_key(newest):
         yield WARNING, f"this node runs {facts.version}, others {newest}", "update shoal on this node"
 
 
-def _order(version: str) -> tuple[int, ...]:
+def _version_key(version: str) -> tuple[int, ...]:
     return tuple(int(number) for number in re.findall(r"\d{1,9}", version))
 
 

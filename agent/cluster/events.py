@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING
 
 import structlog
 
+from ...gossip.engine.node import Node
 from ...gossip.values.address import address_text
 from ...gossip.values.effects import Change, Changed, Conflict, Reachability
 from ...gossip.values.member import Address, Identity, Member, SectionKind
@@ -23,7 +24,7 @@ if TYPE_CHECKING:
 log: structlog.typing.FilteringBoundLogger = structlog.get_logger("shoal.agent")
 
 # Limit of kept id conflicts, for the doctor.
-CONFLICTS_KEPT = 8
+_MAX_CONFLICTS = 8
 
 
 class NodeObserver:
@@ -54,12 +55,12 @@ class NodeObserver:
         log.warning("agent.isolated" if isolated else "agent.connected")
         self._roster.isolation(isolated=isolated)
 
-    def reachability(self, found: Reachability, address: Address) -> None:
+    def reachability(self, reachability: Reachability, address: Address) -> None:
         """Logs that this node became reachable or unreachable. The gossip core informs the other nodes."""
-        if not found.unreachable:
+        if not reachability.unreachable:
             log.info("agent.reachable", address=address_text(address))
             return
-        seen = "" if found.seen is None else address_text(found.seen)
+        seen = "" if reachability.seen is None else address_text(reachability.seen)
         hint = "set gossip.advertise to an address that other nodes can reach, or open its port, UDP and TCP"
         log.warning("agent.unreachable", address=address_text(address), seen_from=seen, hint=hint)
 
@@ -68,7 +69,7 @@ class NodeObserver:
         log.warning("node.id_conflict", old=old, new=new)
         outcome = f"this process took the new id {new}" if new else "the other process has to take a new id"
         description = f"two processes had the node id {old}: {outcome}"
-        self.conflicts = (*self.conflicts, description)[-CONFLICTS_KEPT:]
+        self.conflicts = (*self.conflicts, description)[-_MAX_CONFLICTS:]
         self._roster.conflict()
 
     def identity(self, identity: Identity) -> None:
@@ -80,3 +81,13 @@ class NodeObserver:
             log.warning("state.not_saved", error=error.message)
         self.current = identity
         self._roster.identity(identity.node_id)
+
+
+def unreachable_text(node: Node) -> str:
+    """Returns one sentence for status, doctor and service manager; empty while other nodes can reach this node."""
+    if not node.unreachable:
+        return ""
+    problem = f"other nodes cannot reach {address_text(node.address)}"
+    if node.seen_at is not None and node.seen_at != node.address:
+        return f"{problem}; packets of this node arrive from {address_text(node.seen_at)}"
+    return f"{problem}, although they receive this node's packets"

@@ -7,8 +7,8 @@ overlook that node and remove its only key, and the node could never rejoin. `Pe
 from __future__ import annotations
 
 import time
-from collections.abc import Callable, Iterable, Mapping
-from typing import Any, cast
+from collections.abc import Callable, Iterable, Iterator, Mapping
+from typing import cast
 
 import attrs
 
@@ -19,9 +19,9 @@ from ..config.node_name import is_name
 # Seconds for which an absent node is remembered, as long as gossip keeps a tombstone.
 ABSENT_SECONDS = 7 * 86400
 # Limit of nodes in the file: 100 KB. In larger clusters the last nodes by id are not remembered.
-MOST_HOLDERS = 1024
+MAX_HOLDERS = 1024
 _TABLE = "holders"
-_ID_CHARACTERS = 32
+ID_CHARACTERS = 32
 
 
 @attrs.frozen
@@ -71,17 +71,22 @@ class KeyHolders:
             for node_id, keys in self.keys().items()
             if keys and node_id != view.here and (record := view.get(node_id)) is not None
         }
-        holders = sorted({**self.absent(), **known}.items())[:MOST_HOLDERS]
+        holders = sorted({**self.absent(), **known}.items())[:MAX_HOLDERS]
         return [{_TABLE: {node_id: [h.name, h.gone_at, *h.keys] for node_id, h in holders}}] if holders else []
 
 
-def _holders(stored: Iterable[object]) -> Iterable[tuple[str, Holder]]:
-    """Yields the valid entries of the stored table."""
+def stored_entries(stored: Iterable[object]) -> Iterator[tuple[str, object]]:
+    """Yields the keys and values of all maps among the items of a stored list."""
     for item in stored:
-        table = cast("dict[str, Any]", item).get(_TABLE) if isinstance(item, dict) else None
-        for node_id, row in cast("dict[str, Any]", table).items() if isinstance(table, dict) else ():
-            match row:
-                case [str(name), int(gone_at), *keys] if len(node_id) == _ID_CHARACTERS and is_name(name):
-                    yield node_id, Holder(name, tuple(map(str, cast("list[object]", keys))), gone_at)
-                case _:
-                    pass
+        if isinstance(item, dict):
+            yield from cast("dict[str, object]", item).items()
+
+
+def _holders(stored: Iterable[object]) -> Iterator[tuple[str, Holder]]:
+    """Yields the valid entries of the stored table."""
+    for node_id, row in stored_entries(table for name, table in stored_entries(stored) if name == _TABLE):
+        match row:
+            case [str(name), int(gone_at), *keys] if len(node_id) == ID_CHARACTERS and is_name(name):
+                yield node_id, Holder(name, tuple(map(str, cast("list[object]", keys))), gone_at)
+            case _:
+                pass

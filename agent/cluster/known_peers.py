@@ -4,8 +4,7 @@ It also reports nodes that answered in the agent's previous run and have not bee
 after a power failure of all machines, a node that does not return is in no member table.
 """
 
-from collections.abc import Callable, Iterable, Mapping
-from typing import cast
+from collections.abc import Callable, Iterable, Iterator
 
 import attrs
 import structlog
@@ -21,7 +20,7 @@ from ..config.addresses import NoAddress, advertised_address
 from ..config.node_name import is_name
 from ..errors import StateUnusable
 from ..node.state.directory import StateDirectory, load_checked
-from .key_holders import KeyHolders
+from .key_holders import ID_CHARACTERS, KeyHolders, stored_entries
 
 log: structlog.typing.FilteringBoundLogger = structlog.get_logger("shoal.agent")
 
@@ -33,7 +32,6 @@ SAVE_SECONDS = 60.0
 FIRST_SAVE_SECONDS = 2.0
 # Seconds before a node is reported as missing. After a power failure, machines can start minutes apart.
 MISSED_SECONDS = 60.0
-_ID_CHARACTERS = 32
 
 
 @attrs.frozen
@@ -64,17 +62,14 @@ def _addresses(stored: Iterable[object]) -> Iterable[Address]:
             yield address
 
 
-def _names(stored: Iterable[object]) -> Mapping[str, KnownPeer]:
-    """Returns the node at each address. The names are stored after the addresses, where older agents ignore them."""
-    found: dict[str, KnownPeer] = {}
-    for item in stored:
-        table = cast("dict[str, object]", item) if isinstance(item, dict) else {}
-        for address, who in table.items():
-            if isinstance(who, list) and len(cast("list[object]", who)) >= 2:
-                node_id, name = cast("list[object]", who)[:2]
-                if isinstance(node_id, str) and len(node_id) == _ID_CHARACTERS and isinstance(name, str):
-                    found[address] = KnownPeer(address, node_id, name if is_name(name) else "")
-    return found
+def _peers_by_address(stored: Iterable[object]) -> Iterator[tuple[str, KnownPeer]]:
+    """Yields the node at each address. The names are stored after the addresses, where older agents ignore them."""
+    for address, row in stored_entries(stored):
+        match row:
+            case [str(node_id), str(name), *_] if len(node_id) == ID_CHARACTERS:
+                yield address, KnownPeer(address, node_id, name if is_name(name) else "")
+            case _:
+                pass
 
 
 class PeerMemory:
@@ -86,7 +81,7 @@ class PeerMemory:
         self._node = node
         self._view = view
         stored = _stored(state)
-        self._before = _names(stored)
+        self._before = dict(_peers_by_address(stored))
         self.holders: KeyHolders = KeyHolders(stored, view)
         self._saved: list[object] = []
         self._saving = False
@@ -101,8 +96,7 @@ class PeerMemory:
     def forget(self, wanted: str) -> KnownPeer | None:
         """Stops looking for the missing node with this name, address or id prefix. Returns None when there is none."""
         for peer in self.missed():
-            by_id = is_id_prefix(wanted, peer.node_id)
-            if by_id or wanted in {peer.address, peer.name}:
+            if is_id_prefix(wanted, peer.node_id) or wanted in {peer.address, peer.name}:
                 for address in _addresses([peer.address]):
                     self._node.forget_address(address)
                 self.holders.forget(peer.node_id)
@@ -119,23 +113,23 @@ class PeerMemory:
         while True:
             await trio.sleep(pause)
             pause = min(2 * pause, SAVE_SECONDS)
-            if rows := self._news():
+            if rows := self._unsaved_rows():
                 self._saving = True
                 await trio.to_thread.run_sync(self._save, rows)
                 self._saving = False
 
     def save(self) -> None:
         """Stores the addresses at once, unless a write is running."""
-        if not self._saving and (rows := self._news()):
+        if not self._saving and (rows := self._unsaved_rows()):
             self._save(rows)
 
     def _rows(self) -> list[object]:
         """Returns the content of the peers file: the addresses, the node at each address, and the nodes' key ids."""
         addresses = sorted(address_text(address) for address in self._node.snapshot() if address != self._here)
-        there = {record.addr: record for record in self._view().records}
+        by_address = {record.addr: record for record in self._view().records}
         names: dict[str, list[str]] = {}
         for address in addresses:
-            if record := there.get(address):
+            if record := by_address.get(address):
                 names[address] = [record.node_id, record.name]
             elif before := self._before.get(address):
                 names[address] = [before.node_id, before.name]
@@ -143,7 +137,7 @@ class PeerMemory:
         holders = self.holders.rows()
         return [*addresses, names, *holders] if addresses or holders else []
 
-    def _news(self) -> list[object]:
+    def _unsaved_rows(self) -> list[object]:
         rows = self._rows()
         return rows if rows != self._saved else []
 

@@ -6,16 +6,16 @@ out, times are those of the agent's clock, and unknown fields are ignored.
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
+import functools
+from collections.abc import Callable, Mapping
 from types import MappingProxyType
-from typing import Any, TypeVar
+from typing import Any, NamedTuple, TypeVar
 
 import attrs
 
 from ...capabilities.record.record import NodeCapabilities
 from ...capabilities.values.devices import DeviceGroup
 from ...placement.nodes.node_record import (
-    NO_NOTE,
     Engines,
     NodeRecord,
     NodeState,
@@ -30,101 +30,93 @@ PlainMap = dict[str, Any]
 Value = TypeVar("Value")
 
 
-def _usual(kind: type, *, without: Iterable[str] = ()) -> tuple[tuple[str, Any], ...]:
-    """Returns (name, default) for each constructor field of an attrs class, except the fields named in `without`."""
-    fields = (field for field in attrs.fields(kind) if field.init)
-    return tuple((field.name, field.default) for field in fields if field.name not in without)
-
-
-_RECORD = _usual(
-    NodeRecord, without=("state", "schedulable", "capabilities", "vitals", "schedule_note", "runtimes", "engines")
-)
-_USUAL: dict[type, tuple[tuple[str, Any], ...]] = {
-    kind: _usual(kind) for kind in (NodeVitals, DeviceGroup, ScheduleNote, ResidentModel)
-}
-_ENGINES = _usual(Engines, without=("models",))
-_RUNTIME = _usual(Runtime, without=("roles", "actors", "labels"))
-
-
 def record_to_map(record: NodeRecord, *, with_capabilities: bool) -> PlainMap:
     """Converts a record to plain values. Pass `with_capabilities=False` if the receiver has them already."""
-    plain = _unusual_fields(record, _RECORD)
-    if record.state is not NodeState.ALIVE:
-        plain["state"] = record.state.value
-    if record.schedulable is not Schedulable.YES:
-        plain["schedulable"] = record.schedulable.value
-    if record.vitals is not None:
-        plain["vitals"] = _unusual_fields(record.vitals, _USUAL[NodeVitals])
-    if record.schedule_note != NO_NOTE:
-        plain["schedule_note"] = _unusual_fields(record.schedule_note, _USUAL[ScheduleNote])
-    if record.runtimes:
-        plain["runtimes"] = [_runtime_map(runtime) for runtime in record.runtimes]
-    if record.engines is not None:
-        models = [_unusual_fields(model, _USUAL[ResidentModel]) for model in record.engines.models]
-        plain["engines"] = {**_unusual_fields(record.engines, _ENGINES), "models": models}
+    plain = _to_map(record)
+    plain.pop("capabilities", None)
+    for name in plain.keys() & _NESTED.keys():
+        plain[name] = _NESTED[name].to_plain(plain[name])
     if with_capabilities:
         plain["capabilities"] = None if record.capabilities is None else _capabilities_map(record.capabilities)
     return plain
 
 
-def record_of(plain: Mapping[str, Any], held: NodeRecord | None) -> NodeRecord:
+def record_of(plain: Mapping[str, Any], previous: NodeRecord | None) -> NodeRecord:
     """Rebuilds a record from the result of `record_to_map`.
 
-    `held`: the node's previous record. Its capabilities object is reused if `plain` omits or repeats the capabilities.
+    `previous`: the node's last record. Its capabilities object is reused if `plain` omits or repeats the capabilities.
 
     Raises KeyError, TypeError or ValueError if `plain` is malformed.
     """
-    before = None if held is None else held.capabilities
+    before = None if previous is None else previous.capabilities
     encoded = plain.get("capabilities")
     capabilities = before if "capabilities" not in plain else None if encoded is None else _capabilities_of(encoded)
-    vitals, engines, note = plain.get("vitals"), plain.get("engines"), plain.get("schedule_note")
-    return NodeRecord(
-        **_known(plain, _RECORD),
-        state=NodeState(plain.get("state", NodeState.ALIVE)),
-        schedulable=Schedulable(plain.get("schedulable", Schedulable.YES)),
-        capabilities=before if capabilities == before else capabilities,
-        vitals=None if vitals is None else _made(NodeVitals, vitals),
-        schedule_note=NO_NOTE if note is None else _made(ScheduleNote, note),
-        runtimes=tuple(_runtime_of(runtime) for runtime in plain.get("runtimes", ())),
-        engines=None if engines is None else _engines_of(engines),
-    )
+    nested = {name: codec.from_plain(plain[name]) for name, codec in _NESTED.items() if name in plain}
+    return _from_map(NodeRecord, plain, **nested, capabilities=before if capabilities == before else capabilities)
 
 
-def _unusual_fields(value: object, usual: Iterable[tuple[str, Any]]) -> PlainMap:
-    return {name: held for name, default in usual if (held := getattr(value, name)) != default}
+@functools.cache
+def _defaults(kind: type) -> Mapping[str, Any]:
+    """Returns the default of each constructor field of an attrs class."""
+    return {field.name: field.default for field in attrs.fields(kind) if field.init}
 
 
-def _known(plain: Mapping[str, Any], usual: Iterable[tuple[str, Any]]) -> PlainMap:
-    found = {name: plain[name] for name, _ in usual if name in plain}
-    return {name: tuple(value) if value.__class__ is list else value for name, value in found.items()}
+def _to_map(value: object) -> PlainMap:
+    """Returns the fields of an attrs object that differ from their defaults."""
+    return {
+        name: field
+        for name, default in _defaults(type(value)).items()
+        if (field := getattr(value, name)) is not default and field != default
+    }
 
 
-def _made(kind: type[Value], plain: Mapping[str, Any]) -> Value:
-    return kind(**_known(plain, _USUAL[kind]))
+def _from_map(kind: type[Value], plain: Mapping[str, Any], **converted: object) -> Value:
+    """Builds an attrs object from the known fields of the map. Lists become tuples; `converted` overrides fields."""
+    known = {name: plain[name] for name in _defaults(kind) if name in plain}
+    return kind(**{name: tuple(value) if type(value) is list else value for name, value in known.items()} | converted)
 
 
 def _capabilities_map(have: NodeCapabilities) -> PlainMap:
     return {
         "labels": dict(have.labels),
-        "devices": [_unusual_fields(group, _USUAL[DeviceGroup]) for group in have.devices],
+        "devices": [_to_map(group) for group in have.devices],
         "unlisted": [list(item) for item in have.unlisted],
     }
 
 
 def _capabilities_of(plain: Mapping[str, Any]) -> NodeCapabilities:
-    devices = [_made(DeviceGroup, group) for group in plain["devices"]]
+    devices = [_from_map(DeviceGroup, group) for group in plain["devices"]]
     return NodeCapabilities(plain["labels"], devices, unlisted=[(code, value) for code, value in plain["unlisted"]])
 
 
 def _runtime_map(runtime: Runtime) -> PlainMap:
     names = {"roles": list(runtime.roles), "actors": list(runtime.actors)}
-    return {**_unusual_fields(runtime, _RUNTIME), **names, "labels": dict(runtime.labels)}
+    return {**_to_map(runtime), **names, "labels": dict(runtime.labels)}
 
 
 def _runtime_of(plain: Mapping[str, Any]) -> Runtime:
-    roles, actors, labels = tuple(plain["roles"]), tuple(plain["actors"]), MappingProxyType(plain["labels"])
-    return Runtime(**_known(plain, _RUNTIME), roles=roles, actors=actors, labels=labels)
+    return _from_map(Runtime, plain, labels=MappingProxyType(plain["labels"]))
+
+
+def _engines_map(engines: Engines) -> PlainMap:
+    return {**_to_map(engines), "models": [_to_map(model) for model in engines.models]}
 
 
 def _engines_of(plain: Mapping[str, Any]) -> Engines:
-    return Engines(**_known(plain, _ENGINES), models=tuple(_made(ResidentModel, model) for model in plain["models"]))
+    return _from_map(Engines, plain, models=tuple(_from_map(ResidentModel, model) for model in plain["models"]))
+
+
+class _Conversion(NamedTuple):
+    to_plain: Callable[[Any], object]
+    from_plain: Callable[[Any], object]
+
+
+# The fields of a record that are not plain values, apart from its capabilities.
+_NESTED = {
+    "state": _Conversion(str, NodeState),
+    "schedulable": _Conversion(str, Schedulable),
+    "vitals": _Conversion(_to_map, lambda plain: _from_map(NodeVitals, plain)),
+    "schedule_note": _Conversion(_to_map, lambda plain: _from_map(ScheduleNote, plain)),
+    "runtimes": _Conversion(lambda values: list(map(_runtime_map, values)), lambda rows: tuple(map(_runtime_of, rows))),
+    "engines": _Conversion(_engines_map, _engines_of),
+}

@@ -6,6 +6,7 @@ in one turn of trio's thread. So readers in any thread see a complete view, old 
 Vitals arrive every second. They are applied lazily: the next reader of `view` merges them.
 """
 
+import functools
 import threading
 import time
 from collections.abc import Callable, Mapping
@@ -21,35 +22,20 @@ from ...gossip.values.member import ACCUSER_BYTES, Member, SectionKind, State
 from ...placement.experience.history import History
 from ...placement.index.view import View
 from ...placement.nodes.derive import inventory_of
-from ...placement.nodes.node_record import NO_NOTE, NodeRecord, NodeState
-from ..node.clock import ClockReading, shift
+from ...placement.nodes.node_record import NodeRecord, NodeState
+from ..node.clock import shift
 from ..node.sections import LabelSource
-from .cluster_log import ClusterLog, NodeChange
-from .load_bands import LoadBands
-from .names import Names
-from .section_fields import DECODERS, fields_of, here_and_now, note_here, passing_fields
-from .stated_clock import SHIFT_SECONDS, StatedClock
-from .subscriptions import NodeEvent, Subscriptions, changed_labels, changed_runtimes
+from .cluster_log import ClusterLog
+from .section_fields import NO_SOURCES, NodeSections, volatile_fields
+from .subscriptions import LoadBands, NodeEvent, Subscriptions, changed_labels, changed_runtimes
 
 _SECTION_EVENTS: dict[int, str] = {kind: kind.name.lower() for kind in SectionKind}
-_EVENTS = {
-    Change.JOINED: "joined",
-    Change.SUSPECTED: "suspected",
-    Change.REFUTED: "refuted",
-    Change.FAILED: "failed",
-    Change.LEFT: "left",
-    Change.REPLACED: "replaced",
-    Change.FORGOTTEN: "forgotten",
-    Change.ADDRESS: "address",
-    Change.VITALS: "vitals",
-    Change.UDP_BROKEN: "udp-broken",
-    Change.UDP_WORKS: "udp-works",
-}
 _STATES = {state: NodeState[state.name] for state in State}
 # Number of nodes from which a cluster is large: its records need more memory than the code of all calls.
 LARGE = 250
-_NOTHING_REMEMBERED: Mapping[str, History] = MappingProxyType({})
-_NO_SOURCES: Mapping[str, LabelSource] = MappingProxyType({})
+_NO_HISTORIES: Mapping[str, History] = MappingProxyType({})
+# Limit of remembered name conflicts. A member that keeps changing its name could otherwise fill the memory.
+_MAX_REPORTED = 1024
 
 
 class Roster:
@@ -72,13 +58,13 @@ class Roster:
         self._link = link
         self._view = View.of((), here=here.hex())
         # Members with newer vitals than in the view. The lock is for readers in other threads.
-        self._fresh: dict[str, Member] = {}
-        self._swapping = threading.RLock()
+        self._pending: dict[str, Member] = {}
+        self._lock = threading.RLock()
         self.watchers: Subscriptions = Subscriptions()
         self.large: trio.Event = trio.Event()
         """Set when the view first has `LARGE` nodes."""
         self.log: ClusterLog = ClusterLog()
-        self.histories: Mapping[str, History] = _NOTHING_REMEMBERED
+        self.histories: Mapping[str, History] = _NO_HISTORIES
         self._member = member
         self._epoch = epoch
         self._unix = unix
@@ -86,22 +72,20 @@ class Roster:
         self._by_accuser: dict[bytes, str] = {}
         """Node ids by their short form in a suspicion."""
         self._bands = LoadBands()
-        # Cache of each node's decoded sections, by version. Vitals change often, but sections rarely do.
-        self._decoded: dict[str, dict[int, tuple[tuple[int, int, bytes], dict[str, Any]]]] = {}
-        self._clocks: dict[str, StatedClock] = {}
-        """The clock of each node that publishes times."""
-        self._sources: dict[str, Mapping[str, LabelSource]] = {}
+        self._sections: dict[str, NodeSections] = {}
 
     @property
     def view(self) -> View:
-        if self._fresh:
-            with self._swapping:
-                fresh, self._fresh = self._fresh, {}
-                for node_id, member in fresh.items():
-                    held = self._view.get(node_id)
-                    if held is not None:
-                        self._view = self._view.replace(attrs.evolve(held, **passing_fields(member)))
+        if self._pending:
+            with self._lock:
+                self._apply_pending()
         return self._view
+
+    def _apply_pending(self) -> None:
+        pending, self._pending = self._pending, {}
+        for node_id, member in pending.items():
+            if (record := self._view.get(node_id)) is not None:
+                self._view = self._view.replace(attrs.evolve(record, **volatile_fields(member)))
 
     def identity(self, here: bytes) -> None:
         """Handles a new generation or id of this node. Gossip reports only changes of others."""
@@ -109,7 +93,7 @@ class Roster:
         if here.hex() == old:
             self.changed(Changed(here, Change.REPLACED), self._member(here))
             return
-        with self._swapping:
+        with self._lock:
             self._view = View.of(self.view.records, here=here.hex(), isolated=self.view.isolated)
         old_id = bytes.fromhex(old)
         self.changed(Changed(old_id, Change.FORGOTTEN), self._member(old_id))
@@ -118,29 +102,40 @@ class Roster:
     def changed(self, change: Changed, member: Member | None) -> None:
         """Updates the view with the current state of a member; None removes the node."""
         node_id = change.node_id.hex()
-        if member is not None and change.what is Change.VITALS and self._can_wait(node_id, member):
-            with self._swapping:
-                self._fresh[node_id] = member
-            self._publish_load(node_id, member)
-            return
         if member is None:
             self._remove(change.node_id)
-            self._publish_change(self._event_name(change), node_id)
+            self._publish_change(_event_name(change), node_id)
             return
-        before, sources = (self.view.get(node_id), self.histories), self.label_sources(node_id)
+        if change.what is Change.VITALS and self._can_wait(node_id, member):
+            with self._lock:
+                self._pending[node_id] = member
+        else:
+            self._rebuild(change, member)
+        if change.what is Change.VITALS:
+            self._publish_load(node_id, member)
+
+    def _rebuild(self, change: Changed, member: Member) -> None:
+        """Replaces the member's record in the view, then publishes and logs the change."""
+        node_id = change.node_id.hex()
+        before, histories, old_sources = self.view.get(node_id), self.histories, self.label_sources(node_id)
         record = self._record(node_id, member)
-        with self._swapping:
-            self._fresh.pop(node_id, None)
+        with self._lock:
+            self._pending.pop(node_id, None)
             self._view = self.view.replace(record)
         self._by_accuser.setdefault(change.node_id[:ACCUSER_BYTES], node_id)
         if len(self._view) >= LARGE:
             self.large.set()
         # A restarted node publishes its sections again: no event if nothing changed.
-        if not change.again or before != (record, self.histories):
-            self._publish_change(self._event_name(change), node_id, before=before[0])
-            self._log(change, member, before[0], sources)
-            if change.what is Change.VITALS:
-                self._publish_load(node_id, member)
+        if change.again and (before, histories) == (record, self.histories):
+            return
+        self._publish_change(_event_name(change), node_id, before=before)
+        # Other changes of this node are logged elsewhere.
+        if node_id != self._view.here or change.what is Change.REFUTED:
+            if change.what is Change.SECTION:
+                keys = changed_labels(before, record) if change.section == SectionKind.RECORD else ()
+                self.log.section(before, record, keys, {**old_sources, **self.label_sources(node_id)})
+            else:
+                self.log.membership(change.what, before, record, map(self._accuser_name, member.accusers))
         other = self.view.get(self._names.note(record) or "")
         # The same name at the same address is no conflict: a node without a state directory gets a new id when it
         # restarts, and its old id is still listed for a while.
@@ -150,26 +145,19 @@ class Roster:
 
     def _remove(self, member_id: bytes) -> None:
         node_id = member_id.hex()
-        self._decoded.pop(node_id, None)
-        self._clocks.pop(node_id, None)
-        self._sources.pop(node_id, None)
-        self._remember(node_id, None)
+        self._sections.pop(node_id, None)
+        self._set_history(node_id, None)
         self._by_accuser.pop(member_id[:ACCUSER_BYTES], None)
         self._names.forget(node_id)
         self._bands.forget(node_id)
         self.log.forgotten(node_id, self.view.get(node_id))
-        with self._swapping:
+        with self._lock:
             self._view = self.view.remove(node_id)
 
     def _can_wait(self, node_id: str, member: Member) -> bool:
         """Returns True if new vitals can be applied lazily: nobody subscribes to them, and the clock offset holds."""
-        clock = self._clocks.get(node_id)
-        if clock is not None and clock.states_times and abs(self._shift(member, clock) - clock.shift) > SHIFT_SECONDS:
-            return False
-        return not self.watchers.of_vitals and self._view.get(node_id) is not None
-
-    def _shift(self, member: Member, clock: StatedClock) -> float:
-        return shift(member, clock.reading, self._epoch())
+        sections = self._sections.get(node_id)
+        return sections is not None and not sections.needs_update(member, self._epoch()) and not self.watchers.of_vitals
 
     def name_of(self, node_id: str) -> str:
         """Returns the name of a node, or the beginning of its id if it has none."""
@@ -178,7 +166,8 @@ class Roster:
 
     def label_sources(self, node_id: str) -> Mapping[str, LabelSource]:
         """Returns who set each operator label of a node, by label key. Detected labels have no entry."""
-        return self._sources.get(node_id, _NO_SOURCES)
+        sections = self._sections.get(node_id)
+        return NO_SOURCES if sections is None else sections.sources
 
     def clocks_ahead(self, step: float) -> Mapping[str, float]:
         """Returns for each living node by how many seconds its wall clock is ahead of ours, if known.
@@ -186,28 +175,28 @@ class Roster:
         `step`: by how much our wall clock is ahead of our `Clock`.
         """
         ahead: dict[str, float] = {}
-        for node_id, clock in self._clocks.items():
+        for node_id, sections in self._sections.items():
             member, record = self._member(bytes.fromhex(node_id)), self._view.get(node_id)
             if member is None or record is None or not record.state.is_living:
                 continue
             # A reading refers to the clock in the node's vitals, so it is useless until vitals have arrived.
-            if clock.reading is not None and member.began_at is not None:
-                ahead[node_id] = clock.reading.step - self._shift(member, clock) - step
+            if sections.reading is not None and member.began_at is not None:
+                ahead[node_id] = sections.reading.step - shift(member, sections.reading, self._epoch()) - step
         return ahead
 
     def isolation(self, *, isolated: bool) -> None:
-        with self._swapping:
+        with self._lock:
             self._view = self.view.with_isolated(isolated=isolated)
         self._publish_change("isolated" if isolated else "connected", self.view.here)
 
     def links_changed(self) -> None:
         """Refreshes `network_class` and `fast_link` of all records after a local network change. Sends no event."""
-        with self._swapping:
+        with self._lock:
             for record in self.view.records:
                 member = self._member(bytes.fromhex(record.node_id))
-                way = {} if member is None else self._link_to(record.node_id, member)
-                if any(getattr(record, name) != value for name, value in way.items()):
-                    self._view = self.view.replace(attrs.evolve(record, **way))
+                link = {} if member is None else self._link_to(record.node_id, member)
+                if any(getattr(record, name) != value for name, value in link.items()):
+                    self._view = self.view.replace(attrs.evolve(record, **link))
 
     def _link_to(self, node_id: str, member: Member) -> dict[str, Any]:
         """Returns the record fields `network_class` and `fast_link` for the route from this node to the member."""
@@ -221,9 +210,9 @@ class Roster:
 
     def _publish_load(self, node_id: str, member: Member) -> None:
         """Publishes a `load` event if the node's load entered another band. Does nothing while no events are needed."""
-        held = self._view.get(node_id)
-        if held is not None and member.vitals is not None and self.watchers.is_needed:
-            band = self._bands.moved(node_id, member.vitals.load1_centi, inventory_of(held.capabilities).usable_milli)
+        record = self._view.get(node_id)
+        if record is not None and member.vitals is not None and self.watchers.is_needed:
+            band = self._bands.moved(node_id, member.vitals.load1_centi, inventory_of(record.capabilities).usable_milli)
             if band:
                 self._publish_change("load", node_id, detail=band)
 
@@ -251,43 +240,16 @@ class Roster:
                 )
             )
 
-    def _log(
-        self, change: Changed, member: Member, before: NodeRecord | None, old_sources: Mapping[str, LabelSource]
-    ) -> None:
-        """Logs one change. For this node, logs only refutations, because its other changes are logged elsewhere."""
-        node_id = change.node_id.hex()
-        record = self._view.get(node_id)
-        if record is None or (node_id == self._view.here and change.what is not Change.REFUTED):
-            return
-        is_record = change.what is Change.SECTION and change.section == SectionKind.RECORD
-        event = NodeChange(
-            record=record,
-            before=before,
-            accusers=self._accusers(member) if change.what is Change.SUSPECTED else (),
-            keys=changed_labels(before, record) if is_record else (),
-            sources=self.label_sources(node_id),
-            old_sources=old_sources,
-        )
-        self.log.changed(change.what, event)
-
-    def _accusers(self, member: Member) -> tuple[str, ...]:
-        """Returns the names of the nodes that suspect a member, or the beginnings of their ids if unknown."""
-        found = self._by_accuser
-        return tuple(self.name_of(found[prefix]) if prefix in found else prefix.hex() for prefix in member.accusers)
-
-    def _event_name(self, change: Changed) -> str:
-        if change.what is Change.SECTION:
-            return _SECTION_EVENTS.get(change.section or 0, "section")
-        return _EVENTS[change.what]
+    def _accuser_name(self, prefix: bytes) -> str:
+        """Returns the name of a node that suspects a member, or the beginning of its id if it is unknown."""
+        return self.name_of(self._by_accuser[prefix]) if prefix in self._by_accuser else prefix.hex()
 
     def _record(self, node_id: str, member: Member) -> NodeRecord:
-        fields = self._fields(node_id, member)
-        clock = self._clock(node_id, member, fields.pop("clock", None))
-        self._sources[node_id] = fields.pop("sources", _NO_SOURCES)
-        history, engines = fields.pop("history", None), fields.pop("engines", None)
-        note = fields.pop("schedule_note", NO_NOTE)
-        clock.states_times = history is not None or engines is not None or note != NO_NOTE
-        self._remember(node_id, None if history is None else clock.in_own_clock(history, self._unix(), node_id))
+        sections = self._sections.get(node_id)
+        if sections is None:
+            sections = self._sections[node_id] = NodeSections(functools.partial(self.log.bad_name, node_id))
+        fields = sections.update(member, self._epoch(), self._unix())
+        self._set_history(node_id, sections.history)
         return NodeRecord(
             node_id=node_id,
             # Without a port, this node has no address yet.
@@ -296,44 +258,66 @@ class Roster:
             generation=member.generation,
             udp_broken=member.udp_broken,
             unreachable=member.unreachable,
-            schedule_note=note_here(note, self._epoch() - clock.shift),
-            engines=None if engines is None else here_and_now(engines, self._epoch() - clock.shift),
             **self._link_to(node_id, member),
-            **passing_fields(member),
+            **volatile_fields(member),
             **fields,
         )
 
-    def _clock(self, node_id: str, member: Member, reading: ClockReading | None) -> StatedClock:
-        clock = self._clocks.setdefault(node_id, StatedClock())
-        clock.reading = reading
-        clock.move(self._shift(member, clock))
-        return clock
-
-    def _fields(self, node_id: str, member: Member) -> dict[str, Any]:
-        """Returns the fields from a node's sections.
-
-        From an earlier run of the node, only the record is used, until the new record arrives. Other sections, such as
-        a cordon, are valid only if the current run publishes them.
-        """
-        fields: dict[str, Any] = {}
-        known = self._decoded.setdefault(node_id, {})
-        for kind, section in member.sections.items():
-            if kind not in DECODERS or (kind != SectionKind.RECORD and section.generation < member.generation):
-                continue
-            if not section.payload and kind != SectionKind.RECORD:
-                continue  # empty: the owner replaced a forged section that it never published
-            version = (section.generation, section.version, section.digest)
-            held = known.get(kind)
-            if held is None or held[0] != version:
-                held = known[kind] = (version, fields_of(kind, section.payload))
-                if bad := held[1].pop("bad_name", ""):
-                    self.log.bad_name(node_id, bad)
-            fields |= held[1]
-        return fields
-
-    def _remember(self, node_id: str, history: History | None) -> None:
+    def _set_history(self, node_id: str, history: History | None) -> None:
         """Sets another node's entry in `histories`; None removes it. Skips this node: `Histories` has its full data."""
         if history is self.histories.get(node_id) or node_id == self.view.here:
             return
-        others = {node: held for node, held in self.histories.items() if node != node_id}
+        others = {node: other for node, other in self.histories.items() if node != node_id}
         self.histories = MappingProxyType(others if history is None else {**others, node_id: history})
+
+
+def _event_name(change: Changed) -> str:
+    """Returns the `kind` of the `NodeEvent` for a change."""
+    if change.what is Change.SECTION:
+        return _SECTION_EVENTS.get(change.section or 0, "section")
+    return change.what.name.lower().replace("_", "-")
+
+
+class Names:
+    """Finds live nodes with the same name. Both are shown, but requests by that name are refused.
+
+    `note` may run for each update of vitals, so an unchanged name must be cheap.
+    """
+
+    def __init__(self) -> None:
+        self._name_of: dict[str, str] = {}
+        self._holders: dict[str, dict[str, None]] = {}
+        self._reported: dict[frozenset[str], None] = {}
+
+    def note(self, record: NodeRecord) -> str | None:
+        """Indexes the node's name. Returns the id of another live node with that name, once for each pair, or None."""
+        node, name = record.node_id, record.name if record.state.is_living else ""
+        if self._name_of.get(node, "") == name:
+            return None
+        self._remove_name(node)
+        if not name:
+            return None
+        self._name_of[node] = name
+        holders = self._holders.setdefault(name, {})
+        other = next(iter(holders), None)
+        holders[node] = None
+        if other is None or (pair := frozenset((node, other))) in self._reported:
+            return None
+        self._reported[pair] = None
+        if len(self._reported) > _MAX_REPORTED:
+            del self._reported[next(iter(self._reported))]
+        return other
+
+    def forget(self, node: str) -> None:
+        """Removes a node from the index, together with its reported name conflicts."""
+        self._remove_name(node)
+        if self._reported:
+            self._reported = {pair: None for pair in self._reported if node not in pair}
+
+    def _remove_name(self, node: str) -> None:
+        name = self._name_of.pop(node, None)
+        if name is not None:
+            holders = self._holders[name]
+            del holders[node]
+            if not holders:
+                del self._holders[name]

@@ -1,31 +1,109 @@
 """Decodes the sections of a node into fields of its `NodeRecord`.
 
-`DECODERS` has one function for each kind. The roster calls it once for each version of a section.
+`DECODERS` has one function for each kind; `NodeSections` calls it once for each version of a section. Published times
+are converted to our clock. `node.clock` explains why no wall clocks are compared.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
+from types import MappingProxyType
 from typing import Any
 
 import attrs
 import structlog
 
 from ...gossip.values.member import Member, SectionKind
-from ...placement.nodes.node_record import Engines, ResidentModel, Schedulable, ScheduleNote
+from ...placement.experience.history import History
+from ...placement.nodes.node_record import NO_NOTE, Engines, Schedulable, ScheduleNote
 from ...placement.request.task import LLAMA_CPP, LLAMA_SERVER
 from ..node.claims.devices import decode_taken
+from ..node.clock import ClockReading, shift
 from ..node.runtimes import RuntimesPayload
-from ..node.sections import EnginesPayload, HistoryPayload, PayloadError, RecordPayload, SchedulePayload
+from ..node.sections import EnginesPayload, HistoryPayload, LabelSource, PayloadError, RecordPayload, SchedulePayload
 from ..node.vitals import node_vitals
 
 log: structlog.typing.FilteringBoundLogger = structlog.get_logger("shoal.agent")
 
 # Maps the program name that detection reports for a model to the backend name that placement uses.
 _BACKENDS = {LLAMA_SERVER: LLAMA_CPP}
+# A node's clock offset is updated only if it changes by more than this. Published times are whole seconds.
+SHIFT_SECONDS = 0.5
+
+NO_SOURCES: Mapping[str, LabelSource] = MappingProxyType({})
 
 
-def passing_fields(member: Member) -> dict[str, Any]:
+@attrs.define
+class NodeSections:
+    """The decoded sections of one node, and the offset of its clock.
+
+    They are cached by version, because vitals change often, but sections rarely do. `on_bad_name` is called once for
+    each version of a record with an invalid name.
+    """
+
+    _on_bad_name: Callable[[str], None]
+    reading: ClockReading | None = None
+    sources: Mapping[str, LabelSource] = NO_SOURCES
+    """The author of each label that an operator has set."""
+    history: History | None = None
+    """The node's history in our clock, with impossible times corrected."""
+    _decoded: dict[int, tuple[object, dict[str, Any]]] = attrs.field(factory=dict[int, Any])
+    _shift: float = 0.0
+    """Seconds to add to the node's times to get times of our `Clock`."""
+    _has_times: bool = False
+    _published: History | None = None
+    _received_at: float = 0.0
+
+    def update(self, member: Member, epoch: float, unix: float) -> dict[str, Any]:
+        """Reads the member's sections, and returns the fields for its `NodeRecord`.
+
+        `unix`: the time of the agent's `Clock`. `epoch`: the seconds to add to trio's time to get that time.
+        """
+        fields = self._fields(member)
+        self.reading, self.sources = fields.pop("clock", None), fields.pop("sources", NO_SOURCES)
+        if self._has_drifted(member, epoch):
+            self._shift, self.history = shift(member, self.reading, epoch), None
+        published = fields.pop("history", None)
+        if published is not self._published:
+            self._published, self._received_at, self.history = published, unix, None
+        if published is not None and self.history is None:
+            self.history = published.shifted(self._shift).bounded(self._received_at).recorded_by(member.node_id.hex())
+        note, engines = fields.get("schedule_note", NO_NOTE), fields.get("engines")
+        self._has_times = published is not None or engines is not None or note != NO_NOTE
+        fields["schedule_note"] = _local_note(note, epoch - self._shift)
+        fields["engines"] = None if engines is None else _local_engines(engines, epoch - self._shift)
+        return fields
+
+    def needs_update(self, member: Member, epoch: float) -> bool:
+        """Returns True if the member's new vitals changed its clock offset, and it has published times."""
+        return self._has_times and self._has_drifted(member, epoch)
+
+    def _has_drifted(self, member: Member, epoch: float) -> bool:
+        return abs(shift(member, self.reading, epoch) - self._shift) > SHIFT_SECONDS
+
+    def _fields(self, member: Member) -> dict[str, Any]:
+        """Returns the fields of all sections.
+
+        From an earlier run of the node, only the record is used, until the new record arrives. Other sections, such as
+        a cordon, are valid only if the current run publishes them.
+        """
+        fields: dict[str, Any] = {}
+        for kind, section in member.sections.items():
+            # A section is empty if its owner replaced a forged section that it never published.
+            is_valid = kind == SectionKind.RECORD or (section.generation >= member.generation and section.payload)
+            if kind not in DECODERS or not is_valid:
+                continue
+            version = (section.generation, section.version, section.digest)
+            cached = self._decoded.get(kind)
+            if cached is None or cached[0] != version:
+                cached = self._decoded[kind] = (version, fields_of(kind, section.payload))
+                if bad_name := cached[1].pop("bad_name", ""):
+                    self._on_bad_name(bad_name)
+            fields |= cached[1]
+        return fields
+
+
+def volatile_fields(member: Member) -> dict[str, Any]:
     """Returns the `NodeRecord` fields that can change without an event for subscribers.
 
     Besides the vitals, these are `incarnation` and `since`. The incarnation grows when a node refutes a suspicion that
@@ -91,13 +169,13 @@ def _optional(field: str, decode: Callable[[bytes], object]) -> Callable[[bytes]
     return fields
 
 
-def note_here(note: ScheduleNote, epoch: float) -> ScheduleNote:
+def _local_note(note: ScheduleNote, epoch: float) -> ScheduleNote:
     """Converts the times of a schedule note from its node's clock to our monotonic clock, by subtracting `epoch`."""
     since = None if note.since is None else note.since - epoch
     return attrs.evolve(note, since=since, deadline=None if note.deadline is None else note.deadline - epoch)
 
 
-def here_and_now(engines: Engines, epoch: float) -> Engines:
+def _local_engines(engines: Engines, epoch: float) -> Engines:
     """Converts published engines for placement: backend names, and expiry times in our monotonic clock.
 
     `epoch`: the seconds to subtract from the publishing node's times.
@@ -105,10 +183,9 @@ def here_and_now(engines: Engines, epoch: float) -> Engines:
     if not engines.models:
         return engines
     models = tuple(
-        ResidentModel(
-            name=model.name,
+        attrs.evolve(
+            model,
             engine=_BACKENDS.get(model.engine, model.engine),
-            vram_mb=model.vram_mb,
             expires_at=None if model.expires_at is None else model.expires_at - epoch,
         )
         for model in engines.models

@@ -37,6 +37,12 @@ VITALS = "vitals"
 # restarts lost work must see each of them. The last two name a different node or claim each time.
 _NEVER_MERGED = frozenset({"joined", "replaced", "forgotten", "name-conflict", "claim-lost"})
 
+# Lowest load of each band, in percent of the usable CPUs: 100 is one running task for each CPU.
+_BANDS = (("full", 100), ("busy", 50), ("light", 0))
+# Hysteresis in percentage points: a node drops to a lower band only when its load is more than this below the edge.
+# Otherwise a load near an edge would change the band at each measurement.
+_MARGIN = 10
+
 
 @attrs.frozen(kw_only=True)
 class NodeEvent:
@@ -96,7 +102,7 @@ class Subscription:
     ) -> None:
         """Creates the queue. To resume, pass the last revision read as `after`, and the later changes as `missed`."""
         self._watchers = watchers
-        self._place = watchers.revision if after is None else after
+        self._position = watchers.revision if after is None else after
         self.vitals = vitals
         self._limit = limit
         self._queue: OrderedDict[object, NodeEvent] = OrderedDict()
@@ -146,16 +152,16 @@ class Subscription:
         """Returns the next change, `Missed` once after a loss, or None when there is nothing."""
         if self._missed:
             self._missed = False
-            self._place = self._watchers.revision
+            self._position = self._watchers.revision
             return Missed()
         if self._queue:
             event = self._queue.popitem(last=False)[1]
-            self._place = event.revision
+            self._position = event.revision
             return event
         if self._vitals:
             # Vitals are delivered last, so their revision may be old. They get the revision of the last change read;
             # otherwise a client that resumes from them would receive changes twice.
-            return attrs.evolve(self._vitals.popitem(last=False)[1], revision=self._place)
+            return attrs.evolve(self._vitals.popitem(last=False)[1], revision=self._position)
         return None
 
     async def next_change(self) -> NodeEvent | Missed:
@@ -176,7 +182,7 @@ class Subscriptions:
         self._boot = secrets.token_hex(4) if boot is None else boot
         self.revision: int = 0
         """The number of changes until now."""
-        self._kept: deque[NodeEvent] | None = None
+        self._backlog: deque[NodeEvent] | None = None
         self._subscriptions: set[Subscription] = set()
 
     @property
@@ -195,14 +201,14 @@ class Subscriptions:
     @property
     def is_needed(self) -> bool:
         """True if somebody listens, or may resume later."""
-        return bool(self._subscriptions) or self._kept is not None
+        return bool(self._subscriptions) or self._backlog is not None
 
     def publish(self, event: NodeEvent) -> None:
         if event.kind != VITALS:
             self.revision += 1
         event = attrs.evolve(event, revision=self.revision)
-        if self._kept is not None and event.kind != VITALS:
-            self._kept.append(event)
+        if self._backlog is not None and event.kind != VITALS:
+            self._backlog.append(event)
         for subscription in self._subscriptions:
             subscription.offer(event)
 
@@ -216,36 +222,36 @@ class Subscriptions:
 
     def keep(self) -> None:
         """Keeps the latest changes from now on, for `resume`."""
-        if self._kept is None:
-            self._kept = deque(maxlen=KEPT)
+        if self._backlog is None:
+            self._backlog = deque(maxlen=KEPT)
 
     def resume(self, token: str, vitals: Iterable[NodeEvent] | None = None) -> Subscription | None:
         """Returns a subscription that begins at this token; None if some changes since then are no longer kept.
 
         Vitals are not kept. To subscribe to them too, pass the current vitals of all nodes as `vitals`.
         """
-        kept = self.since(token)
-        if kept is None:
+        changes = self.since(token)
+        if changes is None:
             return None
-        missed = chain(kept, vitals or ())
+        missed = chain(changes, vitals or ())
         return Subscription(
-            self, vitals=vitals is not None, limit=QUEUE, after=self.revision - len(kept), missed=missed
+            self, vitals=vitals is not None, limit=QUEUE, after=self.revision - len(changes), missed=missed
         )
 
     def changed_since(self, token: str) -> set[str] | None:
         """Returns the ids of the nodes that changed after this token; None if some changes were dropped."""
-        kept = self.since(token)
-        return None if kept is None else {event.node_id for event in kept}
+        changes = self.since(token)
+        return None if changes is None else {event.node_id for event in changes}
 
     def since(self, token: str) -> Sequence[NodeEvent] | None:
         """Returns the changes after this token; None if some are no longer kept, or if it belongs to another run."""
         boot, _, revision = token.rpartition("-")
-        if boot != self._boot or self._kept is None or not revision.isascii() or not revision.isdigit():
+        if boot != self._boot or self._backlog is None or not revision.isascii() or not revision.isdigit():
             return None
         missed = self.revision - int(revision[:_DIGITS])
-        if not 0 <= missed <= len(self._kept):
+        if not 0 <= missed <= len(self._backlog):
             return None
-        return tuple(islice(self._kept, len(self._kept) - missed, None))
+        return tuple(islice(self._backlog, len(self._backlog) - missed, None))
 
     def add(self, subscription: Subscription) -> None:
         self._subscriptions.add(subscription)
@@ -260,3 +266,24 @@ class Subscriptions:
 
     def __len__(self) -> int:
         return len(self._subscriptions)
+
+
+class LoadBands:
+    """The last load band of each node. A `load` event is published only when a node enters another band."""
+
+    def __init__(self) -> None:
+        self._edges: dict[str, int] = {}
+
+    def moved(self, node_id: str, load1_centi: int | None, usable_milli: int) -> str:
+        """Records a node's load, and returns its new band; "" if the band is unchanged or this is the first sample."""
+        if load1_centi is None or usable_milli <= 0:
+            return ""
+        load, before = 1000 * load1_centi // usable_milli, self._edges.get(node_id)
+        name, edge = next(band for band in _BANDS if load >= band[1])
+        if before is not None and before - _MARGIN <= load < before:
+            return ""
+        self._edges[node_id] = edge
+        return "" if before in (None, edge) else name
+
+    def forget(self, node_id: str) -> None:
+        self._edges.pop(node_id, None)

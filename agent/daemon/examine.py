@@ -15,9 +15,9 @@ from ...placement.index.view import View
 from .. import __version__
 from ..cluster.doctor import REFUSED_SECONDS
 from ..cluster.doctor_facts import DoctorFacts, PeerFacts, Refusal
+from ..cluster.events import unreachable_text
 from ..cluster.known_peers import MISSED_SECONDS
 from ..cluster.roster import Roster
-from ..cluster.unreachable import unreachable_text
 from ..config.config import Config
 from ..config.own_address import is_outward
 from ..config.seed_sources import seed_text

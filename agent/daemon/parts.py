@@ -22,10 +22,9 @@ from ...gossip.values.address import address_text
 from ...gossip.values.errors import SectionTooLarge
 from ...gossip.values.member import Address, Identity, SectionKind
 from ..api.remote import RemoteCalls
-from ..cluster.events import NodeObserver
+from ..cluster.events import NodeObserver, unreachable_text
 from ..cluster.known_peers import PeerMemory, remembered
 from ..cluster.roster import Roster
-from ..cluster.unreachable import unreachable_text
 from ..config.config import Config
 from ..config.node_name import name_of_host
 from ..config.profiles import settings_of

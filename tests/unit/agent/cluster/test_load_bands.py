@@ -1,5 +1,5 @@
 import pytest
-from shoal.agent.cluster.load_bands import LoadBands
+from shoal.agent.cluster.subscriptions import LoadBands
 
 
 @pytest.mark.parametrize(

@@ -1,11 +1,11 @@
-from shoal.agent.cluster import names
+from shoal.agent.cluster import roster
 from shoal.placement import NodeRecord
 
 
 def test_pairs_with_one_name_are_not_remembered_without_end(monkeypatch):
     """A member that changes its name all the time makes new pairs."""
-    monkeypatch.setattr(names, "_MOST_REPORTED", 3)
-    known = names.Names()
+    monkeypatch.setattr(roster, "_MAX_REPORTED", 3)
+    known = roster.Names()
     for name in "abcde":
         assert known.note(NodeRecord(node_id=f"id of {name}", name=name)) is None
     told = [known.note(NodeRecord(node_id="changing", name=name)) for name in "abcdea"]

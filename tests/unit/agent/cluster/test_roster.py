@@ -231,7 +231,7 @@ def test_a_forgotten_node_leaves_the_view_and_nothing_behind(table):
     del table.members[THERE]
     assert table.tell(Change.FORGOTTEN) is None
     assert len(table.roster.view) == 0
-    assert table.roster._decoded == {}
+    assert table.roster._sections == {}
 
 
 def test_a_view_that_is_held_never_changes(table):
