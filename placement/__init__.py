@@ -14,6 +14,7 @@ from .experience.observations import (
     Observation,
     Observations,
     ObservationScope,
+    extract_model_name,
     observation_scope_for_requirements,
     recording_scope,
 )
@@ -31,7 +32,6 @@ from .nodes.node_record import (
     Tier,
 )
 from .request.errors import OptionRefused, PlacementError, TaskRefused, UnknownNode
-from .request.model_name import extract_model_name
 from .request.options import AntiAffinity, Options, Pick, Preference, Spread
 from .request.task import Task
 from .rules.hashing import request_seed

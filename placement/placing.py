@@ -103,7 +103,7 @@ class Pool(Sequence[NodeFacts]):
         deciding = self._situation.deciding
         if deciding is None:
             return 0
-        return self._slots(node for node, record in deciding.nodes if record.is_blocking)
+        return self._slots(node for node, record in deciding.by_node.items() if record.is_blocking)
 
     def _too_small(self) -> int:
         """Returns the nodes without enough memory for the peak of earlier runs."""
@@ -184,4 +184,4 @@ class Pool(Sequence[NodeFacts]):
         mask = self._slots(state.reservations)
         if len(state.reservations) > 1:
             mask |= self._candidates.reserving
-        return mask if deciding is None else mask | self._slots(node for node, _ in deciding.nodes)
+        return mask if deciding is None else mask | self._slots(deciding.by_node)

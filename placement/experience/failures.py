@@ -8,18 +8,19 @@ answer. Times are seconds of the clock that `ClusterState.epoch` defines. All va
 from __future__ import annotations
 
 import enum
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Mapping
+from functools import cached_property
 
 import attrs
 
 from ..request.folding import folded
 
 _DAY = 24 * 3600.0
-_LONGEST = 7 * _DAY
+_MAX_BACKOFF = 7 * _DAY
 
 # Tolerance in seconds for converted timestamps. Two nodes that have received a third node's vitals for a minute can
 # still differ by this much in their estimates of its clock.
-READING_SECONDS = 10.0
+CLOCK_TOLERANCE_SECONDS = 10.0
 
 # Limit of failure records (one per scope) in an agent. The record that expires first is dropped first.
 MAX_FAILURES = 1024
@@ -42,20 +43,20 @@ class FailureClass(enum.StrEnum):
 
 BLOCKING = frozenset((FailureClass.EXEC_CRASH, FailureClass.THERMAL, FailureClass.BATTERY, FailureClass.BACKEND_MISFIT))
 _SEVERE = 100
-_MIDDLING = 50
+_MODERATE = 50
 _MILD = 10
 
 
 def severity(failure_class: str) -> int:
     if failure_class in BLOCKING:
         return _SEVERE
-    return _MIDDLING if failure_class in (FailureClass.TIMEOUT, FailureClass.NETWORK) else _MILD
+    return _MODERATE if failure_class in (FailureClass.TIMEOUT, FailureClass.NETWORK) else _MILD
 
 
 def backoff_seconds(count: int) -> float:
     """Returns how long a scope is blocked after its `count`-th failure: 1, 2, 4, then 7 days; in seconds."""
     # Three doublings already exceed the maximum. The limit avoids computing huge powers.
-    return min(_LONGEST, _DAY * 2.0 ** min(max(count - 1, 0), 3))
+    return min(_MAX_BACKOFF, _DAY * 2.0 ** min(max(count - 1, 0), 3))
 
 
 @attrs.frozen(kw_only=True)
@@ -115,21 +116,24 @@ class FailureRecord:
 
     def age(self, now: float) -> float:
         """Returns the seconds since the last failure. This follows from the expiry and the number of failures."""
-        held = backoff_seconds(self.count) + (READING_SECONDS if self.overridden else 0.0)
-        return max(0.0, now - (self.expires_at - held))
+        return max(0.0, now - (self.expires_at - self._lifetime))
 
     def bounded(self, now: float) -> FailureRecord:
         """Returns the record with its expiry capped, so that it lasts no longer than if it were recorded at `now`."""
-        latest = now + backoff_seconds(self.count) + (READING_SECONDS if self.overridden else 0.0)
+        latest = now + self._lifetime
         return self if self.expires_at <= latest else attrs.evolve(self, expires_at=latest)
+
+    @property
+    def _lifetime(self) -> float:
+        return backoff_seconds(self.count) + (CLOCK_TOLERANCE_SECONDS if self.overridden else 0.0)
 
     def lifted(self, uid: int | None = None) -> FailureRecord:
         """Returns a copy that is marked as overridden by the user `uid`.
 
-        The copy expires `READING_SECONDS` later than the original. Merging keeps the later expiry, so the override wins
-        even on a node that converts the timestamps slightly differently.
+        The copy expires `CLOCK_TOLERANCE_SECONDS` later. Merging keeps the later expiry, so the override wins even
+        on a node that converts the timestamps slightly differently.
         """
-        expires = self.expires_at + READING_SECONDS
+        expires = self.expires_at + CLOCK_TOLERANCE_SECONDS
         return attrs.evolve(self, overridden=True, expires_at=expires, recorded_by="", uid=uid)
 
     def order(self) -> tuple[int, int, int, tuple[str, ...]]:
@@ -140,14 +144,10 @@ class FailureRecord:
 class Failures:
     """An immutable collection of failure records. It is falsy when empty."""
 
-    __slots__ = ("_by_scope", "_records")
-
     def __init__(self, records: Iterable[FailureRecord] = ()) -> None:
-        held = tuple(records)
-        if len(held) > MAX_FAILURES:
-            held = tuple(sorted(held, key=lambda record: record.expires_at)[-MAX_FAILURES:])
-        self._records = held
-        self._by_scope: dict[FailureScope, FailureRecord] | None = None
+        self._records = tuple(records)
+        if len(self._records) > MAX_FAILURES:
+            self._records = tuple(sorted(self._records, key=lambda record: record.expires_at)[-MAX_FAILURES:])
 
     def __len__(self) -> int:
         return len(self._records)
@@ -157,15 +157,17 @@ class Failures:
 
     def get(self, scope: FailureScope) -> FailureRecord | None:
         """Returns the record of exactly this scope."""
-        return self._scopes().get(scope.normalised())
+        return self._by_scope.get(scope.normalised())
 
     def recorded(self, scope: FailureScope, failure_class: str, now: float, uid: int | None = None) -> Failures:
         """Returns a copy with one more failure in this scope. The scope's record keeps its most severe kind."""
-        held = self.get(scope)
+        earlier = self.get(scope)
         count, worst = 1, failure_class
-        if held is not None:
-            count = held.count + 1
-            worst = failure_class if severity(failure_class) >= severity(held.failure_class) else held.failure_class
+        if earlier is not None:
+            count = earlier.count + 1
+            worst = (
+                failure_class if severity(failure_class) >= severity(earlier.failure_class) else earlier.failure_class
+            )
         record = FailureRecord(
             scope=scope.normalised(),
             failure_class=worst,
@@ -181,10 +183,10 @@ class Failures:
 
     def overridden(self, scope: FailureScope, now: float) -> Failures:
         """Returns the failures with the record of this scope overridden. It stays visible until it is pruned."""
-        held = self.get(scope)
-        if held is None:
+        earlier = self.get(scope)
+        if earlier is None:
             return self
-        return Failures((*self._without(scope), attrs.evolve(held, overridden=True, expires_at=now)))
+        return Failures((*self._without(scope), attrs.evolve(earlier, overridden=True, expires_at=now)))
 
     def pruned(self, now: float) -> Failures:
         return Failures(record for record in self._records if record.is_active(now))
@@ -203,55 +205,50 @@ class Failures:
 
     def merged(self, other: Iterable[FailureRecord]) -> Failures:
         """Merges two sets, and keeps the record that expires later for each scope. The merge is idempotent."""
-        by_scope = self._scopes().copy()
+        by_scope = dict(self._by_scope)
         for record in other:
             key = record.scope.normalised()
-            held = by_scope.get(key)
-            if held is None or _holds(record) > _holds(held):
+            earlier = by_scope.get(key)
+            if earlier is None or _merge_order(record) > _merge_order(earlier):
                 by_scope[key] = record
         return Failures(by_scope.values())
 
-    def _scopes(self) -> dict[FailureScope, FailureRecord]:
-        """Returns the records by scope, computed at the first call."""
-        if self._by_scope is None:
-            self._by_scope = {}
-            for record in self._records:
-                self._by_scope.setdefault(record.scope.normalised(), record)
-        return self._by_scope
+    @cached_property
+    def _by_scope(self) -> Mapping[FailureScope, FailureRecord]:
+        by_scope: dict[FailureScope, FailureRecord] = {}
+        for record in self._records:
+            by_scope.setdefault(record.scope.normalised(), record)
+        return by_scope
 
     def _without(self, scope: FailureScope) -> tuple[FailureRecord, ...]:
         key = scope.normalised()
         return tuple(record for record in self._records if record.scope.normalised() != key)
 
 
-def _holds(record: FailureRecord) -> tuple[float, bool, int, int, str]:
+def _merge_order(record: FailureRecord) -> tuple[float, bool, int, int, str]:
     return (record.expires_at, record.overridden, record.count, severity(record.failure_class), record.failure_class)
 
 
 class DecidingFailures:
     """A lookup of the active failure record that takes precedence on each node, for one class of work."""
 
-    __slots__ = ("_by_node", "anywhere")
+    __slots__ = ("anywhere", "by_node")
 
     def __init__(self, records: Iterable[FailureRecord], workload_class: str, now: float) -> None:
-        self._by_node: dict[str, FailureRecord] = {}
+        self.by_node: dict[str, FailureRecord] = {}
+        """The record that takes precedence for each node, by `NodeFacts.key` in lower case."""
         wanted = workload_class.lower()
         matching = (record for record in records if record.scope.may_be_about(wanted) and record.is_active(now))
         for record in sorted(matching, key=FailureRecord.order):
-            self._by_node.setdefault(record.scope.node.lower(), record)
-        self.anywhere: FailureRecord | None = self._by_node.pop("", None)
+            self.by_node.setdefault(record.scope.node.lower(), record)
+        self.anywhere: FailureRecord | None = self.by_node.pop("", None)
         """The record whose scope names no node and so applies to all nodes, or None."""
 
     def __bool__(self) -> bool:
-        return bool(self._by_node) or self.anywhere is not None
-
-    @property
-    def nodes(self) -> Iterable[tuple[str, FailureRecord]]:
-        """Pairs of a node (`NodeFacts.key` in lower case) and the record that takes precedence for it."""
-        return self._by_node.items()
+        return bool(self.by_node) or self.anywhere is not None
 
     def of(self, node: str) -> FailureRecord | None:
-        named = self._by_node.get(node.lower())
+        named = self.by_node.get(node.lower())
         if named is None or self.anywhere is None:
             return named or self.anywhere
         return min(named, self.anywhere, key=FailureRecord.order)

@@ -21,9 +21,9 @@ from .observations import Observation, Observations, ObservationScope
 VERSION = 1
 
 # Limit of rows that are decoded, far more than an agent keeps. It bounds the work for a hostile history.
-_MOST_ROWS = 1 << 16
+_MAX_ROWS = 1 << 16
 # Limit of counts and measures. Another node can send any number, and the sums of all nodes must fit in 64 bits.
-_MEASURE_MOST = 1 << 40
+_MAX_MEASURE = 1 << 40
 # Bytes budgeted for an encoded row, not counting its strings.
 _ROW_BYTES = 48
 _ID_BYTES = 16
@@ -49,14 +49,14 @@ class History:
         if not seconds:
             return self
         return History(
-            observations=Observations(seen.shifted(seconds) for seen in self.observations),
+            observations=Observations(run.shifted(seconds) for run in self.observations),
             failures=Failures(attrs.evolve(record, expires_at=record.expires_at + seconds) for record in self.failures),
         )
 
     def recorded_by(self, node_id: str) -> History:
         """Returns a copy in which every entry is marked as recorded on the node `node_id`."""
         return History(
-            observations=Observations(attrs.evolve(seen, recorded_by=node_id) for seen in self.observations),
+            observations=Observations(attrs.evolve(run, recorded_by=node_id) for run in self.observations),
             failures=Failures(attrs.evolve(record, recorded_by=node_id) for record in self.failures),
         )
 
@@ -67,7 +67,7 @@ class History:
         """
         return History(
             observations=Observations(
-                seen if seen.observed_at <= now else attrs.evolve(seen, observed_at=now) for seen in self.observations
+                run if run.observed_at <= now else attrs.evolve(run, observed_at=now) for run in self.observations
             ),
             failures=Failures(record.bounded(now) for record in self.failures),
         )
@@ -75,10 +75,10 @@ class History:
 
 def joined(histories: Iterable[History]) -> History:
     """Merges the histories of all nodes. For each scope, adds up the runs and keeps the failure that expires last."""
-    all_of_them = tuple(histories)
+    parts = tuple(histories)
     return History(
-        observations=Observations(seen for history in all_of_them for seen in history.observations),
-        failures=Failures().merged(record for history in all_of_them for record in history.failures),
+        observations=Observations(run for history in parts for run in history.observations),
+        failures=Failures().merged(record for history in parts for record in history.failures),
     )
 
 
@@ -88,26 +88,26 @@ def history_to_plain(history: History, most_bytes: int | None = None) -> list[ob
     With `most_bytes`, rows are added until this size is reached: first failures, by latest expiry, then the newest
     runs.
     """
-    held = sorted(history.failures, key=lambda record: (-record.expires_at, record.scope.fields))
-    failures, left = _within(1 << 60 if most_bytes is None else most_bytes, map(_failure_row, held))
+    by_expiry = sorted(history.failures, key=lambda record: (-record.expires_at, record.scope.fields))
+    failures, left = _within(1 << 60 if most_bytes is None else most_bytes, map(_failure_row, by_expiry))
     runs, _ = _within(left, map(_run_row, history.observations.newest()))
     return [VERSION, runs, failures]
 
 
 def _within(budget: int, rows: Iterable[list[object]]) -> tuple[list[list[object]], int]:
     """Returns the first rows that fit the budget, and the bytes left; negative if a row did not fit."""
-    kept: list[list[object]] = []
+    fitting: list[list[object]] = []
     for row in rows:
         budget -= _ROW_BYTES + sum(len(item.encode("utf-8", "replace")) for item in row if isinstance(item, str))
         if budget < 0:
             break
-        kept.append(row)
-    return kept, budget
+        fitting.append(row)
+    return fitting, budget
 
 
 def _failure_row(record: FailureRecord) -> list[object]:
-    held = record.failure_class, record.count, int(record.expires_at), record.overridden
-    return [*record.scope.fields, *held, record.uid]
+    outcome = record.failure_class, record.count, int(record.expires_at), record.overridden
+    return [*record.scope.fields, *outcome, record.uid]
 
 
 def _run_row(run: Observation) -> list[object]:
@@ -134,7 +134,7 @@ def _node(value: object, path: str) -> str:
 
 
 _number = integer(INT_MIN, INT_MAX)
-_measure = Check(lambda value, path: min(max(_number(value, path), 0), _MEASURE_MOST))
+_measure = Check(lambda value, path: min(max(_number(value, path), 0), _MAX_MEASURE))
 _RUN_SCOPE = ("node", "workload_class", "backend", "tool", "model_name")
 _FAILURE_SCOPE = ("node", "workload_class", "tool", "backend", "surface")
 # `uid` is last and optional, because rows of older versions do not have it.
@@ -161,7 +161,7 @@ _FAILURE = row_of(
     least=9,
 )
 _HISTORY = row_of(
-    {"version": Check(_version), "runs": list_of(_RUN, most=_MOST_ROWS), "failures": list_of(_FAILURE, most=_MOST_ROWS)}
+    {"version": Check(_version), "runs": list_of(_RUN, most=_MAX_ROWS), "failures": list_of(_FAILURE, most=_MAX_ROWS)}
 )
 
 

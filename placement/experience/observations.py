@@ -6,13 +6,13 @@ seconds of the clock that `ClusterState.epoch` defines; 0 is an unknown time.
 
 from __future__ import annotations
 
+import re
 from collections.abc import Iterable, Iterator, Mapping
 
 import attrs
 
 from ..request import task as tasks
 from ..request.folding import folded, trimmed
-from ..request.model_name import extract_model_name
 from ..request.task import Task
 
 # Seconds for which an observation counts: a week. After that, software and models on the machine have often changed.
@@ -28,6 +28,23 @@ _BACKEND_OF_TOOL = {
     tasks.OLLAMA: tasks.OLLAMA,
     tasks.LLAMA_SERVER: tasks.LLAMA_CPP,
 }
+
+# Patterns of model names. Only ASCII counts as letters and white space.
+_FLAGS = re.ASCII | re.IGNORECASE
+_SPACES = r"[\t\n\f\r ]+"
+_NAME = r"(\w[\w.\-/:]*)\b"
+
+_FLAG_VALUE = re.compile(rf"(?:--model|-m)(?:=|{_SPACES}){_NAME}", _FLAGS)
+_OLLAMA_COMMAND = re.compile(rf"\bollama{_SPACES}(?:run|pull){_SPACES}{_NAME}", _FLAGS)
+_TAGGED = re.compile(r"\b\w[\w.\-/]+(?::[^\t\n\f\r ]+)?\b", _FLAGS)
+_LETTER = re.compile(r"[A-Za-z]")
+
+_NEVER_A_MODEL = frozenset(
+    ("true", "false", "null", "none", "cpu", "gpu", "cuda", "metal", "vulkan", "localhost", "127.0.0.1")
+)
+
+# Three or more slashes mean a path or URL, not a model.
+_MAX_SLASHES = 2
 
 ScopeKey = tuple[str, str, str, str, str]
 
@@ -128,6 +145,26 @@ def _scope_tool(task: Task) -> str:
     if len(task.required_tools) == 1:
         return trimmed(task.required_tools[0])
     return next((tool for tool in task.required_tools if tool.lower() in _SCOPE_TOOLS), "")
+
+
+def extract_model_name(description: str) -> str:
+    """Returns the model name as written in the description, or "".
+
+    It is searched in flags, then in ollama commands, then in words with `:` or `/`.
+
+    Only the first flag and the first ollama command are considered. If the name is not plausible, the next rule is
+    used. Words such as `and/or` or `host:8080` may be returned: the caller uses the name only as part of a scope.
+    """
+    for pattern in (_FLAG_VALUE, _OLLAMA_COMMAND):
+        hit = pattern.search(description)
+        if hit is not None and _is_plausible(hit.group(1)):
+            return hit.group(1)
+    tokens = (hit.group(0) for hit in _TAGGED.finditer(description))
+    return next((token for token in tokens if (":" in token or "/" in token) and _is_plausible(token)), "")
+
+
+def _is_plausible(name: str) -> bool:
+    return name.lower() not in _NEVER_A_MODEL and name.count("/") <= _MAX_SLASHES and _LETTER.search(name) is not None
 
 
 class Observations:

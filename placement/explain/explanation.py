@@ -126,7 +126,7 @@ def explain_placement(  # noqa: PLR0913 - the arguments of `place`, plus `node` 
 
 def explain_decision(decision: Decision, view: View, *, node: str | None = None, cap: int = DEFAULT_CAP) -> Explanation:
     """Explains a decision that was made on this view."""
-    answer = _ExplanationInput(
+    answer = _Answer(
         situation=decision.situation,
         filtered=decision.filtered,
         ordered=decision.ranking.first(cap) if node is None else decision.eligible,
@@ -157,13 +157,13 @@ def explain_find(  # noqa: PLR0913 - the arguments of a find, plus `node` and `c
     if options.asks_for_a_set:
         ordered = tuple(facts[record.node_id] for record in suitable_in_order(view, situation))
     return _explanation(
-        _ExplanationInput(situation=situation, filtered=filtered, ordered=ordered, chosen=chosen), view, node, cap
+        _Answer(situation=situation, filtered=filtered, ordered=ordered, chosen=chosen), view, node, cap
     )
 
 
 @attrs.frozen(kw_only=True)
-class _ExplanationInput:
-    """The input of an explanation, for placements and queries."""
+class _Answer:
+    """The answer to explain, in one form for placements and queries."""
 
     situation: Situation
     filtered: Filtered
@@ -173,21 +173,21 @@ class _ExplanationInput:
     lines: tuple[Line, ...] = ()
 
 
-def _explanation(answer: _ExplanationInput, view: View, node: str | None, cap: int) -> Explanation:
+def _explanation(answer: _Answer, view: View, node: str | None, cap: int) -> Explanation:
     situation, excluded = answer.situation, answer.filtered.excluded
     # Dead and left nodes count as excluded, but are omitted from the reasons, totals and near misses.
     is_anyone_gone = view.index.present.bit_count() < len(view)
-    there = [one for one in excluded if not one[0].state.is_gone] if is_anyone_gone else excluded
-    misses = failing_once(there)
+    living = [pair for pair in excluded if not pair[0].state.is_gone] if is_anyone_gone else excluded
+    misses = failing_once(living)
     return Explanation(
         verdict=verdict_of(answer.chosen, answer.filtered.eligible, excluded, situation),
         chosen=answer.chosen[:cap] if situation.query else answer.chosen,
         lines=answer.lines,
         eligible=tuple(_eligible(answer.ordered[:cap], view, situation)),
         eligible_count=len(answer.filtered.eligible),
-        excluded=tuple(sorted(there, key=lambda pair: len(pair[1]))[:cap]),
+        excluded=tuple(sorted(living, key=lambda pair: len(pair[1]))[:cap]),
         excluded_count=len(excluded),
-        totals=tuple(Total(item, len(names), tuple(names[:_NAMES_PER_TOTAL])) for item, names in names_by_item(there)),
+        totals=tuple(Total(item, len(names), tuple(names[:_NAMES_PER_TOTAL])) for item, names in names_by_item(living)),
         near_misses=near_misses(misses, cap),
         would_fit=would_fit(excluded)[:cap] if is_anyone_gone else (),
         places={label: _places(answer.filtered.eligible, label)[:cap] for label in situation.options.labels_needed},
@@ -222,8 +222,8 @@ def _eligible(nodes: Sequence[NodeFacts], view: View, situation: Situation) -> I
         )
 
 
-def _why_not(answer: _ExplanationInput, view: View, node: str) -> WhyNot:
+def _why_not(answer: _Answer, view: View, node: str) -> WhyNot:
     record = view.named(node)
-    rank = next((at for at, held in enumerate(answer.ordered, 1) if held.node_id == record.node_id), None)
+    rank = next((at for at, ranked in enumerate(answer.ordered, 1) if ranked.node_id == record.node_id), None)
     facts = facts_of(record, view.here)
     return WhyNot(node=facts, rank=rank, reasons=reasons_against(facts, answer.situation))

@@ -59,19 +59,21 @@ def verdict_of(
     """
     if chosen:
         return Verdict.FITS
-    each = [(node, node_verdict(node, reasons, situation)) for node, reasons in excluded]
-    capable = [*eligible, *(node for node, verdict in each if verdict is Verdict.BUSY)]
+    nodes: defaultdict[Verdict, list[NodeFacts]] = defaultdict(list)
+    for node, reasons in excluded:
+        nodes[_node_verdict(node, reasons, situation)].append(node)
+    capable = [*eligible, *nodes[Verdict.BUSY]]
     if take(capable, situation):
         return Verdict.BUSY
-    capable += (node for node, verdict in each if verdict is Verdict.UNKNOWN)
+    capable += nodes[Verdict.UNKNOWN]
     # Nodes without a record have unknown labels. So only the number of nodes is checked, not spread or anti-affinity.
-    if len(capable) >= situation.options.count and any(verdict is Verdict.UNKNOWN for _, verdict in each):
+    if nodes[Verdict.UNKNOWN] and len(capable) >= situation.options.count:
         return Verdict.UNKNOWN
-    gone = [held.node for held in would_fit(excluded)]
+    gone = [fit.node for fit in would_fit(excluded)]
     return Verdict.GONE if gone and take([*capable, *gone], situation) else Verdict.INFEASIBLE
 
 
-def node_verdict(node: NodeFacts, reasons: Iterable[Reason], situation: Situation) -> Verdict:
+def _node_verdict(node: NodeFacts, reasons: Iterable[Reason], situation: Situation) -> Verdict:
     """Classifies an excluded node: BUSY if it could take the task later, INFEASIBLE if not, or UNKNOWN."""
     if node.state.is_gone or node.status == Status.UNREACHABLE:
         return Verdict.INFEASIBLE
@@ -131,15 +133,15 @@ def _item(reason: Reason, term: FailingTerm | None) -> Item:
 def names_by_item(excluded: Iterable[Excluded]) -> list[tuple[Item, list[str]]]:
     """Returns each condition with the names of the nodes that it excludes, most nodes first."""
     names: defaultdict[int | str, list[str]] = defaultdict(list)
-    found: list[tuple[Item, list[str]]] = []
+    items: list[tuple[Item, list[str]]] = []
     for node, reasons in excluded:
         for reason in reasons:
             for term in reason.terms or (None,):
-                held = names[reason.kind if term is None else term.term]
-                if not held:
-                    found.append((_item(reason, term), held))
-                held.append(node.name)
-    return sorted(found, key=lambda pair: (-len(pair[1]), pair[0]))
+                its_names = names[reason.kind if term is None else term.term]
+                if not its_names:
+                    items.append((_item(reason, term), its_names))
+                its_names.append(node.name)
+    return sorted(items, key=lambda pair: (-len(pair[1]), pair[0]))
 
 
 _NAMES = {
@@ -190,12 +192,14 @@ class NearMiss:
 def failing_once(excluded: Iterable[Excluded]) -> list[Excluded]:
     """Returns the nodes with complete facts that fail exactly one condition."""
     complete = Status.COMPLETE
-    return [one for one in excluded if len(one[1]) == 1 and len(one[1][0].terms) <= 1 and one[0].status == complete]
+    return [
+        pair for pair in excluded if len(pair[1]) == 1 and len(pair[1][0].terms) <= 1 and pair[0].status == complete
+    ]
 
 
-def near_misses(failing: Iterable[Excluded], most: int) -> tuple[NearMiss, ...]:
-    """Returns up to `most` nodes from the result of `failing_once`, smallest shortfall first."""
-    closest = heapq.nsmallest(most, failing, key=lambda one: (_missed_by(one[1][0]), one[0].name, one[0].node_id))
+def near_misses(failing: Iterable[Excluded], limit: int) -> tuple[NearMiss, ...]:
+    """Returns up to `limit` nodes from the result of `failing_once`, smallest shortfall first."""
+    closest = heapq.nsmallest(limit, failing, key=lambda pair: (_missed_by(pair[1][0]), pair[0].name, pair[0].node_id))
     return tuple(
         NearMiss(node, _item(reason, next(iter(reason.terms), None)), reason, _missed_by(reason))
         for node, (reason,) in closest
@@ -204,11 +208,11 @@ def near_misses(failing: Iterable[Excluded], most: int) -> tuple[NearMiss, ...]:
 
 def _missed_by(reason: Reason) -> float:
     if not reason.terms:
-        return _short(reason.wanted, reason.actual)
+        return _shortfall(reason.wanted, reason.actual)
     asked, actual = reason.terms[0].constraint, reason.terms[0].actual
     if type(actual) is int and isinstance(asked, (MinInt, MaxInt)):
-        return _short(asked.bound, actual)
-    return _short(asked.count, actual or 0) if isinstance(asked, Devices) else 1.0
+        return _shortfall(asked.bound, actual)
+    return _shortfall(asked.count, actual or 0) if isinstance(asked, Devices) else 1.0
 
 
 def _missed_term(term: FailingTerm) -> str:
@@ -218,7 +222,7 @@ def _missed_term(term: FailingTerm) -> str:
     return term_text(term)
 
 
-def _short(wanted: object, actual: object) -> float:
+def _shortfall(wanted: object, actual: object) -> float:
     if isinstance(wanted, (int, float)) and isinstance(actual, (int, float)) and wanted:
         return min(1.0, abs(wanted - actual) / abs(wanted))
     return 1.0

@@ -30,15 +30,15 @@ def likely_mistakes(
     `of_task`: for a task, an unknown key under `prefer` may be a backend. `most`: limit of records that are examined.
     """
     preferences = [preference.requirement for preference in options.prefer]
-    wanted = [one for one in (requirement, *options.fallbacks) if one is not None and not one.is_empty()]
-    found = list(unknown_nodes(view, options))
+    wanted = [asked for asked in (requirement, *options.fallbacks) if asked is not None and not asked.is_empty()]
+    warnings = list(unknown_nodes(view, options))
     if wanted or preferences or options.labels_needed:
         records = _records(view, most)
-        found += (str(warning) for one in wanted for warning in _review(view, one, records))
-        missed = [warning for one in preferences for warning in review(one, records)]
-        found += (str(_or_backend(warning) if of_task else warning) for warning in missed)
-        found += _unknown_labels(options, records)
-    return tuple(dict.fromkeys(found))
+        warnings += (str(warning) for asked in wanted for warning in _review(view, asked, records))
+        about_preferences = [warning for asked in preferences for warning in review(asked, records)]
+        warnings += (str(_or_backend(warning) if of_task else warning) for warning in about_preferences)
+        warnings += _unknown_labels(options, records)
+    return tuple(dict.fromkeys(warnings))
 
 
 def has_mistyped_key(view: View, requirement: PlacementRequirement | None) -> bool:
@@ -87,6 +87,6 @@ def _unknown_labels(options: Options, records: Sequence[NodeCapabilities]) -> It
                 yield str(warning)
 
 
-def _records(view: View, most: int | None) -> list[NodeCapabilities]:
-    """Returns the capabilities of up to `most` nodes. Includes dead and left nodes, whose keys are not typos."""
-    return [record.capabilities for record in islice(view, most) if record.capabilities is not None]
+def _records(view: View, limit: int | None) -> list[NodeCapabilities]:
+    """Returns the capabilities of up to `limit` nodes. Includes dead and left nodes, whose keys are not typos."""
+    return [record.capabilities for record in islice(view, limit) if record.capabilities is not None]

@@ -20,10 +20,6 @@ def gib(mb: int) -> str:
     return f"{mb / _GIB:.1f}".removesuffix(".0") + "GiB"
 
 
-def shortage(wanted: int, actual: int) -> str:
-    return f"needs {gib(wanted)}, has {gib(actual)}, {gib(wanted - actual)} short"
-
-
 def reason_text(reason: Reason) -> str:
     """Returns the reason as a sentence without the node's name."""
     return _TEXTS[reason.kind](reason)
@@ -34,7 +30,11 @@ def _fixed(text: str) -> Callable[[Reason], str]:
 
 
 def _amount(what: str) -> Callable[[Reason], str]:
-    return lambda reason: f"{what}: {shortage(_int(reason.wanted), _int(reason.actual))}"
+    def text(reason: Reason) -> str:
+        wanted, actual = _int(reason.wanted), _int(reason.actual)
+        return f"{what}: needs {gib(wanted)}, has {gib(actual)}, {gib(wanted - actual)} short"
+
+    return text
 
 
 def _over(what: str, unit: str) -> Callable[[Reason], str]:
@@ -53,8 +53,8 @@ def term_text(term: FailingTerm) -> str:
     """Returns a failing term with the actual value: `gpu_vram_mb>=22888 (has 16384)`."""
     if type(term.actual) is bool:
         return f"{term.text} (is {'true' if term.actual else 'false'})"
-    found = "missing" if term.actual is None else f"has {term.actual}"
-    return f"{term.text} ({found})"
+    actual = "missing" if term.actual is None else f"has {term.actual}"
+    return f"{term.text} ({actual})"
 
 
 def _failure(reason: Reason) -> str:

@@ -29,8 +29,9 @@ _FEW = 64
 # `Facets`, this cache survives changes of other labels. That matters: a pattern over 10 000 names takes over 1 ms.
 _MAX_MEMO = 64
 
-_RANKS = {bool: 0, int: 1, str: 2}
-_INT, _AFTER_INT, _STR = 1, 2, 2
+# Values are sorted by type first.
+_BOOL, _INT, _STR = range(3)
+_RANKS = {bool: _BOOL, int: _INT, str: _STR}
 _LAST_CHARACTER = "\U0010ffff"
 _LAST_VERSION: SortEntry = ((float("inf"),),)
 _NO_ORDER = Order()
@@ -130,7 +131,7 @@ class Facet:
         order = self._order
         match term:
             case terms.MinInt():
-                return order.between((_INT, term.bound), (_AFTER_INT,))
+                return order.between((_INT, term.bound), (_INT + 1,))
             case terms.MaxInt():
                 return order.between((_INT,), (_INT, term.bound + 1))
             case terms.NotEquals():

@@ -34,8 +34,8 @@ class NodeNames(Generic[Node]):
         """Returns the nodes whose id, else name, else id prefix is `wanted`. Prefers living nodes to gone nodes."""
         if exact := self._by_id(wanted) or self._by_id(wanted.lower()):
             return (exact,)
-        found = self._names().get(wanted) or [node for node in self._nodes() if is_id_prefix(wanted, node.node_id)]
-        return [node for node in found if node.state.is_living] or tuple(found)
+        nodes = self._names().get(wanted) or [node for node in self._nodes() if is_id_prefix(wanted, node.node_id)]
+        return [node for node in nodes if node.state.is_living] or tuple(nodes)
 
     def _names(self) -> dict[str, list[Node]]:
         if self._by_name is None:

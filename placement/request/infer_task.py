@@ -101,9 +101,9 @@ def infer_requirements(description: str, classifier: Callable[[str], str] | None
             decide.
     """
     words = _Words(description)
-    found = _ask(classifier, description)
-    matched: tuple[str, ...] = () if found else classes(words)
-    workload_class = found or (matched[0] if matched else tasks.UNKNOWN_CLASS)
+    given_class = _ask(classifier, description)
+    matched: tuple[str, ...] = () if given_class else _matching_classes(words)
+    workload_class = given_class or (matched[0] if matched else tasks.UNKNOWN_CLASS)
     return Inference(_task_of(description, words, workload_class), matched[1:])
 
 
@@ -127,7 +127,7 @@ class _Words:
         return any(f" {phrase} " in self._text for phrase in phrases)
 
 
-def classes(words: _Words) -> tuple[str, ...]:
+def _matching_classes(words: _Words) -> tuple[str, ...]:
     """Returns all classes of work whose keywords match, by priority."""
     long = words.any(*_LONG)
     llm = _is_llm(words, long=long)

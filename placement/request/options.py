@@ -58,7 +58,7 @@ class Spread:
     placed: tuple[str, ...] = ()
 
     def __attrs_post_init__(self) -> None:
-        _label_key("spread", self.label)
+        _check_label("spread", self.label)
         if self.max_skew < 1:
             raise OptionRefused("spread", "a maximum skew of at least 1", self.max_skew)
 
@@ -71,19 +71,19 @@ class AntiAffinity:
     apart_from: tuple[str, ...] = ()
 
     def __attrs_post_init__(self) -> None:
-        _label_key("anti_affinity", self.label)
+        _check_label("anti_affinity", self.label)
 
 
-def _label_key(field: str, label: str) -> None:
+def _check_label(field: str, label: str) -> None:
     try:
         check_key(label)
     except ValueRefused as error:
         raise OptionRefused(field, f"for the label {error.wanted}", label) from error
 
 
-def _at_most(field: str, value: int, most: int, least: int = 0) -> None:
-    if not least <= value <= most:
-        raise OptionRefused(field, f"{least} to {most}", value)
+def _check_range(field: str, value: int, maximum: int, minimum: int = 0) -> None:
+    if not minimum <= value <= maximum:
+        raise OptionRefused(field, f"{minimum} to {maximum}", value)
 
 
 @attrs.frozen(kw_only=True)
@@ -112,13 +112,13 @@ class Options:
     key: str = ""
 
     def __attrs_post_init__(self) -> None:
-        _at_most("count", self.count, MAX_COUNT, least=1)
-        _at_most("prefer", len(self.prefer), MAX_PREFERENCES)
-        _at_most("fallbacks", len(self.fallbacks), MAX_FALLBACKS)
-        _at_most("avoid", len(self.avoid), MAX_NAMED)
-        _at_most("seed", self.seed, (1 << SEED_BITS) - 1)
+        _check_range("count", self.count, MAX_COUNT, minimum=1)
+        _check_range("prefer", len(self.prefer), MAX_PREFERENCES)
+        _check_range("fallbacks", len(self.fallbacks), MAX_FALLBACKS)
+        _check_range("avoid", len(self.avoid), MAX_NAMED)
+        _check_range("seed", self.seed, (1 << SEED_BITS) - 1)
         if self.prefer_local is not None:
-            _at_most("prefer_local", self.prefer_local, MAX_WEIGHT)
+            _check_range("prefer_local", self.prefer_local, MAX_WEIGHT)
         if self.key and (self.prefer or self.prefer_local is not None or self.pick is not Pick.BEST):
             raise OptionRefused("key", "no pick, prefer or prefer_local with a key, which sets the order", self.key)
 

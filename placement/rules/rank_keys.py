@@ -10,7 +10,8 @@ transitive, so the order would depend on the input.
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator
-from typing import NamedTuple
+
+import attrs
 
 from ...capabilities.values.levels import PRESSURES
 from ..experience.observations import Observation
@@ -29,7 +30,8 @@ _UNKNOWN_PEAK = 1 << 62
 _HOT, _WARM = 0.9, 0.5
 
 
-class RankKey(NamedTuple):
+@attrs.frozen
+class RankKey:
     """One key of the order; smaller is better."""
 
     name: str

@@ -4,10 +4,12 @@ from __future__ import annotations
 
 from typing import Any
 
+import attrs
+
 from ..experience.failures import FailureRecord
 from ..experience.observations import Observation
 from ..explain.explanation import Eligible, Explanation, Total, WhyNot
-from ..explain.feasibility import NearMiss, Relax, WouldFit
+from ..explain.feasibility import Item, NearMiss, Relax, WouldFit
 from ..explain.report import Line
 from ..explain.wording import reason_text
 from ..index.view import Ages
@@ -33,7 +35,7 @@ def decision_map(decision: Decision) -> Plain:
         "fit_score": decision.fit_score if ok else None,
         "is_local": decision.is_local if ok else None,
         "tool": decision.tool if ok else None,
-        "runner_up": None if not ok or other is None else node_map(other),
+        "runner_up": None if other is None else node_map(other),
         "decided_by": decision.decided_by if ok else None,
     }
 
@@ -56,8 +58,8 @@ def explanation_map(explanation: Explanation) -> Plain:
         "near_misses": [_near_miss(miss) for miss in explanation.near_misses],
         "would_fit": [_would_fit(gone) for gone in explanation.would_fit],
         "places": {
-            label: [{"value": value, "nodes": count} for value, count in found]
-            for label, found in explanation.places.items()
+            label: [{"value": value, "nodes": count} for value, count in counts]
+            for label, counts in explanation.places.items()
         },
         "relax": [_relax(hint) for hint in explanation.relax],
         "hints": list(explanation.hints),
@@ -75,7 +77,7 @@ def _ages(ages: Ages) -> Plain:
 
 
 def _with_reasons(node: NodeFacts, reasons: tuple[Reason, ...], **more: object) -> Plain:
-    return {**node_map(node), **more, "reasons": [reason_map(reason) for reason in reasons]}
+    return {**node_map(node), **more, "reasons": [_reason(reason) for reason in reasons]}
 
 
 def _why_not(why_not: WhyNot) -> Plain:
@@ -96,11 +98,11 @@ def node_map(node: NodeFacts) -> Plain:
 
 
 def _would_fit(gone: WouldFit) -> Plain:
-    lasted = gone.reason.for_seconds
-    return {**node_map(gone.node), "for_s": None if lasted is None else int(lasted), "text": reason_text(gone.reason)}
+    seconds = gone.reason.for_seconds
+    return {**node_map(gone.node), "for_s": None if seconds is None else int(seconds), "text": reason_text(gone.reason)}
 
 
-def reason_map(reason: Reason) -> Plain:
+def _reason(reason: Reason) -> Plain:
     actual = reason.actual
     return {
         "kind": reason.kind.value,
@@ -112,13 +114,8 @@ def reason_map(reason: Reason) -> Plain:
 
 
 def failure_map(record: FailureRecord) -> Plain:
-    scope = record.scope
     return {
-        "node": scope.node,
-        "workload_class": scope.workload_class,
-        "tool": scope.tool,
-        "backend": scope.backend,
-        "surface": scope.surface,
+        **attrs.asdict(record.scope),
         "failure_class": record.failure_class,
         "count": record.count,
         "expires_at": record.expires_at,
@@ -128,13 +125,8 @@ def failure_map(record: FailureRecord) -> Plain:
 
 
 def observation_map(observation: Observation) -> Plain:
-    scope = observation.scope
     return {
-        "node": scope.node,
-        "workload_class": scope.workload_class,
-        "backend": scope.backend,
-        "tool": scope.tool,
-        "model_name": scope.model_name,
+        **attrs.asdict(observation.scope),
         "observed_at": observation.observed_at,
         "success": observation.success,
         "wall_ms": observation.wall_ms,
@@ -148,24 +140,21 @@ def _line(line: Line) -> Plain:
     return {"kind": line.kind, "text": line.text}
 
 
-def _eligible(held: Eligible) -> Plain:
+def _eligible(eligible: Eligible) -> Plain:
     return {
-        **node_map(held.node),
-        "fit_score": held.fit_score,
-        "headroom_mb": held.headroom_mb,
-        "tier": held.tier.name.lower(),
+        **node_map(eligible.node),
+        "fit_score": eligible.fit_score,
+        "headroom_mb": eligible.headroom_mb,
+        "tier": eligible.tier.name.lower(),
     }
+
+
+def _item(item: Item) -> Plain:
+    return {"kind": item.kind.value, "term": item.term if item.term >= 0 else None}
 
 
 def _total(total: Total) -> Plain:
-    item = total.item
-    return {
-        "kind": item.kind.value,
-        "term": item.term if item.term >= 0 else None,
-        "text": item.text,
-        "count": total.count,
-        "names": list(total.names),
-    }
+    return {**_item(total.item), "text": total.item.text, "count": total.count, "names": list(total.names)}
 
 
 def _near_miss(miss: NearMiss) -> Plain:
@@ -173,10 +162,4 @@ def _near_miss(miss: NearMiss) -> Plain:
 
 
 def _relax(hint: Relax) -> Plain:
-    term = hint.item.term
-    return {
-        "kind": hint.item.kind.value,
-        "term": term if term >= 0 else None,
-        "nodes": hint.nodes,
-        "text": hint.text,
-    }
+    return {**_item(hint.item), "nodes": hint.nodes, "text": hint.text}

@@ -34,7 +34,7 @@ MAX_NAME = 1024
 _MAX_MB = 1 << 40
 _MAX_TOKENS = 1 << 32
 # Limit of cached texts. Programs repeat a few tasks, and parsing one costs about as much as placing it.
-_HELD = 256
+_MAX_CACHED = 256
 
 
 @checked({"type": "string"})
@@ -62,9 +62,9 @@ _BARE_MB = 64
 _DIGITS = 20
 
 
-def amount(most: int) -> Check:
+def amount(maximum: int) -> Check:
     """Returns a check for MiB, given as a number or with a unit: `4GiB`."""
-    number = integer(0, most)
+    number = integer(0, maximum)
 
     def check(value: object, path: str) -> int:
         if isinstance(value, str):
@@ -84,7 +84,7 @@ def amount(most: int) -> Check:
 amount_mb: Check = amount(_MAX_MB)
 
 
-@lru_cache(_HELD)
+@lru_cache(_MAX_CACHED)
 def _parsed(text: str) -> PlacementRequirement:
     return _validated(parse_requirement(text))
 
@@ -94,7 +94,7 @@ def _validated(asked: PlacementRequirement) -> PlacementRequirement:
     return asked
 
 
-@lru_cache(_HELD)
+@lru_cache(_MAX_CACHED)
 def _inferred(description: str, workload_class: str) -> Task:
     return infer_requirements(description, lambda _: workload_class).task
 
@@ -147,37 +147,39 @@ def task_from_map(value: object, path: str) -> Task:
     return attrs.evolve(
         task,
         workload_class=inferred.workload_class,
-        required_tools=_joined(task.required_tools, inferred.required_tools),
+        required_tools=_union(task.required_tools, inferred.required_tools),
         min_free_ram_mb=max(task.min_free_ram_mb, inferred.min_free_ram_mb),
         context_tokens=max(task.context_tokens, inferred.context_tokens),
         prefers_turboquant=task.prefers_turboquant or inferred.prefers_turboquant,
-        preferred_backends=_joined(task.preferred_backends, inferred.preferred_backends),
+        preferred_backends=_union(task.preferred_backends, inferred.preferred_backends),
     )
 
 
-def _joined(first: tuple[str, ...], then: tuple[str, ...]) -> tuple[str, ...]:
+def _union(first: tuple[str, ...], then: tuple[str, ...]) -> tuple[str, ...]:
     return tuple(dict.fromkeys((*first, *then)))
 
 
-def _made(kind: Callable[..., Any], check: Check) -> Check:
+def _constructing(kind: Callable[..., Any], check: Check) -> Check:
     """Returns a check that validates a map with `check`, then passes its fields to the constructor `kind`."""
     return Check(lambda value, path: kind(**check(value, path)), check.schema)
 
 
-_WAYS = one_of(*Pick)
+_PICK = one_of(*Pick)
 _WEIGHT = integer(-options.MAX_WEIGHT, options.MAX_WEIGHT)
 _PREFERENCE = fields({"requirement": requirement_of, "weight": _WEIGHT}, "requirement")
 _OPTIONS = {
     "count": integer(1, options.MAX_COUNT),
     "strict": flag.described("leave suspect nodes out"),
     "avoid": _nodes,
-    "anti_affinity": _made(AntiAffinity, fields({"label": _label, "apart_from": _nodes}, "label")),
-    "spread": _made(Spread, fields({"label": _label, "max_skew": integer(1, MAX_LIST), "placed": _nodes}, "label")),
-    "prefer": list_of(_made(Preference, _PREFERENCE), most=options.MAX_PREFERENCES),
+    "anti_affinity": _constructing(AntiAffinity, fields({"label": _label, "apart_from": _nodes}, "label")),
+    "spread": _constructing(
+        Spread, fields({"label": _label, "max_skew": integer(1, MAX_LIST), "placed": _nodes}, "label")
+    ),
+    "prefer": list_of(_constructing(Preference, _PREFERENCE), most=options.MAX_PREFERENCES),
     "prefer_local": integer(0, options.MAX_WEIGHT),
     "fallbacks": list_of(requirement_of, most=options.MAX_FALLBACKS),
     "seed": integer(0, (1 << options.SEED_BITS) - 1),
-    "pick": Check(lambda value, path: Pick(_WAYS(value, path)), _WAYS.schema),
+    "pick": Check(lambda value, path: Pick(_PICK(value, path)), _PICK.schema),
     "key": _name.described("identity of the work, such as an actor id; the same key gives the same order of nodes"),
 }
 _GIVEN_OPTIONS = fields(_OPTIONS)

@@ -18,13 +18,13 @@ from shoal.placement.experience.observations import (
     Observation,
     Observations,
     ObservationScope,
+    extract_model_name,
     observation_scope_for_requirements,
 )
 from shoal.placement.explain.report import decision_lines
 from shoal.placement.nodes.facts import AppleModel, Gpu, NodeFacts, Ollama, Resources, TurboQuant, allocatable
 from shoal.placement.nodes.node_record import ResidentModel
 from shoal.placement.request.infer_task import infer_requirements
-from shoal.placement.request.model_name import extract_model_name
 from shoal.placement.request.policy import Policy, ScorePolicy
 from shoal.placement.request.task import Task
 from shoal.placement.rules.filter import filter_candidates

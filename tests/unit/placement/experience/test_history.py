@@ -21,7 +21,7 @@ from shoal.placement import (
     observation_scope_for_requirements,
     recording_scope,
 )
-from shoal.placement.experience.failures import MAX_FAILURES, READING_SECONDS, backoff_seconds
+from shoal.placement.experience.failures import CLOCK_TOLERANCE_SECONDS, MAX_FAILURES, backoff_seconds
 from shoal.placement.experience.observations import FRESH_SECONDS, MAX_OBSERVATIONS
 
 DAY = 86_400.0
@@ -168,7 +168,7 @@ def test_what_cannot_be_true_yet_is_cut():
     ]
     cut = History(failures=Failures(failures), observations=Observations(runs)).bounded(now)
     left = [record.expires_at - now for record in cut.failures]
-    assert left == [86_400.0, 7 * 86_400.0, 5.0, 86_400.0 + READING_SECONDS]
+    assert left == [86_400.0, 7 * 86_400.0, 5.0, 86_400.0 + CLOCK_TOLERANCE_SECONDS]
     assert sorted(seen.observed_at for seen in cut.observations) == [now - 9, now]
     assert cut.bounded(now).failures.get(scopes[0]) == cut.failures.get(scopes[0])
 
@@ -181,7 +181,7 @@ def test_a_history_is_the_same_in_another_clock():
     assert [seen.observed_at for seen in moved.observations] == [2.0, 0.0], "0 means that the time is unknown"
 
 
-@pytest.mark.parametrize("apart", [-READING_SECONDS + 1, 0.0, READING_SECONDS])
+@pytest.mark.parametrize("apart", [-CLOCK_TOLERANCE_SECONDS + 1, 0.0, CLOCK_TOLERANCE_SECONDS])
 def test_a_lifted_failure_wins_where_its_time_is_read_some_seconds_apart(apart):
     record = FailureRecord(scope=FailureScope(node="a"), failure_class="exec-crash", expires_at=1000.0)
     lifted = Failures([attrs.evolve(record.lifted(), expires_at=record.lifted().expires_at + apart)])
