@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import time
 from collections.abc import Callable, Iterable, Iterator, Mapping
-from typing import cast
+from typing import Any, cast
 
 import attrs
 
@@ -75,7 +75,7 @@ class KeyHolders:
         return [{_TABLE: {node_id: [h.name, h.gone_at, *h.keys] for node_id, h in holders}}] if holders else []
 
 
-def stored_entries(stored: Iterable[object]) -> Iterator[tuple[str, object]]:
+def stored_entries(stored: Iterable[object]) -> Iterator[tuple[str, Any]]:
     """Yields the keys and values of all maps among the items of a stored list."""
     for item in stored:
         if isinstance(item, dict):

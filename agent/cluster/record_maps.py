@@ -9,7 +9,7 @@ from __future__ import annotations
 import functools
 from collections.abc import Callable, Mapping
 from types import MappingProxyType
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, TypeVar
 
 import attrs
 
@@ -73,7 +73,8 @@ def _to_map(value: object) -> PlainMap:
 def _from_map(kind: type[Value], plain: Mapping[str, Any], **converted: object) -> Value:
     """Builds an attrs object from the known fields of the map. Lists become tuples; `converted` overrides fields."""
     known = {name: plain[name] for name in _defaults(kind) if name in plain}
-    return kind(**{name: tuple(value) if type(value) is list else value for name, value in known.items()} | converted)
+    fields = {name: tuple(value) if value.__class__ is list else value for name, value in known.items()}
+    return kind(**fields | converted)
 
 
 def _capabilities_map(have: NodeCapabilities) -> PlainMap:
@@ -106,7 +107,8 @@ def _engines_of(plain: Mapping[str, Any]) -> Engines:
     return _from_map(Engines, plain, models=tuple(_from_map(ResidentModel, model) for model in plain["models"]))
 
 
-class _Conversion(NamedTuple):
+@attrs.frozen
+class _Conversion:
     to_plain: Callable[[Any], object]
     from_plain: Callable[[Any], object]
 

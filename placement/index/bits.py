@@ -6,7 +6,6 @@ The AND of two sets of ten thousand nodes takes less than a microsecond, and int
 from __future__ import annotations
 
 import functools
-import operator
 from collections import defaultdict
 from collections.abc import Iterable, Mapping
 from typing import TypeVar
@@ -38,7 +37,7 @@ def grouped(keyed_slots: Iterable[tuple[Key, int]]) -> dict[Key, int]:
 
 
 def union(masks: Iterable[int]) -> int:
-    return functools.reduce(operator.or_, masks, 0)
+    return functools.reduce(int.__or__, masks, 0)
 
 
 def mask_where(flags: Iterable[bool]) -> int:
