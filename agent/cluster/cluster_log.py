@@ -7,7 +7,7 @@ of each event are written in `WINDOW_SECONDS`, followed by one line with the num
 from __future__ import annotations
 
 import time
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping
 from itertools import islice
 
 import structlog
@@ -16,6 +16,7 @@ import trio
 from ...gossip.values.effects import Change
 from ...placement.nodes.node_record import NodeRecord
 from ..node.sections import CONFIGURED, UNKNOWN_USER, LabelSource
+from .subscriptions import changed_labels
 
 log: structlog.typing.FilteringBoundLogger = structlog.get_logger("shoal.cluster")
 
@@ -131,12 +132,10 @@ class ClusterLog:
         else:
             self._log.info("node.udp_works", **_node_fields(record))
 
-    def section(
-        self, before: NodeRecord | None, record: NodeRecord, keys: Sequence[str], sources: Mapping[str, LabelSource]
-    ) -> None:
+    def section(self, before: NodeRecord | None, record: NodeRecord, sources: Mapping[str, LabelSource]) -> None:
         """Logs a change of schedule, labels or reachability; other sections are not logged.
 
-        `keys`: the changed labels. `sources`: the author of each operator label, also of a removed one.
+        `sources`: the author of each operator label, also of a removed one.
         """
         before = before or NodeRecord(node_id="")
         if _schedule(before) != _schedule(record):
@@ -147,7 +146,7 @@ class ClusterLog:
             self._log.warning("node.unreachable", **_node_fields(record), hint="the node itself reports this")
         elif before.unreachable and not record.unreachable:
             self._log.info("node.reachable", **_node_fields(record))
-        if keys:
+        if keys := changed_labels(before, record):
             more = f" and {len(keys) - _SHOWN_LABELS} more" if len(keys) > _SHOWN_LABELS else ""
             authors = {_author(sources.get(key)) for key in keys}
             labels = ", ".join(keys[:_SHOWN_LABELS]) + more

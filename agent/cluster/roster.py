@@ -128,12 +128,12 @@ class Roster:
         # A restarted node publishes its sections again: no event if nothing changed.
         if change.again and (before, histories) == (record, self.histories):
             return
-        self._publish_change(_event_name(change), node_id, before=before)
+        kind = _event_name(change)
+        self._publish_change(kind, node_id, keys=self._changed_keys(kind, before, record))
         # Other changes of this node are logged elsewhere.
         if node_id != self._view.here or change.what is Change.REFUTED:
             if change.what is Change.SECTION:
-                keys = changed_labels(before, record) if change.section == SectionKind.RECORD else ()
-                self.log.section(before, record, keys, {**old_sources, **self.label_sources(node_id)})
+                self.log.section(before, record, {**old_sources, **self.label_sources(node_id)})
             else:
                 self.log.membership(change.what, before, record, map(self._accuser_name, member.accusers))
         other = self.view.get(self._names.note(record) or "")
@@ -142,6 +142,17 @@ class Roster:
         if other is not None and other.addr != record.addr:
             self.log.shared_name(record, other)
             self._publish_change("name-conflict", node_id, other)
+
+    def _changed_keys(self, kind: str, before: NodeRecord | None, record: NodeRecord) -> tuple[str, ...]:
+        """Returns the `keys` for an event of this kind.
+
+        One packet can bring several sections. The first notification puts all of them into the record, and the later
+        ones see no difference. So changed labels and runtimes are remembered until the event of their section.
+        """
+        changed = {"record": changed_labels(before, record), "runtimes": changed_runtimes(before, record)}
+        unreported = self._sections[record.node_id].unreported
+        unreported |= {section: {*keys, *unreported.get(section, ())} for section, keys in changed.items() if keys}
+        return tuple(sorted(unreported.pop(kind, ()))) if kind in changed else changed["record"]
 
     def _remove(self, member_id: bytes) -> None:
         node_id = member_id.hex()
@@ -221,19 +232,12 @@ class Roster:
         self._publish_change("claim-lost", node_id, detail=claim_id)
 
     def _publish_change(
-        self,
-        kind: str,
-        node_id: str,
-        other: NodeRecord | None = None,
-        *,
-        before: NodeRecord | None = None,
-        detail: str = "",
+        self, kind: str, node_id: str, other: NodeRecord | None = None, *, keys: tuple[str, ...] = (), detail: str = ""
     ) -> None:
         if not self.watchers.is_needed:
             self.watchers.skip(kind)
         else:
             record = self.view.get(node_id)
-            keys = (changed_runtimes if kind == "runtimes" else changed_labels)(before, record)
             self.watchers.publish(
                 NodeEvent(
                     kind=kind, node_id=node_id, record=record, other=other, at=time.time(), keys=keys, detail=detail

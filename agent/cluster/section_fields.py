@@ -47,6 +47,8 @@ class NodeSections:
     """The author of each label that an operator has set."""
     history: History | None = None
     """The node's history in our clock, with impossible times corrected."""
+    unreported: dict[str, set[str]] = attrs.field(factory=dict[str, set[str]])
+    """The changed labels and runtimes that still wait for an event, by the kind of that event."""
     _decoded: dict[int, tuple[object, dict[str, Any]]] = attrs.field(factory=dict[int, Any])
     _shift: float = 0.0
     """Seconds to add to the node's times to get times of our `Clock`."""

@@ -65,9 +65,9 @@ class NodeEvent:
     detail: str = ""
 
 
-def changed_labels(before: NodeRecord | None, after: NodeRecord | None) -> tuple[str, ...]:
+def changed_labels(before: NodeRecord | None, after: NodeRecord) -> tuple[str, ...]:
     """Returns the sorted keys of the labels that differ; none if the labels of one record are unknown."""
-    if before is None or after is None or before.capabilities is None or after.capabilities is None:
+    if before is None or before.capabilities is None or after.capabilities is None:
         return ()
     if before.capabilities is after.capabilities:
         return ()
@@ -76,11 +76,11 @@ def changed_labels(before: NodeRecord | None, after: NodeRecord | None) -> tuple
     return tuple(sorted(keys))
 
 
-def changed_runtimes(before: NodeRecord | None, after: NodeRecord | None) -> tuple[str, ...]:
+def changed_runtimes(before: NodeRecord | None, after: NodeRecord) -> tuple[str, ...]:
     """Returns `name/instance` of each runtime that was published, changed or withdrawn."""
-    old = frozenset(before.runtimes if before is not None else ())
-    new = frozenset(after.runtimes if after is not None else ())
-    return tuple(sorted({f"{runtime.name}/{runtime.instance}" for runtime in old ^ new}))
+    old, new = () if before is None else before.runtimes, after.runtimes
+    changed = () if old is new else set(old) ^ set(new)
+    return tuple(sorted({f"{runtime.name}/{runtime.instance}" for runtime in changed}))
 
 
 @attrs.frozen

@@ -123,6 +123,13 @@ def test_changed_labels_are_told_with_who_set_them(table):
     assert table.publish(SectionKind.RECORD, gone) == []
 
 
+def test_labels_are_logged_when_another_section_of_their_packet_is_reported_first(table):
+    payloads = {SectionKind.HISTORY: b"", SectionKind.RECORD: record(gpu_count=2)}
+    sections = {kind: Section(7, 9, b"digest", payload) for kind, payload in payloads.items()}
+    lines = [line for kind in sections for line in table.show(Change.SECTION, section=kind, sections=sections)]
+    assert lines == [(PLACE | {"labels": "gpu_count", "set_by": "detection"}, "node.labels")]
+
+
 def test_of_many_labels_the_first_are_named(table):
     (fields, event), *_ = table.publish(SectionKind.RECORD, record(gpu_count=1, **{f"k{n:02}": n for n in range(25)}))
     assert event == "node.labels"

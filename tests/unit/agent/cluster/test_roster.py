@@ -299,6 +299,22 @@ def test_a_lost_claim_is_told_with_its_node(table):
     ]
 
 
+@pytest.mark.parametrize("step", [1, -1])
+def test_each_section_of_one_packet_is_reported_with_its_keys(table, step):
+    """Gossip applies the whole packet before it notifies, so the first notification already sees both sections."""
+    table.publish(SectionKind.RECORD, RECORD)
+    payloads = {
+        SectionKind.RECORD: RecordPayload("n2", "0.1.0", NodeCapabilities({"gpu_nvidia": True, "zone": "a"})).encode(),
+        SectionKind.RUNTIMES: RuntimesPayload((Runtime(name="toy", instance="a", handle="h"),)).encode(),
+    }
+    sections = {kind: Section(7, 2, b"digest", payload) for kind, payload in payloads.items()}
+    with table.roster.watchers.subscribe() as changes:
+        for kind in list(sections)[::step]:
+            table.show(Change.SECTION, section=kind, sections=sections)
+        events = [changes.take(), changes.take()]
+    assert {event.kind: event.keys for event in events} == {"record": ("zone",), "runtimes": ("toy/a",)}
+
+
 def test_runtimes_that_come_and_go_are_told_by_name(table):
     def published(*instances):
         runtimes = tuple(Runtime(name="toy", instance=instance, handle="h") for instance in instances)
