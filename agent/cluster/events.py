@@ -55,12 +55,12 @@ class NodeObserver:
         log.warning("agent.isolated" if isolated else "agent.connected")
         self._roster.isolation(isolated=isolated)
 
-    def reachability(self, reachability: Reachability, address: Address) -> None:
+    def reachability(self, found: Reachability, address: Address) -> None:
         """Logs that this node became reachable or unreachable. The gossip core informs the other nodes."""
-        if not reachability.unreachable:
+        if not found.unreachable:
             log.info("agent.reachable", address=address_text(address))
             return
-        seen = "" if reachability.seen is None else address_text(reachability.seen)
+        seen = "" if found.seen is None else address_text(found.seen)
         hint = "set gossip.advertise to an address that other nodes can reach, or open its port, UDP and TCP"
         log.warning("agent.unreachable", address=address_text(address), seen_from=seen, hint=hint)
 
