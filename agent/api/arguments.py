@@ -15,6 +15,7 @@ import attrs
 from ...capabilities.values.checks import Check, by_text, close_to
 from ...capabilities.values.errors import CapabilityError, RequirementSyntaxError, ValueRefused, shown
 from ..errors import BadArgument, BadRequirement
+from .caller import Level
 
 _REQUIRED: Any = object()
 # Limits of the argument cache: number of entries, and size of each. Without them, varying queries would fill the
@@ -35,6 +36,31 @@ class Argument:
     def is_required(self) -> bool:
         return self.default is _REQUIRED
 
+    def parse(self, value: object) -> Any:
+        """Returns the typed value of this argument.
+
+        Raises:
+            BadRequirement: a requirement in the value does not parse.
+            BadArgument: the value is invalid.
+        """
+        try:
+            return self.check.run(value, self.name)
+        except ValueRefused as error:
+            if isinstance(error.__cause__, CapabilityError):
+                raise bad_requirement(error.__cause__, error.path) from error
+            problem = f"expected {error.wanted}, got {shown(error.got)}"
+            raise refuse(error.path, problem, error.hint or None) from error
+
+
+@attrs.frozen(kw_only=True)
+class Signature:
+    """The declaration of a call, without its handler. `writes`: each use is written to the audit log."""
+
+    name: str
+    level: Level = Level.READ
+    arguments: tuple[Argument, ...] = ()
+    writes: bool = False
+
 
 def check_arguments(declared: Sequence[Argument], given: object) -> dict[str, Any]:
     """Returns all declared arguments with their checked values or defaults.
@@ -42,24 +68,22 @@ def check_arguments(declared: Sequence[Argument], given: object) -> dict[str, An
     Raises:
         BadArgument: an argument is missing, unknown, or invalid.
     """
-    found: Mapping[str, Any] = {} if given is None else taken(_ARGUMENTS, given, "args")
+    values: Mapping[str, Any] = {} if given is None else _ARGS.parse(given)
     checked: dict[str, Any] = {}
-    used = 0
     for argument in declared:
-        if argument.name in found:
-            used += 1
-            checked[argument.name] = taken(argument.check, found[argument.name], argument.name)
+        if argument.name in values:
+            checked[argument.name] = argument.parse(values[argument.name])
         elif argument.default is _REQUIRED:
             raise refuse(argument.name, "a value is required")
         else:
             checked[argument.name] = argument.default
-    if used != len(found):
-        names = [argument.name for argument in declared]
-        raise _unknown(next(name for name in found if name not in names), names)
+    for name in values:
+        if name not in checked:
+            raise _unknown(name, list(checked))
     return checked
 
 
-_ARGUMENTS = Check(by_text, {"type": "object"})
+_ARGS = Argument("args", Check(by_text, {"type": "object"}))
 
 
 class KeptArguments:
@@ -83,21 +107,6 @@ class KeptArguments:
             if len(key[1]) <= _KEPT_BYTES:
                 self._kept[key] = checked
         return checked
-
-
-def taken(check: Check, value: object, path: str) -> Any:
-    """Returns the typed value of an argument, or of a part of it.
-
-    Raises:
-        BadRequirement: a requirement in the value does not parse.
-        BadArgument: the value is invalid.
-    """
-    try:
-        return check.run(value, path)
-    except ValueRefused as error:
-        if isinstance(error.__cause__, CapabilityError):
-            raise bad_requirement(error.__cause__, error.path) from error
-        raise refuse(error.path, f"expected {error.wanted}, got {shown(error.got)}", error.hint or None) from error
 
 
 def bad_requirement(error: CapabilityError, path: str) -> BadRequirement:

@@ -4,13 +4,13 @@ from __future__ import annotations
 
 import contextlib
 from collections.abc import Generator
-from typing import Any, Protocol, cast
+from typing import Any, cast
 
 import structlog
 
 from ..errors import Cancelled, Internal, ShoalError
 from .agent_handle import AgentHandle
-from .arguments import Argument
+from .arguments import Signature
 from .caller import Caller
 
 log: structlog.typing.FilteringBoundLogger = structlog.get_logger("shoal.audit")
@@ -30,19 +30,6 @@ _NODES = -2
 _SUMMED_CALLS = frozenset({"observe", "renew"})
 
 
-class Audited(Protocol):
-    """The attributes of a call that the audit log reads."""
-
-    @property
-    def name(self) -> str: ...
-
-    @property
-    def writes(self) -> bool: ...
-
-    @property
-    def arguments(self) -> tuple[Argument, ...]: ...
-
-
 class Audit:
     """Writes the audit log."""
 
@@ -51,7 +38,7 @@ class Audit:
         # (call, uid, outcome) -> time of the first line, number of lines, and the number of calls without a line
         self._since: dict[tuple[str, int, str], tuple[float, int, int]] = {}
 
-    def write(self, call: Audited, arguments: object, caller: Caller, outcome: str) -> None:
+    def write(self, call: Signature, arguments: object, caller: Caller, outcome: str) -> None:
         """Logs one call. `outcome`: ok, or the kind of the error."""
         if not call.writes:
             return  # calls that only read must not fill the log
@@ -74,7 +61,7 @@ class Audit:
         log.info("api.write", call=call.name, uid=uid, outcome=outcome, **asked_on, **shown, **summed)
 
     @contextlib.contextmanager
-    def around(self, call: Audited, arguments: object, caller: Caller) -> Generator[None]:
+    def around(self, call: Signature, arguments: object, caller: Caller) -> Generator[None]:
         """Logs the call that the block runs, with the block's outcome."""
         outcome = Cancelled.kind
         try:
@@ -95,7 +82,7 @@ class Audit:
         self._since.clear()
 
 
-def _shown(call: Audited, arguments: object) -> dict[str, str]:
+def _shown(call: Signature, arguments: object) -> dict[str, str]:
     """Returns the given arguments without secrets. Long ones are cut."""
     given = cast("dict[Any, Any]", arguments) if isinstance(arguments, dict) else {}
     names = [argument.name for argument in call.arguments if not argument.secret]

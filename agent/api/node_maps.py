@@ -9,7 +9,7 @@ from typing import Any, Literal, NamedTuple
 import attrs
 
 from ...capabilities.record.record import NodeCapabilities
-from ...capabilities.values.checks import Check, either, flag, list_of, text
+from ...capabilities.values.checks import either, flag, list_of, text
 from ...capabilities.values.devices import DeviceGroup
 from ...capabilities.values.errors import nearest
 from ...capabilities.values.values import CapValue
@@ -35,7 +35,12 @@ _DEVICE = tuple(field.name for field in attrs.fields(DeviceGroup) if field.init)
 # Selects the labels in the rows: all, none, or these keys.
 LabelSelection = bool | tuple[str, ...]
 LABELS = Argument("labels", either(flag, list_of(text(), most=_KEYS_MOST), bool), default=True)
-NODE: Check = text()
+NO_LABELS = attrs.evolve(LABELS, default=False)
+# A node by name, id or id prefix.
+NODE = Argument("node", text())
+OPTIONAL_NODE = Argument("node", NODE.check, default=None)
+# Limit of arguments that count nodes; above the size of any cluster.
+MAX_NODES = 1_000_000
 
 
 def node_to_map(record: NodeRecord, *, labels: LabelSelection, now: float, here: str) -> dict[str, Any]:

@@ -1,8 +1,8 @@
 """The registry of calls, independent of sockets: the kinds of calls, and what their handlers get.
 
-The modules in `calls/` contain the handlers, each with an entry in a `CALLS` tuple. A handler gets a request with
-checked arguments from a permitted caller, reads the current view, and returns plain values. The Unix socket and HTTP
-use the same registry.
+The modules in `calls/` contain the handlers. `@query`, `@command` or `@stream` declares a handler as the call of the
+same name. A handler gets a request with checked arguments from a permitted caller, reads the current view, and returns
+plain values. The Unix socket and HTTP use the same registry.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ from ..config.settings import GROUP_CALLS
 from ..errors import NoPermission, Refused, UnknownCall
 from .agent_handle import AgentHandle
 from .answers import Answer, Later, Pages
-from .arguments import Argument, KeptArguments, check_arguments
+from .arguments import Argument, KeptArguments, Signature, check_arguments
 from .audit import Audit
 from .caller import Caller, Level
 from .shares import Shares
@@ -48,11 +48,7 @@ class Request:
     agent: AgentHandle
     api: Api
     caller: Caller
-    given: Mapping[str, Any] = attrs.Factory(dict[str, Any])
-
-    @property
-    def level(self) -> Level:
-        return self.caller.level
+    given: Mapping[str, Any]
 
     async def forward(self, node: NodeRecord, call: str, **more: Any) -> Answer:
         """Forwards this call to the agent of `node`, with `more` arguments, and returns its answer.
@@ -74,14 +70,16 @@ class StreamSender(Protocol):
         ...
 
 
+_QueryHandler = Callable[[Request], Answer | Pages | Later]
+_CommandHandler = Callable[[Request], Awaitable[Answer]]
+_StreamHandler = Callable[[Request, StreamSender], Awaitable[None]]
+
+
 @attrs.frozen(kw_only=True)
-class Query:
+class Query(Signature):
     """A call that answers from the current view: at once, in parts, or from a thread."""
 
-    name: str
-    level: Level = Level.READ
-    arguments: tuple[Argument, ...] = ()
-    answer: Callable[[Request], Answer | Pages | Later]
+    run: _QueryHandler
 
 
 class Reach(enum.Enum):
@@ -95,37 +93,48 @@ class Reach(enum.Enum):
 
 
 @attrs.frozen(kw_only=True)
-class Command:
+class Command(Signature):
     """A call that may wait, until its deadline at most.
 
-    `then`: runs after the answer was sent or the client is gone, unless the command failed. `writes`: each call is
-    written to the audit log.
+    `then`: runs after the answer was sent or the client is gone, unless the command failed.
     """
 
-    name: str
-    level: Level = Level.ADMIN
-    arguments: tuple[Argument, ...] = ()
-    run: Callable[[Request], Awaitable[Answer]]
-    then: Callable[[AgentHandle], None] | None = None
-    writes: bool = True
-    reach: Reach = Reach.HERE
+    run: _CommandHandler
+    then: Callable[[AgentHandle], None] | None
+    reach: Reach
 
 
 @attrs.frozen(kw_only=True)
-class Stream:
-    """A call that sends answers until the client cancels it or disconnects.
+class Stream(Signature):
+    """A call that sends answers until the client cancels it or disconnects."""
 
-    `writes`: its end is written to the audit log.
-    """
-
-    name: str
-    level: Level = Level.READ
-    arguments: tuple[Argument, ...] = ()
-    run: Callable[[Request, StreamSender], Awaitable[None]]
-    writes: bool = False
+    run: _StreamHandler
 
 
 Call = Query | Command | Stream
+
+
+def query(*arguments: Argument, level: Level = Level.READ) -> Callable[[_QueryHandler], Query]:
+    """Declares a handler as a `Query`."""
+    return lambda run: Query(name=run.__name__, level=level, arguments=arguments, run=run)
+
+
+def command(
+    *arguments: Argument,
+    level: Level = Level.ADMIN,
+    writes: bool = True,
+    reach: Reach = Reach.HERE,
+    then: Callable[[AgentHandle], None] | None = None,
+) -> Callable[[_CommandHandler], Command]:
+    """Declares a handler as a `Command`."""
+    return lambda run: Command(
+        name=run.__name__, level=level, arguments=arguments, writes=writes, run=run, then=then, reach=reach
+    )
+
+
+def stream(*arguments: Argument, level: Level = Level.READ) -> Callable[[_StreamHandler], Stream]:
+    """Declares a handler as a `Stream`. Above the level `read`, its end is written to the audit log."""
+    return lambda run: Stream(name=run.__name__, level=level, arguments=arguments, writes=level > Level.READ, run=run)
 
 
 def greeting(node_id: str, level: Level, calls: Iterable[str]) -> Answer:
@@ -217,10 +226,10 @@ class Api:
         given = cast("Mapping[str, Any]", arguments or {})
         return Request(checked, self.agent, self, caller, given)
 
-    async def run_here(self, command: Command, arguments: object, caller: Caller) -> Answer:
+    async def run_here(self, call: Command, arguments: object, caller: Caller) -> Answer:
         """Runs a command of the program that embeds the agent."""
-        with self.audit.around(command, arguments, caller):
-            return await command.run(self.request(command, arguments, caller))
+        with self.audit.around(call, arguments, caller):
+            return await call.run(self.request(call, arguments, caller))
 
     def took(self, call: str, began: float) -> None:
         """Records the duration of a call. `began`: the value of `agent.now()` at its start."""

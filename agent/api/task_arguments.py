@@ -11,7 +11,7 @@ import attrs
 from ...capabilities.language.parser import parse_requirement
 from ...capabilities.language.selector import parse_selector
 from ...capabilities.requirement.requirement import PlacementRequirement
-from ...capabilities.values.checks import Check, checked, integer, one_of, text
+from ...capabilities.values.checks import checked, one_of, text
 from ...capabilities.values.errors import CapabilityError
 from ...placement.request.options import NO_OPTIONS, Options
 from ...placement.request.policy import Policy
@@ -23,13 +23,9 @@ from .arguments import Argument, bad_requirement, refuse
 REQUIREMENT_BYTES = 16 << 10
 # Limit of cached requirements. Programs repeat the same ones, and parsing takes longer than the query.
 _PARSED = 256
-# Limit of entries in an explanation.
-_ROWS = 1000
 
 # When to explain a placement.
 NEVER, FAILURE, ALWAYS = "never", "failure", "always"
-why: Check = one_of(NEVER, FAILURE, ALWAYS)
-most_rows: Check = integer(1, _ROWS)
 
 
 def is_explained(when: str, *, ok: bool) -> bool:
@@ -68,23 +64,23 @@ _DESCRIPTION = text(REQUIREMENT_BYTES, empty=True)
 
 
 @checked({"anyOf": [{"type": "string"}, task_from_map.schema], "examples": ["run a 7b model"]})
-def task(value: object, path: str) -> Task:
+def _task(value: object, path: str) -> Task:
     """Checks a task: a map, or only its description."""
     return task_from_map({"description": _DESCRIPTION(value, path)} if type(value) is str else value, path)
 
 
 @checked(options_from_map.schema)
-def options(value: object, path: str) -> CallOptions:
+def _options(value: object, path: str) -> CallOptions:
     return CallOptions(options_from_map(value, path), seeded=_fields(value).get("seed") is not None)
 
 
 # Options that `find` refuses, because only `place` makes a random choice among nodes.
 _NOT_OF_A_FIND = ("seed", "pick")
-_FIND_FIELDS = {name: of for name, of in options.schema["properties"].items() if name not in _NOT_OF_A_FIND}
+_FIND_FIELDS = {name: of for name, of in _options.schema["properties"].items() if name not in _NOT_OF_A_FIND}
 
 
-@checked({**options.schema, "properties": _FIND_FIELDS})
-def find_options(value: object, path: str) -> Options:
+@checked({**_options.schema, "properties": _FIND_FIELDS})
+def _find_options(value: object, path: str) -> Options:
     for field in _NOT_OF_A_FIND:
         if _fields(value).get(field) is not None:
             raise refuse(
@@ -93,12 +89,14 @@ def find_options(value: object, path: str) -> Options:
     return options_from_map(value, path)
 
 
-policy = policy_from_map
-
 # Arguments that several calls have.
 REQUIREMENT = Argument("requirement", text(REQUIREMENT_BYTES, empty=True), default="")
-OPTIONS = Argument("options", options, default=CallOptions())
-POLICY = Argument("policy", policy, default=Policy.agent)
+OPTIONS = Argument("options", _options, default=CallOptions())
+POLICY = Argument("policy", policy_from_map, default=Policy.agent)
+TASK = Argument("task", _task)
+OPTIONAL_TASK = Argument("task", _task, default=None)
+FIND_OPTIONS = Argument("options", _find_options, default=NO_OPTIONS)
+EXPLAIN = Argument("explain", one_of(NEVER, FAILURE, ALWAYS), default=NEVER)
 
 
 def must_explain_one(*, is_of_task: bool, requirement: object, seeded: bool) -> None:

@@ -13,9 +13,9 @@ from ...capabilities.values.errors import CapabilityError
 from ...placement.request.errors import OptionRefused
 from ...placement.request.options import Options
 from ...placement.request.policy import Policy
-from ..api import task_arguments as checks
-from ..api.arguments import refuse, taken
+from ..api.arguments import refuse
 from ..api.node_maps import LABELS
+from ..api.task_arguments import FIND_OPTIONS, OPTIONS, POLICY, CallOptions, parse
 from ..client import questions
 from ..errors import BadRequirement
 
@@ -29,7 +29,7 @@ _validate = functools.lru_cache(256)(PlacementRequirement.validate)
 
 def requirement_of(requirement: object) -> PlacementRequirement:
     if not isinstance(requirement, PlacementRequirement):
-        return checks.parse(questions.requirement_text(requirement))
+        return parse(questions.requirement_text(requirement))
     try:
         _validate(requirement)
     except CapabilityError as error:
@@ -39,22 +39,22 @@ def requirement_of(requirement: object) -> PlacementRequirement:
 
 def label_keys(labels: LabelSelection) -> bool | tuple[str, ...]:
     keys = questions.labels_argument(labels)
-    return keys if isinstance(keys, bool) else taken(LABELS.check, keys, LABELS.name)
+    return keys if isinstance(keys, bool) else LABELS.parse(keys)
 
 
 def find_options(options: Mapping[str, Any] | Options | None, key: str | None) -> Options:
     if isinstance(options, Options):
         return _with_choice(options, key=key)
-    return taken(checks.find_options, questions.plain(questions.with_choice(options, key=key)), "options")
+    return FIND_OPTIONS.parse(questions.plain(questions.with_choice(options, key=key)))
 
 
 def asked_options(
     options: Mapping[str, Any] | Options | None, *, key: str | None = None, seed: int | None = None
-) -> checks.CallOptions:
+) -> CallOptions:
     if isinstance(options, Options):
-        return checks.CallOptions(_with_choice(options, key=key, seed=seed), seeded=seed is not None)
+        return CallOptions(_with_choice(options, key=key, seed=seed), seeded=seed is not None)
     chosen = questions.with_choice(options, key=key, seed=seed)
-    return taken(checks.options, {} if chosen is None else questions.plain(chosen), "options")
+    return OPTIONS.parse({} if chosen is None else questions.plain(chosen))
 
 
 def _with_choice(options: Options, **chosen: Any) -> Options:
@@ -67,4 +67,4 @@ def _with_choice(options: Options, **chosen: Any) -> Options:
 def policy_of(policy: Mapping[str, Any] | Policy | None) -> Policy:
     if policy is None:
         return Policy.agent
-    return policy if isinstance(policy, Policy) else taken(checks.policy, questions.plain(policy), "policy")
+    return policy if isinstance(policy, Policy) else POLICY.parse(questions.plain(policy))

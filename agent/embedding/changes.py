@@ -9,7 +9,6 @@ from typing import Self
 
 from .. import forks
 from ..api.agent_handle import AgentHandle
-from ..api.arguments import taken
 from ..api.calls.watch import RESUME, all_vitals
 from ..client.questions import seconds
 from ..client.values import Change
@@ -23,7 +22,7 @@ def begin_watch(agent: AgentHandle, queue: Subscription, resume: str) -> str:
 
     Call it in the agent's loop, so that no change comes in between.
     """
-    missed = agent.watchers.since(taken(RESUME.check, resume, "resume")) if resume else None
+    missed = agent.watchers.since(RESUME.parse(resume)) if resume else None
     agent.watchers.keep()
     agent.watchers.add(queue)
     if missed is None:

@@ -18,7 +18,7 @@ from .. import forks
 from ..api.answers import whole_answer
 from ..api.caller import Caller, Level
 from ..api.calls import watch
-from ..api.calls.runtimes import publish_here, published_answer
+from ..api.calls.held import publish_here, published_answer
 from ..api.calls.snapshot import Snapshot
 from ..api.node_maps import find_node
 from ..api.registry import Answer, Command, Query, Reach
@@ -102,7 +102,7 @@ class EmbeddedAgent(ViewQueries, Queries, ClaimCalls):
         self._must_run()
         found = self._agent.api.call(call)
         if isinstance(found, Query):
-            return whole_answer(found.answer(self._agent.api.request(found, questions.plain(args or {}), self._caller)))
+            return whole_answer(found.run(self._agent.api.request(found, questions.plain(args or {}), self._caller)))
         if not isinstance(found, Command) or found.then is not None:
             raise UsageError(
                 f"call() does not support {call}, which has to wait for a stream or for the agent to stop",

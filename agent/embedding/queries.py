@@ -20,11 +20,11 @@ from ...placement.request.options import NO_OPTIONS, Options
 from ...placement.request.policy import Policy
 from ...placement.request.task import Task
 from ...placement.rules.select import Decision as Placed
-from ..api import task_arguments as checks
 from ..api.answers import SEED_BITS
-from ..api.arguments import refuse, taken
-from ..api.calls.snapshot import Snapshot, placement_options
+from ..api.arguments import refuse
+from ..api.calls.snapshot import EXPLANATION_LIMIT, Snapshot, placement_options
 from ..api.node_maps import NODE, named
+from ..api.task_arguments import EXPLAIN, NEVER, TASK, CallOptions, is_explained, must_explain_one, task_map
 from ..client import questions
 from ..client.values import Decision, Explanation, Found, Node, Picture
 from .arguments import asked_options, find_options, label_keys, policy_of, requirement_of
@@ -97,7 +97,7 @@ class ViewQueries(ABC):
         *,
         key: str | None = None,
         seed: int | None = None,
-        explain: str = checks.NEVER,
+        explain: str = NEVER,
         labels: LabelSelection = True,
         claim: bool | Mapping[str, Any] = False,
     ) -> Decision:
@@ -105,10 +105,10 @@ class ViewQueries(ABC):
         if claim is not False:
             asking: Any = super()  # calls `Queries`, the next base class of every agent and replica
             return asking.place(task, options, policy, key=key, seed=seed, explain=explain, labels=labels, claim=claim)
-        held, why = self._held(), taken(checks.why, questions.plain(explain), "explain")
+        held, why = self._held(), EXPLAIN.parse(questions.plain(explain))
         asked, keys = _task(task), label_keys(labels)
         placed = self._placed(held, asked, asked_options(options, key=key, seed=seed), policy_of(policy))
-        is_explained = checks.is_explained(why, ok=placed.ok)
+        reasons = held.explain_decision(placed) if is_explained(why, ok=placed.ok) else None
         other = placed.runner_up
 
         def value(node: Any) -> Node:
@@ -124,9 +124,9 @@ class ViewQueries(ABC):
             tool=placed.tool if placed.ok else None,
             decided_by=placed.decided_by if placed.ok else None,
             runner_up=None if other is None else value(other),
-            task=MappingProxyType(checks.task_map(asked)),
+            task=MappingProxyType(task_map(asked)),
             warnings=tuple(unknown_nodes(held.view, placed.situation.options)),
-            explanation=Explanation.of(held.explain_decision(placed), _picture(held)) if is_explained else None,
+            explanation=None if reasons is None else Explanation.of(reasons, _picture(held)),
         )
 
     def explain(
@@ -140,22 +140,22 @@ class ViewQueries(ABC):
     ) -> Explanation:
         """See `Queries.explain`."""
         held, asked = self._held(), asked_options(options)
-        checks.must_explain_one(is_of_task=task is not None, requirement=requirement, seeded=asked.seeded)
+        must_explain_one(is_of_task=task is not None, requirement=requirement, seeded=asked.seeded)
         named_node = questions.given(node=node).get("node")
-        about = None if node is None else held.node_id(taken(NODE, named_node, "node"))
-        cap = DEFAULT_CAP if limit is None else taken(checks.most_rows, questions.plain(limit), "limit")
+        about = None if node is None else held.node_id(NODE.parse(named_node))
+        cap = DEFAULT_CAP if limit is None else EXPLANATION_LIMIT.parse(questions.plain(limit))
         if task is None:
             reasons = held.explain_find(requirement_of(requirement), named(held.view, asked.options), about, cap)
         else:
             reasons = held.explain_decision(self._placed(held, _task(task), asked, Policy.agent), about, cap)
         return Explanation.of(reasons, _picture(held))
 
-    def _placed(self, held: Snapshot, task: Task, asked: checks.CallOptions, policy: Policy) -> Placed:
+    def _placed(self, held: Snapshot, task: Task, asked: CallOptions, policy: Policy) -> Placed:
         return held.place(task, policy, placement_options(held.view, asked, self._next_seed))
 
 
 def _task(task: str | Mapping[str, Any] | Task) -> Task:
-    return task if isinstance(task, Task) else taken(checks.task, questions.plain(task), "task")
+    return task if isinstance(task, Task) else TASK.parse(questions.plain(task))
 
 
 def _picture(held: Snapshot) -> Picture:

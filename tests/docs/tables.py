@@ -51,7 +51,7 @@ def calls() -> str:
             type(call).__name__.lower(),
             call.level.name.lower(),
             arguments(call),
-            _first_line(getattr(call, "answer", None) or call.run),
+            _first_line(call.run),
         )
         for call in api_for(None).calls
     ]

@@ -68,7 +68,8 @@ EXCEPTIONS = {
 
 
 def _unused():
-    finder = Vulture()
+    # Calls of the local API are loaded by name. test_schemas.py checks that their table has each of them.
+    finder = Vulture(ignore_decorators=["@query", "@command", "@stream"])
     finder.scavenge([str(TREE / floor) for floor in FLOORS])
     return {item.name: f"{item.filename.relative_to(TREE)}:{item.first_lineno}" for item in finder.get_unused_code()}
 

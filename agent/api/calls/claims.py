@@ -35,14 +35,14 @@ from ...node.claims.ledger import (
 from ..agent_handle import AgentHandle
 from ..arguments import Argument
 from ..caller import Level
-from ..node_maps import NODE, find_node, node_to_map
-from ..registry import Answer, Call, Command, Reach, Request
+from ..node_maps import OPTIONAL_NODE, find_node, node_to_map
+from ..registry import Answer, Reach, Request, command
 from ..remote import ATTEMPT_LENGTH, first_part
 from ..task_arguments import REQUIREMENT, parse
 
 _ID_BYTES = 128
 _WORD = re.compile(r"[A-Za-z0-9][A-Za-z0-9._/@:+-]*")
-NOTE_BYTES = 256
+_NOTE_BYTES = 256
 # Limit of the reservation in the vitals (24 bits).
 _MOST_MB = (1 << 24) - 2
 _MOST_GPUS = 1024
@@ -51,11 +51,47 @@ _OF_A_CLAIM = (
     *("claim_id", "fence", "memory_mb", "gpus", "gpu_uuids"),
     *("expires_s", "state", "holder", "uid", "note"),
 )
-DEFAULT_TTL_S = 60
 # Limit in seconds to withdraw a forwarded claim. The caller waits for the withdrawal even if it has cancelled.
 WITHDRAW_SECONDS = 1.0
 
 
+@checked({"type": "string", "pattern": f"^{_WORD.pattern}$", "maxLength": _ID_BYTES})
+def _new_id(value: object, path: str) -> str:
+    """Checks the id of a new claim. It is one word, so that an administrator can type it and scripts can pass it on."""
+    if not isinstance(value, str) or len(value) > _ID_BYTES or not _WORD.fullmatch(value):
+        raise ValueRefused(path, f"a word of at most {_ID_BYTES} letters, digits and ._/@:+-, such as job-17", value)
+    return value
+
+
+_GPU_NUMBER = integer(0, _MOST_GPUS)
+_GPU_LIST = list_of(either(_GPU_NUMBER, text(_UUID_BYTES), int), most=64)
+
+CLAIM_ID = Argument("claim_id", _new_id)
+# Claims of earlier versions may have other ids.
+_ANY_ID = Argument("claim_id", text(_ID_BYTES))
+GPUS = Argument("gpus", either(_GPU_NUMBER, _GPU_LIST, int), default=0)
+TTL = Argument("ttl_s", integer(1, int(LONGEST_TTL_SECONDS)), default=60)
+HOLD = Argument("hold", flag, default=False)
+NOTE = Argument("note", text(_NOTE_BYTES, empty=True), default="")
+_GENERATION = Argument("generation", integer(1, (1 << 63) - 1), default=None)
+_MEMORY = Argument("memory_mb", amount(_MOST_MB), default=0)
+_ATTEMPT = Argument("attempt", text(ATTEMPT_LENGTH), default=None)
+_AFTER = Argument("after", integer(0, (1 << 63) - 1), default=0)
+
+
+@command(
+    OPTIONAL_NODE,
+    CLAIM_ID,
+    _GENERATION,
+    _MEMORY,
+    GPUS,
+    TTL,
+    HOLD,
+    REQUIREMENT,
+    NOTE,
+    level=Level.WRITE,
+    reach=Reach.CLUSTER,
+)
 async def claim(request: Request) -> Answer:
     """Reserves memory and GPUs of a node until `release`, or for `ttl_s` seconds.
 
@@ -109,6 +145,7 @@ async def _forward_claim(request: Request, node: NodeRecord) -> Answer:
         raise
 
 
+@command(OPTIONAL_NODE, _ANY_ID, attrs.evolve(TTL, default=None), level=Level.WRITE, reach=Reach.CLUSTER)
 async def renew(request: Request) -> Answer:
     """Keeps a claim from expiring: it then ends `ttl_s` seconds from now.
 
@@ -121,7 +158,7 @@ async def renew(request: Request) -> Answer:
         return await request.forward(node, "renew")
     agent, claim_id, ttl = request.agent, request.arguments["claim_id"], request.arguments["ttl_s"]
     _check_owner(request, agent.claims.ledger.get(claim_id))
-    longest = LONGEST_TTL_SECONDS if request.level is Level.ADMIN else GROUP_TTL_SECONDS
+    longest = LONGEST_TTL_SECONDS if request.caller.level is Level.ADMIN else GROUP_TTL_SECONDS
     renewed = await agent.claims.renew(claim_id, None if ttl is None else float(ttl), longest)
     if renewed is None:
         raise Refused(
@@ -131,6 +168,7 @@ async def renew(request: Request) -> Answer:
     return _claim_map(agent, node, renewed)
 
 
+@command(OPTIONAL_NODE, _ANY_ID, _ATTEMPT, level=Level.WRITE, reach=Reach.CLUSTER)
 async def release(request: Request) -> Answer:
     """Ends a claim, so that its memory and GPUs are free again.
 
@@ -151,6 +189,7 @@ async def release(request: Request) -> Answer:
     return {"claim_id": claim_id, "node_id": node.node_id, "name": node.name, "released": ended is not None}
 
 
+@command(OPTIONAL_NODE, _AFTER, level=Level.READ, reach=Reach.CLUSTER, writes=False)
 async def claims(request: Request) -> Answer:
     """Lists the claims on a node, oldest first, and the total memory that they reserve.
 
@@ -270,57 +309,3 @@ def _claim_map(agent: AgentHandle, node: NodeRecord, held: Claim) -> dict[str, A
 
 def _where(node: NodeRecord) -> dict[str, Any]:
     return {"node_id": node.node_id, "name": node.name, "addr": node.addr, "generation": node.generation}
-
-
-@checked({"type": "string", "pattern": f"^{_WORD.pattern}$", "maxLength": _ID_BYTES})
-def _new_id(value: object, path: str) -> str:
-    """Checks the id of a new claim. It is one word, so that an administrator can type it and scripts can pass it on."""
-    if not isinstance(value, str) or len(value) > _ID_BYTES or not _WORD.fullmatch(value):
-        raise ValueRefused(path, f"a word of at most {_ID_BYTES} letters, digits and ._/@:+-, such as job-17", value)
-    return value
-
-
-CLAIM_ID = Argument("claim_id", _new_id)
-# Claims of earlier versions may have other ids.
-_ANY_ID = Argument("claim_id", text(_ID_BYTES))
-GPUS = either(integer(0, _MOST_GPUS), list_of(either(integer(0, _MOST_GPUS), text(_UUID_BYTES), int), most=64), int)
-TTL = integer(1, int(LONGEST_TTL_SECONDS))
-_THE_NODE = Argument("node", NODE, default=None)
-
-CLAIM_ARGUMENTS = (
-    _THE_NODE,
-    CLAIM_ID,
-    Argument("generation", integer(1, (1 << 63) - 1), default=None),
-    Argument("memory_mb", amount(_MOST_MB), default=0),
-    Argument("gpus", GPUS, default=0),
-    Argument("ttl_s", TTL, default=DEFAULT_TTL_S),
-    Argument("hold", flag, default=False),
-    REQUIREMENT,
-    Argument("note", text(NOTE_BYTES, empty=True), default=""),
-)
-
-CALLS: tuple[Call, ...] = (
-    Command(name="claim", run=claim, level=Level.WRITE, reach=Reach.CLUSTER, arguments=CLAIM_ARGUMENTS),
-    Command(
-        name="renew",
-        run=renew,
-        level=Level.WRITE,
-        reach=Reach.CLUSTER,
-        arguments=(_THE_NODE, _ANY_ID, Argument("ttl_s", TTL, default=None)),
-    ),
-    Command(
-        name="release",
-        run=release,
-        level=Level.WRITE,
-        reach=Reach.CLUSTER,
-        arguments=(_THE_NODE, _ANY_ID, Argument("attempt", text(ATTEMPT_LENGTH), default=None)),
-    ),
-    Command(
-        name="claims",
-        run=claims,
-        level=Level.READ,
-        reach=Reach.CLUSTER,
-        writes=False,
-        arguments=(_THE_NODE, Argument("after", integer(0, (1 << 63) - 1), default=0)),
-    ),
-)

@@ -16,7 +16,7 @@ from ...net.seeds import resolve_seeds
 from ..arguments import Argument, refuse
 from ..caller import Level
 from ..node_maps import NODE, find_node
-from ..registry import Answer, Call, Command, Request
+from ..registry import Answer, Request, command
 
 # Limit of addresses in one call. A few are enough, because gossip brings the others.
 _ADDRESSES_MOST = 64
@@ -24,6 +24,15 @@ _ADDRESSES_MOST = 64
 _LOOK_UP_SECONDS = 1.0
 
 
+@checked({"type": "string", "minLength": 1, "examples": ["10.0.0.7:7931", "alpha.example"]})
+def _address(value: object, path: str) -> Address:
+    try:
+        return seed(value)
+    except NoAddress as error:
+        raise refuse(path, str(error)) from None
+
+
+@command(Argument("addresses", list_of(_address, most=_ADDRESSES_MOST, least=1)))
 async def join(request: Request) -> Answer:
     """Joins the cluster of the agents at these gossip `addresses`. Fails with `try-again` if none answers."""
     addresses = request.arguments["addresses"]
@@ -48,12 +57,14 @@ async def _silence(addresses: Sequence[Address]) -> TryAgain:
     )
 
 
+@command(then=lambda agent: agent.stop())
 async def leave(request: Request) -> Answer:
     """Tells the cluster that this node leaves, answers, and stops the agent."""
     await request.agent.leave()
     return {}
 
 
+@command(NODE)
 async def forget(request: Request) -> Answer:
     """Removes a dead or left node that will not return from the member lists of all nodes.
 
@@ -70,6 +81,7 @@ async def forget(request: Request) -> Answer:
     return {"node_id": record.node_id, "name": record.name}
 
 
+@command(level=Level.WRITE, writes=False)  # needs the level write, because it sends packets to many nodes
 async def doctor(request: Request) -> Answer:
     """Checks this node and its connections to the cluster, and says what to do about each problem.
 
@@ -82,22 +94,3 @@ async def doctor(request: Request) -> Answer:
         "well": all(finding.level == OK for finding in findings),
         "findings": [attrs.asdict(finding) for finding in findings],
     }
-
-
-@checked({"type": "string", "minLength": 1, "examples": ["10.0.0.7:7931", "alpha.example"]})
-def address(value: object, path: str) -> Address:
-    try:
-        return seed(value)
-    except NoAddress as error:
-        raise refuse(path, str(error)) from None
-
-
-_ADDRESSES = Argument("addresses", list_of(address, most=_ADDRESSES_MOST, least=1))
-
-CALLS: tuple[Call, ...] = (
-    Command(name="join", run=join, arguments=(_ADDRESSES,)),
-    Command(name="leave", run=leave, then=lambda agent: agent.stop()),
-    Command(name="forget", run=forget, arguments=(Argument("node", NODE),)),
-    # It sends packets to many nodes, so it needs the level write.
-    Command(name="doctor", level=Level.WRITE, run=doctor, writes=False),
-)

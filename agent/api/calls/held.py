@@ -1,8 +1,8 @@
-"""Held claims: the agent renews them for their caller, and releases them when the caller is gone.
+"""Streams that hold something for their caller, and end when the caller is gone: a claim, or a published runtime.
 
-A connection can outlive its caller, because a child process may have inherited the socket. So held claims and published
-runtimes also watch the caller's process with a pidfd. Doing that for all connections would double their descriptors. If
-the caller exits and its pid is reused before the pidfd is opened, the call ends with the connection.
+A connection can outlive its caller, because a child process may have inherited the socket. So these streams also watch
+the caller's process with a pidfd. Doing that for all connections would double their descriptors. If the caller exits
+and its pid is reused before the pidfd is opened, the call ends with the connection.
 """
 
 from __future__ import annotations
@@ -14,23 +14,27 @@ from typing import Any
 
 import trio
 
+from ....placement.nodes.runtimes import Runtime
 from ... import forks
 from ...cluster.subscriptions import NodeEvent
-from ...errors import ShoalError, TryAgain
+from ...errors import Cancelled, ShoalError, TryAgain
 from ...node.claims.ledger import HOLD_SECONDS
+from ...node.runtimes import FIELDS
 from ..agent_handle import AgentHandle
-from ..caller import Level
-from ..registry import Answer, Call, Request, Stream, StreamSender
-from .claims import CLAIM_ARGUMENTS, DEFAULT_TTL_S, claim, release, renew
+from ..arguments import Argument
+from ..caller import Caller, Level
+from ..registry import Answer, Api, Command, Request, StreamSender, stream
+from .claims import TTL, claim, release, renew
 
 # Limit in seconds between two renewals of a held claim. So its caller soon learns that an administrator has ended it,
 # however long the lease is.
 _RENEW_SECONDS = 20.0
 # Seconds to release a claim when its caller is gone. If the node does not answer, the claim expires.
 _RELEASE_SECONDS = 3.0
-ENDED = "the process that opened this connection has ended"
+_ENDED = "the process that opened this connection has ended"
 
 
+@stream(*claim.arguments, level=Level.WRITE)
 async def claim_held(request: Request, sender: StreamSender) -> None:
     """Makes a claim that lasts while the caller is connected. The agent renews it, and releases it at the end.
 
@@ -38,24 +42,67 @@ async def claim_held(request: Request, sender: StreamSender) -> None:
     then gives the reason in `lost`, up to 3 s after watchers get the event `claim-lost`.
     """
     sent = trio.current_time()
-    granted = await claim(request)
+    granted = await claim.run(request)
     if granted.get("granted") is not True:
         await sender.send(granted)
         return
     about = {"node": granted["node_id"], "claim_id": request.arguments["claim_id"]}
+
+    async def run(step: Command) -> Answer:
+        return await step.run(request.api.request(step, about, request.caller))
+
     try:
         await sender.send(granted)
-        renewal = request.api.request(request.api.call("renew"), about, request.caller)
-        lost = ENDED
+        lost = _ENDED
         async with trio.open_nursery() as nursery:
             nursery.start_soon(_cancel_with_process, request, nursery.cancel_scope)
-            lost = await renew_until_lost(request.agent, request.arguments, sent, granted, lambda: renew(renewal))
+            lost = await renew_until_lost(request.agent, request.arguments, sent, granted, lambda: run(renew))
             nursery.cancel_scope.cancel()
     finally:
         with trio.move_on_after(_RELEASE_SECONDS, shield=True), contextlib.suppress(ShoalError):
-            await release(request.api.request(request.api.call("release"), about, request.caller))
+            await run(release)
     # After the release, because a dead client gives no credit for this answer.
     await sender.send({"lost": lost, "claim_id": about["claim_id"]})
+
+
+@stream(
+    Argument("runtime", FIELDS["name"]),
+    Argument("instance", FIELDS["instance"]),
+    Argument("handle", FIELDS["handle"]),
+    Argument("roles", FIELDS["roles"], default=()),
+    Argument("actors", FIELDS["actors"], default=()),
+    Argument("labels", FIELDS["labels"], default={}),
+    Argument("slots", FIELDS["slots"], default=None),
+    level=Level.WRITE,
+)
+async def publish_runtime(request: Request, sender: StreamSender) -> None:
+    """Tells the cluster that an actor runtime, such as Ray or Dask, runs on this node.
+
+    The agent answers once. It withdraws the runtime when the caller cancels, disconnects or exits. Other programs find
+    the node with the requirement `runtime(name, actor=..., role=...)`. Their answers contain the `handle`, which says
+    how to reach the runtime.
+    """
+    agent, caller = request.agent, request.caller
+    uid = None if caller.level is Level.ADMIN else caller.uid
+    with agent.runtimes.published(_runtime_of(request.arguments), uid):
+        await sender.send(published_answer(agent))
+        await process_ended(request)
+    raise Cancelled(_ENDED)
+
+
+def publish_here(api: Api, given: Mapping[str, Any], caller: Caller) -> contextlib.ExitStack:
+    """Publishes a runtime of the program that embeds the agent. Closing the result withdraws the runtime."""
+    with api.audit.around(publish_runtime, given, caller):
+        return api.agent.runtimes.published(_runtime_of(api.request(publish_runtime, given, caller).arguments))
+
+
+def published_answer(agent: AgentHandle) -> Answer:
+    return {"published": True, "node_id": agent.node_id, "generation": agent.generation}
+
+
+def _runtime_of(given: Mapping[str, Any]) -> Runtime:
+    """Returns the runtime for checked arguments."""
+    return Runtime(name=given["runtime"], **{name: given[name] for name in FIELDS if name != "name"})
 
 
 @trio.lowlevel.enable_ki_protection
@@ -98,7 +145,7 @@ async def renew_until_lost(
 
     `asked`: the arguments of the `claim` call. `sent`: trio's time just before that call. `granted`: its answer.
     """
-    ttl, node = float(asked.get("ttl_s", DEFAULT_TTL_S)), granted["node_id"]
+    ttl, node = float(asked.get("ttl_s", TTL.default)), granted["node_id"]
     ends = _lease_end(sent, min(HOLD_SECONDS, ttl) if asked.get("hold") else ttl, granted)
     reason = await _kept(ends, ttl, renew_once)
     if node == agent.node_id:
@@ -132,8 +179,3 @@ async def _kept(ends: float, ttl: float, renew_once: Callable[[], Awaitable[Answ
             except ShoalError as error:
                 return error.message
     return "the lease ended before a renewal was answered"
-
-
-CALLS: tuple[Call, ...] = (
-    Stream(name="claim_held", run=claim_held, level=Level.WRITE, writes=True, arguments=CLAIM_ARGUMENTS),
-)

@@ -4,12 +4,14 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
+import attrs
+
 from ....capabilities.values.checks import checked, flag, text
 from ....placement.index.view import View
 from ...errors import Refused
 from ..arguments import Argument
 from ..caller import Level
-from ..registry import Answer, Call, Command, Query, Request
+from ..registry import Answer, Request, command, query
 
 if TYPE_CHECKING:
     from ...node.keys.keyring import KeyManager
@@ -20,12 +22,25 @@ _KEY_TEXT = 256
 _NAMED = 20
 
 
-def list_keys(request: Request) -> Answer:
+@checked({"type": "string", "minLength": 1, "maxLength": _KEY_TEXT, "format": "password"})
+def _secret(value: object, path: str) -> str:
+    """Checks the text of a secret key, and never includes that text in an error."""
+    return text(_KEY_TEXT)(value if type(value) is str else "", path)
+
+
+_KEY = Argument("key", _secret, secret=True)
+_ID = Argument("id", text(64))
+_FORCE = Argument("force", flag, default=False)
+
+
+@query(level=Level.ADMIN)
+def keys_list(request: Request) -> Answer:
     """Lists the ids of the cluster's encryption keys, and for each key the nodes that do not have it."""
     return _ring_map(_keys(request), request.agent.view)
 
 
-async def install(request: Request) -> Answer:
+@command(_KEY, Argument("here", flag, default=False))
+async def keys_install(request: Request) -> Answer:
     """Adds an encryption `key` on all nodes. They then accept packets with it, but do not send with it yet.
 
     With `here`, only this node gets the key. The answer has the key's `id`, which `keys_use` needs.
@@ -34,7 +49,8 @@ async def install(request: Request) -> Answer:
     return {"id": keys.install(request.arguments["key"], everywhere=not here), "stored": keys.facts().stored}
 
 
-async def rotate(request: Request) -> Answer:
+@command(attrs.evolve(_KEY, default=None), attrs.evolve(_ID, default=None))
+async def keys_rotate(request: Request) -> Answer:
     """Begins to replace the cluster's encryption key: marks a key as the `target` of a rotation on all nodes.
 
     Give a new `key`, which is installed too, or the `id` of an installed one. With neither, the call returns the target
@@ -46,7 +62,8 @@ async def rotate(request: Request) -> Answer:
     return {**_ring_map(keys, request.agent.view), "target": target}
 
 
-async def use(request: Request) -> Answer:
+@command(_ID, _FORCE)
+async def keys_use(request: Request) -> Answer:
     """Makes all nodes encrypt their packets with the installed key that has this `id`.
 
     The call is refused while a live node does not have the key, unless `force` is set.
@@ -55,7 +72,8 @@ async def use(request: Request) -> Answer:
     return {"id": request.arguments["id"]}
 
 
-async def remove(request: Request) -> Answer:
+@command(_ID, _FORCE, Argument("now", flag, default=False))
+async def keys_remove(request: Request) -> Answer:
     """Removes the encryption key with this `id` from all nodes.
 
     The call is refused while a node does not have the key that the cluster now uses, unless `force` is set. Nodes
@@ -110,26 +128,3 @@ def _keys(request: Request) -> KeyManager:
             hint="set gossip.key_file on every node and restart them; shoal keys gen makes a key",
         )
     return request.agent.keys
-
-
-@checked({"type": "string", "minLength": 1, "maxLength": _KEY_TEXT, "format": "password"})
-def _secret(value: object, path: str) -> str:
-    """Checks the text of a secret key, and never includes that text in an error."""
-    return text(_KEY_TEXT)(value if type(value) is str else "", path)
-
-
-_KEY = Argument("key", _secret, secret=True)
-_ID = Argument("id", text(64))
-_FORCE = Argument("force", flag, default=False)
-
-CALLS: tuple[Call, ...] = (
-    Query(name="keys_list", level=Level.ADMIN, answer=list_keys),
-    Command(name="keys_install", run=install, arguments=(_KEY, Argument("here", flag, default=False))),
-    Command(
-        name="keys_rotate",
-        run=rotate,
-        arguments=(Argument("key", _secret, default=None, secret=True), Argument("id", text(64), default=None)),
-    ),
-    Command(name="keys_use", run=use, arguments=(_ID, _FORCE)),
-    Command(name="keys_remove", run=remove, arguments=(_ID, _FORCE, Argument("now", flag, default=False))),
-)

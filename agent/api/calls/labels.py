@@ -13,12 +13,25 @@ from ...node.record.runtime_labels import is_administrators
 from ...node.sections import CONFIGURED, LabelSource
 from ..arguments import Argument
 from ..caller import Level
-from ..registry import Answer, Call, Command, Query, Request, require
+from ..registry import Answer, Request, command, query, require
 
 # Limit of labels in one call. The record also has a limit in bytes.
 _LABELS_MOST = 256
 
 
+# Check for the key of a new label. `_KEY` is looser, so that a label whose key was later reserved can be removed.
+_NEW_KEY = Check(check_label_key, {"type": "string", "minLength": 1})
+_KEY = Check(check_key, {"type": "string", "minLength": 1})
+_VALUE = Check(check_value, {"type": ["string", "integer", "boolean"]})
+_PLAIN_LABELS = map_of(_NEW_KEY, _VALUE, most=_LABELS_MOST, least=1)
+
+
+@checked(_PLAIN_LABELS.schema)
+def _labels(value: object, path: str) -> dict[str, CapValue]:
+    return {key: label_value(key, item, f"{path}.{key}") for key, item in _PLAIN_LABELS(value, path).items()}
+
+
+@query()
 def labels_list(request: Request) -> Answer:
     """Lists this node's labels that come from the configuration or from `labels_set`.
 
@@ -32,19 +45,15 @@ def sources_map(sources: Mapping[str, LabelSource]) -> dict[str, dict[str, Any]]
     """Returns by key: `source` (configured or set), `uid` of the setter, and the replaced `detected` value or None."""
     return {
         key: {
-            "source": "configured" if _is_configured(of) else "set",
-            "uid": of.uid if of.uid >= 0 else None,
-            "detected": of.detected,
+            "source": "configured" if source.uid == CONFIGURED else "set",
+            "uid": source.uid if source.uid >= 0 else None,
+            "detected": source.detected,
         }
-        for key, of in sources.items()
+        for key, source in sources.items()
     }
 
 
-def _is_configured(source: LabelSource) -> bool:
-    return source.uid == CONFIGURED
-
-
-def _may_override(request: Request, keys: Iterable[str]) -> None:
+def _check_override(request: Request, keys: Iterable[str]) -> None:
     """Raises NoPermission if the user may not replace these labels.
 
     Other nodes place work by these labels. Members of the socket's group may not change values from detection or from
@@ -52,9 +61,9 @@ def _may_override(request: Request, keys: Iterable[str]) -> None:
     """
     sources = request.agent.label_sources(request.agent.node_id)
     for key in keys:
-        who = _protected_by(key, request.agent.detected_labels.get(key), sources.get(key))
-        if who:
-            require(request.caller, "labels_override", Level.ADMIN, f"to override {key}, which {who},")
+        reason = _protected_by(key, request.agent.detected_labels.get(key), sources.get(key))
+        if reason:
+            require(request.caller, "labels_override", Level.ADMIN, f"to override {key}, which {reason},")
 
 
 def _protected_by(key: str, detected: CapValue | None, source: LabelSource | None) -> str:
@@ -65,11 +74,12 @@ def _protected_by(key: str, detected: CapValue | None, source: LabelSource | Non
         return "detection did not find"
     if source is None:
         return ""
-    if _is_configured(source):
+    if source.uid == CONFIGURED:
         return "the configuration sets"
     return "an administrator set" if is_administrators(source.uid) else ""
 
 
+@command()
 async def reload(request: Request) -> Answer:
     """Reads the configuration again, repeats the hardware detection, and returns the labels that changed.
 
@@ -87,17 +97,19 @@ async def reload(request: Request) -> Answer:
     }
 
 
+@command(Argument("labels", _labels), level=Level.WRITE)
 async def labels_set(request: Request) -> Answer:
     """Adds or changes labels of this node, and tells the cluster.
 
     If one label is refused, none is set. The level admin is needed to replace a label that comes from detection, from
     the configuration or from an administrator.
     """
-    _may_override(request, request.arguments["labels"])
+    _check_override(request, request.arguments["labels"])
     request.agent.set_labels(request.arguments["labels"], request.caller.uid)
     return {"labels": dict(request.agent.operator_labels)}
 
 
+@command(Argument("keys", list_of(_KEY, most=_LABELS_MOST, least=1)), level=Level.WRITE)
 async def labels_unset(request: Request) -> Answer:
     """Removes labels that `labels_set` has put on this node.
 
@@ -106,37 +118,7 @@ async def labels_unset(request: Request) -> Answer:
     """
     sources = request.agent.label_sources(request.agent.node_id)
     # Configured labels cannot be unset by anybody: the agent refuses them and says what to do.
-    set_here = [key for key in request.arguments["keys"] if key in sources and not _is_configured(sources[key])]
-    _may_override(request, set_here)
+    set_here = [key for key in request.arguments["keys"] if key in sources and sources[key].uid != CONFIGURED]
+    _check_override(request, set_here)
     unset = request.agent.unset_labels(request.arguments["keys"])
     return {"unset": list(unset), "labels": dict(request.agent.operator_labels)}
-
-
-# Check for the key of a new label. `_KEY` is looser, so that a label whose key was later reserved can be removed.
-_NEW_KEY = Check(check_label_key, {"type": "string", "minLength": 1})
-_KEY = Check(check_key, {"type": "string", "minLength": 1})
-_VALUE = Check(check_value, {"type": ["string", "integer", "boolean"]})
-_PLAIN_LABELS = map_of(_NEW_KEY, _VALUE, most=_LABELS_MOST, least=1)
-
-
-@checked(_PLAIN_LABELS.schema)
-def _labels(value: object, path: str) -> dict[str, CapValue]:
-    return {key: label_value(key, item, f"{path}.{key}") for key, item in _PLAIN_LABELS(value, path).items()}
-
-
-CALLS: tuple[Call, ...] = (
-    Query(name="labels_list", answer=labels_list),
-    Command(
-        name="labels_set",
-        level=Level.WRITE,
-        run=labels_set,
-        arguments=(Argument("labels", _labels),),
-    ),
-    Command(
-        name="labels_unset",
-        level=Level.WRITE,
-        run=labels_unset,
-        arguments=(Argument("keys", list_of(_KEY, most=_LABELS_MOST, least=1)),),
-    ),
-    Command(name="reload", run=reload),
-)

@@ -15,29 +15,41 @@ from ... import __version__
 from ..answers import AT_ONCE_EACH, REVIEWED, Answer, Later, Pages
 from ..arguments import Argument
 from ..caller import Level
-from ..node_maps import LABELS, NODE, NodeMaps, by_name, find_node, in_pages, view_map, whole_row
-from ..registry import PROTOCOL, Call, Command, Query, Request, greeting
+from ..node_maps import (
+    LABELS,
+    MAX_NODES,
+    NODE,
+    OPTIONAL_NODE,
+    NodeMaps,
+    by_name,
+    find_node,
+    in_pages,
+    view_map,
+    whole_row,
+)
+from ..registry import PROTOCOL, Request, command, greeting, query
 from ..task_arguments import REQUIREMENT, parse
 from .labels import sources_map
 
-# A limit above the size of any cluster.
-_MANY = 1_000_000
 # Limit of nodes that one call can name.
 _NAMED_MOST = 1024
 
 _STATES = tuple(state.value for state in NodeState)
 
 
+@query()
 def hello(request: Request) -> Answer:
     """Describes the agent to a client: protocol versions, node id, the caller's permission level, and all calls."""
-    return greeting(request.agent.node_id, request.level, request.api.names)
+    return greeting(request.agent.node_id, request.caller.level, request.api.names)
 
 
+@query()
 def version(_request: Request) -> Answer:
     """Returns the versions of the agent, of its local protocol, and of Python."""
     return {"version": __version__, "protocol": list(PROTOCOL), "python": platform.python_version()}
 
 
+@query()
 def status(request: Request) -> Answer:
     """Returns this agent's name, address, settings and counters, and the number of nodes in each state."""
     view = request.agent.view
@@ -53,6 +65,12 @@ def status(request: Request) -> Answer:
     }
 
 
+@query(
+    LABELS,
+    Argument("states", list_of(one_of(*_STATES), most=len(_STATES)), default=()),
+    REQUIREMENT,
+    Argument("nodes", list_of(NODE.check, most=_NAMED_MOST), default=()),
+)
 def members(request: Request) -> Pages | Later:
     """Lists the nodes of the cluster, sorted by name.
 
@@ -79,6 +97,7 @@ def members(request: Request) -> Pages | Later:
     return Later(work) if wanted.node_keys and len(view) > AT_ONCE_EACH else work()
 
 
+@query(OPTIONAL_NODE)
 def show(request: Request) -> Answer:
     """Returns the details of one node: its state, labels, devices, current load and inference engines.
 
@@ -94,6 +113,7 @@ def show(request: Request) -> Answer:
     return {"node": {**row, "label_sources": sources, "warnings": warnings}, "view": view_map(view, now, token)}
 
 
+@command(Argument("members", integer(1, MAX_NODES)), REQUIREMENT, level=Level.READ, writes=False)
 async def wait(request: Request) -> Answer:
     """Waits until at least `members` nodes are alive. With a `requirement`, only nodes that satisfy it count."""
     wanted = parse(request.arguments["requirement"])
@@ -105,28 +125,3 @@ async def wait(request: Request) -> Answer:
 
 def _alive(view: View, wanted: PlacementRequirement, now: float) -> int:
     return sum(record.state is NodeState.ALIVE for record in nodes_that_satisfy(view, wanted, now=now))
-
-
-CALLS: tuple[Call, ...] = (
-    Query(name="hello", answer=hello),
-    Query(name="version", answer=version),
-    Query(name="status", answer=status),
-    Query(
-        name="members",
-        answer=members,
-        arguments=(
-            LABELS,
-            Argument("states", list_of(one_of(*_STATES), most=len(_STATES)), default=()),
-            REQUIREMENT,
-            Argument("nodes", list_of(NODE, most=_NAMED_MOST), default=()),
-        ),
-    ),
-    Query(name="show", answer=show, arguments=(Argument("node", NODE, default=None),)),
-    Command(
-        name="wait",
-        level=Level.READ,
-        writes=False,
-        run=wait,
-        arguments=(Argument("members", integer(1, _MANY)), REQUIREMENT),
-    ),
-)

@@ -9,30 +9,63 @@ from typing import Any, NamedTuple
 import attrs
 
 from ....capabilities.requirement.requirement import PlacementRequirement
-from ....capabilities.values.checks import flag, integer, text
+from ....capabilities.values.checks import flag, integer
 from ....placement.explain.explanation import DEFAULT_CAP
 from ....placement.explain.warnings import likely_mistakes, unknown_nodes
 from ....placement.find import Found, find_suitable_nodes
 from ....placement.nodes.node_record import NodeRecord
-from ....placement.request.options import NO_OPTIONS, Options
+from ....placement.request.options import Options
 from ....placement.request.policy import Policy
 from ....placement.request.task import Task
 from ....placement.rules.select import Decision
 from ....placement.wire.replies import decision_map
-from .. import task_arguments as checks
 from ..answers import AT_ONCE_EACH, REVIEWED, Answer, Later, Pages
 from ..arguments import Argument
-from ..node_maps import LABELS, NODE, NodeMaps, in_pages, named, node_to_map, rounded_age, view_map
-from ..registry import Call, Query, Request
-from ..task_arguments import ALWAYS, NEVER, OPTIONS, POLICY, REQUIREMENT, REQUIREMENT_BYTES, parse
-from .snapshot import Snapshot, placement_options
+from ..node_maps import (
+    LABELS,
+    MAX_NODES,
+    NO_LABELS,
+    OPTIONAL_NODE,
+    NodeMaps,
+    in_pages,
+    named,
+    node_to_map,
+    rounded_age,
+    view_map,
+)
+from ..registry import Request, query
+from ..task_arguments import (
+    ALWAYS,
+    EXPLAIN,
+    FIND_OPTIONS,
+    OPTIONAL_TASK,
+    OPTIONS,
+    POLICY,
+    REQUIREMENT,
+    TASK,
+    is_explained,
+    must_explain_one,
+    parse,
+    task_map,
+)
+from .snapshot import EXPLANATION_LIMIT, Snapshot, placement_options
 
-# A limit above the size of any cluster.
-_MANY = 1_000_000
 # Limit of nodes for a placement in the event loop. Larger placements take milliseconds, and run in a thread.
 _AT_ONCE = 200
 
+_REVIEW = Argument("review", flag, default=False)
 
+
+@query(
+    REQUIREMENT,
+    Argument("selector", REQUIREMENT.check, default=""),
+    Argument("limit", integer(1, MAX_NODES), default=None),
+    Argument("strict", flag, default=False),
+    FIND_OPTIONS,
+    _REVIEW,
+    Argument("explain", flag, default=False),
+    LABELS,
+)
 def find(request: Request) -> Pages | Later:
     """Returns the nodes that satisfy the `requirement` and take new work, least loaded first.
 
@@ -81,6 +114,7 @@ def _pages(
     return in_pages(found.nodes, head, NodeMaps(arguments["labels"], held.now, held.view.here))
 
 
+@query(TASK, OPTIONS, POLICY, EXPLAIN, _REVIEW, OPTIONAL_NODE, EXPLANATION_LIMIT, NO_LABELS)
 def place(request: Request) -> Answer | Later:
     """Chooses the best node for a `task`, or several with `options.count`. Reserves nothing.
 
@@ -90,6 +124,7 @@ def place(request: Request) -> Answer | Later:
     return _placed(request, request.arguments["explain"])
 
 
+@query(OPTIONAL_TASK, REQUIREMENT, OPTIONS, POLICY, OPTIONAL_NODE, EXPLANATION_LIMIT)
 def explain(request: Request) -> Answer | Later:
     """Explains which nodes fit a `requirement` or a `task`, and why the others do not.
 
@@ -98,7 +133,7 @@ def explain(request: Request) -> Answer | Later:
     """
     arguments, asked = request.arguments, request.arguments["options"]
     is_of_task = arguments["task"] is not None
-    checks.must_explain_one(is_of_task=is_of_task, requirement=arguments["requirement"], seeded=asked.seeded)
+    must_explain_one(is_of_task=is_of_task, requirement=arguments["requirement"], seeded=asked.seeded)
     if is_of_task:
         return _placed(request, ALWAYS)
     token = request.agent.watchers.token
@@ -144,7 +179,7 @@ class Placement(NamedTuple):
                 self.row(node.record, score(node) if rank else decision.fit_score)
                 for rank, node in enumerate(decision.chosen)
             ],
-            "task": checks.task_map(self.task),
+            "task": task_map(self.task),
             "view": view_map(self.held.view, self.held.now, self.held.token),
             "warnings": self._warnings(),
             "explanation": None,
@@ -157,7 +192,7 @@ class Placement(NamedTuple):
     def explained(self, decision: Decision, when: str, node: str | None = None, cap: int = DEFAULT_CAP) -> Answer:
         """Returns `self.answer(decision)`, with an explanation if `when` (never, failure or always) asks for one."""
         answer = self.answer(decision)
-        if checks.is_explained(when, ok=decision.ok):
+        if is_explained(when, ok=decision.ok):
             answer["explanation"] = self.held.explain_decision(decision, node, cap)
         return answer
 
@@ -188,47 +223,6 @@ def _placed(request: Request, when: str) -> Answer | Later:
     if len(view) > _AT_ONCE:
         return Later(lambda: placement.explained(placement.decide(), when, node, cap))
     decision = placement.decide()
-    if checks.is_explained(when, ok=decision.ok):
+    if is_explained(when, ok=decision.ok):
         return Later(lambda: placement.explained(decision, when, node, cap))
     return placement.answer(decision)
-
-
-_REVIEW = Argument("review", flag, default=False)
-_ONE_NODE = Argument("node", NODE, default=None)
-_LIMIT = Argument("limit", checks.most_rows, default=DEFAULT_CAP)
-
-CALLS: tuple[Call, ...] = (
-    Query(
-        name="find",
-        answer=find,
-        arguments=(
-            REQUIREMENT,
-            Argument("selector", text(REQUIREMENT_BYTES, empty=True), default=""),
-            Argument("limit", integer(1, _MANY), default=None),
-            Argument("strict", flag, default=False),
-            Argument("options", checks.find_options, default=NO_OPTIONS),
-            _REVIEW,
-            Argument("explain", flag, default=False),
-            LABELS,
-        ),
-    ),
-    Query(
-        name="place",
-        answer=place,
-        arguments=(
-            Argument("task", checks.task),
-            OPTIONS,
-            POLICY,
-            Argument("explain", checks.why, default=NEVER),
-            _REVIEW,
-            _ONE_NODE,
-            _LIMIT,
-            attrs.evolve(LABELS, default=False),
-        ),
-    ),
-    Query(
-        name="explain",
-        answer=explain,
-        arguments=(Argument("task", checks.task, default=None), REQUIREMENT, OPTIONS, POLICY, _ONE_NODE, _LIMIT),
-    ),
-)

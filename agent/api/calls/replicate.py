@@ -21,7 +21,7 @@ from ....placement.nodes.node_record import NodeRecord
 from ...cluster.record_maps import record_to_map
 from ..agent_handle import AgentHandle
 from ..node_maps import in_pages
-from ..registry import Answer, Call, Request, Stream, StreamSender
+from ..registry import Answer, Request, StreamSender, stream
 from .watch import RESUME, send_parts
 
 # Longest time in seconds between two messages. Messages carry new vitals, and serve as the agent's heartbeat.
@@ -77,6 +77,7 @@ class Difference:
         return {"history": history_to_plain(history, HISTORY_BYTES), "epoch": state.epoch}
 
 
+@stream(RESUME)
 async def replicate(request: Request, sender: StreamSender) -> None:
     """Keeps a client's copy of the agent's view up to date: sends all nodes, then the changes at least once a second.
 
@@ -110,6 +111,3 @@ async def _send(event: str, sent: Difference, agent: AgentHandle, sender: Stream
         **sent.history(agent.histories.state(agent.now(), agent.unix())),
     }
     await send_parts(event, in_pages(sent.rows(view), {}), sender, about)
-
-
-CALLS: tuple[Call, ...] = (Stream(name="replicate", run=replicate, arguments=(RESUME,)),)

@@ -13,28 +13,44 @@ from ...errors import NoPermission, Refused
 from ...node.sections import REASON_CHARACTERS
 from ..arguments import Argument, refuse
 from ..caller import Level
-from ..node_maps import NODE, find_node
-from ..registry import Answer, Call, Command, Reach, Request
+from ..node_maps import OPTIONAL_NODE, find_node
+from ..registry import Answer, Reach, Request, command
 
 # Limit of a deadline in seconds: a month.
 _DEADLINE_MOST_S = 31 * 86400
 
 
+@checked({"type": "string", "maxLength": REASON_CHARACTERS})
+def _reason(value: object, path: str) -> str:
+    if type(value) is not str or not value.isprintable() or len(value) > REASON_CHARACTERS:
+        raise refuse(path, f"expected printable text of at most {REASON_CHARACTERS} characters, got {shown(value)}")
+    return value
+
+
+_REASON = Argument("reason", _reason, default=None)
+_DEADLINE = Argument("deadline_s", integer(1, _DEADLINE_MOST_S), default=None)
+_WEIGHT = Argument("weight", integer(0, USUAL_WEIGHT))
+
+
+@command(OPTIONAL_NODE, _REASON, _DEADLINE, reach=Reach.SEALED)
 async def cordon(request: Request) -> Answer:
     """Keeps new work away from a node. Its current work can stay."""
     return await _change(request, "cordon", Schedulable.CORDONED)
 
 
+@command(OPTIONAL_NODE, _REASON, reach=Reach.SEALED)
 async def uncordon(request: Request) -> Answer:
     """Lets a cordoned or draining node take new work again."""
     return await _change(request, "uncordon", Schedulable.YES)
 
 
+@command(OPTIONAL_NODE, _REASON, _DEADLINE, reach=Reach.SEALED)
 async def drain(request: Request) -> Answer:
     """Keeps new work away from a node, and asks its runtimes to move their work elsewhere."""
     return await _change(request, "drain", Schedulable.DRAINING)
 
 
+@command(_WEIGHT, OPTIONAL_NODE, _REASON, reach=Reach.SEALED)
 async def weight(request: Request) -> Answer:
     """Sets a node's share of new work, from 0 (none) to 100 (the usual share)."""
     return await _change(request, "weight", None)
@@ -47,24 +63,24 @@ async def _change(request: Request, call: str, to: Schedulable | None) -> Answer
     if wanted is not None:
         node = find_node(agent.view, wanted)
         if node.node_id != agent.node_id:
-            return await _ask(request, call, node)
+            return await _forward(request, call, node)
     changed = agent.schedule.change(
         to, weight=arguments.get("weight"), reason=arguments["reason"], deadline_s=arguments.get("deadline_s")
     )
-    held = agent.schedule.current
+    schedule = agent.schedule.current
     here = agent.view.get(agent.node_id)
     return {
         "node_id": agent.node_id,
         "name": "" if here is None else here.name,
-        "schedulable": held.schedulable.value,
-        "weight": held.weight,
-        "reason": held.reason or None,
+        "schedulable": schedule.schedulable.value,
+        "weight": schedule.weight,
+        "reason": schedule.reason or None,
         "deadline_s": agent.schedule.seconds_left(),
         "changed": changed,
     }
 
 
-async def _ask(request: Request, call: str, node: NodeRecord) -> Answer:
+async def _forward(request: Request, call: str, node: NodeRecord) -> Answer:
     if request.caller.level is not Level.ADMIN:
         raise NoPermission(
             f"{call} on another node needs the level admin",
@@ -76,23 +92,3 @@ async def _ask(request: Request, call: str, node: NodeRecord) -> Answer:
             hint=f"run the command on {node.name or 'that machine'}, or set gossip.key_file on every node",
         )
     return await request.forward(node, call)
-
-
-@checked({"type": "string", "maxLength": REASON_CHARACTERS})
-def _reason(value: object, path: str) -> str:
-    if type(value) is not str or not value.isprintable() or len(value) > REASON_CHARACTERS:
-        raise refuse(path, f"expected printable text of at most {REASON_CHARACTERS} characters, got {shown(value)}")
-    return value
-
-
-_NODE = Argument("node", NODE, default=None)
-_REASON = Argument("reason", _reason, default=None)
-_DEADLINE = Argument("deadline_s", integer(1, _DEADLINE_MOST_S), default=None)
-_WEIGHT = Argument("weight", integer(0, USUAL_WEIGHT))
-
-CALLS: tuple[Call, ...] = (
-    Command(name="cordon", run=cordon, arguments=(_NODE, _REASON, _DEADLINE), reach=Reach.SEALED),
-    Command(name="uncordon", run=uncordon, arguments=(_NODE, _REASON), reach=Reach.SEALED),
-    Command(name="drain", run=drain, arguments=(_NODE, _REASON, _DEADLINE), reach=Reach.SEALED),
-    Command(name="weight", run=weight, arguments=(_WEIGHT, _NODE, _REASON), reach=Reach.SEALED),
-)

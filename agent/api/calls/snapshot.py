@@ -12,6 +12,7 @@ from typing import NamedTuple
 import attrs
 
 from ....capabilities.requirement.requirement import PlacementRequirement
+from ....capabilities.values.checks import integer
 from ....placement.experience.cluster_state import NO_STATE, ClusterState
 from ....placement.explain.explanation import DEFAULT_CAP, explain_decision, explain_find
 from ....placement.explain.warnings import likely_mistakes
@@ -24,8 +25,12 @@ from ....placement.request.task import Task
 from ....placement.rules.select import Decision
 from ....placement.wire.replies import explanation_map
 from ..answers import REVIEWED, Answer, uncollected
+from ..arguments import Argument
 from ..node_maps import find_node, named, with_whole_nodes
 from ..task_arguments import CallOptions
+
+# Limit of the nodes in each list of an explanation.
+EXPLANATION_LIMIT = Argument("limit", integer(1, 1000), default=DEFAULT_CAP)
 
 
 class Snapshot(NamedTuple):

@@ -1,4 +1,4 @@
-"""The table of all calls of the local API. Each module in `MODULES` declares its calls in `CALLS`.
+"""The table of all calls of the local API. `MODULES` says which module declares which calls.
 
 A module is imported at the first use of one of its calls. On most nodes of a cluster, nobody ever asks for a placement
 or an explanation, and their agents start sooner and stay smaller without that code. The first use then holds the event
@@ -20,9 +20,8 @@ MODULES: dict[str, tuple[str, ...]] = {
     "labels": ("labels_list", "labels_set", "labels_unset", "reload"),
     "schedule": ("cordon", "uncordon", "drain", "weight"),
     "claims": ("claim", "renew", "release", "claims"),
-    "held": ("claim_held",),
-    "claimed": ("place_claim",),
-    "runtimes": ("publish_runtime",),
+    "place_claim": ("place_claim",),
+    "held": ("claim_held", "publish_runtime"),
     "history": ("observe", "fail", "override", "history"),
     "cluster": ("join", "leave", "forget", "doctor"),
     "keys": ("keys_list", "keys_install", "keys_rotate", "keys_use", "keys_remove"),
@@ -31,8 +30,7 @@ _MODULE_OF = {name: module for module, names in MODULES.items() for name in name
 
 
 def _load(name: str) -> Call:
-    calls: tuple[Call, ...] = import_module(f".{_MODULE_OF[name]}", __package__).CALLS
-    return next(call for call in calls if call.name == name)
+    return getattr(import_module(f".{_MODULE_OF[name]}", __package__), name)
 
 
 def api_for(agent: AgentHandle) -> Api:

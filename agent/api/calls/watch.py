@@ -13,7 +13,7 @@ from ...cluster.subscriptions import VITALS, Missed, NodeEvent, Subscription
 from ..agent_handle import AgentHandle
 from ..arguments import Argument
 from ..node_maps import LABELS, NodeMaps, by_name, in_pages, node_to_map
-from ..registry import Answer, Call, Pages, Request, Stream, StreamSender
+from ..registry import Answer, Pages, Request, StreamSender, stream
 
 # Limit of a token in bytes. Valid ones have about 30.
 _TOKEN_BYTES = 64
@@ -22,6 +22,7 @@ BOOKMARK_SECONDS = 5.0
 RESUME = Argument("resume", text(_TOKEN_BYTES, empty=True), default="")
 
 
+@stream(LABELS, Argument("vitals", flag, default=False), Argument("bookmarks", flag, default=False), RESUME)
 async def watch(request: Request, sender: StreamSender) -> None:
     """Sends a snapshot of all nodes, then one event for each change, until the client cancels.
 
@@ -98,17 +99,3 @@ def _delta(change: NodeEvent, request: Request) -> dict[str, Any]:
         "detail": change.detail or None,
         "token": request.agent.watchers.token_of(change.revision),
     }
-
-
-CALLS: tuple[Call, ...] = (
-    Stream(
-        name="watch",
-        run=watch,
-        arguments=(
-            LABELS,
-            Argument("vitals", flag, default=False),
-            Argument("bookmarks", flag, default=False),
-            RESUME,
-        ),
-    ),
-)

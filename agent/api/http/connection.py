@@ -178,7 +178,7 @@ class HttpConnection:
 
     async def _answer_query(self, call: Query, request: Request) -> None:
         began = self._api.agent.now()
-        answer = await self._api.turns.take(self._caller.uid, lambda: call.answer(request))
+        answer = await self._api.turns.take(self._caller.uid, lambda: call.run(request))
         if isinstance(answer, Later):
             answer = await trio.to_thread.run_sync(answer.compute, abandon_on_cancel=True, limiter=self._thread_limit)
         parts = pieces(answer)

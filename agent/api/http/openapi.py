@@ -9,12 +9,11 @@ import inspect
 from collections.abc import Iterable, Mapping
 from typing import Any, cast
 
-from ....capabilities.values.checks import integer
 from ... import __version__
 from ...client.answers import NAMED_SHAPES, answer_schema
 from ..arguments import Argument
-from ..registry import Call, Command, Query, Stream
-from ..socket.requests import DEADLINE_MS
+from ..registry import Call, Command, Stream
+from ..socket import requests
 from .bodies import EVENT_STREAM, JSON, JSON_LINES
 from .faults import PROBLEM
 from .routes import GET, POST, Route
@@ -42,7 +41,7 @@ _PROBLEM: dict[str, Any] = {
     "required": ["type", "title", "status", "detail", "kind"],
 }
 # The default deadline of commands. HTTP clients and proxies give up earlier.
-DEADLINE = Argument("deadline_ms", integer(1, DEADLINE_MS), default=600_000)
+DEADLINE = Argument("deadline_ms", requests.DEADLINE.check, default=600_000)
 _DEADLINE: dict[str, Any] = {
     "name": DEADLINE.name,
     "in": "query",
@@ -93,14 +92,9 @@ _DOCUMENTS = {
 }
 
 
-def about(call: Call) -> str:
-    """Returns the documentation of a call: the docstring of its handler."""
-    return inspect.getdoc(call.answer if isinstance(call, Query) else call.run) or ""
-
-
 def _operation(route: Route, name: str) -> dict[str, Any]:
     call = route.call
-    first, _, rest = about(call).partition("\n\n")
+    first, _, rest = (inspect.getdoc(call.run) or "").partition("\n\n")
     by_query = route.method == GET
     in_path = [argument for argument in call.arguments if f"{{{argument.name}}}" in route.parts]
     others = [argument for argument in call.arguments if argument not in in_path]

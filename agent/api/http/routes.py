@@ -14,7 +14,7 @@ import attrs
 
 from ....capabilities.values.errors import nearest
 from ...errors import UnknownCall, UsageError
-from ..registry import Call, Command, Query
+from ..registry import Call, Stream
 from .faults import HttpFault
 
 VERSION = "v1"
@@ -114,6 +114,7 @@ def _routes(call: Call) -> Iterable[Route]:
         method, path = _SPECIAL[call.name]
         return (Route(method, tuple(path.split("/")), call),)
     parts = (call.name.replace("_", "-"),)
-    if isinstance(call, Query) or (isinstance(call, Command) and not call.writes):
-        return (Route(GET, parts, call), *((Route(POST, parts, call),) if call.arguments else ()))
-    return (Route(POST if call.writes else GET, parts, call),)
+    if call.writes:
+        return (Route(POST, parts, call),)
+    methods = (GET, POST) if call.arguments and not isinstance(call, Stream) else (GET,)
+    return (Route(method, parts, call) for method in methods)

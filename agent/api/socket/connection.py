@@ -165,7 +165,7 @@ class ServerConnection:
                 return None
             began = self._api.agent.now()
             self._is_compact = message.get("compact") == compact_rows.VERSION
-            answer = call.answer(self._api.request(call, arguments, self._caller))
+            answer = call.run(self._api.request(call, arguments, self._caller))
             if isinstance(answer, Later):
                 return functools.partial(self._put_long, asked, call, answer)
             if isinstance(answer, Pages):

@@ -8,10 +8,10 @@ from typing import Any
 import attrs
 import trio
 
-from ....capabilities.values.checks import Check, either, integer, text
+from ....capabilities.values.checks import either, integer, text
 from ...client.protocol import LONGEST_SECONDS
 from ...errors import BadArgument, Cancelled, DeadlinePassed, ShoalError
-from ..arguments import Argument, check_arguments, taken
+from ..arguments import Argument, check_arguments
 from ..registry import Answer
 from .outbox import Outbox
 
@@ -19,15 +19,13 @@ RequestId = int | str
 
 # Limit of a request id in bytes: enough for a UUID.
 _ID_BYTES = 64
-DEADLINE_MS = LONGEST_SECONDS * 1000
 # Limit of the credit, which keeps the sum an ordinary integer.
 _CREDIT = 1 << 31
 
-_check_id: Check = either(integer(0, (1 << 63) - 1), text(_ID_BYTES), int)
-_check_deadline = integer(1, DEADLINE_MS)
-_check_credit = integer(1, _CREDIT)
-_CREDIT_ARGUMENTS = (Argument("stream", _check_id), Argument("add", _check_credit))
-_CANCEL_ARGUMENTS = (Argument("id", _check_id),)
+_ID = Argument("id", either(integer(0, (1 << 63) - 1), text(_ID_BYTES), int))
+DEADLINE = Argument("deadline_ms", integer(1, LONGEST_SECONDS * 1000))
+_FIRST_CREDIT = Argument("credit", integer(1, _CREDIT))
+_CREDIT_ARGUMENTS = (Argument("stream", _ID.check), Argument("add", _FIRST_CREDIT.check))
 
 
 @attrs.define(eq=False)
@@ -76,7 +74,7 @@ def request_id(message: Mapping[str, Any]) -> RequestId:
     """Returns the client's id of a request. Raises BadArgument."""
     if "id" not in message:
         raise BadArgument("a request needs an id: a whole number or a text", path="id")
-    return taken(_check_id, message["id"], "id")
+    return _ID.parse(message["id"])
 
 
 def scope(message: Mapping[str, Any]) -> trio.CancelScope:
@@ -84,7 +82,7 @@ def scope(message: Mapping[str, Any]) -> trio.CancelScope:
     given = message.get("deadline_ms")
     if given is None:
         return trio.CancelScope()
-    milliseconds = taken(_check_deadline, given, "deadline_ms")
+    milliseconds = DEADLINE.parse(given)
     return trio.CancelScope(deadline=trio.current_time() + milliseconds / 1000)
 
 
@@ -92,7 +90,7 @@ def take_credit(arguments: Any) -> tuple[Any, int | None]:
     """Returns a stream's arguments without its initial credit, and that credit."""
     if type(arguments).__name__ != "dict" or "credit" not in arguments:
         return arguments, None
-    credit = taken(_check_credit, arguments["credit"], "credit")
+    credit = _FIRST_CREDIT.parse(arguments["credit"])
     return {name: arguments[name] for name in arguments if name != "credit"}, credit
 
 
@@ -107,7 +105,7 @@ def add_credit(in_flight: Mapping[RequestId, RequestInFlight], arguments: object
 
 def cancel(in_flight: Mapping[RequestId, RequestInFlight], arguments: object) -> Answer:
     """Answers `cancel`: ends a command or stream. `found` is false if no request with this id was running."""
-    checked = check_arguments(_CANCEL_ARGUMENTS, arguments)
+    checked = check_arguments((_ID,), arguments)
     request_in_flight = in_flight.get(checked["id"])
     if request_in_flight is not None:
         request_in_flight.cancel()

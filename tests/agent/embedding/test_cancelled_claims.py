@@ -14,7 +14,11 @@ from shoal.agent.node.claims.claims import Claims
 def delay_claim(monkeypatch):
     """Returns a function that delays the next claim at its target, before or after the grant, until `go` is set."""
     claim = Claims.claim
-    for limit in ("api.remote.ANSWER_SECONDS", "api.calls.claimed._NODE_SECONDS", "api.calls.claimed.CALL_SECONDS"):
+    for limit in (
+        "api.remote.ANSWER_SECONDS",
+        "api.calls.place_claim._NODE_SECONDS",
+        "api.calls.place_claim.CALL_SECONDS",
+    ):
         monkeypatch.setattr(f"shoal.agent.{limit}", 60)  # a timeout would withdraw the claim too
     monkeypatch.setattr("shoal.agent.net.stream.SERVE_SECONDS", 60)
 

@@ -2,7 +2,7 @@ import attrs
 import pytest
 import trio
 from shoal.agent.api.caller import Caller, Level
-from shoal.agent.api.calls.claimed import CALL_SECONDS
+from shoal.agent.api.calls.place_claim import CALL_SECONDS
 from shoal.agent.api.calls.table import api_for
 from shoal.agent.api.registry import Reach
 from shoal.agent.api.remote import FRESH_SECONDS, Question, answer_of
@@ -519,7 +519,7 @@ async def test_a_placed_claim_stays_on_its_silent_node_until_that_is_dead_or_for
     async def fail(*_):
         raise TryAgain("no answer")
 
-    monkeypatch.setattr("shoal.agent.api.calls.claimed._MOST_PLACED", 2)
+    monkeypatch.setattr("shoal.agent.api.calls.place_claim._MOST_PLACED", 2)
     backend.other_answers = {"granted": True}
     for claim_id in "abc":
         await place_on(run_as, N2, claim_id)

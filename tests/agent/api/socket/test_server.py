@@ -135,8 +135,8 @@ async def test_a_handler_that_fails_is_logged_counted_and_answered(connect, serv
     def broken(request):
         raise RuntimeError("secret detail")
 
-    serving._calls["broken"] = Query(name="broken", answer=broken)
-    serving._calls["odd"] = Query(name="odd", answer=lambda request: {"value": object()})
+    serving._calls["broken"] = Query(name="broken", run=broken)
+    serving._calls["odd"] = Query(name="odd", run=lambda request: {"value": object()})
     async with connect() as wire:
         for call in ("broken", "odd"):
             reply = await wire.ask(call)
@@ -174,7 +174,7 @@ async def test_what_is_nested_deep_is_refused_like_any_other_value(connect, call
 
 
 async def test_an_answer_over_the_limit_is_refused(connect, serving):
-    serving._calls["big"] = Query(name="big", answer=lambda request: {"text": "x" * (17 << 20)})
+    serving._calls["big"] = Query(name="big", run=lambda request: {"text": "x" * (17 << 20)})
     async with connect() as wire:
         reply = await wire.ask("big")
         assert reply["err"]["kind"] == "refused"

@@ -8,7 +8,7 @@ from shoal.agent.api import calls
 from shoal.agent.api.arguments import check_arguments
 from shoal.agent.api.calls.table import MODULES, api_for
 from shoal.agent.api.node_maps import LABELS
-from shoal.agent.api.registry import Query
+from shoal.agent.api.registry import Call, Query
 from shoal.agent.client.answers import answer_schema
 from shoal.agent.client.client import Client
 from shoal.agent.client.protocol import REPEATABLE
@@ -88,8 +88,13 @@ def test_a_method_sends_arguments_that_the_call_takes(monkeypatch, ask, call, ar
     check_arguments(next(each for each in api_for(None).calls if each.name == call).arguments, arguments)
 
 
+def declared_in(name):
+    module = importlib.import_module(f"{calls.__name__}.{name}")
+    found = (value for value in vars(module).values() if isinstance(value, Call))
+    return sorted(call.name for call in found if call.run.__module__ == module.__name__)
+
+
 def test_the_table_names_every_call_of_every_module():
     modules = {each.name for each in pkgutil.iter_modules(calls.__path__)} - {"table", "snapshot"}
-    declared = {name: importlib.import_module(f"{calls.__name__}.{name}").CALLS for name in modules}
-    names = {module: tuple(call.name for call in found) for module, found in declared.items()}
-    assert names == MODULES, "enter the call in api/calls/table.py, in the order of CALLS"
+    in_table = {module: sorted(names) for module, names in MODULES.items()}
+    assert {module: declared_in(module) for module in modules} == in_table, "enter the call in api/calls/table.py"

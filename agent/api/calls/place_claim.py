@@ -15,7 +15,6 @@ import attrs
 import trio
 
 from ....capabilities.requirement.requirement import PlacementRequirement
-from ....capabilities.values.checks import flag, text
 from ....capabilities.values.errors import RequirementError
 from ....placement.explain.feasibility import Verdict
 from ....placement.index.view import View
@@ -24,13 +23,22 @@ from ....placement.request.options import MAX_NAMED, Options, Pick
 from ....placement.request.task import Task
 from ....placement.rules.select import Decision
 from ...errors import ShoalError
-from .. import task_arguments as checks
-from ..arguments import Argument, refuse
+from ..arguments import refuse
 from ..caller import Level
-from ..node_maps import LABELS
-from ..registry import Answer, Call, Command, Request
-from ..task_arguments import OPTIONS, POLICY, CallOptions
-from .claims import CLAIM_ID, DEFAULT_TTL_S, GPUS, NOTE_BYTES, TTL, WITHDRAW_SECONDS, check_ttl
+from ..node_maps import NO_LABELS
+from ..registry import Answer, Command, Request, command
+from ..task_arguments import ALWAYS, EXPLAIN, NEVER, OPTIONS, POLICY, TASK, CallOptions
+from .claims import (
+    CLAIM_ID,
+    GPUS,
+    HOLD,
+    NOTE,
+    TTL,
+    WITHDRAW_SECONDS,
+    check_ttl,
+    claim,
+    claims,
+)
 from .placement import Placement
 from .snapshot import placement_options
 
@@ -50,6 +58,7 @@ _BESIDE_FLOOR_MB = 1024
 _OF_THE_CHOSEN = ("node", "claim", "fit_score", "is_local", "tool", "runner_up", "decided_by")
 
 
+@command(TASK, CLAIM_ID, GPUS, TTL, HOLD, NOTE, OPTIONS, POLICY, EXPLAIN, NO_LABELS, level=Level.WRITE)
 async def place_claim(request: Request) -> Answer:
     """Chooses a node for a `task` and reserves its resources, as `place` and `claim` do.
 
@@ -81,13 +90,13 @@ async def _repeated(request: Request, until: float, node_id: str, fit_score: int
     record = request.agent.view.get(node_id)
     if record is None or record.state.is_gone:
         return None
-    outcome = await _call(request, "claims", {"node": node_id}, until)
+    outcome = await _call(request, claims, {"node": node_id}, until)
     ours = request.arguments["claim_id"], request.agent.node_id, request.caller.uid
     has_answered = "claims" in outcome
     if has_answered and all((row["claim_id"], row["holder"], row["uid"]) != ours for row in outcome["claims"]):
         return None
     placement = Placement.of(request, _options(request))
-    when = checks.NEVER if request.arguments["explain"] == checks.NEVER else checks.ALWAYS
+    when = NEVER if request.arguments["explain"] == NEVER else ALWAYS
     _, answer = await trio.to_thread.run_sync(_decide, placement, when)
     row = placement.row(record, fit_score)
     if has_answered:
@@ -122,8 +131,8 @@ async def _choose_and_claim(request: Request, until: float) -> Answer:
         if outcome.get("granted") is True:
             return {**answer, "node": node, "claim": outcome, "denied": denied}
         denied.append({**node, "reason": outcome["reason"]})
-    if denied and when != checks.NEVER:
-        answer["explanation"] = (await decide((), checks.ALWAYS))[1]["explanation"]
+    if denied and when != NEVER:
+        answer["explanation"] = (await decide((), ALWAYS))[1]["explanation"]
     return _refused(answer, denied)
 
 
@@ -180,55 +189,28 @@ def _decide(placement: Placement, when: str) -> tuple[Decision, Answer]:
 
 async def _ask(request: Request, task: Task, node_id: str, until: float) -> Answer:
     """Asks a node for the claim of the task."""
-    agent, arguments = request.agent, request.arguments
-    node = agent.view.get(node_id)
-    wanted = {
-        "claim_id": arguments["claim_id"],
+    node = request.agent.view.get(node_id)
+    arguments = {
+        **{name: request.arguments[name] for name in ("claim_id", "gpus", "ttl_s", "hold", "note")},
+        "node": node_id,
         "memory_mb": task.memory_request_mb or (task.min_free_ram_mb + _BESIDE_FLOOR_MB),
-        "gpus": arguments["gpus"],
-        "ttl_s": arguments["ttl_s"],
-        "hold": arguments["hold"],
-        "note": arguments["note"],
         "requirement": "" if task.requirement is None else str(task.requirement),
-        "generation": None if node is None else node.generation,
     }
-    given = {name: value for name, value in wanted.items() if value is not None}
-    return await _call(request, "claim", {"node": node_id, **given}, until)
+    if node is not None:
+        arguments["generation"] = node.generation
+    return await _call(request, claim, arguments, until)
 
 
-async def _call(request: Request, name: str, arguments: dict[str, Any], until: float) -> Answer:
+async def _call(request: Request, call: Command, arguments: dict[str, Any], until: float) -> Answer:
     """Returns the answer of a node's agent. An error, or no answer in time, counts as a refusal."""
-    call = request.api.call(name)
-    assert isinstance(call, Command)  # noqa: S101 - the call is declared as a command
-    asked = request.api.request(call, arguments, request.caller)
+    step = request.api.request(call, arguments, request.caller)  # invalid arguments are not a refusal of the node
     within = min(max(0.0, until - trio.current_time()), _NODE_SECONDS)
     try:
         with trio.fail_after(within):
-            return await call.run(asked)
+            return await call.run(step)
     except ShoalError as error:
         # An error or timeout of one node must not prevent asking the next node.
         reason = error.message
     except trio.TooSlowError:
         reason = f"no answer within {within:.0f} s"
     return {"granted": False, "reason": reason}
-
-
-CALLS: tuple[Call, ...] = (
-    Command(
-        name="place_claim",
-        run=place_claim,
-        level=Level.WRITE,
-        arguments=(
-            Argument("task", checks.task),
-            CLAIM_ID,
-            Argument("gpus", GPUS, default=0),
-            Argument("ttl_s", TTL, default=DEFAULT_TTL_S),
-            Argument("hold", flag, default=False),
-            Argument("note", text(NOTE_BYTES, empty=True), default=""),
-            OPTIONS,
-            POLICY,
-            Argument("explain", checks.why, default=checks.NEVER),
-            attrs.evolve(LABELS, default=False),
-        ),
-    ),
-)
