@@ -6,36 +6,47 @@ Nothing here needs an event loop, so other programs can use it too.
 from __future__ import annotations
 
 import gc
-from collections.abc import Callable, Iterator, Sequence
-from typing import Any, NamedTuple, Protocol, TypeVar
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from itertools import islice
+from typing import Any, NamedTuple, TypeVar
 
 import attrs
+
+from .node_maps import NodeMaps
 
 Answer = dict[str, Any]
 Result = TypeVar("Result")
 
-
-class RowWriter(Protocol):
-    """Turns the items of a long list into maps: plain ones for HTTP, packed ones for the socket."""
-
-    def as_map(self, item: Any, /) -> Answer: ...
-    def packed(self, item: Any, /) -> bytes: ...
+# Rows in one reply. Even with the largest records, a page fits `REPLY_BYTES` and takes a few ms to encode.
+PAGE_ROWS = 256
+# Limit of nodes for a query that checks each node, instead of using the index. Above it, the query runs in a thread.
+AT_ONCE_EACH = 1000
+# Limit of records that are examined for warnings. Each takes a few microseconds in the event loop.
+REVIEWED = 2000
+# Limit of the seed of a placement. Seeds are also sent in JSON, which represents integers exactly only up to 53 bits.
+SEED_BITS = 53
 
 
 class Part(NamedTuple):
     """One reply of an answer in pages: the fields of `head`, and the items as the list `name`.
 
-    All parts but the last say that `more` follow.
+    `writer` converts items that are node records; without it, the items are maps. All parts but the last say that
+    `more` follow.
     """
 
     head: Answer
     name: str
     items: Sequence[Any]
-    writer: RowWriter
+    writer: NodeMaps | None
     more: bool
 
+    def rows(self, start: int = 0, stop: int | None = None) -> list[Answer]:
+        """Returns the items, or a slice of them, as plain maps."""
+        items = self.items[start:stop]
+        return list(items if self.writer is None else map(self.writer.as_map, items))
+
     def as_map(self) -> Answer:
-        return {**self.head, self.name: [self.writer.as_map(item) for item in self.items]}
+        return {**self.head, self.name: self.rows()}
 
 
 @attrs.frozen
@@ -47,14 +58,6 @@ class Pages:
     """
 
     parts: Iterator[Part]
-
-
-# Limit of nodes for a query that checks each node, instead of using the index. Above it, the query runs in a thread.
-AT_ONCE_EACH = 1000
-# Limit of records that are examined for warnings. Each takes a few microseconds in the event loop.
-REVIEWED = 2000
-# Limit of the seed of a placement. Seeds are also sent in JSON, which represents integers exactly only up to 53 bits.
-SEED_BITS = 53
 
 
 @attrs.frozen
@@ -69,6 +72,21 @@ class Later:
     def compute(self) -> Answer | Pages:
         """Returns the answer. Must be called in a thread."""
         return uncollected(self.work)
+
+
+def in_pages(items: Iterable[Any], head: Answer, writer: NodeMaps | None = None, name: str = "nodes") -> Pages:
+    """Returns an answer with `head` in its first part, and the items as `name`, `PAGE_ROWS` in each part."""
+    if isinstance(items, tuple) and len(items) <= PAGE_ROWS:
+        return Pages(iter((Part(head, name, items, writer, False),)))
+    return Pages(_parts(iter(items), head, writer, name))
+
+
+def _parts(items: Iterator[Any], head: Answer, writer: NodeMaps | None, name: str) -> Iterator[Part]:
+    page = list(islice(items, PAGE_ROWS))
+    while following := list(islice(items, PAGE_ROWS)):
+        yield Part(head, name, page, writer, more=True)
+        head, page = {}, following
+    yield Part(head, name, page, writer, more=False)
 
 
 def uncollected(work: Callable[[], Result]) -> Result:
@@ -92,8 +110,5 @@ def whole_answer(answer: Answer | Pages | Later) -> Answer:
         answer = answer.work()
     if not isinstance(answer, Pages):
         return answer
-    whole: Answer = {}
-    for part in answer.parts:
-        for key, value in part.as_map().items():
-            whole[key] = whole[key] + value if isinstance(value, list) and key in whole else value
-    return whole
+    parts = list(answer.parts)
+    return {**parts[0].head, parts[0].name: [row for part in parts for row in part.rows()]}

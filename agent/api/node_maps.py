@@ -2,8 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Sequence
-from itertools import islice
+from collections.abc import Iterable, Sequence
 from typing import Any, Literal, NamedTuple
 
 import attrs
@@ -21,11 +20,8 @@ from ...placement.request.options import NO_OPTIONS, Options
 from ..client.compact_rows import as_seen
 from ..client.frames import join_maps, pack_fields
 from ..errors import UnknownNode, UsageError
-from .answers import Answer, Pages, Part, RowWriter
 from .arguments import Argument
 
-# Rows in one reply. Even with the largest records, a page fits `REPLY_BYTES` and takes a few ms to encode.
-PAGE_ROWS = 256
 _KEYS_MOST = 256
 
 _VITALS = tuple(field.name for field in attrs.fields(NodeVitals))
@@ -207,34 +203,6 @@ def view_map(view: View, now: float, token: str) -> dict[str, Any]:
 def rounded_age(age: float | None) -> float | None:
     """Rounds an age to milliseconds."""
     return None if age is None else round(age * 1000) / 1000
-
-
-class _Maps:
-    """Writes items that are already maps."""
-
-    def as_map(self, item: Answer) -> Answer:
-        return item
-
-    def packed(self, item: Answer) -> bytes:
-        return pack_fields(item)
-
-
-MAPS = _Maps()
-
-
-def in_pages(items: Iterable[Any], head: Answer, writer: RowWriter = MAPS, name: str = "nodes") -> Pages:
-    """Returns an answer with `head` in its first part, and the items as `name`, `PAGE_ROWS` in each part."""
-    if isinstance(items, tuple) and len(items) <= PAGE_ROWS:
-        return Pages(iter((Part(head, name, items, writer, False),)))
-    return Pages(_parts(iter(items), head, writer, name))
-
-
-def _parts(items: Iterator[Any], head: Answer, writer: RowWriter, name: str) -> Iterator[Part]:
-    page = list(islice(items, PAGE_ROWS))
-    while following := list(islice(items, PAGE_ROWS)):
-        yield Part(head, name, page, writer, more=True)
-        head, page = {}, following
-    yield Part(head, name, page, writer, more=False)
 
 
 def by_name(records: Iterable[NodeRecord]) -> list[NodeRecord]:

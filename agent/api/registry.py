@@ -7,13 +7,15 @@ plain values. The Unix socket and HTTP use the same registry.
 
 from __future__ import annotations
 
+import contextlib
 import enum
 from collections import Counter, defaultdict
-from collections.abc import Awaitable, Callable, Iterable, Mapping
-from typing import Any, Protocol, cast
+from collections.abc import Awaitable, Callable, Generator, Iterable, Mapping
+from typing import Any, cast
 from weakref import WeakValueDictionary
 
 import attrs
+import structlog
 import trio
 
 from ...capabilities.values.errors import nearest, shown
@@ -21,7 +23,7 @@ from ...gossip.values.histogram import Histogram
 from ...placement.nodes.node_record import NodeRecord
 from .. import __version__
 from ..config.settings import GROUP_CALLS
-from ..errors import NoPermission, Refused, UnknownCall
+from ..errors import Cancelled, DeadlinePassed, NoPermission, Refused, ShoalError, UnknownCall, unexpected
 from .agent_handle import AgentHandle
 from .answers import Answer, Later, Pages
 from .arguments import Argument, KeptArguments, Signature, check_arguments
@@ -29,6 +31,8 @@ from .audit import Audit
 from .caller import Caller, Level
 from .shares import Shares
 from .turns import Turns
+
+log: structlog.typing.FilteringBoundLogger = structlog.get_logger("shoal.api")
 
 # The lowest and highest protocol version of this agent.
 PROTOCOL = (1, 1)
@@ -38,6 +42,8 @@ FEATURES = ("pages", "credit", "cancel", "deadline", "resync", "compact")
 # Limit of the bytes held for all clients together: parts of requests, and answers that are not read. One client alone
 # may have 1 MiB of requests and 17 MiB of answers, so without it some thousand slow ones would take all memory.
 HELD_BYTES = 128 << 20
+# Answers computed in threads at the same time. More would only slow down the event loop, which shares the interpreter.
+WORKER_THREADS = 1
 
 
 @attrs.frozen
@@ -62,17 +68,11 @@ class Request:
         return await self.agent.ask_node(node, call, {**given, **more}, self.caller)
 
 
-class StreamSender(Protocol):
-    """Sends the answers of a stream."""
-
-    async def send(self, answer: Answer) -> None:
-        """Sends one answer. Waits while the client has no flow-control credit, or its send buffer is full."""
-        ...
-
-
+# Sends one answer of a stream. It waits while the client has no flow-control credit, or its send buffer is full.
+Send = Callable[[Answer], Awaitable[None]]
 _QueryHandler = Callable[[Request], Answer | Pages | Later]
 _CommandHandler = Callable[[Request], Awaitable[Answer]]
-_StreamHandler = Callable[[Request, StreamSender], Awaitable[None]]
+_StreamHandler = Callable[[Request, Send], Awaitable[None]]
 
 
 @attrs.frozen(kw_only=True)
@@ -163,6 +163,17 @@ def require(caller: Caller, call: str, level: Level, why: str = "") -> None:
     raise NoPermission(f"{why or call} {needs}", hint=hint)
 
 
+def error_for_caller(error: Exception, message: str, **log_fields: object) -> ShoalError:
+    """Returns the error to send for the exception that is being handled.
+
+    An unexpected exception is logged with its traceback, and the caller gets only `message`.
+    """
+    if isinstance(error, ShoalError):
+        return error
+    log.exception("api.call_failed", **log_fields)  # noqa: LOG004 - called in `except` blocks
+    return unexpected(error, message)
+
+
 class Api:
     """The registry of calls for one agent. `counters`: calls by name, errors by kind.
 
@@ -176,9 +187,10 @@ class Api:
         self._load = load
         self._kept = KeptArguments()
         self.audit: Audit = Audit(agent)
-        self.counters: dict[str, int] = {}
+        self.counters: Counter[str] = Counter()
         self.memory: Shares = Shares(HELD_BYTES)
         self.turns: Turns = Turns()
+        self.threads: trio.CapacityLimiter = trio.CapacityLimiter(WORKER_THREADS)
         self.seconds: dict[str, Histogram] = defaultdict(Histogram)
         """Duration of queries and commands, by call."""
         self.connections: Counter[str] = Counter()
@@ -226,6 +238,33 @@ class Api:
         given = cast("Mapping[str, Any]", arguments or {})
         return Request(checked, self.agent, self, caller, given)
 
+    def client_request(self, call: Call, arguments: object, caller: Caller) -> Request:
+        """Does the same as `request`, and writes a missing permission to the audit log."""
+        try:
+            return self.request(call, arguments, caller)
+        except NoPermission as error:
+            self.audit.write(call, arguments, caller, error.kind)
+            raise
+
+    @contextlib.contextmanager
+    def running(self, call: Command | Stream, request: Request) -> Generator[None]:
+        """Wraps the block that runs a client's call and sends its answer: logs it, times it, and runs `Command.then`.
+
+        `then` also runs after a cancellation or a passed deadline, because the command had started.
+        """
+        began, has_failed = self.agent.now(), False
+        try:
+            with self.audit.around(call, request.given, request.caller):
+                yield
+        except Exception as error:
+            has_failed = not isinstance(error, Cancelled | DeadlinePassed)
+            raise
+        finally:
+            if isinstance(call, Command):
+                self.took(call.name, began)
+                if call.then is not None and not has_failed:
+                    call.then(self.agent)
+
     async def run_here(self, call: Command, arguments: object, caller: Caller) -> Answer:
         """Runs a command of the program that embeds the agent."""
         with self.audit.around(call, arguments, caller):
@@ -236,4 +275,4 @@ class Api:
         self.seconds[call].observe(self.agent.now() - began)
 
     def count(self, what: str) -> None:
-        self.counters[what] = self.counters.get(what, 0) + 1
+        self.counters[what] += 1

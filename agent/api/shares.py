@@ -54,7 +54,7 @@ class Hold:
         self._user = user
         self.amount: int = 0
 
-    def become(self, amount: int) -> bool:
+    def resize(self, amount: int) -> bool:
         """Changes the held amount. Returns False, without a change, when the user's share does not allow it."""
         more = amount - self.amount
         if more > 0 and not self._shares.take(self._user, more):

@@ -23,7 +23,7 @@ from ...node.runtimes import FIELDS
 from ..agent_handle import AgentHandle
 from ..arguments import Argument
 from ..caller import Caller, Level
-from ..registry import Answer, Api, Command, Request, StreamSender, stream
+from ..registry import Answer, Api, Command, Request, Send, stream
 from .claims import TTL, claim, release, renew
 
 # Limit in seconds between two renewals of a held claim. So its caller soon learns that an administrator has ended it,
@@ -35,7 +35,7 @@ _ENDED = "the process that opened this connection has ended"
 
 
 @stream(*claim.arguments, level=Level.WRITE)
-async def claim_held(request: Request, sender: StreamSender) -> None:
+async def claim_held(request: Request, send: Send) -> None:
     """Makes a claim that lasts while the caller is connected. The agent renews it, and releases it at the end.
 
     The first answer is that of `claim`. The claim can be lost, for example when its node dies. A second and last answer
@@ -44,7 +44,7 @@ async def claim_held(request: Request, sender: StreamSender) -> None:
     sent = trio.current_time()
     granted = await claim.run(request)
     if granted.get("granted") is not True:
-        await sender.send(granted)
+        await send(granted)
         return
     about = {"node": granted["node_id"], "claim_id": request.arguments["claim_id"]}
 
@@ -52,7 +52,7 @@ async def claim_held(request: Request, sender: StreamSender) -> None:
         return await step.run(request.api.request(step, about, request.caller))
 
     try:
-        await sender.send(granted)
+        await send(granted)
         lost = _ENDED
         async with trio.open_nursery() as nursery:
             nursery.start_soon(_cancel_with_process, request, nursery.cancel_scope)
@@ -62,7 +62,7 @@ async def claim_held(request: Request, sender: StreamSender) -> None:
         with trio.move_on_after(_RELEASE_SECONDS, shield=True), contextlib.suppress(ShoalError):
             await run(release)
     # After the release, because a dead client gives no credit for this answer.
-    await sender.send({"lost": lost, "claim_id": about["claim_id"]})
+    await send({"lost": lost, "claim_id": about["claim_id"]})
 
 
 @stream(
@@ -75,7 +75,7 @@ async def claim_held(request: Request, sender: StreamSender) -> None:
     Argument("slots", FIELDS["slots"], default=None),
     level=Level.WRITE,
 )
-async def publish_runtime(request: Request, sender: StreamSender) -> None:
+async def publish_runtime(request: Request, send: Send) -> None:
     """Tells the cluster that an actor runtime, such as Ray or Dask, runs on this node.
 
     The agent answers once. It withdraws the runtime when the caller cancels, disconnects or exits. Other programs find
@@ -85,7 +85,7 @@ async def publish_runtime(request: Request, sender: StreamSender) -> None:
     agent, caller = request.agent, request.caller
     uid = None if caller.level is Level.ADMIN else caller.uid
     with agent.runtimes.published(_runtime_of(request.arguments), uid):
-        await sender.send(published_answer(agent))
+        await send(published_answer(agent))
         await process_ended(request)
     raise Cancelled(_ENDED)
 

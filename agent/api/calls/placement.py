@@ -19,7 +19,7 @@ from ....placement.request.policy import Policy
 from ....placement.request.task import Task
 from ....placement.rules.select import Decision
 from ....placement.wire.replies import decision_map
-from ..answers import AT_ONCE_EACH, REVIEWED, Answer, Later, Pages
+from ..answers import AT_ONCE_EACH, REVIEWED, Answer, Later, Pages, in_pages
 from ..arguments import Argument
 from ..node_maps import (
     LABELS,
@@ -27,7 +27,6 @@ from ..node_maps import (
     NO_LABELS,
     OPTIONAL_NODE,
     NodeMaps,
-    in_pages,
     named,
     node_to_map,
     rounded_age,

@@ -20,8 +20,8 @@ from ....placement.index.view import View
 from ....placement.nodes.node_record import NodeRecord
 from ...cluster.record_maps import record_to_map
 from ..agent_handle import AgentHandle
-from ..node_maps import in_pages
-from ..registry import Answer, Request, StreamSender, stream
+from ..answers import in_pages
+from ..registry import Answer, Request, Send, stream
 from .watch import RESUME, send_parts
 
 # Longest time in seconds between two messages. Messages carry new vitals, and serve as the agent's heartbeat.
@@ -78,7 +78,7 @@ class Difference:
 
 
 @stream(RESUME)
-async def replicate(request: Request, sender: StreamSender) -> None:
+async def replicate(request: Request, send: Send) -> None:
     """Keeps a client's copy of the agent's view up to date: sends all nodes, then the changes at least once a second.
 
     The first answer is a `snapshot`. To continue after a lost connection, pass the last `token` as `resume`. If the
@@ -90,7 +90,7 @@ async def replicate(request: Request, sender: StreamSender) -> None:
         event = "snapshot" if changed is None else "resumed"
         sent = Difference() if changed is None else Difference.since(agent.view, changed)
         while True:
-            await _send(event, sent, agent, sender)
+            await _send(event, sent, agent, send)
             event = "changed"
             with trio.move_on_after(HEARTBEAT_SECONDS):
                 await news.next_change()
@@ -99,7 +99,7 @@ async def replicate(request: Request, sender: StreamSender) -> None:
                 pass
 
 
-async def _send(event: str, sent: Difference, agent: AgentHandle, sender: StreamSender) -> None:
+async def _send(event: str, sent: Difference, agent: AgentHandle, send: Send) -> None:
     """Sends one message, in parts if it has many nodes. The last part says when the view was taken."""
     view = agent.view
     about: Answer = {
@@ -110,4 +110,4 @@ async def _send(event: str, sent: Difference, agent: AgentHandle, sender: Stream
         "gone": sent.gone(view),
         **sent.history(agent.histories.state(agent.now(), agent.unix())),
     }
-    await send_parts(event, in_pages(sent.rows(view), {}), sender, about)
+    await send_parts(event, in_pages(sent.rows(view), {}), send, about)

@@ -11,9 +11,10 @@ import trio
 from ....capabilities.values.checks import flag, text
 from ...cluster.subscriptions import VITALS, Missed, NodeEvent, Subscription
 from ..agent_handle import AgentHandle
+from ..answers import in_pages
 from ..arguments import Argument
-from ..node_maps import LABELS, NodeMaps, by_name, in_pages, node_to_map
-from ..registry import Answer, Pages, Request, StreamSender, stream
+from ..node_maps import LABELS, NodeMaps, by_name, node_to_map
+from ..registry import Answer, Pages, Request, Send, stream
 
 # Limit of a token in bytes. Valid ones have about 30.
 _TOKEN_BYTES = 64
@@ -23,7 +24,7 @@ RESUME = Argument("resume", text(_TOKEN_BYTES, empty=True), default="")
 
 
 @stream(LABELS, Argument("vitals", flag, default=False), Argument("bookmarks", flag, default=False), RESUME)
-async def watch(request: Request, sender: StreamSender) -> None:
+async def watch(request: Request, send: Send) -> None:
     """Sends a snapshot of all nodes, then one event for each change, until the client cancels.
 
     A large snapshot comes in parts; all but the last have `partial`. Each complete answer has a `token`. To continue
@@ -35,12 +36,12 @@ async def watch(request: Request, sender: StreamSender) -> None:
     resumed = watchers.resume(token, all_vitals(request.agent) if vitals else None) if token else None
     if resumed is not None:
         with resumed as subscription:
-            await sender.send({"event": "resumed", "isolated": request.agent.view.isolated, "token": token})
-            await _changes(subscription, request, sender)
+            await send({"event": "resumed", "isolated": request.agent.view.isolated, "token": token})
+            await _changes(subscription, request, send)
         return
     with watchers.watch(vitals=vitals) as subscription:
-        await _snapshot("resync" if token else "snapshot", request, sender)
-        await _changes(subscription, request, sender)
+        await _snapshot("resync" if token else "snapshot", request, send)
+        await _changes(subscription, request, send)
 
 
 def all_vitals(agent: AgentHandle) -> Iterator[NodeEvent]:
@@ -49,7 +50,7 @@ def all_vitals(agent: AgentHandle) -> Iterator[NodeEvent]:
     return (NodeEvent(kind=VITALS, node_id=record.node_id, record=record, at=at) for record in agent.view)
 
 
-async def _changes(subscription: Subscription, request: Request, sender: StreamSender) -> None:
+async def _changes(subscription: Subscription, request: Request, send: Send) -> None:
     while True:
         change = None
         with trio.move_on_after(BOOKMARK_SECONDS if request.arguments["bookmarks"] else math.inf):
@@ -58,29 +59,29 @@ async def _changes(subscription: Subscription, request: Request, sender: StreamS
         change = change or subscription.take()
         if change is None:
             agent = request.agent
-            await sender.send({"event": "bookmark", "isolated": agent.view.isolated, "token": agent.watchers.token})
+            await send({"event": "bookmark", "isolated": agent.view.isolated, "token": agent.watchers.token})
         elif isinstance(change, Missed):
             request.api.count("resync")
-            await _snapshot("resync", request, sender)
+            await _snapshot("resync", request, send)
         else:
-            await sender.send(_delta(change, request))
+            await send(_delta(change, request))
 
 
-async def _snapshot(event: str, request: Request, sender: StreamSender) -> None:
+async def _snapshot(event: str, request: Request, send: Send) -> None:
     # All parts are from one view. Changes during the sending are in the queue.
     view, token = request.agent.view, request.agent.watchers.token
     rows = NodeMaps(labels=request.arguments["labels"], now=request.agent.now(), here=view.here)
     about = {"isolated": view.isolated, "token": token}
-    await send_parts(event, in_pages(by_name(view), {}, rows), sender, about)
+    await send_parts(event, in_pages(by_name(view), {}, rows), send, about)
 
 
-async def send_parts(event: str, pages: Pages, sender: StreamSender, about: Answer) -> None:
+async def send_parts(event: str, pages: Pages, send: Send, about: Answer) -> None:
     """Sends an event, in parts if it has many nodes. The fields in `about` are sent only with the last part."""
     for part in pages.parts:
         if part.more:
-            await sender.send({"event": event, "partial": True, **part.as_map()})
+            await send({"event": event, "partial": True, **part.as_map()})
         else:
-            await sender.send({"event": event, **part.as_map(), **about})
+            await send({"event": event, **part.as_map(), **about})
 
 
 def _delta(change: NodeEvent, request: Request) -> dict[str, Any]:

@@ -8,26 +8,24 @@ stream.
 from __future__ import annotations
 
 import contextlib
+import functools
 import socket
 from collections.abc import Awaitable, Callable, Mapping
 from http import HTTPStatus
 from typing import Any
 
-import structlog
 import trio
 
-from ...errors import BadFrame, Busy, Cancelled, DeadlinePassed, Internal, NoPermission, ShoalError, unexpected
+from ...errors import BadFrame, Busy, DeadlinePassed, NoPermission
 from ..caller import Caller
-from ..registry import Answer, Command, Later, Query, Request, Stream
-from ..shares import Hold
-from ..socket.outbox import Outbox
-from .bodies import JSON, JsonLines, ServerSentEvents, StreamText, pieces
-from .dispatch import HttpDispatch, RoutedCall, StaticAnswer
+from ..registry import Answer, Command, Query, Request, Stream, error_for_caller
+from ..socket.base_connection import RECEIVE_BYTES, BaseConnection
+from .bodies import EVENT_STREAM, JSON, JSON_LINES, StreamFormat, json_line, pieces
+from .dispatch import HttpDispatch, RoutedCall
+from .documents import Document
 from .faults import PROBLEM, HttpFault, fault_of, malformed, problem
 from .loopback import UNKNOWN_UID
 from .message import Exchange, HttpRequest, header_list
-
-log: structlog.typing.FilteringBoundLogger = structlog.get_logger("shoal.api")
 
 # Limit in seconds of an idle connection. It costs a descriptor and two tasks.
 IDLE_SECONDS = 60.0
@@ -45,8 +43,6 @@ LINGER_SECONDS = 2.0
 LINGER_BYTES = 1 << 20
 
 _LIMITS = {"idle": IDLE_SECONDS, "head": HEAD_SECONDS, "body": BODY_SECONDS}
-_RECEIVE_BYTES = 64 << 10
-_NO_MEMORY = "the incomplete requests of this user need too much memory"
 _OUR_FAULT = "the agent failed to handle this request; its log has the details"
 _COMMON = {
     "cache-control": "no-store",
@@ -55,46 +51,31 @@ _COMMON = {
 }
 
 
-class HttpConnection:
-    """One client: a task that reads and answers, and one that writes what the socket did not accept at once."""
+class HttpConnection(BaseConnection):
+    """One client that speaks HTTP."""
 
-    def __init__(
-        self, sock: socket.socket, dispatch: HttpDispatch, caller: Caller, thread_limit: trio.CapacityLimiter
-    ) -> None:
-        self._sock = sock
+    def __init__(self, sock: socket.socket, dispatch: HttpDispatch, caller: Caller) -> None:
+        super().__init__(sock, dispatch.api, caller)
         self._dispatch = dispatch
-        self._api = dispatch.api
-        self._caller = caller
-        self._thread_limit = thread_limit
         self._exchange = Exchange()
-        self._outbox = Outbox(sock, self._broken, Hold(dispatch.api.memory, caller.uid))
-        self._held = Hold(dispatch.api.memory, caller.uid)
-        self._scope = trio.CancelScope()
         self._has_begun = False
         """True while an answer is being sent. An error can then only close the connection."""
 
-    async def run(self) -> None:
-        try:
-            with self._scope:
-                async with trio.open_nursery() as nursery:
-                    nursery.start_soon(self._outbox.run)
-                    if await self._serve():
-                        await self._outbox.drained()
-                        await self._linger()
-                    nursery.cancel_scope.cancel()
-        finally:
-            self._outbox.close()
-            self._held.become(0)
-            # Break the reference cycle with the outbox now, so that both buffers are freed at once.
-            del self._outbox, self._exchange
+    async def _serve(self, nursery: trio.Nursery) -> None:  # noqa: ARG002 - HTTP answers one request at a time
+        if await self._answer_all():
+            await self._outbox.drained()
+            await self._linger()
 
-    async def _serve(self) -> bool:
+    async def _answer_all(self) -> bool:
         """Answers requests until there are no more. Returns True if the client is there to receive the last answer."""
         while True:
             try:
                 request = await self._next_request()
             except HttpFault as fault:
                 self._fail(fault, close=True)
+                return True
+            except Busy as error:
+                self._fail(HttpFault(HTTPStatus.SERVICE_UNAVAILABLE, error), close=True)
                 return True
             if request is None:
                 return self._exchange.ended
@@ -112,8 +93,7 @@ class HttpConnection:
         stage = ""
         with trio.CancelScope() as waiting:
             while (request := await self._api.turns.take(self._caller.uid, self._exchange.next_request)) is None:
-                if not self._held.become(self._exchange.held):
-                    raise HttpFault(HTTPStatus.SERVICE_UNAVAILABLE, Busy(_NO_MEMORY, retry_ms=1000))
+                self._account_unparsed(self._exchange.held)
                 if self._exchange.ended:
                     return None
                 if self._exchange.wants_continue:
@@ -121,8 +101,7 @@ class HttpConnection:
                 if self._exchange.stage != stage:
                     stage = self._exchange.stage
                     waiting.deadline = trio.current_time() + _LIMITS[stage]
-                if not await self._receive():
-                    return None
+                self._exchange.feed(await self._receive())
             return request
         if stage == "idle":
             return None
@@ -131,137 +110,92 @@ class HttpConnection:
             f"the {stage} of a request must arrive within {_LIMITS[stage]:.0f} s", HTTPStatus.REQUEST_TIMEOUT
         )
 
-    async def _receive(self) -> bool:
-        """Reads from the client. Returns False when the connection is broken."""
-        await trio.lowlevel.wait_readable(self._sock)
-        try:
-            self._exchange.feed(self._sock.recv(_RECEIVE_BYTES))
-        except BlockingIOError:
-            pass
-        except OSError:
-            return False
-        return True
-
     async def _answer(self, request: HttpRequest) -> None:
         try:
-            asked = self._dispatch.asked(request)
-            if isinstance(asked, StaticAnswer):
-                self._send(asked.status, asked.headers, asked.body)
-                return
-            await self._answer_call(asked, request)
+            target = self._dispatch.route(request)
+            if isinstance(target, Document):
+                self._send(target.status, {"content-type": target.media_type, **target.headers}, target.body)
+            else:
+                await self._answer_call(target, request)
         except HttpFault as fault:
             self._fail(fault)
-        except ShoalError as error:
-            self._fail(fault_of(error))
-        except Exception as error:
-            log.exception("api.call_failed", path="/".join(request.path)[:200])
-            self._fail(fault_of(unexpected(error, _OUR_FAULT)))
+        except Exception as error:  # noqa: BLE001 - a failed call must not end the connection
+            self._fail(fault_of(error_for_caller(error, _OUR_FAULT, path="/".join(request.path)[:200])))
 
-    async def _answer_call(self, asked: RoutedCall, http: HttpRequest) -> None:
-        call = asked.call
+    async def _answer_call(self, routed: RoutedCall, http: HttpRequest) -> None:
+        call = routed.call
         self._api.count(call.name)
         try:
-            request = self._api.request(call, asked.arguments, self._caller)
+            request = self._api.client_request(call, routed.arguments, self._caller)
         except NoPermission as error:
-            if not isinstance(call, Query):
-                self._api.audit.write(call, asked.arguments, self._caller, error.kind)
             if self._caller.uid == UNKNOWN_UID:
                 error.hint = "the TCP port allows only reading: use the HTTP socket of the agent, or the command line"
             raise
         if isinstance(call, Query):
             await self._answer_query(call, request)
         elif isinstance(call, Command):
-            await self._answer_command(call, request, asked)
+            await self._answer_command(call, request, routed.deadline)
         else:
-            is_sse = ServerSentEvents.media_type in header_list(http.headers.get("accept", ""))
-            await self._answer_stream(call, request, ServerSentEvents() if is_sse else JsonLines(), http)
+            await self._answer_stream(call, request, http)
 
     async def _answer_query(self, call: Query, request: Request) -> None:
-        began = self._api.agent.now()
-        answer = await self._api.turns.take(self._caller.uid, lambda: call.run(request))
-        if isinstance(answer, Later):
-            answer = await trio.to_thread.run_sync(answer.compute, abandon_on_cancel=True, limiter=self._thread_limit)
-        parts = pieces(answer)
-        body, following = await self._api.turns.take(self._caller.uid, lambda: (next(parts), next(parts, None)))
-        if following is None:
-            self._send(HTTPStatus.OK, {"content-type": JSON}, body)
-            self._api.took(call.name, began)
-            return
-        self.begin_stream({"content-type": JSON})
-        for part in (body, following):
-            self._outbox.put(self._exchange.part(part))
-        while (part := await self._api.turns.take(self._caller.uid, lambda: next(parts, None))) is not None:
-            await trio.lowlevel.checkpoint()
-            await self._outbox.wait_for_space()
-            self._outbox.put(self._exchange.part(part))
-        self._end()
+        began, in_turn = self._api.agent.now(), functools.partial(self._api.turns.take, self._caller.uid)
+        chunks = pieces(await self._compute(await in_turn(lambda: call.run(request))))
+        first, chunk = await in_turn(lambda: (next(chunks), next(chunks, None)))
+        if chunk is None:
+            self._send(HTTPStatus.OK, {"content-type": JSON}, first)
+        else:
+            await self._send_chunk(JSON, first)
+            while chunk is not None:
+                await self._send_chunk(JSON, chunk)
+                chunk = await in_turn(lambda: next(chunks, None))
+            self._end()
         self._api.took(call.name, began)
 
-    async def _answer_command(self, call: Command, request: Request, asked: RoutedCall) -> None:
-        """Runs a command, answers it, and writes the audit log.
+    async def _answer_command(self, call: Command, request: Request, deadline: float) -> None:
+        with self._api.running(call, request):
+            with trio.move_on_at(deadline):
+                answer = await _with_helper(self._give_up_when_ended, lambda: call.run(request))
+                self._send(HTTPStatus.OK, {"content-type": JSON}, json_line(answer))
+                return
+            raise DeadlinePassed("the deadline passed before there was an answer")
 
-        The `call.then` hook also runs after a disconnect or a passed deadline, because the command had started.
-        """
-        outcome, then, began = Cancelled.kind, call.then, self._api.agent.now()
-        try:
-            with asked.scope as scope:
-                answer: Answer = await self._beside(self._give_up_when_ended, lambda: call.run(request)) or {}
-                self._send(HTTPStatus.OK, {"content-type": JSON}, b"".join(pieces(answer)))
-                outcome = "ok"
-            if scope.cancelled_caught:
-                outcome = DeadlinePassed.kind
-                self._fail(fault_of(DeadlinePassed("the deadline passed before there was an answer")))
-        except ShoalError as error:
-            then, outcome = None, error.kind
-            raise
-        except Exception:
-            then, outcome = None, Internal.kind
-            raise
-        finally:
-            self._api.took(call.name, began)
-            self._api.audit.write(call, asked.arguments, self._caller, outcome)
-            if then is not None:
-                then(self._api.agent)
-
-    async def _answer_stream(self, call: Stream, request: Request, text: StreamText, http: HttpRequest) -> None:
-        if http.wants_head:
-            self._send(HTTPStatus.OK, {"content-type": text.media_type}, b"")
+    async def _answer_stream(self, call: Stream, request: Request, http: HttpRequest) -> None:
+        """Runs a stream. The response begins with the first event, so an earlier error has its own status."""
+        form = EVENT_STREAM if EVENT_STREAM.media_type in header_list(http.headers.get("accept", "")) else JSON_LINES
+        if http.method == "HEAD":
+            self._send(HTTPStatus.OK, {"content-type": form.media_type}, b"")
             return
-        sender = _HttpStreamSender(self, text)
-        with self._api.audit.around(call, request.given, self._caller):
-            await self._beside(sender.beat, lambda: call.run(request, sender))
+
+        async def send(answer: Answer) -> None:
+            await self._send_chunk(form.media_type, form.event(answer))
+
+        with self._api.running(call, request):
+            await _with_helper(lambda: self._send_heartbeats(form), lambda: call.run(request, send))
         if self._has_begun:
             self._end()
 
-    async def _beside(self, helper: Callable[[], Awaitable[None]], run: Callable[[], Awaitable[Any]]) -> Any:
-        """Awaits `run` while `helper` runs in a task, then cancels `helper`. Errors of `run` are raised unwrapped."""
-        answer, failure = None, None
-        async with trio.open_nursery() as nursery:
-            nursery.start_soon(helper)
-            try:
-                answer = await run()
-            except Exception as error:  # noqa: BLE001 - raised again outside of the nursery, which would wrap it
-                failure = error
-            nursery.cancel_scope.cancel()
-        if failure is not None:
-            raise failure
-        return answer
+    @trio.lowlevel.enable_ki_protection
+    async def _send_heartbeats(self, form: StreamFormat) -> None:
+        """Sends heartbeats on a stream, so that a failed write reveals a dead connection.
 
-    async def has_ended(self) -> bool:
-        """Waits until the client sends no more. Returns False when it sends another request."""
+        In JSON lines a heartbeat is an empty line, which some readers reject. So in that format, only clients that have
+        closed their sending side get heartbeats. For other clients, a read reveals the disconnect.
+        """
+        if form is JSON_LINES and not await self._has_ended():
+            return
         while True:
-            await trio.lowlevel.wait_readable(self._sock)
-            try:
-                return not self._sock.recv(1, socket.MSG_PEEK)
-            except BlockingIOError:
-                continue
-            except OSError:
-                self._scope.cancel()
-                return True
+            await trio.sleep(BEAT_SECONDS)
+            if self._has_begun:
+                await self._send_chunk(form.media_type, form.heartbeat)
+
+    async def _has_ended(self) -> bool:
+        """Waits until the client sends no more. Returns False when it sends another request."""
+        return not await self._receive(1, socket.MSG_PEEK)
 
     @trio.lowlevel.enable_ki_protection
     async def _give_up_when_ended(self) -> None:
-        if await self.has_ended():
+        if await self._has_ended():
             await trio.sleep(ENDED_SECONDS)
             self._scope.cancel()
 
@@ -269,21 +203,16 @@ class HttpConnection:
         """Closes the connection: stops sending, and reads for a moment what the client still sends."""
         with contextlib.suppress(OSError), trio.move_on_after(LINGER_SECONDS):
             self._sock.shutdown(socket.SHUT_WR)
-            for _ in range(LINGER_BYTES // _RECEIVE_BYTES):
-                await trio.lowlevel.wait_readable(self._sock)
-                with contextlib.suppress(BlockingIOError):
-                    if not self._sock.recv(_RECEIVE_BYTES):
-                        return
+            for _ in range(LINGER_BYTES // RECEIVE_BYTES):
+                if not await self._receive():
+                    return
 
-    async def put_in_stream(self, data: bytes) -> None:
-        """Sends a part of a stream, then waits if the client does not read."""
-        self._outbox.put(self._exchange.part(data))
-        await trio.lowlevel.checkpoint()
-        await self._outbox.wait_for_space()
-
-    def begin_stream(self, headers: Mapping[str, str]) -> None:
-        self._has_begun = True
-        self._outbox.put(self._exchange.begin(HTTPStatus.OK, {**_COMMON, **headers}))
+    async def _send_chunk(self, media_type: str, data: bytes) -> None:
+        """Sends a part of a long answer, after its headers if it is the first. Waits if the client does not read."""
+        if not self._has_begun:
+            self._has_begun = True
+            self._outbox.put(self._exchange.begin(HTTPStatus.OK, {**_COMMON, "content-type": media_type}))
+        await self._outbox.send(self._exchange.part(data))
 
     def _end(self) -> None:
         self._outbox.put(self._exchange.end())
@@ -300,36 +229,17 @@ class HttpConnection:
         headers = {"content-type": PROBLEM, **fault.headers}
         self._send(fault.status, headers, problem(fault), close=close or isinstance(fault.error, BadFrame))
 
-    def _broken(self, reason: str) -> None:
-        if reason == "stalled":
-            self._api.count("stalled clients")
-        self._scope.cancel()
 
-
-class _HttpStreamSender:
-    """The `StreamSender` for HTTP. The response begins with the first event, so an earlier error has its own status."""
-
-    def __init__(self, connection: HttpConnection, text: StreamText) -> None:
-        self._connection = connection
-        self._text = text
-        self._begun = trio.Event()
-
-    async def send(self, answer: Answer) -> None:
-        if not self._begun.is_set():
-            self._begun.set()
-            self._connection.begin_stream({"content-type": self._text.media_type})
-        await self._connection.put_in_stream(self._text.event(answer))
-
-    @trio.lowlevel.enable_ki_protection
-    async def beat(self) -> None:
-        """Sends heartbeats on the stream, so that a failed write reveals a dead connection.
-
-        In JSON lines a heartbeat is an empty line, which some readers reject. So in that format, only clients that have
-        closed their sending side get heartbeats. For other clients, a read reveals the disconnect.
-        """
-        if not self._text.always_beats and not await self._connection.has_ended():
-            return
-        await self._begun.wait()
-        while True:
-            await trio.sleep(BEAT_SECONDS)
-            await self._connection.put_in_stream(self._text.beat)
+async def _with_helper(helper: Callable[[], Awaitable[None]], run: Callable[[], Awaitable[Any]]) -> Any:
+    """Awaits `run` while `helper` runs in a task, then cancels `helper`. Errors of `run` are raised unwrapped."""
+    answer, failure = None, None
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(helper)
+        try:
+            answer = await run()
+        except Exception as error:  # noqa: BLE001 - raised again outside of the nursery, which would wrap it
+            failure = error
+        nursery.cancel_scope.cancel()
+    if failure is not None:
+        raise failure
+    return answer

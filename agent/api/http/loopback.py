@@ -16,7 +16,7 @@ from ....gossip.values.member import Address
 from ...errors import AddressInUse, AddressUnusable
 from ...forks import guard_socket
 from ..caller import Caller, Level
-from ..socket.listener import BACKLOG
+from ..socket.listener import BACKLOG, Listening
 
 # The uid of an unknown user; no user has this number.
 UNKNOWN_UID = -1
@@ -24,37 +24,25 @@ _ANYBODY = Caller(UNKNOWN_UID, frozenset(), Level.READ)
 
 
 @attrs.define
-class LoopbackListener:
-    """A listening TCP socket with the methods of `socket.listener.Listener`.
+class LoopbackListener(Listening):
+    """A listening TCP socket.
 
     `missing`: the wanted address, if this machine does not have it yet. `sock` is then a placeholder, and the server
     retries the bind periodically.
     """
 
-    path: str
-    sock: socket.socket
     missing: Address | None = None
-    missing_group: str = ""
 
     @property
     def is_lost(self) -> bool:
         return self.missing is not None
 
-    def identify(self, _sock: socket.socket, _group_calls: frozenset[str]) -> Caller:
+    def identify(self, _sock: socket.socket, _group_calls: frozenset[str], /) -> Caller:
         return _ANYBODY
 
-    def find_group(self) -> bool:
-        return False
-
-    def bound_again(self) -> LoopbackListener:
+    def rebind(self) -> LoopbackListener:
         """Returns a listener on the missing address. Raises AddressInUse or AddressUnusable."""
-        return self if self.missing is None else _bound(self.missing)
-
-    def retire(self, _successor: LoopbackListener) -> None:
-        self.close()
-
-    def close(self) -> None:
-        self.sock.close()
+        return self if self.missing is None else _bind(self.missing)
 
 
 def listen(address: Address) -> LoopbackListener:
@@ -67,16 +55,16 @@ def listen(address: Address) -> LoopbackListener:
         AddressUnusable: the system permanently refuses the address.
     """
     try:
-        return _bound(address)
+        return _bind(address)
     except AddressUnusable as error:
         if not error.passes:
             raise
         # The placeholder is never readable, because it has no port.
-        silent = guard_socket(socket.socket(socket.AF_INET, socket.SOCK_DGRAM))
-        return LoopbackListener(address_text(address), silent, missing=address)
+        placeholder = guard_socket(socket.socket(socket.AF_INET, socket.SOCK_DGRAM))
+        return LoopbackListener(address_text(address), placeholder, missing=address)
 
 
-def _bound(address: Address) -> LoopbackListener:
+def _bind(address: Address) -> LoopbackListener:
     host, port = address
     sock = guard_socket(socket.socket(socket.AF_INET6 if ":" in host else socket.AF_INET, socket.SOCK_STREAM))
     try:

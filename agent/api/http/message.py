@@ -19,6 +19,7 @@ import time
 from collections.abc import Iterable, Mapping
 from http import HTTPStatus
 from urllib.parse import parse_qsl, unquote
+from wsgiref.handlers import format_date_time  # `email.utils` would need 0.5 MiB of memory
 
 import attrs
 import h11
@@ -37,8 +38,6 @@ QUERY_FIELDS = 64
 # Limit of empty lines before a request, which RFC 9112, 2.2 says to ignore.
 _EMPTY_LINES = 4
 
-_DAYS = ("Mon", "Tue", "Wed", "Thu", "Fri", "Sat", "Sun")
-_MONTHS = ("Jan", "Feb", "Mar", "Apr", "May", "Jun", "Jul", "Aug", "Sep", "Oct", "Nov", "Dec")
 _VERSIONS = (b"1.0", b"1.1")
 _FRAMING = re.compile(rb"\r\n(content-length|transfer-encoding):([^\r]*)", re.IGNORECASE)
 _ABSOLUTE = re.compile(r"http://(?P<authority>[^/?#]*)(?P<rest>.*)", re.IGNORECASE)
@@ -54,10 +53,6 @@ class HttpRequest:
     headers: Mapping[str, str]
     body: bytes
     authority: str
-
-    @property
-    def wants_head(self) -> bool:
-        return self.method == "HEAD"
 
 
 class Exchange:
@@ -132,7 +127,7 @@ class Exchange:
     def begin(self, status: int, headers: Mapping[str, str], *, close: bool = False) -> bytes:
         """Returns the headers of an answer. Without a length, the body is chunked."""
         self._is_last = self._is_last or close
-        dated = {"date": _date(time.time()), **headers, **({"connection": "close"} if self._is_last else {})}
+        dated = {"date": format_date_time(time.time()), **headers, **({"connection": "close"} if self._is_last else {})}
         return self._sent(
             h11.Response(status_code=status, headers=list(dated.items()), reason=HTTPStatus(status).phrase)
         )
@@ -206,13 +201,6 @@ class Exchange:
 
     def _sent(self, event: h11.Event) -> bytes:
         return self._http.send(event) or b""
-
-
-def _date(at: float) -> str:
-    """Returns a time in HTTP's format. `email.utils` could do this, but needs 0.5 MiB of memory."""
-    moment = time.gmtime(at)
-    day, month = _DAYS[moment.tm_wday], _MONTHS[moment.tm_mon - 1]
-    return f"{day}, {moment.tm_mday:02} {month} {moment.tm_year} {time.strftime('%H:%M:%S', moment)} GMT"
 
 
 def _check_lines(head: bytes, *, whole: bool) -> None:

@@ -146,8 +146,8 @@ def _answer(call: Call) -> dict[str, Any]:
     schema = answer_schema(call.name)
     if isinstance(call, Stream):
         media: dict[str, Any] = {
-            JSON_LINES: {"schema": schema, "x-shoal-each-line": True},
-            EVENT_STREAM: {
+            JSON_LINES.media_type: {"schema": schema, "x-shoal-each-line": True},
+            EVENT_STREAM.media_type: {
                 "schema": {"type": "string", "description": "the `data` field of each event holds one answer"}
             },
         }

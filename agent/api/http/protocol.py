@@ -9,11 +9,10 @@ import functools
 import socket
 from typing import TYPE_CHECKING
 
-import trio
-
 from ...errors import ShoalError
 from ..caller import Caller
 from ..registry import Api
+from ..socket.base_connection import BaseConnection
 from ..socket.server import ServerProtocol
 
 if TYPE_CHECKING:
@@ -29,12 +28,12 @@ def http(api: Api, *, loopback: bool) -> ServerProtocol:
 
         return HttpDispatch(api, loopback=loopback)
 
-    async def serve(sock: socket.socket, _api: Api, caller: Caller, thread_limit: trio.CapacityLimiter) -> None:
+    def connection(sock: socket.socket, _api: Api, caller: Caller) -> BaseConnection:
         from .connection import HttpConnection
 
-        await HttpConnection(sock, dispatch(), caller, thread_limit).run()
+        return HttpConnection(sock, dispatch(), caller)
 
-    return ServerProtocol("tcp" if loopback else "http", serve, _refusal)
+    return ServerProtocol("tcp" if loopback else "http", connection, _refusal)
 
 
 def _refusal(error: ShoalError) -> bytes:

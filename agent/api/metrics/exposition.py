@@ -8,7 +8,7 @@ from collections.abc import Iterable, Iterator, Sequence
 from ....gossip.values.histogram import Histogram
 from .metric import Family, MetricKind
 
-TEXT = "text/plain; version=0.0.4; charset=utf-8"
+PROMETHEUS = "text/plain; version=0.0.4; charset=utf-8"
 OPENMETRICS = "application/openmetrics-text; version=1.0.0; charset=utf-8"
 
 _TOTAL = "_total"
@@ -35,7 +35,7 @@ def _weight(text: str) -> float:
     return weight if 0.0 <= weight <= 1.0 else 0.0
 
 
-def written(families: Iterable[Family], *, openmetrics: bool) -> bytes:
+def encode_metrics(families: Iterable[Family], *, openmetrics: bool) -> bytes:
     """Returns all metrics as text."""
     lines = [line for family in families for line in _lines(family, openmetrics=openmetrics)]
     if openmetrics:
@@ -59,14 +59,14 @@ def _lines(family: Family, *, openmetrics: bool) -> Iterator[str]:
             yield f"{metric.name}{_braced(labels)} {_number(reading)}"
 
 
-def _histogram(name: str, labels: Sequence[str], seen: Histogram) -> Iterator[str]:
+def _histogram(name: str, labels: Sequence[str], histogram: Histogram) -> Iterator[str]:
     count = 0
-    for bound, more in zip((*seen.bounds, math.inf), seen.counts, strict=True):
+    for bound, more in zip((*histogram.bounds, math.inf), histogram.counts, strict=True):
         count += more
         limit = f'le="{_number(bound)}"'
         yield f"{name}_bucket{_braced([*labels, limit])} {count}"
     yield f"{name}_count{_braced(labels)} {count}"
-    yield f"{name}_sum{_braced(labels)} {_number(seen.total)}"
+    yield f"{name}_sum{_braced(labels)} {_number(histogram.total)}"
 
 
 def _braced(labels: Sequence[str]) -> str:

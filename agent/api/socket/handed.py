@@ -17,35 +17,27 @@ import attrs
 
 from ...errors import BadConfiguration, ShoalError
 from ...forks import guard_socket
-from ..caller import Caller, group_id, identify
-from .listener import file_identity
+from ..caller import group_id
+from .listener import Listening, file_identity
 
 # The first descriptor after standard input, output and error, as sd_listen_fds(3) defines it.
 _FIRST = 3
 _HINT = "compare ListenStream= of shoal.socket (systemctl cat shoal.socket) with api.socket"
 
 
-@attrs.define
-class HandedListener:
-    """A listening socket of systemd. `group` is None when the file does not belong to the wanted group.
+@attrs.define(kw_only=True)
+class HandedListener(Listening):
+    """A listening socket of systemd, which keeps it and its file after `close`.
 
-    `missing_group`: the name of a group that did not exist yet, for `find_group`; "" for none.
+    `group` is None when the file does not belong to the wanted group.
     """
 
-    path: str
-    sock: socket.socket
-    group: int | None
     _file: tuple[int, int]
-    missing_group: str = ""
 
     @property
     def is_lost(self) -> bool:
         """Returns True if the path no longer leads to this socket."""
         return self.sock.fileno() >= 0 and file_identity(self.path) != self._file
-
-    def identify(self, sock: socket.socket, group_calls: frozenset[str]) -> Caller:
-        """Returns the caller of a connection. Raises OSError if the peer's credentials are unavailable."""
-        return identify(sock, agent_uid=os.getuid(), group=self.group, group_calls=group_calls)
 
     def find_group(self) -> bool:
         """Returns True if the missing group exists now, and the socket belongs to it."""
@@ -55,18 +47,11 @@ class HandedListener:
         self.group, self.missing_group = found, ""
         return True
 
-    def bound_again(self) -> NoReturn:
+    def rebind(self) -> NoReturn:
         """Raises ShoalError: only systemd can make its socket again."""
         raise ShoalError(
             f"{self.path} is gone, and only systemd can create it again", hint="systemctl restart shoal.socket"
         )
-
-    def retire(self, successor: object) -> None:
-        """Does nothing, because systemd's socket is never replaced by a new listener."""
-
-    def close(self) -> None:
-        """Closes this process's descriptor; systemd keeps the socket and its file."""
-        self.sock.close()
 
 
 def take_handed(environment: MutableMapping[str, str] = os.environ) -> socket.socket | None:
@@ -110,4 +95,4 @@ def handed_listener(sock: socket.socket, path: str, group: str) -> HandedListene
     wanted = group_id(group)
     owner = Path(path).stat().st_gid
     missing = group if wanted is None else ""
-    return HandedListener(path, guard_socket(sock.dup()), wanted if owner == wanted else None, file, missing)
+    return HandedListener(path, guard_socket(sock.dup()), wanted if owner == wanted else None, missing, file=file)

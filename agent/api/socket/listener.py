@@ -15,7 +15,9 @@ import fcntl
 import os
 import socket
 import stat
+from abc import ABC, abstractmethod
 from pathlib import Path
+from typing import Any
 
 import attrs
 import structlog
@@ -38,37 +40,59 @@ _WRITABLE_BY_OTHERS = 0o022
 
 
 @attrs.define
-class Listener:
-    """A listening socket that owns its file until `close`. `group`: the gid; None if the group could not be set.
+class Listening(ABC):
+    """A listening socket that a `Server` can serve. `group`: the gid of the users with the level `write`, if any.
 
     `missing_group`: the name of a group that did not exist yet, for `find_group`; "" for none.
+    """
+
+    path: str
+    sock: socket.socket
+    group: int | None = None
+    missing_group: str = ""
+
+    @property
+    @abstractmethod
+    def is_lost(self) -> bool:
+        """True if new clients do not reach this socket."""
+
+    @abstractmethod
+    def rebind(self) -> Listening:
+        """Returns a new listener in place of a lost one; close the old one with `retire`. Raises ShoalError."""
+
+    def identify(self, sock: socket.socket, group_calls: frozenset[str], /) -> Caller:
+        """Returns the caller of a connection. Raises OSError if the peer's credentials are unavailable."""
+        return identify(sock, agent_uid=os.getuid(), group=self.group, group_calls=group_calls)
+
+    def find_group(self) -> bool:
+        """Looks up `missing_group` again. Returns True if it is now the `group`."""
+        return False
+
+    def retire(self, _successor: Any, /) -> None:
+        self.close()
+
+    def close(self) -> None:
+        self.sock.close()
+
+
+@attrs.define(kw_only=True)
+class Listener(Listening):
+    """A listening Unix socket that owns its file until `close`.
 
     It holds a shared flock on its directory if this user owns it. systemd-tmpfiles deletes no old files in such a
     directory (tmpfiles.d(5)); otherwise it would delete the lock file of a running agent.
     """
 
-    path: str
-    sock: socket.socket
-    group: int | None
     _file: tuple[int, int]
     _lock: int
-    _directory: int | None = None
-    missing_group: str = ""
+    _directory: int | None
 
     @property
     def is_lost(self) -> bool:
         """True if the path or its lock file was deleted or replaced, so that clients do not connect to this socket."""
         if self.sock.fileno() < 0:
             return False
-        return file_identity(self.path) != self._file or not self._holds_lock
-
-    @property
-    def _holds_lock(self) -> bool:
-        return file_identity(f"{self.path}.lock") == _key(os.fstat(self._lock))
-
-    def identify(self, sock: socket.socket, group_calls: frozenset[str]) -> Caller:
-        """Returns the caller of a connection. Raises OSError if the peer's credentials are unavailable."""
-        return identify(sock, agent_uid=os.getuid(), group=self.group, group_calls=group_calls)
+        return file_identity(self.path) != self._file or not _is_current(self.path, self._lock)
 
     def find_group(self) -> bool:
         """Looks up `missing_group` again, and makes it the group of the socket file. Returns True on success.
@@ -86,7 +110,7 @@ class Listener:
         self.group = group
         return True
 
-    def bound_again(self) -> Listener:
+    def rebind(self) -> Listener:
         """Returns a new listener at the same path. The old listener gets no more clients; close it with `retire`.
 
         Raises:
@@ -94,24 +118,25 @@ class Listener:
         """
         try:
             _make_directory(Path(self.path).parent)
-            lock = self._lock if self._holds_lock else _take_lock(self.path)
+            lock = self._lock if _is_current(self.path, self._lock) else _take_lock(self.path)
             try:
                 if file_identity(self.path) != self._file:
-                    _refuse_a_living_one(self.path)
+                    _refuse_if_in_use(self.path)
                 return _listen(self.path, self.group, lock, self.missing_group)
             except BaseException:
                 if lock != self._lock:
                     _unlock(self.path, lock)
                 raise
         except OSError as error:
-            raise _explained(self.path, error) from error
+            raise _error_of(self.path, error) from error
 
-    def retire(self, successor: Listener) -> None:
-        """Closes this listener's socket, and its lock descriptors unless `successor` has taken them over."""
+    def retire(self, successor: Listener, /) -> None:
+        """Closes the socket and its locks. The lock file stays locked if `successor` has taken it over."""
         self.sock.close()
-        for held, taken in ((self._lock, successor._lock), (self._directory, successor._directory)):
-            if held is not None and held != taken:
-                _close(held)
+        if self._lock != successor._lock:
+            _close(self._lock)
+        if self._directory is not None:
+            _close(self._directory)
 
     def close(self) -> None:
         """Closes the socket and deletes its file. May be called again."""
@@ -144,48 +169,49 @@ def open_listener(path: str, group: str, *, makes_directory: bool = True) -> Lis
                 f"api.socket: the directory {Path(path).parent} does not exist, so {path} cannot be created",
                 hint=f"mkdir -p {Path(path).parent}, or choose another --socket",
             )
-        _make_directory(Path(path).parent, closes=makes_directory)
+        _make_directory(Path(path).parent, restrict=makes_directory)
         lock = _take_lock(path)
         try:
-            _refuse_a_living_one(path)
+            _refuse_if_in_use(path)
             found = group_id(group)
             return _listen(path, found, lock, group if found is None else "")
         except BaseException:
             _unlock(path, lock)
             raise
     except OSError as error:
-        raise _explained(path, error) from error
+        raise _error_of(path, error) from error
 
 
 def _listen(path: str, group: int | None, lock: int, missing_group: str) -> Listener:
-    beside = Path(f"{path}.{os.getpid()}")
-    beside.unlink(missing_ok=True)
+    temporary = Path(f"{path}.{os.getpid()}")
+    temporary.unlink(missing_ok=True)
     sock = forks.guard_socket(socket.socket(socket.AF_UNIX, socket.SOCK_STREAM))
     try:
         sock.setblocking(False)
-        sock.bind(str(beside))
+        sock.bind(str(temporary))
         if group is not None:
             try:
-                os.chown(beside, -1, group)
+                os.chown(temporary, -1, group)
             except PermissionError:
                 group = None
-        beside.chmod(0o660)
+        temporary.chmod(0o660)
         sock.listen(BACKLOG)  # listens only after chmod, so nobody can connect before
-        beside.rename(path)
+        temporary.rename(path)
         file = file_identity(path)
         assert file is not None  # noqa: S101 - we hold the lock and renamed it a moment ago
-        return Listener(path, sock, group, file, lock, _held_directory(Path(path).parent), missing_group)
+        directory = _lock_directory(Path(path).parent)
+        return Listener(path, sock, group, missing_group, file=file, lock=lock, directory=directory)
     except BaseException:
         sock.close()
         with contextlib.suppress(OSError):
-            beside.unlink()
+            temporary.unlink()
         raise
 
 
-def _make_directory(directory: Path, *, closes: bool = False) -> None:
+def _make_directory(directory: Path, *, restrict: bool = False) -> None:
     """Creates the socket's directory if it is missing: mode 0755 for root, 0700 for other users.
 
-    `closes`: removes write permission of other users from a directory of this user. Some container runtimes create
+    `restrict`: removes write permission of other users from a directory of this user. Some container runtimes create
     volumes with mode 0777.
 
     A directory or link of another user is refused, also for root, because that user could replace the socket.
@@ -197,9 +223,9 @@ def _make_directory(directory: Path, *, closes: bool = False) -> None:
         if error.errno != errno.EPERM:
             raise
         raise BadConfiguration(f"{refused}: {error.strerror}", hint="choose another --socket") from error
-    facts = os.fstat(handle)
-    mode = facts.st_mode
-    if closes and mode & _WRITABLE_BY_OTHERS and facts.st_uid == os.geteuid():
+    status = os.fstat(handle)
+    mode = status.st_mode
+    if restrict and mode & _WRITABLE_BY_OTHERS and status.st_uid == os.geteuid():
         os.fchmod(handle, stat.S_IMODE(mode) & ~_WRITABLE_BY_OTHERS)
         log.warning("state.mode_mended", path=str(directory), was=f"{stat.S_IMODE(mode):04o}")
         mode &= ~_WRITABLE_BY_OTHERS
@@ -208,7 +234,7 @@ def _make_directory(directory: Path, *, closes: bool = False) -> None:
         raise BadConfiguration(f"{refused}: every user can write there", hint="choose another --socket")
 
 
-def _held_directory(directory: Path) -> int | None:
+def _lock_directory(directory: Path) -> int | None:
     """Returns a descriptor with a shared flock on the directory, if this user owns it; otherwise None.
 
     The lock stops systemd-tmpfiles from cleaning the directory, so shared directories such as /tmp are not locked.
@@ -237,12 +263,17 @@ def _take_lock(path: str) -> int:
             holder = os.pread(lock, 20, 0).decode("ascii", "replace").strip()
             os.close(lock)
             raise _in_use(path, f" (pid {holder})" if holder else "") from None
-        if file_identity(f"{path}.lock") == _key(os.fstat(lock)):
+        if _is_current(path, lock):
             os.ftruncate(lock, 0)
             os.pwrite(lock, str(os.getpid()).encode(), 0)
             return forks.guard(lock)
         os.close(lock)
     raise SocketInUse(f"other agents keep replacing the lock file {path}.lock", hint="try again")
+
+
+def _is_current(path: str, lock: int) -> bool:
+    """Returns True if the descriptor still is the lock file of `path`, which may have been deleted or replaced."""
+    return file_identity(f"{path}.lock") == _key(os.fstat(lock))
 
 
 def _remove_planted_lock(path: str) -> None:
@@ -252,7 +283,7 @@ def _remove_planted_lock(path: str) -> None:
     """
     with contextlib.suppress(OSError):
         if not is_own(Path(f"{path}.lock").lstat()):
-            _refuse_a_living_one(path)
+            _refuse_if_in_use(path)
             Path(f"{path}.lock").unlink()
 
 
@@ -262,18 +293,18 @@ def _close(descriptor: int) -> None:
 
 
 def _unlock(path: str, lock: int) -> None:
-    if file_identity(f"{path}.lock") == _key(os.fstat(lock)):
+    if _is_current(path, lock):
         with contextlib.suppress(OSError):
             Path(f"{path}.lock").unlink()
     _close(lock)
 
 
-def _refuse_a_living_one(path: str) -> None:
+def _refuse_if_in_use(path: str) -> None:
     try:
-        facts = Path(path).lstat()
+        status = Path(path).lstat()
     except FileNotFoundError:
         return
-    if not stat.S_ISSOCK(facts.st_mode):
+    if not stat.S_ISSOCK(status.st_mode):
         raise BadConfiguration(f"{path} exists and is not a socket", hint="remove it, or choose another --socket")
     with socket.socket(socket.AF_UNIX, socket.SOCK_STREAM) as test:
         test.settimeout(_TEST_SECONDS)
@@ -283,7 +314,7 @@ def _refuse_a_living_one(path: str) -> None:
             return  # left by an agent that was killed
         except (TimeoutError, BlockingIOError):
             pass
-    raise _in_use(path, "" if facts.st_uid == os.geteuid() else f" (of user {facts.st_uid})")
+    raise _in_use(path, "" if status.st_uid == os.geteuid() else f" (of user {status.st_uid})")
 
 
 def _in_use(path: str, holder: str) -> SocketInUse:
@@ -302,7 +333,7 @@ def _key(found: os.stat_result) -> tuple[int, int]:
     return found.st_dev, found.st_ino
 
 
-def _explained(path: str, error: OSError) -> ShoalError:
+def _error_of(path: str, error: OSError) -> ShoalError:
     if isinstance(error, PermissionError):
         return NoPermission(
             f"the socket {path} cannot be created: {error.strerror}",

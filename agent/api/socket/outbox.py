@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import socket
 from collections import deque
-from collections.abc import Callable
 
 import trio
 
@@ -22,14 +21,14 @@ STALLED_SECONDS = 60.0
 class Outbox:
     """The sending side of one non-blocking socket.
 
-    `put` never waits; after much data, await `wait_for_space`. `held`: buffered bytes, part of the user's share.
-    `broken` gets a reason when the client is gone, reads nothing, or exceeds that share. It must end the connection;
-    then call `close`.
+    `put` never waits; after much data, await `wait_for_space`. `held`: buffered bytes, part of the user's share. The
+    scope `connection` is cancelled when the client is gone, reads nothing, or exceeds that share; then call `close`.
     """
 
-    def __init__(self, sock: socket.socket, broken: Callable[[str], None], held: Hold) -> None:
+    def __init__(self, sock: socket.socket, held: Hold, connection: trio.CancelScope) -> None:
         self._sock = sock
-        self._broken = broken
+        self._connection = connection
+        self.has_stalled: bool = False
         self._queue: deque[memoryview] = deque()
         self._held = held
         self._filled = trio.Event()
@@ -45,16 +44,22 @@ class Outbox:
             rest = rest[self._send(rest) :]
         if not rest:
             return
-        if not self._held.become(self._held.amount + len(rest)):
-            self._broken("the unread answers of this user need too much memory")
+        if not self._held.resize(self._held.amount + len(rest)):
+            self._connection.cancel()
             return
         self._queue.append(rest)
         self._filled.set()
 
+    async def send(self, frame: bytes) -> None:
+        """Puts one frame of a long answer, lets other tasks run, and waits if the client does not read."""
+        self.put(frame)
+        await trio.lowlevel.checkpoint()
+        await self.wait_for_space()
+
     def close(self) -> None:
         """Drops the buffer."""
         self._queue.clear()
-        self._held.become(0)
+        self._held.resize(0)
 
     async def wait_for_space(self) -> None:
         """Waits until less than `HELD_BYTES` are buffered."""
@@ -76,14 +81,15 @@ class Outbox:
                 with trio.move_on_after(STALLED_SECONDS) as stalled:
                     await trio.lowlevel.wait_writable(self._sock)
                 if stalled.cancelled_caught:
-                    self._broken("stalled")
+                    self.has_stalled = True
+                    self._connection.cancel()
                     return
                 self._flush()
 
     def _flush(self) -> None:
         first = self._queue[0]
         sent = self._send(first)
-        self._held.become(self._held.amount - sent)
+        self._held.resize(self._held.amount - sent)
         if sent == len(first):
             self._queue.popleft()
         else:
@@ -96,5 +102,5 @@ class Outbox:
         except BlockingIOError:
             return 0
         except OSError:
-            self._broken("gone")
+            self._connection.cancel()
             return len(data)

@@ -2,15 +2,16 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections.abc import Awaitable, Mapping, Sequence
 from typing import Any
 
 import attrs
 import trio
 
 from ....capabilities.values.checks import either, integer, text
+from ...client.frames import REPLY_BYTES, encode
 from ...client.protocol import LONGEST_SECONDS
-from ...errors import BadArgument, Cancelled, DeadlinePassed, ShoalError
+from ...errors import BadArgument, Cancelled, DeadlinePassed
 from ..arguments import Argument, check_arguments
 from ..registry import Answer
 from .outbox import Outbox
@@ -30,15 +31,11 @@ _CREDIT_ARGUMENTS = (Argument("stream", _ID.check), Argument("add", _FIRST_CREDI
 
 @attrs.define(eq=False)
 class RequestInFlight:
-    """One running command or stream. For a stream, it is the `StreamSender`.
-
-    `credit` None: no flow control.
-    """
+    """One running command or stream. `credit` None: no flow control."""
 
     request_id: RequestId
     scope: trio.CancelScope
     credit: int | None
-    _put: Callable[[dict[str, Any]], None]
     _outbox: Outbox
     _cancelled: bool = False
     _more_credit: trio.Event = attrs.field(factory=trio.Event)
@@ -50,9 +47,7 @@ class RequestInFlight:
             await self._more_credit.wait()
         if self.credit is not None:
             self.credit -= 1
-        self._put({"id": self.request_id, "ok": answer, "more": True})
-        await trio.lowlevel.checkpoint()
-        await self._outbox.wait_for_space()
+        await self._outbox.send(reply_frame({"id": self.request_id, "ok": answer, "more": True}))
 
     def add_credit(self, frames: int) -> None:
         if self.credit is not None:
@@ -63,11 +58,21 @@ class RequestInFlight:
         self._cancelled = True
         self.scope.cancel()
 
-    def ended_early(self) -> ShoalError:
-        """Returns the error for an interrupted request: Cancelled if the client cancelled, else DeadlinePassed."""
+    async def run(self, work: Awaitable[Answer | None]) -> Answer:
+        """Awaits the handler. Raises Cancelled when the client cancels, and DeadlinePassed at the deadline."""
+        with self.scope:
+            return await work or {}
         if self._cancelled:
-            return Cancelled("the client cancelled the call")
-        return DeadlinePassed("the deadline passed before there was an answer")
+            raise Cancelled("the client cancelled the call")
+        raise DeadlinePassed("the deadline passed before there was an answer")
+
+
+def reply_frame(message: Mapping[str, Any], rows: Sequence[bytes] | None = None) -> bytes:
+    """Encodes a reply (see `frames.encode`). Raises Refused if it is too long."""
+    try:
+        return encode(message, REPLY_BYTES, rows)
+    except BadArgument as error:
+        raise TypeError("the answer cannot be sent") from error  # a fault of the agent, not of the caller
 
 
 def request_id(message: Mapping[str, Any]) -> RequestId:
@@ -97,19 +102,19 @@ def take_credit(arguments: Any) -> tuple[Any, int | None]:
 def add_credit(in_flight: Mapping[RequestId, RequestInFlight], arguments: object) -> Answer:
     """Answers `credit`: allows a stream to send more answers. Ignored for a stream that has ended."""
     checked = check_arguments(_CREDIT_ARGUMENTS, arguments)
-    request_in_flight = in_flight.get(checked["stream"])
-    if request_in_flight is not None:
-        request_in_flight.add_credit(checked["add"])
+    running = in_flight.get(checked["stream"])
+    if running is not None:
+        running.add_credit(checked["add"])
     return {}
 
 
 def cancel(in_flight: Mapping[RequestId, RequestInFlight], arguments: object) -> Answer:
     """Answers `cancel`: ends a command or stream. `found` is false if no request with this id was running."""
     checked = check_arguments((_ID,), arguments)
-    request_in_flight = in_flight.get(checked["id"])
-    if request_in_flight is not None:
-        request_in_flight.cancel()
-    return {"found": request_in_flight is not None}
+    running = in_flight.get(checked["id"])
+    if running is not None:
+        running.cancel()
+    return {"found": running is not None}
 
 
 # Calls about other requests of the same connection, which the server answers itself.

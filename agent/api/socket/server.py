@@ -10,16 +10,16 @@ running calls.
 
 from __future__ import annotations
 
+import contextlib
 import itertools
+import math
 import socket
-from collections.abc import Awaitable, Callable, Iterable
-from typing import Any, Protocol
+from collections.abc import Callable, Iterable
 
 import attrs
 import structlog
 import trio
 
-from ...client.frames import REPLY_BYTES, encode
 from ...errors import Busy, Internal, ShoalError
 from ...forks import guard_socket
 from ...net.stream import EXHAUSTED_SECONDS, is_exhaustion
@@ -27,7 +27,10 @@ from ..caller import Caller
 from ..registry import Api
 from ..turns import ByUser
 from .admission import Admission, AdmittedClient, pidfd_limit
+from .base_connection import BaseConnection
 from .connection import ServerConnection
+from .listener import Listening
+from .requests import reply_frame
 
 log: structlog.typing.FilteringBoundLogger = structlog.get_logger("shoal.api")
 
@@ -37,47 +40,20 @@ PATH_SECONDS = 15.0
 ACCEPTED = 128
 # Connections whose task starts in one turn of the loop; each takes about 200 us.
 STARTED = 16
-# Answers computed in threads at the same time. More would only slow down the event loop, which shares the interpreter.
-WORKER_THREADS = 1
 # Seconds between two log lines about a lack of descriptors or connections.
 LOG_SECONDS = 60.0
 
 
-class Listening(Protocol):
-    """A listening socket for a server (see `listener.Listener`)."""
-
-    @property
-    def path(self) -> str: ...
-    @property
-    def sock(self) -> socket.socket: ...
-    @property
-    def is_lost(self) -> bool: ...
-    @property
-    def missing_group(self) -> str: ...
-    def find_group(self) -> bool: ...
-    def identify(self, sock: socket.socket, group_calls: frozenset[str], /) -> Caller: ...
-    def bound_again(self) -> Listening: ...
-    def retire(self, successor: Any, /) -> None: ...
-    def close(self) -> None: ...
-
-
 @attrs.frozen
 class ServerProtocol:
-    """A protocol: `serve` handles one client until it is gone, `refusal` encodes an error.
-
-    `name`: its name in metrics. `serve` gets the limiter for threads that compute long answers.
-    """
+    """A protocol: `connection` serves one client, `refusal` encodes an error. `name`: its name in metrics."""
 
     name: str
-    serve: Callable[[socket.socket, Api, Caller, trio.CapacityLimiter], Awaitable[None]]
+    connection: Callable[[socket.socket, Api, Caller], BaseConnection]
     refusal: Callable[[ShoalError], bytes]
 
 
-async def _serve_frames(sock: socket.socket, api: Api, caller: Caller, thread_limit: trio.CapacityLimiter) -> None:
-    await ServerConnection(sock, api, caller, thread_limit).run()
-
-
-FRAMES = ServerProtocol("socket", _serve_frames, lambda error: encode({"err": error.to_wire()}, REPLY_BYTES))
+FRAMES = ServerProtocol("socket", ServerConnection, lambda error: reply_frame({"err": error.to_wire()}))
 
 
 class Server:
@@ -100,15 +76,11 @@ class Server:
         self._protocol = protocol
         self._group_calls = frozenset(group_calls)
         self._listener = listener
-        self._exhausted_at = float("-inf")
-        self._full_at = float("-inf")
+        self._logged_at: dict[str, float] = {}
         self._is_first = beside is None
         self._waiting = trio.CancelScope()
         self._accepted: ByUser[tuple[socket.socket, Caller, AdmittedClient]] = ByUser()
         self._logged_loss = ""
-        self.thread_limit: trio.CapacityLimiter = (
-            trio.CapacityLimiter(WORKER_THREADS) if beside is None else beside.thread_limit
-        )
         self.admission: Admission = Admission() if beside is None else beside.admission
         api.most_pidfds = pidfd_limit()
 
@@ -151,7 +123,7 @@ class Server:
                 log.info("api.group_found", path=lost.path, group=group)
             return
         try:
-            found = await trio.to_thread.run_sync(lost.bound_again)
+            found = await trio.to_thread.run_sync(lost.rebind)
         except ShoalError as error:
             if error.message != self._logged_loss:
                 self._logged_loss = error.message
@@ -184,23 +156,20 @@ class Server:
             except OSError as error:
                 if not is_exhaustion(error):
                     continue  # the client was gone before it was accepted
-                self._log_exhausted(error)
+                if self._may_log("exhausted"):
+                    log.warning("api.exhausted", error=error.strerror)
                 if not self._accepted:
                     await trio.sleep(EXHAUSTED_SECONDS)
                 return
             self._admit(sock)
 
-    def _log_exhausted(self, error: OSError) -> None:
+    def _may_log(self, problem: str) -> bool:
+        """Returns True at most once in `LOG_SECONDS` for each problem."""
         now = trio.current_time()
-        if now - self._exhausted_at >= LOG_SECONDS:
-            self._exhausted_at = now
-            log.warning("api.exhausted", error=error.strerror)
-
-    def _log_full(self, caller: Caller) -> None:
-        now = trio.current_time()
-        if now - self._full_at >= LOG_SECONDS:
-            self._full_at = now
-            log.warning("api.full", uid=caller.uid, connections=self.admission.count, limit=self.admission.limit)
+        if now - self._logged_at.get(problem, -math.inf) < LOG_SECONDS:
+            return False
+        self._logged_at[problem] = now
+        return True
 
     def _admit(self, sock: socket.socket) -> None:
         sock.setblocking(False)
@@ -211,17 +180,16 @@ class Server:
             return
         client = self.admission.admit(caller, trio.current_time())
         if client is None:
-            self._api.count("connections turned away")
             self._refuse_client(sock, caller)
-            return
-        self._accepted.put(caller.uid, (sock, caller, client))
+        else:
+            self._accepted.put(caller.uid, (sock, caller, client))
 
     @trio.lowlevel.enable_ki_protection
     async def _serve(self, sock: socket.socket, caller: Caller, client: AdmittedClient) -> None:
         self._api.connections[self._protocol.name] += 1
         try:
             with client.scope:
-                await self._protocol.serve(sock, self._api, caller, self.thread_limit)
+                await self._protocol.connection(sock, self._api, caller).run()
             if client.is_ended:
                 self._api.count("connections ended for an administrator")
         except Exception:
@@ -234,10 +202,9 @@ class Server:
             sock.close()
 
     def _refuse_client(self, sock: socket.socket, caller: Caller) -> None:
-        self._log_full(caller)
+        self._api.count("connections turned away")
+        if self._may_log("full"):
+            log.warning("api.full", uid=caller.uid, connections=self.admission.count, limit=self.admission.limit)
         error = Busy("this user has reached the agent's limit of connections", retry_ms=1000)
-        with sock:
-            try:
-                sock.send(self._protocol.refusal(error))
-            except OSError:
-                return
+        with sock, contextlib.suppress(OSError):
+            sock.send(self._protocol.refusal(error))

@@ -116,7 +116,7 @@ class Link:
 
         async def run(scope):
             with scope:
-                await call.run(request, sender)
+                await call.run(request, sender.send)
 
         self.nursery.start_soon(run, self.scope)
 

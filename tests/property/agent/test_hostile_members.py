@@ -14,7 +14,7 @@ import pytest
 import trio
 from shoal.agent.api import remote
 from shoal.agent.api.caller import Level
-from shoal.agent.api.metrics.exposition import written
+from shoal.agent.api.metrics.exposition import encode_metrics
 from shoal.agent.client.answers import check_answer
 from shoal.agent.cluster import roster
 from shoal.agent.cluster.record_maps import record_of, record_to_map
@@ -198,7 +198,7 @@ def query(agent, name, args):
 
 async def examine(agent):
     must_encode(await agent._awaited("doctor", {}))
-    written(agent._handle.metrics(), openmetrics=True)
+    encode_metrics(agent._handle.metrics(), openmetrics=True)
     for record in agent.view:
         record_of(msgpack.unpackb(msgpack.packb(record_to_map(record, with_capabilities=True))), None)
 

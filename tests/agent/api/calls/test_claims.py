@@ -400,13 +400,12 @@ async def test_a_held_claim_is_renewed_and_its_loss_is_told(backend, nursery, au
     nursery.start_soon(backend.claims.run)
     api, told = api_for(backend), []
 
-    class Outlet:
-        async def send(self, said):
-            told.append(said)
+    async def send(said):
+        told.append(said)
 
     arguments = {"claim_id": "a", "ttl_s": 30, "hold": True}
     request = api.request(api.call("claim_held"), arguments, Caller(0, frozenset(), Level.ADMIN))
-    nursery.start_soon(api.call("claim_held").run, request, Outlet())
+    nursery.start_soon(api.call("claim_held").run, request, send)
     await trio.sleep(100)
     assert [claim.is_held for claim in backend.claims.ledger] == [False]
     await backend.claims.release("a")
@@ -422,14 +421,13 @@ async def test_the_holder_of_a_long_lease_soon_learns_that_an_administrator_ende
     ended, told = [], []
     backend.claims.lost = ended.append
 
-    class Outlet:
-        async def send(self, said):
-            told.append(said)
+    async def send(said):
+        told.append(said)
 
     member, admin = Caller(1001, frozenset({5}), Level.WRITE), Caller(0, frozenset(), Level.ADMIN)
     api = api_for(backend)
     request = api.request(api.call("claim_held"), {"claim_id": "a", "ttl_s": HOUR}, member)
-    nursery.start_soon(api.call("claim_held").run, request, Outlet())
+    nursery.start_soon(api.call("claim_held").run, request, send)
     await trio.sleep(100)
     await run_as(admin, "release", claim_id="a")
     assert ended == ["a"], "watchers are notified at once"
@@ -441,9 +439,8 @@ async def test_the_holder_of_a_long_lease_soon_learns_that_an_administrator_ende
 
 
 async def test_watchers_hear_of_a_held_claim_that_another_node_lost(backend, nursery, autojump_clock):
-    class Outlet:
-        async def send(self, said):
-            """Accepts only the answer that grants the claim."""
+    async def send(said):
+        """Accepts only the answer that grants the claim."""
 
     async def refuse(*_question):
         raise Refused("this node has no claim 'a'")
@@ -451,7 +448,7 @@ async def test_watchers_hear_of_a_held_claim_that_another_node_lost(backend, nur
     api, backend.other_answers = api_for(backend), {"granted": True, "node_id": N2, "expires_s": 60}
     request = api.request(api.call("claim_held"), {"node": "n2", "claim_id": "a"}, Caller(0, frozenset(), Level.ADMIN))
     with backend.watchers.subscribe() as changes:
-        nursery.start_soon(api.call("claim_held").run, request, Outlet())
+        nursery.start_soon(api.call("claim_held").run, request, send)
         await trio.sleep(100)
         backend.ask_node = refuse
         change = await changes.next_change()
@@ -462,12 +459,11 @@ ROOT = Caller(0, frozenset(), Level.ADMIN)
 
 
 async def hold(backend, arguments):
-    class Outlet:
-        async def send(self, said):
-            """Drops the answers, as a client in the block of `hold` does."""
+    async def send(answer):
+        """Drops the answers, as a client in the block of `hold` does."""
 
     api = api_for(backend)
-    await api.call("claim_held").run(api.request(api.call("claim_held"), arguments, ROOT), Outlet())
+    await api.call("claim_held").run(api.request(api.call("claim_held"), arguments, ROOT), send)
 
 
 @pytest.mark.parametrize("uid", [0, 1])

@@ -6,11 +6,11 @@ import h11
 import jsonschema
 import pytest
 import trio
+from shoal.agent.api.answers import PAGE_ROWS
 from shoal.agent.api.calls.table import api_for
 from shoal.agent.api.http.connection import BEAT_SECONDS
 from shoal.agent.api.http.openapi import document
 from shoal.agent.api.http.routes import Routes
-from shoal.agent.api.node_maps import PAGE_ROWS
 from shoal.placement import NodeState
 
 ROUTES = Routes(api_for(None).calls)

@@ -13,7 +13,7 @@ from shoal.agent.api.caller import Caller, Level
 from shoal.agent.api.calls.table import api_for
 from shoal.agent.api.registry import Query
 from shoal.agent.api.shares import Shares
-from shoal.agent.api.socket import admission, connection, outbox
+from shoal.agent.api.socket import admission, base_connection, connection, outbox
 from shoal.agent.api.socket import requests as in_flight
 from shoal.agent.api.socket.listener import Listener, open_listener
 from shoal.agent.api.socket.server import Server
@@ -330,7 +330,7 @@ async def test_only_a_request_that_asks_for_them_gets_compact_rows(connect, back
 async def test_a_client_that_does_not_read_costs_a_bounded_queue(connect, backend, serving, make_node, monkeypatch):
     monkeypatch.setattr(outbox, "HELD_BYTES", 100_000)
     kept = []
-    monkeypatch.setattr(connection, "Outbox", lambda *given: kept.append(outbox.Outbox(*given)) or kept[-1])
+    monkeypatch.setattr(base_connection, "Outbox", lambda *given: kept.append(outbox.Outbox(*given)) or kept[-1])
     backend.view = backend.view.of([make_node(number) for number in range(2000)], here=backend.node_id)
     async with connect() as wire:
         await wire.send(*({"id": number, "call": "members"} for number in range(20)))
@@ -423,7 +423,7 @@ def held(monkeypatch):
         return make
 
     monkeypatch.setattr(connection, "FrameReader", watched(connection.FrameReader))
-    monkeypatch.setattr(connection, "Outbox", watched(connection.Outbox))
+    monkeypatch.setattr(base_connection, "Outbox", watched(outbox.Outbox))
     gc.collect()
     gc.disable()
     yield made

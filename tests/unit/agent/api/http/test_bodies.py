@@ -1,8 +1,8 @@
 import json
 
 import pytest
-from shoal.agent.api.http.bodies import JsonLines, ServerSentEvents, pieces
-from shoal.agent.api.node_maps import PAGE_ROWS, in_pages
+from shoal.agent.api.answers import PAGE_ROWS, in_pages
+from shoal.agent.api.http.bodies import EVENT_STREAM, JSON_LINES, pieces
 
 
 @pytest.mark.parametrize("count", [0, 1, PAGE_ROWS, PAGE_ROWS + 1, 3 * PAGE_ROWS + 7])
@@ -16,16 +16,16 @@ def test_pages_are_one_map(count, head):
 
 
 def test_a_line_is_one_answer():
-    assert JsonLines().event({"event": "joined", "text": "a\nb"}).count(b"\n") == 1
+    assert JSON_LINES.event({"event": "joined", "text": "a\nb"}).count(b"\n") == 1
 
 
 def test_an_event_has_id_and_name():
-    event = ServerSentEvents().event({"event": "joined", "text": "a\r\nb", "token": "x-1"})
+    event = EVENT_STREAM.event({"event": "joined", "text": "a\r\nb", "token": "x-1"})
     assert event.startswith(b"id: x-1\nevent: joined\ndata: {")
     assert event.endswith(b"}\n\n")
     assert event.count(b"\n") == 4
     assert b"\r" not in event
-    assert not ServerSentEvents().event({"event": "snapshot", "partial": True}).startswith(b"id")
+    assert not EVENT_STREAM.event({"event": "snapshot", "partial": True}).startswith(b"id")
 
 
 def test_a_lone_surrogate_is_replaced():

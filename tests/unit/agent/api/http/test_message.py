@@ -208,5 +208,6 @@ def test_an_answer_to_head_has_the_length_and_no_body():
     assert exchange.next_cycle()
 
 
-def test_the_date_is_as_http_has_it():
-    assert message._date(784111777) == "Sun, 06 Nov 1994 08:49:37 GMT"
+def test_the_date_is_as_http_has_it(monkeypatch):
+    monkeypatch.setattr(message.time, "time", lambda: 784111777)
+    assert b"\r\ndate: Sun, 06 Nov 1994 08:49:37 GMT\r\n" in Exchange().whole(400, {}, b"", close=True)

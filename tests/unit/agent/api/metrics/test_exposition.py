@@ -3,7 +3,7 @@
 import pytest
 from prometheus_client.openmetrics.parser import text_string_to_metric_families as openmetrics
 from prometheus_client.parser import text_string_to_metric_families as prometheus
-from shoal.agent.api.metrics.exposition import wants_openmetrics, written
+from shoal.agent.api.metrics.exposition import encode_metrics, wants_openmetrics
 from shoal.agent.api.metrics.metric import Family, Metric, MetricKind, read_all
 from shoal.gossip.values.histogram import Histogram
 
@@ -39,7 +39,7 @@ def samples(families):
 
 @pytest.mark.parametrize(("parse", "is_openmetrics"), [(prometheus, False), (openmetrics, True)])
 def test_both_formats_are_read_back(parse, is_openmetrics):
-    text = written(read_all(METRICS, None), openmetrics=is_openmetrics).decode()
+    text = encode_metrics(read_all(METRICS, None), openmetrics=is_openmetrics).decode()
     families = list(parse(text))
     assert {family.name: family.type for family in families} == {
         "a": "counter",

@@ -73,5 +73,5 @@ def test_a_socket_where_no_client_looks_is_refused_and_a_deleted_one_is_told(lis
     Path(path).unlink()
     assert listener.is_lost
     with pytest.raises(ShoalError, match="is gone, and only systemd can create it"):
-        listener.bound_again()
+        listener.rebind()
     listener.close()

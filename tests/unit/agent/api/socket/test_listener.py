@@ -140,10 +140,10 @@ def test_a_path_that_was_deleted_is_bound_again(tmp_path, lost):
         path.write_text("not ours")
         assert first.is_lost
         with pytest.raises(BadConfiguration, match="is not a socket"):
-            first.bound_again()
+            first.rebind()
         path.unlink()
     assert first.is_lost
-    again = first.bound_again()
+    again = first.rebind()
     first.retire(again)
     assert not again.is_lost
     with socket.socket(socket.AF_UNIX) as client:
@@ -159,7 +159,7 @@ def test_a_group_that_appears_later_gets_the_socket(path, monkeypatch):
     late = open_listener(path, NO_GROUP)
     assert (late.group, late.missing_group, late.find_group()) == (None, NO_GROUP, False)
     Path(path).unlink()
-    again = late.bound_again()
+    again = late.rebind()
     late.retire(again)
     monkeypatch.setattr(listener, "group_id", lambda name: os.getgid() if name == NO_GROUP else None)
     assert again.find_group()
@@ -175,7 +175,7 @@ def test_another_agent_that_took_the_path_keeps_it(tmp_path):
     other = open_listener(str(path), NO_GROUP)
     assert first.is_lost
     with pytest.raises(SocketInUse):
-        first.bound_again()
+        first.rebind()
     first.close()
     assert not other.is_lost, "the agent that lost the path deletes nothing of the other one"
     other.close()

@@ -1,0 +1,90 @@
+"""HTTP responses that need no call of the API: the status page, the readiness check and the metrics."""
+
+from __future__ import annotations
+
+import functools
+import hashlib
+import re
+from base64 import b64encode
+from collections.abc import Mapping
+from http import HTTPStatus
+from pathlib import Path
+
+import attrs
+
+from ..agent_handle import AgentHandle
+from ..metrics.exposition import OPENMETRICS, PROMETHEUS, encode_metrics, wants_openmetrics
+from ..metrics.metric import read_all
+from ..registry import Api
+from .api_metrics import METRICS
+
+_INLINE = re.compile(rb"<(script|style)>(.*?)</\1>", re.DOTALL)
+
+
+@attrs.frozen
+class Document:
+    """A complete HTTP response."""
+
+    body: bytes
+    media_type: str = "text/plain; charset=utf-8"
+    status: HTTPStatus = HTTPStatus.OK
+    headers: Mapping[str, str] = attrs.field(factory=dict[str, str])
+
+
+@functools.cache
+def status_page() -> Document:
+    """Returns `page.html`, with a policy that allows only its own script and style, and only requests to the agent.
+
+    The policy lists the hashes of script and style, so it needs no `unsafe-inline`.
+    """
+    text = Path(__file__).with_name("page.html").read_bytes()
+    hashes = {name.decode(): _hash(content) for name, content in _INLINE.findall(text)}
+    policy = (
+        "default-src 'none'",
+        f"script-src {hashes['script']}",
+        f"style-src {hashes['style']}",
+        "connect-src 'self'",
+        "img-src data:",  # the empty icon
+        "base-uri 'none'",
+        "form-action 'none'",
+        "frame-ancestors 'none'",
+        "require-trusted-types-for 'script'",
+    )
+    headers = {
+        "content-security-policy": "; ".join(policy),
+        "referrer-policy": "no-referrer",
+        "cross-origin-opener-policy": "same-origin",
+        "x-frame-options": "DENY",
+    }
+    return Document(text, "text/html; charset=utf-8", headers=headers)
+
+
+def _hash(content: bytes) -> str:
+    return f"'sha256-{b64encode(hashlib.sha256(content).digest()).decode()}'"
+
+
+def readiness(agent: AgentHandle) -> Document:
+    """Answers `/readyz`: the status is 503 while placements should not use this agent."""
+    if reason := _why_not_ready(agent):
+        return Document(f"not ready: {reason}\n".encode(), status=HTTPStatus.SERVICE_UNAVAILABLE)
+    return Document(b"ready\n")
+
+
+def _why_not_ready(agent: AgentHandle) -> str:
+    status = agent.status()
+    if status.get("leaving"):
+        return "this node is leaving the cluster"
+    if status.get("addr") == "":
+        return "this node has no address yet, so it knows no other node"
+    if agent.view.isolated:
+        return "this node hears no other node: its data may be out of date"
+    if status.get("seeds") and not status.get("joined"):
+        return "this node has not joined yet: none of its seeds has answered"
+    return ""
+
+
+def metrics(api: Api, accept: str) -> Document:
+    """Answers `/metrics` in the format that the header `accept` prefers."""
+    openmetrics = wants_openmetrics(accept)
+    families = (*api.agent.metrics(), *read_all(METRICS, api))
+    return Document(encode_metrics(families, openmetrics=openmetrics), OPENMETRICS if openmetrics else PROMETHEUS)
