@@ -71,7 +71,7 @@ class Later:
 
     def compute(self) -> Answer | Pages:
         """Returns the answer. Must be called in a thread."""
-        return uncollected(self.work)
+        return without_gc(self.work)
 
 
 def in_pages(items: Iterable[Any], head: Answer, writer: NodeMaps | None = None, name: str = "nodes") -> Pages:
@@ -89,7 +89,7 @@ def _parts(items: Iterator[Any], head: Answer, writer: NodeMaps | None, name: st
     yield Part(head, name, page, writer, more=False)
 
 
-def uncollected(work: Callable[[], Result]) -> Result:
+def without_gc(work: Callable[[], Result]) -> Result:
     """Runs a long computation without garbage collection.
 
     The many objects of an explanation would cause full collections. With ten thousand nodes, each would stop all

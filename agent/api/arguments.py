@@ -20,7 +20,7 @@ from .caller import Level
 _REQUIRED: Any = object()
 # Limits of the argument cache: number of entries, and size of each. Without them, varying queries would fill the
 # memory.
-_MOST_KEPT, _KEPT_BYTES = 64, 1024
+_CACHE_ENTRIES, _CACHE_KEY_BYTES = 64, 1024
 
 
 @attrs.frozen
@@ -86,11 +86,11 @@ def check_arguments(declared: Sequence[Argument], given: object) -> dict[str, An
 _ARGS = Argument("args", Check(by_text, {"type": "object"}))
 
 
-class KeptArguments:
-    """Checks the arguments of queries, and keeps the latest results, because programs repeat their queries."""
+class ArgumentCache:
+    """Checks the arguments of queries, and caches the latest results, because programs repeat their queries."""
 
     def __init__(self) -> None:
-        self._kept: dict[tuple[str, bytes], Mapping[str, Any]] = {}
+        self._cache: dict[tuple[str, bytes], Mapping[str, Any]] = {}
 
     def check(self, call: str, declared: Sequence[Argument], given: Any) -> Mapping[str, Any]:
         """See `check_arguments`."""
@@ -99,13 +99,13 @@ class KeptArguments:
             key = call, marshal.dumps(given, 2)
         except ValueError:
             return check_arguments(declared, given)
-        checked = self._kept.get(key)
+        checked = self._cache.get(key)
         if checked is None:
             checked = MappingProxyType(check_arguments(declared, given))
-            if len(self._kept) >= _MOST_KEPT:
-                self._kept.clear()
-            if len(key[1]) <= _KEPT_BYTES:
-                self._kept[key] = checked
+            if len(self._cache) >= _CACHE_ENTRIES:
+                self._cache.clear()
+            if len(key[1]) <= _CACHE_KEY_BYTES:
+                self._cache[key] = checked
         return checked
 
 

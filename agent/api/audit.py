@@ -20,13 +20,13 @@ log: structlog.typing.FilteringBoundLogger = structlog.get_logger("shoal.audit")
 SUMMED_SECONDS = 60.0
 # Limits of lines per window, user, call and outcome: for successful calls, and for refused calls. A flood would fill
 # the disk. Also, systemd's journal drops lines above 10 000 in 30 s, including those about other calls.
-_MOST_DONE = 1000
-_MOST_REFUSED = 10
+_OK_LINES = 1000
+_REFUSED_LINES = 10
 # Limit of tracked (call, user, outcome) combinations. Further combinations are logged without a rate limit.
-_SUMMED = 256
+_MAX_WINDOWS = 256
 _SHOWN_CHARACTERS = 200
 # Pseudo uid under which the failed calls of all users of other nodes share one rate limit.
-_NODES = -2
+_REMOTE_UID = -2
 _SUMMED_CALLS = frozenset({"observe", "renew"})
 
 
@@ -36,26 +36,26 @@ class Audit:
     def __init__(self, agent: AgentHandle) -> None:
         self._agent = agent
         # (call, uid, outcome) -> time of the first line, number of lines, and the number of calls without a line
-        self._since: dict[tuple[str, int, str], tuple[float, int, int]] = {}
+        self._windows: dict[tuple[str, int, str], tuple[float, int, int]] = {}
 
     def write(self, call: Signature, arguments: object, caller: Caller, outcome: str) -> None:
         """Logs one call. `outcome`: ok, or the kind of the error."""
         if not call.writes:
             return  # calls that only read must not fill the log
-        most = 1 if call.name in _SUMMED_CALLS else _MOST_DONE if outcome == "ok" else _MOST_REFUSED
+        limit = 1 if call.name in _SUMMED_CALLS else _OK_LINES if outcome == "ok" else _REFUSED_LINES
         # The agent of another node can name any user.
-        who = _NODES if caller.node and outcome != "ok" else caller.uid
-        what, now = (call.name, who, outcome), self._agent.now()
-        began, lines, more = self._since.get(what, (float("-inf"), 0, 0))
+        user = _REMOTE_UID if caller.node and outcome != "ok" else caller.uid
+        key, now = (call.name, user, outcome), self._agent.now()
+        began, lines, suppressed = self._windows.get(key, (float("-inf"), 0, 0))
         if now - began >= SUMMED_SECONDS:
             began, lines = now, 0
-        elif lines >= most:
-            self._since[what] = (began, lines, more + 1)
+        elif lines >= limit:
+            self._windows[key] = (began, lines, suppressed + 1)
             return
-        if len(self._since) < _SUMMED or what in self._since:
-            self._since[what] = (began, lines + 1, 0)
-        shown = _shown(call, arguments)
-        summed = {"since_last_line": more} if more else {}
+        if len(self._windows) < _MAX_WINDOWS or key in self._windows:
+            self._windows[key] = (began, lines + 1, 0)
+        shown = _logged_arguments(call, arguments)
+        summed = {"since_last_line": suppressed} if suppressed else {}
         uid = caller.uid if caller.uid >= 0 else "unknown"
         asked_on = {"asked_on": caller.node} if caller.node else {}
         log.info("api.write", call=call.name, uid=uid, outcome=outcome, **asked_on, **shown, **summed)
@@ -75,14 +75,14 @@ class Audit:
 
     def close(self) -> None:
         """Logs the counts of calls that the rate limit suppressed and that no line has reported yet."""
-        for (call, uid, outcome), (_, _, more) in self._since.items():
-            if more:
-                who = uid if uid >= 0 else "unknown"
-                log.info("api.write", call=call, uid=who, outcome=outcome, since_last_line=more)
-        self._since.clear()
+        for (call, uid, outcome), (_, _, suppressed) in self._windows.items():
+            if suppressed:
+                user = uid if uid >= 0 else "unknown"
+                log.info("api.write", call=call, uid=user, outcome=outcome, since_last_line=suppressed)
+        self._windows.clear()
 
 
-def _shown(call: Signature, arguments: object) -> dict[str, str]:
+def _logged_arguments(call: Signature, arguments: object) -> dict[str, str]:
     """Returns the given arguments without secrets. Long ones are cut."""
     given = cast("dict[Any, Any]", arguments) if isinstance(arguments, dict) else {}
     names = [argument.name for argument in call.arguments if not argument.secret]

@@ -22,7 +22,7 @@ from ..client.frames import join_maps, pack_fields
 from ..errors import UnknownNode, UsageError
 from .arguments import Argument
 
-_KEYS_MOST = 256
+_MAX_KEYS = 256
 
 _VITALS = tuple(field.name for field in attrs.fields(NodeVitals))
 _ENGINES = ("ollama_running", "llama_server_running", "llama_server_port")
@@ -30,7 +30,7 @@ _DEVICE = tuple(field.name for field in attrs.fields(DeviceGroup) if field.init)
 
 # Selects the labels in the rows: all, none, or these keys.
 LabelSelection = bool | tuple[str, ...]
-LABELS = Argument("labels", either(flag, list_of(text(), most=_KEYS_MOST), bool), default=True)
+LABELS = Argument("labels", either(flag, list_of(text(), most=_MAX_KEYS), bool), default=True)
 NO_LABELS = attrs.evolve(LABELS, default=False)
 # A node by name, id or id prefix.
 NODE = Argument("node", text())
@@ -45,7 +45,7 @@ def node_to_map(record: NodeRecord, *, labels: LabelSelection, now: float, here:
     Only `labels` can be absent, if not requested. `vitals_age_ms`: time since the vitals were measured. `since_ms`: how
     long the answering agent has shown the node in this state.
     """
-    row = _lasting(record) | as_seen(_passing(record), now, here)
+    row = _stable_fields(record) | as_seen(_raw_fields(record), now, here)
     return row if labels is False else {**row, **_labels(record.capabilities, labels)}
 
 
@@ -62,7 +62,7 @@ def with_whole_nodes(explanation: dict[str, Any], view: View, now: float) -> dic
     return {**explanation, **rows, "node": explanation["node"] and _whole_node(explanation["node"], view, now)}
 
 
-def _lasting(record: NodeRecord) -> dict[str, Any]:
+def _stable_fields(record: NodeRecord) -> dict[str, Any]:
     """Returns the fields of a row that depend only on the record, so that they can be cached with it."""
     vitals = record.vitals
     return {
@@ -78,13 +78,13 @@ def _lasting(record: NodeRecord) -> dict[str, Any]:
         "udp_broken": record.udp_broken,
         "unreachable": record.unreachable,
         "error": record.error,
-        "runtimes": [runtime_map(runtime) for runtime in record.runtimes],
+        "runtimes": [_runtime_map(runtime) for runtime in record.runtimes],
         "gpus_taken": list(record.gpus_taken),
         "vitals": None if vitals is None else _fields(vitals, _VITALS),
     }
 
 
-def _passing(record: NodeRecord) -> dict[str, Any]:
+def _raw_fields(record: NodeRecord) -> dict[str, Any]:
     """Returns the raw timestamps and node id that `as_seen` converts to ages and the `here` flag for each answer."""
     return {
         "here": record.node_id,
@@ -111,11 +111,13 @@ class NodeMaps(NamedTuple):
         return node_to_map(record, labels=self.labels, now=self.now, here=self.here)
 
     def packed(self, record: NodeRecord) -> bytes:
-        lasting = record.derived.get(_lasting) or record.derived.setdefault(_lasting, pack_fields(_lasting(record)))
-        passing = pack_fields(as_seen(_passing(record), self.now, self.here))
+        stable = record.derived.get(_stable_fields) or record.derived.setdefault(
+            _stable_fields, pack_fields(_stable_fields(record))
+        )
+        ages = pack_fields(as_seen(_raw_fields(record), self.now, self.here))
         if self.labels is False:
-            return join_maps(lasting, passing)
-        return join_maps(lasting, passing, _packed_labels(record.capabilities, self.labels))
+            return join_maps(stable, ages)
+        return join_maps(stable, ages, _packed_labels(record.capabilities, self.labels))
 
     def compact(self, records: Sequence[NodeRecord]) -> tuple[float, str, list[bytes], list[bytes] | None]:
         """Returns the rows in the form of `client.compact_rows`."""
@@ -125,7 +127,7 @@ class NodeMaps(NamedTuple):
 
 
 def _compact(record: NodeRecord) -> bytes:
-    return record.derived.setdefault(_compact, pack_fields(_lasting(record) | _passing(record)))
+    return record.derived.setdefault(_compact, pack_fields(_stable_fields(record) | _raw_fields(record)))
 
 
 def _packed_labels(capabilities: NodeCapabilities | None, keys: Literal[True] | tuple[str, ...]) -> bytes:
@@ -137,7 +139,7 @@ def _packed_labels(capabilities: NodeCapabilities | None, keys: Literal[True] | 
     return packed
 
 
-def runtime_map(runtime: Runtime) -> dict[str, Any]:
+def _runtime_map(runtime: Runtime) -> dict[str, Any]:
     return {
         "runtime": runtime.name,
         "instance": runtime.instance,
@@ -155,11 +157,11 @@ def _labels(
     """Returns the field `labels` of a row: all labels, or only `keys`. Its value is None without `capabilities`."""
     if capabilities is None:
         return {"labels": None}
-    found = capabilities.labels
-    return {"labels": dict(found) if keys is True else {key: found[key] for key in keys if key in found}}
+    labels = capabilities.labels
+    return {"labels": dict(labels) if keys is True else {key: labels[key] for key in keys if key in labels}}
 
 
-def whole_row(record: NodeRecord, *, now: float, here: str) -> dict[str, Any]:
+def detailed_node_map(record: NodeRecord, *, now: float, here: str) -> dict[str, Any]:
     """Returns everything that is known about one node."""
     row = node_to_map(record, labels=True, now=now, here=here)
     capabilities, engines = record.capabilities, record.engines
@@ -239,7 +241,7 @@ def _hint(view: View, wanted: str) -> str | None:
     return None
 
 
-def named(view: View, options: Options) -> Options:
+def with_node_ids(view: View, options: Options) -> Options:
     """Returns the options with node names replaced by ids.
 
     Raises:
@@ -259,8 +261,8 @@ def named(view: View, options: Options) -> Options:
 
 
 def _ids(view: View, nodes: Iterable[str]) -> tuple[str, ...]:
-    found = ((wanted, view.matching(wanted)) for wanted in nodes)
-    return tuple(records[0].node_id if len(records) == 1 else wanted for wanted, records in found)
+    matches = ((wanted, view.matching(wanted)) for wanted in nodes)
+    return tuple(records[0].node_id if len(records) == 1 else wanted for wanted, records in matches)
 
 
 def _fields(value: object, names: tuple[str, ...]) -> dict[str, Any]:

@@ -26,7 +26,7 @@ from ..config.settings import GROUP_CALLS
 from ..errors import Cancelled, DeadlinePassed, NoPermission, Refused, ShoalError, UnknownCall, unexpected
 from .agent_handle import AgentHandle
 from .answers import Answer, Later, Pages
-from .arguments import Argument, KeptArguments, Signature, check_arguments
+from .arguments import Argument, ArgumentCache, Signature, check_arguments
 from .audit import Audit
 from .caller import Caller, Level
 from .shares import Shares
@@ -185,7 +185,7 @@ class Api:
         self.agent = agent
         self._calls: dict[str, Call | None] = dict.fromkeys(names)
         self._load = load
-        self._kept = KeptArguments()
+        self._argument_cache = ArgumentCache()
         self.audit: Audit = Audit(agent)
         self.counters: Counter[str] = Counter()
         self.memory: Shares = Shares(HELD_BYTES)
@@ -197,8 +197,8 @@ class Api:
         """Number of connected clients, by kind of socket."""
         self.pidfds: set[int] = set()
         """Descriptors that watch the processes of clients (see `calls.held`). The server sets their limit."""
-        self.most_pidfds: int = 0
-        self.placed: dict[tuple[int, str], tuple[str, int, str | None]] = {}
+        self.max_pidfds: int = 0
+        self.grants: dict[tuple[int, str], tuple[str, int, str | None]] = {}
         """(uid, claim id) -> node id, fit score and tool of the latest grants of `place_claim`, oldest first."""
         self.placing: WeakValueDictionary[tuple[int, str], trio.Lock] = WeakValueDictionary()
         """Locks by (uid, claim id), so that a repeated `place_claim` waits for the first call."""
@@ -218,10 +218,10 @@ class Api:
                 f"there is no call {shown(name)}",
                 hint=f"did you mean {close}?" if close else "see `hello` for the calls",
             )
-        found = self._calls[name]
-        if found is None:
-            found = self._calls[name] = self._load(name)
-        return found
+        call = self._calls[name]
+        if call is None:
+            call = self._calls[name] = self._load(name)
+        return call
 
     def request(self, call: Call, arguments: object, caller: Caller) -> Request:
         """Checks the caller's permission and the arguments, and returns the request for the call's handler.
@@ -232,7 +232,7 @@ class Api:
         """
         require(caller, call.name, call.level)
         if arguments and isinstance(call, Query):
-            checked = self._kept.check(call.name, call.arguments, arguments)
+            checked = self._argument_cache.check(call.name, call.arguments, arguments)
         else:
             checked = check_arguments(call.arguments, arguments)
         given = cast("Mapping[str, Any]", arguments or {})
@@ -261,7 +261,7 @@ class Api:
             raise
         finally:
             if isinstance(call, Command):
-                self.took(call.name, began)
+                self.record_duration(call.name, began)
                 if call.then is not None and not has_failed:
                     call.then(self.agent)
 
@@ -270,7 +270,7 @@ class Api:
         with self.audit.around(call, arguments, caller):
             return await call.run(self.request(call, arguments, caller))
 
-    def took(self, call: str, began: float) -> None:
+    def record_duration(self, call: str, began: float) -> None:
         """Records the duration of a call. `began`: the value of `agent.now()` at its start."""
         self.seconds[call].observe(self.agent.now() - began)
 

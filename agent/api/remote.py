@@ -34,7 +34,7 @@ from .registry import Answer, Api, Command, Reach, error_for_caller
 ANSWER_SECONDS = 5.0
 # Seconds between tries to call another node's agent. An agent that has just started does not know this node yet, and
 # refuses calls from unknown nodes. All calls between agents are idempotent.
-_ASK_AGAIN = (0.3, 0.6)
+_RETRY_SECONDS = (0.3, 0.6)
 # Older calls are refused: their caller no longer waits, and an attacker may have recorded them.
 FRESH_SECONDS = ANSWER_SECONDS
 # Hex digits in the name of an attempt: too many to guess or to repeat.
@@ -99,9 +99,9 @@ class RemoteCalls:
             clock=self._clock_of(node),
             attempt=caller.attempt,
         )
-        body = await self._answered(node, question)
+        body = await self._exchange(node, question)
         if (clock := _reported_clock(body)) is not None:
-            body = await self._answered(node, attrs.evolve(question, clock=clock))
+            body = await self._exchange(node, attrs.evolve(question, clock=clock))
         return answer_of(body, question)
 
     def _clock_of(self, node: NodeRecord) -> float:
@@ -109,12 +109,12 @@ class RemoteCalls:
         member = self._driver.node.member(bytes.fromhex(node.node_id))
         return 0.0 if member is None or member.began_at is None else trio.current_time() - member.began_at
 
-    async def _answered(self, node: NodeRecord, question: Question) -> bytes:
+    async def _exchange(self, node: NodeRecord, question: Question) -> bytes:
         """Returns the raw answer. Raises TryAgain when there is none within `ANSWER_SECONDS`."""
         with trio.move_on_after(ANSWER_SECONDS):
-            for pause in (0.0, *_ASK_AGAIN):
+            for pause in (0.0, *_RETRY_SECONDS):
                 await trio.sleep(pause)
-                body = await self._called(bytes.fromhex(node.node_id), question.encode())
+                body = await self._try_call(bytes.fromhex(node.node_id), question.encode())
                 if body is not None:
                     return body
         raise TryAgain(
@@ -122,7 +122,7 @@ class RemoteCalls:
             hint="does TCP reach it, and is its version as new as this one?",
         )
 
-    async def _called(self, node_id: bytes, body: bytes) -> bytes | None:
+    async def _try_call(self, node_id: bytes, body: bytes) -> bytes | None:
         try:
             return await self._driver.call(node_id, body, ANSWER_SECONDS)
         except UnknownNode:

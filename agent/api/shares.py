@@ -16,12 +16,8 @@ class Shares:
     def __init__(self, total: int) -> None:
         self.total = total
         self.held: int = 0
-        self._by_user: dict[int, int] = {}
-
-    @property
-    def users(self) -> dict[int, int]:
-        """Returns what each user holds, without those that hold nothing."""
-        return dict(self._by_user)
+        self.users: dict[int, int] = {}
+        """The amount of each user that holds something."""
 
     def take(self, user: int, amount: int = 1, *, beyond: int = 0) -> bool:
         """Gives the user `amount` more, or nothing. Returns True when it was given.
@@ -29,21 +25,21 @@ class Shares:
         `beyond`: if not 0, the per-user limit does not apply, and the total may be exceeded by this much.
         """
         free = self.total - self.held
-        mine = self._by_user.get(user, 0)
+        mine = self.users.get(user, 0)
         if amount > free + beyond or (not beyond and mine + amount > free):
             return False
         self.held += amount
-        self._by_user[user] = mine + amount
+        self.users[user] = mine + amount
         return True
 
     def give_back(self, user: int, amount: int = 1) -> None:
         """Takes back what the user was given."""
         self.held -= amount
-        rest = self._by_user[user] - amount
+        rest = self.users[user] - amount
         if rest:
-            self._by_user[user] = rest
+            self.users[user] = rest
         else:
-            del self._by_user[user]
+            del self.users[user]
 
 
 class Hold:

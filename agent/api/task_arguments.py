@@ -22,7 +22,7 @@ from .arguments import Argument, bad_requirement, refuse
 # Limit of a requirement in bytes. It takes well under 1 ms to parse.
 REQUIREMENT_BYTES = 16 << 10
 # Limit of cached requirements. Programs repeat the same ones, and parsing takes longer than the query.
-_PARSED = 256
+_CACHE_ENTRIES = 256
 
 # When to explain a placement.
 NEVER, FAILURE, ALWAYS = "never", "failure", "always"
@@ -33,7 +33,7 @@ def is_explained(when: str, *, ok: bool) -> bool:
     return when == ALWAYS or (when == FAILURE and not ok)
 
 
-@functools.lru_cache(_PARSED)
+@functools.lru_cache(_CACHE_ENTRIES)
 def parse(requirement: str, selector: str = "") -> PlacementRequirement:
     """Parses a requirement, and a Kubernetes label selector that must hold too.
 
@@ -75,13 +75,13 @@ def _options(value: object, path: str) -> CallOptions:
 
 
 # Options that `find` refuses, because only `place` makes a random choice among nodes.
-_NOT_OF_A_FIND = ("seed", "pick")
-_FIND_FIELDS = {name: of for name, of in _options.schema["properties"].items() if name not in _NOT_OF_A_FIND}
+_PLACE_ONLY = ("seed", "pick")
+_FIND_FIELDS = {name: schema for name, schema in _options.schema["properties"].items() if name not in _PLACE_ONLY}
 
 
 @checked({**_options.schema, "properties": _FIND_FIELDS})
 def _find_options(value: object, path: str) -> Options:
-    for field in _NOT_OF_A_FIND:
+    for field in _PLACE_ONLY:
         if _fields(value).get(field) is not None:
             raise refuse(
                 f"{path}.{field}", "a query is always ordered by load", "omit this option, or use the call place"
@@ -99,13 +99,13 @@ FIND_OPTIONS = Argument("options", _find_options, default=NO_OPTIONS)
 EXPLAIN = Argument("explain", one_of(NEVER, FAILURE, ALWAYS), default=NEVER)
 
 
-def must_explain_one(*, is_of_task: bool, requirement: object, seeded: bool) -> None:
+def check_explain_arguments(*, has_task: bool, requirement: object, seeded: bool) -> None:
     """Raises BadArgument if both a task and a requirement are given, or a query with a seed."""
-    if is_of_task and requirement:
+    if has_task and requirement:
         raise refuse(
             "requirement", "a task and a separate requirement cannot be combined", "put the requirement into the task"
         )
-    if seeded and not is_of_task:
+    if seeded and not has_task:
         raise refuse("options.seed", "a query is always ordered by load", "omit this option, or explain a task")
 
 
@@ -114,12 +114,12 @@ def _fields(value: object) -> Mapping[str, Any]:
 
 
 _TASK_FIELDS = tuple(field.name for field in attrs.fields(Task) if field.name != "requirement")
-_written = functools.lru_cache(_PARSED)(PlacementRequirement.__str__)
+_requirement_text = functools.lru_cache(_CACHE_ENTRIES)(PlacementRequirement.__str__)
 
 
-def task_map(asked: Task) -> dict[str, Any]:
+def task_map(task: Task) -> dict[str, Any]:
     """Returns what a task needs, explicit or inferred, as plain values."""
-    fields = {name: value for name in _TASK_FIELDS if (value := getattr(asked, name))}
-    if asked.requirement is not None and not asked.requirement.is_empty():
-        fields["requirement"] = _written(asked.requirement)
+    fields = {name: value for name in _TASK_FIELDS if (value := getattr(task, name))}
+    if task.requirement is not None and not task.requirement.is_empty():
+        fields["requirement"] = _requirement_text(task.requirement)
     return fields

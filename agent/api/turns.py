@@ -33,7 +33,7 @@ class ByUser(Generic[T]):
     def put(self, uid: int, item: T) -> None:
         self._items.setdefault(uid, deque()).append(item)
 
-    def taken(self) -> Iterator[T]:
+    def drain(self) -> Iterator[T]:
         """Removes and yields the items, one from each user in turn."""
         while self._items:
             uid = next(iter(self._items))
@@ -59,11 +59,11 @@ class Turns:
             turn = trio.Event()
             self._waiting.put(uid, turn)
             await turn.wait()
-        begun = trio.current_time()
+        began = trio.current_time()
         try:
             return work()
         finally:
-            self._spent += trio.current_time() - begun
+            self._spent += trio.current_time() - began
             if self._spent >= SLICE_SECONDS:
                 self._wanted.set()
 
@@ -79,7 +79,7 @@ class Turns:
                 self._start_next()
 
     def _start_next(self) -> None:
-        for turn in self._waiting.taken():
+        for turn in self._waiting.drain():
             if turn.statistics().tasks_waiting:  # otherwise its client is gone
                 turn.set()
                 return

@@ -40,7 +40,8 @@ log: structlog.typing.FilteringBoundLogger = structlog.get_logger("shoal.agent")
 
 # Limit in seconds for a stop, which normally takes 2 to 5 s.
 _STOP_SECONDS = 10.0
-_LOOK_SECONDS = 1.0
+# Seconds between two checks whether the host program has ended.
+_POLL_SECONDS = 1.0
 _THREAD_NAME = "shoal-agent"
 
 
@@ -58,7 +59,7 @@ class ThreadedAgent(EmbeddedAgent):
         """Returns the changes from now on, to be polled: `with agent.changes() as changes: changes.poll(1.0)`."""
         self._must_run()
         convert, queue = self._converter(labels), self._new_queue(vitals=vitals)
-        self._in_loop(queue.__enter__)
+        self._in_loop(self._handle.watchers.add, queue)
         return PolledChanges(queue, convert, lambda: self._close(queue))
 
     def watch(  # pyright: ignore[reportIncompatibleMethodOverride]
@@ -69,11 +70,11 @@ class ThreadedAgent(EmbeddedAgent):
         keys, queue = label_keys(labels), self._new_queue(vitals=vitals)
         kind = self._in_loop(begin_watch, self._handle, queue, resume)
         with PolledChanges(queue, self._converter(keys), lambda: self._close(queue)) as changes:
-            change = self._mark(kind, resume) if kind == "resumed" else self._all_nodes(kind, labels=keys)
+            change = self._marker(kind, resume) if kind == "resumed" else self._all_nodes(kind, labels=keys)
             quiet_s = watch.BOOKMARK_SECONDS if bookmarks else None
             while True:
                 yield change
-                change = changes.poll(quiet_s) or self._mark("bookmark", change.token)
+                change = changes.poll(quiet_s) or self._marker("bookmark", change.token)
 
     def on_change(self, call: Callable[[Change], object], *, vitals: bool = False) -> Callable[[], None]:
         """Passes each change from now on to `call`, in the agent's thread. Returns a function that unsubscribes.
@@ -91,13 +92,13 @@ class ThreadedAgent(EmbeddedAgent):
 
     def joined(self, timeout: float = 60.0) -> None:  # pyright: ignore[reportIncompatibleMethodOverride]
         """Waits until the agent has joined a cluster. Raises DeadlinePassed after `timeout` seconds."""
-        self._waited(timeout, super().joined)
+        self._run_blocking(timeout, super().joined)
 
     def join(  # pyright: ignore[reportIncompatibleMethodOverride]
         self, addresses: AnyAddress | Iterable[AnyAddress], timeout: float = 60.0
     ) -> int:
         """Joins through these addresses. Returns how many answered within a few seconds."""
-        return self._waited(timeout, super().join, addresses)
+        return self._run_blocking(timeout, super().join, addresses)
 
     def wait(self, members: int, timeout: float = 60.0, *, requirement: object = "") -> int:  # pyright: ignore[reportIncompatibleMethodOverride]
         """Waits until this many nodes are alive and satisfy the requirement. Returns their number.
@@ -106,34 +107,34 @@ class ThreadedAgent(EmbeddedAgent):
             DeadlinePassed: there were fewer after `timeout` seconds.
         """
         awaited = super().wait
-        return self._waited(timeout, lambda: awaited(members, float("inf"), requirement=requirement))
+        return self._run_blocking(timeout, lambda: awaited(members, float("inf"), requirement=requirement))
 
     def claim(self, claim_id: str, *, node: AnyNode | None = None, **wanted: Any) -> Answer:  # pyright: ignore[reportIncompatibleMethodOverride]
-        return self._waited(CALL_SECONDS, lambda: ClaimCalls.claim(self, claim_id, node=node, **wanted))
+        return self._run_blocking(CALL_SECONDS, lambda: ClaimCalls.claim(self, claim_id, node=node, **wanted))
 
     def renew(self, claim_id: str, *, node: AnyNode | None = None, ttl_s: int | None = None) -> Answer:  # pyright: ignore[reportIncompatibleMethodOverride]
-        return self._waited(CALL_SECONDS, lambda: ClaimCalls.renew(self, claim_id, node=node, ttl_s=ttl_s))
+        return self._run_blocking(CALL_SECONDS, lambda: ClaimCalls.renew(self, claim_id, node=node, ttl_s=ttl_s))
 
     def release(self, claim_id: str, *, node: AnyNode | None = None) -> bool:  # pyright: ignore[reportIncompatibleMethodOverride]
-        return self._waited(CALL_SECONDS, lambda: ClaimCalls.release(self, claim_id, node=node))
+        return self._run_blocking(CALL_SECONDS, lambda: ClaimCalls.release(self, claim_id, node=node))
 
     def claims(self, node: AnyNode | None = None) -> list[Answer]:  # pyright: ignore[reportIncompatibleMethodOverride]
-        return self._waited(CALL_SECONDS, lambda: ClaimCalls.claims(self, node))
+        return self._run_blocking(CALL_SECONDS, lambda: ClaimCalls.claims(self, node))
 
     def place_claim(self, task: Any, claim_id: str, **more: Any) -> Answer:  # pyright: ignore[reportIncompatibleMethodOverride]
-        return self._waited(CALL_SECONDS, lambda: ClaimCalls.place_claim(self, task, claim_id, **more))
+        return self._run_blocking(CALL_SECONDS, lambda: ClaimCalls.place_claim(self, task, claim_id, **more))
 
     @contextlib.contextmanager
     def hold(  # pyright: ignore[reportIncompatibleMethodOverride]
         self, claim_id: str, *, node: AnyNode | None = None, **wanted: Any
     ) -> Generator[Answer]:
         """Claims for the duration of the block: renews the claim, and releases it at the end."""
-        sent = self._clock.current_time()
+        sent = self._handle.now()
         claim = self.claim(claim_id, node=node, **wanted)
         if claim["granted"] is not True:
             yield claim
             return
-        stop = self._in_loop(self._start, self._keep, claim_id, sent, claim, wanted)
+        stop = self._in_loop(self._start, self._keep_renewed, claim_id, sent, claim, wanted)
         try:
             yield claim
         finally:
@@ -154,23 +155,21 @@ class ThreadedAgent(EmbeddedAgent):
 
     def _close(self, queue: PolledQueue) -> None:
         queue.end()
-        if not self._agent.ending.is_set() and not self._is_child:
-            self._in_loop(queue.__exit__)
+        if self._is_running:
+            self._in_loop(self._handle.watchers.discard, queue)
 
     def _start_calling(self, call: Callable[[Change], object], vitals: bool) -> Callable[[], None]:  # noqa: FBT001 private
         subscription = self._handle.watchers.subscribe(vitals=vitals)
-        subscription.__enter__()  # at once, so that changes before the task's first turn are included
+        self._handle.watchers.add(subscription)  # at once, so that changes before the task's first turn are included
 
         async def run() -> None:
-            try:
+            with subscription:
                 while True:
                     change = self.change_of(await subscription.next_change())
                     try:
                         call(change)
                     except BaseException:  # anything that leaves this task would end the loop
                         log.exception("agent.callback_failed", change=change.kind)
-            finally:
-                subscription.__exit__()
 
         return self._start(run)
 
@@ -196,7 +195,7 @@ class AgentThread:
     def __init__(self, config: Config | None = None) -> None:
         self._config = config
         self._pid: int | None = None
-        self._begun = threading.Event()
+        self._started = threading.Event()
         self._agent: ThreadedAgent | None = None
         self._error: BaseException | None = None
         self._stop: Callable[[], None] | None = None
@@ -223,7 +222,7 @@ class AgentThread:
         # Stops the agent at the end of the program. Otherwise the interpreter would wait for its thread without end.
         threading.Thread(target=self._stop_with_program, name="shoal-agent-end", daemon=True).start()
         try:
-            self._begun.wait()
+            self._started.wait()
         except BaseException:
             self._ask_to_stop()
             raise
@@ -243,7 +242,7 @@ class AgentThread:
         self._thread.join(_STOP_SECONDS)
 
     def _ask_to_stop(self) -> None:
-        self._begun.wait(_STOP_SECONDS)
+        self._started.wait(_STOP_SECONDS)
         if self._stop is not None:
             self._stop()
 
@@ -253,24 +252,22 @@ class AgentThread:
         It checks every second, because it cannot wait for two threads at once.
         """
         while self._thread.is_alive() and threading.main_thread().is_alive():
-            threading.main_thread().join(_LOOK_SECONDS)
+            threading.main_thread().join(_POLL_SECONDS)
         while self._thread.is_alive() and any(map(_is_worker, threading.enumerate())):
-            self._thread.join(_LOOK_SECONDS)
+            self._thread.join(_POLL_SECONDS)
         self._ask_to_stop()
 
     def _run(self) -> None:
         try:
             trio.run(self._serve)
-        except ShoalError as error:
-            self._error = error
         except BaseException as error:
             self._error = error
-            if self._begun.is_set():
+            if self._started.is_set() and not isinstance(error, ShoalError):
                 log.exception("agent.crashed")
         finally:
             if self._agent is not None:
                 self._agent.end_queues()
-            self._begun.set()
+            self._started.set()
 
     async def _serve(self) -> None:
         token, scope = trio.lowlevel.current_trio_token(), trio.CancelScope()
@@ -283,7 +280,7 @@ class AgentThread:
         with scope:
             async with open_as(ThreadedAgent, self._config) as agent:
                 self._agent = agent
-                self._begun.set()
+                self._started.set()
                 await trio.sleep_forever()
 
 

@@ -48,7 +48,7 @@ def find_options(options: Mapping[str, Any] | Options | None, key: str | None) -
     return FIND_OPTIONS.parse(questions.plain(questions.with_choice(options, key=key)))
 
 
-def asked_options(
+def call_options(
     options: Mapping[str, Any] | Options | None, *, key: str | None = None, seed: int | None = None
 ) -> CallOptions:
     if isinstance(options, Options):

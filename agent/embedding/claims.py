@@ -33,31 +33,31 @@ class ClaimCalls(ABC):
     _handle: AgentHandle
 
     @abstractmethod
-    async def _awaited(self, call: str, args: dict[str, Any]) -> Answer:
+    async def _run_command(self, call: str, args: dict[str, Any]) -> Answer:
         """Returns the answer to a call that may ask other nodes."""
 
     async def claim(self, claim_id: str, *, node: AnyNode | None = None, **wanted: Any) -> Answer:
         """Reserves `memory_mb` and `gpus` of a node for `ttl_s` seconds. If `granted` is false, `reason` says why."""
-        return await self._awaited("claim", questions.claim(claim_id, node, wanted))
+        return await self._run_command("claim", questions.claim(claim_id, node, wanted))
 
     async def renew(self, claim_id: str, *, node: AnyNode | None = None, ttl_s: int | None = None) -> Answer:
         """Extends a claim. Raises Refused when it has ended."""
-        return await self._awaited("renew", questions.given(claim_id=claim_id, node=node, ttl_s=ttl_s))
+        return await self._run_command("renew", questions.given(claim_id=claim_id, node=node, ttl_s=ttl_s))
 
     async def release(self, claim_id: str, *, node: AnyNode | None = None) -> bool:
         """Ends a claim. Returns False when it had ended already."""
-        return (await self._awaited("release", questions.given(claim_id=claim_id, node=node)))["released"]
+        return (await self._run_command("release", questions.given(claim_id=claim_id, node=node)))["released"]
 
     async def claims(self, node: AnyNode | None = None) -> list[Answer]:
         """Returns the claims on a node, oldest first. The default is the agent's own node."""
-        return (await self._awaited("claims", questions.given(node=node)))["claims"]
+        return (await self._run_command("claims", questions.given(node=node)))["claims"]
 
     async def place_claim(self, task: Any, claim_id: str, **more: Any) -> Answer:
         """Chooses a node for the task and claims it: `ok`, `node`, `claim`, and the refusals in `denied`."""
-        return await self._awaited("place_claim", questions.place_claim(task, claim_id, **more))
+        return await self._run_command("place_claim", questions.place_claim(task, claim_id, **more))
 
     @trio.lowlevel.enable_ki_protection
-    async def _keep(self, claim_id: str, sent: float, claim: Answer, wanted: dict[str, Any]) -> None:
+    async def _keep_renewed(self, claim_id: str, sent: float, claim: Answer, wanted: dict[str, Any]) -> None:
         """Renews a claim until it is lost, which is reported as the change `claim-lost`."""
         asked = questions.claim(claim_id, claim, wanted)
         await renew_until_lost(self._handle, asked, sent, claim, lambda: ClaimCalls.renew(self, claim_id, node=claim))
@@ -72,7 +72,7 @@ class ClaimCalls(ABC):
             return
         try:
             async with trio.open_nursery() as nursery:
-                nursery.start_soon(self._keep, claim_id, sent, claim, wanted)
+                nursery.start_soon(self._keep_renewed, claim_id, sent, claim, wanted)
                 yield claim
                 nursery.cancel_scope.cancel()
         except BaseExceptionGroup as group:

@@ -10,12 +10,17 @@ machine's agent if one answers.
 """
 
 import contextlib
+import os
+import sys
+import threading
+import traceback
 from collections.abc import AsyncGenerator
 from importlib import import_module
-from typing import TypeVar
+from typing import NoReturn, TypeVar
 
 import trio
 
+from .. import forks
 from ..api.calls.table import MODULES
 from ..client.client import Client
 from ..client.protocol import field
@@ -25,7 +30,6 @@ from ..daemon.exception_groups import raise_from_nursery
 from ..daemon.logs import configure_unless_host_did
 from ..errors import AddressInUse, AgentStopped, BadConfiguration, SocketInUse, Unreachable
 from .embedded import EmbeddedAgent
-from .forked_loop import ExitOnLeave
 
 # Limit of attempts to find or start an agent. Another program may start its agent between our check and our start.
 _LOCAL_TRIES = 3
@@ -46,7 +50,7 @@ def open_agent(config: Config | None = None) -> contextlib.AbstractAsyncContextM
 
     A crash of the agent cancels the body and is raised instead. Exceptions of the body are raised unchanged. A
     cancelled block also leaves the cluster, which takes up to `daemon.LEAVE_SECONDS`. Ctrl-C is raised in the body,
-    never in the agent. A forked child ends when it leaves the block or awaits (see `forked_loop`).
+    never in the agent. A forked child ends when it leaves the block or awaits.
 
     Raises:
         AgentStopped: the agent was stopped from outside, for example by `shoal leave`; the body was cancelled.
@@ -59,10 +63,10 @@ def open_agent(config: Config | None = None) -> contextlib.AbstractAsyncContextM
 @trio.lowlevel.enable_ki_protection
 async def open_as(kind: type[Kind], config: Config | None) -> AsyncGenerator[Kind]:
     """Does the same as `open_agent`, for a subclass of `EmbeddedAgent`."""
-    chosen = _checked(config)
-    configure_unless_host_did(chosen.log.level, chosen.log.format)
+    config = _config_of(config)
+    configure_unless_host_did(config.log.level, config.log.format)
     _import_calls()
-    agent = Agent(chosen)
+    agent = Agent(config)
     embedded = kind(agent)
     scope, body = trio.CancelScope(), trio.CancelScope()
 
@@ -84,7 +88,7 @@ async def open_as(kind: type[Kind], config: Config | None) -> AsyncGenerator[Kin
             scope.shield = True  # from here on only `stop` ends the agent, so that it can leave the cluster
             nursery.start_soon(end_body)
             try:
-                with body, ExitOnLeave():
+                with body, _ExitOnLeave():
                     yield embedded
             finally:
                 agent.stop()
@@ -125,8 +129,8 @@ async def open_local_agent(config: Config | None = None) -> AsyncGenerator[Embed
     Raises:
         ShoalError: no agent answers, and none could be started; see `open_agent`.
     """
-    config = _checked(config)
-    for last in range(_LOCAL_TRIES):
+    config = _config_of(config)
+    for attempt in range(_LOCAL_TRIES):
         with Client(config.api.socket if config.names_socket else None) as client:
             if node_id := await trio.to_thread.run_sync(_answering_node, client):
                 yield _in_this_loop(node_id) or client
@@ -138,17 +142,17 @@ async def open_local_agent(config: Config | None = None) -> AsyncGenerator[Embed
                 yield agent
             return  # noqa: TRY300 - the body's errors are not ours to catch
         except (SocketInUse, AddressInUse):
-            if has_begun or last == _LOCAL_TRIES - 1:
+            if has_begun or attempt == _LOCAL_TRIES - 1:
                 raise
 
 
 def _import_calls() -> None:
     """Imports the lazily loaded modules now. Later, the host program may have no free descriptor, or be forking."""
-    for name in ("client.answers", "cluster.doctor", "daemon.examine", *(f"api.calls.{each}" for each in MODULES)):
+    for name in ("client.answers", "cluster.doctor", "daemon.examine", *(f"api.calls.{module}" for module in MODULES)):
         import_module(f"..{name}", __package__)
 
 
-def _checked(config: object) -> Config:
+def _config_of(config: object) -> Config:
     if config is not None and not isinstance(config, Config):
         raise BadConfiguration(f"expected a Config, got {type(config).__name__}", hint="use Config.of(settings)")
     return config or Config()
@@ -165,3 +169,48 @@ def _in_this_loop(node_id: str) -> EmbeddedAgent | None:
     """Returns the agent with this id if it runs in the current trio loop. Socket paths are not unique, but ids are."""
     here = trio.lowlevel.current_trio_token()
     return next((agent for agent, loop in _running.copy().items() if loop is here and agent.token[0] == node_id), None)
+
+
+class _ExitOnLeave:
+    """A context manager that ends a child which was forked inside the block, when it leaves the block or awaits.
+
+    A trio loop does not survive a fork. The child shares the parent's epoll set, so it would take the parent's events.
+    Its copy of the agent would also write the state directory and delete the socket. An `async with` block cannot be
+    left without the loop, so the child ends by `os._exit`, as the children of `multiprocessing` do.
+    """
+
+    def __enter__(self) -> None:
+        self._is_child = False
+        self._thread: int | None = threading.get_ident()
+        forks.call_in_child(self._in_child)
+
+    def __exit__(self, _kind: object, error: BaseException | None, _traceback: object) -> None:
+        self._thread = None
+        if self._is_child:
+            _exit(error or SystemExit())
+
+    def _in_child(self) -> None:
+        if self._thread == threading.get_ident():  # a fork in another thread does not copy the loop's thread
+            self._is_child = True
+            trio.lowlevel.add_instrument(_ExitOnAwait())
+
+
+class _ExitOnAwait(trio.abc.Instrument):
+    def after_task_step(self, task: trio.lowlevel.Task) -> None:
+        _exit(SystemExit(f"shoal: a forked child returned to its parent's trio loop in {task.name}; use os._exit"))
+
+
+def _exit(error: BaseException) -> NoReturn:
+    """Ends the process with the message and status that the interpreter has for this exception."""
+    status = 1
+    try:
+        if not isinstance(error, SystemExit):
+            traceback.print_exception(error)
+        elif isinstance(error.code, int | None):
+            status = error.code or 0
+        else:
+            sys.stderr.write(f"{error.code}\n")
+        sys.stdout.flush()
+        sys.stderr.flush()
+    finally:
+        os._exit(status)

@@ -7,7 +7,7 @@ import functools
 import math
 import os
 import threading
-from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Generator, Iterable, Mapping
+from collections.abc import AsyncIterator, Awaitable, Callable, Generator, Iterable, Mapping
 from typing import TYPE_CHECKING, Any, Self, TypeVar
 
 import trio
@@ -53,15 +53,14 @@ _AT_ONCE = frozenset(
 class EmbeddedAgent(ViewQueries, Queries, ClaimCalls):
     """An agent inside the host program.
 
-    Queries answer from memory. They, and methods that change the node, may be called in any thread. `changes`, `join`
-    and `joined` are only for the agent's thread. When the agent has begun to stop, and in a forked child, all of them
+    Queries answer from memory. They, and methods that change the node, may be called in any thread. `changes` and the
+    async methods are only for the agent's thread. When the agent has begun to stop, and in a forked child, all of them
     raise AgentClosed. Only `token` and `address` still work.
     """
 
     def __init__(self, agent: Agent) -> None:
         self._agent = agent
         self._handle = agent.handle
-        self._clock = trio.lowlevel.current_clock()
         self._loop = trio.lowlevel.current_trio_token()
         self._thread = threading.get_ident()
         self._caller = Caller(os.getuid(), frozenset(os.getgroups()), Level.ADMIN)
@@ -100,34 +99,38 @@ class EmbeddedAgent(ViewQueries, Queries, ClaimCalls):
             UsageError: the call waits, and this is the agent's thread; or it is a stream, or `leave`.
         """
         self._must_run()
-        found = self._agent.api.call(call)
-        if isinstance(found, Query):
-            return whole_answer(found.run(self._agent.api.request(found, questions.plain(args or {}), self._caller)))
-        if not isinstance(found, Command) or found.then is not None:
+        declared, given = self._agent.api.call(call), questions.plain(args or {})
+        if isinstance(declared, Query):
+            return whole_answer(declared.run(self._agent.api.request(declared, given, self._caller)))
+        if not isinstance(declared, Command) or declared.then is not None:
             raise UsageError(
                 f"call() does not support {call}, which has to wait for a stream or for the agent to stop",
                 hint="for a stream, use a context manager: changes, hold or published",
             )
-        given = questions.plain(args or {})
-        if call in _AT_ONCE and (found.reach is Reach.HERE or not self._is_other(given.get("node"))):
-            return self._in_loop(self._command, found, given)
+        if call in _AT_ONCE and (declared.reach is Reach.HERE or not self._is_other(given.get("node"))):
+            return self._in_loop(self._run_at_once, declared, given)
         if threading.get_ident() == self._thread:
             hint = "use a thread: await trio.to_thread.run_sync(...)"
             raise UsageError(f"this {call} has to wait, which would block the agent's event loop", hint=hint)
-        return self._waited(CALL_SECONDS if timeout is None else timeout, self._awaited, call, given)
+        return self._run_blocking(CALL_SECONDS if timeout is None else timeout, self._run_command, call, given)
 
     def _is_other(self, node: object) -> bool:
         return isinstance(node, str) and find_node(self._handle.view, node).node_id != self._handle.node_id
 
     @trio.lowlevel.enable_ki_protection
-    def _command(self, command: Command, args: Mapping[str, Any]) -> Answer:
-        return _at_once(self._agent.api.run_here(command, args, self._caller))
+    def _run_at_once(self, command: Command, args: Mapping[str, Any]) -> Answer:
+        """Runs a command that never waits, without a task."""
+        coroutine = self._agent.api.run_here(command, args, self._caller)
+        try:
+            coroutine.send(None)
+        except StopIteration as done:
+            return done.value
+        coroutine.close()
+        raise RuntimeError("a command that must not wait tried to wait")
 
-    def _held(self) -> Snapshot:
+    def _snapshot(self) -> Snapshot:
         self._must_run()
-        handle, now = self._handle, self._clock.current_time()
-        token = handle.watchers.token
-        return Snapshot(handle.view, now, token, lambda: handle.histories.state(now, handle.unix()))
+        return Snapshot.of(self._handle)
 
     def _next_seed(self) -> int:
         return self._handle.next_seed()
@@ -145,13 +148,13 @@ class EmbeddedAgent(ViewQueries, Queries, ClaimCalls):
         """
         given = questions.given(runtime=runtime, instance=instance, handle=handle, **more)
         self._must_run()
-        held = self._in_loop(publish_here, self._agent.api, given, self._caller)
+        publication = self._in_loop(publish_here, self._agent.api, given, self._caller)
         try:
             yield published_answer(self._handle)
         finally:
             # An ending agent withdraws all of its sections. In a forked child, the runtime belongs to the parent.
-            if not self._agent.ending.is_set() and not self._is_child:
-                self._in_loop(held.close)
+            if self._is_running:
+                self._in_loop(publication.close)
 
     def changes(self, *, labels: LabelSelection = True, vitals: bool = False) -> Changes:
         """Returns the changes from now on, in a limited queue: `with agent.changes() as changes`.
@@ -159,42 +162,40 @@ class EmbeddedAgent(ViewQueries, Queries, ClaimCalls):
         Raises:
             UsageError: this is not the thread of the agent's loop.
         """
-        self._must_run()
-        self._must_be_in_loop("changes")
+        self._must_run_in_this_thread("changes")
         return Changes(self._handle.watchers.subscribe(vitals=vitals), self._converter(labels), self._until_end)
 
     async def watch(
         self, *, labels: LabelSelection = True, vitals: bool = False, bookmarks: bool = False, resume: str = ""
     ) -> AsyncIterator[Change]:
         """Yields a `snapshot` with all nodes, then each change. See `Client.watch` and `changes`."""
-        self._must_run()
-        self._must_be_in_loop("watch")
+        self._must_run_in_this_thread("watch")
         keys, queue = label_keys(labels), self._handle.watchers.subscribe(vitals=vitals)
         with Changes(queue, self._converter(keys), self._until_end) as changes:
             kind = begin_watch(self._handle, queue, resume)
-            change = self._mark(kind, resume) if kind == "resumed" else self._all_nodes(kind, labels=keys)
+            change = self._marker(kind, resume) if kind == "resumed" else self._all_nodes(kind, labels=keys)
             while True:
                 yield change
                 with trio.move_on_after(watch.BOOKMARK_SECONDS if bookmarks else math.inf) as quiet:
                     change = await changes.next_change()
                 if quiet.cancelled_caught:
-                    change = self._mark("bookmark", change.token)
+                    change = self._marker("bookmark", change.token)
 
-    def _mark(self, kind: str, token: str) -> Change:
+    def _marker(self, kind: str, token: str) -> Change:
         return Change(kind, token=token, isolated=self._handle.view.isolated)
 
     def _converter(self, labels: LabelSelection) -> Callable[[NodeEvent | Missed], Change]:
         return functools.partial(self.change_of, labels=label_keys(labels))
 
     def _all_nodes(self, kind: str, *, labels: bool | tuple[str, ...]) -> Change:
-        token, view, now = self._handle.watchers.token, self._handle.view, self._clock.current_time()
+        token, view, now = self._handle.watchers.token, self._handle.view, self._handle.now()
         return Change(kind, nodes=node_values(view, now, view.here, labels=labels), token=token, isolated=view.isolated)
 
     def change_of(self, event: NodeEvent | Missed, *, labels: bool | tuple[str, ...] = True) -> Change:
         """Converts an event of the roster. `Missed` becomes a `resync` with all nodes."""
         if isinstance(event, Missed):
             return self._all_nodes("resync", labels=labels)
-        view, now = self._handle.view, self._clock.current_time()
+        view, now = self._handle.view, self._handle.now()
         node, other = (
             None if record is None else node_value(record, now, view.here, labels=labels)
             for record in (event.record, event.other)
@@ -204,9 +205,8 @@ class EmbeddedAgent(ViewQueries, Queries, ClaimCalls):
             event.kind, event.node_id, node, other, token=token, at=event.at, keys=event.keys, detail=event.detail
         )
 
-    async def _awaited(self, call: str, args: Mapping[str, Any]) -> Answer:
-        self._must_run()
-        self._must_be_in_loop(call)
+    async def _run_command(self, call: str, args: Mapping[str, Any]) -> Answer:
+        self._must_run_in_this_thread(call)
         command = self._agent.api.call(call)
         assert isinstance(command, Command)  # noqa: S101 - the call is declared as a command
         with self._until_end():
@@ -214,8 +214,7 @@ class EmbeddedAgent(ViewQueries, Queries, ClaimCalls):
 
     async def joined(self) -> None:
         """Waits until the agent has joined a cluster. Without seeds this may never happen."""
-        self._must_run()
-        self._must_be_in_loop("joined")
+        self._must_run_in_this_thread("joined")
         with self._until_end(), self._handle.watchers.subscribe(vitals=True) as changes:
             while not self._agent.parts.node.joined:
                 await changes.next_change()
@@ -227,7 +226,7 @@ class EmbeddedAgent(ViewQueries, Queries, ClaimCalls):
             BadArgument: an address is invalid.
             TryAgain: no address answered.
         """
-        return (await self._awaited("join", {"addresses": questions.address_texts(addresses)}))["answered"]
+        return (await self._run_command("join", {"addresses": questions.address_texts(addresses)}))["answered"]
 
     async def wait(self, members: int, timeout: float = 60.0, *, requirement: object = "") -> int:  # noqa: ASYNC109
         """Waits until this many nodes are alive and satisfy the requirement. Returns their number.
@@ -237,7 +236,7 @@ class EmbeddedAgent(ViewQueries, Queries, ClaimCalls):
         """
         asked = {"members": members, "requirement": questions.requirement_text(requirement)}
         with trio.move_on_after(questions.seconds(timeout, math.inf)):
-            return (await self._awaited("wait", asked))["alive"]
+            return (await self._run_command("wait", asked))["alive"]
         raise DeadlinePassed(f"timed out after {timeout:g} s")
 
     @contextlib.contextmanager
@@ -263,6 +262,10 @@ class EmbeddedAgent(ViewQueries, Queries, ClaimCalls):
         for scope in self._waits:
             scope.cancel()
 
+    @property
+    def _is_running(self) -> bool:
+        return not self._is_child and not self._agent.ending.is_set()
+
     def _must_run(self) -> None:
         if self._is_child:
             raise AgentClosed(
@@ -272,7 +275,8 @@ class EmbeddedAgent(ViewQueries, Queries, ClaimCalls):
         if self._agent.ending.is_set():
             raise AgentClosed(_ENDED)
 
-    def _must_be_in_loop(self, what: str) -> None:
+    def _must_run_in_this_thread(self, what: str) -> None:
+        self._must_run()
         if threading.get_ident() != self._thread:
             raise UsageError(
                 f"{what} must be called in the agent's thread", hint="from another thread, use trio.from_thread.run"
@@ -293,7 +297,7 @@ class EmbeddedAgent(ViewQueries, Queries, ClaimCalls):
         except trio.RunFinishedError as error:
             raise AgentClosed("this agent has ended") from error
 
-    def _waited(self, timeout: float, wait: Callable[..., Awaitable[Result]], *args: Any) -> Result:
+    def _run_blocking(self, timeout: float, wait: Callable[..., Awaitable[Result]], *args: Any) -> Result:
         """Runs `wait` in the agent's loop, and blocks the caller's thread until it ends.
 
         Raises:
@@ -331,14 +335,3 @@ def _must_be_outside_trio() -> None:
         "this call would block another trio loop that runs in this thread",
         hint="use a thread: await trio.to_thread.run_sync(...)",
     )
-
-
-def _at_once(coroutine: Any) -> Answer:
-    """Returns the answer of a command that never waits."""
-    running: Coroutine[Any, Any, Answer] = coroutine
-    try:
-        running.send(None)
-    except StopIteration as done:
-        return done.value
-    running.close()
-    raise RuntimeError("a command that must not wait tried to wait")

@@ -10,11 +10,9 @@ from typing import Any
 import attrs
 
 from ...capabilities.values.values import CapValue
-from ...placement.index.view import View, ages_of
-from ...placement.nodes.facts import NodeFacts
 from ...placement.nodes.node_record import NodeRecord
 from ..api.node_maps import LabelSelection
-from ..client.values import Node, Picture, Runtime, Vitals
+from ..client.values import Node, Runtime, Vitals
 
 _NO_LABELS: Mapping[str, CapValue] = MappingProxyType({})
 _vitals = attrgetter(*Vitals._fields)
@@ -37,9 +35,9 @@ class _NodeOfView(Node):
     Properties that are not overridden here read the record's attribute of the same name.
     """
 
-    __slots__ = ("_asked",)
+    __slots__ = ("_context",)
     _source: NodeRecord
-    _asked: _AnswerContext
+    _context: _AnswerContext
     # `node_values` sets both slots. A constructor in Python would double the time for each node.
     __init__: Any = object.__init__
 
@@ -49,7 +47,7 @@ class _NodeOfView(Node):
 
     @property
     def here(self) -> bool:
-        return self._source.node_id == self._asked.here
+        return self._source.node_id == self._context.here
 
     @property
     def schedulable(self) -> str:
@@ -66,16 +64,16 @@ class _NodeOfView(Node):
     def _age(self, at: float | None) -> float | None:
         if at is None:
             return None
-        return self._asked.now - at if self._asked.now > at else 0.0
+        return self._context.now - at if self._context.now > at else 0.0
 
     @property
     def vitals(self) -> Vitals | None:
-        vitals, kept = self._source.vitals, self._source.derived
-        return None if vitals is None else kept.get(Vitals) or kept.setdefault(Vitals, Vitals._make(_vitals(vitals)))
+        vitals, cache = self._source.vitals, self._source.derived
+        return None if vitals is None else cache.get(Vitals) or cache.setdefault(Vitals, Vitals._make(_vitals(vitals)))
 
     @property
     def labels(self) -> Mapping[str, CapValue]:
-        keys = self._asked.keys
+        keys = self._context.keys
         if not keys or self._source.capabilities is None:
             return _NO_LABELS
         labels = self._source.capabilities.labels
@@ -89,11 +87,11 @@ class _NodeOfView(Node):
 
     @property
     def fit_score(self) -> int | None:
-        return self._asked.fit_score
+        return self._context.fit_score
 
     @property
     def tier(self) -> str | None:
-        return None if self._asked.fit_score is None else self._source.tier(self._asked.now).name.lower()
+        return None if self._context.fit_score is None else self._source.tier(self._context.now).name.lower()
 
     @property
     def schedule_reason(self) -> str | None:
@@ -102,33 +100,21 @@ class _NodeOfView(Node):
     @property
     def schedule_deadline_s(self) -> int | None:
         deadline = self._source.schedule_note.deadline
-        return None if deadline is None else int(deadline - self._asked.now)
+        return None if deadline is None else int(deadline - self._context.now)
 
 
 def node_values(
     records: Iterable[NodeRecord], now: float, here: str, *, labels: LabelSelection = True, fit_score: int | None = None
 ) -> tuple[Node, ...]:
     """Converts records to the same nodes that the socket would return."""
-    asked = _AnswerContext(now, here, labels, fit_score)
+    context = _AnswerContext(now, here, labels, fit_score)
     nodes: list[Node] = []
     for record in records:
         node = _NodeOfView()
-        node._source, node._asked = record, asked  # noqa: SLF001 # pyright: ignore[reportPrivateUsage]
+        node._source, node._context = record, context  # noqa: SLF001 # pyright: ignore[reportPrivateUsage]
         nodes.append(node)
     return tuple(nodes)
 
 
 def node_value(record: NodeRecord, now: float, here: str, *, labels: LabelSelection = True) -> Node:
     return node_values((record,), now, here, labels=labels)[0]
-
-
-def chosen_value(node: NodeFacts, fit_score: int, now: float, here: str, *, labels: LabelSelection) -> Node:
-    """Converts a node of a placement, with its fit score and tier."""
-    assert node.record is not None  # noqa: S101 - the facts of a view are made of its records
-    return node_values((node.record,), now, here, labels=labels, fit_score=fit_score)[0]
-
-
-def picture_value(view: View, now: float, token: str, cut_off_s: float | None = None) -> Picture:
-    """Describes the view behind an answer (see `Picture`)."""
-    ages = ages_of(view, now)
-    return Picture(len(view), view.isolated, token, ages.youngest, ages.oldest, ages.stale, ages.unknown, cut_off_s)

@@ -15,6 +15,8 @@ from typing import TYPE_CHECKING, Any
 from ...placement.explain.explanation import DEFAULT_CAP
 from ...placement.explain.warnings import unknown_nodes
 from ...placement.find import find_suitable_nodes
+from ...placement.index.ages import ages_of
+from ...placement.nodes.facts import NodeFacts
 from ...placement.request.errors import OptionRefused
 from ...placement.request.options import NO_OPTIONS, Options
 from ...placement.request.policy import Policy
@@ -23,12 +25,12 @@ from ...placement.rules.select import Decision as Placed
 from ..api.answers import SEED_BITS
 from ..api.arguments import refuse
 from ..api.calls.snapshot import EXPLANATION_LIMIT, Snapshot, placement_options
-from ..api.node_maps import NODE, named
-from ..api.task_arguments import EXPLAIN, NEVER, TASK, CallOptions, is_explained, must_explain_one, task_map
+from ..api.node_maps import NODE, with_node_ids
+from ..api.task_arguments import EXPLAIN, NEVER, TASK, CallOptions, check_explain_arguments, is_explained, task_map
 from ..client import questions
 from ..client.values import Decision, Explanation, Found, Node, Picture
-from .arguments import asked_options, find_options, label_keys, policy_of, requirement_of
-from .node_values import chosen_value, node_values, picture_value
+from .arguments import call_options, find_options, label_keys, policy_of, requirement_of
+from .node_values import node_values
 
 if TYPE_CHECKING:
     from ..client.questions import AnyNode, LabelSelection
@@ -46,7 +48,7 @@ class ViewQueries(ABC):
     """
 
     @abstractmethod
-    def _held(self) -> Snapshot:
+    def _snapshot(self) -> Snapshot:
         """Returns a snapshot of the current view. Raises AgentClosed if the agent or replica was closed."""
 
     def _next_seed(self) -> int:
@@ -65,22 +67,22 @@ class ViewQueries(ABC):
         review: bool = False,
     ) -> Found:
         """See `Queries.find`."""
-        held = self._held()
-        view, now, wanted = held.view, held.now, requirement_of(requirement)
-        chosen = NO_OPTIONS if options is None and key is None else named(view, find_options(options, key))
+        snapshot = self._snapshot()
+        view, now, wanted = snapshot.view, snapshot.now, requirement_of(requirement)
+        chosen = NO_OPTIONS if options is None and key is None else with_node_ids(view, find_options(options, key))
         try:
             found = find_suitable_nodes(view, wanted, questions.plain(limit), now=now, options=chosen)
         except OptionRefused as error:
             raise refuse(error.field, f"expected {error.wanted}") from error
         keys = label_keys(labels)
-        warnings, reasons = held.advice(wanted, chosen, found, review=review, explain=explain)
+        warnings, reasons = snapshot.advice(wanted, chosen, found, review=review, explain=explain)
         return Found(
             nodes=node_values(found.nodes, now, view.here, labels=keys),
             matching=found.matching,
             fallback=found.fallback,
             warnings=warnings,
-            explanation=None if reasons is None else Explanation.of(reasons, _picture(held)),
-            _picture=lambda: _picture(held),
+            explanation=None if reasons is None else Explanation.of(reasons, _picture(snapshot)),
+            _picture=lambda: _picture(snapshot),
         )
 
     def find_suitable_nodes(
@@ -105,28 +107,30 @@ class ViewQueries(ABC):
         if claim is not False:
             asking: Any = super()  # calls `Queries`, the next base class of every agent and replica
             return asking.place(task, options, policy, key=key, seed=seed, explain=explain, labels=labels, claim=claim)
-        held, why = self._held(), EXPLAIN.parse(questions.plain(explain))
+        snapshot, when = self._snapshot(), EXPLAIN.parse(questions.plain(explain))
         asked, keys = _task(task), label_keys(labels)
-        placed = self._placed(held, asked, asked_options(options, key=key, seed=seed), policy_of(policy))
-        reasons = held.explain_decision(placed) if is_explained(why, ok=placed.ok) else None
+        placed = self._decide(snapshot, asked, call_options(options, key=key, seed=seed), policy_of(policy))
+        reasons = snapshot.explain_decision(placed) if is_explained(when, ok=placed.ok) else None
         other = placed.runner_up
 
-        def value(node: Any) -> Node:
-            return chosen_value(node, placed.ranking.scorer.score(node), held.now, held.view.here, labels=keys)
+        def value(node: NodeFacts) -> Node:
+            assert node.record is not None  # noqa: S101 - the facts of a view are made of its records
+            score = placed.ranking.scorer.score(node)
+            return node_values((node.record,), snapshot.now, snapshot.view.here, labels=keys, fit_score=score)[0]
 
         return Decision(
             ok=placed.ok,
             nodes=tuple(map(value, placed.chosen)),
             eligible=len(placed.ranking.candidates),
             seed=placed.seed,
-            picture=_picture(held),
+            picture=_picture(snapshot),
             fallback=placed.fallback,
             tool=placed.tool if placed.ok else None,
             decided_by=placed.decided_by if placed.ok else None,
             runner_up=None if other is None else value(other),
             task=MappingProxyType(task_map(asked)),
-            warnings=tuple(unknown_nodes(held.view, placed.situation.options)),
-            explanation=None if reasons is None else Explanation.of(reasons, _picture(held)),
+            warnings=tuple(unknown_nodes(snapshot.view, placed.situation.options)),
+            explanation=None if reasons is None else Explanation.of(reasons, _picture(snapshot)),
         )
 
     def explain(
@@ -139,24 +143,28 @@ class ViewQueries(ABC):
         limit: int | None = None,
     ) -> Explanation:
         """See `Queries.explain`."""
-        held, asked = self._held(), asked_options(options)
-        must_explain_one(is_of_task=task is not None, requirement=requirement, seeded=asked.seeded)
-        named_node = questions.given(node=node).get("node")
-        about = None if node is None else held.node_id(NODE.parse(named_node))
+        snapshot, asked = self._snapshot(), call_options(options)
+        check_explain_arguments(has_task=task is not None, requirement=requirement, seeded=asked.seeded)
+        node_id = None if node is None else snapshot.node_id(NODE.parse(questions.given(node=node)["node"]))
         cap = DEFAULT_CAP if limit is None else EXPLANATION_LIMIT.parse(questions.plain(limit))
         if task is None:
-            reasons = held.explain_find(requirement_of(requirement), named(held.view, asked.options), about, cap)
+            reasons = snapshot.explain_find(
+                requirement_of(requirement), with_node_ids(snapshot.view, asked.options), node_id, cap
+            )
         else:
-            reasons = held.explain_decision(self._placed(held, _task(task), asked, Policy.agent), about, cap)
-        return Explanation.of(reasons, _picture(held))
+            reasons = snapshot.explain_decision(self._decide(snapshot, _task(task), asked, Policy.agent), node_id, cap)
+        return Explanation.of(reasons, _picture(snapshot))
 
-    def _placed(self, held: Snapshot, task: Task, asked: CallOptions, policy: Policy) -> Placed:
-        return held.place(task, policy, placement_options(held.view, asked, self._next_seed))
+    def _decide(self, snapshot: Snapshot, task: Task, asked: CallOptions, policy: Policy) -> Placed:
+        return snapshot.place(task, policy, placement_options(snapshot.view, asked, self._next_seed))
 
 
 def _task(task: str | Mapping[str, Any] | Task) -> Task:
     return task if isinstance(task, Task) else TASK.parse(questions.plain(task))
 
 
-def _picture(held: Snapshot) -> Picture:
-    return picture_value(held.view, held.now, held.token, held.cut_off_s)
+def _picture(snapshot: Snapshot) -> Picture:
+    """Describes the view behind an answer."""
+    view, now, token, _, cut_off_s = snapshot
+    ages = ages_of(view, now)
+    return Picture(len(view), view.isolated, token, ages.youngest, ages.oldest, ages.stale, ages.unknown, cut_off_s)

@@ -46,42 +46,42 @@ class Replica(ViewQueries, Client):
     def __init__(self, socket_path: str | None = None, timeout: float = 10.0) -> None:
         self._state = ReplicaState()
         self._thread = threading.Thread()
-        self._begun: Future[None] = Future()
+        self._first_message: Future[None] = Future()
         super().__init__(socket_path, timeout)
 
     def _start(self) -> None:
         super()._start()
-        self._beginning = threading.Lock()
+        self._starting = threading.Lock()
 
-    def _held(self) -> Snapshot:
+    def _snapshot(self) -> Snapshot:
         self._must_be_open()
         if not self._thread.is_alive() or not self._state.token:
             self._begin()
-        return self._state.held()
+        return self._state.snapshot()
 
     def _begin(self) -> None:
         """Starts the replication thread if this process has none. Returns once a copy of the view exists."""
         self._of_this_process()
-        with self._beginning:
+        with self._starting:
             if not self._thread.is_alive():
                 self._state.cut_off()
-                self._begun = Future()
-                self._thread = threading.Thread(target=self._follow, args=(self._begun,), daemon=True)
+                self._first_message = Future()
+                self._thread = threading.Thread(target=self._follow, args=(self._first_message,), daemon=True)
                 self._thread.start()
                 if self._state.token:
-                    wait([self._begun], _CATCH_UP_SECONDS)
+                    wait([self._first_message], _CATCH_UP_SECONDS)
             if not self._state.token:
                 try:
-                    self._begun.result(self.timeout + GRACE_S)
+                    self._first_message.result(self.timeout + GRACE_S)
                 except TimeoutError as error:
                     raise silent(self.socket_path) from error
 
-    def _follow(self, begun: Future[None]) -> None:
+    def _follow(self, first_message: Future[None]) -> None:
         try:
             for message in self._followed("replicate", {}, self._state.token):
-                _apply_message(message, self._state, begun)
+                _apply_message(message, self._state, first_message)
         except ShoalError as error:
-            _ended(error, self._state, begun)
+            _apply_error(error, self._state, first_message)
 
 
 class AsyncReplica(AsyncClient):
@@ -94,54 +94,54 @@ class AsyncReplica(AsyncClient):
         super().__init__(socket_path, timeout)
         self._state = ReplicaState()
         self._task: asyncio.Task[None] | None = None
-        self._begun: asyncio.Future[None] | None = None
-        self._at: tuple[int, asyncio.AbstractEventLoop] | None = None
+        self._first_message: asyncio.Future[None] | None = None
+        self._home: tuple[int, asyncio.AbstractEventLoop] | None = None
 
     async def _ask(self, question: Question) -> Any:
         call, args, _ = question
         if call not in _IN_MEMORY:
             return await super()._ask(question)
         self._must_be_open()
-        begun = await self._following()
+        first_message = await self._start_following()
         if not self._state.token:
             async with within(self.timeout + GRACE_S, self.socket_path):
-                await asyncio.shield(begun)
+                await asyncio.shield(first_message)
         if call == "place":
             args.setdefault("task", None)  # a question omits None, which `place` must refuse
         return getattr(self._state, call)(**args)
 
-    async def _following(self) -> asyncio.Future[None]:
+    async def _start_following(self) -> asyncio.Future[None]:
         """Starts the replication task if this event loop has none. Returns a future for the task's first message."""
         home = (os.getpid(), asyncio.get_running_loop())
-        if self._begun is None or self._task is None or self._task.done() or self._at != home:
+        if self._first_message is None or self._task is None or self._task.done() or self._home != home:
             self._state.cut_off()
-            self._at, self._begun = home, home[1].create_future()
-            self._task = home[1].create_task(self._follow(self._begun))
+            self._home, self._first_message = home, home[1].create_future()
+            self._task = home[1].create_task(self._follow(self._first_message))
             if self._state.token:
-                await asyncio.wait([self._begun], timeout=_CATCH_UP_SECONDS)
-        return self._begun
+                await asyncio.wait([self._first_message], timeout=_CATCH_UP_SECONDS)
+        return self._first_message
 
-    async def _follow(self, begun: asyncio.Future[None]) -> None:
+    async def _follow(self, first_message: asyncio.Future[None]) -> None:
         try:
             async for message in self._followed("replicate", {}, self._state.token):
-                _apply_message(message, self._state, begun)
+                _apply_message(message, self._state, first_message)
         except ShoalError as error:
-            _ended(error, self._state, begun)
+            _apply_error(error, self._state, first_message)
 
 
 def _apply_message(
-    message: Mapping[str, Any] | None, state: ReplicaState, begun: Future[None] | asyncio.Future[None]
+    message: Mapping[str, Any] | None, state: ReplicaState, first_message: Future[None] | asyncio.Future[None]
 ) -> None:
     if message is None:
         state.cut_off()
     else:
         state.take(message)
-    if not begun.done():
-        begun.set_result(None)
+    if not first_message.done():
+        first_message.set_result(None)
 
 
-def _ended(error: ShoalError, state: ReplicaState, begun: Future[None] | asyncio.Future[None]) -> None:
+def _apply_error(error: ShoalError, state: ReplicaState, first_message: Future[None] | asyncio.Future[None]) -> None:
     """Marks the copy as cut off, and passes the error to a waiting first query. The next query restarts replication."""
     state.cut_off()
-    if not begun.done():
-        begun.set_exception(error)
+    if not first_message.done():
+        first_message.set_exception(error)

@@ -56,7 +56,7 @@ class ReplicaState(ViewQueries):
             BadFrame: this is not a message of the stream.
         """
         try:
-            copy = self._after(message)
+            copy = self._next_copy(message)
         except (KeyError, TypeError, ValueError, AttributeError, PlacementError) as error:
             raise BadFrame(
                 f"this client cannot read the agent's view: {type(error).__name__} {error}",
@@ -64,7 +64,7 @@ class ReplicaState(ViewQueries):
             ) from error
         self._copy, self._received_at, self._is_connected = copy, self._clock(), True
 
-    def _after(self, message: Mapping[str, Any]) -> _Copy:
+    def _next_copy(self, message: Mapping[str, Any]) -> _Copy:
         ahead, before = message["now"] - self._clock(), self._copy
         if message["event"] == "snapshot" or before is None:
             view, state = View.of([record_of(row, None) for row in message["nodes"]]), NO_STATE
@@ -90,15 +90,15 @@ class ReplicaState(ViewQueries):
         """Marks the copy as disconnected. Answers have `picture.cut_off_s` set until the next message arrives."""
         self._is_connected = False
 
-    def held(self) -> Snapshot:
+    def snapshot(self) -> Snapshot:
         """Returns the current copy; empty before the first message."""
         copy, now = self._copy or _NOTHING, self._clock()
         silent = max(0.0, now - self._received_at)
         is_following = self._is_connected and silent < SILENT_SECONDS
         return Snapshot(copy.view, now + copy.ahead, copy.token, lambda: copy.state, None if is_following else silent)
 
-    def _held(self) -> Snapshot:
-        return self.held()
+    def _snapshot(self) -> Snapshot:
+        return self.snapshot()
 
 
 _NOTHING = _Copy(view=View.of(()), state=NO_STATE, token="", ahead=0.0)

@@ -15,7 +15,7 @@ import time
 import tracemalloc
 
 import attrs
-from shoal.agent.api.answers import uncollected
+from shoal.agent.api.answers import without_gc
 from shoal.capabilities import NodeCapabilities
 from shoal.capabilities.requirement.requirement import PlacementRequirement
 from shoal.capabilities.values.devices import DeviceGroup
@@ -129,9 +129,9 @@ def build_figures(records):
     start = time.thread_time()
     view = View.of(records)
     built = time.thread_time()
-    uncollected(lambda: place(view, Task(), now=NOW))
+    without_gc(lambda: place(view, Task(), now=NOW))
     placed = time.thread_time()
-    uncollected(lambda: explain_placement(view, Task(), now=NOW))
+    without_gc(lambda: explain_placement(view, Task(), now=NOW))
     explained = time.thread_time()
     del view
     tracemalloc.start()
@@ -209,7 +209,7 @@ def place_figures(chance, view, records):
             lambda one=one: select_best_node(facts, Situation(one, now=NOW)) for one in tasks[:5]
         ),
         "explain_us": microseconds(
-            lambda one=one: uncollected(lambda: explain_placement(view, one, now=NOW)) for one in tasks[:5]
+            lambda one=one: without_gc(lambda: explain_placement(view, one, now=NOW)) for one in tasks[:5]
         ),
     }
 

@@ -61,7 +61,7 @@ def change(replica, chance, count, *, labels=False):
 def after_changes(replica, queries):
     """Measures the first query of a view, which has no kept answers."""
     changed = functools.partial(change, replica, random.Random(1))
-    nodes = len(replica._held().view)
+    nodes = len(replica._snapshot().view)
     cases = {
         "replica_no_kept_answer_us": (queries, lambda: changed(0)),
         "replica_new_vitals_of_one_us": (queries, lambda: changed(1)),

@@ -44,13 +44,10 @@ _ID_BYTES = 128
 _WORD = re.compile(r"[A-Za-z0-9][A-Za-z0-9._/@:+-]*")
 _NOTE_BYTES = 256
 # Limit of the reservation in the vitals (24 bits).
-_MOST_MB = (1 << 24) - 2
-_MOST_GPUS = 1024
+_MAX_MB = (1 << 24) - 2
+_MAX_GPUS = 1024
 _UUID_BYTES = 128
-_OF_A_CLAIM = (
-    *("claim_id", "fence", "memory_mb", "gpus", "gpu_uuids"),
-    *("expires_s", "state", "holder", "uid", "note"),
-)
+_CLAIM_FIELDS = ("claim_id", "fence", "memory_mb", "gpus", "gpu_uuids", "expires_s", "state", "holder", "uid", "note")
 # Limit in seconds to withdraw a forwarded claim. The caller waits for the withdrawal even if it has cancelled.
 WITHDRAW_SECONDS = 1.0
 
@@ -63,7 +60,7 @@ def _new_id(value: object, path: str) -> str:
     return value
 
 
-_GPU_NUMBER = integer(0, _MOST_GPUS)
+_GPU_NUMBER = integer(0, _MAX_GPUS)
 _GPU_LIST = list_of(either(_GPU_NUMBER, text(_UUID_BYTES), int), most=64)
 
 CLAIM_ID = Argument("claim_id", _new_id)
@@ -74,7 +71,7 @@ TTL = Argument("ttl_s", integer(1, int(LONGEST_TTL_SECONDS)), default=60)
 HOLD = Argument("hold", flag, default=False)
 NOTE = Argument("note", text(_NOTE_BYTES, empty=True), default="")
 _GENERATION = Argument("generation", integer(1, (1 << 63) - 1), default=None)
-_MEMORY = Argument("memory_mb", amount(_MOST_MB), default=0)
+_MEMORY = Argument("memory_mb", amount(_MAX_MB), default=0)
 _ATTEMPT = Argument("attempt", text(ATTEMPT_LENGTH), default=None)
 _AFTER = Argument("after", integer(0, (1 << 63) - 1), default=0)
 
@@ -127,7 +124,7 @@ async def claim(request: Request) -> Answer:
         return _denied(agent, node, "the node was restarted: its generation has changed")
     task = Task(requirement=requirement, memory_request_mb=asked.memory_mb)
     try:
-        granted = await agent.claims.claim(asked, agent.gpus, lambda reserved: _against(agent, task, reserved))
+        granted = await agent.claims.claim(asked, agent.gpus, lambda reserved: _reason_to_deny(agent, task, reserved))
     except Denied as why:
         return _denied(agent, node, str(why))
     return {"granted": True, "reason": None, "vitals": None, **_claim_map(agent, node, granted)}
@@ -256,7 +253,7 @@ def _check_owner(request: Request, held: Claim | None) -> None:
     is_root = held is not None and held.holder == here and caller.uid == 0
     if held is None or caller.level is Level.ADMIN or is_root or _is_owner(request, held):
         return
-    maker, claimed = _name(request.agent, held.holder), _name(request.agent, request.agent.node_id)
+    maker, claimed = _node_name(request.agent, held.holder), _node_name(request.agent, request.agent.node_id)
     can_sudo = request.agent.keys is not None or not caller.node or held.holder == here
     hint = "use sudo" if can_sudo else "use sudo on " + " or ".join(dict.fromkeys((claimed, maker)))
     raise NoPermission(f"the claim {held.claim_id!r} was made on {maker} by the user {held.uid}", hint=hint)
@@ -267,12 +264,12 @@ def _is_owner(request: Request, held: Claim) -> bool:
     return (held.holder, held.uid) == (caller.node or request.agent.node_id, caller.uid)
 
 
-def _name(agent: AgentHandle, node_id: str) -> str:
+def _node_name(agent: AgentHandle, node_id: str) -> str:
     node = agent.view.get(node_id)
     return node_id if node is None else node.name
 
 
-def _against(agent: AgentHandle, task: Task, reserved_mb: int) -> str:
+def _reason_to_deny(agent: AgentHandle, task: Task, reserved_mb: int) -> str:
     """Returns why this node cannot take the task now, by the rules of placement; "" if it can."""
     here = agent.view.get(agent.node_id)
     if here is None:
@@ -288,12 +285,12 @@ def _against(agent: AgentHandle, task: Task, reserved_mb: int) -> str:
 def _denied(agent: AgentHandle, node: NodeRecord, why: str) -> Answer:
     fresh = agent.view.get(node.node_id) or node
     vitals = node_to_map(fresh, labels=False, now=agent.now(), here=agent.node_id)["vitals"]
-    return {"granted": False, "reason": why, "vitals": vitals, **_where(node), **dict.fromkeys(_OF_A_CLAIM)}
+    return {"granted": False, "reason": why, "vitals": vitals, **_node_fields(node), **dict.fromkeys(_CLAIM_FIELDS)}
 
 
 def _claim_map(agent: AgentHandle, node: NodeRecord, held: Claim) -> dict[str, Any]:
     return {
-        **_where(node),
+        **_node_fields(node),
         "claim_id": held.claim_id,
         "fence": held.fence,
         "memory_mb": held.memory_mb,
@@ -307,5 +304,5 @@ def _claim_map(agent: AgentHandle, node: NodeRecord, held: Claim) -> dict[str, A
     }
 
 
-def _where(node: NodeRecord) -> dict[str, Any]:
+def _node_fields(node: NodeRecord) -> dict[str, Any]:
     return {"node_id": node.node_id, "name": node.name, "addr": node.addr, "generation": node.generation}

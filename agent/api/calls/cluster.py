@@ -19,7 +19,7 @@ from ..node_maps import NODE, find_node
 from ..registry import Answer, Request, command
 
 # Limit of addresses in one call. A few are enough, because gossip brings the others.
-_ADDRESSES_MOST = 64
+_MAX_ADDRESSES = 64
 # Limit in seconds for finding the names that do not resolve, after a failed join. The join has just looked them up.
 _LOOK_UP_SECONDS = 1.0
 
@@ -32,17 +32,17 @@ def _address(value: object, path: str) -> Address:
         raise refuse(path, str(error)) from None
 
 
-@command(Argument("addresses", list_of(_address, most=_ADDRESSES_MOST, least=1)))
+@command(Argument("addresses", list_of(_address, most=_MAX_ADDRESSES, least=1)))
 async def join(request: Request) -> Answer:
     """Joins the cluster of the agents at these gossip `addresses`. Fails with `try-again` if none answers."""
     addresses = request.arguments["addresses"]
     answered = await request.agent.join(addresses)
     if not answered:
-        raise await _silence(addresses)
+        raise await _no_answer_error(addresses)
     return {"asked": len(addresses), "answered": answered}
 
 
-async def _silence(addresses: Sequence[Address]) -> TryAgain:
+async def _no_answer_error(addresses: Sequence[Address]) -> TryAgain:
     """Returns the error when nobody answered, with the names that do not resolve."""
     one = len(addresses) == 1
     message = f"{address_text(addresses[0])} did not answer" if one else f"none of {len(addresses)} addresses answered"

@@ -114,7 +114,7 @@ async def _cancel_with_process(request: Request, scope: trio.CancelScope) -> Non
 async def process_ended(request: Request) -> None:
     """Returns when the process that connected has ended. Waits for ever if that process cannot be watched."""
     pidfd_open, watched = getattr(os, "pidfd_open", None), request.api.pidfds
-    if pidfd_open is not None and len(watched) < request.api.most_pidfds:
+    if pidfd_open is not None and len(watched) < request.api.max_pidfds:
         # Linux before 5.3 and some sandboxes refuse the call. So does the pid 0 of a client outside our pid namespace.
         with contextlib.suppress(OSError):
             with contextlib.suppress(ProcessLookupError):
@@ -147,7 +147,7 @@ async def renew_until_lost(
     """
     ttl, node = float(asked.get("ttl_s", TTL.default)), granted["node_id"]
     ends = _lease_end(sent, min(HOLD_SECONDS, ttl) if asked.get("hold") else ttl, granted)
-    reason = await _kept(ends, ttl, renew_once)
+    reason = await _renew_repeatedly(ends, ttl, renew_once)
     if node == agent.node_id:
         agent.claims.report_lost(asked["claim_id"], granted["fence"])
     else:
@@ -165,7 +165,7 @@ def _lease_end(sent: float, ttl: float, answer: Answer) -> float:
     return min(sent + ttl, trio.current_time() + answer["expires_s"])
 
 
-async def _kept(ends: float, ttl: float, renew_once: Callable[[], Awaitable[Answer]]) -> str:
+async def _renew_repeatedly(ends: float, ttl: float, renew_once: Callable[[], Awaitable[Answer]]) -> str:
     """Renews a claim until it is lost, and returns the reason. Retries after TryAgain while the lease has time left."""
     with trio.move_on_at(ends) as lease:
         while True:

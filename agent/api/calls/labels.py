@@ -16,14 +16,14 @@ from ..caller import Level
 from ..registry import Answer, Request, command, query, require
 
 # Limit of labels in one call. The record also has a limit in bytes.
-_LABELS_MOST = 256
+_MAX_LABELS = 256
 
 
 # Check for the key of a new label. `_KEY` is looser, so that a label whose key was later reserved can be removed.
 _NEW_KEY = Check(check_label_key, {"type": "string", "minLength": 1})
 _KEY = Check(check_key, {"type": "string", "minLength": 1})
 _VALUE = Check(check_value, {"type": ["string", "integer", "boolean"]})
-_PLAIN_LABELS = map_of(_NEW_KEY, _VALUE, most=_LABELS_MOST, least=1)
+_PLAIN_LABELS = map_of(_NEW_KEY, _VALUE, most=_MAX_LABELS, least=1)
 
 
 @checked(_PLAIN_LABELS.schema)
@@ -109,7 +109,7 @@ async def labels_set(request: Request) -> Answer:
     return {"labels": dict(request.agent.operator_labels)}
 
 
-@command(Argument("keys", list_of(_KEY, most=_LABELS_MOST, least=1)), level=Level.WRITE)
+@command(Argument("keys", list_of(_KEY, most=_MAX_LABELS, least=1)), level=Level.WRITE)
 async def labels_unset(request: Request) -> Answer:
     """Removes labels that `labels_set` has put on this node.
 

@@ -22,16 +22,16 @@ from ..node_maps import (
     OPTIONAL_NODE,
     NodeMaps,
     by_name,
+    detailed_node_map,
     find_node,
     view_map,
-    whole_row,
 )
 from ..registry import PROTOCOL, Request, command, greeting, query
 from ..task_arguments import REQUIREMENT, parse
 from .labels import sources_map
 
 # Limit of nodes that one call can name.
-_NAMED_MOST = 1024
+_MAX_NAMED = 1024
 
 _STATES = tuple(state.value for state in NodeState)
 
@@ -68,7 +68,7 @@ def status(request: Request) -> Answer:
     LABELS,
     Argument("states", list_of(one_of(*_STATES), most=len(_STATES)), default=()),
     REQUIREMENT,
-    Argument("nodes", list_of(NODE.check, most=_NAMED_MOST), default=()),
+    Argument("nodes", list_of(NODE.check, most=_MAX_NAMED), default=()),
 )
 def members(request: Request) -> Pages | Later:
     """Lists the nodes of the cluster, sorted by name.
@@ -106,7 +106,7 @@ def show(request: Request) -> Answer:
     token, view, now = request.agent.watchers.token, request.agent.view, request.agent.now()
     wanted = request.arguments["node"]
     record = find_node(view, request.agent.node_id if wanted is None else wanted)
-    row = whole_row(record, now=now, here=view.here)
+    row = detailed_node_map(record, now=now, here=view.here)
     sources = sources_map(request.agent.label_sources(record.node_id))
     warnings = list(request.agent.warnings) if row["here"] else None
     return {"node": {**row, "label_sources": sources, "warnings": warnings}, "view": view_map(view, now, token)}

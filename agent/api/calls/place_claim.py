@@ -21,7 +21,6 @@ from ....placement.index.view import View
 from ....placement.nodes.node_record import NodeRecord
 from ....placement.request.options import MAX_NAMED, Options, Pick
 from ....placement.request.task import Task
-from ....placement.rules.select import Decision
 from ...errors import ShoalError
 from ..arguments import refuse
 from ..caller import Level
@@ -51,11 +50,11 @@ CALL_SECONDS = 9.0
 # takes one write to disk.
 _NODE_SECONDS = 3.0
 # Limit of remembered grants, about 1 MiB. Repeating a call after its grant was evicted may claim a second node.
-_MOST_PLACED = 4096
+_MAX_GRANTS = 4096
 # MiB added to `min_free_ram_mb` to size the claim of a task that has no memory request.
-_BESIDE_FLOOR_MB = 1024
+_MARGIN_MB = 1024
 # Fields of the answer that are None without a granted claim.
-_OF_THE_CHOSEN = ("node", "claim", "fit_score", "is_local", "tool", "runner_up", "decided_by")
+_GRANT_FIELDS = ("node", "claim", "fit_score", "is_local", "tool", "runner_up", "decided_by")
 
 
 @command(TASK, CLAIM_ID, GPUS, TTL, HOLD, NOTE, OPTIONS, POLICY, EXPLAIN, NO_LABELS, level=Level.WRITE)
@@ -66,21 +65,23 @@ async def place_claim(request: Request) -> Answer:
     its reason. If no node grants the claim, `ok` is false and `claim` is null.
     """
     check_ttl(request, None)
-    until = trio.current_time() + CALL_SECONDS - WITHDRAW_SECONDS
-    placed, key = request.api.placed, (request.caller.uid, request.arguments["claim_id"])
+    deadline = trio.current_time() + CALL_SECONDS - WITHDRAW_SECONDS
+    grants, key = request.api.grants, (request.caller.uid, request.arguments["claim_id"])
     async with request.api.placing.setdefault(key, trio.Lock()):
-        answer = await _repeated(request, until, *placed[key]) if key in placed else None
+        answer = await _answer_repeat(request, deadline, *grants[key]) if key in grants else None
         if answer is None:
-            placed.pop(key, None)
-            answer = await _choose_and_claim(request, until)
+            grants.pop(key, None)
+            answer = await _choose_and_claim(request, deadline)
         if answer["ok"]:
-            placed[key] = answer["node"]["node_id"], answer["fit_score"], answer["tool"]
-            if len(placed) > _MOST_PLACED:
-                del placed[next(iter(placed))]
+            grants[key] = answer["node"]["node_id"], answer["fit_score"], answer["tool"]
+            if len(grants) > _MAX_GRANTS:
+                del grants[next(iter(grants))]
         return answer
 
 
-async def _repeated(request: Request, until: float, node_id: str, fit_score: int, tool: str | None) -> Answer | None:
+async def _answer_repeat(
+    request: Request, deadline: float, node_id: str, fit_score: int, tool: str | None
+) -> Answer | None:
     """Answers with the node that granted this claim id before. Returns None if the claim or the node is gone.
 
     A new placement might reject that node, because the claim itself may have filled it. The node's claims are listed
@@ -90,57 +91,56 @@ async def _repeated(request: Request, until: float, node_id: str, fit_score: int
     record = request.agent.view.get(node_id)
     if record is None or record.state.is_gone:
         return None
-    outcome = await _call(request, claims, {"node": node_id}, until)
+    outcome = await _call(request, claims, {"node": node_id}, deadline)
     ours = request.arguments["claim_id"], request.agent.node_id, request.caller.uid
     has_answered = "claims" in outcome
     if has_answered and all((row["claim_id"], row["holder"], row["uid"]) != ours for row in outcome["claims"]):
         return None
     placement = Placement.of(request, _options(request))
     when = NEVER if request.arguments["explain"] == NEVER else ALWAYS
-    _, answer = await trio.to_thread.run_sync(_decide, placement, when)
+    answer = await _decide(placement, when)
     row = placement.row(record, fit_score)
     if has_answered:
-        outcome = await _ask(request, placement.task, node_id, until)
+        outcome = await _ask(request, placement.task, node_id, deadline)
     if outcome.get("granted") is not True:
-        return _refused(answer, [{**row, "reason": outcome["reason"]}])
+        return _without_grant(answer, [{**row, "reason": outcome["reason"]}])
     chosen = {"node": row, "nodes": [row], "fit_score": fit_score, "is_local": row["is_local"], "tool": tool}
-    return {**_refused(answer, []), **chosen, "ok": True, "claim": outcome, "fallback": None, "explanation": None}
+    return {**_without_grant(answer, []), **chosen, "ok": True, "claim": outcome, "fallback": None, "explanation": None}
 
 
-async def _choose_and_claim(request: Request, until: float) -> Answer:
+async def _choose_and_claim(request: Request, deadline: float) -> Answer:
     task, when, gpus = (request.arguments[name] for name in ("task", "explain", "gpus"))
     count = gpus if isinstance(gpus, int) else len(set(gpus))
     options = _options(request)
     denied: list[dict[str, Any]] = []
-    full = _without_gpus(request.agent.view, count)
+    full = _nodes_short_of_gpus(request.agent.view, count)
 
-    async def decide(avoid: tuple[str, ...], when: str) -> tuple[Decision, Answer]:
-        """Places the task on the current view. Uses a thread, because a large cluster takes milliseconds."""
+    async def decide(avoid: tuple[str, ...], when: str) -> Answer:
         placement = Placement.of(request, attrs.evolve(options, avoid=(*options.avoid, *avoid)))
-        return await trio.to_thread.run_sync(_decide, placement._replace(task=_with_gpus(task, count)), when)
+        return await _decide(placement._replace(task=_with_gpus(task, count)), when)
 
     while True:
-        decision, answer = await decide((*full, *(row["node_id"] for row in denied)), when)
-        if not decision.ok and full:
+        answer = await decide((*full, *(row["node_id"] for row in denied)), when)
+        if not answer["ok"] and full:
             full = ()  # also try the nodes that look full: a GPU may have been released since
             continue
-        if not decision.ok or len(denied) >= _TRIES or trio.current_time() >= until:
+        if not answer["ok"] or len(denied) >= _TRIES or trio.current_time() >= deadline:
             break
         node = answer["nodes"][0]
-        outcome = await _ask(request, task, node["node_id"], until)
+        outcome = await _ask(request, task, node["node_id"], deadline)
         if outcome.get("granted") is True:
             return {**answer, "node": node, "claim": outcome, "denied": denied}
         denied.append({**node, "reason": outcome["reason"]})
     if denied and when != NEVER:
-        answer["explanation"] = (await decide((), ALWAYS))[1]["explanation"]
-    return _refused(answer, denied)
+        answer["explanation"] = (await decide((), ALWAYS))["explanation"]
+    return _without_grant(answer, denied)
 
 
-def _refused(answer: Answer, denied: list[dict[str, Any]]) -> Answer:
+def _without_grant(answer: Answer, denied: list[dict[str, Any]]) -> Answer:
     """Returns the answer without a chosen node."""
     if denied and answer["explanation"]:
-        answer = {**answer, "explanation": _as_refused(answer["explanation"], denied)}
-    return {**answer, **dict.fromkeys(_OF_THE_CHOSEN), "ok": False, "nodes": [], "denied": denied}
+        answer = {**answer, "explanation": _explain_refusals(answer["explanation"], denied)}
+    return {**answer, **dict.fromkeys(_GRANT_FIELDS), "ok": False, "nodes": [], "denied": denied}
 
 
 def _with_gpus(task: Task, count: int) -> Task:
@@ -153,13 +153,13 @@ def _with_gpus(task: Task, count: int) -> Task:
     return task
 
 
-def _as_refused(explanation: Answer, denied: list[dict[str, Any]]) -> Answer:
+def _explain_refusals(explanation: Answer, denied: list[dict[str, Any]]) -> Answer:
     """Returns the explanation for nodes that fit by the view, but refused."""
     lines = [{"kind": "node:denied", "text": f"{row['name']}: {row['reason']}"} for row in denied]
     return {**explanation, "verdict": Verdict.BUSY.value, "chosen": [], "lines": lines}
 
 
-def _without_gpus(view: View, count: int) -> tuple[str, ...]:
+def _nodes_short_of_gpus(view: View, count: int) -> tuple[str, ...]:
     """Returns the nodes on which other claims leave too few free GPUs. They are asked last."""
     if not count:
         return ()
@@ -181,30 +181,32 @@ def _options(request: Request) -> Options:
     return attrs.evolve(placement_options(request.agent.view, asked, request.agent.next_seed), pick=pick)
 
 
-def _decide(placement: Placement, when: str) -> tuple[Decision, Answer]:
-    """Returns the decision and its answer map. The map is built before claiming, so a grant is returned at once."""
-    decision = placement.decide()
-    return decision, placement.explained(decision, when)
+async def _decide(placement: Placement, when: str) -> Answer:
+    """Returns the answer of `place`. Uses a thread, because a large cluster takes milliseconds.
+
+    The answer is built before claiming, so that a grant is returned at once.
+    """
+    return await trio.to_thread.run_sync(lambda: placement.answer(placement.decide(), when))
 
 
-async def _ask(request: Request, task: Task, node_id: str, until: float) -> Answer:
+async def _ask(request: Request, task: Task, node_id: str, deadline: float) -> Answer:
     """Asks a node for the claim of the task."""
     node = request.agent.view.get(node_id)
     arguments = {
         **{name: request.arguments[name] for name in ("claim_id", "gpus", "ttl_s", "hold", "note")},
         "node": node_id,
-        "memory_mb": task.memory_request_mb or (task.min_free_ram_mb + _BESIDE_FLOOR_MB),
+        "memory_mb": task.memory_request_mb or (task.min_free_ram_mb + _MARGIN_MB),
         "requirement": "" if task.requirement is None else str(task.requirement),
     }
     if node is not None:
         arguments["generation"] = node.generation
-    return await _call(request, claim, arguments, until)
+    return await _call(request, claim, arguments, deadline)
 
 
-async def _call(request: Request, call: Command, arguments: dict[str, Any], until: float) -> Answer:
+async def _call(request: Request, call: Command, arguments: dict[str, Any], deadline: float) -> Answer:
     """Returns the answer of a node's agent. An error, or no answer in time, counts as a refusal."""
     step = request.api.request(call, arguments, request.caller)  # invalid arguments are not a refusal of the node
-    within = min(max(0.0, until - trio.current_time()), _NODE_SECONDS)
+    within = min(max(0.0, deadline - trio.current_time()), _NODE_SECONDS)
     try:
         with trio.fail_after(within):
             return await call.run(step)

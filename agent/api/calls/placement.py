@@ -2,8 +2,7 @@
 
 from __future__ import annotations
 
-import functools
-from collections.abc import Mapping
+from collections.abc import Iterable
 from typing import Any, NamedTuple
 
 import attrs
@@ -27,10 +26,10 @@ from ..node_maps import (
     NO_LABELS,
     OPTIONAL_NODE,
     NodeMaps,
-    named,
     node_to_map,
     rounded_age,
     view_map,
+    with_node_ids,
 )
 from ..registry import Request, query
 from ..task_arguments import (
@@ -42,8 +41,8 @@ from ..task_arguments import (
     POLICY,
     REQUIREMENT,
     TASK,
+    check_explain_arguments,
     is_explained,
-    must_explain_one,
     parse,
     task_map,
 )
@@ -72,45 +71,42 @@ def find(request: Request) -> Pages | Later:
     probable mistakes in the request, and `explain` adds an `explanation`. With `review`, the agent looks for such
     mistakes also when it finds nodes.
     """
-    arguments, token, view = request.arguments, request.agent.watchers.token, request.agent.view
-    held = Snapshot(view, request.agent.now(), token)
+    arguments, snapshot = request.arguments, Snapshot.of(request.agent)
+    view = snapshot.view
     wanted = parse(arguments["requirement"], arguments["selector"])
-    options = named(view, arguments["options"])
+    options = with_node_ids(view, arguments["options"])
     if arguments["strict"]:
         options = attrs.evolve(options, strict=True)
 
     def search() -> Found:
-        return find_suitable_nodes(view, wanted, arguments["limit"], now=held.now, options=options)
+        return find_suitable_nodes(view, wanted, arguments["limit"], now=snapshot.now, options=options)
+
+    def answer(found: Found) -> Pages:
+        warnings, reasons = snapshot.advice(
+            wanted, options, found, review=arguments["review"], explain=arguments["explain"]
+        )
+        head: Answer = {
+            "total": found.matching,
+            "known": len(view),
+            "isolated": view.isolated,
+            "fallback": found.fallback,
+            "view": view_map(view, snapshot.now, snapshot.token),
+            "warnings": list(warnings),
+            "explanation": reasons,
+        }
+        return in_pages(found.nodes, head, NodeMaps(arguments["labels"], snapshot.now, view.here))
 
     if len(view) > AT_ONCE_EACH and _reads_each_node(wanted, options):
-        return Later(lambda: _pages(held, wanted, options, search(), arguments))
+        return Later(lambda: answer(search()))
     found = search()
     if not found.nodes and (arguments["explain"] or len(view) > _AT_ONCE):
-        return Later(lambda: _pages(held, wanted, options, found, arguments))
-    return _pages(held, wanted, options, found, arguments)
+        return Later(lambda: answer(found))
+    return answer(found)
 
 
 def _reads_each_node(wanted: PlacementRequirement, asked: Options) -> bool:
     """Returns True if the index alone cannot answer."""
     return any((asked.names_nodes, asked.prefer, asked.asks_for_a_set, asked.fallbacks, asked.key, wanted.node_keys))
-
-
-def _pages(
-    held: Snapshot, wanted: PlacementRequirement, options: Options, found: Found, arguments: Mapping[str, Any]
-) -> Pages:
-    """Returns the answer of `find`."""
-    warnings, reasons = held.advice(wanted, options, found, review=arguments["review"], explain=arguments["explain"])
-    about = view_map(held.view, held.now, held.token)
-    head: Answer = {
-        "total": found.matching,
-        "known": about["known"],
-        "isolated": held.view.isolated,
-        "fallback": found.fallback,
-        "view": about,
-        "warnings": list(warnings),
-        "explanation": reasons,
-    }
-    return in_pages(found.nodes, head, NodeMaps(arguments["labels"], held.now, held.view.here))
 
 
 @query(TASK, OPTIONS, POLICY, EXPLAIN, _REVIEW, OPTIONAL_NODE, EXPLANATION_LIMIT, NO_LABELS)
@@ -120,7 +116,7 @@ def place(request: Request) -> Answer | Later:
     `ok` is false if the task cannot be placed. `explain` says when the answer has an `explanation`: never, on failure,
     or always. With `review`, `warnings` name probable mistakes in the request. To reserve the node, use `place_claim`.
     """
-    return _placed(request, request.arguments["explain"])
+    return _place(request, request.arguments["explain"])
 
 
 @query(OPTIONAL_TASK, REQUIREMENT, OPTIONS, POLICY, OPTIONAL_NODE, EXPLANATION_LIMIT)
@@ -131,18 +127,17 @@ def explain(request: Request) -> Answer | Later:
     shortens the lists of nodes.
     """
     arguments, asked = request.arguments, request.arguments["options"]
-    is_of_task = arguments["task"] is not None
-    must_explain_one(is_of_task=is_of_task, requirement=arguments["requirement"], seeded=asked.seeded)
-    if is_of_task:
-        return _placed(request, ALWAYS)
-    token = request.agent.watchers.token
-    held = Snapshot(request.agent.view, request.agent.now(), token)
-    wanted, node = parse(arguments["requirement"]), held.node_id(arguments["node"])
-    options = named(held.view, asked.options)
+    has_task = arguments["task"] is not None
+    check_explain_arguments(has_task=has_task, requirement=arguments["requirement"], seeded=asked.seeded)
+    if has_task:
+        return _place(request, ALWAYS)
+    snapshot = Snapshot.of(request.agent)
+    wanted, node = parse(arguments["requirement"]), snapshot.node_id(arguments["node"])
+    options = with_node_ids(snapshot.view, asked.options)
 
     def work() -> Answer:
-        reasons = held.explain_find(wanted, options, node, arguments["limit"])
-        return {"explanation": reasons, "view": view_map(held.view, held.now, held.token)}
+        reasons = snapshot.explain_find(wanted, options, node, arguments["limit"])
+        return {"explanation": reasons, "view": view_map(snapshot.view, snapshot.now, snapshot.token)}
 
     return Later(work)
 
@@ -150,7 +145,7 @@ def explain(request: Request) -> Answer | Later:
 class Placement(NamedTuple):
     """One placement with all its data, so that it can run in a thread."""
 
-    held: Snapshot
+    snapshot: Snapshot
     task: Task
     policy: Policy
     options: Options
@@ -160,68 +155,59 @@ class Placement(NamedTuple):
     @classmethod
     def of(cls, request: Request, options: Options) -> Placement:
         """Returns the placement of a request's task on the current view."""
-        agent, arguments = request.agent, request.arguments
-        token, now = agent.watchers.token, agent.now()
-        held = Snapshot(agent.view, now, token, functools.partial(agent.histories.state, now, agent.unix()))
+        snapshot, arguments = Snapshot.of(request.agent), request.arguments
         labels, review = arguments.get("labels", False), arguments.get("review", False)
-        return cls(held, arguments["task"], arguments["policy"], options, labels, review)
+        return cls(snapshot, arguments["task"], arguments["policy"], options, labels, review)
 
     def decide(self) -> Decision:
-        return self.held.place(self.task, self.policy, self.options)
+        return self.snapshot.place(self.task, self.policy, self.options)
 
-    def answer(self, decision: Decision) -> Answer:
-        """Returns the outcome, the task, and the age of the data."""
-        score = decision.ranking.scorer.score
+    def answer(self, decision: Decision, when: str, node: str | None = None, cap: int = DEFAULT_CAP) -> Answer:
+        """Returns the answer of `place`, with an explanation if `when` (never, failure or always) asks for one."""
+        snapshot, score = self.snapshot, decision.ranking.scorer.score
         answer: Answer = {
             **decision_map(decision),
             "nodes": [
-                self.row(node.record, score(node) if rank else decision.fit_score)
-                for rank, node in enumerate(decision.chosen)
+                self.row(chosen.record, score(chosen) if rank else decision.fit_score)
+                for rank, chosen in enumerate(decision.chosen)
             ],
             "task": task_map(self.task),
-            "view": view_map(self.held.view, self.held.now, self.held.token),
-            "warnings": self._warnings(),
-            "explanation": None,
+            "view": view_map(snapshot.view, snapshot.now, snapshot.token),
+            "warnings": list(self._warnings()),
+            "explanation": snapshot.explain_decision(decision, node, cap)
+            if is_explained(when, ok=decision.ok)
+            else None,
         }
         other = decision.runner_up
         if answer["runner_up"] is not None and other is not None:
             answer["runner_up"] = self.row(other.record, score(other))
         return answer
 
-    def explained(self, decision: Decision, when: str, node: str | None = None, cap: int = DEFAULT_CAP) -> Answer:
-        """Returns `self.answer(decision)`, with an explanation if `when` (never, failure or always) asks for one."""
-        answer = self.answer(decision)
-        if is_explained(when, ok=decision.ok):
-            answer["explanation"] = self.held.explain_decision(decision, node, cap)
-        return answer
-
-    def _warnings(self) -> list[str]:
+    def _warnings(self) -> Iterable[str]:
         """Returns the warnings. Named nodes that do not exist are always reported."""
         if self.review:
-            return list(
-                likely_mistakes(self.held.view, self.task.requirement, self.options, of_task=True, most=REVIEWED)
-            )
-        return list(unknown_nodes(self.held.view, self.options))
+            return likely_mistakes(self.snapshot.view, self.task.requirement, self.options, of_task=True, most=REVIEWED)
+        return unknown_nodes(self.snapshot.view, self.options)
 
     def row(self, record: NodeRecord | None, fit_score: int) -> dict[str, Any]:
         """Returns the map of a chosen node or of the runner-up, with its fit score, tier and age."""
         assert record is not None  # noqa: S101 - the facts of a view are made of its records
         return {
-            **node_to_map(record, labels=self.labels, now=self.held.now, here=self.held.view.here),
+            **node_to_map(record, labels=self.labels, now=self.snapshot.now, here=self.snapshot.view.here),
             "fit_score": fit_score,
-            "is_local": record.node_id == self.held.view.here,
-            "tier": record.tier(self.held.now).name.lower(),
-            "age_s": rounded_age(record.age(self.held.now)),
+            "is_local": record.node_id == self.snapshot.view.here,
+            "tier": record.tier(self.snapshot.now).name.lower(),
+            "age_s": rounded_age(record.age(self.snapshot.now)),
         }
 
 
-def _placed(request: Request, when: str) -> Answer | Later:
+def _place(request: Request, when: str) -> Answer | Later:
     arguments, view = request.arguments, request.agent.view
     placement = Placement.of(request, placement_options(view, arguments["options"], request.agent.next_seed))
-    node, cap = placement.held.node_id(arguments["node"]), arguments["limit"]
+    node, cap = placement.snapshot.node_id(arguments["node"]), arguments["limit"]
     if len(view) > _AT_ONCE:
-        return Later(lambda: placement.explained(placement.decide(), when, node, cap))
+        return Later(lambda: placement.answer(placement.decide(), when, node, cap))
     decision = placement.decide()
     if is_explained(when, ok=decision.ok):
-        return Later(lambda: placement.explained(decision, when, node, cap))
-    return placement.answer(decision)
+        return Later(lambda: placement.answer(decision, when, node, cap))
+    return placement.answer(decision, when)

@@ -40,15 +40,15 @@ class Difference:
     def __init__(self) -> None:
         self._records: dict[str, NodeRecord] = {}
         self._capabilities: dict[str, NodeCapabilities | None] = {}
-        self._remembered: tuple[Observations, Failures] | None = None
+        self._history: tuple[Observations, Failures] | None = None
 
     @classmethod
     def since(cls, view: View, changed: Iterable[str]) -> Difference:
         """Returns the state for a resuming reader, which knows the capabilities of all but the `changed` nodes."""
-        found = cls()
-        found._capabilities = {record.node_id: record.capabilities for record in view}
-        found._capabilities |= dict.fromkeys(changed, _UNKNOWN)
-        return found
+        difference = cls()
+        difference._capabilities = {record.node_id: record.capabilities for record in view}
+        difference._capabilities |= dict.fromkeys(changed, _UNKNOWN)
+        return difference
 
     def gone(self, view: View) -> list[str]:
         """Returns the ids of nodes that the reader knows but the view no longer has, and forgets these nodes."""
@@ -70,8 +70,8 @@ class Difference:
 
     def history(self, state: ClusterState) -> Answer:
         """Returns the recorded runs and failures if they have changed; `epoch` as in `ClusterState`."""
-        held, self._remembered = self._remembered, (state.observations, state.failures)
-        if held is not None and held[0] is state.observations and held[1] is state.failures:
+        sent, self._history = self._history, (state.observations, state.failures)
+        if sent is not None and sent[0] is state.observations and sent[1] is state.failures:
             return {}
         history = History(observations=state.observations, failures=state.failures)
         return {"history": history_to_plain(history, HISTORY_BYTES), "epoch": state.epoch}
@@ -85,7 +85,7 @@ async def replicate(request: Request, send: Send) -> None:
     agent still knows all changes since then, the first answer is `resumed`. The stream runs until the client cancels.
     """
     agent, watchers = request.agent, request.agent.watchers
-    with watchers.watch(vitals=False) as news:
+    with watchers.watch(vitals=False) as subscription:
         changed = watchers.changed_since(request.arguments["resume"])
         event = "snapshot" if changed is None else "resumed"
         sent = Difference() if changed is None else Difference.since(agent.view, changed)
@@ -93,9 +93,9 @@ async def replicate(request: Request, send: Send) -> None:
             await _send(event, sent, agent, send)
             event = "changed"
             with trio.move_on_after(HEARTBEAT_SECONDS):
-                await news.next_change()
+                await subscription.next_change()
                 await trio.sleep(GATHER_SECONDS)
-            while news.take() is not None:
+            while subscription.take() is not None:
                 pass
 
 

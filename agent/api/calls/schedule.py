@@ -17,7 +17,7 @@ from ..node_maps import OPTIONAL_NODE, find_node
 from ..registry import Answer, Reach, Request, command
 
 # Limit of a deadline in seconds: a month.
-_DEADLINE_MOST_S = 31 * 86400
+_MAX_DEADLINE_S = 31 * 86400
 
 
 @checked({"type": "string", "maxLength": REASON_CHARACTERS})
@@ -28,7 +28,7 @@ def _reason(value: object, path: str) -> str:
 
 
 _REASON = Argument("reason", _reason, default=None)
-_DEADLINE = Argument("deadline_s", integer(1, _DEADLINE_MOST_S), default=None)
+_DEADLINE = Argument("deadline_s", integer(1, _MAX_DEADLINE_S), default=None)
 _WEIGHT = Argument("weight", integer(0, USUAL_WEIGHT))
 
 

@@ -7,13 +7,13 @@ Replicas use this module without an agent, so it must not import trio or the reg
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import NamedTuple
+from typing import TYPE_CHECKING, NamedTuple
 
 import attrs
 
 from ....capabilities.requirement.requirement import PlacementRequirement
 from ....capabilities.values.checks import integer
-from ....placement.experience.cluster_state import NO_STATE, ClusterState
+from ....placement.experience.cluster_state import ClusterState
 from ....placement.explain.explanation import DEFAULT_CAP, explain_decision, explain_find
 from ....placement.explain.warnings import likely_mistakes
 from ....placement.find import Found
@@ -24,10 +24,13 @@ from ....placement.request.policy import Policy
 from ....placement.request.task import Task
 from ....placement.rules.select import Decision
 from ....placement.wire.replies import explanation_map
-from ..answers import REVIEWED, Answer, uncollected
+from ..answers import REVIEWED, Answer, without_gc
 from ..arguments import Argument
-from ..node_maps import find_node, named, with_whole_nodes
+from ..node_maps import find_node, with_node_ids, with_whole_nodes
 from ..task_arguments import CallOptions
+
+if TYPE_CHECKING:
+    from ..agent_handle import AgentHandle
 
 # Limit of the nodes in each list of an explanation.
 EXPLANATION_LIMIT = Argument("limit", integer(1, 1000), default=DEFAULT_CAP)
@@ -43,8 +46,14 @@ class Snapshot(NamedTuple):
     view: View
     now: float
     token: str
-    state: Callable[[], ClusterState] = lambda: NO_STATE  # only `place` reads it
+    state: Callable[[], ClusterState]  # only `place` reads it
     cut_off_s: float | None = None
+
+    @classmethod
+    def of(cls, agent: AgentHandle) -> Snapshot:
+        """Returns the agent's current view."""
+        token, now = agent.watchers.token, agent.now()
+        return cls(agent.view, now, token, lambda: agent.histories.state(now, agent.unix()))
 
     def advice(
         self, wanted: PlacementRequirement, options: Options, found: Found, *, review: bool, explain: bool
@@ -60,19 +69,19 @@ class Snapshot(NamedTuple):
 
     def place(self, task: Task, policy: Policy, options: Options) -> Decision:
         """Chooses nodes for a task. `options` come from `placement_options`."""
-        return uncollected(lambda: place(self.view, task, self.state(), policy, now=self.now, options=options))
+        return without_gc(lambda: place(self.view, task, self.state(), policy, now=self.now, options=options))
 
     def explain_find(
         self, wanted: PlacementRequirement, options: Options, node_id: str | None = None, cap: int = DEFAULT_CAP
     ) -> Answer:
         """Explains a `find` as a plain map, with at most `cap` nodes in a list. `node_id`: also explain this node."""
         view, now = self.view, self.now
-        reasons = uncollected(lambda: explain_find(view, wanted, now=now, options=options, node=node_id, cap=cap))
+        reasons = without_gc(lambda: explain_find(view, wanted, now=now, options=options, node=node_id, cap=cap))
         return with_whole_nodes(explanation_map(reasons), view, now)
 
     def explain_decision(self, decision: Decision, node_id: str | None = None, cap: int = DEFAULT_CAP) -> Answer:
         """Explains a placement, in the same form as `explain_find`."""
-        reasons = uncollected(lambda: explain_decision(decision, self.view, node=node_id, cap=cap))
+        reasons = without_gc(lambda: explain_decision(decision, self.view, node=node_id, cap=cap))
         return with_whole_nodes(explanation_map(reasons), self.view, self.now)
 
     def node_id(self, node: str | None) -> str | None:
@@ -82,4 +91,4 @@ class Snapshot(NamedTuple):
 
 def placement_options(view: View, asked: CallOptions, next_seed: Callable[[], int]) -> Options:
     """Returns a caller's options with ids in place of node names, and with a new seed if the caller gave none."""
-    return named(view, asked.options if asked.seeded else attrs.evolve(asked.options, seed=next_seed()))
+    return with_node_ids(view, asked.options if asked.seeded else attrs.evolve(asked.options, seed=next_seed()))

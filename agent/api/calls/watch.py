@@ -34,14 +34,12 @@ async def watch(request: Request, send: Send) -> None:
     """
     watchers, vitals, token = request.agent.watchers, request.arguments["vitals"], request.arguments["resume"]
     resumed = watchers.resume(token, all_vitals(request.agent) if vitals else None) if token else None
-    if resumed is not None:
-        with resumed as subscription:
+    with resumed or watchers.watch(vitals=vitals) as subscription:
+        if resumed is None:
+            await _send_snapshot("resync" if token else "snapshot", request, send)
+        else:
             await send({"event": "resumed", "isolated": request.agent.view.isolated, "token": token})
-            await _changes(subscription, request, send)
-        return
-    with watchers.watch(vitals=vitals) as subscription:
-        await _snapshot("resync" if token else "snapshot", request, send)
-        await _changes(subscription, request, send)
+        await _send_changes(subscription, request, send)
 
 
 def all_vitals(agent: AgentHandle) -> Iterator[NodeEvent]:
@@ -50,7 +48,7 @@ def all_vitals(agent: AgentHandle) -> Iterator[NodeEvent]:
     return (NodeEvent(kind=VITALS, node_id=record.node_id, record=record, at=at) for record in agent.view)
 
 
-async def _changes(subscription: Subscription, request: Request, send: Send) -> None:
+async def _send_changes(subscription: Subscription, request: Request, send: Send) -> None:
     while True:
         change = None
         with trio.move_on_after(BOOKMARK_SECONDS if request.arguments["bookmarks"] else math.inf):
@@ -62,12 +60,12 @@ async def _changes(subscription: Subscription, request: Request, send: Send) -> 
             await send({"event": "bookmark", "isolated": agent.view.isolated, "token": agent.watchers.token})
         elif isinstance(change, Missed):
             request.api.count("resync")
-            await _snapshot("resync", request, send)
+            await _send_snapshot("resync", request, send)
         else:
-            await send(_delta(change, request))
+            await send(_event_map(change, request))
 
 
-async def _snapshot(event: str, request: Request, send: Send) -> None:
+async def _send_snapshot(event: str, request: Request, send: Send) -> None:
     # All parts are from one view. Changes during the sending are in the queue.
     view, token = request.agent.view, request.agent.watchers.token
     rows = NodeMaps(labels=request.arguments["labels"], now=request.agent.now(), here=view.here)
@@ -84,7 +82,7 @@ async def send_parts(event: str, pages: Pages, send: Send, about: Answer) -> Non
             await send({"event": event, **part.as_map(), **about})
 
 
-def _delta(change: NodeEvent, request: Request) -> dict[str, Any]:
+def _event_map(change: NodeEvent, request: Request) -> dict[str, Any]:
     labels, now, here = request.arguments["labels"], request.agent.now(), request.agent.view.here
     node, other = (
         None if record is None else node_to_map(record, labels=labels, now=now, here=here)

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 from ...errors import ShoalError
-from ..metrics.metric import Metric, MetricKind, Reading, by_key
+from ..metrics.metric import Metric, MetricKind, Reading, by_key, one
 from ..registry import Api
 
 
@@ -18,7 +18,7 @@ def _errors(api: Api) -> Iterator[Reading]:
     return by_key({name: count for name, count in api.counters.items() if name in ShoalError.by_kind})
 
 
-def _events(api: Api) -> Iterator[Reading]:
+def _incidents(api: Api) -> Iterator[Reading]:
     known = {*api.names, *ShoalError.by_kind}
     return by_key({name: count for name, count in api.counters.items() if name not in known})
 
@@ -58,12 +58,12 @@ METRICS: tuple[Metric[Api], ...] = (
         kind=MetricKind.COUNTER,
         help="Clients that were refused, stalled, too slow, or had to read the view again.",
         labels=("incident",),
-        read=_events,
+        read=_incidents,
     ),
     Metric(
         name="shoal_api_watchers",
         kind=MetricKind.GAUGE,
         help="Subscriptions to changes of the cluster.",
-        read=lambda api: (((), len(api.agent.watchers)),),
+        read=lambda api: one(len(api.agent.watchers)),
     ),
 )

@@ -22,7 +22,7 @@ from ..registry import Answer, Command, Query, Request, Stream, error_for_caller
 from ..socket.base_connection import RECEIVE_BYTES, BaseConnection
 from .bodies import EVENT_STREAM, JSON, JSON_LINES, StreamFormat, json_line, pieces
 from .dispatch import HttpDispatch, RoutedCall
-from .documents import Document
+from .documents import HttpResponse
 from .faults import PROBLEM, HttpFault, fault_of, malformed, problem
 from .loopback import UNKNOWN_UID
 from .message import Exchange, HttpRequest, header_list
@@ -58,7 +58,7 @@ class HttpConnection(BaseConnection):
         super().__init__(sock, dispatch.api, caller)
         self._dispatch = dispatch
         self._exchange = Exchange()
-        self._has_begun = False
+        self._is_sending = False
         """True while an answer is being sent. An error can then only close the connection."""
 
     async def _serve(self, nursery: trio.Nursery) -> None:  # noqa: ARG002 - HTTP answers one request at a time
@@ -80,7 +80,7 @@ class HttpConnection(BaseConnection):
             if request is None:
                 return self._exchange.ended
             await self._answer(request)
-            if self._has_begun:
+            if self._is_sending:
                 return False
             await self._outbox.wait_for_space()
             if not self._exchange.next_cycle():
@@ -93,7 +93,7 @@ class HttpConnection(BaseConnection):
         stage = ""
         with trio.CancelScope() as waiting:
             while (request := await self._api.turns.take(self._caller.uid, self._exchange.next_request)) is None:
-                self._account_unparsed(self._exchange.held)
+                self._account_unparsed(self._exchange.buffered)
                 if self._exchange.ended:
                     return None
                 if self._exchange.wants_continue:
@@ -113,7 +113,7 @@ class HttpConnection(BaseConnection):
     async def _answer(self, request: HttpRequest) -> None:
         try:
             target = self._dispatch.route(request)
-            if isinstance(target, Document):
+            if isinstance(target, HttpResponse):
                 self._send(target.status, {"content-type": target.media_type, **target.headers}, target.body)
             else:
                 await self._answer_call(target, request)
@@ -150,7 +150,7 @@ class HttpConnection(BaseConnection):
                 await self._send_chunk(JSON, chunk)
                 chunk = await in_turn(lambda: next(chunks, None))
             self._end()
-        self._api.took(call.name, began)
+        self._api.record_duration(call.name, began)
 
     async def _answer_command(self, call: Command, request: Request, deadline: float) -> None:
         with self._api.running(call, request):
@@ -172,7 +172,7 @@ class HttpConnection(BaseConnection):
 
         with self._api.running(call, request):
             await _with_helper(lambda: self._send_heartbeats(form), lambda: call.run(request, send))
-        if self._has_begun:
+        if self._is_sending:
             self._end()
 
     @trio.lowlevel.enable_ki_protection
@@ -186,7 +186,7 @@ class HttpConnection(BaseConnection):
             return
         while True:
             await trio.sleep(BEAT_SECONDS)
-            if self._has_begun:
+            if self._is_sending:
                 await self._send_chunk(form.media_type, form.heartbeat)
 
     async def _has_ended(self) -> bool:
@@ -209,14 +209,14 @@ class HttpConnection(BaseConnection):
 
     async def _send_chunk(self, media_type: str, data: bytes) -> None:
         """Sends a part of a long answer, after its headers if it is the first. Waits if the client does not read."""
-        if not self._has_begun:
-            self._has_begun = True
+        if not self._is_sending:
+            self._is_sending = True
             self._outbox.put(self._exchange.begin(HTTPStatus.OK, {**_COMMON, "content-type": media_type}))
         await self._outbox.send(self._exchange.part(data))
 
     def _end(self) -> None:
         self._outbox.put(self._exchange.end())
-        self._has_begun = False
+        self._is_sending = False
 
     def _send(self, status: int, headers: Mapping[str, str], body: bytes, *, close: bool = False) -> None:
         self._outbox.put(self._exchange.whole(status, {**_COMMON, **headers}, body, close=close))
@@ -224,7 +224,7 @@ class HttpConnection(BaseConnection):
     def _fail(self, fault: HttpFault, *, close: bool = False) -> None:
         """Answers with an error. If an answer has begun, closes the connection, which the client notices."""
         self._api.count(fault.error.kind)
-        if self._has_begun:
+        if self._is_sending:
             return
         headers = {"content-type": PROBLEM, **fault.headers}
         self._send(fault.status, headers, problem(fault), close=close or isinstance(fault.error, BadFrame))

@@ -13,11 +13,11 @@ import trio
 from ..arguments import check_arguments
 from ..registry import Api, Call, Command, Stream
 from .bodies import JSON, json_line
-from .documents import Document, metrics, readiness, status_page
+from .documents import HttpResponse, metrics, readiness, status_page
 from .message import HttpRequest
 from .openapi import DEADLINE, document
 from .origin import check_origin
-from .query_text import from_body, from_query, joined
+from .query_text import from_body, from_query, merge_arguments
 from .routes import GET, Routes, allow, no_such_method
 
 # The header in which a client of server-sent events sends its last token, and the stream argument that gets it.
@@ -40,8 +40,8 @@ class HttpDispatch:
         self.api = api
         self._loopback = loopback
         self._routes = Routes(api.calls)
-        self._documents: dict[tuple[str, ...], Callable[[HttpRequest], Document]] = {
-            ("healthz",): lambda _: Document(b"ok\n"),
+        self._documents: dict[tuple[str, ...], Callable[[HttpRequest], HttpResponse]] = {
+            ("healthz",): lambda _: HttpResponse(b"ok\n"),
             ("readyz",): lambda _: readiness(api.agent),
             ("metrics",): lambda request: metrics(api, request.headers.get("accept", "")),
             ("v1", "openapi.json"): lambda _: self._openapi,
@@ -50,10 +50,10 @@ class HttpDispatch:
             self._documents["",] = lambda _: status_page()
 
     @functools.cached_property
-    def _openapi(self) -> Document:
-        return Document(json_line(document(self._routes.routes)), JSON)
+    def _openapi(self) -> HttpResponse:
+        return HttpResponse(json_line(document(self._routes.routes)), JSON)
 
-    def route(self, request: HttpRequest) -> RoutedCall | Document:
+    def route(self, request: HttpRequest) -> RoutedCall | HttpResponse:
         """Returns the call or document of a request.
 
         Raises:
@@ -66,7 +66,7 @@ class HttpDispatch:
                 raise no_such_method(request.method, [GET])
             return _options([GET]) if request.method == "OPTIONS" else make(request)
         if request.method == "OPTIONS":
-            return _options(self._routes.methods(request.path))
+            return _options(self._routes.matches(request.path))
         return self._call(request)
 
     def _call(self, request: HttpRequest) -> RoutedCall:
@@ -76,9 +76,9 @@ class HttpDispatch:
         if isinstance(call, Command):
             deadline = _deadline([pair for pair in pairs if pair[0] == DEADLINE.name])
             pairs = tuple(pair for pair in pairs if pair[0] != DEADLINE.name)
-        arguments = joined(from_query(call.arguments, pairs), from_query(call.arguments, in_path.items()))
+        arguments = merge_arguments(from_query(call.arguments, pairs), from_query(call.arguments, in_path.items()))
         if request.body:
-            arguments = joined(from_body(request.body, request.headers.get("content-type", "")), arguments)
+            arguments = merge_arguments(from_body(request.body, request.headers.get("content-type", "")), arguments)
         if isinstance(call, Stream) and request.headers.get(_LAST_EVENT_ID):
             arguments.setdefault(_RESUME, request.headers[_LAST_EVENT_ID])
         return RoutedCall(call, arguments, deadline)
@@ -90,5 +90,5 @@ def _deadline(given: Sequence[tuple[str, str]]) -> float:
     return trio.current_time() + checked[DEADLINE.name] / 1000
 
 
-def _options(methods: Iterable[str]) -> Document:
-    return Document(b"", headers={"allow": allow(methods)})
+def _options(methods: Iterable[str]) -> HttpResponse:
+    return HttpResponse(b"", headers={"allow": allow(methods)})

@@ -22,7 +22,7 @@ _INLINE = re.compile(rb"<(script|style)>(.*?)</\1>", re.DOTALL)
 
 
 @attrs.frozen
-class Document:
+class HttpResponse:
     """A complete HTTP response."""
 
     body: bytes
@@ -32,7 +32,7 @@ class Document:
 
 
 @functools.cache
-def status_page() -> Document:
+def status_page() -> HttpResponse:
     """Returns `page.html`, with a policy that allows only its own script and style, and only requests to the agent.
 
     The policy lists the hashes of script and style, so it needs no `unsafe-inline`.
@@ -56,18 +56,18 @@ def status_page() -> Document:
         "cross-origin-opener-policy": "same-origin",
         "x-frame-options": "DENY",
     }
-    return Document(text, "text/html; charset=utf-8", headers=headers)
+    return HttpResponse(text, "text/html; charset=utf-8", headers=headers)
 
 
 def _hash(content: bytes) -> str:
     return f"'sha256-{b64encode(hashlib.sha256(content).digest()).decode()}'"
 
 
-def readiness(agent: AgentHandle) -> Document:
+def readiness(agent: AgentHandle) -> HttpResponse:
     """Answers `/readyz`: the status is 503 while placements should not use this agent."""
     if reason := _why_not_ready(agent):
-        return Document(f"not ready: {reason}\n".encode(), status=HTTPStatus.SERVICE_UNAVAILABLE)
-    return Document(b"ready\n")
+        return HttpResponse(f"not ready: {reason}\n".encode(), status=HTTPStatus.SERVICE_UNAVAILABLE)
+    return HttpResponse(b"ready\n")
 
 
 def _why_not_ready(agent: AgentHandle) -> str:
@@ -83,8 +83,8 @@ def _why_not_ready(agent: AgentHandle) -> str:
     return ""
 
 
-def metrics(api: Api, accept: str) -> Document:
+def metrics(api: Api, accept: str) -> HttpResponse:
     """Answers `/metrics` in the format that the header `accept` prefers."""
     openmetrics = wants_openmetrics(accept)
     families = (*api.agent.metrics(), *read_all(METRICS, api))
-    return Document(encode_metrics(families, openmetrics=openmetrics), OPENMETRICS if openmetrics else PROMETHEUS)
+    return HttpResponse(encode_metrics(families, openmetrics=openmetrics), OPENMETRICS if openmetrics else PROMETHEUS)

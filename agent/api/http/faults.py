@@ -11,45 +11,31 @@ from collections.abc import Mapping
 from http import HTTPStatus
 from typing import Any
 
-from ...errors import (
-    BadFrame,
-    Cancelled,
-    DeadlinePassed,
-    Internal,
-    NoMatch,
-    NoPermission,
-    Partial,
-    Refused,
-    ShoalError,
-    StateUnusable,
-    TryAgain,
-    UnknownCall,
-    UsageError,
-)
+from ... import errors
 
 PROBLEM = "application/problem+json"
 
-# The first matching class counts, so subclasses come before their base.
-_STATUSES: tuple[tuple[type[ShoalError], HTTPStatus], ...] = (
-    (UnknownCall, HTTPStatus.NOT_FOUND),
-    (UsageError, HTTPStatus.BAD_REQUEST),
-    (BadFrame, HTTPStatus.BAD_REQUEST),
-    (NoPermission, HTTPStatus.FORBIDDEN),
-    (NoMatch, HTTPStatus.NOT_FOUND),
-    (Refused, HTTPStatus.CONFLICT),
-    (Partial, HTTPStatus.CONFLICT),
-    (DeadlinePassed, HTTPStatus.GATEWAY_TIMEOUT),
-    (TryAgain, HTTPStatus.SERVICE_UNAVAILABLE),
-    (Cancelled, HTTPStatus.SERVICE_UNAVAILABLE),
-    (StateUnusable, HTTPStatus.SERVICE_UNAVAILABLE),
-    (Internal, HTTPStatus.INTERNAL_SERVER_ERROR),
-)
+# An error has the status of its nearest base class in this table.
+_STATUSES: dict[type, HTTPStatus] = {
+    errors.UnknownCall: HTTPStatus.NOT_FOUND,
+    errors.UsageError: HTTPStatus.BAD_REQUEST,
+    errors.BadFrame: HTTPStatus.BAD_REQUEST,
+    errors.NoPermission: HTTPStatus.FORBIDDEN,
+    errors.NoMatch: HTTPStatus.NOT_FOUND,
+    errors.Refused: HTTPStatus.CONFLICT,
+    errors.Partial: HTTPStatus.CONFLICT,
+    errors.DeadlinePassed: HTTPStatus.GATEWAY_TIMEOUT,
+    errors.TryAgain: HTTPStatus.SERVICE_UNAVAILABLE,
+    errors.Cancelled: HTTPStatus.SERVICE_UNAVAILABLE,
+    errors.StateUnusable: HTTPStatus.SERVICE_UNAVAILABLE,
+    errors.ShoalError: HTTPStatus.INTERNAL_SERVER_ERROR,
+}
 
 
 class HttpFault(Exception):
     """A refused request with its status. `headers` are added to the answer."""
 
-    def __init__(self, status: HTTPStatus, error: ShoalError, headers: Mapping[str, str] | None = None) -> None:
+    def __init__(self, status: HTTPStatus, error: errors.ShoalError, headers: Mapping[str, str] | None = None) -> None:
         super().__init__(error.message)
         self.status = status
         self.error = error
@@ -58,10 +44,10 @@ class HttpFault(Exception):
 
 def malformed(what: str, status: HTTPStatus = HTTPStatus.BAD_REQUEST) -> HttpFault:
     """Returns the error for an invalid or too large request. The connection is closed after it."""
-    return HttpFault(status, BadFrame(what))
+    return HttpFault(status, errors.BadFrame(what))
 
 
-def fault_of(error: ShoalError) -> HttpFault:
+def fault_of(error: errors.ShoalError) -> HttpFault:
     """Converts a call's error to an HTTP fault with the matching status, and `Retry-After` if the error has a delay."""
     headers: dict[str, str] = {}
     if error.retry_ms is not None:
@@ -69,9 +55,8 @@ def fault_of(error: ShoalError) -> HttpFault:
     return HttpFault(status_of(type(error)), error, headers)
 
 
-def status_of(kind: type[ShoalError]) -> HTTPStatus:
-    found = (status for base, status in _STATUSES if issubclass(kind, base))
-    return next(found, HTTPStatus.INTERNAL_SERVER_ERROR)
+def status_of(kind: type[errors.ShoalError]) -> HTTPStatus:
+    return next(_STATUSES[base] for base in kind.__mro__ if base in _STATUSES)
 
 
 def problem(fault: HttpFault) -> bytes:

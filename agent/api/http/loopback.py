@@ -31,6 +31,8 @@ class LoopbackListener(Listening):
     retries the bind periodically.
     """
 
+    group: int | None = None
+    missing_group: str = ""
     missing: Address | None = None
 
     @property

@@ -85,7 +85,7 @@ class Exchange:
         return bool(self._pending)
 
     @property
-    def held(self) -> int:
+    def buffered(self) -> int:
         """Number of buffered bytes of the incomplete request and of pipelined requests."""
         return len(self._pending) + len(self._body)
 
@@ -100,7 +100,7 @@ class Exchange:
         return self._http.they_are_waiting_for_100_continue
 
     def send_continue(self) -> bytes:
-        return self._sent(h11.InformationalResponse(status_code=HTTPStatus.CONTINUE, headers=[]))
+        return self._encode(h11.InformationalResponse(status_code=HTTPStatus.CONTINUE, headers=[]))
 
     def feed(self, data: bytes) -> None:
         """Adds received bytes. Empty data means that the client sends no more."""
@@ -128,16 +128,16 @@ class Exchange:
         """Returns the headers of an answer. Without a length, the body is chunked."""
         self._is_last = self._is_last or close
         dated = {"date": format_date_time(time.time()), **headers, **({"connection": "close"} if self._is_last else {})}
-        return self._sent(
+        return self._encode(
             h11.Response(status_code=status, headers=list(dated.items()), reason=HTTPStatus(status).phrase)
         )
 
     def part(self, data: bytes) -> bytes:
         is_bare = self._head is not None and self._head.method == b"HEAD"
-        return b"" if is_bare or not data else self._sent(h11.Data(data=data))
+        return b"" if is_bare or not data else self._encode(h11.Data(data=data))
 
     def end(self) -> bytes:
-        return self._sent(h11.EndOfMessage())
+        return self._encode(h11.EndOfMessage())
 
     def next_cycle(self) -> bool:
         """Returns True if another request may follow, and prepares for it."""
@@ -199,7 +199,7 @@ class Exchange:
         except h11.RemoteProtocolError as error:
             raise malformed(f"{error}", HTTPStatus(error.error_status_hint)) from None
 
-    def _sent(self, event: h11.Event) -> bytes:
+    def _encode(self, event: h11.Event) -> bytes:
         return self._http.send(event) or b""
 
 

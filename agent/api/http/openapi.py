@@ -6,7 +6,7 @@ Arguments come from the schemas of their checks, answers from the shapes that cl
 from __future__ import annotations
 
 import inspect
-from collections.abc import Iterable, Mapping
+from collections.abc import Mapping, Sequence
 from typing import Any, cast
 
 from ... import __version__
@@ -56,20 +56,19 @@ _LAST_EVENT_ID: dict[str, Any] = {
 }
 
 
-def document(routes: Iterable[Route]) -> dict[str, Any]:
+def document(routes: Sequence[Route]) -> dict[str, Any]:
     """Returns the whole document as plain values."""
     paths: dict[str, dict[str, Any]] = {}
-    listed = tuple(routes)
-    by_body = {route.call.name for route in listed if route.method == POST}
-    for route in listed:
+    by_body = {route.call.name for route in routes if route.method == POST}
+    for route in routes:
         call = route.call.name
         name = f"{call}_by_query" if route.method == GET and call in by_body else call
         paths.setdefault(route.path, {})[route.method.lower()] = _operation(route, name)
     for path, (media_type, about) in _DOCUMENTS.items():
-        paths[path] = {"get": _plain(path, media_type, about)}
+        paths[path] = {"get": _document_operation(path, media_type, about)}
     schemas = {name: shape.schema for name, shape in NAMED_SHAPES.items()}
     names = {repr(schema): name for name, schema in schemas.items()}
-    inner = {name: _inside(schema, names) for name, schema in schemas.items()}
+    inner = {name: _values_with_references(schema, names) for name, schema in schemas.items()}
     return {
         "openapi": "3.1.0",
         "info": {
@@ -79,7 +78,7 @@ def document(routes: Iterable[Route]) -> dict[str, Any]:
             "license": {"name": "Apache-2.0", "identifier": "Apache-2.0"},
         },
         "servers": [{"url": "/"}],
-        "paths": {path: _referring(item, names) for path, item in paths.items()},
+        "paths": {path: _with_references(item, names) for path, item in paths.items()},
         "components": {"schemas": {**inner, "Problem": _PROBLEM}},
     }
 
@@ -119,23 +118,22 @@ def _operation(route: Route, name: str) -> dict[str, Any]:
 def _parameter(argument: Argument, location: str) -> dict[str, Any]:
     schema = argument.check.schema
     kinds = {part.get("type") for part in schema.get("anyOf", (schema,))}
-    found: dict[str, Any] = {"name": argument.name, "in": location}
+    parameter: dict[str, Any] = {"name": argument.name, "in": location}
     if argument.is_required or location == "path":
-        found["required"] = True
+        parameter["required"] = True
     if "object" in kinds:
         # A map in a query string is written as JSON.
-        return {**found, "content": {JSON: {"schema": schema}}}
+        return {**parameter, "content": {JSON: {"schema": schema}}}
     if "array" in kinds:
-        found["style"], found["explode"] = ("simple" if location == "path" else "form"), False
-    return {**found, "schema": schema}
+        parameter["style"], parameter["explode"] = ("simple" if location == "path" else "form"), False
+    return {**parameter, "schema": schema}
 
 
-def _body(arguments: Iterable[Argument]) -> dict[str, Any]:
-    listed = list(arguments)
-    required = [argument.name for argument in listed if argument.is_required]
+def _body(arguments: Sequence[Argument]) -> dict[str, Any]:
+    required = [argument.name for argument in arguments if argument.is_required]
     schema: dict[str, Any] = {
         "type": "object",
-        "properties": {argument.name: argument.check.schema for argument in listed},
+        "properties": {argument.name: argument.check.schema for argument in arguments},
         "additionalProperties": False,
         **({"required": required} if required else {}),
     }
@@ -164,7 +162,7 @@ _PROBLEM_RESPONSE: dict[str, Any] = {
 }
 
 
-def _plain(path: str, media_type: str, what: str) -> dict[str, Any]:
+def _document_operation(path: str, media_type: str, what: str) -> dict[str, Any]:
     answers: dict[str, Any] = {"200": {"description": "the text", "content": {media_type: {"schema": {}}}}}
     if path == "/readyz":
         answers["503"] = {
@@ -175,15 +173,19 @@ def _plain(path: str, media_type: str, what: str) -> dict[str, Any]:
     return {"operationId": name, "summary": what, "x-shoal-level": "read", "responses": answers}
 
 
-def _referring(schema: Any, names: Mapping[str, str]) -> Any:
+def _with_references(schema: Any, names: Mapping[str, str]) -> Any:
     """Replaces each schema that has a name by a reference."""
     if isinstance(schema, dict):
         name = names.get(repr(cast("Any", schema)))
-        return _inside(cast("dict[str, Any]", schema), names) if name is None else {"$ref": _REFERENCE + name}
+        return (
+            _values_with_references(cast("dict[str, Any]", schema), names)
+            if name is None
+            else {"$ref": _REFERENCE + name}
+        )
     if isinstance(schema, list):
-        return [_referring(item, names) for item in cast("list[Any]", schema)]
+        return [_with_references(item, names) for item in cast("list[Any]", schema)]
     return schema
 
 
-def _inside(schema: Mapping[str, Any], names: Mapping[str, str]) -> dict[str, Any]:
-    return {key: _referring(value, names) for key, value in schema.items()}
+def _values_with_references(schema: Mapping[str, Any], names: Mapping[str, str]) -> dict[str, Any]:
+    return {key: _with_references(value, names) for key, value in schema.items()}

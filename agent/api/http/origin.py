@@ -20,7 +20,6 @@ from http import HTTPStatus
 from ...errors import NoPermission
 from .faults import HttpFault
 
-_NAMES = frozenset({"localhost"})
 # Accepted values of `Sec-Fetch-Site`: requests of the status page, and URLs that a person typed.
 _OWN_SITES = frozenset({"same-origin", "none"})
 
@@ -54,7 +53,7 @@ def is_loopback(authority: str) -> bool:
     host, _, port = authority.rpartition(":") if _has_port(authority) else (authority, "", "")
     if port and not (port.isascii() and port.isdigit()):
         return False
-    if host.lower() in _NAMES:
+    if host.lower() == "localhost":
         return True
     try:
         return ipaddress.ip_address(host.removeprefix("[").removesuffix("]")).is_loopback

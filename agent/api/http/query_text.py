@@ -19,8 +19,8 @@ from ..arguments import Argument, refuse
 from .faults import HttpFault
 
 # At most the digits of a 64-bit number.
-_WHOLE = re.compile(r"-?[0-9]{1,20}")
-_SWITCHES = {"true": True, "false": False, "": True}
+_INTEGER = re.compile(r"-?[0-9]{1,20}")
+_BOOLEANS = {"true": True, "false": False, "": True}
 # `curl -d` sends the last of these types with any data.
 _JSON_TYPES = frozenset({"", "application/json", "application/x-www-form-urlencoded"})
 _TEXT: Schema = {"type": "string"}
@@ -57,16 +57,16 @@ def value_of(schema: Schema, texts: Sequence[str], path: str) -> Any:
     """Converts a query parameter's values to the schema's type. A list is repeated values, or comma-separated."""
     kinds = {part.get("type"): part for part in schema.get("anyOf", (schema,))}
     text = texts[0]
-    is_switch = "boolean" in kinds and len(texts) == 1 and text in _SWITCHES
-    if "array" in kinds and "string" not in kinds and not is_switch and not text.startswith("["):
+    is_boolean = "boolean" in kinds and len(texts) == 1 and text in _BOOLEANS
+    if "array" in kinds and "string" not in kinds and not is_boolean and not text.startswith("["):
         return [part for part in (texts if len(texts) > 1 else text.split(",")) if part]
     if len(texts) > 1:
         raise refuse(path, f"it is given {len(texts)} times")
     if ("object" in kinds and text.startswith("{")) or ("array" in kinds and text.startswith("[")):
         return _json(text, path)
-    if "integer" in kinds and _WHOLE.fullmatch(text):
+    if "integer" in kinds and _INTEGER.fullmatch(text):
         return int(text)
-    return _SWITCHES.get(text, text) if "boolean" in kinds else text
+    return _BOOLEANS.get(text, text) if "boolean" in kinds else text
 
 
 def from_body(body: bytes, media_type: str) -> dict[str, Any]:
@@ -95,7 +95,7 @@ def from_body(body: bytes, media_type: str) -> dict[str, Any]:
     return cast("dict[str, Any]", found)
 
 
-def joined(first: dict[str, Any], then: dict[str, Any]) -> dict[str, Any]:
+def merge_arguments(first: dict[str, Any], then: dict[str, Any]) -> dict[str, Any]:
     """Merges the arguments from two parts of a request. Raises BadArgument if an argument is in both."""
     for name in first.keys() & then.keys():
         raise refuse(name, "it is given twice: in the body, and in the path or query")
@@ -109,7 +109,7 @@ def _fields(schema: Schema) -> Mapping[str, Schema]:
 
 def _json(text: str, path: str) -> Any:
     try:
-        found = json.loads(text, parse_constant=_no_number, object_pairs_hook=_each_once)
+        found = json.loads(text, parse_constant=_refuse_constant, object_pairs_hook=_unique_keys)
         if "\\u" in text:
             json.dumps(found, ensure_ascii=False).encode()  # half of a surrogate pair is not valid text
     except RecursionError:
@@ -119,11 +119,11 @@ def _json(text: str, path: str) -> Any:
     return found
 
 
-def _no_number(name: str) -> NoReturn:
+def _refuse_constant(name: str) -> NoReturn:
     raise ValueError(f"{name} is not a valid JSON number")
 
 
-def _each_once(pairs: list[tuple[str, Any]]) -> dict[str, Any]:
+def _unique_keys(pairs: list[tuple[str, Any]]) -> dict[str, Any]:
     found = dict(pairs)
     if len(found) != len(pairs):
         names = [name for name, _ in pairs]

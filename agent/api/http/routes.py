@@ -50,13 +50,13 @@ class Route:
         """Returns the arguments in a path; None if the path does not match."""
         if len(parts) != len(self.parts):
             return None
-        found: dict[str, str] = {}
+        arguments: dict[str, str] = {}
         for pattern, part in zip(self.parts, parts, strict=True):
             if pattern.startswith("{") and part:
-                found[pattern[1:-1]] = part
+                arguments[pattern[1:-1]] = part
             elif pattern != part:
                 return None
-        return found
+        return arguments
 
 
 class Routes:
@@ -71,30 +71,22 @@ class Routes:
         Raises:
             HttpFault: there is no such path, or not with this method.
         """
-        wanted = GET if method == "HEAD" else method
-        methods = self.methods(path)
-        for route in self.routes:
-            if route.method == wanted and (found := route.arguments(path[1:])) is not None:
-                return route, found
-        raise no_such_method(method, methods)
+        matches = self.matches(path)
+        match = matches.get(GET if method == "HEAD" else method)
+        if match is None:
+            raise no_such_method(method, matches)
+        return match
 
-    def methods(self, path: Sequence[str]) -> list[str]:
-        """Returns the methods of a path. Raises HttpFault when there is no such path."""
-        found = [route.method for route in self.routes if route.arguments(path[1:]) is not None]
-        if path[:1] != (VERSION,) or not found:
-            raise no_such_path(path, self.paths)
-        return found
-
-    @property
-    def paths(self) -> list[str]:
-        return sorted({route.path for route in self.routes})
-
-
-def no_such_path(path: Sequence[str], paths: Iterable[str]) -> HttpFault:
-    given = ("/" + "/".join(path))[:200]
-    close = nearest(given, paths)
-    hint = f"did you mean {close}?" if close else "see /v1/openapi.json for the paths"
-    return HttpFault(HTTPStatus.NOT_FOUND, UnknownCall(f"there is no path {given!r}", hint=hint))
+    def matches(self, path: Sequence[str]) -> dict[str, tuple[Route, dict[str, str]]]:
+        """Returns the routes of a path by method, each with its arguments. Raises HttpFault if there is none."""
+        candidates = ((route, route.arguments(path[1:])) for route in self.routes)
+        matches = {route.method: (route, arguments) for route, arguments in candidates if arguments is not None}
+        if path[:1] == (VERSION,) and matches:
+            return matches
+        given = ("/" + "/".join(path))[:200]
+        close = nearest(given, sorted({route.path for route in self.routes}))
+        hint = f"did you mean {close}?" if close else "see /v1/openapi.json for the paths"
+        raise HttpFault(HTTPStatus.NOT_FOUND, UnknownCall(f"there is no path {given!r}", hint=hint))
 
 
 def no_such_method(method: str, methods: Iterable[str]) -> HttpFault:
@@ -105,8 +97,8 @@ def no_such_method(method: str, methods: Iterable[str]) -> HttpFault:
 
 def allow(methods: Iterable[str]) -> str:
     """Returns the value of `Allow` for these methods."""
-    found = dict.fromkeys(methods)
-    return ", ".join((*found, *(("HEAD",) if GET in found else ()), "OPTIONS"))
+    unique = dict.fromkeys(methods)
+    return ", ".join((*unique, *(("HEAD",) if GET in unique else ()), "OPTIONS"))
 
 
 def _routes(call: Call) -> Iterable[Route]:

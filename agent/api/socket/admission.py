@@ -31,14 +31,14 @@ SETTLED_SECONDS = 1.0
 class AdmittedClient:
     """One accepted connection.
 
-    `scope`: cancel it to close the connection. `since`: trio's time of admission. `is_ended`: the connection was
+    `scope`: cancel it to close the connection. `since`: trio's time of admission. `is_evicted`: the connection was
     evicted to admit an administrator.
     """
 
     uid: int
     since: float
     scope: trio.CancelScope = attrs.field(factory=trio.CancelScope)
-    is_ended: bool = False
+    is_evicted: bool = False
 
 
 class Admission:
@@ -67,9 +67,9 @@ class Admission:
         if not self._shares.take(caller.uid, beyond=RESERVED if is_admin else 0):
             if not is_admin:
                 return None
-            victim = self._least_missed(now)
+            victim = self._choose_victim(now)
             self._remove(victim)
-            victim.is_ended = True
+            victim.is_evicted = True
             victim.scope.cancel()
             self._shares.take(caller.uid, beyond=RESERVED)
         client = AdmittedClient(caller.uid, now)
@@ -81,10 +81,10 @@ class Admission:
         if client in self._admitted.get(client.uid, ()):
             self._remove(client)
 
-    def _least_missed(self, now: float) -> AdmittedClient:
-        most = max(self._admitted.values(), key=len)
-        settled = (client for client in reversed(most) if now - client.since >= SETTLED_SECONDS)
-        return next(settled, next(iter(most)))
+    def _choose_victim(self, now: float) -> AdmittedClient:
+        clients = max(self._admitted.values(), key=len)
+        settled = (client for client in reversed(clients) if now - client.since >= SETTLED_SECONDS)
+        return next(settled, next(iter(clients)))
 
     def _remove(self, client: AdmittedClient) -> None:
         clients = self._admitted[client.uid]

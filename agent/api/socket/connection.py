@@ -102,44 +102,46 @@ class ServerConnection(BaseConnection):
 
     def _answer(self, message: dict[str, Any], nursery: trio.Nursery) -> Callable[[], Awaitable[None]] | None:
         """Answers or starts one request. For a long query, returns an async function that finishes the answer."""
-        asked: RequestId | None = None
+        call_id: RequestId | None = None
         try:
-            asked = request_id(message)
+            call_id = request_id(message)
             name, arguments = message.get("call"), message.get("args")
             control = CONTROLS.get(name) if isinstance(name, str) else None
             if control is not None:
-                self._put({"id": asked, "ok": control(self._in_flight, arguments)})
+                self._put({"id": call_id, "ok": control(self._in_flight, arguments)})
                 return None
             call = self._api.call(name)
             self._api.count(call.name)
             if not isinstance(call, Query):
-                self._start(call, asked, message, nursery)
+                self._start(call, call_id, message, nursery)
                 return None
             began = self._api.agent.now()
             self._is_compact = message.get("compact") == compact_rows.VERSION
             answer = call.run(self._api.request(call, arguments, self._caller))
             if isinstance(answer, Later):
-                return functools.partial(self._put_long, asked, call, answer)
+                return functools.partial(self._put_long, call_id, call, answer)
             if isinstance(answer, Pages):
-                if self._put_part(asked, next(answer.parts)):
-                    return functools.partial(self._put_long, asked, call, answer)
+                if self._put_part(call_id, next(answer.parts)):
+                    return functools.partial(self._put_long, call_id, call, answer)
             else:
-                self._put({"id": asked, "ok": answer})
-            self._api.took(call.name, began)
+                self._put({"id": call_id, "ok": answer})
+            self._api.record_duration(call.name, began)
         except Exception as error:  # noqa: BLE001 - a failed call must not end the connection
-            self._fail(asked, error_for_caller(error, _OUR_FAULT, call=shown(message.get("call"))))
+            self._fail(call_id, error_for_caller(error, _OUR_FAULT, call=shown(message.get("call"))))
         return None
 
-    def _start(self, call: Command | Stream, asked: RequestId, message: dict[str, Any], nursery: trio.Nursery) -> None:
-        if asked in self._in_flight:
-            raise UsageError(f"the request id {asked!r} is in use by a call that is not answered yet")
+    def _start(
+        self, call: Command | Stream, call_id: RequestId, message: dict[str, Any], nursery: trio.Nursery
+    ) -> None:
+        if call_id in self._in_flight:
+            raise UsageError(f"the request id {call_id!r} is in use by a call that is not answered yet")
         if len(self._in_flight) >= IN_FLIGHT:
             raise Busy(f"this connection has reached the limit of {IN_FLIGHT} running calls", retry_ms=100)
         arguments, credit = message.get("args"), None
         if isinstance(call, Stream):
             arguments, credit = take_credit(arguments)
         request = self._api.client_request(call, arguments, self._caller)
-        running = self._in_flight[asked] = RequestInFlight(asked, scope(message), credit, self._outbox)
+        running = self._in_flight[call_id] = RequestInFlight(call_id, scope(message), credit, self._outbox)
         nursery.start_soon(self._run_request, call, request, running)
 
     @trio.lowlevel.enable_ki_protection
@@ -154,29 +156,29 @@ class ServerConnection(BaseConnection):
         finally:
             del self._in_flight[running.request_id]
 
-    async def _put_long(self, asked: RequestId, call: Query, answer: Later | Pages) -> None:
+    async def _put_long(self, call_id: RequestId, call: Query, answer: Later | Pages) -> None:
         """Sends an answer that is computed in a thread or comes in parts."""
         began = self._api.agent.now()
         try:
             computed = await self._compute(answer)
             if isinstance(computed, Pages):
-                await self._put_parts(asked, computed.parts)
+                await self._put_parts(call_id, computed.parts)
             else:
-                self._put({"id": asked, "ok": computed})
+                self._put({"id": call_id, "ok": computed})
         except Exception as error:  # noqa: BLE001 - a failed call must not end the connection
-            self._fail(asked, error_for_caller(error, _OUR_FAULT, call=call.name))
-        self._api.took(call.name, began)
+            self._fail(call_id, error_for_caller(error, _OUR_FAULT, call=call.name))
+        self._api.record_duration(call.name, began)
 
-    async def _put_parts(self, asked: RequestId, parts: Iterator[Part]) -> None:
+    async def _put_parts(self, call_id: RequestId, parts: Iterator[Part]) -> None:
         more = True
         while more:
             await trio.lowlevel.checkpoint()
             await self._outbox.wait_for_space()
-            more = await self._api.turns.take(self._caller.uid, lambda: self._put_part(asked, next(parts)))
+            more = await self._api.turns.take(self._caller.uid, lambda: self._put_part(call_id, next(parts)))
 
-    def _put_part(self, asked: RequestId, part: Part) -> bool:
+    def _put_part(self, call_id: RequestId, part: Part) -> bool:
         """Sends one part. Returns True when more follow."""
-        message = {"id": asked, "more": True} if part.more else {"id": asked}
+        message = {"id": call_id, "more": True} if part.more else {"id": call_id}
         if part.writer is None:
             self._put({**message, "ok": part.as_map()})
         elif self._is_compact:
@@ -188,6 +190,6 @@ class ServerConnection(BaseConnection):
     def _put(self, message: dict[str, Any], rows: Sequence[bytes] | None = None) -> None:
         self._outbox.put(reply_frame(message, rows))
 
-    def _fail(self, asked: RequestId | None, error: ShoalError) -> None:
+    def _fail(self, call_id: RequestId | None, error: ShoalError) -> None:
         self._api.count(error.kind)
-        self._put({"id": asked, "err": error.to_wire()})
+        self._put({"id": call_id, "err": error.to_wire()})

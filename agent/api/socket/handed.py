@@ -25,7 +25,7 @@ _FIRST = 3
 _HINT = "compare ListenStream= of shoal.socket (systemctl cat shoal.socket) with api.socket"
 
 
-@attrs.define(kw_only=True)
+@attrs.define
 class HandedListener(Listening):
     """A listening socket of systemd, which keeps it and its file after `close`.
 
@@ -95,4 +95,4 @@ def handed_listener(sock: socket.socket, path: str, group: str) -> HandedListene
     wanted = group_id(group)
     owner = Path(path).stat().st_gid
     missing = group if wanted is None else ""
-    return HandedListener(path, guard_socket(sock.dup()), wanted if owner == wanted else None, missing, file=file)
+    return HandedListener(path, guard_socket(sock.dup()), wanted if owner == wanted else None, missing, file)

@@ -48,8 +48,8 @@ class Listening(ABC):
 
     path: str
     sock: socket.socket
-    group: int | None = None
-    missing_group: str = ""
+    group: int | None
+    missing_group: str
 
     @property
     @abstractmethod
@@ -75,7 +75,7 @@ class Listening(ABC):
         self.sock.close()
 
 
-@attrs.define(kw_only=True)
+@attrs.define
 class Listener(Listening):
     """A listening Unix socket that owns its file until `close`.
 
@@ -200,7 +200,7 @@ def _listen(path: str, group: int | None, lock: int, missing_group: str) -> List
         file = file_identity(path)
         assert file is not None  # noqa: S101 - we hold the lock and renamed it a moment ago
         directory = _lock_directory(Path(path).parent)
-        return Listener(path, sock, group, missing_group, file=file, lock=lock, directory=directory)
+        return Listener(path, sock, group, missing_group, file, lock, directory)
     except BaseException:
         sock.close()
         with contextlib.suppress(OSError):

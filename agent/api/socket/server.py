@@ -82,7 +82,7 @@ class Server:
         self._accepted: ByUser[tuple[socket.socket, Caller, AdmittedClient]] = ByUser()
         self._logged_loss = ""
         self.admission: Admission = Admission() if beside is None else beside.admission
-        api.most_pidfds = pidfd_limit()
+        api.max_pidfds = pidfd_limit()
 
     @trio.lowlevel.enable_ki_protection
     async def run(self, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
@@ -97,10 +97,10 @@ class Server:
                     with trio.CancelScope() as self._waiting:
                         await self._next_turn()
                     await self._accept_waiting()
-                    for accepted in itertools.islice(self._accepted.taken(), STARTED):
+                    for accepted in itertools.islice(self._accepted.drain(), STARTED):
                         nursery.start_soon(self._serve, *accepted)
         finally:
-            for sock, _caller, _client in self._accepted.taken():
+            for sock, _caller, _client in self._accepted.drain():
                 sock.close()
             self._api.audit.close()
             self._listener.close()
@@ -123,19 +123,19 @@ class Server:
                 log.info("api.group_found", path=lost.path, group=group)
             return
         try:
-            found = await trio.to_thread.run_sync(lost.rebind)
+            successor = await trio.to_thread.run_sync(lost.rebind)
         except ShoalError as error:
             if error.message != self._logged_loss:
                 self._logged_loss = error.message
                 log.warning("api.socket_lost", path=lost.path, error=error.message)
             return
-        self._listener = found
+        self._listener = successor
         self._waiting.cancel()
         trio.lowlevel.notify_closing(lost.sock)
-        lost.retire(found)
+        lost.retire(successor)
         log.warning(
             "api.socket_bound_again",
-            path=found.path,
+            path=successor.path,
             hint="the socket file was deleted (see tmpfiles.d(5)), or the address has become available",
         )
 
@@ -190,7 +190,7 @@ class Server:
         try:
             with client.scope:
                 await self._protocol.connection(sock, self._api, caller).run()
-            if client.is_ended:
+            if client.is_evicted:
                 self._api.count("connections ended for an administrator")
         except Exception:
             log.exception("api.connection_failed", uid=caller.uid)

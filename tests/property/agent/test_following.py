@@ -171,7 +171,7 @@ class Replica:
         return self.state.token
 
     def compare(self, source):
-        held, now = self.state.held(), source.now()
+        held, now = self.state.snapshot(), source.now()
         assert {record.node_id: record for record in held.view} == {record.node_id: record for record in source.view}
         assert (held.view.here, held.view.isolated) == (source.view.here, source.view.isolated)
         assert (held.token, held.now, held.cut_off_s) == (source.watchers.token, now, None)

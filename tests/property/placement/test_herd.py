@@ -8,7 +8,7 @@ from random import Random
 from types import SimpleNamespace
 
 import pytest
-from shoal.agent.api.calls.claims import _against
+from shoal.agent.api.calls.claims import _reason_to_deny
 from shoal.agent.node.claims.ledger import ClaimRequest, Ledger
 from shoal.capabilities import NodeCapabilities
 from shoal.placement import NodeRecord, NodeState, NodeVitals, Options, Pick, Policy, Task, View, place
@@ -35,7 +35,7 @@ class Cluster:
     def claim(self, node_id, holder, now):
         ledger = self.ledgers[node_id]
         agent = SimpleNamespace(node_id=node_id, view={node_id: record(node_id, 0, now)}, now=lambda: now)
-        if _against(agent, TASK, ledger.reserved_mb):
+        if _reason_to_deny(agent, TASK, ledger.reserved_mb):
             return False
         asked = ClaimRequest(claim_id=str(ledger.fence), holder=holder, uid=0, memory_mb=ACTOR_MB, ttl=60.0)
         self.actors.append((ledger, ledger.grant(asked, (), now).claim_id))

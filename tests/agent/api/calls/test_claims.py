@@ -515,7 +515,7 @@ async def test_a_placed_claim_stays_on_its_silent_node_until_that_is_dead_or_for
     async def fail(*_):
         raise TryAgain("no answer")
 
-    monkeypatch.setattr("shoal.agent.api.calls.place_claim._MOST_PLACED", 2)
+    monkeypatch.setattr("shoal.agent.api.calls.place_claim._MAX_GRANTS", 2)
     backend.other_answers = {"granted": True}
     for claim_id in "abc":
         await place_on(run_as, N2, claim_id)

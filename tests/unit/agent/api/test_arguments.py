@@ -1,7 +1,7 @@
-"""Kept arguments give the same results and errors as a new check, in bounded memory."""
+"""Cached arguments give the same results and errors as a new check, in bounded memory."""
 
 import pytest
-from shoal.agent.api.arguments import Argument, KeptArguments
+from shoal.agent.api.arguments import Argument, ArgumentCache
 from shoal.agent.errors import BadArgument
 from shoal.capabilities.values.checks import integer, text
 
@@ -10,24 +10,24 @@ DECLARED = (Argument("limit", integer(1, 1000), default=None), Argument("words",
 
 @pytest.mark.parametrize("wrong", [True, 1.0, "1", object()])
 def test_a_kept_value_does_not_let_one_of_another_type_pass(wrong):
-    kept = KeptArguments()
-    assert kept.check("find", DECLARED, {"limit": 1}) == {"limit": 1, "words": ""}
+    cache = ArgumentCache()
+    assert cache.check("find", DECLARED, {"limit": 1}) == {"limit": 1, "words": ""}
     with pytest.raises(BadArgument, match="limit"):
-        kept.check("find", DECLARED, {"limit": wrong})
+        cache.check("find", DECLARED, {"limit": wrong})
 
 
 def test_arguments_of_one_call_do_not_pass_for_another():
-    kept = KeptArguments()
-    kept.check("find", DECLARED, {"limit": 1})
+    cache = ArgumentCache()
+    cache.check("find", DECLARED, {"limit": 1})
     with pytest.raises(BadArgument, match="no such argument"):
-        kept.check("status", (), {"limit": 1})
+        cache.check("status", (), {"limit": 1})
 
 
 def test_only_recent_and_short_arguments_are_kept():
-    kept = KeptArguments()
+    cache = ArgumentCache()
 
     def check(**given):
-        return kept.check("find", DECLARED, given)
+        return cache.check("find", DECLARED, given)
 
     first = check(limit=1)
     assert check(limit=1) is first

@@ -87,5 +87,5 @@ def test_users_are_taken_by_turns_and_what_is_of_one_user_in_order():
     queue = ByUser()
     for uid, item in ((ME, 1), (ME, 2), (ME, 3), (ANOTHER, 4), (ANOTHER, 5)):
         queue.put(uid, item)
-    assert list(queue.taken()) == [1, 4, 2, 5, 3]
+    assert list(queue.drain()) == [1, 4, 2, 5, 3]
     assert not queue

@@ -9,7 +9,7 @@ from shoal.agent.api.calls.held import process_ended
 
 
 async def has_ended(pid, most=1):
-    request = SimpleNamespace(caller=SimpleNamespace(pid=pid), api=SimpleNamespace(pidfds=set(), most_pidfds=most))
+    request = SimpleNamespace(caller=SimpleNamespace(pid=pid), api=SimpleNamespace(pidfds=set(), max_pidfds=most))
     with trio.move_on_after(3600) as waited:
         await process_ended(request)
     assert not request.api.pidfds

@@ -1,7 +1,7 @@
 import pytest
 from shoal.agent.api.calls.table import api_for
 from shoal.agent.api.http.faults import HttpFault
-from shoal.agent.api.http.query_text import from_body, from_query, joined
+from shoal.agent.api.http.query_text import from_body, from_query, merge_arguments
 from shoal.agent.errors import BadArgument
 
 DECLARED = {call.name: call.arguments for call in api_for(None).calls}
@@ -93,6 +93,6 @@ def test_a_body_of_another_type_is_refused(kind):
 
 
 def test_an_argument_in_two_places_is_refused():
-    assert joined({"a": 1}, {"b": 2}) == {"a": 1, "b": 2}
+    assert merge_arguments({"a": 1}, {"b": 2}) == {"a": 1, "b": 2}
     with pytest.raises(BadArgument, match="twice"):
-        joined({"a": 1}, {"a": 1})
+        merge_arguments({"a": 1}, {"a": 1})
