@@ -15,7 +15,6 @@ from typing import Any, cast
 from weakref import WeakValueDictionary
 
 import attrs
-import structlog
 import trio
 
 from ...capabilities.values.errors import nearest, shown
@@ -23,7 +22,7 @@ from ...gossip.values.histogram import Histogram
 from ...placement.nodes.node_record import NodeRecord
 from .. import __version__
 from ..config.settings import GROUP_CALLS
-from ..errors import Cancelled, DeadlinePassed, NoPermission, Refused, ShoalError, UnknownCall, unexpected
+from ..errors import Cancelled, DeadlinePassed, NoPermission, Refused, UnknownCall
 from .agent_handle import AgentHandle
 from .answers import Answer, Later, Pages
 from .arguments import Argument, ArgumentCache, Signature, check_arguments
@@ -31,8 +30,6 @@ from .audit import Audit
 from .caller import Caller, Level
 from .shares import Shares
 from .turns import Turns
-
-log: structlog.typing.FilteringBoundLogger = structlog.get_logger("shoal.api")
 
 # The lowest and highest protocol version of this agent.
 PROTOCOL = (1, 1)
@@ -161,17 +158,6 @@ def require(caller: Caller, call: str, level: Level, why: str = "") -> None:
         hint = "use sudo"
     needs = f"needs the level {level.name.lower()}, this user has {caller.level.name.lower()}"
     raise NoPermission(f"{why or call} {needs}", hint=hint)
-
-
-def error_for_caller(error: Exception, message: str, **log_fields: object) -> ShoalError:
-    """Returns the error to send for the exception that is being handled.
-
-    An unexpected exception is logged with its traceback, and the caller gets only `message`.
-    """
-    if isinstance(error, ShoalError):
-        return error
-    log.exception("api.call_failed", **log_fields)  # noqa: LOG004 - called in `except` blocks
-    return unexpected(error, message)
 
 
 class Api:

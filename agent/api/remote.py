@@ -17,6 +17,7 @@ from collections.abc import Iterable, Mapping
 from typing import Any, cast
 
 import attrs
+import structlog
 import trio
 
 from ...capabilities.values.errors import ValueRefused, shown
@@ -24,11 +25,13 @@ from ...gossip.values.errors import UnknownNode
 from ...gossip.wire.codec import BODY_BYTES
 from ...placement.nodes.node_record import NodeRecord
 from ..client.frames import FrameReader, encode
-from ..errors import BadFrame, Refused, ShoalError, TryAgain, UnknownCall, from_wire
+from ..errors import BadFrame, Refused, ShoalError, TryAgain, UnknownCall, from_wire, unexpected
 from ..net.driver import Driver
 from .agent_handle import AgentHandle
 from .caller import Caller, Level
-from .registry import Answer, Api, Command, Reach, error_for_caller
+from .registry import Answer, Api, Command, Reach
+
+log: structlog.typing.FilteringBoundLogger = structlog.get_logger("shoal.api")
 
 # Seconds to wait for an answer, which can need a write to disk.
 ANSWER_SECONDS = 5.0
@@ -180,10 +183,13 @@ async def answer(api: Api, sender: bytes, body: bytes) -> bytes:
     try:
         return encode({"ok": await _run(api, node, _message(body))}, BODY_BYTES)
     except _Late as error:
-        return encode({"err": error.to_wire(), "clock": api.agent.clock()}, BODY_BYTES)
-    except Exception as error:  # noqa: BLE001 - the other agent gets an answer in any case
-        reported = error_for_caller(error, "the other agent failed; its log has the details", node=node)
-        return encode({"err": reported.to_wire()}, BODY_BYTES)
+        refusal = {"err": error.to_wire(), "clock": api.agent.clock()}
+    except ShoalError as error:
+        refusal = {"err": error.to_wire()}
+    except Exception as error:
+        log.exception("api.call_failed", node=node)
+        refusal = {"err": unexpected(error, "the other agent failed; its log has the details").to_wire()}
+    return encode(refusal, BODY_BYTES)
 
 
 async def _run(api: Api, sender: str, message: Mapping[str, Any]) -> Answer:

@@ -14,11 +14,12 @@ from collections.abc import Awaitable, Callable, Mapping
 from http import HTTPStatus
 from typing import Any
 
+import structlog
 import trio
 
-from ...errors import BadFrame, Busy, DeadlinePassed, NoPermission
+from ...errors import BadFrame, Busy, DeadlinePassed, NoPermission, ShoalError, unexpected
 from ..caller import Caller
-from ..registry import Answer, Command, Query, Request, Stream, error_for_caller
+from ..registry import Answer, Command, Query, Request, Stream
 from ..socket.base_connection import RECEIVE_BYTES, BaseConnection
 from .bodies import EVENT_STREAM, JSON, JSON_LINES, StreamFormat, json_line, pieces
 from .dispatch import HttpDispatch, RoutedCall
@@ -26,6 +27,8 @@ from .documents import HttpResponse
 from .faults import PROBLEM, HttpFault, fault_of, malformed, problem
 from .loopback import UNKNOWN_UID
 from .message import Exchange, HttpRequest, header_list
+
+log: structlog.typing.FilteringBoundLogger = structlog.get_logger("shoal.api")
 
 # Limit in seconds of an idle connection. It costs a descriptor and two tasks.
 IDLE_SECONDS = 60.0
@@ -119,8 +122,11 @@ class HttpConnection(BaseConnection):
                 await self._answer_call(target, request)
         except HttpFault as fault:
             self._fail(fault)
-        except Exception as error:  # noqa: BLE001 - a failed call must not end the connection
-            self._fail(fault_of(error_for_caller(error, _OUR_FAULT, path="/".join(request.path)[:200])))
+        except ShoalError as error:
+            self._fail(fault_of(error))
+        except Exception as error:
+            log.exception("api.call_failed", path="/".join(request.path)[:200])
+            self._fail(fault_of(unexpected(error, _OUR_FAULT)))
 
     async def _answer_call(self, routed: RoutedCall, http: HttpRequest) -> None:
         call = routed.call

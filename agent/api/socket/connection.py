@@ -8,18 +8,21 @@ import socket
 from collections.abc import Awaitable, Callable, Iterator, Sequence
 from typing import Any
 
+import structlog
 import trio
 
 from ....capabilities.values.errors import shown
 from ...client import compact_rows
 from ...client.frames import REQUEST_BYTES, FrameReader
-from ...errors import BadFrame, Busy, DeadlinePassed, ShoalError, UsageError
+from ...errors import BadFrame, Busy, DeadlinePassed, ShoalError, UsageError, unexpected
 from ..answers import Later, Pages, Part
 from ..caller import Caller
-from ..registry import Api, Command, Query, Request, Stream, error_for_caller, greeting
+from ..registry import Api, Command, Query, Request, Stream, greeting
 from ..turns import SLICE_SECONDS
 from .base_connection import BaseConnection
 from .requests import CONTROLS, RequestId, RequestInFlight, reply_frame, request_id, scope, take_credit
+
+log: structlog.typing.FilteringBoundLogger = structlog.get_logger("shoal.api")
 
 # Limit of running commands and streams on one connection. Queries are answered in order, and do not count.
 IN_FLIGHT = 64
@@ -27,8 +30,6 @@ IN_FLIGHT = 64
 FIRST_SECONDS = 30.0
 # Limit in seconds for one request, from its first byte. The largest takes some ms.
 FRAME_SECONDS = 10.0
-
-_OUR_FAULT = "the agent failed to handle this call; its log has the details"
 
 
 class ServerConnection(BaseConnection):
@@ -127,7 +128,7 @@ class ServerConnection(BaseConnection):
                 self._put({"id": call_id, "ok": answer})
             self._api.record_duration(call.name, began)
         except Exception as error:  # noqa: BLE001 - a failed call must not end the connection
-            self._fail(call_id, error_for_caller(error, _OUR_FAULT, call=shown(message.get("call"))))
+            self._fail(call_id, _reported(error, shown(message.get("call"))))
         return None
 
     def _start(
@@ -152,7 +153,7 @@ class ServerConnection(BaseConnection):
                 work = call.run(request, running.send) if isinstance(call, Stream) else call.run(request)
                 self._put({"id": running.request_id, "ok": await running.run(work)})
         except Exception as error:  # noqa: BLE001 - a failed call must not end the connection
-            self._fail(running.request_id, error_for_caller(error, _OUR_FAULT, call=call.name))
+            self._fail(running.request_id, _reported(error, call.name))
         finally:
             del self._in_flight[running.request_id]
 
@@ -166,7 +167,7 @@ class ServerConnection(BaseConnection):
             else:
                 self._put({"id": call_id, "ok": computed})
         except Exception as error:  # noqa: BLE001 - a failed call must not end the connection
-            self._fail(call_id, error_for_caller(error, _OUR_FAULT, call=call.name))
+            self._fail(call_id, _reported(error, call.name))
         self._api.record_duration(call.name, began)
 
     async def _put_parts(self, call_id: RequestId, parts: Iterator[Part]) -> None:
@@ -193,3 +194,11 @@ class ServerConnection(BaseConnection):
     def _fail(self, call_id: RequestId | None, error: ShoalError) -> None:
         self._api.count(error.kind)
         self._put({"id": call_id, "err": error.to_wire()})
+
+
+def _reported(error: Exception, call: str) -> ShoalError:
+    """Returns the error to send for the exception that is being handled. Logs an unexpected one with its traceback."""
+    if isinstance(error, ShoalError):
+        return error
+    log.exception("api.call_failed", call=call)  # noqa: LOG004 - called in `except` blocks
+    return unexpected(error, "the agent failed to handle this call; its log has the details")
