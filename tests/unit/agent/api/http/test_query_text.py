@@ -1,3 +1,5 @@
+import time
+
 import pytest
 from shoal.agent.api.calls.table import api_for
 from shoal.agent.api.http.faults import HttpFault
@@ -96,3 +98,16 @@ def test_an_argument_in_two_places_is_refused():
     assert merge_arguments({"a": 1}, {"b": 2}) == {"a": 1, "b": 2}
     with pytest.raises(BadArgument, match="twice"):
         merge_arguments({"a": 1}, {"a": 1})
+
+
+def test_a_repeated_key_is_found_in_linear_time():
+    """A body of 1 MiB held the event loop for minutes, and any user could send it to the port."""
+    members = ",".join(f'"{number}":0' for number in range(30_000))
+
+    def seconds(last):
+        began = time.process_time()
+        with pytest.raises(BadArgument, match=f"'{last}' appears twice"):
+            from_body(f'{{{members},"{last}":0}}'.encode(), "")
+        return time.process_time() - began
+
+    assert seconds(29_999) < 50 * seconds(0)
