@@ -10,7 +10,7 @@ from __future__ import annotations
 import json
 import re
 from collections import Counter
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Container, Iterable, Sequence
 from http import HTTPStatus
 from typing import Any, NoReturn, cast
 
@@ -25,7 +25,6 @@ _BOOLEANS = {"true": True, "false": False, "": True}
 # `curl -d` sends the last of these types with any data.
 _JSON_TYPES = frozenset({"", "application/json", "application/x-www-form-urlencoded"})
 _TEXT: Schema = {"type": "string"}
-_NO_FIELDS: Mapping[str, Schema] = {}
 
 
 def from_query(declared: Sequence[Argument], pairs: Iterable[tuple[str, str]]) -> dict[str, Any]:
@@ -41,8 +40,8 @@ def from_query(declared: Sequence[Argument], pairs: Iterable[tuple[str, str]]) -
     found: dict[str, Any] = {}
     for name, given in texts.items():
         head, _, field = name.partition(".")
-        fields = _fields(schemas.get(head, _TEXT)) if field else _NO_FIELDS
-        if fields:
+        fields = _by_type(schemas.get(head, _TEXT)).get("object", _TEXT).get("properties")
+        if field and fields:
             inner = found.setdefault(head, {})
             if not isinstance(inner, dict):
                 raise refuse(name, f"{head} is also given as a whole")
@@ -56,18 +55,30 @@ def from_query(declared: Sequence[Argument], pairs: Iterable[tuple[str, str]]) -
 
 def value_of(schema: Schema, texts: Sequence[str], path: str) -> Any:
     """Converts a query parameter's values to the schema's type. A list is repeated values, or comma-separated."""
-    kinds = {part.get("type"): part for part in schema.get("anyOf", (schema,))}
-    text = texts[0]
-    is_boolean = "boolean" in kinds and len(texts) == 1 and text in _BOOLEANS
-    if "array" in kinds and "string" not in kinds and not is_boolean and not text.startswith("["):
-        return [part for part in (texts if len(texts) > 1 else text.split(",")) if part]
+    kinds, text = _by_type(schema), texts[0]
+    if len(texts) == 1:
+        if ("object" in kinds and text.startswith("{")) or ("array" in kinds and text.startswith("[")):
+            return _json(text, path)
+        value = _scalar(kinds, text)
+        if not isinstance(value, str):
+            return value
+    if "array" in kinds and "string" not in kinds and not text.startswith("["):
+        item_kinds = _by_type(kinds["array"].get("items", _TEXT))
+        return [_scalar(item_kinds, item) for item in (texts if len(texts) > 1 else text.split(",")) if item]
     if len(texts) > 1:
         raise refuse(path, f"it is given {len(texts)} times")
-    if ("object" in kinds and text.startswith("{")) or ("array" in kinds and text.startswith("[")):
-        return _json(text, path)
+    return text
+
+
+def _scalar(kinds: Container[str], text: str) -> int | bool | str:
     if "integer" in kinds and _INTEGER.fullmatch(text):
         return int(text)
     return _BOOLEANS.get(text, text) if "boolean" in kinds else text
+
+
+def _by_type(schema: Schema) -> dict[str, Schema]:
+    """Returns the alternatives of a schema by their JSON type."""
+    return {str(part.get("type")): part for part in schema.get("anyOf", (schema,))}
 
 
 def from_body(body: bytes, media_type: str) -> dict[str, Any]:
@@ -101,11 +112,6 @@ def merge_arguments(first: dict[str, Any], then: dict[str, Any]) -> dict[str, An
     for name in first.keys() & then.keys():
         raise refuse(name, "it is given twice: in the body, and in the path or query")
     return {**first, **then}
-
-
-def _fields(schema: Schema) -> Mapping[str, Schema]:
-    parts: Iterable[Schema] = schema.get("anyOf", (schema,))
-    return next((part["properties"] for part in parts if "properties" in part), _NO_FIELDS)
 
 
 def _json(text: str, path: str) -> Any:
