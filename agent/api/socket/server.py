@@ -81,6 +81,7 @@ class Server:
         self._waiting = trio.CancelScope()
         self._accepted: ByUser[tuple[socket.socket, Caller, AdmittedClient]] = ByUser()
         self._logged_loss = ""
+        self._healing = trio.Lock()
         self.admission: Admission = Admission() if beside is None else beside.admission
         api.max_pidfds = pidfd_limit()
 
@@ -116,23 +117,26 @@ class Server:
 
         Open connections continue. An error is logged once, and the next check tries again.
         """
-        lost = self._listener
-        if not lost.is_lost:
+        async with self._healing:  # SIGHUP can come during the periodic check
+            await self._heal(self._listener)
+
+    async def _heal(self, listener: Listening) -> None:
+        if not listener.is_lost:
             self._logged_loss = ""
-            if (group := lost.missing_group) and await trio.to_thread.run_sync(lost.find_group):
-                log.info("api.group_found", path=lost.path, group=group)
+            if (group := listener.missing_group) and await trio.to_thread.run_sync(listener.find_group):
+                log.info("api.group_found", path=listener.path, group=group)
             return
         try:
-            successor = await trio.to_thread.run_sync(lost.rebind)
+            successor = await trio.to_thread.run_sync(listener.rebind)
         except ShoalError as error:
             if error.message != self._logged_loss:
                 self._logged_loss = error.message
-                log.warning("api.socket_lost", path=lost.path, error=error.message)
+                log.warning("api.socket_lost", path=listener.path, error=error.message)
             return
         self._listener = successor
         self._waiting.cancel()
-        trio.lowlevel.notify_closing(lost.sock)
-        lost.retire(successor)
+        trio.lowlevel.notify_closing(listener.sock)
+        listener.retire(successor)
         log.warning(
             "api.socket_bound_again",
             path=successor.path,

@@ -494,3 +494,18 @@ async def test_any_messages_get_typed_answers_and_leave_the_server_as_it_was(con
     async with connect() as wire:
         assert "ok" in await wire.ask("version")
     assert "internal" not in serving.counters
+
+
+async def test_two_checks_of_a_lost_path_bind_it_once(backend, socket_path, nursery, wire_of):
+    """SIGHUP can come during the periodic check. The second check then took the first for another agent."""
+    server = Server(api_for(backend), open_listener(socket_path, ""))
+    with capture_logs() as logs:
+        await nursery.start(server.run)
+        await trio.testing.wait_all_tasks_blocked(0.05)
+        await trio.Path(socket_path).unlink()
+        async with trio.open_nursery() as checks:
+            checks.start_soon(server.heal)
+            checks.start_soon(server.heal)
+    assert [entry["event"] for entry in logs] == ["api.socket_bound_again"]
+    async with await trio.open_unix_socket(socket_path) as stream:
+        assert "hello" in await wire_of(stream).receive()
