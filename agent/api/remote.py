@@ -210,34 +210,32 @@ async def _run(api: Api, sender: str, message: Mapping[str, Any]) -> Answer:
         attempt=attempt[:ATTEMPT_LENGTH] if isinstance(attempt, str) else "",
     )
     arguments = message.get("args")
-    try:
-        _check_target(agent, message)
-        if not agent.answers_nodes:
-            raise Refused("this node refuses calls from other nodes", hint="its setting api.remote_calls is false")
-        if call.reach is Reach.SEALED and agent.keys is None:
-            raise Refused(f"{call.name} on another node needs encryption", hint="set gossip.key_file on every node")
-        answered = await call.run(api.request(call, arguments, caller))
-    except _Late:
+    refusal = _refusal(agent, call, message)
+    if isinstance(refusal, _Late):  # not logged, because its caller repeats it with the right time
         api.count("late calls of nodes")
-        raise
-    except ShoalError as error:
-        api.audit.write(call, arguments, caller, error.kind)
-        raise
-    api.audit.write(call, arguments, caller, "ok")
-    return answered
+        raise refusal
+    with api.audit.around(call, arguments, caller):
+        if refusal is not None:
+            raise refusal
+        return await call.run(api.request(call, arguments, caller))
 
 
-def _check_target(agent: AgentHandle, message: Mapping[str, Any]) -> None:
-    """Raises Refused unless the call names this node's id and generation, and its timestamp is fresh."""
+def _refusal(agent: AgentHandle, call: Command, message: Mapping[str, Any]) -> Refused | None:
+    """Returns an error unless the call names this node's id and generation, is fresh, and is allowed from outside."""
     if message.get("to") != agent.node_id:
-        raise Refused(
+        return Refused(
             f"the call is for the node {shown(message.get('to'))}, but this is {agent.node_id}", hint="repeat the call"
         )
     if message.get("generation") != agent.generation:
-        raise Refused("the node was restarted: its generation has changed", hint="repeat the call")
+        return Refused("the node was restarted: its generation has changed", hint="repeat the call")
     clock = message.get("clock")
     if not isinstance(clock, float) or not abs(clock - agent.clock()) <= FRESH_SECONDS:
-        raise _Late("the call arrived too late", hint="repeat the call")
+        return _Late("the call arrived too late", hint="repeat the call")
+    if not agent.answers_nodes:
+        return Refused("this node refuses calls from other nodes", hint="its setting api.remote_calls is false")
+    if call.reach is Reach.SEALED and agent.keys is None:
+        return Refused(f"{call.name} on another node needs encryption", hint="set gossip.key_file on every node")
+    return None
 
 
 def _message(body: bytes) -> dict[str, Any]:

@@ -9,7 +9,7 @@ from shoal.agent.api.remote import FRESH_SECONDS, Question, answer_of
 from shoal.agent.api.remote import answer as answer_node
 from shoal.agent.client.client import Client
 from shoal.agent.client.frames import FrameReader, encode
-from shoal.agent.errors import BadFrame, NoPermission, Refused, TryAgain, UnknownCall
+from shoal.agent.errors import BadFrame, Internal, NoPermission, Refused, TryAgain, UnknownCall
 from shoal.agent.node.claims.claims import Claims
 from shoal.agent.node.clock import Clock
 from shoal.capabilities.values.devices import DeviceGroup
@@ -229,6 +229,14 @@ async def test_another_nodes_agent_claims_for_its_user(asked, gpus):
     granted = await asked("claim", claim_id="a", gpus=1)
     assert (granted["granted"], granted["holder"], granted["uid"]) == (True, N2, 1001)
     assert (await asked("release", claim_id="a"))["released"]
+
+
+async def test_a_call_of_another_node_that_fails_unexpectedly_is_in_the_audit_log(asked, backend, monkeypatch):
+    monkeypatch.setattr(backend.claims, "release", None)
+    with capture_logs() as logs, pytest.raises(Internal):
+        await asked("release", claim_id="a")
+    lines = [(line["call"], line["uid"], line["outcome"]) for line in logs if line["event"] == "api.write"]
+    assert lines == [("release", 1001, "internal")]
 
 
 async def test_a_claim_is_its_users_on_other_nodes_too(asked, answer, backend):
