@@ -2,8 +2,11 @@
 
 from __future__ import annotations
 
+import math
 import platform
 from collections import Counter
+
+import trio
 
 from ....capabilities.requirement.requirement import PlacementRequirement
 from ....capabilities.values.checks import integer, list_of, one_of
@@ -32,6 +35,8 @@ from .labels import sources_map
 
 # Limit of nodes that one call can name.
 _MAX_NAMED = 1024
+# Seconds between two checks of `wait` for a requirement with `node.age`, which counts whole seconds.
+_AGE_SECONDS = 1.0
 
 _STATES = tuple(state.value for state in NodeState)
 
@@ -116,9 +121,12 @@ def show(request: Request) -> Answer:
 async def wait(request: Request) -> Answer:
     """Waits until at least `members` nodes are alive. With a `requirement`, only nodes that satisfy it count."""
     wanted = parse(request.arguments["requirement"])
+    # The age of a node changes without an event.
+    pause = _AGE_SECONDS if "node.age" in wanted.node_keys else math.inf
     with request.agent.watchers.subscribe() as subscription:
         while (alive := _alive(request.agent.view, wanted, request.agent.now())) < request.arguments["members"]:
-            await subscription.next_change()
+            with trio.move_on_after(pause):
+                await subscription.next_change()
     return {"alive": alive, "known": len(request.agent.view)}
 
 

@@ -2,6 +2,8 @@
 
 import attrs
 import trio
+from shoal.agent.api.caller import Caller, Level
+from shoal.agent.api.calls.table import api_for
 from shoal.placement import NodeRecord, NodeState, Schedulable
 
 
@@ -144,3 +146,16 @@ async def test_a_name_service_that_hangs_does_not_hold_the_answer_up(answer, bac
     begun = trio.current_time()
     assert (await answer("join", addresses=["alpha.example"]))["msg"] == "alpha.example:7931 did not answer"
     assert trio.current_time() - begun < 2
+
+
+async def test_wait_notices_new_vitals_when_the_requirement_has_their_age(backend, nursery, autojump_clock):
+    async def measure():
+        await trio.sleep(10)
+        backend.change(attrs.evolve(backend.view.get(backend.node_id), vitals_at=backend.time), "vitals")
+
+    backend.time += 100
+    nursery.start_soon(measure)
+    api, arguments = api_for(backend), {"members": 1, "requirement": "node.age<5"}
+    with trio.fail_after(15):
+        answer = await api.run_here(api.call("wait"), arguments, Caller(0, frozenset(), Level.ADMIN))
+    assert answer["alive"] == 1
