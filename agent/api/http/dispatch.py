@@ -11,7 +11,7 @@ import attrs
 import trio
 
 from ..arguments import check_arguments
-from ..registry import Api, Call, Command, Stream
+from ..registry import Api, Call, Command
 from .bodies import JSON, json_line
 from .documents import HttpResponse, metrics, readiness, status_page
 from .message import HttpRequest
@@ -19,9 +19,6 @@ from .openapi import DEADLINE, document
 from .origin import check_origin
 from .query_text import from_body, from_query, merge_arguments
 from .routes import GET, Routes, allow, no_such_method
-
-# The header in which a client of server-sent events sends its last token, and the stream argument that gets it.
-_LAST_EVENT_ID, _RESUME = "last-event-id", "resume"
 
 
 @attrs.frozen
@@ -79,8 +76,8 @@ class HttpDispatch:
         arguments = merge_arguments(from_query(call.arguments, pairs), from_query(call.arguments, in_path.items()))
         if request.body:
             arguments = merge_arguments(from_body(request.body, request.headers.get("content-type", "")), arguments)
-        if isinstance(call, Stream) and request.headers.get(_LAST_EVENT_ID):
-            arguments.setdefault(_RESUME, request.headers[_LAST_EVENT_ID])
+        if (token := request.headers.get("last-event-id")) and route.can_resume:
+            arguments.setdefault("resume", token)
         return RoutedCall(call, arguments, deadline)
 
 

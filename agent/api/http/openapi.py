@@ -102,7 +102,7 @@ def _operation(route: Route, name: str) -> dict[str, Any]:
         parameters += [_parameter(argument, "query") for argument in others]
     if isinstance(call, Command):
         parameters.append(_DEADLINE)
-    if isinstance(call, Stream):
+    if route.can_resume:
         parameters.append(_LAST_EVENT_ID)
     return {
         "operationId": name,

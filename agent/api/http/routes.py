@@ -46,6 +46,11 @@ class Route:
     def path(self) -> str:
         return f"/{VERSION}/" + "/".join(self.parts)
 
+    @property
+    def can_resume(self) -> bool:
+        """True if the call takes the token of the header `Last-Event-ID`, as its argument `resume`."""
+        return any(argument.name == "resume" for argument in self.call.arguments)
+
     def arguments(self, parts: Sequence[str]) -> dict[str, str] | None:
         """Returns the arguments in a path; None if the path does not match."""
         if len(parts) != len(self.parts):

@@ -276,6 +276,14 @@ async def test_changes_come_as_server_sent_events_and_resume(http_client, backen
         assert "event: resync" in (await events(client, 1)).decode()
 
 
+async def test_a_stream_that_cannot_resume_ignores_the_last_event_id(http_client):
+    async with http_client() as client:
+        await client.send("POST", "/v1/claim-held?claim_id=a", last_event_id="x-1")
+        assert (await client.event()).status_code == 200
+    operation = document(Routes(api_for(None).calls).routes)["paths"]["/v1/claim-held"]["post"]
+    assert "Last-Event-ID" not in str(operation)
+
+
 async def test_a_stream_that_writes_is_a_post_and_has_a_line_at_its_end(http_client, http_api, backend, autojump_clock):
     def lines():
         return [line for line in http_api.logs if line["event"] == "api.write"]
