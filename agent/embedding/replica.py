@@ -95,7 +95,7 @@ class AsyncReplica(AsyncClient):
         self._state = ReplicaState()
         self._task: asyncio.Task[None] | None = None
         self._first_message: asyncio.Future[None] | None = None
-        self._home: tuple[int, asyncio.AbstractEventLoop] | None = None
+        self._task_loop: tuple[int, asyncio.AbstractEventLoop] | None = None
 
     async def _ask(self, question: Question) -> Any:
         call, args, _ = question
@@ -113,9 +113,9 @@ class AsyncReplica(AsyncClient):
     async def _start_following(self) -> asyncio.Future[None]:
         """Starts the replication task if this event loop has none. Returns a future for the task's first message."""
         home = (os.getpid(), asyncio.get_running_loop())
-        if self._first_message is None or self._task is None or self._task.done() or self._home != home:
+        if self._first_message is None or self._task is None or self._task.done() or self._task_loop != home:
             self._state.cut_off()
-            self._home, self._first_message = home, home[1].create_future()
+            self._task_loop, self._first_message = home, home[1].create_future()
             self._task = home[1].create_task(self._follow(self._first_message))
             if self._state.token:
                 await asyncio.wait([self._first_message], timeout=_CATCH_UP_SECONDS)
