@@ -15,7 +15,7 @@ import os
 import time
 from _thread import allocate_lock
 
-from ..errors import BadFrame, Cancelled, ShoalError, Unreachable
+from ..errors import Cancelled, Unreachable
 from . import late_imports, questions
 from .connection import ClientConnection
 from .protocol import PAUSE_SECONDS, PROTOCOL, RESTART_SECONDS, Gone, NotThere, closed, field, is_repeatable
@@ -92,25 +92,15 @@ class Client(Queries):
             retry_seconds = RESTART_SECONDS if has_met and repeats else 0.0
             connection = self._kept(checked=not repeats) or self._opened(ends, retry_seconds)
             try:
-                answer = connection.ask(call, args or {}, max(0.001, ends - time.monotonic()))
-            except Gone:
-                self._drop(connection)
+                return connection.ask(call, args or {}, max(0.001, ends - time.monotonic()))
+            except Unreachable as error:
+                self._must_be_open()
                 has_met = has_met or connection.greeted
-                if not (repeats and has_met) or time.monotonic() >= ends:
+                if not (isinstance(error, Gone) and repeats and has_met) or time.monotonic() >= ends:
                     raise
-                time.sleep(PAUSE_SECONDS)
-                continue
-            except (Unreachable, BadFrame):
-                self._drop(connection)
-                raise
-            except ShoalError:
+            finally:
                 self._give_back(connection)
-                raise
-            except BaseException:
-                self._drop(connection)  # the rest of the answer may still arrive
-                raise
-            self._give_back(connection)
-            return answer
+            time.sleep(PAUSE_SECONDS)
 
     def _kept(self, *, checked: bool) -> ClientConnection | None:
         """Takes an idle connection from the pool, if any. `checked`: skips closed connections (costs system calls)."""
@@ -148,18 +138,13 @@ class Client(Queries):
             time.sleep(PAUSE_SECONDS)
 
     def _give_back(self, connection: ClientConnection) -> None:
+        """Keeps the connection for the next call, or closes it."""
         with self._lock:
             self._used.discard(connection)
-            if not self._closed and len(self._free) < _KEPT:
+            if connection.is_idle and not self._closed and len(self._free) < _KEPT:
                 self._free.append(connection)
                 return
         connection.close()
-
-    def _drop(self, connection: ClientConnection) -> None:
-        with self._lock:
-            self._used.discard(connection)
-        connection.close()
-        self._must_be_open()
 
     def _must_be_open(self) -> None:
         if self._closed:
@@ -345,6 +330,4 @@ class Client(Queries):
             self._must_be_open()
             raise
         finally:
-            with self._lock:
-                self._used.discard(connection)
-            connection.close()
+            self._give_back(connection)

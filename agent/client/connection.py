@@ -17,7 +17,11 @@ if TYPE_CHECKING:
 
 
 class ClientConnection:
-    """One blocking connection to the agent. `greeted`: the agent's `hello` message has arrived."""
+    """One blocking connection to the agent.
+
+    `greeted`: the agent's `hello` message has arrived. `is_idle`: the last request is completely answered, so the
+    connection can take another one.
+    """
 
     def __init__(self, path: str, timeout: float) -> None:
         self._path = path
@@ -25,6 +29,7 @@ class ClientConnection:
         self._last_id = 0
         self._socket = _connect(path, timeout)
         self.greeted: bool = False
+        self.is_idle: bool = True
         self._has_received = False
 
     def close(self) -> None:
@@ -47,8 +52,11 @@ class ClientConnection:
     def ask(self, call: str, args: Mapping[str, Any], timeout: float) -> dict[str, Any]:
         request = self._send(call, args, timeout, deadline_ms=protocol.milliseconds(timeout))
         pages = protocol.PageJoiner()
-        while not pages.add(self._reply(request)):
-            pass
+        while not self.is_idle:
+            reply = self._reply(request)
+            if "err" in reply and reply.get("id") == request:  # an error without an id ends the whole connection
+                self.is_idle = True
+            self.is_idle = pages.add(reply)
         return pages.answer
 
     def stream(self, call: str, args: Mapping[str, Any], timeout: float) -> Iterator[dict[str, Any]]:
@@ -87,7 +95,7 @@ class ClientConnection:
     def _send(self, call: str, args: Mapping[str, Any], timeout: float, **fields: int) -> int:
         frame = self._request(call, args, **fields)
         self._socket.settimeout(timeout + protocol.GRACE_S)
-        self._has_received = False
+        self.is_idle = self._has_received = False
         try:
             self._socket.sendall(frame)
         except OSError as error:
@@ -109,7 +117,6 @@ class ClientConnection:
                 protocol.agree(protocol.field(message, "hello", dict))
                 continue
             if message.get("id") in (request, None) or not {"ok", "err"} & message.keys():
-                protocol.check(message)
                 return message
 
     def _message(self) -> dict[str, Any]:

@@ -61,7 +61,8 @@ class PageJoiner:
         self.answer: dict[str, Any] = {}
 
     def add(self, reply: Mapping[str, Any]) -> bool:
-        """Adds one reply. Returns True if it was the last one."""
+        """Adds one reply. Returns True if it was the last one. Raises the error in the reply."""
+        check(reply)
         page = field(reply, "ok", dict)
         if "compact" in reply:
             page["nodes"] = compact_rows.expand(reply["compact"])
@@ -79,7 +80,8 @@ class Events:
         self._nodes: list[Any] = []
 
     def whole(self, reply: Mapping[str, Any]) -> dict[str, Any] | None:
-        """Returns the event that a reply completes; None while parts are missing."""
+        """Returns the event that a reply completes; None while parts are missing. Raises the error in the reply."""
+        check(reply)
         event = field(reply, "ok", dict)
         if event.get("partial"):
             self._nodes += field(event, "nodes", list)

@@ -291,3 +291,14 @@ def test_errors_that_word_themselves_arrive_word_for_word(error):
     came = from_wire(error.to_wire())
     assert type(came) is type(error)
     assert (came.message, came.hint) == (error.message, error.hint)
+
+
+def test_an_agent_of_another_protocol_is_refused_at_each_call(agent):
+    """The refused connection was once kept, and the second call on it skipped the check."""
+    hello = {"hello": {"protocol": [2, 3], "version": "9.0.0"}}
+    with agent(hello, NEXT_REQUEST, {"id": 2, "ok": {}}) as client:
+        with pytest.raises(Refused, match="speaks protocol 1"):
+            client.status()
+        agent(hello)
+        with pytest.raises(Refused, match="speaks protocol 1"):
+            client.status()
