@@ -21,13 +21,11 @@ from ..client.protocol import GRACE_S, PAUSE_SECONDS, RESTART_SECONDS, Gone, Not
 from ..client.socket_path import client_path
 from ..errors import Cancelled, Unreachable
 from .queries import Queries
-from .wire import Wire, connect, within
+from .connection import AsyncConnection, connect, within
+from collections.abc import AsyncGenerator, AsyncIterator, Iterable, Mapping
+from typing import TYPE_CHECKING, Any, Self
 
-TYPE_CHECKING = False
 if TYPE_CHECKING:
-    from collections.abc import AsyncGenerator, AsyncIterator, Iterable, Mapping
-    from typing import Any, Self
-
     from .. import AsyncReplica
     from ..client.questions import AnyAddress, AnyNode, LabelSelection
     from ..client.values import Change
@@ -45,10 +43,10 @@ class Client(Queries):
     def __init__(self, socket_path: str | os.PathLike[str] | None = None, timeout: float = 10.0) -> None:
         self.socket_path: str = client_path(socket_path)
         self.timeout: float = questions.seconds(timeout)
-        self._home: tuple[int, asyncio.AbstractEventLoop] | None = None
-        self._wire: Wire | None = None
+        self._owner: tuple[int, asyncio.AbstractEventLoop] | None = None
+        self._connection: AsyncConnection | None = None
         self._connecting = asyncio.Lock()
-        self._has_met = False
+        self._has_connected = False
         self._closed = False
 
     async def __aenter__(self) -> Self:
@@ -61,8 +59,8 @@ class Client(Queries):
         """Ends all running calls with AgentClosed. Later calls raise it too."""
         self._closed = True
         self._drop_foreign_connection()
-        if self._wire is not None:
-            self._wire.end(closed())
+        if self._connection is not None:
+            self._connection.end(closed())
             await asyncio.sleep(0)  # the loop closes the socket in its next turn
 
     async def call(
@@ -74,27 +72,27 @@ class Client(Queries):
         ends = loop.time() + seconds
         async with within(seconds + GRACE_S, self.socket_path):
             while True:
-                wire = await self._connected(ends, RESTART_SECONDS if self._has_met and is_repeatable(call) else 0.0)
+                connection = await self._connected(ends, RESTART_SECONDS if self._has_connected and is_repeatable(call) else 0.0)
                 try:
-                    return await wire.ask(call, args or {}, max(0.001, ends - loop.time()))
+                    return await connection.ask(call, args or {}, max(0.001, ends - loop.time()))
                 except Gone:
                     if not is_repeatable(call):
                         raise
                 await asyncio.sleep(PAUSE_SECONDS)
 
-    async def _connected(self, ends: float, retry_seconds: float) -> Wire:
+    async def _connected(self, ends: float, retry_seconds: float) -> AsyncConnection:
         """Returns the connection, connecting if needed. `retry_seconds`: how long to wait for a restarting agent."""
         self._drop_foreign_connection()
         async with self._connecting:
             self._must_be_open()
-            if self._wire is None or not self._wire.is_open:
-                self._wire = await self._connect(ends, retry_seconds)
-                self._has_met = True
+            if self._connection is None or not self._connection.is_open:
+                self._connection = await self._connect(ends, retry_seconds)
+                self._has_connected = True
                 if self._closed:  # `close` ran during the connect, and could not end this connection
-                    self._wire.end(closed())
-            return self._wire
+                    self._connection.end(closed())
+            return self._connection
 
-    async def _connect(self, ends: float, retry_seconds: float) -> Wire:
+    async def _connect(self, ends: float, retry_seconds: float) -> AsyncConnection:
         loop = asyncio.get_running_loop()
         until = min(ends, loop.time() + retry_seconds)
         while True:
@@ -115,9 +113,9 @@ class Client(Queries):
 
         It is not closed, because its loop may have ended, and an inherited socket belongs to the parent.
         """
-        home = (os.getpid(), asyncio.get_running_loop())
-        if self._home != home:
-            self._home, self._wire, self._connecting = home, None, asyncio.Lock()
+        owner = (os.getpid(), asyncio.get_running_loop())
+        if self._owner != owner:
+            self._owner, self._connection, self._connecting = owner, None, asyncio.Lock()
 
     async def hello(self) -> dict[str, Any]:
         """Returns protocol, features and version of the agent, its node id, and the level of this user."""
@@ -143,8 +141,7 @@ class Client(Queries):
         self, claim_id: str, *, node: AnyNode | None = None, **wanted: Any
     ) -> AsyncGenerator[dict[str, Any]]:
         """Claims for the duration of the block. The agent renews the claim, and releases it when this process ends."""
-        given = questions.claim(claim_id, node, wanted)
-        async with contextlib.aclosing(self._stream("claim_held", given)) as answers:
+        async with contextlib.aclosing(self._stream("claim_held", questions.claim(claim_id, node, wanted))) as answers:
             yield await anext(answers)
 
     @contextlib.asynccontextmanager
@@ -194,7 +191,7 @@ class Client(Queries):
         return field(await self.call("labels_list"), "labels", dict)
 
     async def reload(self, timeout: float = 60.0) -> dict[str, Any]:
-        """Makes the agent detect its node's capabilities again. Broken hardware can make this take seconds."""
+        """Makes the agent detect its node's capabilities again. With broken hardware, this can take seconds."""
         return await self.call("reload", {}, timeout)
 
     async def doctor(self, timeout: float = 60.0) -> dict[str, Any]:
@@ -229,7 +226,7 @@ class Client(Queries):
         args = questions.watch(labels, vitals=vitals, bookmarks=bookmarks)
         async with contextlib.aclosing(self._followed("watch", args, resume)) as events:
             async for event in events:
-                change = questions.disconnected(token) if event is None else questions.read(questions.change, event)
+                change = questions.change(event, token)
                 token = change.token or token
                 yield change
 
@@ -268,8 +265,8 @@ class Client(Queries):
     async def _stream(self, call: str, args: Mapping[str, Any]) -> AsyncGenerator[dict[str, Any]]:
         """Yields the answers of a call until the generator is closed."""
         loop = asyncio.get_running_loop()
-        wire = await self._connected(loop.time() + self.timeout, 0.0)
-        async with contextlib.aclosing(wire.stream(call, args)) as answers:
+        connection = await self._connected(loop.time() + self.timeout, 0.0)
+        async with contextlib.aclosing(connection.stream(call, args)) as answers:
             async with within(self.timeout + GRACE_S, self.socket_path):
                 first = await anext(answers)
             yield first

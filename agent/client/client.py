@@ -34,8 +34,8 @@ if TYPE_CHECKING:
 
 __all__ = ["PROTOCOL", "Client"]
 
-# Limit of unused connections that are kept. Each uses a descriptor of the agent.
-_KEPT = 4
+# Limit of idle connections in the pool. Each uses a descriptor of the agent.
+_POOL_SIZE = 4
 
 
 class Client(Queries):
@@ -57,7 +57,7 @@ class Client(Queries):
     def __init__(self, socket_path: str | os.PathLike[str] | None = None, timeout: float = 10.0) -> None:
         self.socket_path: str = client_path(socket_path)
         self.timeout: float = questions.seconds(timeout)
-        self._has_met = False
+        self._has_connected = False
         self._closed = False
         self._start()
 
@@ -82,27 +82,27 @@ class Client(Queries):
         for connection in free:
             connection.close()
         for connection in used:
-            connection.shut()
+            connection.shutdown()
 
     def call(self, call: str, args: Mapping[str, Any] | None = None, timeout: float | None = None) -> dict[str, Any]:
         """Returns the answer to one call as a plain map. Answers in parts are joined."""
         ends = time.monotonic() + (self.timeout if timeout is None else questions.seconds(timeout))
-        repeats, has_met = is_repeatable(call), self._has_met
+        repeats, has_connected = is_repeatable(call), self._has_connected
         while True:
-            retry_seconds = RESTART_SECONDS if has_met and repeats else 0.0
-            connection = self._kept(checked=not repeats) or self._opened(ends, retry_seconds)
+            retry_seconds = RESTART_SECONDS if has_connected and repeats else 0.0
+            connection = self._take_idle(checked=not repeats) or self._open(ends, retry_seconds)
             try:
                 return connection.ask(call, args or {}, max(0.001, ends - time.monotonic()))
             except Unreachable as error:
                 self._must_be_open()
-                has_met = has_met or connection.greeted
-                if not (isinstance(error, Gone) and repeats and has_met) or time.monotonic() >= ends:
+                has_connected = has_connected or connection.greeted
+                if not (isinstance(error, Gone) and repeats and has_connected) or time.monotonic() >= ends:
                     raise
             finally:
                 self._give_back(connection)
             time.sleep(PAUSE_SECONDS)
 
-    def _kept(self, *, checked: bool) -> ClientConnection | None:
+    def _take_idle(self, *, checked: bool) -> ClientConnection | None:
         """Takes an idle connection from the pool, if any. `checked`: skips closed connections (costs system calls)."""
         self._of_this_process()
         with self._lock:
@@ -115,7 +115,7 @@ class Client(Queries):
                 connection.close()
         return None
 
-    def _opened(self, ends: float, retry_seconds: float) -> ClientConnection:
+    def _open(self, ends: float, retry_seconds: float) -> ClientConnection:
         """Opens a connection and registers it for `close`. Raises AgentClosed if the client was closed meanwhile."""
         connection = self._connect(ends, retry_seconds)
         with self._lock:
@@ -123,7 +123,7 @@ class Client(Queries):
                 connection.close()
             self._must_be_open()
             self._used.add(connection)
-            self._has_met = True
+            self._has_connected = True
         return connection
 
     def _connect(self, ends: float, retry_seconds: float) -> ClientConnection:
@@ -141,7 +141,7 @@ class Client(Queries):
         """Keeps the connection for the next call, or closes it."""
         with self._lock:
             self._used.discard(connection)
-            if connection.is_idle and not self._closed and len(self._free) < _KEPT:
+            if connection.is_idle and not self._closed and len(self._free) < _POOL_SIZE:
                 self._free.append(connection)
                 return
         connection.close()
@@ -183,8 +183,7 @@ class Client(Queries):
     @contextlib.contextmanager
     def hold(self, claim_id: str, *, node: AnyNode | None = None, **wanted: Any) -> Generator[dict[str, Any]]:
         """Claims for the duration of the block. The agent renews the claim, and releases it when this process ends."""
-        given = questions.claim(claim_id, node, wanted)
-        with contextlib.closing(self._stream("claim_held", given)) as answers:
+        with contextlib.closing(self._stream("claim_held", questions.claim(claim_id, node, wanted))) as answers:
             yield next(answers)
 
     @contextlib.contextmanager
@@ -243,7 +242,7 @@ class Client(Queries):
         return field(self.call("labels_list"), "labels", dict)
 
     def reload(self, timeout: float = 60.0) -> dict[str, Any]:
-        """Makes the agent detect its node's capabilities again. Broken hardware can make this take seconds.
+        """Makes the agent detect its node's capabilities again. With broken hardware, this can take seconds.
 
         Returns `added`, `removed` and `changed` labels, `devices_changed`, `needs_restart` and `warnings`.
         """
@@ -287,7 +286,7 @@ class Client(Queries):
         """
         token = resume
         for event in self._followed("watch", questions.watch(labels, vitals=vitals, bookmarks=bookmarks), resume):
-            change = questions.disconnected(token) if event is None else questions.read(questions.change, event)
+            change = questions.change(event, token)
             token = change.token or token
             yield change
 
@@ -323,7 +322,7 @@ class Client(Queries):
         """Yields the answers of a call on a separate connection, until the generator is closed."""
         self._of_this_process()
         self._must_be_open()
-        connection = self._opened(time.monotonic() + self.timeout, 0.0)
+        connection = self._open(time.monotonic() + self.timeout, 0.0)
         try:
             yield from connection.stream(call, args, self.timeout)
         except Unreachable:

@@ -24,10 +24,10 @@ if TYPE_CHECKING:
 # The version of the form, in the field `compact` of a request. An agent that does not know it sends plain rows.
 VERSION = 2
 # Limit of decoded maps in each cache, to bound the memory of a client. Longer answers are decoded each time.
-_KEPT = 512
+_CACHE_SIZE = 512
 # Two caches, so that the constantly changing vitals do not evict the labels.
-_fields = functools.lru_cache(_KEPT)(decode)
-_labels = functools.lru_cache(_KEPT)(decode)
+_fields = functools.lru_cache(_CACHE_SIZE)(decode)
+_labels = functools.lru_cache(_CACHE_SIZE)(decode)
 
 
 def expand(compact: Any) -> list[dict[str, Any]]:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import itertools
 import socket
 
 from ..errors import Unreachable, from_wire
@@ -35,7 +36,7 @@ class ClientConnection:
     def close(self) -> None:
         self._socket.close()
 
-    def shut(self) -> None:
+    def shutdown(self) -> None:
         """Shuts the socket down to wake another thread that is blocked on it. That thread then closes the socket."""
         with contextlib.suppress(OSError):
             self._socket.shutdown(socket.SHUT_RDWR)
@@ -78,16 +79,13 @@ class ClientConnection:
                 pass
 
     def _events(self, request: int) -> Iterator[dict[str, Any]]:
-        used = 0
-        events = protocol.Events()
-        while True:
-            event = events.whole(self._reply(request))
-            used += 1
-            if used == protocol.REFILL:
+        events = protocol.EventJoiner()
+        for count in itertools.count(1):
+            event = events.add(self._reply(request))
+            if count % protocol.REFILL == 0:
                 # An error here means that the connection ended. Received data is read first.
                 with contextlib.suppress(OSError):
-                    self._socket.sendall(self._request("credit", {"stream": request, "add": used}))
-                used = 0
+                    self._socket.sendall(self._request("credit", {"stream": request, "add": protocol.REFILL}))
             self._socket.settimeout(None)
             if event is not None:
                 yield event
@@ -100,7 +98,7 @@ class ClientConnection:
             self._socket.sendall(frame)
         except OSError as error:
             # The agent may have sent a reason before it closed, for example too many connections.
-            self._drain()
+            self._raise_unread_error()
             raise self._ended() from error
         return self._last_id
 
@@ -114,7 +112,7 @@ class ClientConnection:
             message = self._message()
             if "hello" in message and not self.greeted:
                 self.greeted, self._has_received = True, False  # the greeting is not a part of the reply
-                protocol.agree(protocol.field(message, "hello", dict))
+                protocol.check_hello(message)
                 continue
             if message.get("id") in (request, None) or not {"ok", "err"} & message.keys():
                 return message
@@ -136,17 +134,14 @@ class ClientConnection:
         return message
 
     def _ended(self) -> Unreachable:
-        kind = Unreachable if self._has_received else protocol.Gone
-        return kind(f"the agent on {self._path} closed the connection", hint="the agent may be stopping")
+        return protocol.lost(self._path, Unreachable if self._has_received else protocol.Gone)
 
-    def _drain(self) -> None:
-        try:
-            while True:
-                message = self._message()
-                if "err" in message:
-                    raise from_wire(message["err"])
-        except Unreachable:
-            return
+    def _raise_unread_error(self) -> None:
+        """Reads until the connection ends, and raises the agent's error if it sent one."""
+        with contextlib.suppress(Unreachable):
+            while "err" not in (message := self._message()):
+                pass
+            raise from_wire(message["err"])
 
 
 def _connect(path: str, timeout: float) -> socket.socket:

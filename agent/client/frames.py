@@ -20,8 +20,6 @@ REQUEST_BYTES = 1 << 20
 # Limit of a reply in bytes: a page of 256 nodes with the largest records (16 KiB), doubled for everything else.
 REPLY_BYTES = 16 << 20
 LENGTH_BYTES = 4
-# Consumed bytes are removed from the buffer in steps of this size, to avoid copying the buffer for each small frame.
-_CUT_BYTES = 64 << 10
 # Type bytes of msgpack maps. A fixmap adds its entry count (up to 15) to the byte; a map 16 has a 2-byte count next.
 _FIXMAP, _MAP_16 = 0x80, 0xDE
 # msgpack has no type annotations.
@@ -73,7 +71,6 @@ class FrameReader:
     def __init__(self, limit: int) -> None:
         self._limit = limit
         self._buffer = bytearray()
-        self._start = 0
         self._broken: str | None = None
 
     def feed(self, data: bytes) -> None:
@@ -83,7 +80,7 @@ class FrameReader:
     @property
     def pending(self) -> int:
         """Number of bytes that are not returned as messages yet."""
-        return len(self._buffer) - self._start
+        return len(self._buffer)
 
     def next_message(self) -> dict[str, Any] | None:
         """Returns the next complete message; None when more bytes are needed.
@@ -98,24 +95,19 @@ class FrameReader:
         except BadFrame as error:
             self._broken = error.message
             self._buffer.clear()
-            self._start = 0
             raise
 
     def _take(self) -> dict[str, Any] | None:
-        begin = self._start + LENGTH_BYTES
-        if len(self._buffer) < begin:
+        if len(self._buffer) < LENGTH_BYTES:
             return None
-        length = int.from_bytes(self._buffer[self._start : begin], "little")
+        length = int.from_bytes(self._buffer[:LENGTH_BYTES], "little")
         if length > self._limit:
             raise BadFrame(f"the frame has {length} bytes; the limit is {self._limit}")
-        end = begin + length
+        end = LENGTH_BYTES + length
         if len(self._buffer) < end:
             return None
-        message = decode(self._buffer[begin:end])
-        self._start = end
-        if end == len(self._buffer) or end > _CUT_BYTES:
-            del self._buffer[:end]
-            self._start = 0
+        message = decode(self._buffer[LENGTH_BYTES:end])
+        del self._buffer[:end]  # a bytearray only moves its start; it does not copy the rest for each frame
         return message
 
 

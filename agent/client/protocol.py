@@ -73,14 +73,14 @@ class PageJoiner:
         return not reply.get("more")
 
 
-class Events:
+class EventJoiner:
     """Joins the events of a stream, because a snapshot may come in parts."""
 
     def __init__(self) -> None:
         self._nodes: list[Any] = []
 
-    def whole(self, reply: Mapping[str, Any]) -> dict[str, Any] | None:
-        """Returns the event that a reply completes; None while parts are missing. Raises the error in the reply."""
+    def add(self, reply: Mapping[str, Any]) -> dict[str, Any] | None:
+        """Adds one reply. Returns the complete event, or None while parts are missing. Raises the error in the reply."""
         check(reply)
         event = field(reply, "ok", dict)
         if event.get("partial"):
@@ -129,7 +129,9 @@ def field(answer: Mapping[str, Any], name: str, kind: type) -> Any:
     return value
 
 
-def agree(hello: Mapping[str, Any]) -> None:
+def check_hello(message: Mapping[str, Any]) -> None:
+    """Checks the agent's first message. Raises Refused if the agent does not speak this client's protocol."""
+    hello = field(message, "hello", dict)
     protocol: list[Any] = field(hello, "protocol", list)
     if [type(number) for number in protocol] != [int, int]:
         raise BadFrame(f"the agent's hello has the protocol {protocol!r}; expected two numbers")
@@ -151,6 +153,10 @@ def _is_socket(path: str) -> bool:
 
 def closed() -> AgentClosed:
     return AgentClosed("this client was closed", hint="create a new client")
+
+
+def lost(path: str, kind: type[Unreachable]) -> Unreachable:
+    return kind(f"the agent on {path} closed the connection", hint="the agent may be stopping")
 
 
 def silent(path: str) -> Unreachable:

@@ -18,7 +18,7 @@ from concurrent.futures import Future, wait
 from typing import TYPE_CHECKING, Any
 
 from ..aio.client import Client as AsyncClient
-from ..aio.wire import within
+from ..aio.connection import within
 from ..api.calls.snapshot import Snapshot
 from ..client.client import Client
 from ..client.protocol import GRACE_S, silent

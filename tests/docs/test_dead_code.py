@@ -26,9 +26,7 @@ EXCEPTIONS = {
     "debug": "structlog calls it by name",
     "critical": "structlog calls it by name",
     **dict.fromkeys(
-        ("connection_made", "data_received", "connection_lost", "exc", "pause_writing", "resume_writing"),
-        "asyncio calls it by name",
-    ),
+("connection_made", "data_received", "connection_lost", "exc"), "asyncio calls it by name"    ),
     # Public interface for users.
     "youngest_s": "field of a picture, for users",
     "keys_install": "client call for users",

@@ -10,7 +10,7 @@ from hypothesis import strategies as st
 from shoal.agent.api.caller import Caller, Level
 from shoal.agent.api.calls.table import api_for
 from shoal.agent.api.node_maps import node_to_map
-from shoal.agent.client.protocol import Events
+from shoal.agent.client.protocol import EventJoiner
 from shoal.agent.client.values import Change, Node
 from shoal.agent.cluster.subscriptions import NodeEvent, Subscriptions
 from shoal.agent.embedding.replica_state import ReplicaState
@@ -112,7 +112,7 @@ class Link:
         call = self.source.api.call(self.call)
         request = self.source.api.request(call, {**self.args, "resume": token}, CALLER)
         sender, self.receiver = trio.open_memory_channel(0)
-        self.scope, self.events = trio.CancelScope(), Events()
+        self.scope, self.events = trio.CancelScope(), EventJoiner()
 
         async def run(scope):
             with scope:
@@ -124,7 +124,7 @@ class Link:
         """Reads up to `most` complete messages, for at most `seconds`."""
         with trio.move_on_after(seconds):
             while most > 0:
-                event = self.events.whole({"ok": await self.receiver.receive()})
+                event = self.events.add({"ok": await self.receiver.receive()})
                 if event is not None:
                     take(event)
                     most -= 1

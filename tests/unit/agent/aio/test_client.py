@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 from shoal.agent import aio
-from shoal.agent.aio import wire
+from shoal.agent.aio import connection
 from shoal.agent.client import protocol
 from shoal.agent.client.client import Client as BlockingClient
 from shoal.agent.client.frames import REPLY_BYTES, REQUEST_BYTES, FrameReader, encode
@@ -163,7 +163,7 @@ def test_what_only_reads_is_asked_again_and_what_writes_is_not(run):
 
 
 def test_an_agent_that_is_restarted_is_waited_for_and_one_that_never_was_there_is_not(tmp_path, monkeypatch):
-    path, connect = str(tmp_path / "b.sock"), wire.connect
+    path, connect = str(tmp_path / "b.sock"), connection.connect
     missed = asyncio.Event()
 
     async def connecting(*where):
