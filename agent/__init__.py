@@ -38,7 +38,7 @@ __all__ = [
     "run_agent",
 ]
 
-_HOMES = {
+_MODULES = {
     "AgentThread": "embedding.agent_thread",
     "AsyncReplica": "embedding.replica",
     "Change": "client.values",
@@ -59,11 +59,11 @@ _HOMES = {
 if not TYPE_CHECKING:  # a type checker would accept every misspelled name
 
     def __getattr__(name: str) -> object:
-        if name not in _HOMES:
+        if name not in _MODULES:
             raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
         from importlib import import_module
 
-        return getattr(import_module(f".{_HOMES[name]}", __name__), name)
+        return getattr(import_module(f".{_MODULES[name]}", __name__), name)
 
 
 def __dir__() -> list[str]:

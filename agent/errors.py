@@ -16,7 +16,7 @@ if TYPE_CHECKING:
 
 # Disk errors that can end without an operator: full, over quota, read-only after a fault, not mounted yet; a server
 # that does not answer, or has no locks yet; an encrypted directory before the login; no memory or descriptors.
-_DISK_PASSES = frozenset(
+_TEMPORARY_DISK_ERRORS = frozenset(
     getattr(errno, name)
     for name in (
         "ENOSPC", "EDQUOT", "EROFS", "EIO", "ESTALE", "ETIMEDOUT", "ENOTCONN", "EHOSTDOWN", "EHOSTUNREACH", "ENOLCK",
@@ -24,6 +24,19 @@ _DISK_PASSES = frozenset(
     )
     if hasattr(errno, name)
 )  # fmt: skip
+# Network errors that can end without an operator: an address or interface can appear later.
+_TEMPORARY_NETWORK_ERRORS = frozenset(
+    (
+        errno.EADDRNOTAVAIL,
+        errno.ENETUNREACH,
+        errno.ENETDOWN,
+        errno.ENODEV,
+        errno.ENOBUFS,
+        errno.ENOMEM,
+        errno.EMFILE,
+        errno.ENFILE,
+    )
+)
 # `retry_ms` for a temporary disk error. The agent retries its own failed writes at about the same interval.
 _DISK_RETRY_MS = 5000
 
@@ -59,7 +72,7 @@ class ShoalError(Exception):
 
     def because_of(self, error: OSError) -> Self:
         """Marks this error as temporary (`passes`) if its cause `error` is a temporary disk error. Returns self."""
-        self.passes = self.passes or error.errno in _DISK_PASSES
+        self.passes = self.passes or error.errno in _TEMPORARY_DISK_ERRORS
         return self
 
     def to_wire(self) -> dict[str, Any]:
@@ -203,21 +216,6 @@ class BadConfiguration(ShoalError):
     exit_code = 78
 
 
-# Network errors that can end without an operator: an address or interface can appear later.
-_ADDRESS_PASSES = frozenset(
-    (
-        errno.EADDRNOTAVAIL,
-        errno.ENETUNREACH,
-        errno.ENETDOWN,
-        errno.ENODEV,
-        errno.ENOBUFS,
-        errno.ENOMEM,
-        errno.EMFILE,
-        errno.ENFILE,
-    )
-)
-
-
 class StateUnusable(BadConfiguration):
     """The state directory cannot be created, locked or written."""
 
@@ -225,7 +223,7 @@ class StateUnusable(BadConfiguration):
 
     def __init__(self, where: str, why: str, number: int | None = None) -> None:
         """`number`: the errno of the system's error."""
-        self.passes: bool = number in _DISK_PASSES
+        self.passes: bool = number in _TEMPORARY_DISK_ERRORS
         hint = "free space on its disk, or make it writable, and try again" if self.passes else None
         retry_ms = _DISK_RETRY_MS if self.passes else None
         super().__init__(f"the state directory {where} cannot be used: {why}", hint=hint, retry_ms=retry_ms)
@@ -239,7 +237,7 @@ class AddressUnusable(BadConfiguration):
     def __init__(self, where: str, why: str, number: int | None = None, what: str = "gossip") -> None:
         """`number`: the errno of the system's error."""
         super().__init__(f"the {what} address {where} cannot be used: {why}")
-        self.passes: bool = number in _ADDRESS_PASSES
+        self.passes: bool = number in _TEMPORARY_NETWORK_ERRORS
 
 
 class NoRoute(AddressUnusable):

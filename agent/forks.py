@@ -48,7 +48,7 @@ def guarded(descriptor: int) -> Generator[None]:
 
 def call_in_child(method: Callable[[], None]) -> None:
     """Registers a bound method to be called in each forked child, for as long as the method's object exists."""
-    _callbacks[:] = [held for held in _callbacks if held() is not None]
+    _callbacks[:] = [reference for reference in _callbacks if reference() is not None]
     _callbacks.append(weakref.WeakMethod(method))
 
 
@@ -65,9 +65,8 @@ def _in_child() -> None:
         with contextlib.suppress(OSError):
             os.close(descriptor)
     _descriptors.clear()
-    for held in _callbacks:
-        method = held()
-        if method is not None:
+    for reference in _callbacks:
+        if (method := reference()) is not None:
             method()
 
 

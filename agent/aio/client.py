@@ -15,15 +15,15 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import os
+from collections.abc import AsyncGenerator, AsyncIterator, Iterable, Mapping
+from typing import TYPE_CHECKING, Any, Self
 
 from ..client import late_imports, questions
 from ..client.protocol import GRACE_S, PAUSE_SECONDS, RESTART_SECONDS, Gone, NotThere, closed, field, is_repeatable
 from ..client.socket_path import client_path
 from ..errors import Cancelled, Unreachable
-from .queries import Queries
 from .connection import AsyncConnection, connect, within
-from collections.abc import AsyncGenerator, AsyncIterator, Iterable, Mapping
-from typing import TYPE_CHECKING, Any, Self
+from .queries import Queries
 
 if TYPE_CHECKING:
     from .. import AsyncReplica
@@ -72,7 +72,9 @@ class Client(Queries):
         ends = loop.time() + seconds
         async with within(seconds + GRACE_S, self.socket_path):
             while True:
-                connection = await self._connected(ends, RESTART_SECONDS if self._has_connected and is_repeatable(call) else 0.0)
+                connection = await self._connected(
+                    ends, RESTART_SECONDS if self._has_connected and is_repeatable(call) else 0.0
+                )
                 try:
                     return await connection.ask(call, args or {}, max(0.001, ends - loop.time()))
                 except Gone:

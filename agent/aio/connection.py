@@ -7,14 +7,13 @@ import contextlib
 import itertools
 import os
 import socket
+from collections.abc import AsyncGenerator, Mapping
+from typing import Any
 
 from ..client import protocol
 from ..client.frames import REPLY_BYTES, FrameReader
 from ..errors import ShoalError
 from ..forks import guard_socket
-from collections.abc import AsyncGenerator, Mapping
-from typing import Any
-
 
 # The replies to one request that are not read yet; then the error that ended the connection, if any. For a stream, the
 # credit given to the agent limits their number.
@@ -156,7 +155,9 @@ async def connect(path: str) -> AsyncConnection:
     try:
         sock.setblocking(False)
         sock.connect(path)
-        _, connection = await asyncio.get_running_loop().create_unix_connection(lambda: AsyncConnection(path), sock=sock)
+        _, connection = await asyncio.get_running_loop().create_unix_connection(
+            lambda: AsyncConnection(path), sock=sock
+        )
     except (OSError, ValueError) as error:
         sock.close()
         raise protocol.unreachable(path, error) from error

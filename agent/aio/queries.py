@@ -8,15 +8,13 @@ module from the blocking one would keep the types, but add a build step.
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
+from collections.abc import Iterable, Mapping
 from operator import itemgetter
+from typing import TYPE_CHECKING, Any
 
 from ..client import questions
 
-TYPE_CHECKING = False
 if TYPE_CHECKING:
-    from collections.abc import Iterable, Mapping
-    from typing import Any
-
     from ..client.questions import AnyNode, LabelSelection, Question
     from ..client.values import Decision, Explanation, Found, Label, Members, Node, ShownNode
 
@@ -46,9 +44,8 @@ class Queries(ABC):
         review: bool = False,
     ) -> Found:
         """Returns the nodes that take new work and satisfy a requirement, best first."""
-        options = questions.with_choice(options, key=key)
-        asked = questions.find(requirement, limit, labels=labels, options=options, explain=explain, review=review)
-        return await self._ask(asked)
+        arguments = {"requirement": requirement, "limit": limit, "labels": labels, "explain": explain, "review": review}
+        return await self._ask(questions.query("find", key=key, options=options, **arguments))
 
     async def find_suitable_nodes(
         self, requirement: object = "", limit: int | None = None, options: Mapping[str, Any] | None = None
@@ -69,9 +66,8 @@ class Queries(ABC):
         claim: bool | Mapping[str, Any] = False,
     ) -> Decision:
         """Chooses the node, or nodes, for a task. If none fits, `ok` is False."""
-        options = questions.with_choice(options, key=key, seed=seed)
-        asked = questions.place(task, options=options, policy=policy, explain=explain, labels=labels, claim=claim)
-        return await self._ask(asked)
+        arguments = {"task": task, "options": options, "policy": policy, "explain": explain, "labels": labels}
+        return await self._ask(questions.place(claim, key=key, seed=seed, **arguments))
 
     async def explain(
         self,
@@ -83,17 +79,18 @@ class Queries(ABC):
         limit: int | None = None,
     ) -> Explanation:
         """Explains the answer of a find, or with `task` of a placement. `node`: also explain this node."""
-        return await self._ask(questions.explain(requirement, task=task, node=node, options=options, limit=limit))
+        asked = questions.query("explain", requirement=requirement, task=task, node=node, options=options, limit=limit)
+        return await self._ask(asked)
 
     async def members(
         self, requirement: object = "", *, labels: LabelSelection = True, states: Iterable[str] | None = None
     ) -> Members:
         """Returns all known nodes, even dead or cordoned, sorted by name. `states`: alive, suspect, dead or left."""
-        return await self._ask(questions.members(requirement, labels=labels, states=states))
+        return await self._ask(questions.query("members", requirement=requirement, labels=labels, states=states))
 
     async def show(self, node: AnyNode | None = None) -> ShownNode:
         """Returns one node by name, id or id prefix; by default the agent's own."""
-        return await self._ask(questions.show(node))
+        return await self._ask(questions.query("show", node=node))
 
     async def set_labels(self, labels: Mapping[str, Label]) -> None:
         """Sets labels of the agent's node, all or none, and publishes them. On return, the agent's view has them."""

@@ -80,7 +80,7 @@ class EventJoiner:
         self._nodes: list[Any] = []
 
     def add(self, reply: Mapping[str, Any]) -> dict[str, Any] | None:
-        """Adds one reply. Returns the complete event, or None while parts are missing. Raises the error in the reply."""
+        """Adds one reply. Returns the whole event, or None while parts are missing. Raises the error in the reply."""
         check(reply)
         event = field(reply, "ok", dict)
         if event.get("partial"):

@@ -54,9 +54,8 @@ class Queries(ABC):
         `key`: the identity of the work, such as an actor's id. Nodes are then ordered by the key instead of by load.
         All agents with the same view return the same first node for a key. If that node leaves, the second takes over.
         """
-        options = questions.with_choice(options, key=key)
-        asked = questions.find(requirement, limit, labels=labels, options=options, explain=explain, review=review)
-        return self._ask(asked)
+        arguments = {"requirement": requirement, "limit": limit, "labels": labels, "explain": explain, "review": review}
+        return self._ask(questions.query("find", key=key, options=options, **arguments))
 
     def find_suitable_nodes(
         self, requirement: object = "", limit: int | None = None, options: Mapping[str, Any] | None = None
@@ -86,9 +85,8 @@ class Queries(ABC):
         `claim`: also claim the task's memory; nodes are asked in pick order until one grants it. A map adds `gpus`,
         `ttl_s` (60 by default), `hold`, `note` or `claim_id` (random by default). See `Decision.claim`.
         """
-        options = questions.with_choice(options, key=key, seed=seed)
-        asked = questions.place(task, options=options, policy=policy, explain=explain, labels=labels, claim=claim)
-        return self._ask(asked)
+        arguments = {"task": task, "options": options, "policy": policy, "explain": explain, "labels": labels}
+        return self._ask(questions.place(claim, key=key, seed=seed, **arguments))
 
     def explain(
         self,
@@ -103,17 +101,18 @@ class Queries(ABC):
 
         `limit` shortens the lists. The counts always cover all nodes.
         """
-        return self._ask(questions.explain(requirement, task=task, node=node, options=options, limit=limit))
+        asked = questions.query("explain", requirement=requirement, task=task, node=node, options=options, limit=limit)
+        return self._ask(asked)
 
     def members(
         self, requirement: object = "", *, labels: LabelSelection = True, states: Iterable[str] | None = None
     ) -> Members:
         """Returns all known nodes, even dead or cordoned, sorted by name. `states`: alive, suspect, dead or left."""
-        return self._ask(questions.members(requirement, labels=labels, states=states))
+        return self._ask(questions.query("members", requirement=requirement, labels=labels, states=states))
 
     def show(self, node: AnyNode | None = None) -> ShownNode:
         """Returns one node by name, id or id prefix; by default the agent's own."""
-        return self._ask(questions.show(node))
+        return self._ask(questions.query("show", node=node))
 
     def set_labels(self, labels: Mapping[str, Label]) -> None:
         """Sets labels of the agent's node, all or none, and publishes them. On return, the agent's view has them.

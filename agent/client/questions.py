@@ -1,7 +1,7 @@
 """The queries as values: name and arguments of a call, and the conversion of its answer.
 
-Client and embedded agent use the same ones, and differ only in the transport. Invalid arguments are refused before
-anything is sent.
+The blocking client, the asyncio client and the embedded agent share them, and differ only in the transport. Invalid
+arguments are refused before anything is sent.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Mapping
     from typing import Any
 
-    from .values import Change, Explanation, Node
+    from .values import Change, Node
 
     LabelSelection = bool | Iterable[str]
     AnyAddress = str | tuple[str, int]
@@ -25,7 +25,7 @@ if TYPE_CHECKING:
     Question = tuple[str, dict[str, Any], Callable[[Mapping[str, Any]], Any]]
 
 # Imported late, because commands use plain maps.
-_VALUES = "shoal.agent.client.values"
+_OUTCOME = "shoal.agent.client.values.outcome"
 # Types whose `str()` is not a requirement. For example, `None` would be read as a label named "None".
 _NO_TEXT = frozenset({"NoneType", "bool", "int", "float", "bytes", "bytearray", "list", "tuple", "dict", "set"})
 # `str(member)` would give the name of an enum's member instead of its value.
@@ -137,11 +137,11 @@ def labels_argument(labels: LabelSelection) -> bool | list[str]:
     return [plain(key) for key in labels]
 
 
-def seconds(timeout: object, most: float = LONGEST_SECONDS) -> float:
-    """Returns `timeout` clamped to between 0 and `most` seconds. Raises BadArgument if it is not a number."""
+def seconds(timeout: object, limit: float = LONGEST_SECONDS) -> float:
+    """Returns `timeout` clamped to between 0 and `limit` seconds. Raises BadArgument if it is not a number."""
     if not isinstance(timeout, (int, float)) or timeout != timeout:  # noqa: PLR0124 - NaN
         raise BadArgument(f"argument timeout: expected a number of seconds, got {timeout!r}", path="timeout")
-    return max(0, min(timeout, most))
+    return max(0, min(timeout, limit))
 
 
 def watch(labels: LabelSelection, **switches: object) -> dict[str, Any]:
@@ -165,60 +165,31 @@ def read(make: Callable[[Any], Any], answer: Any) -> Any:
         ) from error
 
 
-def find(  # noqa: PLR0913 - the arguments of the call, each with a default
-    requirement: object,
-    limit: int | None,
-    *,
-    labels: LabelSelection,
-    options: Mapping[str, Any] | None,
-    explain: bool,
-    review: bool,
-) -> Question:
-    args = given(requirement=requirement_text(requirement), limit=limit, options=options)
-    args |= {"labels": labels_argument(labels), "explain": explain, "review": review}
-    return "find", args, imported(_VALUES).Found.of
+def query(call: str, *, key: object = None, seed: object = None, **arguments: Any) -> Question:
+    """Returns a query whose answer is a value of `client.values`. `key` and `seed` are added to its `options`."""
+    if "requirement" in arguments:
+        arguments["requirement"] = requirement_text(arguments["requirement"])
+    if "labels" in arguments:
+        arguments["labels"] = labels_argument(arguments["labels"])
+    arguments["options"] = with_choice(arguments.get("options"), key=key, seed=seed)
+    return call, given(**arguments), imported(_OUTCOME).READERS[call]
 
 
-def place(  # noqa: PLR0913 - the arguments of the call
-    task: str | Mapping[str, Any],
-    *,
-    options: Mapping[str, Any] | None,
-    policy: Mapping[str, Any] | None,
-    explain: str,
-    labels: LabelSelection,
-    claim: Any,
-) -> Question:
-    args = given(task=task, options=options, policy=policy, explain=explain, labels=labels_argument(labels))
+def place(claim: Any, **arguments: Any) -> Question:
+    """Returns the query `place`, or `place_claim` if `claim` is True or a map of the claim's arguments."""
+    call, args, make = query("place", **arguments)
     if claim is False:
-        return "place", args, imported(_VALUES).Decision.of
+        return call, args, make
     if claim is not True and not hasattr(claim, "keys"):
         raise BadArgument("argument claim: expected true, false or a map such as {'gpus': 1}", path="claim")
     wanted = {} if claim is True else given(**plain(claim))
-    return "place_claim", {"claim_id": os.urandom(8).hex(), **wanted, **args}, imported(_VALUES).Decision.of
-
-
-def explain(
-    requirement: object,
-    *,
-    task: str | Mapping[str, Any] | None,
-    node: AnyNode | None,
-    options: Mapping[str, Any] | None,
-    limit: int | None,
-) -> Question:
-    args = given(requirement=requirement_text(requirement), task=task, node=node, options=options, limit=limit)
-    return "explain", args, _explanation
-
-
-def members(requirement: object, *, labels: LabelSelection, states: Iterable[str] | None) -> Question:
-    args = given(requirement=requirement_text(requirement), states=states)
-    args["labels"] = labels_argument(labels)
-    return "members", args, imported(_VALUES).Members.of
+    return "place_claim", {"claim_id": os.urandom(8).hex(), **wanted, **args}, make
 
 
 def claim(claim_id: str, node: AnyNode | None, wanted: Mapping[str, Any]) -> dict[str, Any]:
     """Returns the arguments of a claim. A `Node` adds its generation, so the node refuses if it was restarted since."""
-    shown = {"generation": getattr(node, "generation", None) or None}
-    return given(claim_id=claim_id, node=node, **{**shown, **wanted})
+    generation = getattr(node, "generation", None) or None
+    return given(claim_id=claim_id, node=node, **{"generation": generation, **wanted})
 
 
 def place_claim(
@@ -228,20 +199,7 @@ def place_claim(
     return given(task=task, claim_id=claim_id, options=with_choice(options, key=key), **more)
 
 
-def show(node: AnyNode | None) -> Question:
-    return "show", given(node=node), imported(_VALUES).ShownNode.of_answer
-
-
-def change(event: Mapping[str, Any]) -> Change:
-    """Converts one event of the stream `watch`."""
-    return imported(_VALUES).Change.of(event)
-
-
-def disconnected(token: str) -> Change:
-    """Returns the change for a lost connection. `token`: that of the last change."""
-    return imported(_VALUES).Change(kind="disconnected", token=token)
-
-
-def _explanation(answer: Mapping[str, Any]) -> Explanation:
-    values = imported(_VALUES)
-    return values.Explanation.of(answer["explanation"], values.Picture.of(answer.get("view") or {}))
+def change(event: Mapping[str, Any] | None, token: str) -> Change:
+    """Converts one event of the stream `watch`. None stands for a connection that was lost after `token`."""
+    kind = imported(_OUTCOME).Change
+    return kind("disconnected", token=token) if event is None else read(kind.of, event)

@@ -25,8 +25,7 @@ EXCEPTIONS = {
     "associated_data": "names of cryptography's arguments",
     "debug": "structlog calls it by name",
     "critical": "structlog calls it by name",
-    **dict.fromkeys(
-("connection_made", "data_received", "connection_lost", "exc"), "asyncio calls it by name"    ),
+    **dict.fromkeys(("connection_made", "data_received", "connection_lost", "exc"), "asyncio calls it by name"),
     # Public interface for users.
     "youngest_s": "field of a picture, for users",
     "keys_install": "client call for users",

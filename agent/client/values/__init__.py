@@ -2,13 +2,12 @@
 
 Clients and the embedded agent return the same classes, so changing from one to another takes one line. All are
 immutable, and need only the standard library. `of` reads the plain map of the socket: unknown fields are ignored,
-missing ones are None or empty. A node from memory is of a private subclass of `Node`.
+missing ones are None or empty. Embedded agents and replicas return a private subclass of `Node`.
 """
 
-from .change import Change
 from .explanation import Excluded, Explanation, Line, NearMiss, Total
 from .node import Label, Node, Runtime, Vitals, nodes_of
-from .outcome import Decision, Found, Members, ShownNode
+from .outcome import Change, Decision, Found, Members, ShownNode
 from .picture import Picture
 
 __all__ = [

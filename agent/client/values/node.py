@@ -15,13 +15,13 @@ Label = bool | int | str
 _NO_LABELS: Mapping[str, Label] = MappingProxyType({})
 
 
-def reduced(kind: type, fields: Mapping[str, Any]) -> tuple[Any, ...]:
+def reduce_fields(kind: type, fields: Mapping[str, Any]) -> tuple[Any, ...]:
     """Returns a `__reduce__` result for `kind(**fields)`. Read-only maps, which pickle refuses, travel as dicts."""
     maps = {name: dict(fields[name]) for name in fields if isinstance(fields[name], MappingProxyType)}
-    return _restored, (kind, {**fields, **maps}, tuple(maps))
+    return _restore, (kind, {**fields, **maps}, tuple(maps))
 
 
-def _restored(kind: Callable[..., Any], fields: dict[str, Any], maps: tuple[str, ...]) -> Any:
+def _restore(kind: Callable[..., Any], fields: dict[str, Any], maps: tuple[str, ...]) -> Any:
     return kind(**fields | {name: MappingProxyType(fields[name]) for name in maps})
 
 
@@ -64,7 +64,7 @@ class Runtime(NamedTuple):
         return hash((self.runtime, self.instance, self.handle))
 
     def __reduce__(self) -> tuple[Any, ...]:
-        return reduced(Runtime, self._asdict())
+        return reduce_fields(Runtime, self._asdict())
 
     @classmethod
     def of(cls, plain: Mapping[str, Any]) -> Runtime:
@@ -238,7 +238,7 @@ class Node:
         return hash(self.token)
 
     def __reduce__(self) -> tuple[Any, ...]:
-        return reduced(Node, self._asdict())
+        return reduce_fields(Node, self._asdict())
 
     def __repr__(self) -> str:
         """Shows only name, address, state and token, so that a printed or logged answer stays short."""
@@ -269,9 +269,9 @@ class Node:
 
         Raises UsageError if there is none. A node that was found by this requirement always has one.
         """
-        for each in self.runtimes:
-            if each.runtime == name and actor in (None, *each.actors) and role in (None, *each.roles):
-                return each
+        for runtime in self.runtimes:
+            if runtime.runtime == name and actor in (None, *runtime.actors) and role in (None, *runtime.roles):
+                return runtime
         asked = name + (f", actor={actor}" if actor else "") + (f", role={role}" if role else "")
         raise UsageError(
             f"{self.name or self.node_id} has no runtime({asked})", hint="add this term to the requirement"

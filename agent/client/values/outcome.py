@@ -1,4 +1,4 @@
-"""The answers of queries and placements, as values."""
+"""The answers of queries, placements and watches, as values."""
 
 from __future__ import annotations
 
@@ -6,11 +6,15 @@ from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass, field, fields
 from functools import partial
 from types import MappingProxyType
-from typing import Any, Never, overload
+from typing import Any, NamedTuple, Never, overload
 
 from .explanation import Excluded, Explanation, Line
-from .node import Node, nodes_of, reduced
+from .node import Node, nodes_of, reduce_fields
 from .picture import OfPicture, Picture
+
+
+def _picture_of(answer: Mapping[str, Any]) -> Picture:
+    return Picture.of(answer.get("view") or {})
 
 
 class Members(tuple[Node, ...], OfPicture):  # noqa: SLOT001 - a tuple cannot have a slot
@@ -29,11 +33,11 @@ class Members(tuple[Node, ...], OfPicture):  # noqa: SLOT001 - a tuple cannot ha
     def of(cls, answer: Mapping[str, Any]) -> Members:
         """Reads the answer of the call `members`."""
         members = cls(nodes_of(answer["nodes"]))
-        vars(members)["_picture"] = Picture.of(answer.get("view") or {})
+        vars(members)["_picture"] = _picture_of(answer)
         return members
 
 
-class ShownNode(Node):
+class ShownNode(Node, OfPicture):
     """The answer of `show`: a `Node` with the `picture` of its view. `age_s` is the age of this node's vitals."""
 
     __slots__ = ("_picture",)
@@ -46,17 +50,8 @@ class ShownNode(Node):
     def picture(self) -> Picture:
         return self._picture
 
-    @property
-    def isolated(self) -> bool:
-        """True if the answering agent hears no other node."""
-        return self._picture.isolated
-
-    @property
-    def revision(self) -> int:
-        return self._picture.revision
-
     def __reduce__(self) -> tuple[Any, ...]:
-        return reduced(ShownNode, self._asdict() | {"picture": self._picture})
+        return reduce_fields(ShownNode, self._asdict() | {"picture": self._picture})
 
     def _replace(self, **changes: Any) -> ShownNode:
         return ShownNode(**self._asdict() | changes, picture=self._picture)
@@ -64,11 +59,11 @@ class ShownNode(Node):
     @classmethod
     def of_answer(cls, answer: Mapping[str, Any]) -> ShownNode:
         """Reads the answer of the call `show`."""
-        return cls(**Node.of(answer["node"])._asdict(), picture=Picture.of(answer.get("view") or {}))
+        return cls(**Node.of(answer["node"])._asdict(), picture=_picture_of(answer))
 
 
 def _as_map(value: Found | Decision) -> dict[str, Any]:
-    return {each.name: getattr(value, each.name) for each in fields(value)}
+    return {attribute.name: getattr(value, attribute.name) for attribute in fields(value)}
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -92,7 +87,7 @@ class Found(OfPicture):
         return self._picture()
 
     def __reduce__(self) -> tuple[Any, ...]:
-        return reduced(Found, _as_map(self) | {"_picture": partial(Picture, *self.picture)})
+        return reduce_fields(Found, _as_map(self) | {"_picture": partial(Picture, *self.picture)})
 
     def __iter__(self) -> Iterator[Node]:
         return iter(self.nodes)
@@ -110,7 +105,7 @@ class Found(OfPicture):
     @classmethod
     def of(cls, answer: Mapping[str, Any]) -> Found:
         """Reads the answer of the call `find`."""
-        picture, explanation = Picture.of(answer.get("view") or {}), answer.get("explanation")
+        picture, explanation = _picture_of(answer), answer.get("explanation")
         return cls(
             nodes=nodes_of(answer["nodes"]),
             matching=answer.get("total", len(answer["nodes"])),
@@ -162,7 +157,7 @@ class Decision(OfPicture):
         return bool(self.nodes) and self.nodes[0].here
 
     def __reduce__(self) -> tuple[Any, ...]:
-        return reduced(Decision, _as_map(self))
+        return reduce_fields(Decision, _as_map(self))
 
     def __bool__(self) -> bool:
         return self.ok
@@ -172,7 +167,7 @@ class Decision(OfPicture):
         """Reads the answer of the call `place` or `place_claim`."""
         other, explanation = answer.get("runner_up"), answer.get("explanation")
         task: Mapping[str, Any] = answer.get("task") or {}
-        picture = Picture.of(answer.get("view") or {})
+        picture = _picture_of(answer)
         return cls(
             ok=answer["ok"],
             nodes=nodes_of(answer["nodes"]),
@@ -191,3 +186,55 @@ class Decision(OfPicture):
             warnings=tuple(answer.get("warnings") or ()),
             explanation=None if explanation is None else Explanation.of(explanation, picture),
         )
+
+
+class Change(NamedTuple):
+    """One change of the cluster, with the node as it is afterwards.
+
+    `kind` is joined, suspected, refuted (alive again), failed, left, replaced, forgotten, address, record, schedule,
+    runtimes, engines, history, keys, claims, vitals, load, claim-lost, udp-broken, udp-works, name-conflict, isolated,
+    connected or conflict. `snapshot` and `resync` have all `nodes`, and replace everything before. `resumed`: no change
+    was lost. `bookmark`: nothing changed. `disconnected` comes from the client: it waits for the agent.
+
+    `token`: the position after this change, for `resume`. `keys`: the labels that a `record` changed, or each
+    `name/instance` that `runtimes` published, changed or withdrew. `detail`: the new band of a `load` (light, busy or
+    full), or the id of a lost claim. `at`: Unix time.
+    """
+
+    kind: str
+    node_id: str = ""
+    node: Node | None = None
+    other: Node | None = None
+    nodes: tuple[Node, ...] = ()
+    keys: tuple[str, ...] = ()
+    token: str = ""
+    at: float = 0.0
+    isolated: bool | None = None
+    detail: str = ""
+
+    @classmethod
+    def of(cls, event: Mapping[str, Any]) -> Change:
+        """Reads one event of the stream `watch`."""
+        node, other = event.get("node"), event.get("other")
+        return cls(
+            kind=event["event"],
+            node_id=event.get("node_id") or "",
+            node=None if node is None else Node.of(node),
+            other=None if other is None else Node.of(other),
+            nodes=nodes_of(event.get("nodes") or ()),
+            keys=tuple(event.get("keys") or ()),
+            token=event.get("token") or "",
+            at=event.get("at") or 0.0,
+            isolated=event.get("isolated"),
+            detail=event.get("detail") or "",
+        )
+
+
+# The name of a query -> the function that converts its answer.
+READERS: Mapping[str, Callable[[Mapping[str, Any]], object]] = {
+    "find": Found.of,
+    "place": Decision.of,
+    "explain": lambda answer: Explanation.of(answer["explanation"], _picture_of(answer)),
+    "members": Members.of,
+    "show": ShownNode.of_answer,
+}

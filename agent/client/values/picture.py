@@ -48,6 +48,7 @@ class OfPicture:
 
     @property
     def isolated(self: _HasPicture) -> bool:
+        """True if the answering agent hears no other node."""
         return self.picture.isolated
 
     @property

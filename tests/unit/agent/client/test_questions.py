@@ -8,7 +8,7 @@ def test_a_node_of_an_answer_names_itself_wherever_a_node_may_stand():
         "node": node.node_id,
         "options": {"avoid": [node.node_id, "n2"]},
     }
-    assert questions.show(node)[1] == {"node": node.node_id}
+    assert questions.query("show", node=node)[1] == {"node": node.node_id}
 
 
 def test_a_key_is_an_option_of_each_placement():
