@@ -10,17 +10,15 @@ from __future__ import annotations
 
 import argparse
 import re
+from collections.abc import Callable, Iterable, Sequence
 from itertools import pairwise
 
 from ..errors import ShoalError
-from .command import FORMATS, Parser, command_of
-from .output import is_word
+from .command import FORMATS, command_of
+from .entry import LEADING, actions_of, split_leading
+from .output import Answer, is_word
+from .parser import Parser
 from .table import COMMANDS
-
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable, Sequence
-    from typing import Any
 
 # Tells the shell to complete a file name by itself.
 FILES = "files"
@@ -28,12 +26,10 @@ WORDS = "words"
 
 # Timeout in seconds for asking the agent. If it does not answer, no names are offered.
 _ANSWER_SECONDS = 2.0
-_LEADING = {"--socket": "PATH", "-o": "FORMAT", "--output": "FORMAT"}
-# Metavars (argument names in the help), grouped by what completes them: files, nodes or label keys.
+# Metavars (argument names in the help), grouped by what completes them: files or label keys. NODE gets nodes.
 _FILE_NAMES = frozenset(
     {"PATH", "FILE", "SOCKET", "HTTP_SOCKET", "STATE_DIR", "KEY_FILE", "LABELS_DIR", "PROBES_DIR", "DISK_PATHS"}
 )
-_NODE_NAMES = frozenset({"NODE"})
 _LABEL_NAMES = frozenset({"KEY", "LABEL", "LABEL[:SKEW]", "REQ", "REQUIREMENT", "SEL", "[WEIGHT:]REQ"})
 # The keys of `capabilities.values.labels.NODE_FACTS`, whose import would delay each Tab.
 _NODE_FACTS = ("node.address", "node.age", "node.id", "node.name", "node.state")
@@ -50,20 +46,19 @@ def candidates(words: Sequence[str]) -> tuple[str, list[str]]:
     `words`: those after `shoal`; the last one is at the cursor, and may be "".
     """
     *before, current = _joined([_unquoted(word) for word in words]) or [""]
-    kind, found = _candidates(before, current)
-    if "=" in words[-2:]:
-        # Bash splits a word at this sign and replaces what follows; other shells replace the whole word.
-        kept = len(current.rpartition("=")[0]) + 1
-        found = [word[kept:] for word in found]
-    return kind, found
+    offers = _offers(before, current)
+    if offers is None:
+        return FILES, []
+    # Bash splits a word at `=` and replaces what follows; other shells replace the whole word.
+    start = len(current.rpartition("=")[0]) + 1 if "=" in words[-2:] else 0
+    return WORDS, [word[start:] for word in sorted(set(offers)) if word.startswith(current)]
 
 
-def _candidates(before: Sequence[str], current: str) -> tuple[str, list[str]]:
-    if (found := _leading_value(before, current)) is not None:
-        return found
+def _offers(before: Sequence[str], current: str) -> Iterable[str] | None:
+    """Returns the words for this position, also those that do not begin with `current`; None for a file name."""
     name, given = _command(before)
     if not name:
-        return _of(_first_words(given), current)
+        return _before_command(before, given)
     parser = command_of(name).parser(name)
     if given and (action := _option_with_value(parser, given[-1])) is not None:
         return _values(action, current, before)
@@ -71,11 +66,11 @@ def _candidates(before: Sequence[str], current: str) -> tuple[str, list[str]]:
         option, equals, value = current.partition("=")
         action = _option_with_value(parser, option) if equals else None
         if action is None:
-            return _of(parser.option_words(), current)
-        kind, found = _values(action, value, before)
-        return kind, [f"{option}={word}" for word in found]
+            return parser.option_words()
+        values = _values(action, value, before)
+        return None if values is None else [f"{option}={word}" for word in values]
     positional = _positional(parser, given)
-    return (WORDS, []) if positional is None else _values(positional, current, before)
+    return [] if positional is None else _values(positional, current, before)
 
 
 def _unquoted(word: str) -> str:
@@ -94,22 +89,12 @@ def _joined(words: Sequence[str]) -> list[str]:
     return joined
 
 
-def _leading_value(before: Sequence[str], current: str) -> tuple[str, list[str]] | None:
-    """Completes the value of `--socket` or `-o` before the command. Returns None if the cursor is elsewhere."""
-    if not before or before[-1] not in _LEADING or _command(before[:-1])[0]:
-        return None
-    return (FILES, []) if _LEADING[before[-1]] == "PATH" else _of(FORMATS, current)
-
-
 def _command(before: Sequence[str]) -> tuple[str, list[str]]:
     """Returns the command name and the words after it, skipping leading options.
 
     If the words name no complete command yet, returns "" and these words.
     """
-    position = 0
-    while position < len(before) and before[position].startswith("-"):
-        position += 2 if before[position] in _LEADING else 1
-    rest = list(before[position:])
+    _, rest = split_leading(list(before))
     for length in (2, 1):
         name = " ".join(rest[:length])
         if len(rest) >= length and name in COMMANDS:
@@ -117,11 +102,13 @@ def _command(before: Sequence[str]) -> tuple[str, list[str]]:
     return "", rest
 
 
-def _first_words(given: Sequence[str]) -> list[str]:
-    """Returns the actions of the command group in `given`; if `given` is empty, all commands and leading options."""
-    if given:
-        return [name.partition(" ")[2] for name in COMMANDS if name.partition(" ")[0] == given[0] and " " in name]
-    return [*dict.fromkeys(name.partition(" ")[0] for name in COMMANDS), "--socket", "--output", "--help"]
+def _before_command(before: Sequence[str], group: Sequence[str]) -> Iterable[str] | None:
+    """Returns the values of a leading option, the actions of a group such as `keys`, or all first words."""
+    if before and before[-1] in LEADING:
+        return None if before[-1] == "--socket" else FORMATS
+    if group:
+        return actions_of(group[0])
+    return [*(name.partition(" ")[0] for name in COMMANDS), "--socket", "--output", "--help"]
 
 
 def _option_with_value(parser: Parser, word: str) -> argparse.Action | None:
@@ -144,62 +131,48 @@ def _positional(parser: Parser, given: Iterable[str]) -> argparse.Action | None:
     return arguments[-1] if arguments and arguments[-1].nargs in ("+", "*") else None
 
 
-def _values(action: argparse.Action, current: str, before: Sequence[str]) -> tuple[str, list[str]]:
-    """Returns the possible values of an argument."""
+def _values(action: argparse.Action, current: str, before: Sequence[str]) -> list[str] | None:
+    """Returns the possible values of an argument; None for a file name."""
     name = str(action.metavar or action.dest).upper()
-    if closed := action.choices or getattr(action, "values", ()):
-        done = current[: current.rfind(",") + 1] if name in _LISTS else ""
-        return _of((done + str(word) for word in closed), current)
+    if choices := action.choices or getattr(action, "values", ()):
+        typed = current[: current.rfind(",") + 1] if name in _LISTS else ""
+        return [typed + str(word) for word in choices]
     if name in _FILE_NAMES:
-        return FILES, []
+        return None
     if (lookup := getattr(action, "ask", None)) is not None:
         call, rows, field = lookup
-        return _of(_ask(before, call, {}, rows, lambda found: (row[field] for row in found)), current)
-    names = {*name.split("|")}
-    found = _asked_nodes(before, _node_names) if names & _NODE_NAMES else ()
-    keys = _label_candidates(before, current, _NODE_FACTS if "REQ" in name else ()) if names & _LABEL_NAMES else ()
-    return WORDS, [*_of(found, current)[1], *keys]
+        return _ask(before, call, {}, lambda answer: (row[field] for row in answer[rows]))
+    names = set(name.split("|"))
+    nodes = _ask(before, "members", {"labels": False}, _node_names) if "NODE" in names else []
+    keys = _with_label_keys(before, current, _NODE_FACTS if "REQ" in name else ()) if names & _LABEL_NAMES else []
+    return nodes + keys
 
 
-def _label_candidates(before: Sequence[str], current: str, more: Iterable[str]) -> list[str]:
+def _with_label_keys(before: Sequence[str], current: str, more: Iterable[str]) -> list[str]:
     """Completes the label key at the end of the requirement `current`, from the cluster's label keys and `more`."""
     start = _BEFORE_TERM.match(current)
-    done = start[0] if start is not None else ""
-    if not _KEY_START.fullmatch(current[len(done) :]):
+    typed = start[0] if start is not None else ""
+    if not _KEY_START.fullmatch(current[len(typed) :]):
         return []
-    return [done + key for key in _of((*_asked_nodes(before, _label_keys), *more), current[len(done) :])[1]]
+    return [typed + key for key in (*_ask(before, "members", {"labels": True}, _label_keys), *more)]
 
 
-def _asked_nodes(before: Sequence[str], read: Callable[[Sequence[dict[str, Any]]], Iterable[str]]) -> Iterable[str]:
-    return _ask(before, "members", {"labels": read is _label_keys}, "nodes", read)
-
-
-def _ask(
-    before: Sequence[str],
-    call: str,
-    args: dict[str, Any],
-    rows: str,
-    read: Callable[[Sequence[dict[str, Any]]], Iterable[str]],
-) -> Iterable[str]:
-    """Calls the agent, and returns the shell-safe words that `read` extracts from `answer[rows]`; none on an error."""
+def _ask(before: Sequence[str], call: str, args: Answer, read: Callable[[Answer], Iterable[str]]) -> list[str]:
+    """Calls the agent, and returns the shell-safe words that `read` extracts from the answer; none on an error."""
     from ..client.client import Client
 
     path = next((value for word, value in pairwise(before) if word == "--socket"), None)
     path = path or next((word.partition("=")[2] for word in before if word.startswith("--socket=")), None)
     try:
         with Client(path, timeout=_ANSWER_SECONDS) as client:
-            return filter(is_word, list(read(client.call(call, args)[rows])))
+            return list(filter(is_word, read(client.call(call, args))))
     except (ShoalError, OSError, LookupError, TypeError, ValueError, AttributeError):
         return []
 
 
-def _node_names(nodes: Sequence[dict[str, Any]]) -> Iterable[str]:
-    return (node["name"] if is_word(node["name"]) else node["node_id"] for node in nodes)
+def _node_names(answer: Answer) -> Iterable[str]:
+    return (node["name"] if is_word(node["name"]) else node["node_id"] for node in answer["nodes"])
 
 
-def _label_keys(nodes: Sequence[dict[str, Any]]) -> Iterable[str]:
-    return (key for node in nodes for key in node["labels"] or ())
-
-
-def _of(words: Iterable[str], current: str) -> tuple[str, list[str]]:
-    return WORDS, sorted({word for word in words if word.startswith(current)})
+def _label_keys(answer: Answer) -> Iterable[str]:
+    return (key for node in answer["nodes"] for key in node["labels"] or ())

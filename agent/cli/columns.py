@@ -6,23 +6,20 @@ is a column for any label.
 
 from __future__ import annotations
 
+from collections.abc import Callable, Iterable, Sequence
+
 from ...capabilities.values.errors import nearest
 from ..config.label_text import label_text
 from ..errors import UsageError
 from . import output
+from .output import TableRow
 
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable, Sequence
-
-    from .output import TableRow
-
-    Value = bool | int | float | str | None
+Value = bool | int | float | str | None
 
 
 _LABEL = "label:"
 # Limit of columns in one list.
-_COLUMNS_MOST = 64
+_MAX_COLUMNS = 64
 # Age of the vitals in ms above which the list marks a node, because its load may have changed.
 _STALE_MS = 120_000
 _USUAL_WEIGHT = 100
@@ -50,7 +47,7 @@ class NodeColumn:
         self.key = key
         self.header: str = key.removeprefix(_LABEL).upper()
         self.cell = cell
-        self.value: Callable[[TableRow], Value] = value or _text_of(cell)
+        self.value: Callable[[TableRow], Value] = value or self._text
         self.field: str = field or key
         self.labels = labels
 
@@ -59,53 +56,46 @@ class NodeColumn:
         """Returns header and cell for a table."""
         return self.header, self.cell
 
-
-def _text_of(cell: Callable[[TableRow], object]) -> Callable[[TableRow], Value]:
-    """Returns the default `value` function of a column: the cell's text, or None if the cell is empty or `-`."""
-
-    def value(row: TableRow) -> Value:
-        text = str(cell(row))
+    def _text(self, row: TableRow) -> Value:
+        """The default `value`: the cell's text, or None if the cell is empty or `-`."""
+        text = str(self.cell(row))
         return None if text in ("-", "") else text
 
-    return value
+
+def _label_column(key: str, label: str, text: Callable[[bool | int | str], str] = str, field: str = "") -> NodeColumn:
+    """Returns a column that shows one label. `text` formats the label's value."""
+
+    def cell(row: TableRow) -> str:
+        value = output.labels(row).get(label)
+        return "-" if value is None else text(value)
+
+    return NodeColumn(key, cell, lambda row: output.labels(row).get(label), field=field, labels=(label,))
 
 
-def _label(key: str) -> Callable[[TableRow], str]:
-    return lambda row: str(output.labels(row).get(key, "-"))
+def _age_column(key: str, field_ms: str) -> NodeColumn:
+    """Returns a column that shows a field in milliseconds as an age. Its value is in seconds."""
 
+    def value(row: TableRow) -> Value:
+        return None if row.get(field_ms) is None else row[field_ms] // 1000
 
-def _label_value(key: str) -> Callable[[TableRow], Value]:
-    return lambda row: output.labels(row).get(key)
-
-
-def _amount_column(key: str, label: str) -> NodeColumn:
-    value = _label_value(label)
-    return NodeColumn(key, lambda row: output.amount(value(row)), value, field=label, labels=(label,))
+    return NodeColumn(key, lambda row: output.age(row.get(field_ms)), value, field=f"{key}_s")
 
 
 def _vital(key: str) -> Callable[[TableRow], Value]:
     return lambda row: output.vital(row, key)
 
 
-def _seconds(key: str) -> Callable[[TableRow], Value]:
-    return lambda row: None if row.get(key) is None else row[key] // 1000
-
-
 def _load(row: TableRow) -> Value:
-    centi = _vital("load1_centi")(row)
+    centi = output.vital(row, "load1_centi")
     return centi / 100 if isinstance(centi, int) else None
 
 
-def _name(row: TableRow) -> str:
-    return row.get("name") or row["node_id"][:12]
-
-
 def _gpu(row: TableRow) -> str:
-    found = output.labels(row)
-    count, name = found.get("gpu_count"), found.get("gpu_name")
-    if not count and found.get("gpu_nvidia") is not True:
+    labels = output.labels(row)
+    count, name = labels.get("gpu_count"), labels.get("gpu_name")
+    if not count and labels.get("gpu_nvidia") is not True:
         return "-"
-    memory = f" {output.amount(found['gpu_vram_mb'])}" if "gpu_vram_mb" in found else ""
+    memory = f" {output.amount(labels['gpu_vram_mb'])}" if "gpu_vram_mb" in labels else ""
     taken = f", {len(row['gpus_taken'])} taken" if row.get("gpus_taken") else ""
     return f"{count or 1} x {name or 'GPU'}{memory}{taken}"
 
@@ -141,20 +131,20 @@ def _note(row: TableRow) -> str:
 
 
 _ALL = (
-    NodeColumn("name", _name),
+    NodeColumn("name", output.node_name),
     NodeColumn("id", lambda row: row["node_id"]),
     NodeColumn("state", lambda row: row["state"]),
-    NodeColumn("since", lambda row: output.age(row.get("since_ms")), _seconds("since_ms"), field="since_s"),
-    NodeColumn("seen", lambda row: output.age(row.get("vitals_age_ms")), _seconds("vitals_age_ms"), field="seen_s"),
+    _age_column("since", "since_ms"),
+    _age_column("seen", "vitals_age_ms"),
     NodeColumn("address", lambda row: row.get("addr") or "-"),
     NodeColumn("generation", lambda row: str(row["generation"]), lambda row: row["generation"]),
     NodeColumn("schedule", schedule_text, lambda row: row["schedulable"]),
     NodeColumn("weight", lambda row: str(row["weight"]), lambda row: row["weight"]),
-    NodeColumn("arch", _label("arch"), labels=("arch",)),
-    NodeColumn("os", _label("os"), labels=("os",)),
-    NodeColumn("kernel", _label("kernel"), labels=("kernel",)),
-    NodeColumn("cpus", _label("cpu_count"), _label_value("cpu_count"), labels=("cpu_count",)),
-    _amount_column("ram", "ram_mb"),
+    _label_column("arch", "arch"),
+    _label_column("os", "os"),
+    _label_column("kernel", "kernel"),
+    _label_column("cpus", "cpu_count"),
+    _label_column("ram", "ram_mb", output.amount, field="ram_mb"),
     NodeColumn("free", output.free, _vital("ram_available_mb"), field="free_mb"),
     NodeColumn(
         "reserved",
@@ -164,7 +154,7 @@ _ALL = (
     ),
     NodeColumn("load", output.load, _load, field="load1"),
     NodeColumn("gpu", _gpu, labels=("gpu_nvidia", "gpu_count", "gpu_name", "gpu_vram_mb")),
-    _amount_column("vram", "gpu_vram_mb"),
+    _label_column("vram", "gpu_vram_mb", output.amount, field="gpu_vram_mb"),
     NodeColumn("note", _note, labels=("os",)),
 )
 COLUMNS = {column.key: column for column in _ALL}
@@ -183,19 +173,13 @@ def column_named(key: str, option: str) -> NodeColumn:
         UsageError: no column has this key. The message names the command-line `option`, the hint the nearest key.
     """
     if key.startswith(_LABEL) and len(key) > len(_LABEL):
-        name = key.removeprefix(_LABEL)
-        return NodeColumn(key, lambda row: _label_cell(row, name), _label_value(name), labels=(name,))
+        return _label_column(key, key.removeprefix(_LABEL), label_text)
     column = COLUMNS.get(key.lower())
     if column is None:
         close = nearest(key, COLUMNS)
         hint = f"did you mean {close}?" if close else f"columns are {', '.join(COLUMNS)}, and label:KEY for any label"
         raise UsageError(f"{option}: there is no column {key!r}", hint=hint)
     return column
-
-
-def _label_cell(row: TableRow, key: str) -> str:
-    value = output.labels(row).get(key)
-    return "-" if value is None else label_text(value)
 
 
 def columns_named(text: str) -> list[NodeColumn]:
@@ -205,8 +189,8 @@ def columns_named(text: str) -> list[NodeColumn]:
         UsageError: a column is unknown, or the list is empty or too long.
     """
     keys = dict.fromkeys(key.strip() for key in text.split(",") if key.strip())
-    if not 0 < len(keys) <= _COLUMNS_MOST:
-        raise UsageError(f"--columns takes 1 to {_COLUMNS_MOST} columns, not {len(keys)}")
+    if not 0 < len(keys) <= _MAX_COLUMNS:
+        raise UsageError(f"--columns takes 1 to {_MAX_COLUMNS} columns, not {len(keys)}")
     return [column_named(key, "--columns") for key in keys]
 
 

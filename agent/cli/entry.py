@@ -9,14 +9,16 @@ from __future__ import annotations
 import contextlib
 import os
 import sys
+from collections.abc import Iterable, Sequence
 
 from ..errors import ShoalError, TryAgain, UsageError
+from .command import command_of
+from .output import aligned, report
+from .parser import wants_json, write_json_error
 from .table import COMMANDS
-from .text import escaped
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
-    from collections.abc import Sequence
     from typing import TextIO
 
 
@@ -31,12 +33,25 @@ _SYNONYMS = {
     "tags": ("labels",), "health": ("doctor",), "check": ("doctor",), "tag": ("labels set",),
 }  # fmt: skip
 # Options with a value that may stand before the command.
-_LEADING = ("--socket", "--output", "-o")
+LEADING = ("--socket", "--output", "-o")
 # Commands in which `--socket` sets api.socket. With `alias shoal='shoal --socket PATH'`, `shoal run` therefore listens
 # where the other commands connect.
 _SETS_SOCKET = ("run", "config check", "config show")
 _HELP = ("-h", "--help")
+_SEE_HELP = "shoal --help lists the commands"
 _SHOWN_EXAMPLES = ("run", "members", "find", "place", "explain")
+_USAGE = """\
+usage: shoal [--socket PATH] [-o FORMAT] COMMAND ...
+
+The agent of a node: who is in the cluster, what each machine has, and which suits a task.
+
+{commands}
+
+Commands reach the agent at --socket, else at SHOAL_API_SOCKET, else at the user's own socket or
+/run/shoal/api.sock. Help for one command: shoal COMMAND --help.
+
+examples:
+{examples}"""
 # Exit codes that shells use after a closed pipe and after Ctrl-C.
 _CLOSED_PIPE = 128 + 13
 _INTERRUPTED = 128 + 2
@@ -44,16 +59,15 @@ _INTERRUPTED = 128 + 2
 
 def main(arguments: Sequence[str] | None = None) -> int:
     """Runs one command and returns its exit code. The codes of errors are defined in `agent.errors`."""
-    _fill_streams()
+    _open_closed_streams()
     for stream in (sys.stdout, sys.stderr):
         if reconfigure := getattr(stream, "reconfigure", None):
             reconfigure(errors="backslashreplace")
     words = list(sys.argv[1:] if arguments is None else arguments)
     try:
-        code = _run(words)
-        sys.stdout.flush()
+        return _run_and_flush(words)
     except ShoalError as error:
-        return _failed(error, words)
+        return _report_failure(error, words)
     except KeyboardInterrupt:
         return _INTERRUPTED
     except BrokenPipeError:
@@ -62,23 +76,22 @@ def main(arguments: Sequence[str] | None = None) -> int:
     except OSError as error:
         _give_up_output(sys.stdout)
         where = f"{error.filename}: " if error.filename else ""
-        return _failed(ShoalError(f"{where}{error.strerror or error}"), words)
-    return code
+        return _report_failure(ShoalError(f"{where}{error.strerror or error}"), words)
 
 
-def _run(arguments: list[str]) -> int:
-    """Calls `run`, and flushes the output if argparse exits, for example after --help."""
+def _run_and_flush(words: list[str]) -> int:
+    """Calls `run` and flushes stdout, also when argparse exits after --help. So a failed write is reported."""
     try:
-        return run(arguments)
+        code = run(words)
     except SystemExit:
         sys.stdout.flush()
         raise
+    sys.stdout.flush()
+    return code
 
 
-def _failed(error: ShoalError, words: Sequence[str]) -> int:
+def _report_failure(error: ShoalError, words: Sequence[str]) -> int:
     """Prints an error, as JSON if requested, and returns its exit code."""
-    from .command import wants_json, write_json_error
-
     try:
         if wants_json(words):
             write_json_error(error)
@@ -93,7 +106,7 @@ def _failed(error: ShoalError, words: Sequence[str]) -> int:
     return error.exit_code if error.retry_ms is None else TryAgain.exit_code
 
 
-def _fill_streams() -> None:
+def _open_closed_streams() -> None:
     """Replaces closed standard streams with /dev/null, so that writes succeed and no file gets their descriptors."""
     for name, mode in (("stdin", "r"), ("stdout", "w"), ("stderr", "w")):
         if getattr(sys, name) is None:
@@ -110,11 +123,11 @@ def _give_up_output(stream: TextIO) -> None:
 
 
 def run(arguments: list[str]) -> int:
-    leading, rest = _split(arguments)
-    if not rest and arguments and arguments[-1] in _LEADING:
-        raise UsageError(f"the option {arguments[-1]} takes a value", hint="shoal --help lists the commands")
+    leading, rest = split_leading(arguments)
+    if not rest and arguments and arguments[-1] in LEADING:
+        raise UsageError(f"the option {arguments[-1]} takes a value", hint=_SEE_HELP)
     if not rest and leading:
-        raise UsageError("a command is missing", hint="shoal --help lists the commands")
+        raise UsageError("a command is missing", hint=_SEE_HELP)
     if not rest:
         print(usage(), file=sys.stderr)
         return UsageError.exit_code
@@ -123,14 +136,12 @@ def run(arguments: list[str]) -> int:
     if rest[0] in _HELP:
         print(usage())
         return 0
-    if rest[1:2] and rest[1] in _HELP and _actions(rest[0]):
+    if rest[1:2] and rest[1] in _HELP and actions_of(rest[0]):
         print(group_usage(rest[0]))
         return 0
     if rest[0] in ("-V", "--version"):
         rest[0] = "version"
-    from .command import command_of
-
-    name, following = _named(rest)
+    name, following = _find_command(rest)
     command = command_of(name)
     if not command.asks_agent and name not in _SETS_SOCKET:
         leading = _without_socket(name, leading)
@@ -143,74 +154,49 @@ def _without_socket(name: str, leading: list[str]) -> list[str]:
     Raises:
         UsageError: the command is `system install`, whose user would expect the service to listen on PATH.
     """
-    kept: list[str] = []
+    others: list[str] = []
     words = iter(leading)
     for word in words:
-        option = [word, next(words)] if word in _LEADING else [word]
+        option = [word, next(words)] if word in LEADING else [word]
         if not word.startswith("--socket"):
-            kept += option
-    if kept != leading and name == "system install":
+            others += option
+    if others != leading and name == "system install":
         raise UsageError(
             "system install does not take --socket",
             hint="omit it; the service's socket is set by api.socket in shoal.toml and ListenStream= in shoal.socket",
         )
-    return kept
-
-
-def report(error: ShoalError) -> None:
-    """Prints an error to stderr, with unprintable characters escaped, because it may quote other machines."""
-    for line in error.message.split("\n"):
-        print(escaped(line if line.startswith(" ") else f"shoal: {line}"), file=sys.stderr)
-    if error.hint:
-        print(escaped(f"  hint: {error.hint}"), file=sys.stderr)
+    return others
 
 
 def usage() -> str:
-    width = max(map(len, COMMANDS))
-    lines = [f"  {name:<{width}}  {summary}" for name, (_, summary, _) in COMMANDS.items()]
-    return "\n".join(
-        [
-            "usage: shoal [--socket PATH] [-o FORMAT] COMMAND ...",
-            "",
-            "The agent of a node: who is in the cluster, what each machine has, and which suits a task.",
-            "",
-            *lines,
-            "",
-            "Commands reach the agent at --socket, else at SHOAL_API_SOCKET, else at the user's own socket or",
-            "/run/shoal/api.sock. Help for one command: shoal COMMAND --help.",
-            "",
-            "examples:",
-            *(f"  {COMMANDS[name][2]}" for name in _SHOWN_EXAMPLES),
-        ]
+    return _USAGE.format(
+        commands=_summaries(COMMANDS), examples="\n".join(f"  {COMMANDS[name][2]}" for name in _SHOWN_EXAMPLES)
     )
 
 
 def group_usage(group: str) -> str:
     """Returns the usage of the commands that begin with this word."""
     default = f"The default is shoal {group} {_DEFAULTS[group]}. " if group in _DEFAULTS else ""
-    names = [f"{group} {action}" for action in _actions(group)]
-    width = max(map(len, names))
-    return "\n".join(
-        [
-            f"usage: shoal {group} ACTION ...",
-            "",
-            *(f"  {name:<{width}}  {COMMANDS[name][1]}" for name in names),
-            "",
-            f"{default}Help for one action: shoal {group} ACTION --help.",
-        ]
+    commands = _summaries(f"{group} {action}" for action in actions_of(group))
+    return (
+        f"usage: shoal {group} ACTION ...\n\n{commands}\n\n{default}Help for one action: shoal {group} ACTION --help."
     )
 
 
-def _actions(group: str) -> list[str]:
+def _summaries(names: Iterable[str]) -> str:
+    return "\n".join(aligned([("", name, COMMANDS[name][1]) for name in names]))
+
+
+def actions_of(group: str) -> list[str]:
     return [name.partition(" ")[2] for name in COMMANDS if name.startswith(f"{group} ")]
 
 
-def _split(arguments: list[str]) -> tuple[list[str], list[str]]:
+def split_leading(arguments: list[str]) -> tuple[list[str], list[str]]:
     """Separates the common options before the command from the rest."""
     position = 0
     while position < len(arguments):
         word = arguments[position]
-        if word in _LEADING:
+        if word in LEADING:
             position += 2
         elif word.startswith(("--socket=", "--output=")) or (word.startswith("-o") and word != "-o"):
             position += 1
@@ -219,8 +205,8 @@ def _split(arguments: list[str]) -> tuple[list[str], list[str]]:
     return arguments[:position], arguments[position:]
 
 
-def _named(words: list[str]) -> tuple[str, list[str]]:
-    """Returns the command at the beginning of the words, and the rest.
+def _find_command(words: list[str]) -> tuple[str, list[str]]:
+    """Returns the name of the command at the beginning of the words, and the words after it.
 
     Raises:
         UsageError: the words name no command. The hint suggests the nearest command.
@@ -228,9 +214,9 @@ def _named(words: list[str]) -> tuple[str, list[str]]:
     first, following = words[0], words[1:]
     if first in COMMANDS:
         return first, following
-    actions = _actions(first)
+    actions = actions_of(first)
     if actions:
-        leading, rest = _split(following)
+        leading, rest = split_leading(following)
         if rest and rest[0] in actions:
             return f"{first} {rest[0]}", [*leading, *rest[1:]]
         if not rest or rest[0].startswith("-"):
@@ -239,7 +225,7 @@ def _named(words: list[str]) -> tuple[str, list[str]]:
             return f"{first} {_DEFAULTS[first]}", following
         raise _unknown(f"{first} {rest[0]}", [f"{first} {action}" for action in actions])
     if first.startswith("-"):
-        raise UsageError(f"the option {first} must come after the command", hint="shoal --help lists the commands")
+        raise UsageError(f"the option {first} must come after the command", hint=_SEE_HELP)
     raise _unknown(first, [*COMMANDS, *_DEFAULTS])
 
 
@@ -247,9 +233,5 @@ def _unknown(name: str, names: list[str]) -> UsageError:
     from ...capabilities.values.errors import nearest
 
     close = " or shoal ".join(_SYNONYMS.get(name, ())) or nearest(name, names)
-    hint = f"did you mean shoal {close}?" if close else "shoal --help lists the commands"
+    hint = f"did you mean shoal {close}?" if close else _SEE_HELP
     return UsageError(f"there is no command {name!r}", hint=hint)
-
-
-if __name__ == "__main__":
-    sys.exit(main())

@@ -2,16 +2,9 @@
 
 from __future__ import annotations
 
-from .output import aligned, amount, plain
-from .text import and_more, by_count, counted
+from collections.abc import Iterator, Sequence
 
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from collections.abc import Iterator, Mapping, Sequence
-    from typing import Any
-
-    Plain = Mapping[str, Any]
-
+from .output import Answer, aligned, amount, and_more, by_count, counted, plain
 
 _VERDICTS = {
     "infeasible": "no node fits, and no known node ever can: ask for less, or add a node",
@@ -37,6 +30,7 @@ _ADVICE = {
     "empirical_peak_ram": _WAIT,
     "battery_low": "connect {name} to mains power",
 }
+_STATE_WORDS = {"dead": "dead", "left": "stopped"}
 # Limit of rows in each list of a short explanation.
 _SHORT = 5
 _RANKS = {
@@ -48,12 +42,12 @@ _RANKS = {
 }
 
 
-def explanation_lines(answer: Plain, asked: Plain, *, whole: bool) -> Iterator[str]:
+def explanation_lines(answer: Answer, asked: Answer, *, whole: bool) -> Iterator[str]:
     """Yields the lines for an answer with an `explanation`.
 
     `asked`: the options that were sent to the agent. `whole`: show all sections, and do not shorten their lists.
     """
-    report: Plain = answer["explanation"]
+    report: Answer = answer["explanation"]
     is_alone = report["verdict"] == "infeasible" and answer["view"]["known"] == 1 and not report["would_fit"]
     yield _ALONE if is_alone else _verdict(report, asked)
     if task := task_text(answer.get("task") or {}):
@@ -63,31 +57,31 @@ def explanation_lines(answer: Plain, asked: Plain, *, whole: bool) -> Iterator[s
     yield from reason_lines(answer, whole=whole)
 
 
-def reason_lines(answer: Plain, *, whole: bool) -> Iterator[str]:
+def reason_lines(answer: Answer, *, whole: bool) -> Iterator[str]:
     """Yields the reasons without the verdict."""
-    report: Plain = answer["explanation"]
-    most = None if whole else _SHORT
+    report: Answer = answer["explanation"]
+    limit = None if whole else _SHORT
     fits = report["verdict"] == "fits"
     if report["node"] is not None:
         yield from _one_node(report)
     if whole and fits:
         yield from _section("nodes that fit, best first", _eligible(report))
-        yield from _section("why the first is best", [[plain(line["text"])] for line in report["lines"]])
-    for label, found in report["places"].items():
-        rows = [[plain(group["value"]), str(group["nodes"])] for group in found[:most]]
-        yield from _section(f"nodes that fit by {plain(label)}", rows)
-    yield from _section("excluded by", _totals(report, most))
-    yield from _section("nearest", _near_misses(report, most))
+        yield from _section("why the first is best", [[line["text"]] for line in report["lines"]])
+    for label, groups in report["places"].items():
+        rows = [[group["value"], group["nodes"]] for group in groups[:limit]]
+        yield from _section(f"nodes that fit by {label}", rows)
+    yield from _section("excluded by", _totals(report, limit))
+    yield from _section("nearest", _near_misses(report, limit))
     if not fits:
-        gone = [[plain(node["name"]), f"would fit: {plain(node['text'])}"] for node in report["would_fit"][:most]]
+        gone = [[node["name"], f"would fit: {node['text']}"] for node in report["would_fit"][:limit]]
         yield from _section("gone", gone)
-        yield from _section("would help", [[plain(hint["text"])] for hint in report["relax"][:most]])
-    yield from _section("hints", [[plain(line["text"])] for line in report["lines"] if line["kind"].startswith("hint")])
+        yield from _section("would help", [[hint["text"]] for hint in report["relax"][:limit]])
+    yield from _section("hints", [[line["text"]] for line in report["lines"] if line["kind"].startswith("hint")])
     if whole and report["node"] is None:
         yield from _section("reasons by node", _excluded(report))
 
 
-def view_text(view: Plain) -> str:
+def view_text(view: Answer) -> str:
     """Returns how many nodes are known, and the age of the data."""
     text = f"{counted(view['known'], 'node')} known"
     if view["oldest_s"] is not None:
@@ -100,9 +94,9 @@ def view_text(view: Plain) -> str:
     return text
 
 
-def task_text(task: Plain) -> str:
+def task_text(task: Answer) -> str:
     """Formats the needs of a task, so that the user sees what was inferred from the description."""
-    parts = [f"{task['workload_class']}" if "workload_class" in task else ""]
+    parts = [task.get("workload_class", "")]
     if tools := task.get("required_tools"):
         parts.append(f"tools {', '.join(tools)}")
     for key, what in (("min_free_ram_mb", "free memory"), ("memory_request_mb", "memory for the task")):
@@ -112,8 +106,7 @@ def task_text(task: Plain) -> str:
         parts.append(f"a context of {task['context_tokens']} tokens")
     if backends := task.get("preferred_backends"):
         parts.append(f"preferably with {', '.join(backends)}")
-    if "requirement" in task:
-        parts.append(task["requirement"])
+    parts.append(task.get("requirement", ""))
     return plain("; ".join(part for part in parts if part and part != "unknown"))
 
 
@@ -121,11 +114,8 @@ def ranked_by(key: str) -> str:
     return _RANKS.get(key, key.replace("_", " "))
 
 
-_STATE_WORDS = {"dead": "dead", "left": "stopped"}
-
-
-def _only_gone(report: Plain) -> str:
-    gone: list[Plain] = report["would_fit"]
+def _only_gone(report: Answer) -> str:
+    gone: list[Answer] = report["would_fit"]
     names = and_more([plain(node["name"]) for node in gone[:_SHORT]], len(gone))
     verb = by_count(len(gone), "is", "are")
     how = " or ".join(sorted({_STATE_WORDS.get(node["state"], "gone") for node in gone}))
@@ -133,7 +123,7 @@ def _only_gone(report: Plain) -> str:
     return f"no node fits now; {names} would, but {verb} {how}: start the agent there again{others}"
 
 
-def _verdict(report: Plain, asked: Plain) -> str:
+def _verdict(report: Answer, asked: Answer) -> str:
     names = ", ".join(plain(node["name"]) for node in report["chosen"])
     fit, chosen = report["eligible_count"], len(report["chosen"])
     fitting = f"{counted(fit, 'node')} {by_count(fit, 'fits', 'fit')}"
@@ -154,7 +144,7 @@ def _verdict(report: Plain, asked: Plain) -> str:
     return f"{fitting}, but no group of {wanted} can be formed{how}{late}"
 
 
-def _one_node(report: Plain) -> Iterator[str]:
+def _one_node(report: Answer) -> Iterator[str]:
     node = report["node"]
     name = plain(node["name"])
     if node["rank"] is not None:
@@ -162,50 +152,50 @@ def _one_node(report: Plain) -> Iterator[str]:
     elif not node["reasons"]:
         yield f"\n{name} fits"
     else:
-        yield from _section(f"{name} does not fit", [[plain(reason["text"])] for reason in node["reasons"]])
+        yield from _section(f"{name} does not fit", [[reason["text"]] for reason in node["reasons"]])
 
 
-def _totals(report: Plain, most: int | None) -> list[list[str]]:
-    rows: list[list[str]] = []
-    for total in report["totals"][:most]:
-        names = and_more([plain(name) for name in total["names"]], total["count"])
-        rows.append([plain(total["text"]), str(total["count"]), names])
-    return rows
+def _totals(report: Answer, limit: int | None) -> list[list[str]]:
+    return [
+        [total["text"], str(total["count"]), and_more(total["names"], total["count"])]
+        for total in report["totals"][:limit]
+    ]
 
 
-def _near_misses(report: Plain, most: int | None) -> list[list[str]]:
+def _near_misses(report: Answer, limit: int | None) -> list[list[str]]:
     never = report["verdict"] == "infeasible"
     rows: list[list[str]] = []
-    for miss in report["near_misses"][:most]:
-        advice = _ADVICE.get(miss["kind"], "").format(name=plain(miss["name"]))
+    for miss in report["near_misses"][:limit]:
+        advice = _ADVICE.get(miss["kind"], "").format(name=miss["name"])
         # Do not advise waiting if no node can ever fit.
         advice = _ASK_LESS if never and advice == _WAIT else advice
-        rows.append([plain(miss["name"]), plain(miss["text"]) + (f" ({advice})" if advice else "")])
+        rows.append([miss["name"], miss["text"] + (f" ({advice})" if advice else "")])
     return rows
 
 
-def _eligible(report: Plain) -> list[list[str]]:
+def _eligible(report: Answer) -> list[list[str]]:
     rows: list[list[str]] = []
     scored = any(node["fit_score"] is not None for node in report["eligible"])
     for rank, node in enumerate(report["eligible"], 1):
         notes = [node["tier"]] if node["tier"] != "fresh" else []
         notes += ["here"] if node["is_local"] else []
         score = [f"score {node['fit_score']}"] if scored else []
-        rows.append([str(rank), plain(node["name"]), *score, plain(", ".join(notes))])
+        rows.append([str(rank), node["name"], *score, ", ".join(notes)])
     more = report["eligible_count"] - len(rows)
     return [*rows, ["", and_more([], more), *[""] * (len(rows[0]) - 2)]] if more > 0 and rows else rows
 
 
-def _excluded(report: Plain) -> list[list[str]]:
-    rows = [[plain(node["name"]), plain(reason["text"])] for node in report["excluded"] for reason in node["reasons"]]
+def _excluded(report: Answer) -> list[list[str]]:
+    rows = [[node["name"], reason["text"]] for node in report["excluded"] for reason in node["reasons"]]
     more = report["excluded_count"] - len(report["excluded"])
     return [*rows, ["", f"{and_more([], more)}, or gone"]] if more > 0 and rows else rows
 
 
-def _section(title: str, rows: Sequence[Sequence[str]]) -> Iterator[str]:
+def _section(title: str, rows: Sequence[Sequence[object]]) -> Iterator[str]:
+    """Yields the title and the aligned rows, with all text escaped. Yields nothing if there are no rows."""
     if rows:
-        yield f"\n{title}"
-        yield from (f"  {line}" for line in aligned(rows))
+        yield f"\n{plain(title)}"
+        yield from (f"  {line}" for line in aligned([[plain(cell) for cell in row] for row in rows]))
 
 
 def _seconds(age: float) -> str:

@@ -2,50 +2,47 @@
 
 from __future__ import annotations
 
+import argparse
 import os
 import sys
 import time
+from collections.abc import Callable, Sequence
 
 from ..errors import TryAgain, Unreachable, UsageError
 from . import output
 from .columns import COLUMNS, FIND_KEYS, WIDE_KEYS, column_named, columns_named, in_order
-from .command import FORMATS, Parser, offer, seconds
-
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    import argparse
-    from collections.abc import Callable, Sequence
-    from typing import Any
-
-    from .columns import NodeColumn
-
+from .command import FORMATS
+from .parser import flag, option, seconds
 
 LIST_FORMATS = (*FORMATS, "csv")
 _WITH_COLUMNS = ("table", "wide", "csv")
 _WATCH_S = 2.0
 # Minimum seconds between two lists.
-_WATCH_LEAST_S = 0.1
+_MIN_WATCH_S = 0.1
 _CLEAR = "\x1b[H\x1b[J"
-
-
-def declare_listing(parser: Parser) -> None:
-    """Adds the options that `Listing` reads."""
-    add = parser.add_argument
-    names = ", ".join(COLUMNS)
-    by = f"order by this column: {names}, or label:KEY; --sort=-KEY reverses the order [default: the agent's order]"
-    offer(add("--sort", metavar="KEY", help=by), COLUMNS)
-    about = f"columns to show, such as name,load,label:zone; keys are {names} [default: depends on -o]"
-    offer(add("--columns", metavar="KEYS", help=about), COLUMNS)
-    add("--no-headers", action="store_true", help="omit the headers")
-    add("-q", "--quiet", action="store_true", help="print only names, one per line, without warnings")
-    add(
-        "--watch",
+_KEYS = ", ".join(COLUMNS)
+# The options that `Listing` and `repeat` read.
+LISTING = (
+    option(
+        "--sort KEY",
+        f"order by this column: {_KEYS}, or label:KEY; --sort=-KEY reverses the order [default: the agent's order]",
+        offer=COLUMNS,
+    ),
+    option(
+        "--columns KEYS",
+        f"columns to show, such as name,load,label:zone; keys are {_KEYS} [default: depends on -o]",
+        offer=COLUMNS,
+    ),
+    flag("--no-headers", "omit the headers"),
+    flag("-q --quiet", "print only names, one per line, without warnings"),
+    option(
+        "--watch SECONDS",
+        f"repeat every SECONDS until Ctrl-C [default SECONDS: {_WATCH_S:g}]",
         nargs="?",
         type=seconds,
         const=_WATCH_S,
-        metavar="SECONDS",
-        help=f"repeat every SECONDS until Ctrl-C [default SECONDS: {_WATCH_S:g}]",
-    )
+    ),
+)
 
 
 class Listing:
@@ -67,22 +64,22 @@ class Listing:
     def _refuse_useless_options(self, options: argparse.Namespace) -> None:
         if self.quiet and options.output_given and options.output != "name":
             raise UsageError(f"-q prints only names, and cannot be used with -o {options.output}")
-        for given, option in ((options.columns is not None, "--columns"), (options.no_headers, "--no-headers")):
+        for given, name in ((options.columns is not None, "--columns"), (options.no_headers, "--no-headers")):
             if given and self.form not in _WITH_COLUMNS:
-                raise UsageError(f"{option} works only with -o {', '.join(_WITH_COLUMNS)}, not with {self.form}")
-        if options.watch is not None and options.watch < _WATCH_LEAST_S:
-            raise UsageError(f"--watch takes {_WATCH_LEAST_S:g} seconds or more")
+                raise UsageError(f"{name} works only with -o {', '.join(_WITH_COLUMNS)}, not with {self.form}")
+        if options.watch is not None and options.watch < _MIN_WATCH_S:
+            raise UsageError(f"--watch takes {_MIN_WATCH_S:g} seconds or more")
 
     @property
     def labels(self) -> bool | list[str]:
         """The label keys to request from the agent (True: all, False: none). Fewer labels keep large answers small."""
         if self.form in ("json", "jsonl"):
             return True
-        columns: list[NodeColumn] = self._columns if self.form in _WITH_COLUMNS else []
+        columns = self._columns if self.form in _WITH_COLUMNS else []
         columns = columns + ([] if self._sort is None else [self._sort])
         return list(dict.fromkeys(key for column in columns for key in column.labels)) or False
 
-    def write(self, answer: dict[str, Any]) -> None:
+    def write(self, answer: output.Answer) -> None:
         """Writes the nodes of the answer to stdout."""
         rows = answer["nodes"]
         if self._sort is not None:
@@ -95,7 +92,7 @@ class Listing:
             output.write_rows(answer, rows, self.form, shown, headers=self._headers)
 
 
-def repeated(options: argparse.Namespace, once: Callable[[], int]) -> int:
+def repeat(options: argparse.Namespace, once: Callable[[], int]) -> int:
     """Runs a command once, or repeats it until Ctrl-C with `--watch`. Repeating survives a restart of the agent."""
     if options.watch is None:
         return once()

@@ -1,21 +1,25 @@
-"""Writes answers: tables for people, JSON and names for programs. Only data goes to stdout."""
+"""Writes answers: tables for people, JSON and names for programs. Only data goes to stdout.
+
+Names, labels and messages come from other machines. So text for people must pass `plain` or `escaped`.
+"""
 
 from __future__ import annotations
 
 import os
 import re
 import sys
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 
-from .text import escaped
+from ..errors import BadRequirement, ShoalError
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
     from typing import Any
 
-    TableRow = Mapping[str, Any]
-    Column = tuple[str, Callable[[TableRow], object]]
-
+# Commands use these instead of `Any`, because importing `typing` would delay their start.
+Answer = dict[str, "Any"]
+TableRow = Mapping[str, "Any"]
+Column = tuple[str, Callable[[TableRow], object]]
 
 # The formats in which `write_rows` needs no columns.
 FOR_PROGRAMS = ("json", "jsonl", "name")
@@ -27,6 +31,8 @@ _UNITS = ((1 << 20, "T"), (1 << 10, "G"))
 _TIMES = ((86400, "d"), (3600, "h"), (60, "m"))
 # A spreadsheet interprets text with such a beginning as a formula (CWE-1236).
 _FORMULA = ("=", "+", "-", "@")
+# Limit of characters of a requirement in an error. A longer one is cut around the error.
+_SHOWN_CHARACTERS = 100
 
 
 def colours() -> bool:
@@ -51,22 +57,42 @@ def warn_of(answer: TableRow, *, isolated: bool = False) -> None:
         warn("this node hears no other node; its data about them may be out of date")
 
 
-def source(of: TableRow | None, *, here: bool = True) -> str:
+def report(error: ShoalError) -> None:
+    """Prints an error and its hint to stderr."""
+    for line in error.message.split("\n"):
+        print(escaped(line if line.startswith(" ") else f"shoal: {line}"), file=sys.stderr)
+    if error.hint:
+        print(escaped(f"  hint: {error.hint}"), file=sys.stderr)
+
+
+def with_caret(error: BadRequirement, text: str) -> BadRequirement:
+    """Returns a copy of the error that quotes the requirement `text`, with a caret under the faulty column."""
+    column = error.details.get("column")
+    if not isinstance(column, int):
+        return error
+    position = min(max(column - 1, 0), len(text))
+    start = max(0, min(position - _SHOWN_CHARACTERS // 2, len(text) - _SHOWN_CHARACTERS))
+    line = "".join(c if c.isprintable() else " " for c in text[start : start + _SHOWN_CHARACTERS])
+    message = f"column {column}: {error.message}\n  {line}\n  {' ' * (position - start)}^"
+    return BadRequirement(message, hint=error.hint, column=column)
+
+
+def source(origin: TableRow | None, *, here: bool = True) -> str:
     """Returns where a label comes from. Users of other machines are shown by uid."""
-    if not of:
+    if not origin:
         return "detected"
-    text = str(of.get("source"))
-    if of.get("uid") is not None:
-        text += f" by {user(of['uid'])}" if here else f" by uid {of['uid']} on that node"
-    return plain(text if of.get("detected") is None else f"{text}; detected: {plain(of['detected'])}")
+    text = origin["source"]
+    if origin["uid"] is not None:
+        text += f" by {_user(origin['uid'])}" if here else f" by uid {origin['uid']} on that node"
+    return plain(text if origin["detected"] is None else f"{text}; detected: {plain(origin['detected'])}")
 
 
-def user(uid: object) -> str:
+def _user(uid: int) -> str:
     """Returns the name of the local user with this uid, or `uid N` if there is no such user."""
     import pwd
 
     try:
-        return pwd.getpwuid(uid).pw_name if type(uid) is int else f"uid {uid}"
+        return pwd.getpwuid(uid).pw_name
     except (KeyError, OverflowError):
         return f"uid {uid}"
 
@@ -104,9 +130,7 @@ def write_rows(
         write_table(rows, columns, headers=headers)
 
 
-def write_csv(
-    rows: Iterable[TableRow], fields: Sequence[tuple[str, Callable[[TableRow], object]]], *, headers: bool = True
-) -> None:
+def write_csv(rows: Iterable[TableRow], fields: Sequence[Column], *, headers: bool = True) -> None:
     """Writes CSV (RFC 4180, with LF) with plain numbers; unknown values are empty.
 
     Text that a spreadsheet would interpret as a formula gets an apostrophe, because labels come from other machines.
@@ -157,8 +181,7 @@ def write_table(rows: Iterable[TableRow], columns: Sequence[Column], *, headers:
             write(*wrapper.wrap(line))
         return
     # Headers count for the column widths even when omitted, so that --no-headers keeps the same layout.
-    for line in list(aligned(lines, painted=colours()))[0 if headers else 1 :]:
-        write(line)
+    write(*list(aligned(lines, painted=colours()))[0 if headers else 1 :])
 
 
 def _terminal_width() -> int | None:
@@ -218,9 +241,34 @@ def plain(value: object) -> str:
     return ("true" if value else "false") if isinstance(value, bool) else escaped(str(value))
 
 
+def escaped(text: str) -> str:
+    """Replaces unprintable characters with U+FFFD."""
+    return text if text.isprintable() else "".join(c if c.isprintable() else "\N{REPLACEMENT CHARACTER}" for c in text)
+
+
+def by_count(count: int, singular: str, plural: str) -> str:
+    """Returns the form of a word that agrees with the count."""
+    return singular if count == 1 else plural
+
+
+def counted(count: int, noun: str) -> str:
+    """Returns the count with a regular noun: `1 node`, `2 nodes`."""
+    return f"{count} {noun}{by_count(count, '', 's')}"
+
+
+def and_more(shown: list[str], total: int) -> str:
+    """Joins the shown items of a list, and says how many of `total` are left out: `a, b and 3 more`."""
+    text = ", ".join(shown)
+    return f"{text} and {total - len(shown)} more".lstrip() if total > len(shown) else text
+
+
+def node_name(node: TableRow) -> str:
+    """Returns the name of a node, or the start of its id if the name is not known."""
+    return node.get("name") or node["node_id"][:12]
+
+
 def labels(row: TableRow) -> TableRow:
-    found: TableRow | None = row.get("labels")
-    return found or {}
+    return row.get("labels") or {}
 
 
 def amount(mebibytes: object) -> str:
@@ -235,6 +283,7 @@ def amount(mebibytes: object) -> str:
 
 
 def age(milliseconds: object) -> str:
+    """Formats milliseconds in their largest whole unit, such as `59s` or `2h`; `-` when unknown."""
     if type(milliseconds) is not int:
         return "-"
     whole = milliseconds // 1000
@@ -249,8 +298,7 @@ def value_type(value: bool | int | str) -> str:  # noqa: FBT001 - a value, not a
 
 
 def vital(row: TableRow, key: str) -> Any:
-    found: TableRow | None = row.get("vitals")
-    return found.get(key) if found else None
+    return row["vitals"].get(key) if row.get("vitals") else None
 
 
 def load(row: TableRow) -> str:

@@ -1,7 +1,7 @@
 """The table of all commands of the command line.
 
-A command has one entry here, and one in `COMMANDS` of its module: the `Subcommand` with its arguments and function. So
-`shoal --help` imports no command.
+A command has one entry here, and a function of the same name with `@command` in its module. So `shoal --help` imports
+no command.
 """
 
 # Command -> its module in `commands/`, its line in the help, and an example for the end of its own help.

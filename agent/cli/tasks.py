@@ -4,11 +4,12 @@ from __future__ import annotations
 
 import argparse
 import os
+from collections.abc import Iterator
 
 from ..errors import UsageError
-from .command import Parser, offer, positive, present, whole
+from .command import present, read_input
 from .output import warn
-from .task_file import task_from
+from .parser import Argument, flag, option, positional, positive, whole
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -28,75 +29,76 @@ RULES = (
 _FILE_ENDINGS = (".toml", ".json", ".yaml", ".yml")
 _PATH_BEGINNINGS = ("/", "./", "../", "~")
 # The same limits as in `placement.request.options`, which is not imported here. The agent checks them too.
-_MOST_WEIGHT = 1000
-_MOST_SKEW = 64
+_MAX_WEIGHT = 1000
+_MAX_SKEW = 64
+# Limit of a task file in bytes.
+_FILE_BYTES = 1 << 20
+# Range of integers in messages. The agent checks each field more strictly.
+_INT_MIN, _INT_MAX = -(1 << 63), (1 << 64) - 1
+_DATES = ("date", "datetime", "time")
 
 
-def declare_work(parser: Parser) -> None:
-    """Adds the arguments that describe the kind of work."""
-    parser.add_argument("task", nargs="*", help="what to run, in words")
-    parser.add_argument("--file", metavar="FILE", help="read the task from this TOML or JSON file; - is standard input")
-    parser.add_argument(
-        "--class",
-        dest="workload_class",
-        metavar="NAME",
-        help="class of work, such as go-build [default: inferred from the description]",
-    )
-    parser.add_argument("--literally", action="store_true", help="infer nothing from the description")
+def _seed(text: str) -> int:
+    seed = whole(text)
+    if seed is None or seed >= 1 << 64:
+        raise argparse.ArgumentTypeError(f"expected a whole number of at least 0, not {text!r}")
+    return seed
 
 
-def declare_task(parser: Parser) -> None:
-    """Adds everything that a task can ask for, except `--prefer`, which `declare_options` adds."""
-    declare_work(parser)
-    parser.add_argument("--tool", action="append", metavar="NAME", help="a program that the node must have; repeatable")
-    parser.add_argument(
-        "--min-free-ram",
-        metavar="AMOUNT",
-        help="free memory that the node must have, such as 4GiB [default: depends on the class of work]",
-    )
-    parser.add_argument("--memory", metavar="AMOUNT", help="memory that the task will take")
-    parser.add_argument("--context", type=positive, metavar="TOKENS", help="length of a model's context")
-    parser.add_argument("--turboquant", action="store_true", default=None, help="prefer TurboQuant for long contexts")
-    parser.add_argument(
-        "--require", metavar="REQ", help="requirement that the node must satisfy, such as 'gpu_vram_mb>=20GiB'"
-    )
+# The arguments that describe the kind of work.
+WORK = (
+    positional("task", "what to run, in words", nargs="*"),
+    option("--file FILE", "read the task from this TOML or JSON file; - is standard input"),
+    option("--class NAME", "class of work, such as go-build [default: inferred from the task]", dest="workload_class"),
+    flag("--literally", "infer nothing from the words of the task"),
+)
+# Everything that a task can ask for, except `--prefer`, which is in `selection`.
+TASK = (
+    *WORK,
+    option("--tool NAME", "a program that the node must have; repeatable", action="append"),
+    option(
+        "--min-free-ram AMOUNT",
+        "free memory that the node must have, such as 4GiB [default: depends on the class of work]",
+    ),
+    option("--memory AMOUNT", "memory that the task will take"),
+    option("--context TOKENS", "length of a model's context", type=positive),
+    flag("--turboquant", "prefer TurboQuant for long contexts"),
+    option("--require REQ", "requirement that the node must satisfy, such as 'gpu_vram_mb>=20GiB'"),
+)
+# The options that decide how `place` ranks and picks the nodes that fit.
+RANKING = (
+    option("--pick WAY", "how to pick among nodes that fit: best, two_choices or spread [default: best]", offer=_PICKS),
+    option(
+        "--seed N",
+        "random seed that breaks ties; reuse the seed of an earlier answer to repeat it [default: a new seed]",
+        type=_seed,
+    ),
+    option("--rank", "method for ranking the nodes [default: banded]", choices=("banded", "exact")),
+    option("--score", "formula of the fit score [default: weighted]", choices=("weighted", "documented")),
+    option("--without RULE", f"switch off one rule; repeatable: {', '.join(RULES)}", action="append", offer=RULES),
+)
 
 
-def declare_options(parser: Parser, *, placing: bool) -> None:
-    """Adds the options that `find`, `explain` and `place` share. With `placing`, also adds the options of `place`."""
-    preference = "a requirement that nodes should preferably satisfy"
-    preference = f"a backend ({', '.join(BACKENDS)}), or {preference}" if placing else preference
-    add = parser.add_argument
-    add("--count", type=positive, metavar="N", help="number of nodes to choose; fails if fewer fit [default: 1]")
-    add("--strict", action="store_true", default=None, help="leave out suspected nodes")
-    add("--avoid", action="append", metavar="NODE", help="leave out this node; repeatable")
+def selection(*, placing: bool) -> tuple[Argument, ...]:
+    """Returns the options that `find`, `explain` and `place` share. `placing`: with the help texts for `place`."""
+    backend = f"a backend ({', '.join(BACKENDS)}), or " if placing else ""
+    count = "1" if placing else "1, for which find lists all nodes that fit"
     spread = "spread the nodes over the values of a label; counts per value differ by at most SKEW [default SKEW: 1]"
-    add("--spread", metavar="LABEL[:SKEW]", help=spread)
-    add("--anti-affinity", metavar="LABEL", help="choose nodes that all have different values of this label")
     placed = "a node that already runs this work and counts for --spread and --anti-affinity; repeatable"
-    add("--placed", action="append", metavar="NODE", help=placed)
-    prefer = f"{preference}; a negative weight avoids such nodes: --prefer=-5:REQ; repeatable"
-    add("--prefer", action="append", metavar="[WEIGHT:]REQ", help=prefer)
+    prefer = "a requirement that nodes should preferably satisfy; a negative weight avoids such nodes: --prefer=-5:REQ"
     local = "choose the local node unless another node's score is higher by more than MARGIN"
-    add("--prefer-local", type=positive, metavar="MARGIN", help=local)
-    add("--fallback", action="append", metavar="REQ", help="requirement to try instead if no node fits; repeatable")
-    key = "order the nodes by a hash of KEY instead of by load, so that all callers get the same order"
-    add("--key", metavar="KEY", help=key)
-    if placing:
-        _declare_ranking(parser)
-
-
-def _declare_ranking(parser: Parser) -> None:
-    """Adds the options that decide how `place` ranks and picks the nodes that fit."""
-    add = parser.add_argument
-    pick = "how to pick among the nodes that fit: best, two_choices or spread [default: best]"
-    offer(add("--pick", metavar="WAY", help=pick), _PICKS)
-    seed = "random seed that breaks ties; reuse the seed of an earlier answer to repeat it [default: a new seed]"
-    add("--seed", type=_seed, metavar="N", help=seed)
-    add("--rank", choices=("banded", "exact"), help="method for ranking the nodes [default: banded]")
-    add("--score", choices=("weighted", "documented"), help="formula of the fit score [default: weighted]")
-    off = f"switch off one rule; repeatable: {', '.join(RULES)}"
-    offer(add("--without", action="append", metavar="RULE", help=off), RULES)
+    return (
+        option("--count N", f"number of nodes to choose; fails if fewer fit [default: {count}]", type=positive),
+        flag("--strict", "leave out suspected nodes"),
+        option("--avoid NODE", "leave out this node; repeatable", action="append"),
+        option("--spread LABEL[:SKEW]", spread),
+        option("--anti-affinity LABEL", "choose nodes that all have different values of this label"),
+        option("--placed NODE", placed, action="append"),
+        option("--prefer [WEIGHT:]REQ", f"{backend}{prefer}; repeatable", action="append"),
+        option("--prefer-local MARGIN", local, type=positive),
+        option("--fallback REQ", "requirement to try instead if no node fits; repeatable", action="append"),
+        option("--key KEY", "order the nodes by a hash of KEY instead of by load, so all callers get the same order"),
+    )
 
 
 def task_arguments(options: argparse.Namespace) -> dict[str, Any]:
@@ -106,11 +108,11 @@ def task_arguments(options: argparse.Namespace) -> dict[str, Any]:
         UsageError: no task was given, the task file is missing or invalid, or a flag is invalid.
     """
     task = _task(options)
-    selection, policy = _table(task, "options"), _table(task, "policy")
+    file_options, policy = _table(task, "options"), _table(task, "policy")
     preferences: list[str] = options.prefer or []
     options.prefer = [preference for preference in preferences if preference not in BACKENDS]
-    task |= present(min_free_ram_mb=options.min_free_ram, memory_request_mb=options.memory)
-    task |= present(context_tokens=options.context, prefers_turboquant=options.turboquant, requirement=options.require)
+    task |= present(min_free_ram_mb=options.min_free_ram, memory_request_mb=options.memory, requirement=options.require)
+    task |= present(context_tokens=options.context, prefers_turboquant=options.turboquant or None)
     _describe(task, options, [preference for preference in preferences if preference in BACKENDS])
     if not task:
         raise UsageError(
@@ -118,7 +120,7 @@ def task_arguments(options: argparse.Namespace) -> dict[str, Any]:
         )
     policy |= present(rank=options.rank, score=options.score)
     _add(policy, "without", options.without)
-    return {"task": task, "options": {**selection, **option_arguments(options)}, "policy": policy}
+    return {"task": task, "options": file_options | option_arguments(options), "policy": policy}
 
 
 def work_argument(options: argparse.Namespace) -> dict[str, Any]:
@@ -134,8 +136,8 @@ def work_argument(options: argparse.Namespace) -> dict[str, Any]:
 
 def option_arguments(options: argparse.Namespace) -> dict[str, Any]:
     """Returns the argument `options` of a find or placement."""
-    names = ("count", "strict", "avoid", "prefer_local", "pick", "seed", "key")
-    chosen = present(**{name: getattr(options, name, None) for name in names})
+    names = ("count", "avoid", "prefer_local", "pick", "seed", "key")
+    chosen = present(strict=options.strict or None, **{name: getattr(options, name, None) for name in names})
     if options.spread is not None:
         label, _, skew = options.spread.partition(":")
         chosen["spread"] = {"label": label, "max_skew": _skew(skew), "placed": options.placed or []}
@@ -174,24 +176,24 @@ def _task(options: argparse.Namespace) -> dict[str, Any]:
         # Empty text probably comes from an unset variable. It must not mean all work.
         raise UsageError("the task is empty", hint="say what to run, or omit the empty argument")
     if words[0] == "-" or os.path.lexists(words[0]):
-        from shlex import quote
-
-        # Quotes do not help a single word: the shell removes them.
-        words_hint = (
-            f"for a description, put it in quotes: {quote(text)}"
-            if len(words) > 1
-            else "for a description, use more than one word"
-        )
-        raise UsageError(
-            f"{words[0]} names"
-            f" {'standard input' if words[0] == '-' else 'a file'}, but a task"
-            " description was expected",
-            hint=f"for a task file: --file {quote(words[0])}; {words_hint}",
-        )
+        raise _not_a_description(words)
     if len(words) == 1 and (text.lower().endswith(_FILE_ENDINGS) or text.startswith(_PATH_BEGINNINGS)):
         # Only a warning: `fix pyproject.toml` is a valid description.
         warn(f"there is no file {text}, so it is used as the task description")
     return {"description": text}
+
+
+def _not_a_description(words: list[str]) -> UsageError:
+    """Returns the error for a task whose first word names a file or stdin."""
+    from shlex import quote
+
+    what = "standard input" if words[0] == "-" else "a file"
+    # Quotes do not help a single word: the shell removes them.
+    advice = f"put it in quotes: {quote(' '.join(words))}" if len(words) > 1 else "use more than one word"
+    return UsageError(
+        f"{words[0]} names {what}, but a task description was expected",
+        hint=f"for a task file: --file {quote(words[0])}; for a description, {advice}",
+    )
 
 
 def _preference(text: str) -> dict[str, Any]:
@@ -201,8 +203,8 @@ def _preference(text: str) -> dict[str, Any]:
     if not (colon and digits.isascii() and digits.isdigit()):
         return {"requirement": text}
     weight = whole(digits)
-    if weight is None or weight > _MOST_WEIGHT:
-        raise UsageError(f"--prefer: expected a weight from -{_MOST_WEIGHT} to {_MOST_WEIGHT}, not {number!r}")
+    if weight is None or weight > _MAX_WEIGHT:
+        raise UsageError(f"--prefer: expected a weight from -{_MAX_WEIGHT} to {_MAX_WEIGHT}, not {number!r}")
     return {"requirement": requirement, "weight": -weight if number[0] == "-" else weight}
 
 
@@ -210,16 +212,9 @@ def _skew(text: str) -> int:
     if not text:
         return 1
     skew = whole(text)
-    if skew is None or skew > _MOST_SKEW:
-        raise UsageError(f"--spread: expected LABEL:SKEW with a whole number up to {_MOST_SKEW}, not {text!r}")
+    if skew is None or skew > _MAX_SKEW:
+        raise UsageError(f"--spread: expected LABEL:SKEW with a whole number up to {_MAX_SKEW}, not {text!r}")
     return skew
-
-
-def _seed(text: str) -> int:
-    seed = whole(text)
-    if seed is None or seed >= 1 << 64:
-        raise argparse.ArgumentTypeError(f"expected a whole number of at least 0, not {text!r}")
-    return seed
 
 
 def _table(task: dict[str, Any], name: str) -> dict[str, Any]:
@@ -233,5 +228,74 @@ def _table(task: dict[str, Any], name: str) -> dict[str, Any]:
 def _add(into: dict[str, Any], name: str, values: list[str] | None) -> None:
     """Appends flag values to the list `into[name]`, which may already hold values from the task file."""
     if values:
-        held: Any = into.get(name)
-        into[name] = [*held, *values] if isinstance(held, list) else values
+        from_file: Any = into.get(name)
+        into[name] = [*from_file, *values] if isinstance(from_file, list) else values
+
+
+def task_from(given: str) -> dict[str, Any]:
+    """Returns the fields of the task in a file, or on stdin (`-`).
+
+    Raises:
+        UsageError: there is no such file, or it is not valid TOML or JSON, or it contains an unsupported value.
+    """
+    if given == "-":
+        return _parse_task(read_input(_FILE_BYTES + 1), "standard input")
+    try:
+        with open(given, encoding="utf-8-sig") as file:  # noqa: PTH123 - pathlib costs every command its import
+            return _parse_task(file.read(_FILE_BYTES + 1), given)
+    except OSError as error:
+        raise UsageError(f"the task file {given} cannot be read: {error.strerror}") from None
+    except UnicodeDecodeError:
+        raise UsageError(f"the task file {given} is not text") from None
+
+
+def _parse_task(text: str, where: str) -> dict[str, Any]:
+    """Parses JSON if the name ends with .json or the text begins with `{`, otherwise TOML."""
+    if len(text) > _FILE_BYTES:
+        raise UsageError(f"{where} is not a valid task: it is longer than {_FILE_BYTES >> 20} MiB")
+    is_json = where.endswith(".json") or text.lstrip()[:1] == "{"
+    try:
+        if is_json:
+            import json
+
+            task = json.loads(text)
+        else:
+            import tomllib
+
+            task = tomllib.loads(text)
+        problem = next(_encoding_errors(task, ""), None)
+    except ValueError as error:
+        raise UsageError(f"{where} is not valid {'JSON' if is_json else 'TOML'}: {error}") from None
+    except RecursionError:
+        raise UsageError(f"{where} is not a valid task: its values are nested too deep") from None
+    if not hasattr(task, "keys"):
+        raise UsageError(f"{where} is not a valid task: expected a map of fields")
+    if not task:
+        raise UsageError(f"{where} is not a valid task: it is empty")
+    if problem is not None:
+        raise UsageError(f"{where}: {problem}")
+    return task
+
+
+def _encoding_errors(value: Any, path: str) -> Iterator[str]:
+    """Yields an error text with the path for each nested value that cannot be sent to the agent as msgpack."""
+    kind = type(value).__name__
+    if kind == "dict":
+        for key, item in value.items():
+            yield from _text_errors(key, path)
+            yield from _encoding_errors(item, f"{path}.{key}" if path else key)
+    elif kind == "list":
+        for position, item in enumerate(value):
+            yield from _encoding_errors(item, f"{path}[{position}]")
+    elif kind == "str":
+        yield from _text_errors(value, path)
+    elif kind == "int" and not _INT_MIN <= value <= _INT_MAX:
+        yield f"{path}: the number has more than 64 bits"
+    elif kind in _DATES:
+        yield f"{path}: a date or time is not allowed; quote it to make it text"
+
+
+def _text_errors(text: str, path: str) -> Iterator[str]:
+    """Yields an error text if `text` has an unpaired surrogate, which JSON allows but UTF-8 cannot encode."""
+    if not text.isascii() and any("\ud800" <= character <= "\udfff" for character in text):
+        yield f"{path or 'a key'}: the text is not valid Unicode"

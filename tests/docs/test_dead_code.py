@@ -19,6 +19,7 @@ EXCEPTIONS = {
     "__call__": "the shape of a callable, for the type checker",
     "__spec__": "read by the import system",
     "__doc__": "set to None to free the text",
+    "completion": "a command, found by its name in cli/table.py",
     "maxlong": "reprlib reads it",
     "maxother": "reprlib reads it",
     "maxstring": "reprlib reads it",
@@ -65,7 +66,7 @@ EXCEPTIONS = {
 
 
 def _unused():
-    # Calls of the local API are loaded by name. test_schemas.py checks that their table has each of them.
+    # Calls and commands are loaded by name. test_schemas.py and test_entry.py check that their tables have each of them.
     finder = Vulture(ignore_decorators=["@query", "@command", "@stream"])
     finder.scavenge([str(TREE / floor) for floor in FLOORS])
     return {item.name: f"{item.filename.relative_to(TREE)}:{item.first_lineno}" for item in finder.get_unused_code()}

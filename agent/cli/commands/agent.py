@@ -4,16 +4,17 @@ from __future__ import annotations
 
 import argparse
 import os
+from collections.abc import Iterator
 
 from ... import __version__
 from ...errors import ShoalError, UsageError
 from .. import output
-from ..command import Parser, Subcommand, by_key, nothing, offer, pair
-from ..text import escaped
+from ..command import by_key, command
+from ..output import escaped
+from ..parser import Parser, flag, pair, positional
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
-    from collections.abc import Iterator
     from typing import Any
 
     from ...config.config import Config
@@ -21,14 +22,70 @@ if TYPE_CHECKING:
 
 
 # Wildcard addresses, which bind all addresses of the machine.
-_EVERY = frozenset({"0.0.0.0", "::"})  # noqa: S104 - compared with, not bound
+_WILDCARDS = frozenset({"0.0.0.0", "::"})  # noqa: S104 - compared with, not bound
 # Sources of settings besides files, as `config check` names them.
 _SOURCES = {"environment": "SHOAL_ variables", "credential": "systemd credentials", "flag": "options"}
 
 
-def run(options: argparse.Namespace) -> int:
-    import functools
+def _settings(parser: Parser) -> None:
+    """Adds a flag for every setting; its destination is the path of the setting."""
+    from ...config.settings import GROUP_CALLS, SETTINGS, flag_of
 
+    about = "a file, or a directory with shoal.toml and conf.d [SHOAL_CONFIG; default: /etc/shoal]"
+    parser.add("--config", metavar="PATH", help=about)
+    for section, keys in SETTINGS.items():
+        for key, setting in keys.items():
+            name, path = flag_of(section, key), f"{section}.{key}"
+            about = f"{setting.help} [SHOAL_{section.upper()}_{key.upper()}; default: {_default(section, key)}]"
+            about = about.replace("%", "%%")
+            if name == "--join":
+                parser.add(name, action="append", metavar="ADDRESS", help=about)
+            elif setting.is_switch:
+                parser.add(name, dest=path, action=argparse.BooleanOptionalAction, help=about)
+            else:
+                words = GROUP_CALLS if path == "api.group_calls" else setting.choices
+                parser.add(name, dest=path, metavar=key.upper(), help=about, offer=words)
+    about = "a label of this node; may be repeated [SHOAL_LABELS_KEY; default: none]"
+    parser.add("--label", action="append", type=pair, metavar="KEY=VALUE", help=about)
+
+
+def _default(section: str, key: str) -> str:
+    """Returns the default of a setting for its help."""
+    from ...config.config import Config
+    from ...config.values import plain_value
+
+    if (section, key) == ("api", "socket"):
+        return "/run/shoal/api.sock for root, otherwise in $XDG_RUNTIME_DIR/shoal"
+    if (section, key) == ("api", "http_socket"):
+        return "http.sock beside api.socket"
+    value: Any = plain_value(getattr(getattr(Config(), section), key))
+    if isinstance(value, bool):
+        return "yes" if value else "no"
+    text = str(value) if type(value).__name__ != "list" else ", ".join(map(str, value))
+    return text if text not in ("", "None") else "none"
+
+
+def _run_settings(parser: Parser) -> None:
+    from ...daemon.footprint import collecting_once, defer_imports
+    from ...daemon.lazy_methods import defer_methods
+
+    # This must precede `_settings`, which imports half of the agent's modules to get the defaults.
+    defer_imports()
+    with collecting_once():
+        defer_methods()
+        _settings(parser)
+
+
+@command(
+    _run_settings,
+    flag(
+        "--until-eof",
+        "stop when standard input closes, for example when the parent dies; any byte of input turns this off",
+    ),
+    prints_text=True,
+    asks_agent=False,
+)
+def run(options: argparse.Namespace) -> int:
     from ...daemon.footprint import collecting_once
 
     with collecting_once():
@@ -36,16 +93,20 @@ def run(options: argparse.Namespace) -> int:
 
     config = _load(options)
     output.warn(*config.warnings)
-    return main(config, functools.partial(_load, options), lifeline=0 if options.until_eof else None)
+    return main(config, lambda: _load(options), lifeline=0 if options.until_eof else None)
 
 
+@command(
+    flag("--keep", "keep the five agents running, and print how to reach them"), prints_text=True, asks_agent=False
+)
 def demo(options: argparse.Namespace) -> int:
     from ..demo.demo import main
 
     return main(keep=options.keep)
 
 
-def version(options: argparse.Namespace) -> int:
+@command(asks_agent=False)
+def version(options: argparse.Namespace) -> None:
     import platform
 
     from ...client.client import PROTOCOL
@@ -53,10 +114,11 @@ def version(options: argparse.Namespace) -> int:
     facts = {"version": __version__, "protocol": PROTOCOL, "python": platform.python_version()}
     text = f"shoal {__version__} (protocol {PROTOCOL}, Python {facts['python']})"
     output.write_outcome(options.output, facts, text)
-    return 0
 
 
-def config_check(options: argparse.Namespace) -> int:
+# Users may pass the path as a positional, as in other programs. It is parsed so that the error can suggest --config.
+@command(_settings, positional("path", argparse.SUPPRESS, nargs="?"), asks_agent=False)
+def config_check(options: argparse.Namespace) -> None:
     from ...node.keys.source import ring_of
 
     if options.path is not None:
@@ -68,14 +130,9 @@ def config_check(options: argparse.Namespace) -> int:
     ring_of(config.gossip.key_file, None, os.environ, where=config.origin("gossip.key_file").where)
     looked_at = _looked_at(options, config)
     warnings = [*config.warnings, *_missing_here(config)]
-    if options.output == "json":
-        output.write_json({"ok": True, "looked_at": looked_at, "warnings": warnings})
-        return 0
-    for warning in warnings:
-        output.write(escaped(f"warning: {warning}"))
-    output.write(escaped(f"looked at: {', '.join(looked_at) or 'defaults only'}"))
-    output.write("the configuration is valid")
-    return 0
+    lines = [f"warning: {warning}" for warning in warnings] + [f"looked at: {', '.join(looked_at) or 'defaults only'}"]
+    outcome = {"ok": True, "looked_at": looked_at, "warnings": warnings}
+    output.write_outcome(options.output, outcome, *map(escaped, lines), "the configuration is valid")
 
 
 def _missing_here(config: Config) -> Iterator[str]:
@@ -104,8 +161,8 @@ def _fault_here(setting: AddressSetting, *, is_bound: bool) -> str | None:
         host = choose(setting).host
     except ShoalError as error:
         return error.message
-    own = {str(each.host) for each in local_addresses()}  # empty on systems that do not report their addresses
-    if is_bound and own and is_elsewhere(host) and host.partition("%")[0] not in own | _EVERY:
+    own = {str(address.host) for address in local_addresses()}  # empty on systems that do not report their addresses
+    if is_bound and own and is_elsewhere(host) and host.partition("%")[0] not in own | _WILDCARDS:
         return f"this machine does not have the address {host} now"
     return broadcast_fault(host)
 
@@ -120,14 +177,15 @@ def _looked_at(options: argparse.Namespace, config: Config) -> list[str]:
     return [*files, *(name for source, name in _SOURCES.items() if source in sources)]
 
 
-def config_example(_options: argparse.Namespace) -> int:
+@command(prints_text=True, asks_agent=False)
+def config_example(_options: argparse.Namespace) -> None:
     from ...config.example import example
 
     output.write(example().rstrip())
-    return 0
 
 
-def config_show(options: argparse.Namespace) -> int:
+@command(_settings, flag("--origin", "show where each value comes from"), asks_agent=False)
+def config_show(options: argparse.Namespace) -> None:
     from ...config.values import plain_value
 
     config = _load(options)
@@ -136,13 +194,12 @@ def config_show(options: argparse.Namespace) -> int:
         for path, value, origin in config.rows()
     ]
     if options.output == "json":
-        output.write_json({row["name"]: row["value"] for row in rows} if not options.origin else rows)
-        return 0
+        output.write_json(rows if options.origin else {row["name"]: row["value"] for row in rows})
+        return
     columns: list[output.Column] = [("SETTING", lambda row: row["name"]), ("VALUE", lambda row: _text(row["value"]))]
     if options.origin:
         columns.append(("ORIGIN", lambda row: row["where"] or row["source"]))
     output.write_table(rows, columns)
-    return 0
 
 
 def _load(options: argparse.Namespace) -> Config:
@@ -169,90 +226,3 @@ def _text(value: object) -> str:
     import json
 
     return "" if value in ("", None) else value if isinstance(value, str) else json.dumps(value)
-
-
-def _settings(parser: Parser) -> None:
-    """Adds a flag for every setting; its destination is the path of the setting."""
-    from ...config.settings import GROUP_CALLS, SETTINGS, flag_of
-
-    parser.add_argument(
-        "--config",
-        metavar="PATH",
-        help="a file, or a directory with shoal.toml and conf.d [SHOAL_CONFIG; default: /etc/shoal]",
-    )
-    for section, keys in SETTINGS.items():
-        for key, setting in keys.items():
-            flag, path = flag_of(section, key), f"{section}.{key}"
-            about = f"{setting.help} [SHOAL_{section.upper()}_{key.upper()}; default: {_default(section, key)}]"
-            about = about.replace("%", "%%")
-            if flag == "--join":
-                parser.add_argument(flag, action="append", metavar="ADDRESS", help=about)
-            elif setting.is_switch:
-                parser.add_argument(flag, dest=path, action=argparse.BooleanOptionalAction, help=about)
-            else:
-                action = parser.add_argument(flag, dest=path, metavar=key.upper(), help=about)
-                offer(action, GROUP_CALLS if (section, key) == ("api", "group_calls") else setting.choices)
-    parser.add_argument(
-        "--label",
-        action="append",
-        type=pair,
-        metavar="KEY=VALUE",
-        help="a label of this node; may be repeated [SHOAL_LABELS_KEY; default: none]",
-    )
-
-
-def _default(section: str, key: str) -> str:
-    """Returns the default of a setting for its help."""
-    from ...config.config import Config
-    from ...config.values import plain_value
-
-    if (section, key) == ("api", "socket"):
-        return "/run/shoal/api.sock for root, otherwise in $XDG_RUNTIME_DIR/shoal"
-    if (section, key) == ("api", "http_socket"):
-        return "http.sock beside api.socket"
-    value: Any = plain_value(getattr(getattr(Config(), section), key))
-    if isinstance(value, bool):
-        return "yes" if value else "no"
-    text = str(value) if type(value).__name__ != "list" else ", ".join(map(str, value))
-    return text if text not in ("", "None") else "none"
-
-
-def _run(parser: Parser) -> None:
-    from ...daemon.footprint import collecting_once, defer_imports
-    from ...daemon.lazy_methods import defer_methods
-
-    # This must precede `_settings`, which imports half of the agent's modules to get the defaults.
-    defer_imports()
-    with collecting_once():
-        defer_methods()
-        _settings(parser)
-    parser.add_argument(
-        "--until-eof",
-        action="store_true",
-        help="stop when standard input closes, for example when the parent dies; any byte of input turns this off",
-    )
-
-
-def _config_show(parser: Parser) -> None:
-    _settings(parser)
-    parser.add_argument("--origin", action="store_true", help="show where each value comes from")
-
-
-def _config_check(parser: Parser) -> None:
-    _settings(parser)
-    # Users may pass the path as a positional, as in other programs. It is parsed so the error can suggest --config.
-    parser.add_argument("path", nargs="?", help=argparse.SUPPRESS)
-
-
-def _demo(parser: Parser) -> None:
-    parser.add_argument("--keep", action="store_true", help="keep the five agents running, and print how to reach them")
-
-
-COMMANDS = {
-    "run": Subcommand(_run, run, prints_text=True, asks_agent=False),
-    "demo": Subcommand(_demo, demo, prints_text=True, asks_agent=False),
-    "version": Subcommand(nothing, version, asks_agent=False),
-    "config check": Subcommand(_config_check, config_check, asks_agent=False),
-    "config example": Subcommand(nothing, config_example, prints_text=True, asks_agent=False),
-    "config show": Subcommand(_config_show, config_show, asks_agent=False),
-}

@@ -4,20 +4,44 @@ from __future__ import annotations
 
 import argparse
 import os
+from collections.abc import Sequence
 
 from ...errors import Refused
 from .. import output
-from ..command import FORMATS, Parser, Subcommand, agent, ask, duration, offer, positive
+from ..command import FORMATS, ask, client, command
+from ..output import Answer, TableRow
+from ..parser import duration, flag, option, positional, positive
 
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from collections.abc import Mapping, Sequence
-    from typing import Any
+# The limit of 1h repeats `GROUP_TTL_SECONDS` of the claims ledger, which client commands do not import.
+_TTL = "duration of the claim, such as 30s or 1h; more than 1h needs sudo"
+_ID_AND_NODE = (
+    positional("id", "id of the claim; shoal claims lists the ids", metavar="ID", ask=("claims", "claims", "claim_id")),
+    positional("node", "the claimed node [default: this node]", nargs="?", metavar="NODE"),
+)
 
 
+def _device(text: str) -> int | str:
+    if text.isdecimal() and len(text) <= 4:
+        return int(text)
+    if not text.startswith(("GPU-", "MIG-")):
+        raise argparse.ArgumentTypeError(f"expected the index of a GPU, such as 0, or its uuid (GPU-...), not {text!r}")
+    return text
+
+
+@command(
+    positional("node", "node to claim; it must answer within 5 s [default: this node]", nargs="?", metavar="NODE"),
+    option("--id ID", "id for the claim; repeating a request with the same id claims only once [default: a new id]"),
+    option("--memory AMOUNT", "memory to reserve, such as 4GiB"),
+    option("--gpus N", "number of GPUs to reserve; the node chooses them", type=positive),
+    option("--gpu GPU", "reserve the GPU with this index or uuid; repeatable", type=_device, action="append"),
+    option("--ttl TIME", f"{_TTL} [default: 60s]", type=duration, default=60.0),
+    flag("--hold", "reserve for only 15 s, until the first renewal"),
+    option("--require REQ", "grant the claim only if the node satisfies this requirement"),
+    option("--note TEXT", "purpose of the claim"),
+)
 def claim(options: argparse.Namespace) -> int:
     """Claims memory and GPUs. If the node refuses, reports its reason and exits with the code of `Refused`."""
-    wanted: dict[str, Any] = {
+    wanted: Answer = {
         "ttl_s": int(options.ttl),
         "hold": options.hold,
         "memory_mb": options.memory,
@@ -25,7 +49,7 @@ def claim(options: argparse.Namespace) -> int:
         "requirement": options.require,
         "note": options.note,
     }
-    answer = agent(options).claim(options.id or os.urandom(8).hex(), node=options.node, **wanted)
+    answer = client(options).claim(options.id or os.urandom(8).hex(), node=options.node, **wanted)
     if answer["granted"]:
         output.write_outcome(options.output, answer, _granted(answer))
         return 0
@@ -35,42 +59,44 @@ def claim(options: argparse.Namespace) -> int:
     raise Refused(f"{output.plain(answer['name'])} refused the claim: {output.plain(answer['reason'])}")
 
 
-def renew(options: argparse.Namespace) -> int:
+@command(*_ID_AND_NODE, option("--ttl TIME", f"{_TTL} [default: the claim's current duration]", type=duration))
+def renew(options: argparse.Namespace) -> None:
     ttl = None if options.ttl is None else int(options.ttl)
-    answer = agent(options).renew(options.id, node=options.node, ttl_s=ttl)
+    answer = client(options).renew(options.id, node=options.node, ttl_s=ttl)
     output.write_outcome(options.output, answer, _granted(answer))
-    return 0
 
 
-def release(options: argparse.Namespace) -> int:
-    """Releases a claim. It is no error if the claim has ended already."""
+@command(*_ID_AND_NODE)
+def release(options: argparse.Namespace) -> None:
+    """Releases a claim. Also succeeds if the claim has already ended."""
     answer = ask(options, "release", claim_id=options.id, node=options.node)
     text = "released" if answer["released"] else "had already ended"
     output.write_outcome(options.output, answer, f"{options.id} {text}")
-    return 0
 
 
-def claims(options: argparse.Namespace) -> int:
+@command(
+    positional("node", "node whose claims are listed [default: this node]", nargs="?", metavar="NODE"), formats=FORMATS
+)
+def claims(options: argparse.Namespace) -> None:
     answer = ask(options, "claims", node=options.node)
-    rows = [{**held, "name": held["claim_id"]} for held in answer["claims"]]
+    rows = [{**row, "name": row["claim_id"]} for row in answer["claims"]]
     output.write_rows(answer, rows, options.output, _COLUMNS)
-    return 0
 
 
-def _granted(answer: Mapping[str, Any]) -> str:
-    held = ", ".join(part for part in (_memory(answer), _gpus(answer)) if part)
+def _granted(answer: TableRow) -> str:
+    resources = ", ".join(part for part in (_memory(answer), _gpus(answer)) if part)
     left = output.age(round(answer["expires_s"]) * 1000)
     return (
-        f"{output.plain(answer['claim_id'])} holds {held or 'no resources'} of"
+        f"{output.plain(answer['claim_id'])} holds {resources or 'no resources'} of"
         f" {output.plain(answer['name'])} for {left}, fence {answer['fence']}"
     )
 
 
-def _memory(row: Mapping[str, Any]) -> str:
+def _memory(row: TableRow) -> str:
     return output.amount(row["memory_mb"]) if row["memory_mb"] else ""
 
 
-def _gpus(row: Mapping[str, Any]) -> str:
+def _gpus(row: TableRow) -> str:
     return "GPU " + ",".join(map(str, row["gpus"])) if row["gpus"] else ""
 
 
@@ -85,66 +111,3 @@ _COLUMNS: Sequence[output.Column] = (
     ("HOLDER", lambda row: row["holder"][:12]),
     ("NOTE", lambda row: row["note"]),
 )
-
-
-def _device(text: str) -> int | str:
-    if text.isdecimal() and len(text) <= 4:
-        return int(text)
-    if not text.startswith(("GPU-", "MIG-")):
-        raise argparse.ArgumentTypeError(f"expected the index of a GPU, such as 0, or its uuid (GPU-...), not {text!r}")
-    return text
-
-
-# The limit of 1h repeats `GROUP_TTL_SECONDS` of the claims ledger, which client commands do not import.
-_TIMES = "duration of the claim, such as 30s or 1h; more than 1h needs sudo"
-
-
-def _claim_arguments(parser: Parser) -> None:
-    parser.add_argument(
-        "node",
-        nargs="?",
-        metavar="NODE",
-        help="node to claim; another node must answer within 5 s [default: this node]",
-    )
-    parser.add_argument(
-        "--id",
-        metavar="ID",
-        help="id for the claim; repeating a request with the same id claims only once [default: a new id]",
-    )
-    parser.add_argument("--memory", metavar="AMOUNT", help="memory to reserve, such as 4GiB [default: none]")
-    parser.add_argument(
-        "--gpus", type=positive, metavar="N", help="number of GPUs to reserve; the node chooses them [default: none]"
-    )
-    one = "reserve the GPU with this index or uuid; may be repeated"
-    parser.add_argument("--gpu", type=_device, action="append", metavar="GPU", help=one)
-    parser.add_argument("--ttl", type=duration, default=60.0, metavar="TIME", help=f"{_TIMES} [default: 60s]")
-    parser.add_argument("--hold", action="store_true", help="reserve for only 15 s, until the first renewal")
-    parser.add_argument(
-        "--require", metavar="REQ", help="grant the claim only if the node satisfies this requirement [default: none]"
-    )
-    parser.add_argument("--note", metavar="TEXT", help="purpose of the claim [default: empty]")
-
-
-def _renew_arguments(parser: Parser) -> None:
-    _id_and_node(parser)
-    parser.add_argument(
-        "--ttl", type=duration, metavar="TIME", help=f"{_TIMES} [default: the claim's current duration]"
-    )
-
-
-def _id_and_node(parser: Parser) -> None:
-    about = "id of the claim; shoal claims lists the ids"
-    offer(parser.add_argument("id", metavar="ID", help=about), ask=("claims", "claims", "claim_id"))
-    parser.add_argument("node", nargs="?", metavar="NODE", help="the claimed node [default: this node]")
-
-
-def _node(parser: Parser) -> None:
-    parser.add_argument("node", nargs="?", metavar="NODE", help="node whose claims are listed [default: this node]")
-
-
-COMMANDS = {
-    "claim": Subcommand(_claim_arguments, claim),
-    "renew": Subcommand(_renew_arguments, renew),
-    "release": Subcommand(_id_and_node, release),
-    "claims": Subcommand(_node, claims, formats=FORMATS),
-}

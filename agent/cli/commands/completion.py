@@ -8,14 +8,12 @@ ran a command in the name of a node.
 from __future__ import annotations
 
 import argparse
+from collections.abc import Sequence
 
 from .. import output
 from ..candidates import candidates
-from ..command import Parser, Subcommand
-
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from collections.abc import Sequence
+from ..command import Subcommand
+from ..parser import positional
 
 _BASH = """\
 _shoal() {
@@ -68,25 +66,17 @@ _ASKED = ("words", "--")
 class _Completion(Subcommand):
     """The `completion` command. It handles `completion words` without argparse, which would interpret `--`."""
 
-    def main(self, name: str, arguments: Sequence[str]) -> int:
-        if tuple(arguments[:2]) != _ASKED:
-            return super().main(name, arguments)
-        kind, found = candidates(arguments[2:])
-        output.write("\n".join([kind, *found]))
+    def main(self, name: str, words: Sequence[str]) -> int:
+        if tuple(words[:2]) != _ASKED:
+            return super().main(name, words)
+        kind, offers = candidates(words[2:])
+        output.write("\n".join([kind, *offers]))
         return 0
 
 
-def _print_script(options: argparse.Namespace) -> int:
+def _print_script(options: argparse.Namespace) -> None:
     output.write(SCRIPTS[options.shell].rstrip())
-    return 0
 
 
-def _declare(parser: Parser) -> None:
-    parser.add_argument(
-        "shell",
-        choices=tuple(SCRIPTS),
-        help="shell to print the script for; try it with `source <(shoal completion bash)`",
-    )
-
-
-COMMANDS = {"completion": _Completion(_declare, _print_script, prints_text=True, asks_agent=False)}
+_SHELL = positional("shell", "the shell; try the script with `source <(shoal completion bash)`", choices=tuple(SCRIPTS))
+completion: Subcommand = _Completion(_print_script, [_SHELL], prints_text=True, asks_agent=False)

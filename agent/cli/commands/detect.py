@@ -4,16 +4,16 @@ from __future__ import annotations
 
 import argparse
 import sys
+from collections.abc import Iterator
 
-from ...errors import UsageError
+from ...errors import BadConfiguration, UsageError
 from .. import output
-from ..command import FORMATS, Parser, Subcommand
+from ..command import FORMATS, command
+from ..output import Answer
+from ..parser import flag, option
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
-    from collections.abc import Iterator
-    from typing import Any
-
     from ....capabilities.survey import Detection
     from ...config.config import Config
 
@@ -34,24 +34,30 @@ GROUPS = (
 )
 
 
-def detect(options: argparse.Namespace) -> int:
+@command(
+    flag("--explain", "show where each fact comes from"),
+    option("--as", "print the facts in the format of another system; some data is lost", dest="form", choices=EXPORTS),
+    option("--config PATH", "the agent's configuration [SHOAL_CONFIG; default: /etc/shoal]"),
+    formats=FORMATS,
+    asks_agent=False,
+)
+def detect(options: argparse.Namespace) -> None:
     if options.form is not None and (options.output_given or options.explain):
         raise UsageError(f"{'-o' if options.output_given else '--explain'} cannot be used with --as")
-    found, operator = _survey(options.config)
+    detection, operator = _survey(options.config)
     explain = options.explain or options.output == "wide"
     if options.form is not None:
-        _export(options.form, found)
+        _export(options.form, detection)
     elif options.output == "json":
-        output.write_json(_whole(found, explain=explain))
+        output.write_json(_as_json(detection, explain=explain))
     elif options.output == "jsonl":
-        for _, row in _rows(found, operator):
+        for _, row in _rows(detection, operator):
             output.write_json(row if explain else {"name": row["name"], "value": row["value"]}, indent=None)
     elif options.output == "name":
-        output.write_words(row for _, row in _rows(found, operator))
+        output.write_words(row for _, row in _rows(detection, operator))
     else:
-        _write_groups(list(_rows(found, operator)), explain=explain)
-    output.warn(*found.warnings)
-    return 0
+        _write_groups(list(_rows(detection, operator)), explain=explain)
+    output.warn(*detection.warnings)
 
 
 def _survey(path: str | None) -> tuple[Detection, frozenset[str]]:
@@ -65,13 +71,13 @@ def _survey(path: str | None) -> tuple[Detection, frozenset[str]]:
     from ...node.hardware import machine
 
     config = _configuration(path)
-    found = survey.detect(
+    detection = survey.detect(
         facades=machine(config.detect),
         directories=survey.Directories(config.detect.labels_dir or None, config.detect.probes_dir or None),
     )
-    sources = {key: config.origin(f"labels.{key}").where for key in config.labels}
-    whole = attrs.evolve(found, record=found.record.with_labels(config.labels), sources={**found.sources, **sources})
-    return whole, frozenset(config.labels)
+    sources = {**detection.sources, **{key: config.origin(f"labels.{key}").where for key in config.labels}}
+    detection = attrs.evolve(detection, record=detection.record.with_labels(config.labels), sources=sources)
+    return detection, frozenset(config.labels)
 
 
 def _configuration(path: str | None) -> Config:
@@ -82,7 +88,6 @@ def _configuration(path: str | None) -> Config:
     """
     from ...config.config import Config, load
     from ...config.files import configuration_path
-    from ...errors import BadConfiguration
 
     chosen = configuration_path(path)
     try:
@@ -95,34 +100,34 @@ def _configuration(path: str | None) -> Config:
         return Config()
 
 
-def _export(form: str, found: Detection) -> None:
+def _export(form: str, detection: Detection) -> None:
     """Writes the record in another system's format, and warns about labels that do not fit."""
     from ....capabilities.record.exports import export
 
-    exported = export(found.record, form, found.vitals)
+    exported = export(detection.record, form, detection.vitals)
     sys.stdout.write(exported.text)
     if exported.lossy:
         output.warn(f"{form} cannot fully represent these labels: {', '.join(exported.lossy)}")
 
 
-def _rows(found: Detection, operator: frozenset[str]) -> Iterator[tuple[str, dict[str, Any]]]:
+def _rows(detection: Detection, operator: frozenset[str]) -> Iterator[tuple[str, Answer]]:
     """Yields (group name, row) in output order: labels by group, devices, vitals, engines and their models."""
-    labels = found.record.labels
+    labels = detection.record.labels
     groups = {key: "operator" if key in operator else _group(key) for key in labels}
     names = [name for name, _ in GROUPS] + ["operator", "other"]
     for name in names:
         for key, value in labels.items():
             if groups[key] == name:
-                yield name, {"name": key, "value": value, "source": found.sources.get(key, "")}
-    for device in _devices(found):
+                yield name, {"name": key, "value": value, "source": detection.sources.get(key, "")}
+    for device in _devices(detection):
         facts = ", ".join(f"{key}={output.plain(value)}" for key, value in device.items() if key != "kind")
         label = "gpu_count" if device["kind"] == "gpu" else f"accelerator_{device.get('vendor')}"
-        source = found.sources.get(label, "")
+        source = detection.sources.get(label, "")
         yield "devices", {"name": f"device {device['kind']}", "value": facts, "source": source}
-    for group, facts in (("vitals", found.vitals), ("engines", found.engines)):
+    for group, facts in (("vitals", detection.vitals), ("engines", detection.engines)):
         for key, value in sorted(facts.items()):
-            yield group, {"name": key, "value": value, "source": found.sources.get(key, "")}
-    for model in found.models:
+            yield group, {"name": key, "value": value, "source": detection.sources.get(key, "")}
+    for model in detection.models:
         memory = f", {output.amount(model.vram_mb)} of GPU memory" if model.vram_mb is not None else ""
         yield "engines", {"name": f"model {model.name}", "value": f"{model.engine}{memory}", "source": ""}
 
@@ -131,7 +136,7 @@ def _group(key: str) -> str:
     return next((name for name, starts in GROUPS if key.startswith(starts)), "other")
 
 
-def _write_groups(rows: list[tuple[str, dict[str, Any]]], *, explain: bool) -> None:
+def _write_groups(rows: list[tuple[str, Answer]], *, explain: bool) -> None:
     """Writes a block for each group, with aligned columns."""
     name_width = max(len(row["name"]) for _, row in rows)
     value_width = max(len(output.plain(row["value"])) for _, row in rows) if explain else 0
@@ -144,36 +149,23 @@ def _write_groups(rows: list[tuple[str, dict[str, Any]]], *, explain: bool) -> N
         output.write(f"{line}  {output.plain(row['source'])}".rstrip() if explain else line.rstrip())
 
 
-def _whole(found: Detection, *, explain: bool) -> dict[str, Any]:
-    whole: dict[str, Any] = {
-        "labels": dict(found.record.labels),
-        "devices": _devices(found),
-        "vitals": dict(found.vitals),
-        "engines": dict(found.engines),
-        "warnings": [str(warning) for warning in found.warnings],
+def _as_json(detection: Detection, *, explain: bool) -> Answer:
+    answer: Answer = {
+        "labels": dict(detection.record.labels),
+        "devices": _devices(detection),
+        "vitals": dict(detection.vitals),
+        "engines": dict(detection.engines),
+        "warnings": [str(warning) for warning in detection.warnings],
     }
-    if found.models:
+    if detection.models:
         import attrs
 
-        whole["models"] = [attrs.asdict(model) for model in found.models]
+        answer["models"] = [attrs.asdict(model) for model in detection.models]
     if explain:
-        whole["sources"] = dict(found.sources)
-        whole["seconds"] = {probe: round(seconds, 4) for probe, seconds in found.seconds.items()}
-    return whole
+        answer["sources"] = dict(detection.sources)
+        answer["seconds"] = {probe: round(seconds, 4) for probe, seconds in detection.seconds.items()}
+    return answer
 
 
-def _devices(found: Detection) -> list[dict[str, Any]]:
-    return [{"kind": group.kind, **group.facts, "count": group.count} for group in found.record.devices]
-
-
-def _arguments(parser: Parser) -> None:
-    parser.add_argument("--explain", action="store_true", help="show where each fact comes from")
-    parser.add_argument(
-        "--as", dest="form", choices=EXPORTS, help="print the facts in the format of another system; some data is lost"
-    )
-    parser.add_argument(
-        "--config", metavar="PATH", help="the agent's configuration [SHOAL_CONFIG; default: /etc/shoal]"
-    )
-
-
-COMMANDS = {"detect": Subcommand(_arguments, detect, formats=FORMATS, asks_agent=False)}
+def _devices(detection: Detection) -> list[Answer]:
+    return [{"kind": group.kind, **group.facts, "count": group.count} for group in detection.record.devices]

@@ -3,16 +3,12 @@
 from __future__ import annotations
 
 import argparse
+from collections.abc import Sequence
 
 from ...errors import NoPermission, Unreachable
 from .. import output
-from ..command import Subcommand, agent, nothing
-
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from collections.abc import Mapping, Sequence
-    from typing import Any
-
+from ..command import client, command
+from ..output import TableRow
 
 _COLUMNS: Sequence[output.Column] = (
     ("CHECK", lambda row: row["check"]),
@@ -21,6 +17,7 @@ _COLUMNS: Sequence[output.Column] = (
 )
 
 
+@command()
 def doctor(options: argparse.Namespace) -> int:
     """Prints the findings and their remedies. Returns 1 if there is a problem or no agent answers, otherwise 0."""
     answer = _answer(options)
@@ -36,13 +33,10 @@ def doctor(options: argparse.Namespace) -> int:
     return 0 if answer["well"] else 1
 
 
-def _answer(options: argparse.Namespace) -> Mapping[str, Any]:
+def _answer(options: argparse.Namespace) -> TableRow:
     try:
-        return agent(options).doctor()
+        return client(options).doctor()
     except (Unreachable, NoPermission) as error:
         todo = error.hint or "start an agent with shoal run"
         finding = {"check": "agent", "level": "problem", "what": error.message, "todo": todo}
         return {"well": False, "findings": [finding]}
-
-
-COMMANDS = {"doctor": Subcommand(nothing, doctor)}

@@ -3,18 +3,14 @@
 from __future__ import annotations
 
 import argparse
+from collections.abc import Sequence
 
 from ...errors import NoMatch, UsageError
 from .. import output
-from ..command import FORMATS, Parser, Subcommand, ask, duration, positive, seconds
-from ..tasks import BACKENDS, declare_work, work_argument
-from ..text import counted
-
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from collections.abc import Mapping, Sequence
-    from typing import Any
-
+from ..command import FORMATS, ask, command
+from ..output import Answer, TableRow, counted
+from ..parser import duration, flag, option, positional, positive, seconds
+from ..tasks import BACKENDS, WORK, work_argument
 
 # The kinds of failure; those that exclude a node come first. The agent checks them.
 _FAILURES = (
@@ -23,10 +19,22 @@ _FAILURES = (
 )  # fmt: skip
 # Shown as the kind of work for a failure that applies to all kinds.
 _ALL_WORK = "all work"
+_NODE = positional("node", "name, id or id prefix of the node")
 
 
-def observe(options: argparse.Namespace) -> int:
-    measures: dict[str, Any] = {
+@command(
+    _NODE,
+    *WORK,
+    option("--tool NAME", "a program that the run needed; repeatable", action="append"),
+    option("--prefer", "a backend that the run asked for; repeatable", action="append", choices=BACKENDS),
+    flag("--failed", "the run failed; see also shoal fail"),
+    option("--took TIME", "duration of the run, such as 90s", type=seconds),
+    option("--peak-ram AMOUNT", "peak memory use of the run, such as 7.5GiB"),
+    option("--peak-vram AMOUNT", "peak GPU memory use of the run"),
+    option("--samples N", "number of runs that these values summarise [default: 1]", type=positive),
+)
+def observe(options: argparse.Namespace) -> None:
+    measures: Answer = {
         "success": not options.failed,
         "wall_ms": None if options.took is None else int(options.took * 1000),
         "peak_ram_mb": options.peak_ram,
@@ -38,73 +46,75 @@ def observe(options: argparse.Namespace) -> int:
         raise UsageError("no task was given", hint=f"say what ran: shoal observe {options.node} 'run a 7b model'")
     answer = ask(options, "observe", node=options.node, task=task, **measures)
     output.warn_of(answer)
-    seen = answer["observation"]
-    output.write_outcome(options.output, answer, f"{output.plain(seen['name'])}, {_work(seen)}: {_measures(seen)}")
-    return 0
+    run = answer["observation"]
+    output.write_outcome(options.output, answer, f"{output.plain(run['name'])}, {_work(run)}: {_measures(run)}")
 
 
-def fail(options: argparse.Namespace) -> int:
+@command(_NODE, positional("failure", f"one of: {', '.join(_FAILURES)}", choices=_FAILURES, metavar="FAILURE"), *WORK)
+def fail(options: argparse.Namespace) -> None:
     answer = ask(options, "fail", node=options.node, failure=options.failure, task=work_argument(options) or None)
     output.warn_of(answer)
-    held = answer["failure"]
-    if options.output == "json":
-        output.write_json(answer)
-    elif held is None:
-        output.write("not recorded: the history is full of failures that expire later")
-    else:
-        work = _work(held)
-        effect = f"{work} is not placed there" if held["blocking"] else f"{work} goes to other nodes first"
-        if held["blocking"] and work == _ALL_WORK:
-            effect = "no work is placed there"
-        output.write(
-            f"{output.plain(held['name'])}: {effect} for {_hours(held['for_s'])}"
-            f" ({output.plain(held['failure_class'])}, {_times(held['count'])})"
-        )
-    return 0
+    output.write_outcome(options.output, answer, _effect(answer["failure"]))
 
 
-def override(options: argparse.Namespace) -> int:
+def _effect(failure: TableRow | None) -> str:
+    """Says what a new failure means for placement."""
+    if failure is None:
+        return "not recorded: the history is full of failures that expire later"
+    work = _work(failure)
+    effect = f"{work} is not placed there" if failure["blocking"] else f"{work} goes to other nodes first"
+    if failure["blocking"] and work == _ALL_WORK:
+        effect = "no work is placed there"
+    cause = f"{failure['failure_class']}, {_times(failure['count'])}"
+    return output.plain(f"{failure['name']}: {effect} for {_hours(failure['for_s'])} ({cause})")
+
+
+@command(_NODE, *WORK)
+def override(options: argparse.Namespace) -> None:
     answer = ask(options, "override", node=options.node, task=work_argument(options) or None)
     output.warn_of(answer)
-    lines = (f"{output.plain(held['name'])}: {_work(held)} may run there again" for held in answer["lifted"])
+    lines = (f"{output.plain(row['name'])}: {_work(row)} may run there again" for row in answer["lifted"])
     output.write_outcome(options.output, answer, *lines)
     if not answer["lifted"]:
         raise NoMatch(f"no failures are recorded for {options.node}", hint="shoal history lists all failures")
-    return 0
 
 
-def history(options: argparse.Namespace) -> int:
+@command(
+    positional("node", "show only the entries about this node", nargs="?"),
+    option("--since TIME", "only entries up to this age, such as 2h or 7d [default: all]", type=duration),
+    formats=FORMATS,
+)
+def history(options: argparse.Namespace) -> None:
     answer = ask(options, "history", node=options.node)
     output.warn_of(answer)
     if options.since is not None:
         answer["history"] = [row for row in answer["history"] if row["age_s"] <= options.since]
     output.write_rows(answer, answer["history"], options.output, _COLUMNS)
-    return 0
 
 
-def _work(row: Mapping[str, Any]) -> str:
+def _work(row: TableRow) -> str:
     """Returns the kind of work of a row. A tool and its backend often have the same name, which is shown once."""
     names = [row[key] for key in ("workload_class", "tool", "backend", "model_name", "surface") if row.get(key)]
     first, *rest = dict.fromkeys(names) or [_ALL_WORK]
     return output.plain(first + (f" ({', '.join(rest)})" if rest else ""))
 
 
-def _measures(seen: Mapping[str, Any]) -> str:
-    runs = counted(seen["samples"], "run")
-    took = f", {seen['wall_ms'] / 1000:g} s each" if seen["wall_ms"] > 1 else ""
-    peaks = [f", up to {output.amount(seen[key])} of {what}" for key, what in _PEAKS if seen[key]]
-    return runs + took + "".join(peaks) + ("" if seen["success"] else ", the last one failed")
+def _measures(run: TableRow) -> str:
+    runs = counted(run["samples"], "run")
+    took = f", {run['wall_ms'] / 1000:g} s each" if run["wall_ms"] > 1 else ""
+    peaks = [f", up to {output.amount(run[key])} of {what}" for key, what in _PEAKS if run[key]]
+    return runs + took + "".join(peaks) + ("" if run["success"] else ", the last one failed")
 
 
-def _state(row: Mapping[str, Any]) -> str:
+def _state(row: TableRow) -> str:
     if row["what"] == "run":
         return _measures(row)
-    held = "blocks" if row["blocking"] else "lowers the score"
-    effect = f"{held} for {_hours(row['for_s'])}" if row["active"] else "overridden"
+    verb = "blocks" if row["blocking"] else "lowers the score"
+    effect = f"{verb} for {_hours(row['for_s'])}" if row["active"] else "overridden"
     return f"{row['failure_class']}, {_times(row['count'])}: {effect}"
 
 
-def _recorded(row: Mapping[str, Any]) -> str:
+def _recorded(row: TableRow) -> str:
     """Returns the user and node that recorded a row. The user is a uid, because only that node knows the user name."""
     node = row.get("recorded_by_name") or str(row.get("recorded_by", ""))[:12]
     uid = row.get("uid")
@@ -130,47 +140,3 @@ _COLUMNS: Sequence[output.Column] = (
     ("HOW", _state),
     ("RECORDED", _recorded),
 )
-
-
-def _node(parser: Parser) -> None:
-    parser.add_argument("node", help="name, id or id prefix of the node")
-
-
-def _observe_arguments(parser: Parser) -> None:
-    _node(parser)
-    declare_work(parser)
-    parser.add_argument("--tool", action="append", metavar="NAME", help="a program that the run needed; repeatable")
-    parser.add_argument("--prefer", action="append", choices=BACKENDS, help="a backend that the run asked for")
-    parser.add_argument("--failed", action="store_true", help="the run failed; see also shoal fail")
-    parser.add_argument("--took", type=seconds, metavar="TIME", help="duration of the run, such as 90s")
-    parser.add_argument("--peak-ram", metavar="AMOUNT", help="peak memory use of the run, such as 7.5GiB")
-    parser.add_argument("--peak-vram", metavar="AMOUNT", help="peak GPU memory use of the run")
-    parser.add_argument(
-        "--samples", type=positive, metavar="N", help="number of runs that these values summarise [default: 1]"
-    )
-
-
-def _fail_arguments(parser: Parser) -> None:
-    _node(parser)
-    parser.add_argument("failure", choices=_FAILURES, metavar="FAILURE", help=", ".join(_FAILURES))
-    declare_work(parser)
-
-
-def _override_arguments(parser: Parser) -> None:
-    _node(parser)
-    declare_work(parser)
-
-
-def _history_arguments(parser: Parser) -> None:
-    parser.add_argument("node", nargs="?", help="show only the entries about this node")
-    parser.add_argument(
-        "--since", type=duration, metavar="TIME", help="only entries up to this age, such as 2h or 7d [default: all]"
-    )
-
-
-COMMANDS = {
-    "observe": Subcommand(_observe_arguments, observe),
-    "fail": Subcommand(_fail_arguments, fail),
-    "override": Subcommand(_override_arguments, override),
-    "history": Subcommand(_history_arguments, history, formats=FORMATS),
-}

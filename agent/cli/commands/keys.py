@@ -7,16 +7,13 @@ import contextlib
 import os
 import sys
 import time
+from collections.abc import Mapping, Sequence
 
 from ...errors import Partial, Refused, ShoalError, TryAgain, Unreachable, UsageError
 from .. import output
-from ..command import Parser, Subcommand, agent, ask, nothing, offer, read_input, seconds
-
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from collections.abc import Iterable, Mapping, Sequence
-    from typing import Any
-
+from ..command import ask, client, command, read_input
+from ..output import Answer, TableRow
+from ..parser import flag, option, positional, seconds
 
 # Source of key ids for shell completion: the call, the list in its answer, and the field of each row.
 _IDS = ("keys_list", "keys", "id")
@@ -26,9 +23,18 @@ _POLL_S = 0.2
 _ROTATION_TIMEOUT_S = 300.0
 # Seconds to wait for nodes that are down or left: enough for a restart of their agent.
 _RESTART_S = 10.0
+_FILE = "file with the key; - is standard input"
+_ID_AND_FORCE = (
+    positional("id", "id of the key; shoal keys list shows the ids", metavar="ID", ask=_IDS),
+    flag("--force", "proceed even if this cuts nodes off from the cluster"),
+)
 
 
-def gen(options: argparse.Namespace) -> int:
+@command(
+    option("--out FILE", "write the key to this new file, readable only by you [default: standard output]"),
+    asks_agent=False,
+)
+def keys_gen(options: argparse.Namespace) -> None:
     """Makes a key, and writes it to stdout or to a new private file."""
     import secrets
 
@@ -37,7 +43,7 @@ def gen(options: argparse.Namespace) -> int:
     text = key_text(secrets.token_bytes(KEY_BYTES)) + "\n"
     if options.out is None:
         output.write_outcome(options.output, {"key": text.rstrip(), "file": None}, text.rstrip())
-        return 0
+        return
     try:
         handle = os.open(options.out, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, 0o600)
     except FileExistsError:
@@ -49,11 +55,11 @@ def gen(options: argparse.Namespace) -> int:
     with os.fdopen(handle, "w", encoding="ascii") as file:
         file.write(text)
     output.write_outcome(options.output, {"key": None, "file": options.out})
-    return 0
 
 
-def list_keys(options: argparse.Namespace) -> int:
-    answer = agent(options).keys_list()
+@command()
+def keys_list(options: argparse.Namespace) -> int:
+    answer = client(options).keys_list()
     if options.output == "json":
         output.write_json(answer)
     else:
@@ -62,46 +68,60 @@ def list_keys(options: argparse.Namespace) -> int:
     return Partial.exit_code if any(key["in_use"] and key["gone_lacking"] for key in answer["keys"]) else 0
 
 
-def install(options: argparse.Namespace) -> int:
+@command(
+    positional("file", f"{_FILE} [default: -]", nargs="?", default="-", metavar="FILE"),
+    flag("--here", "install only on this node; the key is not sent over the network"),
+)
+def keys_install(options: argparse.Namespace) -> None:
     answer = ask(options, "keys_install", key=_one_key(options.file), here=options.here)
     text = f"key {answer['id']} is installed {'on this node' if options.here else 'and sent to all nodes'}"
     output.write_outcome(options.output, answer, text)
     _warn_unstored(answer)
-    return 0
 
 
-def use(options: argparse.Namespace) -> int:
-    agent(options).keys_use(options.id, force=options.force)
+@command(*_ID_AND_FORCE)
+def keys_use(options: argparse.Namespace) -> None:
+    client(options).keys_use(options.id, force=options.force)
     output.write_outcome(options.output, {"id": options.id}, f"key {options.id} is in use")
-    return 0
 
 
-def remove(options: argparse.Namespace) -> int:
+@command(
+    *_ID_AND_FORCE,
+    flag("--now", "refuse messages encrypted with this key at once, not after 10 s; use this after a leak"),
+)
+def keys_remove(options: argparse.Namespace) -> int:
     answer = ask(options, "keys_remove", id=options.id, force=options.force, now=options.now)
-    output.write_outcome(
-        options.output, {"id": options.id, **answer}, f"key {options.id} is removed: {_accepted(answer)}"
-    )
+    output.write_outcome(options.output, answer, f"key {options.id} is removed: {_accepted(answer)}")
     if answer["cut_off"] and options.output == "json":
         return Partial.exit_code  # the JSON answer already names the nodes that are cut off
     if answer["cut_off"]:
         raise Partial(
-            f"these nodes cannot rejoin, because they have only older keys: {_named(answer['cut_off'])}",
+            f"these nodes cannot rejoin, because they have only older keys: {_names(answer['cut_off'])}",
             hint="on each of them, write the key in use into gossip.key_file and restart the agent",
         )
     return 0
 
 
-def _accepted(answer: Mapping[str, Any]) -> str:
+def _accepted(answer: TableRow) -> str:
     if answer["accepted_s"]:
         return f"its frames are accepted for {answer['accepted_s']} more seconds"
     return "this node refuses its frames now; other nodes will when the removal reaches them"
 
 
-def rotate(options: argparse.Namespace) -> int:
+@command(
+    positional("file", _FILE, nargs="?", metavar="FILE"),
+    option(
+        "--to ID",
+        "id of a key that each node already has [default: the key in FILE, else resume the running rotation]",
+        ask=_IDS,
+    ),
+    option("--timeout TIME", "time limit, such as 30s or 1h [default: 5m]", type=seconds, default=_ROTATION_TIMEOUT_S),
+)
+def keys_rotate(options: argparse.Namespace) -> None:
     """Rotates the key. Prints progress to stderr. Ends when every member has only the new key."""
     if options.file is not None and options.to is not None:
         raise UsageError("give either a file with the new key or --to with the id of an installed key, not both")
-    begun = agent(options).keys_rotate(None if options.file is None else _one_key(options.file), to=options.to)
+    begun = client(options).keys_rotate(None if options.file is None else _one_key(options.file), to=options.to)
     rotation = _Rotation(options, begun["target"])
     _warn_unstored(begun)
     try:
@@ -114,7 +134,6 @@ def rotate(options: argparse.Namespace) -> int:
     text = f"key {rotation.target} is the only key of all {rotation.members} nodes"
     output.write_outcome(options.output, outcome, text)
     print("replace the key in each node's key file; a node without state reads only that file", file=sys.stderr)
-    return 0
 
 
 class _Rotation:
@@ -124,8 +143,8 @@ class _Rotation:
         self.target = target
         self.members = 0
         self._options = options
-        self._until = time.monotonic() + options.timeout
-        self._returned_by = self._until
+        self._deadline = time.monotonic() + options.timeout
+        self._return_deadline = self._deadline
         self.last_line = f"rotation to {target}"
         """The last printed line."""
 
@@ -133,45 +152,37 @@ class _Rotation:
         self._wait("install", "have", "lacking")
         self._ask("keys_use", self.target)
         self._wait("use", "using", "not_using")
-        self._returned_by = min(self._until, time.monotonic() + _RESTART_S)
+        self._return_deadline = min(self._deadline, time.monotonic() + _RESTART_S)
         while True:
             answer = self._ask("keys_list")
             others = {key["id"]: key["removed"] for key in answer["keys"] if key["id"] != self.target}
             if not others:
                 self._print_progress(f"remove: {self.members}/{self.members}")
                 return
-            self._remove(others, self._gone_without(answer))
+            if gone := self._gone_without(answer):
+                self._wait_for_return(gone, ", ".join(others))
+            else:
+                self._remove(others)
             time.sleep(_POLL_S)
 
-    def _wait(self, step: str, what: str, late: str) -> None:
+    def _wait(self, step: str, done: str, late: str) -> None:
+        """Waits until all members have done a step. The key's field `done` counts them, and `late` names the others."""
         while True:
             answer = self._ask("keys_list")
-            key = next((key for key in answer["keys"] if key["id"] == self.target), None)
-            if key is None:
+            if (key := self._target_row(answer)) is None:
                 raise Refused(f"key {self.target} was removed while the rotation ran")
             self.members = answer["members"]
-            names = f", waiting for {_named(key[late])}" if key.get(late) else ""
-            line = f"{step} {self.target}: {key[what]}/{self.members}{names}"
+            names = f", waiting for {_names(key[late])}" if key.get(late) else ""
+            line = f"{step} {self.target}: {key[done]}/{self.members}{names}"
             self._print_progress(line)
-            if key[what] == self.members:
+            if key[done] == self.members:
                 return
             self._check_deadline(line)
             time.sleep(_POLL_S)
 
-    def _remove(self, others: Mapping[str, bool], gone: Sequence[str]) -> None:
-        """Removes the old keys when every member has the new one.
-
-        `others` maps each old key id to True if the key is already removed and in its grace period. `gone` names dead
-        or left nodes that lack the new key. Raises Partial if they do not return in time.
-        """
+    def _remove(self, others: Mapping[str, bool]) -> None:
+        """Removes the old keys. `others` maps each id to True if the key is removed and in its grace period."""
         # Asks the agent no more than needed, because each request is a line in its log.
-        if gone:
-            self._print_progress(
-                f"remove {', '.join(others)}: waiting for dead or left nodes that"
-                f" lack key {self.target}: {_named(gone)}"
-            )
-            self._end_without(gone, others)
-            return
         for other in (key for key, removed in others.items() if not removed):
             try:
                 self._ask("keys_remove", other)
@@ -181,19 +192,25 @@ class _Rotation:
                 self._check_deadline(line)
         self._check_deadline(f"remove {', '.join(others)}: still installed on some nodes")
 
-    def _gone_without(self, answer: Mapping[str, Any]) -> Sequence[str]:
+    def _target_row(self, answer: TableRow) -> TableRow | None:
+        return next((key for key in answer["keys"] if key["id"] == self.target), None)
+
+    def _gone_without(self, answer: TableRow) -> Sequence[str]:
         """Returns the dead and left nodes that lack the new key; empty until all live members use that key."""
-        key = next((key for key in answer["keys"] if key["id"] == self.target), None)
+        key = self._target_row(answer)
         if key is None or not key["have"] == key["using"] == answer["members"]:
             return ()
-        return key.get("gone_lacking") or ()
+        return key["gone_lacking"]
 
-    def _end_without(self, gone: Sequence[str], others: Iterable[str]) -> None:
-        if time.monotonic() < self._returned_by:
+    def _wait_for_return(self, gone: Sequence[str], old_keys: str) -> None:
+        """Says which dead or left nodes lack the new key. Raises Partial if they have not returned in time."""
+        lacking = f"dead or left nodes that lack key {self.target}: {_names(gone)}"
+        self._print_progress(f"remove {old_keys}: waiting for {lacking}")
+        if time.monotonic() < self._return_deadline:
             return
         raise Partial(
-            f"key {self.target} is in use on all {self.members} nodes that are up; {', '.join(others)} stays"
-            f" installed, because these dead or left nodes lack the new key: {_named(gone)}",
+            f"key {self.target} is in use on all {self.members} nodes that are up; {old_keys} stays"
+            f" installed, because these dead or left nodes lack the new key: {_names(gone)}",
             hint="start these nodes or drop them with shoal forget NODE; then run shoal keys rotate on any node",
         )
 
@@ -203,7 +220,7 @@ class _Rotation:
             self.last_line = line
             print(output.plain(line), file=sys.stderr)
 
-    def _ask(self, call: str, key: str | None = None) -> dict[str, Any]:
+    def _ask(self, call: str, key: str | None = None) -> Answer:
         """Calls the agent. Retries until the rotation's deadline while the agent is unreachable."""
         while True:
             try:
@@ -213,7 +230,7 @@ class _Rotation:
                 time.sleep(_POLL_S)
 
     def _check_deadline(self, reached: str) -> None:
-        if time.monotonic() < self._until:
+        if time.monotonic() < self._deadline:
             return
         raise TryAgain(
             f"the rotation to key {self.target} is not done after {self._options.timeout:g} s: {reached}",
@@ -221,7 +238,7 @@ class _Rotation:
         )
 
 
-def _named(nodes: Sequence[str]) -> str:
+def _names(nodes: Sequence[str]) -> str:
     return ", ".join(map(output.plain, nodes))
 
 
@@ -246,7 +263,7 @@ def _one_key(file: str) -> str:
     return lines[0]
 
 
-def _columns(answer: Mapping[str, Any]) -> Sequence[output.Column]:
+def _columns(answer: TableRow) -> Sequence[output.Column]:
     count = answer["members"]
     return (
         ("KEY", lambda row: row["id"]),
@@ -256,88 +273,30 @@ def _columns(answer: Mapping[str, Any]) -> Sequence[output.Column]:
     )
 
 
-def _note(row: Mapping[str, Any], answer: Mapping[str, Any]) -> str:
+def _note(row: TableRow, answer: TableRow) -> str:
+    if row["removed"]:
+        return "removed; accepted until its grace period ends"
     notes = ["in use"] if row["in_use"] else []
     if row["id"] == answer["target"]:
         notes.append("target of the rotation")
-    if row["removed"]:
-        return "removed; accepted until its grace period ends"
     if row["lacking"] and row["have"] > 0 and len(row["lacking"]) <= answer["members"] // 2:
         notes.append(f"not on {', '.join(row['lacking'])}")
     return ", ".join(notes)
 
 
-def _remarks(answer: Mapping[str, Any]) -> list[str]:
+def _remarks(answer: TableRow) -> list[str]:
     lines: list[str] = []
     if answer["gone"]:
-        lines.append(f"down or left, not counted: {_named(answer['gone'])}")
+        lines.append(f"down or left, not counted: {_names(answer['gone'])}")
     for key in answer["keys"]:
-        if key["in_use"] and key.get("gone_lacking"):
-            names = _named(key["gone_lacking"])
+        if key["in_use"] and key["gone_lacking"]:
+            names = _names(key["gone_lacking"])
             lines.append(f"these dead or left nodes lack key {key['id']} and will return with an older key: {names}")
     if answer["target"]:
         lines.append(f"a rotation to {answer['target']} is running; shoal keys rotate resumes it")
     return lines
 
 
-def _warn_unstored(answer: Mapping[str, Any]) -> None:
+def _warn_unstored(answer: TableRow) -> None:
     if not answer["stored"]:
         output.warn("without a state directory this agent keeps the key only until it restarts")
-
-
-def _gen(parser: Parser) -> None:
-    parser.add_argument(
-        "--out", metavar="FILE", help="write the key to this new file, readable only by you [default: standard output]"
-    )
-
-
-def _install(parser: Parser) -> None:
-    _file(parser, "-")
-    parser.add_argument(
-        "--here", action="store_true", help="install only on this node; the key is not sent over the network"
-    )
-
-
-def _rotate(parser: Parser) -> None:
-    _file(parser, None)
-    about = (
-        "id of a key that is already installed on each node [default: the key"
-        " in FILE, else resume the running rotation]"
-    )
-    offer(parser.add_argument("--to", metavar="ID", help=about), ask=_IDS)
-    parser.add_argument(
-        "--timeout",
-        type=seconds,
-        default=_ROTATION_TIMEOUT_S,
-        metavar="TIME",
-        help="time limit for the rotation, such as 30s or 1h [default: 5m]",
-    )
-
-
-def _file(parser: Parser, default: str | None) -> None:
-    about = f"file with the key; - is standard input{'' if default is None else f' [default: {default}]'}"
-    parser.add_argument("file", nargs="?", default=default, metavar="FILE", help=about)
-
-
-def _by_id(parser: Parser) -> None:
-    offer(parser.add_argument("id", metavar="ID", help="id of the key; shoal keys list shows the ids"), ask=_IDS)
-    parser.add_argument("--force", action="store_true", help="proceed even if this cuts nodes off from the cluster")
-
-
-def _remove(parser: Parser) -> None:
-    _by_id(parser)
-    parser.add_argument(
-        "--now",
-        action="store_true",
-        help="refuse frames encrypted with this key at once, instead of after 10 s; use this after a leak",
-    )
-
-
-COMMANDS = {
-    "keys gen": Subcommand(_gen, gen, asks_agent=False),
-    "keys list": Subcommand(nothing, list_keys),
-    "keys install": Subcommand(_install, install),
-    "keys use": Subcommand(_by_id, use),
-    "keys remove": Subcommand(_remove, remove),
-    "keys rotate": Subcommand(_rotate, rotate),
-}

@@ -8,15 +8,13 @@ from __future__ import annotations
 import argparse
 import re
 import textwrap
+from collections.abc import Iterable, Iterator
 
 from ... import __version__
 from .. import output
-from ..command import Parser, Subcommand, command_of
-from ..table import COMMANDS as ALL_COMMANDS
-
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from collections.abc import Iterable, Iterator
+from ..command import command, command_of
+from ..parser import positional
+from ..table import COMMANDS
 
 # Column at which the roff source is wrapped. It leaves room for the backslash that escapes each hyphen.
 _WIDTH = 72
@@ -61,9 +59,13 @@ _EXITS = (
 )
 
 
-def manual(options: argparse.Namespace) -> int:
+@command(
+    positional("page", "the page about commands, or about settings", choices=(COMMANDS_PAGE, SETTINGS_PAGE)),
+    prints_text=True,
+    asks_agent=False,
+)
+def manual(options: argparse.Namespace) -> None:
     output.write((command_page() if options.page == COMMANDS_PAGE else settings_page()).rstrip())
-    return 0
 
 
 def command_page() -> str:
@@ -74,7 +76,7 @@ def command_page() -> str:
         _section("SYNOPSIS", _SYNOPSIS),
         _section("DESCRIPTION", _text(_ABOUT)),
         ".SH COMMANDS",
-        *map(_command, ALL_COMMANDS),
+        *map(_command, COMMANDS),
         _section("EXIT STATUS", _tagged(_EXITS)),
         _section("ENVIRONMENT", _tagged(_VARIABLES)),
         _section("FILES", _tagged(_FILES)),
@@ -110,13 +112,12 @@ def settings_page() -> str:
 
 
 def _command(name: str) -> str:
-    _, about, example = ALL_COMMANDS[name]
     parser = command_of(name).parser(name)
     usage = " ".join(parser.format_usage().removeprefix("usage: ").split())
-    lines = [f".SS {_roff(name)}", _text(f"{about[0].upper()}{about[1:]}."), ".PP", f".B {_roff(usage)}"]
+    lines = [f".SS {_roff(name)}", _text(str(parser.description)), ".PP", f".B {_roff(usage)}"]
     options = [*parser.positionals(), *dict.fromkeys(parser.options_by_word().values())]
-    lines += [_option(each) for each in options if each.dest != "help" and each.help != argparse.SUPPRESS]
-    return "\n".join([*lines, ".PP", f"Example: \\fB{_roff(example)}\\fR"])
+    lines += [_option(action) for action in options if action.dest != "help" and action.help != argparse.SUPPRESS]
+    return "\n".join([*lines, ".PP", f"Example: \\fB{_roff(COMMANDS[name][2])}\\fR"])
 
 
 def _option(action: argparse.Action) -> str:
@@ -154,10 +155,3 @@ def _lines(text: str) -> Iterator[str]:
 def _roff(text: str) -> str:
     """Escapes text. Hyphens become minus signs, so that copied commands work."""
     return text.replace("\\", r"\e").replace("-", r"\-")
-
-
-def _manual(parser: Parser) -> None:
-    parser.add_argument("page", choices=(COMMANDS_PAGE, SETTINGS_PAGE), help="the page")
-
-
-COMMANDS = {"manual": Subcommand(_manual, manual, prints_text=True, asks_agent=False)}

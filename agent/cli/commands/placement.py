@@ -8,18 +8,19 @@ from __future__ import annotations
 
 import argparse
 import sys
+from collections.abc import Sequence
 
 from ...errors import BadRequirement, NoMatch, UsageError
 from .. import output
-from ..command import FORMATS, Parser, Subcommand, agent, positive, present
+from ..command import FORMATS, client, command, present
 from ..explanation import explanation_lines, ranked_by, reason_lines, task_text, view_text
-from ..listing import LIST_FORMATS, Listing, declare_listing, repeated
-from ..tasks import declare_options, declare_task, option_arguments, task_arguments
-from ..text import with_caret
+from ..listing import LIST_FORMATS, LISTING, Listing, repeat
+from ..output import Answer, TableRow, with_caret
+from ..parser import flag, option, positional, positive
+from ..tasks import RANKING, TASK, option_arguments, selection, task_arguments
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
-    from collections.abc import Mapping, Sequence
     from typing import Any
 
 
@@ -29,16 +30,24 @@ _TIMEOUT_S = 60.0
 _THIS_ONE_UNFIT = 6
 
 
+@command(
+    positional("requirement", "such as 'gpu_nvidia, gpu_vram_mb>=8000' [default: all nodes]", nargs="?", default=""),
+    option("--selector SEL", "a Kubernetes label selector, such as 'zone in (a,b),!spot'"),
+    option("--limit N", "show only the best N nodes [default: all]", type=positive),
+    *selection(placing=False),
+    *LISTING,
+    formats=LIST_FORMATS,
+)
 def find(options: argparse.Namespace) -> int:
     listing = Listing(options)
     args = present(requirement=options.requirement, selector=options.selector, limit=options.limit)
     args |= {"labels": listing.labels, "options": option_arguments(options), "review": True, "explain": True}
     if options.limit is not None and (options.spread or (options.count or 1) > 1):
         raise UsageError("--limit cannot be used with --count or --spread, which ask for a fixed number of nodes")
-    return repeated(options, lambda: _found(options, listing, args))
+    return repeat(options, lambda: _find_once(options, listing, args))
 
 
-def _found(options: argparse.Namespace, listing: Listing, args: dict[str, Any]) -> int:
+def _find_once(options: argparse.Namespace, listing: Listing, args: Answer) -> int:
     answer = _ask(options, "find", args)
     if not listing.quiet:
         # If no node fits, the explanation contains the warnings.
@@ -46,12 +55,20 @@ def _found(options: argparse.Namespace, listing: Listing, args: dict[str, Any]) 
     if answer["nodes"] or listing.form == "json":
         listing.write(answer)
     if not answer["nodes"]:
-        return _code(answer["explanation"]) if listing.quiet else _nothing(answer, args["options"], listing.form)
+        return _report_no_fit(answer, args["options"], silent=listing.quiet or listing.form == "json")
     if not listing.quiet:
         _report_fallback(answer, options)
     return 0
 
 
+@command(
+    *TASK,
+    *selection(placing=True),
+    *RANKING,
+    flag("--explain", "explain the answer, also when nodes fit"),
+    option("--why-not NODE", "explain why this node was not chosen"),
+    formats=FORMATS,
+)
 def place(options: argparse.Namespace) -> int:
     args = task_arguments(options)
     whole = options.explain or options.why_not is not None
@@ -63,16 +80,22 @@ def place(options: argparse.Namespace) -> int:
     if structured and (answer["ok"] or options.output == "json"):
         output.write_rows(answer, answer["nodes"], options.output, _CHOSEN)
     if not answer["ok"]:
-        return _nothing(answer, args["options"], options.output, whole=whole)
+        return _report_no_fit(answer, args["options"], silent=options.output == "json", whole=whole)
     if not structured:
         output.write_table(answer["nodes"], _CHOSEN_WIDE if options.output == "wide" else _CHOSEN)
-        output.write(*_about(answer, wide=options.output == "wide"))
+        output.write(*_footer(answer, wide=options.output == "wide"))
         _report_fallback(answer, options)
         if whole:
             output.write(*reason_lines(answer, whole=True))
     return 0
 
 
+@command(
+    positional("requirement", "as for shoal find; '' matches all nodes. To explain a task, use shoal place --explain"),
+    positional("node", "explain why this node fits or does not fit", nargs="?"),
+    option("--limit N", "maximum number of rows in each list [default: 20]", type=positive),
+    *selection(placing=False),
+)
 def explain(options: argparse.Namespace) -> int:
     args = present(requirement=options.requirement, node=options.node, limit=options.limit)
     args["options"] = option_arguments(options)
@@ -84,43 +107,41 @@ def explain(options: argparse.Namespace) -> int:
     else:
         output.write(*explanation_lines(answer, args["options"], whole=True))
     if explanation["node"] is not None:
-        return _code(explanation, _THIS_ONE_UNFIT) if explanation["node"]["reasons"] else 0
-    return 0 if explanation["chosen"] else _code(explanation)
+        return _no_fit_code(explanation, _THIS_ONE_UNFIT) if explanation["node"]["reasons"] else 0
+    return 0 if explanation["chosen"] else _no_fit_code(explanation)
 
 
-def _code(explanation: Mapping[str, Any], unfit: int = NoMatch.exit_code) -> int:
+def _no_fit_code(explanation: Answer, unfit: int = NoMatch.exit_code) -> int:
     """Returns the exit code when nothing fits. A mistyped key is wrong usage, because waiting cannot help."""
     return UsageError.exit_code if explanation.get("mistyped") is True else unfit
 
 
-def _ask(options: argparse.Namespace, call: str, args: dict[str, Any]) -> dict[str, Any]:
+def _ask(options: argparse.Namespace, call: str, args: Answer) -> Answer:
     try:
-        return agent(options).call(call, args, _TIMEOUT_S)
+        return client(options).call(call, args, _TIMEOUT_S)
     except BadRequirement as error:
         raise with_caret(error, _text_at(args, str(error.details.get("path", "")))) from None
 
 
 def _text_at(args: object, path: str) -> str:
     """Returns the text that was sent at a path such as `options.prefer[0].requirement`."""
-    held: Any = args
+    value: Any = args
     for part in path.replace("[", ".").replace("]", "").split("."):
         try:
-            held = held[int(part) if part.isdecimal() else part]
+            value = value[int(part) if part.isdecimal() else part]
         except (LookupError, TypeError, ValueError):
             return ""
-    return held if isinstance(held, str) else ""
+    return value if isinstance(value, str) else ""
 
 
-def _nothing(answer: Mapping[str, Any], asked: Mapping[str, Any], form: str, *, whole: bool = False) -> int:
-    """Explains on stderr why no node fits, unless the output is JSON. Returns the exit code."""
-    if form != "json":
-        print("shoal:", end=" ", file=sys.stderr)
-        for line in explanation_lines(answer, asked, whole=whole):
-            print(line, file=sys.stderr)
-    return _code(answer["explanation"])
+def _report_no_fit(answer: Answer, asked: Answer, *, silent: bool, whole: bool = False) -> int:
+    """Explains on stderr why no node fits, unless `silent`. Returns the exit code."""
+    if not silent:
+        print("shoal:", "\n".join(explanation_lines(answer, asked, whole=whole)), file=sys.stderr)
+    return _no_fit_code(answer["explanation"])
 
 
-def _about(answer: Mapping[str, Any], *, wide: bool) -> list[str]:
+def _footer(answer: Answer, *, wide: bool) -> list[str]:
     """Returns the lines below the table of chosen nodes: the task's needs, the runner-up, and the age of the data."""
     lines: list[str] = []
     if asked := task_text(answer["task"]):
@@ -137,7 +158,7 @@ def _about(answer: Mapping[str, Any], *, wide: bool) -> list[str]:
     return lines
 
 
-def _report_fallback(answer: Mapping[str, Any], options: argparse.Namespace) -> None:
+def _report_fallback(answer: Answer, options: argparse.Namespace) -> None:
     taken = answer["fallback"]
     if taken is not None:
         texts: list[str] = options.fallback or []
@@ -145,55 +166,18 @@ def _report_fallback(answer: Mapping[str, Any], options: argparse.Namespace) -> 
         print(f"no node satisfies the requirement: fallback {taken + 1}{which} was taken", file=sys.stderr)
 
 
-def _note(row: Mapping[str, Any]) -> str:
+def _note(row: TableRow) -> str:
     notes = ["here"] if row["is_local"] else []
-    if (tier := row.get("tier")) not in {None, "fresh"}:
-        notes.append(str(tier))
+    if row["tier"] not in (None, "fresh"):
+        notes.append(row["tier"])
     return ", ".join(notes)
 
 
 _CHOSEN: Sequence[output.Column] = (
     ("NODE", lambda row: row["name"]),
     ("SCORE", lambda row: row["fit_score"]),
-    ("ADDRESS", lambda row: row.get("addr") or "-"),
-    ("SEEN", lambda row: "-" if row.get("age_s") is None else f"{row['age_s']:.1f}s"),
+    ("ADDRESS", lambda row: row["addr"] or "-"),
+    ("SEEN", lambda row: "-" if row["age_s"] is None else f"{row['age_s']:.1f}s"),
     ("NOTE", _note),
 )
 _CHOSEN_WIDE: Sequence[output.Column] = (*_CHOSEN[:-1], ("ID", lambda row: row["node_id"]), _CHOSEN[-1])
-
-
-def _find_arguments(parser: Parser) -> None:
-    parser.add_argument(
-        "requirement",
-        nargs="?",
-        default="",
-        help="requirement such as 'gpu_nvidia, gpu_vram_mb>=8000' [default: all nodes]",
-    )
-    parser.add_argument("--selector", metavar="SEL", help="a Kubernetes label selector, such as 'zone in (a,b),!spot'")
-    parser.add_argument("--limit", type=positive, metavar="N", help="show only the best N nodes [default: all]")
-    declare_options(parser, placing=False)
-    declare_listing(parser)
-
-
-def _place_arguments(parser: Parser) -> None:
-    declare_task(parser)
-    declare_options(parser, placing=True)
-    parser.add_argument("--explain", action="store_true", help="explain the answer, also when nodes fit")
-    parser.add_argument("--why-not", metavar="NODE", help="explain why this node was not chosen")
-
-
-def _explain_arguments(parser: Parser) -> None:
-    parser.add_argument(
-        "requirement",
-        help="requirement as for shoal find; '' matches all nodes. To explain a task, use shoal place --explain",
-    )
-    parser.add_argument("node", nargs="?", help="explain why this node fits or does not fit")
-    parser.add_argument("--limit", type=positive, metavar="N", help="maximum number of rows in each list [default: 20]")
-    declare_options(parser, placing=False)
-
-
-COMMANDS = {
-    "find": Subcommand(_find_arguments, find, formats=LIST_FORMATS),
-    "place": Subcommand(_place_arguments, place, formats=FORMATS),
-    "explain": Subcommand(_explain_arguments, explain),
-}

@@ -9,10 +9,31 @@ import time
 from ...config.profiles import PROFILES, settings_of
 from ...errors import ShoalError, UsageError
 from .. import output
-from ..command import Parser, Subcommand, between, positive
-from ..text import counted
+from ..command import command
+from ..output import counted
+from ..parser import between, option, positive
+
+_count = between(0, 1_000_000)
 
 
+def _share(text: str) -> float:
+    try:
+        value = float(text)
+    except ValueError:
+        value = -1.0
+    if not 0 <= value < 1:
+        raise argparse.ArgumentTypeError(f"expected a share of at least 0 and below 1, such as 0.05, not {text!r}")
+    return value
+
+
+@command(
+    option("--nodes N", "number of nodes [default: 64]", type=positive, default=64),
+    option("--loss SHARE", "fraction of packets that are lost, such as 0.05 [default: 0]", type=_share, default=0.0),
+    option("--crash N", "number of nodes that crash at once [default: 1; 0 with --nodes 1]", type=_count),
+    option("--profile", "timings of gossip [default: lan]", choices=PROFILES, default="lan"),
+    option("--seed N", "random seed; the same seed gives the same run [default: a new seed]", type=_count),
+    asks_agent=False,
+)
 def simulate(options: argparse.Namespace) -> int:
     """Runs the simulation and prints its report. Returns 1 if a crash was missed or a live node was declared dead."""
     from ....gossip.simulator import trial
@@ -27,12 +48,12 @@ def simulate(options: argparse.Namespace) -> int:
     report = trial.run(plan, _Progress())
     if sys.stderr.isatty():
         print(file=sys.stderr)
-    tried = {"nodes": options.nodes, "profile": options.profile, "loss": options.loss, "seed": seed}
-    found = {**tried, **trial.summary(report)}
+    inputs = {"nodes": options.nodes, "profile": options.profile, "loss": options.loss, "seed": seed}
+    summary = {**inputs, **trial.summary(report)}
     if options.output == "json":
-        output.write_json({**found, "curves": trial.curves(report)})
+        output.write_json({**summary, "curves": trial.curves(report)})
     else:
-        output.write_pairs(found.items())
+        output.write_pairs(summary.items())
         if plot := trial.plot(report):
             output.write("\n".join(["", *plot]))
     return ShoalError.exit_code if report.unnoticed or report.false_failures else 0
@@ -50,35 +71,3 @@ class _Progress:
         elif phase != self._phase:
             print(f"{phase} at {seconds:.0f} virtual seconds", file=sys.stderr, flush=True)
         self._phase = phase
-
-
-def _share(text: str) -> float:
-    try:
-        value = float(text)
-    except ValueError:
-        value = -1.0
-    if not 0 <= value < 1:
-        raise argparse.ArgumentTypeError(f"expected a share of at least 0 and below 1, such as 0.05, not {text!r}")
-    return value
-
-
-def _arguments(parser: Parser) -> None:
-    count = between(0, 1_000_000)
-    parser.add_argument("--nodes", type=positive, default=64, metavar="N", help="number of nodes [default: 64]")
-    parser.add_argument(
-        "--loss",
-        type=_share,
-        default=0.0,
-        metavar="SHARE",
-        help="fraction of packets that are lost, such as 0.05 [default: 0]",
-    )
-    parser.add_argument(
-        "--crash", type=count, metavar="N", help="number of nodes that crash at once [default: 1; 0 with --nodes 1]"
-    )
-    parser.add_argument("--profile", choices=PROFILES, default="lan", help="timings [default: lan]")
-    parser.add_argument(
-        "--seed", type=count, metavar="N", help="random seed; the same seed gives the same run [default: a new seed]"
-    )
-
-
-COMMANDS = {"simulate": Subcommand(_arguments, simulate, asks_agent=False)}

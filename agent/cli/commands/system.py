@@ -8,8 +8,9 @@ from pathlib import Path
 
 from ...errors import Refused, UsageError
 from .. import output
-from ..command import Parser, Subcommand
-from ..text import escaped
+from ..command import command
+from ..output import escaped
+from ..parser import flag, option
 from .completion import SCRIPTS
 from .manual import COMMANDS_PAGE, SETTINGS_PAGE, command_page, settings_page
 
@@ -20,9 +21,20 @@ if TYPE_CHECKING:
 _NEXT = """\
 next: write /etc/shoal/shoal.toml (shoal config check), then
   systemctl enable --now shoal"""
+_DRY_RUN_AND_ROOT = (
+    flag("--dry-run", "only print the steps"),
+    option("--root PATH", "root directory of the installation [default: /]", default="/"),
+)
 
 
-def install(options: argparse.Namespace) -> int:
+@command(
+    *_DRY_RUN_AND_ROOT,
+    option("--program PATH", "path of the shoal program that the service runs [default: this program]"),
+    flag("--package", "use the layout of a package: write to /usr/lib and /usr/share under --root"),
+    prints_text=True,
+    asks_agent=False,
+)
+def system_install(options: argparse.Namespace) -> None:
     from ...service.files import LOCAL, PACKAGE, service_files
     from ...service.install import check_program
 
@@ -36,12 +48,11 @@ def install(options: argparse.Namespace) -> int:
     _installer(options).install(file for file in files if not (options.package and file.is_config))
     if not options.dry_run and not options.package:
         output.write(_NEXT)
-    return 0
 
 
-def uninstall(options: argparse.Namespace) -> int:
+@command(*_DRY_RUN_AND_ROOT, prints_text=True, asks_agent=False)
+def system_uninstall(options: argparse.Namespace) -> None:
     _installer(options).uninstall()
-    return 0
 
 
 def _installer(options: argparse.Namespace) -> Installer:
@@ -77,26 +88,3 @@ def _program(options: argparse.Namespace) -> Path:
     raise Refused(
         f"there is no program shoal beside {sys.executable}", hint="give its path: --program /opt/shoal/bin/shoal"
     )
-
-
-def _common(parser: Parser) -> None:
-    parser.add_argument("--dry-run", action="store_true", help="only print the steps")
-    parser.add_argument("--root", metavar="PATH", default="/", help="root directory of the installation [default: /]")
-
-
-def _install(parser: Parser) -> None:
-    _common(parser)
-    parser.add_argument(
-        "--program", metavar="PATH", help="path of the shoal program that the service runs [default: this program]"
-    )
-    parser.add_argument(
-        "--package",
-        action="store_true",
-        help="use the layout of a package: write to /usr/lib and /usr/share under --root",
-    )
-
-
-COMMANDS = {
-    "system install": Subcommand(_install, install, prints_text=True, asks_agent=False),
-    "system uninstall": Subcommand(_common, uninstall, prints_text=True, asks_agent=False),
-}

@@ -8,25 +8,19 @@ import time
 
 from .. import output
 from ..columns import schedule_text
-from ..command import FORMATS, Parser, Subcommand, agent
-from ..text import and_more
-
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from collections.abc import Iterator, Mapping
-    from typing import Any
-
-    TableRow = Mapping[str, Any]
-
+from ..command import FORMATS, client, command
+from ..output import TableRow, and_more
+from ..parser import flag
 
 # Limit of labels in one line. A driver update can change dozens.
-_NAMED = 8
+_MAX_LABELS = 8
 
 
-def watch(options: argparse.Namespace) -> int:
+@command(flag("--vitals", "also show changes of load and free memory"), formats=FORMATS)
+def watch(options: argparse.Namespace) -> None:
     form = options.output
     last_seen = LastSeen(painted=output.colours())
-    for event in agent(options).events(labels=form != "name", vitals=options.vitals):
+    for event in client(options).events(labels=form != "name", vitals=options.vitals):
         if form in ("json", "jsonl"):
             output.write_json(event, indent=None)
         elif form == "name":
@@ -34,7 +28,6 @@ def watch(options: argparse.Namespace) -> int:
         else:
             output.write(*last_seen.lines(event))
         sys.stdout.flush()
-    return 0
 
 
 class LastSeen:
@@ -43,35 +36,30 @@ class LastSeen:
     def __init__(self, *, painted: bool) -> None:
         self._painted = painted
         self._rows: dict[str, TableRow] = {}
-        self._goes_on = False
 
-    def lines(self, event: TableRow) -> Iterator[str]:
+    def lines(self, event: TableRow) -> list[str]:
+        """Remembers an event. Returns one line for a change, or one for each node of a snapshot."""
         if "nodes" in event:
-            # A large snapshot comes in parts.
-            self._rows = (self._rows if self._goes_on else {}) | {node["node_id"]: node for node in event["nodes"]}
-            self._goes_on = event.get("partial") is True
-            for node in event["nodes"]:
-                yield self._line(event, node, "")
-            return
+            self._rows = {node["node_id"]: node for node in event["nodes"]}
+            return [self._line(event, node, "") for node in event["nodes"]]
         before = self._rows.pop(event["node_id"], None)
         node = event.get("node")
         if node is not None:
             self._rows[event["node_id"]] = node
-        yield self._line(event, node or before or {"node_id": event["node_id"]}, _change_line(event, before, node))
+        detail = "" if node is None else _detail(event, before or {}, node)
+        return [self._line(event, node or before or {"node_id": event["node_id"]}, detail)]
 
     def _line(self, event: TableRow, node: TableRow, detail: str) -> str:
         stamp = time.strftime("%H:%M:%S", time.localtime(event.get("at")))
         word = output.plain(f"{event['event']:<10}")
-        cells = (f"{_name(node):<20}", f"{node.get('state', ''):<8}", f"{node.get('addr', ''):<21}", detail)
+        cells = (f"{output.node_name(node):<20}", f"{node.get('state', ''):<8}", f"{node.get('addr', ''):<21}", detail)
         rest = output.plain("  ".join(cells).rstrip())
         return f"{stamp}  {output.paint(word) if self._painted else word}  {rest}"
 
 
-def _change_line(event: TableRow, before: TableRow | None, node: TableRow | None) -> str:
-    """Returns what changed, as one line for people."""
-    kind, was = event["event"], before or {}
-    if node is None:
-        return ""
+def _detail(event: TableRow, was: TableRow, node: TableRow) -> str:
+    """Returns what changed, as one line for people. `was`: the node before the event; empty if unknown."""
+    kind = event["event"]
     if kind == "record":
         return _record(was, node)
     if kind == "vitals":
@@ -79,12 +67,7 @@ def _change_line(event: TableRow, before: TableRow | None, node: TableRow | None
     if kind in ("load", "claim-lost"):
         return output.plain(event.get("detail") or "")
     if kind == "schedule":
-        weights = was.get("weight", node["weight"]), node["weight"]
-        weight = f"weight {weights[0]} -> {weights[1]}" if weights[0] != weights[1] else ""
-        if was.get("schedulable") == node["schedulable"] and weight:
-            return weight
-        detail = f"schedulable {was.get('schedulable', 'unknown')} -> {schedule_text(node)}"
-        return f"{detail}, {weight}" if weight else detail
+        return _schedule(was, node)
     if kind == "address":
         return f"was {was.get('addr', 'unknown')}"
     if kind == "replaced":
@@ -92,6 +75,15 @@ def _change_line(event: TableRow, before: TableRow | None, node: TableRow | None
     if kind == "name-conflict" and (other := event["other"]):
         return f"{node['node_id'][:8]} has the same name as {other['node_id'][:8]} at {other['addr']}"
     return ""
+
+
+def _schedule(was: TableRow, node: TableRow) -> str:
+    old_weight = was.get("weight", node["weight"])
+    weight = f"weight {old_weight} -> {node['weight']}" if old_weight != node["weight"] else ""
+    if was.get("schedulable") == node["schedulable"] and weight:
+        return weight
+    detail = f"schedulable {was.get('schedulable', 'unknown')} -> {schedule_text(node)}"
+    return f"{detail}, {weight}" if weight else detail
 
 
 def _record(was: TableRow, node: TableRow) -> str:
@@ -102,7 +94,7 @@ def _record(was: TableRow, node: TableRow) -> str:
         return f"{len(new)} labels"
     changes = [f"name {was['name']} -> {node['name']}"] if was["name"] not in ("", node["name"]) else []
     changes += [_label(key, old, new) for key in sorted({**old, **new}) if _differs(old.get(key), new.get(key))]
-    return and_more(changes[:_NAMED], len(changes))
+    return and_more(changes[:_MAX_LABELS], len(changes))
 
 
 def _differs(old: object, new: object) -> bool:
@@ -120,14 +112,3 @@ def _label(key: str, old: TableRow, new: TableRow) -> str:
 
 def _nodes(event: TableRow) -> list[TableRow]:
     return event["nodes"] if "nodes" in event else [event.get("node") or {"node_id": event["node_id"]}]
-
-
-def _name(node: TableRow) -> str:
-    return output.plain(node.get("name") or node["node_id"][:12])
-
-
-def _arguments(parser: Parser) -> None:
-    parser.add_argument("--vitals", action="store_true", help="also show changes of load and free memory")
-
-
-COMMANDS = {"watch": Subcommand(_arguments, watch, formats=FORMATS)}

@@ -2,27 +2,25 @@
 
 from __future__ import annotations
 
-from ..columns import GONE_STATES, LIVE_STATES
-from ..output import amount, labels, plain, vital
+from collections.abc import Sequence
+
+from ..columns import GONE_STATES, LIVE_STATES, NodeColumn
+from ..output import TableRow, amount, labels, plain, vital
 from .state import BUSY, SHOWN, USED, TopState
 
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from collections.abc import Sequence
-
-    from ..columns import NodeColumn
-    from ..output import TableRow
-
 # Minimum size for a table.
-LEAST_WIDTH, LEAST_HEIGHT = 40, 8
+MIN_WIDTH, MIN_HEIGHT = 40, 8
 _TITLE, _HEAD, _DIM, _BAD, _WARN = "1", "7", "2", "31", "33"
 # Columns that are left out in a narrow terminal, in this order. Only the name is shortened.
 _DROPPED = ("address", "ram", "gpu", "since", "free", "note", "cpus", "mem", "load", "cpu")
-_NAME_MOST, _NAME_LEAST = 24, 8
-_GPU_MOST, _NOTE_MOST = 36, 30
+_MAX_WIDTHS = {"name": 24, "gpu": 36, "note": 30}
+_MIN_NAME_WIDTH = 8
+_RIGHT_ALIGNED = frozenset({"since", "cpu", "load", "cpus", "mem", "free", "ram"})
+# CPU or memory use in percent at which a node's row is highlighted.
+_FULL_PERCENT = 90
 _KEYS = "q quit  s sort  r reverse  / filter  Esc all  arrows scroll  p pause  h help"
 _HELP = (
-    "q, Ctrl-C        end",
+    "q, Ctrl-C        quit",
     "s, S             sort by the next column, or the one before",
     "r                reverse the order",
     "/ REQ Enter      only nodes that satisfy a requirement: gpu_nvidia, node.state=dead",
@@ -41,8 +39,8 @@ StyledLine = tuple[str, str]
 
 def frame(state: TopState, width: int, height: int, clock: str) -> list[StyledLine]:
     """Returns `height` lines of at most `width` printable characters."""
-    if width < LEAST_WIDTH or height < LEAST_HEIGHT:
-        text = f"needs at least {LEAST_WIDTH} x {LEAST_HEIGHT}"
+    if width < MIN_WIDTH or height < MIN_HEIGHT:
+        text = f"needs at least {MIN_WIDTH} x {MIN_HEIGHT}"
         return _filled([(text, _WARN)], width, height)
     head = [(_title(state, clock), _TITLE), (_totals(state), "")]
     foot = [_prompt(state)]
@@ -72,15 +70,10 @@ def _title(state: TopState, clock: str) -> str:
 def _totals(state: TopState) -> str:
     if state.problem:
         return state.problem
-    cpus = ram = free = 0
-    load = 0.0
-    for row in state.rows:
-        if row["state"] not in LIVE_STATES:
-            continue
-        cpus += _int(labels(row).get("cpu_count"))
-        ram += _int(labels(row).get("ram_mb"))
-        free += _int(vital(row, "ram_available_mb"))
-        load += _int(vital(row, "load1_centi")) / 100
+    living = [row for row in state.rows if row["state"] in LIVE_STATES]
+    cpus, ram = (sum(_int(labels(row).get(key)) for row in living) for key in ("cpu_count", "ram_mb"))
+    free = sum(_int(vital(row, "ram_available_mb")) for row in living)
+    load = sum(_int(vital(row, "load1_centi")) for row in living) / 100
     shown = f"{len(state.rows)} shown" + (f": {state.wanted}" if state.wanted else "")
     order = f"by {state.sort.key}{', greatest first' if state.reverse else ''}"
     isolated = "  ISOLATED: this node hears no other node" if state.status.get("isolated") else ""
@@ -95,12 +88,12 @@ def _prompt(state: TopState) -> StyledLine:
     return (_KEYS, _DIM) if state.typing is None else (f"filter: {state.typing}_", _TITLE)
 
 
-def _events(state: TopState, most: int) -> list[StyledLine]:
-    if most < 2:
+def _events(state: TopState, height: int) -> list[StyledLine]:
+    if height < 2:
         return []
-    latest = state.events[-(most - 1) :]
+    latest = state.events[-(height - 1) :]
     lines: list[StyledLine] = [("EVENTS", _HEAD), *((line, "") for line in latest or ["no change since the start"])]
-    return lines + [("", "")] * (most - len(lines))
+    return lines + [("", "")] * (height - len(lines))
 
 
 def _table(state: TopState, width: int, height: int) -> list[StyledLine]:
@@ -112,31 +105,23 @@ def _table(state: TopState, width: int, height: int) -> list[StyledLine]:
         if sum(needed.values()) + 2 * (len(needed) - 1) > width:
             needed = {column: size for column, size in needed.items() if column.key != key}
     columns, widths = list(needed), list(needed.values())
-    widths[0] = max(_NAME_LEAST, min(widths[0], width - sum(widths[1:]) - 2 * (len(widths) - 1)))
+    widths[0] = max(_MIN_NAME_WIDTH, min(widths[0], width - sum(widths[1:]) - 2 * (len(widths) - 1)))
     lines: list[StyledLine] = [(_line([column.header for column in columns], widths, columns).ljust(width), _HEAD)]
     lines += [(_line([_cell(column, row) for column in columns], widths, columns), _paint(row)) for row in shown]
     return lines + [("", "")] * (height - len(lines))
 
 
 def _cell(column: NodeColumn, row: TableRow) -> str:
-    most = {"name": _NAME_MOST, "gpu": _GPU_MOST, "note": _NOTE_MOST}.get(column.key)
-    return plain(column.cell(row))[:most]
-
-
-_RIGHT = frozenset({"since", "cpu", "load", "cpus", "mem", "free", "ram"})
+    return plain(column.cell(row))[: _MAX_WIDTHS.get(column.key)]
 
 
 def _line(cells: Sequence[str], widths: Sequence[int], columns: Sequence[NodeColumn]) -> str:
     """Returns a row with aligned cells, numbers to the right."""
     placed = [
-        cell[:width].rjust(width) if column.key in _RIGHT else cell[:width].ljust(width)
+        cell[:width].rjust(width) if column.key in _RIGHT_ALIGNED else cell[:width].ljust(width)
         for cell, width, column in zip(cells, widths, columns, strict=True)
     ]
     return "  ".join(placed).rstrip()
-
-
-# CPU or memory use in percent at which a node's row is highlighted.
-_FULL_PERCENT = 90
 
 
 def _paint(row: TableRow) -> str:

@@ -7,17 +7,17 @@ from __future__ import annotations
 
 import contextlib
 import os
+import re
 import select
 import signal
 import sys
+import termios
+import tty
+from collections.abc import Sequence
+from types import FrameType
+from typing import Any, NoReturn, Self
 
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from collections.abc import Iterator, Sequence
-    from types import FrameType
-    from typing import Any, NoReturn, Self
-
-    from .frame import StyledLine
+from .frame import StyledLine
 
 # Switches to the alternate screen, without cursor and line wrapping; and back.
 _ENTER = "\x1b[?1049h\x1b[?25l\x1b[?7l"
@@ -26,33 +26,16 @@ _KEYS = {
     "\x1b[A": "up", "\x1b[B": "down", "\x1bOA": "up", "\x1bOB": "down", "\x1b[5~": "page-up", "\x1b[6~": "page-down",
     "\x1b[H": "home", "\x1b[F": "end", "\x1b[1~": "home", "\x1b[4~": "end", "\x1bOH": "home", "\x1bOF": "end",
     "\r": "enter", "\n": "enter", "\x7f": "backspace", "\b": "backspace", "\x15": "clear", "\x04": "eof",
+    "\x1b": "escape",
 }  # fmt: skip
-# Longest first, because a sequence can begin with another key.
-_SEQUENCES = sorted(_KEYS, key=len, reverse=True)
+# One key press: a control sequence up to its final letter or `~`, or any other character.
+_PRESS = re.compile(r"\x1b[\[O][^A-Za-z~]*[A-Za-z~]?|.", re.DOTALL)
 _READ_BYTES = 1024
 
 
-def keys(text: str) -> Iterator[str]:
-    """Yields the keys that a terminal sent, as words. Unknown control sequences are skipped."""
-    at = 0
-    while at < len(text):
-        known = next((sequence for sequence in _SEQUENCES if text.startswith(sequence, at)), None)
-        if known is not None:
-            yield _KEYS[known]
-            at += len(known)
-        elif text[at] == "\x1b":
-            following = text[at + 1 : at + 2]
-            if following in ("[", "O"):
-                at += 2
-                while at < len(text) and not text[at].isalpha() and text[at] != "~":
-                    at += 1
-            else:
-                yield "escape"
-            at += 1
-        else:
-            if text[at].isprintable():
-                yield text[at]
-            at += 1
+def keys(text: str) -> list[str]:
+    """Returns the keys that a terminal sent, as words. Unknown control sequences are skipped."""
+    return [_KEYS.get(press) or press for press in _PRESS.findall(text) if press in _KEYS or press.isprintable()]
 
 
 class Screen:
@@ -61,7 +44,7 @@ class Screen:
     def __init__(self, *, painted: bool) -> None:
         self._painted = painted
         self._in, self._out = sys.stdin.fileno(), sys.stdout.fileno()
-        self._before: list[Any] | None = None
+        self._saved_modes: list[Any] | None = None
         self._handlers: dict[int, Any] = {}
         self._woken, self._wake = os.pipe()
         self._stopping = False
@@ -78,7 +61,7 @@ class Screen:
                 (signal.SIGHUP, _end),
             ):
                 self._handlers[number] = signal.signal(number, handler)
-            self._take()
+            self._enter_full_screen()
         except BaseException:
             self.__exit__()
             raise
@@ -88,7 +71,7 @@ class Screen:
         # A second Ctrl-C must not interrupt restoring the terminal.
         on_interrupt = signal.signal(signal.SIGINT, signal.SIG_IGN)
         try:
-            self._give_back()
+            self._restore()
             for number, handler in self._handlers.items():
                 signal.signal(number, handler)
             signal.set_wakeup_fd(-1)
@@ -97,24 +80,19 @@ class Screen:
         finally:
             signal.signal(signal.SIGINT, on_interrupt)
 
-    def _take(self) -> None:
-        import termios
-        import tty
-
-        self._before = termios.tcgetattr(self._in)
+    def _enter_full_screen(self) -> None:
+        self._saved_modes = termios.tcgetattr(self._in)
         tty.setcbreak(self._in)
         self._write(_ENTER)
 
-    def _give_back(self) -> None:
-        import termios
-
-        if self._before is None:
+    def _restore(self) -> None:
+        if self._saved_modes is None:
             return
         with contextlib.suppress(OSError, termios.error):  # the terminal may be gone
             self._write(_LEAVE)
             # Drops unread input, so that the shell does not get it.
-            termios.tcsetattr(self._in, termios.TCSAFLUSH, self._before)
-        self._before = None
+            termios.tcsetattr(self._in, termios.TCSAFLUSH, self._saved_modes)
+        self._saved_modes = None
 
     def _stop_soon(self, _number: int, _frame: FrameType | None) -> None:
         self._stopping = True
@@ -122,20 +100,20 @@ class Screen:
     def _stop(self) -> None:
         """Handles Ctrl-Z: restores the terminal for the shell, and continues after `fg`."""
         self._stopping = False
-        self._give_back()
+        self._restore()
         handler = signal.signal(signal.SIGTSTP, signal.SIG_DFL)
         os.kill(os.getpid(), signal.SIGTSTP)
         signal.signal(signal.SIGTSTP, handler)
-        self._take()
+        self._enter_full_screen()
 
     @property
     def size(self) -> tuple[int, int]:
         """Returns columns and lines; 80 x 24 if unknown."""
         try:
-            found = os.get_terminal_size(self._out)
+            size = os.get_terminal_size(self._out)
         except OSError:
             return 80, 24
-        return found.columns or 80, found.lines or 24
+        return size.columns or 80, size.lines or 24
 
     def show(self, lines: Sequence[StyledLine]) -> None:
         """Writes all lines at once over the old ones."""
@@ -149,12 +127,12 @@ class Screen:
         while data:
             data = data[os.write(self._out, data) :]
 
-    def wait(self, most_s: float) -> list[str]:
-        """Waits up to `most_s` seconds for key presses, and returns them.
+    def wait(self, timeout: float) -> list[str]:
+        """Waits up to `timeout` seconds for key presses, and returns them.
 
         A resize ends the wait early. A closed terminal gives the key `eof`.
         """
-        ready, _, _ = select.select([self._in, self._woken], [], [], max(0.0, most_s))
+        ready, _, _ = select.select([self._in, self._woken], [], [], max(0.0, timeout))
         if self._woken in ready:
             with contextlib.suppress(BlockingIOError):
                 os.read(self._woken, _READ_BYTES)
@@ -164,7 +142,7 @@ class Screen:
         if self._in not in ready:
             return []
         data = os.read(self._in, _READ_BYTES)
-        return list(keys(data.decode("utf-8", "ignore"))) if data else ["eof"]
+        return keys(data.decode("utf-8", "ignore")) if data else ["eof"]
 
 
 def _nothing(_number: int, _frame: FrameType | None) -> None:

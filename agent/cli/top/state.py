@@ -2,16 +2,10 @@
 
 from __future__ import annotations
 
-from ..columns import COLUMNS, NodeColumn, in_order
-from ..output import labels, vital
+from collections.abc import Sequence
 
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from collections.abc import Sequence
-    from typing import Any
-
-    from ..columns import Value
-    from ..output import TableRow
+from ..columns import COLUMNS, NodeColumn, Value, in_order
+from ..output import Answer, TableRow, labels, vital
 
 # Limit of kept events: more than a terminal shows.
 EVENTS = 200
@@ -46,7 +40,7 @@ SHOWN = (
 )  # fmt: skip
 SORTS = (BUSY, USED, COLUMNS["load"], COLUMNS["free"], COLUMNS["name"], COLUMNS["state"], COLUMNS["since"])
 # Columns that are sorted with the highest value first.
-_FALLING = (BUSY, USED, SORTS[2])
+_DESCENDING = (BUSY, USED, COLUMNS["load"])
 LABELS = sorted({key for column in (*SHOWN, *SORTS) for key in column.labels})
 
 
@@ -55,7 +49,7 @@ class TopState:
 
     def __init__(self, sort: NodeColumn | None = None, *, reverse: bool | None = None, wanted: str = "") -> None:
         self.sort: NodeColumn = SORTS[0] if sort is None else sort
-        self.reverse: bool = self.sort in _FALLING if reverse is None else reverse
+        self.reverse: bool = self.sort in _DESCENDING if reverse is None else reverse
         self.wanted: str = wanted
         """The requirement for the nodes shown. The agent checks it."""
         self.typing: str | None = None
@@ -65,7 +59,7 @@ class TopState:
         self.shows_help: bool = False
         self.problem = ""
         """Error or warnings of the last refresh, shown instead of the totals; empty if there are none."""
-        self.status: dict[str, Any] = {}
+        self.status: Answer = {}
         self.rows: Sequence[TableRow] = ()
         self.events: list[str] = []
 
@@ -74,7 +68,7 @@ class TopState:
         return in_order(self.rows, self.sort, reverse=self.reverse)
 
     def add_event(self, line: str) -> None:
-        """Adds an event line, and keeps only the last `EVENTS` lines."""
+        """Adds an event line, and keeps the last `EVENTS` lines. Replaces the list, so another thread may read it."""
         self.events = [*self.events, line][-EVENTS:]
 
     def press(self, key: str) -> bool:
@@ -88,7 +82,7 @@ class TopState:
         elif key in ("s", "S"):
             at = SORTS.index(self.sort) if self.sort in SORTS else -1
             self.sort = SORTS[(at + (1 if key == "s" else -1)) % len(SORTS)]
-            self.reverse = self.sort in _FALLING
+            self.reverse = self.sort in _DESCENDING
         elif key == "r":
             self.reverse = not self.reverse
         elif key in ("p", " "):

@@ -11,9 +11,9 @@ import json
 import pytest
 import shoal.agent.client.checked  # noqa: F401 - its base class must be the real client, which tests here replace
 import structlog
-from shoal.agent.cli import columns, entry, output
+from shoal.agent.cli import columns, output
 from shoal.agent.cli.candidates import candidates
-from shoal.agent.cli.text import escaped, with_caret
+from shoal.agent.cli.output import escaped, with_caret
 from shoal.agent.daemon import logs
 from shoal.agent.errors import BadRequirement, ShoalError
 
@@ -124,7 +124,7 @@ PLACES = {
     "json": lambda text, capsys: _shown(lambda: output.write_json(_row(text)), capsys),
     "names": lambda text, capsys: _shown(lambda: output.write_words([_row(text)]), capsys),
     "completion": lambda text, capsys: _completed(text),
-    "error": lambda text, capsys: _shown(lambda: entry.report(ShoalError(text, hint=text)), capsys),
+    "error": lambda text, capsys: _shown(lambda: output.report(ShoalError(text, hint=text)), capsys),
     "caret": lambda text, capsys: with_caret(BadRequirement("wrong", column=2), text).message,
     "message": lambda text, capsys: escaped(text),
     "log for people": lambda text, capsys: _log("human", text),

@@ -16,7 +16,8 @@ import pytest
 from shoal.agent import __version__
 from shoal.agent.cli import entry as cli
 from shoal.agent.cli import output as cli_output
-from shoal.agent.cli.command import FORMATS, command_of, seconds
+from shoal.agent.cli.command import FORMATS, Subcommand, command_of
+from shoal.agent.cli.parser import seconds
 from shoal.agent.cli.table import COMMANDS
 from shoal.agent.config.label_text import label_from_text
 from shoal.agent.config.settings import SETTINGS, flag_of
@@ -70,11 +71,12 @@ def test_a_mistyped_command_gets_the_nearest(shoal, arguments, hint):
 def test_every_command_is_in_the_table_and_in_its_module():
     listed = {name: module for name, (module, *_) in cli.COMMANDS.items()}
     made = {
-        name: module
+        name.replace("_", " "): module
         for module in {*listed.values()}
-        for name in importlib.import_module(f"shoal.agent.cli.commands.{module}").COMMANDS
+        for name, value in vars(importlib.import_module(f"shoal.agent.cli.commands.{module}")).items()
+        if isinstance(value, Subcommand)
     }
-    assert made == listed, "cli/table.py and COMMANDS of the modules in cli/commands/ differ"
+    assert made == listed, "cli/table.py and the functions with @command in cli/commands/ differ"
 
 
 def test_every_command_explains_itself(shoal):
@@ -342,7 +344,7 @@ def test_a_full_disk_is_told(command):
 @pytest.mark.parametrize(("number", "code"), [(errno.ENOSPC, 75), (errno.EACCES, 78)])
 def test_a_full_disk_is_a_code_to_try_again_and_a_closed_directory_is_not(number, code, capsys):
     told = from_wire(StateUnusable("/var/lib/shoal", "refused", number).to_wire())
-    assert cli._failed(told, ["labels", "set", "rack=7"]) == code
+    assert cli._report_failure(told, ["labels", "set", "rack=7"]) == code
 
 
 def test_an_error_that_cannot_be_told_keeps_its_code(tmp_path):

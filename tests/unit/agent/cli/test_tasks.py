@@ -5,16 +5,8 @@ from pathlib import Path
 
 import pytest
 from shoal.agent.cli import tasks as cli_tasks
-from shoal.agent.cli.command import Parser
-from shoal.agent.cli.task_file import task_from
-from shoal.agent.cli.tasks import (
-    declare_options,
-    declare_task,
-    declare_work,
-    option_arguments,
-    task_arguments,
-    work_argument,
-)
+from shoal.agent.cli.parser import Parser
+from shoal.agent.cli.tasks import RANKING, WORK, option_arguments, selection, task_arguments, task_from, work_argument
 from shoal.agent.errors import UsageError
 from shoal.placement.request.options import MAX_WEIGHT, Pick
 from shoal.placement.request.task import BACKENDS
@@ -23,16 +15,13 @@ from shoal.placement.wire.requests import _SWITCHES, MAX_LIST
 
 @pytest.fixture
 def placing():
-    parser = Parser("place")
-    declare_task(parser)
-    declare_options(parser, placing=True)
+    parser = Parser("place", [*cli_tasks.TASK, *selection(placing=True), *RANKING])
     return lambda *words: task_arguments(parser.parse(words))
 
 
 @pytest.fixture
 def finding():
-    parser = Parser("find")
-    declare_options(parser, placing=False)
+    parser = Parser("find", selection(placing=False))
     return lambda *words: option_arguments(parser.parse(words))
 
 
@@ -195,12 +184,11 @@ def test_what_cannot_be_meant_is_refused(placing, finding, tmp_path):
             placing(*words)
 
 
-@pytest.mark.parametrize("command", [declare_task, declare_work])
+@pytest.mark.parametrize("arguments", [cli_tasks.TASK, WORK])
 @pytest.mark.parametrize("given", ["", " ", "-", "task.toml", "task.json"])
-def test_an_empty_task_is_not_all_work(tmp_path, monkeypatch, command, given):
+def test_an_empty_task_is_not_all_work(tmp_path, monkeypatch, arguments, given):
     """The text may come from a variable that is not set, or from a file that another program did not write."""
-    parser = Parser("fail")
-    command(parser)
+    parser = Parser("fail", arguments)
     monkeypatch.setattr("sys.stdin", io.StringIO(""))
     if "." in given:
         given = str(tmp_path / given)
@@ -212,8 +200,7 @@ def test_an_empty_task_is_not_all_work(tmp_path, monkeypatch, command, given):
 def test_options_alone_are_no_work(tmp_path):
     file = tmp_path / "task.toml"
     file.write_text("[options]\ncount = 2\n")
-    parser = Parser("fail")
-    declare_work(parser)
+    parser = Parser("fail", WORK)
     with pytest.raises(UsageError, match="does not name any work"):
         work_argument(parser.parse(["--file", str(file)]))
 
@@ -230,8 +217,7 @@ def test_standard_input_that_is_no_text_is_refused(placing, monkeypatch):
 
 
 def test_work_is_told_by_what_distinguishes_it(tmp_path):
-    parser = Parser("fail")
-    declare_work(parser)
+    parser = Parser("fail", WORK)
     file = tmp_path / "task.json"
     file.write_text(json.dumps(TASK))
     assert work_argument(parser.parse([])) == {}
@@ -242,7 +228,7 @@ def test_work_is_told_by_what_distinguishes_it(tmp_path):
 
 def test_what_a_command_repeats_of_placement_is_what_stands_there():
     """The command line repeats these values, because importing placement would slow its start."""
-    repeated = (cli_tasks.BACKENDS, cli_tasks._MOST_WEIGHT, cli_tasks._MOST_SKEW)
+    repeated = (cli_tasks.BACKENDS, cli_tasks._MAX_WEIGHT, cli_tasks._MAX_SKEW)
     assert repeated == (BACKENDS, MAX_WEIGHT, MAX_LIST)
     assert tuple(Pick) == cli_tasks._PICKS
     assert tuple(_SWITCHES) == cli_tasks.RULES

@@ -11,8 +11,8 @@ from shoal.agent.daemon.footprint import _drop_descriptions
 CODE = """
 import gc, sys
 thresholds = gc.get_threshold()
-from shoal.agent.cli.commands.agent import COMMANDS
-COMMANDS["run"].parser("run")
+from shoal.agent.cli.commands.agent import run
+run.parser("run")
 import shoal.agent.daemon.process
 import socket
 from shoal.capabilities.probes.access.http import get

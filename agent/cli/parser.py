@@ -1,0 +1,221 @@
+"""The parser of a command: the declaration of arguments, their types, and errors with hints."""
+
+from __future__ import annotations
+
+import argparse
+import os
+import sys
+from collections.abc import Callable, Iterable, Iterator, Sequence
+
+from ..errors import ShoalError, UsageError
+from .table import COMMANDS
+
+TYPE_CHECKING = False
+if TYPE_CHECKING:
+    from typing import Any, NoReturn
+
+Argument = Callable[["Parser"], object]
+"""A function that adds arguments to a parser. `positional`, `option` and `flag` return such functions."""
+
+_DAY_S, _YEAR_D = 24 * 3600, 366
+# Limit of digits of a 64-bit number.
+_DIGITS = 20
+
+# Separates an error of the arguments from its hint.
+_HINT = "\n  hint: "
+# Options that users guess -> our option, where the spelling gives no hint. The setting of `--join` is gossip.seeds.
+_SYNONYMS = {"--seed": "--join", "--seeds": "--join"}
+
+
+class Parser(argparse.ArgumentParser):
+    """A parser that accepts only complete option names, so that new options never change old scripts.
+
+    Mistakes get a hint.
+    """
+
+    def __init__(self, name: str, arguments: Iterable[Argument]) -> None:
+        _, about, example = COMMANDS[name]
+        super().__init__(
+            prog=f"shoal {name}",
+            description=about[0].upper() + about[1:] + ".",
+            epilog=f"example: {example}",
+            allow_abbrev=False,
+            formatter_class=_formatter,
+        )
+        for add_to in arguments:
+            add_to(self)
+
+    def add(self, *names: str, offer: Iterable[str] = (), ask: tuple[str, str, str] | None = None, **how: Any) -> None:
+        """Adds an argument as `add_argument` does. The help of an option with a value always names a default.
+
+        `offer`: words for shell completion. Unlike `choices`, it lets other words pass, so that a later error can
+        suggest the nearest one. `ask` gets the words from the agent: it names the call, the list in the answer, and the
+        field of each row.
+        """
+        action: Any = self.add_argument(*names, **how)
+        action.values, action.ask = tuple(offer), ask
+        if action.option_strings and action.nargs != 0 and "default" not in action.help:
+            action.help += " [required]" if action.required else " [default: none]"
+
+    def parse(self, arguments: Sequence[str]) -> argparse.Namespace:
+        self._arguments = arguments = [*self._with_defaults(arguments)]
+        for word in arguments:
+            if word in ("-o--", f"{word.partition('=')[0]}=--") and word[0] == "-":
+                # argparse would ignore this value and return a list.
+                self.error(f"argument {word[:-2].rstrip('=')}: expected one argument")
+        # Intermixed parsing allows options between positionals; plain parsing would lose optional positionals there.
+        options, unknown = self.parse_known_intermixed_args(arguments)
+        if unknown:
+            self.error(f"unrecognized arguments: {' '.join(unknown)}{self._nearest(unknown[0])}")
+        return options
+
+    def _with_defaults(self, arguments: Sequence[str]) -> Iterator[str]:
+        """Yields the arguments, and fills in an option's optional value if the next word is not a valid value.
+
+        Otherwise argparse would use the next word as its value: `shoal members --watch gpu-box`.
+        """
+        for word, following in zip(arguments, (*arguments, "-")[1:], strict=True):
+            action = self._option_string_actions.get(word)
+            if action is None or action.nargs != "?" or following.startswith("-"):
+                yield word
+                continue
+            try:
+                action.type(following)  # pyright: ignore[reportCallIssue, reportOptionalCall, reportUnknownMemberType]
+                yield word
+            except argparse.ArgumentTypeError:
+                yield f"{word}={action.const}"
+
+    def option_words(self) -> list[str]:
+        """Returns all options, long and short."""
+        return sorted(self._option_string_actions, key=lambda word: word.lstrip("-"))
+
+    def options_by_word(self) -> dict[str, argparse.Action]:
+        """Returns the options by each of their names."""
+        return dict(self._option_string_actions)
+
+    def positionals(self) -> list[argparse.Action]:
+        """Returns the positional arguments in order."""
+        return [action for action in self._actions if not action.option_strings]
+
+    def error(self, message: str) -> NoReturn:
+        """Prints the error before the usage, which can be long."""
+        if wants_json(getattr(self, "_arguments", ())):
+            what, _, hint = message.partition(_HINT)
+            write_json_error(UsageError(what, hint=hint or None))
+        self._print_message(f"{self.prog}: {message}\n", sys.stderr)
+        self.print_usage(sys.stderr)
+        self.exit(2)
+
+    def _nearest(self, word: str) -> str:
+        from ...capabilities.values.errors import nearest
+
+        name, known = word.partition("=")[0], self.option_words()
+        if _SYNONYMS.get(name) in known:
+            name = _SYNONYMS[name]
+        close = nearest(name, known) if word.startswith("-") else None
+        return f"{_HINT}did you mean {close}?" if close else ""
+
+
+def _formatter(prog: str) -> argparse.HelpFormatter:
+    """Makes a formatter with the terminal's width. argparse would import `shutil` for it, which takes time."""
+    try:
+        width = int(os.environ.get("COLUMNS") or os.get_terminal_size(sys.stdout.fileno()).columns)
+    except (OSError, ValueError):
+        width = 80
+    return argparse.RawDescriptionHelpFormatter(prog, width=max(width - 2, 40))
+
+
+def positional(name: str, about: str, **how: Any) -> Argument:
+    """Declares a positional argument. `how`: the arguments of `Parser.add`."""
+    return lambda parser: parser.add(name, help=about, **how)
+
+
+def option(usage: str, about: str, **how: Any) -> Argument:
+    """Declares an option with a value. `usage`: its name and metavar, such as `--ttl TIME`, or only the name."""
+    name, _, metavar = usage.partition(" ")
+    return lambda parser: parser.add(name, metavar=metavar or None, help=about, **how)
+
+
+def flag(names: str, about: str) -> Argument:
+    """Declares an option without a value. `names`: such as `--all` or `-q --quiet`."""
+    return lambda parser: parser.add(*names.split(), action="store_true", help=about)
+
+
+def wants_json(arguments: Sequence[str]) -> bool:
+    """Returns True if the arguments ask for JSON. Used before parsing, because parsing can fail."""
+    following = (*arguments[1:], "")
+    given = [after for word, after in zip(arguments, following, strict=False) if word in ("-o", "--output")]
+    given += [word.partition("=")[2] for word in arguments if word.startswith("--output=")]
+    given += [word[2:].removeprefix("=") for word in arguments if word.startswith("-o") and word != "-o"]
+    return any(form in ("json", "jsonl") for form in given)
+
+
+def write_json_error(error: ShoalError) -> None:
+    """Writes the error to stdout as one line of JSON, for programs that read only stdout."""
+    import json
+
+    fields = {"kind": error.kind, "message": error.message, "hint": error.hint}
+    sys.stdout.write(json.dumps({"error": fields}) + "\n")
+    sys.stdout.flush()
+
+
+def pair(text: str) -> tuple[str, str]:
+    """Splits an argument KEY=VALUE."""
+    key, equals, value = text.partition("=")
+    if not equals or not key:
+        raise argparse.ArgumentTypeError(f"expected KEY=VALUE, not {text!r}")
+    return key, value
+
+
+def label(text: str) -> tuple[str, bool | int | str]:
+    """Parses an argument KEY=VALUE. The agent checks both parts."""
+    from ..config.label_text import NoLabelText, label_from_text
+
+    key, value = pair(text)
+    try:
+        return key, label_from_text(value)
+    except NoLabelText as error:
+        raise argparse.ArgumentTypeError(f"{key}: {error}") from None
+
+
+def whole(text: str) -> int | None:
+    """Returns a number from digits; None for other text or too many digits."""
+    return int(text) if text.isascii() and text.isdigit() and len(text) <= _DIGITS else None
+
+
+def between(minimum: int, maximum: int) -> Callable[[str], int]:
+    """Returns the type of an argument that is a whole number in this range."""
+
+    def parse(text: str) -> int:
+        number = whole(text)
+        if number is None or not minimum <= number <= maximum:
+            raise argparse.ArgumentTypeError(f"expected a whole number from {minimum} to {maximum}, not {text!r}")
+        return number
+
+    return parse
+
+
+positive: Callable[[str], int] = between(1, 1_000_000)
+
+
+def seconds(text: str) -> float:
+    """Parses a duration: `30`, `1.5`, `30s`, `5m` or `1h`, at most a day. Returns seconds."""
+    number, unit = (text[:-1], text[-1]) if text[-1:] in ("s", "m", "h") else (text, "s")
+    try:
+        value = float(number) * {"s": 1, "m": 60, "h": 3600}[unit]
+    except ValueError:
+        value = -1.0
+    if not 0 < value <= _DAY_S:
+        raise argparse.ArgumentTypeError(f"expected a time such as 30s, 5m or 1h, at most 24h, not {text!r}")
+    return value
+
+
+def duration(text: str) -> float:
+    """Parses a duration as `seconds` does, and also days (`7d`), at most a year."""
+    days = whole(text[:-1]) if text[-1:] == "d" else None
+    if days is not None and 0 < days <= _YEAR_D:
+        return float(days * _DAY_S)
+    try:
+        return seconds(text)
+    except argparse.ArgumentTypeError:
+        raise argparse.ArgumentTypeError(f"expected a time such as 30m, 2h or 7d, not {text!r}") from None
