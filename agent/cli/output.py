@@ -57,12 +57,17 @@ def warn_of(answer: TableRow, *, isolated: bool = False) -> None:
         warn("this node hears no other node; its data about them may be out of date")
 
 
-def report(error: ShoalError) -> None:
-    """Prints an error and its hint to stderr."""
+def report(error: ShoalError) -> int:
+    """Prints an error and its hint to stderr. Returns its exit code.
+
+    A command that has written its answer calls this instead of raising. With `-o json`, a raised error would be a
+    second JSON document on stdout.
+    """
     for line in error.message.split("\n"):
         print(escaped(line if line.startswith(" ") else f"shoal: {line}"), file=sys.stderr)
     if error.hint:
         print(escaped(f"  hint: {error.hint}"), file=sys.stderr)
+    return error.exit_code
 
 
 def with_caret(error: BadRequirement, text: str) -> BadRequirement:

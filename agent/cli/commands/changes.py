@@ -60,10 +60,7 @@ def forget(options: argparse.Namespace) -> int:
 
 
 def _forget_dead(options: argparse.Namespace) -> int:
-    """Forgets all dead nodes.
-
-    Raises Partial if the agent could not forget some nodes, for example because a node came back.
-    """
+    """Forgets all dead nodes. Exits as Partial if the agent refuses some, for example because a node came back."""
     if options.node is not None:
         raise UsageError("give a node or --all-dead, not both")
     shoal = client(options)
@@ -76,11 +73,9 @@ def _forget_dead(options: argparse.Namespace) -> int:
         except (NoMatch, Refused) as error:
             refused.append(error.message)
     names = ", ".join(output.plain(answer["name"] or answer["node_id"]) for answer in forgotten)
-    text = f"{names} {by_count(len(forgotten), 'is', 'are')} forgotten" if forgotten else "no node is dead"
-    output.write_outcome(options.output, {"forgotten": forgotten}, text)
-    if refused:
-        raise Partial(f"not forgotten: {'; '.join(refused)}")
-    return 0
+    lines = [f"{names} {by_count(len(forgotten), 'is', 'are')} forgotten"] if forgotten else []
+    output.write_outcome(options.output, {"forgotten": forgotten}, *(lines if dead else ["no node is dead"]))
+    return output.report(Partial(f"not forgotten: {'; '.join(refused)}")) if refused else 0
 
 
 @command(*_NODE_AND_REASON, _DEADLINE)

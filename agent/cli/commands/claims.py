@@ -53,10 +53,8 @@ def claim(options: argparse.Namespace) -> int:
     if answer["granted"]:
         output.write_outcome(options.output, answer, _granted(answer))
         return 0
-    if options.output == "json":
-        output.write_json(answer)
-        return Refused.exit_code
-    raise Refused(f"{output.plain(answer['name'])} refused the claim: {output.plain(answer['reason'])}")
+    output.write_outcome(options.output, answer)
+    return output.report(Refused(output.plain(f"{answer['name']} refused the claim: {answer['reason']}")))
 
 
 @command(*_ID_AND_NODE, option("--ttl TIME", f"{_TTL} [default: the claim's current duration]", type=duration))

@@ -70,13 +70,16 @@ def _effect(failure: TableRow | None) -> str:
 
 
 @command(_NODE, *WORK)
-def override(options: argparse.Namespace) -> None:
+def override(options: argparse.Namespace) -> int:
     answer = ask(options, "override", node=options.node, task=work_argument(options) or None)
     output.warn_of(answer)
     lines = (f"{output.plain(row['name'])}: {_work(row)} may run there again" for row in answer["lifted"])
     output.write_outcome(options.output, answer, *lines)
-    if not answer["lifted"]:
-        raise NoMatch(f"no failures are recorded for {options.node}", hint="shoal history lists all failures")
+    if answer["lifted"]:
+        return 0
+    return output.report(
+        NoMatch(f"no failures are recorded for {options.node}", hint="shoal history lists all failures")
+    )
 
 
 @command(

@@ -92,14 +92,11 @@ def keys_use(options: argparse.Namespace) -> None:
 def keys_remove(options: argparse.Namespace) -> int:
     answer = ask(options, "keys_remove", id=options.id, force=options.force, now=options.now)
     output.write_outcome(options.output, answer, f"key {options.id} is removed: {_accepted(answer)}")
-    if answer["cut_off"] and options.output == "json":
-        return Partial.exit_code  # the JSON answer already names the nodes that are cut off
-    if answer["cut_off"]:
-        raise Partial(
-            f"these nodes cannot rejoin, because they have only older keys: {_names(answer['cut_off'])}",
-            hint="on each of them, write the key in use into gossip.key_file and restart the agent",
-        )
-    return 0
+    if not answer["cut_off"]:
+        return 0
+    message = f"these nodes cannot rejoin, because they have only older keys: {_names(answer['cut_off'])}"
+    hint = "on each of them, write the key in use into gossip.key_file and restart the agent"
+    return output.report(Partial(message, hint=hint))
 
 
 def _accepted(answer: TableRow) -> str:

@@ -13,6 +13,7 @@ import time
 import attrs
 import pytest
 import trio
+from shoal.agent.errors import Refused
 from shoal.capabilities import NodeCapabilities
 from shoal.placement import NodeState
 
@@ -228,3 +229,16 @@ async def test_watch_on_a_pipe_is_one_list_after_the_other(shoal, backend, socke
     with trio.fail_after(30):
         lines = await trio.to_thread.run_sync(watched)
     assert [line.split(",")[0] for line in lines] == ["n1", "n2", "n3", "n1", "n2", "n3", "n1"]
+
+
+@pytest.mark.parametrize(("words", "code"), [(("forget", "--all-dead"), 4), (("override", "n1"), 3)])
+async def test_an_answer_with_a_failure_is_one_json_document(shoal, labelled, backend, words, code):
+    """The error once followed the answer on stdout, so that no JSON parser could read the output."""
+
+    def refuse(_node_id):
+        raise Refused("it came back")
+
+    backend.forget = refuse
+    result, out, err = await shoal(*words, "-o", "json")
+    assert (result, "error" in json.loads(out), err.startswith("shoal: ")) == (code, False, True)
+    assert "no node is dead" not in (await shoal(*words))[1]
