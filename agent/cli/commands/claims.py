@@ -6,7 +6,7 @@ import argparse
 import os
 from collections.abc import Sequence
 
-from ...errors import Refused
+from ...errors import Refused, UsageError
 from .. import output
 from ..command import FORMATS, ask, client, command
 from ..output import Answer, TableRow
@@ -41,6 +41,8 @@ def _device(text: str) -> int | str:
 )
 def claim(options: argparse.Namespace) -> int:
     """Claims memory and GPUs. If the node refuses, reports its reason and exits with the code of `Refused`."""
+    if options.gpu and options.gpus:
+        raise UsageError("give --gpus or --gpu, not both")
     wanted: Answer = {
         "ttl_s": int(options.ttl),
         "hold": options.hold,

@@ -271,6 +271,11 @@ async def test_claims_are_granted_listed_renewed_and_released(shoal, backend):
     assert (code, "GPU-none" in err) == (5, True), "an unknown uuid is denied, as an unknown index is"
 
 
+async def test_a_claim_takes_a_number_of_gpus_or_named_ones(shoal):
+    """`--gpus` was once ignored beside `--gpu`, so the claim was smaller than the user thought."""
+    assert await shoal("claim", "--gpu", "0", "--gpus", "2") == (2, "", "shoal: give --gpus or --gpu, not both\n")
+
+
 async def test_a_drain_says_why_and_for_how_long(shoal, backend, make_node):
     out = (await shoal("drain", "--reason", "kernel update", "--deadline", "150m"))[1]
     assert out == "n1 is draining: it gets no new work, and running work should end, 2h left\n"
