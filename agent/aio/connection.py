@@ -89,8 +89,8 @@ class AsyncConnection(asyncio.Protocol):
         if self._error is not None:
             raise self._error
         number = self._write(call, args, **fields)
-        self._waiting[number] = replies = _Replies()
-        return number, replies
+        self._waiting[number] = asyncio.Queue()
+        return number, self._waiting[number]
 
     def _write(self, call: str, args: Mapping[str, Any], **fields: int) -> int:
         self._last_id += 1
