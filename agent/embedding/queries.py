@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Any
 from ...placement.explain.explanation import DEFAULT_CAP
 from ...placement.explain.warnings import unknown_nodes
 from ...placement.find import find_suitable_nodes
-from ...placement.index.ages import ages_of
+from ...placement.index.view import ages_of
 from ...placement.nodes.facts import NodeFacts
 from ...placement.request.errors import OptionRefused
 from ...placement.request.options import NO_OPTIONS, Options

@@ -66,7 +66,7 @@ EXCEPTIONS = {
 
 
 def _unused():
-    # Calls and commands are loaded by name. test_schemas.py and test_entry.py check that their tables have each of them.
+    # Calls and commands are loaded by name. test_schemas.py and test_entry.py check that the tables list them all.
     finder = Vulture(ignore_decorators=["@query", "@command", "@stream"])
     finder.scavenge([str(TREE / floor) for floor in FLOORS])
     return {item.name: f"{item.filename.relative_to(TREE)}:{item.first_lineno}" for item in finder.get_unused_code()}
