@@ -5,17 +5,16 @@ leaves the record, and its labels say why. New or recovered GPUs wait for the ne
 and again does not attract new work each time.
 """
 
-from collections.abc import Callable, Mapping, Sequence
-from functools import partial
+from collections.abc import Mapping, Sequence
 from types import MappingProxyType
 
 import attrs
 
-from .probes.access.deadline import Work, findings_of, run_all
 from .probes.access.findings import DetectedGpu, DetectWarning, Findings
-from .probes.access.machine import Facades, system_facades
-from .probes.access.reader import CachedReader, Reader, SystemReader
-from .probes.gpu import amd, apple, intel, nvidia, on_chip
+from .probes.access.machine import Facades
+from .probes.access.probe import ProbeFunction, findings_of, run_probes
+from .probes.access.reader import Reader
+from .probes.gpu import amd, intel, nvidia, on_chip
 from .probes.gpu import summary as gpus
 from .record.record import NodeCapabilities
 from .values.devices import DeviceGroup
@@ -25,12 +24,12 @@ from .values.values import CapValue
 # running.
 CHECK_SECONDS = 30.0
 
-PROBES: dict[str, Callable[[Reader, Facades], Findings]] = {
-    "nvidia": nvidia.probe,
-    "amd": amd.probe,
-    "intel": intel.probe,
-    "apple": apple.probe,
-    "on_chip": on_chip.probe,
+PROBES: Mapping[str, ProbeFunction] = {
+    "nvidia": nvidia.detect,
+    "amd": amd.detect,
+    "intel": intel.detect,
+    "apple": on_chip.detect_apple,
+    "on_chip": on_chip.detect,
 }
 PROBE_SECONDS = nvidia.NVML_SECONDS + 5.0
 
@@ -64,46 +63,45 @@ class GpuCheck:
 
 def check_gpus(record: NodeCapabilities, reader: Reader | None = None, facades: Facades | None = None) -> GpuCheck:
     """Checks the GPUs of `record` (as detected, without operator labels). Never raises; blocks until a deadline."""
-    held = [group for group in record.devices if group.kind == "gpu"]
-    if not held:
+    groups = [group for group in record.devices if group.kind == "gpu"]
+    if not groups:
         return GpuCheck(record=record, withdrawn=(), vitals=MappingProxyType({}), warnings=())
-    files, machine = CachedReader(reader or SystemReader()), facades or system_facades()
-    works = {name: Work(partial(probe, files, machine), PROBE_SECONDS) for name, probe in PROBES.items()}
-    parts = [findings_of(name, outcome) for name, outcome in run_all(works).items()]
-    kept, gone = _matched(held, [gpu for part in parts for gpu in part.gpus])
-    whole = Findings("gpus")
-    gpus.summarise(whole, kept)
-    reported = {key: value for part in parts for key, value in part.labels.items() if key in FROM_DRIVERS}
+    detected, summary = Findings("probes"), Findings("gpus")
+    timed = {name: (function, PROBE_SECONDS) for name, function in PROBES.items()}
+    for name, outcome in run_probes(timed, reader, facades).items():
+        detected.merge(findings_of(name, outcome))
+    working, lost = _match(groups, detected.gpus)
+    gpus.summarise(summary, working)
     return GpuCheck(
-        record=_withdrawn(record, whole, reported) if gone else record,
-        withdrawn=gone,
-        vitals=MappingProxyType(dict(whole.vitals)),
-        warnings=tuple(dict.fromkeys(warning for part in parts for warning in part.warnings)),
-        gpus=tuple(kept),
+        record=_withdraw(record, summary, detected) if lost else record,
+        withdrawn=lost,
+        vitals=MappingProxyType(summary.vitals),
+        warnings=tuple(dict.fromkeys(detected.warnings)),
+        gpus=tuple(working),
     )
 
 
-def _matched(
-    held: Sequence[DeviceGroup], found: Sequence[DetectedGpu]
+def _match(
+    groups: Sequence[DeviceGroup], detected: Sequence[DetectedGpu]
 ) -> tuple[list[DetectedGpu], tuple[DeviceGroup, ...]]:
     """Returns the GPUs of the record that still answer, and those that do not.
 
     A GPU that the record does not list is ignored until the next full detection.
     """
-    left = list(found)
-    kept: list[DetectedGpu] = []
-    gone: list[DeviceGroup] = []
-    for group in held:
-        answering = [gpu for gpu in left if _is_of(gpu, group)][: group.count]
+    unmatched = list(detected)
+    working: list[DetectedGpu] = []
+    lost: list[DeviceGroup] = []
+    for group in groups:
+        answering = [gpu for gpu in unmatched if _belongs_to(gpu, group)][: group.count]
         for gpu in answering:
-            left.remove(gpu)
-            kept.append(_as_recorded(gpu, group))
+            unmatched.remove(gpu)
+            working.append(_as_recorded(gpu, group))
         if len(answering) < group.count:
-            gone.append(attrs.evolve(group, count=group.count - len(answering)))
-    return kept, tuple(gone)
+            lost.append(attrs.evolve(group, count=group.count - len(answering)))
+    return working, tuple(lost)
 
 
-def _is_of(gpu: DetectedGpu, group: DeviceGroup) -> bool:
+def _belongs_to(gpu: DetectedGpu, group: DeviceGroup) -> bool:
     """Returns True if a GPU belongs to a group. A fact that could not be read this time is ignored."""
     now = gpu.group()
     names = ("vendor", "model", "vram_mb", "compute", "numa", "mig", "unified")
@@ -125,8 +123,9 @@ def _as_recorded(gpu: DetectedGpu, group: DeviceGroup) -> DetectedGpu:
     )
 
 
-def _withdrawn(record: NodeCapabilities, whole: Findings, reported: Mapping[str, CapValue]) -> NodeCapabilities:
-    """Returns the record without the missing GPUs, with new summary labels."""
+def _withdraw(record: NodeCapabilities, summary: Findings, detected: Findings) -> NodeCapabilities:
+    """Returns the record with only the GPUs of `summary`, and with new labels about GPUs."""
     labels = {key: value for key, value in record.labels.items() if key not in SUMMARY | FROM_DRIVERS}
+    labels |= {key: value for key, value in detected.labels.items() if key in FROM_DRIVERS}
     others = [group for group in record.devices if group.kind != "gpu"]
-    return attrs.evolve(record, labels={**labels, **reported, **whole.labels}, devices=(*others, *whole.devices))
+    return attrs.evolve(record, labels=labels | summary.labels, devices=(*others, *summary.devices))

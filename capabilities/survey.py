@@ -5,26 +5,27 @@ a few files.
 """
 
 import threading
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from functools import partial
 from types import MappingProxyType
 
 import attrs
 
-from .probes.access.deadline import JobOutcome, Work, findings_of, run_all, run_one
+from .probes.access.deadline import JobOutcome, run_one
 from .probes.access.findings import DetectedGpu, DetectWarning, Findings, FoundModel, model_slug
 from .probes.access.machine import Facades, own_users, system_facades
-from .probes.access.reader import MIB, CachedReader, Reader, SystemReader
-from .probes.gpu import accelerators, amd, apple, intel, nvidia, on_chip
+from .probes.access.probe import Probe, ProbeFunction, findings_of, run_probes
+from .probes.access.reader import MIB, Reader, SystemReader
+from .probes.gpu import accelerators, amd, intel, nvidia, on_chip
 from .probes.gpu import summary as gpus
 from .probes.host import cgroup, cpu, memory, network, platform, storage, system
-from .probes.software import engines, hooks, label_files, tools
+from .probes.software import engines, label_files, tools
 from .probes.vitals import readings as vitals
 from .probes.vitals.sampler import Sampler
 from .record.record import NodeCapabilities
-from .values.devices import MAX_GROUPS, DeviceGroup, group_devices
-from .values.errors import RecordError, ValueRefused
-from .values.values import CapValue, check_key
+from .values.devices import MAX_GROUPS, group_devices
+from .values.errors import RecordError
+from .values.values import CapValue
 
 # The interface of detection. Other folders import these names from here, and nothing from `probes`.
 __all__ = [
@@ -46,36 +47,33 @@ __all__ = [
     "system_facades",
 ]  # fmt: skip
 
-ProbeFunction = Callable[[Reader, Facades], Findings]
 
 # Timeout in seconds of a probe. Reading /proc and /sys takes ms, so a probe that needs longer hangs in the kernel.
 PROBE_SECONDS = 5.0
 # Longer timeouts for the probes that wait for NVML or for hooks, which have their own deadlines.
 SLOW_SECONDS: Mapping[str, float] = {
     "nvidia": nvidia.NVML_SECONDS + PROBE_SECONDS,
-    "probes.d": hooks.HOOK_SECONDS + PROBE_SECONDS,
+    "probes.d": label_files.HOOK_SECONDS + PROBE_SECONDS,
 }
 
-PROBES: Mapping[str, ProbeFunction] = MappingProxyType(
-    {
-        "system": system.probe,
-        "cpu": cpu.probe,
-        "memory": memory.probe,
-        "cgroup": cgroup.probe,
-        "platform": platform.probe,
-        "storage": storage.probe,
-        "network": network.probe,
-        "nvidia": nvidia.probe,
-        "amd": amd.probe,
-        "intel": intel.probe,
-        "apple": apple.probe,
-        "on_chip": on_chip.probe,
-        "accelerators": accelerators.probe,
-        "tools": tools.probe,
-        "engines": engines.probe,
-        "vitals": vitals.probe,
-    }
-)
+PROBES: Mapping[str, ProbeFunction] = {
+    "system": system.detect,
+    "cpu": cpu.detect,
+    "memory": memory.detect,
+    "cgroup": cgroup.detect,
+    "platform": platform.detect,
+    "storage": storage.detect,
+    "network": network.detect,
+    "nvidia": nvidia.detect,
+    "amd": amd.detect,
+    "intel": intel.detect,
+    "apple": on_chip.detect_apple,
+    "on_chip": on_chip.detect,
+    "accelerators": accelerators.detect,
+    "tools": tools.detect,
+    "engines": engines.detect,
+    "vitals": vitals.detect,
+}
 
 
 @attrs.frozen
@@ -118,71 +116,58 @@ def detect(
 
     Labels of the operator's files and hooks override those of the probes. `directories`: by default the usual ones.
     """
-    files = CachedReader(reader or SystemReader())
-    machine = facades or system_facades()
-    works = {
-        name: Work(partial(probe, files, machine), SLOW_SECONDS.get(name, PROBE_SECONDS))
-        for name, probe in PROBES.items()
-    }
-    directories = directories or Directories()
-    for name, read, directory in (
-        ("probes.d", hooks.run_directory, directories.probes),
-        ("labels.d", label_files.read_directory, directories.labels),
-    ):
-        if directory is not None:
-            works[name] = Work(partial(read, files, machine, directory), SLOW_SECONDS.get(name, PROBE_SECONDS))
-    return joined(run_all(works))
+    probes, directories = dict(PROBES), directories or Directories()
+    if directories.probes is not None:
+        probes["probes.d"] = partial(label_files.run_hooks, directory=directories.probes)
+    if directories.labels is not None:
+        probes["labels.d"] = partial(label_files.read_files, directory=directories.labels)
+    timed = {name: (function, SLOW_SECONDS.get(name, PROBE_SECONDS)) for name, function in probes.items()}
+    return joined(run_probes(timed, reader, facades))
 
 
-def joined(outcomes: Mapping[str, JobOutcome[Findings]]) -> Detection:
+def joined(outcomes: Mapping[str, JobOutcome[Probe]]) -> Detection:
     """Merges the results of the probes, in their order; later ones override."""
-    found = [findings_of(name, outcome) for name, outcome in outcomes.items()]
-    whole = Findings("gpus")
-    single = tuple(gpu for part in found for gpu in part.gpus)
-    gpus.summarise(whole, single, hidden=any(part.hidden_gpus for part in found))
-    parts = [whole, *found]
-    parts.extend(_overridden(found))
-    record = _fitting(parts, whole)
+    detected, added, result = Findings("probes"), Findings("labels.d"), Findings("gpus")
+    for name, outcome in outcomes.items():
+        part = findings_of(name, outcome)
+        for key in sorted(part.labels.keys() & added.labels.keys()):
+            problem = f"{key} is also set in {added.sources[key]}: this one counts"
+            part.warnings.append(DetectWarning(name, part.sources[key], problem))
+        (added if name in ADDED else detected).merge(part)
+    gpus.summarise(result, detected.gpus, hidden=detected.hidden_gpus)
+    record = _record(result, detected, added)
+    result.merge(detected)
+    result.merge(added)
     return Detection(
         record=record,
-        vitals=MappingProxyType(_merged(part.vitals for part in parts)),
-        warnings=distinct(warning for part in parts for warning in part.warnings)[:WARNINGS],
-        sources=MappingProxyType({key: source for part in parts for key, source in part.sources.items()}),
-        engines=MappingProxyType(_merged(part.engines for part in parts)),
-        models=tuple(model for part in parts for model in part.models),
+        vitals=MappingProxyType(result.vitals),
+        warnings=distinct(result.warnings)[:WARNINGS],
+        sources=MappingProxyType(result.sources),
+        engines=MappingProxyType(result.engines),
+        models=tuple(result.models),
         seconds=MappingProxyType({name: outcome.seconds for name, outcome in outcomes.items()}),
-        gpus=single,
+        gpus=tuple(result.gpus),
     )
 
 
-def _overridden(parts: Iterable[Findings]) -> Iterator[Findings]:
-    """Yields warnings about labels that both a hook and a label file set. The value later in `parts` wins."""
-    sources: dict[str, str] = {}
-    for part in parts:
-        warnings = Findings(part.probe)
-        for key in part.labels if part.probe in ADDED else ():
-            if key in sources:
-                warnings.warn(part.sources[key], f"{key} is also set in {sources[key]}: this one counts")
-            sources[key] = part.sources[key]
-        yield warnings
+def _record(summary: Findings, detected: Findings, added: Findings) -> NodeCapabilities:
+    """Builds the record. If it is too large to send, the operator's labels (`added`) are left out.
 
-
-def _fitting(parts: Sequence[Findings], whole: Findings) -> NodeCapabilities:
-    """Merges the probes' findings into a record. If that is too large to send, the operator's labels are left out.
-
-    Detected labels alone always fit. Warnings are added to `whole`.
+    Detected labels alone always fit. Warnings go to `summary`, the summary of the GPUs, so that they come first.
     """
-    devices = group_devices(device for part in parts for device in part.devices)
+    devices = group_devices([*summary.devices, *detected.devices])
     if len(devices) > MAX_GROUPS:
-        whole.warn("devices", f"{len(devices)} different groups, only {MAX_GROUPS} are kept")
-    record = _record(_merged(part.labels for part in parts), devices[:MAX_GROUPS], whole)
-    if _fits(record):
+        summary.warn("devices", f"{len(devices)} different groups, only {MAX_GROUPS} are kept")
+    labels = {"arch": "unknown", "os": "unknown", **summary.labels, **detected.labels}
+    record = NodeCapabilities(labels, devices[:MAX_GROUPS])
+    labelled = record.with_labels(added.labels)
+    try:
+        labelled.to_wire()
+    except RecordError:
+        problem = f"{len(added.labels)} labels make the record too large to send: none of them is used"
+        summary.warnings.append(DetectWarning("labels.d", "with probes.d", problem))
         return record
-    added = {key for part in parts if part.probe in ADDED for key in part.labels}
-    what = f"{len(added)} labels make the record too large to send: none of them is used"
-    whole.warnings.append(DetectWarning("labels.d", "with probes.d", what))
-    detected = [part for part in parts if part.probe not in ADDED]
-    return _record(_merged(part.labels for part in detected), record.devices, whole)
+    return labelled
 
 
 def distinct(warnings: Iterable[DetectWarning]) -> tuple[DetectWarning, ...]:
@@ -226,9 +211,9 @@ def sample_engines(reader: Reader | None = None, facades: Facades | None = None)
 
     It asks local servers, so call it from a thread.
     """
-    work = partial(engines.probe, reader or SystemReader(), facades or system_facades())
-    found = findings_of("engines", run_one("engines", work, PROBE_SECONDS))
-    return EngineFacts(MappingProxyType(dict(found.engines)), tuple(found.models), tuple(found.warnings))
+    probe = Probe("engines", reader or SystemReader(), facades or system_facades())
+    findings = findings_of("engines", run_one("engines", partial(probe.run, engines.detect), PROBE_SECONDS))
+    return EngineFacts(MappingProxyType(findings.engines), tuple(findings.models), tuple(findings.warnings))
 
 
 def free_space(paths: Sequence[str], facades: Facades | None = None) -> dict[str, int | None]:
@@ -236,28 +221,5 @@ def free_space(paths: Sequence[str], facades: Facades | None = None) -> dict[str
 
     Call it from a thread: a dead mount takes `storage.USAGE_SECONDS`.
     """
-    found = storage.usages(facades or system_facades(), [*dict.fromkeys(paths)], Findings("storage"))
-    return {path: found[path].free // MIB if path in found else None for path in paths}
-
-
-def _fits(record: NodeCapabilities) -> bool:
-    try:
-        record.to_wire()
-    except RecordError:
-        return False
-    return True
-
-
-def _merged(maps: Iterable[Mapping[str, CapValue]]) -> dict[str, CapValue]:
-    return {key: value for each in maps for key, value in each.items()}
-
-
-def _record(labels: Mapping[str, CapValue], devices: tuple[DeviceGroup, ...], whole: Findings) -> NodeCapabilities:
-    """Builds the record. Labels with an invalid key (from a hook or file) are dropped with a warning."""
-    kept: dict[str, CapValue] = {"arch": "unknown", "os": "unknown"}
-    for key, value in labels.items():
-        try:
-            kept[check_key(key)] = value
-        except ValueRefused as refused:
-            whole.warn(key, refused)
-    return NodeCapabilities(labels=kept, devices=devices)
+    usage = storage.usages(Probe("storage", SystemReader(), facades or system_facades()), [*dict.fromkeys(paths)])
+    return {path: usage[path].free // MIB if path in usage else None for path in paths}

@@ -275,12 +275,9 @@ class Pretend:
                 raise failure("ENOENT", path) from None
             found = {}
         value = self.given.get(path)
-        size = len(value.encode()) if isinstance(value, str) else 0
         return FileStatus(
             uid=found.get("uid", 0),
-            gid=found.get("gid", 0),
             mode=found.get("mode", 0o100644 if isinstance(value, str) else 0o040755),
-            size=found.get("size", size),
         )
 
     def _disk_usage(self, path):

@@ -5,6 +5,7 @@ from pathlib import Path
 
 import pytest
 from shoal.capabilities.probes.access.deadline import JobOutcome
+from shoal.capabilities.probes.access.probe import Probe
 from shoal.capabilities.survey import PROBES, joined
 
 HERE = Path(__file__).parent
@@ -31,7 +32,10 @@ PRETEND = load("machine").Pretend
 
 def facts_of(given):
     machine = PRETEND(given)
-    probes = {name: JobOutcome(probe(machine.reader, machine.facades), None, 0.0) for name, probe in PROBES.items()}
+    probes = {
+        name: JobOutcome(Probe(name, machine.reader, machine.facades).run(function), None, 0.0)
+        for name, function in PROBES.items()
+    }
     found = joined(probes)
     warnings = "\n".join(map(str, found.warnings))
     return {**found.vitals, **found.engines, **found.record.labels, "warnings": warnings}

@@ -12,7 +12,6 @@ from typing import Generic, TypeVar
 
 import attrs
 
-from .findings import Findings
 from .reader import reason
 
 Answer = TypeVar("Answer")
@@ -52,15 +51,6 @@ def run_all(works: Mapping[str, Work[Answer]]) -> dict[str, JobOutcome[Answer]]:
 def run_one(name: str, run: Callable[[], Answer], seconds: float) -> JobOutcome[Answer]:
     """Runs one function with a deadline, from within a probe."""
     return run_all({name: Work(run, seconds)})[name]
-
-
-def findings_of(name: str, outcome: JobOutcome[Findings]) -> Findings:
-    """Returns what a probe found, or a warning if it failed."""
-    if outcome.answer is not None:
-        return outcome.answer
-    nothing = Findings(name)
-    nothing.warn("probe", outcome.problem)
-    return nothing
 
 
 class _Runner(Generic[Answer]):

@@ -50,6 +50,14 @@ class DetectedGpu:
     source: str = ""
     uuid: str | None = None
 
+    def on_chip(self, shared_mb: int | None) -> "DetectedGpu":
+        """Returns this GPU as a part of the processor, which can use `shared_mb` of the main memory."""
+        return attrs.evolve(self, unified=True, integrated=True, shared_mb=shared_mb)
+
+    def on_card(self, vram_mb: int | None, free_mb: int | None = None) -> "DetectedGpu":
+        """Returns this GPU as a discrete one, with dedicated memory."""
+        return attrs.evolve(self, unified=False, integrated=False, vram_mb=vram_mb, free_mb=free_mb)
+
     def group(self) -> DeviceGroup:
         return DeviceGroup(
             kind="gpu",
@@ -57,7 +65,6 @@ class DetectedGpu:
             model=(model_slug(self.name) or None) if self.name is not None else None,
             vram_mb=None if self.unified else self.vram_mb,
             compute=self.compute,
-            count=1,
             numa=self.numa,
             mig=self.mig,
             unified=self.unified,
@@ -86,47 +93,55 @@ class FoundModel:
 
 @attrs.define
 class Findings:
-    """Collects the result of one probe. Only the probe's thread writes it."""
+    """Collects the result of the probe called `name`."""
 
-    probe: str
-    labels: dict[str, CapValue] = attrs.field(factory=dict[str, CapValue])
-    sources: dict[str, str] = attrs.field(factory=dict[str, str])
-    devices: list[DeviceGroup] = attrs.field(factory=list[DeviceGroup])
-    gpus: list[DetectedGpu] = attrs.field(factory=list[DetectedGpu])
-    vitals: dict[str, CapValue] = attrs.field(factory=dict[str, CapValue])
-    engines: dict[str, CapValue] = attrs.field(factory=dict[str, CapValue])
-    models: list[FoundModel] = attrs.field(factory=list[FoundModel])
-    warnings: list[DetectWarning] = attrs.field(factory=list[DetectWarning])
-    hidden_gpus: bool = False
+    name: str
+    labels: dict[str, CapValue] = attrs.field(init=False, factory=dict[str, CapValue])
+    sources: dict[str, str] = attrs.field(init=False, factory=dict[str, str])
+    devices: list[DeviceGroup] = attrs.field(init=False, factory=list[DeviceGroup])
+    gpus: list[DetectedGpu] = attrs.field(init=False, factory=list[DetectedGpu])
+    vitals: dict[str, CapValue] = attrs.field(init=False, factory=dict[str, CapValue])
+    engines: dict[str, CapValue] = attrs.field(init=False, factory=dict[str, CapValue])
+    models: list[FoundModel] = attrs.field(init=False, factory=list[FoundModel])
+    warnings: list[DetectWarning] = attrs.field(init=False, factory=list[DetectWarning])
+    hidden_gpus: bool = attrs.field(init=False, default=False)
     """True if the machine may have GPUs that no probe can see. An empty result then does not mean "no GPU"."""
 
     def warn(self, source: str, reason: object) -> None:
         """Adds a warning that `source` could not be read or is not plausible. The same warning is added once."""
         if len(self.warnings) >= WARNINGS_PER_PROBE:
             return
-        warning = DetectWarning(self.probe, source, cleaned(str(reason)) or type(reason).__name__)
+        warning = DetectWarning(self.name, source, cleaned(str(reason)) or type(reason).__name__)
         if warning not in self.warnings:
             self.warnings.append(warning)
 
     def label(self, key: str, value: CapValue | None, source: str) -> None:
         """Sets a label, unless the value is None, an empty text or invalid. An invalid value adds a warning."""
-        kept = self._checked(value, key, source)
-        if kept is not None:
-            self.labels[key] = kept
-            self.sources[key] = source
+        self._set(self.labels, key, self._checked(value, key, source), source)
 
     def vital(self, key: str, value: CapValue | None, source: str) -> None:
         """Sets a vital (a changing measurement, such as load). Skips the same values as `label`."""
-        kept = self._checked(value, key, source)
-        if kept is not None:
-            self.vitals[key] = kept
-            self.sources[key] = source
+        self._set(self.vitals, key, self._checked(value, key, source), source)
 
     def engine(self, key: str, value: CapValue | None, source: str) -> None:
         """Sets a fact about inference engines. Unlike `label`, it keeps an empty text, which means an empty list."""
-        kept = value if value == "" and type(value) is str else self._checked(value, key, source)
-        if kept is not None:
-            self.engines[key] = kept
+        self._set(self.engines, key, value if value == "" else self._checked(value, key, source), source)
+
+    def merge(self, other: "Findings") -> None:
+        """Adds the findings of another probe. Its values override."""
+        self.labels |= other.labels
+        self.sources |= other.sources
+        self.devices += other.devices
+        self.gpus += other.gpus
+        self.vitals |= other.vitals
+        self.engines |= other.engines
+        self.models += other.models
+        self.warnings += other.warnings
+        self.hidden_gpus |= other.hidden_gpus
+
+    def _set(self, values: dict[str, CapValue], key: str, value: CapValue | None, source: str) -> None:
+        if value is not None:
+            values[key] = value
             self.sources[key] = source
 
     def _checked(self, value: CapValue | None, key: str, source: str) -> CapValue | None:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import contextlib
 import json
 import socket
 import time
@@ -32,16 +31,19 @@ def get(url: str, seconds: float = ANSWER_SECONDS) -> HttpAnswer:
     Raises OSError when there is no HTTP answer in time, and ValueError for an invalid URL.
     """
     deadline = time.monotonic() + seconds
-    with contextlib.closing(_connected(url, seconds)) as connection:
+    family, address = _address(url)
+    with socket.socket(family, socket.SOCK_STREAM) as connection:
+        connection.settimeout(seconds)
+        connection.connect(address)
         # Connect first: the agent imports h11 at its first use, and on most machines no server listens.
         peer = h11.Connection(h11.CLIENT)
         local = _is_local(connection)
         connection.sendall(_request(peer, url))
         try:
-            status, body = _answer(peer, connection, deadline)
-        except h11.RemoteProtocolError as broken:
-            raise OSError(f"the answer is not HTTP: {broken}") from None
-    return HttpAnswer(status=status, json=_parsed(body), local=local)
+            status, body = _read_answer(peer, connection, deadline)
+        except h11.RemoteProtocolError as error:
+            raise OSError(f"the answer is not HTTP: {error}") from None
+    return HttpAnswer(status=status, json=_parse_json(body), local=local)
 
 
 def _request(peer: h11.Connection, url: str) -> bytes:
@@ -49,12 +51,12 @@ def _request(peer: h11.Connection, url: str) -> bytes:
     headers = [("Host", host), ("Accept", "application/json"), ("Connection", "close")]
     try:
         request = peer.send(h11.Request(method="GET", target=path, headers=headers))
-    except (h11.LocalProtocolError, UnicodeEncodeError) as odd:
-        raise ValueError(f"{url!r} is not a URL: {odd}") from None
+    except (h11.LocalProtocolError, UnicodeEncodeError) as error:
+        raise ValueError(f"{url!r} is not a URL: {error}") from None
     return request + peer.send(h11.EndOfMessage())
 
 
-def _answer(peer: h11.Connection, connection: socket.socket, deadline: float) -> tuple[int, bytes]:
+def _read_answer(peer: h11.Connection, connection: socket.socket, deadline: float) -> tuple[int, bytes]:
     """Reads a whole answer; returns its status and body."""
     parts: list[bytes] = []
     status = size = 0
@@ -74,18 +76,6 @@ def _answer(peer: h11.Connection, connection: socket.socket, deadline: float) ->
         elif isinstance(event, h11.EndOfMessage | h11.ConnectionClosed):
             return status, b"".join(parts)
     raise OSError(f"an answer of more than {ANSWER_BYTES} bytes")
-
-
-def _connected(url: str, seconds: float) -> socket.socket:
-    family, address = _address(url)
-    connection = socket.socket(family, socket.SOCK_STREAM)
-    connection.settimeout(seconds)
-    try:
-        connection.connect(address)
-    except BaseException:
-        connection.close()
-        raise
-    return connection
 
 
 def _address(url: str) -> tuple[socket.AddressFamily, str | tuple[str, int]]:
@@ -123,7 +113,7 @@ def _is_local(connection: socket.socket) -> bool:
     return connection.getsockname()[0] == connection.getpeername()[0]
 
 
-def _parsed(body: bytes) -> object:
+def _parse_json(body: bytes) -> object:
     try:
         return json.loads(body)
     except (ValueError, RecursionError):

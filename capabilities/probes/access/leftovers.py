@@ -43,13 +43,13 @@ def _end(pid: int, pipe: str) -> bool:
     if not _holds(pid, pipe):
         return False
     with contextlib.suppress(OSError):
-        held = os.pidfd_open(pid)
+        pidfd = os.pidfd_open(pid)
         try:
             if _holds(pid, pipe):
-                signal.pidfd_send_signal(held, signal.SIGKILL)
+                signal.pidfd_send_signal(pidfd, signal.SIGKILL)
                 return True
         finally:
-            os.close(held)
+            os.close(pidfd)
     return False
 
 

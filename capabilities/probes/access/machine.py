@@ -30,12 +30,10 @@ class Uname:
 
 @attrs.frozen
 class FileStatus:
-    """Owner, type, mode and size of a file. Links are followed; `link_uid`: owner of the link itself."""
+    """Owner, type and mode of a file. Links are followed; `link_uid`: owner of the link itself."""
 
     uid: int
-    gid: int
     mode: int
-    size: int
     link_uid: int | None = None
 
 
@@ -102,15 +100,10 @@ def system_facades() -> Facades:
     )
 
 
-def is_linux(facades: Facades) -> bool:
-    """Returns True if the system has /proc and /sys. Other systems are asked through `foreign`."""
-    return facades.uname().sysname in ("Linux", "")
-
-
 def _uname() -> Uname:
     if hasattr(os, "uname"):
-        found = os.uname()
-        return Uname(found.sysname, found.nodename, found.release, found.machine)
+        names = os.uname()
+        return Uname(names.sysname, names.nodename, names.release, names.machine)
     return Uname(platform.system(), socket.gethostname(), platform.release(), platform.machine())
 
 
@@ -121,20 +114,14 @@ def _affinity() -> Collection[int]:
 
 
 def _status(path: str) -> FileStatus:
-    found = os.stat(path)  # noqa: PTH116 - paths are strings here
-    own = os.lstat(path)
-    return FileStatus(
-        uid=found.st_uid,
-        gid=found.st_gid,
-        mode=found.st_mode,
-        size=found.st_size,
-        link_uid=own.st_uid if S_ISLNK(own.st_mode) else None,
-    )
+    target = os.stat(path)  # noqa: PTH116 - paths are strings here
+    link = os.lstat(path)
+    return FileStatus(uid=target.st_uid, mode=target.st_mode, link_uid=link.st_uid if S_ISLNK(link.st_mode) else None)
 
 
 def _disk_usage(path: str) -> DiskUsage:
-    found = shutil.disk_usage(path)
-    return DiskUsage(total=found.total, free=found.free)
+    usage = shutil.disk_usage(path)
+    return DiskUsage(total=usage.total, free=usage.free)
 
 
 def _open_for_write(path: str) -> None:

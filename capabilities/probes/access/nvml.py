@@ -68,13 +68,9 @@ class SystemNvml:
     def call(self, name: str, *arguments: object, version: str | None = None) -> object:
         library = self._loaded()
         function = getattr(library, name, None)
-        if function is None:
+        named = {} if version is None else {"version": getattr(library, version, None)}
+        if function is None or None in named.values():
             raise NvmlFault(FUNCTION_NOT_FOUND)
-        named: dict[str, object] = {}
-        if version is not None:
-            named["version"] = getattr(library, version, None)
-            if named["version"] is None:
-                raise NvmlFault(FUNCTION_NOT_FOUND)
         try:
             return function(*arguments, **named)
         except (UnicodeError, MemoryError):
@@ -94,15 +90,22 @@ class SystemNvml:
         return self._library
 
 
-class NvmlDecodeError(Exception):
+class NvmlDecodeError(NvmlFault):
     """`pynvml` could not decode a result of NVML, such as text that is not UTF-8, or an unknown number."""
 
+    def __init__(self, error: Exception) -> None:
+        super().__init__(UNKNOWN)
+        self.reason = f"{type(error).__name__}: {error}"
 
-def called(nvml: Nvml, name: str, *arguments: object, version: str | None = None) -> object:
-    """Calls the NVML function `name`. Raises NvmlFault, or NvmlDecodeError for any other exception of `pynvml`."""
+    def __str__(self) -> str:
+        return self.reason
+
+
+def nvml_call(nvml: Nvml, name: str, *arguments: object, version: str | None = None) -> object:
+    """Calls the NVML function `name`. Raises only NvmlFault: any other exception becomes NvmlDecodeError."""
     try:
         return nvml.call(name, *arguments, version=version)
     except NvmlFault:
         raise
     except Exception as error:
-        raise NvmlDecodeError(f"{type(error).__name__}: {error}") from error
+        raise NvmlDecodeError(error) from error

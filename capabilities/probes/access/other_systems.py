@@ -1,9 +1,12 @@
 """Reads basic facts with psutil and sysctl. Imported only on systems without /proc and /sys."""
 
+import contextlib
 import ctypes
 import ctypes.util
 import sys
 from collections.abc import Callable
+
+import psutil
 
 from ...values.values import CapValue
 from .reader import MIB
@@ -14,18 +17,13 @@ SYSCTL_BYTES = 1024
 
 def basics() -> dict[str, CapValue]:
     """Returns labels and vitals by name, and `apple_silicon`. Unknown ones are left out."""
-    import psutil
-
-    found: dict[str, CapValue] = {}
+    facts: dict[str, CapValue] = {}
 
     def note(key: str, ask: Callable[[], CapValue | None]) -> None:
         # psutil fails in many ways on rare systems, so each fact is read separately.
-        try:
-            value = ask()
-        except Exception:  # noqa: BLE001 - whatever psutil raises, the fact is unknown
-            return
-        if value is not None:
-            found[key] = value
+        with contextlib.suppress(Exception):
+            if (value := ask()) is not None:
+                facts[key] = value
 
     note("cpu_physical", lambda: psutil.cpu_count(logical=False))
     note("ram_mb", lambda: psutil.virtual_memory().total // MIB)
@@ -33,25 +31,23 @@ def basics() -> dict[str, CapValue]:
     note("swap_mb", lambda: psutil.swap_memory().total // MIB)
     note("load1_centi", lambda: int(psutil.getloadavg()[0] * 100))
     battery = _battery()
-    found["battery"] = battery is not None
-    found["power_source"] = "ac" if battery is None or battery[1] else "battery"
+    facts["battery"] = battery is not None
+    facts["power_source"] = "ac" if battery is None or battery[1] else "battery"
     if battery is not None:
-        found["battery_percent"] = battery[0]
+        facts["battery_percent"] = battery[0]
     if sys.platform == "darwin":
         note("cpu_model", lambda: sysctl_text("machdep.cpu.brand_string"))
         note("apple_silicon", lambda: sysctl_text("hw.optional.arm64") in ("\x01", "\x01\x00\x00\x00") or None)
         note("kernel", lambda: sysctl_text("kern.osrelease"))
         note("distro_version", lambda: sysctl_text("kern.osproductversion"))
-    return found
+    return facts
 
 
 def _battery() -> tuple[int, bool] | None:
     """Returns the battery's charge in percent, and True on mains power; None without a battery or when psutil fails."""
-    import psutil
-
     try:
         battery = psutil.sensors_battery()
-    except Exception:  # noqa: BLE001 - see above
+    except Exception:  # noqa: BLE001 - whatever psutil raises, the fact is unknown
         return None
     if battery is None:
         return None

@@ -19,7 +19,9 @@ OUTPUT_BYTES = 64 * 1024
 # is needed only when a child stays behind. A signal or pidfd would save nothing, and some systems lack them.
 POLL_SECONDS = 0.02
 # Limit of reads after the end of the program. Output that comes later is from a child.
-_LATE = 3
+_LATE_READS = 3
+# Limit of one read in bytes. It is the size of a pipe, so one read empties it.
+_READ_BYTES = 64 * 1024
 NOBODY = "nobody"
 # The environment of started programs: English messages and a standard PATH, nothing from the agent.
 PLAIN_ENVIRONMENT = {"PATH": "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin", "LC_ALL": "C", "LANG": "C"}
@@ -59,7 +61,7 @@ def run(
         extra_groups=[] if user is not None else None,
     )
     try:
-        return _collected(child, time.monotonic() + seconds, limit)
+        return _collect(child, time.monotonic() + seconds, limit)
     finally:
         _end(child)
 
@@ -77,59 +79,48 @@ def _nobody() -> tuple[int | None, int | None]:
     return entry.pw_uid, entry.pw_gid
 
 
-def _collected(child: subprocess.Popen[bytes], deadline: float, limit: int) -> ProgramAnswer:
-    texts: dict[str, bytearray] = {"output": bytearray(), "errors": bytearray()}
+def _collect(child: subprocess.Popen[bytes], deadline: float, limit: int) -> ProgramAnswer:
+    """Reads the output until its end or the end of the program, and waits for the exit code."""
+    output, errors = bytearray(), bytearray()
     with selectors.DefaultSelector() as selector:
-        for name, stream in (("output", child.stdout), ("errors", child.stderr)):
+        for stream, text in ((child.stdout, output), (child.stderr, errors)):
             if stream is not None:
-                selector.register(stream, selectors.EVENT_READ, name)
-        ended, late = False, 0
-        while selector.get_map():
-            left = deadline - time.monotonic()
-            if left <= 0 and not ended:
-                raise TimeoutError("did not end in time")
-            ready = selector.select(0 if ended else min(left, POLL_SECONDS))
-            if not ended:
-                ended = _has_ended(child)
-            elif ready:
-                late += 1
-                if late == _LATE:
-                    _end_writers(selector)
-            else:
-                _end_writers(selector)
-                break
-            for key, _ in ready:
-                if not _read_part(key.fd, texts[key.data], limit):
-                    selector.unregister(key.fileobj)
-    return ProgramAnswer(
-        code=_ended_with(child, deadline),
-        output=texts["output"].decode("utf-8", "replace"),
-        errors=texts["errors"].decode("utf-8", "replace"),
-    )
+                selector.register(stream, selectors.EVENT_READ, text)
+        while selector.get_map() and not _has_ended(child):
+            _read_ready(selector, min(_seconds_left(deadline), POLL_SECONDS), limit)
+        for _ in range(_LATE_READS):
+            _read_ready(selector, 0, limit)
+        # The program and its group have ended. A stream that is still open is held by a process in another session.
+        for key in selector.get_map().values():
+            end_writers(key.fd)
+    code = _exit_code(child, deadline)
+    return ProgramAnswer(code, output.decode("utf-8", "replace"), errors.decode("utf-8", "replace"))
 
 
-def _end_writers(selector: selectors.BaseSelector) -> None:
-    """Kills the processes that still hold the output, after the program and its group have ended."""
-    for key in selector.get_map().values():
-        end_writers(key.fd)
+def _read_ready(selector: selectors.BaseSelector, seconds: float, limit: int) -> None:
+    """Waits up to `seconds` for output, and appends it to the streams' buffers. Raises OSError above `limit` bytes."""
+    for key, _ in selector.select(seconds):
+        part = os.read(key.fd, _READ_BYTES)
+        key.data.extend(part)
+        if len(key.data) > limit:
+            raise OSError(f"wrote more than {limit} bytes")
+        if not part:
+            selector.unregister(key.fileobj)
 
 
-def _read_part(descriptor: int, text: bytearray, limit: int) -> bool:
-    """Appends available output to `text`. Returns False at EOF; raises OSError if `text` exceeds `limit` bytes."""
-    part = os.read(descriptor, 65536)
-    text += part
-    if len(text) > limit:
-        raise OSError(f"wrote more than {limit} bytes")
-    return bool(part)
+def _seconds_left(deadline: float) -> float:
+    """Returns the seconds until the deadline. Raises TimeoutError when it has passed."""
+    left = deadline - time.monotonic()
+    if left <= 0:
+        raise TimeoutError("did not end in time")
+    return left
 
 
-def _ended_with(child: subprocess.Popen[bytes], deadline: float) -> int:
+def _exit_code(child: subprocess.Popen[bytes], deadline: float) -> int:
     """Waits for the program after the end of its output, kills its children, and returns its status."""
     pause = POLL_SECONDS / 32
     while hasattr(os, "waitid") and not _has_ended(child):
-        if time.monotonic() >= deadline:
-            raise TimeoutError("did not end in time")
-        time.sleep(pause)
+        time.sleep(min(pause, _seconds_left(deadline)))
         pause = min(2 * pause, POLL_SECONDS)
     try:
         return child.wait(max(0.0, deadline - time.monotonic()))

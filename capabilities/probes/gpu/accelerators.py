@@ -4,14 +4,14 @@ A device file proves nothing: NVIDIA's driver creates /dev/accel nodes too, and 
 """
 
 import re
+from collections import Counter
+from collections.abc import Iterator
 
 import attrs
 
 from ...values.devices import DeviceGroup
-from ..access.findings import Findings
-from ..access.machine import Facades, is_linux
-from ..access.reader import ProbeFiles, Reader
-from .pci import ACCELERATOR_CLASS, COPROCESSOR_CLASS, DRM, gpu_devices, hexadecimal, pci_devices
+from ..access.probe import Probe
+from .pci import ACCELERATOR_CLASS, DRM, INTEL, PCI, PciDevice, gpu_devices, hexadecimal, pci_devices
 
 ACCEL = "/sys/class/accel"
 # The driver through which Windows shares its GPUs with WSL. Only the vendor's libraries can identify them.
@@ -35,11 +35,14 @@ class Vendor:
     kind: str
     numbers: frozenset[int] = frozenset()
 
+    def accelerator(self, numa: int | None = None) -> DeviceGroup:
+        return DeviceGroup(kind=self.kind, vendor=self.name, numa=numa)
 
-MAKERS = {
+
+VENDORS = {
     GOOGLE: Vendor("google", "tpu"),
     0x1AC1: Vendor("coral", "accelerator", frozenset({0x089A})),
-    0x8086: Vendor("intel", "npu"),
+    INTEL: Vendor("intel", "npu"),
     0x1022: Vendor("amd", "npu", frozenset({0x1502, 0x17F0, 0x17F1, 0x17F2})),
     0x1DA3: Vendor("habana", "accelerator"),
     0x19E5: Vendor("huawei", "npu"),
@@ -70,80 +73,52 @@ ON_CHIP = {
 }  # fmt: skip
 
 
-@attrs.frozen
-class Accelerator:
-    """One accelerator, and its NUMA node."""
-
-    maker: Vendor
-    numa: int | None
-
-
-def probe(reader: Reader, facades: Facades) -> Findings:
+def detect(probe: Probe) -> None:
     """Sets the labels `tpu_count`, `npu_count`, `accelerator_<vendor>`, `gpu_pci_count`, and devices of these kinds."""
-    findings = Findings("accelerators")
-    if not is_linux(facades):
-        return findings
-    files = ProbeFiles(reader, findings)
-    gpus = gpu_devices(files)
+    if not probe.on_linux:
+        return
+    bus, gpus = pci_devices(probe), gpu_devices(probe)
     if gpus is not None:
-        findings.label("gpu_pci_count", len(gpus), "/sys/bus/pci/devices")
-        findings.hidden_gpus = any(device.driver == WSL_DRIVER for device in pci_devices(files) or ())
-    on_bus = _on_bus(files)
-    by_class = _by_class(files)
-    if on_bus is None and by_class is None:
-        return findings
+        probe.label("gpu_pci_count", len(gpus), PCI)
+    probe.hidden_gpus = any(device.driver == WSL_DRIVER for device in bus or ())
+    probe.devices += [
+        VENDORS[device.vendor].accelerator(device.numa) for device in bus or () if _is_accelerator(device)
+    ]
     # /sys/class/accel lists PCI devices too. To avoid counting twice, use it only for vendors not found on the bus.
-    makers = {item.maker for item in on_bus or ()}
-    found = [*(on_bus or ()), *(item for item in by_class or () if item.maker not in makers)]
+    on_bus = {device.vendor for device in probe.devices}
+    probe.devices += [vendor.accelerator() for vendor in _by_class(probe) if vendor and vendor.name not in on_bus]
+    if probe.devices or bus is not None or probe.listing(ACCEL) is not None:
+        _counts(probe)
+
+
+def _counts(probe: Probe) -> None:
     for kind in ("tpu", "npu"):
-        findings.label(f"{kind}_count", sum(item.maker.kind == kind for item in found), ACCEL)
-    for maker in {item.maker for item in found}:
-        findings.label(f"accelerator_{maker.name}", sum(item.maker == maker for item in found), "/sys/bus/pci/devices")
-    findings.devices.extend(DeviceGroup(kind=item.maker.kind, vendor=item.maker.name, numa=item.numa) for item in found)
-    return findings
+        probe.label(f"{kind}_count", sum(device.kind == kind for device in probe.devices), ACCEL)
+    for vendor, count in Counter(device.vendor for device in probe.devices).items():
+        probe.label(f"accelerator_{vendor}", count, PCI)
 
 
-def _on_bus(files: ProbeFiles) -> list[Accelerator] | None:
-    devices = pci_devices(files)
-    if devices is None:
-        return None
-    found: list[Accelerator] = []
-    for device in devices:
-        maker = _maker(device.vendor, device.kind, device.device)
-        # Google's virtual machines use TPUs through vfio. For other vendors, vfio means that a guest has the device.
-        if maker is not None and (device.vendor == GOOGLE or not device.passed_through):
-            found.append(Accelerator(maker, device.numa))
-    return found
+def _is_accelerator(device: PciDevice) -> bool:
+    """Returns True for a PCI device that is an accelerator of a known vendor, and that this system can use."""
+    if device.vendor == GOOGLE:
+        # Google's network and storage controllers have other classes. Its virtual machines use TPUs through vfio; for
+        # other vendors, vfio means that a guest has the device.
+        return device.device in TPUS or device.base_class in (ACCELERATOR_CLASS, 0x08, 0xFF)
+    if device.vendor not in VENDORS or device.passed_through:
+        return False
+    if device.vendor == INTEL:
+        # Intel's co-processors are for encryption and compression, so they do not count as accelerators.
+        return device.base_class == ACCELERATOR_CLASS and device.device not in NO_NPUS
+    numbers = VENDORS[device.vendor].numbers
+    return device.device in numbers if numbers else device.has_compute_class
 
 
-def _by_class(files: ProbeFiles) -> list[Accelerator] | None:
-    """Returns the accelerators in /sys/class/accel, and on-chip NPUs that register as graphics devices."""
-    names = files.listing(ACCEL)
-    found: list[Accelerator] = []
-    for name in names or ():
+def _by_class(probe: Probe) -> Iterator[Vendor | None]:
+    """Yields the vendor of each device in /sys/class/accel, and of each render node; None if it is no accelerator."""
+    for name in probe.listing(ACCEL) or ():
         base = f"{ACCEL}/{name}/device"
-        vendor = hexadecimal(files, f"{base}/vendor") if re.fullmatch(r"accel[0-9]+", name) else None
-        maker = MAKERS.get(vendor) if vendor is not None else ON_CHIP.get(files.link_name(f"{base}/driver") or "")
-        if maker is not None:
-            found.append(Accelerator(maker, None))
-    for name in files.listing(DRM) or ():
-        maker = ON_CHIP.get(files.link_name(f"{DRM}/{name}/device/driver") or "") if name.startswith("render") else None
-        if maker is not None:
-            found.append(Accelerator(maker, None))
-    return found if found or names is not None else None
-
-
-def _maker(vendor: int, kind: int, number: int | None) -> Vendor | None:
-    maker = MAKERS.get(vendor)
-    if maker is None:
-        return None
-    if maker.numbers:
-        return maker if number in maker.numbers else None
-    if vendor == GOOGLE:
-        # Google's network and storage controllers have other classes.
-        return maker if number in TPUS or kind >> 16 in (ACCELERATOR_CLASS, 0x08, 0xFF) else None
-    if maker.name == "intel" and number in NO_NPUS:
-        return None
-    # Intel's co-processors are for encryption and compression, so they do not count as accelerators.
-    accepted = kind >> 16 == ACCELERATOR_CLASS or (kind >> 8 == COPROCESSOR_CLASS and maker.name != "intel")
-    return maker if accepted else None
+        vendor = hexadecimal(probe, f"{base}/vendor") if re.fullmatch(r"accel[0-9]+", name) else None
+        yield VENDORS.get(vendor) if vendor is not None else ON_CHIP.get(probe.link_name(f"{base}/driver") or "")
+    for name in probe.listing(DRM) or ():
+        if name.startswith("render"):
+            yield ON_CHIP.get(probe.link_name(f"{DRM}/{name}/device/driver") or "")

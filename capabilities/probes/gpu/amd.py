@@ -5,12 +5,12 @@ from collections.abc import Mapping, Sequence
 
 import attrs
 
-from ..access.findings import DetectedGpu, Findings, readable
-from ..access.machine import Facades, is_linux
-from ..access.reader import MIB, NOT_FOR_THIS_DEVICE, ProbeFiles, Reader, integer
+from ..access.findings import DetectedGpu, readable
+from ..access.probe import NOT_FOR_THIS_DEVICE, Probe
+from ..access.reader import MIB, integer
 from ..host.memory import machine_memory_mb
 from ..host.platform import container_kind
-from .pci import AMD, PciDevice, gpu_devices, product_name
+from .pci import AMD, PCI, PciDevice, gpu_devices, product_name
 
 NODES = "/sys/class/kfd/kfd/topology/nodes"
 DRIVERS = frozenset({"amdgpu", "radeon"})
@@ -40,32 +40,28 @@ class KfdNode:
 
     address: str
     device: int
-    version: int
-    cpu_cores: int
+    is_apu: bool
     memory_mb: int | None
 
 
-def probe(reader: Reader, facades: Facades) -> Findings:
+def detect(probe: Probe) -> None:
     """Detects AMD GPUs, and sets `gpu_amd_count`."""
-    findings = Findings("amd")
-    if not is_linux(facades):
-        return findings
-    files = ProbeFiles(reader, findings)
-    devices = gpu_devices(files)
-    nodes = _nodes(files)
+    if not probe.on_linux:
+        return
+    devices = gpu_devices(probe)
+    nodes = _nodes(probe)
     cards = [device for device in devices or () if device.vendor == AMD]
-    missing = _add_cards(files, cards, nodes)
-    if missing and container_kind(files, facades)[0] is None:
-        findings.label("gpu_missing_count", len(missing), NODES)
-        findings.warn(NODES, f"does not show {', '.join(missing)}, which the driver has: {len(missing)} missing")
+    missing = _add_cards(probe, cards, nodes)
+    if missing and container_kind(probe)[0] is None:
+        probe.label("gpu_missing_count", len(missing), NODES)
+        probe.warn(NODES, f"does not show {', '.join(missing)}, which the driver has: {len(missing)} missing")
     if not cards:
-        findings.gpus.extend(_by_node(files, node) for node in nodes)
+        probe.gpus.extend(_by_node(probe, node) for node in nodes)
     if devices is not None or nodes:
-        findings.label("gpu_amd_count", len(findings.gpus), "/sys/bus/pci/devices")
-    return findings
+        probe.label("gpu_amd_count", len(probe.gpus), PCI)
 
 
-def _add_cards(files: ProbeFiles, cards: Sequence[PciDevice], nodes: Sequence[KfdNode]) -> list[str]:
+def _add_cards(probe: Probe, cards: Sequence[PciDevice], nodes: Sequence[KfdNode]) -> list[str]:
     """Adds the usable cards to the findings, and returns the addresses of those that the KFD should show but does not.
 
     The KFD shows a GPU if this process can compute on it. If it shows one GPU of a model but not another, the
@@ -76,43 +72,40 @@ def _add_cards(files: ProbeFiles, cards: Sequence[PciDevice], nodes: Sequence[Kf
     missing: list[str] = []
     for device in cards:
         own = [node for node in nodes if node.address == device.address]
-        if not _is_usable(files, device, own):
+        if not _is_usable(probe, device, own):
             continue
         if own or device.device not in computing:
-            files.findings.gpus.extend(_gpus(files, device, own))
+            probe.gpus.extend(_gpus(probe, device, own))
         else:
             missing.append(device.address)
     return missing
 
 
-def _is_usable(files: ProbeFiles, device: PciDevice, nodes: Sequence[KfdNode]) -> bool:
+def _is_usable(probe: Probe, device: PciDevice, nodes: Sequence[KfdNode]) -> bool:
     """Returns True if AMD's driver uses the device, by its driver link or by files that only this driver creates."""
     if device.driver is not None:
         return device.driver in DRIVERS
-    return bool(nodes) or files.exists(f"{device.path}/mem_info_vram_total")
+    return bool(nodes) or probe.exists(f"{device.path}/mem_info_vram_total")
 
 
-def _gpus(files: ProbeFiles, device: PciDevice, nodes: Sequence[KfdNode]) -> list[DetectedGpu]:
+def _gpus(probe: Probe, device: PciDevice, nodes: Sequence[KfdNode]) -> list[DetectedGpu]:
     """Returns the device, or its partitions when the KFD shows several."""
-    total = _mebibytes(files, f"{device.path}/mem_info_vram_total")
-    used = _mebibytes(files, f"{device.path}/mem_info_vram_used")
-    name = readable(product_name(files, device))
+    total = _mebibytes(probe, f"{device.path}/mem_info_vram_total")
+    used = _mebibytes(probe, f"{device.path}/mem_info_vram_used")
+    name = readable(product_name(probe, device))
     gpu = DetectedGpu(vendor="amd", name=name, numa=device.numa, source=device.path)
     if _is_apu(device, nodes, total):
-        borrowed = _mebibytes(files, f"{device.path}/mem_info_gtt_total")
-        shared = _shared_mb(files, device.device, total, borrowed)
-        return [attrs.evolve(gpu, unified=True, integrated=True, shared_mb=shared)]
-    shares = False if total is not None or nodes else None
-    gpu = attrs.evolve(gpu, unified=shares, integrated=shares)
+        borrowed = _mebibytes(probe, f"{device.path}/mem_info_gtt_total")
+        return [gpu.on_chip(_shared_mb(probe, device.device, total, borrowed))]
     if len(nodes) > 1:
-        return [attrs.evolve(gpu, vram_mb=node.memory_mb) for node in nodes]
+        return [gpu.on_card(node.memory_mb) for node in nodes]
     free = total - used if total is not None and used is not None and used <= total else None
-    return [attrs.evolve(gpu, vram_mb=total, free_mb=free)]
+    return [gpu.on_card(total, free) if total is not None or nodes else gpu]
 
 
-def _shared_mb(files: ProbeFiles, device: int | None, carved: int | None, borrowed: int | None) -> int | None:
+def _shared_mb(probe: Probe, device: int | None, carved: int | None, borrowed: int | None) -> int | None:
     """Returns the memory that an APU can use: the part reserved by firmware, plus what it can borrow."""
-    machine = machine_memory_mb(files)
+    machine = machine_memory_mb(probe)
     if device in ONE_MEMORY:
         return machine or carved
     reachable = borrowed or machine
@@ -120,63 +113,54 @@ def _shared_mb(files: ProbeFiles, device: int | None, carved: int | None, borrow
 
 
 def _is_apu(device: PciDevice, nodes: Sequence[KfdNode], total: int | None) -> bool:
-    if device.device in APU_DEVICES or any(node.version in APU_VERSIONS or node.cpu_cores for node in nodes):
+    if device.device in APU_DEVICES or any(node.is_apu for node in nodes):
         return True
     return total is not None and total <= CARVE_OUT_MB
 
 
-def _by_node(files: ProbeFiles, node: KfdNode) -> DetectedGpu:
+def _by_node(probe: Probe, node: KfdNode) -> DetectedGpu:
     """Builds a `DetectedGpu` from a KFD node alone, for machines where no AMD card is visible on the PCI bus."""
-    gpu = DetectedGpu(vendor="amd", source=NODES, unified=False, integrated=False, vram_mb=node.memory_mb)
-    if node.version in APU_VERSIONS or node.device in APU_DEVICES or node.cpu_cores:
-        shared = _shared_mb(files, node.device, node.memory_mb, None)
-        return attrs.evolve(gpu, unified=True, integrated=True, vram_mb=None, shared_mb=shared)
-    return gpu
+    gpu = DetectedGpu(vendor="amd", source=NODES)
+    if node.is_apu or node.device in APU_DEVICES:
+        return gpu.on_chip(_shared_mb(probe, node.device, node.memory_mb, None))
+    return gpu.on_card(node.memory_mb)
 
 
-def _nodes(files: ProbeFiles) -> list[KfdNode]:
+def _nodes(probe: Probe) -> list[KfdNode]:
     """Returns the KFD nodes that can compute. In a container, nodes of other containers' devices cannot be read."""
-    found: list[KfdNode] = []
-    for name in files.listing(NODES) or ():
-        text = files.text(f"{NODES}/{name}/properties", quiet=(errno.EPERM, *NOT_FOR_THIS_DEVICE))
+    nodes: list[KfdNode] = []
+    for name in probe.listing(NODES) or ():
+        text = probe.text(f"{NODES}/{name}/properties", quiet=(errno.EPERM, *NOT_FOR_THIS_DEVICE))
         properties = _properties(text or "")
         if not properties.get("simd_count") or properties.get("vendor_id", AMD) != AMD:
             continue
         location = properties.get("location_id", 0) & 0xFFFF
         bus, slot, function = location >> 8, location >> 3 & 0x1F, location & 0x7
-        found.append(
-            KfdNode(
-                address=f"{properties.get('domain', 0):04x}:{bus:02x}:{slot:02x}.{function}",
-                device=properties.get("device_id", 0),
-                version=properties.get("gfx_target_version", 0),
-                cpu_cores=properties.get("cpu_cores_count", 0),
-                memory_mb=_own_memory_mb(files, f"{NODES}/{name}/mem_banks"),
-            )
-        )
-    return found
+        address = f"{properties.get('domain', 0):04x}:{bus:02x}:{slot:02x}.{function}"
+        is_apu = properties.get("gfx_target_version") in APU_VERSIONS or bool(properties.get("cpu_cores_count"))
+        memory_mb = _own_memory_mb(probe, f"{NODES}/{name}/mem_banks")
+        nodes.append(KfdNode(address, properties.get("device_id", 0), is_apu, memory_mb))
+    return nodes
 
 
-def _own_memory_mb(files: ProbeFiles, banks: str) -> int | None:
-    sizes: list[int] = []
-    for bank in files.listing(banks) or ():
-        properties = _properties(files.text(f"{banks}/{bank}/properties", quiet=(errno.EPERM,)) or "")
-        if properties.get("heap_type") in OWN_HEAPS:
-            sizes.append(properties.get("size_in_bytes", 0))
-    return sum(sizes) // MIB or None
+def _own_memory_mb(probe: Probe, directory: str) -> int | None:
+    paths = (f"{directory}/{bank}/properties" for bank in probe.listing(directory) or ())
+    banks = (_properties(probe.text(path, quiet=(errno.EPERM,)) or "") for path in paths)
+    return sum(bank.get("size_in_bytes", 0) for bank in banks if bank.get("heap_type") in OWN_HEAPS) // MIB or None
 
 
 def _properties(text: str) -> Mapping[str, int]:
     """Parses lines with a name and a number."""
-    found: dict[str, int] = {}
+    properties: dict[str, int] = {}
     for line in text.splitlines():
         name, _, value = line.partition(" ")
         number = integer(value)
         if number is not None and 0 <= number < 2**63:
-            found[name] = number
-    return found
+            properties[name] = number
+    return properties
 
 
-def _mebibytes(files: ProbeFiles, path: str) -> int | None:
+def _mebibytes(probe: Probe, path: str) -> int | None:
     """Reads an amount in bytes and returns it in MiB."""
-    value = files.integer(path, quiet=NOT_FOR_THIS_DEVICE)
+    value = probe.integer_attribute(path)
     return value // MIB if value is not None and 0 <= value < 2**60 else None

@@ -2,11 +2,11 @@
 
 import re
 
-from ..access.findings import DetectedGpu, Findings, readable
-from ..access.machine import Facades, is_linux
-from ..access.reader import MIB, NOT_FOR_THIS_DEVICE, ProbeFiles, Reader
+from ..access.findings import DetectedGpu, readable
+from ..access.probe import Probe
+from ..access.reader import MIB
 from ..host.memory import machine_memory_mb
-from .pci import DRM, INTEL, PciDevice, gpu_devices, product_name
+from .pci import DRM, INTEL, PCI, PciDevice, gpu_devices, product_name
 
 DRIVERS = frozenset({"i915", "xe"})
 
@@ -14,44 +14,33 @@ DRIVERS = frozenset({"i915", "xe"})
 PROCESSOR_GRAPHICS = re.compile(r"[0-9a-f]{4}:00:02\.[0-7]")
 
 
-def probe(reader: Reader, facades: Facades) -> Findings:
+def detect(probe: Probe) -> None:
     """Detects Intel GPUs, and sets `gpu_intel_count`."""
-    findings = Findings("intel")
-    if not is_linux(facades):
-        return findings
-    files = ProbeFiles(reader, findings)
-    devices = gpu_devices(files)
+    if not probe.on_linux:
+        return
+    devices = gpu_devices(probe)
     for device in devices or ():
         if device.vendor == INTEL and device.driver in DRIVERS:
-            findings.gpus.append(_gpu(files, device))
+            probe.gpus.append(_gpu(probe, device))
     if devices is not None:
-        findings.label("gpu_intel_count", len(findings.gpus), "/sys/bus/pci/devices")
-    return findings
+        probe.label("gpu_intel_count", len(probe.gpus), PCI)
 
 
-def _gpu(files: ProbeFiles, device: PciDevice) -> DetectedGpu:
-    integrated = PROCESSOR_GRAPHICS.fullmatch(device.address) is not None
-    memory = None if integrated else _card_memory_mb(files, device)
-    return DetectedGpu(
-        vendor="intel",
-        name=readable(product_name(files, device)),
-        vram_mb=memory,
-        shared_mb=machine_memory_mb(files) if integrated else None,
-        numa=device.numa,
-        unified=integrated,
-        integrated=integrated,
-        source=device.path,
-    )
+def _gpu(probe: Probe, device: PciDevice) -> DetectedGpu:
+    gpu = DetectedGpu(vendor="intel", name=readable(product_name(probe, device)), numa=device.numa, source=device.path)
+    if PROCESSOR_GRAPHICS.fullmatch(device.address):
+        return gpu.on_chip(machine_memory_mb(probe))
+    return gpu.on_card(_card_memory_mb(probe, device))
 
 
-def _card_memory_mb(files: ProbeFiles, device: PciDevice) -> int | None:
+def _card_memory_mb(probe: Probe, device: PciDevice) -> int | None:
     """Returns the memory of a card, which only some drivers report."""
-    names = files.listing(f"{device.path}/drm") or [
-        name for name in files.listing(DRM) or () if files.link_name(f"{DRM}/{name}/device") == device.address
+    names = probe.listing(f"{device.path}/drm") or [
+        name for name in probe.listing(DRM) or () if probe.link_name(f"{DRM}/{name}/device") == device.address
     ]
     for name in names:
         if re.fullmatch(r"card[0-9]+", name):
-            size = files.integer(f"{DRM}/{name}/lmem_total_bytes", quiet=NOT_FOR_THIS_DEVICE)
+            size = probe.integer_attribute(f"{DRM}/{name}/lmem_total_bytes")
             if size is not None and 0 < size < 2**60:
                 return size // MIB
     return None

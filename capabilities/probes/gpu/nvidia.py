@@ -1,15 +1,16 @@
-"""Detects NVIDIA GPUs by NVML, with a deadline. If NVML fails, looks for a Jetson GPU or reports the failure."""
+"""Detects NVIDIA GPUs by NVML, with a deadline, or reports its failure.
+
+Older Jetson boards have no NVML. Their integrated GPU is detected by the device tree.
+"""
 
 import re
 
 from ..access.deadline import run_one
-from ..access.findings import Findings
-from ..access.machine import Facades
-from ..access.nvml import LIBRARY_NOT_FOUND, UNKNOWN, NvmlDecodeError, NvmlFault, called
-from ..access.reader import ProbeFiles, Reader
+from ..access.findings import DetectedGpu
+from ..access.nvml import LIBRARY_NOT_FOUND, NvmlFault, nvml_call
+from ..access.probe import Probe
+from ..host.memory import machine_memory_mb
 from ..host.platform import container_kind
-from ..host.system import architecture
-from . import jetson
 from .pci import NVIDIA, pci_devices
 
 # Limit in seconds. Initialising eight GPUs without the persistence daemon takes several seconds.
@@ -18,96 +19,114 @@ NVML_SECONDS = 15.0
 # The driver that NVML needs.
 DRIVER = "nvidia"
 # The variable that gives GPUs to a container.
-GIVEN = "NVIDIA_VISIBLE_DEVICES"
+CONTAINER_GPUS = "NVIDIA_VISIBLE_DEVICES"
 DRIVER_VERSION = "/proc/driver/nvidia/version"
 
+# Tegra chip in the device tree's `compatible` -> name and compute capability of its GPU.
+CHIPS = {
+    "tegra124": ("Tegra K1", 302),
+    "tegra210": ("Tegra X1", 503),
+    "tegra186": ("Tegra X2", 602),
+    "tegra194": ("Xavier", 702),
+    "tegra234": ("Orin", 807),
+    "tegra264": ("Thor", 1100),
+}
+TREES = ("/proc/device-tree", "/sys/firmware/devicetree/base")
+# Word in the name of the board -> chip. Used if `compatible` cannot be read.
+BOARDS = (
+    ("Thor", "tegra264"), ("Orin", "tegra234"), ("Xavier", "tegra194"), ("TX2", "tegra186"), ("TX1", "tegra210"),
+    ("Nano", "tegra210"), ("TK1", "tegra124"),
+)  # fmt: skip
+# A file that NVIDIA's system for Jetson boards always has.
+TEGRA_RELEASE = "/etc/nv_tegra_release"
+# The nouveau driver cannot compute on these chips; nvgpu can. Without nouveau, nvgpu is assumed.
+FREE_DRIVER = "/sys/module/nouveau"
 
-def probe(reader: Reader, facades: Facades) -> Findings:
+
+def detect(probe: Probe) -> None:
     """Detects NVIDIA GPUs, and sets the labels specific to NVIDIA."""
-    outcome = run_one("nvml", lambda: _by_nvml(reader, facades), NVML_SECONDS)
-    findings = outcome.answer
-    if findings is None:
-        findings = Findings("nvidia")
-        findings.warn("NVML", outcome.problem)
-        findings.label("gpu_error", "nvml:timeout", "NVML")
-    files = ProbeFiles(reader, findings)
-    if "nvidia_driver" not in findings.labels:
-        findings.label("nvidia_driver", kernel_module_version(files), DRIVER_VERSION)
-    if not findings.gpus and findings.labels.get("gpu_failed_count") is None:
-        _without_nvml(files)
-    return findings
+    # The session has separate findings, because a thread that hangs may write them later.
+    outcome = run_one("nvml", lambda: Probe(probe.name, probe.reader, probe.facades).run(_by_nvml), NVML_SECONDS)
+    if outcome.answer is None:
+        probe.warn("NVML", outcome.problem)
+        probe.label("gpu_error", "nvml:timeout", "NVML")
+    else:
+        probe.merge(outcome.answer)
+    if "nvidia_driver" not in probe.labels:
+        probe.label("nvidia_driver", _kernel_module_version(probe), DRIVER_VERSION)
+    if not probe.gpus and "gpu_failed_count" not in probe.labels:
+        _without_nvml(probe)
 
 
-def kernel_module_version(files: ProbeFiles) -> str | None:
+def _kernel_module_version(probe: Probe) -> str | None:
     """Returns the version of the loaded kernel module, even without a matching library."""
-    match = re.search(r"Kernel Module(?:\s+for\s+\S+)?\s+([0-9]+(?:\.[0-9]+)+)", files.text(DRIVER_VERSION) or "")
+    match = re.search(r"Kernel Module(?:\s+for\s+\S+)?\s+([0-9]+(?:\.[0-9]+)+)", probe.text(DRIVER_VERSION) or "")
     return match[1] if match is not None else None
 
 
-def has_card(files: ProbeFiles) -> bool:
+def _has_card(probe: Probe) -> bool:
     """Returns True if the PCI bus has an NVIDIA GPU that is not passed to a guest."""
-    devices = pci_devices(files) or ()
+    devices = pci_devices(probe) or ()
     return any(device.vendor == NVIDIA and device.is_gpu and not device.passed_through for device in devices)
 
 
-def _compare(files: ProbeFiles, facades: Facades, shown: int | None) -> None:
+def _report_missing(probe: Probe, shown: int | None) -> None:
     """Reports GPUs that are on the PCI bus and missing in NVML. A failed GPU stays in the list of PCI devices.
 
     A container sees the whole bus but may use only some GPUs, so a container is checked only if it was given all GPUs.
     """
-    devices = pci_devices(files)
-    inside = container_kind(files, facades)[0] is not None
-    if devices is None or shown is None or (inside and facades.environment(GIVEN) != "all"):
+    devices = pci_devices(probe)
+    inside = container_kind(probe)[0] is not None
+    if devices is None or shown is None or (inside and probe.facades.environment(CONTAINER_GPUS) != "all"):
         return
-    held = [device for device in devices if device.vendor == NVIDIA and device.is_gpu and device.driver == DRIVER]
-    missing = max(0, len(held) - shown)
-    files.findings.label("gpu_missing_count", missing, "NVML, /sys/bus/pci/devices")
+    bound = [device for device in devices if device.vendor == NVIDIA and device.is_gpu and device.driver == DRIVER]
+    missing = max(0, len(bound) - shown)
+    probe.label("gpu_missing_count", missing, "NVML, /sys/bus/pci/devices")
     if missing:
-        addresses = ", ".join(device.address for device in held)
-        files.findings.warn(
-            "NVML", f"shows {shown} GPUs, but {len(held)} on the bus have the driver ({addresses}): {missing} missing"
+        addresses = ", ".join(device.address for device in bound)
+        probe.warn(
+            "NVML", f"shows {shown} GPUs, but {len(bound)} on the bus have the driver ({addresses}): {missing} missing"
         )
 
 
-def _without_nvml(files: ProbeFiles) -> None:
+def _without_nvml(probe: Probe) -> None:
     """Detects a Jetson without NVML, or reports why an existing card does not appear in NVML."""
-    integrated = jetson.gpu(files)
-    if integrated is not None:
-        files.findings.gpus.append(integrated)
-        files.findings.labels.pop("gpu_error", None)
-        return
-    labels = files.findings.labels
-    if "gpu_error" not in labels and not labels.get("gpu_missing_count") and has_card(files):
-        files.findings.warn("NVML", "there is an NVIDIA GPU on the bus, but NVML shows none to this process")
+    chip, source = _tegra_chip(probe)
+    if source is not None and not probe.exists(FREE_DRIVER):
+        name, compute = CHIPS.get(chip or "", (None, None))
+        gpu = DetectedGpu(vendor="nvidia", name=name and f"NVIDIA {name}", compute=compute, source=source)
+        probe.gpus.append(gpu.on_chip(machine_memory_mb(probe)))
+        probe.labels.pop("gpu_error", None)
+    elif "gpu_error" not in probe.labels and not probe.labels.get("gpu_missing_count") and _has_card(probe):
+        probe.warn("NVML", "there is an NVIDIA GPU on the bus, but NVML shows none to this process")
 
 
-def _initialise(facades: Facades, findings: Findings) -> NvmlFault | None:
-    """Opens an NVML session. Returns the fault if that fails."""
-    try:
-        called(facades.nvml, "nvmlInit")
-    except NvmlFault as fault:
-        return fault
-    except NvmlDecodeError as garbled:
-        findings.warn("NVML nvmlInit", garbled)
-        return NvmlFault(UNKNOWN)
-    return None
+def _tegra_chip(probe: Probe) -> tuple[str | None, str | None]:
+    """Returns the Tegra chip's name and the file that identified it. The name is None for an unidentified chip."""
+    for tree in TREES:
+        match = re.search(r"nvidia,(tegra[0-9]{3})", probe.text(f"{tree}/compatible") or "")
+        if match is not None and match[1] in CHIPS:
+            return match[1], f"{tree}/compatible"
+        model = probe.text(f"{tree}/model") or ""
+        if "Jetson" in model:
+            return next((chip for word, chip in BOARDS if word in model), None), f"{tree}/model"
+    return None, TEGRA_RELEASE if probe.exists(TEGRA_RELEASE) else None
 
 
-def _by_nvml(reader: Reader, facades: Facades) -> Findings:
+def _by_nvml(probe: Probe) -> None:
     """Detects GPUs in an NVML session. The session is closed, because an open one prevents driver updates."""
-    findings = Findings("nvidia")
-    files = ProbeFiles(reader, findings)
-    fault = _initialise(facades, findings)
-    if fault is not None and fault.code == LIBRARY_NOT_FOUND and not has_card(files):
-        return findings  # normal on a machine without an NVIDIA card, so no `gpu_error`
-    from .nvml_session import NvmlSession
-
-    session = NvmlSession(nvml=facades.nvml, files=files, arm=architecture(facades.uname().machine) == "arm64")
-    if fault is not None:
-        session.refused("nvmlInit", fault)
-        return findings
     try:
-        _compare(session.files, facades, session.survey(facades.environment("CUDA_VISIBLE_DEVICES")))
+        nvml_call(probe.facades.nvml, "nvmlInit")
+    except NvmlFault as fault:
+        # A missing library is normal on a machine without an NVIDIA card.
+        if fault.code != LIBRARY_NOT_FOUND or _has_card(probe):
+            from .nvml_session import report_fault
+
+            report_fault(probe, "nvmlInit", fault)
+        return
+    from .nvml_session import ask, survey
+
+    try:
+        _report_missing(probe, survey(probe))
     finally:
-        session.ask("nvmlShutdown")
-    return findings
+        ask(probe, "nvmlShutdown")

@@ -10,34 +10,25 @@ from typing import cast
 
 import attrs
 
+from ..access import nvml
 from ..access.findings import DetectedGpu, readable
-from ..access.nvml import (
-    FUNCTION_NOT_FOUND,
-    GPU_IS_LOST,
-    NO_PERMISSION,
-    NOT_SUPPORTED,
-    RESET_REQUIRED,
-    UNKNOWN,
-    Nvml,
-    NvmlDecodeError,
-    NvmlFault,
-    called,
-)
-from ..access.reader import MIB, ProbeFiles
+from ..access.nvml import NvmlDecodeError, NvmlFault, nvml_call
+from ..access.probe import Probe
+from ..access.reader import MIB
 from ..host.memory import machine_memory_mb
-from .cuda_visible import visible_count
+from ..host.system import architecture
 from .pci import normal_address, numa_node
 
 # Limits of GPUs per machine and of MIG instances per GPU. A larger count from NVML is treated as invalid.
-MOST_GPUS = 256
-MOST_INSTANCES = 16
+MAX_GPUS = 256
+MAX_INSTANCES = 16
 # MIG instances to try when the driver does not report their maximum; all generations so far have at most seven.
 USUAL_INSTANCES = 7
 
 # Errors after which a device is unusable.
-FATAL = frozenset({GPU_IS_LOST, RESET_REQUIRED})
+FATAL = frozenset({nvml.GPU_IS_LOST, nvml.RESET_REQUIRED})
 # Errors that cause no warning: they are normal for devices without a feature, old drivers, and containers.
-ORDINARY = frozenset({NOT_SUPPORTED, FUNCTION_NOT_FOUND})
+ORDINARY = frozenset({nvml.NOT_SUPPORTED, nvml.FUNCTION_NOT_FOUND})
 
 # Compute capabilities that only systems on chip have, where CPU and GPU share one memory.
 INTEGRATED_COMPUTE = frozenset({302, 503, 602, 702, 807, 1001, 1100, 1201})
@@ -50,248 +41,219 @@ BRANDS = {
 }  # fmt: skip
 
 
-class _Unusable(Exception):
-    """The current device failed with this error."""
+def survey(probe: Probe) -> int | None:
+    """Detects driver and devices in an open session. Returns the number of devices; None if NVML does not report it."""
+    count = _count(probe)
+    if count is None:
+        return None
+    probe.label("nvidia_driver", readable(_text(ask(probe, "nvmlSystemGetDriverVersion"))), "NVML")
+    probe.label("cuda", _cuda(probe), "NVML")
+    if count > 0:
+        devices = [_Device(probe, index) for index in range(count)]
+        for device in devices:
+            device.query()
+        _summarise(probe, devices)
+        _visible(probe, devices)
+    return count
 
-    def __init__(self, fault: NvmlFault) -> None:
-        super().__init__(str(fault))
-        self.fault = fault
 
-
-@attrs.frozen
-class NvmlSession:
-    """An open NVML session, valid between nvmlInit and nvmlShutdown."""
-
-    nvml: Nvml
-    files: ProbeFiles
-    arm: bool
-
-    def refused(self, what: str, fault: NvmlFault) -> None:
-        self.files.findings.label("gpu_error", f"nvml:{fault.code}", "NVML")
-        self.files.findings.warn(f"NVML {what}", fault)
-
-    def survey(self, visible: str | None) -> int | None:
-        """Detects driver and devices, and returns the number of devices; None when NVML does not report it.
-
-        `visible`: the value of CUDA_VISIBLE_DEVICES, if set.
-        """
-        findings = self.files.findings
-        count = self._count()
-        if count is None:
-            return None
-        findings.label("nvidia_driver", readable(text(self.ask("nvmlSystemGetDriverVersion"))), "NVML")
-        findings.label("cuda", self._cuda(), "NVML")
-        if count == 0:
-            return count
-        handles: list[object] = []
-        facts: list[DeviceFacts] = []
-        failed = sum(not self._looked_at(index, handles, facts) for index in range(count))
-        findings.label("gpu_physical_count", count, "NVML")
-        findings.label("gpu_failed_count", failed, "NVML")
-        self._shared_labels(facts)
-        if visible is not None:
-            ids = self._ids(handles) if "GPU-" in visible else []
-            instances = self._ids([handle for fact in facts for handle in fact.instances]) if "MIG-" in visible else []
-            shown = visible_count(visible, count, ids, instances)
-            findings.label("gpu_visible_count", shown, "env CUDA_VISIBLE_DEVICES")
-        return count
-
-    def _count(self) -> int | None:
-        """Returns the number of devices; None, with a warning, when the driver does not report it."""
-        try:
-            count = called(self.nvml, "nvmlDeviceGetCount")
-        except NvmlFault as fault:
-            self.refused("nvmlDeviceGetCount", fault)
-            return None
-        except NvmlDecodeError as garbled:
-            count = garbled
-        if type(count) is not int or not 0 <= count <= MOST_GPUS:
-            self.files.findings.warn("NVML nvmlDeviceGetCount", f"not a number of GPUs: {count!r}"[:80])
-            return None
-        return count
-
-    def _looked_at(self, index: int, handles: list[object], facts: "list[DeviceFacts]") -> bool:
-        """Queries device `index`, and appends to `handles` and `facts`. Returns False if the device has failed.
-
-        A device that this process may not open is skipped, and does not count as failed.
-        """
-        try:
-            handle = self._handle(index)
-            if handle is not None:
-                handles.append(handle)
-                facts.append(self._device(handle))
-        except _Unusable as unusable:
-            self.refused(f"device {index}", unusable.fault)
-            return False
-        return True
-
-    def _ids(self, handles: Sequence[object]) -> list[str | None]:
-        return [text(self.ask("nvmlDeviceGetUUID", handle)) for handle in handles]
-
-    def _shared_labels(self, facts: "Sequence[DeviceFacts]") -> None:
-        findings = self.files.findings
-        for fact in facts:
-            findings.gpus.extend(fact.gpus)
-        divided = [fact.divided for fact in facts if fact.divided is not None]
-        if divided:
-            findings.label("gpu_mig", any(divided), "NVML")
-        corrected = [fact.ecc for fact in facts if fact.ecc is not None]
-        if corrected:
-            findings.label("gpu_ecc", all(corrected), "NVML")
-        brands = sorted({fact.brand for fact in facts if fact.brand is not None})
-        findings.label("gpu_brand", ",".join(brands), "NVML")
-
-    def _cuda(self) -> int | None:
-        version = self.ask("nvmlSystemGetCudaDriverVersion_v2") or self.ask("nvmlSystemGetCudaDriverVersion")
-        if type(version) is not int or not 1000 <= version < 1_000_000:
-            return None
-        return version // 1000 * 100 + version % 1000 // 10
-
-    def _handle(self, index: int) -> object | None:
-        """Returns the handle; None for a device that this process may not open, because it belongs to another user."""
-        try:
-            return called(self.nvml, "nvmlDeviceGetHandleByIndex", index)
-        except NvmlFault as fault:
-            if fault.code == NO_PERMISSION:
-                self.files.findings.warn(f"NVML device {index}", fault)
-                return None
-            raise _Unusable(fault) from fault
-        except NvmlDecodeError as garbled:
-            raise _Unusable(NvmlFault(UNKNOWN)) from garbled
-
-    def _device(self, handle: object) -> "DeviceFacts":
-        """Returns all facts about one device. Raises _Unusable if an answer says that it is lost."""
-        asked = _DeviceQueries(self)
-        name = readable(text(asked("nvmlDeviceGetName", handle)))
-        mode = numbers(asked("nvmlDeviceGetMigMode", handle))
-        compute = _compute(numbers(asked("nvmlDeviceGetCudaComputeCapability", handle)))
-        numa = self._numa(asked("nvmlDeviceGetPciInfo", handle))
-        ecc = numbers(asked("nvmlDeviceGetEccMode", handle))
-        brand = asked("nvmlDeviceGetBrand", handle)
-        memory = self._memory(asked, handle)
-        if asked.answers == 0 and UNKNOWN in asked.codes:
-            raise _Unusable(NvmlFault(UNKNOWN))
-        divided = mode[0] == 1 if mode else None
-        parent = DetectedGpu(
-            vendor="nvidia",
-            name=name,
-            compute=compute,
-            numa=numa,
-            mig=False if divided is False else None,
-            source="NVML",
-            uuid=readable(text(asked("nvmlDeviceGetUUID", handle))),
-        )
-        instances = self._instances(asked, handle) if divided else []
-        if divided:
-            gpus = [self._instance(asked, instance, parent) for instance in instances]
-        else:
-            gpus = [self._whole(parent, memory, refused=NOT_SUPPORTED in asked.codes_of("nvmlDeviceGetMemoryInfo"))]
-        return DeviceFacts(
-            gpus=gpus,
-            instances=instances,
-            divided=divided,
-            ecc=ecc[0] == 1 if ecc else None,
-            brand=BRANDS.get(brand) if isinstance(brand, int) else None,
-        )
-
-    def _whole(self, parent: DetectedGpu, memory: tuple[int | None, int | None], *, refused: bool) -> DetectedGpu:
-        total, free = memory
-        unified = parent.compute in INTEGRATED_COMPUTE or _INTEGRATED_NAME.search(parent.name or "") is not None
-        # Every discrete GPU reports its memory. On Arm, "not supported" means that the GPU shares the main memory.
-        if unified or (total is None and refused and self.arm):
-            return attrs.evolve(parent, unified=True, integrated=True, shared_mb=machine_memory_mb(self.files))
-        known = total is not None
-        return attrs.evolve(
-            parent, vram_mb=total, free_mb=free, unified=False if known else None, integrated=False if known else None
-        )
-
-    def _instances(self, asked: "_DeviceQueries", handle: object) -> list[object]:
-        """Returns the handles of a GPU's MIG instances. Unused positions answer "not found"."""
-        most = asked("nvmlDeviceGetMaxMigDeviceCount", handle)
-        if type(most) is not int or not 0 < most <= MOST_INSTANCES:
-            most = USUAL_INSTANCES
-        handles = (asked("nvmlDeviceGetMigDeviceHandleByIndex", handle, position) for position in range(most))
-        return [instance for instance in handles if instance is not None]
-
-    def _instance(self, asked: "_DeviceQueries", instance: object, parent: DetectedGpu) -> DetectedGpu:
-        name = readable(text(asked("nvmlDeviceGetName", instance))) or parent.name
-        total, free = self._memory(asked, instance)
-        uuid = readable(text(asked("nvmlDeviceGetUUID", instance)))
-        own = attrs.evolve(parent, name=name, vram_mb=total, free_mb=free, uuid=uuid)
-        return attrs.evolve(own, mig=True, unified=False, integrated=False)
-
-    def _memory(self, asked: "_DeviceQueries", handle: object) -> tuple[int | None, int | None]:
-        """Returns total and free memory in MiB. Some libraries support only the old or only the new structure."""
-        for version in (None, "nvmlMemory_v2"):
-            answer = asked("nvmlDeviceGetMemoryInfo", handle, version=version)
-            total, free = whole(answer, "total"), whole(answer, "free")
-            if total:
-                return total // MIB, free // MIB if free is not None and free <= total else None
-        return None, None
-
-    def _numa(self, info: object) -> int | None:
-        bus_id = text(field(info, "busId"))
-        return numa_node(self.files, normal_address(bus_id)) if bus_id and "/" not in bus_id else None
-
-    def ask(self, name: str, *arguments: object, version: str | None = None) -> object | None:
-        """Calls the NVML function `name`. On failure returns None, and warns unless the error is in `ORDINARY`."""
-        try:
-            return called(self.nvml, name, *arguments, version=version)
-        except NvmlFault as fault:
-            if fault.code not in ORDINARY:
-                self.files.findings.warn(f"NVML {name}", fault)
-        except NvmlDecodeError as garbled:
-            self.files.findings.warn(f"NVML {name}", garbled)
+def ask(probe: Probe, name: str, *arguments: object) -> object | None:
+    """Calls the NVML function `name`. On failure returns None, and warns unless the error is in `ORDINARY`."""
+    try:
+        return nvml_call(probe.facades.nvml, name, *arguments)
+    except NvmlFault as fault:
+        if fault.code not in ORDINARY:
+            probe.warn(f"NVML {name}", fault)
         return None
 
 
-@attrs.frozen
-class DeviceFacts:
-    """One physical device: its usable GPUs or MIG instances, and the values for the summary."""
-
-    gpus: list[DetectedGpu]
-    instances: list[object]
-    divided: bool | None
-    ecc: bool | None
-    brand: str | None
+def report_fault(probe: Probe, subject: str, fault: NvmlFault) -> None:
+    """Sets `gpu_error`, and adds a warning."""
+    probe.label("gpu_error", f"nvml:{fault.code}", "NVML")
+    probe.warn(f"NVML {subject}", fault)
 
 
-class _DeviceQueries:
-    """Queries one device, remembers the errors, and raises _Unusable on a fatal one."""
+def _count(probe: Probe) -> int | None:
+    """Returns the number of devices; None, with a warning, when the driver does not report it."""
+    try:
+        count = nvml_call(probe.facades.nvml, "nvmlDeviceGetCount")
+    except NvmlDecodeError as error:
+        count = str(error)
+    except NvmlFault as fault:
+        report_fault(probe, "nvmlDeviceGetCount", fault)
+        return None
+    if type(count) is not int or not 0 <= count <= MAX_GPUS:
+        probe.warn("NVML nvmlDeviceGetCount", f"not a number of GPUs: {count!r}"[:80])
+        return None
+    return count
 
-    def __init__(self, session: NvmlSession) -> None:
-        self._session = session
-        self._codes: list[tuple[str, int]] = []
-        self.answers = 0
 
-    @property
-    def codes(self) -> set[int]:
-        return {code for _, code in self._codes}
+def _cuda(probe: Probe) -> int | None:
+    version = ask(probe, "nvmlSystemGetCudaDriverVersion_v2") or ask(probe, "nvmlSystemGetCudaDriverVersion")
+    if type(version) is not int or not 1000 <= version < 1_000_000:
+        return None
+    return version // 1000 * 100 + version % 1000 // 10
 
-    def codes_of(self, name: str) -> set[int]:
-        return {code for asked, code in self._codes if asked == name}
 
-    def __call__(self, name: str, *arguments: object, version: str | None = None) -> object | None:
+class _Device:
+    """One physical device. `query` fills in its facts; they stay unknown if the device is unusable."""
+
+    def __init__(self, probe: Probe, index: int) -> None:
+        self._probe = probe
+        self._index = index
+        # Function and error code of each call so far; None for a call that NVML answered.
+        self._calls: set[tuple[str, int | None]] = set()
+        self.handle: object | None = None
+        self.instances: list[object] = []
+        self.failed = False
+        self.mig: bool | None = None
+        self.ecc: bool | None = None
+        self.brand: str | None = None
+
+    def query(self) -> None:
+        """Adds the device, or its MIG instances, to the findings. A device of another user does not count as failed."""
         try:
-            answer = called(self._session.nvml, name, *arguments, version=version)
+            self.handle = nvml_call(self._probe.facades.nvml, "nvmlDeviceGetHandleByIndex", self._index)
+            if self.handle is not None:
+                self._read(self.handle)
+        except NvmlFault as fault:
+            self.failed = fault.code != nvml.NO_PERMISSION
+            if self.failed:
+                report_fault(self._probe, f"device {self._index}", fault)
+            else:
+                self._probe.warn(f"NVML device {self._index}", fault)
+
+    def _read(self, handle: object) -> None:
+        """Reads all facts. Raises NvmlFault if an answer says that the device is lost, or if nothing is answered."""
+        name = self._ask_text("nvmlDeviceGetName", handle)
+        mig = _is_enabled(self._ask("nvmlDeviceGetMigMode", handle))
+        compute = _compute(self._ask("nvmlDeviceGetCudaComputeCapability", handle))
+        bus_id = _text(_field(self._ask("nvmlDeviceGetPciInfo", handle), "busId"))
+        ecc = _is_enabled(self._ask("nvmlDeviceGetEccMode", handle))
+        brand = self._ask("nvmlDeviceGetBrand", handle)
+        memory = self._memory(handle)
+        codes = {code for _, code in self._calls}
+        if nvml.UNKNOWN in codes and None not in codes:
+            raise NvmlFault(nvml.UNKNOWN)
+        numa = numa_node(self._probe, normal_address(bus_id)) if bus_id and "/" not in bus_id else None
+        uuid = self._ask_text("nvmlDeviceGetUUID", handle)
+        gpu = DetectedGpu(vendor="nvidia", name=name, compute=compute, numa=numa, mig=mig, source="NVML", uuid=uuid)
+        instances = self._instance_handles(handle) if mig else []
+        self._probe.gpus += [self._instance(each, gpu) for each in instances] if mig else [self._whole(gpu, *memory)]
+        self.instances, self.mig, self.ecc = instances, mig, ecc
+        self.brand = BRANDS.get(brand) if isinstance(brand, int) else None
+
+    def _whole(self, gpu: DetectedGpu, total: int | None, free: int | None) -> DetectedGpu:
+        """Returns an undivided GPU with its memory."""
+        # Every discrete GPU reports its memory. On Arm, "not supported" means that the GPU shares the main memory.
+        unsupported = total is None and ("nvmlDeviceGetMemoryInfo", nvml.NOT_SUPPORTED) in self._calls
+        shares_memory = unsupported and architecture(self._probe.facades.uname().machine) == "arm64"
+        if shares_memory or gpu.compute in INTEGRATED_COMPUTE or _INTEGRATED_NAME.search(gpu.name or ""):
+            return gpu.on_chip(machine_memory_mb(self._probe))
+        return gpu if total is None else gpu.on_card(total, free)
+
+    def _instance_handles(self, handle: object) -> list[object]:
+        """Returns the handles of a GPU's MIG instances. Unused positions answer "not found"."""
+        limit = self._ask("nvmlDeviceGetMaxMigDeviceCount", handle)
+        if type(limit) is not int or not 0 < limit <= MAX_INSTANCES:
+            limit = USUAL_INSTANCES
+        handles = (self._ask("nvmlDeviceGetMigDeviceHandleByIndex", handle, position) for position in range(limit))
+        return [instance for instance in handles if instance is not None]
+
+    def _instance(self, handle: object, parent: DetectedGpu) -> DetectedGpu:
+        name = self._ask_text("nvmlDeviceGetName", handle) or parent.name
+        gpu = parent.on_card(*self._memory(handle))
+        return attrs.evolve(gpu, name=name, uuid=self._ask_text("nvmlDeviceGetUUID", handle))
+
+    def _memory(self, handle: object) -> tuple[int | None, int | None]:
+        """Returns total and free memory in MiB. Some libraries support only the old or only the new structure."""
+        for version in (None, "nvmlMemory_v2"):
+            answer = self._ask("nvmlDeviceGetMemoryInfo", handle, version=version)
+            total, free = _field(answer, "total"), _field(answer, "free")
+            if type(total) is int and 0 < total < 2**63:
+                return total // MIB, free // MIB if type(free) is int and 0 <= free <= total else None
+        return None, None
+
+    def _ask_text(self, name: str, handle: object) -> str | None:
+        return readable(_text(self._ask(name, handle)))
+
+    def _ask(self, name: str, *arguments: object, version: str | None = None) -> object | None:
+        """Like `ask`, but records the call, and raises a `FATAL` fault."""
+        try:
+            answer = nvml_call(self._probe.facades.nvml, name, *arguments, version=version)
         except NvmlFault as fault:
             if fault.code in FATAL:
-                raise _Unusable(fault) from fault
-            self._codes.append((name, fault.code))
-            # Ordinary cases: a parent of MIG instances hides its memory from a container, or a position has no
-            # instance.
+                raise
+            self._calls.add((name, None if isinstance(fault, NvmlDecodeError) else fault.code))
+            # A position without a MIG instance is ordinary too.
             if fault.code not in ORDINARY and name != "nvmlDeviceGetMigDeviceHandleByIndex":
-                self._session.files.findings.warn(f"NVML {name}", fault)
+                self._probe.warn(f"NVML {name}", fault)
             return None
-        except NvmlDecodeError as garbled:
-            self.answers += 1
-            self._session.files.findings.warn(f"NVML {name}", garbled)
-            return None
-        self.answers += 1
+        self._calls.add((name, None))
         return answer
 
 
-def text(value: object) -> str | None:
+def _summarise(probe: Probe, devices: Sequence[_Device]) -> None:
+    """Sets the labels that describe all physical devices together."""
+    probe.label("gpu_physical_count", len(devices), "NVML")
+    probe.label("gpu_failed_count", sum(device.failed for device in devices), "NVML")
+    mig, ecc = {device.mig for device in devices} - {None}, {device.ecc for device in devices} - {None}
+    probe.label("gpu_mig", any(mig) if mig else None, "NVML")
+    probe.label("gpu_ecc", all(ecc) if ecc else None, "NVML")
+    probe.label("gpu_brand", ",".join(sorted({device.brand for device in devices if device.brand})), "NVML")
+
+
+def _visible(probe: Probe, devices: Sequence[_Device]) -> None:
+    """Sets `gpu_visible_count`, if CUDA_VISIBLE_DEVICES is set."""
+    variable = probe.facades.environment("CUDA_VISIBLE_DEVICES")
+    if variable is None:
+        return
+    handles = [device.handle for device in devices if device.handle is not None and "GPU-" in variable]
+    instances = [handle for device in devices for handle in device.instances if "MIG-" in variable]
+    count = visible_count(variable, len(devices), _uuids(probe, handles), _uuids(probe, instances))
+    probe.label("gpu_visible_count", count, "env CUDA_VISIBLE_DEVICES")
+
+
+def _uuids(probe: Probe, handles: Sequence[object]) -> list[str | None]:
+    return [_text(ask(probe, "nvmlDeviceGetUUID", handle)) for handle in handles]
+
+
+def visible_count(
+    variable: str, count: int, ids: Sequence[str | None] = (), instances: Sequence[str | None] = ()
+) -> int:
+    """Returns how many of `count` devices are visible under `variable`. `ids`: their UUIDs; None is unknown.
+
+    CUDA reads CUDA_VISIBLE_DEVICES from the left, and stops at the first entry that names no device. If an entry names
+    a device twice, all are hidden. NVML ignores the variable, because it describes the machine and not the process.
+
+    `instances`: UUIDs of MIG instances. CUDA shows at most one MIG instance, and no other device beside it.
+    """
+    seen: set[int] = set()
+    for entry in map(str.strip, variable.split(",")):
+        if entry.startswith("MIG-"):
+            exists = any(known is None or known.startswith(entry) for known in instances)
+            return len(seen) or int(exists)
+        device = _device_index(entry, count, ids)
+        if device is None:
+            break
+        if device in seen:
+            return 0
+        seen.add(device)
+    return len(seen)
+
+
+def _device_index(entry: str, count: int, ids: Sequence[str | None]) -> int | None:
+    """Returns the index of the device that an entry names, by index or by the beginning of its UUID."""
+    if re.fullmatch(r"\+?[0-9]{1,6}", entry, re.ASCII):
+        index = int(entry)
+        return index if index < count else None
+    if entry.startswith("GPU-"):
+        named = [index for index, known in enumerate(ids) if known is not None and known.startswith(entry)]
+        return named[0] if len(named) == 1 else None
+    return None
+
+
+def _text(value: object) -> str | None:
     """Returns text from NVML. Old modules return bytes, new ones str; None if it is not UTF-8."""
     if isinstance(value, bytes):
         try:
@@ -301,27 +263,26 @@ def text(value: object) -> str | None:
     return value if isinstance(value, str) else None
 
 
-def field(answer: object, name: str) -> object:
+def _field(answer: object, name: str) -> object:
     """Returns a field of an NVML structure or mapping."""
     if isinstance(answer, Mapping):
         return cast("Mapping[str, object]", answer).get(name)
     return getattr(answer, name, None)
 
 
-def whole(answer: object, name: str) -> int | None:
-    value = field(answer, name)
-    return value if type(value) is int and 0 <= value < 2**63 else None
+def _numbers(answer: object) -> Sequence[int]:
+    """Returns an answer that is a sequence of whole numbers; empty for anything else."""
+    values = cast("Sequence[int]", answer) if isinstance(answer, (list, tuple)) else ()
+    return values if all(type(value) is int for value in values) else ()
 
 
-def numbers(answer: object) -> list[int] | None:
-    """Returns a sequence of whole numbers, such as (current, pending), as a list; None for anything else."""
-    if not isinstance(answer, (list, tuple)) or not answer:
-        return None
-    values = cast("Sequence[object]", answer)
-    return [value for value in values if isinstance(value, int)] if all(type(v) is int for v in values) else None
+def _is_enabled(answer: object) -> bool | None:
+    """Returns the current mode from an answer (current, pending)."""
+    modes = _numbers(answer)
+    return modes[0] == 1 if modes else None
 
 
-def _compute(pair: list[int] | None) -> int | None:
-    if pair is None or len(pair) != 2 or not 0 < pair[0] < 100 or not 0 <= pair[1] < 100:
-        return None
-    return pair[0] * 100 + pair[1]
+def _compute(answer: object) -> int | None:
+    """Converts a compute capability (major, minor) to major*100+minor."""
+    pair = _numbers(answer)
+    return pair[0] * 100 + pair[1] if len(pair) == 2 and 0 < pair[0] < 100 and 0 <= pair[1] < 100 else None

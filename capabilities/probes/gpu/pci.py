@@ -4,16 +4,16 @@ import re
 
 import attrs
 
-from ..access.reader import NOT_FOR_THIS_DEVICE, ProbeFiles
+from ..access.probe import Probe
 
 PCI = "/sys/bus/pci/devices"
 DRM = "/sys/class/drm"
 
-NVIDIA, AMD, INTEL = 0x10DE, 0x1002, 0x8086
+NVIDIA, AMD, INTEL, MOORE_THREADS = 0x10DE, 0x1002, 0x8086, 0x1ED5
 
 # Vendors of GPUs for computing or graphics. Displays of server boards (ASPEED, Matrox) and hypervisors have other
 # vendors.
-GPU_VENDORS = {NVIDIA: "nvidia", AMD: "amd", INTEL: "intel", 0x1ED5: "moore_threads"}
+GPU_VENDORS = frozenset({NVIDIA, AMD, INTEL, MOORE_THREADS})
 
 # Display chips of server boards with the vendor number of a GPU maker, and QEMU's copies of old ATI cards.
 BOARD_DISPLAYS = frozenset({(AMD, 0x515E), (AMD, 0x5969), (AMD, 0x4752), (AMD, 0x5046), (AMD, 0x5159)})
@@ -47,6 +47,10 @@ class PciDevice:
         return self.kind >> 16
 
     @property
+    def has_compute_class(self) -> bool:
+        return self.base_class == ACCELERATOR_CLASS or self.kind >> 8 == COPROCESSOR_CLASS
+
+    @property
     def passed_through(self) -> bool:
         return self.driver in PASSED_THROUGH
 
@@ -55,90 +59,68 @@ class PciDevice:
         """True for display devices, and for accelerators and co-processors of NVIDIA and AMD."""
         if self.vendor not in GPU_VENDORS or (self.vendor, self.device) in BOARD_DISPLAYS:
             return False
-        if self.base_class == DISPLAY_CLASS:
-            return True
-        compute = self.base_class == ACCELERATOR_CLASS or self.kind >> 8 == COPROCESSOR_CLASS
-        return compute and self.vendor in (NVIDIA, AMD)
+        return self.base_class == DISPLAY_CLASS or (self.has_compute_class and self.vendor in (NVIDIA, AMD))
 
 
-def pci_devices(files: ProbeFiles) -> list[PciDevice] | None:
+def pci_devices(probe: Probe) -> list[PciDevice] | None:
     """Returns all PCI devices with a readable vendor; None when the bus cannot be listed. `kind` 0: unknown class.
 
     An SR-IOV virtual function is listed only if its physical device (`physfn`) is not visible, as in a guest.
     """
-    names = files.listing(PCI)
+    names = probe.listing(PCI)
     if names is None:
         return None
-    found: list[PciDevice] = []
-    for name in names:
-        if files.link_name(f"{PCI}/{name}/physfn") in names:
-            continue
-        kind = hexadecimal(files, f"{PCI}/{name}/class")
-        vendor = hexadecimal(files, f"{PCI}/{name}/vendor")
-        if vendor is None:
-            continue
-        found.append(
-            PciDevice(
-                address=name,
-                kind=kind or 0,
-                vendor=vendor,
-                device=hexadecimal(files, f"{PCI}/{name}/device"),
-                driver=files.link_name(f"{PCI}/{name}/driver"),
-                numa=numa_node(files, name),
-                path=f"{PCI}/{name}",
-            )
-        )
-    return found
+    physical = [name for name in names if probe.link_name(f"{PCI}/{name}/physfn") not in names]
+    return [device for name in physical if (device := _device(probe, f"{PCI}/{name}", name))]
 
 
-def gpu_devices(files: ProbeFiles) -> list[PciDevice] | None:
+def gpu_devices(probe: Probe) -> list[PciDevice] | None:
     """Returns the GPUs on the PCI bus, with /sys/class/drm as the fallback; None when neither can be listed."""
-    devices = pci_devices(files)
+    devices = pci_devices(probe)
     if devices is None:
-        devices = _cards(files)
+        devices = _cards(probe)
     return [device for device in devices if device.is_gpu] if devices is not None else None
 
 
-def _cards(files: ProbeFiles) -> list[PciDevice] | None:
-    names = files.listing(DRM)
+def _cards(probe: Probe) -> list[PciDevice] | None:
+    """Returns the PCI devices of the graphics cards in /sys/class/drm; None when that cannot be listed."""
+    names = probe.listing(DRM)
     if names is None:
         return None
-    found: dict[str, PciDevice] = {}
-    shown = {files.link_name(f"{DRM}/{name}/device") for name in names} - {None}
+    cards: dict[str, PciDevice] = {}
+    addresses = {probe.link_name(f"{DRM}/{name}/device") for name in names} - {None}
     for name in names:
-        base = f"{DRM}/{name}/device"
-        vendor = hexadecimal(files, f"{base}/vendor") if re.fullmatch(r"card[0-9]+", name) else None
-        if vendor is None:
-            continue
-        address = files.link_name(base) or name
-        if files.link_name(f"{base}/physfn") in shown:
-            continue
-        found[address] = PciDevice(
-            address=address,
-            kind=hexadecimal(files, f"{base}/class") or DISPLAY_CLASS << 16,
-            vendor=vendor,
-            device=hexadecimal(files, f"{base}/device"),
-            driver=files.link_name(f"{base}/driver") or CARD_DRIVERS.get(vendor),
-            numa=numa_node(files, address),
-            path=base,
-        )
-    return list(found.values())
+        path = f"{DRM}/{name}/device"
+        card = _device(probe, path, probe.link_name(path) or name) if re.fullmatch(r"card[0-9]+", name) else None
+        if card is not None and probe.link_name(f"{path}/physfn") not in addresses:
+            driver = card.driver or CARD_DRIVERS.get(card.vendor)
+            cards[card.address] = attrs.evolve(card, kind=card.kind or DISPLAY_CLASS << 16, driver=driver)
+    return list(cards.values())
 
 
-def hexadecimal(files: ProbeFiles, path: str) -> int | None:
+def _device(probe: Probe, path: str, address: str) -> PciDevice | None:
+    """Reads the device in the sysfs directory `path`; None if its vendor is unknown."""
+    kind, vendor = hexadecimal(probe, f"{path}/class"), hexadecimal(probe, f"{path}/vendor")
+    if vendor is None:
+        return None
+    device, driver = hexadecimal(probe, f"{path}/device"), probe.link_name(f"{path}/driver")
+    return PciDevice(address, kind or 0, vendor, device, driver, numa_node(probe, address), path)
+
+
+def hexadecimal(probe: Probe, path: str) -> int | None:
     """Parses an attribute in sysfs such as `0x10de`."""
-    line = files.line(path)
+    line = probe.line(path)
     if line is None:
         return None
     if re.fullmatch(r"0x[0-9a-fA-F]{1,8}", line) is None:
-        files.findings.warn(path, f"not a hexadecimal number: {line[:40]!r}")
+        probe.warn(path, f"not a hexadecimal number: {line[:40]!r}")
         return None
     return int(line, 16)
 
 
-def numa_node(files: ProbeFiles, address: str) -> int | None:
+def numa_node(probe: Probe, address: str) -> int | None:
     """Returns the NUMA node of a device; None when the firmware does not report it (-1)."""
-    node = files.integer(f"{PCI}/{address}/numa_node", quiet=NOT_FOR_THIS_DEVICE)
+    node = probe.integer_attribute(f"{PCI}/{address}/numa_node")
     return node if node is not None and node >= 0 else None
 
 
@@ -148,13 +130,13 @@ def normal_address(bus_id: str) -> str:
     return f"{domain[-4:].zfill(4)}:{rest}" if separator else bus_id.strip().lower()
 
 
-def product_name(files: ProbeFiles, device: PciDevice) -> str | None:
+def product_name(probe: Probe, device: PciDevice) -> str | None:
     """Returns the product name from the board, or from the system's list of PCI ids."""
-    name = files.line(f"{device.path}/product_name", quiet=NOT_FOR_THIS_DEVICE)
+    name = probe.attribute(f"{device.path}/product_name")
     if name is not None:
         return name
     for path in NAME_LISTS:
-        text = files.text(path)
+        text = probe.text(path)
         if text is not None:
             return listed_name(text, device.vendor, device.device)
     return None

@@ -5,7 +5,7 @@ has one GPU of 24 GB, so `gpu_count` and `gpu_vram_mb` describe the same devices
 """
 
 from collections import Counter
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 
 import attrs
 
@@ -34,9 +34,7 @@ def summarise(findings: Findings, gpus: Sequence[DetectedGpu], *, hidden: bool =
 def _common_traits(findings: Findings, counted: Sequence[DetectedGpu], source: str) -> None:
     """Sets `gpu_name` to the most frequent name, and `gpu_memory_unified` and `gpu_integrated` if known for all."""
     names = Counter(gpu.name for gpu in counted if gpu.name is not None)
-    if names:
-        most = max(names.values())
-        findings.label("gpu_name", min(name for name, count in names.items() if count == most), source)
+    findings.label("gpu_name", min(names, key=lambda name: (-names[name], name), default=None), source)
     for key, answers in (
         ("gpu_memory_unified", {gpu.unified for gpu in counted}),
         ("gpu_integrated", {gpu.integrated for gpu in counted}),
@@ -48,9 +46,7 @@ def _common_traits(findings: Findings, counted: Sequence[DetectedGpu], source: s
 def _models(findings: Findings, groups: Sequence[DeviceGroup], source: str) -> None:
     models = sorted({group.model for group in groups if group.model})
     findings.label("gpu_models", ",".join(models), source)
-    findings.label(
-        "gpu_compute_capability", min((g.compute for g in groups if g.compute is not None), default=None), source
-    )
+    findings.label("gpu_compute_capability", min(_known(group.compute for group in groups), default=None), source)
     # Devices that differ only in their NUMA node are equal. Devices with unknown models may differ.
     kinds = {attrs.evolve(group, numa=None) for group in groups}
     if len(kinds) > 1 or len(groups) == 1 or all(group.model for group in groups):
@@ -62,21 +58,21 @@ def _memory(findings: Findings, counted: Sequence[DetectedGpu], source: str) -> 
 
     Minimum and total are omitted if any GPU's memory is unknown or shared.
     """
-    own = [None if gpu.unified else gpu.vram_mb for gpu in counted]
-    known = [amount for amount in own if amount is not None]
-    if len(known) == len(own):
-        findings.label("gpu_vram_mb", min(known), source)
-        findings.label("gpu_vram_total_mb", sum(known), source)
-    if known:
-        findings.label("gpu_vram_max_mb", max(known), source)
-    free = [gpu.free_mb for gpu in counted if gpu.free_mb is not None and not gpu.unified]
-    if free:
+    discrete = [gpu for gpu in counted if not gpu.unified]
+    dedicated = _known(gpu.vram_mb for gpu in discrete)
+    if len(dedicated) == len(counted):
+        findings.label("gpu_vram_mb", min(dedicated), source)
+        findings.label("gpu_vram_total_mb", sum(dedicated), source)
+    findings.label("gpu_vram_max_mb", max(dedicated, default=None), source)
+    if free := _known(gpu.free_mb for gpu in discrete):
         findings.vital("gpu_vram_free_mb", max(free), source)
         findings.vital("gpu_vram_free_total_mb", sum(free), source)
-    shared = [gpu.shared_mb for gpu in counted if gpu.unified and gpu.shared_mb is not None]
-    if shared:
-        findings.label("gpu_shared_memory_mb", max(shared), source)
-    usable = [gpu.memory_mb for gpu in counted]
-    least = [amount for amount in usable if amount is not None]
-    if len(least) == len(usable):
-        findings.label("gpu_memory_mb", min(least), source)
+    shared = _known(gpu.shared_mb for gpu in counted if gpu.unified)
+    findings.label("gpu_shared_memory_mb", max(shared, default=None), source)
+    usable = _known(gpu.memory_mb for gpu in counted)
+    if len(usable) == len(counted):
+        findings.label("gpu_memory_mb", min(usable), source)
+
+
+def _known(values: Iterable[int | None]) -> list[int]:
+    return [value for value in values if value is not None]

@@ -9,12 +9,12 @@ import math
 import re
 from bisect import bisect_left
 from collections.abc import Iterator
+from operator import itemgetter
 
 import attrs
 
-from ..access.findings import Findings
-from ..access.machine import Facades
-from ..access.reader import ProbeFiles, Reader, integer
+from ..access.probe import Probe
+from ..access.reader import integer
 from .mounts import Mount, mounts
 from .platform import container_kind
 
@@ -29,7 +29,7 @@ PERIOD_MICROSECONDS = 100_000
 # The kernel's defaults of cpu.shares (version 1) and cpu.weight (version 2).
 DEFAULT_SHARES, DEFAULT_WEIGHT = 1024, 100
 # The kernel's range of cpu.shares. The lowest value means that no CPU was requested.
-LEAST_SHARES, MOST_SHARES = 2, 262_144
+MIN_SHARES, MAX_SHARES = 2, 262_144
 # The mount point of version 2 on hybrid systems.
 UNIFIED = "/sys/fs/cgroup/unified"
 # Groups made by container runtimes. The weights of other groups (services, sessions) are not requests.
@@ -67,36 +67,47 @@ class Groups:
 
 
 @attrs.frozen
-class MemoryLevel:
-    """One cgroup with a memory limit. Amounts are in bytes; `used` excludes the inactive page cache."""
+class MemoryLimit:
+    """The memory limit of one cgroup: its size in bytes, the file that has it, and the cgroup version."""
 
+    size: int
     path: str
-    limit: int
-    used: int | None
+    version: int
+
+    def free(self, probe: Probe) -> int:
+        """Returns the bytes that are left under the limit now. The inactive page cache counts as free."""
+        level = self.path.rpartition("/")[0]
+        usage = probe.integer(f"{level}/memory.current" if self.version == 2 else f"{level}/memory.usage_in_bytes")
+        if usage is None:
+            return self.size
+        key = "inactive_file" if self.version == 2 else "total_inactive_file"
+        used = max(0, usage - (_statistic(probe.text(f"{level}/memory.stat"), key) or 0))
+        return max(0, self.size - used)
 
 
-def probe(reader: Reader, facades: Facades) -> Findings:
+def detect(probe: Probe) -> None:
     """Sets `cgroup_version`, and `cpu_guaranteed_milli` if a container has a share of CPU time."""
-    findings = Findings("cgroup")
-    files = ProbeFiles(reader, findings)
-    groups = locate(files)
-    findings.label("cgroup_version", groups.version, "/proc/self/cgroup")
-    kind, _ = container_kind(files, facades)
-    orchestrated = groups.orchestrated or kind == "kubernetes" or any(map(facades.environment, ORCHESTRATORS))
+    groups = locate(probe)
+    probe.label("cgroup_version", groups.version, "/proc/self/cgroup")
+    kind, _ = container_kind(probe)
+    orchestrated = groups.orchestrated or kind == "kubernetes" or any(map(probe.facades.environment, ORCHESTRATORS))
     requested = (groups.contained and kind not in SYSTEM_CONTAINERS) or orchestrated
-    if requested and not facades.environment(NOMAD):
-        milli, source = _guaranteed_milli(files, groups, orchestrated=orchestrated)
-        findings.label("cpu_guaranteed_milli", _possible_milli(files, groups, milli), source)
-    return findings
+    if not requested or probe.facades.environment(NOMAD):
+        return
+    milli, source = _guaranteed_milli(probe, groups, orchestrated=orchestrated)
+    if milli is not None:
+        # A weight can imply more than the online CPUs, and more than the quota.
+        online, quota = probe.members(ONLINE), cpu_quota_milli(probe, groups)[0]
+        probe.label("cpu_guaranteed_milli", min(milli, len(online or ()) * 1000 or milli, quota or milli), source)
 
 
-def locate(files: ProbeFiles) -> Groups:
+def locate(probe: Probe) -> Groups:
     """Finds the groups of this process by /proc/self/cgroup and the mounts, or at the usual paths."""
-    found = [mount for mount in mounts(files) if mount.kind in ("cgroup", "cgroup2")]
+    table = mounts(probe)
     one: dict[str, tuple[str, ...]] = {}
     two: tuple[str, ...] = ()
     contained = orchestrated = False
-    for line in (files.text("/proc/self/cgroup") or "").splitlines()[:HIERARCHIES]:
+    for line in (probe.text("/proc/self/cgroup") or "").splitlines()[:HIERARCHIES]:
         number, _, rest = line.partition(":")
         controllers, separator, path = rest.partition(":")
         if not separator or not number.isdigit():
@@ -104,81 +115,64 @@ def locate(files: ProbeFiles) -> Groups:
         contained = contained or path == "/" or _OF_CONTAINERS.search(path) is not None
         orchestrated = orchestrated or _OF_ORCHESTRATORS.search(path) is not None
         if controllers == "":
-            two = _levels(_mount_of_two(files, found), path)
+            two = _levels(_mount_of_two(probe, table), path)
         for controller in controllers.split(",") if controllers and not controllers.startswith("name=") else ():
-            one[controller] = _levels(_mount_of_one(files, found, controller), path)
+            one[controller] = _levels(_mount_of_one(probe, table, controller), path)
     if not two and not one:
         two = ("/sys/fs/cgroup",)
-    return Groups(version=_version(files, one, two), one=one, two=two, contained=contained, orchestrated=orchestrated)
+    return Groups(version=_version(probe, one, two), one=one, two=two, contained=contained, orchestrated=orchestrated)
 
 
-def cpu_quota_milli(files: ProbeFiles, groups: Groups) -> tuple[int | None, str]:
+def cpu_quota_milli(probe: Probe, groups: Groups) -> tuple[int | None, str]:
     """Returns the lowest CPU quota in thousandths of a CPU (None: unlimited), and the file that sets it."""
     version, levels = groups.of("cpu")
-    tightest: int | None = None
-    source = ""
-    for level in levels:
-        path = f"{level}/cpu.max" if version == 2 else f"{level}/cpu.cfs_quota_us"
-        quota = _quota_two(files, path) if version == 2 else _quota_one(files, path, f"{level}/cpu.cfs_period_us")
-        if quota is not None and (tightest is None or quota < tightest):
-            tightest, source = quota, path
-    return tightest, source
+    return min(_quotas(probe, version, levels), key=itemgetter(0), default=(None, ""))
 
 
-def cpuset(files: ProbeFiles, groups: Groups) -> tuple[frozenset[int] | None, str]:
+def cpuset(probe: Probe, groups: Groups) -> tuple[frozenset[int] | None, str]:
     """Returns the CPUs of the innermost cgroup with a non-empty cpuset, and the path of the file that lists them."""
     version, levels = groups.of("cpuset")
     names = ("cpuset.cpus.effective", "cpuset.cpus") if version == 2 else ("cpuset.effective_cpus", "cpuset.cpus")
     for level in levels:
         for name in names:
-            cpus = files.members(f"{level}/{name}")
+            cpus = probe.members(f"{level}/{name}")
             if cpus:
                 return cpus, f"{level}/{name}"
     return None, ""
 
 
-def memory_levels(files: ProbeFiles, groups: Groups) -> Iterator[MemoryLevel]:
-    """Yields all groups of this process with a memory limit, and the known limits of invisible ancestors."""
-    version, levels = groups.of("memory")
+def memory_limits(probe: Probe) -> Iterator[MemoryLimit]:
+    """Yields the memory limits of all groups of this process, and the known limits of invisible ancestors."""
+    version, levels = locate(probe).of("memory")
     name = "memory.max" if version == 2 else "memory.limit_in_bytes"
     for index, level in enumerate(levels):
         path = f"{level}/{name}"
-        line = files.line(path)
+        line = probe.line(path)
         if line is None or line == "max":
             continue
         limit = integer(line)
         if limit is None or limit <= 0:
             if limit != -1:
-                files.findings.warn(path, f"not a memory limit: {line[:40]!r}")
+                probe.warn(path, f"not a memory limit: {line[:40]!r}")
             continue
         # In version 1 without use_hierarchy, an ancestor limits only its own processes.
-        flat = version == 1 and index > 0 and files.line(f"{level}/memory.use_hierarchy") == "0"
+        flat = version == 1 and index > 0 and probe.line(f"{level}/memory.use_hierarchy") == "0"
         if limit < UNLIMITED and not flat:
-            yield MemoryLevel(path=path, limit=limit, used=memory_used(files, level, version))
+            yield MemoryLimit(limit, path, version)
     if version == 1:
-        yield from _hidden_level(files, levels)
+        yield from _hidden_limit(probe, levels)
 
 
-def _hidden_level(files: ProbeFiles, levels: tuple[str, ...]) -> Iterator[MemoryLevel]:
+def _hidden_limit(probe: Probe, levels: tuple[str, ...]) -> Iterator[MemoryLimit]:
     """Yields the lowest limit of all ancestors in version 1, including those outside a container's view.
 
     The limit is in memory.stat of the innermost visible cgroup. The usage of other cgroups under this limit is unknown.
     """
-    statistics = ((level, files.text(f"{level}/memory.stat")) for level in levels)
+    statistics = ((level, probe.text(f"{level}/memory.stat")) for level in levels)
     level, text = next(((level, text) for level, text in statistics if text is not None), (levels[0], None))
-    path = f"{level}/memory.stat"
     limit = _statistic(text, "hierarchical_memory_limit")
     if limit is not None and 0 < limit < UNLIMITED:
-        yield MemoryLevel(path=path, limit=limit, used=memory_used(files, level, version=1))
-
-
-def memory_used(files: ProbeFiles, level: str, version: int) -> int | None:
-    """Returns the bytes used by the cgroup in directory `level`, excluding the inactive page cache."""
-    current = files.integer(f"{level}/memory.current" if version == 2 else f"{level}/memory.usage_in_bytes")
-    if current is None or current < 0:
-        return None
-    key = "inactive_file" if version == 2 else "total_inactive_file"
-    return max(0, current - (_statistic(files.text(f"{level}/memory.stat"), key) or 0))
+        yield MemoryLimit(limit, f"{level}/memory.stat", version=1)
 
 
 def _statistic(text: str | None, key: str) -> int | None:
@@ -189,28 +183,20 @@ def _statistic(text: str | None, key: str) -> int | None:
     return None
 
 
-def _guaranteed_milli(files: ProbeFiles, groups: Groups, *, orchestrated: bool) -> tuple[int | None, str]:
+def _guaranteed_milli(probe: Probe, groups: Groups, *, orchestrated: bool) -> tuple[int | None, str]:
     """Returns the container's CPU request in milli-CPUs, derived from its cgroup weight, and the weight's file."""
     version, levels = groups.of("cpu")
     for level in levels:
         path = f"{level}/cpu.weight" if version == 2 else f"{level}/cpu.shares"
-        value = files.integer(path)
+        value = probe.integer(path)
         if value is None:
             continue
         default = value == (DEFAULT_WEIGHT if version == 2 else DEFAULT_SHARES)
         if value <= 0 or (default and not orchestrated):
             return None, path
         shares = _least_shares(value) if version == 2 else value
-        return (shares * 1000 // 1024 if shares > LEAST_SHARES else None), path
+        return (shares * 1000 // 1024 if shares > MIN_SHARES else None), path
     return None, ""
-
-
-def _possible_milli(files: ProbeFiles, groups: Groups, milli: int | None) -> int | None:
-    """Caps a CPU request (milli-CPUs) at the online CPUs and the cgroup quota; a weight can imply more than both."""
-    if milli is None:
-        return None
-    online, quota = files.members(ONLINE), cpu_quota_milli(files, groups)[0]
-    return min(milli, len(online) * 1000 if online else milli, milli if quota is None else quota)
 
 
 def _least_shares(weight: int) -> int:
@@ -219,66 +205,64 @@ def _least_shares(weight: int) -> int:
     There are two conversions: a linear one (runc before 1.3.2, crun before 1.23) and a newer curve through (1024, 100).
     A container cannot detect the runtime's version, so the smaller result is used as a lower bound.
     """
-    by_line = LEAST_SHARES + (weight - 1) * 262_142 // 9999
-    by_curve = LEAST_SHARES + bisect_left(range(LEAST_SHARES, MOST_SHARES + 1), weight, key=_weight_by_curve)
+    by_line = MIN_SHARES + (weight - 1) * 262_142 // 9999
+    by_curve = MIN_SHARES + bisect_left(range(MIN_SHARES, MAX_SHARES + 1), weight, key=_weight_by_curve)
     return min(by_line, by_curve)
 
 
 def _weight_by_curve(shares: int) -> int:
-    if shares <= LEAST_SHARES:
+    if shares <= MIN_SHARES:
         return 1
     exponent = math.log2(shares)
     return math.ceil(10 ** ((exponent * exponent + 125 * exponent) / 612 - 7 / 34))
 
 
-def _quota_two(files: ProbeFiles, path: str) -> int | None:
-    words = (files.line(path) or "").split()
-    if not words or words[0] == "max":
-        return None
-    quota = integer(words[0])
-    period = integer(words[1]) if len(words) > 1 else PERIOD_MICROSECONDS
-    return _milli(files, path, quota, period)
+def _quotas(probe: Probe, version: int, levels: tuple[str, ...]) -> Iterator[tuple[int, str]]:
+    """Yields the CPU quota of each level that has one, in thousandths of a CPU, and its file."""
+    for level in levels:
+        if version == 2:
+            path = f"{level}/cpu.max"
+            words = (probe.line(path) or "").split()
+            if not words or words[0] == "max":
+                continue
+            quota, period = integer(words[0]), integer(words[1]) if len(words) > 1 else PERIOD_MICROSECONDS
+        else:
+            path = f"{level}/cpu.cfs_quota_us"
+            quota = probe.integer(path)
+            if quota in (None, -1):
+                continue
+            period = probe.integer(f"{level}/cpu.cfs_period_us") or PERIOD_MICROSECONDS
+        if quota is None or period is None or quota <= 0 or period <= 0:
+            probe.warn(path, "invalid CPU quota: neither a number nor a word for unlimited")
+        else:
+            yield max(1, quota * 1000 // period), path
 
 
-def _quota_one(files: ProbeFiles, quota_path: str, period_path: str) -> int | None:
-    quota = files.integer(quota_path)
-    if quota is None or quota == -1:
-        return None
-    return _milli(files, quota_path, quota, files.integer(period_path) or PERIOD_MICROSECONDS)
-
-
-def _milli(files: ProbeFiles, path: str, quota: int | None, period: int | None) -> int | None:
-    if quota is None or period is None or quota <= 0 or period <= 0:
-        files.findings.warn(path, "invalid CPU quota: neither a number nor a word for unlimited")
-        return None
-    return max(1, quota * 1000 // period)
-
-
-def _version(files: ProbeFiles, one: dict[str, tuple[str, ...]], two: tuple[str, ...]) -> int | None:
+def _version(probe: Probe, one: dict[str, tuple[str, ...]], two: tuple[str, ...]) -> int | None:
     """Returns 1 if memory or CPU are in a version 1 hierarchy (also on hybrid systems), otherwise 2."""
     if "memory" in one or "cpu" in one:
         return 1
-    if files.exists("/sys/fs/cgroup/cgroup.controllers") or (two and files.exists("/proc/self/cgroup")):
+    if probe.exists("/sys/fs/cgroup/cgroup.controllers") or (two and probe.exists("/proc/self/cgroup")):
         return 2
-    return 1 if files.exists("/sys/fs/cgroup/memory") else None
+    return 1 if probe.exists("/sys/fs/cgroup/memory") else None
 
 
-def _mount_of_two(files: ProbeFiles, found: list[Mount]) -> Mount:
-    for mount in found:
+def _mount_of_two(probe: Probe, table: list[Mount]) -> Mount:
+    for mount in table:
         if mount.kind == "cgroup2":
             return mount
-    hybrid = files.exists(f"{UNIFIED}/cgroup.controllers") or files.exists(f"{UNIFIED}/cgroup.procs")
-    return Mount.plain(UNIFIED if hybrid else "/sys/fs/cgroup")
+    hybrid = probe.exists(f"{UNIFIED}/cgroup.controllers") or probe.exists(f"{UNIFIED}/cgroup.procs")
+    return Mount(UNIFIED if hybrid else "/sys/fs/cgroup")
 
 
-def _mount_of_one(files: ProbeFiles, found: list[Mount], controller: str) -> Mount:
-    for mount in found:
+def _mount_of_one(probe: Probe, table: list[Mount], controller: str) -> Mount:
+    for mount in table:
         if mount.kind == "cgroup" and controller in mount.options:
             return mount
     for name in (controller, "cpu,cpuacct", "cpuacct,cpu"):
-        if controller in name and files.exists(f"/sys/fs/cgroup/{name}"):
-            return Mount.plain(f"/sys/fs/cgroup/{name}")
-    return Mount.plain(f"/sys/fs/cgroup/{controller}")
+        if controller in name and probe.exists(f"/sys/fs/cgroup/{name}"):
+            return Mount(f"/sys/fs/cgroup/{name}")
+    return Mount(f"/sys/fs/cgroup/{controller}")
 
 
 def _levels(mount: Mount, path: str) -> tuple[str, ...]:

@@ -1,20 +1,19 @@
 """Detects processors: their number, how many may be used, topology, and frequency."""
 
 from collections.abc import Iterable
+from operator import itemgetter
 
-from ..access.findings import Findings
-from ..access.machine import Facades, is_linux
-from ..access.reader import NOT_FOR_THIS_DEVICE, ProbeFiles, Reader, reason
-from .cgroup import cpu_quota_milli, cpuset, locate
+from ..access.probe import Probe
+from ..access.reader import reason
+from .cgroup import ONLINE, cpu_quota_milli, cpuset, locate
 from .cpuinfo import features, model, processors
 from .system import architecture, release_numbers
 
 CPU = "/sys/devices/system/cpu"
 NODE = "/sys/devices/system/node"
-ONLINE = f"{CPU}/online"
 
 # Limit of CPUs, as in the kernel (NR_CPUS). Each needs reads of several files, so invalid larger answers are ignored.
-MOST_CPUS = 8192
+MAX_CPUS = 8192
 
 # Architectures with a device tree (unless they have ACPI), and the first kernel that does not report clusters as
 # packages (Linux commit "arch_topology: Don't set cluster identifier as physical package identifier").
@@ -28,50 +27,46 @@ PACKAGE_FILES = ("drawer_id", "book_id", "physical_package_id")
 SLOWEST_MHZ, FASTEST_MHZ = 50, 20_000
 
 
-def probe(reader: Reader, facades: Facades) -> Findings:
+def detect(probe: Probe) -> None:
     """Sets all labels `cpu_*` (except `cpu_guaranteed_milli`) and `numa_*`."""
-    findings = Findings("cpu")
-    if not is_linux(facades):
-        return _foreign(findings, facades)
-    files = ProbeFiles(reader, findings)
-    blocks = processors(files)
-    arch = architecture(facades.uname().machine)
-    allowed = _affinity(files, facades)
-    online, source = _online(files, facades, frozenset(block.number for block in blocks), allowed)
-    findings.label("cpu_count", len(online) or None, source)
-    _usable(files, online, allowed)
+    if not probe.on_linux:
+        _foreign(probe)
+        return
+    blocks = processors(probe)
+    arch = architecture(probe.facades.uname().machine)
+    allowed = _affinity(probe)
+    online, source = _online(probe, frozenset(block.number for block in blocks), allowed)
+    probe.label("cpu_count", len(online) or None, source)
+    _usable(probe, online, allowed)
     numbers = _kernel_numbers(online, allowed)
-    _topology(files, online, numbers, arch)
-    _sockets(files, facades, numbers, arch)
-    _frequency(files, numbers)
-    _numa(files)
-    findings.label("cpu_model", model(files, blocks, arch), "/proc/cpuinfo")
-    for name in sorted(features(files, blocks, arch)):
-        findings.label(f"cpu_feature_{name}", True, "/proc/cpuinfo")
-    return findings
+    _topology(probe, online, numbers, arch)
+    _sockets(probe, numbers, arch)
+    _frequency(probe, numbers)
+    _numa(probe)
+    probe.label("cpu_model", model(probe, blocks, arch), "/proc/cpuinfo")
+    for name in sorted(features(probe, blocks, arch)):
+        probe.label(f"cpu_feature_{name}", True, "/proc/cpuinfo")
 
 
-def _online(
-    files: ProbeFiles, facades: Facades, listed: frozenset[int], allowed: frozenset[int]
-) -> tuple[frozenset[int], str]:
+def _online(probe: Probe, listed: frozenset[int], allowed: frozenset[int]) -> tuple[frozenset[int], str]:
     """Returns the online CPUs and their source: the kernel's list, otherwise the source with most CPUs.
 
     /proc/cpuinfo, affinity and sysconf can show fewer CPUs, never more. On Android, cpuinfo shows one of eight.
     """
-    online = files.members(ONLINE)
+    online = probe.members(ONLINE)
     if online:
         return online, ONLINE
-    counted = frozenset(range(min(facades.cpu_count() or 0, MOST_CPUS)))
+    counted = frozenset(range(min(probe.facades.cpu_count() or 0, MAX_CPUS)))
     sources = ((listed, "/proc/cpuinfo"), (allowed, "sched_getaffinity"), (counted, "sysconf"))
     return max(sources, key=lambda source: len(source[0]))
 
 
-def _affinity(files: ProbeFiles, facades: Facades) -> frozenset[int]:
+def _affinity(probe: Probe) -> frozenset[int]:
     """Returns the CPUs that this process may use; empty when unknown."""
     try:
-        return frozenset(cpu for cpu in facades.affinity() if cpu < MOST_CPUS)
+        return frozenset(cpu for cpu in probe.facades.affinity() if cpu < MAX_CPUS)
     except OSError as error:
-        files.findings.warn("sched_getaffinity", reason(error))
+        probe.warn("sched_getaffinity", reason(error))
         return frozenset()
 
 
@@ -85,24 +80,24 @@ def _kernel_numbers(online: frozenset[int], allowed: frozenset[int]) -> frozense
     return allowed if len(allowed) == len(online) else frozenset()
 
 
-def _usable(files: ProbeFiles, online: frozenset[int], allowed: frozenset[int]) -> None:
+def _usable(probe: Probe, online: frozenset[int], allowed: frozenset[int]) -> None:
     """Sets `cpu_usable_milli`: the minimum of CPU affinity, cgroup cpuset and cgroup quota.
 
     Affinity and cpuset use the kernel's CPU numbers, so they are intersected. The online list can have other numbers:
     LXCFS renumbers it in containers but not the affinity. If a set is not part of that list, only its size counts.
     """
-    groups = locate(files)
+    groups = locate(probe)
     usable, source = allowed, "sched_getaffinity"
-    by_set, set_path = cpuset(files, groups)
+    by_set, set_path = cpuset(probe, groups)
     if by_set and (not usable or not usable <= by_set):
         usable, source = _tighter(usable, by_set), set_path
     if online and (not usable or (not usable <= online and len(online) <= len(usable))):
         usable, source = online, ONLINE
     milli = len(usable) * 1000
-    quota, quota_path = cpu_quota_milli(files, groups)
+    quota, quota_path = cpu_quota_milli(probe, groups)
     if quota is not None and (quota < milli or not milli):
         milli, source = quota, quota_path
-    files.findings.label("cpu_usable_milli", milli or None, source)
+    probe.label("cpu_usable_milli", milli or None, source)
 
 
 def _tighter(first: frozenset[int], second: frozenset[int]) -> frozenset[int]:
@@ -110,33 +105,32 @@ def _tighter(first: frozenset[int], second: frozenset[int]) -> frozenset[int]:
     return first & second or min((first or second, second), key=len)
 
 
-def _topology(files: ProbeFiles, listed: frozenset[int], online: frozenset[int], arch: str) -> None:
+def _topology(probe: Probe, listed: frozenset[int], online: frozenset[int], arch: str) -> None:
     """Sets cores, SMT and hybrid cores of the online CPUs. `listed`: their numbers in /proc/cpuinfo."""
     cores: dict[int, object] = {}
-    threads = 0
+    shared = False
     for cpu in sorted(online):
         base = f"{CPU}/cpu{cpu}/topology"
-        siblings = files.members(f"{base}/core_cpus_list") or files.members(f"{base}/thread_siblings_list")
-        core = files.integer(f"{base}/core_id") if siblings is None else None
+        siblings = probe.members(f"{base}/core_cpus_list") or probe.members(f"{base}/thread_siblings_list")
+        core = probe.integer(f"{base}/core_id") if siblings is None else None
         if siblings:
-            shared = siblings & online
-            cores[cpu] = min(shared, default=cpu)
-            threads = max(threads, len(shared))
+            cores[cpu] = min(siblings & online, default=cpu)
+            shared = shared or len(siblings & online) > 1
         elif core is not None:
-            cores[cpu] = (files.integer(f"{base}/physical_package_id"), core)
+            cores[cpu] = (probe.integer(f"{base}/physical_package_id"), core)
     if not cores:
-        _topology_by_cpuinfo(files, listed)
+        _topology_by_cpuinfo(probe, listed)
     elif len(cores) == len(online):
         count = len(set(cores.values()))
-        files.findings.label("cpu_physical", count, f"{CPU}/cpu*/topology")
-        files.findings.label("cpu_smt", max(threads, 2 if count < len(online) else 1) > 1, f"{CPU}/cpu*/topology")
-    if "cpu_smt" not in files.findings.labels:
-        active = files.line(f"{CPU}/smt/active", quiet=NOT_FOR_THIS_DEVICE)
-        files.findings.label("cpu_smt", {"0": False, "1": True}.get(active or ""), f"{CPU}/smt/active")
-    _hybrid(files, online, cores, arch)
+        probe.label("cpu_physical", count, f"{CPU}/cpu*/topology")
+        probe.label("cpu_smt", shared or count < len(online), f"{CPU}/cpu*/topology")
+    if "cpu_smt" not in probe.labels:
+        active = probe.attribute(f"{CPU}/smt/active")
+        probe.label("cpu_smt", {"0": False, "1": True}.get(active or ""), f"{CPU}/smt/active")
+    _hybrid(probe, online, cores, arch)
 
 
-def _sockets(files: ProbeFiles, facades: Facades, online: frozenset[int], arch: str) -> None:
+def _sockets(probe: Probe, online: frozenset[int], arch: str) -> None:
     """Sets the number of processor packages, if the kernel's files are reliable.
 
     On systems with a device tree, kernels before 5.19 report clusters as packages, and on 32-bit Arm later ones too. So
@@ -144,56 +138,56 @@ def _sockets(files: ProbeFiles, facades: Facades, online: frozenset[int], arch: 
     """
     packages: set[tuple[int | None, ...]] = set()
     for cpu in sorted(online):
-        package = tuple(files.integer(f"{CPU}/cpu{cpu}/topology/{name}") for name in PACKAGE_FILES)
+        package = tuple(probe.integer(f"{CPU}/cpu{cpu}/topology/{name}") for name in PACKAGE_FILES)
         if package[-1] is not None and package[-1] >= 0:
             packages.add(package)
-    if len(packages) > 1 and arch.startswith(TREE_ARCHITECTURES) and not files.exists(ACPI):
-        release = release_numbers(files, facades)
-        capacities = {files.integer(f"{CPU}/cpu{cpu}/cpu_capacity") for cpu in sorted(online)} - {None}
+    if len(packages) > 1 and arch.startswith(TREE_ARCHITECTURES) and not probe.exists(ACPI):
+        release = release_numbers(probe)
+        capacities = {probe.integer(f"{CPU}/cpu{cpu}/cpu_capacity") for cpu in sorted(online)} - {None}
         if arch == "arm" or (release < PACKAGES_SINCE if release is not None else len(capacities) > 1):
             return
-    files.findings.label("cpu_sockets", len(packages) or None, f"{CPU}/cpu*/topology/physical_package_id")
+    probe.label("cpu_sockets", len(packages) or None, f"{CPU}/cpu*/topology/physical_package_id")
 
 
-def _topology_by_cpuinfo(files: ProbeFiles, online: frozenset[int]) -> None:
+def _topology_by_cpuinfo(probe: Probe, online: frozenset[int]) -> None:
     """Sets the topology from /proc/cpuinfo, for x86 and s390x without topology files."""
-    blocks = [block for block in processors(files) if block.number in online]
+    blocks = [block for block in processors(probe) if block.number in online]
     # IBM Z numbers sockets per book, and books per drawer.
     packages = [tuple(block.fields.get(name) for name in ("drawer id", "book id", "physical id")) for block in blocks]
     pairs = {(package, block.fields.get("core id")) for package, block in zip(packages, blocks, strict=True)}
     if not pairs or any(package[-1] is None or core is None for package, core in pairs):
         return
-    files.findings.label("cpu_physical", len(pairs), "/proc/cpuinfo")
-    files.findings.label("cpu_sockets", len(set(packages)), "/proc/cpuinfo")
-    files.findings.label("cpu_smt", len(pairs) < len(blocks), "/proc/cpuinfo")
+    probe.label("cpu_physical", len(pairs), "/proc/cpuinfo")
+    probe.label("cpu_sockets", len(set(packages)), "/proc/cpuinfo")
+    probe.label("cpu_smt", len(pairs) < len(blocks), "/proc/cpuinfo")
 
 
-def _hybrid(files: ProbeFiles, online: frozenset[int], cores: dict[int, object], arch: str) -> None:
+def _hybrid(probe: Probe, online: frozenset[int], cores: dict[int, object], arch: str) -> None:
     """Detects two kinds of cores: by Intel's two PMUs, or by different capacities. SMT is not used as evidence."""
-    fast = files.members("/sys/devices/cpu_core/cpus")
-    slow = files.members("/sys/devices/cpu_atom/cpus")
+    fast = probe.members("/sys/devices/cpu_core/cpus")
+    slow = probe.members("/sys/devices/cpu_atom/cpus")
     source = "/sys/devices/cpu_core, cpu_atom"
-    both = files.exists("/sys/devices/cpu_core") and files.exists("/sys/devices/cpu_atom")
+    both = probe.exists("/sys/devices/cpu_core") and probe.exists("/sys/devices/cpu_atom")
     if not both and not (fast and slow):
         source = f"{CPU}/cpu*/cpu_capacity"
-        fast, slow = _by_capacity(files, online)
+        fast, slow = _by_capacity(probe, online)
         # Without capacities, only these architectures are known to have one kind of core.
         if not slow and not (online and arch in ("amd64", "386", "s390x")):
             return
         both = bool(fast)
-    files.findings.label("cpu_hybrid", both, source)
+    probe.label("cpu_hybrid", both, source)
     if both and fast and slow:
-        files.findings.label("cpu_performance_cores", _core_count(fast & online, cores) or None, source)
-        files.findings.label("cpu_efficiency_cores", _core_count(slow & online, cores) or None, source)
+        probe.label("cpu_performance_cores", _core_count(fast & online, cores) or None, source)
+        probe.label("cpu_efficiency_cores", _core_count(slow & online, cores) or None, source)
 
 
-def _by_capacity(files: ProbeFiles, online: frozenset[int]) -> tuple[frozenset[int], frozenset[int]]:
+def _by_capacity(probe: Probe, online: frozenset[int]) -> tuple[frozenset[int], frozenset[int]]:
     """Returns (fast CPUs, slow CPUs); slow CPUs have the lowest `cpu_capacity`. Both are empty if any is unknown."""
-    capacities = {cpu: files.integer(f"{CPU}/cpu{cpu}/cpu_capacity") or 0 for cpu in sorted(online)}
-    least = min(capacities.values(), default=0)
-    if least <= 0:
+    capacities = {cpu: probe.integer(f"{CPU}/cpu{cpu}/cpu_capacity") or 0 for cpu in sorted(online)}
+    lowest = min(capacities.values(), default=0)
+    if lowest <= 0:
         return frozenset(), frozenset()
-    slow = frozenset(cpu for cpu, capacity in capacities.items() if capacity == least)
+    slow = frozenset(cpu for cpu, capacity in capacities.items() if capacity == lowest)
     return online - slow, slow
 
 
@@ -202,56 +196,46 @@ def _core_count(cpus: Iterable[int], cores: dict[int, object]) -> int:
     return len({cores.get(cpu, ("cpu", cpu)) for cpu in cpus})
 
 
-def _frequency(files: ProbeFiles, online: frozenset[int]) -> None:
+def _frequency(probe: Probe, online: frozenset[int]) -> None:
     """Sets maximum and base frequency of the fastest online CPU. cpufreq uses kHz, CPPC uses MHz."""
-    fastest: dict[str, tuple[int, str]] = {}
-
-    def note(key: str, path: str, divisor: int) -> bool:
-        value = files.integer(path, quiet=NOT_FOR_THIS_DEVICE)
-        mhz = value // divisor if value is not None else 0
-        if not SLOWEST_MHZ <= mhz <= FASTEST_MHZ:
-            return False
-        if key not in fastest or mhz > fastest[key][0]:
-            fastest[key] = mhz, path
-        return True
-
-    policies = [name for name in files.listing(f"{CPU}/cpufreq") or () if name.startswith("policy")]
-    bases = [f"{CPU}/cpufreq/{policy}" for policy in policies]
-    bases.extend(f"{CPU}/cpu{cpu}/cpufreq" for cpu in sorted(online) if not policies)
-    for base in bases:
-        if not note("cpu_max_mhz", f"{base}/cpuinfo_max_freq", 1000):
-            note("cpu_max_mhz", f"{base}/scaling_max_freq", 1000)
-        note("cpu_base_mhz", f"{base}/base_frequency", 1000)
-    if "cpu_base_mhz" not in fastest:
-        for cpu in sorted(online):
-            note("cpu_base_mhz", f"{CPU}/cpu{cpu}/acpi_cppc/nominal_freq", 1)
-    for key, (mhz, path) in fastest.items():
-        files.findings.label(key, mhz, path)
+    policies = [f"{CPU}/cpufreq/{name}" for name in probe.listing(f"{CPU}/cpufreq") or () if name.startswith("policy")]
+    policies = policies or [f"{CPU}/cpu{cpu}/cpufreq" for cpu in sorted(online)]
+    maxima = [_mhz(probe, f"{path}/cpuinfo_max_freq") or _mhz(probe, f"{path}/scaling_max_freq") for path in policies]
+    bases = [_mhz(probe, f"{path}/base_frequency") for path in policies]
+    if not any(bases):
+        bases = [_mhz(probe, f"{CPU}/cpu{cpu}/acpi_cppc/nominal_freq", divisor=1) for cpu in sorted(online)]
+    for key, readings in (("cpu_max_mhz", maxima), ("cpu_base_mhz", bases)):
+        probe.label(key, *max(filter(None, readings), key=itemgetter(0), default=(None, "")))
 
 
-def _numa(files: ProbeFiles) -> None:
+def _mhz(probe: Probe, path: str, divisor: int = 1000) -> tuple[int, str] | None:
+    """Returns the frequency in a file in MHz, and the path; None if it is missing or not plausible."""
+    mhz = (probe.integer_attribute(path) or 0) // divisor
+    return (mhz, path) if SLOWEST_MHZ <= mhz <= FASTEST_MHZ else None
+
+
+def _numa(probe: Probe) -> None:
     """Sets the number of NUMA nodes, and of those with CPUs. Memory expanders and HBM are nodes without CPUs."""
-    nodes = files.members(f"{NODE}/online")
+    nodes = probe.members(f"{NODE}/online")
     if not nodes:
-        names = files.listing(NODE) or ()
+        names = probe.listing(NODE) or ()
         nodes = frozenset(int(name[4:]) for name in names if name.startswith("node") and name[4:].isdecimal())
     if not nodes:
         return
-    files.findings.label("numa_nodes", len(nodes), f"{NODE}/online")
-    with_cpus = files.members(f"{NODE}/has_cpu")
+    probe.label("numa_nodes", len(nodes), f"{NODE}/online")
+    with_cpus = probe.members(f"{NODE}/has_cpu")
     if with_cpus is None:
-        lists = {node: files.members(f"{NODE}/node{node}/cpulist") for node in nodes}
+        lists = {node: probe.members(f"{NODE}/node{node}/cpulist") for node in nodes}
         if any(cpus is None for cpus in lists.values()):
             return
         with_cpus = frozenset(node for node, cpus in lists.items() if cpus)
-    files.findings.label("numa_cpu_nodes", len(with_cpus & nodes) or None, f"{NODE}/has_cpu")
+    probe.label("numa_cpu_nodes", len(with_cpus & nodes) or None, f"{NODE}/has_cpu")
 
 
-def _foreign(findings: Findings, facades: Facades) -> Findings:
-    count = facades.cpu_count()
-    basics = facades.foreign()
-    findings.label("cpu_count", count, "psutil")
-    findings.label("cpu_usable_milli", count * 1000 if count else None, "psutil")
-    findings.label("cpu_physical", basics.get("cpu_physical"), "psutil")
-    findings.label("cpu_model", basics.get("cpu_model"), "sysctl")
-    return findings
+def _foreign(probe: Probe) -> None:
+    count = probe.facades.cpu_count()
+    basics = probe.facades.foreign()
+    probe.label("cpu_count", count, "psutil")
+    probe.label("cpu_usable_milli", count * 1000 if count else None, "psutil")
+    probe.label("cpu_physical", basics.get("cpu_physical"), "psutil")
+    probe.label("cpu_model", basics.get("cpu_model"), "sysctl")

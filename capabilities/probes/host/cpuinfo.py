@@ -5,7 +5,8 @@ from collections.abc import Callable, Iterable
 
 import attrs
 
-from ..access.reader import ProbeFiles, integer
+from ..access.probe import Probe
+from ..access.reader import integer
 
 CPUINFO = "/proc/cpuinfo"
 # Limit of lines: about thirty for each of 8192 processors.
@@ -76,7 +77,7 @@ class Processor:
     fields: dict[str, str]
 
 
-def processors(files: ProbeFiles) -> list[Processor]:
+def processors(probe: Probe) -> list[Processor]:
     """Returns the processors in /proc/cpuinfo, which are paragraphs that begin with a number.
 
     s390x lists its processors on one line each, and describes them in paragraphs beginning with `cpu number`. Fields of
@@ -85,7 +86,7 @@ def processors(files: ProbeFiles) -> list[Processor]:
     blocks: dict[int, Processor] = {}
     common: dict[str, str] = {}
     fields: dict[str, str] | None = None
-    for name, value in _lines(files):
+    for name, value in _lines(probe):
         if not name:
             fields = None
             continue
@@ -103,29 +104,29 @@ def processors(files: ProbeFiles) -> list[Processor]:
     return list(blocks.values())
 
 
-def model(files: ProbeFiles, blocks: list[Processor], arch: str) -> str | None:
+def model(probe: Probe, blocks: list[Processor], arch: str) -> str | None:
     """Returns the name of the processor. With several kinds of cores, all names joined by a plus sign."""
     if arch == "s390x":
         return _s390_model(blocks)
     if arch.startswith("arm"):
-        return _arm_model(blocks) or _first(files, blocks, ("model name", "Processor"))
-    name = _first(files, blocks, MODEL_FIELDS)
+        return _arm_model(blocks) or _first_value(probe, blocks, ("model name", "Processor"))
+    name = _first_value(probe, blocks, MODEL_FIELDS)
     if name is not None and arch.startswith("ppc"):
         return name.partition(",")[0].partition(" (")[0]
     return name
 
 
-def features(files: ProbeFiles, blocks: list[Processor], arch: str) -> set[str]:
+def features(probe: Probe, blocks: list[Processor], arch: str) -> set[str]:
     """Returns the features that every processor has, as named after `cpu_feature_`."""
     if arch.startswith("ppc"):
-        return _power_features(files, blocks)
+        return _power_features(probe, blocks)
     if arch.startswith("riscv"):
         return {"rvv"} if _common(blocks, ("hart isa", "isa"), _riscv_extensions) >= {"v"} else set()
     if arch == "s390x":
-        words = next((set(value.split()) for name, value in _pairs(files) if name == "features"), set[str]())
-        return _named(S390_WORDS, words)
+        words = next((set(value.split()) for name, value in _lines(probe) if name == "features"), set[str]())
+        return _features_in(S390_WORDS, words)
     fields = ("flags", "Features", "features")
-    return _named(ARM_WORDS if arch.startswith("arm") else X86_WORDS, _common(blocks, fields, str.split))
+    return _features_in(ARM_WORDS if arch.startswith("arm") else X86_WORDS, _common(blocks, fields, str.split))
 
 
 def hypervisor_flag(blocks: Iterable[Processor]) -> bool:
@@ -133,7 +134,7 @@ def hypervisor_flag(blocks: Iterable[Processor]) -> bool:
     return any("hypervisor" in block.fields.get("flags", "").split() for block in blocks)
 
 
-def _named(table: dict[str, tuple[str, ...]], words: set[str]) -> set[str]:
+def _features_in(table: dict[str, tuple[str, ...]], words: set[str]) -> set[str]:
     return {name for name, spellings in table.items() if words.intersection(spellings)}
 
 
@@ -148,13 +149,13 @@ def _field(block: Processor, fields: tuple[str, ...]) -> str | None:
     return next((block.fields[name] for name in fields if name in block.fields), None)
 
 
-def _first(files: ProbeFiles, blocks: list[Processor], fields: tuple[str, ...]) -> str | None:
+def _first_value(probe: Probe, blocks: list[Processor], fields: tuple[str, ...]) -> str | None:
     for field in fields:
         for block in blocks:
             if block.fields.get(field, UNKNOWN) not in ("", UNKNOWN):
                 return " ".join(block.fields[field].split())
     # On some architectures the model is in a separate paragraph.
-    loose = {name: value for name, value in _pairs(files) if name in fields and value not in ("", UNKNOWN)}
+    loose = {name: value for name, value in _lines(probe) if name in fields and value not in ("", UNKNOWN)}
     return next((" ".join(loose[field].split()) for field in fields if field in loose), None)
 
 
@@ -178,12 +179,12 @@ def _s390_model(blocks: list[Processor]) -> str | None:
     return None
 
 
-def _power_features(files: ProbeFiles, blocks: list[Processor]) -> set[str]:
+def _power_features(probe: Probe, blocks: list[Processor]) -> set[str]:
     """Returns the features of POWER, which names its vector unit in the model field. VSX exists since POWER7."""
-    name = _first(files, blocks, ("cpu",)) or ""
-    found = {"altivec"} if "altivec" in name.lower() else set[str]()
+    name = _first_value(probe, blocks, ("cpu",)) or ""
+    altivec = {"altivec"} if "altivec" in name.lower() else set[str]()
     generation = re.match(r"POWER([0-9]{1,2})", name)
-    return found | ({"vsx"} if generation is not None and int(generation[1]) >= 7 else set[str]())
+    return altivec | ({"vsx"} if generation is not None and int(generation[1]) >= 7 else set[str]())
 
 
 def _riscv_extensions(isa: str) -> Iterable[str]:
@@ -199,13 +200,9 @@ def _hexadecimal(text: str | None) -> int | None:
     return int(text, 16) if text is not None and re.fullmatch(r"0x[0-9a-fA-F]{1,8}", text) else None
 
 
-def _pairs(files: ProbeFiles) -> Iterable[tuple[str, str]]:
-    return (pair for pair in _lines(files) if pair[0])
-
-
-def _lines(files: ProbeFiles) -> Iterable[tuple[str, str]]:
+def _lines(probe: Probe) -> Iterable[tuple[str, str]]:
     """Yields name and value of each line; two empty texts for an empty line, which ends a paragraph."""
-    for line in (files.text(CPUINFO) or "").splitlines()[:LINES]:
+    for line in (probe.text(CPUINFO) or "").splitlines()[:LINES]:
         name, separator, value = line.partition(":")
         if separator and name.strip():
             yield name.strip(), value.strip()

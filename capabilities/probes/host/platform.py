@@ -5,14 +5,13 @@ Clouds are identified by firmware tables, without network requests.
 
 import errno
 import re
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
 
-from ..access.findings import Findings
-from ..access.machine import Facades, is_linux
-from ..access.reader import NOT_FOR_THIS_DEVICE, ProbeFiles, Reader, reason
+from ..access.probe import NOT_FOR_THIS_DEVICE, Probe
+from ..access.reader import reason
 from .cpuinfo import hypervisor_flag, processors
-from .mounts import mount_at, mounts
-from .system import architecture, shell_fields
+from .mounts import Mount, mounts, root_mount
+from .system import KERNEL_RELEASE, architecture, shell_fields
 
 DMI = "/sys/class/dmi/id"
 CLOCKS = "/sys/devices/system/clocksource/clocksource0/available_clocksource"
@@ -54,6 +53,8 @@ AZURE_TAG = "7783-7084-3265-9085-8269-3286-77"
 # A physical machine at Google or Amazon.
 _BARE_METAL = re.compile(r"metal\b", re.IGNORECASE)
 
+# Files that a runtime creates in a container, with the kind of container.
+MARKER_FILES = (("/.dockerenv", "docker"), ("/.flatpak-info", "flatpak"), ("/.singularity.d", "apptainer"))
 # Patterns in cgroup paths that identify a container runtime. Processes of the host are not in such cgroups.
 GROUP_MARKS = (
     (re.compile(r"/kubepods"), "kubernetes"),
@@ -73,70 +74,67 @@ CONTAINER_WORDS: dict[str, str | None] = {"wsl": None, "lxc-libvirt": "lxc"}
 ANY_CONTAINER = frozenset({"oci", "other", "container-other"})
 
 
-def probe(reader: Reader, facades: Facades) -> Findings:
+def detect(probe: Probe) -> None:
     """Sets `virt`, `cloud`, `container*`, `wsl`, `kvm` and `tpm`. A physical machine has no `virt`."""
-    findings = Findings("platform")
-    if not is_linux(facades):
-        return findings
-    files = ProbeFiles(reader, findings)
-    firmware = _firmware(files)
-    wsl = _wsl(files, facades)
-    findings.label("wsl", wsl, "/proc/sys/kernel/osrelease")
-    virt, source = _virt(files, firmware, architecture(facades.uname().machine))
+    if not probe.on_linux:
+        return
+    firmware = _firmware(probe)
+    wsl = _wsl(probe)
+    probe.label("wsl", wsl, KERNEL_RELEASE)
+    virt, source = _virt(probe, firmware, architecture(probe.facades.uname().machine))
     if virt == "vm-other" and wsl:
         # Hyper-V is detected by a clock source that containers do not see. Then only WSL is known.
-        virt, source = "wsl", "/proc/sys/kernel/osrelease"
-    elif virt is None and wsl and "WSL2" in (files.line("/proc/sys/kernel/osrelease") or ""):
-        virt, source = "hyperv", "/proc/sys/kernel/osrelease"
-    findings.label("virt", virt, source)
-    findings.label("cloud", _cloud(files, firmware), DMI)
-    _container(files, facades)
-    _kvm(findings, facades)
-    findings.label("tpm", _tpm(files), TPM)
-    return findings
+        virt, source = "wsl", KERNEL_RELEASE
+    elif virt is None and wsl and "WSL2" in (probe.line(KERNEL_RELEASE) or ""):
+        virt, source = "hyperv", KERNEL_RELEASE
+    probe.label("virt", virt, source)
+    probe.label("cloud", _cloud(probe, firmware), DMI)
+    _container(probe)
+    _kvm(probe)
+    probe.label("tpm", _tpm(probe), TPM)
 
 
-def _firmware(files: ProbeFiles) -> dict[str, str]:
+def _firmware(probe: Probe) -> dict[str, str]:
     """Returns the readable texts of the firmware table by name. Some are readable only by root."""
-    found: dict[str, str] = {}
+    texts: dict[str, str] = {}
     for name in sorted({name for name, _, _ in CLOUDS} | {"board_vendor", "bios_version"}):
         for directory in (DMI, "/sys/devices/virtual/dmi/id"):
-            text = files.line(f"{directory}/{name}", quiet=(*NOT_FOR_THIS_DEVICE, errno.EACCES))
+            text = probe.line(f"{directory}/{name}", quiet=(*NOT_FOR_THIS_DEVICE, errno.EACCES))
             if text is not None:
-                found.setdefault(name, text)
-    return found
+                texts.setdefault(name, text)
+    return texts
 
 
-def _virt(files: ProbeFiles, firmware: dict[str, str], arch: str) -> tuple[str | None, str]:
+def _virt(probe: Probe, firmware: dict[str, str], arch: str) -> tuple[str | None, str]:
     """Returns the hypervisor's name and its source.
 
     The order matters. Xen, the device tree and IBM Z name the hypervisor themselves, so they come first. All other
     machines give only hints, which `_by_hints` weighs.
     """
-    xen = files.line("/sys/hypervisor/type")
+    xen = probe.line("/sys/hypervisor/type")
     if xen == "xen":
         # Domain 0 runs on Xen, but it is the host.
-        return (None if "control_d" in (files.text("/proc/xen/capabilities") or "") else "xen"), "/sys/hypervisor/type"
-    tree = _by_tree(files)
+        return (None if "control_d" in (probe.text("/proc/xen/capabilities") or "") else "xen"), "/sys/hypervisor/type"
+    tree = _by_tree(probe)
     if tree is not None:
         return tree, "/proc/device-tree"
     if arch == "s390x":
-        return _by_sysinfo(files), "/proc/sysinfo"
-    return _by_hints(files, firmware, arch)
+        return _by_sysinfo(probe), "/proc/sysinfo"
+    return _by_hints(probe, firmware, arch)
 
 
-def _by_hints(files: ProbeFiles, firmware: dict[str, str], arch: str) -> tuple[str | None, str]:
+def _by_hints(probe: Probe, firmware: dict[str, str], arch: str) -> tuple[str | None, str]:
     """Returns the hypervisor and its source by the processor's flag, then the clock source, then the firmware.
 
     The firmware comes last, because clouds give their physical and virtual machines the same vendor.
     """
-    blocks = processors(files)
+    blocks = processors(probe)
     virtual = hypervisor_flag(blocks)
     text = " ".join(firmware.get(name, "") for name in ("sys_vendor", "product_name", "board_vendor", "bios_vendor"))
-    named = _first_named(FIRMWARE, text)
+    named = _first_match(FIRMWARE, text)
     if arch in ("amd64", "386") and not virtual and any("flags" in block.fields for block in blocks):
         return (named, DMI) if named in ONLY_VIRTUAL else (None, "/proc/cpuinfo")
-    if virtual and (by_clock := _first_named(GUEST_CLOCKS, files.line(CLOCKS) or "")):
+    if virtual and (by_clock := _first_match(GUEST_CLOCKS, probe.line(CLOCKS) or "")):
         return by_clock, CLOCKS
     if _BARE_METAL.search(firmware.get("product_name", "")):
         return None, DMI
@@ -145,159 +143,147 @@ def _by_hints(files: ProbeFiles, firmware: dict[str, str], arch: str) -> tuple[s
     return (named, DMI) if named else ("vm-other" if virtual else None, "/proc/cpuinfo")
 
 
-def _first_named(table: Iterable[tuple[str, str]], text: str) -> str | None:
+def _first_match(table: Iterable[tuple[str, str]], text: str) -> str | None:
     return next((name for word, name in table if word in text), None)
 
 
-def _by_tree(files: ProbeFiles) -> str | None:
+def _by_tree(probe: Probe) -> str | None:
     """Returns the hypervisor on machines without DMI: from the device tree, or a POWER partition."""
-    compatible = files.text("/proc/device-tree/hypervisor/compatible")
+    compatible = probe.text("/proc/device-tree/hypervisor/compatible")
     if compatible is not None:
         words = compatible.split("\0")
         return next((name for word, name in (("linux,kvm", "kvm"), ("xen", "xen"), ("vmware", "vmware"))
                      if any(text.startswith(word) for text in words)), "vm-other")  # fmt: skip
-    if files.exists("/proc/device-tree/ibm,partition-name"):
-        emulated = "qemu" in (files.text("/proc/device-tree/model") or "").lower()
+    if probe.exists("/proc/device-tree/ibm,partition-name"):
+        emulated = "qemu" in (probe.text("/proc/device-tree/model") or "").lower()
         return "kvm" if emulated else "powervm"
     return None
 
 
-def _by_sysinfo(files: ProbeFiles) -> str | None:
+def _by_sysinfo(probe: Probe) -> str | None:
     """Returns the innermost hypervisor on IBM Z. A logical partition alone counts as a physical machine."""
-    text = files.text("/proc/sysinfo") or ""
+    text = probe.text("/proc/sysinfo") or ""
     match = re.search(r"^VM00 Control Program:\s*(.+)$", text, re.MULTILINE)
     if match is None:
         return None
     return "zvm" if "z/VM" in match[1] else "kvm"
 
 
-def _cloud(files: ProbeFiles, firmware: dict[str, str]) -> str | None:
+def _cloud(probe: Probe, firmware: dict[str, str]) -> str | None:
     if firmware.get("chassis_asset_tag") == AZURE_TAG:
         return "azure"
     for name, text, cloud in CLOUDS:
         if firmware.get(name, "").startswith(text):
             return cloud
     # Older Amazon machines are Xen guests whose UUID begins with `ec2`.
-    if (files.line("/sys/hypervisor/uuid") or "").startswith("ec2"):
+    if (probe.line("/sys/hypervisor/uuid") or "").startswith("ec2"):
         return "aws"
     return "aws" if ".amazon" in firmware.get("bios_version", "") else None
 
 
-def _wsl(files: ProbeFiles, facades: Facades) -> bool | None:
-    release = files.line("/proc/sys/kernel/osrelease") or facades.uname().release or files.line("/proc/version")
+def _wsl(probe: Probe) -> bool | None:
+    release = probe.line(KERNEL_RELEASE) or probe.facades.uname().release or probe.line("/proc/version")
     if not release:
         return None
     marked = re.search(r"microsoft|WSL", release, re.IGNORECASE) is not None
-    return marked or files.exists("/proc/sys/fs/binfmt_misc/WSLInterop") or files.exists("/run/WSL")
+    return marked or probe.exists("/proc/sys/fs/binfmt_misc/WSLInterop") or probe.exists("/run/WSL")
 
 
-def _container(files: ProbeFiles, facades: Facades) -> None:
-    kind, source = container_kind(files, facades)
+def _container(probe: Probe) -> None:
+    kind, source = container_kind(probe)
     if kind is not None:
-        files.findings.label("container", True, source)
-        files.findings.label("container_kind", kind, source)
-    elif any(files.exists(path) for path in ("/proc/self/cgroup", "/proc/self/mountinfo", "/proc/1/environ")):
-        files.findings.label("container", False, "no mark of any container")
+        probe.label("container", True, source)
+        probe.label("container_kind", kind, source)
+    elif any(probe.exists(path) for path in ("/proc/self/cgroup", "/proc/self/mountinfo", "/proc/1/environ")):
+        probe.label("container", False, "no mark of any container")
 
 
-def container_kind(files: ProbeFiles, facades: Facades) -> tuple[str | None, str]:
-    """Returns the kind of container and its source. An orchestrator is preferred to the runtime under it."""
-    if facades.environment("KUBERNETES_SERVICE_HOST") or files.exists("/var/run/secrets/kubernetes.io"):
-        return "kubernetes", "env KUBERNETES_SERVICE_HOST"
-    groups = files.text("/proc/self/cgroup") or ""
-    if "/kubepods" in groups:
-        return "kubernetes", "/proc/self/cgroup"
-    stale = _owns_its_disk(files)
-    for path, kind in (("/.dockerenv", "docker"), ("/.flatpak-info", "flatpak"), ("/.singularity.d", "apptainer")):
-        if files.exists(path) and not stale:
-            return kind, path
-    if files.exists("/run/.containerenv") and not stale:
-        engine = shell_fields(files.text("/run/.containerenv") or "").get("engine", "")
-        return re.split(r"[^a-z]", engine.lower(), maxsplit=1)[0] or "podman", "/run/.containerenv"
-    named = _named_kind(files, facades)
-    if named[0] is not None and named[0] not in ANY_CONTAINER:
-        return named
-    grouped = _grouped_kind(files)
-    if grouped[0] is not None:
-        return grouped
-    if files.exists("/proc/vz") and not files.exists("/proc/bc"):
-        return "openvz", "/proc/vz"
-    mounted = _mounted_kind(files)
-    return mounted if mounted[0] is not None else named
+def container_kind(probe: Probe) -> tuple[str | None, str]:
+    """Returns the kind of container and its source; None outside a container."""
+    return next(_container_marks(probe), (None, ""))
 
 
-def _owns_its_disk(files: ProbeFiles) -> bool:
+def _container_marks(probe: Probe) -> Iterator[tuple[str, str]]:
+    """Yields (kind, source) for each sign of a container, best first. An orchestrator comes before its runtime."""
+    if probe.facades.environment("KUBERNETES_SERVICE_HOST") or probe.exists("/var/run/secrets/kubernetes.io"):
+        yield "kubernetes", "env KUBERNETES_SERVICE_HOST"
+    if "/kubepods" in (probe.text("/proc/self/cgroup") or ""):
+        yield "kubernetes", "/proc/self/cgroup"
+    if not _owns_its_disk(probe):
+        yield from ((kind, path) for path, kind in MARKER_FILES if probe.exists(path))
+        if probe.exists("/run/.containerenv"):
+            engine = shell_fields(probe.text("/run/.containerenv") or "").get("engine", "")
+            yield re.split(r"[^a-z]", engine.lower(), maxsplit=1)[0] or "podman", "/run/.containerenv"
+    declared = _declared_kind(probe)
+    if declared is not None and declared[0] not in ANY_CONTAINER:
+        yield declared
+    for path in ("/proc/self/cgroup", "/proc/1/cgroup"):
+        groups = probe.text(path, quiet=(errno.EACCES, errno.EPERM)) or ""
+        yield from ((kind, path) for pattern, kind in GROUP_MARKS if pattern.search(groups))
+    if probe.exists("/proc/vz") and not probe.exists("/proc/bc"):
+        yield "openvz", "/proc/vz"
+    yield from ((kind, "/proc/self/mountinfo") for kind in map(_kind_by_mount, mounts(probe)) if kind)
+    if declared is not None:
+        yield declared
+
+
+def _declared_kind(probe: Probe) -> tuple[str, str] | None:
+    """Returns the container kind that the container manager declares in /run or the environment, and its source."""
+    variables = (probe.text("/proc/1/environ", quiet=(errno.EACCES, errno.EPERM)) or "").split("\0")
+    declared = next((text.removeprefix("container=") for text in variables if text.startswith("container=")), None)
+    for word, source in (
+        (probe.line("/run/systemd/container"), "/run/systemd/container"),
+        (probe.line("/run/host/container-manager"), "/run/host/container-manager"),
+        (declared, "/proc/1/environ"),
+        (probe.facades.environment("container"), "env container"),
+    ):
+        if word and re.fullmatch(r"[a-z][a-z0-9-]{0,31}", word) and (kind := CONTAINER_WORDS.get(word, word)):
+            return kind, source
+    if probe.facades.environment("APPTAINER_CONTAINER") or probe.facades.environment("SINGULARITY_CONTAINER"):
+        return "apptainer", "env APPTAINER_CONTAINER"
+    return None
+
+
+def _kind_by_mount(mount: Mount) -> str | None:
+    if mount.kind == "fuse.lxcfs" and mount.point.startswith("/proc/"):
+        return "lxc"
+    return _first_match(MOUNT_MARKS, mount.root) if mount.point in MOUNTED_FILES else None
+
+
+def _owns_its_disk(probe: Probe) -> bool:
     """Returns True if `/` is a whole file system on a disk, without the usual mounts of a container.
 
     A machine whose image was built from a container still has marker files such as /.dockerenv, but is no container.
     """
-    found = mounts(files)
-    root = mount_at(found, "/")
-    whole = (
-        root is not None and root.root == "/" and root.source.startswith("/dev/") and root.kind not in ("overlay", "")
-    )
-    return whole and not any(mount.point in MOUNTED_FILES for mount in found)
+    table = mounts(probe)
+    root = root_mount(table)
+    if root is None or root.root != "/" or not root.source.startswith("/dev/") or root.kind in ("overlay", ""):
+        return False
+    return not any(mount.point in MOUNTED_FILES for mount in table)
 
 
-def _named_kind(files: ProbeFiles, facades: Facades) -> tuple[str | None, str]:
-    """Returns the container kind that the container manager declares in /run or the environment, and its source."""
-    environ = files.text("/proc/1/environ", quiet=(errno.EACCES, errno.EPERM)) or ""
-    variables: Iterable[str] = environ.split("\0")
-    declared = next((text.removeprefix("container=") for text in variables if text.startswith("container=")), None)
-    for word, source in (
-        (files.line("/run/systemd/container"), "/run/systemd/container"),
-        (files.line("/run/host/container-manager"), "/run/host/container-manager"),
-        (declared, "/proc/1/environ"),
-        (facades.environment("container"), "env container"),
-    ):
-        if word is not None and re.fullmatch(r"[a-z][a-z0-9-]{0,31}", word) and CONTAINER_WORDS.get(word, word):
-            return CONTAINER_WORDS.get(word, word), source
-    if facades.environment("APPTAINER_CONTAINER") or facades.environment("SINGULARITY_CONTAINER"):
-        return "apptainer", "env APPTAINER_CONTAINER"
-    return None, ""
-
-
-def _grouped_kind(files: ProbeFiles) -> tuple[str | None, str]:
-    for path in ("/proc/self/cgroup", "/proc/1/cgroup"):
-        groups = files.text(path, quiet=(errno.EACCES, errno.EPERM)) or ""
-        for pattern, kind in GROUP_MARKS:
-            if pattern.search(groups):
-                return kind, path
-    return None, ""
-
-
-def _mounted_kind(files: ProbeFiles) -> tuple[str | None, str]:
-    for mount in mounts(files):
-        if mount.kind == "fuse.lxcfs" and mount.point.startswith("/proc/"):
-            return "lxc", "/proc/self/mountinfo"
-        for mark, kind in MOUNT_MARKS:
-            if mount.point in MOUNTED_FILES and mark in mount.root:
-                return kind, "/proc/self/mountinfo"
-    return None, ""
-
-
-def _kvm(findings: Findings, facades: Facades) -> None:
+def _kvm(probe: Probe) -> None:
     """Sets `kvm`: only a process that may open the device can run virtual machines."""
     try:
-        facades.open_for_write("/dev/kvm")
+        probe.facades.open_for_write("/dev/kvm")
     except OSError as error:
         if error.errno not in (errno.ENOENT, errno.EACCES, errno.EPERM, errno.ENODEV, errno.ENXIO):
-            findings.warn("/dev/kvm", reason(error))
+            probe.warn("/dev/kvm", reason(error))
             return
-        findings.label("kvm", False, f"/dev/kvm ({reason(error)})")
+        probe.label("kvm", False, f"/dev/kvm ({reason(error)})")
         return
-    findings.label("kvm", True, "/dev/kvm")
+    probe.label("kvm", True, "/dev/kvm")
 
 
-def _tpm(files: ProbeFiles) -> int | None:
-    for name in files.listing(TPM) or ():
+def _tpm(probe: Probe) -> int | None:
+    for name in probe.listing(TPM) or ():
         base = f"{TPM}/{name}"
-        version = files.integer(f"{base}/tpm_version_major", quiet=NOT_FOR_THIS_DEVICE)
+        version = probe.integer_attribute(f"{base}/tpm_version_major")
         if version in (1, 2):
             return version
         # Kernels before 5.6 have only a description.
         for path in (f"{base}/device/description", f"{base}/device/caps", f"{base}/caps"):
-            match = re.search(r"(?:TPM |TCG version: )([12])\.", files.text(path, quiet=NOT_FOR_THIS_DEVICE) or "")
+            match = re.search(r"(?:TPM |TCG version: )([12])\.", probe.text(path, quiet=NOT_FOR_THIS_DEVICE) or "")
             if match is not None:
                 return int(match[1])
     return None

@@ -4,9 +4,7 @@ import re
 import shlex
 
 from ...values.foreign import ARCHITECTURES
-from ..access.findings import Findings
-from ..access.machine import Facades, is_linux
-from ..access.reader import ProbeFiles, Reader
+from ..access.probe import Probe
 
 SYSTEMS = {"Linux": "linux", "Darwin": "darwin", "Windows": "windows", "FreeBSD": "freebsd"}
 
@@ -16,28 +14,26 @@ FIELDS_CHARACTERS = 32 * 1024
 # The kernel's host name before anybody sets one.
 UNSET = "(none)"
 
+KERNEL_RELEASE = "/proc/sys/kernel/osrelease"
 OS_RELEASE = ("/etc/os-release", "/usr/lib/os-release")
 
 _RELEASE = re.compile(r"v?([0-9]{1,6})(?:\.([0-9]{1,6}))?", re.ASCII)
 
 
-def probe(reader: Reader, facades: Facades) -> Findings:
+def detect(probe: Probe) -> None:
     """Sets `arch` and `os` (always), `hostname`, `kernel*` and `distro*`."""
-    findings = Findings("system")
-    files = ProbeFiles(reader, findings)
-    uname = facades.uname()
-    findings.label("arch", architecture(uname.machine), "uname")
-    findings.label("os", SYSTEMS.get(uname.sysname, uname.sysname.lower() or "linux"), "uname")
-    if is_linux(facades):
-        _named(files, "hostname", "/proc/sys/kernel/hostname", uname.nodename)
-        _named(files, "kernel", "/proc/sys/kernel/osrelease", uname.release)
-        _distribution(files)
+    uname = probe.facades.uname()
+    probe.label("arch", architecture(uname.machine), "uname")
+    probe.label("os", SYSTEMS.get(uname.sysname, uname.sysname.lower() or "linux"), "uname")
+    if probe.on_linux:
+        _label_from_file(probe, "hostname", "/proc/sys/kernel/hostname", uname.nodename)
+        _label_from_file(probe, "kernel", KERNEL_RELEASE, uname.release)
+        _distribution(probe)
     else:
-        findings.label("hostname", uname.nodename, "uname")
-        findings.label("kernel", uname.release, "uname")
-        findings.label("distro_version", facades.foreign().get("distro_version"), "sysctl")
-    _kernel_numbers(findings)
-    return findings
+        probe.label("hostname", uname.nodename, "uname")
+        probe.label("kernel", uname.release, "uname")
+        probe.label("distro_version", probe.facades.foreign().get("distro_version"), "sysctl")
+    _kernel_numbers(probe)
 
 
 def architecture(machine: str) -> str:
@@ -45,42 +41,39 @@ def architecture(machine: str) -> str:
 
     An unlisted name is returned in lower case; a malformed name gives `unknown`.
     """
-    known = ARCHITECTURES.get(machine) or ARCHITECTURES.get(machine.lower())
-    if known is not None:
-        return known
-    plain = machine.strip().lower()
-    return plain if re.fullmatch(r"[a-z0-9_.\-]{1,64}", plain) else "unknown"
+    name = machine.strip().lower()
+    return ARCHITECTURES.get(name, name) if re.fullmatch(r"[a-z0-9_.\-]{1,64}", name) else "unknown"
 
 
-def _named(files: ProbeFiles, key: str, path: str, otherwise: str) -> None:
-    line = files.line(path)
-    found = line or otherwise
-    files.findings.label(key, None if found == UNSET else found, path if line else "uname")
+def _label_from_file(probe: Probe, key: str, path: str, from_uname: str) -> None:
+    line = probe.line(path)
+    value = line or from_uname
+    probe.label(key, None if value == UNSET else value, path if line else "uname")
 
 
-def _kernel_numbers(findings: Findings) -> None:
+def _kernel_numbers(probe: Probe) -> None:
     """Sets `kernel_major` and `kernel_minor` from the label `kernel`. The rest of a release has no common form."""
-    match = _RELEASE.match(str(findings.labels.get("kernel", "")))
+    match = _RELEASE.match(str(probe.labels.get("kernel", "")))
     if match is not None:
-        findings.label("kernel_major", int(match[1]), findings.sources["kernel"])
+        probe.label("kernel_major", int(match[1]), probe.sources["kernel"])
         if match[2] is not None:
-            findings.label("kernel_minor", int(match[2]), findings.sources["kernel"])
+            probe.label("kernel_minor", int(match[2]), probe.sources["kernel"])
 
 
-def release_numbers(files: ProbeFiles, facades: Facades) -> tuple[int, int] | None:
+def release_numbers(probe: Probe) -> tuple[int, int] | None:
     """Returns major and minor number of the kernel's release; None when unknown."""
-    match = _RELEASE.match(files.line("/proc/sys/kernel/osrelease") or facades.uname().release)
+    match = _RELEASE.match(probe.line(KERNEL_RELEASE) or probe.facades.uname().release)
     return (int(match[1]), int(match[2] or 0)) if match is not None else None
 
 
-def _distribution(files: ProbeFiles) -> None:
+def _distribution(probe: Probe) -> None:
     for path in OS_RELEASE:
-        text = files.text(path)
+        text = probe.text(path)
         if text is None:
             continue
         fields = shell_fields(text)
-        files.findings.label("distro", fields.get("ID", "").lower(), path)
-        files.findings.label("distro_version", fields.get("VERSION_ID"), path)
+        probe.label("distro", fields.get("ID", "").lower(), path)
+        probe.label("distro_version", fields.get("VERSION_ID"), path)
         return
 
 

@@ -5,10 +5,10 @@ import re
 from collections.abc import Iterator, Mapping
 from typing import cast
 
-from ..access.findings import Findings, FoundModel
-from ..access.http import HttpAnswer
-from ..access.machine import Facades, is_linux
-from ..access.reader import MIB, ProbeFiles, Reader
+from ...values.values import STR_BYTES
+from ..access.findings import FoundModel
+from ..access.probe import ANY_ERROR, Probe
+from ..access.reader import MIB
 from .owners import is_trusted_process, is_trusted_server
 
 OLLAMA_PORT = 11434
@@ -23,42 +23,37 @@ MODELS = 64
 _NAME = re.compile(r"[\w .:/@+\-]{1,128}")
 
 
-def probe(reader: Reader, facades: Facades) -> Findings:
+def detect(probe: Probe) -> None:
     """Returns the facts about engines, and all loaded models."""
-    findings = Findings("engines")
-    files = ProbeFiles(reader, findings)
-    known = _ollama(files, facades)
-    if is_linux(facades):
-        _llama_server(files, facades)
+    known = _ollama(probe)
+    if probe.on_linux:
+        _llama_server(probe)
     if known:
-        names = sorted({model.name for model in findings.models})
-        findings.engine("models_resident", joined_names(names), "engines")
-    return findings
+        names = sorted({model.name for model in probe.models})
+        probe.engine("models_resident", joined_names(names), "engines")
 
 
 def joined_names(names: list[str]) -> str:
     """Joins the names with commas, and stops before the result exceeds the 256 bytes of a label value."""
-    kept = ""
+    joined = ""
     for name in names:
-        longer = f"{kept},{name}" if kept else name
-        if len(longer.encode()) > 256:
+        longer = f"{joined},{name}" if joined else name
+        if len(longer.encode()) > STR_BYTES:
             break
-        kept = longer
-    return kept
+        joined = longer
+    return joined
 
 
-def ollama_version(files: ProbeFiles, facades: Facades) -> tuple[str, str] | None:
-    """Returns the version of a running, trusted ollama server and its source. An unversioned build gives ""."""
-    url = f"{ollama_address(files, facades)}/api/version"
-    version = _version_answer(facades, url)
-    if version is None or not is_trusted_server(files, facades, url, "ollama"):
-        return None
-    return version, f"GET {url}"
+def ollama_version(probe: Probe) -> tuple[str, str] | None:
+    """Returns the version of a running, trusted ollama server and its source."""
+    address = _ollama_address(probe)
+    version = _server_version(probe, address)
+    return None if version is None else (version, f"GET {address}/api/version")
 
 
-def ollama_address(files: ProbeFiles, facades: Facades) -> str:
+def _ollama_address(probe: Probe) -> str:
     """Returns ollama's `http://host:port`, by OLLAMA_HOST of this process, ollama's process or its systemd unit."""
-    value = facades.environment("OLLAMA_HOST") or _host_of_process(files, facades) or _host_of_unit(files) or ""
+    value = probe.facades.environment("OLLAMA_HOST") or _host_of_process(probe) or _host_of_unit(probe) or ""
     return address_of(value)
 
 
@@ -66,60 +61,48 @@ def address_of(value: str) -> str:
     """Parses OLLAMA_HOST: `host`, `host:port`, `:port` or `[v6]:port`, with or without a scheme."""
     text = re.sub(r"^https?://", "", value.strip().strip("\"'")).split("/")[0]
     match = re.fullmatch(r"(\[[0-9a-fA-F:.]+\]|[^:\[\]]*)(?::([0-9]{1,5}))?", text)
-    if match is None:
-        bare = re.fullmatch(r"[0-9a-fA-F:]+", text)
-        host, port = (f"[{text}]", None) if bare is not None else ("127.0.0.1", None)
-    else:
-        host, port = match[1], match[2]
-    number = int(port) if port and 0 < int(port) < 65536 else OLLAMA_PORT
+    # Without a match, the text may be an IPv6 address without brackets.
+    host, port = match.groups("") if match else (f"[{text}]" if "." not in text else "", "")
     if not re.fullmatch(r"[\w.\-]*|\[[0-9a-fA-F:.]+\]", host):
         host = ""
-    return f"http://{EVERYWHERE.get(host, host)}:{number}"
+    return f"http://{EVERYWHERE.get(host, host)}:{_port(port) or OLLAMA_PORT}"
 
 
-def _version_answer(facades: Facades, url: str) -> str | None:
-    """Returns the server's version, "" for ollama without one; None when no local server answers."""
-    answer = _answer(facades, url)
-    version = field(answer.json, "version") if answer is not None and answer.status == 200 and answer.local else None
-    if not isinstance(version, str):
+def _server_version(probe: Probe, address: str) -> str | None:
+    """Returns ollama's version, which may be ""; None when no trusted server answers at this address."""
+    version = field(get_json(probe, f"{address}/api/version"), "version")
+    if not isinstance(version, str) or not is_trusted_server(probe, address, "ollama"):
         return None
-    return "" if version.strip() in ("", "0.0.0") else version.strip()
+    return version.strip()
 
 
-def _answer(facades: Facades, url: str) -> HttpAnswer | None:
+def get_json(probe: Probe, url: str) -> object | None:
+    """Returns the JSON object that a process of this machine answers with status 200; otherwise None."""
     try:
-        return facades.http(url)
+        answer = probe.facades.http(url)
     except (OSError, ValueError):
         return None
+    is_object = isinstance(answer.json, dict)
+    return answer.json if answer.status == 200 and answer.local and is_object else None
 
 
-def _ollama(files: ProbeFiles, facades: Facades) -> bool:
+def _ollama(probe: Probe) -> bool:
     """Sets the facts about ollama. Returns True if its loaded models are known."""
-    address = ollama_address(files, facades)
-    running = _version_answer(facades, f"{address}/api/version") is not None
-    running = running and is_trusted_server(files, facades, address, "ollama")
-    files.findings.engine("ollama_running", running, f"GET {address}/api/version")
+    address = _ollama_address(probe)
+    running = _server_version(probe, address) is not None
+    probe.engine("ollama_running", running, f"GET {address}/api/version")
     if not running:
         return True
-    answer = _answer(facades, f"{address}/api/ps")
-    models = field(answer.json, "models") if answer is not None and answer.status == 200 else None
-    if answer is not None and answer.status == 200 and models is None and isinstance(answer.json, dict):
-        models = []
-    if not isinstance(models, list):
-        files.findings.warn(f"GET {address}/api/ps", "no list of loaded models")
+    answer = get_json(probe, f"{address}/api/ps")
+    if answer is None or not isinstance(field(answer, "models"), list | None):
+        probe.warn(f"GET {address}/api/ps", "no list of loaded models")
         return False
-    for model in cast("list[object]", models)[:MODELS]:
-        name = field(model, "name") or field(model, "model")
+    for model in items(answer, "models")[:MODELS]:
+        name, size = field(model, "name") or field(model, "model"), field(model, "size_vram")
         if isinstance(name, str) and _NAME.fullmatch(name):
-            size = field(model, "size_vram")
-            files.findings.models.append(
-                FoundModel(
-                    name=name,
-                    engine="ollama",
-                    vram_mb=size // MIB if type(size) is int and 0 <= size < 2**60 else None,
-                    expires=_seconds(field(model, "expires_at")),
-                )
-            )
+            vram_mb = size // MIB if type(size) is int and 0 <= size < 2**60 else None
+            expires = _seconds(field(model, "expires_at"))
+            probe.models.append(FoundModel(name=name, engine="ollama", vram_mb=vram_mb, expires=expires))
     return True
 
 
@@ -134,47 +117,43 @@ def _seconds(moment: object) -> int | None:
     return int(seconds) if 0 < seconds < 2**33 else None
 
 
-def _llama_server(files: ProbeFiles, facades: Facades) -> None:
+def _llama_server(probe: Probe) -> None:
     """Sets the facts about llama-server: the port of the first process, the models of all."""
     source = "/proc/*/cmdline"
     port: int | None = None
     running = False
-    for pid, arguments in _processes(files, "llama-server"):
-        if not is_trusted_process(files, facades, pid, "llama-server"):
+    for pid, arguments in _processes(probe, "llama-server"):
+        if not is_trusted_process(probe, pid, "llama-server"):
             continue
-        environ = _environ(files, pid)
+        environ = _environ(probe, pid)
         if not running:
             running = True
-            port = _port(_option(arguments, "--port"), environ.get("LLAMA_ARG_PORT"))
+            option = _option(arguments, "--port")
+            port = _port(environ.get("LLAMA_ARG_PORT", str(LLAMA_SERVER_PORT)) if option is None else option)
         name = model_name(arguments, environ)
-        if name is not None and len(files.findings.models) < MODELS:
-            files.findings.models.append(FoundModel(name=name, engine="llama-server", vram_mb=None, expires=None))
-    if not running and _llama_server_answers(files, facades):
+        if name is not None and len(probe.models) < MODELS:
+            probe.models.append(FoundModel(name=name, engine="llama-server"))
+    if not running and _llama_server_answers(probe):
         running, port, source = True, LLAMA_SERVER_PORT, f"GET {LLAMA_MODELS}"
-    files.findings.engine("llama_server_running", running, source)
-    files.findings.engine("llama_server_port", port, source)
+    probe.engine("llama_server_running", running, source)
+    probe.engine("llama_server_port", port, source)
 
 
-def _llama_server_answers(files: ProbeFiles, facades: Facades) -> bool:
+def _llama_server_answers(probe: Probe) -> bool:
     """Returns True if a llama-server answers at its default port, for example from another container."""
-    answer = _answer(facades, LLAMA_MODELS)
-    models = field(answer.json, "data") if answer is not None and answer.status == 200 and answer.local else None
-    if not isinstance(models, list) or not is_trusted_server(files, facades, LLAMA_MODELS, "llama-server"):
+    answer = get_json(probe, LLAMA_MODELS)
+    if not isinstance(field(answer, "data"), list) or not is_trusted_server(probe, LLAMA_MODELS, "llama-server"):
         return False
-    own = [model for model in cast("list[object]", models)[:MODELS] if field(model, "owned_by") == "llamacpp"]
+    own = [model for model in items(answer, "data")[:MODELS] if field(model, "owned_by") == "llamacpp"]
     for model in own:
         path = field(model, "id")
         name = model_name(["", "--model", path], {}) if isinstance(path, str) else None
         if name is not None:
-            files.findings.models.append(FoundModel(name=name, engine="llama-server"))
+            probe.models.append(FoundModel(name=name, engine="llama-server"))
     return bool(own)
 
 
-def _port(option: str | None, variable: str | None) -> int | None:
-    """Returns the port from the command line or environment, else the default; None when invalid."""
-    text = option if option is not None else variable
-    if text is None:
-        return LLAMA_SERVER_PORT
+def _port(text: str) -> int | None:
     return int(text) if re.fullmatch(r"[0-9]{1,5}", text) and 0 < int(text) < 65536 else None
 
 
@@ -203,43 +182,49 @@ def _option(arguments: list[str], *names: str) -> str | None:
     return None
 
 
-def _processes(files: ProbeFiles, name: str) -> Iterator[tuple[str, list[str]]]:
+def _processes(probe: Probe, name: str) -> Iterator[tuple[str, list[str]]]:
     """Yields (pid, arguments) of each process with this name. Zombies have no arguments and are skipped."""
-    for pid in files.listing("/proc") or ():
-        if not pid.isdecimal() or _quiet(files, f"/proc/{pid}/comm").strip() != name:
+    for pid in probe.listing("/proc") or ():
+        if not pid.isdecimal() or _process_file(probe, f"/proc/{pid}/comm").strip() != name:
             continue
-        arguments = _quiet(files, f"/proc/{pid}/cmdline").removesuffix("\0").split("\0")
+        arguments = _process_file(probe, f"/proc/{pid}/cmdline").removesuffix("\0").split("\0")
         if arguments[0]:
             yield pid, arguments
 
 
-def _environ(files: ProbeFiles, pid: str) -> dict[str, str]:
-    entries = (entry.partition("=") for entry in _quiet(files, f"/proc/{pid}/environ").split("\0"))
+def _environ(probe: Probe, pid: str) -> dict[str, str]:
+    entries = (entry.partition("=") for entry in _process_file(probe, f"/proc/{pid}/environ").split("\0"))
     return {name: value for name, _, value in entries if name}
 
 
-def _quiet(files: ProbeFiles, path: str) -> str:
+def _process_file(probe: Probe, path: str) -> str:
     """Reads a file under /proc/PID; returns "" without a warning if the process has ended or access is denied."""
-    return files.text(path, quiet=range(1, 256)) or ""
+    return probe.text(path, quiet=ANY_ERROR) or ""
 
 
-def _host_of_process(files: ProbeFiles, facades: Facades) -> str | None:
-    for pid, arguments in _processes(files, "ollama"):
-        if "serve" in arguments and is_trusted_process(files, facades, pid, "ollama"):
-            return _environ(files, pid).get("OLLAMA_HOST")
+def _host_of_process(probe: Probe) -> str | None:
+    for pid, arguments in _processes(probe, "ollama"):
+        if "serve" in arguments and is_trusted_process(probe, pid, "ollama"):
+            return _environ(probe, pid).get("OLLAMA_HOST")
     return None
 
 
-def _host_of_unit(files: ProbeFiles) -> str | None:
+def _host_of_unit(probe: Probe) -> str | None:
     """Returns the address from ollama's unit. The last setting counts; drop-ins override the unit."""
-    drop_ins = [f"{OLLAMA_UNITS[0]}/{name}" for name in files.listing(OLLAMA_UNITS[0]) or () if name.endswith(".conf")]
+    drop_ins = [f"{OLLAMA_UNITS[0]}/{name}" for name in probe.listing(OLLAMA_UNITS[0]) or () if name.endswith(".conf")]
     for path in (*reversed(drop_ins), *(f"{directory}/ollama.service" for directory in OLLAMA_UNITS[1:])):
-        found = re.findall(r"^Environment=.*?\bOLLAMA_HOST=([^\s\"']+)", files.text(path) or "", re.MULTILINE)
-        if found:
-            return found[-1]
+        values = re.findall(r"^Environment=.*?\bOLLAMA_HOST=([^\s\"']+)", probe.text(path) or "", re.MULTILINE)
+        if values:
+            return values[-1]
     return None
 
 
 def field(value: object, name: str) -> object:
     """Returns a member of a JSON object; None when there is none."""
     return cast("Mapping[str, object]", value).get(name) if isinstance(value, Mapping) else None
+
+
+def items(value: object, name: str) -> list[object]:
+    """Returns a member of a JSON object that is a list; empty when there is none."""
+    member = field(value, name)
+    return cast("list[object]", member) if isinstance(member, list) else []

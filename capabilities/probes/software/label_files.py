@@ -1,13 +1,19 @@
-"""Labels from files in `labels.d`, in TOML or as features of node-feature-discovery.
+"""Labels of the operator: from files in `labels.d`, and from the output of programs (hooks) in `probes.d`.
+
+A file is TOML, or lists features as for node-feature-discovery. A hook prints such features, once for each detection.
 
 File and directory must belong to root or the agent's user, and nobody else may write them. Invalid content gives a
 warning with the file and the line or key; the rest still counts.
+
+A hook runs without shell and input, in a new session, with a time limit, and as an unprivileged user if possible. A
+hook that fails, takes too long or prints too much adds nothing. Its children are killed when it ends.
 """
 
 import datetime as dt
 import re
 import tomllib
 from collections.abc import Iterable, Iterator, Mapping
+from functools import partial
 from stat import S_ISREG
 from typing import cast
 
@@ -15,9 +21,12 @@ from ...values.amounts import label_value
 from ...values.errors import ValueRefused
 from ...values.labels import PREFIX, check_label_key
 from ...values.values import CapValue
-from ..access.findings import Findings
-from ..access.machine import Facades, FileStatus, own_users
-from ..access.reader import ProbeFiles, Reader, reason
+from ..access.deadline import JobOutcome, Work, run_all
+from ..access.findings import Findings, cleaned
+from ..access.machine import FileStatus, own_users
+from ..access.probe import Probe
+from ..access.programs import ProgramAnswer
+from ..access.reader import reason
 
 # Limit in bytes of a file or hook output, as in node-feature-discovery.
 FILE_BYTES = 64 * 1024
@@ -27,71 +36,100 @@ OUR_PREFIX = f"{PREFIX}/"
 BYTE_ORDER_MARK = "\N{BYTE ORDER MARK}"
 # Limit of files in the directory.
 FILES = 256
+# Limit of a hook in seconds. A hook should read a device or file, not the network.
+HOOK_SECONDS = 5.0
+# Additional seconds to kill a hook.
+GRACE_SECONDS = 0.5
 
 # Limit of keys that a TOML file sets twice. Each costs another parse.
 REPEATED_KEYS = 16
 _TWICE = re.compile(r"overwrite a value \(at line ([0-9]{1,6}),")
 _TOML_KEY = re.compile(r"""\s*([A-Za-z0-9_-]+|"[^"]*"|'[^']*')\s*=""")
 
-_NOT_ORDINARY = ("~", ".bak", ".orig", ".swp", ".tmp", ".dpkg-old", ".dpkg-new", ".rpmsave", ".rpmnew")
+_BACKUP_SUFFIXES = ("~", ".bak", ".orig", ".swp", ".tmp", ".dpkg-old", ".dpkg-new", ".rpmsave", ".rpmnew")
 
 
-def read_directory(reader: Reader, facades: Facades, directory: str) -> Findings:
-    """Returns the labels of all files in a directory, in the order of their names. Later files override."""
-    findings = Findings("labels.d")
-    for path, _ in ordinary_files(reader, facades, directory, findings):
-        text = ProbeFiles(reader, findings).text(path)
+def read_files(probe: Probe, directory: str) -> None:
+    """Sets the labels of all files in a directory, in the order of their names. Later files override."""
+    for path, _ in _trusted_files(probe, directory):
+        text = probe.text(path)
         if text is None:
             continue
         if len(text.encode("utf-8", "replace")) > FILE_BYTES:
-            findings.warn(path, f"longer than {FILE_BYTES} bytes, not read")
+            probe.warn(path, f"longer than {FILE_BYTES} bytes, not read")
         elif "\0" in text:
-            findings.warn(path, "not read: it holds NUL characters; save it as UTF-8, not as UTF-16")
+            probe.warn(path, "not read: it holds NUL characters; save it as UTF-8, not as UTF-16")
         elif path.endswith(".toml"):
-            add(findings, toml_labels(text, path, findings), path)
+            add_labels(probe, toml_labels(text, path, probe), path)
         else:
-            add(findings, feature_labels(text, path, findings, facades.wall_clock()), path)
-    return findings
+            add_labels(probe, feature_labels(text, path, probe, probe.facades.wall_clock()), path)
 
 
-def ordinary_files(
-    reader: Reader, facades: Facades, directory: str, findings: Findings
-) -> Iterator[tuple[str, FileStatus]]:
+def run_hooks(probe: Probe, directory: str) -> None:
+    """Runs all hooks in a directory in parallel, and sets their labels. Hooks later in name order override."""
+    paths: list[str] = []
+    for path, status in _trusted_files(probe, directory):
+        if status.mode & 0o111:
+            paths.append(path)
+        else:
+            probe.warn(path, "not run: it is not executable")
+    run = partial(probe.facades.run, seconds=HOOK_SECONDS, limit=FILE_BYTES, unprivileged=True)
+    works = {f"hook {path}": Work(partial(run, (path,)), HOOK_SECONDS + GRACE_SECONDS) for path in paths}
+    for path, outcome in zip(paths, run_all(works).values(), strict=True):
+        hook = Findings(probe.name)  # so that each hook has the full limit of warnings
+        labels = _hook_labels(outcome, path, hook, probe.facades.wall_clock())
+        probe.merge(hook)
+        add_labels(probe, labels, path)
+
+
+def _hook_labels(outcome: JobOutcome[ProgramAnswer], path: str, findings: Findings, now: float) -> dict[str, CapValue]:
+    """Returns the labels that a hook printed; none, with a warning, if it failed."""
+    answer = outcome.answer
+    if answer is None:
+        findings.warn(path, outcome.problem)
+        return {}
+    if answer.code != 0:
+        error_line = cleaned(answer.errors.strip().partition("\n")[0])[:200]
+        ending = f"ended by signal {-answer.code}" if answer.code < 0 else f"ended with status {answer.code}"
+        findings.warn(path, f"{ending}{': ' if error_line else ''}{error_line}; its labels are not used")
+        return {}
+    return feature_labels(answer.output, path, findings, now)
+
+
+def _trusted_files(probe: Probe, directory: str) -> Iterator[tuple[str, FileStatus]]:
     """Yields the trusted files in a directory, without hidden and backup files."""
-    names = ProbeFiles(reader, findings).listing(directory)
-    if not names or trusted(facades, directory, findings) is None:
+    names = probe.listing(directory)
+    if not names or _trusted_status(probe, directory) is None:
         return
     if len(names) > FILES:
-        findings.warn(directory, f"{len(names)} files, only {FILES} are read")
+        probe.warn(directory, f"{len(names)} files, only {FILES} are read")
     for name in names[:FILES]:
-        if name.startswith(".") or name.endswith(_NOT_ORDINARY):
+        if name.startswith(".") or name.endswith(_BACKUP_SUFFIXES):
             continue
-        status = trusted(facades, f"{directory}/{name}", findings)
+        status = _trusted_status(probe, f"{directory}/{name}")
         if status is not None and S_ISREG(status.mode):
             yield f"{directory}/{name}", status
 
 
-def trusted(facades: Facades, path: str, findings: Findings) -> FileStatus | None:
+def _trusted_status(probe: Probe, path: str) -> FileStatus | None:
     """Returns the status of a path that only root and this user can write; otherwise None, with a warning."""
     try:
-        status = facades.status(path)
+        status = probe.facades.status(path)
     except OSError as error:
-        findings.warn(path, reason(error))
+        probe.warn(path, reason(error))
         return None
-    ours = own_users()
-    if status.link_uid is not None and status.link_uid not in ours:
-        findings.warn(path, f"not read: it is a link of user {status.link_uid}, wanted root or the agent's user")
-        return None
-    if status.uid not in ours:
-        findings.warn(path, f"not read: owned by user {status.uid}, wanted root or the agent's user")
-        return None
-    if status.mode & 0o022:
-        findings.warn(path, f"not read: others may write it (mode {status.mode & 0o7777:04o}, wanted 0644 or 0755)")
-        return None
-    return status
+    if status.link_uid not in (None, *own_users()):
+        probe.warn(path, f"not read: it is a link of user {status.link_uid}, wanted root or the agent's user")
+    elif status.uid not in own_users():
+        probe.warn(path, f"not read: owned by user {status.uid}, wanted root or the agent's user")
+    elif status.mode & 0o022:
+        probe.warn(path, f"not read: others may write it (mode {status.mode & 0o7777:04o}, wanted 0644 or 0755)")
+    else:
+        return status
+    return None
 
 
-def add(findings: Findings, labels: Mapping[str, CapValue], source: str) -> None:
+def add_labels(findings: Findings, labels: Mapping[str, CapValue], source: str) -> None:
     """Adds an operator's labels to `findings`. Unlike `Findings.label`, it keeps empty texts.
 
     A label that is already set is overridden, with a warning that names both sources.
@@ -106,7 +144,7 @@ def add(findings: Findings, labels: Mapping[str, CapValue], source: str) -> None
 def toml_labels(text: str, path: str, findings: Findings) -> dict[str, CapValue]:
     """Parses the labels of a TOML file: its top-level keys, or those in the table `[labels]`."""
     try:
-        document = _parsed(text.removeprefix(BYTE_ORDER_MARK), path, findings)
+        document = _parse_toml(text.removeprefix(BYTE_ORDER_MARK), path, findings)
     except (ValueError, RecursionError) as error:  # also numbers with more digits than Python converts
         findings.warn(path, f"invalid TOML: {error}")
         return {}
@@ -117,10 +155,10 @@ def toml_labels(text: str, path: str, findings: Findings) -> dict[str, CapValue]
         items.extend((key, value, f"key {key} of [labels]") for key, value in inner.items())
     elif table is not None:
         items.append(("labels", table, "key labels"))
-    return checked(items, path, findings)
+    return valid_labels(items, path, findings)
 
 
-def _parsed(text: str, path: str, findings: Findings) -> dict[str, object]:
+def _parse_toml(text: str, path: str, findings: Findings) -> dict[str, object]:
     """Parses TOML in which a key may be set twice. The last one counts, with a warning that names both lines.
 
     TOML forbids this, so the earlier line is removed and the rest parsed again. Raises ValueError for other errors.
@@ -142,8 +180,8 @@ def _parsed(text: str, path: str, findings: Findings) -> dict[str, object]:
 
 
 def _key_of(line: str) -> str:
-    found = _TOML_KEY.match(line)
-    return found[1].strip("\"'") if found is not None else ""
+    match = _TOML_KEY.match(line)
+    return match[1].strip("\"'") if match is not None else ""
 
 
 def feature_labels(text: str, path: str, findings: Findings, now: float) -> dict[str, CapValue]:
@@ -152,7 +190,7 @@ def feature_labels(text: str, path: str, findings: Findings, now: float) -> dict
     `# +expiry-time=2030-01-31T12:00:00Z` applies to the lines after it, `# +no-label` to the next one. Values have the
     same types as on the command line: true and false, decimal numbers, otherwise text; quoted values are always text.
     """
-    return checked(_features(text, path, findings, now), path, findings)
+    return valid_labels(_features(text, path, findings, now), path, findings)
 
 
 def _features(text: str, path: str, findings: Findings, now: float) -> Iterator[tuple[str, object, str]]:
@@ -161,14 +199,11 @@ def _features(text: str, path: str, findings: Findings, now: float) -> Iterator[
         line = raw.strip()
         if line.startswith("#"):
             directive, _, value = line.lstrip("# ").partition("=")
-            if directive == "+expiry-time":
-                moment = _moment(value)
-                if moment is None:
-                    findings.warn(
-                        f"{path}:{number}", "the expiry time is not an RFC 3339 time such as 2030-01-31T12:00:00Z"
-                    )
-                else:
-                    expired = moment <= now
+            if (
+                directive == "+expiry-time"
+                and (expiry := _expiry_time(value, f"{path}:{number}", findings)) is not None
+            ):
+                expired = expiry <= now
             skip = skip or directive in ("+no-label", "+no-feature")
         elif line:
             if not expired and not skip:
@@ -188,7 +223,7 @@ def typed(text: str) -> CapValue:
     return text
 
 
-def checked(items: Iterable[tuple[str, object, str]], path: str, findings: Findings) -> dict[str, CapValue]:
+def valid_labels(items: Iterable[tuple[str, object, str]], path: str, findings: Findings) -> dict[str, CapValue]:
     """Returns the valid labels among (key, value, position), and warns of the rest. A key's last value wins."""
     labels: dict[str, CapValue] = {}
     positions: dict[str, str] = {}
@@ -208,9 +243,11 @@ def checked(items: Iterable[tuple[str, object, str]], path: str, findings: Findi
     return labels
 
 
-def _moment(text: str) -> float | None:
+def _expiry_time(text: str, source: str, findings: Findings) -> float | None:
+    """Parses a time to seconds since 1970; None, with a warning, if it is invalid."""
     try:
         moment = dt.datetime.fromisoformat(text.strip())
         return moment.replace(tzinfo=moment.tzinfo or dt.UTC).timestamp()
     except (ValueError, OverflowError):
+        findings.warn(source, "the expiry time is not an RFC 3339 time such as 2030-01-31T12:00:00Z")
         return None

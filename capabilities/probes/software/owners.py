@@ -5,80 +5,77 @@ system does not report the owner (other than Linux), the engine is trusted. On L
 trusted: a fake one can exit, or close its port, just before the check.
 """
 
-from __future__ import annotations
-
 import ipaddress
 import sys
 import urllib.parse
 
-from ..access.machine import Facades
-from ..access.reader import ProbeFiles
+from ..access.probe import ANY_ERROR, Probe
 
 _LISTENING = "0A"
 # Fields of a line in /proc/net/tcp (proc(5)): local address, state and user.
 _LOCAL, _STATE, _USER = 1, 3, 7
 
 
-def is_trusted_process(files: ProbeFiles, facades: Facades, pid: str, name: str) -> bool:
+def is_trusted_process(probe: Probe, pid: str, name: str) -> bool:
     """Returns True if the users of the process are trusted; otherwise adds a warning."""
-    users = _users_of(files, pid)
+    users = _users_of(probe, pid)
     if not users:
-        return not files.exists("/proc/self/status")
-    foreign = [uid for uid in users if uid not in facades.engine_users]
+        return not probe.exists("/proc/self/status")
+    foreign = [uid for uid in users if uid not in probe.facades.engine_users]
     if foreign:
-        files.findings.warn(name, _foreign(foreign[0]))
+        probe.warn(name, _untrusted(foreign[0]))
     return not foreign
 
 
-def is_trusted_server(files: ProbeFiles, facades: Facades, url: str, name: str) -> bool:
+def is_trusted_server(probe: Probe, url: str, name: str) -> bool:
     """Returns True if the server that answers at this URL is trusted; otherwise adds a warning."""
     parts = urllib.parse.urlsplit(url)
     host, port = parts.hostname or "", parts.port or 80
-    users = _listeners(files, host, port)
-    if not users and files.exists("/proc/net/tcp"):
-        files.findings.warn(f"{name} on port {port}", "not trusted: /proc/net/tcp does not show which user listens")
+    users = _listeners(probe, host, port)
+    if not users and probe.exists("/proc/net/tcp"):
+        probe.warn(f"{name} on port {port}", "not trusted: /proc/net/tcp does not show which user listens")
         return False
-    foreign = sorted(uid for uid in users if uid not in facades.engine_users)
+    foreign = sorted(uid for uid in users if uid not in probe.facades.engine_users)
     for uid in foreign:
-        files.findings.warn(f"{name} on port {port}", _foreign(uid))
+        probe.warn(f"{name} on port {port}", _untrusted(uid))
     return not foreign
 
 
-def _foreign(uid: int) -> str:
+def _untrusted(uid: int) -> str:
     return f"not trusted: it runs as user {uid}; detect.engine_users names the trusted users"
 
 
-def _users_of(files: ProbeFiles, pid: str) -> tuple[int, ...]:
+def _users_of(probe: Probe, pid: str) -> tuple[int, ...]:
     """Returns the real and the effective user of a process: the first two numbers after `Uid:`.
 
     Anybody can start a setuid program, such as su, through a link called llama-server. Its effective user is then root.
     """
-    for line in (files.text(f"/proc/{pid}/status", quiet=range(1, 256)) or "").splitlines():
+    for line in (probe.text(f"/proc/{pid}/status", quiet=ANY_ERROR) or "").splitlines():
         if line.startswith("Uid:"):
             return tuple(int(number) for number in line.split()[1:3] if number.isdecimal())
     return ()
 
 
-def _listeners(files: ProbeFiles, host: str, port: int) -> set[int]:
+def _listeners(probe: Probe, host: str, port: int) -> set[int]:
     """Returns the uids that listen on `host:port` or, if there are none, on the wildcard address with that port.
 
     Sockets on other addresses do not count. Otherwise anybody could hide a real engine, by listening on 127.0.0.3.
     """
     exact, everywhere = set[int](), set[int]()
-    written = _as_written(host)
-    wildcards = (*_as_written("0.0.0.0"), *_as_written("::"))  # noqa: S104 - read, not bound
+    forms = _proc_forms(host)
+    wildcards = (*_proc_forms("0.0.0.0"), *_proc_forms("::"))  # noqa: S104 - read, not bound
     for path in ("/proc/net/tcp", "/proc/net/tcp6"):
-        for line in (files.text(path, quiet=range(1, 256)) or "").splitlines()[1:]:
+        for line in (probe.text(path, quiet=ANY_ERROR) or "").splitlines()[1:]:
             fields = line.split()
             if len(fields) <= _USER or fields[_STATE] != _LISTENING or not fields[_USER].isdecimal():
                 continue
             address, _, number = fields[_LOCAL].rpartition(":")
-            if number == f"{port:04X}" and (address in written or address in wildcards):
-                (exact if address in written else everywhere).add(int(fields[_USER]))
+            if number == f"{port:04X}" and (address in forms or address in wildcards):
+                (exact if address in forms else everywhere).add(int(fields[_USER]))
     return exact or everywhere
 
 
-def _as_written(host: str) -> tuple[str, ...]:
+def _proc_forms(host: str) -> tuple[str, ...]:
     """Returns an address as /proc/net/tcp and tcp6 write it: words of 32 bits in the byte order of the machine."""
     address = ipaddress.ip_address("127.0.0.1" if host in ("", "localhost") else host)
     forms = [address.packed]

@@ -2,14 +2,10 @@
 
 import errno
 import re
-from collections.abc import Iterable
-
-import attrs
+from collections.abc import Iterator
 
 from ...values.levels import THERMAL_STATES
-from ..access.findings import Findings
-from ..access.machine import Facades, is_linux
-from ..access.reader import NOT_FOR_THIS_DEVICE, ProbeFiles, Reader
+from ..access.probe import Probe
 
 PRESSURE = "/proc/pressure"
 THERMAL = "/sys/class/thermal"
@@ -25,7 +21,7 @@ FULLEST_PERCENT = 110
 # Margin in 1/1000 C: a sensor at most this far below its lowest limit has the thermal state `fair`.
 WARM = 5_000
 # Trip points at which the machine slows down, and at which it shuts down. An `active` one only starts a fan.
-SLOWING_TRIPS, ENDING_TRIPS = frozenset({"passive"}), frozenset({"hot", "critical"})
+THROTTLING_TRIPS, SHUTDOWN_TRIPS = frozenset({"passive"}), frozenset({"hot", "critical"})
 # Limit of trip points in a zone of the kernel.
 TRIPS = 32
 
@@ -41,212 +37,174 @@ _AVERAGE = re.compile(r"^(some|full) avg10=([0-9]{1,3})\.([0-9]{2})\b", re.MULTI
 _LOAD = re.compile(r"([0-9]{1,9})\.([0-9]{2}) ")
 
 
-def probe(reader: Reader, facades: Facades) -> Findings:
+def detect(probe: Probe) -> None:
     """Sets `psi_available`, and all vitals except those for memory and GPUs."""
-    findings = Findings("vitals")
-    if not is_linux(facades):
-        basics = facades.foreign()
+    if not probe.on_linux:
+        basics = probe.facades.foreign()
         for key in ("load1_centi", "battery", "battery_percent", "power_source"):
-            findings.vital(key, basics.get(key), "psutil")
-        return findings
-    files = ProbeFiles(reader, findings)
-    findings.vital("load1_centi", load(files), "/proc/loadavg")
-    _pressure(files)
-    paths = sensors(files)
-    findings.vital("thermal_max_celsius", hottest(files, paths), THERMAL)
-    findings.vital("thermal_state", thermal_state(files, thermal_limits(files, paths)), THERMAL)
-    power(files, supplies(files))
-    return findings
+            probe.vital(key, basics.get(key), "psutil")
+        return
+    load_and_pressure(probe)
+    if any(key.startswith("psi_") for key in probe.vitals):
+        probe.label("psi_available", True, PRESSURE)
+    elif not probe.warnings:
+        probe.label("psi_available", False, PRESSURE)
+    Sensors(probe).read(probe)
 
 
-def load(files: ProbeFiles) -> int | None:
-    """Returns the load average over one minute, in hundredths."""
-    return parse_load(files.text("/proc/loadavg") or "")
+def load_and_pressure(probe: Probe) -> None:
+    """Sets `load1_centi` and the `psi_*` vitals."""
+    probe.vital("load1_centi", parse_load(probe.text("/proc/loadavg") or ""), "/proc/loadavg")
+    # If pressure is switched off in the kernel, the files exist but cannot be read.
+    off = (errno.EOPNOTSUPP, errno.EINVAL)
+    cpu, memory = (averages(probe.text(f"{PRESSURE}/{name}", quiet=off) or "") for name in ("cpu", "memory"))
+    probe.vital("psi_cpu_some_avg10_centi", cpu.get("some"), PRESSURE)
+    probe.vital("psi_memory_some_avg10_centi", memory.get("some"), PRESSURE)
+    probe.vital("psi_memory_full_avg10_centi", memory.get("full"), PRESSURE)
 
 
 def parse_load(text: str) -> int | None:
+    """Returns the load average over one minute, in hundredths."""
     match = _LOAD.match(text)
     return int(match[1]) * 100 + int(match[2]) if match is not None else None
 
 
 def averages(text: str) -> dict[str, int]:
     """Returns the ten-second averages in a pressure file by line (`some`, `full`), in hundredths of a percent."""
-    found = {match[1]: int(match[2]) * 100 + int(match[3]) for match in _AVERAGE.finditer(text)}
-    return {name: value for name, value in found.items() if value <= 10_000}
+    by_line = {match[1]: int(match[2]) * 100 + int(match[3]) for match in _AVERAGE.finditer(text)}
+    return {name: value for name, value in by_line.items() if value <= 10_000}
 
 
-def pressure_vitals(cpu: str, memory: str) -> dict[str, int]:
-    """Returns the `psi_*` vitals from the contents of /proc/pressure/cpu and /proc/pressure/memory."""
-    found: dict[str, int] = {}
-    for key, text, line in (
-        ("psi_cpu_some_avg10_centi", cpu, "some"),
-        ("psi_memory_some_avg10_centi", memory, "some"),
-        ("psi_memory_full_avg10_centi", memory, "full"),
-    ):
-        value = averages(text).get(line)
-        if value is not None:
-            found[key] = value
-    return found
+class Sensors:
+    """The temperature sensors and power supplies of the machine. They change rarely, so the sampler keeps this list."""
+
+    def __init__(self, probe: Probe) -> None:
+        self._limits = {path: _thermal_limits(probe, path) for path in _thermometers(probe)}
+        self._supplies = _supplies(probe)
+
+    def read(self, probe: Probe) -> None:
+        """Sets the vitals `thermal_*`, `battery*` and `power_source`. Failed sensors are ignored."""
+        values = {path: value for path in self._limits if (value := _temperature(probe, path))}
+        probe.vital("thermal_max_celsius", max(values.values()) // 1000 if values else None, THERMAL)
+        states = [_thermal_state(value, *self._limits[path]) for path, value in values.items()]
+        probe.vital("thermal_state", max(filter(None, states), key=THERMAL_STATES.index, default=None), THERMAL)
+        if self._supplies is not None:
+            _power(probe, self._supplies)
 
 
-def _pressure(files: ProbeFiles) -> None:
-    """Sets the pressure vitals. If pressure is switched off in the kernel, the files exist but answer EOPNOTSUPP."""
-    off = (errno.EOPNOTSUPP, errno.EINVAL)
-    cpu = files.text(f"{PRESSURE}/cpu", quiet=off)
-    memory = files.text(f"{PRESSURE}/memory", quiet=off)
-    found = pressure_vitals(cpu or "", memory or "")
-    for key, value in found.items():
-        files.findings.vital(key, value, PRESSURE)
-    if found or not files.findings.warnings:
-        files.findings.label("psi_available", bool(found), PRESSURE)
-
-
-def sensors(files: ProbeFiles) -> tuple[str, ...]:
+def _thermometers(probe: Probe) -> list[str]:
     """Returns the files with temperatures: thermal zones, and sensors inside processors."""
-    zones = [f"{THERMAL}/{name}/temp" for name in files.listing(THERMAL) or () if name.startswith("thermal_zone")]
-    for monitor in files.listing(HARDWARE_MONITORS) or ():
+    zones = [f"{THERMAL}/{name}/temp" for name in probe.listing(THERMAL) or () if name.startswith("thermal_zone")]
+    for monitor in probe.listing(HARDWARE_MONITORS) or ():
         base = f"{HARDWARE_MONITORS}/{monitor}"
-        if files.line(f"{base}/name", quiet=NOT_FOR_THIS_DEVICE) in PROCESSOR_MONITORS:
-            names = files.listing(base) or ()
+        if probe.attribute(f"{base}/name") in PROCESSOR_MONITORS:
+            names = probe.listing(base) or ()
             zones.extend(f"{base}/{name}" for name in names if re.fullmatch(r"temp[0-9]{1,3}_input", name))
-    return tuple(zones)
+    return zones
 
 
-def hottest(files: ProbeFiles, paths: Iterable[str]) -> int | None:
-    """Returns the highest temperature in whole degrees. Failed sensors are ignored."""
-    return max((value // 1000 for path in paths if (value := _temperature(files, path))), default=None)
+def _thermal_limits(probe: Probe, path: str) -> tuple[int | None, int | None]:
+    """Returns the temperatures of a sensor at which the machine throttles and shuts down, in 1/1000 C.
 
-
-@attrs.frozen
-class ThermalLimits:
-    """A sensor, and the temperatures (1/1000 C) at which the machine slows down and shuts down."""
-
-    path: str
-    slowing: int | None
-    ending: int | None
-
-
-def thermal_limits(files: ProbeFiles, paths: Iterable[str]) -> tuple[ThermalLimits, ...]:
-    """Returns the sensors with known limits: trip points of zones, `crit` and `emergency` of processor sensors.
-
-    `max` of a processor sensor is not a limit: for Intel it is where fans run at full speed, for AMD a constant.
+    A zone has trip points. If it has several for throttling, the lower ones only start the monitoring. A processor
+    sensor has `crit` and `emergency`. Its `max` is not a limit: for Intel it is where fans run at full speed, for AMD a
+    constant.
     """
-    found: list[ThermalLimits] = []
-    for path in paths:
-        if path.startswith(THERMAL):
-            slowing, ending = _trips(files, path.removesuffix("/temp"))
-        else:
-            stem = path.removesuffix("_input")
-            slowing, ending = _temperature(files, f"{stem}_crit"), _temperature(files, f"{stem}_emergency")
-        if slowing is not None or ending is not None:
-            found.append(ThermalLimits(path, slowing, ending))
-    return tuple(found)
+    if not path.startswith(THERMAL):
+        stem = path.removesuffix("_input")
+        return _temperature(probe, f"{stem}_crit"), _temperature(probe, f"{stem}_emergency")
+    trips = list(_trip_points(probe, path.removesuffix("/temp")))
+    throttling = max((value for kind, value in trips if kind in THROTTLING_TRIPS), default=None)
+    return throttling, min((value for kind, value in trips if kind in SHUTDOWN_TRIPS), default=None)
 
 
-def thermal_state(files: ProbeFiles, limits: Iterable[ThermalLimits]) -> str | None:
-    """Returns the state of the worst sensor; None when no sensor with a limit can be read."""
-    worst: int | None = None
-    for limit in limits:
-        value = _temperature(files, limit.path)
-        if value is None:
-            continue
-        first = min(bound for bound in (limit.slowing, limit.ending) if bound is not None)
-        if limit.ending is not None and value >= limit.ending:
-            state = 3
-        elif value >= first:
-            state = 2
-        else:
-            state = 1 if value >= first - WARM else 0
-        worst = state if worst is None else max(worst, state)
-    return None if worst is None else THERMAL_STATES[worst]
-
-
-def _trips(files: ProbeFiles, zone: str) -> tuple[int | None, int | None]:
-    """Returns a thermal zone's highest throttling temperature and lowest shutdown temperature, in 1/1000 C.
-
-    If a zone has several throttling trip points, the lower ones only start the monitoring.
-    """
-    kinds: dict[bool, list[int]] = {True: [], False: []}
+def _trip_points(probe: Probe, zone: str) -> Iterator[tuple[str, int]]:
+    """Yields type and temperature of each trip point of a thermal zone."""
     for number in range(TRIPS):
-        kind = files.line(f"{zone}/trip_point_{number}_type", quiet=NOT_FOR_THIS_DEVICE)
+        kind = probe.attribute(f"{zone}/trip_point_{number}_type")
         if kind is None:
-            break
-        value = _temperature(files, f"{zone}/trip_point_{number}_temp")
-        if value is not None and kind in SLOWING_TRIPS | ENDING_TRIPS:
-            kinds[kind in SLOWING_TRIPS].append(value)
-    return max(kinds[True], default=None), min(kinds[False], default=None)
+            return
+        if value := _temperature(probe, f"{zone}/trip_point_{number}_temp"):
+            yield kind, value
 
 
-def _temperature(files: ProbeFiles, path: str) -> int | None:
+def _thermal_state(value: int, throttling: int | None, shutdown: int | None) -> str | None:
+    """Returns the state of a sensor at this temperature; None if the sensor has no known limit."""
+    lowest = min(filter(None, (throttling, shutdown)), default=None)
+    if lowest is None:
+        return None
+    if shutdown is not None and value >= shutdown:
+        return "critical"
+    if value >= lowest:
+        return "serious"
+    return "fair" if value >= lowest - WARM else "nominal"
+
+
+def _temperature(probe: Probe, path: str) -> int | None:
     """Reads a temperature in 1/1000 C; None for an implausible one, which marks a failed sensor or an unused limit."""
-    value = files.integer(path, quiet=NOT_FOR_THIS_DEVICE)
+    value = probe.integer_attribute(path)
     return value if value is not None and COLDEST <= value // 1000 <= HOTTEST else None
 
 
-def supplies(files: ProbeFiles) -> tuple[tuple[str, str], ...] | None:
-    """Returns (directory, type) of the machine's own power supplies; None when they cannot be listed.
+def _supplies(probe: Probe) -> dict[str, str] | None:
+    """Returns the types of the machine's own power supplies by directory; None when they cannot be listed.
 
     Batteries of a mouse or headset are excluded, by their scope or by their name.
     """
-    names = files.listing(POWER)
-    if names is None and files.exists(POWER):
+    names = probe.listing(POWER)
+    if names is None and probe.exists(POWER):
         return None
-    found: list[tuple[str, str]] = []
+    supplies: dict[str, str] = {}
     for name in names or ():
         base = f"{POWER}/{name}"
-        kind = files.line(f"{base}/type", quiet=NOT_FOR_THIS_DEVICE)
-        scope = files.line(f"{base}/scope", quiet=NOT_FOR_THIS_DEVICE)
+        kind = probe.attribute(f"{base}/type")
+        scope = probe.attribute(f"{base}/scope")
         outside = scope == "Device" or (scope is None and PERIPHERALS.match(name) is not None)
         if kind is not None and not outside:
-            found.append((base, kind))
-    return tuple(found)
+            supplies[base] = kind
+    return supplies
 
 
-def power(files: ProbeFiles, found: tuple[tuple[str, str], ...] | None) -> None:
+def _power(probe: Probe, supplies: dict[str, str]) -> None:
     """Sets the vitals `battery`, `battery_percent` and `power_source`."""
-    if found is None:
-        return
+    bays = [base for base, kind in supplies.items() if kind == "Battery"]
+    batteries = [base for base in bays if probe.attribute(f"{base}/present") != "0"]
+    probe.vital("battery", bool(batteries), POWER)
+    probe.vital("battery_percent", _charge(probe, batteries), POWER)
+    probe.vital("power_source", _power_source(probe, supplies, batteries) if batteries else "ac", POWER)
 
-    def line(path: str) -> str | None:
-        return files.line(path, quiet=NOT_FOR_THIS_DEVICE)
 
-    batteries = [base for base, kind in found if kind == "Battery" and line(f"{base}/present") != "0"]
-    files.findings.vital("battery", bool(batteries), POWER)
-    if not batteries:
-        files.findings.vital("power_source", "ac", POWER)
-        return
-    files.findings.vital("battery_percent", _charge(files, batteries), POWER)
-    online = [(kind, line(f"{base}/online")) for base, kind in found if kind not in ("Battery", "UPS")]
-    states = {line(f"{base}/status") for base in batteries}
+def _power_source(probe: Probe, supplies: dict[str, str], batteries: list[str]) -> str | None:
+    adapters = {base: kind for base, kind in supplies.items() if kind not in ("Battery", "UPS")}
+    online = [(kind, probe.attribute(f"{base}/online")) for base, kind in adapters.items()]
+    states = {probe.attribute(f"{base}/status") for base in batteries}
     # An unplugged adapter reports 0, but so does an unused USB port.
     if any(state in ("1", "2") for _, state in online):
-        files.findings.vital("power_source", "ac", POWER)
-    elif "Discharging" in states or ("Mains", "0") in online:
-        files.findings.vital("power_source", "battery", POWER)
-    elif states & {"Charging", "Full", "Not charging"}:
-        files.findings.vital("power_source", "ac", POWER)
-    elif online:
-        files.findings.vital("power_source", "battery", POWER)
+        return "ac"
+    if "Discharging" in states or ("Mains", "0") in online:
+        return "battery"
+    if states & {"Charging", "Full", "Not charging"}:
+        return "ac"
+    return "battery" if adapters else None
 
 
-def _charge(files: ProbeFiles, batteries: list[str]) -> int | None:
-    """Returns the charge of all batteries together in percent, or the mean of their percentages."""
-    now = full = 0
-    for kind in ("energy", "charge"):
-        amounts = [(_amount(files, f"{base}/{kind}_now"), _amount(files, f"{base}/{kind}_full")) for base in batteries]
-        known = [(held, most) for held, most in amounts if held is not None and most]
-        if len(known) == len(batteries) > 1:
-            now, full = sum(held for held, _ in known), sum(most for _, most in known)
-            break
-        if len(batteries) == 1 and known:
-            now, full = known[0]
-    capacities = [files.integer(f"{base}/capacity", quiet=NOT_FOR_THIS_DEVICE) for base in batteries]
+def _charge(probe: Probe, batteries: list[str]) -> int | None:
+    """Returns the charge in percent: as one battery reports it, or that of several batteries weighted by their size.
+
+    If the sizes are unknown, it is the mean of the percentages.
+    """
+    capacities = [probe.integer_attribute(f"{base}/capacity") for base in batteries]
     percents = [min(100, value) for value in capacities if value is not None and 0 <= value <= FULLEST_PERCENT]
-    if full and (len(batteries) > 1 or not percents):
-        return max(0, min(100, now * 100 // full))
+    if len(batteries) == len(percents) == 1:
+        return percents[0]
+    for unit in ("energy", "charge"):
+        now = [_amount(probe, f"{base}/{unit}_now") for base in batteries]
+        full = [_amount(probe, f"{base}/{unit}_full") for base in batteries]
+        if batteries and None not in now and all(full):
+            return min(100, sum(filter(None, now)) * 100 // sum(filter(None, full)))
     return sum(percents) // len(percents) if percents else None
 
 
-def _amount(files: ProbeFiles, path: str) -> int | None:
-    value = files.integer(path, quiet=NOT_FOR_THIS_DEVICE)
+def _amount(probe: Probe, path: str) -> int | None:
+    value = probe.integer_attribute(path)
     return value if value is not None and value >= 0 else None

@@ -264,7 +264,7 @@ def junk_facades(seed):
         nvml=JunkNvml(seed),
         http=http,
         run=run,
-        status=maybe(FileStatus(uid=0, gid=0, mode=chance.choice((0o100755, 0o100644, 0o040755)), size=1)),
+        status=maybe(FileStatus(uid=0, mode=chance.choice((0o100755, 0o100644, 0o040755)))),
         disk_usage=maybe(DiskUsage(total=chance.choice((0, -1, 2**80)), free=chance.choice((0, 5)))),
         open_for_write=maybe(None),
     )

@@ -7,7 +7,7 @@ from hypothesis import example, given
 from hypothesis import strategies as st
 from shoal.capabilities.probes.access.findings import Findings, model_slug, readable
 from shoal.capabilities.probes.access.reader import integer, members
-from shoal.capabilities.probes.gpu.cuda_visible import visible_count
+from shoal.capabilities.probes.gpu.nvml_session import visible_count
 from shoal.capabilities.probes.gpu.pci import listed_name, normal_address
 from shoal.capabilities.probes.host.system import architecture, shell_fields
 from shoal.capabilities.probes.software.engines import address_of, model_name

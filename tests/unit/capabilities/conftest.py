@@ -26,12 +26,16 @@ def pretend():
 def detected():
     """Returns all values that are detected on such a machine. Runs the probes in sequence, which is faster in tests."""
     from shoal.capabilities.probes.access.deadline import JobOutcome
+    from shoal.capabilities.probes.access.probe import Probe
     from shoal.capabilities.survey import PROBES, joined
 
     def facts(given):
         machine = PRETEND(given)
         found = joined(
-            {name: JobOutcome(probe(machine.reader, machine.facades), None, 0.0) for name, probe in PROBES.items()}
+            {
+                name: JobOutcome(Probe(name, machine.reader, machine.facades).run(function), None, 0.0)
+                for name, function in PROBES.items()
+            }
         )
         return {**found.vitals, **found.engines, **found.record.labels}
 

@@ -5,7 +5,6 @@ import threading
 import attrs
 import pytest
 from shoal.capabilities import survey
-from shoal.capabilities.probes.access.findings import Findings
 from shoal.capabilities.probes.gpu import nvidia
 from shoal.capabilities.survey import detect, sample_vitals
 
@@ -50,7 +49,7 @@ def test_linux_is_read_without_psutil():
 
 
 def test_a_probe_that_raises_is_a_warning(pretend, monkeypatch):
-    def broken(reader, facades):
+    def broken(probe):
         raise RuntimeError("bad day")
 
     monkeypatch.setattr(survey, "PROBES", {**survey.PROBES, "cpu": broken})
@@ -64,10 +63,9 @@ def test_a_probe_that_hangs_is_left_behind_and_not_started_again(pretend, monkey
     release = threading.Event()
     started = []
 
-    def hangs(reader, facades):
+    def hangs(probe):
         started.append(1)
         release.wait(10)
-        return Findings("cpu")
 
     monkeypatch.setattr(survey, "PROBES", {"system": survey.PROBES["system"], "hanging-test": hangs})
     monkeypatch.setattr(survey, "SLOW_SECONDS", {"hanging-test": 0.05})

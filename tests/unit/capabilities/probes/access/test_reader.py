@@ -7,7 +7,9 @@ import weakref
 import pytest
 from shoal.capabilities.probes.access.deadline import Work, run_all
 from shoal.capabilities.probes.access.findings import WARNINGS_PER_PROBE, Findings
-from shoal.capabilities.probes.access.reader import CachedReader, ProbeFiles, SystemReader, integer, members, natural
+from shoal.capabilities.probes.access.machine import system_facades
+from shoal.capabilities.probes.access.probe import Probe
+from shoal.capabilities.probes.access.reader import CachedReader, SystemReader, integer, members, natural
 
 
 @pytest.mark.parametrize(
@@ -76,7 +78,7 @@ def test_a_cached_reader_asks_once():
 def test_a_cached_failure_does_not_keep_the_cache_alive(tmp_path):
     reader = CachedReader(SystemReader())
     for _ in range(2):
-        assert ProbeFiles(reader, Findings("test")).text(str(tmp_path / "absent")) is None
+        assert Probe("test", reader, system_facades()).text(str(tmp_path / "absent")) is None
     alive = weakref.ref(reader)
     del reader
     assert alive() is None
@@ -84,23 +86,22 @@ def test_a_cached_failure_does_not_keep_the_cache_alive(tmp_path):
 
 def test_absence_is_no_warning_and_failure_is_one(pretend):
     machine = pretend({"/bad": {"errno": "EIO"}, "/no": {"errno": "ENODEV"}, "/odd": {"errno": "EINVAL"}, "/text": "x"})
-    findings = Findings("test")
-    files = ProbeFiles(machine.reader, findings)
-    assert [files.text(path) for path in ("/bad", "/no", "/none", "/text")] == [None, None, None, "x"]
-    assert files.text("/odd", quiet=(errno.EINVAL,)) is None
-    assert files.integer("/text") is None
-    assert [str(warning) for warning in findings.warnings] == [
+    probe = Probe("test", machine.reader, machine.facades)
+    assert [probe.text(path) for path in ("/bad", "/no", "/none", "/text")] == [None, None, None, "x"]
+    assert probe.text("/odd", quiet=(errno.EINVAL,)) is None
+    assert probe.integer("/text") is None
+    assert [str(warning) for warning in probe.warnings] == [
         "test: /bad: EIO: Input/output error",
         "test: /text: not a number: 'x'",
     ]
-    files.text("/bad")
-    assert len(findings.warnings) == 2
+    probe.text("/bad")
+    assert len(probe.warnings) == 2
 
 
 def test_a_path_that_no_system_takes_is_a_warning():
-    findings = Findings("test")
-    assert ProbeFiles(SystemReader(), findings).text("/a\0b") is None
-    assert len(findings.warnings) == 1
+    probe = Probe("test", SystemReader(), system_facades())
+    assert probe.text("/a\0b") is None
+    assert len(probe.warnings) == 1
 
 
 def test_warnings_are_bounded_and_labels_checked():

@@ -1,5 +1,5 @@
 import pytest
-from shoal.capabilities.probes.gpu.cuda_visible import visible_count
+from shoal.capabilities.probes.gpu.nvml_session import visible_count
 from shoal.capabilities.survey import detect
 from shoal.capabilities.values.devices import DeviceGroup
 

@@ -147,7 +147,7 @@ def test_a_dead_mount_is_a_warning_and_costs_only_its_deadline(pretend, monkeypa
     import threading
 
     import attrs
-    from shoal.capabilities.probes.access.findings import Findings
+    from shoal.capabilities.probes.access.probe import Probe
     from shoal.capabilities.probes.host import storage
 
     release = threading.Event()
@@ -157,13 +157,13 @@ def test_a_dead_mount_is_a_warning_and_costs_only_its_deadline(pretend, monkeypa
         disk_usage=lambda path: release.wait(10) if path == "/dead-test" else machine.facades.disk_usage(path),
     )
     monkeypatch.setattr(storage, "USAGE_SECONDS", 0.05)
-    findings = Findings("storage")
+    probe = Probe("storage", machine.reader, facades)
     try:
-        found = storage.usages(facades, ("/", "/dead-test"), findings)
+        found = storage.usages(probe, ("/", "/dead-test"))
     finally:
         release.set()
     assert list(found) == ["/"]
-    assert "/dead-test" in str(findings.warnings[0])
+    assert "/dead-test" in str(probe.warnings[0])
 
 
 def test_free_space_of_paths(pretend):

@@ -4,8 +4,14 @@ from pathlib import Path
 
 import pytest
 from shoal.capabilities.probes.access.findings import Findings
-from shoal.capabilities.probes.software.hooks import run_directory
-from shoal.capabilities.probes.software.label_files import checked, feature_labels, read_directory, toml_labels
+from shoal.capabilities.probes.access.probe import Probe
+from shoal.capabilities.probes.software.label_files import (
+    feature_labels,
+    read_files,
+    run_hooks,
+    toml_labels,
+    valid_labels,
+)
 from shoal.capabilities.survey import Directories, detect
 
 DIR = "/etc/shoal/labels.d"
@@ -15,7 +21,11 @@ OPEN_HOOK = {"uid": 0, "mode": 0o100755}
 
 def read(pretend, given):
     machine = pretend(given)
-    return read_directory(machine.reader, machine.facades, DIR)
+    return Probe("labels.d", machine.reader, machine.facades).run(lambda probe: read_files(probe, DIR))
+
+
+def hooks(reader, facades):
+    return Probe("probes.d", reader, facades).run(lambda probe: run_hooks(probe, HOOKS))
 
 
 def test_toml_is_typed_as_written(pretend):
@@ -185,21 +195,21 @@ def test_operator_labels_override_what_was_detected(pretend):
 def test_a_hook_that_fails_adds_nothing_and_says_so(pretend, answer, words):
     given = {f"{HOOKS}/a": "", f"{HOOKS}/b": "", "cmd:a": answer, "cmd:b": "y=1\n"}
     machine = pretend(given | {f"call:os.stat({HOOKS}/{name})": OPEN_HOOK for name in "ab"})
-    findings = run_directory(machine.reader, machine.facades, HOOKS)
+    findings = hooks(machine.reader, machine.facades)
     assert findings.labels == {"y": 1}
     assert words in str(findings.warnings[0])
 
 
 def test_a_hook_that_is_not_executable_is_not_run(pretend):
     machine = pretend({f"{HOOKS}/a": "", "cmd:a": "x=1\n"})
-    findings = run_directory(machine.reader, machine.facades, HOOKS)
+    findings = hooks(machine.reader, machine.facades)
     assert findings.labels == {}
     assert "not executable" in str(findings.warnings[0])
 
 
 def test_a_hook_of_someone_else_is_not_run(pretend):
     machine = pretend({f"{HOOKS}/a": "", "cmd:a": "x=1\n", f"call:os.stat({HOOKS}/a)": {"uid": 4242, "mode": 0o100755}})
-    findings = run_directory(machine.reader, machine.facades, HOOKS)
+    findings = hooks(machine.reader, machine.facades)
     assert findings.labels == {}
     assert "owned by user 4242" in str(findings.warnings[0])
 
@@ -217,7 +227,7 @@ def test_the_limits_of_a_hook_are_passed_on(pretend):
 
     machine = pretend({f"{HOOKS}/a": "", f"call:os.stat({HOOKS}/a)": OPEN_HOOK})
     facades = attrs.evolve(machine.facades, run=run)
-    assert run_directory(machine.reader, facades, HOOKS).labels == {"x": 1}
+    assert hooks(machine.reader, facades).labels == {"x": 1}
     assert seen == {"argv": (f"{HOOKS}/a",), "seconds": 5.0, "limit": 65536, "unprivileged": True}
 
 
@@ -279,7 +289,7 @@ def test_a_directory_that_is_a_link_of_another_user_is_not_read(tmp_path, owner)
 
 def test_a_file_cannot_set_the_facts_of_a_node_or_its_runtimes():
     items = [(key, "x", "line 1") for key in ("node.name", "runtime/ray", "rack")]
-    assert checked(items, "file", Findings("labels")) == {"rack": "x"}
+    assert valid_labels(items, "file", Findings("labels")) == {"rack": "x"}
 
 
 def test_only_a_line_feed_ends_a_line_of_toml():
