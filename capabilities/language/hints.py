@@ -18,6 +18,7 @@ BOUND = "a bound is a number or a version, such as kernel>=6.1; a pattern follow
 _NOT_IN = "a negated list is written zone not in (a, b)"
 _LIST = "a list is written zone in (a, b)"
 _DEVICES = "devices are written gpu[vram_mb>=24GB]*2"
+_COUNT = "a count follows brackets: gpu[]*2"
 _QUOTES = "text is quoted with \" or '"
 _BOUNDS = "each bound needs its key: kernel>=5.4, kernel<6; or a range: kernel 5.4..6"
 _MEANT = {
@@ -46,7 +47,7 @@ _WORDS = {
     "not": "write 'not in (a, b)', or put 'not' before a term",
 }  # fmt: skip
 _MARKS = {
-    "*": "a count follows brackets: gpu[]*2",
+    "*": _COUNT,
     ",": "remove the extra ','",
     "&": JOINED,
     "=": JOINED,
@@ -73,7 +74,6 @@ _MEANT_BY = {";": JOINED, "$": _PATTERN, "^": _PATTERN, "{": _LIST, "}": _LIST}
 
 # Number of characters before a syntax error that are examined to choose a hint.
 _AROUND_CHARACTERS = 80
-_COUNT = "a count follows brackets: gpu[]*2"
 # Rows: (pattern just before the error position, pattern at that position, hint). The first matching row wins.
 _AROUND = tuple(
     (re.compile(f"(?:{end})\\Z", re.IGNORECASE), re.compile(start, re.IGNORECASE), hint)
@@ -97,10 +97,10 @@ _REFERENCE = re.compile(r"\$\{([A-Za-z0-9_.\-/]{1,128})\}")
 
 def invalid_character(value: str) -> tuple[int, str] | None:
     """Returns the position of a character that an unquoted value cannot have, and a hint; None if there is none."""
-    found = _NOT_BARE.search(value)
-    if found is None:
+    match = _NOT_BARE.search(value)
+    if match is None:
         return None
-    return found.start(), f"{_MEANT_BY.get(found[0], _QUOTES)}; a value that has {found[0]} is quoted"
+    return match.start(), f"{_MEANT_BY.get(match[0], _QUOTES)}; a value that has {match[0]} is quoted"
 
 
 def hint_at(text: str, at: int) -> str:

@@ -21,22 +21,21 @@ contains no negated group.
 """
 
 import re
-from collections.abc import Callable
-from typing import TypeVar, cast
 
 from ..requirement import terms
+from ..requirement.format import label_of
 from ..requirement.patterns import Glob, has_wildcard
 from ..requirement.requirement import PlacementRequirement
 from ..requirement.runtime_keys import runtime_key
 from ..requirement.terms import MAX_DEPTH, Constraint, negated
 from ..requirement.versions import AboveVersion, BelowVersion, MaxVersion, MinVersion
-from ..values.amounts import AmountError, read_int
+from ..values.amounts import read_int
 from ..values.devices import DEVICE_FIELDS, MAX_COUNT
-from ..values.errors import RequirementError, RequirementSyntaxError, ValueRefused, shown
-from ..values.labels import Form, nearest
-from ..values.values import CapValue
+from ..values.errors import RequirementSyntaxError, shown
+from ..values.labels import Form, LabelDefinition, nearest
+from ..values.values import CapValue, check_key
 from .hints import BOUND, function_hint
-from .scanner import Scanner
+from .scanner import AND, OR, Scanner
 from .typed_values import check_pattern, read_bound, read_quoted_bound, read_value
 
 # Limit of characters: enough for the largest requirement with every character escaped. The socket limits requests to
@@ -49,7 +48,6 @@ _COUNT_DIGITS = len(str(MAX_COUNT))
 _FUNCTIONS = {"has": terms.HasLabel, "lacks": terms.LacksLabel}
 _RUNTIME = "runtime"
 _VERSIONS = {">=": MinVersion, ">": AboveVersion, "<=": MaxVersion, "<": BelowVersion}
-Read = TypeVar("Read")
 
 
 def parse_requirement(text: str) -> PlacementRequirement:
@@ -60,257 +58,211 @@ def parse_requirement(text: str) -> PlacementRequirement:
 
 
 class _RequirementParser(Scanner):
-    """Recursive descent over the text. Methods return lists of terms that must all hold."""
+    """Recursive descent over the text. A method that returns a list of terms means that all of them must hold."""
+
+    depth = 0
+    """Number of open parentheses."""
+    in_device = False
+    """True inside the brackets of a device term, where keys are fields of a device."""
 
     def requirement(self) -> PlacementRequirement:
         constraints: list[Constraint] = []
         if self.peek():
-            start = self.at
-            found = self.either(depth=0, in_device=False)
-            constraints = found[0] if len(found) == 1 else self.build(start, lambda: terms.AnyOf(found))
+            with self.errors_at(self.at):
+                alternatives = self.separated(self.conjunction, OR)
+                constraints = alternatives[0] if len(alternatives) == 1 else [terms.AnyOf(alternatives)]
         if self.peek():
             self.unexpected("',' or the end")
-        try:
+        with self.errors_at(0, "ask for less, or use several requirements"):
             return PlacementRequirement(constraints)
-        except RequirementError as error:
-            self.fail(str(error), at=0, hint="ask for less, or use several requirements")
 
-    def either(self, *, depth: int, in_device: bool) -> list[list[Constraint]]:
-        """Parses alternatives joined by `or`."""
-        alternatives = [self.together(depth=depth, in_device=in_device)]
-        while self.take_or():
-            alternatives.append(self.together(depth=depth, in_device=in_device))
-        return alternatives
+    def conjunction(self) -> list[Constraint]:
+        return [term for group in self.separated(self.term, AND) for term in group]
 
-    def together(self, *, depth: int, in_device: bool) -> list[Constraint]:
-        found = self.term(depth=depth, in_device=in_device)
-        while self.take_and():
-            found += self.term(depth=depth, in_device=in_device)
-        return found
-
-    def term(self, *, depth: int, in_device: bool) -> list[Constraint]:
+    def term(self) -> list[Constraint]:
         start = self.skip()
         if not self.take_negations():
-            return self.positive(depth=depth, in_device=in_device)
-        refused = self.positive(depth=depth, in_device=in_device)
-        try:
-            return negated(refused)
-        except RequirementError as error:
-            self.fail(str(error), at=start, hint="label terms can be negated: not container, not (zone=a, spot)")
+            return self.positive()
+        with self.errors_at(start, "label terms can be negated: not container, not (zone=a, spot)"):
+            return negated(self.positive())
 
-    def positive(self, *, depth: int, in_device: bool) -> list[Constraint]:
+    def positive(self) -> list[Constraint]:
+        """Parses a term after its negations. If the term cannot be built, the error points to its beginning."""
         start = self.skip()
-        if self.peek() == "(":
-            return self.group(depth=depth + 1, in_device=in_device)
-        word = self.word("a term")
-        following = self.peek()
-        if following == "(":
-            return self.function(word, start, in_device=in_device)
-        if following == "[":
-            return self.devices(word, start, depth=depth, in_device=in_device)
-        self.check_field(word, start, in_device=in_device)
-        operator = self.operator()
-        if operator:
-            return self.compared(word, operator, start, in_device=in_device)
-        listed = self.take_in()
-        if listed:
-            found = self.one_of(word, start, in_device=in_device)
-            return found if listed == "in" else negated(found)
-        ends = self.range_ends()
-        if ends is not None:
-            return self.ranged(word, ends, start, in_device=in_device)
-        return self.build(start, lambda: terms.IsTrue(word))
+        with self.errors_at(start):
+            if self.peek() == "(":
+                return [self.group()]
+            word = self.word("a term")
+            if self.take("("):
+                return [self.function(word, start)]
+            if self.take("["):
+                return [self.devices(word, start)]
+            self.check_field(word, start)
+            return self.about_label(word)
 
-    def group(self, *, depth: int, in_device: bool) -> list[Constraint]:
-        start = self.at
-        if depth > MAX_DEPTH:
+    def about_label(self, key: str) -> list[Constraint]:
+        """Parses what follows a key: a comparison, a list, a range, or nothing."""
+        if operator := self.operator():
+            return self.equality(key, operator) if operator in ("=", "!=") else [self.inequality(key, operator)]
+        if listed := self.take_in():
+            term = self.one_of(key)
+            return [term] if listed == "in" else negated([term])
+        ends = self.range_ends()
+        return [terms.IsTrue(key)] if ends is None else self.between(key, ends)
+
+    def group(self) -> Constraint:
+        if self.depth == MAX_DEPTH:
             self.fail(f"parentheses nest deeper than {MAX_DEPTH}", hint="write out the alternatives")
         self.at += 1
-        alternatives = self.either(depth=depth, in_device=in_device)
+        self.depth += 1
+        alternatives = self.separated(self.conjunction, OR)
+        self.depth -= 1
         self.expect(")", "',', '|' or ')'")
-        return self.build(start, lambda: terms.AnyOf(alternatives))
+        return terms.AnyOf(alternatives)
 
-    def runtime(self, start: int) -> list[Constraint]:
+    def function(self, name: str, start: int) -> Constraint:
+        if name == _RUNTIME and not self.in_device:
+            return self.runtime()
+        if name not in _FUNCTIONS:
+            meant = nearest(name, [*_FUNCTIONS, "same" if self.in_device else _RUNTIME])
+            self.fail(f"unknown function {name}", at=start, hint=function_hint(name, meant))
+        with self.errors_at(self.skip()):
+            return _FUNCTIONS[name](self.argument("a key"))
+
+    def argument(self, wanted: str) -> str:
+        """Parses the key inside `has(...)`, `lacks(...)` or `same(...)`, and the closing parenthesis."""
+        start = self.skip()
+        key = self.word(wanted)
+        self.check_field(key, start)
+        self.expect(")", "')'")
+        return key
+
+    def runtime(self) -> Constraint:
         """Parses `runtime(name, actor=type, role=name)`: one runtime instance must have all listed actors and roles."""
-        self.at += 1
         name = self.bare("the name of a runtime")
         asked: list[tuple[str, str]] = []
         while self.take(","):
-            what = self.word("actor or role")
+            kind = self.word("actor or role")
             self.expect("=", "'='")
-            asked.append((what, self.bare("a name")))
+            asked.append((kind, self.bare("a name")))
         self.expect(")", "',' or ')'")
-        return self.build(start, lambda: terms.IsTrue(str(runtime_key(name, asked))))
+        return terms.IsTrue(str(runtime_key(name, asked)))
 
-    def function(self, name: str, start: int, *, in_device: bool) -> list[Constraint]:
-        if name == _RUNTIME and not in_device:
-            return self.runtime(start)
-        maker = _FUNCTIONS.get(name)
-        if maker is None:
-            meant = nearest(name, [*_FUNCTIONS, "same"] if in_device else [*_FUNCTIONS, _RUNTIME])
-            hint = function_hint(name, meant)
-            self.fail(f"unknown function {name}", at=start, hint=hint)
-        self.at += 1
-        key_at = self.skip()
-        key = self.word("a key")
-        self.check_field(key, key_at, in_device=in_device)
-        self.expect(")", "')'")
-        return self.build(key_at, lambda: maker(key))
-
-    def devices(self, kind: str, start: int, *, depth: int, in_device: bool) -> list[Constraint]:
-        if in_device:
+    def devices(self, kind: str, start: int) -> Constraint:
+        if self.in_device:
             self.fail("a device term cannot be inside another one", at=start, hint="write gpu[...], npu[...]")
-        self.at += 1
+        self.in_device = True
         where: list[Constraint] = []
         same: str | None = None
         while self.peek() != "]":
-            together = self.same_field()
-            if together is None:
-                where += self.term(depth=depth, in_device=True)
-            elif same is None:
-                same = together
+            if self.take_match(_SAME):
+                field = self.argument("a field")
+                if same is not None:
+                    self.fail("same(...) is allowed only once", hint="leave the second one out")
+                same = field
             else:
-                self.fail("same(...) is allowed only once", hint="leave the second one out")
-            if not self.take_and():
+                where += self.term()
+            if not self.take_match(AND):
                 break
             if self.peek() == "]":
                 self.unexpected("a term")
-        if self.take_or():
+        if self.take_match(OR):
             self.fail("wanted ',' or ']'", hint="put the alternatives of a device in parentheses: gpu[(a | b)]")
         self.expect("]", "',' or ']'")
-        count = self.count()
-        return self.build(start, lambda: terms.Devices(kind, count, where, same))
-
-    def same_field(self) -> str | None:
-        """Parses `same(field)` if it comes next, and returns the field."""
-        if self.take_match(_SAME) is None:
-            return None
-        field_at = self.skip()
-        field = self.word("a field")
-        self.check_field(field, field_at, in_device=True)
-        self.expect(")", "')'")
-        return field
+        self.in_device = False
+        return terms.Devices(kind, self.count() if self.take("*") else 1, where, same)
 
     def count(self) -> int:
-        if not self.take("*"):
-            return 1
-        self.skip()
-        found = _COUNT.match(self.text, self.at)
-        if found is None:
+        digits = self.take_match(_COUNT)
+        if digits is None:
             self.unexpected("a number of devices")
-        if len(found[0]) > _COUNT_DIGITS or not 1 <= int(found[0]) <= MAX_COUNT:
-            self.fail(f"a number of devices is from 1 to {MAX_COUNT}", hint="such as gpu[]*2")
-        self.at = found.end()
-        return int(found[0])
+        if len(digits[0]) > _COUNT_DIGITS or not 1 <= int(digits[0]) <= MAX_COUNT:
+            self.fail(f"a number of devices is from 1 to {MAX_COUNT}", at=digits.start(), hint="such as gpu[]*2")
+        return int(digits[0])
 
-    def compared(self, key: str, operator: str, start: int, *, in_device: bool) -> list[Constraint]:
-        if operator not in ("=", "!="):
-            value_at = self.skip()
-            bound = self.bound(key, operator, in_device=in_device)
-            return self.build(start, lambda: _bounded(key, operator, bound), value_at=value_at)
+    def equality(self, key: str, operator: str) -> list[Constraint]:
         ends = self.range_ends(after_sign=True)
         if ends is not None:
             if operator == "!=":
-                self.fail("a range has no '!='", at=ends[2], hint=f"write not {key} {ends[0]}..{ends[1]}")
-            return self.ranged(key, ends, start, in_device=in_device)
-        value = self.value(key, in_device=in_device)
+                self.fail("a range has no '!='", at=ends.start(1), hint=f"write not {key} {ends[1]}..{ends[2]}")
+            return self.between(key, ends)
+        value = self.value(key)
         if isinstance(value, Glob):
             # As with `!=` on a plain value, the label must exist: it must be a text that does not match.
             return [value] if operator == "=" else [Glob(key, "*"), terms.Not(value)]
-        maker = terms.Equals if operator == "=" else terms.NotEquals
-        return self.build(start, lambda: maker(key, value))
+        return [terms.Equals(key, value) if operator == "=" else terms.NotEquals(key, value)]
 
-    def ranged(self, key: str, ends: tuple[str, str, int, int], start: int, *, in_device: bool) -> list[Constraint]:
-        """Parses a range; both ends are included."""
-        low_text, high_text, low_at, high_at = ends
-        low = self.read(low_at, lambda: read_bound(key, low_text, ">=", in_device=in_device))
-        high = self.read(high_at, lambda: read_bound(key, high_text, "<=", in_device=in_device))
+    def inequality(self, key: str, operator: str) -> Constraint:
+        start = self.skip()
+        with self.errors_at(start):
+            bound = self.bound(key, operator)
+        check_key(key)  # outside the block, so that this error points to the key
+        with self.errors_at(start, BOUND):
+            return _bounded(key, operator, bound)
+
+    def between(self, key: str, ends: re.Match[str]) -> list[Constraint]:
+        """Returns the terms of a range; both ends are included."""
+        with self.errors_at(ends.start(1)):
+            low = read_bound(key, self.label(key), ends[1], ">=")
+        with self.errors_at(ends.start(2)):
+            high = read_bound(key, self.label(key), ends[2], "<=")
         if type(low) is not type(high):
-            low, high = low_text, high_text
-        found = self.build(start, lambda: _bounded(key, ">=", low)) + self.build(
-            start, lambda: _bounded(key, "<=", high)
-        )
-        least, most = (one.bound if isinstance(one, (terms.MinInt, terms.MaxInt)) else 0 for one in found)
-        if least > most:
-            self.fail("an empty range", at=low_at, hint=f"the lower end comes first: {key} {high_text}..{low_text}")
-        return found
+            low, high = ends[1], ends[2]
+        bounds = [_bounded(key, ">=", low), _bounded(key, "<=", high)]
+        if isinstance(low, int) and isinstance(high, int) and low > high:
+            self.fail("an empty range", at=ends.start(1), hint=f"the lower end comes first: {key} {ends[2]}..{ends[1]}")
+        return bounds
 
-    def one_of(self, key: str, start: int, *, in_device: bool) -> list[Constraint]:
-        values = [self.value(key, in_device=in_device)]
-        while self.take(","):
-            values.append(self.value(key, in_device=in_device))
+    def one_of(self, key: str) -> Constraint:
+        values = self.separated(lambda: self.value(key))
         self.expect(")", "',' or ')'")
         plain = [value for value in values if not isinstance(value, Glob)]
-        patterns = [value for value in values if isinstance(value, Glob)]
+        patterns = [[value] for value in values if isinstance(value, Glob)]
         if not patterns:
-            return self.build(start, lambda: terms.OneOf(key, plain))
-        alternatives: list[list[Constraint]] = [[pattern] for pattern in patterns]
-        if plain:
-            alternatives.insert(0, self.build(start, lambda: terms.OneOf(key, plain)))
-        return self.build(start, lambda: terms.AnyOf(alternatives))
+            return terms.OneOf(key, plain)
+        return terms.AnyOf([[terms.OneOf(key, plain)], *patterns] if plain else patterns)
 
-    def value(self, key: str, *, in_device: bool) -> CapValue | Glob:
-        if self.peek() in ('"', "'"):
+    def value(self, key: str) -> CapValue | Glob:
+        if self.at_quote():
             return self.quoted()
-        start = self.at
-        raw = self.bare("a value", wild=True)
-        if raw == "int" and self.take("("):
-            return self.plain_int()
-        if raw == "glob" and self.take("("):
-            return self.pattern(key, start)
-        if has_wildcard(raw):
-            self.read(start, lambda: check_pattern(key, raw, in_device=in_device))
-            (found,) = self.build(start, lambda: Glob(key, raw))
-            return cast("Glob", found)
-        return self.read(start, lambda: read_value(key, raw, in_device=in_device))
+        with self.errors_at(self.at):
+            raw = self.bare("a value", wild=True)
+            if raw == "int" and self.take("("):
+                return self.plain_int()
+            if raw == "glob" and self.take("("):
+                pattern = self.quoted() if self.at_quote() else self.bare("a pattern", wild=True)
+                self.expect(")", "')'")
+                return Glob(key, pattern)
+            if has_wildcard(raw):
+                check_pattern(key, self.label(key), raw)
+                return Glob(key, raw)
+            return read_value(key, self.label(key), raw)
 
-    def pattern(self, key: str, start: int) -> Glob:
-        text = self.quoted() if self.peek() in ('"', "'") else self.bare("a pattern", wild=True)
-        self.expect(")", "')'")
-        (found,) = self.build(start, lambda: Glob(key, text))
-        return cast("Glob", found)
-
-    def bound(self, key: str, operator: str, *, in_device: bool) -> int | str:
-        if self.peek() in ('"', "'"):
-            start = self.at
-            text = self.quoted()
-            return self.read(start, lambda: read_quoted_bound(key, text, operator, in_device=in_device))
-        start = self.at
+    def bound(self, key: str, operator: str) -> int | str:
+        if self.at_quote():
+            return read_quoted_bound(key, self.label(key), self.quoted(), operator)
         raw = self.bare("a number")
         if raw == "int" and self.take("("):
             return self.plain_int()
-        return self.read(start, lambda: read_bound(key, raw, operator, in_device=in_device))
-
-    def read(self, at: int, reader: Callable[[], Read]) -> Read:
-        """Returns `reader()`. An AmountError becomes a syntax error at position `at`."""
-        try:
-            return reader()
-        except AmountError as error:
-            self.fail(error.problem, at=at, hint=error.hint)
+        return read_bound(key, self.label(key), raw, operator)
 
     def plain_int(self) -> int:
         start = self.skip()
-        raw = self.bare("a number")
-        number = self.read(start, lambda: read_int("int", raw, Form.PLAIN))
+        with self.errors_at(start):
+            number = read_int("int", self.bare("a number"), Form.PLAIN)
         if number is None:
             self.fail("wanted a whole number", at=start, hint="such as int(5)")
         self.expect(")", "')'")
         return number
 
-    def check_field(self, key: str, at: int, *, in_device: bool) -> None:
-        if in_device and key not in DEVICE_FIELDS:
+    def label(self, key: str) -> LabelDefinition | None:
+        return label_of(key, in_device=self.in_device)
+
+    def check_field(self, key: str, at: int) -> None:
+        if self.in_device and key not in DEVICE_FIELDS:
             meant = nearest(key, DEVICE_FIELDS)
             hint = f"did you mean {meant}?" if meant else "fields are " + ", ".join(DEVICE_FIELDS)
             self.fail(f"a device has no field {shown(key)}", at=at, hint=hint)
-
-    def build(self, at: int, make: Callable[[], Constraint], *, value_at: int | None = None) -> list[Constraint]:
-        """Returns `[make()]`. A failure becomes a syntax error at `at`, or at `value_at` if the value is at fault."""
-        try:
-            return [make()]
-        except (ValueRefused, RequirementError) as error:
-            if value_at is None or (isinstance(error, ValueRefused) and error.path == "key"):
-                self.fail(str(error), at=at)
-            self.fail(str(error), at=value_at, hint=BOUND)
 
 
 def _bounded(key: str, operator: str, bound: int | str) -> Constraint:
@@ -318,9 +270,8 @@ def _bounded(key: str, operator: str, bound: int | str) -> Constraint:
 
     For an Int, `<8` becomes `<=7`. A version has no predecessor or successor, so each operator has its own class.
     """
-    if type(bound) is str:
+    if isinstance(bound, str):
         return _VERSIONS[operator](key, bound)
-    number = int(bound)
     if operator in (">=", ">"):
-        return terms.MinInt(key, number + (operator == ">"))
-    return terms.MaxInt(key, number - (operator == "<"))
+        return terms.MinInt(key, bound + (operator == ">"))
+    return terms.MaxInt(key, bound - (operator == "<"))

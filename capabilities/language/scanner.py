@@ -1,9 +1,13 @@
 """Reads the words, values and punctuation of a requirement's text, and reports errors with their column."""
 
 import re
-from typing import NoReturn
+from collections.abc import Callable
+from typing import NoReturn, TypeVar
 
-from ..values.errors import RequirementSyntaxError, shown
+import attrs
+
+from ..values.amounts import AmountError
+from ..values.errors import RequirementError, RequirementSyntaxError, ValueRefused, shown
 from ..values.quoting import unquote
 from .hints import EXAMPLES, OPERATORS, hint_at, hint_for, invalid_character, operator_hint
 
@@ -13,13 +17,16 @@ _BARE = re.compile(r"[^\s,()\[\]|\"'<>=!*&][^\s,()\[\]|\"<>=!*&]*")
 _VALUE = re.compile(r"[^\s,()\[\]|\"'<>=!&][^\s,()\[\]|\"<>=!&]*")
 
 _IN = re.compile(r"(not[ \t\r\n]+in|notin|in)[ \t\r\n]*\(", re.IGNORECASE)
-_AND = re.compile(r",|&&|and(?![A-Za-z0-9_.\-/])", re.IGNORECASE)
-_OR = re.compile(r"\|\|?|or(?![A-Za-z0-9_.\-/])", re.IGNORECASE)
+COMMA = re.compile(",")
+AND = re.compile(r",|&&|and(?![A-Za-z0-9_.\-/])", re.IGNORECASE)
+OR = re.compile(r"\|\|?|or(?![A-Za-z0-9_.\-/])", re.IGNORECASE)
 # `not` is a negation before a letter, `!` or `(`; otherwise it is the name of a label.
 _NOT = re.compile(r"!(?!=)|not(?=[ \t\r\n]*(?:\(|!(?!=))|[ \t\r\n]+[A-Za-z])", re.IGNORECASE)
 _LABEL_NOT = re.compile(r"not[ \t\r\n]+(?:not[ \t\r\n]+in|notin|in)[ \t\r\n]*\(", re.IGNORECASE)
 _END = r"[-v]?[0-9][^\s,()\[\]|\"'<>=!*&]*"
 _RANGE = re.compile(rf"({_END}?)[ \t]*\.\.[ \t]*({_END})")
+
+Item = TypeVar("Item")
 
 
 class Scanner:
@@ -28,6 +35,20 @@ class Scanner:
     def __init__(self, text: str) -> None:
         self.text = text
         self.at: int = 0
+
+    def errors_at(self, at: int, hint: str = "") -> "_ErrorsAt":
+        """Returns a context that turns an invalid value or term into a syntax error at position `at`."""
+        return _ErrorsAt(self, at, hint)
+
+    def separated(self, read: Callable[[], Item], separator: re.Pattern[str] = COMMA) -> list[Item]:
+        """Reads one or more items, with a separator between them."""
+        items = [read()]
+        while self.take_match(separator):
+            items.append(read())
+        return items
+
+    def at_quote(self) -> bool:
+        return self.peek() in ('"', "'")
 
     def quoted(self) -> str:
         try:
@@ -38,25 +59,19 @@ class Scanner:
 
     def operator(self) -> str:
         """Reads the next operator; "" if there is none."""
-        found = _OPERATOR.match(self.text, self.skip())
-        if found is None:
+        match = _OPERATOR.match(self.text, self.skip())
+        if match is None:
             return ""
-        if found[0] not in OPERATORS:
-            before, after = self.text[: self.at].split()[-1], self.text[found.end() : found.end() + 2]
-            self.fail(f"unknown operator {found[0][:8]!r}", hint=operator_hint(found[0], before, after))
-        self.at = found.end()
-        return "=" if found[0] == "==" else found[0]
+        if match[0] not in OPERATORS:
+            before, after = self.text[: self.at].split()[-1], self.text[match.end() : match.end() + 2]
+            self.fail(f"unknown operator {match[0][:8]!r}", hint=operator_hint(match[0], before, after))
+        self.at = match.end()
+        return "=" if match[0] == "==" else match[0]
 
     def take_in(self) -> str:
         """Reads the beginning of a list. Returns `in`, `not in`, or "" if there is none."""
-        found = self.take_match(_IN)
-        return "" if found is None else "in" if found[1].lower() == "in" else "not in"
-
-    def take_and(self) -> bool:
-        return self.take_match(_AND) is not None
-
-    def take_or(self) -> bool:
-        return self.take_match(_OR) is not None
+        match = self.take_match(_IN)
+        return "" if match is None else "in" if match[1].lower() == "in" else "not in"
 
     def take_negations(self) -> bool:
         """Reads all `!` and `not`. Returns True if their number is odd."""
@@ -65,37 +80,34 @@ class Scanner:
             odd = not odd
         return odd
 
-    def range_ends(self, *, after_sign: bool = False) -> tuple[str, str, int, int] | None:
-        """Reads a range. Returns both ends with their positions. `v1..v2` after `=` is a plain word."""
-        if after_sign and self.peek() == "v":
-            return None
-        found = self.take_match(_RANGE)
-        return None if found is None else (found[1], found[2], found.start(1), found.start(2))
+    def range_ends(self, *, after_sign: bool = False) -> re.Match[str] | None:
+        """Reads a range; its ends are the groups 1 and 2 of the match. `v1..v2` after `=` is a plain word."""
+        return None if after_sign and self.peek() == "v" else self.take_match(_RANGE)
 
     def take_match(self, pattern: re.Pattern[str]) -> re.Match[str] | None:
         """Skips blanks, and reads the pattern if it comes next."""
-        found = pattern.match(self.text, self.skip())
-        if found is not None:
-            self.at = found.end()
-        return found
+        match = pattern.match(self.text, self.skip())
+        if match is not None:
+            self.at = match.end()
+        return match
 
     def word(self, wanted: str) -> str:
-        found = self.take_match(_WORD)
-        if found is None:
+        match = self.take_match(_WORD)
+        if match is None:
             self.unexpected(wanted)
-        return found[0]
+        return match[0]
 
     def bare(self, wanted: str, *, wild: bool = False) -> str:
         """Reads an unquoted value. `wild`: it may contain `*`."""
-        found = (_VALUE if wild else _BARE).match(self.text, self.skip())
-        if found is None:
+        match = (_VALUE if wild else _BARE).match(self.text, self.skip())
+        if match is None:
             self.unexpected(wanted)
-        invalid = invalid_character(found[0])
+        invalid = invalid_character(match[0])
         if invalid is not None:
-            character = found[0][invalid[0]]
+            character = match[0][invalid[0]]
             self.fail(f"{character} in a value without quotes", at=self.at + invalid[0], hint=invalid[1])
-        self.at = found.end()
-        return found[0]
+        self.at = match.end()
+        return match[0]
 
     def skip(self) -> int:
         """Skips blanks, and returns the new position."""
@@ -119,14 +131,32 @@ class Scanner:
             self.unexpected(wanted)
 
     def unexpected(self, wanted: str) -> NoReturn:
-        found = self.peek()
-        if not found:
+        character = self.peek()
+        if not character:
             more = self.text.rstrip().endswith(",")
             self.fail(f"wanted {wanted}, but the text ends", hint=hint_for(",") if more else "")
         word = _WORD.match(self.text, self.at)
-        what = word[0] if word is not None else found
-        self.fail(f"wanted {wanted}, found {shown(what)}", hint=hint_at(self.text, self.at) or hint_for(what))
+        found = word[0] if word is not None else character
+        self.fail(f"wanted {wanted}, found {shown(found)}", hint=hint_at(self.text, self.at) or hint_for(found))
 
     def fail(self, problem: str, *, at: int | None = None, hint: str = "") -> NoReturn:
         column = (self.at if at is None else at) + 1
         raise RequirementSyntaxError(text=self.text, column=column, problem=problem, hint=hint or EXAMPLES)
+
+
+@attrs.define
+class _ErrorsAt:
+    """See `Scanner.errors_at`. With `contextlib.contextmanager`, parsing would take 50 % longer."""
+
+    scanner: Scanner
+    at: int
+    hint: str
+
+    def __enter__(self) -> None:
+        pass
+
+    def __exit__(self, _kind: object, error: BaseException | None, _traceback: object) -> None:
+        if isinstance(error, AmountError):
+            self.scanner.fail(error.problem, at=self.at, hint=error.hint)
+        if isinstance(error, (ValueRefused, RequirementError)) and not isinstance(error, RequirementSyntaxError):
+            self.scanner.fail(str(error), at=self.at, hint=self.hint)

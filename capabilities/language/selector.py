@@ -16,7 +16,7 @@ from ..requirement.format import FALSE, TRUE, label_of
 from ..requirement.requirement import PlacementRequirement
 from ..requirement.terms import Constraint, Equals, HasLabel, LacksLabel, MaxInt, MinInt, NotOneOf, OneOf
 from ..values.amounts import AmountError, read_int
-from ..values.errors import RequirementError, RequirementSyntaxError, ValueRefused, shown
+from ..values.errors import RequirementSyntaxError, shown
 from ..values.foreign import KUBERNETES
 from ..values.labels import PREFIX, Form
 from ..values.values import CapValue, kind_of
@@ -44,79 +44,59 @@ class _Selector(Scanner):
     """Parses one selector; each of its terms becomes a term of the requirement."""
 
     def requirement(self) -> PlacementRequirement:
-        terms: list[Constraint] = []
-        if self.peek():
-            terms.append(self.term())
-            while self.take(","):
-                terms.append(self.term())
+        terms = self.separated(self.term) if self.peek() else []
         if self.peek():
             self.unexpected("',' or the end")
-        try:
+        with self.errors_at(0, "ask for less"):
             return PlacementRequirement(terms)
-        except RequirementError as error:
-            self.fail(str(error), at=0, hint="ask for less")
 
     def term(self) -> Constraint:
-        start = self.skip()
-        absent = self.take("!")
-        key = self.key()
-        try:
-            return LacksLabel(key) if absent else self.compared(key)
-        except RequirementSyntaxError:
-            raise
-        except (RequirementError, ValueRefused) as error:
-            self.fail(str(error), at=start, hint=_TERMS)
+        with self.errors_at(self.skip(), _TERMS):
+            return LacksLabel(self.key()) if self.take("!") else self.compared(self.key())
 
     def compared(self, key: str) -> Constraint:
         listed = self.take_match(_LIST)
         if listed is not None:
-            values = self.values(key)
+            values = [value for raw in self.separated(self.value) for value in _readings(key, raw)]
+            self.expect(")", "',' or ')'")
             return OneOf(key, values) if listed[1] == "in" else NotOneOf(key, values)
-        found = _OPERATOR.match(self.text, self.at)
-        if found is None:
+        match = _OPERATOR.match(self.text, self.at)
+        if match is None:
             return HasLabel(key)
-        if found[0] not in ("=", "==", "!=", ">", "<"):
+        if match[0] not in ("=", "==", "!=", ">", "<"):
             hint = f"leave --selector out: the requirement language has {key}>=5 and more"
-            self.fail(f"a selector has no operator {found[0][:8]!r}", hint=hint)
-        self.at = found.end()
-        if found[0] in (">", "<"):
+            self.fail(f"a selector has no operator {match[0][:8]!r}", hint=hint)
+        self.at = match.end()
+        if match[0] in (">", "<"):
             number = self.number(key)
-            return MinInt(key, number + 1) if found[0] == ">" else MaxInt(key, number - 1)
+            return MinInt(key, number + 1) if match[0] == ">" else MaxInt(key, number - 1)
         values = _readings(key, self.value())
-        if found[0] == "!=":
+        if match[0] == "!=":
             return NotOneOf(key, values)
         return Equals(key, values[0]) if len(values) == 1 else OneOf(key, values)
 
     def key(self) -> str:
-        found = self.take_match(_KEY)
-        if found is None:
+        """Reads a key, and returns shoal's name of it. Labels that shoal exports have the prefix `shoal/`."""
+        match = self.take_match(_KEY)
+        if match is None:
             self.unexpected("a key")
-        return _own_key(found[0])
-
-    def values(self, key: str) -> list[CapValue]:
-        found = _readings(key, self.value())
-        while self.take(","):
-            found += _readings(key, self.value())
-        self.expect(")", "',' or ')'")
-        return found
+        return KUBERNETES.get(match[0]) or match[0].removeprefix(PREFIX + "/")
 
     def value(self) -> str:
         """Reads a value, which may be empty."""
-        found = _VALUE.match(self.text, self.skip())
-        if found is None:
+        match = _VALUE.match(self.text, self.skip())
+        if match is None:
             return ""
-        if len(found[0]) > _VALUE_CHARACTERS:
-            self.fail(f"a value of {len(found[0])} characters", hint=f"values have at most {_VALUE_CHARACTERS}")
-        self.at = found.end()
-        return found[0]
+        if len(match[0]) > _VALUE_CHARACTERS:
+            self.fail(f"a value of {len(match[0])} characters", hint=f"values have at most {_VALUE_CHARACTERS}")
+        self.at = match.end()
+        return match[0]
 
     def number(self, key: str) -> int:
         start = self.skip()
         raw = ("-" if self.take("-") else "") + self.value()
-        try:
+        with self.errors_at(start):
             number = read_int(key, raw, Form.PLAIN)
-        except AmountError as error:
-            self.fail(error.problem, at=start, hint=error.hint)
         if number is None:
             self.fail(f"wanted a whole number, found {shown(raw)}", at=start, hint=f"such as {key}>5")
         return number
@@ -127,11 +107,6 @@ class _Selector(Scanner):
         self.fail(f"wanted {wanted}, " + (f"found {shown(found)}" if found else "but the text ends"), hint=hint)
 
 
-def _own_key(key: str) -> str:
-    """Returns shoal's name of a key. Labels that shoal exports to Kubernetes have the prefix `shoal/`."""
-    return KUBERNETES.get(key) or key.removeprefix(PREFIX + "/")
-
-
 def _readings(key: str, raw: str) -> list[CapValue]:
     """Returns the typed values that `raw` can stand for: in the label's type, or in any type for an unknown label."""
     label = label_of(key, in_device=False)
@@ -139,7 +114,7 @@ def _readings(key: str, raw: str) -> list[CapValue]:
     if raw in (TRUE, FALSE):
         read.append(raw == TRUE)
     try:
-        number = read_value(key, raw, in_device=False)
+        number = read_value(key, label, raw)
     except AmountError:
         number = raw
     if type(number) is int:

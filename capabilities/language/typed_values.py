@@ -1,11 +1,14 @@
-"""Parses a value in a requirement. The label decides whether it is a number, an amount of memory or a version."""
+"""Parses a value in a requirement. The label decides whether it is a number, an amount of memory or a version.
+
+Each function takes the key, and the definition of its label or device field; None if the key is not well-known.
+"""
 
 import re
 
-from ..requirement.format import FALSE, TRUE, form_of, label_of
+from ..requirement.format import FALSE, TRUE, form_of
 from ..values.amounts import AMOUNT, INT, AmountError, read_int
 from ..values.foreign import known_as
-from ..values.labels import Form, lookup
+from ..values.labels import Form, LabelDefinition, lookup
 from ..values.values import CapValue, Kind
 
 _VERSION = re.compile(r"v[0-9].*", re.DOTALL)
@@ -13,11 +16,10 @@ _VERSION = re.compile(r"v[0-9].*", re.DOTALL)
 _UNIT_LIKE = re.compile(r"[KMGTP]i?|[KMGTPkmgtp]i?[Bb]")
 
 
-def read_value(key: str, raw: str, *, in_device: bool) -> CapValue:
+def read_value(key: str, label: LabelDefinition | None, raw: str) -> CapValue:
     """Parses an unquoted value after `=`, `!=` or in a list."""
     if raw in (TRUE, FALSE):
         return raw == TRUE
-    label = label_of(key, in_device=in_device)
     if label is not None and label.kind is Kind.STR:
         return raw
     if label is not None and label.kind is Kind.BOOL and raw.lower() in (TRUE, FALSE):
@@ -26,47 +28,36 @@ def read_value(key: str, raw: str, *, in_device: bool) -> CapValue:
     return raw if number is None else number
 
 
-def read_bound(key: str, raw: str, operator: str, *, in_device: bool) -> int | str:
+def read_bound(key: str, label: LabelDefinition | None, raw: str, operator: str) -> int | str:
     """Parses the Int or version after `>=`, `<=`, `>` or `<`."""
-    label = label_of(key, in_device=in_device)
     if _VERSION.fullmatch(raw):
         return raw
     form = form_of(key, label)
-    if label is not None and label.kind is Kind.STR:
-        if raw[:1].isdigit() and not _looks_like_memory(raw):
-            return raw
-        raise _no_bound(key, raw, operator, form)
-    number = read_int(key, raw, form)
+    is_text = label is not None and label.kind is Kind.STR
+    number = None if is_text else read_int(key, raw, form)
     if number is not None:
         return number
-    if label is None and raw[:1].isdigit() and not _looks_like_memory(raw):
+    if (is_text or label is None) and raw[:1].isdigit() and not _looks_like_memory(raw):
         return raw
     raise _no_bound(key, raw, operator, form)
 
 
-def read_quoted_bound(key: str, text: str, operator: str, *, in_device: bool) -> str:
+def read_quoted_bound(key: str, label: LabelDefinition | None, text: str, operator: str) -> str:
     """Returns the quoted version after an operator. Versions with blanks or brackets must be quoted."""
-    label = label_of(key, in_device=in_device)
-    known = label is not None and label.kind is Kind.STR
-    begins = text.removeprefix("v")[:1]
-    if (
-        begins.isascii()
-        and begins.isdigit()
-        and (known or text[:1] == "v" or (label is None and not INT.fullmatch(text)))
-    ):
+    is_text = label.kind is Kind.STR if label is not None else not INT.fullmatch(text)
+    if _VERSION.fullmatch(text) or (is_text and re.match("[0-9]", text)):
         return text
     problem = f"{key}{operator} wants a number or a version, not quoted text"
     raise AmountError(problem=problem, hint=f"leave the quotes out, such as {key}{operator}5")
 
 
 def _looks_like_memory(raw: str) -> bool:
-    found = AMOUNT.fullmatch(raw)
-    return found is not None and _UNIT_LIKE.fullmatch(found[3]) is not None
+    match = AMOUNT.fullmatch(raw)
+    return match is not None and _UNIT_LIKE.fullmatch(match[3]) is not None
 
 
-def check_pattern(key: str, raw: str, *, in_device: bool) -> None:
+def check_pattern(key: str, label: LabelDefinition | None, raw: str) -> None:
     """Raises AmountError if the label is known not to be a Str, because only texts can match a pattern."""
-    label = label_of(key, in_device=in_device)
     if label is not None and label.kind is not Kind.STR:
         hint = f"write {key} 8..16 for a range" if label.kind is Kind.INT else f"write {key} or not {key}"
         raise AmountError(problem=f"{raw} is a pattern for texts; {key} is {label.kind.value}", hint=hint)
@@ -78,6 +69,5 @@ def _no_bound(key: str, raw: str, operator: str, form: Form) -> AmountError:
         known = memory.endswith("_mb")
         hint = f"did you mean {memory}?" if known else "units are for amounts of memory: keys that end in _mb"
         return AmountError(problem=f"{key} is not an amount of memory", hint=hint)
-    hint = f"write {key}={raw} for equality" if raw[:1].isalpha() else ""
-    hint = hint or f"such as {key}{operator}5"
+    hint = f"write {key}={raw} for equality" if raw[:1].isalpha() else f"such as {key}{operator}5"
     return AmountError(problem=f"{key}{operator} wants {form.value}, or a version such as v5.15", hint=hint)

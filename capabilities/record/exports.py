@@ -6,7 +6,7 @@ Each format has its own syntax and limits. Labels that do not fit are changed or
 
 import re
 from collections import Counter
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 
 import attrs
 
@@ -22,6 +22,8 @@ KUBERNETES_PREFIX_CHARACTERS = 253
 FEATURE_FILE_BYTES = 64 * 1024
 # Formats that include the devices.
 WITH_DEVICES = frozenset({"slurm", "prometheus"})
+# Labels that have a field of slurm.conf, instead of a feature.
+SLURM_FIELDS = frozenset({"hostname", "cpu_sockets", "cpu_physical", "cpu_count", "ram_limit_mb", "ram_mb"})
 
 _DNS = re.compile(r"[a-z0-9](?:[a-z0-9-]*[a-z0-9])?(?:\.[a-z0-9](?:[a-z0-9-]*[a-z0-9])?)*")
 
@@ -34,64 +36,77 @@ class Exported:
     lossy: tuple[str, ...]
 
 
+@attrs.frozen
+class _Entry:
+    """One label in another format: its key, its name and whole text there, and True if nothing was changed."""
+
+    key: str
+    name: str
+    text: str
+    exact: bool
+
+
+# The text of an export, and the keys of the labels that are in it unchanged.
+_Result = tuple[str, Collection[str]]
+
+
 def export(record: NodeCapabilities, form: str, vitals: Mapping[str, CapValue] | None = None) -> Exported:
     """Exports the record in one of the `FORMS`. Only prometheus includes the `vitals`.
 
     Raises:
         KeyError: there is no such format.
     """
-    exported = FORMS[form](record, vitals or {})
+    text, exact = FORMS[form](record)
+    lossy = [key for key in record.labels if key not in exact]
     if record.devices and form not in WITH_DEVICES:
-        return attrs.evolve(exported, lossy=(*exported.lossy, "devices"))
-    return exported
+        lossy.append("devices")
+    if form == "prometheus":
+        text += _prometheus_vitals(vitals or {})
+    return Exported(text, tuple(lossy))
 
 
-def _nfd(record: NodeCapabilities, _vitals: Mapping[str, CapValue]) -> Exported:
+def _unique(entries: Iterable[_Entry]) -> list[_Entry]:
+    """Returns the entries in order. If several have the same name, only the first is kept."""
+    by_name: dict[str, _Entry] = {}
+    for entry in entries:
+        by_name.setdefault(entry.name, entry)
+    return list(by_name.values())
+
+
+def _lines(entries: Sequence[_Entry], header: str = "", footer: str = "") -> _Result:
+    """Writes each entry on one line."""
+    text = "".join(f"{entry.text}\n" for entry in entries)
+    return header + text + footer, {entry.key for entry in entries if entry.exact}
+
+
+def _nfd(record: NodeCapabilities) -> _Result:
     """Exports a feature file for node-feature-discovery."""
-    lines = ["# exported by shoal; not a complete record"]
-    size = len(lines[0]) + 1
-    lossy: list[str] = []
-    for key, line, whole in _kubernetes_pairs(record):
-        if line is None or size + len(line) + 1 > FEATURE_FILE_BYTES:
-            lossy.append(key)
-            continue
-        size += len(line) + 1
-        lines.append(line)
-        if not whole:
-            lossy.append(key)
-    return Exported("\n".join(lines) + "\n", tuple(lossy))
+    header = "# exported by shoal; not a complete record\n"
+    size, fitting = len(header), list[_Entry]()
+    for entry in _kubernetes_entries(record):
+        if size + len(entry.text) + 1 <= FEATURE_FILE_BYTES:
+            size += len(entry.text) + 1
+            fitting.append(entry)
+    return _lines(fitting, header)
 
 
-def _kubernetes(record: NodeCapabilities, _vitals: Mapping[str, CapValue]) -> Exported:
+def _kubernetes(record: NodeCapabilities) -> _Result:
     """Exports arguments of `kubectl label node NAME`, one on a line."""
-    pairs = list(_kubernetes_pairs(record))
-    text = "".join(f"{pair}\n" for _, pair, _ in pairs if pair is not None)
-    return Exported(text, tuple(key for key, _, whole in pairs if not whole))
+    return _lines(_kubernetes_entries(record))
 
 
-def _ray(record: NodeCapabilities, _vitals: Mapping[str, CapValue]) -> Exported:
-    """Exports the argument of `ray start --labels`. Ray uses the label syntax of Kubernetes."""
-    pairs = list(_kubernetes_pairs(record))
-    kept = {key: pair for key, pair, _ in pairs if pair is not None and not pair.endswith("=")}
-    lossy = tuple(key for key, _, whole in pairs if not whole or key not in kept)
-    return Exported(",".join(kept.values()) + "\n", lossy)
+def _ray(record: NodeCapabilities) -> _Result:
+    """Exports the argument of `ray start --labels`. Ray uses the label syntax of Kubernetes, without empty values."""
+    entries = [entry for entry in _kubernetes_entries(record) if not entry.text.endswith("=")]
+    return ",".join(entry.text for entry in entries) + "\n", {entry.key for entry in entries if entry.exact}
 
 
-def _kubernetes_pairs(record: NodeCapabilities) -> Iterator[tuple[str, str | None, bool]]:
-    """Yields (key, `name=value` for Kubernetes, True if nothing was lost) for each label.
-
-    If two keys map to the same name, the second key gets None instead of `name=value`.
-    """
-    seen: set[str] = set()
+def _kubernetes_entries(record: NodeCapabilities) -> list[_Entry]:
+    entries: list[_Entry] = []
     for key, value in record.labels.items():
-        name = kubernetes_name(key)
-        plain = _plain(value)
-        fitted = kubernetes_value(plain)
-        if name in seen:
-            yield key, None, False
-            continue
-        seen.add(name)
-        yield key, f"{name}={fitted}", fitted == plain and name.endswith(key)
+        name, text = kubernetes_name(key), kubernetes_value(_plain(value))
+        entries.append(_Entry(key, name, f"{name}={text}", name.endswith(key) and text == _plain(value)))
+    return _unique(entries)
 
 
 def kubernetes_name(key: str) -> str:
@@ -107,34 +122,28 @@ def kubernetes_value(text: str) -> str:
     return re.sub(r"[^A-Za-z0-9_.-]+", "-", text)[:KUBERNETES_CHARACTERS].strip("-_.")
 
 
-def _nomad(record: NodeCapabilities, _vitals: Mapping[str, CapValue]) -> Exported:
+def _nomad(record: NodeCapabilities) -> _Result:
     """Exports a client configuration in HCL, with strings as values. Jobs use `${meta.shoal_cpu_count}`."""
-    names: dict[str, str] = {}
-    lossy: list[str] = []
+    entries: list[_Entry] = []
     for key, value in record.labels.items():
-        name = f"{PREFIX}_{_identifier(key)}"
-        plain = _plain(value)
-        if name in names or "${" in plain or "%{" in plain:
-            lossy.append(key)
-            continue
-        names[name] = plain
-        if not name.endswith(key):
-            lossy.append(key)
-    lines = [f"    {name} = {_quoted(value)}" for name, value in names.items()]
-    return Exported("\n".join(["client {", "  meta {", *lines, "  }", "}"]) + "\n", tuple(lossy))
+        name, text = f"{PREFIX}_{_identifier(key)}", _plain(value)
+        if "${" not in text and "%{" not in text:  # HCL would evaluate these as templates
+            entries.append(_Entry(key, name, f"    {name} = {_quoted(text)}", name.endswith(key)))
+    return _lines(_unique(entries), "client {\n  meta {\n", "  }\n}\n")
 
 
-def _slurm(record: NodeCapabilities, _vitals: Mapping[str, CapValue]) -> Exported:
+def _slurm(record: NodeCapabilities) -> _Result:
     """Exports a node's line of slurm.conf: sizes, GPUs as generic resources, other labels as features."""
-    name = _word(_plain(record.get("hostname", "localhost") or "localhost"))
-    features, lossy = _slurm_features(record)
-    fields = [f"NodeName={name}", *_slurm_sizes(record)]
-    fields += [
-        f"{field}={','.join(values)}"
-        for field, values in (("Gres", _slurm_resources(record)), ("Features", features))
-        if values
+    labels = {key: value for key, value in record.labels.items() if key not in SLURM_FIELDS and value is not False}
+    features = [
+        _word(key) if value is True else f"{_word(key)}={_word(_plain(value))}" for key, value in labels.items()
     ]
-    return Exported(" ".join(fields) + "\n", tuple(lossy))
+    changed = {key for key, value in labels.items() if _word(key) != key or _word(_plain(value)) != _plain(value)}
+    fields = [f"NodeName={_word(_plain(record.get('hostname') or 'localhost'))}", *_slurm_sizes(record)]
+    for field, values in (("Gres", _slurm_resources(record)), ("Features", features)):
+        if values:
+            fields.append(f"{field}={','.join(values)}")
+    return " ".join(fields) + "\n", record.labels.keys() - changed
 
 
 def _slurm_sizes(record: NodeCapabilities) -> Iterator[str]:
@@ -152,23 +161,6 @@ def _slurm_sizes(record: NodeCapabilities) -> Iterator[str]:
         yield f"RealMemory={memory}"
 
 
-def _slurm_features(record: NodeCapabilities) -> tuple[list[str], list[str]]:
-    """Returns the labels as features, and the keys of those that had to be changed."""
-    features: list[str] = []
-    lossy: list[str] = []
-    for key, value in record.labels.items():
-        if key in SLURM_FIELDS or value is False:
-            continue
-        name, text = _word(key), _word(_plain(value))
-        features.append(name if value is True else f"{name}={text}")
-        if name != key or text != _plain(value):
-            lossy.append(key)
-    return features, lossy
-
-
-SLURM_FIELDS = frozenset({"hostname", "cpu_sockets", "cpu_physical", "cpu_count", "ram_limit_mb", "ram_mb"})
-
-
 def _slurm_resources(record: NodeCapabilities) -> list[str]:
     """Returns Slurm's Gres entries, `gpu:MODEL:COUNT`. Slurm locates the GPUs itself."""
     counts: Counter[str] = Counter()
@@ -178,44 +170,34 @@ def _slurm_resources(record: NodeCapabilities) -> list[str]:
     return [f"{resource}:{count}" for resource, count in sorted(counts.items())]
 
 
-def _htcondor(record: NodeCapabilities, _vitals: Mapping[str, CapValue]) -> Exported:
+def _htcondor(record: NodeCapabilities) -> _Result:
     """Exports attributes of a machine ClassAd, as a startd cron hook prints them. Their names ignore case."""
-    lines: list[str] = []
-    lossy: list[str] = []
-    seen: set[str] = set()
+    entries: list[_Entry] = []
     for key, value in record.labels.items():
-        name = f"Shoal_{_identifier(key)}"
-        if name.lower() in seen:
-            lossy.append(key)
-            continue
-        seen.add(name.lower())
-        text = _quoted(value) if isinstance(value, str) else _plain(value)
-        lines.append(f"{name} = {text}")
-        if not name.endswith(key):
-            lossy.append(key)
-    return Exported("".join(line + "\n" for line in lines), tuple(lossy))
+        name, text = f"Shoal_{_identifier(key)}", _quoted(value) if isinstance(value, str) else _plain(value)
+        entries.append(_Entry(key, name.lower(), f"{name} = {text}", name.endswith(key)))
+    return _lines(_unique(entries))
 
 
-def _prometheus(record: NodeCapabilities, vitals: Mapping[str, CapValue]) -> Exported:
+def _prometheus(record: NodeCapabilities) -> _Result:
     """Exports Prometheus text for a textfile collector: numbers as gauges, texts as labels of an info metric."""
-    numbers = [(key, value) for key, value in record.labels.items() if not isinstance(value, str)]
-    texts = [(key, value) for key, value in record.labels.items() if isinstance(value, str)]
-    current = [(key, value) for key, value in sorted(vitals.items()) if not isinstance(value, str)]
-    lines = [
-        *_family("shoal_capability", "Value of an Int or Bool capability label (true is 1)."),
-        *(f"shoal_capability{_tags({'label': key})} {int(value)}" for key, value in numbers),
-        *_family("shoal_capability_info", "Text of a capability label."),
-        *(f"shoal_capability_info{_tags({'label': key, 'value': value})} 1" for key, value in texts),
-        *_family("shoal_devices", "Identical accelerators."),
-        *(f"shoal_devices{_tags(_device_tags(group))} {group.count}" for group in record.devices),
-        *_family("shoal_vital", "What changes: memory, load, pressure, temperature, power."),
-        *(f"shoal_vital{_tags({'vital': key})} {int(value)}" for key, value in current),
-    ]
-    return Exported("\n".join(lines) + "\n", ())
+    labels = record.labels.items()
+    numbers = [({"label": key}, value) for key, value in labels if not isinstance(value, str)]
+    texts = [({"label": key, "value": value}, 1) for key, value in labels if isinstance(value, str)]
+    devices = [(_device_tags(group), group.count) for group in record.devices]
+    text = _gauge("shoal_capability", "Value of an Int or Bool capability label (true is 1).", numbers)
+    text += _gauge("shoal_capability_info", "Text of a capability label.", texts)
+    return text + _gauge("shoal_devices", "Identical accelerators.", devices), record.labels
 
 
-def _family(name: str, meaning: str) -> tuple[str, str]:
-    return f"# HELP {name} {meaning}", f"# TYPE {name} gauge"
+def _prometheus_vitals(vitals: Mapping[str, CapValue]) -> str:
+    numbers = [({"vital": key}, value) for key, value in sorted(vitals.items()) if not isinstance(value, str)]
+    return _gauge("shoal_vital", "What changes: memory, load, pressure, temperature, power.", numbers)
+
+
+def _gauge(name: str, meaning: str, samples: Iterable[tuple[Mapping[str, str], int]]) -> str:
+    lines = "".join(f"{name}{_tags(tags)} {int(value)}\n" for tags, value in samples)
+    return f"# HELP {name} {meaning}\n# TYPE {name} gauge\n{lines}"
 
 
 def _device_tags(group: DeviceGroup) -> dict[str, str]:
@@ -257,7 +239,7 @@ def _quoted(text: str) -> str:
     return '"' + "".join(letter if letter.isprintable() else " " for letter in escaped) + '"'
 
 
-FORMS: Mapping[str, Callable[[NodeCapabilities, Mapping[str, CapValue]], Exported]] = {
+FORMS: Mapping[str, Callable[[NodeCapabilities], _Result]] = {
     "nfd": _nfd,
     "k8s-labels": _kubernetes,
     "nomad-meta": _nomad,

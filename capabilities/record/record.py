@@ -75,12 +75,12 @@ class NodeCapabilities:
 
         The facts are not validated again. Checking every label for every node would take longer than the query.
         """
-        seen = object.__new__(NodeCapabilities)
-        object.__setattr__(seen, "labels", {**self.labels, **facts})
-        object.__setattr__(seen, "devices", self.devices)
-        object.__setattr__(seen, "unlisted", self.unlisted)
-        object.__setattr__(seen, "derived", {})
-        return seen
+        extended = object.__new__(NodeCapabilities)
+        object.__setattr__(extended, "labels", {**self.labels, **facts})
+        object.__setattr__(extended, "devices", self.devices)
+        object.__setattr__(extended, "unlisted", self.unlisted)
+        object.__setattr__(extended, "derived", {})
+        return extended
 
     def satisfies(self, requirement: Requirement) -> bool:
         """Returns True if the record satisfies the requirement. `requirement.check(record)` says why not."""
@@ -102,7 +102,7 @@ class NodeCapabilities:
     @classmethod
     def from_wire(cls, data: bytes) -> "NodeCapabilities":
         """Decodes the output of `to_wire`. Raises only RecordError, for any other bytes."""
-        return decode_record(data)
+        return _unpack(data)
 
     def __eq__(self, other: object) -> bool:
         if not isinstance(other, NodeCapabilities):
@@ -157,7 +157,7 @@ _GROUP_FIELDS = ("kind", "vendor", "model", "vram_mb", "compute", "count", "numa
 _GROUP_MEMORY = "memory_mb"
 
 Name = int | str
-Read = TypeVar("Read")
+Result = TypeVar("Result")
 
 
 def _pack(record: NodeCapabilities) -> bytes:
@@ -187,58 +187,58 @@ def _pack_group(group: DeviceGroup) -> list[object]:
 
 def _code(name: str, codes: dict[str, int]) -> Name:
     """Returns the wire code of a device kind or vendor, or the name if it has no code. `code_17` becomes 17."""
-    found = _CODE_NAME.fullmatch(name)
-    number = int(found[1]) if found is not None else MAX_CODE + 1
+    match = _CODE_NAME.fullmatch(name)
+    number = int(match[1]) if match is not None else MAX_CODE + 1
     if number <= MAX_CODE and number not in codes.values():
         return number
     return codes.get(name, name)
 
 
-def decode_record(data: bytes) -> NodeCapabilities:
+def _unpack(data: bytes) -> NodeCapabilities:
     """Decodes a record. Raises only RecordError."""
     if type(data) is not bytes:  # the payload may be anything if it was in a container
         raise RecordError(path="record", problem=f"wanted bytes, got {shown(data)}")
     if len(data) > MAX_RECORD_BYTES:
         raise RecordError(path="record", problem=f"{len(data)} bytes; at most {MAX_RECORD_BYTES}")
     reader = _MsgpackReader(data)
-    parts = reader.array("record", least=_RECORD_ITEMS)
+    parts = reader.array("record", min_items=_RECORD_ITEMS)
     (version,) = reader.scalars(1, "version")
     if type(version) is not int or version != VERSION:
         raise RecordError(path="version", problem=f"wanted {VERSION}, got {shown(version)}")
     labels: dict[str, CapValue] = {}
     unlisted: dict[int, CapValue] = {}
-    for name, value in _named(reader):
+    for name, value in _read_labels(reader):
         if name in labels or name in unlisted:
             raise RecordError(path=str(name), problem="appears twice")
         if type(name) is int:
             unlisted[name] = value
         else:
             labels[str(name)] = value
-    groups = [_group(reader, f"devices[{at}]") for at in range(reader.array("devices"))]
+    groups = [_read_group(reader, f"devices[{at}]") for at in range(reader.array("devices"))]
     reader.skip(parts - _RECORD_ITEMS)
     reader.end()
     try:
         return NodeCapabilities(labels=labels, devices=groups, unlisted=tuple(unlisted.items()))
     except ValueRefused as error:
-        raise RecordError(path=error.path, problem=f"wanted {error.wanted}, got {shown(error.got)}") from error
+        raise RecordError(path=error.path, problem=str(error.at(""))) from error
 
 
-def _named(reader: "_MsgpackReader") -> Iterator[tuple[Name, CapValue]]:
+def _read_labels(reader: "_MsgpackReader") -> Iterator[tuple[Name, CapValue]]:
     """Yields all labels, by name, or by code if the code is unknown here."""
     for path, value in (("trues", True), ("falses", False)):
         for name in reader.scalars(reader.array(path), path):
-            yield _known(name, path), value
+            yield _label_name(name, path), value
     pairs = reader.scalars(reader.array("pairs"), "pairs")
     if len(pairs) % 2:
         raise RecordError(path="pairs", problem="a name without its value")
     for coded, value in zip(pairs[::2], pairs[1::2], strict=True):
-        name = _known(coded, "pairs")
+        name = _label_name(coded, "pairs")
         if type(value) is not int and type(value) is not str:
             raise RecordError(path=str(name), problem=f"wanted an Int or a Str, got {shown(value)}")
         yield name, value
 
 
-def _known(name: object, path: str) -> Name:
+def _label_name(name: object, path: str) -> Name:
     if type(name) is str:
         return name
     if type(name) is not int or not 0 <= name <= MAX_CODE:
@@ -247,21 +247,20 @@ def _known(name: object, path: str) -> Name:
     return name if label is None else label.name
 
 
-def _group(reader: "_MsgpackReader", path: str) -> DeviceGroup:
-    items = reader.array(path, least=len(_GROUP_FIELDS))
+def _read_group(reader: "_MsgpackReader", path: str) -> DeviceGroup:
+    items = reader.array(path, min_items=len(_GROUP_FIELDS))
     names = (*_GROUP_FIELDS, _GROUP_MEMORY)[:items]
     fields: dict[str, Any] = dict(zip(names, reader.scalars(len(names), path), strict=True))
     reader.skip(items - len(names))
-    fields["kind"] = _coded(fields["kind"], _KINDS, path)
-    fields["vendor"] = _coded(fields["vendor"], _VENDORS, path)
+    fields["kind"] = _name_of_code(fields["kind"], _KINDS, path)
+    fields["vendor"] = _name_of_code(fields["vendor"], _VENDORS, path)
     try:
         return DeviceGroup(**fields)
     except ValueRefused as error:
-        problem = f"wanted {error.wanted}, got {shown(error.got)}"
-        raise RecordError(path=f"{path}.{error.path}", problem=problem) from error
+        raise RecordError(path=f"{path}.{error.path}", problem=str(error.at(""))) from error
 
 
-def _coded(value: object, names: dict[int, str], path: str) -> object:
+def _name_of_code(value: object, names: dict[int, str], path: str) -> object:
     """Returns the name of a kind or vendor; `code_17` for an unknown number from a newer version."""
     if type(value) is not int:
         return value
@@ -280,11 +279,11 @@ class _MsgpackReader:
         )
         self.unpacker.feed(data)
 
-    def array(self, path: str, least: int = 0) -> int:
+    def array(self, path: str, min_items: int = 0) -> int:
         """Reads the length of an array, which must have at least `least` items."""
         length = self._read(path, self.unpacker.read_array_header)
-        if not least <= length <= MAX_ITEMS:
-            raise RecordError(path=path, problem=f"wanted a list of at least {least} items")
+        if not min_items <= length <= MAX_ITEMS:
+            raise RecordError(path=path, problem=f"wanted a list of at least {min_items} items")
         return length
 
     def scalars(self, count: int, path: str) -> list[object]:
@@ -305,7 +304,7 @@ class _MsgpackReader:
         if self.unpacker.tell() != len(self.data):
             raise RecordError(path="record", problem="bytes after the end")
 
-    def _read(self, path: str, read: Callable[[], Read]) -> Read:
+    def _read(self, path: str, read: Callable[[], Result]) -> Result:
         try:
             return read()
         except (ValueError, _codec.UnpackException) as error:

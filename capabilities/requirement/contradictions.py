@@ -40,16 +40,16 @@ def _conflict(terms: Sequence[Constraint], around: Sequence[Scalar], *, in_devic
         outside = [term for term in around if term.key == key]
         for together in (inside, [*outside, *inside]):
             if not _possible(together):
-                texts = tuple(write_term(term, in_device=in_device) for term in _core(together))
+                texts = tuple(write_term(term, in_device=in_device) for term in _minimal(together))
                 return _Contradiction(texts, own=together is inside)
     for term in terms:
-        found = None
+        conflict = None
         if isinstance(term, Devices):
-            found = _conflict(term.where, (), in_device=True)
+            conflict = _conflict(term.where, (), in_device=True)
         elif isinstance(term, AnyOf):
-            found = _in_alternatives(term, [*around, *own], in_device=in_device)
-        if found is not None:
-            return found
+            conflict = _in_alternatives(term, [*around, *own], in_device=in_device)
+        if conflict is not None:
+            return conflict
     return None
 
 
@@ -109,7 +109,7 @@ def _some_text(terms: Sequence[Scalar], excluded: Collection[tuple[str, CapValue
     )
 
 
-def _core(terms: list[Scalar]) -> list[Scalar]:
+def _minimal(terms: list[Scalar]) -> list[Scalar]:
     """Reduces conflicting terms to a minimal subset that still conflicts."""
     core = list(terms)
     for term in terms:
@@ -124,8 +124,8 @@ def _some_version(terms: Sequence[Scalar]) -> bool:
     bounds = [(term.edge, term.upward) for term in terms if isinstance(term, VersionBound)]
     if not bounds:
         return True
-    refused = [term.term for term in terms if isinstance(term, Not) and isinstance(term.term, VersionBound)]
-    bounds += [(bound.edge, not bound.upward) for bound in refused]
+    negated = [term.term for term in terms if isinstance(term, Not) and isinstance(term.term, VersionBound)]
+    bounds += [(bound.edge, not bound.upward) for bound in negated]
     low = max((edge for edge, upward in bounds if upward), default=None)
     high = min((edge for edge, upward in bounds if not upward), default=None)
     return low is None or high is None or low < high
@@ -149,13 +149,13 @@ def _ints(terms: Sequence[Scalar]) -> Iterator[int]:
     """Yields candidate integers from the tightest bound inwards, more of them than the terms can exclude."""
     lows = [term.bound for term in terms if isinstance(term, MinInt)]
     highs = [term.bound for term in terms if isinstance(term, MaxInt)]
-    refused = [term.term for term in terms if isinstance(term, Not)]
-    lows += [term.bound + 1 for term in refused if isinstance(term, MaxInt)]
-    highs += [term.bound - 1 for term in refused if isinstance(term, MinInt)]
-    most = sum(1 + len(_ruled_out(term)) for term in terms)
+    negated = [term.term for term in terms if isinstance(term, Not)]
+    lows += [term.bound + 1 for term in negated if isinstance(term, MaxInt)]
+    highs += [term.bound - 1 for term in negated if isinstance(term, MinInt)]
+    count = sum(1 + len(_ruled_out(term)) for term in terms)
     if lows or not highs:
         low = max(lows, default=1)
-        yield from range(low, min(low + most, INT_MAX) + 1)
+        yield from range(low, min(low + count, INT_MAX) + 1)
     else:
         high = min(highs)
-        yield from range(high, max(high - most, INT_MIN) - 1, -1)
+        yield from range(high, max(high - count, INT_MIN) - 1, -1)

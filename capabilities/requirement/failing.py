@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING, NamedTuple
 from ..values.values import CapValue
 from . import terms
 from .faults import FailKind
-from .matching import fits, most
+from .matching import fits, largest_count
 from .patterns import Glob
 from .terms import Constraint, Term, device_terms
 from .versions import VersionBound
@@ -90,26 +90,24 @@ def wanted(term: Constraint) -> Wanted:
 
 
 def explain(
-    constraints: Sequence[Constraint], record: "NodeCapabilities", kept: Sequence[Constraint] = ()
+    constraints: Sequence[Constraint], record: "NodeCapabilities", assigned: Sequence[Constraint] = ()
 ) -> tuple[FailingTerm, ...]:
-    """Returns all terms that do not hold; empty if the record satisfies them together with the device terms `kept`.
+    """Returns all terms that do not hold; empty if the record satisfies them together with the device terms `assigned`.
 
     Device terms are added one by one. A term fails when the earlier terms leave too few devices for it.
     """
     failing: list[FailingTerm] = []
-    served = list(kept)
+    served = list(assigned)
     joint = [term for term in constraints if device_terms(term)]
     together = not joint or fits([*served, *joint], record)
     for position, term in enumerate(constraints):
-        if device_terms(term):
+        if isinstance(term, terms.Devices) or device_terms(term):
             if together or fits([*served, term], record):
                 served.append(term)
             else:
                 failing.append(_unserved(position, term, record, served))
-        elif not isinstance(term, terms.Devices):
-            kind = term.fault(record.labels)
-            if kind is not None:
-                failing.append(_failing_term(position, term, kind, record))
+        elif (kind := term.fault(record.labels)) is not None:
+            failing.append(_failing_term(position, term, kind, record))
     return tuple(failing)
 
 
@@ -133,7 +131,7 @@ def _unserved(position: int, term: Constraint, record: "NodeCapabilities", serve
     if isinstance(term, terms.Devices):
         if not any(group.kind == term.kind for group in record.devices):
             return FailingTerm(term=position, constraint=term, actual=None, kind=FailKind.MISSING)
-        spare = most(term, served, record)
+        spare = largest_count(term, served, record)
         return FailingTerm(term=position, constraint=term, actual=spare, kind=FailKind.DEVICE_COUNT)
     alternatives = term.alternatives if isinstance(term, terms.AnyOf) else ()
     inside = tuple(explain(alternative, record, served) for alternative in alternatives)

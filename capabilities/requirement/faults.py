@@ -1,10 +1,12 @@
-"""The reasons why a term does not hold, and the type of the facts that terms test."""
+"""The basis of all terms: their base class, the facts that they test, and the reasons why they do not hold."""
 
 import enum
 from collections.abc import Mapping
-from typing import TypeAlias
+from typing import ClassVar, TypeAlias
 
-from ..values.values import CapValue, check_int, check_key
+import attrs
+
+from ..values.values import CapValue, check_key
 
 Facts: TypeAlias = Mapping[str, CapValue]
 
@@ -24,11 +26,9 @@ class FailKind(enum.StrEnum):
 MISSING, FALSE, TYPE, VALUE = FailKind.MISSING, FailKind.FALSE, FailKind.TYPE, FailKind.VALUE
 
 
-def term_key(key: object) -> str:
-    """Returns `key` if a term may use it. A converter for attrs, which passes one argument."""
-    return check_key(key)
+@attrs.frozen
+class LabelTerm:
+    """Base of the terms about one label. `op`: the name of the builder method, and of the term in the list form."""
 
-
-def term_bound(value: object) -> int:
-    """Returns `value` if it is a valid Int bound."""
-    return check_int(value)
+    op: ClassVar[str]
+    key: str = attrs.field(converter=check_key)

@@ -50,11 +50,8 @@ def write_term(term: Constraint, *, in_device: bool = False) -> str:
         case terms.HasLabel() | terms.LacksLabel():
             return f"{term.op}({term.key})"
         case terms.AnyOf():
-            return (
-                "("
-                + " | ".join(write_terms(alternative, in_device=in_device) for alternative in term.alternatives)
-                + ")"
-            )
+            alternatives = (write_terms(alternative, in_device=in_device) for alternative in term.alternatives)
+            return f"({' | '.join(alternatives)})"
         case terms.Devices():
             return _write_devices(term)
         case terms.Not():

@@ -36,26 +36,17 @@ def fits(terms: Sequence[Constraint], record: "NodeCapabilities") -> bool:
     """
     demands = [term for term in terms if isinstance(term, Devices)]
     choices = [term for term in terms if isinstance(term, AnyOf)]
-    return _choose(demands, choices, record)
-
-
-def _choose(demands: list[Devices], choices: list[AnyOf], record: "NodeCapabilities") -> bool:
     if not choices:
         return serves(demands, record.devices)
-    first, rest = choices[0], choices[1:]
-    open_alternatives = [
-        [term for term in terms if device_terms(term)]
-        for terms in first.alternatives
-        if all_hold([term for term in terms if not device_terms(term)], record.labels)
+    # For each alternative of the first choice whose label terms hold: its device terms.
+    options = [
+        [term for term in alternative if device_terms(term)]
+        for alternative in choices[0].alternatives
+        if all_hold([term for term in alternative if not device_terms(term)], record.labels)
     ]
-    if [] in open_alternatives:  # holds without any device, so no other alternative is needed
-        return _choose(demands, rest, record)
-    for terms in open_alternatives:
-        more = [term for term in terms if isinstance(term, Devices)]
-        nested = [term for term in terms if isinstance(term, AnyOf)]
-        if _choose([*demands, *more], [*rest, *nested], record):
-            return True
-    return False
+    if [] in options:  # holds without any device, so no other alternative is needed
+        return fits([*demands, *choices[1:]], record)
+    return any(fits([*demands, *choices[1:], *option], record) for option in options)
 
 
 def eligible(term: Devices, group: DeviceGroup) -> bool:
@@ -76,15 +67,15 @@ def serves(demands: Sequence[Devices], groups: Sequence[DeviceGroup]) -> bool:
     return _Search(ordered, groups).run()
 
 
-def most(term: Devices, kept: Sequence[Constraint], record: "NodeCapabilities") -> int:
-    """Returns the largest count with which `term` would fit together with the `kept` terms.
+def largest_count(term: Devices, assigned: Sequence[Constraint], record: "NodeCapabilities") -> int:
+    """Returns the largest count with which `term` would fit together with the `assigned` terms.
 
     Call it only for a term that does not fit: the result is always below `term.count`.
     """
     low, high = 0, min(term.count, sum(group.count for group in record.devices if group.kind == term.kind) + 1)
     while high - low > 1:
         middle = (low + high) // 2
-        if fits([*kept, attrs.evolve(term, count=middle)], record):
+        if fits([*assigned, attrs.evolve(term, count=middle)], record):
             low = middle
         else:
             high = middle
@@ -110,11 +101,11 @@ class _Search:
     def _classes(self, demand: int, masks: list[int]) -> list[set[int]]:
         """Returns the indexes of the groups that can serve a `same` demand: one set for each value of its field."""
         field = self.demands[demand].same or ""
-        found: dict[CapValue, set[int]] = {}
+        by_value: dict[CapValue, set[int]] = {}
         for position, (mask, group) in enumerate(zip(masks, self.groups, strict=True)):
             if mask >> demand & 1:
-                found.setdefault(group.facts[field], set()).add(position)
-        return list(found.values())
+                by_value.setdefault(group.facts[field], set()).add(position)
+        return list(by_value.values())
 
     def _assign(self, pending: list[int], classes: dict[int, list[set[int]]], masks: list[int], first: int) -> bool:
         """Returns True if each pending `same` demand can get a class of groups so that all demands fit.

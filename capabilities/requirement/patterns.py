@@ -6,12 +6,11 @@ the time is limited by the product of both lengths.
 """
 
 import re
-from typing import ClassVar
 
 import attrs
 
 from ..values.values import check_str
-from .faults import MISSING, TYPE, VALUE, Facts, FailKind, term_key
+from .faults import MISSING, TYPE, VALUE, Facts, FailKind, LabelTerm
 
 _WILD = re.compile(r"[*?]")
 
@@ -41,11 +40,10 @@ def _find(piece: str, text: str, start: int, end: int) -> int:
 
 
 @attrs.frozen
-class Glob:
+class Glob(LabelTerm):
     """The label is a Str that the pattern matches completely. `*`: any text; `?`: any character."""
 
-    op: ClassVar[str] = "glob"
-    key: str = attrs.field(converter=term_key)
+    op = "glob"
     pattern: str = attrs.field(converter=_pattern)
     prefix: str = attrs.field(init=False, eq=False, repr=False)
     """The text before the first wildcard, for look-ups in an index."""

@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING, TypeVar
 import attrs
 
 from ..values import checks
-from ..values.errors import RequirementError, RequirementWireError, ValueRefused
+from ..values.errors import RequirementError, ValueRefused
 from ..values.labels import is_node_key
 from ..values.values import CapValue
 from . import terms
@@ -70,17 +70,11 @@ class PlacementRequirement:
 
     def check(self, record: "NodeCapabilities | None") -> tuple[FailingTerm, ...]:
         """Returns the terms that do not hold, in order; empty if the record satisfies the requirement."""
-        if record is not None and not self.joint:
-            return explain_labels(self.plain, record)
-        if self.satisfied_by(record):
-            return ()
         if record is None:
-            missing = FailKind.MISSING
-            return tuple(
-                FailingTerm(term=position, constraint=term, actual=None, kind=missing)
-                for position, term in enumerate(self.constraints)
-            )
-        return explain(self.constraints, record)
+            return tuple(FailingTerm(at, term, None, FailKind.MISSING) for at, term in enumerate(self.constraints))
+        if not self.joint:
+            return explain_labels(self.plain, record)
+        return () if self.satisfied_by(record) else explain(self.constraints, record)
 
     def is_empty(self) -> bool:
         """Returns True if the requirement has no terms. It then matches every node, even a node without a record."""
@@ -162,9 +156,9 @@ class PlacementRequirement:
     def from_wire(cls, value: object) -> "PlacementRequirement":
         """Parses the output of `to_wire`. Raises only RequirementError."""
         try:
-            return _built(cls, [_terms(0)(value, "requirement")], "requirement")
+            return _construct(cls, [_terms(0)(value, "requirement")], "requirement")
         except ValueRefused as error:
-            raise RequirementWireError(error.path, str(error.at(""))) from error
+            raise RequirementError(str(error)) from error
 
     def __str__(self) -> str:
         from .format import write_terms
@@ -204,7 +198,7 @@ def _encode(term: Constraint) -> list[object]:
             return [term.op, term.key, wanted(term)]
 
 
-Made = TypeVar("Made")
+Result = TypeVar("Result")
 
 # Operator -> the class of its term, and the number of its arguments (None: any). The classes check keys and values.
 _MAKERS: Mapping[str, tuple[Callable[..., Constraint], int | None]] = {
@@ -231,7 +225,7 @@ def _term(value: object, path: str, depth: int) -> Constraint:
         raise ValueRefused(path, f"{count} arguments", len(arguments))
     # The brackets of devices add one level to the parentheses, and `not` adds another.
     if depth > MAX_DEPTH + 2 or (depth > MAX_DEPTH and maker in (terms.AnyOf, terms.Devices)):
-        raise RequirementWireError(path, "nested too deep")
+        raise RequirementError(f"{path}: nested too deep")
     if maker is terms.AnyOf:
         arguments = [[_terms(depth + 1)(item, f"{path}[{at}]") for at, item in enumerate(arguments, start=1)]]
     elif maker is terms.Devices:
@@ -240,14 +234,14 @@ def _term(value: object, path: str, depth: int) -> Constraint:
         arguments[0] = _term(arguments[0], f"{path}[1]", depth + 1)
     elif maker in (terms.OneOf, terms.NotOneOf):
         arguments[1] = _ITEMS(arguments[1], f"{path}[2]")
-    return _built(maker, arguments, path)
+    return _construct(maker, arguments, path)
 
 
-def _built(maker: Callable[..., Made], arguments: Iterable[object], path: str) -> Made:
+def _construct(maker: Callable[..., Result], arguments: Iterable[object], path: str) -> Result:
     """Calls a constructor, and adds the path to its errors."""
     try:
         return maker(*arguments)
     except ValueRefused as error:
         raise error.at(f"{path}.{error.path}") from error
     except RequirementError as error:
-        raise RequirementWireError(path, str(error)) from error
+        raise RequirementError(f"{path}: {error}") from error

@@ -1,4 +1,4 @@
-"""Warnings for valid terms that are probably mistakes, judged by the known records."""
+"""Warnings for valid terms that are probably mistakes, compared with the known records."""
 
 import enum
 import re
@@ -72,15 +72,15 @@ def review(requirement: PlacementRequirement, records: Iterable[NodeCapabilities
     Without records, there are no warnings about unknown keys.
     """
     terms = list(all_terms(requirement.constraints))
-    known = _survey({term.key for term in terms if not isinstance(term, Devices)}, list(records))
-    found: dict[tuple[WarningKind, str], RequirementWarning] = {}
+    known = _summarise({term.key for term in terms if not isinstance(term, Devices)}, list(records))
+    warnings: dict[tuple[WarningKind, str], RequirementWarning] = {}
     for term in terms:
         for warning in _device_warnings(term, known) if isinstance(term, Devices) else _label_warnings(term, known):
-            found.setdefault((warning.kind, warning.key), warning)
-    return tuple(found.values())
+            warnings.setdefault((warning.kind, warning.key), warning)
+    return tuple(warnings.values())
 
 
-def _survey(keys: set[str], records: list[NodeCapabilities]) -> _Known:
+def _summarise(keys: set[str], records: list[NodeCapabilities]) -> _Known:
     known = _Known(records, devices={group.kind for record in records for group in record.devices})
     for key in keys:
         values = [record.labels.get(key) for record in records]
@@ -104,11 +104,9 @@ def _label_warnings(term: Constraint, known: _Known) -> Iterator[RequirementWarn
     types = known.types.get(key)
     if types is None:
         yield from _unknown_key(key, known)
-    asked = asked_types(term)
-    if types and asked and not asked & types:
-        text = f"{key} is {_names(types)} on every node that has it; {write_term(term)} asks for {_names(asked)}"
-        text += _in_type(term, types)
-        yield RequirementWarning(kind=WarningKind.OTHER_TYPE, key=key, text=text)
+    elif mismatch := _type_mismatch(term, types):
+        text = f"{key} is {_type_names(types)} on every node that has it; {mismatch}{_conversion_hint(term, types)}"
+        yield RequirementWarning(WarningKind.OTHER_TYPE, key, text)
     yield from _unit_warnings(term, key)
     yield from _foreign_values(term)
     yield from _absence_warnings(term, known)
@@ -118,7 +116,7 @@ def _unknown_key(key: str, known: _Known) -> Iterator[RequirementWarning]:
     """Yields the warning about a key that no record has."""
     if key in VITALS or key in ENGINES:
         text = f"{key} changes all the time, so it is not a label that a requirement can use"
-        yield RequirementWarning(kind=WarningKind.NOT_A_LABEL, key=key, text=text)
+        yield RequirementWarning(WarningKind.NOT_A_LABEL, key, text)
     elif known.records:
         names = {*LABELS, *NODE_FACTS, *(name for record in known.records for name in record.labels)} - {key}
         text = f"no known node has {key}"
@@ -128,7 +126,7 @@ def _unknown_key(key: str, known: _Known) -> Iterator[RequirementWarning]:
             closest = "runtime(NAME)"
         elif closest is None and key.startswith("node.") and "/" not in key:
             text += f"; facts about nodes are {', '.join(NODE_FACTS)}"
-        yield RequirementWarning(kind=WarningKind.UNKNOWN_KEY, key=key, text=text, nearest=closest)
+        yield RequirementWarning(WarningKind.UNKNOWN_KEY, key, text, closest)
 
 
 def _absence_warnings(term: Constraint, known: _Known) -> Iterator[RequirementWarning]:
@@ -138,15 +136,15 @@ def _absence_warnings(term: Constraint, known: _Known) -> Iterator[RequirementWa
     may_be_false = label is not None and label.kind is Kind.BOOL and not label.only_true
     if isinstance(term, HasLabel) and (may_be_false or key in known.false_somewhere):
         text = f"has({key}) also matches nodes where it is false; write {key} for those where it is true"
-        yield RequirementWarning(kind=WarningKind.ALSO_FALSE, key=key, text=text)
+        yield RequirementWarning(WarningKind.ALSO_FALSE, key, text)
 
     if isinstance(term, NotEquals) and key in known.missing_somewhere:
         other = f"{key} not in ({write_value(key, term.value)})"
         text = f"{write_term(term)} does not hold on nodes without {key}; write {other} for those too"
-        yield RequirementWarning(kind=WarningKind.NOT_WHERE_MISSING, key=key, text=text)
+        yield RequirementWarning(WarningKind.NOT_WHERE_MISSING, key, text)
 
 
-def _in_type(term: Constraint, types: set[Kind]) -> str:
+def _conversion_hint(term: Constraint, types: set[Kind]) -> str:
     """Returns advice such as `; write rack=5`, with the value converted to the label's type; "" if impossible."""
     if not isinstance(term, (Equals, NotEquals)) or len(types) != 1:
         return ""
@@ -168,55 +166,58 @@ def _foreign_values(term: Constraint) -> Iterator[RequirementWarning]:
         ours = known_value(term.key, value) if isinstance(value, str) else value
         if ours != value:
             text = f"{term.key} is never {value!r}"
-            yield RequirementWarning(kind=WarningKind.NO_SUCH_VALUE, key=term.key, text=text, nearest=str(ours))
+            yield RequirementWarning(WarningKind.NO_SUCH_VALUE, term.key, text, str(ours))
         elif isinstance(value, str) and "*" in value:
             text = f"{term.key}: {write_value(term.key, value)} is compared as it is, because it is quoted"
-            yield RequirementWarning(
-                kind=WarningKind.NO_SUCH_VALUE, key=term.key, text=text, nearest=f"{term.key}=glob({quote(value)})"
-            )
+            yield RequirementWarning(WarningKind.NO_SUCH_VALUE, term.key, text, f"{term.key}=glob({quote(value)})")
 
 
-def _unit_warnings(term: Constraint, key: str, written: str = "") -> Iterator[RequirementWarning]:
+def _unit_warnings(term: Constraint, key: str, *, in_device: bool = False) -> Iterator[RequirementWarning]:
     """Yields a warning about a lower bound such as `ram_mb>=4`, which is 4 MiB."""
     if isinstance(term, MinInt) and form_for(term.key) is Form.MEBIBYTES and 1 < term.bound < _BARE_MB:
-        text = f"{written or write_term(term)} means {term.bound} MiB; write {term.key}>={term.bound}GiB for GiB"
-        yield RequirementWarning(kind=WarningKind.NO_UNIT, key=key, text=text)
+        written = write_term(term, in_device=in_device)
+        text = f"{written} means {term.bound} MiB; write {term.key}>={term.bound}GiB for GiB"
+        yield RequirementWarning(WarningKind.NO_UNIT, key, text)
 
 
 def _node_warnings(term: Constraint, kind: Kind) -> Iterator[RequirementWarning]:
     """Yields warnings about a node fact, such as a wrong type or an unknown state."""
-    asked = asked_types(term)
-    if asked and kind not in asked:
-        text = f"{term.key} is {kind.value}; {write_term(term)} asks for {_names(asked)}"
-        yield RequirementWarning(kind=WarningKind.OTHER_TYPE, key=term.key, text=text)
+    if mismatch := _type_mismatch(term, {kind}):
+        yield RequirementWarning(WarningKind.OTHER_TYPE, term.key, f"{term.key} is {kind.value}; {mismatch}")
         return
     values = (term.value,) if isinstance(term, Equals) else term.values if isinstance(term, OneOf) else ()
-    for short in (str(value) for value in values if term.key == "node.id" and len(str(value)) < _ID_DIGITS):
-        text = f"node.id has {_ID_DIGITS} digits, and = compares all of them"
-        yield RequirementWarning(kind=WarningKind.NO_SUCH_VALUE, key=term.key, text=text, nearest=f"node.id={short}*")
-    wrong = [str(value) for value in values if value not in STATES] if term.key == STATE else []
-    if wrong:
-        text = f"there is no state {wrong[0]!r}: {STATE} is one of {', '.join(STATES)}"
-        yield RequirementWarning(
-            kind=WarningKind.NO_SUCH_VALUE, key=STATE, text=text, nearest=nearest(wrong[0], STATES)
-        )
+    for value in map(str, values):
+        if term.key == "node.id" and len(value) < _ID_DIGITS:
+            text = f"node.id has {_ID_DIGITS} digits, and = compares all of them"
+            yield RequirementWarning(WarningKind.NO_SUCH_VALUE, term.key, text, f"node.id={value}*")
+        elif term.key == STATE and value not in STATES:
+            text = f"there is no state {value!r}: {STATE} is one of {', '.join(STATES)}"
+            yield RequirementWarning(WarningKind.NO_SUCH_VALUE, STATE, text, nearest(value, STATES))
+            return
 
 
 def _device_warnings(term: Devices, known: _Known) -> Iterator[RequirementWarning]:
     if known.records and term.kind not in known.devices:
         closest = nearest(term.kind, known.devices)
         text = f"no known node has a device of kind {term.kind}"
-        yield RequirementWarning(kind=WarningKind.UNKNOWN_DEVICE, key=term.kind, text=text, nearest=closest)
+        yield RequirementWarning(WarningKind.UNKNOWN_DEVICE, term.kind, text, closest)
     for inside in all_terms(term.where):
-        yield from _unit_warnings(inside, f"{term.kind}.{inside.key}", write_term(inside, in_device=True))
-        asked, field = asked_types(inside), DEVICE_FIELDS[inside.key]
-        if asked and field.kind not in asked:
-            written = write_term(inside, in_device=True)
-            text = f"{inside.key} of a device is {field.kind.value}; {written} asks for {_names(asked)}"
-            yield RequirementWarning(kind=WarningKind.OTHER_TYPE, key=f"{term.kind}.{inside.key}", text=text)
+        key, kind = f"{term.kind}.{inside.key}", DEVICE_FIELDS[inside.key].kind
+        yield from _unit_warnings(inside, key, in_device=True)
+        if mismatch := _type_mismatch(inside, {kind}, in_device=True):
+            text = f"{inside.key} of a device is {kind.value}; {mismatch}"
+            yield RequirementWarning(WarningKind.OTHER_TYPE, key, text)
 
 
-def asked_types(term: Constraint) -> set[Kind]:
+def _type_mismatch(term: Constraint, types: set[Kind], *, in_device: bool = False) -> str:
+    """Returns a text such as `rack=5 asks for Int` if the term cannot hold for any of these types; otherwise ""."""
+    asked = _asked_types(term)
+    if not asked or asked & types:
+        return ""
+    return f"{write_term(term, in_device=in_device)} asks for {_type_names(asked)}"
+
+
+def _asked_types(term: Constraint) -> set[Kind]:
     """Returns the types that the term needs; empty when any type is possible."""
     match term:
         case Equals() | NotEquals():
@@ -231,5 +232,5 @@ def asked_types(term: Constraint) -> set[Kind]:
             return set()
 
 
-def _names(types: set[Kind]) -> str:
+def _type_names(types: set[Kind]) -> str:
     return " or ".join(sorted(kind.value for kind in types))

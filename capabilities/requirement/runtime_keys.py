@@ -5,8 +5,6 @@ true if one instance of the runtime has all listed actors and roles. A key needs
 used in alternatives, and written back as text.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterable
 
@@ -46,13 +44,13 @@ def runtime_key(name: str, asked: Iterable[tuple[str, str]] = ()) -> RuntimeKey:
         ValueRefused: a name cannot be part of a key, or a pair is neither actor nor role.
     """
     pairs = list(asked)
-    for what, value in pairs:
-        if what not in (ACTOR, ROLE):
-            raise ValueRefused(path="runtime", wanted=f"{ACTOR}= or {ROLE}=", got=what)
-        _check(what, value)
+    for kind, value in pairs:
+        if kind not in (ACTOR, ROLE):
+            raise ValueRefused(path="runtime", wanted=f"{ACTOR}= or {ROLE}=", got=kind)
+        _check(kind, value)
     _check("name", name)
-    actors = sorted({value for what, value in pairs if what == ACTOR})
-    roles = sorted({value for what, value in pairs if what == ROLE})
+    actors = sorted({value for kind, value in pairs if kind == ACTOR})
+    roles = sorted({value for kind, value in pairs if kind == ROLE})
     return RuntimeKey(name, tuple(actors), tuple(roles))
 
 
@@ -69,7 +67,7 @@ def read_runtime_key(key: str) -> RuntimeKey | None:
         return None
 
 
-def _check(what: str, value: str) -> None:
+def _check(kind: str, value: str) -> None:
     if NAME.fullmatch(value) is None:
         wanted = "at most 64 letters, digits, '_', '.' or '-', beginning with a letter or digit"
-        raise ValueRefused(path=f"runtime.{what}", wanted=wanted, got=value)
+        raise ValueRefused(path=f"runtime.{kind}", wanted=wanted, got=value)

@@ -16,7 +16,7 @@ from ..values.devices import DEVICE_FIELDS, MAX_COUNT, check_kind
 from ..values.errors import RequirementError, ValueRefused
 from ..values.labels import nearest
 from ..values.values import CapValue, check_int, check_value, same, typed, typed_all
-from .faults import FALSE, MISSING, TYPE, VALUE, Facts, FailKind, term_bound, term_key
+from .faults import FALSE, MISSING, TYPE, VALUE, Facts, FailKind, LabelTerm
 from .patterns import Glob
 from .versions import VersionBound
 
@@ -24,17 +24,12 @@ from .versions import VersionBound
 MAX_DEPTH = 8
 
 
-def _value(value: object) -> CapValue:
-    return check_value(value)
-
-
 @attrs.frozen
-class Equals:
+class Equals(LabelTerm):
     """The label has this type and value."""
 
-    op: ClassVar[str] = "equals"
-    key: str = attrs.field(converter=term_key)
-    value: CapValue = attrs.field(converter=_value, eq=typed)
+    op = "equals"
+    value: CapValue = attrs.field(converter=check_value, eq=typed)
 
     def fault(self, facts: Facts) -> FailKind | None:
         actual = facts.get(self.key)
@@ -46,12 +41,11 @@ class Equals:
 
 
 @attrs.frozen
-class NotEquals:
+class NotEquals(LabelTerm):
     """The label exists, has the type of `value`, and differs from `value`."""
 
-    op: ClassVar[str] = "not_equals"
-    key: str = attrs.field(converter=term_key)
-    value: CapValue = attrs.field(converter=_value, eq=typed)
+    op = "not_equals"
+    value: CapValue = attrs.field(converter=check_value, eq=typed)
 
     def fault(self, facts: Facts) -> FailKind | None:
         actual = facts.get(self.key)
@@ -63,12 +57,11 @@ class NotEquals:
 
 
 @attrs.frozen
-class MinInt:
+class MinInt(LabelTerm):
     """The label is an Int of at least `bound`."""
 
-    op: ClassVar[str] = "min_int"
-    key: str = attrs.field(converter=term_key)
-    bound: int = attrs.field(converter=term_bound)
+    op = "min_int"
+    bound: int = attrs.field(converter=check_int)
 
     def fault(self, facts: Facts) -> FailKind | None:
         actual = facts.get(self.key)
@@ -78,12 +71,11 @@ class MinInt:
 
 
 @attrs.frozen
-class MaxInt:
+class MaxInt(LabelTerm):
     """The label is an Int of at most `bound`."""
 
-    op: ClassVar[str] = "max_int"
-    key: str = attrs.field(converter=term_key)
-    bound: int = attrs.field(converter=term_bound)
+    op = "max_int"
+    bound: int = attrs.field(converter=check_int)
 
     def fault(self, facts: Facts) -> FailKind | None:
         actual = facts.get(self.key)
@@ -93,33 +85,30 @@ class MaxInt:
 
 
 @attrs.frozen
-class HasLabel:
+class HasLabel(LabelTerm):
     """The label exists, with any value. On a machine without an NVIDIA GPU, `gpu_nvidia` exists and is false."""
 
-    op: ClassVar[str] = "has"
-    key: str = attrs.field(converter=term_key)
+    op = "has"
 
     def fault(self, facts: Facts) -> FailKind | None:
         return None if self.key in facts else MISSING
 
 
 @attrs.frozen
-class LacksLabel:
+class LacksLabel(LabelTerm):
     """The label does not exist."""
 
-    op: ClassVar[str] = "lacks"
-    key: str = attrs.field(converter=term_key)
+    op = "lacks"
 
     def fault(self, facts: Facts) -> FailKind | None:
         return VALUE if self.key in facts else None
 
 
 @attrs.frozen
-class IsTrue:
+class IsTrue(LabelTerm):
     """The label is true, a non-zero Int or a non-empty Str."""
 
-    op: ClassVar[str] = "is_true"
-    key: str = attrs.field(converter=term_key)
+    op = "is_true"
 
     def fault(self, facts: Facts) -> FailKind | None:
         actual = facts.get(self.key)
@@ -129,11 +118,10 @@ class IsTrue:
 
 
 @attrs.frozen
-class IsFalse:
+class IsFalse(LabelTerm):
     """The negation of `IsTrue`; also holds when the label is missing."""
 
-    op: ClassVar[str] = "is_false"
-    key: str = attrs.field(converter=term_key)
+    op = "is_false"
 
     def fault(self, facts: Facts) -> FailKind | None:
         return VALUE if facts.get(self.key) else None
@@ -149,11 +137,10 @@ def _values(values: Iterable[object]) -> tuple[CapValue, ...]:
 
 
 @attrs.frozen
-class OneOf:
+class OneOf(LabelTerm):
     """The label equals one of `values`, in type and value."""
 
-    op: ClassVar[str] = "one_of"
-    key: str = attrs.field(converter=term_key)
+    op = "one_of"
     values: tuple[CapValue, ...] = attrs.field(converter=_values, eq=typed_all)
 
     def fault(self, facts: Facts) -> FailKind | None:
@@ -171,11 +158,10 @@ class OneOf:
 
 
 @attrs.frozen
-class NotOneOf:
+class NotOneOf(LabelTerm):
     """The negation of `OneOf`; also holds when the label is missing or has another type."""
 
-    op: ClassVar[str] = "not_one_of"
-    key: str = attrs.field(converter=term_key)
+    op = "not_one_of"
     values: tuple[CapValue, ...] = attrs.field(converter=_values, eq=typed_all)
 
     def fault(self, facts: Facts) -> FailKind | None:
@@ -325,7 +311,7 @@ def negated(terms: Sequence[Constraint]) -> list[Constraint]:
     (term,) = terms
     match term:
         case AnyOf():
-            return [one for alternative in term.alternatives for one in negated(alternative)]
+            return [opposite for alternative in term.alternatives for opposite in negated(alternative)]
         case Devices():
             raise RequirementError(f"devices cannot be negated; ask for a label, such as {term.kind}_count=0")
         case IsTrue() | IsFalse() | HasLabel() | LacksLabel():

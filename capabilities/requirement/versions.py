@@ -16,14 +16,14 @@ import attrs
 
 from ..values.errors import ValueRefused
 from ..values.values import check_str
-from .faults import MISSING, TYPE, Facts, FailKind, term_key
+from .faults import MISSING, TYPE, Facts, FailKind, LabelTerm
 
 Piece: TypeAlias = tuple[float, int | str] | tuple[float]
 VersionKey: TypeAlias = tuple[tuple[int, ...], tuple[Piece, ...]]
 
 # Limit of versions whose keys are cached. A cluster has dozens. Without the limit, requests with new versions would
 # fill the memory.
-_REMEMBERED = 1024
+_CACHED_KEYS = 1024
 
 _NUMBERS = re.compile(r"v?([0-9]+(?:\.[0-9]+)*)")
 _PIECE = re.compile(r"[0-9]+|[a-z]+|~")
@@ -31,7 +31,7 @@ _PIECE = re.compile(r"[0-9]+|[a-z]+|~")
 _SHORT_PRE = re.compile(r"([abc])(?=[0-9])")
 # `10.1.0-M17` is a milestone; `5.10.110-m5stack` is the name of a board.
 _MILESTONE = re.compile(r"[-.]m(?=[0-9]+(?:[-.+]|\Z))")
-_ANY_OF_THEM = re.compile(r"\.?[xX*]")
+_WILDCARD = re.compile(r"\.?[xX*]")
 _PRE = {
     "dev": 0, "snapshot": 0, "nightly": 0, "canary": 0, "alpha": 1, "beta": 2, "milestone": 2,
     "pre": 3, "preview": 3, "ea": 3, "rc": 4, "cr": 4, "candidate": 4,
@@ -47,16 +47,16 @@ _PAST_ALL: Piece = (3.0,)
 
 def parse_version(text: str) -> tuple[int, ...] | None:
     """Returns the leading dotted numbers without trailing zeros; None when there are none."""
-    found = _NUMBERS.match(text)
-    if found is None:
+    match = _NUMBERS.match(text)
+    if match is None:
         return None
-    numbers = [int(number) for number in found[1].split(".")]
+    numbers = [int(number) for number in match[1].split(".")]
     while len(numbers) > 1 and numbers[-1] == 0:
         numbers.pop()
     return tuple(numbers)
 
 
-@functools.lru_cache(_REMEMBERED)
+@functools.lru_cache(_CACHED_KEYS)
 def version_key(text: str) -> VersionKey | None:
     """Returns the sort key of a version; None for a text that does not begin with a number."""
     numbers = parse_version(text)
@@ -64,8 +64,8 @@ def version_key(text: str) -> VersionKey | None:
 
 
 def _pieces(text: str) -> tuple[Piece, ...]:
-    found = _NUMBERS.match(text)
-    rest = text[found.end() :].lower() if found is not None else ""
+    match = _NUMBERS.match(text)
+    rest = text[match.end() :].lower() if match is not None else ""
     short = _SHORT_PRE.match(rest)
     if short is not None:
         rest = _SHORT[short[1]] + rest[1:]
@@ -94,28 +94,25 @@ def _past(text: str) -> VersionKey:
 def _version_text(text: object) -> str:
     # The `v` does not count towards the length limit, because the printed form adds it to every version.
     version = check_str(text.removeprefix("v") if isinstance(text, str) else text, "version")
-    found = _NUMBERS.match(version)
-    if found is None or _ANY_OF_THEM.fullmatch(version, found.end()):
+    match = _NUMBERS.match(version)
+    if match is None or _WILDCARD.fullmatch(version, match.end()):
         raise ValueRefused(path="version", wanted="a version that begins with numbers, such as 1.21", got=text)
     return version
 
 
 @attrs.frozen
-class VersionBound:
+class VersionBound(LabelTerm):
     """Base of the four bounds: the label is a version on one side of `edge`."""
 
-    op: ClassVar[str]
     upward: ClassVar[bool]
     """True for a lower bound (versions >= `edge` match); False for an upper bound (versions < `edge` match)."""
-    key: str = attrs.field(converter=term_key)
+    past_variants: ClassVar[bool] = False
+    """True if `edge` is just above `version` and its variants; otherwise it is `version` itself."""
     version: str = attrs.field(converter=_version_text)
     edge: VersionKey = attrs.field(init=False, eq=False, repr=False)
 
     def __attrs_post_init__(self) -> None:
-        object.__setattr__(self, "edge", self._edge())
-
-    def _edge(self) -> VersionKey:
-        return version_key(self.version) or ((), ())
+        object.__setattr__(self, "edge", _past(self.version) if self.past_variants else version_key(self.version))
 
     def fault(self, facts: Facts) -> FailKind | None:
         actual = facts.get(self.key)
@@ -129,35 +126,31 @@ class VersionBound:
 class MinVersion(VersionBound):
     """The label is a version that is at least `version`."""
 
-    op: ClassVar[str] = "min_version"
-    upward: ClassVar[bool] = True
+    op = "min_version"
+    upward = True
 
 
 @attrs.frozen
 class AboveVersion(VersionBound):
     """The label is a version later than `version`; a variant of the same version is not later."""
 
-    op: ClassVar[str] = "above_version"
-    upward: ClassVar[bool] = True
-
-    def _edge(self) -> VersionKey:
-        return _past(self.version)
+    op = "above_version"
+    upward = True
+    past_variants = True
 
 
 @attrs.frozen
 class MaxVersion(VersionBound):
     """The label is a version that is at most `version`, or a variant of it."""
 
-    op: ClassVar[str] = "max_version"
-    upward: ClassVar[bool] = False
-
-    def _edge(self) -> VersionKey:
-        return _past(self.version)
+    op = "max_version"
+    upward = False
+    past_variants = True
 
 
 @attrs.frozen
 class BelowVersion(VersionBound):
     """The label is a version before `version`."""
 
-    op: ClassVar[str] = "below_version"
-    upward: ClassVar[bool] = False
+    op = "below_version"
+    upward = False

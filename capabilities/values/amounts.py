@@ -9,7 +9,7 @@ import attrs
 
 from .errors import CapabilityError, ValueRefused
 from .labels import Form, form_for, lookup
-from .values import INT_MAX, CapValue, Kind, check_value
+from .values import INT_MAX, CapValue, check_value
 
 # Unit -> its size in bytes. Units are case-sensitive.
 UNITS = {
@@ -56,20 +56,20 @@ def read_int(key: str, raw: str, form: Form) -> int | None:
     if form is Form.PLAIN or not raw[:1].isdigit():
         return None
     if form is Form.HUNDREDS:
-        found = _TWO_NUMBERS.fullmatch(raw)
-        if found is None:
+        match = _TWO_NUMBERS.fullmatch(raw)
+        if match is None:
             raise AmountError(problem=f"{key} is a version of two numbers", hint=f"write {key}>=12.4")
-        return int(found[1]) * 100 + int(found[2])
+        return int(match[1]) * 100 + int(match[2])
     return _seconds(key, raw) if form is Form.SECONDS else _mebibytes(key, raw)
 
 
 def _seconds(key: str, raw: str) -> int:
-    found = _TIME.fullmatch(raw)
-    if found is None:
+    match = _TIME.fullmatch(raw)
+    if match is None:
         raise AmountError(
             problem=f"{key} is a time", hint=f"write a number of seconds or {key}<=5m; units are s, m, h, d"
         )
-    return int(found[1]) * TIMES[found[2]]
+    return int(match[1]) * TIMES[match[2]]
 
 
 def _mebibytes(key: str, raw: str) -> int:
@@ -77,10 +77,10 @@ def _mebibytes(key: str, raw: str) -> int:
 
     A non-zero amount below 1 MiB is an error: it would become 0, a lower bound that every node satisfies.
     """
-    found = AMOUNT.fullmatch(raw)
-    if found is None:
+    match = AMOUNT.fullmatch(raw)
+    if match is None:
         raise AmountError(problem=f"{key} is an amount of memory", hint=f"write a number of MiB or {key}>=24GB")
-    whole, fraction, unit = found[1], found[2] or "", found[3]
+    whole, fraction, unit = match[1], match[2] or "", match[3]
     size = UNITS.get(unit)
     if size is None:
         raise UnitError(problem=f"unknown unit {unit}", hint=_nearest_unit(unit))
@@ -110,24 +110,16 @@ def label_value(key: str, value: object, path: str) -> CapValue:
     """
     checked = check_value(value, path)
     label = lookup(key)
-    if label is None:
-        return _custom_amount(key, checked, path)
-    if isinstance(checked, bool) or label.kind is not Kind.INT or label.form is Form.PLAIN:
+    if label is None:  # an operator's own label may be any text; only an amount for a key with `_mb` is converted
+        form = form_for(key) if isinstance(checked, str) and AMOUNT.fullmatch(checked) else Form.PLAIN
+    else:
+        form = label.form
+    if isinstance(checked, bool) or form is Form.PLAIN:
         return checked
     try:
-        number = read_int(key, str(checked), label.form)
+        number = read_int(key, str(checked), form)
     except AmountError as error:
-        raise ValueRefused(path, label.form.value, value, error.hint) from None
+        raise ValueRefused(path, form.value, value, error.hint) from None
     if number is None:
-        raise ValueRefused(path, label.form.value, value)
+        raise ValueRefused(path, form.value, value)
     return number
-
-
-def _custom_amount(key: str, value: CapValue, path: str) -> CapValue:
-    """Converts an amount with a unit, if the key ends in `_mb`. Other texts are valid too, and stay unchanged."""
-    if not isinstance(value, str) or form_for(key) is not Form.MEBIBYTES or AMOUNT.fullmatch(value) is None:
-        return value
-    try:
-        return _mebibytes(key, value)
-    except AmountError as error:
-        raise ValueRefused(path, Form.MEBIBYTES.value, value, error.hint) from None

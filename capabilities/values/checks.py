@@ -228,14 +228,14 @@ def any_of(*checks: Check) -> Check:
     """Returns a check that tries `checks` in order. If all of them fail, it raises the error of the last check."""
 
     def check(value: object, path: str) -> Any:
-        for each in checks[:-1]:
+        for alternative in checks[:-1]:
             try:
-                return each.run(value, path)
+                return alternative.run(value, path)
             except ValueRefused:
                 continue
         return checks[-1].run(value, path)
 
-    return Check(check, {"anyOf": [each.schema for each in checks]})
+    return Check(check, {"anyOf": [alternative.schema for alternative in checks]})
 
 
 def close_to(value: object, known: Iterable[str]) -> str:

@@ -11,7 +11,7 @@ from types import MappingProxyType
 import attrs
 
 from .errors import ValueRefused
-from .labels import LabelDefinition, Role, uncoded
+from .labels import LabelDefinition, uncoded
 from .values import CapValue, Kind, check_bool, check_int, check_str
 
 # Limit of devices in a group, far above real machines. It keeps sums small for hostile records.
@@ -32,7 +32,7 @@ _FIELDS = (
     ("unified", Kind.BOOL, "", "shares the memory of the machine"),
     ("memory_mb", Kind.INT, "MiB", "memory that a job can use on one device, its own or shared"),
 )
-DEVICE_FIELDS: Mapping[str, LabelDefinition] = uncoded(_FIELDS, Role.DEVICE)
+DEVICE_FIELDS: Mapping[str, LabelDefinition] = uncoded(_FIELDS)
 
 
 def check_kind(kind: object, path: str = "kind") -> str:

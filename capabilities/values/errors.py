@@ -35,8 +35,8 @@ def nearest(name: str, names: Iterable[str], similarity: float = 0.6) -> str | N
     import difflib  # late, because only mistakes need it
 
     folded = {candidate.lower(): candidate for candidate in names}
-    found = difflib.get_close_matches(name.lower(), folded, n=1, cutoff=similarity)
-    return folded[found[0]] if found else None
+    matches = difflib.get_close_matches(name.lower(), folded, n=1, cutoff=similarity)
+    return folded[matches[0]] if matches else None
 
 
 class CapabilityError(Exception):
@@ -76,18 +76,6 @@ class RecordError(CapabilityError):
 
 class RequirementError(CapabilityError):
     """A requirement that cannot be built or decoded. The message names the term."""
-
-
-class RequirementWireError(RequirementError):
-    """An invalid list form of a requirement. `path`: the position of the invalid item."""
-
-    def __init__(self, path: str, problem: str) -> None:
-        super().__init__(path, problem)
-        self.path = path
-        self.problem = problem
-
-    def __str__(self) -> str:
-        return f"{self.path}: {self.problem}"
 
 
 class ContradictionError(RequirementError):

@@ -6,7 +6,7 @@ label gets the code after the highest one, and a removed label leaves its code u
 
 import enum
 import functools
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from types import MappingProxyType
 
 import attrs
@@ -18,10 +18,12 @@ from .values import Kind, check_key
 
 BOOL, INT, STR = Kind.BOOL, Kind.INT, Kind.STR
 
+# The prefix of keys in exports to other systems, such as `shoal/gpu_count`.
+PREFIX = "shoal"
 # Limit of codes: two bytes.
 MAX_CODE = 65_535
 # Limit of cached tool labels. A placement looks up the same few programs for thousands of nodes.
-_TOOLS_HELD = 256
+_CACHED_TOOLS = 256
 
 
 class Form(enum.Enum):
@@ -33,14 +35,13 @@ class Form(enum.Enum):
     SECONDS = "seconds, or a time with a unit (30s, 5m, 2h, 1d)"
 
 
-class Role(enum.Enum):
-    """Kinds of well-known names. Only labels, devices and node facts can be used in a requirement."""
-
-    LABEL = "label"
-    VITAL = "vital"
-    ENGINE = "engine"
-    DEVICE = "device field"
-    NODE = "fact of a node"
+def form_for(name: str, unit: str = "") -> Form:
+    """Returns the notation for values of the Int label `name`. A name that ends in `_mb` always means MiB."""
+    if name.endswith("_mb"):
+        return Form.MEBIBYTES
+    if unit == "s":
+        return Form.SECONDS
+    return Form.HUNDREDS if unit == "a*100+b" else Form.PLAIN
 
 
 @attrs.frozen
@@ -49,12 +50,14 @@ class LabelDefinition:
 
     name: str
     kind: Kind
+    unit: str
     meaning: str
     code: int | None = None
-    unit: str = ""
-    form: Form = Form.PLAIN
-    role: Role = Role.LABEL
     only_true: bool = False
+
+    @property
+    def form(self) -> Form:
+        return form_for(self.name, self.unit)
 
 
 _TABLE: tuple[tuple[int, str, Kind, str, str], ...] = (
@@ -206,63 +209,44 @@ _NODE: tuple[tuple[str, Kind, str, str], ...] = (
 )
 
 
-def form_for(name: str, unit: str = "") -> Form:
-    """Returns the notation for values of the Int label `name`. A name that ends in `_mb` always means MiB."""
-    if name.endswith("_mb"):
-        return Form.MEBIBYTES
-    if unit == "s":
-        return Form.SECONDS
-    return Form.HUNDREDS if unit == "a*100+b" else Form.PLAIN
+def _family_member(name: str, code: int | None = None) -> LabelDefinition | None:
+    """Returns the definition of a name in an open family, such as `tool_*`; None for other names."""
+    family, _, member = name.partition("_")
+    if family == "tool" and member.endswith("_version") and member != "_version":
+        return LabelDefinition(name, STR, "", "version of the program", code)
+    if family == "tool" and member:
+        return LabelDefinition(name, BOOL, "", "the program is installed", code, only_true=True)
+    if family == "accelerator" and member:
+        return LabelDefinition(name, INT, "devices", "usable accelerators of this vendor other than GPUs", code)
+    if name.startswith("cpu_feature_"):
+        return LabelDefinition(name, BOOL, "", "instruction set common to all online CPUs", code, only_true=True)
+    return None
 
 
-def _feature(name: str, code: int | None = None) -> LabelDefinition:
-    meaning = "instruction set common to all online CPUs"
-    return LabelDefinition(name="cpu_feature_" + name, kind=BOOL, meaning=meaning, code=code, only_true=True)
-
-
-def _tool(name: str, code: int | None = None) -> LabelDefinition:
-    return LabelDefinition(
-        name="tool_" + name, kind=BOOL, meaning="the program is installed", code=code, only_true=True
-    )
-
-
-def _tool_version(name: str, code: int | None = None) -> LabelDefinition:
-    return LabelDefinition(name=f"tool_{name}_version", kind=STR, meaning="version of the program", code=code)
-
-
-def _accelerator(name: str, code: int | None = None) -> LabelDefinition:
-    meaning = "usable accelerators of this vendor other than GPUs"
-    return LabelDefinition(name="accelerator_" + name, kind=INT, meaning=meaning, code=code, unit="devices")
-
-
-def _all_labels() -> dict[str, LabelDefinition]:
-    definitions = [
-        LabelDefinition(name=name, kind=kind, meaning=meaning, code=code, unit=unit, form=form_for(name, unit))
-        for code, name, kind, unit, meaning in _TABLE
-    ]
-    definitions.extend(_feature(name, code) for code, name in _FEATURES)
+def _all_labels() -> Iterator[LabelDefinition | None]:
+    for code, name, kind, unit, meaning in _TABLE:
+        yield LabelDefinition(name, kind, unit, meaning, code)
+    for code, name in _FEATURES:
+        yield _family_member(f"cpu_feature_{name}", code)
     for code, name in _TOOLS:
-        definitions.extend((_tool(name, code), _tool_version(name, code + 1)))
-    definitions.extend(_accelerator(name, code) for code, name in _ACCELERATORS)
-    return {definition.name: definition for definition in definitions}
+        yield _family_member(f"tool_{name}", code)
+        yield _family_member(f"tool_{name}_version", code + 1)
+    for code, name in _ACCELERATORS:
+        yield _family_member(f"accelerator_{name}", code)
 
 
-def uncoded(table: Iterable[tuple[str, Kind, str, str]], role: Role) -> Mapping[str, LabelDefinition]:
+def uncoded(table: Iterable[tuple[str, Kind, str, str]]) -> Mapping[str, LabelDefinition]:
     """Returns well-known names that have no code, from rows of name, type, unit and meaning."""
-    definitions = (
-        LabelDefinition(name=name, kind=kind, meaning=meaning, unit=unit, form=form_for(name, unit), role=role)
-        for name, kind, unit, meaning in table
-    )
-    return MappingProxyType({definition.name: definition for definition in definitions})
+    return MappingProxyType({row[0]: LabelDefinition(*row) for row in table})
 
 
-LABELS: Mapping[str, LabelDefinition] = MappingProxyType(_all_labels())
+LABELS: Mapping[str, LabelDefinition] = MappingProxyType({label.name: label for label in _all_labels() if label})
 BY_CODE: Mapping[int, LabelDefinition] = MappingProxyType(
     {definition.code: definition for definition in LABELS.values() if definition.code is not None}
 )
-VITALS: Mapping[str, LabelDefinition] = uncoded(_VITALS, Role.VITAL)
-ENGINES: Mapping[str, LabelDefinition] = uncoded(_ENGINES, Role.ENGINE)
-NODE_FACTS: Mapping[str, LabelDefinition] = uncoded(_NODE, Role.NODE)
+VITALS: Mapping[str, LabelDefinition] = uncoded(_VITALS)
+ENGINES: Mapping[str, LabelDefinition] = uncoded(_ENGINES)
+NODE_FACTS: Mapping[str, LabelDefinition] = uncoded(_NODE)
 
 
 # Prefix of keys for published runtimes (`requirement.runtime_keys`). No label may begin with it.
@@ -277,15 +261,7 @@ def is_node_key(key: str) -> bool:
 def lookup(name: str) -> LabelDefinition | None:
     """Returns the label, vital, engine fact, node fact, or member of an open family (`tool_*`) with this name."""
     known = LABELS.get(name) or VITALS.get(name) or ENGINES.get(name) or NODE_FACTS.get(name)
-    if known is not None:
-        return known
-    family, _, rest = name.partition("_")
-    if family == "tool" and rest:
-        program = rest.removesuffix("_version")
-        return _tool(rest) if program in (rest, "") else _tool_version(program)
-    if family == "accelerator" and rest:
-        return _accelerator(rest)
-    return _feature(rest.removeprefix("feature_")) if name.startswith("cpu_feature_") else None
+    return known or _family_member(name)
 
 
 def check_label_key(value: object, path: str = "key") -> str:
@@ -302,14 +278,10 @@ def check_label_key(value: object, path: str = "key") -> str:
     return key
 
 
-@functools.lru_cache(_TOOLS_HELD)
+@functools.lru_cache(_CACHED_TOOLS)
 def tool_label(program: str) -> str:
     """Returns the label for a program's command: `llama-server` is `tool_llama_server`."""
     return "tool_" + "".join(letter if letter.isalnum() else "_" for letter in program.lower())
-
-
-def tool_version_label(program: str) -> str:
-    return tool_label(program) + "_version"
 
 
 # Minimum similarity for a "did you mean" hint. With the default of `difflib`, 0.6, an operator's label `tier` would
@@ -322,6 +294,3 @@ def nearest(name: str, among: Iterable[str] | None = None) -> str | None:
     candidates = sorted((*LABELS, *NODE_FACTS) if among is None else among)
     other = known_as(name)
     return other if other in candidates else errors.nearest(name, candidates, _SIMILARITY)
-
-
-PREFIX = "shoal"

@@ -181,10 +181,13 @@ class _Device:
         """Like `ask`, but records the call, and raises a `FATAL` fault."""
         try:
             answer = nvml_call(self._probe.facades.nvml, name, *arguments, version=version)
+        except NvmlDecodeError as error:
+            self._probe.warn(f"NVML {name}", error)
+            answer = None
         except NvmlFault as fault:
             if fault.code in FATAL:
                 raise
-            self._calls.add((name, None if isinstance(fault, NvmlDecodeError) else fault.code))
+            self._calls.add((name, fault.code))
             # A position without a MIG instance is ordinary too.
             if fault.code not in ORDINARY and name != "nvmlDeviceGetMigDeviceHandleByIndex":
                 self._probe.warn(f"NVML {name}", fault)

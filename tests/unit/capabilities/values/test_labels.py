@@ -6,11 +6,9 @@ from shoal.capabilities.values.labels import (
     MAX_CODE,
     VITALS,
     Form,
-    Role,
     lookup,
     nearest,
     tool_label,
-    tool_version_label,
 )
 from shoal.capabilities.values.values import Kind, check_key
 
@@ -73,15 +71,15 @@ def test_lookup_of_what_nobody_knows(name):
     assert lookup(name) is None
 
 
-def test_vitals_and_engine_facts_have_their_role():
-    assert VITALS["ram_available_mb"].role is Role.VITAL
-    assert ENGINES["models_resident"].role is Role.ENGINE
-    assert LABELS["ram_mb"].role is Role.LABEL
+def test_vitals_and_engine_facts_are_not_labels():
+    assert "ram_available_mb" in VITALS.keys() - LABELS.keys()
+    assert "models_resident" in ENGINES.keys() - LABELS.keys()
+    assert "ram_mb" in LABELS.keys() - VITALS.keys() - ENGINES.keys()
 
 
 def test_tool_labels_come_from_commands():
     assert tool_label("llama-server") == "tool_llama_server"
-    assert tool_version_label("Docker") == "tool_docker_version"
+    assert tool_label("Docker") == "tool_docker"
 
 
 @pytest.mark.parametrize(
