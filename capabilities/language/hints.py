@@ -21,7 +21,7 @@ _DEVICES = "devices are written gpu[vram_mb>=24GB]*2"
 _COUNT = "a count follows brackets: gpu[]*2"
 _QUOTES = "text is quoted with \" or '"
 _BOUNDS = "each bound needs its key: kernel>=5.4, kernel<6; or a range: kernel 5.4..6"
-_MEANT = {
+_MEANT_OPERATORS = {
     "===": "=", ":": "=", ":=": "=", "~": "=", "=~": "=", "~=": "=",
     "=>": ">=", ">>": ">=", "≥": ">=", ">==": ">=",
     "=<": "<=", "<<": "<=", "≤": "<=", "<==": "<=",
@@ -68,9 +68,9 @@ _MARKS = {
 }  # fmt: skip
 
 
-# Characters that are allowed only in quoted values. `_MEANT_BY` has hints for some of them.
+# Characters that are allowed only in quoted values. `_CHARACTER_HINTS` has hints for some of them.
 _NOT_BARE = re.compile("[;$^{}`\u201c\u201d\u201e\u2018\u2019\u201a\u00ab\u00bb]")
-_MEANT_BY = {";": JOINED, "$": _PATTERN, "^": _PATTERN, "{": _LIST, "}": _LIST}
+_CHARACTER_HINTS = {";": JOINED, "$": _PATTERN, "^": _PATTERN, "{": _LIST, "}": _LIST}
 
 # Number of characters before a syntax error that are examined to choose a hint.
 _AROUND_CHARACTERS = 80
@@ -100,7 +100,7 @@ def invalid_character(value: str) -> tuple[int, str] | None:
     match = _NOT_BARE.search(value)
     if match is None:
         return None
-    return match.start(), f"{_MEANT_BY.get(match[0], _QUOTES)}; a value that has {match[0]} is quoted"
+    return match.start(), f"{_CHARACTER_HINTS.get(match[0], _QUOTES)}; a value that has {match[0]} is quoted"
 
 
 def hint_at(text: str, at: int) -> str:
@@ -116,14 +116,14 @@ def hint_at(text: str, at: int) -> str:
     return next(fitting, "")
 
 
-def operator_hint(found: str, before: str = "", after: str = "") -> str:
-    """Returns a hint for the unknown operator `found`. `before`, `after`: the text around the operator."""
-    if found == ":" and before.lower().rpartition("/")[2] in KINDS:
+def operator_hint(operator: str, before: str = "", after: str = "") -> str:
+    """Returns a hint for an unknown operator. `before`, `after`: the text around it."""
+    if operator == ":" and before.lower().rpartition("/")[2] in KINDS:
         return _DEVICES
-    if found == "!" and after.lower().startswith("in"):
+    if operator == "!" and after.lower().startswith("in"):
         return _NOT_IN
-    meant = _MEANT.get(found)
-    pattern = "; " + _PATTERN if "~" in found else ""
+    meant = _MEANT_OPERATORS.get(operator)
+    pattern = "; " + _PATTERN if "~" in operator else ""
     return f"did you mean {meant!r}?{pattern}" if meant else "operators are = != >= <= > <"
 
 
@@ -138,16 +138,16 @@ def function_hint(name: str, meant: str | None) -> str:
     return _WORDS.get(name.lower()) or f"for a list of values write {name} in (a, b)"
 
 
-def hint_for(found: str) -> str:
+def hint_for(token: str) -> str:
     """Returns a hint for an unexpected word or punctuation mark."""
-    if found.lower() == "or":
+    if token.lower() == "or":
         return _MARKS["|"]
-    if found in UNITS:
+    if token in UNITS:
         return "write the unit without a blank: 24GB"
-    if found[:1] in _MARKS:
-        return _MARKS[found[0]]
-    if found[:1].isdigit():
+    if token[:1] in _MARKS:
+        return _MARKS[token[0]]
+    if token[:1].isdigit():
         return "a key comes first and begins with a letter; a range is written ram_mb 16GiB..64GiB"
-    if not found[:1].isalpha():
+    if not token[:1].isalpha():
         return EXAMPLES
-    return _WORDS.get(found.lower()) or JOINED
+    return _WORDS.get(token.lower()) or JOINED

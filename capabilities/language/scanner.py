@@ -146,7 +146,7 @@ class Scanner:
 
 @attrs.define
 class _ErrorsAt:
-    """See `Scanner.errors_at`. With `contextlib.contextmanager`, parsing would take 50 % longer."""
+    """See `Scanner.errors_at`. A class, because each term enters several, and `contextmanager` is slower."""
 
     scanner: Scanner
     at: int

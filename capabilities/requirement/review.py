@@ -163,10 +163,10 @@ def _foreign_values(term: Constraint) -> Iterator[RequirementWarning]:
     """Yields a warning about a value that another system has for this label (`arch=x86_64`), or a quoted pattern."""
     values = (term.value,) if isinstance(term, (Equals, NotEquals)) else term.values if isinstance(term, OneOf) else ()
     for value in values:
-        ours = known_value(term.key, value) if isinstance(value, str) else value
-        if ours != value:
+        own_value = known_value(term.key, value) if isinstance(value, str) else value
+        if own_value != value:
             text = f"{term.key} is never {value!r}"
-            yield RequirementWarning(WarningKind.NO_SUCH_VALUE, term.key, text, str(ours))
+            yield RequirementWarning(WarningKind.NO_SUCH_VALUE, term.key, text, str(own_value))
         elif isinstance(value, str) and "*" in value:
             text = f"{term.key}: {write_value(term.key, value)} is compared as it is, because it is quoted"
             yield RequirementWarning(WarningKind.NO_SUCH_VALUE, term.key, text, f"{term.key}=glob({quote(value)})")

@@ -81,9 +81,8 @@ def detect(probe: Probe) -> None:
     if gpus is not None:
         probe.label("gpu_pci_count", len(gpus), PCI)
     probe.hidden_gpus = any(device.driver == WSL_DRIVER for device in bus or ())
-    probe.devices += [
-        VENDORS[device.vendor].accelerator(device.numa) for device in bus or () if _is_accelerator(device)
-    ]
+    for device in filter(_is_accelerator, bus or ()):
+        probe.devices.append(VENDORS[device.vendor].accelerator(device.numa))
     # /sys/class/accel lists PCI devices too. To avoid counting twice, use it only for vendors not found on the bus.
     on_bus = {device.vendor for device in probe.devices}
     probe.devices += [vendor.accelerator() for vendor in _by_class(probe) if vendor and vendor.name not in on_bus]
@@ -114,7 +113,7 @@ def _is_accelerator(device: PciDevice) -> bool:
 
 
 def _by_class(probe: Probe) -> Iterator[Vendor | None]:
-    """Yields the vendor of each device in /sys/class/accel, and of each render node; None if it is no accelerator."""
+    """Yields the vendor of each device in /sys/class/accel, and of each render node; None for other devices."""
     for name in probe.listing(ACCEL) or ():
         base = f"{ACCEL}/{name}/device"
         vendor = hexadecimal(probe, f"{base}/vendor") if re.fullmatch(r"accel[0-9]+", name) else None

@@ -139,7 +139,8 @@ class _Device:
         uuid = self._ask_text("nvmlDeviceGetUUID", handle)
         gpu = DetectedGpu(vendor="nvidia", name=name, compute=compute, numa=numa, mig=mig, source="NVML", uuid=uuid)
         instances = self._instance_handles(handle) if mig else []
-        self._probe.gpus += [self._instance(each, gpu) for each in instances] if mig else [self._whole(gpu, *memory)]
+        usable = [self._instance(instance, gpu) for instance in instances] if mig else [self._whole(gpu, *memory)]
+        self._probe.gpus += usable
         self.instances, self.mig, self.ecc = instances, mig, ecc
         self.brand = BRANDS.get(brand) if isinstance(brand, int) else None
 

@@ -253,7 +253,7 @@ def _kind_by_mount(mount: Mount) -> str | None:
 def _owns_its_disk(probe: Probe) -> bool:
     """Returns True if `/` is a whole file system on a disk, without the usual mounts of a container.
 
-    A machine whose image was built from a container still has marker files such as /.dockerenv, but is no container.
+    A machine whose image was built from a container still has marker files such as /.dockerenv, but is not a container.
     """
     table = mounts(probe)
     root = root_mount(table)

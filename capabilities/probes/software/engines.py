@@ -24,7 +24,7 @@ _NAME = re.compile(r"[\w .:/@+\-]{1,128}")
 
 
 def detect(probe: Probe) -> None:
-    """Returns the facts about engines, and all loaded models."""
+    """Sets the facts about engines, and adds all loaded models."""
     known = _ollama(probe)
     if probe.on_linux:
         _llama_server(probe)
@@ -62,7 +62,8 @@ def address_of(value: str) -> str:
     text = re.sub(r"^https?://", "", value.strip().strip("\"'")).split("/")[0]
     match = re.fullmatch(r"(\[[0-9a-fA-F:.]+\]|[^:\[\]]*)(?::([0-9]{1,5}))?", text)
     # Without a match, the text may be an IPv6 address without brackets.
-    host, port = match.groups("") if match else (f"[{text}]" if "." not in text else "", "")
+    bare = f"[{text}]" if re.fullmatch(r"[0-9a-fA-F:]+", text) else ""
+    host, port = match.groups("") if match else (bare, "")
     if not re.fullmatch(r"[\w.\-]*|\[[0-9a-fA-F:.]+\]", host):
         host = ""
     return f"http://{EVERYWHERE.get(host, host)}:{_port(port) or OLLAMA_PORT}"
