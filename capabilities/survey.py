@@ -166,6 +166,7 @@ def _record(summary: Findings, detected: Findings, added: Findings) -> NodeCapab
     except RecordError:
         problem = f"{len(added.labels)} labels make the record too large to send: none of them is used"
         summary.warnings.append(DetectWarning("labels.d", "with probes.d", problem))
+        added.sources.clear()  # a detected label that the operator tried to override keeps its source
         return record
     return labelled
 

@@ -254,6 +254,14 @@ def test_too_many_labels_do_not_take_the_record_along(pretend):
     found.record.to_wire()
 
 
+def test_labels_that_are_left_out_are_not_named_as_sources(pretend):
+    text = "hostname=other\n" + "".join(f"label_{number}={'x' * 200}\n" for number in range(280))
+    machine = pretend({f"{DIR}/a": text, "/proc/sys/kernel/hostname": "node7\n"})
+    found = detect(machine.reader, machine.facades)
+    assert (found.record.get("hostname"), found.sources["hostname"]) == ("node7", "/proc/sys/kernel/hostname")
+    assert "label_1" not in found.sources
+
+
 @pytest.mark.skipif(not hasattr(os, "geteuid"), reason="hooks are run on POSIX systems only")
 def test_real_files_and_hooks():
     with tempfile.TemporaryDirectory(dir="/tmp") as place:
