@@ -14,7 +14,7 @@ import attrs
 from .probes.access.deadline import JobOutcome, run_one
 from .probes.access.findings import DetectedGpu, DetectWarning, Findings, FoundModel, model_slug
 from .probes.access.machine import Facades, own_users, system_facades
-from .probes.access.probe import Probe, ProbeFunction, findings_of, run_probes
+from .probes.access.probe import ProbeFunction, ProbeRun, findings_of, run_probes
 from .probes.access.reader import MIB, Reader, SystemReader
 from .probes.gpu import accelerators, amd, intel, nvidia, on_chip
 from .probes.gpu import summary as gpus
@@ -125,7 +125,7 @@ def detect(
     return joined(run_probes(timed, reader, facades))
 
 
-def joined(outcomes: Mapping[str, JobOutcome[Probe]]) -> Detection:
+def joined(outcomes: Mapping[str, JobOutcome[ProbeRun]]) -> Detection:
     """Merges the results of the probes, in their order; later ones override."""
     detected, added, result = Findings("probes"), Findings("labels.d"), Findings("gpus")
     for name, outcome in outcomes.items():
@@ -212,7 +212,7 @@ def sample_engines(reader: Reader | None = None, facades: Facades | None = None)
 
     It asks local servers, so call it from a thread.
     """
-    probe = Probe("engines", reader or SystemReader(), facades or system_facades())
+    probe = ProbeRun("engines", reader or SystemReader(), facades or system_facades())
     findings = findings_of("engines", run_one("engines", partial(probe.run, engines.detect), PROBE_SECONDS))
     return EngineFacts(MappingProxyType(findings.engines), tuple(findings.models), tuple(findings.warnings))
 
@@ -222,5 +222,5 @@ def free_space(paths: Sequence[str], facades: Facades | None = None) -> dict[str
 
     Call it from a thread: a dead mount takes `storage.USAGE_SECONDS`.
     """
-    usage = storage.usages(Probe("storage", SystemReader(), facades or system_facades()), [*dict.fromkeys(paths)])
+    usage = storage.usages(ProbeRun("storage", SystemReader(), facades or system_facades()), [*dict.fromkeys(paths)])
     return {path: usage[path].free // MIB if path in usage else None for path in paths}

@@ -37,7 +37,7 @@ class Exported:
 
 
 @attrs.frozen
-class _Entry:
+class _ExportedLabel:
     """One label in another format: its key, its name and whole text there, and True if nothing was changed."""
 
     key: str
@@ -65,15 +65,15 @@ def export(record: NodeCapabilities, form: str, vitals: Mapping[str, CapValue] |
     return Exported(text, tuple(lossy))
 
 
-def _unique(entries: Iterable[_Entry]) -> list[_Entry]:
+def _unique(entries: Iterable[_ExportedLabel]) -> list[_ExportedLabel]:
     """Returns the entries in order. If several have the same name, only the first is kept."""
-    by_name: dict[str, _Entry] = {}
+    by_name: dict[str, _ExportedLabel] = {}
     for entry in entries:
         by_name.setdefault(entry.name, entry)
     return list(by_name.values())
 
 
-def _lines(entries: Sequence[_Entry], header: str = "", footer: str = "") -> _Result:
+def _lines(entries: Sequence[_ExportedLabel], header: str = "", footer: str = "") -> _Result:
     """Writes each entry on one line."""
     text = "".join(f"{entry.text}\n" for entry in entries)
     return header + text + footer, {entry.key for entry in entries if entry.exact}
@@ -82,7 +82,7 @@ def _lines(entries: Sequence[_Entry], header: str = "", footer: str = "") -> _Re
 def _nfd(record: NodeCapabilities) -> _Result:
     """Exports a feature file for node-feature-discovery."""
     header = "# exported by shoal; not a complete record\n"
-    size, fitting = len(header), list[_Entry]()
+    size, fitting = len(header), list[_ExportedLabel]()
     for entry in _kubernetes_entries(record):
         if size + len(entry.text) + 1 <= FEATURE_FILE_BYTES:
             size += len(entry.text) + 1
@@ -101,11 +101,11 @@ def _ray(record: NodeCapabilities) -> _Result:
     return ",".join(entry.text for entry in entries) + "\n", {entry.key for entry in entries if entry.exact}
 
 
-def _kubernetes_entries(record: NodeCapabilities) -> list[_Entry]:
-    entries: list[_Entry] = []
+def _kubernetes_entries(record: NodeCapabilities) -> list[_ExportedLabel]:
+    entries: list[_ExportedLabel] = []
     for key, value in record.labels.items():
         name, text = kubernetes_name(key), kubernetes_value(_plain(value))
-        entries.append(_Entry(key, name, f"{name}={text}", name.endswith(key) and text == _plain(value)))
+        entries.append(_ExportedLabel(key, name, f"{name}={text}", name.endswith(key) and text == _plain(value)))
     return _unique(entries)
 
 
@@ -124,11 +124,11 @@ def kubernetes_value(text: str) -> str:
 
 def _nomad(record: NodeCapabilities) -> _Result:
     """Exports a client configuration in HCL, with strings as values. Jobs use `${meta.shoal_cpu_count}`."""
-    entries: list[_Entry] = []
+    entries: list[_ExportedLabel] = []
     for key, value in record.labels.items():
         name, text = f"{PREFIX}_{_identifier(key)}", _plain(value)
         if "${" not in text and "%{" not in text:  # HCL would evaluate these as templates
-            entries.append(_Entry(key, name, f"    {name} = {_quoted(text)}", name.endswith(key)))
+            entries.append(_ExportedLabel(key, name, f"    {name} = {_quoted(text)}", name.endswith(key)))
     return _lines(_unique(entries), "client {\n  meta {\n", "  }\n}\n")
 
 
@@ -172,10 +172,10 @@ def _slurm_resources(record: NodeCapabilities) -> list[str]:
 
 def _htcondor(record: NodeCapabilities) -> _Result:
     """Exports attributes of a machine ClassAd, as a startd cron hook prints them. Their names ignore case."""
-    entries: list[_Entry] = []
+    entries: list[_ExportedLabel] = []
     for key, value in record.labels.items():
         name, text = f"Shoal_{_identifier(key)}", _quoted(value) if isinstance(value, str) else _plain(value)
-        entries.append(_Entry(key, name.lower(), f"{name} = {text}", name.endswith(key)))
+        entries.append(_ExportedLabel(key, name.lower(), f"{name} = {text}", name.endswith(key)))
     return _lines(_unique(entries))
 
 

@@ -5,7 +5,7 @@ from pathlib import Path
 
 import pytest
 from shoal.capabilities.probes.access.deadline import JobOutcome
-from shoal.capabilities.probes.access.probe import Probe
+from shoal.capabilities.probes.access.probe import ProbeRun
 from shoal.capabilities.survey import PROBES, joined
 
 HERE = Path(__file__).parent
@@ -33,7 +33,7 @@ PRETEND = load("machine").Pretend
 def facts_of(given):
     machine = PRETEND(given)
     probes = {
-        name: JobOutcome(Probe(name, machine.reader, machine.facades).run(function), None, 0.0)
+        name: JobOutcome(ProbeRun(name, machine.reader, machine.facades).run(function), None, 0.0)
         for name, function in PROBES.items()
     }
     found = joined(probes)

@@ -95,10 +95,10 @@ class NvmlDecodeError(NvmlFault):
 
     def __init__(self, error: Exception) -> None:
         super().__init__(UNKNOWN)
-        self.reason = f"{type(error).__name__}: {error}"
+        self._reason = f"{type(error).__name__}: {error}"
 
     def __str__(self) -> str:
-        return self.reason
+        return self._reason
 
 
 def nvml_call(nvml: Nvml, name: str, *arguments: object, version: str | None = None) -> object:

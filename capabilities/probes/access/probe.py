@@ -1,4 +1,4 @@
-"""`Probe`, the one argument of every probe function: it reads the machine, and collects the findings."""
+"""`ProbeRun`, the one argument of every probe function: it reads the machine, and collects the findings."""
 
 import errno
 from collections.abc import Callable, Collection, Mapping
@@ -22,11 +22,11 @@ NOT_FOR_THIS_DEVICE = frozenset({errno.EINVAL, errno.ENODATA, errno.EOPNOTSUPP, 
 ANY_ERROR = range(1, 256)
 
 Answer = TypeVar("Answer")
-ProbeFunction: TypeAlias = Callable[["Probe"], None]
+ProbeFunction: TypeAlias = Callable[["ProbeRun"], None]
 
 
 @attrs.define
-class Probe(Findings):
+class ProbeRun(Findings):
     """One run of a probe: its access to the machine, and its findings so far.
 
     Reading a file never raises. A missing file gives None; other errors also add a warning. The `quiet` argument of a
@@ -120,17 +120,17 @@ class Probe(Findings):
 
 def run_probes(
     probes: Mapping[str, tuple[ProbeFunction, float]], reader: Reader | None, facades: Facades | None
-) -> dict[str, JobOutcome[Probe]]:
+) -> dict[str, JobOutcome[ProbeRun]]:
     """Runs probe functions in parallel, each with its time limit in seconds. By default they read the real machine."""
     files, machine = CachedReader(reader or SystemReader()), facades or system_facades()
     works = {
-        name: Work(partial(Probe(name, files, machine).run, function), seconds)
+        name: Work(partial(ProbeRun(name, files, machine).run, function), seconds)
         for name, (function, seconds) in probes.items()
     }
     return run_all(works)
 
 
-def findings_of(name: str, outcome: JobOutcome[Probe]) -> Findings:
+def findings_of(name: str, outcome: JobOutcome[ProbeRun]) -> Findings:
     """Returns what a probe found, or a warning if it failed."""
     if outcome.answer is not None:
         return outcome.answer

@@ -10,7 +10,7 @@ from collections.abc import Iterator
 import attrs
 
 from ...values.devices import DeviceGroup
-from ..access.probe import Probe
+from ..access.probe import ProbeRun
 from .pci import ACCELERATOR_CLASS, DRM, INTEL, PCI, PciDevice, gpu_devices, hexadecimal, pci_devices
 
 ACCEL = "/sys/class/accel"
@@ -73,7 +73,7 @@ ON_CHIP = {
 }  # fmt: skip
 
 
-def detect(probe: Probe) -> None:
+def detect(probe: ProbeRun) -> None:
     """Sets the labels `tpu_count`, `npu_count`, `accelerator_<vendor>`, `gpu_pci_count`, and devices of these kinds."""
     if not probe.on_linux:
         return
@@ -90,7 +90,7 @@ def detect(probe: Probe) -> None:
         _counts(probe)
 
 
-def _counts(probe: Probe) -> None:
+def _counts(probe: ProbeRun) -> None:
     for kind in ("tpu", "npu"):
         probe.label(f"{kind}_count", sum(device.kind == kind for device in probe.devices), ACCEL)
     for vendor, count in Counter(device.vendor for device in probe.devices).items():
@@ -112,7 +112,7 @@ def _is_accelerator(device: PciDevice) -> bool:
     return device.device in numbers if numbers else device.has_compute_class
 
 
-def _by_class(probe: Probe) -> Iterator[Vendor | None]:
+def _by_class(probe: ProbeRun) -> Iterator[Vendor | None]:
     """Yields the vendor of each device in /sys/class/accel, and of each render node; None for other devices."""
     for name in probe.listing(ACCEL) or ():
         base = f"{ACCEL}/{name}/device"

@@ -6,7 +6,7 @@ from collections.abc import Mapping, Sequence
 import attrs
 
 from ..access.findings import DetectedGpu, readable
-from ..access.probe import NOT_FOR_THIS_DEVICE, Probe
+from ..access.probe import NOT_FOR_THIS_DEVICE, ProbeRun
 from ..access.reader import MIB, integer
 from ..host.memory import machine_memory_mb
 from ..host.platform import container_kind
@@ -44,7 +44,7 @@ class KfdNode:
     memory_mb: int | None
 
 
-def detect(probe: Probe) -> None:
+def detect(probe: ProbeRun) -> None:
     """Detects AMD GPUs, and sets `gpu_amd_count`."""
     if not probe.on_linux:
         return
@@ -61,7 +61,7 @@ def detect(probe: Probe) -> None:
         probe.label("gpu_amd_count", len(probe.gpus), PCI)
 
 
-def _add_cards(probe: Probe, cards: Sequence[PciDevice], nodes: Sequence[KfdNode]) -> list[str]:
+def _add_cards(probe: ProbeRun, cards: Sequence[PciDevice], nodes: Sequence[KfdNode]) -> list[str]:
     """Adds the usable cards to the findings, and returns the addresses of those that the KFD should show but does not.
 
     The KFD shows a GPU if this process can compute on it. If it shows one GPU of a model but not another, the
@@ -81,14 +81,14 @@ def _add_cards(probe: Probe, cards: Sequence[PciDevice], nodes: Sequence[KfdNode
     return missing
 
 
-def _is_usable(probe: Probe, device: PciDevice, nodes: Sequence[KfdNode]) -> bool:
+def _is_usable(probe: ProbeRun, device: PciDevice, nodes: Sequence[KfdNode]) -> bool:
     """Returns True if AMD's driver uses the device, by its driver link or by files that only this driver creates."""
     if device.driver is not None:
         return device.driver in DRIVERS
     return bool(nodes) or probe.exists(f"{device.path}/mem_info_vram_total")
 
 
-def _gpus(probe: Probe, device: PciDevice, nodes: Sequence[KfdNode]) -> list[DetectedGpu]:
+def _gpus(probe: ProbeRun, device: PciDevice, nodes: Sequence[KfdNode]) -> list[DetectedGpu]:
     """Returns the device, or its partitions when the KFD shows several."""
     total = _mebibytes(probe, f"{device.path}/mem_info_vram_total")
     used = _mebibytes(probe, f"{device.path}/mem_info_vram_used")
@@ -103,7 +103,7 @@ def _gpus(probe: Probe, device: PciDevice, nodes: Sequence[KfdNode]) -> list[Det
     return [gpu.on_card(total, free) if total is not None or nodes else gpu]
 
 
-def _shared_mb(probe: Probe, device: int | None, carved: int | None, borrowed: int | None) -> int | None:
+def _shared_mb(probe: ProbeRun, device: int | None, carved: int | None, borrowed: int | None) -> int | None:
     """Returns the memory that an APU can use: the part reserved by firmware, plus what it can borrow."""
     machine = machine_memory_mb(probe)
     if device in ONE_MEMORY:
@@ -118,7 +118,7 @@ def _is_apu(device: PciDevice, nodes: Sequence[KfdNode], total: int | None) -> b
     return total is not None and total <= CARVE_OUT_MB
 
 
-def _by_node(probe: Probe, node: KfdNode) -> DetectedGpu:
+def _by_node(probe: ProbeRun, node: KfdNode) -> DetectedGpu:
     """Builds a `DetectedGpu` from a KFD node alone, for machines where no AMD card is visible on the PCI bus."""
     gpu = DetectedGpu(vendor="amd", source=NODES)
     if node.is_apu or node.device in APU_DEVICES:
@@ -126,7 +126,7 @@ def _by_node(probe: Probe, node: KfdNode) -> DetectedGpu:
     return gpu.on_card(node.memory_mb)
 
 
-def _nodes(probe: Probe) -> list[KfdNode]:
+def _nodes(probe: ProbeRun) -> list[KfdNode]:
     """Returns the KFD nodes that can compute. In a container, nodes of other containers' devices cannot be read."""
     nodes: list[KfdNode] = []
     for name in probe.listing(NODES) or ():
@@ -143,7 +143,7 @@ def _nodes(probe: Probe) -> list[KfdNode]:
     return nodes
 
 
-def _own_memory_mb(probe: Probe, directory: str) -> int | None:
+def _own_memory_mb(probe: ProbeRun, directory: str) -> int | None:
     paths = (f"{directory}/{bank}/properties" for bank in probe.listing(directory) or ())
     banks = (_properties(probe.text(path, quiet=(errno.EPERM,)) or "") for path in paths)
     return sum(bank.get("size_in_bytes", 0) for bank in banks if bank.get("heap_type") in OWN_HEAPS) // MIB or None
@@ -160,7 +160,7 @@ def _properties(text: str) -> Mapping[str, int]:
     return properties
 
 
-def _mebibytes(probe: Probe, path: str) -> int | None:
+def _mebibytes(probe: ProbeRun, path: str) -> int | None:
     """Reads an amount in bytes and returns it in MiB."""
     value = probe.integer_attribute(path)
     return value // MIB if value is not None and 0 <= value < 2**60 else None

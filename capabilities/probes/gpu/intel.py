@@ -3,7 +3,7 @@
 import re
 
 from ..access.findings import DetectedGpu, readable
-from ..access.probe import Probe
+from ..access.probe import ProbeRun
 from ..access.reader import MIB
 from ..host.memory import machine_memory_mb
 from .pci import DRM, INTEL, PCI, PciDevice, gpu_devices, product_name
@@ -14,7 +14,7 @@ DRIVERS = frozenset({"i915", "xe"})
 PROCESSOR_GRAPHICS = re.compile(r"[0-9a-f]{4}:00:02\.[0-7]")
 
 
-def detect(probe: Probe) -> None:
+def detect(probe: ProbeRun) -> None:
     """Detects Intel GPUs, and sets `gpu_intel_count`."""
     if not probe.on_linux:
         return
@@ -26,14 +26,14 @@ def detect(probe: Probe) -> None:
         probe.label("gpu_intel_count", len(probe.gpus), PCI)
 
 
-def _gpu(probe: Probe, device: PciDevice) -> DetectedGpu:
+def _gpu(probe: ProbeRun, device: PciDevice) -> DetectedGpu:
     gpu = DetectedGpu(vendor="intel", name=readable(product_name(probe, device)), numa=device.numa, source=device.path)
     if PROCESSOR_GRAPHICS.fullmatch(device.address):
         return gpu.on_chip(machine_memory_mb(probe))
     return gpu.on_card(_card_memory_mb(probe, device))
 
 
-def _card_memory_mb(probe: Probe, device: PciDevice) -> int | None:
+def _card_memory_mb(probe: ProbeRun, device: PciDevice) -> int | None:
     """Returns the memory of a card, which only some drivers report."""
     names = probe.listing(f"{device.path}/drm") or [
         name for name in probe.listing(DRM) or () if probe.link_name(f"{DRM}/{name}/device") == device.address

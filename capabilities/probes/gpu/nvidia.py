@@ -8,7 +8,7 @@ import re
 from ..access.deadline import run_one
 from ..access.findings import DetectedGpu
 from ..access.nvml import LIBRARY_NOT_FOUND, NvmlFault, nvml_call
-from ..access.probe import Probe
+from ..access.probe import ProbeRun
 from ..host.memory import machine_memory_mb
 from ..host.platform import container_kind
 from .pci import NVIDIA, pci_devices
@@ -43,10 +43,10 @@ TEGRA_RELEASE = "/etc/nv_tegra_release"
 FREE_DRIVER = "/sys/module/nouveau"
 
 
-def detect(probe: Probe) -> None:
+def detect(probe: ProbeRun) -> None:
     """Detects NVIDIA GPUs, and sets the labels specific to NVIDIA."""
     # The session has separate findings, because a thread that hangs may write them later.
-    outcome = run_one("nvml", lambda: Probe(probe.name, probe.reader, probe.facades).run(_by_nvml), NVML_SECONDS)
+    outcome = run_one("nvml", lambda: ProbeRun(probe.name, probe.reader, probe.facades).run(_by_nvml), NVML_SECONDS)
     if outcome.answer is None:
         probe.warn("NVML", outcome.problem)
         probe.label("gpu_error", "nvml:timeout", "NVML")
@@ -58,19 +58,19 @@ def detect(probe: Probe) -> None:
         _without_nvml(probe)
 
 
-def _kernel_module_version(probe: Probe) -> str | None:
+def _kernel_module_version(probe: ProbeRun) -> str | None:
     """Returns the version of the loaded kernel module, even without a matching library."""
     match = re.search(r"Kernel Module(?:\s+for\s+\S+)?\s+([0-9]+(?:\.[0-9]+)+)", probe.text(DRIVER_VERSION) or "")
     return match[1] if match is not None else None
 
 
-def _has_card(probe: Probe) -> bool:
+def _has_card(probe: ProbeRun) -> bool:
     """Returns True if the PCI bus has an NVIDIA GPU that is not passed to a guest."""
     devices = pci_devices(probe) or ()
     return any(device.vendor == NVIDIA and device.is_gpu and not device.passed_through for device in devices)
 
 
-def _report_missing(probe: Probe, shown: int | None) -> None:
+def _report_missing(probe: ProbeRun, shown: int | None) -> None:
     """Reports GPUs that are on the PCI bus and missing in NVML. A failed GPU stays in the list of PCI devices.
 
     A container sees the whole bus but may use only some GPUs, so a container is checked only if it was given all GPUs.
@@ -89,7 +89,7 @@ def _report_missing(probe: Probe, shown: int | None) -> None:
         )
 
 
-def _without_nvml(probe: Probe) -> None:
+def _without_nvml(probe: ProbeRun) -> None:
     """Detects a Jetson without NVML, or reports why an existing card does not appear in NVML."""
     chip, source = _tegra_chip(probe)
     if source is not None and not probe.exists(FREE_DRIVER):
@@ -101,7 +101,7 @@ def _without_nvml(probe: Probe) -> None:
         probe.warn("NVML", "there is an NVIDIA GPU on the bus, but NVML shows none to this process")
 
 
-def _tegra_chip(probe: Probe) -> tuple[str | None, str | None]:
+def _tegra_chip(probe: ProbeRun) -> tuple[str | None, str | None]:
     """Returns the Tegra chip's name and the file that identified it. The name is None for an unidentified chip."""
     for tree in TREES:
         match = re.search(r"nvidia,(tegra[0-9]{3})", probe.text(f"{tree}/compatible") or "")
@@ -113,7 +113,7 @@ def _tegra_chip(probe: Probe) -> tuple[str | None, str | None]:
     return None, TEGRA_RELEASE if probe.exists(TEGRA_RELEASE) else None
 
 
-def _by_nvml(probe: Probe) -> None:
+def _by_nvml(probe: ProbeRun) -> None:
     """Detects GPUs in an NVML session. The session is closed, because an open one prevents driver updates."""
     try:
         nvml_call(probe.facades.nvml, "nvmlInit")

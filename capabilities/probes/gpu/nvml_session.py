@@ -13,7 +13,7 @@ import attrs
 from ..access import nvml
 from ..access.findings import DetectedGpu, readable
 from ..access.nvml import NvmlDecodeError, NvmlFault, nvml_call
-from ..access.probe import Probe
+from ..access.probe import ProbeRun
 from ..access.reader import MIB
 from ..host.memory import machine_memory_mb
 from ..host.system import architecture
@@ -41,7 +41,7 @@ BRANDS = {
 }  # fmt: skip
 
 
-def survey(probe: Probe) -> int | None:
+def survey(probe: ProbeRun) -> int | None:
     """Detects driver and devices in an open session. Returns the number of devices; None if NVML does not report it."""
     count = _count(probe)
     if count is None:
@@ -49,7 +49,7 @@ def survey(probe: Probe) -> int | None:
     probe.label("nvidia_driver", readable(_text(ask(probe, "nvmlSystemGetDriverVersion"))), "NVML")
     probe.label("cuda", _cuda(probe), "NVML")
     if count > 0:
-        devices = [_Device(probe, index) for index in range(count)]
+        devices = [_PhysicalGpu(probe, index) for index in range(count)]
         for device in devices:
             device.query()
         _summarise(probe, devices)
@@ -57,7 +57,7 @@ def survey(probe: Probe) -> int | None:
     return count
 
 
-def ask(probe: Probe, name: str, *arguments: object) -> object | None:
+def ask(probe: ProbeRun, name: str, *arguments: object) -> object | None:
     """Calls the NVML function `name`. On failure returns None, and warns unless the error is in `ORDINARY`."""
     try:
         return nvml_call(probe.facades.nvml, name, *arguments)
@@ -67,13 +67,13 @@ def ask(probe: Probe, name: str, *arguments: object) -> object | None:
         return None
 
 
-def report_fault(probe: Probe, subject: str, fault: NvmlFault) -> None:
+def report_fault(probe: ProbeRun, subject: str, fault: NvmlFault) -> None:
     """Sets `gpu_error`, and adds a warning."""
     probe.label("gpu_error", f"nvml:{fault.code}", "NVML")
     probe.warn(f"NVML {subject}", fault)
 
 
-def _count(probe: Probe) -> int | None:
+def _count(probe: ProbeRun) -> int | None:
     """Returns the number of devices; None, with a warning, when the driver does not report it."""
     try:
         count = nvml_call(probe.facades.nvml, "nvmlDeviceGetCount")
@@ -88,17 +88,17 @@ def _count(probe: Probe) -> int | None:
     return count
 
 
-def _cuda(probe: Probe) -> int | None:
+def _cuda(probe: ProbeRun) -> int | None:
     version = ask(probe, "nvmlSystemGetCudaDriverVersion_v2") or ask(probe, "nvmlSystemGetCudaDriverVersion")
     if type(version) is not int or not 1000 <= version < 1_000_000:
         return None
     return version // 1000 * 100 + version % 1000 // 10
 
 
-class _Device:
+class _PhysicalGpu:
     """One physical device. `query` fills in its facts; they stay unknown if the device is unusable."""
 
-    def __init__(self, probe: Probe, index: int) -> None:
+    def __init__(self, probe: ProbeRun, index: int) -> None:
         self._probe = probe
         self._index = index
         # Function and error code of each call so far; None for a call that NVML answered.
@@ -197,7 +197,7 @@ class _Device:
         return answer
 
 
-def _summarise(probe: Probe, devices: Sequence[_Device]) -> None:
+def _summarise(probe: ProbeRun, devices: Sequence[_PhysicalGpu]) -> None:
     """Sets the labels that describe all physical devices together."""
     probe.label("gpu_physical_count", len(devices), "NVML")
     probe.label("gpu_failed_count", sum(device.failed for device in devices), "NVML")
@@ -207,7 +207,7 @@ def _summarise(probe: Probe, devices: Sequence[_Device]) -> None:
     probe.label("gpu_brand", ",".join(sorted({device.brand for device in devices if device.brand})), "NVML")
 
 
-def _visible(probe: Probe, devices: Sequence[_Device]) -> None:
+def _visible(probe: ProbeRun, devices: Sequence[_PhysicalGpu]) -> None:
     """Sets `gpu_visible_count`, if CUDA_VISIBLE_DEVICES is set."""
     variable = probe.facades.environment("CUDA_VISIBLE_DEVICES")
     if variable is None:
@@ -218,7 +218,7 @@ def _visible(probe: Probe, devices: Sequence[_Device]) -> None:
     probe.label("gpu_visible_count", count, "env CUDA_VISIBLE_DEVICES")
 
 
-def _uuids(probe: Probe, handles: Sequence[object]) -> list[str | None]:
+def _uuids(probe: ProbeRun, handles: Sequence[object]) -> list[str | None]:
     return [_text(ask(probe, "nvmlDeviceGetUUID", handle)) for handle in handles]
 
 

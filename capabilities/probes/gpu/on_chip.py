@@ -8,7 +8,7 @@ import re
 
 from ...values.devices import DeviceGroup
 from ..access.findings import DetectedGpu, readable
-from ..access.probe import NOT_FOR_THIS_DEVICE, Probe
+from ..access.probe import NOT_FOR_THIS_DEVICE, ProbeRun
 from ..host.memory import machine_memory_mb
 from .pci import DRM
 
@@ -25,7 +25,7 @@ NO_GPUS = re.compile(r"vgem|vkms|evdi|udl|virtio|simple|tegra|drm$|gk20a|nvgpu|n
 OTHER_CLASSES = (("/sys/class/kgsl/kgsl-3d0", "qualcomm"), ("/sys/class/misc/mali0", "arm"))
 
 
-def detect(probe: Probe) -> None:
+def detect(probe: ProbeRun) -> None:
     """Detects GPUs of systems on chip under Linux."""
     if not probe.on_linux:
         return
@@ -48,7 +48,7 @@ def detect(probe: Probe) -> None:
         probe.gpus.extend(_gpu(probe, None, path) for path in unknown.values())
 
 
-def detect_apple(probe: Probe) -> None:
+def detect_apple(probe: ProbeRun) -> None:
     """Detects the GPU and the neural engine of an Apple processor under macOS."""
     if probe.on_linux:
         return
@@ -63,12 +63,12 @@ def detect_apple(probe: Probe) -> None:
     probe.devices.append(DeviceGroup(kind="npu", vendor="apple", unified=True))
 
 
-def _gpu(probe: Probe, vendor: str | None, path: str) -> DetectedGpu:
+def _gpu(probe: ProbeRun, vendor: str | None, path: str) -> DetectedGpu:
     name = _apple_name(probe) if vendor == "apple" else probe.attribute(f"{path}/gpu_model")
     return DetectedGpu(vendor=vendor, name=readable(name), source=path).on_chip(machine_memory_mb(probe))
 
 
-def _driver(probe: Probe, name: str) -> str | None:
+def _driver(probe: ProbeRun, name: str) -> str | None:
     """Returns the driver of a graphics device that is not on PCI or a similar bus; None for all others."""
     base = f"{DRM}/{name}/device"
     if re.fullmatch(r"(card|renderD)[0-9]+", name) is None or probe.exists(f"{base}/vendor"):
@@ -86,7 +86,7 @@ def _vendor(driver: str) -> str | None:
     return next((vendor for start, vendor in VENDORS if driver.startswith(start)), None)
 
 
-def _apple_name(probe: Probe) -> str | None:
+def _apple_name(probe: ProbeRun) -> str | None:
     words = (probe.text("/proc/device-tree/compatible") or "").split("\0")
     chip = next((word.removeprefix("apple,") for word in words if re.fullmatch(r"apple,t[0-9]{4}", word)), None)
     return f"Apple {chip}" if chip is not None else None

@@ -4,7 +4,7 @@ import re
 
 import attrs
 
-from ..access.probe import Probe
+from ..access.probe import ProbeRun
 
 PCI = "/sys/bus/pci/devices"
 DRM = "/sys/class/drm"
@@ -62,7 +62,7 @@ class PciDevice:
         return self.base_class == DISPLAY_CLASS or (self.has_compute_class and self.vendor in (NVIDIA, AMD))
 
 
-def pci_devices(probe: Probe) -> list[PciDevice] | None:
+def pci_devices(probe: ProbeRun) -> list[PciDevice] | None:
     """Returns all PCI devices with a readable vendor; None when the bus cannot be listed. `kind` 0: unknown class.
 
     An SR-IOV virtual function is listed only if its physical device (`physfn`) is not visible, as in a guest.
@@ -74,7 +74,7 @@ def pci_devices(probe: Probe) -> list[PciDevice] | None:
     return [device for name in physical if (device := _device(probe, f"{PCI}/{name}", name))]
 
 
-def gpu_devices(probe: Probe) -> list[PciDevice] | None:
+def gpu_devices(probe: ProbeRun) -> list[PciDevice] | None:
     """Returns the GPUs on the PCI bus, with /sys/class/drm as the fallback; None when neither can be listed."""
     devices = pci_devices(probe)
     if devices is None:
@@ -82,7 +82,7 @@ def gpu_devices(probe: Probe) -> list[PciDevice] | None:
     return [device for device in devices if device.is_gpu] if devices is not None else None
 
 
-def _cards(probe: Probe) -> list[PciDevice] | None:
+def _cards(probe: ProbeRun) -> list[PciDevice] | None:
     """Returns the PCI devices of the graphics cards in /sys/class/drm; None when that cannot be listed."""
     names = probe.listing(DRM)
     if names is None:
@@ -98,7 +98,7 @@ def _cards(probe: Probe) -> list[PciDevice] | None:
     return list(cards.values())
 
 
-def _device(probe: Probe, path: str, address: str) -> PciDevice | None:
+def _device(probe: ProbeRun, path: str, address: str) -> PciDevice | None:
     """Reads the device in the sysfs directory `path`; None if its vendor is unknown."""
     kind, vendor = hexadecimal(probe, f"{path}/class"), hexadecimal(probe, f"{path}/vendor")
     if vendor is None:
@@ -107,7 +107,7 @@ def _device(probe: Probe, path: str, address: str) -> PciDevice | None:
     return PciDevice(address, kind or 0, vendor, device, driver, numa_node(probe, address), path)
 
 
-def hexadecimal(probe: Probe, path: str) -> int | None:
+def hexadecimal(probe: ProbeRun, path: str) -> int | None:
     """Parses an attribute in sysfs such as `0x10de`."""
     line = probe.line(path)
     if line is None:
@@ -118,7 +118,7 @@ def hexadecimal(probe: Probe, path: str) -> int | None:
     return int(line, 16)
 
 
-def numa_node(probe: Probe, address: str) -> int | None:
+def numa_node(probe: ProbeRun, address: str) -> int | None:
     """Returns the NUMA node of a device; None when the firmware does not report it (-1)."""
     node = probe.integer_attribute(f"{PCI}/{address}/numa_node")
     return node if node is not None and node >= 0 else None
@@ -130,7 +130,7 @@ def normal_address(bus_id: str) -> str:
     return f"{domain[-4:].zfill(4)}:{rest}" if separator else bus_id.strip().lower()
 
 
-def product_name(probe: Probe, device: PciDevice) -> str | None:
+def product_name(probe: ProbeRun, device: PciDevice) -> str | None:
     """Returns the product name from the board, or from the system's list of PCI ids."""
     name = probe.attribute(f"{device.path}/product_name")
     if name is not None:

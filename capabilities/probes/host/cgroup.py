@@ -13,7 +13,7 @@ from operator import itemgetter
 
 import attrs
 
-from ..access.probe import Probe
+from ..access.probe import ProbeRun
 from ..access.reader import integer
 from .mounts import Mount, mounts
 from .platform import container_kind
@@ -74,7 +74,7 @@ class MemoryLimit:
     path: str
     version: int
 
-    def free(self, probe: Probe) -> int:
+    def free(self, probe: ProbeRun) -> int:
         """Returns the bytes that are left under the limit now. The inactive page cache counts as free."""
         level = self.path.rpartition("/")[0]
         usage = probe.integer(f"{level}/memory.current" if self.version == 2 else f"{level}/memory.usage_in_bytes")
@@ -85,7 +85,7 @@ class MemoryLimit:
         return max(0, self.size - used)
 
 
-def detect(probe: Probe) -> None:
+def detect(probe: ProbeRun) -> None:
     """Sets `cgroup_version`, and `cpu_guaranteed_milli` if a container has a share of CPU time."""
     groups = locate(probe)
     probe.label("cgroup_version", groups.version, "/proc/self/cgroup")
@@ -101,7 +101,7 @@ def detect(probe: Probe) -> None:
         probe.label("cpu_guaranteed_milli", min(milli, len(online or ()) * 1000 or milli, quota or milli), source)
 
 
-def locate(probe: Probe) -> Groups:
+def locate(probe: ProbeRun) -> Groups:
     """Finds the groups of this process by /proc/self/cgroup and the mounts, or at the usual paths."""
     table = mounts(probe)
     one: dict[str, tuple[str, ...]] = {}
@@ -123,13 +123,13 @@ def locate(probe: Probe) -> Groups:
     return Groups(version=_version(probe, one, two), one=one, two=two, contained=contained, orchestrated=orchestrated)
 
 
-def cpu_quota_milli(probe: Probe, groups: Groups) -> tuple[int | None, str]:
+def cpu_quota_milli(probe: ProbeRun, groups: Groups) -> tuple[int | None, str]:
     """Returns the lowest CPU quota in thousandths of a CPU (None: unlimited), and the file that sets it."""
     version, levels = groups.of("cpu")
     return min(_quotas(probe, version, levels), key=itemgetter(0), default=(None, ""))
 
 
-def cpuset(probe: Probe, groups: Groups) -> tuple[frozenset[int] | None, str]:
+def cpuset(probe: ProbeRun, groups: Groups) -> tuple[frozenset[int] | None, str]:
     """Returns the CPUs of the innermost cgroup with a non-empty cpuset, and the path of the file that lists them."""
     version, levels = groups.of("cpuset")
     names = ("cpuset.cpus.effective", "cpuset.cpus") if version == 2 else ("cpuset.effective_cpus", "cpuset.cpus")
@@ -141,7 +141,7 @@ def cpuset(probe: Probe, groups: Groups) -> tuple[frozenset[int] | None, str]:
     return None, ""
 
 
-def memory_limits(probe: Probe) -> Iterator[MemoryLimit]:
+def memory_limits(probe: ProbeRun) -> Iterator[MemoryLimit]:
     """Yields the memory limits of all groups of this process, and the known limits of invisible ancestors."""
     version, levels = locate(probe).of("memory")
     name = "memory.max" if version == 2 else "memory.limit_in_bytes"
@@ -163,7 +163,7 @@ def memory_limits(probe: Probe) -> Iterator[MemoryLimit]:
         yield from _hidden_limit(probe, levels)
 
 
-def _hidden_limit(probe: Probe, levels: tuple[str, ...]) -> Iterator[MemoryLimit]:
+def _hidden_limit(probe: ProbeRun, levels: tuple[str, ...]) -> Iterator[MemoryLimit]:
     """Yields the lowest limit of all ancestors in version 1, including those outside a container's view.
 
     The limit is in memory.stat of the innermost visible cgroup. The usage of other cgroups under this limit is unknown.
@@ -183,7 +183,7 @@ def _statistic(text: str | None, key: str) -> int | None:
     return None
 
 
-def _guaranteed_milli(probe: Probe, groups: Groups, *, orchestrated: bool) -> tuple[int | None, str]:
+def _guaranteed_milli(probe: ProbeRun, groups: Groups, *, orchestrated: bool) -> tuple[int | None, str]:
     """Returns the container's CPU request in milli-CPUs, derived from its cgroup weight, and the weight's file."""
     version, levels = groups.of("cpu")
     for level in levels:
@@ -217,7 +217,7 @@ def _weight_by_curve(shares: int) -> int:
     return math.ceil(10 ** ((exponent * exponent + 125 * exponent) / 612 - 7 / 34))
 
 
-def _quotas(probe: Probe, version: int, levels: tuple[str, ...]) -> Iterator[tuple[int, str]]:
+def _quotas(probe: ProbeRun, version: int, levels: tuple[str, ...]) -> Iterator[tuple[int, str]]:
     """Yields the CPU quota of each level that has one, in thousandths of a CPU, and its file."""
     for level in levels:
         if version == 2:
@@ -238,7 +238,7 @@ def _quotas(probe: Probe, version: int, levels: tuple[str, ...]) -> Iterator[tup
             yield max(1, quota * 1000 // period), path
 
 
-def _version(probe: Probe, one: dict[str, tuple[str, ...]], two: tuple[str, ...]) -> int | None:
+def _version(probe: ProbeRun, one: dict[str, tuple[str, ...]], two: tuple[str, ...]) -> int | None:
     """Returns 1 if memory or CPU are in a version 1 hierarchy (also on hybrid systems), otherwise 2."""
     if "memory" in one or "cpu" in one:
         return 1
@@ -247,7 +247,7 @@ def _version(probe: Probe, one: dict[str, tuple[str, ...]], two: tuple[str, ...]
     return 1 if probe.exists("/sys/fs/cgroup/memory") else None
 
 
-def _mount_of_two(probe: Probe, table: list[Mount]) -> Mount:
+def _mount_of_two(probe: ProbeRun, table: list[Mount]) -> Mount:
     for mount in table:
         if mount.kind == "cgroup2":
             return mount
@@ -255,7 +255,7 @@ def _mount_of_two(probe: Probe, table: list[Mount]) -> Mount:
     return Mount(UNIFIED if hybrid else "/sys/fs/cgroup")
 
 
-def _mount_of_one(probe: Probe, table: list[Mount], controller: str) -> Mount:
+def _mount_of_one(probe: ProbeRun, table: list[Mount], controller: str) -> Mount:
     for mount in table:
         if mount.kind == "cgroup" and controller in mount.options:
             return mount

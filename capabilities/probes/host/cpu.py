@@ -3,7 +3,7 @@
 from collections.abc import Iterable
 from operator import itemgetter
 
-from ..access.probe import Probe
+from ..access.probe import ProbeRun
 from ..access.reader import reason
 from .cgroup import ONLINE, cpu_quota_milli, cpuset, locate
 from .cpuinfo import features, model, processors
@@ -27,7 +27,7 @@ PACKAGE_FILES = ("drawer_id", "book_id", "physical_package_id")
 SLOWEST_MHZ, FASTEST_MHZ = 50, 20_000
 
 
-def detect(probe: Probe) -> None:
+def detect(probe: ProbeRun) -> None:
     """Sets all labels `cpu_*` (except `cpu_guaranteed_milli`) and `numa_*`."""
     if not probe.on_linux:
         _foreign(probe)
@@ -48,7 +48,7 @@ def detect(probe: Probe) -> None:
         probe.label(f"cpu_feature_{name}", True, "/proc/cpuinfo")
 
 
-def _online(probe: Probe, listed: frozenset[int], allowed: frozenset[int]) -> tuple[frozenset[int], str]:
+def _online(probe: ProbeRun, listed: frozenset[int], allowed: frozenset[int]) -> tuple[frozenset[int], str]:
     """Returns the online CPUs and their source: the kernel's list, otherwise the source with most CPUs.
 
     /proc/cpuinfo, affinity and sysconf can show fewer CPUs, never more. On Android, cpuinfo shows one of eight.
@@ -61,7 +61,7 @@ def _online(probe: Probe, listed: frozenset[int], allowed: frozenset[int]) -> tu
     return max(sources, key=lambda source: len(source[0]))
 
 
-def _affinity(probe: Probe) -> frozenset[int]:
+def _affinity(probe: ProbeRun) -> frozenset[int]:
     """Returns the CPUs that this process may use; empty when unknown."""
     try:
         return frozenset(cpu for cpu in probe.facades.affinity() if cpu < MAX_CPUS)
@@ -80,7 +80,7 @@ def _kernel_numbers(online: frozenset[int], allowed: frozenset[int]) -> frozense
     return allowed if len(allowed) == len(online) else frozenset()
 
 
-def _usable(probe: Probe, online: frozenset[int], allowed: frozenset[int]) -> None:
+def _usable(probe: ProbeRun, online: frozenset[int], allowed: frozenset[int]) -> None:
     """Sets `cpu_usable_milli`: the minimum of CPU affinity, cgroup cpuset and cgroup quota.
 
     Affinity and cpuset use the kernel's CPU numbers, so they are intersected. The online list can have other numbers:
@@ -105,7 +105,7 @@ def _tighter(first: frozenset[int], second: frozenset[int]) -> frozenset[int]:
     return first & second or min((first or second, second), key=len)
 
 
-def _topology(probe: Probe, listed: frozenset[int], online: frozenset[int], arch: str) -> None:
+def _topology(probe: ProbeRun, listed: frozenset[int], online: frozenset[int], arch: str) -> None:
     """Sets cores, SMT and hybrid cores of the online CPUs. `listed`: their numbers in /proc/cpuinfo."""
     cores: dict[int, object] = {}
     shared = False
@@ -130,7 +130,7 @@ def _topology(probe: Probe, listed: frozenset[int], online: frozenset[int], arch
     _hybrid(probe, online, cores, arch)
 
 
-def _sockets(probe: Probe, online: frozenset[int], arch: str) -> None:
+def _sockets(probe: ProbeRun, online: frozenset[int], arch: str) -> None:
     """Sets the number of processor packages, if the kernel's files are reliable.
 
     On systems with a device tree, kernels before 5.19 report clusters as packages, and on 32-bit Arm later ones too. So
@@ -149,7 +149,7 @@ def _sockets(probe: Probe, online: frozenset[int], arch: str) -> None:
     probe.label("cpu_sockets", len(packages) or None, f"{CPU}/cpu*/topology/physical_package_id")
 
 
-def _topology_by_cpuinfo(probe: Probe, online: frozenset[int]) -> None:
+def _topology_by_cpuinfo(probe: ProbeRun, online: frozenset[int]) -> None:
     """Sets the topology from /proc/cpuinfo, for x86 and s390x without topology files."""
     blocks = [block for block in processors(probe) if block.number in online]
     # IBM Z numbers sockets per book, and books per drawer.
@@ -162,7 +162,7 @@ def _topology_by_cpuinfo(probe: Probe, online: frozenset[int]) -> None:
     probe.label("cpu_smt", len(pairs) < len(blocks), "/proc/cpuinfo")
 
 
-def _hybrid(probe: Probe, online: frozenset[int], cores: dict[int, object], arch: str) -> None:
+def _hybrid(probe: ProbeRun, online: frozenset[int], cores: dict[int, object], arch: str) -> None:
     """Detects two kinds of cores: by Intel's two PMUs, or by different capacities. SMT is not used as evidence."""
     fast = probe.members("/sys/devices/cpu_core/cpus")
     slow = probe.members("/sys/devices/cpu_atom/cpus")
@@ -181,7 +181,7 @@ def _hybrid(probe: Probe, online: frozenset[int], cores: dict[int, object], arch
         probe.label("cpu_efficiency_cores", _core_count(slow & online, cores) or None, source)
 
 
-def _by_capacity(probe: Probe, online: frozenset[int]) -> tuple[frozenset[int], frozenset[int]]:
+def _by_capacity(probe: ProbeRun, online: frozenset[int]) -> tuple[frozenset[int], frozenset[int]]:
     """Returns (fast CPUs, slow CPUs); slow CPUs have the lowest `cpu_capacity`. Both are empty if any is unknown."""
     capacities = {cpu: probe.integer(f"{CPU}/cpu{cpu}/cpu_capacity") or 0 for cpu in sorted(online)}
     lowest = min(capacities.values(), default=0)
@@ -196,7 +196,7 @@ def _core_count(cpus: Iterable[int], cores: dict[int, object]) -> int:
     return len({cores.get(cpu, ("cpu", cpu)) for cpu in cpus})
 
 
-def _frequency(probe: Probe, online: frozenset[int]) -> None:
+def _frequency(probe: ProbeRun, online: frozenset[int]) -> None:
     """Sets maximum and base frequency of the fastest online CPU. cpufreq uses kHz, CPPC uses MHz."""
     policies = [f"{CPU}/cpufreq/{name}" for name in probe.listing(f"{CPU}/cpufreq") or () if name.startswith("policy")]
     policies = policies or [f"{CPU}/cpu{cpu}/cpufreq" for cpu in sorted(online)]
@@ -208,13 +208,13 @@ def _frequency(probe: Probe, online: frozenset[int]) -> None:
         probe.label(key, *max(filter(None, readings), key=itemgetter(0), default=(None, "")))
 
 
-def _mhz(probe: Probe, path: str, divisor: int = 1000) -> tuple[int, str] | None:
+def _mhz(probe: ProbeRun, path: str, divisor: int = 1000) -> tuple[int, str] | None:
     """Returns the frequency in a file in MHz, and the path; None if it is missing or not plausible."""
     mhz = (probe.integer_attribute(path) or 0) // divisor
     return (mhz, path) if SLOWEST_MHZ <= mhz <= FASTEST_MHZ else None
 
 
-def _numa(probe: Probe) -> None:
+def _numa(probe: ProbeRun) -> None:
     """Sets the number of NUMA nodes, and of those with CPUs. Memory expanders and HBM are nodes without CPUs."""
     nodes = probe.members(f"{NODE}/online")
     if not nodes:
@@ -232,7 +232,7 @@ def _numa(probe: Probe) -> None:
     probe.label("numa_cpu_nodes", len(with_cpus & nodes) or None, f"{NODE}/has_cpu")
 
 
-def _foreign(probe: Probe) -> None:
+def _foreign(probe: ProbeRun) -> None:
     count = probe.facades.cpu_count()
     basics = probe.facades.foreign()
     probe.label("cpu_count", count, "psutil")

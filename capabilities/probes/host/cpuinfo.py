@@ -5,7 +5,7 @@ from collections.abc import Callable, Iterable
 
 import attrs
 
-from ..access.probe import Probe
+from ..access.probe import ProbeRun
 from ..access.reader import integer
 
 CPUINFO = "/proc/cpuinfo"
@@ -77,7 +77,7 @@ class Processor:
     fields: dict[str, str]
 
 
-def processors(probe: Probe) -> list[Processor]:
+def processors(probe: ProbeRun) -> list[Processor]:
     """Returns the processors in /proc/cpuinfo, which are paragraphs that begin with a number.
 
     s390x lists its processors on one line each, and describes them in paragraphs beginning with `cpu number`. Fields of
@@ -104,7 +104,7 @@ def processors(probe: Probe) -> list[Processor]:
     return list(blocks.values())
 
 
-def model(probe: Probe, blocks: list[Processor], arch: str) -> str | None:
+def model(probe: ProbeRun, blocks: list[Processor], arch: str) -> str | None:
     """Returns the name of the processor. With several kinds of cores, all names joined by a plus sign."""
     if arch == "s390x":
         return _s390_model(blocks)
@@ -116,7 +116,7 @@ def model(probe: Probe, blocks: list[Processor], arch: str) -> str | None:
     return name
 
 
-def features(probe: Probe, blocks: list[Processor], arch: str) -> set[str]:
+def features(probe: ProbeRun, blocks: list[Processor], arch: str) -> set[str]:
     """Returns the features that every processor has, as named after `cpu_feature_`."""
     if arch.startswith("ppc"):
         return _power_features(probe, blocks)
@@ -149,7 +149,7 @@ def _field(block: Processor, fields: tuple[str, ...]) -> str | None:
     return next((block.fields[name] for name in fields if name in block.fields), None)
 
 
-def _first_value(probe: Probe, blocks: list[Processor], fields: tuple[str, ...]) -> str | None:
+def _first_value(probe: ProbeRun, blocks: list[Processor], fields: tuple[str, ...]) -> str | None:
     for field in fields:
         for block in blocks:
             if block.fields.get(field, UNKNOWN) not in ("", UNKNOWN):
@@ -179,7 +179,7 @@ def _s390_model(blocks: list[Processor]) -> str | None:
     return None
 
 
-def _power_features(probe: Probe, blocks: list[Processor]) -> set[str]:
+def _power_features(probe: ProbeRun, blocks: list[Processor]) -> set[str]:
     """Returns the features of POWER, which names its vector unit in the model field. VSX exists since POWER7."""
     name = _first_value(probe, blocks, ("cpu",)) or ""
     altivec = {"altivec"} if "altivec" in name.lower() else set[str]()
@@ -200,7 +200,7 @@ def _hexadecimal(text: str | None) -> int | None:
     return int(text, 16) if text is not None and re.fullmatch(r"0x[0-9a-fA-F]{1,8}", text) else None
 
 
-def _lines(probe: Probe) -> Iterable[tuple[str, str]]:
+def _lines(probe: ProbeRun) -> Iterable[tuple[str, str]]:
     """Yields name and value of each line; two empty texts for an empty line, which ends a paragraph."""
     for line in (probe.text(CPUINFO) or "").splitlines()[:LINES]:
         name, separator, value = line.partition(":")

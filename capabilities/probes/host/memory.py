@@ -4,7 +4,7 @@ import re
 from collections.abc import Mapping, Sequence
 from operator import itemgetter
 
-from ..access.probe import Probe
+from ..access.probe import ProbeRun
 from ..access.reader import MIB
 from .cgroup import MemoryLimit, memory_limits
 
@@ -20,7 +20,7 @@ _SIZE = re.compile(
 )
 
 
-def detect(probe: Probe) -> None:
+def detect(probe: ProbeRun) -> None:
     """Sets `ram_*`, `swap_mb` and the vital `ram_available_mb` in MiB, and `hugepages_*` as numbers of pages."""
     if not probe.on_linux:
         _foreign(probe)
@@ -40,18 +40,18 @@ def detect(probe: Probe) -> None:
     _huge_pages(probe)
 
 
-def meminfo(probe: Probe) -> dict[str, int]:
+def meminfo(probe: ProbeRun) -> dict[str, int]:
     """Returns the sizes in /proc/meminfo in bytes, by name. If a name appears twice, the first line counts."""
     return {name: int(kib) * 1024 for name, kib in reversed(_SIZE.findall(probe.text(MEMINFO) or ""))}
 
 
-def machine_memory_mb(probe: Probe) -> int | None:
+def machine_memory_mb(probe: ProbeRun) -> int | None:
     """Returns the main memory in MiB, which a unified GPU shares."""
     total = meminfo(probe).get("MemTotal")
     return total // MIB if total else None
 
 
-def available_memory(probe: Probe, sizes: Mapping[str, int], limits: Sequence[MemoryLimit]) -> None:
+def available_memory(probe: ProbeRun, sizes: Mapping[str, int], limits: Sequence[MemoryLimit]) -> None:
     """Sets the vital `ram_available_mb`: the available memory of the machine, or less under a cgroup's limit."""
     available = _available(sizes)
     if available is not None:
@@ -74,7 +74,7 @@ def _available(sizes: Mapping[str, int]) -> int | None:
     return min(total, free + pages + sizes.get("SReclaimable", 0) // 2)
 
 
-def _effective_limit(probe: Probe, total: int | None, limits: Sequence[MemoryLimit]) -> None:
+def _effective_limit(probe: ProbeRun, total: int | None, limits: Sequence[MemoryLimit]) -> None:
     """Sets the effective memory limit: the machine's memory (`total`, in bytes), or less."""
     lowest = min(limits, key=lambda limit: limit.size, default=None)
     if lowest is not None and (not total or lowest.size < total):
@@ -85,7 +85,7 @@ def _effective_limit(probe: Probe, total: int | None, limits: Sequence[MemoryLim
         probe.label("ram_limited", False, MEMINFO if lowest is None else lowest.path)
 
 
-def _huge_pages(probe: Probe) -> None:
+def _huge_pages(probe: ProbeRun) -> None:
     """Sets the huge pages of the whole machine. NUMA nodes without memory have no directory for them."""
     for key, directory in HUGE_PAGES.items():
         path = f"/sys/kernel/mm/hugepages/{directory}/nr_hugepages"
@@ -94,7 +94,7 @@ def _huge_pages(probe: Probe) -> None:
             probe.label(key, count, path)
 
 
-def _foreign(probe: Probe) -> None:
+def _foreign(probe: ProbeRun) -> None:
     basics = probe.facades.foreign()
     for key in ("ram_mb", "swap_mb"):
         probe.label(key, basics.get(key), "psutil")

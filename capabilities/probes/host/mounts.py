@@ -5,7 +5,7 @@ from collections.abc import Sequence
 
 import attrs
 
-from ..access.probe import Probe
+from ..access.probe import ProbeRun
 
 # Limit of mounts that are read. A host with thousands of containers has about ten thousand.
 MOUNTS = 20_000
@@ -25,7 +25,7 @@ class Mount:
     root: str = "/"
 
 
-def mounts(probe: Probe) -> list[Mount]:
+def mounts(probe: ProbeRun) -> list[Mount]:
     """Returns the mounts, oldest first; empty when the table cannot be read."""
     for path in ("/proc/self/mountinfo", "/proc/self/mounts", "/proc/mounts", "/etc/mtab"):
         text = probe.text(path)

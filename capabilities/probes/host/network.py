@@ -2,7 +2,7 @@
 
 import re
 
-from ..access.probe import Probe
+from ..access.probe import ProbeRun
 
 NET = "/sys/class/net"
 RDMA = "/sys/class/infiniband"
@@ -17,7 +17,7 @@ ACTIVE = "4:"
 _RATE = re.compile(r"([0-9]{1,6})(?:\.[0-9]+)?\s*Gb/sec")
 
 
-def detect(probe: Probe) -> None:
+def detect(probe: ProbeRun) -> None:
     """Sets `net_max_mbps`, `rdma_*` and `infiniband`."""
     if not probe.on_linux:
         return
@@ -28,7 +28,7 @@ def detect(probe: Probe) -> None:
     _rdma(probe)
 
 
-def _speed(probe: Probe, base: str) -> int | None:
+def _speed(probe: ProbeRun, base: str) -> int | None:
     """Returns the speed of an active hardware link in Mbit/s; None for virtual interfaces and unknown speeds.
 
     Virtual interfaces (veth, tap, bond, loopback) report meaningless speeds.
@@ -45,7 +45,7 @@ def _speed(probe: Probe, base: str) -> int | None:
     return speed
 
 
-def _rdma(probe: Probe) -> None:
+def _rdma(probe: ProbeRun) -> None:
     """Sets the RDMA labels. The kernel lists all RDMA devices as infiniband; the link layer shows if it is Ethernet."""
     listed = probe.listing(RDMA)
     if listed is None:

@@ -7,7 +7,7 @@ import errno
 import re
 from collections.abc import Iterable, Iterator
 
-from ..access.probe import NOT_FOR_THIS_DEVICE, Probe
+from ..access.probe import NOT_FOR_THIS_DEVICE, ProbeRun
 from ..access.reader import reason
 from .cpuinfo import hypervisor_flag, processors
 from .mounts import Mount, mounts, root_mount
@@ -74,7 +74,7 @@ CONTAINER_WORDS: dict[str, str | None] = {"wsl": None, "lxc-libvirt": "lxc"}
 ANY_CONTAINER = frozenset({"oci", "other", "container-other"})
 
 
-def detect(probe: Probe) -> None:
+def detect(probe: ProbeRun) -> None:
     """Sets `virt`, `cloud`, `container*`, `wsl`, `kvm` and `tpm`. A physical machine has no `virt`."""
     if not probe.on_linux:
         return
@@ -94,7 +94,7 @@ def detect(probe: Probe) -> None:
     probe.label("tpm", _tpm(probe), TPM)
 
 
-def _firmware(probe: Probe) -> dict[str, str]:
+def _firmware(probe: ProbeRun) -> dict[str, str]:
     """Returns the readable texts of the firmware table by name. Some are readable only by root."""
     texts: dict[str, str] = {}
     for name in sorted({name for name, _, _ in CLOUDS} | {"board_vendor", "bios_version"}):
@@ -105,7 +105,7 @@ def _firmware(probe: Probe) -> dict[str, str]:
     return texts
 
 
-def _virt(probe: Probe, firmware: dict[str, str], arch: str) -> tuple[str | None, str]:
+def _virt(probe: ProbeRun, firmware: dict[str, str], arch: str) -> tuple[str | None, str]:
     """Returns the hypervisor's name and its source.
 
     The order matters. Xen, the device tree and IBM Z name the hypervisor themselves, so they come first. All other
@@ -123,7 +123,7 @@ def _virt(probe: Probe, firmware: dict[str, str], arch: str) -> tuple[str | None
     return _by_hints(probe, firmware, arch)
 
 
-def _by_hints(probe: Probe, firmware: dict[str, str], arch: str) -> tuple[str | None, str]:
+def _by_hints(probe: ProbeRun, firmware: dict[str, str], arch: str) -> tuple[str | None, str]:
     """Returns the hypervisor and its source by the processor's flag, then the clock source, then the firmware.
 
     The firmware comes last, because clouds give their physical and virtual machines the same vendor.
@@ -147,7 +147,7 @@ def _first_match(table: Iterable[tuple[str, str]], text: str) -> str | None:
     return next((name for word, name in table if word in text), None)
 
 
-def _by_tree(probe: Probe) -> str | None:
+def _by_tree(probe: ProbeRun) -> str | None:
     """Returns the hypervisor on machines without DMI: from the device tree, or a POWER partition."""
     compatible = probe.text("/proc/device-tree/hypervisor/compatible")
     if compatible is not None:
@@ -160,7 +160,7 @@ def _by_tree(probe: Probe) -> str | None:
     return None
 
 
-def _by_sysinfo(probe: Probe) -> str | None:
+def _by_sysinfo(probe: ProbeRun) -> str | None:
     """Returns the innermost hypervisor on IBM Z. A logical partition alone counts as a physical machine."""
     text = probe.text("/proc/sysinfo") or ""
     match = re.search(r"^VM00 Control Program:\s*(.+)$", text, re.MULTILINE)
@@ -169,7 +169,7 @@ def _by_sysinfo(probe: Probe) -> str | None:
     return "zvm" if "z/VM" in match[1] else "kvm"
 
 
-def _cloud(probe: Probe, firmware: dict[str, str]) -> str | None:
+def _cloud(probe: ProbeRun, firmware: dict[str, str]) -> str | None:
     if firmware.get("chassis_asset_tag") == AZURE_TAG:
         return "azure"
     for name, text, cloud in CLOUDS:
@@ -181,7 +181,7 @@ def _cloud(probe: Probe, firmware: dict[str, str]) -> str | None:
     return "aws" if ".amazon" in firmware.get("bios_version", "") else None
 
 
-def _wsl(probe: Probe) -> bool | None:
+def _wsl(probe: ProbeRun) -> bool | None:
     release = probe.line(KERNEL_RELEASE) or probe.facades.uname().release or probe.line("/proc/version")
     if not release:
         return None
@@ -189,7 +189,7 @@ def _wsl(probe: Probe) -> bool | None:
     return marked or probe.exists("/proc/sys/fs/binfmt_misc/WSLInterop") or probe.exists("/run/WSL")
 
 
-def _container(probe: Probe) -> None:
+def _container(probe: ProbeRun) -> None:
     kind, source = container_kind(probe)
     if kind is not None:
         probe.label("container", True, source)
@@ -198,12 +198,12 @@ def _container(probe: Probe) -> None:
         probe.label("container", False, "no mark of any container")
 
 
-def container_kind(probe: Probe) -> tuple[str | None, str]:
+def container_kind(probe: ProbeRun) -> tuple[str | None, str]:
     """Returns the kind of container and its source; None outside a container."""
     return next(_container_marks(probe), (None, ""))
 
 
-def _container_marks(probe: Probe) -> Iterator[tuple[str, str]]:
+def _container_marks(probe: ProbeRun) -> Iterator[tuple[str, str]]:
     """Yields (kind, source) for each sign of a container, best first. An orchestrator comes before its runtime."""
     if probe.facades.environment("KUBERNETES_SERVICE_HOST") or probe.exists("/var/run/secrets/kubernetes.io"):
         yield "kubernetes", "env KUBERNETES_SERVICE_HOST"
@@ -227,7 +227,7 @@ def _container_marks(probe: Probe) -> Iterator[tuple[str, str]]:
         yield declared
 
 
-def _declared_kind(probe: Probe) -> tuple[str, str] | None:
+def _declared_kind(probe: ProbeRun) -> tuple[str, str] | None:
     """Returns the container kind that the container manager declares in /run or the environment, and its source."""
     variables = (probe.text("/proc/1/environ", quiet=(errno.EACCES, errno.EPERM)) or "").split("\0")
     declared = next((text.removeprefix("container=") for text in variables if text.startswith("container=")), None)
@@ -250,7 +250,7 @@ def _kind_by_mount(mount: Mount) -> str | None:
     return _first_match(MOUNT_MARKS, mount.root) if mount.point in MOUNTED_FILES else None
 
 
-def _owns_its_disk(probe: Probe) -> bool:
+def _owns_its_disk(probe: ProbeRun) -> bool:
     """Returns True if `/` is a whole file system on a disk, without the usual mounts of a container.
 
     A machine whose image was built from a container still has marker files such as /.dockerenv, but is not a container.
@@ -262,7 +262,7 @@ def _owns_its_disk(probe: Probe) -> bool:
     return not any(mount.point in MOUNTED_FILES for mount in table)
 
 
-def _kvm(probe: Probe) -> None:
+def _kvm(probe: ProbeRun) -> None:
     """Sets `kvm`: only a process that may open the device can run virtual machines."""
     try:
         probe.facades.open_for_write("/dev/kvm")
@@ -275,7 +275,7 @@ def _kvm(probe: Probe) -> None:
     probe.label("kvm", True, "/dev/kvm")
 
 
-def _tpm(probe: Probe) -> int | None:
+def _tpm(probe: ProbeRun) -> int | None:
     for name in probe.listing(TPM) or ():
         base = f"{TPM}/{name}"
         version = probe.integer_attribute(f"{base}/tpm_version_major")

@@ -8,7 +8,7 @@ from functools import partial
 
 from ..access.deadline import Work, run_all
 from ..access.machine import DiskUsage
-from ..access.probe import Probe
+from ..access.probe import ProbeRun
 from ..access.reader import MIB
 from .mounts import Mount, mounts, root_mount
 
@@ -63,7 +63,7 @@ UFS_CHIP = re.compile(r".*\.ufs[a-z]*/host[0-9]+/")
 CLASSES = ("network", "hdd", "virtual", "ssd", "nvme")
 
 
-def detect(probe: Probe) -> None:
+def detect(probe: ProbeRun) -> None:
     """Sets all labels `disk_*`."""
     for path, usage in usages(probe, ("/",)).items():
         probe.label("disk_root_mb", usage.total // MIB or None, f"statvfs {path}")
@@ -75,7 +75,7 @@ def detect(probe: Probe) -> None:
     _counts(probe)
 
 
-def usages(probe: Probe, paths: Sequence[str]) -> Mapping[str, DiskUsage]:
+def usages(probe: ProbeRun, paths: Sequence[str]) -> Mapping[str, DiskUsage]:
     """Returns size and free bytes of the file systems of `paths`. No answer in time gives a warning."""
     works = {f"statvfs {path}": Work(partial(probe.facades.disk_usage, path), USAGE_SECONDS) for path in paths}
     by_path: dict[str, DiskUsage] = {}
@@ -87,7 +87,7 @@ def usages(probe: Probe, paths: Sequence[str]) -> Mapping[str, DiskUsage]:
     return by_path
 
 
-def _root(probe: Probe, root: Mount) -> None:
+def _root(probe: ProbeRun, root: Mount) -> None:
     """Sets `disk_root_class` and `disk_root_device`. Both stay unset if `/` is an overlay, as in most containers."""
     if root.kind in NETWORK_SYSTEMS or root.kind in VIRTUAL_SYSTEMS:
         probe.label("disk_root_class", "network" if root.kind in NETWORK_SYSTEMS else "virtual", f"mount {root.kind}")
@@ -101,7 +101,7 @@ def _root(probe: Probe, root: Mount) -> None:
     probe.label("disk_root_class", next((name for name in CLASSES if name in classes), None), f"{BLOCK}/{name}")
 
 
-def _device_name(probe: Probe, root: Mount) -> str | None:
+def _device_name(probe: ProbeRun, root: Mount) -> str | None:
     """Returns the kernel's name of a mount's block device, found by device number or else by the mount's source."""
     if root.device and not root.device.startswith("0:"):
         name = probe.link_name(f"{NUMBERS}/{root.device}")
@@ -121,7 +121,7 @@ def _device_name(probe: Probe, root: Mount) -> str | None:
     return _mapped_name(probe, name.removeprefix("mapper/")) if name.startswith("mapper/") else name.replace("/", "!")
 
 
-def _mapped_name(probe: Probe, name: str) -> str | None:
+def _mapped_name(probe: ProbeRun, name: str) -> str | None:
     """Returns the kernel's name of a device-mapper disk."""
     for directory in (BLOCK, WHOLE):
         for candidate in probe.listing(directory) or ():
@@ -130,7 +130,7 @@ def _mapped_name(probe: Probe, name: str) -> str | None:
     return None
 
 
-def _disks_under(probe: Probe, name: str) -> set[str]:
+def _disks_under(probe: ProbeRun, name: str) -> set[str]:
     """Returns the disks that a block device consists of."""
     disks: set[str] = set()
     seen: set[str] = set()
@@ -147,7 +147,7 @@ def _disks_under(probe: Probe, name: str) -> set[str]:
     return disks
 
 
-def _below(probe: Probe, device: str) -> Sequence[str]:
+def _below(probe: ProbeRun, device: str) -> Sequence[str]:
     """Returns the devices directly below a block device; empty for a disk."""
     slaves = probe.listing(f"{_base(probe, device)}/slaves")
     if slaves:
@@ -161,7 +161,7 @@ def _below(probe: Probe, device: str) -> Sequence[str]:
     return [backing] if backing is not None else []
 
 
-def _backing_mount(probe: Probe, device: str) -> Mount | None:
+def _backing_mount(probe: ProbeRun, device: str) -> Mount | None:
     """Returns the mount that contains the file of a loop device; None for other devices, or if it is not visible.
 
     The file backs a loop device under `/`, so it cannot be on `/`. A path that seems to be there gives None.
@@ -173,7 +173,7 @@ def _backing_mount(probe: Probe, device: str) -> Mount | None:
     return max(parents, key=lambda mount: len(mount.point), default=None)
 
 
-def _distinct(probe: Probe, disks: Iterable[str]) -> list[str]:
+def _distinct(probe: ProbeRun, disks: Iterable[str]) -> list[str]:
     """Removes duplicates: a drive with two ports appears as one disk for each path to it.
 
     Paths to one drive have the same World Wide ID, or belong to the same multipath device. Serial numbers are compared
@@ -194,11 +194,11 @@ def _distinct(probe: Probe, disks: Iterable[str]) -> list[str]:
     return list(by_identity.values())
 
 
-def _base(probe: Probe, name: str) -> str:
+def _base(probe: ProbeRun, name: str) -> str:
     return f"{BLOCK}/{name}" if probe.exists(f"{BLOCK}/{name}") else f"{WHOLE}/{name}"
 
 
-def _whole_of(probe: Probe, name: str) -> str:
+def _whole_of(probe: ProbeRun, name: str) -> str:
     """Returns the disk that contains a partition, or `name` itself if it is not a partition."""
     target = probe.link(f"{BLOCK}/{name}")
     if target is not None:
@@ -213,7 +213,7 @@ def _whole_of(probe: Probe, name: str) -> str:
     return (match[1] or match[2]) if match is not None else name
 
 
-def _class_of(probe: Probe, disk: str) -> str | None:
+def _class_of(probe: ProbeRun, disk: str) -> str | None:
     """Returns nvme, ssd, hdd, virtual or network; None when unknown.
 
     Virtual and network disks are checked first, because they can appear as any kind. The rotational flag has no meaning
@@ -227,7 +227,7 @@ def _class_of(probe: Probe, disk: str) -> str | None:
     return _emulated_class(probe, base, disk) or _hardware_class(probe, base, disk)
 
 
-def _emulated_class(probe: Probe, base: str, disk: str) -> str | None:
+def _emulated_class(probe: ProbeRun, base: str, disk: str) -> str | None:
     """Returns network or virtual, if name, model or bus show that the disk is not local hardware."""
     model = probe.attribute(f"{base}/device/model") or ""
     vendor = probe.attribute(f"{base}/device/vendor") or ""
@@ -240,7 +240,7 @@ def _emulated_class(probe: Probe, base: str, disk: str) -> str | None:
     return None
 
 
-def _hardware_class(probe: Probe, base: str, disk: str) -> str | None:
+def _hardware_class(probe: ProbeRun, base: str, disk: str) -> str | None:
     """Returns the class by the interface of the disk, or by its rotational flag."""
     if disk.startswith("nvme"):
         return "network" if _is_remote_nvme(probe, base) else "nvme"
@@ -250,7 +250,7 @@ def _hardware_class(probe: Probe, base: str, disk: str) -> str | None:
     return {"0": "ssd", "1": "hdd"}.get(rotational or "")
 
 
-def _is_remote_nvme(probe: Probe, base: str) -> bool:
+def _is_remote_nvme(probe: ProbeRun, base: str) -> bool:
     """Returns True if all controllers of the NVMe disk at sysfs path `base` use a network transport."""
     transport = probe.attribute(f"{base}/device/transport")
     if transport is not None:
@@ -260,7 +260,7 @@ def _is_remote_nvme(probe: Probe, base: str) -> bool:
     return bool(transports) and transports <= NETWORK_TRANSPORTS
 
 
-def _counts(probe: Probe) -> None:
+def _counts(probe: ProbeRun) -> None:
     """Counts disks by class, and removable ones separately. Partitions, optical and virtual devices do not count."""
     listed = [names for names in (probe.listing(BLOCK), probe.listing(WHOLE)) if names is not None]
     if not listed:
@@ -271,7 +271,7 @@ def _counts(probe: Probe) -> None:
         probe.label(f"disk_{kind}_count", counts[kind], BLOCK)
 
 
-def _counted_as(probe: Probe, disk: str) -> str | None:
+def _counted_as(probe: ProbeRun, disk: str) -> str | None:
     base = _base(probe, disk)
     if NOT_DISKS.match(disk) or probe.exists(f"{base}/partition") or _whole_of(probe, disk) != disk:
         return None
@@ -288,7 +288,7 @@ def _counted_as(probe: Probe, disk: str) -> str | None:
     return _class_of(probe, disk)
 
 
-def _is_removable(probe: Probe, base: str, disk: str, kind: str | None) -> bool:
+def _is_removable(probe: ProbeRun, base: str, disk: str, kind: str | None) -> bool:
     """Returns True for disks with the removable flag, for USB disks, and for SD cards (an eMMC chip reports MMC)."""
     path = probe.link(f"{BLOCK}/{disk}") or probe.link(f"{WHOLE}/{disk}") or ""
     flagged = probe.attribute(f"{base}/removable") == "1"

@@ -4,7 +4,7 @@ import re
 import shlex
 
 from ...values.foreign import ARCHITECTURES
-from ..access.probe import Probe
+from ..access.probe import ProbeRun
 
 SYSTEMS = {"Linux": "linux", "Darwin": "darwin", "Windows": "windows", "FreeBSD": "freebsd"}
 
@@ -20,7 +20,7 @@ OS_RELEASE = ("/etc/os-release", "/usr/lib/os-release")
 _RELEASE = re.compile(r"v?([0-9]{1,6})(?:\.([0-9]{1,6}))?", re.ASCII)
 
 
-def detect(probe: Probe) -> None:
+def detect(probe: ProbeRun) -> None:
     """Sets `arch` and `os` (always), `hostname`, `kernel*` and `distro*`."""
     uname = probe.facades.uname()
     probe.label("arch", architecture(uname.machine), "uname")
@@ -45,13 +45,13 @@ def architecture(machine: str) -> str:
     return ARCHITECTURES.get(name, name) if re.fullmatch(r"[a-z0-9_.\-]{1,64}", name) else "unknown"
 
 
-def _label_from_file(probe: Probe, key: str, path: str, from_uname: str) -> None:
+def _label_from_file(probe: ProbeRun, key: str, path: str, from_uname: str) -> None:
     line = probe.line(path)
     value = line or from_uname
     probe.label(key, None if value == UNSET else value, path if line else "uname")
 
 
-def _kernel_numbers(probe: Probe) -> None:
+def _kernel_numbers(probe: ProbeRun) -> None:
     """Sets `kernel_major` and `kernel_minor` from the label `kernel`. The rest of a release has no common form."""
     match = _RELEASE.match(str(probe.labels.get("kernel", "")))
     if match is not None:
@@ -60,13 +60,13 @@ def _kernel_numbers(probe: Probe) -> None:
             probe.label("kernel_minor", int(match[2]), probe.sources["kernel"])
 
 
-def release_numbers(probe: Probe) -> tuple[int, int] | None:
+def release_numbers(probe: ProbeRun) -> tuple[int, int] | None:
     """Returns major and minor number of the kernel's release; None when unknown."""
     match = _RELEASE.match(probe.line(KERNEL_RELEASE) or probe.facades.uname().release)
     return (int(match[1]), int(match[2] or 0)) if match is not None else None
 
 
-def _distribution(probe: Probe) -> None:
+def _distribution(probe: ProbeRun) -> None:
     for path in OS_RELEASE:
         text = probe.text(path)
         if text is None:

@@ -7,7 +7,7 @@ from typing import cast
 
 from ...values.values import STR_BYTES
 from ..access.findings import FoundModel
-from ..access.probe import ANY_ERROR, Probe
+from ..access.probe import ANY_ERROR, ProbeRun
 from ..access.reader import MIB
 from .owners import is_trusted_process, is_trusted_server
 
@@ -23,7 +23,7 @@ MODELS = 64
 _NAME = re.compile(r"[\w .:/@+\-]{1,128}")
 
 
-def detect(probe: Probe) -> None:
+def detect(probe: ProbeRun) -> None:
     """Sets the facts about engines, and adds all loaded models."""
     known = _ollama(probe)
     if probe.on_linux:
@@ -44,14 +44,14 @@ def joined_names(names: list[str]) -> str:
     return joined
 
 
-def ollama_version(probe: Probe) -> tuple[str, str] | None:
+def ollama_version(probe: ProbeRun) -> tuple[str, str] | None:
     """Returns the version of a running, trusted ollama server and its source."""
     address = _ollama_address(probe)
     version = _server_version(probe, address)
     return None if version is None else (version, f"GET {address}/api/version")
 
 
-def _ollama_address(probe: Probe) -> str:
+def _ollama_address(probe: ProbeRun) -> str:
     """Returns ollama's `http://host:port`, by OLLAMA_HOST of this process, ollama's process or its systemd unit."""
     value = probe.facades.environment("OLLAMA_HOST") or _host_of_process(probe) or _host_of_unit(probe) or ""
     return address_of(value)
@@ -69,7 +69,7 @@ def address_of(value: str) -> str:
     return f"http://{EVERYWHERE.get(host, host)}:{_port(port) or OLLAMA_PORT}"
 
 
-def _server_version(probe: Probe, address: str) -> str | None:
+def _server_version(probe: ProbeRun, address: str) -> str | None:
     """Returns ollama's version, which may be ""; None when no trusted server answers at this address."""
     version = field(get_json(probe, f"{address}/api/version"), "version")
     if not isinstance(version, str) or not is_trusted_server(probe, address, "ollama"):
@@ -77,7 +77,7 @@ def _server_version(probe: Probe, address: str) -> str | None:
     return version.strip()
 
 
-def get_json(probe: Probe, url: str) -> object | None:
+def get_json(probe: ProbeRun, url: str) -> object | None:
     """Returns the JSON object that a process of this machine answers with status 200; otherwise None."""
     try:
         answer = probe.facades.http(url)
@@ -87,7 +87,7 @@ def get_json(probe: Probe, url: str) -> object | None:
     return answer.json if answer.status == 200 and answer.local and is_object else None
 
 
-def _ollama(probe: Probe) -> bool:
+def _ollama(probe: ProbeRun) -> bool:
     """Sets the facts about ollama. Returns True if its loaded models are known."""
     address = _ollama_address(probe)
     running = _server_version(probe, address) is not None
@@ -118,7 +118,7 @@ def _seconds(moment: object) -> int | None:
     return int(seconds) if 0 < seconds < 2**33 else None
 
 
-def _llama_server(probe: Probe) -> None:
+def _llama_server(probe: ProbeRun) -> None:
     """Sets the facts about llama-server: the port of the first process, the models of all."""
     source = "/proc/*/cmdline"
     port: int | None = None
@@ -140,7 +140,7 @@ def _llama_server(probe: Probe) -> None:
     probe.engine("llama_server_port", port, source)
 
 
-def _llama_server_answers(probe: Probe) -> bool:
+def _llama_server_answers(probe: ProbeRun) -> bool:
     """Returns True if a llama-server answers at its default port, for example from another container."""
     answer = get_json(probe, LLAMA_MODELS)
     if not isinstance(field(answer, "data"), list) or not is_trusted_server(probe, LLAMA_MODELS, "llama-server"):
@@ -183,7 +183,7 @@ def _option(arguments: list[str], *names: str) -> str | None:
     return None
 
 
-def _processes(probe: Probe, name: str) -> Iterator[tuple[str, list[str]]]:
+def _processes(probe: ProbeRun, name: str) -> Iterator[tuple[str, list[str]]]:
     """Yields (pid, arguments) of each process with this name. Zombies have no arguments and are skipped."""
     for pid in probe.listing("/proc") or ():
         if not pid.isdecimal() or _process_file(probe, f"/proc/{pid}/comm").strip() != name:
@@ -193,24 +193,24 @@ def _processes(probe: Probe, name: str) -> Iterator[tuple[str, list[str]]]:
             yield pid, arguments
 
 
-def _environ(probe: Probe, pid: str) -> dict[str, str]:
+def _environ(probe: ProbeRun, pid: str) -> dict[str, str]:
     entries = (entry.partition("=") for entry in _process_file(probe, f"/proc/{pid}/environ").split("\0"))
     return {name: value for name, _, value in entries if name}
 
 
-def _process_file(probe: Probe, path: str) -> str:
+def _process_file(probe: ProbeRun, path: str) -> str:
     """Reads a file under /proc/PID; returns "" without a warning if the process has ended or access is denied."""
     return probe.text(path, quiet=ANY_ERROR) or ""
 
 
-def _host_of_process(probe: Probe) -> str | None:
+def _host_of_process(probe: ProbeRun) -> str | None:
     for pid, arguments in _processes(probe, "ollama"):
         if "serve" in arguments and is_trusted_process(probe, pid, "ollama"):
             return _environ(probe, pid).get("OLLAMA_HOST")
     return None
 
 
-def _host_of_unit(probe: Probe) -> str | None:
+def _host_of_unit(probe: ProbeRun) -> str | None:
     """Returns the address from ollama's unit. The last setting counts; drop-ins override the unit."""
     drop_ins = [f"{OLLAMA_UNITS[0]}/{name}" for name in probe.listing(OLLAMA_UNITS[0]) or () if name.endswith(".conf")]
     for path in (*reversed(drop_ins), *(f"{directory}/ollama.service" for directory in OLLAMA_UNITS[1:])):

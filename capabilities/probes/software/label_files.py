@@ -24,7 +24,7 @@ from ...values.values import CapValue
 from ..access.deadline import JobOutcome, Work, run_all
 from ..access.findings import Findings, cleaned
 from ..access.machine import FileStatus, own_users
-from ..access.probe import Probe
+from ..access.probe import ProbeRun
 from ..access.programs import ProgramAnswer
 from ..access.reader import reason
 
@@ -49,7 +49,7 @@ _TOML_KEY = re.compile(r"""\s*([A-Za-z0-9_-]+|"[^"]*"|'[^']*')\s*=""")
 _BACKUP_SUFFIXES = ("~", ".bak", ".orig", ".swp", ".tmp", ".dpkg-old", ".dpkg-new", ".rpmsave", ".rpmnew")
 
 
-def read_files(probe: Probe, directory: str) -> None:
+def read_files(probe: ProbeRun, directory: str) -> None:
     """Sets the labels of all files in a directory, in the order of their names. Later files override."""
     for path, _ in _trusted_files(probe, directory):
         text = probe.text(path)
@@ -65,7 +65,7 @@ def read_files(probe: Probe, directory: str) -> None:
             add_labels(probe, feature_labels(text, path, probe, probe.facades.wall_clock()), path)
 
 
-def run_hooks(probe: Probe, directory: str) -> None:
+def run_hooks(probe: ProbeRun, directory: str) -> None:
     """Runs all hooks in a directory in parallel, and sets their labels. Hooks later in name order override."""
     paths: list[str] = []
     for path, status in _trusted_files(probe, directory):
@@ -96,7 +96,7 @@ def _hook_labels(outcome: JobOutcome[ProgramAnswer], path: str, findings: Findin
     return feature_labels(answer.output, path, findings, now)
 
 
-def _trusted_files(probe: Probe, directory: str) -> Iterator[tuple[str, FileStatus]]:
+def _trusted_files(probe: ProbeRun, directory: str) -> Iterator[tuple[str, FileStatus]]:
     """Yields the trusted files in a directory, without hidden and backup files."""
     names = probe.listing(directory)
     if not names or _trusted_status(probe, directory) is None:
@@ -111,7 +111,7 @@ def _trusted_files(probe: Probe, directory: str) -> Iterator[tuple[str, FileStat
             yield f"{directory}/{name}", status
 
 
-def _trusted_status(probe: Probe, path: str) -> FileStatus | None:
+def _trusted_status(probe: ProbeRun, path: str) -> FileStatus | None:
     """Returns the status of a path that only root and this user can write; otherwise None, with a warning."""
     try:
         status = probe.facades.status(path)

@@ -9,14 +9,14 @@ import ipaddress
 import sys
 import urllib.parse
 
-from ..access.probe import ANY_ERROR, Probe
+from ..access.probe import ANY_ERROR, ProbeRun
 
 _LISTENING = "0A"
 # Fields of a line in /proc/net/tcp (proc(5)): local address, state and user.
 _LOCAL, _STATE, _USER = 1, 3, 7
 
 
-def is_trusted_process(probe: Probe, pid: str, name: str) -> bool:
+def is_trusted_process(probe: ProbeRun, pid: str, name: str) -> bool:
     """Returns True if the users of the process are trusted; otherwise adds a warning."""
     users = _users_of(probe, pid)
     if not users:
@@ -27,7 +27,7 @@ def is_trusted_process(probe: Probe, pid: str, name: str) -> bool:
     return not foreign
 
 
-def is_trusted_server(probe: Probe, url: str, name: str) -> bool:
+def is_trusted_server(probe: ProbeRun, url: str, name: str) -> bool:
     """Returns True if the server that answers at this URL is trusted; otherwise adds a warning."""
     parts = urllib.parse.urlsplit(url)
     host, port = parts.hostname or "", parts.port or 80
@@ -45,7 +45,7 @@ def _untrusted(uid: int) -> str:
     return f"not trusted: it runs as user {uid}; detect.engine_users names the trusted users"
 
 
-def _users_of(probe: Probe, pid: str) -> tuple[int, ...]:
+def _users_of(probe: ProbeRun, pid: str) -> tuple[int, ...]:
     """Returns the real and the effective user of a process: the first two numbers after `Uid:`.
 
     Anybody can start a setuid program, such as su, through a link called llama-server. Its effective user is then root.
@@ -56,7 +56,7 @@ def _users_of(probe: Probe, pid: str) -> tuple[int, ...]:
     return ()
 
 
-def _listeners(probe: Probe, host: str, port: int) -> set[int]:
+def _listeners(probe: ProbeRun, host: str, port: int) -> set[int]:
     """Returns the uids that listen on `host:port` or, if there are none, on the wildcard address with that port.
 
     Sockets on other addresses do not count. Otherwise anybody could hide a real engine, by listening on 127.0.0.3.

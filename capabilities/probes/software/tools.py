@@ -14,7 +14,7 @@ import attrs
 from ...values.labels import tool_label
 from ..access.deadline import Work, run_all
 from ..access.machine import own_users
-from ..access.probe import Probe
+from ..access.probe import ProbeRun
 from ..access.programs import PROGRAM_SECONDS
 from .engines import field, get_json, items, ollama_version
 
@@ -33,7 +33,7 @@ PRESENT = (
     "systemctl", "tar", "zig", "psql", "redis-server", "helm",
 )  # fmt: skip
 # Program -> its commands, best first, where they differ from its name.
-COMMANDS = {
+COMMANDS: dict[str, tuple[str, ...]] = {
     "node": ("node", "nodejs"),
     "python": ("python3", "python"),
     "qemu": ("qemu-system-x86_64", "qemu-system-aarch64", "qemu-kvm"),
@@ -68,7 +68,7 @@ NO_VERSIONS = frozenset({"0.0.0", "0.0", "0", ""})
 DOCKER_SOCKET = "/var/run/docker.sock"
 
 
-def detect(probe: Probe) -> None:
+def detect(probe: ProbeRun) -> None:
     """Sets `tool_<name>`, and `tool_<name>_version` for some."""
     directories = _directories(probe)
     paths = {name: _find(probe, directories, name) for name in (*PRESENT, *(tool.name for tool in TOOLS))}
@@ -87,7 +87,7 @@ def detect(probe: Probe) -> None:
             _set_version(probe, job.removeprefix("version of "), *outcome.answer)
 
 
-def _set_version(probe: Probe, name: str, version: str, source: str) -> None:
+def _set_version(probe: ProbeRun, name: str, version: str, source: str) -> None:
     # If the server answers, the tool counts as present, even if its program is not visible from here.
     if source.startswith("GET "):
         probe.label(tool_label(name), True, source)
@@ -102,7 +102,7 @@ def version_in(output: str, version_pattern: re.Pattern[str]) -> str | None:
     return None if version in NO_VERSIONS else version
 
 
-def _version(probe: Probe, tool: Tool, path: str | None) -> tuple[str, str] | None:
+def _version(probe: ProbeRun, tool: Tool, path: str | None) -> tuple[str, str] | None:
     """Returns the version of a tool and its source. Raises OSError when the program fails."""
     by_socket = BY_SOCKET.get(tool.name)
     reported = by_socket(probe) if by_socket is not None else None
@@ -124,7 +124,7 @@ def _version(probe: Probe, tool: Tool, path: str | None) -> tuple[str, str] | No
     return (version, f"{path} {tool.argument}") if version is not None else None
 
 
-def _docker_version(probe: Probe) -> tuple[str, str] | None:
+def _docker_version(probe: ProbeRun) -> tuple[str, str] | None:
     """Returns the version of the docker server, if this user may access it."""
     answer = get_json(probe, f"unix:{DOCKER_SOCKET}:/version") if probe.exists(DOCKER_SOCKET) else None
     version = field(answer, "Version")
@@ -136,7 +136,7 @@ def _docker_version(probe: Probe) -> tuple[str, str] | None:
 BY_SOCKET = {"docker": _docker_version, "ollama": ollama_version}
 
 
-def _go_version(probe: Probe, path: str) -> tuple[str, str] | None:
+def _go_version(probe: ProbeRun, path: str) -> tuple[str, str] | None:
     """Returns the version from the file that every Go distribution has."""
     target = probe.link(path)
     real = posixpath.normpath(posixpath.join(posixpath.dirname(path), target)) if target else path
@@ -145,18 +145,18 @@ def _go_version(probe: Probe, path: str) -> tuple[str, str] | None:
     return (match[1], file) if match is not None else None
 
 
-def _directories(probe: Probe) -> tuple[str, ...]:
+def _directories(probe: ProbeRun) -> tuple[str, ...]:
     listed = (probe.facades.environment("PATH") or "").split(":")[:PATH_ENTRIES]
     return tuple(dict.fromkeys((*(entry.rstrip("/") for entry in listed if entry.startswith("/")), *DIRECTORIES)))
 
 
-def _find(probe: Probe, directories: tuple[str, ...], name: str) -> str | None:
+def _find(probe: ProbeRun, directories: tuple[str, ...], name: str) -> str | None:
     """Returns the path of a program; None if it is not installed."""
     paths = (f"{directory}/{command}" for command in COMMANDS.get(name, (name,)) for directory in directories)
     return next(filter(probe.exists, paths), None)
 
 
-def _is_trusted(probe: Probe, path: str) -> bool:
+def _is_trusted(probe: ProbeRun, path: str) -> bool:
     """Returns True if only root and this user can change the program."""
     try:
         status = probe.facades.status(path)

@@ -5,7 +5,7 @@ import re
 from collections.abc import Iterator
 
 from ...values.levels import THERMAL_STATES
-from ..access.probe import Probe
+from ..access.probe import ProbeRun
 
 PRESSURE = "/proc/pressure"
 THERMAL = "/sys/class/thermal"
@@ -37,7 +37,7 @@ _AVERAGE = re.compile(r"^(some|full) avg10=([0-9]{1,3})\.([0-9]{2})\b", re.MULTI
 _LOAD = re.compile(r"([0-9]{1,9})\.([0-9]{2}) ")
 
 
-def detect(probe: Probe) -> None:
+def detect(probe: ProbeRun) -> None:
     """Sets `psi_available`, and all vitals except those for memory and GPUs."""
     if not probe.on_linux:
         basics = probe.facades.foreign()
@@ -52,7 +52,7 @@ def detect(probe: Probe) -> None:
     Sensors(probe).read(probe)
 
 
-def load_and_pressure(probe: Probe) -> None:
+def load_and_pressure(probe: ProbeRun) -> None:
     """Sets `load1_centi` and the `psi_*` vitals."""
     probe.vital("load1_centi", parse_load(probe.text("/proc/loadavg") or ""), "/proc/loadavg")
     # If pressure is switched off in the kernel, the files exist but cannot be read.
@@ -78,11 +78,11 @@ def averages(text: str) -> dict[str, int]:
 class Sensors:
     """The temperature sensors and power supplies of the machine. They change rarely, so the sampler keeps this list."""
 
-    def __init__(self, probe: Probe) -> None:
+    def __init__(self, probe: ProbeRun) -> None:
         self._limits = {path: _thermal_limits(probe, path) for path in _thermometers(probe)}
         self._supplies = _supplies(probe)
 
-    def read(self, probe: Probe) -> None:
+    def read(self, probe: ProbeRun) -> None:
         """Sets the vitals `thermal_*`, `battery*` and `power_source`. Failed sensors are ignored."""
         values = {path: value for path in self._limits if (value := _temperature(probe, path))}
         probe.vital("thermal_max_celsius", max(values.values()) // 1000 if values else None, THERMAL)
@@ -92,7 +92,7 @@ class Sensors:
             _power(probe, self._supplies)
 
 
-def _thermometers(probe: Probe) -> list[str]:
+def _thermometers(probe: ProbeRun) -> list[str]:
     """Returns the files with temperatures: thermal zones, and sensors inside processors."""
     zones = [f"{THERMAL}/{name}/temp" for name in probe.listing(THERMAL) or () if name.startswith("thermal_zone")]
     for monitor in probe.listing(HARDWARE_MONITORS) or ():
@@ -103,7 +103,7 @@ def _thermometers(probe: Probe) -> list[str]:
     return zones
 
 
-def _thermal_limits(probe: Probe, path: str) -> tuple[int | None, int | None]:
+def _thermal_limits(probe: ProbeRun, path: str) -> tuple[int | None, int | None]:
     """Returns the temperatures of a sensor at which the machine throttles and shuts down, in 1/1000 C.
 
     A zone has trip points. If it has several for throttling, the lower ones only start the monitoring. A processor
@@ -118,7 +118,7 @@ def _thermal_limits(probe: Probe, path: str) -> tuple[int | None, int | None]:
     return throttling, min((value for kind, value in trips if kind in SHUTDOWN_TRIPS), default=None)
 
 
-def _trip_points(probe: Probe, zone: str) -> Iterator[tuple[str, int]]:
+def _trip_points(probe: ProbeRun, zone: str) -> Iterator[tuple[str, int]]:
     """Yields type and temperature of each trip point of a thermal zone."""
     for number in range(TRIPS):
         kind = probe.attribute(f"{zone}/trip_point_{number}_type")
@@ -140,13 +140,13 @@ def _thermal_state(value: int, throttling: int | None, shutdown: int | None) -> 
     return "fair" if value >= lowest - WARM else "nominal"
 
 
-def _temperature(probe: Probe, path: str) -> int | None:
+def _temperature(probe: ProbeRun, path: str) -> int | None:
     """Reads a temperature in 1/1000 C; None for an implausible one, which marks a failed sensor or an unused limit."""
     value = probe.integer_attribute(path)
     return value if value is not None and COLDEST <= value // 1000 <= HOTTEST else None
 
 
-def _supplies(probe: Probe) -> dict[str, str] | None:
+def _supplies(probe: ProbeRun) -> dict[str, str] | None:
     """Returns the types of the machine's own power supplies by directory; None when they cannot be listed.
 
     Batteries of a mouse or headset are excluded, by their scope or by their name.
@@ -165,7 +165,7 @@ def _supplies(probe: Probe) -> dict[str, str] | None:
     return supplies
 
 
-def _power(probe: Probe, supplies: dict[str, str]) -> None:
+def _power(probe: ProbeRun, supplies: dict[str, str]) -> None:
     """Sets the vitals `battery`, `battery_percent` and `power_source`."""
     bays = [base for base, kind in supplies.items() if kind == "Battery"]
     batteries = [base for base in bays if probe.attribute(f"{base}/present") != "0"]
@@ -174,7 +174,7 @@ def _power(probe: Probe, supplies: dict[str, str]) -> None:
     probe.vital("power_source", _power_source(probe, supplies, batteries) if batteries else "ac", POWER)
 
 
-def _power_source(probe: Probe, supplies: dict[str, str], batteries: list[str]) -> str | None:
+def _power_source(probe: ProbeRun, supplies: dict[str, str], batteries: list[str]) -> str | None:
     adapters = {base: kind for base, kind in supplies.items() if kind not in ("Battery", "UPS")}
     online = [(kind, probe.attribute(f"{base}/online")) for base, kind in adapters.items()]
     states = {probe.attribute(f"{base}/status") for base in batteries}
@@ -188,7 +188,7 @@ def _power_source(probe: Probe, supplies: dict[str, str], batteries: list[str]) 
     return "battery" if adapters else None
 
 
-def _charge(probe: Probe, batteries: list[str]) -> int | None:
+def _charge(probe: ProbeRun, batteries: list[str]) -> int | None:
     """Returns the charge in percent: as one battery reports it, or that of several batteries weighted by their size.
 
     If the sizes are unknown, it is the mean of the percentages.
@@ -205,6 +205,6 @@ def _charge(probe: Probe, batteries: list[str]) -> int | None:
     return sum(percents) // len(percents) if percents else None
 
 
-def _amount(probe: Probe, path: str) -> int | None:
+def _amount(probe: ProbeRun, path: str) -> int | None:
     value = probe.integer_attribute(path)
     return value if value is not None and value >= 0 else None

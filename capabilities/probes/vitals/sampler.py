@@ -11,7 +11,7 @@ import threading
 
 from ...values.values import CapValue
 from ..access.machine import Facades
-from ..access.probe import Probe
+from ..access.probe import ProbeRun
 from ..access.reader import Reader
 from ..host.cgroup import MemoryLimit, memory_limits
 from ..host.memory import available_memory, meminfo
@@ -46,7 +46,7 @@ class Sampler:
 
     def sample(self) -> dict[str, CapValue]:
         """Returns the vitals by name, without unknown ones. `cpu_busy_permille` is absent in the first samples."""
-        probe = Probe("vitals", self._reader, self._facades)
+        probe = ProbeRun("vitals", self._reader, self._facades)
         if not probe.on_linux:
             return {key: value for key, value in self._facades.foreign().items() if key in FOREIGN_VITALS}
         if self._samples % SLOW_SAMPLES == 0:
@@ -69,7 +69,7 @@ class Sampler:
             self._thread.join(FIRST_SECONDS if self._samples == 0 else 0)
 
     def _read_slow(self, search: bool) -> None:  # noqa: FBT001 - a thread's argument
-        probe = Probe("vitals", self._reader, self._facades)
+        probe = ProbeRun("vitals", self._reader, self._facades)
         if search or self._sensors is None:
             self._sensors = Sensors(probe)
             self._limits = list(memory_limits(probe))
@@ -77,7 +77,7 @@ class Sampler:
         probe.vital("cpu_busy_permille", self._busy_permille(probe), "/proc/stat")
         self._slow = probe.vitals
 
-    def _busy_permille(self, probe: Probe) -> int | None:
+    def _busy_permille(self, probe: ProbeRun) -> int | None:
         """Returns the share of time in which the CPUs were busy since the last call; None at the first."""
         match = _TIMES.match(probe.text("/proc/stat") or "")
         times = [int(word[:19]) for word in match[1].split()[:_COLUMNS]] if match is not None else []

@@ -26,14 +26,14 @@ def pretend():
 def detected():
     """Returns all values that are detected on such a machine. Runs the probes in sequence, which is faster in tests."""
     from shoal.capabilities.probes.access.deadline import JobOutcome
-    from shoal.capabilities.probes.access.probe import Probe
+    from shoal.capabilities.probes.access.probe import ProbeRun
     from shoal.capabilities.survey import PROBES, joined
 
     def facts(given):
         machine = PRETEND(given)
         found = joined(
             {
-                name: JobOutcome(Probe(name, machine.reader, machine.facades).run(function), None, 0.0)
+                name: JobOutcome(ProbeRun(name, machine.reader, machine.facades).run(function), None, 0.0)
                 for name, function in PROBES.items()
             }
         )

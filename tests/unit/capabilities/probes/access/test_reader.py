@@ -8,7 +8,7 @@ import pytest
 from shoal.capabilities.probes.access.deadline import Work, run_all
 from shoal.capabilities.probes.access.findings import WARNINGS_PER_PROBE, Findings
 from shoal.capabilities.probes.access.machine import system_facades
-from shoal.capabilities.probes.access.probe import Probe
+from shoal.capabilities.probes.access.probe import ProbeRun
 from shoal.capabilities.probes.access.reader import CachedReader, SystemReader, integer, members, natural
 
 
@@ -78,7 +78,7 @@ def test_a_cached_reader_asks_once():
 def test_a_cached_failure_does_not_keep_the_cache_alive(tmp_path):
     reader = CachedReader(SystemReader())
     for _ in range(2):
-        assert Probe("test", reader, system_facades()).text(str(tmp_path / "absent")) is None
+        assert ProbeRun("test", reader, system_facades()).text(str(tmp_path / "absent")) is None
     alive = weakref.ref(reader)
     del reader
     assert alive() is None
@@ -86,7 +86,7 @@ def test_a_cached_failure_does_not_keep_the_cache_alive(tmp_path):
 
 def test_absence_is_no_warning_and_failure_is_one(pretend):
     machine = pretend({"/bad": {"errno": "EIO"}, "/no": {"errno": "ENODEV"}, "/odd": {"errno": "EINVAL"}, "/text": "x"})
-    probe = Probe("test", machine.reader, machine.facades)
+    probe = ProbeRun("test", machine.reader, machine.facades)
     assert [probe.text(path) for path in ("/bad", "/no", "/none", "/text")] == [None, None, None, "x"]
     assert probe.text("/odd", quiet=(errno.EINVAL,)) is None
     assert probe.integer("/text") is None
@@ -99,7 +99,7 @@ def test_absence_is_no_warning_and_failure_is_one(pretend):
 
 
 def test_a_path_that_no_system_takes_is_a_warning():
-    probe = Probe("test", SystemReader(), system_facades())
+    probe = ProbeRun("test", SystemReader(), system_facades())
     assert probe.text("/a\0b") is None
     assert len(probe.warnings) == 1
 

@@ -1,5 +1,5 @@
 import pytest
-from shoal.capabilities.probes.access.probe import Probe
+from shoal.capabilities.probes.access.probe import ProbeRun
 from shoal.capabilities.probes.host.memory import detect
 
 MEMINFO = "MemTotal: 16384000 kB\nMemFree: 8192000 kB\nMemAvailable: 12288000 kB\nSwapTotal: 2097148 kB\n"
@@ -70,7 +70,7 @@ def test_limit_of_an_ancestor_counts(detected):
 )
 def test_free_memory_names_what_bounds_it(pretend, files, source):
     machine = pretend(limits("0::/a\n") | {f"/sys/fs/cgroup/a/{name}": f"{size}\n" for name, size in files.items()})
-    assert Probe("memory", machine.reader, machine.facades).run(detect).sources["ram_available_mb"] == source
+    assert ProbeRun("memory", machine.reader, machine.facades).run(detect).sources["ram_available_mb"] == source
 
 
 def test_a_limit_above_the_machine_is_none(detected):

@@ -147,7 +147,7 @@ def test_a_dead_mount_is_a_warning_and_costs_only_its_deadline(pretend, monkeypa
     import threading
 
     import attrs
-    from shoal.capabilities.probes.access.probe import Probe
+    from shoal.capabilities.probes.access.probe import ProbeRun
     from shoal.capabilities.probes.host import storage
 
     release = threading.Event()
@@ -157,7 +157,7 @@ def test_a_dead_mount_is_a_warning_and_costs_only_its_deadline(pretend, monkeypa
         disk_usage=lambda path: release.wait(10) if path == "/dead-test" else machine.facades.disk_usage(path),
     )
     monkeypatch.setattr(storage, "USAGE_SECONDS", 0.05)
-    probe = Probe("storage", machine.reader, facades)
+    probe = ProbeRun("storage", machine.reader, facades)
     try:
         found = storage.usages(probe, ("/", "/dead-test"))
     finally:

@@ -4,7 +4,7 @@ from pathlib import Path
 
 import pytest
 from shoal.capabilities.probes.access.findings import Findings
-from shoal.capabilities.probes.access.probe import Probe
+from shoal.capabilities.probes.access.probe import ProbeRun
 from shoal.capabilities.probes.software.label_files import (
     feature_labels,
     read_files,
@@ -21,11 +21,11 @@ OPEN_HOOK = {"uid": 0, "mode": 0o100755}
 
 def read(pretend, given):
     machine = pretend(given)
-    return Probe("labels.d", machine.reader, machine.facades).run(lambda probe: read_files(probe, DIR))
+    return ProbeRun("labels.d", machine.reader, machine.facades).run(lambda probe: read_files(probe, DIR))
 
 
 def hooks(reader, facades):
-    return Probe("probes.d", reader, facades).run(lambda probe: run_hooks(probe, HOOKS))
+    return ProbeRun("probes.d", reader, facades).run(lambda probe: run_hooks(probe, HOOKS))
 
 
 def test_toml_is_typed_as_written(pretend):
