@@ -29,10 +29,9 @@ EXCEPTIONS = {
     **dict.fromkeys(("connection_made", "data_received", "connection_lost", "exc"), "asyncio calls it by name"),
     # Public interface for users.
     "youngest_s": "field of a picture, for users",
-    "keys_install": "client call for users",
+    **dict.fromkeys(("cordon", "uncordon", "override", "keys_install", "keys_remove"), "client call for users"),
     "on_change": "of an agent in a thread, for users",
     "replica": "client with the picture in its own memory, for users",
-    "keys_remove": "client call for users",
     "satisfies": "the record's side of a requirement, for users",
     "not_equals": "builder of requirements",
     "max_int": "builder of requirements",

@@ -44,7 +44,8 @@ class HandedListener(Listening):
         found = group_id(self.missing_group)
         if found is None or Path(self.path).stat().st_gid != found:
             return False
-        self.group, self.missing_group = found, ""
+        self.group: int | None = found
+        self.missing_group: str = ""
         return True
 
     def rebind(self) -> NoReturn:

@@ -102,12 +102,12 @@ class Listener(Listening):
         group = group_id(self.missing_group)
         if group is None:
             return False
-        self.missing_group = ""
+        self.missing_group: str = ""
         try:
             os.chown(self.path, -1, group, follow_symlinks=False)
         except OSError:
             return False  # this user is not in the group
-        self.group = group
+        self.group: int | None = group
         return True
 
     def rebind(self) -> Listener:
