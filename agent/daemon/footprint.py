@@ -10,6 +10,7 @@ import gc
 import importlib
 import importlib.util
 import linecache
+import signal
 import sys
 import types
 from collections.abc import Generator
@@ -80,6 +81,8 @@ def collecting_once() -> Generator[None]:
     Nearly all objects of a module stay for ever, and the generations of the collector would read each several times.
     Without any collection the process would stay larger, because attrs makes every class twice. The annotations and
     docstrings of new objects are freed too.
+
+    Ctrl-C is delayed until the end of the block, because Python ignores exceptions in callbacks of the collector.
     """
 
     def freeze(phase: str, _info: object) -> None:
@@ -87,6 +90,7 @@ def collecting_once() -> Generator[None]:
             _drop_descriptions(gc.get_objects())
             gc.freeze()
 
+    blocked = signal.pthread_sigmask(signal.SIG_BLOCK, {signal.SIGINT})
     thresholds = gc.get_threshold()
     gc.set_threshold(_START_THRESHOLD)
     gc.callbacks.append(freeze)
@@ -95,6 +99,7 @@ def collecting_once() -> Generator[None]:
     finally:
         gc.callbacks.remove(freeze)
         gc.set_threshold(*thresholds)
+        signal.pthread_sigmask(signal.SIG_SETMASK, blocked)
 
 
 def _drop_descriptions(objects: list[object]) -> None:
