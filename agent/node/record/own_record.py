@@ -128,14 +128,14 @@ class OwnRecord:
         """Repeats the detection, possibly with another configuration, and publishes changes, all or none.
 
         Raises:
-            Refused: the record would be too large; the old one stays in use.
+            Refused: the record or the configured labels would be too large; the old record stays in use.
         """
         async with self._detecting:
             hardware = await detect_hardware(detect)
             before = self._layers
             layers = Layers(detect, configured, before.runtime, hardware).without_replaced(self.may_override)
+            layers.check_configured()
             if before.omitted:
-                layers.check_configured()
                 layers = layers.fitted(self._fits)
             if layers.differs_from(before):
                 self._publish(layers)

@@ -10,6 +10,7 @@ from shoal.agent.config.settings import DetectConfig
 from shoal.agent.errors import Refused
 from shoal.agent.node import hardware as machine
 from shoal.agent.node.record import own_record
+from shoal.agent.node.record.layers import CONFIGURED_SHARE
 from shoal.agent.node.record.own_record import OwnRecord
 from shoal.agent.node.sections import RecordPayload
 from shoal.agent.node.state.directory import StateDirectory
@@ -259,3 +260,11 @@ async def test_a_refused_reload_removes_no_label_from_the_disk(found, publish, t
         assert "note" in state.load("labels")
         await one.reload(DetectConfig(), {"note": "ours"})
         assert "note" not in state.load("labels")
+
+
+async def test_a_reload_refuses_configured_labels_that_the_next_start_would_refuse(make, published):
+    made = await make()
+    labels = {f"label{number}": "x" * 200 for number in range(CONFIGURED_SHARE // 200)}
+    with pytest.raises(Refused, match="configured labels take"):
+        await made.reload(DetectConfig(), labels)
+    assert published == []
