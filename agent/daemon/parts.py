@@ -121,8 +121,8 @@ class AgentParts:
         yield partial(sample_periodically, self._sample, self.driver.timers.near)
         yield partial(self.links.watch, self.roster.links_changed)
         if config.detect.enabled:
-            publish = partial(self.driver.publish, SectionKind.ENGINES)
-            yield partial(watch_engines, publish, self.clock, config.detect, lambda: self.own_record.warnings)
+            publish, record = partial(self.driver.publish, SectionKind.ENGINES), self.own_record
+            yield partial(watch_engines, publish, self.clock, lambda: record.settings, lambda: record.warnings)
         if self.state is not None:
             yield self.state.run
         if self.peers is not None:

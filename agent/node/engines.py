@@ -22,17 +22,20 @@ CHECK_SECONDS = 30.0
 
 @trio.lowlevel.enable_ki_protection
 async def watch_engines(
-    publish: Callable[[bytes], None], clock: Clock, detect: DetectConfig, logged: Callable[[], Iterable[object]]
+    publish: Callable[[bytes], None],
+    clock: Clock,
+    settings: Callable[[], DetectConfig],
+    logged: Callable[[], Iterable[object]],
 ) -> None:
     """Checks the engines every `CHECK_SECONDS`, in a thread, because they may answer slowly.
 
     Publishes nothing before the first engine was seen. Logs each warning once. `logged`: returns the warnings of
-    detection, which are in the log already.
+    detection, which are in the log already. `settings` is called for each check, because a reload can change them.
     """
     published = Engines()
     warned: set[str] = set()
     while True:
-        facts = await trio.to_thread.run_sync(_sample, detect, abandon_on_cancel=True)
+        facts = await trio.to_thread.run_sync(_sample, settings(), abandon_on_cancel=True)
         of_detection = set(map(str, logged()))
         for warning in map(str, facts.warnings):
             if warning not in warned | of_detection and len(warned) < survey.WARNINGS:

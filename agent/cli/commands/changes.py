@@ -166,7 +166,7 @@ def labels_unset(options: argparse.Namespace) -> None:
 def reload(options: argparse.Namespace) -> None:
     """Makes the agent reload. Prints changes to stdout; prints warnings and settings that need a restart to stderr."""
     answer = client(options).reload()
-    lines = [output.plain(line) for line in _changes(answer)] or ["nothing changed"]
+    lines = [output.plain(line) for line in _changes(answer)] or ["no label changed"]
     output.write_outcome(options.output, answer, *lines)
     output.warn_of(answer)
     if answer["needs_restart"]:

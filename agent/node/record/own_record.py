@@ -71,6 +71,11 @@ class OwnRecord:
         return self._layers.record
 
     @property
+    def settings(self) -> DetectConfig:
+        """The settings of detection, as of the last reload."""
+        return self._layers.detect
+
+    @property
     def detected(self) -> Mapping[str, CapValue]:
         """The detected labels of the machine."""
         return self._layers.hardware.record.labels

@@ -65,7 +65,7 @@ async def test_the_command_shows_each_change_on_a_line(shoal, backend):
 
 async def test_the_command_says_when_nothing_changed(shoal, backend):
     backend.gate.set()
-    assert await shoal("reload") == (0, "nothing changed\n", "")
+    assert await shoal("reload") == (0, "no label changed\n", "")
 
 
 async def test_only_this_node_shows_its_warnings(shoal, backend):

@@ -77,7 +77,7 @@ async def test_engines_are_published_on_change_and_only_after_one_was_found(nurs
 
     monkeypatch.setattr(engines_module.trio.to_thread, "run_sync", look)
     monkeypatch.setattr(engines_module.survey, "sample_engines", lambda facades: here[0])
-    nursery.start_soon(watch_engines, told.append, Clock(), DetectConfig(), tuple)
+    nursery.start_soon(watch_engines, told.append, Clock(), DetectConfig, tuple)
     await trio.sleep(CHECK_SECONDS / 2)
     assert told == []
     for facts in (found(QWEN, ollama_running=True), found(QWEN, ollama_running=True), found(ollama_running=False)):
@@ -95,6 +95,22 @@ async def test_a_warning_that_detection_has_told_is_not_told_again(nursery, auto
     monkeypatch.setattr(engines_module.trio.to_thread, "run_sync", look)
     monkeypatch.setattr(engines_module.survey, "sample_engines", lambda facades: facts)
     with capture_logs() as lines:
-        nursery.start_soon(watch_engines, lambda _: None, Clock(), DetectConfig(), lambda: ("foreign ollama",))
+        nursery.start_soon(watch_engines, lambda _: None, Clock(), DetectConfig, lambda: ("foreign ollama",))
         await trio.sleep(CHECK_SECONDS * 2)
     assert [line["what"] for line in lines] == ["slow ollama"]
+
+
+async def test_a_user_that_a_reload_removes_is_no_longer_trusted(nursery, autojump_clock, monkeypatch):
+    async def look(work, *arguments, **_):
+        return work(*arguments)
+
+    def sample(facades):
+        trusted.append(4242 in facades.engine_users)
+        return found()
+
+    trusted, settings = [], iter([DetectConfig(engine_users=("4242",)), DetectConfig()])
+    monkeypatch.setattr(engines_module.trio.to_thread, "run_sync", look)
+    monkeypatch.setattr(engines_module.survey, "sample_engines", sample)
+    nursery.start_soon(watch_engines, lambda _: None, Clock(), settings.__next__, tuple)
+    await trio.sleep(CHECK_SECONDS * 1.5)
+    assert trusted == [True, False]
