@@ -122,7 +122,7 @@ class RemoteCalls:
                     return body
         raise TryAgain(
             f"the agent of {node.name or node.node_id} at {node.addr} did not answer",
-            hint="does TCP reach it, and is its version as new as this one?",
+            hint="check that this agent runs, that TCP reaches its address, and that its version is not older",
         )
 
     async def _try_call(self, node_id: bytes, body: bytes) -> bytes | None:

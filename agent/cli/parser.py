@@ -112,7 +112,12 @@ class Parser(argparse.ArgumentParser):
         name, known = word.partition("=")[0], self.option_words()
         if _SYNONYMS.get(name) in known:
             name = _SYNONYMS[name]
-        close = nearest(name, known) if word.startswith("-") else None
+        if not word.startswith("-"):
+            takes_requirement = any(action.dest == "requirement" for action in self.positionals())
+            return (
+                f"{_HINT}put the whole requirement in quotes: 'ram_mb>=4GiB, arch=amd64'" if takes_requirement else ""
+            )
+        close = nearest(name, known)
         return f"{_HINT}did you mean {close}?" if close else ""
 
 

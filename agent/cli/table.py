@@ -103,7 +103,11 @@ COMMANDS = {
     ),
     "config check": ("agent", "check the configuration for mistakes", "shoal config check --config ./shoal.toml"),
     "config example": ("agent", "print an example file with every setting and its default", "shoal config example"),
-    "config show": ("agent", "show the settings in use, and their sources", "shoal config show --origin"),
+    "config show": (
+        "agent",
+        "show the settings that shoal run would use, and their sources",
+        "shoal config show --origin",
+    ),
     "system install": (
         "system",
         "install the service of this machine: unit files, manual, completion",

@@ -102,6 +102,8 @@ class FrameReader:
             return None
         length = int.from_bytes(self._buffer[:LENGTH_BYTES], "little")
         if length > self._limit:
+            if self._buffer.startswith(b"HTTP"):
+                raise BadFrame("this socket answers in HTTP, not in frames; use api.sock instead of http.sock")
             raise BadFrame(f"the frame has {length} bytes; the limit is {self._limit}")
         end = LENGTH_BYTES + length
         if len(self._buffer) < end:

@@ -32,14 +32,13 @@ def read_bound(key: str, label: LabelDefinition | None, raw: str, operator: str)
     """Parses the Int or version after `>=`, `<=`, `>` or `<`."""
     if _VERSION.fullmatch(raw):
         return raw
-    form = form_of(key, label)
     is_text = label is not None and label.kind is Kind.STR
-    number = None if is_text else read_int(key, raw, form)
+    number = None if is_text else read_int(key, raw, form_of(key, label))
     if number is not None:
         return number
     if (is_text or label is None) and raw[:1].isdigit() and not _looks_like_memory(raw):
         return raw
-    raise _no_bound(key, raw, operator, form)
+    raise _no_bound(key, label, raw, operator)
 
 
 def read_quoted_bound(key: str, label: LabelDefinition | None, text: str, operator: str) -> str:
@@ -63,11 +62,13 @@ def check_pattern(key: str, label: LabelDefinition | None, raw: str) -> None:
         raise AmountError(problem=f"{raw} is a pattern for texts; {key} is {label.kind.value}", hint=hint)
 
 
-def _no_bound(key: str, raw: str, operator: str, form: Form) -> AmountError:
+def _no_bound(key: str, label: LabelDefinition | None, raw: str, operator: str) -> AmountError:
     if AMOUNT.fullmatch(raw):
         memory = key + "_mb" if lookup(key + "_mb") else known_as(key) or ""
         known = memory.endswith("_mb")
         hint = f"did you mean {memory}?" if known else "units are for amounts of memory: keys that end in _mb"
         return AmountError(problem=f"{key} is not an amount of memory", hint=hint)
-    hint = f"write {key}={raw} for equality" if raw[:1].isalpha() else f"such as {key}{operator}5"
-    return AmountError(problem=f"{key}{operator} wants {form.value}, or a version such as v5.15", hint=hint)
+    may_be_text = raw[:1].isalpha() and (label is None or label.kind is Kind.STR)
+    hint = f"write {key}={raw} for equality" if may_be_text else f"such as {key}{operator}5"
+    wanted = form_of(key, label).value
+    return AmountError(problem=f"{key}{operator} wants {wanted}, or a version such as v5.15", hint=hint)

@@ -179,6 +179,7 @@ _ACCELERATORS: tuple[tuple[int, str], ...] = (
 _VITALS: tuple[tuple[str, Kind, str, str], ...] = (
     ("ram_available_mb", INT, "MiB", "memory that is available without swapping"),
     ("load1_centi", INT, "1/100", "load average over one minute"),
+    ("cpu_busy_permille", INT, "1/1000", "share of the machine's CPU time that was busy since the last sample"),
     ("gpu_vram_free_mb", INT, "MiB", "free memory of the GPU that has most"),
     ("gpu_vram_free_total_mb", INT, "MiB", "free memory of all GPUs together"),
     ("psi_cpu_some_avg10_centi", INT, "1/100 %", "time in which some task waited for a CPU"),

@@ -160,7 +160,7 @@ async def renew(request: Request) -> Answer:
     if renewed is None:
         raise Refused(
             f"this node has no claim {claim_id!r}; it may have expired or been released",
-            hint="make a new claim; others may hold the resources now",
+            hint="if the claim is on another node, name that node; otherwise make a new claim",
         )
     return _claim_map(agent, node, renewed)
 

@@ -35,7 +35,7 @@ def _device(text: str) -> int | str:
     option("--gpus N", "number of GPUs to reserve; the node chooses them", type=positive),
     option("--gpu GPU", "reserve the GPU with this index or uuid; repeatable", type=_device, action="append"),
     option("--ttl TIME", f"{_TTL} [default: 60s]", type=duration, default=60.0),
-    flag("--hold", "reserve for only 15 s, until the first renewal"),
+    flag("--hold", "make a short hold: it ends after 15 s unless shoal renew confirms it"),
     option("--require REQ", "grant the claim only if the node satisfies this requirement"),
     option("--note TEXT", "purpose of the claim"),
 )
@@ -70,8 +70,10 @@ def renew(options: argparse.Namespace) -> None:
 def release(options: argparse.Namespace) -> None:
     """Releases a claim. Also succeeds if the claim has already ended."""
     answer = ask(options, "release", claim_id=options.id, node=options.node)
-    text = "released" if answer["released"] else "had already ended"
-    output.write_outcome(options.output, answer, f"{options.id} {text}")
+    missing = f"{answer['name']} has no claim {options.id}: it has ended, or is on another node (shoal release ID NODE)"
+    output.write_outcome(
+        options.output, answer, f"{options.id} released" if answer["released"] else output.plain(missing)
+    )
 
 
 @command(

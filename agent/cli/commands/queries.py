@@ -121,7 +121,7 @@ def wait(options: argparse.Namespace) -> None:
         except DeadlinePassed:
             if announced or left <= _SILENT_S:
                 raise _too_few(options) from None
-            awaited = _wanted(options)
+            awaited = by_count(options.members, "a ", "") + _wanted(options)
         except Unreachable as error:
             if left <= _POLL_S:
                 raise

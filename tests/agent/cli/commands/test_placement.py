@@ -264,7 +264,8 @@ async def test_claims_are_granted_listed_renewed_and_released(shoal, backend):
     code, out, _ = await shoal("claim", "--gpu", "0", "-o", "json")
     assert (code, json.loads(out)["granted"]) == (5, False)
     assert (await shoal("release", "a"))[1] == "a released\n"
-    assert (await shoal("release", "a"))[1] == "a had already ended\n"
+    missing = "n1 has no claim a: it has ended, or is on another node (shoal release ID NODE)\n"
+    assert (await shoal("release", "a"))[:2] == (0, missing)
     assert (await shoal("renew", "a"))[0] == 5
     assert (await shoal("claim", "--memory", "4"))[0] == 2
     code, _, err = await shoal("claim", "--gpu", "GPU-none")

@@ -38,6 +38,7 @@ def test_too_much_is_refused_before_it_is_sent():
     ("data", "says"),
     [
         (b"\xff\xff\xff\xff", "4294967295 bytes"),
+        (b"HTTP/1.1 400 Bad Request\r\n", "use api.sock instead of http.sock"),
         ((REQUEST_BYTES + 1).to_bytes(4, "little"), "the limit is 1048576"),
         (b"\x01\x00\x00\x00\xc1", "not msgpack"),
         (b"\x00\x00\x00\x00", "not msgpack"),

@@ -1,6 +1,9 @@
+import attrs
 import pytest
 from shoal.agent.node.vitals import node_vitals, simulated_vitals, vitals_from
+from shoal.capabilities.values.labels import VITALS
 from shoal.gossip import Vitals
+from shoal.placement import NodeVitals
 
 FOUND = {
     "load1_centi": 150,
@@ -75,3 +78,9 @@ def test_a_pretended_machine_is_idle_with_the_memory_that_it_claims():
     vitals = vitals_from(found, 0)
     assert (vitals.ram_available_mb, vitals.gpu_vram_free_mb, vitals.load1_centi) == (131072, 24564, 0)
     assert vitals_from(simulated_vitals({"ram_mb": "plenty", "gpu_vram_mb": True}), 0).ram_available_mb is None
+
+
+def test_a_quantity_has_one_name_in_detection_gossip_and_placement():
+    placed = set(attrs.fields_dict(NodeVitals))
+    assert set(attrs.fields_dict(Vitals)) - {"counter"} == placed
+    assert placed - set(VITALS) == {"reserved_mb", "pressure"}, "only the agent's own fields are not in the registry"

@@ -202,6 +202,7 @@ def test_24_gb_is_met_by_a_card_of_24564_mib():
         ("cpu_count=1*", 11, "8..16"),
         ("container=t*", 11, "container or not container"),
         ("a>=5*", 5, "kernel=6.1*"),
+        ("cpu_count>=two", 12, "such as cpu_count>=5"),
         ("kernel>=x", 9, "kernel=x for equality"),
         ("kernel>=24GB", 9, "keys that end in _mb"),
         ("kernel>=1.x", 9, "kernel=6.1*"),
