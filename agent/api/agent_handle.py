@@ -18,7 +18,7 @@ from ..node.record.layers import Reloaded
 from ..node.runtimes import Runtimes
 from ..node.schedule import Schedule
 from ..node.sections import LabelSource
-from .answers import Answer
+from .answer_forms import Answer
 from .caller import Caller
 
 if TYPE_CHECKING:

@@ -24,7 +24,7 @@ from .. import __version__
 from ..config.settings import GROUP_CALLS
 from ..errors import Cancelled, DeadlinePassed, NoPermission, Refused, UnknownCall
 from .agent_handle import AgentHandle
-from .answers import Answer, Later, Pages
+from .answer_forms import Answer, Later, Pages
 from .arguments import Argument, ArgumentCache, Signature, check_arguments
 from .audit import Audit
 from .caller import Caller, Level

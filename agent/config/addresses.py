@@ -7,6 +7,7 @@ import re
 from collections.abc import Sequence
 from typing import cast
 
+from ...gossip.values.address import canonical
 from ...gossip.values.member import Address
 
 # Unassigned ports, above the well-known and below the ephemeral ones.
@@ -141,14 +142,13 @@ def _pair(value: Sequence[object], lowest_port: int, default_port: int) -> tuple
 
 
 def _literal(host: str) -> str:
-    """Returns the canonical text of an IP address. IPv4-mapped IPv6 becomes IPv4, as in gossip."""
+    """Returns gossip's canonical text of an IP address. An IPv6 address keeps its zone, which `bind` needs."""
     try:
-        address = ipaddress.ip_address(host)
+        zone = getattr(ipaddress.ip_address(host), "scope_id", None)
     except ValueError:
         raise NoAddress(f"expected an IP address with a port, not {host!r}") from None
-    if isinstance(address, ipaddress.IPv6Address) and address.ipv4_mapped is not None:
-        address = address.ipv4_mapped
-    return str(address)
+    text = canonical(host)
+    return f"{text}%{zone}" if zone and ":" in text else text
 
 
 def _looks_numeric(host: str) -> bool:

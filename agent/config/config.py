@@ -22,7 +22,6 @@ from ..client.socket_path import LONGEST_PATH_BYTES, http_beside, serving_path
 from ..errors import BadConfiguration
 from . import values as kinds
 from .addresses import NoAddress, is_elsewhere
-from .files import Given, configuration_files, from_environment, from_file, open_to_all
 from .key_file import CREDENTIAL, CREDENTIALS_VARIABLE, credential
 from .label_text import NoLabelText, label_from_text, small_amount
 from .own_address import host_of, ip_version, is_outward
@@ -38,6 +37,7 @@ from .settings import (
     Setting,
     flag_of,
 )
+from .sources import Given, configuration_files, from_environment, from_file, open_to_all
 
 # Limit of a socket's path in bytes. A socket is first bound with the pid in its name, then renamed.
 _LONGEST_PATH = LONGEST_PATH_BYTES - len(".4194304")

@@ -78,7 +78,7 @@ def defer_imports() -> None:
 def collecting_once() -> Generator[None]:
     """Lets the garbage collector read each new object only once, for a block that imports modules.
 
-    Nearly all objects of a module stay for ever, and the generations of the collector would read each several times.
+    Nearly all objects of a module stay forever, and the generations of the collector would read each several times.
     Without any collection the process would stay larger, because attrs makes every class twice. The annotations and
     docstrings of new objects are freed too.
 

@@ -19,7 +19,7 @@ from ...gossip.values.member import Address
 from ...placement.index.view import View
 from ...placement.nodes.node_record import NodeRecord
 from ...placement.rules.hashing import request_seed
-from ..api.answers import SEED_BITS
+from ..api.answer_forms import SEED_BITS
 from ..api.caller import Caller
 from ..api.metrics.metric import Family, read_all
 from ..cluster.known_peers import KnownPeer

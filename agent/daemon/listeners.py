@@ -6,7 +6,7 @@ import socket
 import attrs
 
 from ..api.http.loopback import LoopbackListener, listen
-from ..api.http.protocol import http
+from ..api.http.server_protocol import http
 from ..api.registry import Api
 from ..api.socket.handed import HandedListener, handed_listener
 from ..api.socket.listener import Listener, open_listener

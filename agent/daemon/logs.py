@@ -43,7 +43,7 @@ def configure(
     processors: list[Processor] = [structlog.contextvars.merge_contextvars, structlog.processors.add_log_level]
     if style == "auto" and journal.is_journal(out, variables.get("JOURNAL_STREAM", "")):
         logger = _JournalLogger(journal.Journal(journal.SOCKET), lines)
-        processors += [_escaped, _entry]
+        processors += [_escape_fields, _entry]
     elif style == "json":
         processors += [
             structlog.processors.TimeStamper(fmt="iso", utc=True),
@@ -53,7 +53,11 @@ def configure(
         ]
     else:
         colors = out.isatty() and not variables.get("NO_COLOR")
-        processors += [structlog.processors.TimeStamper(fmt="iso", utc=True), _escaped, _renderer(colors=colors)]
+        processors += [
+            structlog.processors.TimeStamper(fmt="iso", utc=True),
+            _escape_fields,
+            _renderer(colors=colors),
+        ]
     structlog.configure(
         processors=processors,
         wrapper_class=structlog.make_filtering_bound_logger(_LEVELS[level]),
@@ -85,15 +89,15 @@ def _named_event(_logger: Any, _method: str, fields: MutableMapping[str, Any]) -
     return {**first, **fields}
 
 
-def _escaped(_logger: Any, _method: str, fields: MutableMapping[str, Any]) -> MutableMapping[str, Any]:
+def _escape_fields(_logger: Any, _method: str, fields: MutableMapping[str, Any]) -> MutableMapping[str, Any]:
     """Escapes control characters in fields, because names and messages come from other machines (CWE-150).
 
     JSON escapes them anyway.
     """
-    return {key: escaped(value) if isinstance(value, str) else value for key, value in fields.items()}
+    return {key: backslashed(value) if isinstance(value, str) else value for key, value in fields.items()}
 
 
-def escaped(text: str) -> str:
+def backslashed(text: str) -> str:
     """Returns the text with all unprintable characters escaped as in Python, including line breaks."""
     return "".join(letter if letter.isprintable() else letter.encode("unicode_escape").decode() for letter in text)
 
@@ -102,7 +106,7 @@ def _plain_traceback(stream: TextIO, exc_info: Any) -> None:
     """Writes a traceback with escaped messages, because they may quote text from other machines."""
     text = io.StringIO()
     structlog.dev.plain_traceback(text, exc_info)
-    stream.write("\n".join(map(escaped, text.getvalue().split("\n"))))
+    stream.write("\n".join(map(backslashed, text.getvalue().split("\n"))))
 
 
 class _LineLogger:

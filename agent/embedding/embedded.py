@@ -15,7 +15,7 @@ import trio
 from ...gossip.values.member import Address
 from ...placement.index.view import View
 from .. import forks
-from ..api.answers import whole_answer
+from ..api.answer_forms import whole_answer
 from ..api.caller import Caller, Level
 from ..api.calls import watch
 from ..api.calls.held import publish_here, published_answer

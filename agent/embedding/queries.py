@@ -22,7 +22,7 @@ from ...placement.request.options import NO_OPTIONS, Options
 from ...placement.request.policy import Policy
 from ...placement.request.task import Task
 from ...placement.rules.select import Decision as Placed
-from ..api.answers import SEED_BITS
+from ..api.answer_forms import SEED_BITS
 from ..api.arguments import refuse
 from ..api.calls.snapshot import EXPLANATION_LIMIT, Snapshot, placement_options
 from ..api.node_maps import NODE, with_node_ids

@@ -10,7 +10,7 @@ from collections.abc import Callable, Generator, Iterable, Sequence
 from pathlib import Path
 
 from ..errors import NoPermission, Refused, ShoalError
-from .files import File, installed_paths
+from .contents import File, installed_paths
 
 # This directory exists on systems that run systemd (sd_booted(3)).
 _BOOTED = Path("/run/systemd/system")

@@ -8,7 +8,7 @@ import re
 from ..requirement.format import FALSE, TRUE, form_of
 from ..values.amounts import AMOUNT, INT, AmountError, read_int
 from ..values.foreign import known_as
-from ..values.labels import Form, LabelDefinition, lookup
+from ..values.labels import LabelDefinition, lookup
 from ..values.values import CapValue, Kind
 
 _VERSION = re.compile(r"v[0-9].*", re.DOTALL)

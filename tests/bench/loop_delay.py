@@ -16,7 +16,7 @@ import sys
 import time
 
 import trio
-from shoal.agent.api.answers import Later
+from shoal.agent.api.answer_forms import Later
 from shoal.agent.daemon.process import SWITCH_SECONDS
 from shoal.placement import View, explain_placement
 

@@ -15,7 +15,7 @@ import time
 import tracemalloc
 
 import attrs
-from shoal.agent.api.answers import without_gc
+from shoal.agent.api.answer_forms import without_gc
 from shoal.capabilities import NodeCapabilities
 from shoal.capabilities.requirement.requirement import PlacementRequirement
 from shoal.capabilities.values.devices import DeviceGroup

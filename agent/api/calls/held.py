@@ -112,7 +112,7 @@ async def _cancel_with_process(request: Request, scope: trio.CancelScope) -> Non
 
 
 async def process_ended(request: Request) -> None:
-    """Returns when the process that connected has ended. Waits for ever if that process cannot be watched."""
+    """Returns when the process that connected has ended. Waits forever if that process cannot be watched."""
     pidfd_open, watched = getattr(os, "pidfd_open", None), request.api.pidfds
     if pidfd_open is not None and len(watched) < request.api.max_pidfds:
         # Linux before 5.3 and some sandboxes refuse the call. So does the pid 0 of a client outside our pid namespace.

@@ -18,7 +18,7 @@ from ....placement.request.task import Task
 from ....placement.wire.replies import failure_map, observation_map
 from ....placement.wire.requests import amount_mb
 from ..agent_handle import AgentHandle
-from ..answers import in_pages
+from ..answer_forms import in_pages
 from ..arguments import Argument, refuse
 from ..node_maps import NODE, OPTIONAL_NODE, find_node
 from ..registry import Answer, Pages, Request, command, query

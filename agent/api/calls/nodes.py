@@ -15,7 +15,7 @@ from ....placement.find import nodes_that_satisfy
 from ....placement.index.view import View
 from ....placement.nodes.node_record import NodeState
 from ... import __version__
-from ..answers import AT_ONCE_EACH, REVIEWED, Answer, Later, Pages, in_pages
+from ..answer_forms import AT_ONCE_EACH, REVIEWED, Answer, Later, Pages, in_pages
 from ..arguments import Argument
 from ..caller import Level
 from ..node_maps import (

@@ -18,7 +18,7 @@ from ....placement.request.policy import Policy
 from ....placement.request.task import Task
 from ....placement.rules.select import Decision
 from ....placement.wire.replies import decision_map
-from ..answers import AT_ONCE_EACH, REVIEWED, Answer, Later, Pages, in_pages
+from ..answer_forms import AT_ONCE_EACH, REVIEWED, Answer, Later, Pages, in_pages
 from ..arguments import Argument
 from ..node_maps import (
     LABELS,

@@ -20,7 +20,7 @@ from ....placement.index.view import View
 from ....placement.nodes.node_record import NodeRecord
 from ...cluster.record_maps import record_to_map
 from ..agent_handle import AgentHandle
-from ..answers import in_pages
+from ..answer_forms import in_pages
 from ..registry import Answer, Request, Send, stream
 from .watch import RESUME, send_parts
 

@@ -24,7 +24,7 @@ from ....placement.request.policy import Policy
 from ....placement.request.task import Task
 from ....placement.rules.select import Decision
 from ....placement.wire.replies import explanation_map
-from ..answers import REVIEWED, Answer, without_gc
+from ..answer_forms import REVIEWED, Answer, without_gc
 from ..arguments import Argument
 from ..node_maps import find_node, with_node_ids, with_whole_nodes
 from ..task_arguments import CallOptions

@@ -11,7 +11,7 @@ import trio
 from ....capabilities.values.checks import flag, text
 from ...cluster.subscriptions import VITALS, Missed, NodeEvent, Subscription
 from ..agent_handle import AgentHandle
-from ..answers import in_pages
+from ..answer_forms import in_pages
 from ..arguments import Argument
 from ..node_maps import LABELS, NodeMaps, by_name, node_to_map
 from ..registry import Answer, Pages, Request, Send, stream

@@ -12,7 +12,7 @@ from typing import TypeVar
 import trio
 
 from ...errors import Busy
-from ..answers import Answer, Later, Pages
+from ..answer_forms import Answer, Later, Pages
 from ..caller import Caller
 from ..registry import Api
 from ..shares import Hold

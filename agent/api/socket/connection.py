@@ -15,7 +15,7 @@ from ....capabilities.values.errors import shown
 from ...client import compact_rows
 from ...client.frames import REQUEST_BYTES, FrameReader
 from ...errors import BadFrame, Busy, DeadlinePassed, ShoalError, UsageError, unexpected
-from ..answers import Later, Pages, Part
+from ..answer_forms import Later, Pages, Part
 from ..caller import Caller
 from ..registry import Api, Command, Query, Request, Stream, greeting
 from ..turns import SLICE_SECONDS

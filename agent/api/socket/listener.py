@@ -277,7 +277,7 @@ def _is_current(path: str, lock: int) -> bool:
 
 
 def _remove_planted_lock(path: str) -> None:
-    """Deletes a lock file of another user, who could keep it locked for ever, unless an agent answers on the path.
+    """Deletes a lock file of another user, who could keep it locked forever, unless an agent answers on the path.
 
     In a shared directory such as /tmp, anybody can create the lock file. The deletion then works only for root.
     """

@@ -169,7 +169,7 @@ def _fault_here(setting: AddressSetting, *, is_bound: bool) -> str | None:
 
 def _looked_at(options: argparse.Namespace, config: Config) -> list[str]:
     """Lists the files and other sources of the configuration. If no file was found, lists the searched path."""
-    from ...config.files import DEFAULT_DIRECTORY, configuration_files, configuration_path
+    from ...config.sources import DEFAULT_DIRECTORY, configuration_files, configuration_path
 
     path = configuration_path(options.config)
     files = [str(file) for file in configuration_files(path)] or [f"{path or DEFAULT_DIRECTORY} (no files there)"]
@@ -207,7 +207,7 @@ def _load(options: argparse.Namespace) -> Config:
     import attrs
 
     from ...config.config import load
-    from ...config.files import configuration_files, configuration_path
+    from ...config.sources import configuration_files, configuration_path
 
     flags = {path: str(value) for path, value in vars(options).items() if "." in path and value is not None}
     if options.join:

@@ -87,7 +87,7 @@ def _configuration(path: str | None) -> Config:
         BadConfiguration: the configuration at `path` is invalid.
     """
     from ...config.config import Config, load
-    from ...config.files import configuration_path
+    from ...config.sources import configuration_path
 
     chosen = configuration_path(path)
     try:

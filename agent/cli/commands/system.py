@@ -35,7 +35,7 @@ _DRY_RUN_AND_ROOT = (
     asks_agent=False,
 )
 def system_install(options: argparse.Namespace) -> None:
-    from ...service.files import LOCAL, PACKAGE, service_files
+    from ...service.contents import LOCAL, PACKAGE, service_files
     from ...service.install import check_program
 
     program = _program(options)
@@ -56,7 +56,7 @@ def system_uninstall(options: argparse.Namespace) -> None:
 
 
 def _installer(options: argparse.Namespace) -> Installer:
-    from ...service.files import PACKAGE
+    from ...service.contents import PACKAGE
     from ...service.install import Installer
 
     if sys.platform != "linux":

@@ -20,7 +20,7 @@ from types import MappingProxyType
 
 from ...client.client import Client
 from ...errors import ShoalError
-from .cluster import DemoCluster, DemoFailed
+from .processes import DemoCluster, DemoFailed
 
 # The simulated hardware. Amounts in MiB.
 HARDWARE: Mapping[str, Mapping[str, bool | int | str]] = MappingProxyType(

@@ -30,7 +30,7 @@ import trio
 from ....capabilities.values.errors import ValueRefused
 from ... import forks
 from ...errors import StateInUse, StateUnusable
-from .files import FILE_MODE, ForeignFile, open_lock, open_own, state_error, write_file
+from .file_access import FILE_MODE, ForeignFile, open_lock, open_own, state_error, write_file
 from .trusted import is_own, open_directory
 
 log: structlog.typing.FilteringBoundLogger = structlog.get_logger("shoal.agent")

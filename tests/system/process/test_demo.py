@@ -7,8 +7,8 @@ import sys
 
 import psutil
 import pytest
-from shoal.agent.cli.demo.cluster import DemoCluster
 from shoal.agent.cli.demo.demo import Interrupts
+from shoal.agent.cli.demo.processes import DemoCluster
 
 DEMO = (sys.executable, "-u", "-m", "shoal.agent.cli", "demo")
 

@@ -80,7 +80,7 @@ def _log(style, text, **more):
 def _journal(text):
     """Returns a journal entry: the message, and each field as `journalctl` shows it."""
     fields = {"event": "node.bad_name", "level": "warning", "name": text}
-    (message, _, named), _ = logs._entry(None, "warning", logs._escaped(None, "warning", fields))
+    (message, _, named), _ = logs._entry(None, "warning", logs._escape_fields(None, "warning", fields))
     return "\n".join([message, *map(str, named.values())])
 
 

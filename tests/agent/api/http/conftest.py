@@ -7,7 +7,7 @@ import structlog
 import trio
 from shoal.agent.api.calls.table import api_for
 from shoal.agent.api.http import loopback
-from shoal.agent.api.http.protocol import http
+from shoal.agent.api.http.server_protocol import http
 from shoal.agent.api.socket.listener import open_listener
 from shoal.agent.api.socket.server import Server
 

@@ -6,7 +6,7 @@ import h11
 import jsonschema
 import pytest
 import trio
-from shoal.agent.api.answers import PAGE_ROWS
+from shoal.agent.api.answer_forms import PAGE_ROWS
 from shoal.agent.api.calls.table import api_for
 from shoal.agent.api.http.connection import BEAT_SECONDS
 from shoal.agent.api.http.openapi import document

@@ -310,7 +310,7 @@ def test_client_commands_import_neither_attrs_nor_trio_nor_structlog(tmp_path):
     program = (
         "import sys; from shoal.agent.cli import main\n"
         f"code = main(['members', '--socket', {str(tmp_path / 'none')!r}])\n"
-        "from shoal.agent.cli.commands import changes\n"
+        "from shoal.agent.cli.commands import control\n"
         "heavy = {'attr', 'attrs', 'trio', 'structlog', 'dataclasses', 'asyncio', 'json', 'shutil', 'psutil'}\n"
         "print(code, sorted(heavy & set(sys.modules)))"
     )

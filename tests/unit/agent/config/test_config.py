@@ -3,8 +3,8 @@ from pathlib import Path
 
 import pytest
 from shoal.agent.config.config import Config, load
-from shoal.agent.config.files import FILE_BYTES, line_of
 from shoal.agent.config.settings import GossipConfig
+from shoal.agent.config.sources import FILE_BYTES, line_of
 from shoal.agent.errors import BadConfiguration
 
 ENVIRON = {"XDG_RUNTIME_DIR": "/run/user/7"}
@@ -216,7 +216,7 @@ def test_a_directory_that_may_not_be_looked_into_is_a_bad_configuration(tmp_path
     def denied(_path):
         raise PermissionError(13, "Permission denied")
 
-    monkeypatch.setattr("shoal.agent.config.files.Path.exists", denied)
+    monkeypatch.setattr("shoal.agent.config.sources.Path.exists", denied)
     with pytest.raises(BadConfiguration, match="cannot be read: Permission denied"):
         load(str(tmp_path), environ={})
 

@@ -9,7 +9,7 @@ import pytest
 from shoal.agent.cli import entry
 from shoal.agent.errors import Refused, ShoalError
 from shoal.agent.service import install as installing
-from shoal.agent.service.files import service_files
+from shoal.agent.service.contents import service_files
 from shoal.agent.service.install import Installer, check_program
 
 DOCUMENTS = {"shoal.1": "page", "shoal.toml.5": "page", "bash": "b", "zsh": "z", "fish": "f"}

@@ -1,7 +1,7 @@
 import json
 
 import pytest
-from shoal.agent.api.answers import PAGE_ROWS, in_pages
+from shoal.agent.api.answer_forms import PAGE_ROWS, in_pages
 from shoal.agent.api.http.bodies import EVENT_STREAM, JSON_LINES, pieces
 
 

@@ -125,7 +125,7 @@ def test_every_well_known_label_has_a_group():
 def test_a_bad_configuration_is_an_error_only_when_it_was_named(asked, tmp_path, monkeypatch, capsys):
     (tmp_path / "shoal.toml").write_text("[detcet]\nenabled = true\n")
     assert cli.main(["detect", "--config", str(tmp_path)]) == 78
-    monkeypatch.setattr("shoal.agent.config.files.DEFAULT_DIRECTORY", str(tmp_path))
+    monkeypatch.setattr("shoal.agent.config.sources.DEFAULT_DIRECTORY", str(tmp_path))
     monkeypatch.delenv("SHOAL_CONFIG", raising=False)
     capsys.readouterr()
     assert cli.main(["detect"]) == 0

@@ -1,7 +1,7 @@
 import errno
 
 import pytest
-from shoal.agent.config import files, key_file
+from shoal.agent.config import key_file, sources
 from shoal.agent.config.key_file import read_lines
 from shoal.agent.errors import BadConfiguration, ShoalError
 
@@ -20,7 +20,7 @@ def test_a_disk_that_does_not_answer_is_tried_again_later(tmp_path, monkeypatch,
     path.write_text("")
     monkeypatch.setattr(type(path), "open", _refuse(number))
     with pytest.raises(ShoalError, match="cannot be read: the disk says so") as refused:
-        list(files.from_file(path, ()))
+        list(sources.from_file(path, ()))
     assert refused.value.exit_code == exit_code
 
 

@@ -27,7 +27,7 @@ class DemoCluster:
     """Agents on loopback, by name. `directory` contains all their files.
 
     Processes are started, polled and killed under `defer_signals`. Otherwise a signal could leave an untracked process
-    behind, or leave a `Popen` locked, which would block `stop` for ever. The agents stop by themselves when the demo
+    behind, or leave a `Popen` locked, which would block `stop` forever. The agents stop by themselves when the demo
     process ends in any way, unless `detach` was called.
     """
 
