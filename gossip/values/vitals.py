@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-import struct
+from typing import NamedTuple
 
 import attrs
 
@@ -14,21 +14,34 @@ TICK = 0.1  # seconds of the owner's monotonic clock per step of the counter
 # A node starts a new generation when forged vitals raise its counter this far. Its own clock would take 6.8 years.
 COUNTER_RENEWAL = 1 << 31
 
-_FIXED = struct.Struct(">I3sH3s3s3s3sHHHBBB")
-_U16 = 0xFFFF
-_U24 = 0xFFFFFF
-_U8 = 0xFF
-_BITS3 = 7
-_BITS2 = 3
 
-# A new row is sent when one value changed by at least its step below, and by this share of the old value.
-_SHARE = 0.05
-_MEMORY_STEP = 256  # MiB: a smaller change does not affect placement
-_LOAD_STEP = 25  # hundredths of a runnable task
-_BUSY_STEP = 50  # thousandths
-_PSI_STEP = 200  # hundredths of a percent
-_THERMAL_STEP = 3  # degrees
-_BATTERY_STEP = 2  # percent
+class _Field(NamedTuple):
+    """The layout of one value of `Vitals`, and its smallest change that is worth sending."""
+
+    name: str
+    bits: int
+    step: int
+    share: float = 0.0
+    """The change must also be at least this share of the old value."""
+
+
+# The fields after the counter, in their order in the row. A change of less than 256 MiB does not affect placement.
+_FIELDS = (
+    _Field("load1_centi", 24, step=25, share=0.05),
+    _Field("cpu_busy_permille", 16, step=50),
+    _Field("ram_available_mb", 24, step=256, share=0.05),
+    _Field("reserved_mb", 24, step=1),
+    _Field("gpu_vram_free_mb", 24, step=256, share=0.05),
+    _Field("gpu_vram_free_total_mb", 24, step=256, share=0.05),
+    _Field("psi_cpu_some_avg10_centi", 16, step=200, share=0.05),
+    _Field("psi_memory_some_avg10_centi", 16, step=200),
+    _Field("psi_memory_full_avg10_centi", 16, step=200),
+    _Field("thermal_max_celsius", 8, step=3),
+    _Field("battery_percent", 8, step=2),
+    _Field("pressure", 3, step=1),
+    _Field("thermal_state", 3, step=1),
+    _Field("power_source", 2, step=1),
+)
 
 
 @attrs.frozen(kw_only=True)
@@ -65,74 +78,31 @@ class Vitals:
     """0 mains, 1 battery."""
 
     def pack(self) -> bytes:
-        bits = (
-            _fit(self.pressure, _BITS3) << 5 | _fit(self.thermal_state, _BITS3) << 2 | _fit(self.power_source, _BITS2)
-        )
-        return _FIXED.pack(
-            self.counter,
-            _fit(self.load1_centi, _U24).to_bytes(3, "big"),
-            _fit(self.cpu_busy_permille, _U16),
-            _fit(self.ram_available_mb, _U24).to_bytes(3, "big"),
-            _fit(self.reserved_mb, _U24).to_bytes(3, "big"),
-            _fit(self.gpu_vram_free_mb, _U24).to_bytes(3, "big"),
-            _fit(self.gpu_vram_free_total_mb, _U24).to_bytes(3, "big"),
-            _fit(self.psi_cpu_some_avg10_centi, _U16),
-            _fit(self.psi_memory_some_avg10_centi, _U16),
-            _fit(self.psi_memory_full_avg10_centi, _U16),
-            _fit(self.thermal_max_celsius, _U8),
-            _fit(self.battery_percent, _U8),
-            bits,
-        )
+        """Returns the row of 30 bytes."""
+        row = self.counter
+        for name, bits, _, _ in _FIELDS:
+            value, unknown = getattr(self, name), (1 << bits) - 1
+            row = row << bits | (unknown if value is None else min(max(value, 0), unknown - 1))
+        return row.to_bytes(PACKED_BYTES, "big")
 
     @classmethod
     def unpack(cls, data: bytes) -> Vitals:
         """Unpacks 30 bytes; every bit pattern is valid. Raises WireError for another length."""
         if len(data) != PACKED_BYTES:
             raise WireError("vitals", f"{PACKED_BYTES} bytes", len(data))
-        counter, load1, busy, available, reserved, best, total, cpu, some, full, thermal, battery, bits = _FIXED.unpack(
-            data
-        )
-        return cls(
-            counter=counter,
-            load1_centi=_known24(load1),
-            cpu_busy_permille=_known(busy, _U16),
-            ram_available_mb=_known24(available),
-            reserved_mb=_known24(reserved),
-            gpu_vram_free_mb=_known24(best),
-            gpu_vram_free_total_mb=_known24(total),
-            psi_cpu_some_avg10_centi=_known(cpu, _U16),
-            psi_memory_some_avg10_centi=_known(some, _U16),
-            psi_memory_full_avg10_centi=_known(full, _U16),
-            thermal_max_celsius=_known(thermal, _U8),
-            battery_percent=_known(battery, _U8),
-            pressure=_known(bits >> 5, _BITS3),
-            thermal_state=_known(bits >> 2 & _BITS3, _BITS3),
-            power_source=_known(bits & _BITS2, _BITS2),
-        )
-
-
-# Field, smallest step that is worth sending, and the share of the old value that must change too.
-_QUANTA: tuple[tuple[str, int, float], ...] = (
-    ("load1_centi", _LOAD_STEP, _SHARE),
-    ("cpu_busy_permille", _BUSY_STEP, 0.0),
-    ("ram_available_mb", _MEMORY_STEP, _SHARE),
-    ("reserved_mb", 1, 0.0),
-    ("gpu_vram_free_mb", _MEMORY_STEP, _SHARE),
-    ("gpu_vram_free_total_mb", _MEMORY_STEP, _SHARE),
-    ("psi_cpu_some_avg10_centi", _PSI_STEP, _SHARE),
-    ("psi_memory_some_avg10_centi", _PSI_STEP, 0.0),
-    ("psi_memory_full_avg10_centi", _PSI_STEP, 0.0),
-    ("thermal_max_celsius", _THERMAL_STEP, 0.0),
-    ("battery_percent", _BATTERY_STEP, 0.0),
-    ("pressure", 1, 0.0),
-    ("thermal_state", 1, 0.0),
-    ("power_source", 1, 0.0),
-)
+        row = int.from_bytes(data, "big")
+        values: dict[str, int] = {}
+        for name, bits, _, _ in reversed(_FIELDS):
+            unknown = (1 << bits) - 1
+            if (value := row & unknown) != unknown:
+                values[name] = value
+            row >>= bits
+        return cls(counter=row, **values)
 
 
 def is_significant(old: Vitals, new: Vitals) -> bool:
-    """Returns True when a field differs by at least its step (see `_QUANTA`)."""
-    for name, step, share in _QUANTA:
+    """Returns True when a field differs by at least its step (see `_FIELDS`)."""
+    for name, _, step, share in _FIELDS:
         before, after = getattr(old, name), getattr(new, name)
         if before is None or after is None:
             if before is not after:
@@ -140,17 +110,3 @@ def is_significant(old: Vitals, new: Vitals) -> bool:
         elif abs(after - before) >= max(step, share * before):
             return True
     return False
-
-
-def _fit(value: int | None, unknown: int) -> int:
-    if value is None:
-        return unknown
-    return min(max(value, 0), unknown - 1)
-
-
-def _known(value: int, unknown: int) -> int | None:
-    return None if value == unknown else value
-
-
-def _known24(data: bytes) -> int | None:
-    return _known(int.from_bytes(data, "big"), _U24)
