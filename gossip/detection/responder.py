@@ -13,10 +13,10 @@ from ..state.core import Core
 from ..values.effects import Purpose
 from ..values.member import ACCUSER_BYTES, Address, LivenessClaim, Rank
 from ..values.precedence import standing
+from ..values.vitals import PACKED_BYTES as VITALS_BYTES
 from ..wire import codec as wire
 from ..wire import items
 from ..wire.messages import ANYONE, Ack, Flag, Ping, PingRequest, SenderClaim
-from ..wire.packing import fitting
 from .probe import direct_timeout
 
 # Limit of relayed pings in progress. Above it, the asking node gets a nack.
@@ -85,23 +85,18 @@ class Responder:
         differs from the address that the sender advertises.
         """
         core = self._core
-        opening = core.opening(wire.ACK, ping.request, now)
-        vitals = core.me.vitals or b""
-        if len(opening) + len(vitals) > free_bytes:
-            vitals = b""
-            opening = wire.without_vitals(opening)
+        with_vitals = free_bytes >= wire.ACK_BYTES + VITALS_BYTES
+        ack = core.opening(wire.ACK, ping.request, now, with_vitals=with_vitals)
+        if with_vitals:
+            ack += core.me.vitals or b""
         if ping.sender.node_id == core.identity.node_id:
-            return b"".join((opening, vitals, items.pack_boot_id(core.identity.boot_id)))
-        free_bytes -= len(opening) + len(vitals)
+            return ack + items.pack_boot_id(core.identity.boot_id)
         observed = b"" if seen is None else items.pack_observed(seen)
-        body = fitting([core.origin(), observed, self._relay.correction(ping.sender, ping.vitals)], free_bytes)
-        free_bytes -= sum(map(len, body))
-        first = self._first(ping.sender, outdated, free_bytes)
-        body += first
-        free_bytes -= sum(map(len, first))
-        news = self._broadcast.fill(free_bytes)
-        free_bytes -= sum(map(len, news))
-        return b"".join((opening, vitals, *body, *news, *self._relay.fill(free_bytes, now)))
+        corrections = [core.origin(), observed, self._relay.correction(ping.sender, ping.vitals)]
+        ack += b"".join(wire.fitting(corrections, free_bytes - len(ack)))
+        ack += b"".join(self._first(ping.sender, outdated, free_bytes - len(ack)))
+        ack += b"".join(self._broadcast.fill(free_bytes - len(ack)))
+        return ack + b"".join(self._relay.fill(free_bytes - len(ack), now))
 
     def _first(self, sender: SenderClaim, outdated: tuple[bytes, ...], free_bytes: int) -> list[bytes]:
         """Returns the most urgent rows for an ack: this node's row if it is leaving, then the rows of `outdated`.
@@ -116,7 +111,7 @@ class Responder:
         doubted = held is not None and held.claim.rank in _DOUBTED and held.claim[:3] == sender
         if held is not None and doubted and len(core.table.packed(held)) > free_bytes:
             rows.insert(0, items.pack_view(held.claim))
-        return fitting(rows, free_bytes)
+        return wire.fitting(rows, free_bytes)
 
     def ping_for(self, request: PingRequest, source: Address, now: float) -> None:
         """Pings the target for another node, and sends a nack in time if it does not answer. Only members are pinged.

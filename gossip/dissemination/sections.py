@@ -18,7 +18,6 @@ from ..values.timing import spread_time
 from ..wire import codec as wire
 from ..wire import items
 from ..wire.messages import Head, Pull, Pulled, SectionItem, Want, newest_heads
-from ..wire.packing import fitting_prefix
 from .broadcast import Broadcast
 
 _MOST_ASKS = 4  # pulls of this node in progress
@@ -268,7 +267,7 @@ class Sections:
         if not self._served.take(now):
             core.count("pulls refused busy")
             return wire.message(wire.BUSY, core.sender_claim)
-        body = fitting_prefix(self._packed(message.items.wants[:_MOST_WANTS]), wire.STREAM_BYTES // 2)
+        body = wire.fitting_prefix(self._packed(message.items.wants[:_MOST_WANTS]), wire.STREAM_BYTES // 2)
         return wire.message(wire.PULLED, core.sender_claim, body)
 
     def _packed(self, wants: Iterable[Want]) -> Iterator[bytes]:

@@ -9,7 +9,7 @@ import attrs
 from ..state.core import YOUNG_SECONDS, Core
 from ..state.entry import NEVER, Entry
 from ..values.effects import Change
-from ..values.vitals import COUNTER_BYTES, PACKED_BYTES, TICK, Vitals, is_significant
+from ..values.vitals import COUNTER_BYTES, TICK, Vitals, is_significant
 from ..wire import items
 from ..wire.messages import SenderClaim
 
@@ -18,7 +18,6 @@ from ..wire.messages import SenderClaim
 SHORTEST_PAUSE, LONGEST_PAUSE = 1.0, 30.0
 # Seconds by which vitals may look too new: a ping does not say how old its vitals are, and packets can wait.
 _LONGEST_DELAY = 2 * LONGEST_PAUSE
-_ITEM_BYTES = items.ITEM_HEADER + 26 + PACKED_BYTES
 _MOST_FRESH = 64  # rows that are relayed; older ones are dropped
 _MOST_SENDS = 6
 _OLDEST = 60.0  # seconds; older vitals are not relayed, because newer ones will arrive first
@@ -103,7 +102,7 @@ class VitalsRelay:
             return []
         self._tokens = min(float(budget), self._tokens + (now - self._filled_at) * budget)
         self._filled_at = now
-        count = int(min(free_bytes, self._tokens) // _ITEM_BYTES)
+        count = int(min(free_bytes, self._tokens) // items.VITALS_ITEM_BYTES)
         if count <= 0:
             return []
         table, body = self._core.table, list[bytes]()
@@ -116,7 +115,7 @@ class VitalsRelay:
             self._fresh[node_id] += 1
             if self._fresh[node_id] >= _MOST_SENDS:
                 del self._fresh[node_id]
-        self._tokens -= len(body) * _ITEM_BYTES
+        self._tokens -= len(body) * items.VITALS_ITEM_BYTES
         return body
 
     def _measured_at(self, node_id: bytes) -> float:

@@ -33,7 +33,6 @@ from ..wire.messages import (
     Row,
     Sync,
 )
-from ..wire.packing import fitting, reply_limit
 from .packet_reader import PacketReader
 from .parts import NodeParts
 from .pings import Pings
@@ -209,7 +208,9 @@ class Dispatch:
         known = [entry for entry in map(core.table.get, outdated) if entry is not None]
         # Without section versions, a row is no longer than the one that it corrects.
         rows = [core.table.packed(each) if validated else pack_row(Row(each.outgoing_row().claim)) for each in known]
-        body = fitting(rows, reply_limit(free_bytes, validated=validated) - wire.HEADER_BYTES - len(core.origin()))
+        body = wire.fitting(
+            rows, wire.reply_limit(free_bytes, validated=validated) - wire.HEADER_BYTES - len(core.origin())
+        )
         if not body:
             return
         if len(self._corrected) >= _MOST_CORRECTED:

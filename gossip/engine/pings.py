@@ -23,7 +23,6 @@ from ..wire.messages import (
     ANYONE,
     Ping,
 )
-from ..wire.packing import reply_limit
 from .parts import NodeParts
 
 _NOT_ME_A_SECOND = 50
@@ -51,7 +50,11 @@ class Pings:
         validated = entry is not None and entry.validated == source
         is_other_source = entry is not None and entry.claim.address != source and ping.items.address is None
         ack = parts.responder.to_ping(
-            ping, outdated, reply_limit(free_bytes, validated=validated), now, seen=source if is_other_source else None
+            ping,
+            outdated,
+            wire.reply_limit(free_bytes, validated=validated),
+            now,
+            seen=source if is_other_source else None,
         )
         core.send(ack, source)
         parts.stream_sync.compare(ping.sender, ping.flags, ping.summary, now)

@@ -195,8 +195,11 @@ class Core:
         """Returns the item with the advertised address, or nothing if packets arrive from that address anyway."""
         return items.pack_address(self.address) if self.sends_address else b""
 
-    def opening(self, kind: int, request: int, now: float) -> bytes:
-        """Packs the fixed part of a ping or ack, with the table hash and the hash of the next bucket in rotation."""
+    def opening(self, kind: int, request: int, now: float, *, with_vitals: bool = True) -> bytes:
+        """Packs the fixed part of a ping or ack, with the table hash and the hash of the next bucket in rotation.
+
+        With `with_vitals`, the caller must append this node's vitals, if it has any.
+        """
         table = self.table
         bucket = self._bucket = (self._bucket + 1) % len(table.buckets)
         quiet = self.quiet_seconds()
@@ -205,9 +208,9 @@ class Core:
             flags |= Flag.QUIET_TABLE
         if now - table.bucket_changed_at[bucket] >= quiet:
             flags |= Flag.QUIET_BUCKET
-        if now - table.grown_at < YOUNG_SECONDS:
+        if self.young(now):
             flags |= Flag.YOUNG
-        if self.me.vitals is not None:
+        if with_vitals and self.me.vitals is not None:
             flags |= Flag.VITALS
         record = self.me.sections.get(SectionKind.RECORD)
         version, digest = _NO_RECORD if record is None else (record.version, record.digest)
@@ -216,8 +219,7 @@ class Core:
 
     def ping(self, target: LivenessClaim, request: int, now: float, *, with_vitals: bool = True) -> bytes:
         """Packs a ping that tells its target this claim about it. The caller may append items."""
-        opening = self.opening(wire.PING, request, now)
+        opening = self.opening(wire.PING, request, now, with_vitals=with_vitals)
         aim = wire.aim(target.node_id, target.generation, target.rank, target.incarnation)
-        if with_vitals:
-            return b"".join((opening, aim, self.me.vitals or b"", self.origin()))
-        return b"".join((wire.without_vitals(opening), aim, self.origin()))
+        vitals = self.me.vitals if with_vitals else None
+        return b"".join((opening, aim, vitals or b"", self.origin()))

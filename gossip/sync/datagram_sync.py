@@ -28,7 +28,6 @@ from ..wire import codec as wire
 from ..wire import items
 from ..wire.frames import PAYLOAD_BYTES
 from ..wire.messages import Flag, Page, Paged, SyncPosition
-from ..wire.packing import fitting_prefix
 
 _AGAIN_SECONDS = 0.5
 _MOST_TRIES = 6
@@ -168,7 +167,7 @@ class DatagramSync:
         free_bytes -= wire.HEADER_BYTES
         flags = Flag.STALE if core.stale else 0
         if busy is not None:
-            body = fitting_prefix(busy, free_bytes)
+            body = wire.fitting_prefix(busy, free_bytes)
             return wire.message(wire.PAGED, core.sender_claim, body, request=message.request, flags=Flag.BUSY)
         position = message.items.position or END
         body: list[bytes] = []

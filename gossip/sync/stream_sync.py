@@ -43,7 +43,6 @@ from ..values.precedence import join
 from ..wire import codec as wire
 from ..wire import items
 from ..wire.messages import Flag, Items, Row, SenderClaim, Summary, Synced
-from ..wire.packing import fitting_prefix
 from .datagram_sync import DatagramSync, PagedSync, SyncOutcome
 from .pause import Pause
 from .sync_server import BODY_BYTES
@@ -275,7 +274,7 @@ class StreamSync:
             if theirs is None or self._newer(entry, theirs):
                 rows.append(core.table.packed_with_age(entry, now))
                 sections += _newer_sections(entry, theirs)
-        return fitting_prefix(rows + sections, BODY_BYTES)
+        return wire.fitting_prefix(rows + sections, BODY_BYTES)
 
     def _newer(self, entry: Entry, theirs: Row) -> bool:
         ours = entry.outgoing_row()

@@ -14,7 +14,6 @@ from ..state.table import bucket_of, differing_buckets
 from ..wire import codec as wire
 from ..wire import items
 from ..wire.messages import Flag, Sync
-from ..wire.packing import fitting_prefix
 
 # Limit of rows in one reply, in bytes. The rest of the frame is for sections and vitals.
 _ROWS_BYTES = wire.STREAM_BYTES // 2
@@ -102,7 +101,7 @@ class SyncServer:
             last, count = bucket, count + 1
         if message.flags & Flag.JOINING:
             sections_and_vitals = _sections_and_vitals(wanted[:count], message.sender.node_id, now)
-            body += fitting_prefix(sections_and_vitals, BODY_BYTES - sum(map(len, body)))
+            body += wire.fitting_prefix(sections_and_vitals, BODY_BYTES - sum(map(len, body)))
         return body
 
 

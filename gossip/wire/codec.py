@@ -1,4 +1,4 @@
-"""Encodes and decodes messages. Decoding any bytes returns a message or raises WireError, never another error.
+"""Encodes and decodes messages, and fits items into them. Decoding raises no other error than WireError.
 
     every message    type u8, flags u8, request u64, sender id 16, generation u64, incarnation u32      38 bytes
     ping, ack        record version u32, digest 8, table hash u32, bucket u8, bucket hash u32           21 more
@@ -12,43 +12,19 @@ Integers are big-endian. A frame around it (see `frames`, `seal`) makes the data
 from __future__ import annotations
 
 import struct
-from collections.abc import Callable, Iterable
+from collections.abc import Iterable
 
 from ..values.errors import TypeUnknown, WireError
-from ..values.member import Address, Rank
+from ..values.member import Address
 from ..values.vitals import PACKED_BYTES as VITALS_BYTES
-from . import items as tail
+from . import items, messages
+from .frames import PAYLOAD_BYTES
 from .item_parser import parse, parse_long
-from .messages import (
-    ANYONE,
-    Ack,
-    CallReply,
-    CallRequest,
-    Flag,
-    Gossip,
-    Items,
-    Message,
-    Nack,
-    NotMe,
-    Page,
-    Paged,
-    Ping,
-    PingRequest,
-    Pull,
-    Pulled,
-    Push,
-    Pushed,
-    SenderClaim,
-    Summary,
-    Sync,
-    Synced,
-    SyncRefusal,
-)
+from .messages import ANYONE, Ack, Flag, Items, Message, Ping, PingRequest, PlainMessage, SenderClaim, Summary
 
-PING, ACK, PING_REQUEST, NACK, NOT_ME, GOSSIP, SYNC, SYNCED, BUSY, PUSH, PUSHED, PULL, PULLED, PAGE, PAGED = range(
-    1, 16
-)
-CALL, CALLED = 16, 17
+PING, ACK, PING_REQUEST, NACK, NOT_ME, GOSSIP = range(1, 7)
+SYNC, SYNCED, BUSY, PUSH, PUSHED, PULL, PULLED = range(7, 14)
+PAGE, PAGED, CALL, CALLED = range(14, 18)
 
 _HEADER = struct.Struct(">BBQ16sQI")
 _SUMMARY = struct.Struct(">I8sIBI")
@@ -67,30 +43,28 @@ STREAM_BYTES = 1 << 20
 # Limit of the body of a call between agents, and of its answer, in bytes. It must fit in one item.
 BODY_BYTES = 32 * 1024
 
-_RANKS = tuple(Rank)
-_PLAIN: dict[int, type[Nack | NotMe | CallRequest | CallReply]] = {
-    NACK: Nack,
-    NOT_ME: NotMe,
-    CALL: CallRequest,
-    CALLED: CallReply,
+_PLAIN: dict[int, type[PlainMessage]] = {
+    NACK: messages.Nack,
+    NOT_ME: messages.NotMe,
+    GOSSIP: messages.Gossip,
+    SYNC: messages.Sync,
+    SYNCED: messages.Synced,
+    BUSY: messages.SyncRefusal,
+    PUSH: messages.Push,
+    PUSHED: messages.Pushed,
+    PULL: messages.Pull,
+    PULLED: messages.Pulled,
+    PAGE: messages.Page,
+    PAGED: messages.Paged,
+    CALL: messages.CallRequest,
+    CALLED: messages.CallReply,
 }
-_STREAMED: dict[int, type[Gossip | SyncRefusal | Pushed | Pull | Pulled]] = {
-    GOSSIP: Gossip,
-    BUSY: SyncRefusal,
-    PUSHED: Pushed,
-    PULL: Pull,
-    PULLED: Pulled,
-}
+_LONG = frozenset({SYNC, SYNCED, PUSH})  # types that may hold a whole table, and are parsed in slices
 
 
 def opening(kind: int, request: int, sender: SenderClaim, flags: int, summary: Summary) -> bytes:
     """Packs the fixed part that pings and acks share. An ack has vitals (if flagged) and items after it."""
     return _HEADER.pack(kind, flags, request, *sender) + _SUMMARY.pack(*summary)
-
-
-def without_vitals(opening: bytes) -> bytes:
-    """Clears the VITALS flag in the packed fixed part of a ping or ack."""
-    return opening[:1] + bytes((opening[1] & ~Flag.VITALS,)) + opening[2:]
 
 
 def aim(target: bytes, generation: int, view_rank: int, view_incarnation: int) -> bytes:
@@ -100,8 +74,8 @@ def aim(target: bytes, generation: int, view_rank: int, view_incarnation: int) -
 
 def ping_request(request: int, sender: SenderClaim, target: tuple[bytes, int, int], to: Address) -> bytes:
     """Packs a ping request. `target`: id, generation, and how many milliseconds the relay may wait."""
-    packed = b"".join((_HEADER.pack(PING_REQUEST, 0, request, *sender), _REQUEST.pack(*target), tail.pack_address(to)))
-    return packed + tail.pack_padding(LEAST_REQUEST_BYTES - len(packed))
+    packed = message(PING_REQUEST, sender, (_REQUEST.pack(*target), items.pack_address(to)), request)
+    return packed + items.pack_padding(LEAST_REQUEST_BYTES - len(packed))
 
 
 def message(kind: int, sender: SenderClaim, extra: Iterable[bytes] = (), request: int = 0, flags: int = 0) -> bytes:
@@ -109,91 +83,92 @@ def message(kind: int, sender: SenderClaim, extra: Iterable[bytes] = (), request
     return b"".join((_HEADER.pack(kind, flags, request, *sender), *extra))
 
 
+def reply_limit(request_bytes: int, *, validated: bool) -> int:
+    """Returns how many bytes of payload an answer may have.
+
+    Without a validated source, the answer is no longer than the request.
+    """
+    return PAYLOAD_BYTES - VITALS_BYTES if validated else min(request_bytes, PAYLOAD_BYTES)
+
+
+def fitting(parts: list[bytes], free_bytes: int) -> list[bytes]:
+    """Returns the parts that fit into `free_bytes` bytes, in order."""
+    chosen: list[bytes] = []
+    for part in parts:
+        if len(part) <= free_bytes:
+            free_bytes -= len(part)
+            chosen.append(part)
+    return chosen
+
+
+def fitting_prefix(parts: Iterable[bytes], free_bytes: int) -> list[bytes]:
+    """Returns the parts before the first one that does not fit into `free_bytes` bytes."""
+    chosen: list[bytes] = []
+    for part in parts:
+        free_bytes -= len(part)
+        if free_bytes < 0:
+            break
+        chosen.append(part)
+    return chosen
+
+
 def decode(data: bytes) -> Message:
     """Decodes the payload of a frame. Raises WireError."""
-    if len(data) < HEADER_BYTES:
-        raise WireError("message", f"at least {HEADER_BYTES} bytes", len(data))
-    kind, flags, request, node_id, made, incarnation = _HEADER.unpack_from(data)
+    kind, flags, request, node_id, generation, incarnation = items.unpack("message", _HEADER, data)
     if node_id == ANYONE:
         raise WireError("sender", "a node id", node_id)
-    sender = SenderClaim(
-        node_id,
-        tail.generation(made, "sender generation"),
-        tail.incarnation(incarnation, "sender incarnation"),
-    )
-    special = _SPECIAL.get(kind)
-    if special is not None:
-        return special(data, request, sender, flags)
-    if kind == PUSH:
-        return Push(sender, parse_long(data, HEADER_BYTES))
-    items = parse(data, HEADER_BYTES)
-    if kind in _PLAIN:
-        return _PLAIN[kind](request, sender, items)
-    if kind in _STREAMED:
-        return _STREAMED[kind](sender, items)
-    raise TypeUnknown("message type", "a known type", kind)
+    items.check_generation(generation, "sender generation")
+    items.check_incarnation(incarnation, "sender incarnation")
+    sender = SenderClaim(node_id, generation, incarnation)
+    if kind == PING:
+        return _ping(data, request, sender, flags)
+    if kind == ACK:
+        summary = _summary("ack", data)
+        return Ack(request, sender, flags, summary, *_vitals_and_items(data, ACK_BYTES, flags))
+    if kind == PING_REQUEST:
+        return _ping_request(data, request, sender)
+    tail = _plain_items(kind, data)
+    if kind not in _PLAIN:
+        raise TypeUnknown("message type", "a known type", kind)
+    return _PLAIN[kind](request, sender, flags, tail)
 
 
 def _ping(data: bytes, request: int, sender: SenderClaim, flags: int) -> Ping:
-    if len(data) < PING_BYTES:
-        raise WireError("ping", f"at least {PING_BYTES} bytes", len(data))
-    target, made, rank, incarnation = _PING.unpack_from(data, ACK_BYTES)
+    target, generation, rank, incarnation = items.unpack("ping", _PING, data, ACK_BYTES)
     if target != ANYONE:
-        tail.generation(made, "target generation")
-    if rank >= len(_RANKS):
+        items.check_generation(generation, "target generation")
+    if rank >= len(items.RANKS):
         raise WireError("view", "a rank", rank)
-    vitals, items = _vitals_and_items(data, PING_BYTES, flags)
-    view = tail.incarnation(incarnation, "view incarnation")
-    return Ping(request, sender, flags, _summary(data), target, made, _RANKS[rank], view, vitals, items)
+    vitals, tail = _vitals_and_items(data, PING_BYTES, flags)
+    items.check_incarnation(incarnation, "view incarnation")
+    summary = _summary("ping", data)
+    return Ping(request, sender, flags, summary, target, generation, items.RANKS[rank], incarnation, vitals, tail)
 
 
-def _ack(data: bytes, request: int, sender: SenderClaim, flags: int) -> Ack:
-    if len(data) < ACK_BYTES:
-        raise WireError("ack", f"at least {ACK_BYTES} bytes", len(data))
-    vitals, items = _vitals_and_items(data, ACK_BYTES, flags)
-    return Ack(request, sender, flags, _summary(data), vitals, items)
-
-
-def _ping_request(data: bytes, request: int, sender: SenderClaim, _flags: int) -> PingRequest:
-    if len(data) < LEAST_REQUEST_BYTES:
-        raise WireError("ping request", f"at least {LEAST_REQUEST_BYTES} bytes", len(data))
-    target, made, wait_ms = _REQUEST.unpack_from(data, HEADER_BYTES)
-    items = parse(data, REQUEST_BYTES)
-    if items.address is None:
+def _ping_request(data: bytes, request: int, sender: SenderClaim) -> PingRequest:
+    items.check_length("ping request", data, LEAST_REQUEST_BYTES)
+    target, generation, wait_ms = _REQUEST.unpack_from(data, HEADER_BYTES)
+    tail = parse(data, REQUEST_BYTES)
+    if tail.address is None:
         raise WireError("ping request", "the target's address", None)
-    made = tail.generation(made, "target generation")
-    return PingRequest(request, sender, target, made, items.address, wait_ms, items)
+    items.check_generation(generation, "target generation")
+    return PingRequest(request, sender, target, generation, tail.address, wait_ms, tail)
 
 
-def _sync(data: bytes, _request: int, sender: SenderClaim, flags: int) -> Sync:
-    items = parse_long(data, HEADER_BYTES)
-    if not items.hashes:
-        raise WireError("sync", "bucket hashes", None)
-    return Sync(sender, flags, items)
-
-
-def _synced(data: bytes, _request: int, sender: SenderClaim, flags: int) -> Synced:
-    items = parse_long(data, HEADER_BYTES)
-    if not items.hashes:
-        raise WireError("sync reply", "bucket hashes", None)
-    return Synced(sender, flags, items)
-
-
-def _page(data: bytes, request: int, sender: SenderClaim, flags: int) -> Page:
-    items = parse(data, HEADER_BYTES)
-    if not items.hashes or items.position is None:
+def _plain_items(kind: int, data: bytes) -> Items:
+    """Parses the items of a `PlainMessage`, and checks that those which its type needs are there."""
+    tail = parse_long(data, HEADER_BYTES) if kind in _LONG else parse(data, HEADER_BYTES)
+    if kind in {SYNC, SYNCED} and not tail.hashes:
+        raise WireError("sync" if kind == SYNC else "sync reply", "bucket hashes", None)
+    if kind == PAGE and (not tail.hashes or tail.position is None):
         raise WireError("page", "bucket hashes and a position", None)
-    return Page(request, sender, flags, items)
+    return tail
 
 
-def _paged(data: bytes, request: int, sender: SenderClaim, flags: int) -> Paged:
-    return Paged(request, sender, flags, parse(data, HEADER_BYTES))
-
-
-def _summary(data: bytes) -> Summary:
-    summary = Summary(*_SUMMARY.unpack_from(data, HEADER_BYTES))
-    if summary.bucket >= tail.BUCKETS:
-        raise WireError("bucket", f"below {tail.BUCKETS}", summary.bucket)
+def _summary(path: str, data: bytes) -> Summary:
+    summary = Summary(*items.unpack(path, _SUMMARY, data, HEADER_BYTES))
+    if summary.bucket >= items.BUCKETS:
+        raise WireError("bucket", f"below {items.BUCKETS}", summary.bucket)
     return summary
 
 
@@ -204,14 +179,3 @@ def _vitals_and_items(data: bytes, start: int, flags: int) -> tuple[bytes, Items
     if len(data) < stop:
         raise WireError("vitals", f"{VITALS_BYTES} bytes", len(data) - start)
     return data[start:stop], parse(data, stop)
-
-
-_SPECIAL: dict[int, Callable[[bytes, int, SenderClaim, int], Message]] = {
-    PING: _ping,
-    ACK: _ack,
-    PING_REQUEST: _ping_request,
-    SYNC: _sync,
-    SYNCED: _synced,
-    PAGE: _page,
-    PAGED: _paged,
-}

@@ -6,7 +6,7 @@ versions can add some. Parsing needs time and memory linear in the input.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from typing import Any
 
 from ..values import address as addresses
@@ -35,16 +35,9 @@ _SINGLE: Mapping[int, tuple[str, Callable[[bytes], object]]] = {
 }
 
 
-def parse(data: bytes, start: int, *, most: int = MOST_ITEMS) -> Items:
-    """Parses all items from `start` to the end, at most `most` of them. Raises WireError."""
-    if start == len(data):
-        return NO_ITEMS
-    found = _ItemCollector()
-    for count, (kind, begin, stop) in enumerate(_items(data, start)):
-        if count >= most:
-            raise WireError("items", f"at most {most}", count + 1)
-        found.add(kind, data[begin:stop])
-    return found.items()
+def parse(data: bytes, start: int) -> Items:
+    """Parses all items from `start` to the end, at most `MOST_ITEMS` of them. Raises WireError."""
+    return NO_ITEMS if start == len(data) else _collect(_split(data, start, MOST_ITEMS))
 
 
 def parse_long(data: bytes, start: int) -> Items:
@@ -56,76 +49,59 @@ def parse_long(data: bytes, start: int) -> Items:
     """
     if len(data) - start <= SLICE_BYTES:
         return parse(data, start)
-    found, slices, pieces, size = _ItemCollector(), list[bytes](), list[bytes](), 0
-    for count, (kind, begin, stop) in enumerate(_items(data, start)):
-        if count >= MOST_STREAM_ITEMS:
-            raise WireError("items", f"at most {MOST_STREAM_ITEMS}", count + 1)
-        if kind in _SINGLE or kind == items.PADDING:
-            found.add(kind, data[begin:stop])
-            continue
-        length = stop - begin + ITEM_HEADER
-        if size + length > SLICE_BYTES and pieces:
-            slices.append(b"".join(pieces))
-            pieces, size = [], 0
-        pieces.append(data[begin - ITEM_HEADER : stop])
-        size += length
-    if pieces:
-        slices.append(b"".join(pieces))
-    return found.items()._replace(bulk=tuple(slices))
+    singles: list[bytes] = []
+    slices: list[bytearray] = []
+    for item in _split(data, start, MOST_STREAM_ITEMS):
+        if item[0] in _SINGLE or item[0] == items.PADDING:
+            singles.append(item)
+        elif slices and len(slices[-1]) + len(item) <= SLICE_BYTES:
+            slices[-1] += item
+        else:
+            slices.append(bytearray(item))
+    return _collect(singles)._replace(bulk=tuple(map(bytes, slices)))
 
 
-def _items(data: bytes, start: int) -> Iterator[tuple[int, int, int]]:
-    """Yields kind, begin and end of each item's body. Raises WireError."""
-    end = len(data)
+def _split(data: bytes, start: int, limit: int) -> Iterator[bytes]:
+    """Yields each item with its header. Raises WireError if one is cut off, or if there are more than `limit`."""
+    end, count = len(data), 0
     while start < end:
         if end - start < ITEM_HEADER:
             raise WireError("item", f"{ITEM_HEADER} bytes of header", end - start)
         stop = start + ITEM_HEADER + (data[start + 1] << 8 | data[start + 2])
         if stop > end:
             raise WireError("item length", f"at most {end - start - ITEM_HEADER}", stop - start - ITEM_HEADER)
-        yield data[start], start + ITEM_HEADER, stop
+        count += 1
+        if count > limit:
+            raise WireError("items", f"at most {limit}", count)
+        yield data[start:stop]
         start = stop
 
 
-class _ItemCollector:
-    """Collects the items of one message."""
-
-    def __init__(self) -> None:
-        self._rows: list[Row] = []
-        self._ages: list[tuple[bytes, int]] = []
-        self._sections: list[SectionItem] = []
-        self._vitals: list[VitalsItem] = []
-        self._wants: list[Want] = []
-        self._single: dict[str, Any] = {}
-        self._unknown = 0
-
-    def add(self, kind: int, body: bytes) -> None:
+def _collect(packed: Iterable[bytes]) -> Items:
+    """Parses the body of each item, and sorts the results by type."""
+    rows: list[Row] = []
+    ages: list[tuple[bytes, int]] = []
+    sections: list[SectionItem] = []
+    vitals: list[VitalsItem] = []
+    wants: list[Want] = []
+    singles: dict[str, Any] = {}
+    unknown = 0
+    for item in packed:
+        kind, body = item[0], item[ITEM_HEADER:]
         if kind == items.ROW:
             row, age = items.parse_row(body)
-            self._rows.append(row)
+            rows.append(row)
             if age is not None:
-                self._ages.append((row.claim.node_id, age))
+                ages.append((row.claim.node_id, age))
         elif kind == items.SECTION:
-            self._sections.append(items.parse_section(body))
+            sections.append(items.parse_section(body))
         elif kind == items.VITALS:
-            self._vitals.append(items.parse_vitals(body))
+            vitals.append(items.parse_vitals(body))
         elif kind == items.WANT:
-            self._wants.append(items.parse_want(body))
+            wants.append(items.parse_want(body))
         elif kind in _SINGLE:
-            field, parsed = _SINGLE[kind]
-            self._single[field] = parsed(body)
+            field, parse_body = _SINGLE[kind]
+            singles[field] = parse_body(body)
         elif kind != items.PADDING:
-            self._unknown += 1
-
-    def items(self) -> Items:
-        if not (self._ages or self._sections or self._vitals or self._wants or self._unknown or self._single):
-            return Items(tuple(self._rows))  # fast path for most gossip: keyword arguments are slow
-        return Items(
-            rows=tuple(self._rows),
-            ages=tuple(self._ages),
-            sections=tuple(self._sections),
-            vitals=tuple(self._vitals),
-            wants=tuple(self._wants),
-            unknown=self._unknown,
-            **self._single,
-        )
+            unknown += 1
+    return Items(tuple(rows), tuple(ages), tuple(sections), tuple(vitals), tuple(wants), unknown, **singles)

@@ -10,6 +10,7 @@ import struct
 from collections.abc import Iterable
 from functools import lru_cache
 from hashlib import blake2b
+from typing import Any
 
 from ..values import address as addresses
 from ..values.errors import WireError
@@ -37,7 +38,7 @@ _AGE_FLAG = 16
 _REFUSED_FLAG = 32
 _AGE_LIMIT = (1 << 32) - 1
 _VITALS_AGE_LIMIT = 0xFFFF  # tenths of a second
-_RANKS = tuple(Rank)
+RANKS = tuple(Rank)  # by number; faster than calling `Rank`
 # The same rows arrive many times within seconds, so the parsed ones are cached: this saves most of the parsing time. A
 # row takes 0.7 KiB.
 _CACHED_ROWS = 512
@@ -45,7 +46,7 @@ _CACHED_ROWS = 512
 _ROW = struct.Struct(">16sQIBB")
 _HEAD = struct.Struct(">BI8s")
 _SECTION = struct.Struct(">16sQBI8s")
-_VITALS = struct.Struct(">16sQH")
+_VITALS = struct.Struct(f">16sQH{VITALS_BYTES}s")
 _WANT = struct.Struct(">16sQBI")
 _HASHES = struct.Struct(f">{BUCKETS}I")
 _AGE = struct.Struct(">I")
@@ -55,6 +56,7 @@ _VIEW = struct.Struct(">QIB")
 _VIEW_REFUSED = 4  # beside the two bits of the rank
 HASHES_BYTES = ITEM_HEADER + _HASHES.size
 POSITION_BYTES = ITEM_HEADER + _POSITION.size
+VITALS_ITEM_BYTES = ITEM_HEADER + _VITALS.size
 SECTION_OVERHEAD = ITEM_HEADER + _SECTION.size
 
 
@@ -80,7 +82,7 @@ def pack_row(row: Row, age: int | None = None) -> bytes:
     if age is not None:
         parts.append(_AGE.pack(min(max(age, 0), _AGE_LIMIT)))
     if claim.refused:
-        parts.append(_REFUSED.pack(sum(1 << i for i, each in enumerate(claim.accusers) if each in claim.refused)))
+        parts.append(_REFUSED.pack(sum(1 << i for i, accuser in enumerate(claim.accusers) if accuser in claim.refused)))
     return pack_item(ROW, b"".join(parts))
 
 
@@ -91,7 +93,7 @@ def pack_section(node_id: bytes, kind: int, section: Section) -> bytes:
 
 def pack_vitals(node_id: bytes, generation: int, age: float, packed: bytes) -> bytes:
     tenths = min(max(round(age * 10), 0), _VITALS_AGE_LIMIT)
-    return pack_item(VITALS, _VITALS.pack(node_id, generation, tenths) + packed)
+    return pack_item(VITALS, _VITALS.pack(node_id, generation, tenths, packed))
 
 
 def pack_want(want: Want) -> bytes:
@@ -137,17 +139,15 @@ def pack_cursor(bucket: int) -> bytes:
     return pack_item(CURSOR, bucket.to_bytes(1, "big"))
 
 
-def generation(value: int, path: str) -> int:
-    """Validates and returns a generation. Raises WireError for the field `path` if it is out of range."""
+def check_generation(value: int, path: str) -> None:
+    """Raises WireError for the field `path` if a generation is out of range."""
     if not 0 < value < GENERATION_LIMIT:
         raise WireError(path, "a generation between 1 and 2^63", value)
-    return value
 
 
-def incarnation(value: int, path: str) -> int:
+def check_incarnation(value: int, path: str) -> None:
     if value >= INCARNATION_LIMIT:
         raise WireError(path, "an incarnation below 2^32 - 1", value)
-    return value
 
 
 def _section_kind(value: int, path: str) -> int:
@@ -156,71 +156,50 @@ def _section_kind(value: int, path: str) -> int:
     return value
 
 
-def _need(path: str, body: bytes, size: int) -> None:
-    if len(body) < size:
-        raise WireError(path, f"at least {size} bytes", len(body))
+def check_length(path: str, data: bytes, size: int) -> None:
+    if len(data) < size:
+        raise WireError(path, f"at least {size} bytes", len(data))
+
+
+def unpack(path: str, layout: struct.Struct, data: bytes, offset: int = 0) -> tuple[Any, ...]:
+    """Returns the fields at `offset`. Raises WireError for `path` if `data` is too short."""
+    try:
+        return layout.unpack_from(data, offset)
+    except struct.error:
+        raise WireError(path, f"at least {offset + layout.size} bytes", len(data)) from None
 
 
 def parse_row(body: bytes) -> tuple[Row, int | None]:
     """Returns the row, and the seconds since a dead or left node ended, if the row says so."""
-    _need("row", body, _ROW.size)
-    if not body[_ROW.size - 2] & _AGE_FLAG:
-        return _parse_row(body), None
-    _need("row with age", body, _row_size(body) + _AGE.size)
-    (age,) = _AGE.unpack_from(body, _row_size(body))
-    return _parse_row.__wrapped__(body), age
-
-
-def _row_size(body: bytes) -> int:
-    """Returns the length of a row without its age."""
-    flags, counts = body[_ROW.size - 2], body[_ROW.size - 1]
-    family = flags >> 2 & 3
-    if family > addresses.V6:
-        raise WireError("row address", "an IPv4 address, an IPv6 address or none", family)
-    return _ROW.size + addresses.SIZES[family] + (counts & 15) * ACCUSER_BYTES + (counts >> 4) * _HEAD.size
+    check_length("row", body, _ROW.size)
+    has_age = body[_ROW.size - 2] & _AGE_FLAG  # such a row changes each second, so it is not cached
+    return _parse_row.__wrapped__(body) if has_age else _parse_row(body)
 
 
 @lru_cache(maxsize=_CACHED_ROWS)
-def _parse_row(body: bytes) -> Row:
-    size = _row_size(body)
-    _need("row", body, size)
-    fixed: tuple[bytes, int, int, int, int] = _ROW.unpack_from(body)
-    node_id, claimed_generation, claimed_incarnation, flags, counts = fixed
-    at = _ROW.size
-    address = None
-    if flags >> 2 & 3:
-        stop = at + addresses.SIZES[flags >> 2 & 3]
-        address = addresses.unpack(body[at:stop])
-        at = stop
-    heads_at = at + (counts & 15) * ACCUSER_BYTES
-    rank = _RANKS[flags & 3]
+def _parse_row(body: bytes) -> tuple[Row, int | None]:
+    node_id, generation, incarnation, flags, counts = _ROW.unpack_from(body)
+    rank, family = RANKS[flags & 3], flags >> 2 & 3
+    if family > addresses.V6:
+        raise WireError("row address", "an IPv4 address, an IPv6 address or none", family)
+    accusers_at = _ROW.size + addresses.SIZES[family]
+    heads_at = accusers_at + (counts & 15) * ACCUSER_BYTES
+    end = heads_at + (counts >> 4) * _HEAD.size
+    age = unpack("row with age", _AGE, body, end)[0] if flags & _AGE_FLAG else None
+    check_length("row", body, end)
+    address = addresses.unpack(body[_ROW.size : accusers_at]) if family else None
     accusers: tuple[bytes, ...] = ()
     refused: tuple[bytes, ...] = ()
     if rank is Rank.SUSPECT:
-        named = [body[i : i + ACCUSER_BYTES] for i in range(at, heads_at, ACCUSER_BYTES)]
+        named = [body[i : i + ACCUSER_BYTES] for i in range(accusers_at, heads_at, ACCUSER_BYTES)]
         accusers = tuple(sorted(set(named)))
-        refused = _parse_refused(body, size, named)
-    claim = LivenessClaim(
-        node_id,
-        generation(claimed_generation, "row generation"),
-        incarnation(claimed_incarnation, "row incarnation"),
-        rank,
-        address,
-        accusers,
-        refused,
-    )
-    return Row(claim, _parse_heads(body[heads_at:size]))
-
-
-def _parse_refused(body: bytes, end: int, named: list[bytes]) -> tuple[bytes, ...]:
-    """Returns the accusers in `named` whose refusal bit is set. `end`: offset of the row's optional fields."""
-    flags = body[_ROW.size - 2]
-    if not flags & _REFUSED_FLAG:
-        return ()
-    at = end + (_AGE.size if flags & _AGE_FLAG else 0)
-    _need("row with refusals", body, at + _REFUSED.size)
-    (bits,) = _REFUSED.unpack_from(body, at)
-    return tuple(sorted({each for i, each in enumerate(named) if bits >> i & 1}))
+        if flags & _REFUSED_FLAG:
+            (bits,) = unpack("row with refusals", _REFUSED, body, end if age is None else end + _AGE.size)
+            refused = tuple(sorted({accuser for i, accuser in enumerate(named) if bits >> i & 1}))
+    check_generation(generation, "row generation")
+    check_incarnation(incarnation, "row incarnation")
+    claim = LivenessClaim(node_id, generation, incarnation, rank, address, accusers, refused)
+    return Row(claim, _parse_heads(body[heads_at:end])), age
 
 
 def _parse_heads(body: bytes) -> tuple[Head, ...]:
@@ -233,8 +212,7 @@ def _parse_heads(body: bytes) -> tuple[Head, ...]:
 
 
 def parse_section(body: bytes) -> SectionItem:
-    _need("section", body, _SECTION.size)
-    node_id, made, kind, version, digest = _SECTION.unpack_from(body)
+    node_id, generation, kind, version, digest = unpack("section", _SECTION, body)
     payload = body[_SECTION.size :]
     if len(payload) > SECTION_LIMIT:
         raise WireError("section", f"at most {SECTION_LIMIT} bytes", len(payload))
@@ -242,47 +220,43 @@ def parse_section(body: bytes) -> SectionItem:
         raise WireError("section version", "at least 1", version)
     if digest_of(payload) != digest:
         raise WireError("section digest", "the digest of the payload", digest)
-    section = Section(generation(made, "section generation"), version, digest, payload)
-    return SectionItem(node_id, _section_kind(kind, "section"), section)
+    check_generation(generation, "section generation")
+    return SectionItem(node_id, _section_kind(kind, "section"), Section(generation, version, digest, payload))
 
 
 def parse_vitals(body: bytes) -> VitalsItem:
-    _need("vitals", body, _VITALS.size + VITALS_BYTES)
-    node_id, made, tenths = _VITALS.unpack_from(body)
-    packed = body[_VITALS.size : _VITALS.size + VITALS_BYTES]
-    return VitalsItem(node_id, generation(made, "vitals generation"), tenths / 10, packed)
+    node_id, generation, tenths, packed = unpack("vitals", _VITALS, body)
+    check_generation(generation, "vitals generation")
+    return VitalsItem(node_id, generation, tenths / 10, packed)
 
 
 def parse_view(body: bytes) -> ReceiverClaim:
-    _need("view", body, _VIEW.size)
-    made, raised, flags = _VIEW.unpack_from(body)
-    refused = bool(flags & _VIEW_REFUSED)
-    return ReceiverClaim(
-        generation(made, "view generation"), incarnation(raised, "view incarnation"), _RANKS[flags & 3], refused
-    )
+    generation, incarnation, flags = unpack("view", _VIEW, body)
+    check_generation(generation, "view generation")
+    check_incarnation(incarnation, "view incarnation")
+    return ReceiverClaim(generation, incarnation, RANKS[flags & 3], bool(flags & _VIEW_REFUSED))
 
 
 def parse_want(body: bytes) -> Want:
-    _need("want", body, _WANT.size)
-    node_id, made, kind, version = _WANT.unpack_from(body)
-    return Want(node_id, generation(made, "want generation"), kind, version)
+    want = Want(*unpack("want", _WANT, body))
+    check_generation(want.generation, "want generation")
+    return want
 
 
 def parse_hashes(body: bytes) -> tuple[int, ...]:
-    _need("hashes", body, _HASHES.size)
-    return _HASHES.unpack_from(body)
+    return unpack("hashes", _HASHES, body)
 
 
 def parse_boot_id(body: bytes) -> bytes:
-    _need("boot id", body, BOOT_ID_BYTES)
+    check_length("boot id", body, BOOT_ID_BYTES)
     return body[:BOOT_ID_BYTES]
 
 
 def parse_cursor(body: bytes) -> int:
-    _need("cursor", body, 1)
+    check_length("cursor", body, 1)
     return body[0] % BUCKETS
 
 
 def parse_position(body: bytes) -> SyncPosition:
-    _need("place", body, _POSITION.size)  # the path names a counter in `shoal status`, so it must not change
-    return SyncPosition(*_POSITION.unpack_from(body))
+    # The path names a counter in `shoal status`, so it must not change.
+    return SyncPosition(*unpack("place", _POSITION, body))

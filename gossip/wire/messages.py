@@ -134,6 +134,8 @@ class Items(NamedTuple):
     sections: tuple[SectionItem, ...] = ()
     vitals: tuple[VitalsItem, ...] = ()
     wants: tuple[Want, ...] = ()
+    unknown: int = 0
+    """Number of items with a type that this version does not know."""
     hashes: tuple[int, ...] = ()
     """Hashes of all buckets, or empty."""
     address: Address | None = None
@@ -146,8 +148,6 @@ class Items(NamedTuple):
     observed: Address | None = None
     """The source address of the receiver's packets, when it differs from the address that the receiver claims."""
     view: ReceiverClaim | None = None
-    unknown: int = 0
-    """Number of items with a type that this version does not know."""
     body: bytes = b""
     """Body of a call or its answer. The protocol does not read it."""
     bulk: tuple[bytes, ...] = ()
@@ -170,6 +170,11 @@ class Ping(NamedTuple):
     view_incarnation: int
     vitals: bytes
     items: Items
+
+    @property
+    def view(self) -> LivenessClaim:
+        """The sender's claim about the target."""
+        return LivenessClaim(self.target, self.target_generation, self.view_incarnation, self.view_rank)
 
 
 class Ack(NamedTuple):
@@ -195,133 +200,72 @@ class PingRequest(NamedTuple):
     items: Items
 
 
-class Nack(NamedTuple):
+class PlainMessage(NamedTuple):
+    """A message that has only the common header and items. The class is its type; unused header fields are 0."""
+
+    request: int
+    sender: SenderClaim
+    flags: int
+    items: Items
+
+
+class Nack(PlainMessage):
     """A relay's answer: the target did not answer the relay's ping."""
 
-    request: int
-    sender: SenderClaim
-    items: Items
 
-
-class NotMe(NamedTuple):
+class NotMe(PlainMessage):
     """The reply to a ping whose target id is not the id of the node that received it."""
 
-    request: int
-    sender: SenderClaim
-    items: Items
 
-
-class Gossip(NamedTuple):
+class Gossip(PlainMessage):
     """Carries rows and sections, and expects no reply."""
 
-    sender: SenderClaim
-    items: Items
 
-
-class Sync(NamedTuple):
+class Sync(PlainMessage):
     """Compares tables by bucket hashes. With the flag JOINING, asks for everything."""
 
-    sender: SenderClaim
-    flags: int
-    items: Items
 
-
-class Synced(NamedTuple):
+class Synced(PlainMessage):
     """The reply to a Sync: the rows of the buckets that differ; for a joining node also sections and vitals."""
 
-    sender: SenderClaim
-    flags: int
-    items: Items
 
-
-class Page(NamedTuple):
+class Page(PlainMessage):
     """One datagram of a sync without TCP: the sender's hashes and next rows, and the position from which it asks.
 
     It is padded to the length that the reply may have. The flag JOINING has the meaning that it has in a Sync.
     """
 
-    request: int
-    sender: SenderClaim
-    flags: int
-    items: Items
 
-
-class Paged(NamedTuple):
+class Paged(PlainMessage):
     """The reply to a Page: the next rows and sections. The last reply of a sync has no position."""
 
-    request: int
-    sender: SenderClaim
-    flags: int
-    items: Items
 
-
-class SyncRefusal(NamedTuple):
+class SyncRefusal(PlainMessage):
     """Refuses a sync or pull, and names members to ask instead."""
 
-    sender: SenderClaim
-    items: Items
 
-
-class Push(NamedTuple):
+class Push(PlainMessage):
     """Sends rows and sections that the receiver lacks, as a sync has shown."""
 
-    sender: SenderClaim
-    items: Items
 
-
-class Pushed(NamedTuple):
+class Pushed(PlainMessage):
     """Confirms a push."""
 
-    sender: SenderClaim
-    items: Items
 
-
-class Pull(NamedTuple):
+class Pull(PlainMessage):
     """Asks for sections."""
 
-    sender: SenderClaim
-    items: Items
 
-
-class Pulled(NamedTuple):
+class Pulled(PlainMessage):
     """The requested sections that the sender has."""
 
-    sender: SenderClaim
-    items: Items
 
-
-class CallRequest(NamedTuple):
+class CallRequest(PlainMessage):
     """A call of the sender's agent to the receiver's agent, in `items.body`."""
 
-    request: int
-    sender: SenderClaim
-    items: Items
 
-
-class CallReply(NamedTuple):
+class CallReply(PlainMessage):
     """The reply to a CallRequest, with the same request id."""
 
-    request: int
-    sender: SenderClaim
-    items: Items
 
-
-Message = (
-    Ping
-    | Ack
-    | PingRequest
-    | Nack
-    | NotMe
-    | Gossip
-    | Sync
-    | Synced
-    | SyncRefusal
-    | Push
-    | Pushed
-    | Pull
-    | Pulled
-    | Page
-    | Paged
-    | CallRequest
-    | CallReply
-)
+Message = Ping | Ack | PingRequest | PlainMessage

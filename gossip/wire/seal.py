@@ -28,17 +28,19 @@ from __future__ import annotations
 
 from collections import OrderedDict
 from random import Random
-from typing import Protocol
+from typing import TYPE_CHECKING, NamedTuple
 
 from ..values.errors import FrameRefused, FrameReplayed, KeyUnknown
 from ..values.member import Address
 from .frames import HEADER_BYTES, MAGIC, PLAIN_KEY_ID, SEAL_BYTES, VERSION, WRONG_KEY, check_header
 from .keyring import KeyRing, key_id
 
+if TYPE_CHECKING:
+    from cryptography.hazmat.primitives.ciphers.aead import AESGCM
+
 _SALT_BYTES, _COUNTER_BYTES = 8, 4
 _COUNTER_LIMIT = 1 << (8 * _COUNTER_BYTES)
 _NONCE_END = HEADER_BYTES + _SALT_BYTES + _COUNTER_BYTES
-_OVERHEAD = HEADER_BYTES + SEAL_BYTES
 # Limit of remembered addresses that use an older key. They exist only during a rotation.
 _MOST_OLD_KEY_USERS = 1024
 _KEY_IDS = 255  # possible key ids in a frame; 0 means unencrypted
@@ -49,12 +51,11 @@ WINDOW = 1024
 MOST_SALTS = 4096
 
 
-class _Cipher(Protocol):
-    """The methods of cryptography's AESGCM that are used here."""
+class _Key(NamedTuple):
+    """An installed key: its cipher, and the header of its frames."""
 
-    def encrypt(self, nonce: bytes, data: bytes, associated_data: bytes | None) -> bytes: ...
-
-    def decrypt(self, nonce: bytes, data: bytes, associated_data: bytes | None) -> bytes: ...
+    cipher: AESGCM
+    header: bytes
 
 
 class _Nonces:
@@ -110,15 +111,15 @@ class Seal:
     `chance` must be unpredictable in production (`random.SystemRandom`): salts come from it.
     """
 
-    overhead = _OVERHEAD
+    overhead = HEADER_BYTES + SEAL_BYTES
 
     def __init__(self, ring: KeyRing, cluster: str, chance: Random) -> None:
         # Imported here, so that an agent without keys does not load the library.
         from cryptography.exceptions import InvalidTag
         from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 
-        self._make: type[AESGCM] = AESGCM
-        self._wrong: type[Exception] = InvalidTag
+        self._new_cipher: type[AESGCM] = AESGCM
+        self._invalid_tag: type[Exception] = InvalidTag
         self._cluster = cluster.encode()
         self._windows = ReplayWindows()
         self._datagrams, self._streams = _Nonces(chance), _Nonces(chance)
@@ -133,12 +134,9 @@ class Seal:
     @ring.setter
     def ring(self, ring: KeyRing) -> None:
         self._ring = ring
-        self._ready_keys = {key: _ReadyKey(self._make(key), _wire_id(key), self._cluster) for key in ring.keys}
-        self._mine = self._ready_keys[ring.keys[0]]
-        self._by_wire_id: dict[int, list[_ReadyKey]] = {}
-        for ready in self._ready_keys.values():
-            self._by_wire_id.setdefault(ready.header[-1], []).append(ready)
-        self._old_key_users: OrderedDict[Address, _ReadyKey] = OrderedDict()
+        self._keys = [_Key(self._new_cipher(key), _header(key)) for key in ring.keys]
+        self._primary = self._keys[0]
+        self._old_key_users: OrderedDict[Address, _Key] = OrderedDict()
 
     @property
     def holders(self) -> frozenset[Address]:
@@ -153,47 +151,45 @@ class Seal:
 
     def wrap(self, payload: bytes, to: Address | None = None, /) -> bytes:
         """Returns the frame of a datagram, with the key that this address uses."""
-        return self._sealed(payload, to, self._datagrams.take())
+        return self._encrypt(payload, to, self._datagrams.take())
 
     def wrap_stream(self, payload: bytes, to: Address | None = None, /) -> bytes:
         """Returns the frame for a stream, with the key that this address uses."""
-        return self._sealed(payload, to, self._streams.take())
+        return self._encrypt(payload, to, self._streams.take())
 
-    def _sealed(self, payload: bytes, to: Address | None, nonce: bytes) -> bytes:
-        ready = self._mine
+    def _encrypt(self, payload: bytes, to: Address | None, nonce: bytes) -> bytes:
+        key = self._primary
         if self._old_key_users and to is not None:
-            ready = self._old_key_users.get(to, ready)
-        return ready.header + nonce + ready.cipher.encrypt(nonce, payload, ready.associated)
+            key = self._old_key_users.get(to, key)
+        return key.header + nonce + key.cipher.encrypt(nonce, payload, key.header + self._cluster)
 
     def unwrap(self, frame: bytes, source: Address | None = None, /) -> bytes:
         """Returns the payload. Raises FrameRefused, or FrameReplayed for a frame that was received before."""
         check_header(frame)
-        wire_id = frame[HEADER_BYTES - 1]
-        if wire_id not in self._by_wire_id and wire_id != PLAIN_KEY_ID:
+        header = frame[:HEADER_BYTES]
+        candidates = [key for key in self._keys if key.header == header]
+        if not candidates and header[-1] != PLAIN_KEY_ID:
             raise KeyUnknown(WRONG_KEY, "a frame sealed by an installed key", "another key")
-        if len(frame) >= _OVERHEAD:
-            for ready in self._by_wire_id.get(wire_id, ()):
+        if len(frame) >= self.overhead:
+            nonce = frame[HEADER_BYTES:_NONCE_END]
+            for key in candidates:
                 try:
-                    payload = ready.cipher.decrypt(frame[HEADER_BYTES:_NONCE_END], frame[_NONCE_END:], ready.associated)
-                except self._wrong:
+                    payload = key.cipher.decrypt(nonce, frame[_NONCE_END:], header + self._cluster)
+                except self._invalid_tag:
                     continue
-                self._check_fresh(frame)
-                if source is not None and (ready is not self._mine or self._old_key_users):
-                    self._remember(source, ready)
+                counter = int.from_bytes(nonce[_SALT_BYTES:], "big")
+                if not self._windows.fresh(nonce[:_SALT_BYTES], counter):
+                    raise FrameReplayed("replayed", "a new packet", counter)
+                if source is not None and (key is not self._primary or self._old_key_users):
+                    self._remember(source, key)
                 return payload
-        raise FrameRefused(WRONG_KEY, "a frame sealed by an installed key of this cluster", frame[:HEADER_BYTES])
+        raise FrameRefused(WRONG_KEY, "a frame sealed by an installed key of this cluster", header)
 
-    def _check_fresh(self, frame: bytes) -> None:
-        salt = frame[HEADER_BYTES : HEADER_BYTES + _SALT_BYTES]
-        counter = int.from_bytes(frame[HEADER_BYTES + _SALT_BYTES : _NONCE_END], "big")
-        if not self._windows.fresh(salt, counter):
-            raise FrameReplayed("replayed", "a new packet", counter)
-
-    def _remember(self, source: Address, ready: _ReadyKey) -> None:
-        if ready is self._mine or source in self._holders:
+    def _remember(self, source: Address, key: _Key) -> None:
+        if key is self._primary or source in self._holders:
             self._old_key_users.pop(source, None)
             return
-        self._old_key_users[source] = ready
+        self._old_key_users[source] = key
         self._old_key_users.move_to_end(source)
         if len(self._old_key_users) > _MOST_OLD_KEY_USERS:
             self._old_key_users.popitem(last=False)
@@ -204,17 +200,6 @@ class Seal:
         self._streams.renew()
 
 
-class _ReadyKey:
-    """The cipher, frame header and associated data for one key, computed once."""
-
-    __slots__ = ("associated", "cipher", "header")
-
-    def __init__(self, cipher: _Cipher, wire_id: int, cluster: bytes) -> None:
-        self.cipher = cipher
-        self.header = MAGIC + bytes((VERSION, wire_id))
-        self.associated = self.header + cluster
-
-
-def _wire_id(key: bytes) -> int:
-    """Returns one byte of the key's id. It selects the keys to try; two keys may share it."""
-    return 1 + bytes.fromhex(key_id(key))[0] % _KEY_IDS
+def _header(key: bytes) -> bytes:
+    """Returns the header of the frames that a key encrypts. Its one byte of key id may be equal for two keys."""
+    return MAGIC + bytes((VERSION, 1 + bytes.fromhex(key_id(key))[0] % _KEY_IDS))

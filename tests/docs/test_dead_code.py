@@ -23,7 +23,6 @@ EXCEPTIONS = {
     "maxlong": "reprlib reads it",
     "maxother": "reprlib reads it",
     "maxstring": "reprlib reads it",
-    "associated_data": "names of cryptography's arguments",
     "debug": "structlog calls it by name",
     "critical": "structlog calls it by name",
     **dict.fromkeys(("connection_made", "data_received", "connection_lost", "exc"), "asyncio calls it by name"),

@@ -22,7 +22,6 @@ from shoal.gossip.detection.prober import Prober
 from shoal.gossip.detection.responder import Responder
 from shoal.gossip.dissemination.broadcast import Broadcast
 from shoal.gossip.dissemination.queue import Queue
-from shoal.gossip.engine import dispatch, pings
 from shoal.gossip.engine.node import Node
 from shoal.gossip.membership import liveness, suspicion
 from shoal.gossip.membership.apply import Apply
@@ -36,6 +35,7 @@ from shoal.gossip.state import core
 from shoal.gossip.state.local_health import LocalHealth
 from shoal.gossip.sync.stream_sync import StreamSync
 from shoal.gossip.values import precedence
+from shoal.gossip.wire import codec as wire
 from shoal.gossip.wire.messages import Flag
 
 
@@ -161,8 +161,8 @@ def no_quiet_bits(patch):
     """Pings and acks never signal that a table is quiet."""
     opening = core.Core.opening
 
-    def mutated(self, *args):
-        data = opening(self, *args)
+    def mutated(self, *args, **options):
+        data = opening(self, *args, **options)
         return data[:1] + bytes((data[1] & ~(Flag.QUIET_TABLE | Flag.QUIET_BUCKET),)) + data[2:]
 
     patch(core.Core, "opening", mutated)
@@ -205,16 +205,15 @@ def unknown_senders_accepted(patch):
 
 def answers_without_proof(patch):
     """Every request gets a full answer, although its source address may be forged."""
-    for module in (dispatch, pings):
-        patch(module, "reply_limit", lambda _bytes, **_: 1100)
+    patch(wire, "reply_limit", lambda _bytes, **_: 1100)
 
 
 def no_bounds_on_claims(patch):
     """Any generation and incarnation is accepted."""
     from shoal.gossip.wire import items
 
-    patch(items, "generation", lambda value, _place: value)
-    patch(items, "incarnation", lambda value, _place: value)
+    patch(items, "check_generation", lambda *_: None)
+    patch(items, "check_incarnation", lambda *_: None)
 
 
 def dead_never_retried(patch):
