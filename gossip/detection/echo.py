@@ -6,12 +6,13 @@ An operator's check sends them. They never accuse anybody.
 from __future__ import annotations
 
 from ..state.core import Core
+from ..state.rate_limits import put_bounded
 from ..wire import items
 from ..wire.frames import PAYLOAD_BYTES
 from ..wire.messages import Ack
 
 # Limit of open echoes. A check sends fewer; echoes of a cancelled check are dropped.
-_MOST = 512
+_MOST_OPEN = 512
 
 
 class Echoes:
@@ -36,9 +37,7 @@ class Echoes:
         if full:
             ping += items.pack_padding(PAYLOAD_BYTES - len(ping))
         core.send(ping, entry.claim.address)
-        self._sent[number] = False
-        if len(self._sent) > _MOST:
-            del self._sent[next(iter(self._sent))]
+        put_bounded(self._sent, number, False, _MOST_OPEN)
         return number
 
     def acked(self, ack: Ack) -> None:

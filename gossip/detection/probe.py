@@ -16,8 +16,10 @@ restarts within a moment would be suspected, and a forger of such messages could
 
 from __future__ import annotations
 
+import attrs
+
 from ..state.core import Core
-from ..state.entry import Entry
+from ..state.entry import Entry, RoundTrip
 from ..values.effects import Outcome, Refused
 
 # Weights of a new sample in the estimate and in its deviation, as in TCP (RFC 6298).
@@ -27,27 +29,27 @@ _GAIN, _SPREAD_GAIN = 1 / 8, 1 / 4
 _SHORTEST_DIRECT, _LONGEST_DIRECT, _DIRECT_SHARE = 0.2, 4.0, 0.75
 
 
+@attrs.define(eq=False)
 class Probe:
     """The state of one round."""
 
-    def __init__(self, request: int, target: bytes, generation: int, now: float) -> None:
-        self.request: int = request
-        self.target: bytes = target
-        self.generation: int = generation
-        self.sent_at: float = now
-        self.was_silent: bool = False
-        """True if this node had not heard the target for 30 s when the round began (see `sweep`)."""
-        self.asked: bool = False
-        """True after the indirect probe began: ping requests to relays, and the ping over TCP."""
-        self.relays: set[bytes] = set()
-        self.nacks: set[bytes] = set()
-        self.tcp: Outcome | None = None
-        """Result of the TCP fallback: the frame of an ack, a refusal, silence; None while it runs."""
-        self.done: bool = False
-        self.send_failed: bool = False
-        """True if the ping never left this machine, which is not the target's fault."""
-        self.contradicted: bool = False
-        """True if a reset in this round may come from another machine than the target's."""
+    request: int
+    target: bytes
+    generation: int
+    sent_at: float
+    was_silent: bool
+    """True if this node had not heard the target for 30 s when the round began (see `sweep`)."""
+    asked: bool = False
+    """True after the indirect probe began: ping requests to relays, and the ping over TCP."""
+    relays: set[bytes] = attrs.Factory(set[bytes])
+    nacks: set[bytes] = attrs.Factory(set[bytes])
+    tcp: Outcome | None = None
+    """Result of the TCP fallback: the frame of an ack, a refusal, silence; None while it runs."""
+    done: bool = False
+    send_failed: bool = False
+    """True if the ping never left this machine, which is not the target's fault."""
+    contradicted: bool = False
+    """True if a reset in this round may come from another machine than the target's."""
 
     def denied(self, *, tcp_asked: bool) -> bool:
         """Returns whether all relays and the TCP fallback have failed, so that a longer wait cannot help."""
@@ -68,15 +70,16 @@ def direct_timeout(core: Core, entry: Entry) -> float:
     """
     settings = core.settings
     wait = settings.probe_timeout
-    rtt, spread = (core.rtt, core.rtt_spread) if entry.rtt is None else (entry.rtt, entry.rtt_spread)
-    if rtt is not None:
+    if estimate := entry.rtt or core.rtt:
+        rtt, spread = estimate
         wait = rtt + 4 * spread
         wait = min(max(wait, _SHORTEST_DIRECT * settings.probe_timeout), _LONGEST_DIRECT * settings.probe_timeout)
     return min(wait, _DIRECT_SHARE * settings.probe_interval) * core.health.stretch
 
 
-def estimated(rtt: float | None, spread: float, sample: float) -> tuple[float, float]:
-    """Returns the estimate and its deviation after one more sample."""
-    if rtt is None:
+def add_sample(estimate: RoundTrip | None, sample: float) -> RoundTrip:
+    """Returns the estimate after one more round trip of `sample` seconds."""
+    if estimate is None:
         return sample, sample / 2
+    rtt, spread = estimate
     return rtt + _GAIN * (sample - rtt), spread + _SPREAD_GAIN * (abs(rtt - sample) - spread)

@@ -63,8 +63,8 @@ class ProbeOrder:
 
     def _alive_after(self, node_id: bytes, *, in_contact: bool = False) -> bytes | None:
         """Returns the next member on the ring that is shown alive."""
-        for following in self._core.table.live.after(node_id):
-            entry = self._core.table.get(following)
-            if entry is not None and entry.shown is State.ALIVE and (entry.last_contact > NEVER or not in_contact):
-                return following
+        table = self._core.table
+        for entry in table.entries(table.live.after(node_id)):
+            if entry.shown is State.ALIVE and (entry.last_contact > NEVER or not in_contact):
+                return entry.node_id
         return None

@@ -12,11 +12,11 @@ from __future__ import annotations
 
 from ..dissemination.broadcast import Broadcast
 from ..dissemination.vitals_relay import VitalsRelay
-from ..membership.apply import Apply
 from ..membership.liveness import Liveness
 from ..membership.unknown_senders import UnknownSenders
 from ..state.core import Core
 from ..state.entry import NEVER, Entry
+from ..state.rate_limits import put_bounded
 from ..values.effects import Change, Outcome, Purpose, Token
 from ..values.member import Address, Rank, State
 from ..values.timing import shortest
@@ -24,7 +24,7 @@ from ..values.vitals import PACKED_BYTES as VITALS_BYTES
 from ..wire import codec as wire
 from ..wire.frames import PAYLOAD_BYTES
 from ..wire.messages import Ack, Nack, NotMe
-from .probe import Probe, direct_timeout, estimated
+from .probe import Probe, add_sample, direct_timeout
 from .probe_order import ProbeOrder
 from .sweep import Sweep, is_silent
 
@@ -41,22 +41,14 @@ _SKIPPED_DRAWS = 8  # tries in one tick to find a target that is not being probe
 class Prober:
     """Runs the probe rounds of this node."""
 
-    def __init__(  # noqa: PLR0913 - the parts that a round touches
-        self,
-        core: Core,
-        broadcast: Broadcast,
-        relay: VitalsRelay,
-        liveness: Liveness,
-        apply: Apply,
-        *,
-        unknown_senders: UnknownSenders,
+    def __init__(
+        self, core: Core, broadcast: Broadcast, relay: VitalsRelay, liveness: Liveness, unknown_senders: UnknownSenders
     ) -> None:
         self._core = core
         self._unknown_senders = unknown_senders
         self._broadcast = broadcast
         self._relay = relay
         self._liveness = liveness
-        self._apply = apply
         self._probes: dict[int, Probe] = {}
         self._in_flight: dict[bytes, Probe] = {}
         self._order = ProbeOrder(core)
@@ -80,7 +72,7 @@ class Prober:
                 return
 
     def confirm(self, node_id: bytes, now: float) -> None:
-        """Probes a suspect out of turn, to confirm that it refuses connections (see `membership.refusal`)."""
+        """Probes a suspect out of turn, to confirm that it refuses connections (see `membership.suspicion`)."""
         entry = self._core.table.get(node_id)
         if entry is not None and entry.shown is State.SUSPECT and node_id not in self._in_flight:
             self._begin(node_id, now)
@@ -104,8 +96,7 @@ class Prober:
         entry = core.table.get(target)
         if entry is None or entry.claim.address is None:
             return
-        probe = Probe(core.request_id(), target, entry.claim.generation, now)
-        probe.was_silent = is_silent(entry, now)
+        probe = Probe(core.request_id(), target, entry.claim.generation, now, was_silent=is_silent(entry, now))
         self._unknown_senders.expect(probe.request, entry.claim.address)
         self._probes[probe.request] = self._in_flight[target] = probe
         core.count("probes sent")
@@ -125,16 +116,16 @@ class Prober:
     def _is_swept(self, entry: Entry, now: float) -> bool:
         return is_silent(entry, now) and self._sweep.is_running
 
-    def over(self, request: int) -> bool:
-        """Returns whether this round has ended."""
+    def running(self, request: int) -> Probe | None:
+        """Returns the round with this request id, or None if it has ended."""
         probe = self._probes.get(request)
-        return probe is None or probe.done
+        return None if probe is None or probe.done else probe
 
     def direct_over(self, request: int, now: float) -> None:
         """Handles the deadline of the direct ack: asks relays to ping the target, and pings the target over TCP."""
-        if self.over(request) or self._probes[request].asked:
+        probe = self.running(request)
+        if probe is None or probe.asked:
             return
-        probe = self._probes[request]
         probe.asked = True
         core, settings = self._core, self._core.settings
         entry = core.table.get(probe.target)
@@ -165,8 +156,8 @@ class Prober:
         core, wanted = self._core, self._core.settings.relays
         recent = [node_id for node_id in core.recent if node_id != target]
         drawn = core.chance.sample(recent, len(recent)) + core.table.live.sample(core.chance, wanted + 1)
-        entries = [core.table.get(node_id) for node_id in dict.fromkeys(drawn) if node_id != target]
-        usable = [entry for entry in entries if entry is not None and entry.shown is State.ALIVE]
+        entries = core.table.entries(node_id for node_id in dict.fromkeys(drawn) if node_id != target)
+        usable = [entry for entry in entries if entry.shown is State.ALIVE]
         usable.sort(key=lambda entry: (self._silent(entry), now - entry.last_contact > _RECENT_SECONDS))
         return usable[:wanted]
 
@@ -198,8 +189,7 @@ class Prober:
 
     def _measure(self, entry: Entry, sample: float) -> None:
         core = self._core
-        entry.rtt, entry.rtt_spread = estimated(entry.rtt, entry.rtt_spread, sample)
-        core.rtt, core.rtt_spread = estimated(core.rtt, core.rtt_spread, sample)
+        entry.rtt, core.rtt = add_sample(entry.rtt, sample), add_sample(core.rtt, sample)
         core.round_trips.observe(sample)
 
     def nacked(self, nack: Nack, now: float) -> None:
@@ -219,40 +209,34 @@ class Prober:
 
     def fallback_answered(self, request: int, outcome: Outcome, now: float) -> Ack | None:
         """Handles the outcome of the ping over TCP. Returns the target's ack, or None if there is no valid ack."""
-        probe = self._probes.get(request)
-        if probe is None or probe.done:
+        probe = self.running(request)
+        if probe is None:
             return None
-        ack = self._acked_by_stream(outcome, probe, now) if isinstance(outcome, bytes) else None
-        if ack is not None or not isinstance(outcome, bytes):
+        if not isinstance(outcome, bytes):
             probe.tcp = outcome
             self._end_early(probe, now)
-        return ack
-
-    def _acked_by_stream(self, frame: bytes, probe: Probe, now: float) -> Ack | None:
-        ack = self._core.reply(frame)
-        if not isinstance(ack, Ack) or ack.sender.node_id != probe.target or ack.request != probe.request:
             return None
-        self._apply.merge_message(ack.sender, ack.items.address, ack.items, now)
-        self._apply.report(ack, now)
-        if address := self._core.table.address_of(probe.target):
-            self._core.reached(probe.target, address)
+        ack = self._core.reply(outcome)
+        if not isinstance(ack, Ack) or ack.sender.node_id != probe.target or ack.request != request:
+            return None
+        probe.tcp = outcome
         return ack
 
     def _end_early(self, probe: Probe, now: float) -> None:
-        if not probe.done and probe.denied(tcp_asked=self._core.settings.tcp_fallback):
+        if probe.denied(tcp_asked=self._core.settings.tcp_fallback):
             self.round_over(probe.request, now)
 
     def round_over(self, request: int, now: float) -> None:
         """Ends a round that got no ack over UDP. May accuse the target, unless the target answered over TCP."""
-        probe = self._probes.get(request)
-        if probe is None or probe.done:
+        probe = self.running(request)
+        if probe is None:
             return
         self._close(probe)
         core = self._core
+        entry = core.table.get(probe.target)
         if isinstance(probe.tcp, bytes):
             core.count("probes acked by stream")
             core.health.improve()
-            entry = core.table.get(probe.target)
             if entry is not None and not entry.udp_broken:
                 core.table.edit(probe.target).udp_broken = True
                 core.changed(probe.target, Change.UDP_BROKEN)
@@ -261,10 +245,8 @@ class Prober:
         self._update_local_health(probe, now)
         if probe.was_silent and probe.nacks:
             self._sweep.failed()
-        if not probe.send_failed and self._may_accuse(probe, now):
-            entry = core.table.get(probe.target)
-            refused = entry is not None and probe.refused(entry.last_contact)
-            self._liveness.accuse(probe.target, now, refused=refused)
+        if entry is not None and not probe.send_failed and self._may_accuse(probe, entry, now):
+            self._liveness.accuse(entry, now, refused=probe.refused(entry.last_contact))
 
     def _update_local_health(self, probe: Probe, now: float) -> None:
         """Updates the local health: each missing nack worsens it, and each received nack improves it.
@@ -273,21 +255,18 @@ class Prober:
         round. If nothing at all was heard since the ping, the cause may be isolation, so the health does not change.
         """
         core, missing = self._core, 0
-        for relay in probe.relays - probe.nacks:
-            entry = core.table.get(relay)
-            if entry is not None and entry.shown is State.ALIVE and not self._silent(entry):
+        for relay in core.table.entries(probe.relays - probe.nacks):
+            if relay.shown is State.ALIVE and not self._silent(relay):
                 missing += 1
-                self._missed[relay] = now
-        if len(self._missed) > _MOST_MISSED:
-            del self._missed[next(iter(self._missed))]
+                put_bounded(self._missed, relay.node_id, now, _MOST_MISSED)
         had_contact = (core.health.last_contact or NEVER) > probe.sent_at
         if probe.nacks or had_contact:
             core.health.worsen(missing - len(probe.nacks))
 
-    def _may_accuse(self, probe: Probe, now: float) -> bool:
+    def _may_accuse(self, probe: Probe, entry: Entry, now: float) -> bool:
+        """Returns whether a failed round is enough evidence to accuse its target, whose entry is `entry`."""
         core = self._core
-        entry = core.table.get(probe.target)
-        if entry is None or not entry.live or now < core.accuse_after:
+        if not entry.live or now < core.accuse_after:
             return False
         if entry.claim.generation != probe.generation:
             return False  # the target restarted meanwhile; the silence concerns its earlier run
@@ -296,7 +275,7 @@ class Prober:
         if silence < 2 * low:
             if core.health.isolated:
                 return False
-            others = len(core.table.live) - len(core.table.suspects) - (entry.shown is State.ALIVE)
+            others = core.table.alive - 1 - (entry.shown is State.ALIVE)
             if not probe.nacks and others > 0:
                 core.count("accusations without witness withheld")
                 return False

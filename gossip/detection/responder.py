@@ -6,75 +6,45 @@ more bytes than it sent. So a forged source address gains nothing (amplification
 
 from __future__ import annotations
 
+import attrs
+
 from ..dissemination.broadcast import Broadcast
 from ..dissemination.vitals_relay import VitalsRelay
-from ..membership.refutation import Refutation
 from ..state.core import Core
 from ..values.effects import Purpose
-from ..values.member import ACCUSER_BYTES, Address, LivenessClaim, Rank
-from ..values.precedence import standing
+from ..values.member import Address, Rank
 from ..values.vitals import PACKED_BYTES as VITALS_BYTES
 from ..wire import codec as wire
 from ..wire import items
-from ..wire.messages import ANYONE, Ack, Flag, Ping, PingRequest, SenderClaim
+from ..wire.messages import Ack, Flag, Ping, PingRequest, SenderClaim
 from .probe import direct_timeout
 
 # Limit of relayed pings in progress. Above it, the asking node gets a nack.
 _MOST_RELAYED = 256
 _RELAYED_SECONDS = 10.0
-_DOUBTED = frozenset({Rank.SUSPECT, Rank.DEAD})
 
 
+@attrs.define
 class _Relayed:
     """A ping that was sent for another node."""
 
-    __slots__ = ("answered", "at", "origin", "request", "target")
-
-    def __init__(self, origin: Address, request: int, target: bytes, now: float) -> None:
-        self.origin = origin
-        self.request = request
-        self.target = target
-        self.at = now
-        self.answered = False
+    origin: Address
+    """The address of the asking node."""
+    request: int
+    """The request id of the asking node."""
+    target: bytes
+    at: float
+    answered: bool = False
 
 
 class Responder:
     """Answers pings and relays them."""
 
-    def __init__(self, core: Core, broadcast: Broadcast, relay: VitalsRelay, refutation: Refutation) -> None:
+    def __init__(self, core: Core, broadcast: Broadcast, relay: VitalsRelay) -> None:
         self._core = core
         self._broadcast = broadcast
         self._relay = relay
-        self._refutation = refutation
         self._relayed: dict[int, _Relayed] = {}
-
-    def judge_view(self, ping: Ping, now: float) -> None:
-        """Refutes a ping's claim about this node, if needed. Call it first, so that the ack carries the refutation."""
-        if ping.target == self._core.identity.node_id:
-            view = LivenessClaim(ping.target, ping.target_generation, ping.view_incarnation, ping.view_rank)
-            self._refutation.about_me(view, now)
-
-    def accuses(self, ping: Ping) -> bool:
-        """Returns True if a ping shows this node as suspect, dead or left, or in a version that it has not reached."""
-        mine = self._core.me.claim
-        view = LivenessClaim(ping.target, ping.target_generation, ping.view_incarnation, ping.view_rank)
-        return ping.target == mine.node_id and standing(view) > standing(mine)
-
-    def judge_ack(self, ack: Ack, now: float) -> None:
-        """Refutes a suspicion of this node that an ack reports in its `view` item, the short form of a row.
-
-        Views of other generations are ignored: only a whole row shows another process with this node's id.
-        """
-        core, seen = self._core, ack.items.view
-        if seen is not None and seen.generation == core.identity.generation and seen.rank in _DOUBTED:
-            refused = (ack.sender.node_id[:ACCUSER_BYTES],) if seen.refused else ()
-            claim = LivenessClaim(
-                core.identity.node_id, seen.generation, seen.incarnation, seen.rank, None, refused, refused
-            )
-            self._refutation.about_me(claim, now)
-
-    def meant_for_another(self, ping: Ping) -> bool:
-        return ping.target not in {self._core.identity.node_id, ANYONE}
 
     def to_ping(
         self, ping: Ping, outdated: tuple[bytes, ...], free_bytes: int, now: float, *, seen: Address | None = None
@@ -106,10 +76,10 @@ class Responder:
         """
         core = self._core
         subjects = dict.fromkeys(((core.identity.node_id,) if core.leaving else ()) + outdated)
-        rows = [core.table.packed(e) for e in map(core.table.get, subjects) if e is not None]
+        rows = list(map(core.table.packed, core.table.entries(subjects)))
         held = core.table.get(sender.node_id)
-        doubted = held is not None and held.claim.rank in _DOUBTED and held.claim[:3] == sender
-        if held is not None and doubted and len(core.table.packed(held)) > free_bytes:
+        is_accused = held is not None and held.claim.rank in {Rank.SUSPECT, Rank.DEAD} and held.claim[:3] == sender
+        if held is not None and is_accused and len(core.table.packed(held)) > free_bytes:
             rows.insert(0, items.pack_view(held.claim))
         return wire.fitting(rows, free_bytes)
 
@@ -144,8 +114,7 @@ class Responder:
         """Handles the deadline of a relayed ping: sends a nack to the asking node, unless the target has answered."""
         relayed = self._relayed.get(request)
         if relayed is not None and not relayed.answered:
-            core = self._core
-            core.send(core.message(wire.NACK, request=relayed.request), relayed.origin)
+            self._core.send(self._core.message(wire.NACK, request=relayed.request), relayed.origin)
 
     def _drop_old(self, now: float) -> None:
         for request, relayed in list(self._relayed.items()):

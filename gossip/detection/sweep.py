@@ -60,18 +60,17 @@ class Sweep:
 
     def targets(self, now: float) -> list[bytes]:
         """Returns the members to probe in this interval. The sweep ends when a whole turn of the ring finds none."""
-        table, found = self._core.table, list[bytes]()
+        table, targets = self._core.table, list[bytes]()
         if not self.is_running:
-            return found
-        for node_id in islice(table.live.after(self._last), _MOST_READ):
-            self._last = node_id
+            return targets
+        for entry in table.entries(islice(table.live.after(self._last), _MOST_READ)):
+            self._last = entry.node_id
             self._skipped += 1
-            entry = table.get(node_id)
-            if entry is not None and entry.shown is State.ALIVE and is_silent(entry, now):
-                found.append(node_id)
+            if entry.shown is State.ALIVE and is_silent(entry, now):
+                targets.append(entry.node_id)
                 self._skipped = 0
-                if len(found) == self._failures - FAILURES:
+                if len(targets) == self._failures - FAILURES:
                     break
         if self._skipped >= len(table.live):
             self._failures = self._skipped = 0
-        return found
+        return targets

@@ -3,8 +3,12 @@
 from __future__ import annotations
 
 from ..state.core import Core
+from ..state.entry import NEVER
+from ..state.rate_limits import NewsSource
 from ..values.effects import Purpose
+from ..values.member import Rank
 from ..values.timing import send_limit
+from ..values.vitals import PACKED_BYTES as VITALS_BYTES
 from ..wire import codec as wire
 from ..wire import items
 from ..wire.frames import PAYLOAD_BYTES
@@ -13,7 +17,7 @@ from .queue import SMALLEST_ROW, Queue
 # Limit in bytes of sections in one packet while rows wait: 40 % of a datagram, enough for a record of 60 labels.
 SECTION_SHARE_BYTES = 480
 # A section that fits an empty gossip packet is sent by gossip. Nodes pull a larger one after they get its row.
-LARGEST_SPREAD = PAYLOAD_BYTES - wire.PING_BYTES - 30 - items.SECTION_OVERHEAD
+LARGEST_SPREAD = PAYLOAD_BYTES - wire.PING_BYTES - VITALS_BYTES - items.SECTION_OVERHEAD
 _TYPICAL_ROW = 56  # bytes of a row with an IPv4 address and one section
 _DRAWN_SHARE = 3  # candidates drawn for each receiver, so that suspected members can be skipped
 # Limit of the random delay of the first tick after a pause, as a share of a tick. It prevents all nodes from sending at
@@ -28,27 +32,28 @@ class Broadcast:
         self._core = core
         self.rows: Queue[bytes] = Queue()
         self.sections: Queue[tuple[bytes, int]] = Queue()
-        self.muted = False
-        """True while the first sync is merged. Nothing is queued then, because the other members have that news."""
         self._ticking = False
-        self._tick_number = 0
-        self._ticked_at = float("-inf")
+        self._ticked_at = NEVER
 
     def __len__(self) -> int:
         return len(self.rows) + len(self.sections)
 
+    @property
+    def _is_muted(self) -> bool:
+        """True while the first sync is merged. Nothing is queued then, because the other members have that news."""
+        return self._core.admission.origin is NewsSource.JOIN
+
     def row(self, node_id: bytes, now: float, *, first: bool = False) -> None:
         """Queues the row of a node."""
-        if self.muted or (self._core.stale and node_id != self._core.identity.node_id):
+        if self._is_muted or (self._core.stale and node_id != self._core.identity.node_id):
             return
         self.rows.push(node_id, first=first)
         self.arm(now)
 
     def section(self, node_id: bytes, kind: int, now: float) -> None:
         """Queues a section, unless it is too large for a packet."""
-        entry = self._core.table.get(node_id)
-        held = None if entry is None else entry.sections.get(kind)
-        if held is not None and len(held.payload) <= LARGEST_SPREAD and not self.muted and not self._core.stale:
+        held = self._core.table.section(node_id, kind)
+        if held is not None and len(held.payload) <= LARGEST_SPREAD and not self._is_muted and not self._core.stale:
             self.sections.push((node_id, kind))
             self.arm(now)
 
@@ -63,34 +68,30 @@ class Broadcast:
         if self._ticking or not core.table.live or not len(self):
             return
         self._ticking = True
-        self._tick_number += 1
         tick = core.settings.gossip_tick
         after = max(self._ticked_at + tick - now, core.chance.random() * _FIRST_TICK_SHARE * tick)
-        core.wake(Purpose.GOSSIP, after, number=self._tick_number)
+        core.wake(Purpose.GOSSIP, after)
 
-    def tick(self, number: int, now: float) -> None:
+    def tick(self, now: float) -> None:
         """Handles the gossip timer."""
-        if number != self._tick_number or not self._ticking:
-            return
         self._ticking = False
-        self.burst(self._core.settings.fanout, now)
+        self.burst(now)
         self.arm(now)
 
-    def burst(self, receivers: int, now: float) -> None:
-        """Sends queued news to `receivers` random members now."""
+    def burst(self, now: float, receivers: int | None = None) -> None:
+        """Sends queued news to random members now: to `fanout` of them, unless `receivers` gives a number."""
         core = self._core
         if core.paused:
             return
         self._ticked_at = now
         budget = PAYLOAD_BYTES - wire.HEADER_BYTES - len(core.origin())
-        for node_id in self._receivers(receivers, now):
+        for entry in core.table.entries(self._receivers(receivers or core.settings.fanout, now)):
             if not (self.rows or self.sections):
                 return
-            entry = core.table.get(node_id)
-            if entry is None or (claim := entry.claim).address is None:
+            if (claim := entry.claim).address is None:
                 continue
             # If the receiver is not alive in this node's table, its own row comes first, so that it can refute.
-            first = b"" if claim.rank == 0 else core.table.packed(entry)
+            first = b"" if claim.rank is Rank.ALIVE else core.table.packed(entry)
             core.send(core.message(wire.GOSSIP, (first, *self.fill(budget - len(first)))), claim.address)
 
     def _receivers(self, count: int, now: float) -> list[bytes]:
@@ -128,6 +129,5 @@ class Broadcast:
         return None if entry is None else self._core.table.packed(entry)
 
     def _packed_section(self, key: tuple[bytes, int]) -> bytes | None:
-        entry = self._core.table.get(key[0])
-        held = None if entry is None else entry.sections.get(key[1])
-        return None if held is None else items.pack_section(key[0], key[1], held)
+        held = self._core.table.section(*key)
+        return None if held is None else items.pack_section(*key, held)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import defaultdict
 from collections.abc import Callable
 from itertools import chain
 from typing import Generic, TypeVar
@@ -19,7 +20,8 @@ class Queue(Generic[Key]):
     """
 
     def __init__(self) -> None:
-        self._levels: list[dict[Key, None]] = [{}]
+        self._levels: defaultdict[int, dict[Key, None]] = defaultdict(dict)
+        """The subjects by their send count. Levels are created, and so iterated, in ascending order."""
         self._level_of: dict[Key, int] = {}
 
     def __len__(self) -> int:
@@ -49,7 +51,7 @@ class Queue(Generic[Key]):
         """
         chosen: list[tuple[Key, bytes | None]] = []
         skipped = 0
-        for key in chain.from_iterable(filter(None, self._levels)):
+        for key in chain.from_iterable(self._levels.values()):
             if budget < SMALLEST_ROW or skipped == _MOST_SKIPPED:
                 break
             data = packed(key)
@@ -59,15 +61,9 @@ class Queue(Generic[Key]):
             else:
                 skipped += 1
         for key, data in chosen:
-            self._sent(key, limit, gone=data is None)
+            level = self._level_of.pop(key)
+            del self._levels[level][key]
+            if data is not None and level + 1 < limit:
+                self._levels[level + 1][key] = None
+                self._level_of[key] = level + 1
         return [data for _, data in chosen if data is not None]
-
-    def _sent(self, key: Key, limit: int, *, gone: bool) -> None:
-        level = self._level_of.pop(key)
-        del self._levels[level][key]
-        if gone or level + 1 >= limit:
-            return
-        if level + 1 == len(self._levels):
-            self._levels.append({})
-        self._levels[level + 1][key] = None
-        self._level_of[key] = level + 1

@@ -6,7 +6,10 @@ asks the member that sent the row, then another member, then the owner.
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator
+import math
+from collections.abc import Iterable, Iterator, Sequence
+
+import attrs
 
 from ..state.core import Core
 from ..state.entry import Entry
@@ -32,21 +35,23 @@ _MOST_WANTED = 8192
 _MOST_SCANNED = _MOST_ASKS * _MOST_WANTS
 # Seconds between two scans. With one timer for each section, a push of invented rows would stall this node.
 _SCAN_SECONDS = 0.05
+_ROUNDING = 0.001  # seconds by which the timer of a scan may come early
 _ASK_SECONDS = 5.0
 
+_SectionKey = tuple[bytes, int]  # node id and kind
 
+
+@attrs.define
 class _MissingSection:
     """A section that this node knows of and does not have."""
 
-    __slots__ = ("asked", "due", "tries", "version", "via")
-
-    def __init__(self, version: tuple[int, int], via: bytes, due: float) -> None:
-        self.version = version
-        """The newest known (generation, version) of the section."""
-        self.via = via
-        self.due = due
-        self.tries = 0
-        self.asked = False
+    version: tuple[int, int]
+    """The newest known (generation, version) of the section."""
+    via: bytes
+    """The member whose row named this version."""
+    due: float
+    tries: int = 0
+    asked: bool = False
 
 
 class Sections:
@@ -55,13 +60,11 @@ class Sections:
     def __init__(self, core: Core, broadcast: Broadcast) -> None:
         self._core = core
         self._broadcast = broadcast
-        self._wanted: dict[tuple[bytes, int], _MissingSection] = {}
-        self._asks: dict[int, list[tuple[bytes, int]]] = {}
+        self._wanted: dict[_SectionKey, _MissingSection] = {}
+        self._asks: dict[int, Sequence[_SectionKey]] = {}
         self._next_ask = 0
-        self._scan_at = float("inf")
+        self._scan_at = math.inf
         self._served = RateLimit(_SERVED_A_SECOND)
-        self.held_back = False
-        """True while pulls are postponed during a join, whose sync will bring most of the missing sections."""
 
     def publish(self, kind: int, payload: bytes, now: float) -> bool:
         """Sets a section of this node. Returns False when the payload is unchanged. Raises SectionTooLarge."""
@@ -95,20 +98,19 @@ class Sections:
     def noticed(self, entry: Entry, via: bytes, now: float) -> None:
         """Compares the versions in a row with the stored sections, and requests the newer ones."""
         generation = entry.claim.generation
-        for head in entry.row.heads:
+        for head in _missing_heads(entry):
             held = entry.sections.get(head.kind)
-            if held is not None and (held.generation, held.version) >= (generation, head.version):
-                continue
             if held is not None and held.digest == head.digest:
                 # The same payload with a new version, as after a restart: no need to fetch it.
                 self._hold(entry, head.kind, Section(generation, head.version, head.digest, held.payload), now)
-                continue
-            self._want((entry.node_id, head.kind), (generation, head.version), via, now)
+            else:
+                self._want((entry.node_id, head.kind), (generation, head.version), via, now)
 
     def take(self, item: SectionItem, now: float, *, relay: bool) -> bool:
         """Stores a received section if it is newer. `relay`: it came by gossip, so it is passed on by gossip."""
-        entry = self._core.table.get(item.node_id)
-        if entry is None or entry is self._core.me or entry.reaped:
+        core = self._core
+        entry = core.table.get(item.node_id)
+        if entry is None or entry is core.me or entry.reaped:
             return False
         section = item.section
         held = entry.sections.get(item.kind)
@@ -119,22 +121,13 @@ class Sections:
         self._wanted.pop((item.node_id, item.kind), None)
         more = len(section.payload) - (0 if held is None else len(held.payload))
         # The byte limit applies only to members that never answered this node, because they may be invented.
-        if more > 0 and entry.reached is None and self._has_no_room(more, now):
+        if more > 0 and entry.reached is None and (refusal := core.admission.section_refusal(more, core.table, now)):
+            core.count_refusal("sections", refusal, now)
             return False
-        self._hold(self._core.table.edit(item.node_id), item.kind, section, now)
+        self._hold(core.table.edit(item.node_id), item.kind, section, now)
         if relay:
             self._broadcast.section(item.node_id, item.kind, now)
         return True
-
-    def _has_no_room(self, more: int, now: float) -> bool:
-        """Counts `more` bytes toward the limit for all stored sections. Returns True if they do not fit."""
-        core = self._core
-        refusal = core.admission.section_refusal(more, core.table, now)
-        if refusal is not None:
-            core.count(f"sections refused: {refusal}")
-            if refused := core.admission.to_note(now):
-                core.note("members.refused", reasons=refused)
-        return refusal is not None
 
     def _hold(self, entry: Entry, kind: int, section: Section, now: float) -> None:
         """Replaces a section, and reports the change if its node is shown."""
@@ -148,23 +141,16 @@ class Sections:
             return
         self._core.changed(entry.node_id, Change.SECTION, kind, again=again)
 
-    def missing(self, node_ids: list[bytes]) -> list[Want]:
+    def missing(self, node_ids: Iterable[bytes]) -> list[Want]:
         """Returns a `Want` for each section version that the rows of these nodes name and this node lacks."""
-        return [want for node_id in node_ids for want in self._lacking(node_id)]
+        return [
+            Want(entry.node_id, entry.claim.generation, head.kind, head.version)
+            for entry in self._core.table.entries(node_ids)
+            if not entry.reaped
+            for head in _missing_heads(entry)
+        ]
 
-    def _lacking(self, node_id: bytes) -> list[Want]:
-        entry = self._core.table.get(node_id)
-        if entry is None or entry.reaped:
-            return []
-        generation = entry.claim.generation
-        found: list[Want] = []
-        for head in entry.row.heads:
-            held = entry.sections.get(head.kind)
-            if held is None or (held.generation, held.version) < (generation, head.version):
-                found.append(Want(node_id, generation, head.kind, head.version))
-        return found
-
-    def _want(self, key: tuple[bytes, int], version: tuple[int, int], via: bytes, now: float) -> None:
+    def _want(self, key: _SectionKey, version: tuple[int, int], via: bytes, now: float) -> None:
         held = self._wanted.get(key)
         if held is not None and held.version == version:
             return  # another section of that node changed; this one is requested already
@@ -183,30 +169,40 @@ class Sections:
 
     def pull_due(self, now: float) -> None:
         """Handles the pull timer: requests all sections that are due, with one pull for each source."""
-        self._scan_at = float("inf")
-        if self.held_back:
+        self._scan_at = math.inf
+        if self._core.joining:  # the first sync will bring most of the missing sections
             if self._wanted:
                 self._schedule_scan(spread_time(self._core.settings, self._core.table.size), now)
             return
-        later = min((wanted.due for wanted in self._wanted.values() if wanted.due > now + 0.001), default=None)
+        horizon = now + _ROUNDING
+        later = min((wanted.due for wanted in self._wanted.values() if wanted.due > horizon), default=None)
         if later is not None:
             self._schedule_scan(max(later - now, _SCAN_SECONDS), now)
         if len(self._asks) >= _MOST_ASKS:
             return  # the end of each pull starts another scan
-        batches: dict[bytes, list[tuple[bytes, int]]] = {}
-        due = [item for item in self._wanted.items() if not item[1].asked and item[1].due <= now + 0.001]
+        due = [key for key, wanted in self._wanted.items() if not wanted.asked and wanted.due <= horizon]
         if len(due) > _MOST_SCANNED:
             self._schedule_scan(_SCAN_SECONDS, now)
-        for key, wanted in due[:_MOST_SCANNED]:
-            source = self._source(key[0], wanted)
-            if source is None or not self._lacking(key[0]):
+        self._pull(due[:_MOST_SCANNED], now)
+
+    def _pull(self, due: list[_SectionKey], now: float) -> None:
+        """Requests sections, as far as the limit of pulls allows. Gives up those that have no source left."""
+        batches: dict[bytes, list[_SectionKey]] = {}
+        for key in due:
+            source = self._source(key[0], self._wanted[key])
+            if source is None or not self.missing([key[0]]):
                 del self._wanted[key]
             else:
                 batches.setdefault(source, []).append(key)
-        for source, keys in batches.items():
+        for source, batch in batches.items():
             if len(self._asks) >= _MOST_ASKS:
                 return
-            self._pull(source, keys[:_MOST_WANTS])
+            keys = batch[:_MOST_WANTS]
+            for key in keys:
+                self._wanted[key].tries += 1
+                self._wanted[key].asked = True
+            wants = [want for node_id, kind in keys for want in self.missing([node_id]) if want.kind == kind]
+            self.ask(source, wants, now, keys)
 
     def _source(self, owner: bytes, wanted: _MissingSection) -> bytes | None:
         """Returns the member to ask: the sender of the row, then a random member, then the owner.
@@ -222,20 +218,13 @@ class Sections:
             return next(iter(self._core.table.live.sample(self._core.chance, 1)), None)
         return owner
 
-    def _pull(self, source: bytes, keys: list[tuple[bytes, int]]) -> None:
-        wants = [want for node_id, kind in keys for want in self._lacking(node_id) if want.kind == kind]
-        for key in keys:
-            self._wanted[key].tries += 1
-            self._wanted[key].asked = True
-        self.ask(source, wants, keys)
-
-    def ask(self, source: bytes, wants: list[Want], keys: list[tuple[bytes, int]] | None = None) -> None:
-        """Pulls sections from a member over TCP."""
+    def ask(self, source: bytes, wants: list[Want], now: float, keys: Sequence[_SectionKey] = ()) -> None:
+        """Pulls sections from a member over TCP. `keys`: the sections to retry if this pull does not bring them."""
         address = self._core.table.address_of(source)
         self._next_ask += 1
-        self._asks[self._next_ask] = keys or []
+        self._asks[self._next_ask] = keys
         if address is None or not wants:
-            self._finish(self._next_ask, 0.0)
+            self._finish(self._next_ask, now)
             return
         payload = wire.message(wire.PULL, self._core.sender_claim, map(items.pack_want, wants[:_MOST_WANTS]))
         token = Token(Purpose.PULL, number=self._next_ask)
@@ -272,10 +261,17 @@ class Sections:
 
     def _packed(self, wants: Iterable[Want]) -> Iterator[bytes]:
         for want in wants:
-            entry = self._core.table.get(want.node_id)
-            held = None if entry is None else entry.sections.get(want.kind)
+            held = self._core.table.section(want.node_id, want.kind)
             if held is not None and (held.generation, held.version) >= (want.generation, want.version):
                 yield items.pack_section(want.node_id, want.kind, held)
+
+
+def _missing_heads(entry: Entry) -> Iterator[Head]:
+    """Yields the versions in the row of a node that are newer than its stored sections."""
+    for head in entry.row.heads:
+        held = entry.sections.get(head.kind)
+        if held is None or (held.generation, held.version) < (entry.claim.generation, head.version):
+            yield head
 
 
 def _name_in_row(entry: Entry, kind: int, section: Section) -> None:

@@ -7,11 +7,12 @@ from heapq import nlargest
 import attrs
 
 from ..state.core import YOUNG_SECONDS, Core
-from ..state.entry import NEVER, Entry
+from ..state.entry import NEVER
+from ..state.rate_limits import put_bounded
 from ..values.effects import Change
 from ..values.vitals import COUNTER_BYTES, TICK, Vitals, is_significant
 from ..wire import items
-from ..wire.messages import SenderClaim
+from ..wire.messages import SenderClaim, VitalsItem
 
 # Shortest and longest time in seconds between two updates of this node's vitals. For 10 s after a member joins or
 # restarts, the vitals are updated at the shortest interval.
@@ -32,28 +33,27 @@ class VitalsRelay:
         self._tokens = 0.0
         self._filled_at = NEVER
 
-    def set_own(self, vitals: Vitals, now: float) -> bool:
-        """Takes a new measurement of this node. Returns True when it replaced the vitals that are sent."""
+    def set_own(self, vitals: Vitals, now: float) -> None:
+        """Takes a new measurement of this node. It replaces the vitals that are sent, if an update is due."""
         me = self._core.me
-        if me.vitals is not None:
+        if me.vitals is not None and me.began_at is not None:
             held = Vitals.unpack(me.vitals)
             pause = now - me.vitals_at
             # A new member needs fresh vitals: it estimates our clock from them, and a ping does not state their age.
             has_newcomer = self._core.young(now) or now - self._core.restart_seen_at < YOUNG_SECONDS
             is_due = pause >= LONGEST_PAUSE or has_newcomer or is_significant(held, vitals)
             if pause < SHORTEST_PAUSE or not is_due:
-                return False
+                return
             # After a forgery, the counter stays ahead of the clock: see `refutation`.
-            counter = max(held.counter + 1, ticks(me, now))
+            counter = max(held.counter + 1, int((now - me.began_at) / TICK))
         else:
             me.began_at = now - TICK
             counter = 1
         me.vitals = attrs.evolve(vitals, counter=counter).pack()
         me.vitals_at = now
         self._core.changed(me.node_id, Change.VITALS)
-        return True
 
-    def take(self, item: items.VitalsItem, now: float) -> None:
+    def take(self, item: VitalsItem, now: float) -> None:
         """Stores vitals of another node if they are newer."""
         core = self._core
         entry = core.table.get(item.node_id)
@@ -78,10 +78,7 @@ class VitalsRelay:
         entry.vitals = item.packed
         entry.vitals_at = at
         core.changed(item.node_id, Change.VITALS)
-        self._fresh.pop(item.node_id, None)
-        self._fresh[item.node_id] = 0
-        if len(self._fresh) > _MOST_FRESH:
-            del self._fresh[next(iter(self._fresh))]
+        put_bounded(self._fresh, item.node_id, 0, _MOST_FRESH)
 
     def correction(self, sender: SenderClaim, packed: bytes) -> bytes:
         """Returns an item with the sender's stored vitals if their counter is above that of `packed`; else b"".
@@ -121,8 +118,3 @@ class VitalsRelay:
     def _measured_at(self, node_id: bytes) -> float:
         entry = self._core.table.get(node_id)
         return NEVER if entry is None else entry.vitals_at
-
-
-def ticks(me: Entry, now: float) -> int:
-    """Returns the value of the vitals counter now: ticks since the first vitals."""
-    return 0 if me.began_at is None else int((now - me.began_at) / TICK)

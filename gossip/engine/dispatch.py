@@ -9,8 +9,8 @@ from collections.abc import Callable, Iterable
 
 from ..state.core import Core
 from ..state.entry import NEVER
-from ..state.rate_limits import RateLimit
-from ..sync.datagram_sync import EMPTY_PAGE_BYTES, PagedSync
+from ..state.rate_limits import RateLimit, put_bounded
+from ..sync.datagram_sync import EMPTY_PAGE_BYTES
 from ..values.effects import AnswerCall, Isolation, Outcome, Purpose, Token
 from ..values.member import Address
 from ..wire import codec as wire
@@ -35,6 +35,7 @@ from ..wire.messages import (
 )
 from .packet_reader import PacketReader
 from .parts import NodeParts
+from .periodic import Periodic
 from .pings import Pings
 
 _CORRECTION_SECONDS = 1.0  # a peer is corrected at most this often
@@ -50,25 +51,26 @@ class Dispatch:
         self._parts = parts
         self.reader: PacketReader = PacketReader(core, parts)
         self._pings = Pings(core, parts)
+        self._periodic = Periodic(core, parts)
         self._pushes = RateLimit(_PUSHES_A_SECOND)
         self._corrected: dict[bytes, float] = {}
         self._timers: dict[Purpose, Callable[[Token, float], None]] = {
-            Purpose.PROBE: lambda _, now: parts.periodic.tick(now),
+            Purpose.PROBE: lambda _, now: self._periodic.tick(now),
             Purpose.DIRECT: lambda token, now: parts.prober.direct_over(token.number, now),
             Purpose.ROUND: lambda token, now: parts.prober.round_over(token.number, now),
             Purpose.RELAY: lambda token, _: parts.responder.relay_over(token.number),
             Purpose.SUSPICION: lambda token, now: parts.suspicions.expire(token.key, now),
             Purpose.CONFIRM: lambda token, now: parts.prober.confirm(token.key, now),
-            Purpose.GOSSIP: lambda token, now: parts.broadcast.tick(token.number, now),
+            Purpose.GOSSIP: lambda _, now: parts.broadcast.tick(now),
             Purpose.PULL: lambda _, now: parts.sections.pull_due(now),
             Purpose.SYNC: lambda token, _: parts.stream_sync.begin(token.number),
-            Purpose.PAGE: lambda token, now: self._paged(parts.datagram_sync.due(token.number, now), now),
+            Purpose.PAGE: lambda token, now: parts.datagram_sync.due(token.number, now),
             Purpose.EXTRA: lambda _, __: parts.stream_sync.with_anyone(),
             Purpose.JOIN: lambda token, _: parts.joiner.retry(token.number),
             Purpose.SELF: lambda token, now: parts.refutation.unanswered(token.number, now),
             Purpose.SELF_AGAIN: lambda token, now: parts.refutation.ping_claimed(token.number, now),
             Purpose.PROOF: parts.stream_senders.unanswered,
-            Purpose.BACKLOG: lambda _, now: parts.backlog.next_slice(now),
+            Purpose.BACKLOG: lambda _, now: parts.apply.backlog.next_slice(now),
             Purpose.LEAVE: lambda token, _: parts.leave.again(token.number),
         }
 
@@ -86,7 +88,7 @@ class Dispatch:
             case Page():
                 self._page(message, free_bytes, source, now)
             case Paged():
-                self._paged(self._parts.datagram_sync.take(message, now), now)
+                self._parts.datagram_sync.take(message, now)
             case Ack() if self._parts.stream_senders.acked(message, now):
                 pass
             case _:
@@ -121,17 +123,10 @@ class Dispatch:
             case Purpose.PROOF:
                 parts.stream_senders.answered(token, outcome, now)
             case Purpose.FALLBACK:
-                ack = parts.prober.fallback_answered(token.number, outcome, now)
-                if ack is not None:
-                    parts.stream_sync.compare(ack.sender, ack.flags, ack.summary, now)
+                if ack := parts.prober.fallback_answered(token.number, outcome, now):
+                    self._take_stream_ack(ack, now)
             case _:
                 pass  # push: no action; the next hash comparison shows whether it arrived
-
-    def _paged(self, ended: PagedSync | None, now: float) -> None:
-        """Passes a finished datagram sync to `StreamSync` and `Joiner`, because either may have started it."""
-        if ended is not None:
-            self._parts.stream_sync.paged(ended, now)
-            self._parts.joiner.paged(ended, now)
 
     def _note_contact(self, now: float) -> None:
         """Records that a valid packet arrived. Ends the isolation of this node."""
@@ -151,7 +146,7 @@ class Dispatch:
             self._on_unknown_sender(message, source, free_bytes, now)
             return
         address = parts.unknown_senders.sender_address(message, source)
-        outdated = parts.apply.merge_message(message.sender, address, message.items, now).outdated
+        outdated = parts.apply.merge_message(message, address, now).outdated
         if (asked := parts.unknown_senders.answered(message)) is not None:
             self._core.reached(message.sender.node_id, asked)
         match message:
@@ -190,11 +185,20 @@ class Dispatch:
         relayed = bool(ack.flags & Flag.RELAYED)
         parts.apply.report(ack, now)
         if not relayed:
-            parts.responder.judge_ack(ack, now)
+            parts.refutation.check_ack(ack, now)
         parts.echoes.acked(ack)
         parts.prober.acked(ack, None if relayed else source, now)
         if not relayed:
-            parts.stream_sync.compare(ack.sender, ack.flags, ack.summary, now)
+            parts.stream_sync.compare(ack, now)
+
+    def _take_stream_ack(self, ack: Ack, now: float) -> None:
+        """Merges the ack of a probe's ping over TCP."""
+        parts = self._parts
+        parts.apply.merge_message(ack, ack.items.address, now)
+        parts.apply.report(ack, now)
+        if address := self._core.table.address_of(ack.sender.node_id):
+            self._core.reached(ack.sender.node_id, address)
+        parts.stream_sync.compare(ack, now)
 
     def _correct(self, peer: bytes, outdated: tuple[bytes, ...], free_bytes: int, to: Address, now: float) -> None:
         """Sends `peer` the current rows of the `outdated` nodes: at most once a second, only to its known address."""
@@ -205,18 +209,15 @@ class Dispatch:
         if now - self._corrected.get(peer, NEVER) < _CORRECTION_SECONDS:
             return
         validated = entry.validated == to
-        known = [entry for entry in map(core.table.get, outdated) if entry is not None]
+        known = core.table.entries(outdated)
         # Without section versions, a row is no longer than the one that it corrects.
         rows = [core.table.packed(each) if validated else pack_row(Row(each.outgoing_row().claim)) for each in known]
         body = wire.fitting(
             rows, wire.reply_limit(free_bytes, validated=validated) - wire.HEADER_BYTES - len(core.origin())
         )
-        if not body:
-            return
-        if len(self._corrected) >= _MOST_CORRECTED:
-            self._corrected.clear()
-        self._corrected[peer] = now
-        core.send(core.message(wire.GOSSIP, body), to)
+        if body:
+            put_bounded(self._corrected, peer, now, _MOST_CORRECTED)
+            core.send(core.message(wire.GOSSIP, body), to)
 
     def _page(self, page: Page, free_bytes: int, source: Address, now: float) -> None:
         """Answers one page of a sync without TCP. The reply is never longer than the request."""
@@ -251,7 +252,7 @@ class Dispatch:
             case Sync():
                 return parts.sync_server.serve(message, source[0], now, merge=merge)
             case Push():
-                if not self._pushes.take(now) or parts.backlog.is_full:
+                if not self._pushes.take(now) or parts.apply.backlog.is_full:
                     core.count("pushes refused")
                     return None
                 merge()
@@ -267,7 +268,7 @@ class Dispatch:
 
     def _merge(self, message: Message, now: float) -> None:
         """Merges a sync request or a push whose sender is proven."""
-        self._parts.apply.merge_message(message.sender, message.items.address, message.items, now)
+        self._parts.apply.merge_message(message, message.items.address, now)
         if isinstance(message, Sync):
             self._met()
 

@@ -116,7 +116,7 @@ class Node:
     @property
     def alive(self) -> int:
         """Number of members shown alive, this node included; in constant time."""
-        return self._core.table.size - len(self._core.table.suspects)
+        return self._core.table.alive
 
     @property
     def suspected(self) -> int:
@@ -130,7 +130,7 @@ class Node:
 
     def refused_seconds(self, since: float) -> int:
         """Returns the number of seconds after `since` in which packets were refused; at most 256."""
-        return self._dispatch.reader.refused_seconds.since(since)
+        return self._dispatch.reader.refused_seconds(since)
 
     def members(self) -> Iterator[Member]:
         """Returns all members that are shown, this node included, without tombstones."""
@@ -180,7 +180,7 @@ class Node:
     def publish(self, kind: int, payload: bytes, now: float) -> list[Effect]:
         """Sets a section of this node. Raises SectionTooLarge."""
         if self._parts.sections.publish(kind, payload, now):
-            self._parts.broadcast.burst(self._core.settings.fanout, now)
+            self._parts.broadcast.burst(now)
         return self._core.taken()
 
     def set_vitals(self, vitals: Vitals, now: float) -> list[Effect]:
@@ -211,7 +211,7 @@ class Node:
         entry = self._core.table.get(node_id)
         if entry is None or entry is self._core.me:
             raise UnknownNode(node_id)
-        self._parts.shown_state.forget(entry, now)
+        self._parts.liveness.forget(node_id, now)
         return self._core.taken()
 
     def echo(self, node_id: bytes, now: float, *, full: bool) -> tuple[int | None, list[Effect]]:
@@ -236,7 +236,7 @@ class Node:
         entry = core.table.get(node_id)
         if entry is None or entry.is_tombstone or entry.claim.address is None:
             raise UnknownNode(node_id)
-        number = core.chance.getrandbits(64)
+        number = core.request_id()
         to = entry.claim.address
         return to, core.streamed(core.message(wire.CALL, [pack_body(body)], request=number), to), number
 
@@ -265,7 +265,7 @@ class Node:
 
     def is_obsolete(self, token: Token) -> bool:
         """Returns True if this timer has nothing left to do, so that the caller need not wake up for it."""
-        return token.purpose is Purpose.DIRECT and self._parts.prober.over(token.number)
+        return token.purpose is Purpose.DIRECT and self._parts.prober.running(token.number) is None
 
     def serve(self, payload: bytes, source: Address, now: float) -> tuple[bytes | None, list[Effect]]:
         """Handles one stream request. Returns the reply, or None to close the stream without one."""

@@ -6,21 +6,38 @@ address could silence a member. With the limit last, a flood would cost the time
 
 from __future__ import annotations
 
+from collections import defaultdict, deque
+
+import attrs
+
 from ..state.core import Core
-from ..state.rate_limits import BusySeconds, RateLimit, Refusals, SourceLimit
+from ..state.entry import NEVER
+from ..state.rate_limits import NOTE_SECONDS, RateLimit, SourceLimit, put_bounded
 from ..values import address as addresses
 from ..values.address import address_text
 from ..values.errors import FrameRefused, FrameReplayed, KeyUnknown, TypeUnknown, WireError
 from ..values.member import Address
 from ..wire import codec as wire
-from ..wire.messages import (
-    Message,
-)
+from ..wire.messages import Message
 from .parts import NodeParts
 
 # Rate limit for pinging members that use a key unknown to this node, so that they answer with another key. Finding the
 # member scans the whole table.
 _KEY_PINGS_A_SECOND = 4
+# Limit of remembered seconds with refused packets, for `shoal doctor`.
+_MOST_SECONDS = 256
+# Limit of other hosts named in a log event, so that the line stays readable.
+_MOST_NAMED = 8
+
+
+@attrs.define
+class _Refusals:
+    """The packets refused for one reason since that reason was last logged."""
+
+    noted_at: float = NEVER
+    packets: int = 0
+    sources: dict[str, Address] = attrs.Factory(dict[str, Address])
+    """One address for each of the most recent hosts."""
 
 
 class PacketReader:
@@ -31,13 +48,18 @@ class PacketReader:
         self._parts = parts
         self._sources = SourceLimit()
         self._key_pings = RateLimit(_KEY_PINGS_A_SECOND)
-        self._refused: dict[str, Refusals] = {}
-        self.refused_seconds: BusySeconds = BusySeconds()
+        self._refused: defaultdict[str, _Refusals] = defaultdict(_Refusals)
+        """By reason, so that a frequent reason cannot hide a rare one."""
+        self._refused_seconds: deque[int] = deque(maxlen=_MOST_SECONDS)
 
     @property
     def refused(self) -> int:
         """Number of refused packets since the last log event `packet.refused`."""
-        return sum(refusals.waiting for refusals in self._refused.values())
+        return sum(refusals.packets for refusals in self._refused.values())
+
+    def refused_seconds(self, since: float) -> int:
+        """Returns the number of seconds after `since` in which at least one packet was refused."""
+        return sum(second >= since for second in self._refused_seconds)
 
     def read(self, data: bytes, source: Address, now: float, *, datagram: bool) -> Message | None:
         """Returns the message in a frame, or None if the frame is refused."""
@@ -66,12 +88,18 @@ class PacketReader:
         return None
 
     def _note(self, refusal: WireError, source: Address, now: float) -> None:
-        refused = self._refused.setdefault(refusal.path, Refusals())
-        self.refused_seconds.take(now)
-        packets, others = refused.take(source, now)
-        if packets:
-            also = {"others": ", ".join(map(address_text, others))} if others else {}
-            self._core.note("packet.refused", source=address_text(source), reason=str(refusal), packets=packets, **also)
+        """Records a refused packet, and logs its reason at most once in `NOTE_SECONDS`."""
+        if not self._refused_seconds or self._refused_seconds[-1] != int(now):
+            self._refused_seconds.append(int(now))
+        refused = self._refused[refusal.path]
+        refused.packets += 1
+        put_bounded(refused.sources, source[0], source, _MOST_NAMED + 1)
+        if now - refused.noted_at < NOTE_SECONDS:
+            return
+        self._refused[refusal.path] = _Refusals(noted_at=now)
+        *others, last = map(address_text, refused.sources.values())
+        also = {"others": ", ".join(others)} if others else {}
+        self._core.note("packet.refused", source=last, reason=str(refusal), packets=refused.packets, **also)
 
     def _ping_in_our_key(self, size: int, source: Address, now: float) -> None:
         """Pings a member whose packet used a key that is not installed here, for example because this node was paused.

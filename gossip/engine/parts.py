@@ -11,12 +11,10 @@ from ..dissemination.broadcast import Broadcast
 from ..dissemination.sections import Sections
 from ..dissemination.vitals_relay import VitalsRelay
 from ..membership.apply import Apply
-from ..membership.backlog import Backlog
 from ..membership.leave import Leave
 from ..membership.liveness import Liveness
 from ..membership.reachability import ReachabilityMonitor
 from ..membership.refutation import Refutation
-from ..membership.shown_state import ShownState
 from ..membership.stream_senders import StreamSenders
 from ..membership.suspicion import Suspicions
 from ..membership.unknown_senders import UnknownSenders
@@ -27,7 +25,6 @@ from ..sync.pause import Pause
 from ..sync.stream_sync import StreamSync
 from ..sync.sync_server import SyncServer
 from ..values.member import Address
-from .periodic import Periodic
 
 
 class NodeParts:
@@ -42,28 +39,15 @@ class NodeParts:
         self.reachability: ReachabilityMonitor = ReachabilityMonitor(core, self.broadcast, self.sections)
         self.refutation: Refutation = Refutation(core, self.broadcast, self.sections, self.reachability)
         self.relay: VitalsRelay = VitalsRelay(core)
-        self.shown_state: ShownState = ShownState(core, self.broadcast)
-        self.suspicions: Suspicions = Suspicions(core, self.broadcast, self.shown_state)
-        self.liveness: Liveness = Liveness(
-            core, self.broadcast, self.sections, self.shown_state, self.suspicions, self.unknown_senders
-        )
-        self.backlog: Backlog = Backlog(core, self.broadcast)
-        self.apply: Apply = Apply(core, self.liveness, self.sections, self.relay, self.refutation, self.backlog)
+        self.suspicions: Suspicions = Suspicions(core, self.broadcast)
+        self.liveness: Liveness = Liveness(core, self.broadcast, self.sections, self.suspicions, self.unknown_senders)
+        self.apply: Apply = Apply(core, self.liveness, self.sections, self.relay, self.refutation)
         self.stream_senders: StreamSenders = StreamSenders(core, self.apply, self.unknown_senders)
-        self.prober: Prober = Prober(
-            core, self.broadcast, self.relay, self.liveness, self.apply, unknown_senders=self.unknown_senders
-        )
-        self.responder: Responder = Responder(core, self.broadcast, self.relay, self.refutation)
-        self.datagram_sync: DatagramSync = DatagramSync(core, self.broadcast, self.apply)
-        self.stream_sync: StreamSync = StreamSync(
-            core, self.broadcast, self.apply, self.sections, self.datagram_sync, self.pause
-        )
+        self.prober: Prober = Prober(core, self.broadcast, self.relay, self.liveness, self.unknown_senders)
+        self.responder: Responder = Responder(core, self.broadcast, self.relay)
+        self.datagram_sync: DatagramSync = DatagramSync(core, self.apply, self.pause)
+        self.stream_sync: StreamSync = StreamSync(core, self.apply, self.sections, self.datagram_sync, self.pause)
         self.sync_server: SyncServer = SyncServer(core)
-        self.joiner: Joiner = Joiner(
-            core, self.broadcast, self.sections, self.datagram_sync, self.stream_sync, self.unknown_senders
-        )
+        self.joiner: Joiner = Joiner(core, self.broadcast, self.datagram_sync, self.stream_sync, self.unknown_senders)
         self.joiner.remember(remembered)
         self.leave: Leave = Leave(core, self.broadcast)
-        self.periodic: Periodic = Periodic(
-            core, self.shown_state, self.prober, self.joiner, self.pause, self.stream_sync, self.reachability
-        )

@@ -2,17 +2,12 @@
 
 from __future__ import annotations
 
-from ..detection.prober import Prober
-from ..membership.reachability import ReachabilityMonitor
-from ..membership.shown_state import ShownState
 from ..state.core import Core
 from ..state.entry import NEVER, Entry
-from ..sync.join import Joiner
-from ..sync.pause import Pause
-from ..sync.stream_sync import StreamSync
 from ..values.effects import Isolation, Purpose
 from ..values.member import State
 from ..values.timing import shortest
+from .parts import NodeParts
 
 _REAP_PAUSE = 60.0  # seconds between two removals of old tombstones
 # Share of the pings to lost nodes that goes to nodes lost for more than a day. Where machines come and go, most lost
@@ -23,23 +18,9 @@ _LONG_GONE_SHARE = 0.25
 class Periodic:
     """Runs the periodic work, with one timer for all of it."""
 
-    def __init__(  # noqa: PLR0913, PLR0917 - the parts that have something to do each interval
-        self,
-        core: Core,
-        shown_state: ShownState,
-        prober: Prober,
-        joiner: Joiner,
-        pause: Pause,
-        stream_sync: StreamSync,
-        reachability: ReachabilityMonitor,
-    ) -> None:
+    def __init__(self, core: Core, parts: NodeParts) -> None:
         self._core = core
-        self._reachability = reachability
-        self._shown_state = shown_state
-        self._prober = prober
-        self._joiner = joiner
-        self._pause = pause
-        self._stream_sync = stream_sync
+        self._parts = parts
         self._heal_at = NEVER
         self._reaped_at = NEVER
 
@@ -51,17 +32,17 @@ class Periodic:
         # Without a live member, silence does not mean that this node is isolated.
         if core.table.live and core.health.listen(now, shortest(core.settings, core.table.size)):
             core.emit(Isolation(isolated=True))
-        if self._pause.tick(now):
-            self._stream_sync.with_anyone()
-        self._reachability.check(now)
+        if self._parts.pause.tick(now):
+            self._parts.stream_sync.with_anyone()
+        self._parts.reachability.check(now)
         if not core.paused:
-            self._prober.tick(now)
+            self._parts.prober.tick(now)
         if now >= self._heal_at:
             self._heal(now)
         if now - self._reaped_at >= _REAP_PAUSE:
             self._reaped_at = now
-            self._shown_state.reap(now)
-            self._joiner.reap(now)
+            self._parts.liveness.reap(now)
+            self._parts.joiner.reap(now)
 
     def _heal(self, now: float) -> None:
         """Pings at most one dead node or unreached seed per retry interval.
@@ -79,17 +60,17 @@ class Periodic:
             return
         chosen = core.chance.randrange(lost)
         if chosen < len(dead):
-            self._prober.heal(dead[chosen], now)
+            self._parts.prober.heal(dead[chosen], now)
         else:
-            self._joiner.heal_seed()
+            self._parts.joiner.heal_seed()
 
     def _lost(self) -> tuple[list[Entry], int]:
         """Returns the dead nodes to look for (recent or reaped ones), and the number of unanswered seeds."""
         core = self._core
-        entries = [entry for node_id in core.table.gone if (entry := core.table.get(node_id)) is not None]
-        dead = [entry for entry in entries if entry.shown is State.DEAD and not entry.reaped]
-        long_gone = [entry for entry in entries if entry.shown is State.DEAD and entry.reaped]
-        sought = self._joiner.sought() if self._joiner.joined else 0
+        entries = [entry for entry in core.table.entries(core.table.gone) if entry.shown is State.DEAD]
+        dead = [entry for entry in entries if not entry.reaped]
+        long_gone = [entry for entry in entries if entry.reaped]
+        sought = self._parts.joiner.sought() if self._parts.joiner.joined else 0
         if long_gone and (not (dead or sought) or core.chance.random() < _LONG_GONE_SHARE):
             return long_gone, 0
         return dead, sought

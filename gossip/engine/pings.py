@@ -19,10 +19,7 @@ from ..values.member import Address
 from ..values.vitals import PACKED_BYTES as VITALS_BYTES
 from ..wire import codec as wire
 from ..wire.frames import PAYLOAD_BYTES
-from ..wire.messages import (
-    ANYONE,
-    Ping,
-)
+from ..wire.messages import ANYONE, Ping
 from .parts import NodeParts
 
 _NOT_ME_A_SECOND = 50
@@ -57,7 +54,7 @@ class Pings:
             seen=source if is_other_source else None,
         )
         core.send(ack, source)
-        parts.stream_sync.compare(ping.sender, ping.flags, ping.summary, now)
+        parts.stream_sync.compare(ping, now)
 
     def from_unknown_sender(self, ping: Ping, free_bytes: int, source: Address, now: float) -> None:
         """Answers a ping over UDP, then uses the remaining bytes for a ping that proves the sender's address.
@@ -65,7 +62,7 @@ class Pings:
         A ping that this node would have to refute gets no ack. Its sender repeats it as a member.
         """
         core, parts = self._core, self._parts
-        if not parts.responder.accuses(ping):
+        if not parts.refutation.is_accused_by(ping):
             if self._is_for_another(ping, source, now):
                 return
             ack = parts.responder.to_ping(ping, (), min(free_bytes, wire.ACK_BYTES + VITALS_BYTES), now)
@@ -83,17 +80,17 @@ class Pings:
             parts.stream_senders.when_proven(ping, source, size, lambda later: self._merge(ping, later), now)
         if ping.target == core.identity.node_id and parts.stream_senders.is_known(ping):
             parts.reachability.pinged(now)
-            parts.stream_sync.compare(ping.sender, ping.flags, ping.summary, now)
-        if parts.responder.meant_for_another(ping):
+            parts.stream_sync.compare(ping, now)
+        if ping.target not in {core.identity.node_id, ANYONE}:
             return core.message(wire.NOT_ME, request=ping.request)
         return parts.responder.to_ping(ping, outdated, PAYLOAD_BYTES, now)
 
     def _merge(self, ping: Ping, now: float) -> tuple[bytes, ...]:
         """Merges the TCP ping of a proven sender. Returns the nodes about which the sender has older claims."""
         parts = self._parts
-        outdated = parts.apply.merge_message(ping.sender, ping.items.address, ping.items, now).outdated
+        outdated = parts.apply.merge_message(ping, ping.items.address, now).outdated
         parts.apply.report(ping, now)
-        parts.responder.judge_view(ping, now)
+        parts.refutation.check_ping(ping, now)
         return outdated
 
     def _is_for_another(self, ping: Ping, source: Address, now: float) -> bool:
@@ -101,9 +98,9 @@ class Pings:
 
         If the ping is for this node, refutes its claim about this node where needed.
         """
-        core, responder = self._core, self._parts.responder
-        responder.judge_view(ping, now)
-        if not responder.meant_for_another(ping):
+        core = self._core
+        self._parts.refutation.check_ping(ping, now)
+        if ping.target in {core.identity.node_id, ANYONE}:
             return False
         if self._not_me.take(now):
             core.send(core.message(wire.NOT_ME, request=ping.request), source)

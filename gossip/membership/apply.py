@@ -7,7 +7,6 @@ and pulled over TCP later. The cost is small: a row schedules a pull, which the 
 
 from __future__ import annotations
 
-from collections.abc import Callable
 from typing import NamedTuple
 
 from ..dissemination.sections import Sections
@@ -16,8 +15,8 @@ from ..state.core import Core
 from ..state.rate_limits import NewsSource
 from ..values import precedence
 from ..values.member import Address, LivenessClaim, Rank, SectionKind
-from ..wire.messages import NO_ITEMS, Ack, Head, Items, Ping, Row, SenderClaim, VitalsItem
-from .backlog import Backlog, Job
+from ..wire.messages import NO_ITEMS, Ack, Head, Items, Message, Ping, Row, SenderClaim, VitalsItem
+from .backlog import Backlog
 from .liveness import Liveness, RowVerdict
 from .refutation import Refutation
 
@@ -36,27 +35,22 @@ NOTHING_TAKEN = MergeResult(has_news=False, outdated=())
 class Apply:
     """Merges everything that other nodes send."""
 
-    def __init__(  # noqa: PLR0913, PLR0917 - the parts that a message changes
-        self,
-        core: Core,
-        liveness: Liveness,
-        sections: Sections,
-        relay: VitalsRelay,
-        refutation: Refutation,
-        backlog: Backlog,
+    def __init__(
+        self, core: Core, liveness: Liveness, sections: Sections, relay: VitalsRelay, refutation: Refutation
     ) -> None:
         self._core = core
         self._liveness = liveness
         self._sections = sections
         self._relay = relay
         self._refutation = refutation
-        self._backlog = backlog
+        self.backlog: Backlog = Backlog(core)
 
-    def merge_message(self, sender: SenderClaim, address: Address | None, items: Items, now: float) -> MergeResult:
+    def merge_message(self, message: Message, address: Address | None, now: float) -> MergeResult:
         """Merges a message: the sender's own claim, then its items.
 
         `address`: where the sender can be reached, or None when that is unknown.
         """
+        sender, items = message.sender, message.items
         # In a ping request, `items.address` belongs to the target, not the sender, and `address` is None.
         claimed = items.address if items.address == address else None
         verdict = self.merge_sender(sender, address, now, claimed)
@@ -64,9 +58,7 @@ class Apply:
             self._core.counters["items of unknown type"] += items.unknown
         taken = self.take(items, sender.node_id, now) if items is not NO_ITEMS else NOTHING_TAKEN
         if items.bulk:
-            self.take_slices(
-                items.bulk, NewsSource.GOSSIP, lambda found, later: self.take(found, sender.node_id, later)
-            )
+            self.backlog.add(items.bulk, NewsSource.GOSSIP, lambda part, later: self.take(part, sender.node_id, later))
         if verdict is RowVerdict.OUTDATED:
             return MergeResult(taken.has_news, (sender.node_id, *taken.outdated))
         return taken
@@ -80,22 +72,18 @@ class Apply:
         claims.
         """
         entry = self._core.table.get(sender.node_id)
-        if entry is None:
-            if address is None:
-                return RowVerdict.IGNORED
-            verdict = self._accept_sender(Row(LivenessClaim(*sender, Rank.ALIVE, address)), now)
+        held = None if entry is None else entry.row.claim
+        if held is not None and held[:3] == sender:
+            verdict = RowVerdict.KNOWN if held.rank is Rank.ALIVE else RowVerdict.OUTDATED
+            if claimed not in {None, held.address}:
+                verdict = self._merge_address(sender, claimed, now)
+        elif address is not None:
+            verdict = self._merge_alive(sender, address, now)
+        elif held is not None and held[:3] > sender:
+            verdict = self._merge_alive(sender, held.address, now)
         else:
-            claim = entry.row.claim
-            if claim.generation == sender.generation and claim.incarnation == sender.incarnation:
-                verdict = RowVerdict.KNOWN if claim.rank is Rank.ALIVE else RowVerdict.OUTDATED
-                if claimed not in {None, claim.address}:
-                    verdict = self._merge_address(sender, claimed, now)
-            elif address is None and sender[1:] > (claim.generation, claim.incarnation):
-                # A new incarnation may have a new address, which this packet lacks. Wait for the sender's row.
-                return RowVerdict.IGNORED
-            else:
-                row = Row(LivenessClaim(*sender, Rank.ALIVE, address or claim.address))
-                verdict = self._accept_sender(row, now)
+            # A new id or incarnation may have a new address, which this packet lacks. Wait for the sender's row.
+            return RowVerdict.IGNORED
         if self._core.table.get(sender.node_id) is None:
             return RowVerdict.IGNORED  # the limit of new ids refused it
         entry = self._core.table.edit(sender.node_id)
@@ -111,32 +99,21 @@ class Apply:
         one of the two (see `precedence`). If it is not the member's own, the member gets a correction and answers with
         a new incarnation.
         """
-        verdict = self._accept_sender(Row(LivenessClaim(*sender, Rank.ALIVE, claimed)), now)
-        entry = self._core.table.get(sender.node_id)
-        return verdict if entry is not None and entry.claim.address == claimed else RowVerdict.OUTDATED
+        verdict = self._merge_alive(sender, claimed, now)
+        return verdict if self._core.table.address_of(sender.node_id) == claimed else RowVerdict.OUTDATED
 
-    def _accept_sender(self, row: Row, now: float) -> RowVerdict:
-        """Merges a sender's row about itself. A clone of this node sends under this node's id."""
-        if row.claim.node_id == self._core.identity.node_id:
-            return self._about_me(row, now)
-        return self._liveness.accept(row, row.claim.node_id, now)
+    def _merge_alive(self, sender: SenderClaim, address: Address | None, now: float) -> RowVerdict:
+        """Merges the claim that the sender is alive at `address`."""
+        return self._merge_row(Row(LivenessClaim(*sender, Rank.ALIVE, address)), sender.node_id, now)
 
-    def _about_me(self, row: Row, now: float) -> RowVerdict:
-        """Passes a row about this node to the refutation. Returns OUTDATED if the sender needs a correction."""
+    def _merge_row(self, row: Row, via: bytes, now: float, age: int | None = None) -> RowVerdict:
+        """Merges a row, or passes it to the refutation if it has this node's id. OUTDATED: `via` needs a correction."""
+        if row.claim.node_id != self._core.identity.node_id:
+            return self._liveness.accept(row, via, now, age)
         behind = precedence.outdated(row.claim, self._core.me.claim)
         changed = self._refutation.about_me(row.claim, now)
         changed = self._refutation.about_my_sections(row.claim.generation, row.heads, now) or changed
         return RowVerdict.OUTDATED if changed or behind else RowVerdict.KNOWN
-
-    def take_slices(
-        self,
-        slices: tuple[bytes, ...],
-        origin: NewsSource,
-        merge: Callable[[Items, float], object],
-        end: Callable[[float], None] = lambda _: None,
-    ) -> None:
-        """Merges the slices of a long message one after the other in later turns. `end` is called after the last."""
-        self._backlog.add(Job(slices, origin, merge, end))
 
     def take(self, items: Items, sender: bytes, now: float) -> MergeResult:
         """Merges all items of a message or slice."""
@@ -153,10 +130,7 @@ class Apply:
             if not trusted and node_id not in {sender, mine}:
                 self._core.count("rows of the dead ignored")
                 continue
-            if node_id == self._core.identity.node_id:  # not `mine`: a refutation can change the id
-                verdict = self._about_me(row, now)
-            else:
-                verdict = self._liveness.accept(row, sender, now, ages.get(node_id))
+            verdict = self._merge_row(row, sender, now, ages.get(node_id))
             has_news = has_news or verdict is RowVerdict.NEWER
             if verdict is RowVerdict.OUTDATED and (node_id == mine or not self._core.stale):
                 outdated.append(node_id)
@@ -191,6 +165,6 @@ class Apply:
             if head is None or head.version < summary.record_version:
                 news = Head(SectionKind.RECORD, summary.record_version, summary.record_digest)
                 claim = entry.claim._replace(rank=Rank.ALIVE, accusers=(), refused=())
-                self._accept_sender(Row(claim, (news,)), now)
+                self._merge_row(Row(claim, (news,)), sender.node_id, now)
         if message.vitals:
             self._relay.take(VitalsItem(sender.node_id, sender.generation, 0.0, message.vitals), now)

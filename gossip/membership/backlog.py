@@ -6,11 +6,10 @@ The node would answer no ping during that time. One hostile push, or a join to a
 
 from __future__ import annotations
 
-import contextlib
 from collections import deque
-from collections.abc import Callable, Generator
+from collections.abc import Callable
+from typing import NamedTuple
 
-from ..dissemination.broadcast import Broadcast
 from ..state.core import Core
 from ..state.rate_limits import NewsSource
 from ..values.effects import Purpose
@@ -23,56 +22,44 @@ from ..wire.messages import Items
 MOST_WAITING_BYTES = 8 << 20
 
 
-@contextlib.contextmanager
-def arriving(core: Core, broadcast: Broadcast, origin: NewsSource) -> Generator[None]:
-    """Applies the new-member limits of `origin` to the news that is merged inside the `with` block.
+class _Job(NamedTuple):
+    """One long message: its remaining slices, and the arguments of `Backlog.add`."""
 
-    News from the first sync is not gossiped, because the other members already have it.
-    """
-    core.admission.origin, broadcast.muted = origin, origin is NewsSource.JOIN
-    yield
-    core.admission.origin, broadcast.muted = NewsSource.GOSSIP, False
-
-
-class Job:
-    """One long message: its slices, its origin, and what to call after the last slice."""
-
-    __slots__ = ("end", "merge", "origin", "slices")
-
-    def __init__(
-        self,
-        slices: tuple[bytes, ...],
-        origin: NewsSource,
-        merge: Callable[[Items, float], object],
-        end: Callable[[float], None],
-    ) -> None:
-        self.slices: deque[bytes] = deque(slices)
-        self.origin: NewsSource = origin
-        self.merge: Callable[[Items, float], object] = merge
-        self.end: Callable[[float], object] = end
+    slices: deque[bytes]
+    origin: NewsSource
+    merge: Callable[[Items, float], object]
+    end: Callable[[float], None] | None
 
 
 class Backlog:
     """The long messages that wait, oldest first."""
 
-    def __init__(self, core: Core, broadcast: Broadcast) -> None:
+    def __init__(self, core: Core) -> None:
         self._core = core
-        self._broadcast = broadcast
-        self._jobs: deque[Job] = deque()
+        self._jobs: deque[_Job] = deque()
         self._bytes = 0
 
     @property
     def is_full(self) -> bool:
         return self._bytes >= MOST_WAITING_BYTES
 
-    def add(self, job: Job) -> None:
-        """Queues a long message. If the backlog has no room, drops the slices; `job.end` is still called."""
-        size = sum(map(len, job.slices))
+    def add(
+        self,
+        slices: tuple[bytes, ...],
+        origin: NewsSource,
+        merge: Callable[[Items, float], object],
+        end: Callable[[float], None] | None = None,
+    ) -> None:
+        """Queues a long message: calls `merge` for each slice in a later turn, and `end` after the last one.
+
+        If the backlog has no room, the slices are dropped; `end` is still called.
+        """
+        size = sum(map(len, slices))
         if self._bytes + size > MOST_WAITING_BYTES:
             self._core.count("long messages refused")
-            job.slices.clear()
-        self._jobs.append(job)
-        self._bytes += size if job.slices else 0
+            slices, size = (), 0
+        self._jobs.append(_Job(deque(slices), origin, merge, end))
+        self._bytes += size
         if len(self._jobs) == 1:
             self._core.wake(Purpose.BACKLOG, 0.0)
 
@@ -85,18 +72,19 @@ class Backlog:
             self._merge(job, job.slices.popleft(), now)
         if not job.slices:
             self._jobs.popleft()
-            job.end(now)
+            if job.end is not None:
+                job.end(now)
         if self._jobs:
             self._core.wake(Purpose.BACKLOG, 0.0)
 
-    def _merge(self, job: Job, piece: bytes, now: float) -> None:
+    def _merge(self, job: _Job, piece: bytes, now: float) -> None:
         self._bytes -= len(piece)
         try:
-            found = parse(piece, 0)
+            items = parse(piece, 0)
         except WireError as error:
             self._core.count(f"malformed: {error.path}")
             self._bytes -= sum(map(len, job.slices))
             job.slices.clear()
             return
-        with arriving(self._core, self._broadcast, job.origin):
-            job.merge(found, now)
+        with self._core.admission.news_from(job.origin):
+            job.merge(items, now)

@@ -34,12 +34,12 @@ class Leave:
         if core.leaving:
             return
         core.leaving = True
-        core.me.row = core.me.row._replace(claim=core.me.claim._replace(rank=Rank.LEFT))
+        core.me.declare(Rank.LEFT)
         core.me.shown, core.me.shown_at, core.me.ended_at = State.LEFT, now, now
         core.changed(core.me.node_id, Change.LEFT)
         core.table.touch(core.me, now)
         self._broadcast.row(core.me.node_id, now, first=True)
-        self._broadcast.burst(_BURSTS * core.settings.fanout, now)
+        self._broadcast.burst(now, _BURSTS * core.settings.fanout)
         if core.table.live or is_joining:
             core.wake(Purpose.LEAVE, _SECONDS / _TIMES, number=_TIMES - 1)
         else:

@@ -2,7 +2,7 @@
 
 claim alive           shown alive at once
 claim suspect         shown suspect until `since + timeout(confirmations)`, then dead; earlier when the machine answered
-                      two accusers that no agent listens (see `refusal`)
+                      two accusers that no agent listens (see `suspicion`)
 claim dead            from another node, about a node shown alive or suspect: shown suspect until
                       `since + shortest` at the latest, so that the node can refute
 claim left            shown left at once
@@ -27,7 +27,7 @@ from ..values.timing import most_unconfirmed
 from ..wire import codec as wire
 from ..wire.items import pack_row
 from ..wire.messages import Head, Row, newest_heads
-from .shown_state import ShownState
+from . import shown_state
 from .suspicion import Suspicions
 from .unknown_senders import UnknownSenders
 
@@ -36,6 +36,7 @@ from .unknown_senders import UnknownSenders
 _WARNINGS_A_SECOND = 50
 # Rate limit for pinging nodes whose rows a full table refused, for the same reason.
 _RESERVE_PINGS_A_SECOND = 10
+_ENDED = {Rank.DEAD: State.DEAD, Rank.LEFT: State.LEFT}
 
 
 class RowVerdict(enum.Enum):
@@ -50,19 +51,17 @@ class RowVerdict(enum.Enum):
 class Liveness:
     """Merges rows into the member table and updates the shown states."""
 
-    def __init__(  # noqa: PLR0913, PLR0917 - the parts that a merged claim changes
+    def __init__(
         self,
         core: Core,
         broadcast: Broadcast,
         sections: Sections,
-        shown: ShownState,
         suspicions: Suspicions,
         unknown_senders: UnknownSenders,
     ) -> None:
         self._core = core
         self._broadcast = broadcast
         self._sections = sections
-        self._shown = shown
         self._suspicions = suspicions
         self._unknown_senders = unknown_senders
         self._reserve_pings = RateLimit(_RESERVE_PINGS_A_SECOND)
@@ -75,7 +74,7 @@ class Liveness:
         if entry is None:
             return self._admit(row, via, now, age or 0)
         if row == entry.row:
-            self._shown.keep_age(entry, now, age)
+            shown_state.keep_age(self._core, entry, now, age)
             verdict = RowVerdict.KNOWN
         else:
             verdict = self._merge(entry, row, via, now, age)
@@ -89,9 +88,7 @@ class Liveness:
         refusal = core.admission.refusal(held, via, now, answered=via == claim.node_id)
         if refusal is None:
             return False
-        core.count(f"new ids refused: {refusal}")
-        if refused := core.admission.to_note(now):
-            core.note("members.refused", sender=via.hex(), reasons=refused)
+        core.count_refusal("new ids", refusal, now, sender=via.hex())
         has_reserve = refusal == TABLE_FULL and not core.admission.is_full(held, answered=True)
         if has_reserve and claim.rank is Rank.ALIVE and claim.address is not None and self._reserve_pings.take(now):
             self._unknown_senders.ping(claim.address, now)
@@ -102,9 +99,8 @@ class Liveness:
         if age > core.settings.forget_after or self._refuses(row.claim, via, now):
             return RowVerdict.IGNORED
         claim = capped(row.claim, core.settings.most_accusers)
-        ended = claim.rank in {Rank.DEAD, Rank.LEFT}
-        shown = State.ALIVE if not ended else State.DEAD if claim.rank is Rank.DEAD else State.LEFT
-        entry = Entry(Row(claim, row.heads), shown, now)
+        ended = claim.rank in _ENDED
+        entry = Entry(Row(claim, row.heads), _ENDED.get(claim.rank, State.ALIVE), now)
         entry.is_tombstone = ended
         entry.ended_at = now - age
         entry.reaped = ended and age > core.settings.reap_after
@@ -116,9 +112,8 @@ class Liveness:
             core.table.grown_at = now
             core.changed(claim.node_id, Change.JOINED)
             if claim.rank is Rank.SUSPECT:
-                entry.deadline = float("inf")
                 self._suspicions.begin(entry, now)
-                self._shown.report(entry, State.ALIVE)
+                shown_state.report(self._core, entry, State.ALIVE)
             self._sections.noticed(entry, via, now)
         self._broadcast.row(claim.node_id, now)
         return RowVerdict.NEWER
@@ -129,7 +124,7 @@ class Liveness:
         claim = join(held.claim, row.claim, core.settings.most_accusers)
         heads = _newest(held, row, claim.generation)
         if claim is held.claim and heads == held.heads:
-            self._shown.keep_age(entry, now, age)
+            shown_state.keep_age(self._core, entry, now, age)
             return RowVerdict.OUTDATED if outdated(row.claim, held.claim) else RowVerdict.KNOWN
         entry = core.table.edit(entry.node_id)
         was_reaped = entry.reaped
@@ -163,57 +158,71 @@ class Liveness:
             if not entry.is_tombstone:
                 self._core.changed(entry.node_id, Change.ADDRESS)
         if entry.shown is State.ALIVE or not same_version(claim, before):
-            entry.since = now
-            entry.deadline = float("inf")
-            entry.refused_at = None
+            entry.reset_suspicion(now)
         was = entry.shown
         if claim.rank is Rank.ALIVE:
-            self._shown.show(entry, State.ALIVE, now)
+            shown_state.show(self._core, entry, State.ALIVE, now)
         elif claim.rank is Rank.LEFT:
-            self._shown.show(entry, State.LEFT, now)
+            shown_state.show(self._core, entry, State.LEFT, now)
         elif claim.rank is Rank.SUSPECT or (entry.live and not entry.unconfirmed):
             self._suspicions.begin(entry, now)
         else:
             # An entry that is unconfirmed after a pause of this node is also shown dead at once: the time to refute has
             # passed, and other nodes may have dropped the entry.
-            self._shown.show(entry, State.DEAD, now)
-        self._shown.report(entry, was, renewed=renewed)
-        self._shown.keep_age(entry, now, age)
+            shown_state.show(self._core, entry, State.DEAD, now)
+        shown_state.report(self._core, entry, was, renewed=renewed)
+        shown_state.keep_age(self._core, entry, now, age)
 
     def _warn(self, entry: Entry, now: float) -> None:
         """Tells a node at once that somebody else declared it dead, so that it can refute."""
         address = entry.row.claim.address
         if address is not None and self._warnings.take(now):
-            core = self._core
-            accusation = core.message(wire.GOSSIP, (pack_row(entry.row),))
-            core.send(accusation, address)
+            self._core.send(self._core.message(wire.GOSSIP, (pack_row(entry.row),)), address)
 
-    def accuse(self, node_id: bytes, now: float, *, refused: bool) -> None:
-        """Accuses a member after this node's own probe failed.
+    def accuse(self, entry: Entry, now: float, *, refused: bool) -> None:
+        """Accuses a live member after this node's own probe failed.
 
         `refused`: its machine answered that no agent listens.
         """
-        entry = self._core.table.get(node_id)
-        if entry is None or not entry.live:
-            return
         claim = entry.row.claim
         mine = self._core.identity.node_id[:ACCUSER_BYTES]
         self._core.count("accusations")
         if refused:
             self._core.count("accusations of a refusal")
         accused = claim._replace(rank=Rank.SUSPECT, accusers=(mine,), refused=(mine,) if refused else ())
-        self.accept(entry.row._replace(claim=accused), node_id, now)
-        self._broadcast.burst(self._core.settings.fanout, now)
+        self.accept(entry.row._replace(claim=accused), claim.node_id, now)
+        self._broadcast.burst(now)
 
     def may_accuse_unconfirmed(self) -> bool:
         """Returns True while this node's unconfirmed suspicions are below their limit."""
         table = self._core.table
         mine = (self._core.identity.node_id[:ACCUSER_BYTES],)
-        alone = 0
-        for node_id in table.suspects:
-            entry = table.get(node_id)
-            alone += entry is not None and entry.row.claim.accusers == mine
+        alone = sum(entry.claim.accusers == mine for entry in table.entries(table.suspects))
         return alone < most_unconfirmed(table.size)
+
+    def forget(self, node_id: bytes, now: float) -> None:
+        """Turns a member into a tombstone on an operator's command. A node that still runs refutes it."""
+        core = self._core
+        entry = core.table.edit(node_id)
+        was = entry.shown
+        entry.declare(Rank.LEFT)
+        shown_state.show(core, entry, State.LEFT, now)
+        shown_state.report(core, entry, was)
+        entry.ended_at = min(entry.ended_at, now - core.settings.reap_after)
+        shown_state.reap(core, entry, now)
+        self._broadcast.row(node_id, now, first=True)
+
+    def reap(self, now: float) -> None:
+        """Removes dead nodes: first their sections (`reap_after`), later their tombstones (`forget_after`)."""
+        core = self._core
+        for node_id in list(core.table.gone):
+            entry = core.table.edit(node_id)
+            age = now - entry.ended_at
+            if age >= core.settings.reap_after and not entry.reaped:
+                shown_state.reap(core, entry, now)
+            if age >= core.settings.forget_after:
+                core.table.remove(node_id, now)
+                self._broadcast.rows.discard(node_id)
 
 
 def _newest(held: Row, offered: Row, generation: int) -> tuple[Head, ...]:

@@ -27,17 +27,20 @@ from ..state.entry import NEVER
 from ..state.rate_limits import NOTE_SECONDS, RateLimit
 from ..values.effects import Change, Conflict, Persist, Purpose
 from ..values.member import (
+    ACCUSER_BYTES,
     BOOT_ID_BYTES,
     GENERATION_LIMIT,
     INCARNATION_RENEWAL,
     NODE_ID_BYTES,
     SECTION_RENEWAL,
+    Address,
     Identity,
     LivenessClaim,
     Rank,
 )
+from ..values.precedence import standing
 from ..values.vitals import COUNTER_BYTES, COUNTER_RENEWAL, TICK
-from ..wire.messages import Ack, Head, Row
+from ..wire.messages import Ack, Head, Ping, Row
 from .reachability import ReachabilityMonitor
 
 # Rate limit for overriding forged versions and counters. A skipped forgery is found again by the next sync.
@@ -98,6 +101,27 @@ class Refutation:
             return self._start_identity_check(claim, now)
         return False
 
+    def check_ping(self, ping: Ping, now: float) -> None:
+        """Refutes a ping's claim about this node, if needed. Call it first, so that the ack carries the refutation."""
+        if ping.target == self._core.identity.node_id:
+            self.about_me(ping.view, now)
+
+    def is_accused_by(self, ping: Ping) -> bool:
+        """Returns True if a ping shows this node as suspect, dead or left, or in a version that it has not reached."""
+        mine = self._core.me.claim
+        return ping.target == mine.node_id and standing(ping.view) > standing(mine)
+
+    def check_ack(self, ack: Ack, now: float) -> None:
+        """Refutes a suspicion of this node that an ack reports in its `view` item, the short form of a row.
+
+        Views of other generations are ignored: only a whole row shows another process with this node's id.
+        """
+        me, view = self._core.identity, ack.items.view
+        if view is not None and view.generation == me.generation and view.rank in {Rank.SUSPECT, Rank.DEAD}:
+            refused = (ack.sender.node_id[:ACCUSER_BYTES],) if view.refused else ()
+            claim = LivenessClaim(me.node_id, view.generation, view.incarnation, view.rank, None, refused, refused)
+            self.about_me(claim, now)
+
     def about_my_sections(self, generation: int, heads: Iterable[Head], now: float) -> bool:
         """Republishes each section that has a forged version, with a higher one. Returns True if any was forged."""
         core = self._core
@@ -113,7 +137,7 @@ class Refutation:
         else:
             for head in forged:
                 self._sections.supersede(head.kind, head.version, now)
-            self._broadcast.burst(core.settings.fanout, now)
+            self._broadcast.burst(now)
         return True
 
     def about_my_vitals(self, generation: int, packed: bytes, now: float) -> None:
@@ -167,29 +191,25 @@ class Refutation:
         claim = self._doubted
         if claim is None or ack.request != self._check_request:
             return False
-        mine = self._core.identity
-        theirs = ack.items.boot_id
-        if not theirs or theirs == mine.boot_id or ack.sender.node_id != mine.node_id:
-            self._resolve(now)
-        elif (mine.generation, mine.boot_id) < (ack.sender.generation, theirs):
-            self._doubted = None
-            self._core.paused = False
+        mine, theirs = self._core.identity, ack.items.boot_id
+        is_duplicate = ack.sender.node_id == mine.node_id and theirs not in {b"", mine.boot_id}
+        if is_duplicate and (mine.generation, mine.boot_id) < (ack.sender.generation, theirs):
+            self._doubted, self._core.paused = None, False
             self._take_new_id(now)
-        else:
+            return True
+        if is_duplicate:
             self._core.emit(Conflict(mine.node_id, None, claim.address))
-            self._resolve(now)
+        self._keep_id(claim, now)
         return True
 
     def unanswered(self, number: int, now: float) -> None:
         """Ends the identity check: no answer in time, or another node id answered."""
         if self._doubted is not None and number == self._check_request:
-            self._resolve(now)
+            self._keep_id(self._doubted, now)
 
-    def _resolve(self, now: float) -> None:
-        claim, self._doubted = self._doubted, None
-        self._core.paused = False
-        if claim is None:
-            return
+    def _keep_id(self, claim: LivenessClaim, now: float) -> None:
+        """Ends the identity check of `claim`: this node keeps its id, and publishes a greater claim."""
+        self._doubted, self._core.paused = None, False
         mine = self._core.me.claim
         if claim.rank is Rank.ALIVE and claim.generation == mine.generation and claim.address != mine.address:
             # A node took the source address of our packets (other family, a router) for our address. Send our address
@@ -208,7 +228,7 @@ class Refutation:
             else:
                 self._restate(mine._replace(incarnation=claim.incarnation + 1), now)
 
-    def move(self, address: tuple[str, int], now: float) -> None:
+    def move(self, address: Address, now: float) -> None:
         """Publishes the new address of this node with a new incarnation."""
         mine = self._core.me.claim
         if address != mine.address:
@@ -271,4 +291,4 @@ class Refutation:
         core.table.touch(core.me, now)
         self._broadcast.row(claim.node_id, now, first=True)
         if self._bursts.take(now):
-            self._broadcast.burst(core.settings.fanout, now)
+            self._broadcast.burst(now)

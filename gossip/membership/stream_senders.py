@@ -17,6 +17,8 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Callable
 
+import attrs
+
 from ..state.core import Core
 from ..state.rate_limits import RateLimit
 from ..values.effects import Outcome, Purpose, Token
@@ -39,16 +41,15 @@ Merge = Callable[[float], object]
 """Merges one request; the argument is the current time."""
 
 
+@attrs.define
 class _PendingProof:
     """One ping, and the requests that wait for its answer."""
 
-    __slots__ = ("address", "merges", "request", "size")
-
-    def __init__(self, address: Address, request: int) -> None:
-        self.address = address
-        self.request = request
-        self.merges: list[Merge] = []
-        self.size = 0
+    address: Address
+    request: int
+    merges: list[Merge] = attrs.Factory(list[Merge])
+    size: int = 0
+    """Bytes of the waiting requests."""
 
 
 class StreamSenders:
@@ -108,16 +109,16 @@ class StreamSenders:
             self._core.wake(Purpose.PROOF, self._core.settings.probe_timeout, sender, waiting.request)
         waiting.merges.append(merge)
         waiting.size += size
-        self._make_room(lambda each: len(each.merges), MOST_WAITING)
-        self._make_room(lambda each: each.size, MOST_WAITING_BYTES)
+        self._make_room(lambda proof: len(proof.merges), MOST_WAITING)
+        self._make_room(lambda proof: proof.size, MOST_WAITING_BYTES)
 
-    def _make_room(self, used: Callable[[_PendingProof], int], most: int) -> None:
+    def _make_room(self, used: Callable[[_PendingProof], int], limit: int) -> None:
         by_host = Counter[str]()
-        for each in self._waiting.values():
-            by_host[each.address[0]] += used(each)
-        while by_host.total() > most:
+        for proof in self._waiting.values():
+            by_host[proof.address[0]] += used(proof)
+        while by_host.total() > limit:
             ((host, _),) = by_host.most_common(1)
-            oldest = next(sender for sender, each in self._waiting.items() if each.address[0] == host)
+            oldest = next(sender for sender, proof in self._waiting.items() if proof.address[0] == host)
             by_host[host] -= used(self._waiting[oldest])
             self._drop(oldest)
 
@@ -138,7 +139,7 @@ class StreamSenders:
         del self._waiting[sender]
         for merge in waiting.merges:
             merge(now)
-        self._apply.merge_message(ack.sender, waiting.address, ack.items, now)
+        self._apply.merge_message(ack, waiting.address, now)
         self._core.reached(sender, waiting.address)
         return True
 

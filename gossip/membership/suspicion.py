@@ -1,7 +1,7 @@
 """Suspicions: when a suspected member is shown as dead if it does not refute.
 
 The deadline depends on the size of the cluster and on the number of accusers (Lifeguard, see `values/timing`). Refused
-accusers shorten it further (see `refusal`).
+accusers shorten it further (see below).
 
 The alternatives were:
 
@@ -13,18 +13,35 @@ Here the timeout starts long, and each independent accuser shortens it. A dead n
 overloaded accuser stays alone. The minimum grows with log N, like the time that a refutation needs to reach all nodes.
 
 Sources: Lifeguard (Dadgar, Phillips and Currey, 2018); "The phi accrual failure detector" (Hayashibara et al., 2004).
+
+**Evidence of refusal**: the machine of a suspect answers that no agent listens there.
+
+Silence has many causes (packet loss, a partition, an overloaded node), so it needs a long suspicion. A TCP reset has
+few: the agent has ended, has not started yet, or a packet filter rejects. So two members that got a reset shorten the
+suspicion to `refused_timeout`. The alternatives were:
+
+    an ICMP message alone           an attacker who guesses the port can forge it
+    dead at the first refusal       wrong for a crashed agent that is restarted within 2 s
+    one accuser                     a filter that rejects a single peer would suffice; used only with fewer than 4 alive
+    FIN of permanent connections    the fastest (Akka, Erlang), but each node must keep connections open
+
+A filter that rejects makes a running agent look refused. That agent learns it from the acks to its pings, and refutes.
 """
 
 from __future__ import annotations
+
+import math
+from collections.abc import Iterable
+from hashlib import blake2b
+from itertools import islice
 
 from ..dissemination.broadcast import Broadcast
 from ..state.core import Core
 from ..state.entry import Entry
 from ..values.effects import Purpose
-from ..values.member import ACCUSER_BYTES, Rank, State
+from ..values.member import ACCUSER_BYTES, LivenessClaim, Rank, State
 from ..values.timing import refused_timeout, shortest, timeout
-from .refusal import CONFIRM_SECONDS, confirms, suffices
-from .shown_state import ShownState
+from . import shown_state
 
 # Seconds by which a timer may come early because of rounding.
 _ROUNDING = 0.001
@@ -32,22 +49,30 @@ _ROUNDING = 0.001
 # Without this, two more accusers are found only by the normal probe rounds, which took most of the time in slow
 # detections.
 _SECOND_OPINIONS = 5
+# Number of members that probe a suspect immediately after it refused a connection. Two refusals shorten the suspicion.
+CONFIRMERS = 4
+# Seconds over which the confirming members spread their probes, so that a restarting agent does not miss all four.
+CONFIRM_SECONDS = 0.5
+# With fewer members alive than this, one refused connection is enough to shorten a suspicion.
+_FEW = 4
+# Saves work in `confirms`: a node whose hash is above 64 / N of the range is almost never among the lowest. So of N
+# members only about 64 compute the hashes of all others.
+_LIKELY = 64
 
 
 class Suspicions:
     """The open suspicions of the member table, with one timer for each deadline."""
 
-    def __init__(self, core: Core, broadcast: Broadcast, shown: ShownState) -> None:
+    def __init__(self, core: Core, broadcast: Broadcast) -> None:
         self._core = core
         self._broadcast = broadcast
-        self._shown = shown
 
     def begin(self, entry: Entry, now: float) -> None:
         """Shows a member as suspect and sets its deadline. If a peer claims it dead, the minimum timeout applies."""
         settings, size = self._core.settings, self._core.table.size
         if entry.shown is State.ALIVE and self._core.chance.random() < _SECOND_OPINIONS / size:
             self._core.table.live.probe_next(entry.node_id)
-        self._shown.show(entry, State.SUSPECT, now)
+        shown_state.show(self._core, entry, State.SUSPECT, now)
         if entry.row.claim.rank is Rank.DEAD:
             duration = shortest(settings, size)
         else:
@@ -64,17 +89,13 @@ class Suspicions:
         """
         core, claim = self._core, entry.row.claim
         if not claim.refused:
-            return float("inf")
+            return math.inf
         if entry.refused_at is None:
             entry.refused_at = now
-            live = core.table.live
             mine = core.identity.node_id
-            if mine[:ACCUSER_BYTES] not in claim.accusers and confirms(mine, claim, live, core.table.size):
+            if mine[:ACCUSER_BYTES] not in claim.accusers and confirms(mine, claim, core.table.live, core.table.size):
                 core.wake(Purpose.CONFIRM, CONFIRM_SECONDS * core.chance.random(), key=claim.node_id)
-        alive = core.table.size - len(core.table.suspects)
-        if not suffices(claim, alive):
-            return float("inf")
-        return entry.refused_at + refused_timeout(core.settings)
+        return entry.refused_at + refused_timeout(core.settings) if suffices(claim, core.table.alive) else math.inf
 
     def expire(self, node_id: bytes, now: float) -> None:
         """Handles the timer of a suspicion: declares the member dead if its deadline has passed."""
@@ -82,9 +103,9 @@ class Suspicions:
         if entry is None or entry.shown is not State.SUSPECT or now < entry.deadline - _ROUNDING:
             return
         entry = self._core.table.edit(node_id)
-        entry.row = entry.row._replace(claim=entry.row.claim._replace(rank=Rank.DEAD, accusers=(), refused=()))
-        self._shown.show(entry, State.DEAD, now)
-        self._shown.report(entry, State.SUSPECT)
+        entry.declare(Rank.DEAD)
+        shown_state.show(self._core, entry, State.DEAD, now)
+        shown_state.report(self._core, entry, State.SUSPECT)
         self._core.table.touch(entry, now)
         self._broadcast.row(node_id, now)
 
@@ -92,7 +113,33 @@ class Suspicions:
         """Restarts the timeouts of all open suspicions, after a pause of this node."""
         for node_id in list(self._core.table.suspects):
             entry = self._core.table.edit(node_id)
-            entry.since = now
-            entry.deadline = float("inf")
-            entry.refused_at = None
+            entry.reset_suspicion(now)
             self.begin(entry, now)
+
+
+def suffices(claim: LivenessClaim, alive: int) -> bool:
+    """Returns True if the suspect refused the connections of enough accusers to be declared dead early.
+
+    `alive`: number of members shown alive.
+    """
+    return len(claim.refused) >= (2 if alive >= _FEW else 1)
+
+
+def confirms(mine: bytes, claim: LivenessClaim, members: Iterable[bytes], count: int) -> bool:
+    """Returns True if the node `mine` must probe the suspect: it has one of the lowest rendezvous hashes.
+
+    All members agree on them without a message (Thaler and Ravishankar, "Using name-based mappings to increase hit
+    rates", 1998). If each node decided at random, nobody would probe in one case of fifty. `members`: ids of the
+    `count` members shown alive.
+    """
+    seed = claim.node_id + claim.generation.to_bytes(8, "big")
+    own = _weight(seed, mine)
+    if own * count > _LIKELY << 64:
+        return False
+    others = (node_id for node_id in members if node_id not in {mine, claim.node_id})
+    before = (node_id for node_id in others if _weight(seed, node_id) < own)
+    return len(list(islice(before, CONFIRMERS))) < CONFIRMERS
+
+
+def _weight(seed: bytes, node_id: bytes) -> int:
+    return int.from_bytes(blake2b(seed + node_id, digest_size=8).digest(), "big")

@@ -9,7 +9,7 @@ Otherwise one forged packet would make the whole cluster probe a victim (memberl
 from __future__ import annotations
 
 from ..state.core import Core
-from ..state.rate_limits import RateLimit
+from ..state.rate_limits import RateLimit, put_bounded
 from ..values.member import Address, LivenessClaim, Rank
 from ..wire import codec as wire
 from ..wire.messages import ANYONE, Ack, Flag, Message, NotMe, PingRequest
@@ -30,9 +30,7 @@ class UnknownSenders:
 
     def expect(self, request: int, address: Address) -> None:
         """Records the request id of a ping to `address`, so that an answer with that id proves the address."""
-        self._asked[request] = address, None
-        if len(self._asked) > _MOST_ASKED:
-            del self._asked[next(iter(self._asked))]
+        put_bounded(self._asked, request, (address, None), _MOST_ASKED)
 
     def is_trusted(self, message: Message) -> bool:
         """Returns True if the sender is a member, or answered a ping of this node."""

@@ -20,9 +20,8 @@ from ..wire import codec as wire
 from ..wire import items
 from ..wire.frames import Frames
 from ..wire.messages import Flag, Message, Row, SenderClaim, Summary
-from .entry import NEVER, Entry
-from .local_health import LocalHealth
-from .rate_limits import NewMemberLimits
+from .entry import NEVER, Entry, RoundTrip
+from .rate_limits import NewMemberLimits, put_bounded
 from .table import Table
 
 # Seconds for which the table counts as young after it gained a member. A young table syncs as soon as hashes differ, so
@@ -34,6 +33,47 @@ QUIET_SPREADS = 2
 _MOST_RECENT = 32
 _NO_RECORD = (0, bytes(8))
 _REQUEST_BITS = 64
+# Limit of the local health: deadlines become at most nine times as long. A slower node has practically stopped.
+_WORST_HEALTH = 8
+
+
+class LocalHealth:
+    """Lifeguard's local health multiplier, which grows while this node is slow; and this node's isolation."""
+
+    def __init__(self) -> None:
+        self.score: int = 0
+        self.last_contact: float | None = None
+        """Time when the last valid packet arrived; None before the first."""
+        self.isolated: bool = False
+
+    @property
+    def stretch(self) -> int:
+        """Factor for the probe interval and its deadlines."""
+        return 1 + self.score
+
+    def worsen(self, by: int = 1) -> None:
+        """Raises the multiplier after a refutation, a late event loop, or missing nacks. `by` may be negative."""
+        self.score = min(_WORST_HEALTH, max(0, self.score + by))
+
+    def improve(self) -> None:
+        """Lowers the multiplier, after a probe that was answered."""
+        self.score = max(0, self.score - 1)
+
+    def note_contact(self, now: float) -> bool:
+        """Records a valid packet. Returns True if it ends isolation."""
+        self.last_contact = now
+        ended, self.isolated = self.isolated, False
+        return ended
+
+    def silence(self, now: float) -> float:
+        """Returns the seconds since the last valid packet; 0 for a node that never received one."""
+        return 0.0 if self.last_contact is None else now - self.last_contact
+
+    def listen(self, now: float, shortest: float) -> bool:
+        """Marks this node as isolated after `shortest` seconds without a packet. Returns True if it was not before."""
+        began = not self.isolated and self.silence(now) >= shortest
+        self.isolated = self.isolated or began
+        return began
 
 
 class Core:
@@ -63,6 +103,8 @@ class Core:
         """Seconds from each direct ping to its ack."""
         self.recent: dict[bytes, None] = {}
         """The members heard last; the latest is at the end."""
+        self.joining = False
+        """True from the command to join until the first complete sync."""
         self.leaving = False
         self.paused = False
         """True while gossip waits for the identity check (see `refutation`)."""
@@ -72,9 +114,8 @@ class Core:
         """Time before which this node accuses nobody. A pause sets it, and a complete sync clears it."""
         self.restart_seen_at = NEVER
         """Time when a member last appeared with a new generation."""
-        self.rtt: float | None = None
-        """Round-trip time to the members that answered recently, and its deviation, in seconds."""
-        self.rtt_spread: float = 0.0
+        self.rtt: RoundTrip | None = None
+        """Round-trip time to the members that answered recently."""
         self.sends_address: bool = False
         """True when a peer saw packets of this node arrive from another address than it knows (NAT, two families).
 
@@ -83,7 +124,7 @@ class Core:
         self.seen_at: Address | None = None
         """The source address that a peer last saw on this node's packets, if it is not the advertised address."""
         self._out: list[Effect] = []
-        self._bucket = chance.randrange(64)
+        self._bucket = chance.randrange(items.BUCKETS)
         claim = LivenessClaim(identity.node_id, identity.generation, 0, Rank.ALIVE, advertise)
         self.me: Entry = Entry(Row(claim), State.ALIVE, now)
         self.table.add(self.me, now)
@@ -112,13 +153,8 @@ class Core:
 
     def note_sender(self, node_id: bytes) -> None:
         """Adds the sender of a packet to `recent`. Skips this node's own id (a clone), which must not be a relay."""
-        if node_id == self.identity.node_id:
-            return
-        recent = self.recent
-        recent.pop(node_id, None)
-        recent[node_id] = None
-        if len(recent) > _MOST_RECENT:
-            del recent[next(iter(recent))]
+        if node_id != self.identity.node_id:
+            put_bounded(self.recent, node_id, None, _MOST_RECENT)
 
     def reached(self, node_id: bytes, address: Address) -> None:
         """Records that a member answered this node at this address."""
@@ -172,6 +208,12 @@ class Core:
 
     def count(self, what: str) -> None:
         self.counters[what] += 1
+
+    def count_refusal(self, what: str, reason: str, now: float, **fields: str) -> None:
+        """Counts an id or section that `admission` refused, and logs the refusals if a log event is due."""
+        self.count(f"{what} refused: {reason}")
+        if reasons := self.admission.to_note(now):
+            self.note("members.refused", **fields, reasons=reasons)
 
     def request_id(self) -> int:
         """Returns a random request id. A reply that repeats the id proves that its sender received the request."""

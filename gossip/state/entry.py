@@ -2,10 +2,13 @@
 
 from __future__ import annotations
 
+import math
 import struct
 from collections.abc import Mapping
 from hashlib import blake2b
 from types import MappingProxyType
+
+import attrs
 
 from ..values.member import NO_SECTIONS, Address, LivenessClaim, Member, Rank, Section, State
 from ..values.vitals import Vitals
@@ -13,73 +16,51 @@ from ..wire.items import pack_vitals
 from ..wire.messages import Head, Row
 
 NEVER = float("-inf")
-HASH_MASK = 0xFFFFFFFF
 _LIVENESS = struct.Struct(">16sQIBB")
 _VERSION = struct.Struct(">BQI")
 
+RoundTrip = tuple[float, float]
+"""The smoothed round-trip time and its mean deviation, in seconds."""
 
+
+@attrs.define(eq=False, weakref_slot=False)
 class Entry:
     """One member as this node sees it. Get it from `Table.edit` before changing it."""
 
-    __slots__ = (
-        "began_at",
-        "deadline",
-        "ended_at",
-        "hash",
-        "is_tombstone",
-        "last_contact",
-        "packed",
-        "reached",
-        "reaped",
-        "refused_at",
-        "row",
-        "rtt",
-        "rtt_spread",
-        "sections",
-        "shown",
-        "shown_at",
-        "since",
-        "udp_broken",
-        "unconfirmed",
-        "validated",
-        "vitals",
-        "vitals_at",
-        "vitals_generation",
-    )
+    row: Row
+    shown: State
+    shown_at: float
+    since: float = attrs.field(init=False)
+    """Start of the suspicion: when this node stopped showing the member's current incarnation as alive."""
+    deadline: float = math.inf
+    """Time when the suspicion ends and the member is declared dead."""
+    refused_at: float | None = None
+    """Time when this node first heard, during this suspicion, that the member refused an accuser's connection."""
+    ended_at: float = attrs.field(init=False)
+    """Time when the node died or left, according to the oldest report."""
+    sections: Mapping[int, Section] = NO_SECTIONS
+    vitals: bytes | None = None
+    vitals_generation: int = 0
+    vitals_at: float = NEVER
+    began_at: float | None = None
+    """Earliest estimate of the time when the member's vitals counter was 0, on this node's clock."""
+    last_contact: float = NEVER
+    rtt: RoundTrip | None = None
+    udp_broken: bool = False
+    validated: Address | None = None
+    """The member's address, once it has acked a probe. Replies to this address may be larger than requests."""
+    reached: Address | None = None
+    """An address at which the member answered this node, by UDP or TCP. It is stored for the next start."""
+    is_tombstone: bool = False
+    """True if the entry is not shown: it was reaped, or its node had ended before this node heard of it."""
+    reaped: bool = False
+    unconfirmed: bool = False
+    """True from a long pause of this node until a peer confirms the entry. Meanwhile it is not passed on."""
+    packed: bytes | None = None
+    hash: int = 0
 
-    def __init__(self, row: Row, shown: State, now: float) -> None:
-        self.row: Row = row
-        self.shown: State = shown
-        self.shown_at: float = now
-        self.since: float = now
-        """Start of the suspicion: when this node stopped showing the member's current incarnation as alive."""
-        self.deadline: float = NEVER
-        """Time when the suspicion ends and the member is declared dead."""
-        self.refused_at: float | None = None
-        """Time when this node first heard, during this suspicion, that the member refused an accuser's connection."""
-        self.ended_at: float = now
-        """Time when the node died or left, according to the oldest report."""
-        self.sections: Mapping[int, Section] = NO_SECTIONS
-        self.vitals: bytes | None = None
-        self.vitals_generation: int = 0
-        self.vitals_at: float = NEVER
-        self.began_at: float | None = None
-        """Earliest estimate of the time when the member's vitals counter was 0, on this node's clock."""
-        self.last_contact: float = NEVER
-        self.rtt: float | None = None
-        self.rtt_spread: float = 0.0
-        self.udp_broken: bool = False
-        self.validated: Address | None = None
-        """The member's address, once it has acked a probe. Replies to this address may be larger than requests."""
-        self.reached: Address | None = None
-        """An address at which the member answered this node, by UDP or TCP. It is stored for the next start."""
-        self.is_tombstone: bool = False
-        """True if the entry is not shown: it was reaped, or its node had ended before this node heard of it."""
-        self.reaped: bool = False
-        self.unconfirmed: bool = False
-        """True from a long pause of this node until a peer confirms the entry. Meanwhile it is not passed on."""
-        self.packed: bytes | None = None
-        self.hash: int = 0
+    def __attrs_post_init__(self) -> None:
+        self.since = self.ended_at = self.shown_at
 
     @property
     def claim(self) -> LivenessClaim:
@@ -101,6 +82,14 @@ class Entry:
     def head(self, kind: int) -> Head | None:
         """Returns the newest known version of a section, whether this node has the section or not."""
         return next((head for head in self.row.heads if head.kind == kind), None)
+
+    def declare(self, rank: Rank) -> None:
+        """Changes the claim to dead or left, in the same version."""
+        self.row = self.row._replace(claim=self.claim._replace(rank=rank, accusers=(), refused=()))
+
+    def reset_suspicion(self, now: float) -> None:
+        """Forgets the times of an earlier suspicion, so that the next one counts from `now`."""
+        self.since, self.deadline, self.refused_at = now, math.inf, None
 
     def outgoing_row(self) -> Row:
         """Returns the row to send to other nodes. A `pending` dead claim is sent as a suspect claim."""

@@ -1,10 +1,12 @@
-"""Rate limits on work that other nodes can trigger, per source and in total."""
+"""Limits on work and memory that other nodes can cause, per source and in total."""
 
 from __future__ import annotations
 
+import contextlib
 import enum
-from collections import Counter, deque
-from collections.abc import Iterable
+from collections import Counter
+from collections.abc import Generator, Iterable
+from typing import TypeVar
 
 from ..values.member import Address
 from .entry import NEVER, Entry
@@ -30,10 +32,17 @@ SECTION_BYTES_EACH = 4096
 _COUNT_SECONDS = 10.0
 # Minimum seconds between two log events about packets that were refused for the same reason.
 NOTE_SECONDS = 60.0
-# Number of seconds with refused packets that are remembered, for `shoal doctor`.
-_SECONDS_KEPT = 256
-# Limit of other hosts named in a note, so that the log line stays readable.
-_MOST_NAMED = 8
+
+_Key = TypeVar("_Key")
+_Value = TypeVar("_Value")
+
+
+def put_bounded(recent: dict[_Key, _Value], key: _Key, value: _Value, limit: int) -> None:
+    """Stores `key` as the newest key of a dict, and drops the oldest one if there are more than `limit`."""
+    recent.pop(key, None)
+    recent[key] = value
+    if len(recent) > limit:
+        del recent[next(iter(recent))]
 
 
 class RateLimit:
@@ -78,7 +87,14 @@ class NewMemberLimits:
         """Upper bound of the stored section bytes. Removed sections are subtracted only at the next recount."""
         self._refused: Counter[str] = Counter()
         self.origin = NewsSource.GOSSIP
-        """Source of the news that is being merged. `backlog.arriving` sets it."""
+        """Source of the news that is being merged. `news_from` sets it."""
+
+    @contextlib.contextmanager
+    def news_from(self, origin: NewsSource) -> Generator[None]:
+        """Applies the limits of `origin` to the news that is merged inside the `with` block."""
+        self.origin = origin
+        yield
+        self.origin = NewsSource.GOSSIP
 
     def is_full(self, held: int, *, answered: bool = False) -> bool:
         """Returns True if a table of `held` entries cannot take a new id. `answered`: its node answered a ping."""
@@ -153,52 +169,6 @@ class SourceLimit:
         if now - self._second >= 1:
             self._second = now
             self._counts.clear()
-        counts = self._counts
-        count = counts.pop(source, 0) + 1
-        counts[source] = count
-        if len(counts) > _MOST_SOURCES:
-            del counts[next(iter(counts))]
+        count = self._counts.get(source, 0) + 1
+        put_bounded(self._counts, source, count, _MOST_SOURCES)
         return count <= PACKETS_A_SECOND
-
-
-class BusySeconds:
-    """The seconds in which at least one event happened. A burst of packets within one second counts once."""
-
-    def __init__(self) -> None:
-        self._seconds: deque[int] = deque(maxlen=_SECONDS_KEPT)
-
-    def take(self, now: float) -> None:
-        if not self._seconds or self._seconds[-1] != int(now):
-            self._seconds.append(int(now))
-
-    def since(self, when: float) -> int:
-        return sum(second >= when for second in self._seconds)
-
-
-class Refusals:
-    """Counts the packets refused for one reason since that reason was last logged.
-
-    Each reason has its own instance, so that a frequent reason cannot hide a rare one.
-    """
-
-    def __init__(self) -> None:
-        self._noted_at = NEVER
-        self.waiting: int = 0
-        """Number of refused packets since the last note."""
-        self._sources: dict[str, Address] = {}
-
-    def take(self, source: Address, now: float) -> tuple[int, list[Address]]:
-        """Counts a refused packet. Returns the packet count and the other senders to log; `(0, [])` if too early.
-
-        The list has one address for each of the most recent hosts, without the host of `source`.
-        """
-        self.waiting += 1
-        self._sources.pop(source[0], None)
-        self._sources[source[0]] = source
-        if len(self._sources) > _MOST_NAMED + 1:
-            del self._sources[next(iter(self._sources))]
-        if now - self._noted_at < NOTE_SECONDS:
-            return 0, []
-        packets, others = self.waiting, [*self._sources.values()][:-1]
-        self._noted_at, self.waiting, self._sources = now, 0, {}
-        return packets, others

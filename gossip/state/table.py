@@ -4,10 +4,12 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Iterator
 
-from ..values.member import Address
+from ..values.member import Address, Section
 from ..wire.items import BUCKETS, pack_row
-from .entry import HASH_MASK, NEVER, Entry, entry_hash
+from .entry import NEVER, Entry, entry_hash
 from .ring import Ring
+
+_HASH_MASK = 0xFFFFFFFF
 
 
 def bucket_of(node_id: bytes) -> int:
@@ -46,9 +48,23 @@ class Table:
         """Number of members shown alive or suspect, this node included."""
         return len(self.live) + 1
 
+    @property
+    def alive(self) -> int:
+        """Number of members shown alive, this node included."""
+        return self.size - len(self.suspects)
+
     def get(self, node_id: bytes) -> Entry | None:
         """Returns an entry for reading."""
         return self._entries.get(node_id)
+
+    def entries(self, node_ids: Iterable[bytes]) -> Iterator[Entry]:
+        """Yields the entries of these nodes for reading. Skips unknown ids."""
+        return filter(None, map(self.get, node_ids))
+
+    def section(self, node_id: bytes, kind: int) -> Section | None:
+        """Returns a stored section; None if the node or the section is unknown."""
+        entry = self.get(node_id)
+        return None if entry is None else entry.sections.get(kind)
 
     def address_of(self, node_id: bytes) -> Address | None:
         """Returns the address that a node claims; None if the node or its address is unknown."""
@@ -68,7 +84,7 @@ class Table:
         self.live.discard(node_id)
         self.suspects.discard(node_id)
         self.gone.discard(node_id)
-        self._count(entry, 0, now)
+        self._set_hash(entry, 0, now)
 
     def packed(self, entry: Entry) -> bytes:
         """Returns the entry's packed row, which is cached. Only the row of a reaped entry includes an age."""
@@ -85,13 +101,13 @@ class Table:
     def touch(self, entry: Entry, now: float) -> None:
         """Updates the packed row and the hashes after any change of an entry."""
         entry.packed = None
-        self._count(entry, 0 if entry.reaped else entry_hash(entry), now)
+        self._set_hash(entry, 0 if entry.reaped else entry_hash(entry), now)
 
-    def _count(self, entry: Entry, value: int, now: float) -> None:
+    def _set_hash(self, entry: Entry, value: int, now: float) -> None:
         change = value - entry.hash
         if change:
             entry.hash = value
             bucket = bucket_of(entry.node_id)
-            self.hash = (self.hash + change) & HASH_MASK
-            self.buckets[bucket] = (self.buckets[bucket] + change) & HASH_MASK
+            self.hash = (self.hash + change) & _HASH_MASK
+            self.buckets[bucket] = (self.buckets[bucket] + change) & _HASH_MASK
             self.changed_at = self.bucket_changed_at[bucket] = now

@@ -11,13 +11,12 @@ vitals are sent first, then the sections that fit a packet. Both are sorted by b
 from __future__ import annotations
 
 from bisect import bisect_left
-from collections.abc import Container, Iterable
+from collections.abc import Callable, Container, Iterable
 from collections.abc import Set as AbstractSet
-from enum import Enum
 
-from ..dissemination.broadcast import Broadcast
+import attrs
+
 from ..membership.apply import Apply
-from ..membership.backlog import arriving
 from ..state.core import Core
 from ..state.entry import Entry
 from ..state.rate_limits import NewsSource
@@ -28,6 +27,7 @@ from ..wire import codec as wire
 from ..wire import items
 from ..wire.frames import PAYLOAD_BYTES
 from ..wire.messages import Flag, Page, Paged, SyncPosition
+from .pause import Pause
 
 _AGAIN_SECONDS = 0.5
 _MOST_TRIES = 6
@@ -42,64 +42,58 @@ EMPTY_PAGE_BYTES = wire.HEADER_BYTES + items.HASHES_BYTES + items.POSITION_BYTES
 BEGIN, END = SyncPosition(), SyncPosition(_END)
 
 
-class SyncOutcome(Enum):
-    """Ways in which a sync by pages ends."""
-
-    COMPLETE = "complete"
-    BUSY = "busy"
-    SILENT = "no answer"
-
-
+@attrs.define(eq=False)
 class PagedSync:
     """One sync by pages that this node started."""
 
-    def __init__(self, number: int, address: Address, hashes: Iterable[int], *, joining: bool) -> None:
-        self.number: int = number
-        self.address: Address = address
-        self.joining: bool = joining
-        self.hashes: tuple[int, ...] = tuple(hashes)
-        """Bucket hashes of our table at the start."""
-        self.partner: tuple[int, ...] = ()
-        """Bucket hashes of the other node's table at the start."""
-        self.unequal: AbstractSet[int] = frozenset()
-        self.theirs: SyncPosition = BEGIN
-        self.mine: SyncPosition = BEGIN
-        self.reached: SyncPosition = BEGIN
-        """The value that `mine` takes once the page in flight is answered."""
-        self.tries: int = 0
-        self.pages: int = 0
-        self.has_news: bool = False
-        self.stale: bool = False
-        self.ending: SyncOutcome | None = None
-        self.busy: tuple[Address, ...] = ()
-        """Addresses of other members to ask, as named by a busy partner."""
+    address: Address
+    joining: bool
+    on_end: Callable[[PagedSync, float], None]
+    """Called once, with this sync and the time, when the sync is complete, refused or given up."""
+    hashes: tuple[int, ...]
+    """Bucket hashes of our table at the start."""
+    partner: tuple[int, ...] = ()
+    """Bucket hashes of the other node's table at the start."""
+    unequal: AbstractSet[int] = frozenset()
+    theirs: SyncPosition = BEGIN
+    mine: SyncPosition = BEGIN
+    reached: SyncPosition = BEGIN
+    """The value that `mine` takes once the page in flight is answered."""
+    tries: int = 0
+    pages: int = 0
+    has_news: bool = False
+    stale: bool = False
+    is_complete: bool = False
+    refusal: Paged | None = None
+    """The reply of a busy partner. Its rows name other members to ask."""
 
 
 class DatagramSync:
     """Both sides of a sync by pages."""
 
-    def __init__(self, core: Core, broadcast: Broadcast, apply: Apply) -> None:
+    def __init__(self, core: Core, apply: Apply, pause: Pause) -> None:
         self._core = core
-        self._broadcast = broadcast
         self._apply = apply
+        self._pause = pause
         self._sessions: dict[int, PagedSync] = {}
+        """The running syncs, by the request id of their current page."""
 
     # The asking end
 
-    def begin(self, address: Address, *, joining: bool, now: float) -> PagedSync | None:
-        """Starts a sync. Returns None when too many are running, or when one with this address is running."""
+    def begin(self, address: Address, on_end: Callable[[PagedSync, float], None], now: float, *, joining: bool) -> bool:
+        """Starts a sync. Returns False when too many are running, or when one with this address is running."""
         sessions = self._sessions
         if len(sessions) >= _MOST_SESSIONS or any(session.address == address for session in sessions.values()):
-            return None
-        session = PagedSync(self._core.request_id(), address, self._core.table.buckets, joining=joining)
-        sessions[session.number] = session
+            return False
+        request = self._core.request_id()
+        sessions[request] = PagedSync(address, joining, on_end, tuple(self._core.table.buckets))
         self._core.count("syncs by pages")
-        self._send(session, now)
-        return session
+        self._send(request, now)
+        return True
 
-    def _send(self, session: PagedSync, now: float) -> None:
+    def _send(self, request: int, now: float) -> None:
         """Requests the next page."""
-        core = self._core
+        core, session = self._core, self._sessions[request]
         body = [items.pack_position(session.theirs), items.pack_hashes(session.hashes)]
         free_bytes = PAYLOAD_BYTES - wire.HEADER_BYTES - sum(map(len, body))
         if session.partner:
@@ -108,53 +102,54 @@ class DatagramSync:
             page = [core.table.packed(core.me)]
         body += [*page, items.pack_padding(free_bytes - sum(map(len, page)))]
         flags = Flag.JOINING if session.joining else 0
-        core.send(
-            wire.message(wire.PAGE, core.sender_claim, body, request=session.number, flags=flags), session.address
-        )
-        core.wake(Purpose.PAGE, _AGAIN_SECONDS, number=session.number)
+        core.send(wire.message(wire.PAGE, core.sender_claim, body, request, flags), session.address)
+        core.wake(Purpose.PAGE, _AGAIN_SECONDS, number=request)
 
-    def due(self, number: int, now: float) -> PagedSync | None:
-        """Handles the page timer: requests the next page, or retries. Returns the session if it is given up."""
-        session = self._sessions.get(number)
+    def due(self, request: int, now: float) -> None:
+        """Handles the page timer: requests the next page, retries, or gives up."""
+        session = self._sessions.get(request)
         if session is None:
-            return None
+            return
         session.tries += 1
         if session.tries > _MOST_TRIES or session.pages >= _MOST_PAGES:
-            return self._end(session, SyncOutcome.SILENT)
-        self._send(session, now)
-        return None
+            del self._sessions[request]
+            session.on_end(session, now)
+        else:
+            self._send(request, now)
 
-    def take(self, reply: Paged, now: float) -> PagedSync | None:
-        """Merges a received page. Returns the session if the sync has ended, else None."""
-        session = self._sessions.get(reply.request)
+    def take(self, reply: Paged, now: float) -> None:
+        """Merges a received page. Then schedules the next request, or ends the sync."""
+        session = self._sessions.pop(reply.request, None)
         if session is None:
             self._core.count("replies refused")
-            return None
+            return
         if reply.flags & Flag.BUSY:
-            session.busy = tuple(row.claim.address for row in reply.items.rows if row.claim.address is not None)
-            return self._end(session, SyncOutcome.BUSY)
-        with arriving(self._core, self._broadcast, NewsSource.JOIN if session.joining else NewsSource.SYNC):
-            taken = self._apply.merge_message(reply.sender, reply.items.address, reply.items, now)
-        session.has_news = taken.has_news or session.has_news
+            session.refusal = reply
+            session.on_end(session, now)
+            return
+        with self._core.admission.news_from(NewsSource.JOIN if session.joining else NewsSource.SYNC):
+            session.has_news |= self._apply.merge_message(reply, reply.items.address, now).has_news
         if reply.items.hashes:
             session.partner = reply.items.hashes
             session.unequal = differing_buckets(session.hashes, session.partner)
-        session.stale = session.stale or bool(reply.flags & Flag.STALE)
+        session.stale |= bool(reply.flags & Flag.STALE)
         session.theirs, session.mine = reply.items.position or END, session.reached
         session.tries, session.pages = 0, session.pages + 1
         if session.theirs == END and (session.mine == END or not session.unequal):
-            return self._end(session, SyncOutcome.COMPLETE if session.partner else SyncOutcome.SILENT)
-        # This request is answered. The next one gets a new number, after the pause.
-        del self._sessions[session.number]
-        session.number = self._core.request_id()
-        self._sessions[session.number] = session
-        self._core.wake(Purpose.PAGE, _PAUSE_SECONDS, number=session.number)
-        return None
+            self._end(session, now)
+        else:
+            request = self._core.request_id()
+            self._sessions[request] = session
+            self._core.wake(Purpose.PAGE, _PAUSE_SECONDS, number=request)
 
-    def _end(self, session: PagedSync, ending: SyncOutcome) -> PagedSync:
-        del self._sessions[session.number]
-        session.ending = ending
-        return session
+    def _end(self, session: PagedSync, now: float) -> None:
+        """Ends a sync after its last page. It is complete only if the partner sent its hashes."""
+        if session.partner:
+            session.is_complete = True
+            if not session.stale:
+                self._pause.confirmed(session.partner)  # the sync left out the rows that both nodes have
+            self._pause.informed(now, stale=session.stale)
+        session.on_end(session, now)
 
     # The serving end
 
@@ -175,7 +170,7 @@ class DatagramSync:
             body.append(items.pack_hashes(core.table.buckets))
         unequal = differing_buckets(core.table.buckets, message.items.hashes)
         if merge:
-            self._apply.merge_message(message.sender, message.items.address, message.items, now)
+            self._apply.merge_message(message, message.items.address, now)
         page, position = self._page(position, unequal, free_bytes - items.POSITION_BYTES - sum(map(len, body)), now)
         body += page
         if position != END:

@@ -10,7 +10,6 @@ from __future__ import annotations
 from collections.abc import Iterable
 
 from ..dissemination.broadcast import Broadcast
-from ..dissemination.sections import Sections
 from ..membership.unknown_senders import UnknownSenders
 from ..state.core import Core
 from ..state.entry import Entry
@@ -18,8 +17,8 @@ from ..state.rate_limits import NewsSource
 from ..values.address import address_text
 from ..values.effects import Outcome, Purpose, ResolveSeeds, TimedOut, Token
 from ..values.member import Address, State
-from ..wire.messages import Flag, Synced, SyncRefusal
-from .datagram_sync import DatagramSync, PagedSync, SyncOutcome
+from ..wire.messages import Row, Synced, SyncRefusal
+from .datagram_sync import DatagramSync, PagedSync
 from .stream_sync import StreamSync
 
 _AT_ONCE = 3  # seeds asked in parallel
@@ -39,18 +38,16 @@ _FEWEST_LOST = 8
 class Joiner:
     """Joins the cluster, and looks for seeds that did not answer."""
 
-    def __init__(  # noqa: PLR0913, PLR0917 - the parts that a join uses
+    def __init__(
         self,
         core: Core,
         broadcast: Broadcast,
-        sections: Sections,
         datagram_sync: DatagramSync,
         stream_sync: StreamSync,
         unknown_senders: UnknownSenders,
     ) -> None:
         self._core = core
         self._broadcast = broadcast
-        self._sections = sections
         self._datagram_sync = datagram_sync
         self._stream_sync = stream_sync
         self._unknown_senders = unknown_senders
@@ -65,13 +62,11 @@ class Joiner:
         """Number of seed replies that are being merged."""
         self._number = 0
         self._tries = 0
-        self._retry: int | None = None
-        """Number of the active retry timer."""
+        self._has_retry_timer = False
         self._seeded = False
         """True after the first `join`: the caller has seeds, even if none of them resolves."""
         self._healing = False
         self._remembered_at: float | None = None
-        self._paging: list[PagedSync] = []
 
     @property
     def is_asking(self) -> bool:
@@ -87,7 +82,7 @@ class Joiner:
         """Asks all seeds, even if this node has joined already."""
         self._healing = False
         self._seeded = True
-        self._sections.held_back = not self.joined
+        self._core.joining = not self.joined
         self._core.emit(ResolveSeeds())
 
     def resolved(self, addresses: Iterable[Address], now: float) -> None:
@@ -118,9 +113,8 @@ class Joiner:
     def unreached(self) -> list[Address]:
         """Returns the seeds where no live member is known, and the remembered addresses where no member was found."""
         there = {entry.claim.address for entry in self._core.table if entry.live}
-        return list(
-            dict.fromkeys([address for address in self.seeds if address not in there] + self.missing_addresses())
-        )
+        seeds = [address for address in self.seeds if address not in there]
+        return list(dict.fromkeys(seeds + self.missing_addresses()))
 
     def forget(self, address: Address) -> bool:
         """Forgets an address of an earlier run. Returns False when it was not remembered."""
@@ -148,10 +142,8 @@ class Joiner:
         Only addresses that answered this node are included. Others may be invented, and would be asked indefinitely.
         """
         table = self._core.table
-        known = (entry for entry in map(table.get, table.live) if entry is not None)
-        entries = [entry for entry in known if self._answered_at(entry)]
-        gone = [entry for entry in map(table.get, table.gone) if entry is not None]
-        dead = [entry for entry in gone if entry.shown is State.DEAD and self._answered_at(entry)]
+        entries = [entry for entry in table.entries(table.live) if self._answered_at(entry)]
+        dead = [entry for entry in table.entries(table.gone) if entry.shown is State.DEAD and self._answered_at(entry)]
         dead.sort(key=lambda entry: -entry.ended_at)
         lost = [*(entry.claim.address for entry in dead), *self.missing_addresses()]
         lost = lost[: max(_FEWEST_LOST, len(entries))]
@@ -179,7 +171,7 @@ class Joiner:
         """Records that this node has joined: a sync is complete, in either direction, or this node is the only seed."""
         self.joined = True
         self._tries = 0
-        self._sections.held_back = False
+        self._core.joining = False
 
     def retry(self, number: int) -> None:
         """Handles the join timer: asks the members that a busy seed named, or starts the next try to join."""
@@ -187,8 +179,8 @@ class Joiner:
             self._waiting += self._redirected
             self._redirected = []
             self._ask_next()
-        elif number == self._retry:
-            self._retry = None
+        else:
+            self._has_retry_timer = False
             if not self.joined:
                 self._core.emit(ResolveSeeds())
 
@@ -198,16 +190,15 @@ class Joiner:
             if address != self._core.address and not (self.joined and self.is_member(address)):
                 self._ask(address, 0)
         busy = self._asked or self._waiting or self._redirected or self._merging
-        if not busy and not self.joined and self._retry is None:
+        if not busy and not self.joined and not self._has_retry_timer:
             self._tries += 1
             if self._tries % _NOTED_TRIES == 2:
                 tried = ", ".join(map(address_text, self.seeds)) or "no seed has an address"
                 hint = "shoal doctor finds the reason: another key or cluster, a wrong address, or a firewall"
                 self._core.note("join.failed", tries=self._tries, seeds=tried, hint=hint)
             pause = min(self._core.settings.retry_interval, _FIRST_PAUSE * 2 ** min(self._tries, 16))
-            self._number += 1
-            self._retry = self._number
-            self._core.wake(Purpose.JOIN, pause * (0.5 + self._core.chance.random()), number=self._number)
+            self._has_retry_timer = True
+            self._core.wake(Purpose.JOIN, pause * (0.5 + self._core.chance.random()))
 
     def is_member(self, address: Address) -> bool:
         """Returns True if a live member has this address."""
@@ -229,27 +220,18 @@ class Joiner:
         if isinstance(reply, Synced):
             self._take(reply, address, cursor, now)
         elif isinstance(reply, SyncRefusal):
-            self._redirect([row.claim.address for row in reply.items.rows])
+            self._redirect(reply.items.rows)
         elif not self.joined and (isinstance(outcome, TimedOut) or self._tries):
-            self._page(address, now)
+            # The seed does not answer over TCP, so try datagrams. TCP is tried again at the same time.
+            self._datagram_sync.begin(address, self._paged, now, joining=not self._core.table.live)
         self._ask_next()
 
-    def _page(self, address: Address, now: float) -> None:
-        """Tries datagrams when a seed does not answer over TCP. TCP is tried again at the same time."""
-        session = self._datagram_sync.begin(address, joining=not self._core.table.live, now=now)
-        if session is not None:
-            self._paging.append(session)
-
-    def paged(self, ended: PagedSync, now: float) -> None:
-        """Handles the end of a datagram sync. Ignores syncs that were not started for a join."""
-        if ended not in self._paging:
-            return
-        self._paging.remove(ended)
-        if ended.ending is SyncOutcome.COMPLETE:
-            self._stream_sync.confirm_equal(ended)
-            self._complete(now, stale=ended.stale)
-        elif ended.ending is SyncOutcome.BUSY:
-            self._redirect(ended.busy)
+    def _paged(self, ended: PagedSync, now: float) -> None:
+        """Handles the end of a sync by datagrams."""
+        if ended.is_complete:
+            self._complete(now)
+        elif ended.refusal is not None:
+            self._redirect(ended.refusal.items.rows)
 
     def _take(self, reply: Synced, address: Address, cursor: int, now: float) -> None:
         origin = NewsSource.SYNC if self.joined else NewsSource.JOIN
@@ -262,25 +244,24 @@ class Joiner:
             if reply.items.cursor:
                 self._ask(address, reply.items.cursor)
             else:
-                self._complete(later, stale=bool(reply.flags & Flag.STALE))
+                self._complete(later)
 
         self._stream_sync.merge_reply(reply, cursor, now, origin, then)
 
-    def _complete(self, now: float, *, stale: bool) -> None:
+    def _complete(self, now: float) -> None:
         """Handles a complete sync with a seed."""
         first = not self.joined
         self.met()
-        self._stream_sync.informed(now, stale=stale)
         if first:
             core = self._core
             self._broadcast.row(core.me.node_id, now, first=True)
-            self._broadcast.burst(core.settings.fanout, now)
+            self._broadcast.burst(now)
             core.wake(Purpose.EXTRA, core.settings.extra_sync_after * (0.8 + 0.4 * core.chance.random()))
 
-    def _redirect(self, named: Iterable[Address | None]) -> None:
+    def _redirect(self, rows: Iterable[Row]) -> None:
         """Asks one of the members that a busy seed named, after a short pause."""
         core = self._core
-        offered = [address for address in named if address is not None and address != core.address]
+        offered = [address for row in rows if (address := row.claim.address) is not None and address != core.address]
         if offered or self.seeds:
             self._redirected.append(core.chance.choice(offered or self.seeds))
             core.wake(Purpose.JOIN, core.chance.uniform(*_BUSY_PAUSE), number=_REDIRECT)

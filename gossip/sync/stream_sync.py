@@ -29,10 +29,8 @@ import functools
 from collections.abc import Mapping
 from typing import Protocol
 
-from ..dissemination.broadcast import Broadcast
 from ..dissemination.sections import Sections
 from ..membership.apply import Apply
-from ..membership.backlog import arriving
 from ..state.core import Core
 from ..state.entry import NEVER, Entry
 from ..state.rate_limits import NewsSource
@@ -42,8 +40,8 @@ from ..values.member import State
 from ..values.precedence import join
 from ..wire import codec as wire
 from ..wire import items
-from ..wire.messages import Flag, Items, Row, SenderClaim, Summary, Synced
-from .datagram_sync import DatagramSync, PagedSync, SyncOutcome
+from ..wire.messages import Ack, Flag, Items, Ping, Row, Synced
+from .datagram_sync import DatagramSync, PagedSync
 from .pause import Pause
 from .sync_server import BODY_BYTES
 
@@ -60,22 +58,12 @@ class OnMerged(Protocol):
 class StreamSync:
     """Starts syncs, and merges the replies."""
 
-    def __init__(  # noqa: PLR0913, PLR0917 - the parts that a sync uses
-        self,
-        core: Core,
-        broadcast: Broadcast,
-        apply: Apply,
-        sections: Sections,
-        datagram_sync: DatagramSync,
-        pause: Pause,
-    ) -> None:
+    def __init__(self, core: Core, apply: Apply, sections: Sections, datagram_sync: DatagramSync, pause: Pause) -> None:
         self._core = core
-        self._broadcast = broadcast
         self._apply = apply
         self._sections = sections
         self._datagram_sync = datagram_sync
         self._pause = pause
-        self._paging: PagedSync | None = None
         self._has_news = False
         self._partner: bytes | None = None
         self._number = 0
@@ -84,15 +72,16 @@ class StreamSync:
         self._differs_since: float | None = None
         self._no_news_at: dict[bytes, float] = {}
 
-    def compare(self, sender: SenderClaim, flags: int, summary: Summary, now: float) -> None:
+    def compare(self, message: Ping | Ack, now: float) -> None:
         """Compares the hashes of a ping or ack with ours. Schedules a sync by the rules in the module docstring."""
-        table = self._core.table
+        table, sender, flags, summary = self._core.table, message.sender, message.flags, message.summary
         if summary.table_hash == table.hash:
             self._differs_since = None
             return
         if self._differs_since is None:
             self._differs_since = now
-        if self._partner is not None or now - self._no_news_at.get(sender.node_id, NEVER) < self._interval:
+        interval = self._core.settings.sync_interval
+        if self._partner is not None or now - self._no_news_at.get(sender.node_id, NEVER) < interval:
             return
         quiet = self._core.quiet_seconds()
         bucket = summary.bucket
@@ -105,14 +94,10 @@ class StreamSync:
                 and now - table.bucket_changed_at[bucket] >= quiet
             )
             or (young and now - self._young_at >= _YOUNG_PAUSE)
-            or now - self._differs_since >= self._interval
+            or now - self._differs_since >= interval
         ):
             self._young_at = now
             self.schedule(sender.node_id, self._core.chance.random() * self._core.settings.gossip_tick)
-
-    @property
-    def _interval(self) -> float:
-        return self._core.settings.sync_interval
 
     def schedule(self, partner: bytes, after: float) -> None:
         """Schedules a sync with a member, unless another one is running."""
@@ -160,7 +145,7 @@ class StreamSync:
     def answered(self, number: int, outcome: Outcome, now: float) -> None:
         """Handles the reply to our request."""
         partner = self._partner
-        if number != self._number or partner is None or self._paging is not None:
+        if number != self._number or partner is None:
             return
         reply = self._core.reply(outcome)
         if isinstance(reply, Synced):
@@ -170,8 +155,6 @@ class StreamSync:
 
     def _merged(self, partner: bytes, reply: Synced, now: float, *, has_news: bool) -> None:
         """Requests the next buckets after a reply was merged, or ends the sync."""
-        if partner != self._partner:
-            return
         if reply.sender.node_id == partner and (address := self._core.table.address_of(partner)):
             self._core.reached(partner, address)
         self._has_news = has_news or self._has_news
@@ -179,42 +162,30 @@ class StreamSync:
         if self._cursor:
             self._ask(partner)
         else:
-            self._complete(partner, now, stale=bool(reply.flags & Flag.STALE))
+            self._complete(partner, now, has_news=self._has_news)
 
     def _page(self, partner: bytes, now: float) -> bool:
         """Continues by datagrams when TCP fails and the partner is alive. Returns False when that is not possible."""
         entry = self._core.table.get(partner)
-        if entry is not None and entry.shown is State.ALIVE and entry.claim.address is not None:
-            self._paging = self._datagram_sync.begin(entry.claim.address, joining=False, now=now)
-        return self._paging is not None
+        if entry is None or entry.shown is not State.ALIVE or entry.claim.address is None:
+            return False
+        on_end = functools.partial(self._paged, partner)
+        return self._datagram_sync.begin(entry.claim.address, on_end, now, joining=False)
 
-    def paged(self, ended: PagedSync, now: float) -> None:
-        """Handles the end of a datagram sync. Ignores syncs that `_page` did not start."""
-        partner = self._partner
-        if ended is not self._paging or partner is None:
-            return
-        self._paging = self._partner = None
-        if ended.ending is SyncOutcome.COMPLETE:
-            self._has_news = ended.has_news
-            self.confirm_equal(ended)
-            self._complete(partner, now, stale=ended.stale)
-
-    def confirm_equal(self, ended: PagedSync) -> None:
-        """Confirms the rows that a complete datagram sync left out because both nodes have them."""
-        if not ended.stale:
-            self._pause.confirmed(ended.partner)
-
-    def _complete(self, partner: bytes, now: float, *, stale: bool) -> None:
+    def _paged(self, partner: bytes, ended: PagedSync, now: float) -> None:
+        """Handles the end of a sync by datagrams."""
         self._partner = None
-        self.informed(now, stale=stale)
-        if not self._has_news:
+        if ended.is_complete:
+            self._complete(partner, now, has_news=ended.has_news)
+
+    def _complete(self, partner: bytes, now: float, *, has_news: bool) -> None:
+        """Ends a complete sync. After one without news, `compare` skips this partner for a sync interval."""
+        self._partner = None
+        if not has_news:
             self._no_news_at[partner] = now
             if len(self._no_news_at) > len(self._core.table):
-                self._no_news_at = {node: at for node, at in self._no_news_at.items() if now - at < self._interval}
-
-    def informed(self, now: float, *, stale: bool) -> None:
-        """Tells `Pause` that a sync or join is complete. `stale`: the partner's table is out of date."""
-        self._pause.informed(now, stale=stale)
+                interval = self._core.settings.sync_interval
+                self._no_news_at = {node: at for node, at in self._no_news_at.items() if now - at < interval}
 
     def merge_reply(self, reply: Synced, start: int, now: float, origin: NewsSource, then: OnMerged) -> None:
         """Merges a reply, sends what its sender lacks, and pulls missing sections; then calls `then`.
@@ -223,24 +194,26 @@ class StreamSync:
         """
         sender = reply.sender.node_id
         parsed, slices = reply.items._replace(bulk=()), reply.items.bulk
-        with arriving(self._core, self._broadcast, origin):
-            has_news = self._apply.merge_message(reply.sender, parsed.address, parsed, now).has_news
+        with self._core.admission.news_from(origin):
+            has_news = self._apply.merge_message(reply._replace(items=parsed), parsed.address, now).has_news
         rows = {row.claim.node_id: row for row in parsed.rows}
         if origin is NewsSource.JOIN:
             # The seed has our row from the request, and merges it once we ack its ping. So do not push the row again.
             rows.setdefault(self._core.me.node_id, self._core.me.row)
 
-        def merge(found: Items, later: float) -> None:
+        def merge(part: Items, later: float) -> None:
             nonlocal has_news
-            has_news = self._apply.take(found, sender, later).has_news or has_news
-            rows.update((row.claim.node_id, row) for row in found.rows)
+            has_news = self._apply.take(part, sender, later).has_news or has_news
+            rows.update((row.claim.node_id, row) for row in part.rows)
 
         def end(later: float) -> None:
             exchanged = self._push_and_pull(reply, rows, start, later)
+            if not reply.items.cursor:
+                self._pause.informed(later, stale=bool(reply.flags & Flag.STALE))
             then(later, has_news=has_news or exchanged)
 
         if slices:
-            self._apply.take_slices(slices, origin, merge, end)
+            self._apply.backlog.add(slices, origin, merge, end)
         else:
             end(now)
 
@@ -253,9 +226,9 @@ class StreamSync:
         newer = self._newer_than_theirs(reply, their_rows, start, now)
         if newer and (address := core.table.address_of(sender)):
             core.ask(Token(Purpose.PUSH), address, wire.message(wire.PUSH, core.sender_claim, newer), _ASK_SECONDS)
-        wants = self._sections.missing(list(their_rows))
+        wants = self._sections.missing(their_rows)
         if wants:
-            self._sections.ask(sender, wants)
+            self._sections.ask(sender, wants, now)
         return bool(newer) or bool(wants)
 
     def _newer_than_theirs(self, reply: Synced, their_rows: Mapping[bytes, Row], start: int, now: float) -> list[bytes]:

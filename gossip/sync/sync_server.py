@@ -68,8 +68,8 @@ class SyncServer:
             core.count("joins served" if joining else "syncs served")
             return None
         core.count("syncs refused busy")
-        drawn = [core.table.get(node) for node in core.table.live.sample(core.chance, _OFFERED + 1)]
-        offered = [entry for entry in drawn if entry is not None and entry.node_id != asker]
+        drawn = core.table.entries(core.table.live.sample(core.chance, _OFFERED + 1))
+        offered = [entry for entry in drawn if entry.node_id != asker]
         return [*map(core.table.packed, offered[:_OFFERED])]
 
     def _busy(self, *, joining: bool, now: float) -> bool:

@@ -91,7 +91,7 @@ class LivenessClaim(NamedTuple):
     accusers: tuple[bytes, ...] = ()
     """Sorted id prefixes of the nodes whose own probe failed; only in a suspect claim."""
     refused: tuple[bytes, ...] = ()
-    """The accusers whose TCP connection the suspect's machine refused (see `membership.refusal`)."""
+    """The accusers whose TCP connection the suspect's machine refused (see `membership.suspicion`)."""
 
 
 class Section(NamedTuple):

@@ -178,7 +178,8 @@ def parse_row(body: bytes) -> tuple[Row, int | None]:
 
 @lru_cache(maxsize=_CACHED_ROWS)
 def _parse_row(body: bytes) -> tuple[Row, int | None]:
-    node_id, generation, incarnation, flags, counts = _ROW.unpack_from(body)
+    fixed: tuple[bytes, int, int, int, int] = _ROW.unpack_from(body)
+    node_id, generation, incarnation, flags, counts = fixed
     rank, family = RANKS[flags & 3], flags >> 2 & 3
     if family > addresses.V6:
         raise WireError("row address", "an IPv4 address, an IPv6 address or none", family)

@@ -47,7 +47,7 @@ def settled(kind: str, nodes: int) -> tuple[Node, Frames]:
     for number in range(2, nodes + 1):
         node._parts.apply.merge_sender(SenderClaim(node_id(number), GENERATION, 0), place(number), number / 400)
     for turn in range(100):
-        node.wake(Token(Purpose.GOSSIP, number=node._parts.broadcast._tick_number), 10.0 + turn)
+        node.wake(Token(Purpose.GOSSIP), 10.0 + turn)
     return node, frames
 
 

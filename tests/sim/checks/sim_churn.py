@@ -25,11 +25,10 @@ def sizes(machine):
         "relay",
         "liveness",
         "suspicions",
-        "shown_state",
         "apply",
         "periodic",
     ):
-        part = getattr(parts, name)
+        part = node._dispatch._periodic if name == "periodic" else getattr(parts, name)
         for key, value in vars(part).items():
             if isinstance(value, dict | list | set):
                 found[f"{name}.{key}"] = len(value)

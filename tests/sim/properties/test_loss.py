@@ -27,9 +27,9 @@ def p5(monkeypatch, count, seconds, seed):
         done["probes"] += 1
         return begin(self, target, now)
 
-    def counted_accuse(self, node_id, now, **evidence):
+    def counted_accuse(self, entry, now, **evidence):
         done["accusations"] += 1
-        return accuse(self, node_id, now, **evidence)
+        return accuse(self, entry, now, **evidence)
 
     monkeypatch.setattr(Prober, "_begin", counted_begin)
     monkeypatch.setattr(Liveness, "accuse", counted_accuse)

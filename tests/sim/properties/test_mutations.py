@@ -19,20 +19,17 @@ from shoal.gossip import Left, Rank, Settings, State
 from shoal.gossip.detection.probe import Probe
 from shoal.gossip.detection.probe_order import ProbeOrder
 from shoal.gossip.detection.prober import Prober
-from shoal.gossip.detection.responder import Responder
 from shoal.gossip.dissemination.broadcast import Broadcast
 from shoal.gossip.dissemination.queue import Queue
 from shoal.gossip.engine.node import Node
-from shoal.gossip.membership import liveness, suspicion
+from shoal.gossip.membership import liveness, shown_state, suspicion
 from shoal.gossip.membership.apply import Apply
 from shoal.gossip.membership.leave import Leave
 from shoal.gossip.membership.liveness import Liveness
 from shoal.gossip.membership.refutation import Refutation
-from shoal.gossip.membership.shown_state import ShownState
 from shoal.gossip.membership.suspicion import Suspicions
 from shoal.gossip.membership.unknown_senders import UnknownSenders
 from shoal.gossip.state import core
-from shoal.gossip.state.local_health import LocalHealth
 from shoal.gossip.sync.stream_sync import StreamSync
 from shoal.gossip.values import precedence
 from shoal.gossip.wire import codec as wire
@@ -48,8 +45,8 @@ def no_recheck_at_expiry(patch):
             entry = self._core.table.edit(node_id)
             entry.row = entry.row._replace(claim=entry.row.claim._replace(rank=Rank.DEAD, accusers=()))
             was = entry.shown
-            self._shown.show(entry, State.DEAD, now)
-            self._shown.report(entry, was)
+            shown_state.show(self._core, entry, State.DEAD, now)
+            shown_state.report(self._core, entry, was)
             self._core.table.touch(entry, now)
             self._broadcast.row(node_id, now)
 
@@ -94,9 +91,8 @@ def tombstones_forgotten(patch):
 def no_witness(patch):
     """A failed probe leads to an accusation, even when nothing proves that this node is connected."""
 
-    def mutated(self, probe, now):
-        entry = self._core.table.get(probe.target)
-        return entry is not None and entry.live and now >= self._core.accuse_after
+    def mutated(self, probe, entry, now):
+        return entry.live and now >= self._core.accuse_after
 
     patch(Prober, "_may_accuse", mutated)
 
@@ -136,7 +132,7 @@ def no_send_limit(patch):
 
 def isolation_unnoticed(patch):
     """A node does not notice that it receives nothing."""
-    patch(LocalHealth, "listen", lambda *_: False)
+    patch(core.LocalHealth, "listen", lambda *_: False)
 
 
 def generations_ignored(patch):
@@ -150,7 +146,7 @@ def reported_deaths_accepted(patch):
 
     def mutated(self, entry, now):
         if entry.row.claim.rank is Rank.DEAD:
-            self._shown.show(entry, State.DEAD, now)
+            shown_state.show(self._core, entry, State.DEAD, now)
         else:
             suspect(self, entry, now)
 
@@ -250,7 +246,7 @@ def leave_not_announced(patch):
 
 def never_reaped(patch):
     """Tombstones are never removed."""
-    patch(ShownState, "reap", lambda *_: None)
+    patch(Liveness, "reap", lambda *_: None)
 
 
 def every_failure_is_a_refusal(patch):
@@ -265,7 +261,7 @@ def refusals_ignored(patch):
 
 def acks_do_not_report_suspicion(patch):
     """Acks do not tell a suspected node that it is suspected when a row does not fit."""
-    patch(Responder, "judge_ack", lambda *_: None)
+    patch(Refutation, "check_ack", lambda *_: None)
 
 
 def refusal_ends_suspicion_at_once(patch):

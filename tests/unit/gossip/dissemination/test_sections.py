@@ -44,7 +44,7 @@ def test_what_is_published_is_told_at_once_with_its_row(kit, node):
 def test_every_size_up_to_the_limit_is_taken_and_the_queue_drains(node, size):
     node.publish(RECORD, bytes(size), 1.0)
     for number in range(40):
-        node._parts.broadcast.burst(3, 2.0 + number)
+        node._parts.broadcast.burst(2.0 + number, 3)
     assert len(node._parts.broadcast) == 0
 
 

@@ -165,7 +165,7 @@ def test_what_waits_is_bounded(kit, told, monkeypatch):
     for turn in range(8):
         node.serve(push(kit, rows(1000)), kit.address(9), 5.0 + turn / 1000)
     assert node.counters["long messages refused"] == 6
-    assert node._parts.backlog._bytes <= 100_000
+    assert node._parts.apply.backlog._bytes <= 100_000
 
 
 def test_a_malformed_slice_ends_its_message(kit, told):
@@ -176,7 +176,7 @@ def test_a_malformed_slice_ends_its_message(kit, told):
     _, effects = node.serve(frame, kit.address(9), 5.0)
     _, turns = run_timers(node, effects, 5.0)
     assert turns == 2
-    assert node._parts.backlog._bytes == 0
+    assert node._parts.apply.backlog._bytes == 0
     assert [what for what in node.counters if what.startswith("malformed")]
 
 

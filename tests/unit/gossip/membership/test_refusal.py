@@ -6,7 +6,7 @@ from random import Random
 
 import pytest
 from shoal.gossip import Rank, Settings, State, Wake
-from shoal.gossip.membership.refusal import CONFIRMERS, confirms, suffices
+from shoal.gossip.membership.suspicion import CONFIRMERS, confirms, suffices
 from shoal.gossip.values.effects import Purpose
 from shoal.gossip.values.timing import refused_timeout
 
