@@ -11,8 +11,7 @@ results are valid there. Used by tests and by `shoal simulate`. Methods name mac
 
 from __future__ import annotations
 
-from collections import defaultdict
-from collections.abc import Callable, Iterable
+from collections.abc import Iterable
 from random import Random
 
 import attrs
@@ -41,11 +40,6 @@ class Cluster(Shell):
     def __init__(self, count: int, settings: Settings, *, seed: int, network: Network | None = None) -> None:
         super().__init__(seed=seed, network=network)
         self.settings = settings
-        self.machines: list[Machine] = []
-        self.seeds: list[int] = [0]
-        self.resolve: Callable[[Machine], Iterable[Address]] = lambda _: [
-            self.machines[index].address for index in self.seeds
-        ]
         for _ in range(count):
             self.add()
 
@@ -54,54 +48,57 @@ class Cluster(Shell):
         cls, count: int, settings: Settings, *, seed: int, network: Network | None = None, record: bytes = b""
     ) -> Cluster:
         """Returns a running cluster in which all nodes know all others. They share unchanged parts of the table."""
-        cluster = cls(0, settings, seed=seed, network=network)
-        for _ in range(count):
-            cluster.add()
+        cluster = cls(count, settings, seed=seed, network=network)
         section: dict[int, bytes] = {SectionKind.RECORD: record} if record else {}
         base = BaseTable((machine.identity, machine.address, section) for machine in cluster.machines)
         cluster.seeds = []
         for machine in cluster.machines:
-            chance = Random(cluster.chance.getrandbits(64))
-            machine.node = SharingNode(machine.identity, settings, chance, base, advertise=machine.address)
+            machine.node = SharingNode(machine.identity, settings, cluster._new_rng(), base, advertise=machine.address)
             cluster.execute(machine, machine.node.start(machine.clock.at(0.0)))
         return cluster
 
     # Building
 
     def add(
-        self, *, settings: Settings | None = None, seal: Frames | None = None, address: Address | None = None
+        self,
+        *,
+        settings: Settings | None = None,
+        seal: Frames | None = None,
+        address: Address | None = None,
+        identity: Identity | None = None,
     ) -> Machine:
-        """Adds a machine without starting it. Settings, frames and address can differ from those of the others."""
+        """Adds a machine without starting it. By default it has the cluster's settings, no key, and a new node id."""
         index = len(self.machines)
-        identity = Identity(node_id=self.chance.randbytes(NODE_ID_BYTES), generation=_EPOCH_MS, boot_id=self._boot_id())
-        return self._put(index, identity, address or simulated_address(index), settings, seal)
-
-    def advertise(self, index: int, address: Address) -> None:
-        """Sets the advertised address of a machine before its start. The machine's real address does not change."""
-        machine = self.machines[index]
-        chance = Random(self.chance.getrandbits(64))
-        machine.node = Node(machine.identity, machine.node.settings, chance, advertise=address, seal=machine.seal)
-
-    def clone(self, index: int) -> Machine:
-        """Adds a machine with a copy of another one's current state directory, without starting it."""
-        stored = self.machines[index].identity
-        new_index = len(self.machines)
-        identity = attrs.evolve(stored, generation=self._next_generation(index), boot_id=self._boot_id())
-        machine = self._put(new_index, identity, simulated_address(new_index), None, None)
-        self._index_of[stored.node_id] = index
-        return machine
-
-    def _put(
-        self, index: int, identity: Identity, address: Address, settings: Settings | None, seal: Frames | None
-    ) -> Machine:
-        chance = Random(self.chance.getrandbits(64))
-        node = Node(identity, settings or self.settings, chance, advertise=address, seal=seal)
-        machine = Machine(index, address, node, identity, clock=SimulatedClock(local=index * UPTIME_SECONDS))
-        machine.seal = seal
+        address = address or simulated_address(index)
+        identity = identity or Identity(node_id=self._node_id(), generation=_EPOCH_MS, boot_id=self._boot_id())
+        node = Node(identity, settings or self.settings, self._new_rng(), advertise=address, seal=seal)
+        machine = Machine(index, address, node, identity, clock=SimulatedClock(local=index * UPTIME_SECONDS), seal=seal)
         self.machines.append(machine)
         self.by_address[address] = machine
         self._index_of[identity.node_id] = index
         return machine
+
+    def advertise(self, index: int, address: Address) -> None:
+        """Sets the advertised address of a machine before its start. The machine's real address does not change."""
+        machine = self.machines[index]
+        machine.node = Node(
+            machine.identity, machine.node.settings, self._new_rng(), advertise=address, seal=machine.seal
+        )
+
+    def clone(self, index: int) -> Machine:
+        """Adds a machine with a copy of another one's current state directory, without starting it."""
+        stored = self.machines[index].identity
+        identity = attrs.evolve(stored, generation=self._next_generation(index), boot_id=self._boot_id())
+        machine = self.add(identity=identity)
+        self._index_of[stored.node_id] = index
+        return machine
+
+    def _new_rng(self) -> Random:
+        """Returns the random numbers of a new process."""
+        return Random(self.chance.getrandbits(64))
+
+    def _node_id(self) -> bytes:
+        return self.chance.randbytes(NODE_ID_BYTES)
 
     def _boot_id(self) -> bytes:
         return self.chance.randbytes(BOOT_ID_BYTES)
@@ -111,9 +108,6 @@ class Cluster(Shell):
         machine = self.machines[index]
         wall = _EPOCH_MS + int(1000 * (self.now + machine.clock.wall_error))
         return max(machine.identity.generation + 1, wall)
-
-    def machine(self, index: int) -> Machine:
-        return self.machines[index]
 
     # Starting and stopping
 
@@ -150,10 +144,9 @@ class Cluster(Shell):
             machine.moves += 1
             machine.address = simulated_address(index, machine.moves)
             self.by_address[machine.address] = machine
-        chance = Random(self.chance.getrandbits(64))
         settings, address = machine.node.settings, machine.address
         machine.node = Node(
-            machine.identity, settings, chance, advertise=address, seal=machine.seal, remembered=remembered
+            machine.identity, settings, self._new_rng(), advertise=address, seal=machine.seal, remembered=remembered
         )
         machine.up, machine.powered, machine.left = True, True, False
         machine.life += 1
@@ -164,8 +157,7 @@ class Cluster(Shell):
         """Kills the process and deletes its state directory. A node with a new id starts in its place and joins."""
         machine = self.machines[index]
         self.stop(machine)
-        node_id = self.chance.randbytes(NODE_ID_BYTES)
-        machine.identity = attrs.evolve(machine.identity, node_id=node_id)
+        machine.identity = attrs.evolve(machine.identity, node_id=self._node_id())
         self.restart(index, forgetful=True)
 
     def leave(self, index: int) -> None:
@@ -237,8 +229,8 @@ class Cluster(Shell):
     def first_seen(self, what: Change, subject: int) -> dict[int, float]:
         """Returns for each observer the time when it first showed this change of `subject`."""
         node_id = self.machines[subject].identity.node_id
-        seen: defaultdict[int, float] = defaultdict(lambda: float("inf"))
-        for shown_change in self.shown_changes:
-            if shown_change.what is what and shown_change.subject == node_id:
-                seen[shown_change.observer] = min(seen[shown_change.observer], shown_change.at)
-        return dict(seen)
+        seen: dict[int, float] = {}
+        for change in self.shown_changes:  # in the order of time
+            if change.what is what and change.subject == node_id:
+                seen.setdefault(change.observer, change.at)
+        return seen

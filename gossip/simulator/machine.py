@@ -10,7 +10,7 @@ from ..wire.frames import Frames
 
 # Limit of packets that the kernel keeps for a stopped process: a buffer of 208 KiB, with about 800 B for a small
 # packet.
-_MOST_KEPT = 256
+_MOST_BUFFERED = 256
 
 
 @attrs.define(eq=False)
@@ -62,7 +62,7 @@ class Machine:
     """True time until which the process is stopped."""
     asleep: bool = False
     """True while the whole machine is suspended. Then its packets are lost."""
-    kept: int = 0
+    buffered: int = 0
     """Packets that wait for the stopped process."""
     slow: float = 0.0
     """Longest delay in seconds before the process reads a packet. The process does not notice this delay."""
@@ -77,7 +77,7 @@ class Machine:
 
     def accepts(self) -> bool:
         """Counts a packet into the stopped process's buffer. Returns False if that is full or the machine sleeps."""
-        if self.asleep or self.kept >= _MOST_KEPT:
+        if self.asleep or self.buffered >= _MOST_BUFFERED:
             return False
-        self.kept += 1
+        self.buffered += 1
         return True

@@ -1,6 +1,6 @@
 """Member tables that share equal rows, so that a simulated cluster at rest stores each row once instead of N times.
 
-The table of a node copies an entry before the first change. Otherwise it behaves like `table`.
+The table of a node copies an entry before the first change. Otherwise it behaves like `Table`.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ from ..state.ring import Ring, following
 from ..state.table import Table
 from ..values.member import Address, Identity, LivenessClaim, Rank, Section, State
 from ..values.settings import Settings
-from ..wire.items import BUCKETS, digest_of
+from ..wire.items import digest_of
 from ..wire.messages import Head, Row
 
 _FIRST_VERSION = 1
@@ -37,10 +37,12 @@ class BaseTable:
 
 
 def _entry(identity: Identity, address: Address, payloads: Mapping[int, bytes]) -> Entry:
-    made = identity.generation
-    sections = {kind: Section(made, _FIRST_VERSION, digest_of(payload), payload) for kind, payload in payloads.items()}
+    generation = identity.generation
+    sections = {
+        kind: Section(generation, _FIRST_VERSION, digest_of(payload), payload) for kind, payload in payloads.items()
+    }
     heads = tuple(Head(kind, _FIRST_VERSION, sections[kind].digest) for kind in sorted(sections))
-    entry = Entry(Row(LivenessClaim(identity.node_id, made, 0, Rank.ALIVE, address), heads), State.ALIVE, 0.0)
+    entry = Entry(Row(LivenessClaim(identity.node_id, generation, 0, Rank.ALIVE, address), heads), State.ALIVE, 0.0)
     entry.sections = sections
     return entry
 
@@ -120,7 +122,6 @@ class SharedTable(Table):
         self.live: Ring = SharedRing(base, me.node_id)
         self.hash: int = base.hash
         self.buckets: list[int] = list(base.buckets)
-        assert len(self.buckets) == BUCKETS  # noqa: S101 - the base is built from a `Table`
 
     def __iter__(self) -> Iterator[Entry]:
         yield from self._entries.values()
@@ -132,20 +133,19 @@ class SharedTable(Table):
         return len(base) - len(self._removed) + sum(node_id not in base for node_id in self._entries)
 
     def get(self, node_id: bytes) -> Entry | None:
-        found = self._entries.get(node_id)
-        if found is None and node_id not in self._removed:
+        entry = self._entries.get(node_id)
+        if entry is None and node_id not in self._removed:
             return self._base.entries.get(node_id)
-        return found
+        return entry
 
     def edit(self, node_id: bytes) -> Entry:
-        found = self._entries.get(node_id)
-        if found is None:
-            found = self._entries[node_id] = _copy(self._base.entries[node_id])
-        return found
+        entry = self._entries.get(node_id)
+        if entry is None:
+            entry = self._entries[node_id] = _copy(self._base.entries[node_id])
+        return entry
 
     def add(self, entry: Entry, now: float) -> None:
-        if entry.node_id in self._base.entries and entry.node_id not in self._entries:
-            self._removed.discard(entry.node_id)
+        self._removed.discard(entry.node_id)
         super().add(entry, now)
 
     def remove(self, node_id: bytes, now: float) -> None:

@@ -6,9 +6,9 @@ All machines share one heap of events. A node sees the clock of its own machine;
 from __future__ import annotations
 
 import heapq
-from abc import ABC, abstractmethod
 from collections import Counter
 from collections.abc import Callable, Iterable
+from functools import partial
 from random import Random
 from typing import Any
 
@@ -56,7 +56,7 @@ class ShownChange:
     section: int | None
 
 
-class Shell(ABC):
+class Shell:
     """Runs the nodes of many machines."""
 
     def __init__(self, *, seed: int, network: Network | None = None) -> None:
@@ -64,6 +64,8 @@ class Shell(ABC):
         self.network: Network = network or Network()
         self.cuts: Partitions = Partitions()
         self.now: float = 0.0
+        self.machines: list[Machine] = []
+        self.seeds: list[int] = [0]
         self.shown_changes: list[ShownChange] = []
         self.recorded: frozenset[Change] = frozenset(Change)
         """Kinds of change that are recorded. With many nodes, fewer kinds save memory."""
@@ -71,7 +73,7 @@ class Shell(ABC):
         self.reachability: list[tuple[float, int, bool]] = []
         """Time when each machine found that others cannot reach it (True), or can reach it again (False)."""
         self.notes: Counter[str] = Counter()
-        self.resolve: Callable[[Machine], Iterable[Address]] = lambda _: ()
+        self.resolve: Callable[[Machine], Iterable[Address]] = lambda _: [self.machines[i].address for i in self.seeds]
         """The addresses that a machine's name server returns for the seeds."""
         self.tap: Callable[[Machine, bytes, Address], None] | None = None
         """Called with each datagram when it is sent, whether it arrives or not."""
@@ -127,8 +129,8 @@ class Shell(ABC):
             case Ask():
                 self._ask(machine, effect)
             case ResolveSeeds():
-                found = list(self.resolve(machine))
-                self.after(0.0, self._resolved, machine, machine.life, found)
+                seeds = list(self.resolve(machine))
+                self.after(0.0, self._deliver, machine, machine.life, partial(machine.node.resolved, seeds))
             case Persist(identity):
                 machine.identity = identity
                 self._index_of[identity.node_id] = machine.index
@@ -148,7 +150,7 @@ class Shell(ABC):
         """Ends the process. Its machine still refuses connections."""
         machine.up = False
         machine.life += 1
-        machine.held_until, machine.asleep, machine.kept = 0.0, False, 0
+        machine.held_until, machine.asleep, machine.buffered = 0.0, False, 0
 
     def _fire(self, machine: Machine, life: int, token: Token, due: float) -> None:
         if machine.life != life:
@@ -162,17 +164,14 @@ class Shell(ABC):
             return
         self.execute(machine, machine.node.wake(token, local))
 
-    def _give(self, machine: Machine, life: int, act: Callable[[float], list[Effect]]) -> None:
+    def _deliver(self, machine: Machine, life: int, act: Callable[[float], list[Effect]]) -> None:
         """Passes an input to a process, unless its run `life` has ended. A stopped process gets it on resuming."""
         if machine.life != life or not machine.up:
             return
         if machine.held_until > self.now:
-            self.after(machine.held_until - self.now, self._give, machine, life, act)
+            self.after(machine.held_until - self.now, self._deliver, machine, life, act)
             return
         self.execute(machine, act(machine.clock.at(self.now)))
-
-    def _resolved(self, machine: Machine, life: int, found: list[Address]) -> None:
-        self._give(machine, life, lambda now: machine.node.resolved(found, now))
 
     def hold(self, machine: Machine, seconds: float, *, asleep: bool) -> None:
         """Stops a process, or the whole machine, for a time."""
@@ -183,7 +182,7 @@ class Shell(ABC):
     def _continue(self, machine: Machine, life: int, since: float) -> None:
         if machine.life != life or machine.held_until > self.now:
             return
-        seconds, machine.kept = self.now - since, 0
+        seconds, machine.buffered = self.now - since, 0
         if machine.asleep:
             machine.asleep = False
             machine.clock.lose(seconds, self.now)
@@ -212,9 +211,8 @@ class Shell(ABC):
             self._send_back(machine, to)
             return
         for delay in self.network.arrivals(self.chance):
-            if target.slow:
-                delay += target.slow * self.chance.random()  # noqa: PLW2901 - the same delay, with its second part
-            self.after(delay, self._arrive, target, target.life, data, machine.address)
+            reading = target.slow * self.chance.random() if target.slow else 0.0
+            self.after(delay + reading, self._arrive, target, target.life, data, machine.address)
 
     def _send_back(self, machine: Machine, to: Address) -> None:
         """Sends an ICMP message "port unreachable" to a sender. It can be lost like any datagram."""
@@ -223,16 +221,12 @@ class Shell(ABC):
 
     def deliver_icmp(self, index: int, to: Address, *, closed: bool = True) -> None:
         """Tells machine `index` by ICMP that its datagram to `to` was undeliverable."""
-        self.machine(index).node.returned(to, closed=closed)
+        self.machines[index].node.returned(to, closed=closed)
 
     def inject(self, index: int, data: bytes, source: Address) -> None:
         """Delivers a datagram that no node sent."""
-        machine = self.machine(index)
+        machine = self.machines[index]
         self._arrive(machine, machine.life, data, source)
-
-    @abstractmethod
-    def machine(self, index: int) -> Machine:
-        """Returns the machine with this index."""
 
     def _arrive(self, target: Machine, life: int, data: bytes, source: Address) -> None:
         if target.life != life or not target.up:
@@ -245,37 +239,38 @@ class Shell(ABC):
 
     def _ask(self, machine: Machine, effect: Ask) -> None:
         """Simulates a TCP request. It is refused if the target's process is down, and times out across a partition."""
-        asked = _TcpRequest(machine, machine.life, effect)
+        request = _TcpRequest(machine, machine.life, effect)
         machine.stream_bytes_out += len(effect.payload)
-        self.after(effect.within / machine.clock.rate, self._settle, asked, TimedOut())
+        self.after(effect.within / machine.clock.rate, self._finish, request, TimedOut())
         target = self.by_address.get(effect.to)
         if target is None or target.asleep or self.cuts.blocked(machine.index, target.index, stream=True):
             return
         way = 2 * self.network.delay(self.chance)
         if target.refuses or self.cuts.rejected(machine.index, target.index, self.now, stream=True):
-            self.after(way, self._settle, asked, Refused(closed=True))
+            self.after(way, self._finish, request, Refused(closed=True))
         elif target.up:
-            self.after(way, self._serve, target, target.life, asked)
+            self.after(way, self._serve, target, target.life, request)
 
-    def _serve(self, target: Machine, life: int, asked: _TcpRequest) -> None:
-        machine = asked.machine
+    def _serve(self, target: Machine, life: int, request: _TcpRequest) -> None:
+        machine = request.machine
         if target.life != life or not target.up:
-            self._settle(asked, Refused(closed=target.refuses))
+            self._finish(request, Refused(closed=target.refuses))
             return
         if target.held_until > self.now:
-            self.after(target.held_until - self.now, self._serve, target, life, asked)
+            self.after(target.held_until - self.now, self._serve, target, life, request)
             return
-        reply, effects = target.node.serve(asked.effect.payload, machine.address, target.clock.at(self.now))
+        reply, effects = target.node.serve(request.effect.payload, machine.address, target.clock.at(self.now))
         target.stream_bytes_out += len(reply or b"")
         if not self.cuts.blocked(target.index, machine.index, stream=True):
-            self.after(self.network.delay(self.chance), self._settle, asked, Refused() if reply is None else reply)
+            self.after(self.network.delay(self.chance), self._finish, request, Refused() if reply is None else reply)
         self.execute(target, effects)
 
-    def _settle(self, asked: _TcpRequest, outcome: Outcome) -> None:
-        if not asked.settled:
-            asked.settled = True
-            machine, token = asked.machine, asked.effect.token
-            self._give(machine, asked.life, lambda now: machine.node.answered(token, outcome, now))
+    def _finish(self, request: _TcpRequest, outcome: Outcome) -> None:
+        if not request.is_finished:
+            request.is_finished = True
+            self._deliver(
+                request.machine, request.life, partial(request.machine.node.answered, request.effect.token, outcome)
+            )
 
 
 @attrs.define(eq=False)
@@ -285,4 +280,4 @@ class _TcpRequest:
     machine: Machine
     life: int
     effect: Ask
-    settled: bool = False
+    is_finished: bool = False

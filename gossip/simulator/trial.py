@@ -24,7 +24,7 @@ MOST_STARTED = 256
 _CHANGE_TIMEOUT = 30.0
 _IDLE_SECONDS = 10.0
 _DEATH_LIMITS = 2  # time to wait for the detection of crashes, in multiples of the longest suspicion
-_WARMING = 5  # probe intervals that an established cluster runs first, to measure round trips
+_WARM_UP_INTERVALS = 5  # probe intervals that an established cluster runs first, to measure round trips
 _PLOT_STEPS, _PLOT_WIDTH = 12, 40
 # Bytes, about the size of a record with 60 labels.
 _RECORD = bytes(440)
@@ -45,7 +45,7 @@ OnProgress = Callable[[str, float], None]
 """Called about once in each virtual second, with the phase and the seconds since the start of the trial."""
 
 
-def _silent(_phase: str, _seconds: float) -> None:
+def _ignore_progress(_phase: str, _seconds: float) -> None:
     """Ignores the progress."""
 
 
@@ -78,39 +78,36 @@ class Report:
     idle_packets_per_second: float
 
 
-def run(trial: Trial, progress: OnProgress = _silent) -> Report:
+def run(trial: Trial, progress: OnProgress = _ignore_progress) -> Report:
     """Runs a trial. The same parameters give the same report."""
     network = Network(loss=trial.loss)
     complete_after: float | None = None
     if trial.nodes > MOST_STARTED:
         cluster = Cluster.established(trial.nodes, trial.settings, seed=trial.seed, network=network)
-        phase = _tick(cluster, "warm-up", progress)
-        cluster.run(trial.settings.probe_interval * _WARMING)
-        phase.end()
+        phases = _Phases(cluster, "warm-up", progress)
+        cluster.run(trial.settings.probe_interval * _WARM_UP_INTERVALS)
     else:
         cluster = Cluster(trial.nodes, trial.settings, seed=trial.seed, network=network)
-        phase = _tick(cluster, "start", progress)
+        phases = _Phases(cluster, "start", progress)
         cluster.start(within=_START_SECONDS)
         if cluster.run_until(cluster.complete, _START_TIMEOUT):
             complete_after = max(cluster.now - _START_SECONDS, 0.0)
-        phase.end()
-    return _measure(cluster, trial, complete_after, progress)
+    return _measure(cluster, trial, complete_after, phases)
 
 
-def _measure(cluster: Cluster, trial: Trial, complete_after: float | None, progress: OnProgress) -> Report:
+def _measure(cluster: Cluster, trial: Trial, complete_after: float | None, phases: _Phases) -> Report:
     """Runs the phases after the start (label change, idle traffic, crashes), and returns the report."""
-    early = _false(cluster, {}, Change.SUSPECTED), _false(cluster, {}, Change.FAILED)
+    early = _false_alarms(cluster, {}, Change.SUSPECTED), _false_alarms(cluster, {}, Change.FAILED)
     cluster.shown_changes.clear()
-    phase = _tick(cluster, "change", progress)
-    change_known = _change(cluster)
-    phase.name = "rest"
-    idle_bytes, idle_packets = _idle(cluster)
-    phase.name = "crash"
+    phases.begin("change")
+    change_known = _spread_change(cluster)
+    phases.begin("rest")
+    idle_bytes, idle_packets = _idle_traffic(cluster)
+    phases.begin("crash")
     crashed = _crash(cluster, trial.crashes)
-    phase.end()
     survivors = {machine.index for machine in cluster.running()}
     suspected = [cluster.first_seen(Change.SUSPECTED, victim) for victim in crashed]
-    failed = [_of(survivors, cluster.first_seen(Change.FAILED, victim)) for victim in crashed]
+    failed = [_seen_by(survivors, cluster.first_seen(Change.FAILED, victim)) for victim in crashed]
     since = zip(crashed.values(), failed, strict=True)
     noticed = sorted(moment - at for at, seen in since for moment in seen.values())
     return Report(
@@ -119,13 +116,13 @@ def _measure(cluster: Cluster, trial: Trial, complete_after: float | None, progr
         complete_after=complete_after,
         change_known=change_known,
         crashed=len(crashed),
-        first_suspected=_after(crashed, suspected, min),
-        first_failed=_after(crashed, failed, min),
-        last_failed=_after(crashed, [seen if len(seen) >= len(survivors) else {} for seen in failed], max),
+        first_suspected=_delays(crashed, suspected, min),
+        first_failed=_delays(crashed, failed, min),
+        last_failed=_delays(crashed, [seen if len(seen) >= len(survivors) else {} for seen in failed], max),
         noticed=tuple(noticed),
         unnoticed=len(crashed) * len(survivors) - len(noticed),
-        false_suspicions=early[0] + _false(cluster, crashed, Change.SUSPECTED),
-        false_failures=early[1] + _false(cluster, crashed, Change.FAILED),
+        false_suspicions=early[0] + _false_alarms(cluster, crashed, Change.SUSPECTED),
+        false_failures=early[1] + _false_alarms(cluster, crashed, Change.FAILED),
         idle_bytes_per_second=idle_bytes,
         idle_packets_per_second=idle_packets,
     )
@@ -135,17 +132,17 @@ def summary(report: Report) -> dict[str, float | int | None]:
     """Returns the figures by name. Times in seconds, None for what did not happen."""
     return {
         "all_know_all_after_s": _rounded(report.complete_after),
-        "change_known_p50_s": _rounded(_share_at(report.change_known, 0.5)),
-        "change_known_p99_s": _rounded(_share_at(report.change_known, 0.99)),
-        "change_known_last_s": _rounded(max(report.change_known, default=None)),
+        "change_known_p50_s": _quantile(report.change_known, 0.5),
+        "change_known_p99_s": _quantile(report.change_known, 0.99),
+        "change_known_last_s": _quantile(report.change_known, 1.0),
         "idle_packets_per_node_s": _rounded(report.idle_packets_per_second),
         "idle_bytes_per_node_s": round(report.idle_bytes_per_second, 1),
         "crashed": report.crashed,
-        "first_suspected_p50_s": _rounded(_share_at(tuple(sorted(report.first_suspected)), 0.5)),
-        "first_noticed_p50_s": _rounded(_share_at(tuple(sorted(report.first_failed)), 0.5)),
-        "noticed_p50_s": _rounded(_share_at(report.noticed, 0.5)),
-        "noticed_p99_s": _rounded(_share_at(report.noticed, 0.99)),
-        "all_noticed_last_s": _rounded(max(report.last_failed, default=None)),
+        "first_suspected_p50_s": _quantile(report.first_suspected, 0.5),
+        "first_noticed_p50_s": _quantile(report.first_failed, 0.5),
+        "noticed_p50_s": _quantile(report.noticed, 0.5),
+        "noticed_p99_s": _quantile(report.noticed, 0.99),
+        "all_noticed_last_s": _quantile(report.last_failed, 1.0),
         "unnoticed": report.unnoticed,
         "falsely_suspected": report.false_suspicions,
         "falsely_dead": report.false_failures,
@@ -176,43 +173,38 @@ def _curve(times: tuple[float, ...]) -> list[tuple[float, float]]:
     return [(round(moment, 3), round(bisect_right(times, moment) / len(times), 4)) for moment in moments]
 
 
-def _share_at(times: tuple[float, ...], share: float) -> float | None:
-    return times[min(int(share * len(times)), len(times) - 1)] if times else None
+def _quantile(times: tuple[float, ...], share: float) -> float | None:
+    """Returns the rounded time within which this share of the events happened; None without events."""
+    return _rounded(sorted(times)[min(int(share * len(times)), len(times) - 1)]) if times else None
 
 
 def _rounded(value: float | None) -> float | None:
     return None if value is None else round(value, 2)
 
 
-def _of(observers: set[int], seen: dict[int, float]) -> dict[int, float]:
+class _Phases:
+    """Reports the progress at the start of each phase, and in each virtual second."""
+
+    def __init__(self, cluster: Cluster, first: str, progress: OnProgress) -> None:
+        self._cluster = cluster
+        self._name = first
+        self._progress = progress
+        self._tick()
+
+    def begin(self, name: str) -> None:
+        self._name = name
+        self._progress(name, self._cluster.now)
+
+    def _tick(self) -> None:
+        self._progress(self._name, self._cluster.now)
+        self._cluster.after(1.0, self._tick)
+
+
+def _seen_by(observers: set[int], seen: dict[int, float]) -> dict[int, float]:
     return {observer: moment for observer, moment in seen.items() if observer in observers}
 
 
-class _Phase:
-    """Reports progress in each virtual second, until it ends."""
-
-    def __init__(self, cluster: Cluster, name: str, progress: OnProgress) -> None:
-        self._cluster = cluster
-        self.name = name
-        self._progress = progress
-        self._over = False
-
-    def report(self) -> None:
-        if not self._over:
-            self._progress(self.name, self._cluster.now)
-            self._cluster.after(1.0, self.report)
-
-    def end(self) -> None:
-        self._over = True
-
-
-def _tick(cluster: Cluster, name: str, progress: OnProgress) -> _Phase:
-    phase = _Phase(cluster, name, progress)
-    phase.report()
-    return phase
-
-
-def _change(cluster: Cluster) -> tuple[float, ...]:
+def _spread_change(cluster: Cluster) -> tuple[float, ...]:
     """Changes the record of one node. Returns the seconds that each other node needed to receive it, sorted."""
     at = cluster.now
     changer = cluster.machines[-1]
@@ -225,7 +217,7 @@ def _change(cluster: Cluster) -> tuple[float, ...]:
     return tuple(sorted(seen - at for observer, seen in known().items() if observer != changer.index))
 
 
-def _idle(cluster: Cluster) -> tuple[float, float]:
+def _idle_traffic(cluster: Cluster) -> tuple[float, float]:
     """Returns bytes and packets that one node sends in a second when no news is queued."""
     cluster.run(_IDLE_SECONDS)
     machines = cluster.machines
@@ -253,14 +245,14 @@ def _crash(cluster: Cluster, count: int) -> dict[int, float]:
     return crashed
 
 
-def _after(
+def _delays(
     crashed: dict[int, float], seen: Iterable[dict[int, float]], pick: Callable[[Iterable[float]], float]
 ) -> tuple[float, ...]:
     """Returns the seconds from each observed crash to the observation that `pick` selects (`min` or `max`)."""
     return tuple(pick(moments.values()) - at for at, moments in zip(crashed.values(), seen, strict=True) if moments)
 
 
-def _false(cluster: Cluster, crashed: dict[int, float], what: Change) -> int:
+def _false_alarms(cluster: Cluster, crashed: dict[int, float], what: Change) -> int:
     """Counts false alarms: reports of the change `what` about a node that had not crashed."""
     count = 0
     for shown_change in cluster.of(what):
