@@ -12,7 +12,7 @@ from ..wire.frames import PAYLOAD_BYTES
 from ..wire.messages import Ack
 
 # Limit of open echoes. A check sends fewer; echoes of a cancelled check are dropped.
-_MOST_OPEN = 512
+_MAX_OPEN = 512
 
 
 class Echoes:
@@ -37,10 +37,10 @@ class Echoes:
         if full:
             ping += items.pack_padding(PAYLOAD_BYTES - len(ping))
         core.send(ping, entry.claim.address)
-        put_bounded(self._sent, number, False, _MOST_OPEN)
+        put_bounded(self._sent, number, False, _MAX_OPEN)
         return number
 
-    def acked(self, ack: Ack) -> None:
+    def on_ack(self, ack: Ack) -> None:
         """Records an ack, if it answers an echo."""
         if ack.request in self._sent:
             self._sent[ack.request] = True

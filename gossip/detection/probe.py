@@ -51,12 +51,12 @@ class Probe:
     contradicted: bool = False
     """True if a reset in this round may come from another machine than the target's."""
 
-    def denied(self, *, tcp_asked: bool) -> bool:
+    def has_failed(self, *, tcp_asked: bool) -> bool:
         """Returns whether all relays and the TCP fallback have failed, so that a longer wait cannot help."""
         refused = not tcp_asked or (self.tcp is not None and not isinstance(self.tcp, bytes))
         return bool(self.relays) and self.nacks >= self.relays and refused
 
-    def refused(self, last_contact: float) -> bool:
+    def is_refused(self, last_contact: float) -> bool:
         """Returns whether the target's machine said that no agent listens. `last_contact`: the target's last packet."""
         reset = isinstance(self.tcp, Refused) and self.tcp.closed
         return reset and not self.contradicted and not self.send_failed and last_contact <= self.sent_at

@@ -31,7 +31,7 @@ class ProbeOrder:
     def __init__(self, core: Core) -> None:
         self._core = core
         self._neighbour_is_next = True
-        self._last = core.chance.randbytes(NODE_ID_BYTES)
+        self._last = core.rng.randbytes(NODE_ID_BYTES)
         """The last target of the round-robin over all members."""
         self._last_in_contact = self._last
         """The last target of the round-robin over members that this node has heard from (crowded table only)."""
@@ -55,7 +55,7 @@ class ProbeOrder:
     def _preferred(self, now: float) -> bytes | None:
         """Returns this node's successor on the ring; in a crowded table, the next member that it has heard from."""
         core = self._core
-        if not core.admission.crowded(now):
+        if not core.admission.is_crowded(now):
             return self._alive_after(core.identity.node_id)
         in_contact = self._alive_after(self._last_in_contact, in_contact=True)
         self._last_in_contact = in_contact or self._last_in_contact

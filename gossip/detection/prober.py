@@ -34,7 +34,7 @@ _LATE_SECONDS = 10.0
 # Share of the remaining round that a relay may take, so that its nack arrives in time.
 _RELAY_SHARE = 0.8
 _RECENT_SECONDS = 10.0  # relays heard within this time are preferred
-_MOST_MISSED = 1024  # limit of remembered silent relays; a forgotten relay may worsen local health again
+_MAX_MISSED = 1024  # limit of remembered silent relays; a forgotten relay may worsen local health again
 _SKIPPED_DRAWS = 8  # tries in one tick to find a target that is not being probed already
 
 
@@ -42,12 +42,12 @@ class Prober:
     """Runs the probe rounds of this node."""
 
     def __init__(
-        self, core: Core, broadcast: Broadcast, relay: VitalsRelay, liveness: Liveness, unknown_senders: UnknownSenders
+        self, core: Core, broadcast: Broadcast, vitals: VitalsRelay, liveness: Liveness, unknown_senders: UnknownSenders
     ) -> None:
         self._core = core
         self._unknown_senders = unknown_senders
         self._broadcast = broadcast
-        self._relay = relay
+        self._vitals = vitals
         self._liveness = liveness
         self._probes: dict[int, Probe] = {}
         self._in_flight: dict[bytes, Probe] = {}
@@ -77,7 +77,7 @@ class Prober:
         if entry is not None and entry.shown is State.SUSPECT and node_id not in self._in_flight:
             self._begin(node_id, now)
 
-    def returned(self, to: Address) -> None:
+    def on_icmp_error(self, to: Address) -> None:
         """Records an ICMP error for a datagram to this address, other than "port closed" from the target itself."""
         for probe in self._in_flight.values():
             if self._core.table.address_of(probe.target) == to:
@@ -109,9 +109,9 @@ class Prober:
         # News for a member that probably does not exist would be lost, and would flood the owner of its address.
         if self._is_swept(entry, now):
             return ping
-        free_bytes = PAYLOAD_BYTES - wire.PING_BYTES - VITALS_BYTES - len(self._core.origin())
+        free_bytes = PAYLOAD_BYTES - wire.PING_BYTES - VITALS_BYTES - len(self._core.address_item())
         news = self._broadcast.fill(free_bytes)
-        return b"".join((ping, *news, *self._relay.fill(free_bytes - sum(map(len, news)), now)))
+        return b"".join((ping, *news, *self._vitals.fill(free_bytes - sum(map(len, news)), now)))
 
     def _is_swept(self, entry: Entry, now: float) -> bool:
         return is_silent(entry, now) and self._sweep.is_running
@@ -121,7 +121,7 @@ class Prober:
         probe = self._probes.get(request)
         return None if probe is None or probe.done else probe
 
-    def direct_over(self, request: int, now: float) -> None:
+    def start_indirect(self, request: int, now: float) -> None:
         """Handles the deadline of the direct ack: asks relays to ping the target, and pings the target over TCP."""
         probe = self.running(request)
         if probe is None or probe.asked:
@@ -155,17 +155,17 @@ class Prober:
         """
         core, wanted = self._core, self._core.settings.relays
         recent = [node_id for node_id in core.recent if node_id != target]
-        drawn = core.chance.sample(recent, len(recent)) + core.table.live.sample(core.chance, wanted + 1)
+        drawn = core.rng.sample(recent, len(recent)) + core.table.live.sample(core.rng, wanted + 1)
         entries = core.table.entries(node_id for node_id in dict.fromkeys(drawn) if node_id != target)
         usable = [entry for entry in entries if entry.shown is State.ALIVE]
-        usable.sort(key=lambda entry: (self._silent(entry), now - entry.last_contact > _RECENT_SECONDS))
+        usable.sort(key=lambda entry: (self._is_silent_relay(entry), now - entry.last_contact > _RECENT_SECONDS))
         return usable[:wanted]
 
-    def _silent(self, entry: Entry) -> bool:
+    def _is_silent_relay(self, entry: Entry) -> bool:
         """Returns whether this relay failed to send a nack and was not heard since."""
         return entry.last_contact < self._missed.get(entry.node_id, NEVER)
 
-    def acked(self, ack: Ack, source: Address | None, now: float) -> None:
+    def on_ack(self, ack: Ack, source: Address | None, now: float) -> None:
         """Ends the probe round that this ack answers. `source`: the ack's source address; None for a relayed ack."""
         probe = self._probes.get(ack.request)
         if probe is None or ack.sender.node_id != probe.target or ack.sender.generation < probe.generation:
@@ -176,23 +176,23 @@ class Prober:
         if source is not None:
             self._measure(entry, now - probe.sent_at)
             entry.validated = entry.reached = source
-            self._core.observed(ack.items.observed)
+            self._core.record_observed(ack.items.observed)
             if entry.udp_broken:
                 entry.udp_broken = False
-                self._core.changed(probe.target, Change.UDP_WORKS)
+                self._core.report_change(probe.target, Change.UDP_WORKS)
         if not probe.done:
             self._close(probe)
             self._core.count("probes acked")
             self._core.health.improve()
             if probe.was_silent:
-                self._sweep.answered()
+                self._sweep.on_answer()
 
     def _measure(self, entry: Entry, sample: float) -> None:
         core = self._core
         entry.rtt, core.rtt = add_sample(entry.rtt, sample), add_sample(core.rtt, sample)
         core.round_trips.observe(sample)
 
-    def nacked(self, nack: Nack, now: float) -> None:
+    def on_nack(self, nack: Nack, now: float) -> None:
         """Records that a relay could not reach the target. This also proves that others hear this node."""
         probe = self._probes.get(nack.request)
         if probe is None or nack.sender.node_id not in probe.relays:
@@ -200,14 +200,14 @@ class Prober:
         probe.nacks.add(nack.sender.node_id)
         self._end_early(probe, now)
 
-    def not_me(self, message: NotMe, now: float) -> None:
+    def on_not_me(self, message: NotMe, now: float) -> None:
         """Handles the answer that another node has the target's address. No direct ack will come."""
         probe = self._probes.get(message.request)
         if probe is not None:
             probe.contradicted = True
-            self.direct_over(message.request, now)
+            self.start_indirect(message.request, now)
 
-    def fallback_answered(self, request: int, outcome: Outcome, now: float) -> Ack | None:
+    def on_fallback_outcome(self, request: int, outcome: Outcome, now: float) -> Ack | None:
         """Handles the outcome of the ping over TCP. Returns the target's ack, or None if there is no valid ack."""
         probe = self.running(request)
         if probe is None:
@@ -216,17 +216,17 @@ class Prober:
             probe.tcp = outcome
             self._end_early(probe, now)
             return None
-        ack = self._core.reply(outcome)
+        ack = self._core.decode_reply(outcome)
         if not isinstance(ack, Ack) or ack.sender.node_id != probe.target or ack.request != request:
             return None
         probe.tcp = outcome
         return ack
 
     def _end_early(self, probe: Probe, now: float) -> None:
-        if probe.denied(tcp_asked=self._core.settings.tcp_fallback):
-            self.round_over(probe.request, now)
+        if probe.has_failed(tcp_asked=self._core.settings.tcp_fallback):
+            self.end_round(probe.request, now)
 
-    def round_over(self, request: int, now: float) -> None:
+    def end_round(self, request: int, now: float) -> None:
         """Ends a round that got no ack over UDP. May accuse the target, unless the target answered over TCP."""
         probe = self.running(request)
         if probe is None:
@@ -239,14 +239,14 @@ class Prober:
             core.health.improve()
             if entry is not None and not entry.udp_broken:
                 core.table.edit(probe.target).udp_broken = True
-                core.changed(probe.target, Change.UDP_BROKEN)
+                core.report_change(probe.target, Change.UDP_BROKEN)
             return
         core.count("probes failed")
         self._update_local_health(probe, now)
         if probe.was_silent and probe.nacks:
-            self._sweep.failed()
+            self._sweep.on_failure()
         if entry is not None and not probe.send_failed and self._may_accuse(probe, entry, now):
-            self._liveness.accuse(entry, now, refused=probe.refused(entry.last_contact))
+            self._liveness.accuse(entry, now, refused=probe.is_refused(entry.last_contact))
 
     def _update_local_health(self, probe: Probe, now: float) -> None:
         """Updates the local health: each missing nack worsens it, and each received nack improves it.
@@ -256,9 +256,9 @@ class Prober:
         """
         core, missing = self._core, 0
         for relay in core.table.entries(probe.relays - probe.nacks):
-            if relay.shown is State.ALIVE and not self._silent(relay):
+            if relay.shown is State.ALIVE and not self._is_silent_relay(relay):
                 missing += 1
-                put_bounded(self._missed, relay.node_id, now, _MOST_MISSED)
+                put_bounded(self._missed, relay.node_id, now, _MAX_MISSED)
         had_contact = (core.health.last_contact or NEVER) > probe.sent_at
         if probe.nacks or had_contact:
             core.health.worsen(missing - len(probe.nacks))
@@ -289,7 +289,7 @@ class Prober:
         if self._in_flight.get(probe.target) is probe:
             del self._in_flight[probe.target]
 
-    def send_failed(self, to: Address) -> None:
+    def on_send_error(self, to: Address) -> None:
         """Records that sending to this address failed.
 
         A round whose ping was not sent accuses nobody. A relay that got no request is not expected to send a nack.
@@ -299,7 +299,7 @@ class Prober:
                 probe.send_failed = True
             probe.relays = {relay for relay in probe.relays if self._core.table.address_of(relay) != to}
 
-    def heal(self, entry: Entry, now: float) -> None:
+    def ping_lost(self, entry: Entry, now: float) -> None:
         """Pings a dead member outside the rounds, because it may have returned."""
         if entry.claim.address is not None:
             number = self._core.request_id()

@@ -20,7 +20,7 @@ from ..wire.messages import Ack, Flag, Ping, PingRequest, SenderClaim
 from .probe import direct_timeout
 
 # Limit of relayed pings in progress. Above it, the asking node gets a nack.
-_MOST_RELAYED = 256
+_MAX_RELAYED = 256
 _RELAYED_SECONDS = 10.0
 
 
@@ -40,13 +40,13 @@ class _Relayed:
 class Responder:
     """Answers pings and relays them."""
 
-    def __init__(self, core: Core, broadcast: Broadcast, relay: VitalsRelay) -> None:
+    def __init__(self, core: Core, broadcast: Broadcast, vitals: VitalsRelay) -> None:
         self._core = core
         self._broadcast = broadcast
-        self._relay = relay
+        self._vitals = vitals
         self._relayed: dict[int, _Relayed] = {}
 
-    def to_ping(
+    def build_ack(
         self, ping: Ping, outdated: tuple[bytes, ...], free_bytes: int, now: float, *, seen: Address | None = None
     ) -> bytes:
         """Returns the ack, with at most `free_bytes` bytes of payload.
@@ -62,13 +62,13 @@ class Responder:
         if ping.sender.node_id == core.identity.node_id:
             return ack + items.pack_boot_id(core.identity.boot_id)
         observed = b"" if seen is None else items.pack_observed(seen)
-        corrections = [core.origin(), observed, self._relay.correction(ping.sender, ping.vitals)]
+        corrections = [core.address_item(), observed, self._vitals.correction(ping.sender, ping.vitals)]
         ack += b"".join(wire.fitting(corrections, free_bytes - len(ack)))
-        ack += b"".join(self._first(ping.sender, outdated, free_bytes - len(ack)))
+        ack += b"".join(self._urgent_rows(ping.sender, outdated, free_bytes - len(ack)))
         ack += b"".join(self._broadcast.fill(free_bytes - len(ack)))
-        return ack + b"".join(self._relay.fill(free_bytes - len(ack), now))
+        return ack + b"".join(self._vitals.fill(free_bytes - len(ack), now))
 
-    def _first(self, sender: SenderClaim, outdated: tuple[bytes, ...], free_bytes: int) -> list[bytes]:
+    def _urgent_rows(self, sender: SenderClaim, outdated: tuple[bytes, ...], free_bytes: int) -> list[bytes]:
         """Returns the most urgent rows for an ack: this node's row if it is leaving, then the rows of `outdated`.
 
         If this node suspects the sender and has no room for the sender's row, a short item reports the suspicion. The
@@ -83,7 +83,7 @@ class Responder:
             rows.insert(0, items.pack_view(held.claim))
         return wire.fitting(rows, free_bytes)
 
-    def ping_for(self, request: PingRequest, source: Address, now: float) -> None:
+    def relay_ping(self, request: PingRequest, source: Address, now: float) -> None:
         """Pings the target for another node, and sends a nack in time if it does not answer. Only members are pinged.
 
         The ping carries no news. The request may be forged, so it must not cause more bytes than it had.
@@ -91,7 +91,7 @@ class Responder:
         self._drop_old(now)
         core = self._core
         entry = core.table.get(request.target)
-        if entry is None or not entry.live or entry.claim.address is None or len(self._relayed) >= _MOST_RELAYED:
+        if entry is None or not entry.live or entry.claim.address is None or len(self._relayed) >= _MAX_RELAYED:
             core.send(core.message(wire.NACK, request=request.request), source)
             return
         mine = core.request_id()
@@ -100,7 +100,7 @@ class Responder:
         # Wait as long as this node's own rounds would. If TCP is refused as well, the asking node need not wait longer.
         core.wake(Purpose.RELAY, min(request.wait_ms / 1000, direct_timeout(core, entry)), number=mine)
 
-    def pass_on(self, ack: Ack) -> bool:
+    def forward_ack(self, ack: Ack) -> bool:
         """Forwards the ack of a relayed ping to the asking node, even if late. Returns False for any other ack."""
         relayed = self._relayed.get(ack.request)
         if relayed is None or ack.sender.node_id != relayed.target:
@@ -110,7 +110,7 @@ class Responder:
         self._core.send(opening, relayed.origin)
         return True
 
-    def relay_over(self, request: int) -> None:
+    def on_relay_deadline(self, request: int) -> None:
         """Handles the deadline of a relayed ping: sends a nack to the asking node, unless the target has answered."""
         relayed = self._relayed.get(request)
         if relayed is not None and not relayed.answered:

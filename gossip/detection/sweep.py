@@ -22,12 +22,12 @@ from ..state.core import Core
 from ..state.entry import Entry
 from ..values.member import State
 
-# Failed probes above which the sweep runs. Each further failure adds one probe per interval, up to `MOST_PROBES`.
+# Failed probes above which the sweep runs. Each further failure adds one probe per interval, up to `MAX_PROBES`.
 FAILURES = 8
 # Limit of extra probes per interval. A relay accepts 25 requests a second (see `responder`), and the normal rounds need
 # some of them.
-MOST_PROBES = 16
-_MOST_READ = 512  # entries that are read in one interval
+MAX_PROBES = 16
+_MAX_READ = 512  # entries that are read in one interval
 # Seconds without a packet after which a member counts as silent. "Never heard" would miss invented members, because the
 # attacker can send packets under their ids.
 SILENT_SECONDS = 30.0
@@ -50,11 +50,11 @@ class Sweep:
     def is_running(self) -> bool:
         return self._failures > FAILURES
 
-    def failed(self) -> None:
+    def on_failure(self) -> None:
         """Records that neither this node nor a relay reached a silent member."""
-        self._failures = min(self._failures + 1, FAILURES + MOST_PROBES)
+        self._failures = min(self._failures + 1, FAILURES + MAX_PROBES)
 
-    def answered(self) -> None:
+    def on_answer(self) -> None:
         """Records that a silent member answered its probe."""
         self._failures //= 2
 
@@ -63,7 +63,7 @@ class Sweep:
         table, targets = self._core.table, list[bytes]()
         if not self.is_running:
             return targets
-        for entry in table.entries(islice(table.live.after(self._last), _MOST_READ)):
+        for entry in table.entries(islice(table.live.after(self._last), _MAX_READ)):
             self._last = entry.node_id
             self._skipped += 1
             if entry.shown is State.ALIVE and is_silent(entry, now):

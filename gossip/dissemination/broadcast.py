@@ -43,48 +43,48 @@ class Broadcast:
         """True while the first sync is merged. Nothing is queued then, because the other members have that news."""
         return self._core.admission.origin is NewsSource.JOIN
 
-    def row(self, node_id: bytes, now: float, *, first: bool = False) -> None:
+    def queue_row(self, node_id: bytes, now: float, *, first: bool = False) -> None:
         """Queues the row of a node."""
         if self._is_muted or (self._core.stale and node_id != self._core.identity.node_id):
             return
         self.rows.push(node_id, first=first)
-        self.arm(now)
+        self._schedule_tick(now)
 
-    def section(self, node_id: bytes, kind: int, now: float) -> None:
+    def queue_section(self, node_id: bytes, kind: int, now: float) -> None:
         """Queues a section, unless it is too large for a packet."""
         held = self._core.table.section(node_id, kind)
         if held is not None and len(held.payload) <= LARGEST_SPREAD and not self._is_muted and not self._core.stale:
             self.sections.push((node_id, kind))
-            self.arm(now)
+            self._schedule_tick(now)
 
     def clear(self) -> None:
         """Drops everything queued, because it is outdated after a pause."""
         self.rows = Queue()
         self.sections = Queue()
 
-    def arm(self, now: float) -> None:
+    def _schedule_tick(self, now: float) -> None:
         """Starts the gossip timer if something is queued and a member is alive."""
         core = self._core
         if self._ticking or not core.table.live or not len(self):
             return
         self._ticking = True
         tick = core.settings.gossip_tick
-        after = max(self._ticked_at + tick - now, core.chance.random() * _FIRST_TICK_SHARE * tick)
+        after = max(self._ticked_at + tick - now, core.rng.random() * _FIRST_TICK_SHARE * tick)
         core.wake(Purpose.GOSSIP, after)
 
     def tick(self, now: float) -> None:
         """Handles the gossip timer."""
         self._ticking = False
         self.burst(now)
-        self.arm(now)
+        self._schedule_tick(now)
 
     def burst(self, now: float, receivers: int | None = None) -> None:
         """Sends queued news to random members now: to `fanout` of them, unless `receivers` gives a number."""
         core = self._core
-        if core.paused:
+        if core.checking_identity:
             return
         self._ticked_at = now
-        budget = PAYLOAD_BYTES - wire.HEADER_BYTES - len(core.origin())
+        budget = PAYLOAD_BYTES - wire.HEADER_BYTES - len(core.address_item())
         for entry in core.table.entries(self._receivers(receivers or core.settings.fanout, now)):
             if not (self.rows or self.sections):
                 return
@@ -102,10 +102,10 @@ class Broadcast:
         certainly exist. At other times this would miss more nodes, because those members often have the news already.
         """
         core, table = self._core, self._core.table
-        suspects, chance = table.suspects, core.chance
-        recent = table.live.among(core.recent) if suspects or core.admission.crowded(now) else []
-        sure = chance.sample(recent, min(len(recent), (count + 1) // 2))
-        drawn = table.live.sample(chance, _DRAWN_SHARE * count if suspects else count)
+        suspects, rng = table.suspects, core.rng
+        recent = table.live.among(core.recent) if suspects or core.admission.is_crowded(now) else []
+        sure = rng.sample(recent, min(len(recent), (count + 1) // 2))
+        drawn = table.live.sample(rng, _DRAWN_SHARE * count if suspects else count)
         receivers = list(dict.fromkeys([*sure, *drawn]))
         if suspects:
             receivers.sort(key=suspects.__contains__)
@@ -113,7 +113,7 @@ class Broadcast:
 
     def fill(self, budget: int) -> list[bytes]:
         """Returns items for a packet with `budget` bytes left, and counts them as sent."""
-        if not (self.rows or self.sections) or budget < SMALLEST_ROW or self._core.paused:
+        if not (self.rows or self.sections) or budget < SMALLEST_ROW or self._core.checking_identity:
             return []
         limit = send_limit(self._core.settings, self._core.table.size)
         if not self.sections:

@@ -8,7 +8,7 @@ from itertools import chain
 from typing import Generic, TypeVar
 
 SMALLEST_ROW = 33  # bytes of a row without address and sections: with less space than this, packing stops
-_MOST_SKIPPED = 3  # packing stops after this many items did not fit
+_MAX_SKIPPED = 3  # packing stops after this many items did not fit
 
 Key = TypeVar("Key")
 
@@ -52,7 +52,7 @@ class Queue(Generic[Key]):
         chosen: list[tuple[Key, bytes | None]] = []
         skipped = 0
         for key in chain.from_iterable(self._levels.values()):
-            if budget < SMALLEST_ROW or skipped == _MOST_SKIPPED:
+            if budget < SMALLEST_ROW or skipped == _MAX_SKIPPED:
                 break
             data = packed(key)
             if data is None or len(data) <= budget:

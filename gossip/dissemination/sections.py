@@ -23,16 +23,16 @@ from ..wire import items
 from ..wire.messages import Head, Pull, Pulled, SectionItem, Want, newest_heads
 from .broadcast import Broadcast
 
-_MOST_ASKS = 4  # pulls of this node in progress
-_MOST_WANTS = 64  # sections asked for in one pull
+_MAX_ASKS = 4  # pulls of this node in progress
+_MAX_WANTS = 64  # sections asked for in one pull
 # Limit of failed pulls of one section; after it, the next sync reports the section again. A section that is too large
 # for gossip spreads by pulls alone. Each round doubles its holders, so the last nodes need several tries.
-_MOST_TRIES = 12
+_MAX_TRIES = 12
 _SERVED_A_SECOND = 32
 # Limit of sections that wait to be pulled. Each scan reads all of them. Syncs report the dropped ones again.
-_MOST_WANTED = 8192
+_MAX_WANTED = 8192
 # Limit of sections that one scan requests or gives up: as many as the pulls can ask for.
-_MOST_SCANNED = _MOST_ASKS * _MOST_WANTS
+_MAX_SCANNED = _MAX_ASKS * _MAX_WANTS
 # Seconds between two scans. With one timer for each section, a push of invented rows would stall this node.
 _SCAN_SECONDS = 0.05
 _ROUNDING = 0.001  # seconds by which the timer of a scan may come early
@@ -91,22 +91,22 @@ class Sections:
         me.sections = {**me.sections, kind: section}
         _name_in_row(me, kind, section)
         self._core.table.touch(me, now)
-        self._core.changed(me.node_id, Change.SECTION, kind)
-        self._broadcast.row(me.node_id, now, first=True)
-        self._broadcast.section(me.node_id, kind, now)
+        self._core.report_change(me.node_id, Change.SECTION, kind)
+        self._broadcast.queue_row(me.node_id, now, first=True)
+        self._broadcast.queue_section(me.node_id, kind, now)
 
-    def noticed(self, entry: Entry, via: bytes, now: float) -> None:
+    def request_newer(self, entry: Entry, via: bytes, now: float) -> None:
         """Compares the versions in a row with the stored sections, and requests the newer ones."""
         generation = entry.claim.generation
         for head in _missing_heads(entry):
             held = entry.sections.get(head.kind)
             if held is not None and held.digest == head.digest:
                 # The same payload with a new version, as after a restart: no need to fetch it.
-                self._hold(entry, head.kind, Section(generation, head.version, head.digest, held.payload), now)
+                self._store(entry, head.kind, Section(generation, head.version, head.digest, held.payload), now)
             else:
                 self._want((entry.node_id, head.kind), (generation, head.version), via, now)
 
-    def take(self, item: SectionItem, now: float, *, relay: bool) -> bool:
+    def merge(self, item: SectionItem, now: float, *, relay: bool) -> bool:
         """Stores a received section if it is newer. `relay`: it came by gossip, so it is passed on by gossip."""
         core = self._core
         entry = core.table.get(item.node_id)
@@ -124,12 +124,12 @@ class Sections:
         if more > 0 and entry.reached is None and (refusal := core.admission.section_refusal(more, core.table, now)):
             core.count_refusal("sections", refusal, now)
             return False
-        self._hold(core.table.edit(item.node_id), item.kind, section, now)
+        self._store(core.table.edit(item.node_id), item.kind, section, now)
         if relay:
-            self._broadcast.section(item.node_id, item.kind, now)
+            self._broadcast.queue_section(item.node_id, item.kind, now)
         return True
 
-    def _hold(self, entry: Entry, kind: int, section: Section, now: float) -> None:
+    def _store(self, entry: Entry, kind: int, section: Section, now: float) -> None:
         """Replaces a section, and reports the change if its node is shown."""
         held = entry.sections.get(kind)
         entry.sections = {**entry.sections, kind: section}
@@ -139,7 +139,7 @@ class Sections:
         again = held is not None and held.payload == section.payload
         if entry.is_tombstone or (again and held is not None and held.generation == section.generation):
             return
-        self._core.changed(entry.node_id, Change.SECTION, kind, again=again)
+        self._core.report_change(entry.node_id, Change.SECTION, kind, again=again)
 
     def missing(self, node_ids: Iterable[bytes]) -> list[Want]:
         """Returns a `Want` for each section version that the rows of these nodes name and this node lacks."""
@@ -154,10 +154,10 @@ class Sections:
         held = self._wanted.get(key)
         if held is not None and held.version == version:
             return  # another section of that node changed; this one is requested already
-        if held is None and len(self._wanted) >= _MOST_WANTED:
+        if held is None and len(self._wanted) >= _MAX_WANTED:
             self._core.count("sections not pulled: too many")
             return
-        wait = spread_time(self._core.settings, self._core.table.size) * (1 + self._core.chance.random())
+        wait = spread_time(self._core.settings, self._core.table.size) * (1 + self._core.rng.random())
         self._wanted[key] = _MissingSection(version, via, now + wait)
         self._schedule_scan(wait, now)
 
@@ -178,12 +178,12 @@ class Sections:
         later = min((wanted.due for wanted in self._wanted.values() if wanted.due > horizon), default=None)
         if later is not None:
             self._schedule_scan(max(later - now, _SCAN_SECONDS), now)
-        if len(self._asks) >= _MOST_ASKS:
+        if len(self._asks) >= _MAX_ASKS:
             return  # the end of each pull starts another scan
         due = [key for key, wanted in self._wanted.items() if not wanted.asked and wanted.due <= horizon]
-        if len(due) > _MOST_SCANNED:
+        if len(due) > _MAX_SCANNED:
             self._schedule_scan(_SCAN_SECONDS, now)
-        self._pull(due[:_MOST_SCANNED], now)
+        self._pull(due[:_MAX_SCANNED], now)
 
     def _pull(self, due: list[_SectionKey], now: float) -> None:
         """Requests sections, as far as the limit of pulls allows. Gives up those that have no source left."""
@@ -195,9 +195,9 @@ class Sections:
             else:
                 batches.setdefault(source, []).append(key)
         for source, batch in batches.items():
-            if len(self._asks) >= _MOST_ASKS:
+            if len(self._asks) >= _MAX_ASKS:
                 return
-            keys = batch[:_MOST_WANTS]
+            keys = batch[:_MAX_WANTS]
             for key in keys:
                 self._wanted[key].tries += 1
                 self._wanted[key].asked = True
@@ -209,13 +209,13 @@ class Sections:
 
         Returns None after the last try.
         """
-        if wanted.tries >= _MOST_TRIES:
+        if wanted.tries >= _MAX_TRIES:
             return None
         turn = wanted.tries % 3
         if turn == 0 and wanted.via in self._core.table.live:
             return wanted.via
         if turn == 1:
-            return next(iter(self._core.table.live.sample(self._core.chance, 1)), None)
+            return next(iter(self._core.table.live.sample(self._core.rng, 1)), None)
         return owner
 
     def ask(self, source: bytes, wants: list[Want], now: float, keys: Sequence[_SectionKey] = ()) -> None:
@@ -226,22 +226,22 @@ class Sections:
         if address is None or not wants:
             self._finish(self._next_ask, now)
             return
-        payload = wire.message(wire.PULL, self._core.sender_claim, map(items.pack_want, wants[:_MOST_WANTS]))
+        payload = wire.message(wire.PULL, self._core.sender_claim, map(items.pack_want, wants[:_MAX_WANTS]))
         token = Token(Purpose.PULL, number=self._next_ask)
         self._core.ask(token, address, payload, _ASK_SECONDS)
 
-    def answered(self, number: int, outcome: Outcome, now: float) -> None:
+    def on_outcome(self, number: int, outcome: Outcome, now: float) -> None:
         """Handles the reply of a pull."""
-        reply = self._core.reply(outcome)
+        reply = self._core.decode_reply(outcome)
         if isinstance(reply, Pulled):
             for item in reply.items.sections:
                 # A pull without keys follows a sync. Then other nodes missed the section too, so it is passed on.
-                self.take(item, now, relay=not self._asks.get(number))
+                self.merge(item, now, relay=not self._asks.get(number))
         self._finish(number, now)
 
     def _finish(self, number: int, now: float) -> None:
         """Schedules a retry for the sections that this pull did not bring."""
-        wait = self._core.settings.gossip_tick * (1 + self._core.chance.random())
+        wait = self._core.settings.gossip_tick * (1 + self._core.rng.random())
         for key in self._asks.pop(number, []):
             wanted = self._wanted.get(key)
             if wanted is not None:
@@ -256,7 +256,7 @@ class Sections:
         if not self._served.take(now):
             core.count("pulls refused busy")
             return wire.message(wire.BUSY, core.sender_claim)
-        body = wire.fitting_prefix(self._packed(message.items.wants[:_MOST_WANTS]), wire.STREAM_BYTES // 2)
+        body = wire.fitting_prefix(self._packed(message.items.wants[:_MAX_WANTS]), wire.STREAM_BYTES // 2)
         return wire.message(wire.PULLED, core.sender_claim, body)
 
     def _packed(self, wants: Iterable[Want]) -> Iterator[bytes]:

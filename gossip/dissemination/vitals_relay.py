@@ -19,8 +19,8 @@ from ..wire.messages import SenderClaim, VitalsItem
 SHORTEST_PAUSE, LONGEST_PAUSE = 1.0, 30.0
 # Seconds by which vitals may look too new: a ping does not say how old its vitals are, and packets can wait.
 _LONGEST_DELAY = 2 * LONGEST_PAUSE
-_MOST_FRESH = 64  # rows that are relayed; older ones are dropped
-_MOST_SENDS = 6
+_MAX_FRESH = 64  # rows that are relayed; older ones are dropped
+_MAX_SENDS = 6
 _OLDEST = 60.0  # seconds; older vitals are not relayed, because newer ones will arrive first
 
 
@@ -40,7 +40,7 @@ class VitalsRelay:
             held = Vitals.unpack(me.vitals)
             pause = now - me.vitals_at
             # A new member needs fresh vitals: it estimates our clock from them, and a ping does not state their age.
-            has_newcomer = self._core.young(now) or now - self._core.restart_seen_at < YOUNG_SECONDS
+            has_newcomer = self._core.is_young(now) or now - self._core.restart_seen_at < YOUNG_SECONDS
             is_due = pause >= LONGEST_PAUSE or has_newcomer or is_significant(held, vitals)
             if pause < SHORTEST_PAUSE or not is_due:
                 return
@@ -51,9 +51,9 @@ class VitalsRelay:
             counter = 1
         me.vitals = attrs.evolve(vitals, counter=counter).pack()
         me.vitals_at = now
-        self._core.changed(me.node_id, Change.VITALS)
+        self._core.report_change(me.node_id, Change.VITALS)
 
-    def take(self, item: VitalsItem, now: float) -> None:
+    def merge(self, item: VitalsItem, now: float) -> None:
         """Stores vitals of another node if they are newer."""
         core = self._core
         entry = core.table.get(item.node_id)
@@ -77,8 +77,8 @@ class VitalsRelay:
         entry.vitals_generation = item.generation
         entry.vitals = item.packed
         entry.vitals_at = at
-        core.changed(item.node_id, Change.VITALS)
-        put_bounded(self._fresh, item.node_id, 0, _MOST_FRESH)
+        core.report_change(item.node_id, Change.VITALS)
+        put_bounded(self._fresh, item.node_id, 0, _MAX_FRESH)
 
     def correction(self, sender: SenderClaim, packed: bytes) -> bytes:
         """Returns an item with the sender's stored vitals if their counter is above that of `packed`; else b"".
@@ -110,7 +110,7 @@ class VitalsRelay:
                 continue
             body.append(items.pack_vitals(node_id, entry.vitals_generation, now - entry.vitals_at, entry.vitals))
             self._fresh[node_id] += 1
-            if self._fresh[node_id] >= _MOST_SENDS:
+            if self._fresh[node_id] >= _MAX_SENDS:
                 del self._fresh[node_id]
         self._tokens -= len(body) * items.VITALS_ITEM_BYTES
         return body

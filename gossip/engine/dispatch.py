@@ -39,7 +39,7 @@ from .periodic import Periodic
 from .pings import Pings
 
 _CORRECTION_SECONDS = 1.0  # a peer is corrected at most this often
-_MOST_CORRECTED = 1024
+_MAX_CORRECTED = 1024
 _PUSHES_A_SECOND = 32
 
 
@@ -56,22 +56,22 @@ class Dispatch:
         self._corrected: dict[bytes, float] = {}
         self._timers: dict[Purpose, Callable[[Token, float], None]] = {
             Purpose.PROBE: lambda _, now: self._periodic.tick(now),
-            Purpose.DIRECT: lambda token, now: parts.prober.direct_over(token.number, now),
-            Purpose.ROUND: lambda token, now: parts.prober.round_over(token.number, now),
-            Purpose.RELAY: lambda token, _: parts.responder.relay_over(token.number),
+            Purpose.DIRECT: lambda token, now: parts.prober.start_indirect(token.number, now),
+            Purpose.ROUND: lambda token, now: parts.prober.end_round(token.number, now),
+            Purpose.RELAY: lambda token, _: parts.responder.on_relay_deadline(token.number),
             Purpose.SUSPICION: lambda token, now: parts.suspicions.expire(token.key, now),
             Purpose.CONFIRM: lambda token, now: parts.prober.confirm(token.key, now),
             Purpose.GOSSIP: lambda _, now: parts.broadcast.tick(now),
             Purpose.PULL: lambda _, now: parts.sections.pull_due(now),
             Purpose.SYNC: lambda token, _: parts.stream_sync.begin(token.number),
-            Purpose.PAGE: lambda token, now: parts.datagram_sync.due(token.number, now),
-            Purpose.EXTRA: lambda _, __: parts.stream_sync.with_anyone(),
+            Purpose.PAGE: lambda token, now: parts.datagram_sync.on_timer(token.number, now),
+            Purpose.EXTRA: lambda _, __: parts.stream_sync.schedule_random(),
             Purpose.JOIN: lambda token, _: parts.joiner.retry(token.number),
-            Purpose.SELF: lambda token, now: parts.refutation.unanswered(token.number, now),
+            Purpose.SELF: lambda token, now: parts.refutation.on_no_answer(token.number, now),
             Purpose.SELF_AGAIN: lambda token, now: parts.refutation.ping_claimed(token.number, now),
-            Purpose.PROOF: parts.stream_senders.unanswered,
+            Purpose.PROOF: parts.stream_senders.on_udp_timeout,
             Purpose.BACKLOG: lambda _, now: parts.apply.backlog.next_slice(now),
-            Purpose.LEAVE: lambda token, _: parts.leave.again(token.number),
+            Purpose.LEAVE: lambda token, _: parts.leave.repeat(token.number),
         }
 
     def receive(self, data: bytes, source: Address, now: float) -> None:
@@ -86,10 +86,10 @@ class Dispatch:
         free_bytes = len(data) - self._core.frames.overhead
         match message:
             case Page():
-                self._page(message, free_bytes, source, now)
+                self._on_page(message, free_bytes, source, now)
             case Paged():
-                self._parts.datagram_sync.take(message, now)
-            case Ack() if self._parts.stream_senders.acked(message, now):
+                self._parts.datagram_sync.on_reply(message, now)
+            case Ack() if self._parts.stream_senders.on_ack(message, now):
                 pass
             case _:
                 self._on_message(message, source, free_bytes, now)
@@ -102,29 +102,29 @@ class Dispatch:
         if message.sender.node_id != self._core.identity.node_id:
             self._note_contact(now)
         reply = self._reply(message, source, len(payload), now)
-        return None if reply is None else self._core.streamed(reply, source)
+        return None if reply is None else self._core.stream_frame(reply, source)
 
     def wake(self, token: Token, now: float) -> None:
         """Passes a timer to the part that set it."""
         self._timers[token.purpose](token, now)
 
-    def answered(self, token: Token, outcome: Outcome, now: float) -> None:
+    def on_outcome(self, token: Token, outcome: Outcome, now: float) -> None:
         """Passes the outcome of a TCP request to the part that made it."""
         parts = self._parts
         if isinstance(outcome, bytes):
             self._note_contact(now)
         match token.purpose:
             case Purpose.JOIN:
-                parts.joiner.answered(token.number, outcome, now)
+                parts.joiner.on_outcome(token.number, outcome, now)
             case Purpose.SYNC:
-                parts.stream_sync.answered(token.number, outcome, now)
+                parts.stream_sync.on_outcome(token.number, outcome, now)
             case Purpose.PULL:
-                parts.sections.answered(token.number, outcome, now)
+                parts.sections.on_outcome(token.number, outcome, now)
             case Purpose.PROOF:
-                parts.stream_senders.answered(token, outcome, now)
+                parts.stream_senders.on_outcome(token, outcome, now)
             case Purpose.FALLBACK:
-                if ack := parts.prober.fallback_answered(token.number, outcome, now):
-                    self._take_stream_ack(ack, now)
+                if ack := parts.prober.on_fallback_outcome(token.number, outcome, now):
+                    self._on_stream_ack(ack, now)
             case _:
                 pass  # push: no action; the next hash comparison shows whether it arrived
 
@@ -136,9 +136,9 @@ class Dispatch:
     def _on_own_id(self, message: Message, source: Address, now: float) -> None:
         """Handles a packet with this node's own id, which is legal only during the identity check."""
         if isinstance(message, Ping):
-            self._core.send(self._parts.responder.to_ping(message, (), wire.PING_BYTES, now), source)
-        elif isinstance(message, Ack) and not self._parts.stream_senders.acked(message, now):
-            self._parts.refutation.acked(message, now)
+            self._core.send(self._parts.responder.build_ack(message, (), wire.PING_BYTES, now), source)
+        elif isinstance(message, Ack) and not self._parts.stream_senders.on_ack(message, now):
+            self._parts.refutation.on_ack(message, now)
 
     def _on_message(self, message: Message, source: Address, free_bytes: int, now: float) -> None:
         parts = self._parts
@@ -147,8 +147,8 @@ class Dispatch:
             return
         address = parts.unknown_senders.sender_address(message, source)
         outdated = parts.apply.merge_message(message, address, now).outdated
-        if (asked := parts.unknown_senders.answered(message)) is not None:
-            self._core.reached(message.sender.node_id, asked)
+        if (asked := parts.unknown_senders.proven_address(message)) is not None:
+            self._core.record_answer(message.sender.node_id, asked)
         match message:
             case Gossip():
                 pass
@@ -156,14 +156,14 @@ class Dispatch:
                 self._pings.from_member(message, outdated, free_bytes, source, now)
                 return
             case Ack():
-                self._take_ack(message, source, now)
+                self._on_ack(message, source, now)
             case PingRequest():
-                parts.responder.ping_for(message, source, now)
+                parts.responder.relay_ping(message, source, now)
             case Nack():
-                parts.prober.nacked(message, now)
+                parts.prober.on_nack(message, now)
             case NotMe():
-                parts.refutation.unanswered(message.request, now)
-                parts.prober.not_me(message, now)
+                parts.refutation.on_no_answer(message.request, now)
+                parts.prober.on_not_me(message, now)
             case _:
                 self._core.count("stream messages in datagrams")
         if outdated:
@@ -175,70 +175,70 @@ class Dispatch:
             self._pings.from_unknown_sender(message, free_bytes, source, now)
             return
         if isinstance(message, NotMe):
-            self._parts.refutation.unanswered(message.request, now)
+            self._parts.refutation.on_no_answer(message.request, now)
         self._parts.unknown_senders.ask_for_proof(source, free_bytes, now)
 
-    def _take_ack(self, ack: Ack, source: Address, now: float) -> None:
+    def _on_ack(self, ack: Ack, source: Address, now: float) -> None:
         parts = self._parts
-        if parts.refutation.acked(ack, now) or parts.responder.pass_on(ack):
+        if parts.refutation.on_ack(ack, now) or parts.responder.forward_ack(ack):
             return
         relayed = bool(ack.flags & Flag.RELAYED)
-        parts.apply.report(ack, now)
+        parts.apply.merge_summary(ack, now)
         if not relayed:
             parts.refutation.check_ack(ack, now)
-        parts.echoes.acked(ack)
-        parts.prober.acked(ack, None if relayed else source, now)
+        parts.echoes.on_ack(ack)
+        parts.prober.on_ack(ack, None if relayed else source, now)
         if not relayed:
             parts.stream_sync.compare(ack, now)
 
-    def _take_stream_ack(self, ack: Ack, now: float) -> None:
+    def _on_stream_ack(self, ack: Ack, now: float) -> None:
         """Merges the ack of a probe's ping over TCP."""
         parts = self._parts
         parts.apply.merge_message(ack, ack.items.address, now)
-        parts.apply.report(ack, now)
+        parts.apply.merge_summary(ack, now)
         if address := self._core.table.address_of(ack.sender.node_id):
-            self._core.reached(ack.sender.node_id, address)
+            self._core.record_answer(ack.sender.node_id, address)
         parts.stream_sync.compare(ack, now)
 
     def _correct(self, peer: bytes, outdated: tuple[bytes, ...], free_bytes: int, to: Address, now: float) -> None:
         """Sends `peer` the current rows of the `outdated` nodes: at most once a second, only to its known address."""
         core = self._core
         entry = core.table.get(peer)
-        if core.paused or entry is None or entry.claim.address != to:
+        if core.checking_identity or entry is None or entry.claim.address != to:
             return
         if now - self._corrected.get(peer, NEVER) < _CORRECTION_SECONDS:
             return
         validated = entry.validated == to
         known = core.table.entries(outdated)
         # Without section versions, a row is no longer than the one that it corrects.
-        rows = [core.table.packed(each) if validated else pack_row(Row(each.outgoing_row().claim)) for each in known]
+        rows = [core.table.packed(entry) if validated else pack_row(Row(entry.outgoing_row().claim)) for entry in known]
         body = wire.fitting(
-            rows, wire.reply_limit(free_bytes, validated=validated) - wire.HEADER_BYTES - len(core.origin())
+            rows, wire.reply_limit(free_bytes, validated=validated) - wire.HEADER_BYTES - len(core.address_item())
         )
         if body:
-            put_bounded(self._corrected, peer, now, _MOST_CORRECTED)
+            put_bounded(self._corrected, peer, now, _MAX_CORRECTED)
             core.send(core.message(wire.GOSSIP, body), to)
 
-    def _page(self, page: Page, free_bytes: int, source: Address, now: float) -> None:
+    def _on_page(self, page: Page, free_bytes: int, source: Address, now: float) -> None:
         """Answers one page of a sync without TCP. The reply is never longer than the request."""
         parts = self._parts
         busy: Iterable[bytes] | None = None
         if page.items.position is not None and page.items.position.begins:
-            busy = parts.sync_server.refused(page.sender.node_id, joining=bool(page.flags & Flag.JOINING), now=now)
+            busy = parts.sync_server.refusal(page.sender.node_id, joining=bool(page.flags & Flag.JOINING), now=now)
         free_bytes = min(free_bytes, PAYLOAD_BYTES)
         known = parts.unknown_senders.is_trusted(page)
         if not known:
             free_bytes -= self._core.frames.overhead
             parts.unknown_senders.ask_for_proof(source, free_bytes - EMPTY_PAGE_BYTES, now)
-            free_bytes -= wire.PING_BYTES + len(self._core.origin())
+            free_bytes -= wire.PING_BYTES + len(self._core.address_item())
         self._core.send(parts.datagram_sync.serve(page, free_bytes, now, busy=busy, merge=known), source)
         if known:
-            self._met()
+            self._mark_joined()
 
-    def _met(self) -> None:
+    def _mark_joined(self) -> None:
         """Marks this node as joined after it served a sync, if it now knows a live member."""
         if self._core.table.live:
-            self._parts.joiner.met()
+            self._parts.joiner.mark_joined()
 
     def _reply(self, message: Message, source: Address, size: int, now: float) -> bytes | None:
         parts, core = self._parts, self._core
@@ -260,7 +260,7 @@ class Dispatch:
             case Pull():
                 return parts.sections.serve(message, now)
             case CallRequest():
-                self._call(message)
+                self._on_call(message)
                 return None
             case _:
                 core.count("unexpected requests")
@@ -270,9 +270,9 @@ class Dispatch:
         """Merges a sync request or a push whose sender is proven."""
         self._parts.apply.merge_message(message, message.items.address, now)
         if isinstance(message, Sync):
-            self._met()
+            self._mark_joined()
 
-    def _call(self, call: CallRequest) -> None:
+    def _on_call(self, call: CallRequest) -> None:
         """Passes a call to the agent. Refuses callers that are not in the member table with the claimed address."""
         core, sender = self._core, call.sender.node_id
         entry = core.table.get(sender)

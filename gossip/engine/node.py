@@ -162,34 +162,34 @@ class Node:
         """Starts the timers. Call it once, before everything else."""
         core = self._core
         core.start(now)
-        core.wake(Purpose.PROBE, core.chance.random() * core.settings.probe_interval)
+        core.wake(Purpose.PROBE, core.rng.random() * core.settings.probe_interval)
         if self._parts.joiner.remembered:
-            self._parts.joiner.resolved((), now)
-        return core.taken()
+            self._parts.joiner.on_resolved((), now)
+        return core.take_effects()
 
     def join(self, _now: float) -> list[Effect]:
         """Starts joining the cluster: asks the seeds for a sync, and retries until a seed answers."""
         self._parts.joiner.join()
-        return self._core.taken()
+        return self._core.take_effects()
 
     def resolved(self, addresses: Iterable[Address], now: float) -> list[Effect]:
         """Takes the addresses that `ResolveSeeds` asked for."""
-        self._parts.joiner.resolved([(canonical(host), port) for host, port in addresses], now)
-        return self._core.taken()
+        self._parts.joiner.on_resolved([(canonical(host), port) for host, port in addresses], now)
+        return self._core.take_effects()
 
     def publish(self, kind: int, payload: bytes, now: float) -> list[Effect]:
         """Sets a section of this node. Raises SectionTooLarge."""
         if self._parts.sections.publish(kind, payload, now):
             self._parts.broadcast.burst(now)
-        return self._core.taken()
+        return self._core.take_effects()
 
     def set_vitals(self, vitals: Vitals, now: float) -> list[Effect]:
         """Updates this node's vitals; call it about once a second.
 
         The measurement is sent when it differs enough from the last one, or after 30 s.
         """
-        self._parts.relay.set_own(vitals, now)
-        return self._core.taken()
+        self._parts.vitals.set_own(vitals, now)
+        return self._core.take_effects()
 
     def clock(self, now: float) -> float | None:
         """Returns this node's vitals clock in seconds; None before the first vitals. See `Member.began_at`."""
@@ -199,12 +199,12 @@ class Node:
     def leave(self, now: float) -> list[Effect]:
         """Leaves the cluster. The effect `Left` follows; pass inputs to the node until then."""
         self._parts.leave.begin(now, is_joining=self._parts.joiner.is_asking)
-        return self._core.taken()
+        return self._core.take_effects()
 
     def move(self, address: Address, now: float) -> list[Effect]:
         """Changes the address of this node, and tells the others with a new incarnation."""
         self._parts.refutation.move((canonical(address[0]), address[1]), now)
-        return self._core.taken()
+        return self._core.take_effects()
 
     def forget(self, node_id: bytes, now: float) -> list[Effect]:
         """Turns a member into a tombstone at once, on all nodes. Raises UnknownNode."""
@@ -212,7 +212,7 @@ class Node:
         if entry is None or entry is self._core.me:
             raise UnknownNode(node_id)
         self._parts.liveness.forget(node_id, now)
-        return self._core.taken()
+        return self._core.take_effects()
 
     def echo(self, node_id: bytes, now: float, *, full: bool) -> tuple[int | None, list[Effect]]:
         """Pings a member outside the probe rounds. `full`: with a datagram of the largest size.
@@ -220,7 +220,7 @@ class Node:
         Returns a number for `echoed`, or None for a node that is not in the table.
         """
         number = self._parts.echoes.send(node_id, now, full=full)
-        return number, self._core.taken()
+        return number, self._core.take_effects()
 
     def echoed(self, number: int) -> bool:
         """Returns True if the `echo` with this number was answered, and then forgets that echo."""
@@ -238,30 +238,30 @@ class Node:
             raise UnknownNode(node_id)
         number = core.request_id()
         to = entry.claim.address
-        return to, core.streamed(core.message(wire.CALL, [pack_body(body)], request=number), to), number
+        return to, core.stream_frame(core.message(wire.CALL, [pack_body(body)], request=number), to), number
 
     def called(self, node_id: bytes, number: int, outcome: Outcome) -> bytes | None:
         """Returns the body of the answer to a call; None when this member did not answer it."""
-        reply = self._core.reply(outcome)
+        reply = self._core.decode_reply(outcome)
         if not isinstance(reply, CallReply) or (reply.sender.node_id, reply.request) != (node_id, number):
             return None
         return reply.items.body
 
     def reply(self, number: int, body: bytes, to: Address) -> bytes:
         """Returns the frame that answers a call (see `AnswerCall`), for the stream that it came on."""
-        return self._core.streamed(self._core.message(wire.CALLED, [pack_body(body)], request=number), to)
+        return self._core.stream_frame(self._core.message(wire.CALLED, [pack_body(body)], request=number), to)
 
     # Inputs
 
     def receive(self, data: bytes, source: Address, now: float) -> list[Effect]:
         """Handles one datagram. `source` must be in canonical form."""
         self._dispatch.receive(data, source, now)
-        return self._core.taken()
+        return self._core.take_effects()
 
     def wake(self, token: Token, now: float) -> list[Effect]:
         """Handles a timer, in time or late."""
         self._dispatch.wake(token, now)
-        return self._core.taken()
+        return self._core.take_effects()
 
     def is_obsolete(self, token: Token) -> bool:
         """Returns True if this timer has nothing left to do, so that the caller need not wake up for it."""
@@ -269,18 +269,18 @@ class Node:
 
     def serve(self, payload: bytes, source: Address, now: float) -> tuple[bytes | None, list[Effect]]:
         """Handles one stream request. Returns the reply, or None to close the stream without one."""
-        return self._dispatch.serve(payload, source, now), self._core.taken()
+        return self._dispatch.serve(payload, source, now), self._core.take_effects()
 
     def answered(self, token: Token, outcome: Outcome, now: float) -> list[Effect]:
         """Handles the outcome of an `Ask`."""
-        self._dispatch.answered(token, outcome, now)
-        return self._core.taken()
+        self._dispatch.on_outcome(token, outcome, now)
+        return self._core.take_effects()
 
     def send_failed(self, to: Address, _now: float) -> list[Effect]:
         """Records that a `Send` failed on this machine. The receiver is not suspected for it."""
         self._core.count("sends failed")
-        self._parts.prober.send_failed(to)
-        return self._core.taken()
+        self._parts.prober.on_send_error(to)
+        return self._core.take_effects()
 
     def returned(self, to: Address, *, closed: bool) -> None:
         """Records that the kernel reported a datagram as undeliverable (ICMP, by IP_RECVERR).
@@ -291,14 +291,14 @@ class Node:
         """
         self._core.count("datagrams returned: port closed" if closed else "datagrams returned: other reasons")
         if not closed:
-            self._parts.prober.returned(to)
+            self._parts.prober.on_icmp_error(to)
 
     def lagged(self, seconds: float, now: float) -> list[Effect]:
         """Records that the event loop ran `seconds` late. A delay above one probe interval counts as a pause."""
         self._core.health.worsen()
         if seconds > self._core.settings.probe_interval:
-            self._gap(seconds, now)
-        return self._core.taken()
+            self._on_pause(seconds, now)
+        return self._core.take_effects()
 
     def resumed(self, seconds: float, now: float) -> list[Effect]:
         """Records that the machine or this process was suspended for this long."""
@@ -307,10 +307,10 @@ class Node:
             # The caller's clock stood still, while those of the other nodes went on.
             if entry.began_at is not None:
                 entry.began_at -= seconds
-        self._gap(seconds, now)
-        return self._core.taken()
+        self._on_pause(seconds, now)
+        return self._core.take_effects()
 
-    def _gap(self, seconds: float, now: float) -> None:
+    def _on_pause(self, seconds: float, now: float) -> None:
         """Handles a pause.
 
         Renews nonces, drops old news, and accuses nobody until a sync has brought what was missed.
@@ -321,4 +321,4 @@ class Node:
         parts.suspicions.restart(now)
         core.health.last_contact = now if core.health.last_contact is not None else None
         parts.pause.begin(seconds, now)
-        parts.stream_sync.with_anyone()
+        parts.stream_sync.schedule_random()

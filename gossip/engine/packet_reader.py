@@ -25,9 +25,9 @@ from .parts import NodeParts
 # member scans the whole table.
 _KEY_PINGS_A_SECOND = 4
 # Limit of remembered seconds with refused packets, for `shoal doctor`.
-_MOST_SECONDS = 256
+_MAX_SECONDS = 256
 # Limit of other hosts named in a log event, so that the line stays readable.
-_MOST_NAMED = 8
+_MAX_NAMED = 8
 
 
 @attrs.define
@@ -50,7 +50,7 @@ class PacketReader:
         self._key_pings = RateLimit(_KEY_PINGS_A_SECOND)
         self._refused: defaultdict[str, _Refusals] = defaultdict(_Refusals)
         """By reason, so that a frequent reason cannot hide a rare one."""
-        self._refused_seconds: deque[int] = deque(maxlen=_MOST_SECONDS)
+        self._refused_seconds: deque[int] = deque(maxlen=_MAX_SECONDS)
 
     @property
     def refused(self) -> int:
@@ -93,7 +93,7 @@ class PacketReader:
             self._refused_seconds.append(int(now))
         refused = self._refused[refusal.path]
         refused.packets += 1
-        put_bounded(refused.sources, source[0], source, _MOST_NAMED + 1)
+        put_bounded(refused.sources, source[0], source, _MAX_NAMED + 1)
         if now - refused.noted_at < NOTE_SECONDS:
             return
         self._refused[refusal.path] = _Refusals(noted_at=now)

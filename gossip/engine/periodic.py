@@ -21,7 +21,7 @@ class Periodic:
     def __init__(self, core: Core, parts: NodeParts) -> None:
         self._core = core
         self._parts = parts
-        self._heal_at = NEVER
+        self._ping_lost_at = NEVER
         self._reaped_at = NEVER
 
     def tick(self, now: float) -> None:
@@ -30,39 +30,39 @@ class Periodic:
             return
         core.wake(Purpose.PROBE, core.settings.probe_interval * core.health.stretch)
         # Without a live member, silence does not mean that this node is isolated.
-        if core.table.live and core.health.listen(now, shortest(core.settings, core.table.size)):
+        if core.table.live and core.health.check_isolation(now, shortest(core.settings, core.table.size)):
             core.emit(Isolation(isolated=True))
         if self._parts.pause.tick(now):
-            self._parts.stream_sync.with_anyone()
+            self._parts.stream_sync.schedule_random()
         self._parts.reachability.check(now)
-        if not core.paused:
+        if not core.checking_identity:
             self._parts.prober.tick(now)
-        if now >= self._heal_at:
-            self._heal(now)
+        if now >= self._ping_lost_at:
+            self._ping_lost(now)
         if now - self._reaped_at >= _REAP_PAUSE:
             self._reaped_at = now
             self._parts.liveness.reap(now)
             self._parts.joiner.reap(now)
 
-    def _heal(self, now: float) -> None:
+    def _ping_lost(self, now: float) -> None:
         """Pings at most one dead node or unreached seed per retry interval.
 
         These pings let the two sides of a partition find each other again.
         """
         core = self._core
-        first = self._heal_at == NEVER
-        self._heal_at = now + core.settings.retry_interval * (0.8 + 0.4 * core.chance.random())
+        first = self._ping_lost_at == NEVER
+        self._ping_lost_at = now + core.settings.retry_interval * (0.8 + 0.4 * core.rng.random())
         if first:
             return
-        dead, sought = self._lost()
-        lost = len(dead) + sought
-        if not lost or core.chance.random() >= lost / core.table.size:
+        dead, seeds = self._lost()
+        lost = len(dead) + seeds
+        if not lost or core.rng.random() >= lost / core.table.size:
             return
-        chosen = core.chance.randrange(lost)
+        chosen = core.rng.randrange(lost)
         if chosen < len(dead):
-            self._parts.prober.heal(dead[chosen], now)
+            self._parts.prober.ping_lost(dead[chosen], now)
         else:
-            self._parts.joiner.heal_seed()
+            self._parts.joiner.ping_lost_seed()
 
     def _lost(self) -> tuple[list[Entry], int]:
         """Returns the dead nodes to look for (recent or reaped ones), and the number of unanswered seeds."""
@@ -70,7 +70,7 @@ class Periodic:
         entries = [entry for entry in core.table.entries(core.table.gone) if entry.shown is State.DEAD]
         dead = [entry for entry in entries if not entry.reaped]
         long_gone = [entry for entry in entries if entry.reaped]
-        sought = self._parts.joiner.sought() if self._parts.joiner.joined else 0
-        if long_gone and (not (dead or sought) or core.chance.random() < _LONG_GONE_SHARE):
+        seeds = self._parts.joiner.count_lost() if self._parts.joiner.joined else 0
+        if long_gone and (not (dead or seeds) or core.rng.random() < _LONG_GONE_SHARE):
             return long_gone, 0
-        return dead, sought
+        return dead, seeds

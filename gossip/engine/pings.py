@@ -38,15 +38,15 @@ class Pings:
     ) -> None:
         """Answers a member's ping over UDP. The caller has merged its items, as for every datagram of a member."""
         core, parts = self._core, self._parts
-        parts.apply.report(ping, now)
+        parts.apply.merge_summary(ping, now)
         if self._is_for_another(ping, source, now):
             return
         if ping.target == core.identity.node_id:
-            parts.reachability.pinged(now)
+            parts.reachability.on_ping(now)
         entry = core.table.get(ping.sender.node_id)
         validated = entry is not None and entry.validated == source
         is_other_source = entry is not None and entry.claim.address != source and ping.items.address is None
-        ack = parts.responder.to_ping(
+        ack = parts.responder.build_ack(
             ping,
             outdated,
             wire.reply_limit(free_bytes, validated=validated),
@@ -65,7 +65,7 @@ class Pings:
         if not parts.refutation.is_accused_by(ping):
             if self._is_for_another(ping, source, now):
                 return
-            ack = parts.responder.to_ping(ping, (), min(free_bytes, wire.ACK_BYTES + VITALS_BYTES), now)
+            ack = parts.responder.build_ack(ping, (), min(free_bytes, wire.ACK_BYTES + VITALS_BYTES), now)
             core.send(ack, source)
             free_bytes -= len(ack) + core.frames.overhead
         parts.unknown_senders.ask_for_proof(source, free_bytes, now)
@@ -79,17 +79,17 @@ class Pings:
         elif ping.target != ANYONE:  # otherwise two unknown senders could ask each other for proof endlessly
             parts.stream_senders.when_proven(ping, source, size, lambda later: self._merge(ping, later), now)
         if ping.target == core.identity.node_id and parts.stream_senders.is_known(ping):
-            parts.reachability.pinged(now)
+            parts.reachability.on_ping(now)
             parts.stream_sync.compare(ping, now)
         if ping.target not in {core.identity.node_id, ANYONE}:
             return core.message(wire.NOT_ME, request=ping.request)
-        return parts.responder.to_ping(ping, outdated, PAYLOAD_BYTES, now)
+        return parts.responder.build_ack(ping, outdated, PAYLOAD_BYTES, now)
 
     def _merge(self, ping: Ping, now: float) -> tuple[bytes, ...]:
         """Merges the TCP ping of a proven sender. Returns the nodes about which the sender has older claims."""
         parts = self._parts
         outdated = parts.apply.merge_message(ping, ping.items.address, now).outdated
-        parts.apply.report(ping, now)
+        parts.apply.merge_summary(ping, now)
         parts.refutation.check_ping(ping, now)
         return outdated
 

@@ -29,19 +29,19 @@ class MergeResult(NamedTuple):
     """Ids of nodes about which the sender has older claims than this node."""
 
 
-NOTHING_TAKEN = MergeResult(has_news=False, outdated=())
+_NO_NEWS = MergeResult(has_news=False, outdated=())
 
 
 class Apply:
     """Merges everything that other nodes send."""
 
     def __init__(
-        self, core: Core, liveness: Liveness, sections: Sections, relay: VitalsRelay, refutation: Refutation
+        self, core: Core, liveness: Liveness, sections: Sections, vitals: VitalsRelay, refutation: Refutation
     ) -> None:
         self._core = core
         self._liveness = liveness
         self._sections = sections
-        self._relay = relay
+        self._vitals = vitals
         self._refutation = refutation
         self.backlog: Backlog = Backlog(core)
 
@@ -56,12 +56,14 @@ class Apply:
         verdict = self.merge_sender(sender, address, now, claimed)
         if items.unknown:
             self._core.counters["items of unknown type"] += items.unknown
-        taken = self.take(items, sender.node_id, now) if items is not NO_ITEMS else NOTHING_TAKEN
+        result = self.merge_items(items, sender.node_id, now) if items is not NO_ITEMS else _NO_NEWS
         if items.bulk:
-            self.backlog.add(items.bulk, NewsSource.GOSSIP, lambda part, later: self.take(part, sender.node_id, later))
+            self.backlog.add(
+                items.bulk, NewsSource.GOSSIP, lambda part, later: self.merge_items(part, sender.node_id, later)
+            )
         if verdict is RowVerdict.OUTDATED:
-            return MergeResult(taken.has_news, (sender.node_id, *taken.outdated))
-        return taken
+            return MergeResult(result.has_news, (sender.node_id, *result.outdated))
+        return result
 
     def merge_sender(
         self, sender: SenderClaim, address: Address | None, now: float, claimed: Address | None = None
@@ -110,12 +112,12 @@ class Apply:
         """Merges a row, or passes it to the refutation if it has this node's id. OUTDATED: `via` needs a correction."""
         if row.claim.node_id != self._core.identity.node_id:
             return self._liveness.accept(row, via, now, age)
-        behind = precedence.outdated(row.claim, self._core.me.claim)
+        behind = precedence.is_outdated(row.claim, self._core.me.claim)
         changed = self._refutation.about_me(row.claim, now)
         changed = self._refutation.about_my_sections(row.claim.generation, row.heads, now) or changed
         return RowVerdict.OUTDATED if changed or behind else RowVerdict.KNOWN
 
-    def take(self, items: Items, sender: bytes, now: float) -> MergeResult:
+    def merge_items(self, items: Items, sender: bytes, now: float) -> MergeResult:
         """Merges all items of a message or slice."""
         has_news = False
         outdated: list[bytes] = []
@@ -135,10 +137,10 @@ class Apply:
             if verdict is RowVerdict.OUTDATED and (node_id == mine or not self._core.stale):
                 outdated.append(node_id)
         if trusted:
-            has_news = self._take_sections(items, now) or has_news
+            has_news = self._merge_sections_and_vitals(items, now) or has_news
         return MergeResult(has_news, tuple(outdated))
 
-    def _take_sections(self, items: Items, now: float) -> bool:
+    def _merge_sections_and_vitals(self, items: Items, now: float) -> bool:
         """Merges the sections and vitals of a message. Items about this node go to the refutation."""
         mine, has_news = self._core.identity.node_id, False
         for item in items.sections:
@@ -146,15 +148,15 @@ class Apply:
                 head = Head(item.kind, item.section.version, item.section.digest)
                 self._refutation.about_my_sections(item.section.generation, (head,), now)
             else:
-                has_news = self._sections.take(item, now, relay=True) or has_news
+                has_news = self._sections.merge(item, now, relay=True) or has_news
         for vitals in items.vitals:
             if vitals.node_id == mine:
                 self._refutation.about_my_vitals(vitals.generation, vitals.packed, now)
             else:
-                self._relay.take(vitals, now)
+                self._vitals.merge(vitals, now)
         return has_news
 
-    def report(self, message: Ping | Ack, now: float) -> None:
+    def merge_summary(self, message: Ping | Ack, now: float) -> None:
         """Merges the record version and the vitals that a ping or ack carries about its sender."""
         sender, summary = message.sender, message.summary
         entry = self._core.table.get(sender.node_id)
@@ -167,4 +169,4 @@ class Apply:
                 claim = entry.claim._replace(rank=Rank.ALIVE, accusers=(), refused=())
                 self._merge_row(Row(claim, (news,)), sender.node_id, now)
         if message.vitals:
-            self._relay.take(VitalsItem(sender.node_id, sender.generation, 0.0, message.vitals), now)
+            self._vitals.merge(VitalsItem(sender.node_id, sender.generation, 0.0, message.vitals), now)

@@ -19,7 +19,7 @@ from ..wire.messages import Items
 
 # Limit of waiting slices in bytes. A node asks for one sync at a time, so only pushes of others can exceed it; further
 # messages are refused.
-MOST_WAITING_BYTES = 8 << 20
+MAX_WAITING_BYTES = 8 << 20
 
 
 class _Job(NamedTuple):
@@ -41,7 +41,7 @@ class Backlog:
 
     @property
     def is_full(self) -> bool:
-        return self._bytes >= MOST_WAITING_BYTES
+        return self._bytes >= MAX_WAITING_BYTES
 
     def add(
         self,
@@ -55,7 +55,7 @@ class Backlog:
         If the backlog has no room, the slices are dropped; `end` is still called.
         """
         size = sum(map(len, slices))
-        if self._bytes + size > MOST_WAITING_BYTES:
+        if self._bytes + size > MAX_WAITING_BYTES:
             self._core.count("long messages refused")
             slices, size = (), 0
         self._jobs.append(_Job(deque(slices), origin, merge, end))

@@ -22,8 +22,8 @@ from ..state.entry import Entry
 from ..state.rate_limits import TABLE_FULL, RateLimit
 from ..values.effects import Change
 from ..values.member import ACCUSER_BYTES, LivenessClaim, Rank, State
-from ..values.precedence import capped, join, outdated, same_version
-from ..values.timing import most_unconfirmed
+from ..values.precedence import cap_accusers, is_outdated, join, same_version
+from ..values.timing import max_unconfirmed
 from ..wire import codec as wire
 from ..wire.items import pack_row
 from ..wire.messages import Head, Row, newest_heads
@@ -98,7 +98,7 @@ class Liveness:
         core = self._core
         if age > core.settings.forget_after or self._refuses(row.claim, via, now):
             return RowVerdict.IGNORED
-        claim = capped(row.claim, core.settings.most_accusers)
+        claim = cap_accusers(row.claim, core.settings.most_accusers)
         ended = claim.rank in _ENDED
         entry = Entry(Row(claim, row.heads), _ENDED.get(claim.rank, State.ALIVE), now)
         entry.is_tombstone = ended
@@ -110,12 +110,12 @@ class Liveness:
         else:
             core.table.live.add(claim.node_id)
             core.table.grown_at = now
-            core.changed(claim.node_id, Change.JOINED)
+            core.report_change(claim.node_id, Change.JOINED)
             if claim.rank is Rank.SUSPECT:
                 self._suspicions.begin(entry, now)
                 shown_state.report(self._core, entry, State.ALIVE)
-            self._sections.noticed(entry, via, now)
-        self._broadcast.row(claim.node_id, now)
+            self._sections.request_newer(entry, via, now)
+        self._broadcast.queue_row(claim.node_id, now)
         return RowVerdict.NEWER
 
     def _merge(self, entry: Entry, row: Row, via: bytes, now: float, age: int | None) -> RowVerdict:
@@ -125,23 +125,23 @@ class Liveness:
         heads = _newest(held, row, claim.generation)
         if claim is held.claim and heads == held.heads:
             shown_state.keep_age(self._core, entry, now, age)
-            return RowVerdict.OUTDATED if outdated(row.claim, held.claim) else RowVerdict.KNOWN
+            return RowVerdict.OUTDATED if is_outdated(row.claim, held.claim) else RowVerdict.KNOWN
         entry = core.table.edit(entry.node_id)
         was_reaped = entry.reaped
         entry.row = Row(claim, heads)
         if claim is not held.claim:
-            self._settle(entry, held.claim, now, age)
+            self._update_shown_state(entry, held.claim, now, age)
         core.table.touch(entry, now)
         if heads != held.heads or claim.generation != held.claim.generation or was_reaped > entry.reaped:
-            self._sections.noticed(entry, via, now)
+            self._sections.request_newer(entry, via, now)
         if entry.pending:
             self._warn(entry, now)
         else:
             # A refutation is sent before other news, because every delay can let the node be declared dead.
-            self._broadcast.row(entry.node_id, now, first=claim.rank is Rank.ALIVE)
+            self._broadcast.queue_row(entry.node_id, now, first=claim.rank is Rank.ALIVE)
         return RowVerdict.NEWER
 
-    def _settle(self, entry: Entry, before: LivenessClaim, now: float, age: int | None) -> None:
+    def _update_shown_state(self, entry: Entry, before: LivenessClaim, now: float, age: int | None) -> None:
         """Updates the shown state after the claim changed."""
         claim = entry.row.claim
         renewed = claim.generation > before.generation
@@ -151,12 +151,12 @@ class Liveness:
             entry.vitals = None  # the load of the previous run is no longer valid
             entry.began_at = None
             if not entry.is_tombstone:
-                self._core.changed(entry.node_id, Change.REPLACED)
+                self._core.report_change(entry.node_id, Change.REPLACED)
         if claim.address != before.address:
             entry.validated = None
             entry.rtt = None
             if not entry.is_tombstone:
-                self._core.changed(entry.node_id, Change.ADDRESS)
+                self._core.report_change(entry.node_id, Change.ADDRESS)
         if entry.shown is State.ALIVE or not same_version(claim, before):
             entry.reset_suspicion(now)
         was = entry.shown
@@ -198,7 +198,7 @@ class Liveness:
         table = self._core.table
         mine = (self._core.identity.node_id[:ACCUSER_BYTES],)
         alone = sum(entry.claim.accusers == mine for entry in table.entries(table.suspects))
-        return alone < most_unconfirmed(table.size)
+        return alone < max_unconfirmed(table.size)
 
     def forget(self, node_id: bytes, now: float) -> None:
         """Turns a member into a tombstone on an operator's command. A node that still runs refutes it."""
@@ -210,7 +210,7 @@ class Liveness:
         shown_state.report(core, entry, was)
         entry.ended_at = min(entry.ended_at, now - core.settings.reap_after)
         shown_state.reap(core, entry, now)
-        self._broadcast.row(node_id, now, first=True)
+        self._broadcast.queue_row(node_id, now, first=True)
 
     def reap(self, now: float) -> None:
         """Removes dead nodes: first their sections (`reap_after`), later their tombstones (`forget_after`)."""

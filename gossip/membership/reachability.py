@@ -50,7 +50,7 @@ class ReachabilityMonitor:
         self._checked_at = self._sent_at = NEVER
         self.unreachable: bool = False
 
-    def refuted(self, now: float) -> None:
+    def on_refutation(self, now: float) -> None:
         """Records that this node refuted a suspicion."""
         self._refuted.append(now)
         first = self._refuted[0]
@@ -64,7 +64,7 @@ class ReachabilityMonitor:
         core = self._core
         interval = core.settings.probe_interval * core.health.stretch
         # Missing pings prove nothing while the table may hold invented members, which attract the pings.
-        in_doubt = core.table.suspects or core.admission.crowded(now)
+        in_doubt = core.table.suspects or core.admission.is_crowded(now)
         if not core.table.live or in_doubt or core.health.isolated or now - self._checked_at > 2 * interval:
             self._expects_pings_since = now
         self._checked_at = now
@@ -78,10 +78,10 @@ class ReachabilityMonitor:
         """Sends the section again. Nodes that missed it cannot pull it, because they cannot connect to this node."""
         self._sent_at = now
         me = self._core.me.node_id
-        self._broadcast.row(me, now)
-        self._broadcast.section(me, SectionKind.REACHABILITY, now)
+        self._broadcast.queue_row(me, now)
+        self._broadcast.queue_section(me, SectionKind.REACHABILITY, now)
 
-    def pinged(self, now: float) -> None:
+    def on_ping(self, now: float) -> None:
         """Records a ping of a member, by datagram or stream."""
         self._pinged_at = now
         if self.unreachable:

@@ -38,7 +38,7 @@ from ..values.member import (
     LivenessClaim,
     Rank,
 )
-from ..values.precedence import standing
+from ..values.precedence import order_key
 from ..values.vitals import COUNTER_BYTES, COUNTER_RENEWAL, TICK
 from ..wire.messages import Ack, Head, Ping, Row
 from .reachability import ReachabilityMonitor
@@ -67,7 +67,7 @@ class Refutation:
         self._renewals = RateLimit(_RENEWALS_A_SECOND)
         self._noted: dict[str, float] = {}
         self._bursts = RateLimit(_BURSTS_A_SECOND)
-        self._doubted: LivenessClaim | None = None
+        self._checked_claim: LivenessClaim | None = None
         self._check_request = 0
 
     def about_me(self, claim: LivenessClaim, now: float) -> bool:
@@ -95,7 +95,7 @@ class Refutation:
             if at_end:
                 core.note("identity.doubted", generation=claim.generation, incarnation=claim.incarnation)
             self._supersede(claim, now)
-            self._reachability.refuted(now)
+            self._reachability.on_refutation(now)
             return True
         if claim.incarnation > mine.incarnation or claim.address not in {mine.address, None}:
             return self._start_identity_check(claim, now)
@@ -109,7 +109,7 @@ class Refutation:
     def is_accused_by(self, ping: Ping) -> bool:
         """Returns True if a ping shows this node as suspect, dead or left, or in a version that it has not reached."""
         mine = self._core.me.claim
-        return ping.target == mine.node_id and standing(ping.view) > standing(mine)
+        return ping.target == mine.node_id and order_key(ping.view) > order_key(mine)
 
     def check_ack(self, ack: Ack, now: float) -> None:
         """Refutes a suspicion of this node that an ack reports in its `view` item, the short form of a row.
@@ -164,14 +164,14 @@ class Refutation:
     def _start_identity_check(self, claim: LivenessClaim, now: float) -> bool:
         """Starts the identity check: pings the address of a claim that only a process with our id can have made."""
         core = self._core
-        if self._doubted is not None:
+        if self._checked_claim is not None:
             return False
         core.note("identity.doubted", generation=claim.generation, incarnation=claim.incarnation)
         if claim.address is None:
             self._supersede(claim, now)
             return True
-        self._doubted = claim
-        core.paused = True
+        self._checked_claim = claim
+        core.checking_identity = True
         self._check_request = core.request_id()
         self.ping_claimed(self._check_request, now)
         for share in _REPEATED_AT:
@@ -181,20 +181,20 @@ class Refutation:
 
     def ping_claimed(self, number: int, now: float) -> None:
         """Sends the ping of this identity check, unless the check has ended."""
-        core, claim = self._core, self._doubted
+        core, claim = self._core, self._checked_claim
         if claim is not None and claim.address is not None and number == self._check_request:
             target = LivenessClaim(core.identity.node_id, claim.generation, claim.incarnation, Rank.ALIVE)
             core.send(core.ping(target, number, now), claim.address)
 
-    def acked(self, ack: Ack, now: float) -> bool:
+    def on_ack(self, ack: Ack, now: float) -> bool:
         """Ends the identity check if this ack answers it, and resolves an id conflict. Returns False for other acks."""
-        claim = self._doubted
+        claim = self._checked_claim
         if claim is None or ack.request != self._check_request:
             return False
         mine, theirs = self._core.identity, ack.items.boot_id
         is_duplicate = ack.sender.node_id == mine.node_id and theirs not in {b"", mine.boot_id}
         if is_duplicate and (mine.generation, mine.boot_id) < (ack.sender.generation, theirs):
-            self._doubted, self._core.paused = None, False
+            self._checked_claim, self._core.checking_identity = None, False
             self._take_new_id(now)
             return True
         if is_duplicate:
@@ -202,19 +202,19 @@ class Refutation:
         self._keep_id(claim, now)
         return True
 
-    def unanswered(self, number: int, now: float) -> None:
+    def on_no_answer(self, number: int, now: float) -> None:
         """Ends the identity check: no answer in time, or another node id answered."""
-        if self._doubted is not None and number == self._check_request:
-            self._keep_id(self._doubted, now)
+        if self._checked_claim is not None and number == self._check_request:
+            self._keep_id(self._checked_claim, now)
 
     def _keep_id(self, claim: LivenessClaim, now: float) -> None:
         """Ends the identity check of `claim`: this node keeps its id, and publishes a greater claim."""
-        self._doubted, self._core.paused = None, False
+        self._checked_claim, self._core.checking_identity = None, False
         mine = self._core.me.claim
         if claim.rank is Rank.ALIVE and claim.generation == mine.generation and claim.address != mine.address:
             # A node took the source address of our packets (other family, a router) for our address. Send our address
             # in each packet from now on. Otherwise the same misunderstanding follows every new incarnation.
-            self._core.observed(claim.address)
+            self._core.record_observed(claim.address)
         self._supersede(claim, now)
 
     def _supersede(self, claim: LivenessClaim, now: float) -> None:
@@ -226,14 +226,14 @@ class Refutation:
             if claim.incarnation + 1 >= INCARNATION_RENEWAL:
                 self.renew(mine.generation + 1, now)
             else:
-                self._restate(mine._replace(incarnation=claim.incarnation + 1), now)
+                self._publish_claim(mine._replace(incarnation=claim.incarnation + 1), now)
 
     def move(self, address: Address, now: float) -> None:
         """Publishes the new address of this node with a new incarnation."""
         mine = self._core.me.claim
         if address != mine.address:
             self._core.sends_address, self._core.seen_at = False, None
-            self._restate(mine._replace(address=address, incarnation=mine.incarnation + 1), now)
+            self._publish_claim(mine._replace(address=address, incarnation=mine.incarnation + 1), now)
 
     def renew(self, generation: int, now: float) -> None:
         """Starts the given generation. Takes a new node id instead if it reaches `GENERATION_LIMIT`."""
@@ -248,9 +248,9 @@ class Refutation:
     def _take_new_id(self, now: float) -> None:
         core = self._core
         old = core.identity
-        node_id = core.chance.randbytes(NODE_ID_BYTES)
+        node_id = core.rng.randbytes(NODE_ID_BYTES)
         generation = old.generation if old.generation + 1 < GENERATION_LIMIT else 1
-        core.identity = Identity(node_id=node_id, generation=generation, boot_id=core.chance.randbytes(BOOT_ID_BYTES))
+        core.identity = Identity(node_id=node_id, generation=generation, boot_id=core.rng.randbytes(BOOT_ID_BYTES))
         # A clone of this machine would also repeat our nonces.
         core.frames.renew()
         core.emit(Persist(core.identity))
@@ -271,7 +271,7 @@ class Refutation:
         me.row = me.row._replace(heads=heads)
         if me.vitals is not None:
             self._count_from(1, me.vitals, now)
-        self._restate(me.claim._replace(generation=generation, incarnation=0, rank=Rank.ALIVE), now)
+        self._publish_claim(me.claim._replace(generation=generation, incarnation=0, rank=Rank.ALIVE), now)
 
     def _count_from(self, counter: int, held: bytes, now: float) -> None:
         """Sets the counter of this node's vitals.
@@ -282,13 +282,13 @@ class Refutation:
         me.vitals = counter.to_bytes(COUNTER_BYTES, "big") + held[COUNTER_BYTES:]
         me.began_at = now - TICK * counter
 
-    def _restate(self, claim: LivenessClaim, now: float) -> None:
+    def _publish_claim(self, claim: LivenessClaim, now: float) -> None:
         """Stores a new claim about this node, and sends it at once."""
         core, before = self._core, self._core.me.claim
         core.me.row = Row(claim, core.me.row.heads)
         if claim.generation == before.generation and claim.incarnation > before.incarnation:
-            core.changed(claim.node_id, Change.REFUTED if claim.address == before.address else Change.ADDRESS)
+            core.report_change(claim.node_id, Change.REFUTED if claim.address == before.address else Change.ADDRESS)
         core.table.touch(core.me, now)
-        self._broadcast.row(claim.node_id, now, first=True)
+        self._broadcast.queue_row(claim.node_id, now, first=True)
         if self._bursts.take(now):
             self._broadcast.burst(now)

@@ -39,11 +39,11 @@ def report(core: Core, entry: Entry, was: State, *, renewed: bool = False) -> No
         if not entry.live:
             return
         entry.is_tombstone = False
-        core.changed(entry.node_id, Change.JOINED)
+        core.report_change(entry.node_id, Change.JOINED)
     elif entry.shown is State.ALIVE and was is not State.ALIVE and not renewed:
-        core.changed(entry.node_id, Change.REFUTED)
+        core.report_change(entry.node_id, Change.REFUTED)
     if entry.shown is not was and entry.shown in _EVENT:
-        core.changed(entry.node_id, _EVENT[entry.shown])
+        core.report_change(entry.node_id, _EVENT[entry.shown])
 
 
 def keep_age(core: Core, entry: Entry, now: float, age: int | None) -> None:
@@ -65,5 +65,5 @@ def reap(core: Core, entry: Entry, now: float) -> None:
     entry.began_at = None
     if not entry.is_tombstone:
         entry.is_tombstone = True
-        core.changed(entry.node_id, Change.FORGOTTEN)
+        core.report_change(entry.node_id, Change.FORGOTTEN)
     core.table.touch(entry, now)

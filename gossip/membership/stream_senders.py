@@ -30,10 +30,10 @@ from .unknown_senders import UnknownSenders
 
 # Limits of requests that wait for their sender's ack. Above a limit, the host that uses the most loses its oldest
 # requests, so that it cannot block other hosts.
-MOST_WAITING = 128
-MOST_WAITING_BYTES = 2 * wire.STREAM_BYTES
+MAX_WAITING = 128
+MAX_WAITING_BYTES = 2 * wire.STREAM_BYTES
 # Limits of open pings over TCP, in total and to one host.
-MOST_STREAMS, MOST_STREAMS_OF_ONE = 64, 16
+MAX_STREAMS, MAX_STREAMS_OF_ONE = 64, 16
 _RETURNS_A_SECOND = 10
 _UNPROVEN = "streams with an unproven address"
 
@@ -109,8 +109,8 @@ class StreamSenders:
             self._core.wake(Purpose.PROOF, self._core.settings.probe_timeout, sender, waiting.request)
         waiting.merges.append(merge)
         waiting.size += size
-        self._make_room(lambda proof: len(proof.merges), MOST_WAITING)
-        self._make_room(lambda proof: proof.size, MOST_WAITING_BYTES)
+        self._make_room(lambda proof: len(proof.merges), MAX_WAITING)
+        self._make_room(lambda proof: proof.size, MAX_WAITING_BYTES)
 
     def _make_room(self, used: Callable[[_PendingProof], int], limit: int) -> None:
         by_host = Counter[str]()
@@ -125,14 +125,14 @@ class StreamSenders:
     def _drop(self, sender: bytes) -> None:
         self._core.counters[_UNPROVEN] += len(self._waiting.pop(sender).merges)
 
-    def _open(self, sender: bytes, request: int) -> _PendingProof | None:
+    def _pending(self, sender: bytes, request: int) -> _PendingProof | None:
         waiting = self._waiting.get(sender)
         return waiting if waiting is not None and waiting.request == request else None
 
-    def acked(self, ack: Ack, now: float) -> bool:
+    def on_ack(self, ack: Ack, now: float) -> bool:
         """Merges the requests that waited for this ack. Returns False if none did."""
         sender = ack.sender.node_id
-        waiting = self._open(sender, ack.request)
+        waiting = self._pending(sender, ack.request)
         # A clone of this node has its id, and must be heard. An ack from this process itself proves nothing.
         if waiting is None or ack.items.boot_id == self._core.identity.boot_id:
             return False
@@ -140,29 +140,29 @@ class StreamSenders:
         for merge in waiting.merges:
             merge(now)
         self._apply.merge_message(ack, waiting.address, now)
-        self._core.reached(sender, waiting.address)
+        self._core.record_answer(sender, waiting.address)
         return True
 
-    def unanswered(self, token: Token, now: float) -> None:
+    def on_udp_timeout(self, token: Token, now: float) -> None:
         """Handles the timeout of the UDP ping to a stream's sender: retries over TCP, because UDP may be blocked."""
-        core, waiting = self._core, self._open(token.key, token.number)
+        core, waiting = self._core, self._pending(token.key, token.number)
         if waiting is None:
             return
         hosts = list(self._streams.values())
-        if len(hosts) >= MOST_STREAMS or hosts.count(waiting.address[0]) >= MOST_STREAMS_OF_ONE:
+        if len(hosts) >= MAX_STREAMS or hosts.count(waiting.address[0]) >= MAX_STREAMS_OF_ONE:
             self._drop(token.key)
         else:
             self._streams[token] = waiting.address[0]
             ping = self._unknown_senders.proof_ping(waiting.request, now)
             core.ask(token, waiting.address, ping, 2 * core.settings.probe_interval)
 
-    def answered(self, token: Token, outcome: Outcome, now: float) -> None:
+    def on_outcome(self, token: Token, outcome: Outcome, now: float) -> None:
         """Takes the outcome of the ping over TCP. Without an ack, the sender's requests are dropped."""
         self._streams.pop(token, None)
-        reply = self._core.reply(outcome)
+        reply = self._core.decode_reply(outcome)
         if isinstance(reply, Ack):
-            self.acked(reply, now)
-        if self._open(token.key, token.number) is not None:
+            self.on_ack(reply, now)
+        if self._pending(token.key, token.number) is not None:
             self._drop(token.key)
 
 

@@ -55,7 +55,7 @@ CONFIRMERS = 4
 CONFIRM_SECONDS = 0.5
 # With fewer members alive than this, one refused connection is enough to shorten a suspicion.
 _FEW = 4
-# Saves work in `confirms`: a node whose hash is above 64 / N of the range is almost never among the lowest. So of N
+# Saves work in `is_confirmer`: a node whose hash is above 64 / N of the range is almost never among the lowest. So of N
 # members only about 64 compute the hashes of all others.
 _LIKELY = 64
 
@@ -70,7 +70,7 @@ class Suspicions:
     def begin(self, entry: Entry, now: float) -> None:
         """Shows a member as suspect and sets its deadline. If a peer claims it dead, the minimum timeout applies."""
         settings, size = self._core.settings, self._core.table.size
-        if entry.shown is State.ALIVE and self._core.chance.random() < _SECOND_OPINIONS / size:
+        if entry.shown is State.ALIVE and self._core.rng.random() < _SECOND_OPINIONS / size:
             self._core.table.live.probe_next(entry.node_id)
         shown_state.show(self._core, entry, State.SUSPECT, now)
         if entry.row.claim.rank is Rank.DEAD:
@@ -93,9 +93,15 @@ class Suspicions:
         if entry.refused_at is None:
             entry.refused_at = now
             mine = core.identity.node_id
-            if mine[:ACCUSER_BYTES] not in claim.accusers and confirms(mine, claim, core.table.live, core.table.size):
-                core.wake(Purpose.CONFIRM, CONFIRM_SECONDS * core.chance.random(), key=claim.node_id)
-        return entry.refused_at + refused_timeout(core.settings) if suffices(claim, core.table.alive) else math.inf
+            if mine[:ACCUSER_BYTES] not in claim.accusers and is_confirmer(
+                mine, claim, core.table.live, core.table.size
+            ):
+                core.wake(Purpose.CONFIRM, CONFIRM_SECONDS * core.rng.random(), key=claim.node_id)
+        return (
+            entry.refused_at + refused_timeout(core.settings)
+            if has_enough_refusals(claim, core.table.alive)
+            else math.inf
+        )
 
     def expire(self, node_id: bytes, now: float) -> None:
         """Handles the timer of a suspicion: declares the member dead if its deadline has passed."""
@@ -107,7 +113,7 @@ class Suspicions:
         shown_state.show(self._core, entry, State.DEAD, now)
         shown_state.report(self._core, entry, State.SUSPECT)
         self._core.table.touch(entry, now)
-        self._broadcast.row(node_id, now)
+        self._broadcast.queue_row(node_id, now)
 
     def restart(self, now: float) -> None:
         """Restarts the timeouts of all open suspicions, after a pause of this node."""
@@ -117,7 +123,7 @@ class Suspicions:
             self.begin(entry, now)
 
 
-def suffices(claim: LivenessClaim, alive: int) -> bool:
+def has_enough_refusals(claim: LivenessClaim, alive: int) -> bool:
     """Returns True if the suspect refused the connections of enough accusers to be declared dead early.
 
     `alive`: number of members shown alive.
@@ -125,7 +131,7 @@ def suffices(claim: LivenessClaim, alive: int) -> bool:
     return len(claim.refused) >= (2 if alive >= _FEW else 1)
 
 
-def confirms(mine: bytes, claim: LivenessClaim, members: Iterable[bytes], count: int) -> bool:
+def is_confirmer(mine: bytes, claim: LivenessClaim, members: Iterable[bytes], count: int) -> bool:
     """Returns True if the node `mine` must probe the suspect: it has one of the lowest rendezvous hashes.
 
     All members agree on them without a message (Thaler and Ravishankar, "Using name-based mappings to increase hit

@@ -15,7 +15,7 @@ from ..wire import codec as wire
 from ..wire.messages import ANYONE, Ack, Flag, Message, NotMe, PingRequest
 
 # Limit of remembered pings whose answers are accepted. A node sends far fewer during one round trip.
-_MOST_ASKED = 512
+_MAX_ASKED = 512
 _PROOFS_A_SECOND = 50
 
 
@@ -30,11 +30,11 @@ class UnknownSenders:
 
     def expect(self, request: int, address: Address) -> None:
         """Records the request id of a ping to `address`, so that an answer with that id proves the address."""
-        put_bounded(self._asked, request, (address, None), _MOST_ASKED)
+        put_bounded(self._asked, request, (address, None), _MAX_ASKED)
 
     def is_trusted(self, message: Message) -> bool:
         """Returns True if the sender is a member, or answered a ping of this node."""
-        return self._core.table.get(message.sender.node_id) is not None or self.answered(message) is not None
+        return self._core.table.get(message.sender.node_id) is not None or self.proven_address(message) is not None
 
     def sender_address(self, message: Message, source: Address) -> Address | None:
         """Returns where the sender of a datagram can be reached: the address that it claims, else the source address.
@@ -45,12 +45,12 @@ class UnknownSenders:
         if isinstance(message, PingRequest) or (isinstance(message, Ack) and message.flags & Flag.RELAYED):
             # The address in a ping request is its target's; a relayed ack comes from the relay.
             return None
-        claimed, asked = message.items.address or source, self.answered(message)
+        claimed, asked = message.items.address or source, self.proven_address(message)
         if self._core.table.get(message.sender.node_id) is None and asked not in {None, source, claimed}:
             return asked
         return claimed
 
-    def answered(self, message: Message) -> Address | None:
+    def proven_address(self, message: Message) -> Address | None:
         """Returns the address of the ping that this message answers, or None. One ping proves only one id."""
         if not isinstance(message, Ack | NotMe) or (asked := self._asked.get(message.request)) is None:
             return None
@@ -76,5 +76,5 @@ class UnknownSenders:
     def ask_for_proof(self, address: Address, free_bytes: int, now: float) -> None:
         """Pings an unknown sender to prove its address, if the ping needs at most `free_bytes` bytes."""
         self._core.count("packets of unknown senders")
-        if free_bytes >= wire.PING_BYTES + len(self._core.origin()):
+        if free_bytes >= wire.PING_BYTES + len(self._core.address_item()):
             self.ping_within_limit(address, now)

@@ -95,13 +95,13 @@ class Cluster(Shell):
 
     def _new_rng(self) -> Random:
         """Returns the random numbers of a new process."""
-        return Random(self.chance.getrandbits(64))
+        return Random(self.rng.getrandbits(64))
 
     def _node_id(self) -> bytes:
-        return self.chance.randbytes(NODE_ID_BYTES)
+        return self.rng.randbytes(NODE_ID_BYTES)
 
     def _boot_id(self) -> bytes:
-        return self.chance.randbytes(BOOT_ID_BYTES)
+        return self.rng.randbytes(BOOT_ID_BYTES)
 
     def _next_generation(self, index: int) -> int:
         """Returns the next generation as an agent does: above the stored one, and at least the wall clock."""
@@ -114,7 +114,7 @@ class Cluster(Shell):
     def start(self, indexes: Iterable[int] | None = None, *, within: float = 0.0, join: bool = True) -> None:
         """Starts machines at random moments in the next `within` seconds. Each one contacts the seeds."""
         for index in range(len(self.machines)) if indexes is None else indexes:
-            self.after(self.chance.random() * within, self._start, self.machines[index], join)
+            self.after(self.rng.random() * within, self._start, self.machines[index], join)
 
     def _start(self, machine: Machine, join: bool) -> None:  # noqa: FBT001 - passed on by the heap
         local = machine.clock.at(self.now)
@@ -176,7 +176,7 @@ class Cluster(Shell):
 
     def stall(self, index: int, longest: float, *, working: float, until: float) -> None:
         """Repeats until `until`: the process runs for up to `working` seconds, then stops for up to `longest`."""
-        work, rest = working * self.chance.random(), longest * self.chance.random()
+        work, rest = working * self.rng.random(), longest * self.rng.random()
         if self.now + work < until:
             self.after(work, self.freeze, index, rest)
             self.after(work + rest, lambda: self.stall(index, longest, working=working, until=until))

@@ -10,7 +10,7 @@ from ..wire.frames import Frames
 
 # Limit of packets that the kernel keeps for a stopped process: a buffer of 208 KiB, with about 800 B for a small
 # packet.
-_MOST_BUFFERED = 256
+_MAX_BUFFERED = 256
 
 
 @attrs.define(eq=False)
@@ -77,7 +77,7 @@ class Machine:
 
     def accepts(self) -> bool:
         """Counts a packet into the stopped process's buffer. Returns False if that is full or the machine sleeps."""
-        if self.asleep or self.buffered >= _MOST_BUFFERED:
+        if self.asleep or self.buffered >= _MAX_BUFFERED:
             return False
         self.buffered += 1
         return True

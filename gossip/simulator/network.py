@@ -29,21 +29,21 @@ class Network:
     """Share that is delayed by up to `hold` more seconds, so that later datagrams overtake them."""
     hold: float = 1.0
 
-    def delay(self, chance: Random) -> float:
-        return self.shortest + (self.longest - self.shortest) * chance.random()
+    def delay(self, rng: Random) -> float:
+        return self.shortest + (self.longest - self.shortest) * rng.random()
 
-    def arrivals(self, chance: Random) -> tuple[float, ...]:
+    def arrivals(self, rng: Random) -> tuple[float, ...]:
         """Returns the delays after which one datagram arrives: none if it is lost, two if it is doubled."""
-        if self.loss and chance.random() < self.loss:
+        if self.loss and rng.random() < self.loss:
             return ()
         if not self.doubled and not self.held:
-            return (self.delay(chance),)
-        copies = 2 if chance.random() < self.doubled else 1
-        return tuple(self._late(chance) for _ in range(copies))
+            return (self.delay(rng),)
+        copies = 2 if rng.random() < self.doubled else 1
+        return tuple(self._late(rng) for _ in range(copies))
 
-    def _late(self, chance: Random) -> float:
-        extra = self.hold * chance.random() if chance.random() < self.held else 0.0
-        return self.delay(chance) + extra
+    def _late(self, rng: Random) -> float:
+        extra = self.hold * rng.random() if rng.random() < self.held else 0.0
+        return self.delay(rng) + extra
 
 
 # Time in which a packet filter lets in replies to what its machine sent (Linux: `nf_conntrack_udp_timeout`).

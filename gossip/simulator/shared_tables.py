@@ -91,14 +91,14 @@ class SharedRing(Ring):
         else:
             super().discard(node_id)
 
-    def sample(self, chance: Random, count: int) -> list[bytes]:
+    def sample(self, rng: Random, count: int) -> list[bytes]:
         count = min(count, len(self))
         if 2 * count > len(self):
-            return chance.sample(list(self), count)
+            return rng.sample(list(self), count)
         ids, extra = self._base.ids, self._ids
         chosen: dict[bytes, None] = {}
         while len(chosen) < count:
-            position = chance.randrange(len(ids) + len(extra))
+            position = rng.randrange(len(ids) + len(extra))
             node_id = ids[position] if position < len(ids) else extra[position - len(ids)]
             if node_id not in self._gone:
                 chosen[node_id] = None
@@ -159,9 +159,9 @@ class SharingNode(Node):
     """A node that starts with a complete member table, shared with the other simulated nodes."""
 
     def __init__(
-        self, identity: Identity, settings: Settings, chance: Random, base: BaseTable, *, advertise: Address
+        self, identity: Identity, settings: Settings, rng: Random, base: BaseTable, *, advertise: Address
     ) -> None:
-        super().__init__(identity, settings, chance, advertise=advertise)
+        super().__init__(identity, settings, rng, advertise=advertise)
         core = self._core
         mine = base.entries[identity.node_id]
         core.me.row, core.me.sections, core.me.hash = mine.row, mine.sections, mine.hash

@@ -60,7 +60,7 @@ class Shell:
     """Runs the nodes of many machines."""
 
     def __init__(self, *, seed: int, network: Network | None = None) -> None:
-        self.chance: Random = Random(seed)
+        self.rng: Random = Random(seed)
         self.network: Network = network or Network()
         self.cuts: Partitions = Partitions()
         self.now: float = 0.0
@@ -210,13 +210,13 @@ class Shell:
         if target.refuses:
             self._send_back(machine, to)
             return
-        for delay in self.network.arrivals(self.chance):
-            reading = target.slow * self.chance.random() if target.slow else 0.0
+        for delay in self.network.arrivals(self.rng):
+            reading = target.slow * self.rng.random() if target.slow else 0.0
             self.after(delay + reading, self._arrive, target, target.life, data, machine.address)
 
     def _send_back(self, machine: Machine, to: Address) -> None:
         """Sends an ICMP message "port unreachable" to a sender. It can be lost like any datagram."""
-        for delay in self.network.arrivals(self.chance):
+        for delay in self.network.arrivals(self.rng):
             self.after(2 * delay, self.deliver_icmp, machine.index, to)
 
     def deliver_icmp(self, index: int, to: Address, *, closed: bool = True) -> None:
@@ -245,7 +245,7 @@ class Shell:
         target = self.by_address.get(effect.to)
         if target is None or target.asleep or self.cuts.blocked(machine.index, target.index, stream=True):
             return
-        way = 2 * self.network.delay(self.chance)
+        way = 2 * self.network.delay(self.rng)
         if target.refuses or self.cuts.rejected(machine.index, target.index, self.now, stream=True):
             self.after(way, self._finish, request, Refused(closed=True))
         elif target.up:
@@ -262,7 +262,7 @@ class Shell:
         reply, effects = target.node.serve(request.effect.payload, machine.address, target.clock.at(self.now))
         target.stream_bytes_out += len(reply or b"")
         if not self.cuts.blocked(target.index, machine.index, stream=True):
-            self.after(self.network.delay(self.chance), self._finish, request, Refused() if reply is None else reply)
+            self.after(self.network.delay(self.rng), self._finish, request, Refused() if reply is None else reply)
         self.execute(target, effects)
 
     def _finish(self, request: _TcpRequest, outcome: Outcome) -> None:

@@ -20,7 +20,7 @@ _START_SECONDS = 1.0
 _START_TIMEOUT = 120.0
 # Limit of nodes that start together; larger clusters begin at rest. A start of N nodes creates N * N rows, and nobody
 # starts more at once.
-MOST_STARTED = 256
+MAX_STARTED = 256
 _CHANGE_TIMEOUT = 30.0
 _IDLE_SECONDS = 10.0
 _DEATH_LIMITS = 2  # time to wait for the detection of crashes, in multiples of the longest suspicion
@@ -56,7 +56,7 @@ class Report:
     nodes: int
     seed: int
     complete_after: float | None
-    """Time from the last start until all nodes knew each other. None on a timeout, or above `MOST_STARTED` nodes."""
+    """Time from the last start until all nodes knew each other. None on a timeout, or above `MAX_STARTED` nodes."""
     change_known: tuple[float, ...]
     """Time from a label change until each other node had the new record, sorted."""
     crashed: int
@@ -82,7 +82,7 @@ def run(trial: Trial, progress: OnProgress = _ignore_progress) -> Report:
     """Runs a trial. The same parameters give the same report."""
     network = Network(loss=trial.loss)
     complete_after: float | None = None
-    if trial.nodes > MOST_STARTED:
+    if trial.nodes > MAX_STARTED:
         cluster = Cluster.established(trial.nodes, trial.settings, seed=trial.seed, network=network)
         phases = _Phases(cluster, "warm-up", progress)
         cluster.run(trial.settings.probe_interval * _WARM_UP_INTERVALS)
@@ -231,8 +231,8 @@ def _idle_traffic(cluster: Cluster) -> tuple[float, float]:
 def _crash(cluster: Cluster, count: int) -> dict[int, float]:
     """Crashes `count` random nodes, and waits until the survivors notice. Returns the crash times by machine index."""
     crashed: dict[int, float] = {}
-    for victim in cluster.chance.sample(range(1, len(cluster.machines)), min(count, len(cluster.machines) - 1)):
-        cluster.run(cluster.chance.random())
+    for victim in cluster.rng.sample(range(1, len(cluster.machines)), min(count, len(cluster.machines) - 1)):
+        cluster.run(cluster.rng.random())
         cluster.crash(victim)
         crashed[victim] = cluster.now
     longest = timeout(cluster.settings, len(cluster.machines), 0)

@@ -30,7 +30,7 @@ YOUNG_SECONDS = 10.0
 # A table is quiet when it has not changed for this multiple of `spread_time`. By then, gossip has delivered all news.
 QUIET_SPREADS = 2
 # Limit of `recent`. A relay counts as heard recently for 10 s, and fewer members probe this node in that time.
-_MOST_RECENT = 32
+_MAX_RECENT = 32
 _NO_RECORD = (0, bytes(8))
 _REQUEST_BITS = 64
 # Limit of the local health: deadlines become at most nine times as long. A slower node has practically stopped.
@@ -69,7 +69,7 @@ class LocalHealth:
         """Returns the seconds since the last valid packet; 0 for a node that never received one."""
         return 0.0 if self.last_contact is None else now - self.last_contact
 
-    def listen(self, now: float, shortest: float) -> bool:
+    def check_isolation(self, now: float, shortest: float) -> bool:
         """Marks this node as isolated after `shortest` seconds without a packet. Returns True if it was not before."""
         began = not self.isolated and self.silence(now) >= shortest
         self.isolated = self.isolated or began
@@ -83,7 +83,7 @@ class Core:
         self,
         identity: Identity,
         settings: Settings,
-        chance: Random,
+        rng: Random,
         frames: Frames,
         *,
         advertise: Address,
@@ -91,7 +91,7 @@ class Core:
     ) -> None:
         self.identity = identity
         self.settings = settings
-        self.chance = chance
+        self.rng = rng
         self.frames = frames
         self.table: Table = Table(settings.reap_after)
         self.health: LocalHealth = LocalHealth()
@@ -106,7 +106,7 @@ class Core:
         self.joining = False
         """True from the command to join until the first complete sync."""
         self.leaving = False
-        self.paused = False
+        self.checking_identity = False
         """True while gossip waits for the identity check (see `refutation`)."""
         self.stale = False
         """True after a long absence: until a sync, this node sends no rows about others (see `pause`)."""
@@ -124,7 +124,7 @@ class Core:
         self.seen_at: Address | None = None
         """The source address that a peer last saw on this node's packets, if it is not the advertised address."""
         self._out: list[Effect] = []
-        self._bucket = chance.randrange(items.BUCKETS)
+        self._bucket = rng.randrange(items.BUCKETS)
         claim = LivenessClaim(identity.node_id, identity.generation, 0, Rank.ALIVE, advertise)
         self.me: Entry = Entry(Row(claim), State.ALIVE, now)
         self.table.add(self.me, now)
@@ -146,7 +146,7 @@ class Core:
         assert claimed is not None  # noqa: S101 - set by the constructor and never removed
         return claimed
 
-    def taken(self) -> list[Effect]:
+    def take_effects(self) -> list[Effect]:
         """Returns the collected effects in order, and empties the list."""
         out, self._out = self._out, []
         return out
@@ -154,14 +154,14 @@ class Core:
     def note_sender(self, node_id: bytes) -> None:
         """Adds the sender of a packet to `recent`. Skips this node's own id (a clone), which must not be a relay."""
         if node_id != self.identity.node_id:
-            put_bounded(self.recent, node_id, None, _MOST_RECENT)
+            put_bounded(self.recent, node_id, None, _MAX_RECENT)
 
-    def reached(self, node_id: bytes, address: Address) -> None:
+    def record_answer(self, node_id: bytes, address: Address) -> None:
         """Records that a member answered this node at this address."""
         if self.table.get(node_id) is not None:
             self.table.edit(node_id).reached = address
 
-    def observed(self, seen: Address | None) -> None:
+    def record_observed(self, seen: Address | None) -> None:
         """Handles a peer's report that our packets come from `seen`, not from the address in the peer's table.
 
         If `seen` is the advertised address, the peer has stored a wrong one, for example of the other IP family. This
@@ -180,13 +180,13 @@ class Core:
 
     def ask(self, token: Token, to: Address, payload: bytes, within: float) -> None:
         """Sends one request over TCP."""
-        self._out.append(Ask(token, to, self.streamed(payload, to), within))
+        self._out.append(Ask(token, to, self.stream_frame(payload, to), within))
 
-    def streamed(self, payload: bytes, to: Address) -> bytes:
+    def stream_frame(self, payload: bytes, to: Address) -> bytes:
         """Appends this node's advertised address to a TCP request or reply, and returns the frame."""
         return self.frames.wrap_stream(payload + items.pack_address(self.address), to)
 
-    def reply(self, outcome: Outcome) -> Message | None:
+    def decode_reply(self, outcome: Outcome) -> Message | None:
         """Decodes the reply to a TCP request. Returns None if the request failed or the reply is invalid."""
         if not isinstance(outcome, bytes):
             return None
@@ -199,7 +199,7 @@ class Core:
     def wake(self, purpose: Purpose, after: float, key: bytes = b"", number: int = 0) -> None:
         self._out.append(Wake(Token(purpose, key, number), max(after, 0.0)))
 
-    def changed(self, node_id: bytes, what: Change, section: int | None = None, *, again: bool = False) -> None:
+    def report_change(self, node_id: bytes, what: Change, section: int | None = None, *, again: bool = False) -> None:
         self.changes[what] += 1
         self._out.append(Changed(node_id, what, section, again))
 
@@ -212,28 +212,28 @@ class Core:
     def count_refusal(self, what: str, reason: str, now: float, **fields: str) -> None:
         """Counts an id or section that `admission` refused, and logs the refusals if a log event is due."""
         self.count(f"{what} refused: {reason}")
-        if reasons := self.admission.to_note(now):
+        if reasons := self.admission.take_log_text(now):
             self.note("members.refused", **fields, reasons=reasons)
 
     def request_id(self) -> int:
         """Returns a random request id. A reply that repeats the id proves that its sender received the request."""
-        return self.chance.getrandbits(_REQUEST_BITS)
+        return self.rng.getrandbits(_REQUEST_BITS)
 
     def quiet_seconds(self) -> float:
         return QUIET_SPREADS * spread_time(self.settings, self.table.size)
 
-    def young(self, now: float) -> bool:
+    def is_young(self, now: float) -> bool:
         return now - self.table.grown_at < YOUNG_SECONDS
 
     def message(self, kind: int, body: Iterable[bytes] = (), request: int = 0, flags: int = 0) -> bytes:
         """Returns a message that consists of the common header and items."""
-        return wire.message(kind, self.sender_claim, (self.origin(), *body), request, flags)
+        return wire.message(kind, self.sender_claim, (self.address_item(), *body), request, flags)
 
-    def shareable(self) -> Iterable[Entry]:
+    def shareable_entries(self) -> Iterable[Entry]:
         """Returns the entries that this node may send to others."""
         return (self.me,) if self.stale else self.table
 
-    def origin(self) -> bytes:
+    def address_item(self) -> bytes:
         """Returns the item with the advertised address, or nothing if packets arrive from that address anyway."""
         return items.pack_address(self.address) if self.sends_address else b""
 
@@ -250,7 +250,7 @@ class Core:
             flags |= Flag.QUIET_TABLE
         if now - table.bucket_changed_at[bucket] >= quiet:
             flags |= Flag.QUIET_BUCKET
-        if self.young(now):
+        if self.is_young(now):
             flags |= Flag.YOUNG
         if with_vitals and self.me.vitals is not None:
             flags |= Flag.VITALS
@@ -264,4 +264,4 @@ class Core:
         opening = self.opening(wire.PING, request, now, with_vitals=with_vitals)
         aim = wire.aim(target.node_id, target.generation, target.rank, target.incarnation)
         vitals = self.me.vitals if with_vitals else None
-        return b"".join((opening, aim, vitals or b"", self.origin()))
+        return b"".join((opening, aim, vitals or b"", self.address_item()))

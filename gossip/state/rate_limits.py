@@ -16,7 +16,7 @@ from .entry import NEVER, Entry
 PACKETS_A_SECOND = 250
 # Limit of source addresses tracked in one second. Above it the least recent source is forgotten, so forged sources
 # cannot lock out real ones.
-_MOST_SOURCES = 2048
+_MAX_SOURCES = 2048
 # Limit of new ids in a second, outside a first sync. The largest reported burst is 500 restarts in one second.
 NEW_IDS_A_SECOND = 500
 # Limit of new ids in a second from one member's gossip. A packet holds about 30 rows, and few of them are new.
@@ -49,7 +49,7 @@ class RateLimit:
     """A limit per second, for all callers together."""
 
     def __init__(self, a_second: int) -> None:
-        self._most = a_second
+        self._limit = a_second
         self._second = NEVER
         self._taken = 0
 
@@ -58,7 +58,7 @@ class RateLimit:
         if now - self._second >= 1:
             self._second, self._taken = now, 0
         self._taken += 1
-        return self._taken <= self._most
+        return self._taken <= self._limit
 
 
 class NewsSource(enum.Enum):
@@ -77,8 +77,8 @@ class NewMemberLimits:
     gossip missed (the total rate). Gossip of one member brings the few that joined recently.
     """
 
-    def __init__(self, most_members: int) -> None:
-        self._most_members = most_members
+    def __init__(self, max_members: int) -> None:
+        self._max_members = max_members
         self._second = NEVER
         self._total = 0
         self._by_sender: dict[bytes, int] = {}
@@ -98,7 +98,7 @@ class NewMemberLimits:
 
     def is_full(self, held: int, *, answered: bool = False) -> bool:
         """Returns True if a table of `held` entries cannot take a new id. `answered`: its node answered a ping."""
-        return held >= self._most_members - (0 if answered else self._most_members // _RESERVE_SHARE)
+        return held >= self._max_members - (0 if answered else self._max_members // _RESERVE_SHARE)
 
     def refusal(self, held: int, sender: bytes, now: float, *, answered: bool = False) -> str | None:
         """Counts a new node id reported by `sender`. Returns the reason to refuse the id, or None to admit it.
@@ -106,17 +106,17 @@ class NewMemberLimits:
         `held`: current number of table entries. `answered`: the new node answered a ping.
         """
         if self.is_full(held, answered=answered):
-            return self._count(TABLE_FULL, now)
+            return self._refuse(TABLE_FULL, now)
         if self.origin is NewsSource.JOIN:
             return None
         if now - self._second >= 1:
             self._second, self._total = now, 0
             self._by_sender.clear()
         if self._total >= NEW_IDS_A_SECOND:
-            return self._count("too many a second", now)
+            return self._refuse("too many a second", now)
         of_sender = self._by_sender.get(sender, 0)
         if self.origin is NewsSource.GOSSIP and of_sender >= NEW_IDS_A_SECOND_OF_ONE:
-            return self._count("too many a second from one member", now)
+            return self._refuse("too many a second from one member", now)
         self._total += 1
         self._by_sender[sender] = of_sender + 1
         return None
@@ -126,25 +126,25 @@ class NewMemberLimits:
 
         Without this limit, one member could invent nodes with 15 sections of 16 KiB each: gigabytes on every node.
         """
-        most = self._most_members * SECTION_BYTES_EACH
-        if self._section_bytes + more > most and now - self._counted_at >= _COUNT_SECONDS:
+        limit = self._max_members * SECTION_BYTES_EACH
+        if self._section_bytes + more > limit and now - self._counted_at >= _COUNT_SECONDS:
             self._counted_at = now
             self._section_bytes = sum(len(held.payload) for entry in entries for held in entry.sections.values())
-        if self._section_bytes + more > most:
-            return self._count("too many bytes of sections", now)
+        if self._section_bytes + more > limit:
+            return self._refuse("too many bytes of sections", now)
         self._section_bytes += more
         return None
 
-    def crowded(self, now: float) -> bool:
+    def is_crowded(self, now: float) -> bool:
         """Returns True for `CROWDED_SECONDS` after an id or section was refused: the table may hold invented ids."""
         return now - self._refused_at < CROWDED_SECONDS
 
-    def _count(self, reason: str, now: float) -> str:
+    def _refuse(self, reason: str, now: float) -> str:
         self._refused[reason] += 1
         self._refused_at = now
         return reason
 
-    def to_note(self, now: float) -> str:
+    def take_log_text(self, now: float) -> str:
         """Returns the refusal counts as text to log, and resets them. Returns "" if no log event is due."""
         if not self._refused or now - self._noted_at < NOTE_SECONDS:
             return ""
@@ -170,5 +170,5 @@ class SourceLimit:
             self._second = now
             self._counts.clear()
         count = self._counts.get(source, 0) + 1
-        put_bounded(self._counts, source, count, _MOST_SOURCES)
+        put_bounded(self._counts, source, count, _MAX_SOURCES)
         return count <= PACKETS_A_SECOND

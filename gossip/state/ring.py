@@ -7,7 +7,7 @@ from collections.abc import Iterable, Iterator
 from random import Random
 
 # Limit of members to probe soon. If more are suspected at once, the normal order finds them as quickly.
-_MOST_URGENT = 16
+_MAX_URGENT = 16
 
 
 def following(ids: list[bytes], node_id: bytes) -> Iterator[bytes]:
@@ -49,9 +49,9 @@ class Ring:
         if node_id in self:
             del self._ids[bisect_left(self._ids, node_id)]
 
-    def sample(self, chance: Random, count: int) -> list[bytes]:
+    def sample(self, rng: Random, count: int) -> list[bytes]:
         """Returns up to `count` different ids, drawn at random."""
-        return chance.sample(self._ids, min(count, len(self._ids)))
+        return rng.sample(self._ids, min(count, len(self._ids)))
 
     def after(self, node_id: bytes) -> Iterator[bytes]:
         """Iterates once over all ids, starting after `node_id` and wrapping around at the end."""
@@ -59,7 +59,7 @@ class Ring:
 
     def probe_next(self, node_id: bytes) -> None:
         """Requests that this member is probed next, in addition to its turn."""
-        if len(self._urgent) < _MOST_URGENT:
+        if len(self._urgent) < _MAX_URGENT:
             self._urgent.append(node_id)
 
     def pop_urgent(self) -> bytes | None:

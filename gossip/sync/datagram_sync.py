@@ -30,12 +30,12 @@ from ..wire.messages import Flag, Page, Paged, SyncPosition
 from .pause import Pause
 
 _AGAIN_SECONDS = 0.5
-_MOST_TRIES = 6
+_MAX_TRIES = 6
 # Seconds between two pages: below the rate limit for one source address, and no burden for a slow link.
 _PAUSE_SECONDS = 0.01
-_MOST_SESSIONS = 4
+_MAX_SESSIONS = 4
 # Limit of pages in one sync, in case a peer never sends the last page. A table of 10 000 nodes needs fewer.
-_MOST_PAGES = 20_000
+_MAX_PAGES = 20_000
 _ROWS, _SECTIONS, _END = range(3)
 # Bytes of a first reply without any row. The shortest valid request has the same size.
 EMPTY_PAGE_BYTES = wire.HEADER_BYTES + items.HASHES_BYTES + items.POSITION_BYTES
@@ -83,7 +83,7 @@ class DatagramSync:
     def begin(self, address: Address, on_end: Callable[[PagedSync, float], None], now: float, *, joining: bool) -> bool:
         """Starts a sync. Returns False when too many are running, or when one with this address is running."""
         sessions = self._sessions
-        if len(sessions) >= _MOST_SESSIONS or any(session.address == address for session in sessions.values()):
+        if len(sessions) >= _MAX_SESSIONS or any(session.address == address for session in sessions.values()):
             return False
         request = self._core.request_id()
         sessions[request] = PagedSync(address, joining, on_end, tuple(self._core.table.buckets))
@@ -105,19 +105,19 @@ class DatagramSync:
         core.send(wire.message(wire.PAGE, core.sender_claim, body, request, flags), session.address)
         core.wake(Purpose.PAGE, _AGAIN_SECONDS, number=request)
 
-    def due(self, request: int, now: float) -> None:
+    def on_timer(self, request: int, now: float) -> None:
         """Handles the page timer: requests the next page, retries, or gives up."""
         session = self._sessions.get(request)
         if session is None:
             return
         session.tries += 1
-        if session.tries > _MOST_TRIES or session.pages >= _MOST_PAGES:
+        if session.tries > _MAX_TRIES or session.pages >= _MAX_PAGES:
             del self._sessions[request]
             session.on_end(session, now)
         else:
             self._send(request, now)
 
-    def take(self, reply: Paged, now: float) -> None:
+    def on_reply(self, reply: Paged, now: float) -> None:
         """Merges a received page. Then schedules the next request, or ends the sync."""
         session = self._sessions.pop(reply.request, None)
         if session is None:
@@ -147,8 +147,8 @@ class DatagramSync:
         if session.partner:
             session.is_complete = True
             if not session.stale:
-                self._pause.confirmed(session.partner)  # the sync left out the rows that both nodes have
-            self._pause.informed(now, stale=session.stale)
+                self._pause.confirm_equal(session.partner)  # the sync left out the rows that both nodes have
+            self._pause.on_sync_complete(now, stale=session.stale)
         session.on_end(session, now)
 
     # The serving end
@@ -198,7 +198,7 @@ class DatagramSync:
         self, after: SyncPosition, buckets: Container[int], now: float
     ) -> Iterable[tuple[SyncPosition, bytes]]:
         """Yields the packed items of these buckets that follow a position, each with its position."""
-        entries = [e for e in self._core.shareable() if bucket_of(e.node_id) in buckets and not e.reaped]
+        entries = [e for e in self._core.shareable_entries() if bucket_of(e.node_id) in buckets and not e.reaped]
         entries.sort(key=_order)
         for phase in range(after.phase, _END):
             done = (bucket_of(after.node_id), after.node_id) if phase == after.phase else (-1, b"")

@@ -22,7 +22,7 @@ from .datagram_sync import DatagramSync, PagedSync
 from .stream_sync import StreamSync
 
 _AT_ONCE = 3  # seeds asked in parallel
-_MOST_REMEMBERED = 3  # remembered addresses asked in one try
+_MAX_REMEMBERED = 3  # remembered addresses asked in one try
 _ASK_SECONDS = 5.0
 _BUSY_PAUSE = (0.05, 0.15)
 _REDIRECT = -1  # timer number for `_BUSY_PAUSE`, the wait after a busy seed's reply
@@ -32,7 +32,7 @@ _NOTED_TRIES = 6
 _FIRST_PAUSE = 0.5  # seconds; doubles at each failed try, up to the retry interval
 # Limit of lost members' addresses that are stored for the next start; a larger cluster stores one for each live member.
 # This is enough to find the rest of a cluster, and the next start still reaches a live member soon.
-_FEWEST_LOST = 8
+_MIN_LOST = 8
 
 
 class Joiner:
@@ -65,7 +65,7 @@ class Joiner:
         self._has_retry_timer = False
         self._seeded = False
         """True after the first `join`: the caller has seeds, even if none of them resolves."""
-        self._healing = False
+        self._pinging_lost = False
         self._remembered_at: float | None = None
 
     @property
@@ -80,25 +80,25 @@ class Joiner:
 
     def join(self) -> None:
         """Asks all seeds, even if this node has joined already."""
-        self._healing = False
+        self._pinging_lost = False
         self._seeded = True
         self._core.joining = not self.joined
         self._core.emit(ResolveSeeds())
 
-    def resolved(self, addresses: Iterable[Address], now: float) -> None:
+    def on_resolved(self, addresses: Iterable[Address], now: float) -> None:
         """Takes the current addresses of the seeds."""
         core = self._core
-        found = list(dict.fromkeys(addresses))
-        self.seeds = [address for address in found if address != core.address]
-        if self._healing:
-            self._healing = False
+        resolved = list(dict.fromkeys(addresses))
+        self.seeds = [address for address in resolved if address != core.address]
+        if self._pinging_lost:
+            self._pinging_lost = False
             unreached = self.unreached()
             if unreached:
-                self._unknown_senders.ping(core.chance.choice(unreached), now)
+                self._unknown_senders.ping(core.rng.choice(unreached), now)
             return
-        if found and not self.seeds:
-            self.met()
-        self._waiting = core.chance.sample(self.seeds, len(self.seeds))
+        if resolved and not self.seeds:
+            self.mark_joined()
+        self._waiting = core.rng.sample(self.seeds, len(self.seeds))
         if not self.joined:
             self._waiting = list(dict.fromkeys(self._waiting + self._others()))
         self._ask_next()
@@ -106,14 +106,14 @@ class Joiner:
     def _others(self) -> list[Address]:
         """Returns addresses to ask besides the seeds: some remembered ones, and after a failed try one live member."""
         core = self._core
-        known = core.chance.sample(self.remembered, min(_MOST_REMEMBERED, len(self.remembered)))
-        met = core.table.live.sample(core.chance, 1 if self._tries else 0)
-        return [*known, *filter(None, map(core.table.address_of, met))]
+        known = core.rng.sample(self.remembered, min(_MAX_REMEMBERED, len(self.remembered)))
+        drawn = core.table.live.sample(core.rng, 1 if self._tries else 0)
+        return [*known, *filter(None, map(core.table.address_of, drawn))]
 
     def unreached(self) -> list[Address]:
         """Returns the seeds where no live member is known, and the remembered addresses where no member was found."""
-        there = {entry.claim.address for entry in self._core.table if entry.live}
-        seeds = [address for address in self.seeds if address not in there]
+        live = {entry.claim.address for entry in self._core.table if entry.live}
+        seeds = [address for address in self.seeds if address not in live]
         return list(dict.fromkeys(seeds + self.missing_addresses()))
 
     def forget(self, address: Address) -> bool:
@@ -129,7 +129,7 @@ class Joiner:
         known = {entry.claim.address for entry in self._core.table}
         return [address for address in self.remembered if address not in known]
 
-    def sought(self) -> int:
+    def count_lost(self) -> int:
         """Returns the number of addresses to look for; at least 1 when there are seeds.
 
         The name of a seed can belong to another machine by now, which the known addresses do not show.
@@ -146,7 +146,7 @@ class Joiner:
         dead = [entry for entry in table.entries(table.gone) if entry.shown is State.DEAD and self._answered_at(entry)]
         dead.sort(key=lambda entry: -entry.ended_at)
         lost = [*(entry.claim.address for entry in dead), *self.missing_addresses()]
-        lost = lost[: max(_FEWEST_LOST, len(entries))]
+        lost = lost[: max(_MIN_LOST, len(entries))]
         addresses = dict.fromkeys([*(entry.claim.address for entry in entries), *lost])
         return tuple(address for address in addresses if address is not None)
 
@@ -162,12 +162,12 @@ class Joiner:
         lost = now - self._remembered_at >= self._core.settings.forget_after
         self.remembered = [] if lost else self.missing_addresses()
 
-    def heal_seed(self) -> None:
+    def ping_lost_seed(self) -> None:
         """Resolves the seeds again and pings an address that has not answered."""
-        self._healing = True
+        self._pinging_lost = True
         self._core.emit(ResolveSeeds())
 
-    def met(self) -> None:
+    def mark_joined(self) -> None:
         """Records that this node has joined: a sync is complete, in either direction, or this node is the only seed."""
         self.joined = True
         self._tries = 0
@@ -198,7 +198,7 @@ class Joiner:
                 self._core.note("join.failed", tries=self._tries, seeds=tried, hint=hint)
             pause = min(self._core.settings.retry_interval, _FIRST_PAUSE * 2 ** min(self._tries, 16))
             self._has_retry_timer = True
-            self._core.wake(Purpose.JOIN, pause * (0.5 + self._core.chance.random()))
+            self._core.wake(Purpose.JOIN, pause * (0.5 + self._core.rng.random()))
 
     def is_member(self, address: Address) -> bool:
         """Returns True if a live member has this address."""
@@ -210,37 +210,37 @@ class Joiner:
         request = self._stream_sync.request(joining=not self._core.table.live, cursor=cursor)
         self._core.ask(Token(Purpose.JOIN, number=self._number), address, request, _ASK_SECONDS)
 
-    def answered(self, number: int, outcome: Outcome, now: float) -> None:
+    def on_outcome(self, number: int, outcome: Outcome, now: float) -> None:
         """Handles the reply of a seed."""
         asked = self._asked.pop(number, None)
         if asked is None:
             return
         address, cursor = asked
-        reply = self._core.reply(outcome)
+        reply = self._core.decode_reply(outcome)
         if isinstance(reply, Synced):
-            self._take(reply, address, cursor, now)
+            self._merge_reply(reply, address, cursor, now)
         elif isinstance(reply, SyncRefusal):
             self._redirect(reply.items.rows)
         elif not self.joined and (isinstance(outcome, TimedOut) or self._tries):
             # The seed does not answer over TCP, so try datagrams. TCP is tried again at the same time.
-            self._datagram_sync.begin(address, self._paged, now, joining=not self._core.table.live)
+            self._datagram_sync.begin(address, self._on_pages_end, now, joining=not self._core.table.live)
         self._ask_next()
 
-    def _paged(self, ended: PagedSync, now: float) -> None:
+    def _on_pages_end(self, ended: PagedSync, now: float) -> None:
         """Handles the end of a sync by datagrams."""
         if ended.is_complete:
             self._complete(now)
         elif ended.refusal is not None:
             self._redirect(ended.refusal.items.rows)
 
-    def _take(self, reply: Synced, address: Address, cursor: int, now: float) -> None:
+    def _merge_reply(self, reply: Synced, address: Address, cursor: int, now: float) -> None:
         origin = NewsSource.SYNC if self.joined else NewsSource.JOIN
         self._merging += 1
 
         def then(later: float, *, has_news: bool) -> None:
             del has_news  # the reply of a seed counts even without news
             self._merging -= 1
-            self._core.reached(reply.sender.node_id, address)
+            self._core.record_answer(reply.sender.node_id, address)
             if reply.items.cursor:
                 self._ask(address, reply.items.cursor)
             else:
@@ -251,17 +251,17 @@ class Joiner:
     def _complete(self, now: float) -> None:
         """Handles a complete sync with a seed."""
         first = not self.joined
-        self.met()
+        self.mark_joined()
         if first:
             core = self._core
-            self._broadcast.row(core.me.node_id, now, first=True)
+            self._broadcast.queue_row(core.me.node_id, now, first=True)
             self._broadcast.burst(now)
-            core.wake(Purpose.EXTRA, core.settings.extra_sync_after * (0.8 + 0.4 * core.chance.random()))
+            core.wake(Purpose.EXTRA, core.settings.extra_sync_after * (0.8 + 0.4 * core.rng.random()))
 
     def _redirect(self, rows: Iterable[Row]) -> None:
         """Asks one of the members that a busy seed named, after a short pause."""
         core = self._core
         offered = [address for row in rows if (address := row.claim.address) is not None and address != core.address]
         if offered or self.seeds:
-            self._redirected.append(core.chance.choice(offered or self.seeds))
-            core.wake(Purpose.JOIN, core.chance.uniform(*_BUSY_PAUSE), number=_REDIRECT)
+            self._redirected.append(core.rng.choice(offered or self.seeds))
+            core.wake(Purpose.JOIN, core.rng.uniform(*_BUSY_PAUSE), number=_REDIRECT)

@@ -50,10 +50,10 @@ class Pause:
         if core.health.silence(now) >= STALE_SECONDS:
             self._become_stale()
         if core.stale:
-            self._wait(now)
+            self._expire_stale(now)
         return core.stale or now < core.accuse_after
 
-    def _wait(self, now: float) -> None:
+    def _expire_stale(self, now: float) -> None:
         """Ends the stale state, keeping all rows, once this node has been in contact with peers for a sync interval.
 
         When all nodes are stale, as after a night with all machines off, the old rows are as good as any.
@@ -64,9 +64,9 @@ class Pause:
         elif self._in_contact_since is None:
             self._in_contact_since = now
         elif now - self._in_contact_since >= core.settings.sync_interval:
-            self._trust(drop=False, now=now)
+            self._end_stale(drop=False, now=now)
 
-    def confirmed(self, hashes: Iterable[int], *, start: int = 0, stop: int = BUCKETS) -> None:
+    def confirm_equal(self, hashes: Iterable[int], *, start: int = 0, stop: int = BUCKETS) -> None:
         """Confirms the entries of each bucket whose hash matches `hashes`, which come from a peer that is not stale."""
         core = self._core
         if not core.stale:
@@ -76,13 +76,13 @@ class Pause:
             if entry.unconfirmed and bucket_of(entry.node_id) in equal:
                 core.table.edit(entry.node_id).unconfirmed = False
 
-    def informed(self, now: float, *, stale: bool) -> None:
+    def on_sync_complete(self, now: float, *, stale: bool) -> None:
         """Records a complete sync. `stale`: the other node is stale too."""
         self._core.accuse_after = NEVER
         if self._core.stale and not stale:
-            self._trust(drop=True, now=now)
+            self._end_stale(drop=True, now=now)
 
-    def _trust(self, *, drop: bool, now: float) -> None:
+    def _end_stale(self, *, drop: bool, now: float) -> None:
         core = self._core
         core.stale = False
         for node_id in [entry.node_id for entry in core.table if entry.unconfirmed]:
@@ -91,4 +91,4 @@ class Pause:
             if drop:
                 core.table.remove(node_id, now)
                 if not entry.is_tombstone:
-                    core.changed(node_id, Change.FORGOTTEN)
+                    core.report_change(node_id, Change.FORGOTTEN)

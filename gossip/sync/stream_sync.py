@@ -85,7 +85,7 @@ class StreamSync:
             return
         quiet = self._core.quiet_seconds()
         bucket = summary.bucket
-        young = flags & Flag.YOUNG or self._core.young(now)
+        young = flags & Flag.YOUNG or self._core.is_young(now)
         if (
             (flags & Flag.QUIET_TABLE and now - table.changed_at >= quiet)
             or (
@@ -97,7 +97,7 @@ class StreamSync:
             or now - self._differs_since >= interval
         ):
             self._young_at = now
-            self.schedule(sender.node_id, self._core.chance.random() * self._core.settings.gossip_tick)
+            self.schedule(sender.node_id, self._core.rng.random() * self._core.settings.gossip_tick)
 
     def schedule(self, partner: bytes, after: float) -> None:
         """Schedules a sync with a member, unless another one is running."""
@@ -106,9 +106,9 @@ class StreamSync:
             self._number += 1
             self._core.wake(Purpose.SYNC, after, number=self._number)
 
-    def with_anyone(self) -> None:
+    def schedule_random(self) -> None:
         """Starts a sync with a random member."""
-        for node_id in self._core.table.live.sample(self._core.chance, 1):
+        for node_id in self._core.table.live.sample(self._core.rng, 1):
             self.schedule(node_id, 0.0)
 
     def begin(self, number: int) -> None:
@@ -142,21 +142,23 @@ class StreamSync:
         token = Token(Purpose.SYNC, number=self._number)
         core.ask(token, address, self.request(joining=False, cursor=self._cursor), _ASK_SECONDS)
 
-    def answered(self, number: int, outcome: Outcome, now: float) -> None:
+    def on_outcome(self, number: int, outcome: Outcome, now: float) -> None:
         """Handles the reply to our request."""
         partner = self._partner
         if number != self._number or partner is None:
             return
-        reply = self._core.reply(outcome)
+        reply = self._core.decode_reply(outcome)
         if isinstance(reply, Synced):
-            self.merge_reply(reply, self._cursor, now, NewsSource.SYNC, functools.partial(self._merged, partner, reply))
-        elif isinstance(outcome, bytes) or not self._page(partner, now):
+            self.merge_reply(
+                reply, self._cursor, now, NewsSource.SYNC, functools.partial(self._on_merged, partner, reply)
+            )
+        elif isinstance(outcome, bytes) or not self._begin_pages(partner, now):
             self._partner = None
 
-    def _merged(self, partner: bytes, reply: Synced, now: float, *, has_news: bool) -> None:
+    def _on_merged(self, partner: bytes, reply: Synced, now: float, *, has_news: bool) -> None:
         """Requests the next buckets after a reply was merged, or ends the sync."""
         if reply.sender.node_id == partner and (address := self._core.table.address_of(partner)):
-            self._core.reached(partner, address)
+            self._core.record_answer(partner, address)
         self._has_news = has_news or self._has_news
         self._cursor = reply.items.cursor
         if self._cursor:
@@ -164,15 +166,15 @@ class StreamSync:
         else:
             self._complete(partner, now, has_news=self._has_news)
 
-    def _page(self, partner: bytes, now: float) -> bool:
+    def _begin_pages(self, partner: bytes, now: float) -> bool:
         """Continues by datagrams when TCP fails and the partner is alive. Returns False when that is not possible."""
         entry = self._core.table.get(partner)
         if entry is None or entry.shown is not State.ALIVE or entry.claim.address is None:
             return False
-        on_end = functools.partial(self._paged, partner)
+        on_end = functools.partial(self._on_pages_end, partner)
         return self._datagram_sync.begin(entry.claim.address, on_end, now, joining=False)
 
-    def _paged(self, partner: bytes, ended: PagedSync, now: float) -> None:
+    def _on_pages_end(self, partner: bytes, ended: PagedSync, now: float) -> None:
         """Handles the end of a sync by datagrams."""
         self._partner = None
         if ended.is_complete:
@@ -203,13 +205,13 @@ class StreamSync:
 
         def merge(part: Items, later: float) -> None:
             nonlocal has_news
-            has_news = self._apply.take(part, sender, later).has_news or has_news
+            has_news = self._apply.merge_items(part, sender, later).has_news or has_news
             rows.update((row.claim.node_id, row) for row in part.rows)
 
         def end(later: float) -> None:
             exchanged = self._push_and_pull(reply, rows, start, later)
             if not reply.items.cursor:
-                self._pause.informed(later, stale=bool(reply.flags & Flag.STALE))
+                self._pause.on_sync_complete(later, stale=bool(reply.flags & Flag.STALE))
             then(later, has_news=has_news or exchanged)
 
         if slices:
@@ -220,9 +222,9 @@ class StreamSync:
     def _push_and_pull(self, reply: Synced, their_rows: Mapping[bytes, Row], start: int, now: float) -> bool:
         """Pushes what the reply's sender lacks, and pulls what this node lacks. Returns True if either was needed."""
         core, sender = self._core, reply.sender.node_id
-        core.observed(reply.items.observed)
+        core.record_observed(reply.items.observed)
         if not reply.flags & Flag.STALE:
-            self._pause.confirmed(reply.items.hashes, start=start, stop=reply.items.cursor or items.BUCKETS)
+            self._pause.confirm_equal(reply.items.hashes, start=start, stop=reply.items.cursor or items.BUCKETS)
         newer = self._newer_than_theirs(reply, their_rows, start, now)
         if newer and (address := core.table.address_of(sender)):
             core.ask(Token(Purpose.PUSH), address, wire.message(wire.PUSH, core.sender_claim, newer), _ASK_SECONDS)
@@ -238,18 +240,18 @@ class StreamSync:
         differing = differing_buckets(core.table.buckets, reply.items.hashes)
         rows: list[bytes] = []
         sections: list[bytes] = []
-        for entry in core.shareable():
+        for entry in core.shareable_entries():
             node_id = entry.node_id
             bucket = bucket_of(node_id)
             if bucket not in differing or bucket not in covered or entry.reaped:
                 continue
             theirs = their_rows.get(node_id)
-            if theirs is None or self._newer(entry, theirs):
+            if theirs is None or self._is_newer(entry, theirs):
                 rows.append(core.table.packed_with_age(entry, now))
                 sections += _newer_sections(entry, theirs)
         return wire.fitting_prefix(rows + sections, BODY_BYTES)
 
-    def _newer(self, entry: Entry, theirs: Row) -> bool:
+    def _is_newer(self, entry: Entry, theirs: Row) -> bool:
         ours = entry.outgoing_row()
         if ours == theirs:
             return False

@@ -22,12 +22,12 @@ BODY_BYTES = wire.STREAM_BYTES - 4096
 _LONGEST_ROW = 512  # bytes of a row with the most section versions and accusers
 # Window in seconds for the limits of served joins and syncs below. They spread many joining nodes over the members.
 _BUSY_WINDOW = 0.1
-_MOST_JOINS, _MOST_SYNCS = 16, 4
+_MAX_JOINS, _MAX_SYNCS = 16, 4
 _OFFERED = 10  # members that a busy node names
 
 
 class SyncServer:
-    """Answers sync requests. `refused` also limits syncs by datagrams."""
+    """Answers sync requests. `refusal` also limits syncs by datagrams."""
 
     def __init__(self, core: Core) -> None:
         self._core = core
@@ -42,17 +42,17 @@ class SyncServer:
         core = self._core
         joining = bool(message.flags & Flag.JOINING)
         if not message.items.cursor:
-            busy = self.refused(message.sender.node_id, joining=joining, now=now)
+            busy = self.refusal(message.sender.node_id, joining=joining, now=now)
             if busy is not None:
                 return wire.message(wire.BUSY, core.sender_claim, busy)
         differing = set(range(items.BUCKETS))
         if not joining:
             differing = differing_buckets(core.table.buckets, message.items.hashes)
         merge()
-        reply = [*self._observed(message, host), *self._reply(differing, message, now)]
+        reply = [*self._observed_item(message, host), *self._reply(differing, message, now)]
         return wire.message(wire.SYNCED, core.sender_claim, reply, flags=Flag.STALE if core.stale else 0)
 
-    def _observed(self, message: Sync, host: str) -> list[bytes]:
+    def _observed_item(self, message: Sync, host: str) -> list[bytes]:
         """Returns an item that tells the requester its source host, if it claims another host; else an empty list.
 
         The item has the claimed port, because a TCP connection does not show the requester's UDP port.
@@ -61,28 +61,28 @@ class SyncServer:
         claimed = message.items.address if entry is None else entry.claim.address
         return [] if claimed is None or claimed[0] == host else [items.pack_observed((host, claimed[1]))]
 
-    def refused(self, asker: bytes, *, joining: bool, now: float) -> list[bytes] | None:
+    def refusal(self, asker: bytes, *, joining: bool, now: float) -> list[bytes] | None:
         """Rate-limits sync requests. Returns None to accept one, or else the rows of other members to ask."""
         core = self._core
-        if not self._busy(joining=joining, now=now):
+        if not self._is_busy(joining=joining, now=now):
             core.count("joins served" if joining else "syncs served")
             return None
         core.count("syncs refused busy")
-        drawn = core.table.entries(core.table.live.sample(core.chance, _OFFERED + 1))
+        drawn = core.table.entries(core.table.live.sample(core.rng, _OFFERED + 1))
         offered = [entry for entry in drawn if entry.node_id != asker]
         return [*map(core.table.packed, offered[:_OFFERED])]
 
-    def _busy(self, *, joining: bool, now: float) -> bool:
+    def _is_busy(self, *, joining: bool, now: float) -> bool:
         if now - self._window_at >= _BUSY_WINDOW:
             self._window_at = now
             self._served = {False: 0, True: 0}
         self._served[joining] += 1
-        return self._served[joining] > (_MOST_JOINS if joining else _MOST_SYNCS)
+        return self._served[joining] > (_MAX_JOINS if joining else _MAX_SYNCS)
 
     def _reply(self, differing: set[int], message: Sync, now: float) -> list[bytes]:
         core = self._core
         start = message.items.cursor
-        wanted = [entry for entry in core.shareable() if start <= bucket_of(entry.node_id) in differing]
+        wanted = [entry for entry in core.shareable_entries() if start <= bucket_of(entry.node_id) in differing]
         wanted.sort(key=lambda entry: bucket_of(entry.node_id))
         body = [items.pack_hashes(core.table.buckets)]
         size, last, count = 0, start, 0

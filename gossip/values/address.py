@@ -19,10 +19,10 @@ def canonical(host: str) -> str:
 
     IPv6 is compressed and without zone; IPv4-mapped IPv6 becomes IPv4.
     """
-    found = ip_address(host.partition("%")[0])
-    if isinstance(found, IPv6Address) and found.ipv4_mapped is not None:
-        found = found.ipv4_mapped
-    return str(found)
+    address = ip_address(host.partition("%")[0])
+    if isinstance(address, IPv6Address) and address.ipv4_mapped is not None:
+        address = address.ipv4_mapped
+    return str(address)
 
 
 def address_text(address: Address) -> str:

@@ -25,7 +25,7 @@ from __future__ import annotations
 from .member import Address, LivenessClaim, Rank
 
 
-def standing(claim: LivenessClaim) -> tuple[int, bool, int, int]:
+def order_key(claim: LivenessClaim) -> tuple[int, bool, int, int]:
     """Returns the key by which claims are ordered."""
     return claim.generation, claim.rank is Rank.LEFT, claim.incarnation, claim.rank
 
@@ -34,30 +34,30 @@ def same_version(one: LivenessClaim, other: LivenessClaim) -> bool:
     return one.generation == other.generation and one.incarnation == other.incarnation
 
 
-def outdated(offered: LivenessClaim, held: LivenessClaim) -> bool:
+def is_outdated(offered: LivenessClaim, held: LivenessClaim) -> bool:
     """Returns whether `offered` has an older version than `held`. Then its sender should get the newer claim."""
-    return standing(offered)[:3] < standing(held)[:3]
+    return order_key(offered)[:3] < order_key(held)[:3]
 
 
-def capped(claim: LivenessClaim, most_accusers: int) -> LivenessClaim:
+def cap_accusers(claim: LivenessClaim, max_accusers: int) -> LivenessClaim:
     """Returns the claim with at most the number of accusers that the cluster keeps."""
-    if len(claim.accusers) <= most_accusers:
+    if len(claim.accusers) <= max_accusers:
         return claim
-    accusers = claim.accusers[:most_accusers]
+    accusers = claim.accusers[:max_accusers]
     return claim._replace(accusers=accusers, refused=_among(claim.refused, accusers))
 
 
-def join(held: LivenessClaim, offered: LivenessClaim, most_accusers: int) -> LivenessClaim:
+def join(held: LivenessClaim, offered: LivenessClaim, max_accusers: int) -> LivenessClaim:
     """Returns the merged claim. It is `held` itself when `offered` has nothing new."""
-    mine, theirs = standing(held), standing(offered)
+    mine, theirs = order_key(held), order_key(offered)
     if mine[:3] != theirs[:3]:
-        return held if mine > theirs else capped(offered, most_accusers)
+        return held if mine > theirs else cap_accusers(offered, max_accusers)
     winner = held if mine >= theirs else offered
     accusers, refused = winner.accusers, winner.refused
     if mine == theirs and (held.accusers, held.refused) != (offered.accusers, offered.refused):
         accusers = tuple(sorted({*held.accusers, *offered.accusers}))
         refused = tuple(sorted({*held.refused, *offered.refused}))
-    accusers = accusers[:most_accusers]
+    accusers = accusers[:max_accusers]
     refused = _among(refused, accusers)
     address = _known_address(held.address, offered.address)
     if (accusers, refused, address) == (winner.accusers, winner.refused, winner.address):
@@ -67,7 +67,7 @@ def join(held: LivenessClaim, offered: LivenessClaim, most_accusers: int) -> Liv
 
 def _among(some: tuple[bytes, ...], accusers: tuple[bytes, ...]) -> tuple[bytes, ...]:
     """Returns the ids in `some` that are also in `accusers`."""
-    return tuple(each for each in some if each in accusers) if some else some
+    return tuple(accuser for accuser in some if accuser in accusers) if some else some
 
 
 def _known_address(one: Address | None, other: Address | None) -> Address | None:

@@ -41,7 +41,7 @@ def send_limit(settings: Settings, size: int) -> int:
     return settings.retransmit_multiplier * max(1, math.ceil(math.log10(size + 1)))
 
 
-def most_unconfirmed(size: int) -> int:
+def max_unconfirmed(size: int) -> int:
     """Returns how many unconfirmed suspicions one node may have open.
 
     Without this limit, a node that receives nothing would accuse everybody.

@@ -37,7 +37,7 @@ PING_BYTES = ACK_BYTES + _PING.size
 REQUEST_BYTES = HEADER_BYTES + _REQUEST.size
 # Minimum size in bytes: a ping request is at least as long as all packets that it makes a relay send (a ping, an
 # ack or a nack, and two headers). So a forged request cannot be used for amplification.
-LEAST_REQUEST_BYTES = PING_BYTES + ACK_BYTES + 60
+MIN_REQUEST_BYTES = PING_BYTES + ACK_BYTES + 60
 # Limit of a stream message in bytes: some thousands of rows. Larger tables are sent in parts.
 STREAM_BYTES = 1 << 20
 # Limit of the body of a call between agents, and of its answer, in bytes. It must fit in one item.
@@ -75,7 +75,7 @@ def aim(target: bytes, generation: int, view_rank: int, view_incarnation: int) -
 def ping_request(request: int, sender: SenderClaim, target: tuple[bytes, int, int], to: Address) -> bytes:
     """Packs a ping request. `target`: id, generation, and how many milliseconds the relay may wait."""
     packed = message(PING_REQUEST, sender, (_REQUEST.pack(*target), items.pack_address(to)), request)
-    return packed + items.pack_padding(LEAST_REQUEST_BYTES - len(packed))
+    return packed + items.pack_padding(MIN_REQUEST_BYTES - len(packed))
 
 
 def message(kind: int, sender: SenderClaim, extra: Iterable[bytes] = (), request: int = 0, flags: int = 0) -> bytes:
@@ -146,7 +146,7 @@ def _ping(data: bytes, request: int, sender: SenderClaim, flags: int) -> Ping:
 
 
 def _ping_request(data: bytes, request: int, sender: SenderClaim) -> PingRequest:
-    items.check_length("ping request", data, LEAST_REQUEST_BYTES)
+    items.check_length("ping request", data, MIN_REQUEST_BYTES)
     target, generation, wait_ms = _REQUEST.unpack_from(data, HEADER_BYTES)
     tail = parse(data, REQUEST_BYTES)
     if tail.address is None:

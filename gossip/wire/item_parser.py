@@ -17,11 +17,11 @@ from .messages import NO_ITEMS, Items, Row, SectionItem, VitalsItem, Want
 
 # Limit of items in one message or slice; a datagram cannot hold more. Without the limit, a stream message of 1 MiB with
 # empty items would be parsed in one turn.
-MOST_ITEMS = 1024
+MAX_ITEMS = 1024
 # Bytes of a stream message that are parsed and merged in one turn of the event loop: about 400 rows, 5 ms.
 SLICE_BYTES = 16 * 1024
 # Limit of items in a long message. A message of 1 MiB has at most about 27 000 rows.
-MOST_STREAM_ITEMS = 1 << 15
+MAX_STREAM_ITEMS = 1 << 15
 # Items about the message itself, at most one each: the field of `Items` that holds it, and the parser of its body.
 _SINGLE: Mapping[int, tuple[str, Callable[[bytes], object]]] = {
     items.HASHES: ("hashes", items.parse_hashes),
@@ -36,8 +36,8 @@ _SINGLE: Mapping[int, tuple[str, Callable[[bytes], object]]] = {
 
 
 def parse(data: bytes, start: int) -> Items:
-    """Parses all items from `start` to the end, at most `MOST_ITEMS` of them. Raises WireError."""
-    return NO_ITEMS if start == len(data) else _collect(_split(data, start, MOST_ITEMS))
+    """Parses all items from `start` to the end, at most `MAX_ITEMS` of them. Raises WireError."""
+    return NO_ITEMS if start == len(data) else _collect(_split(data, start, MAX_ITEMS))
 
 
 def parse_long(data: bytes, start: int) -> Items:
@@ -51,7 +51,7 @@ def parse_long(data: bytes, start: int) -> Items:
         return parse(data, start)
     singles: list[bytes] = []
     slices: list[bytearray] = []
-    for item in _split(data, start, MOST_STREAM_ITEMS):
+    for item in _split(data, start, MAX_STREAM_ITEMS):
         if item[0] in _SINGLE or item[0] == items.PADDING:
             singles.append(item)
         elif slices and len(slices[-1]) + len(item) <= SLICE_BYTES:

@@ -42,13 +42,13 @@ _SALT_BYTES, _COUNTER_BYTES = 8, 4
 _COUNTER_LIMIT = 1 << (8 * _COUNTER_BYTES)
 _NONCE_END = HEADER_BYTES + _SALT_BYTES + _COUNTER_BYTES
 # Limit of remembered addresses that use an older key. They exist only during a rotation.
-_MOST_OLD_KEY_USERS = 1024
+_MAX_OLD_KEY_USERS = 1024
 _KEY_IDS = 255  # possible key ids in a frame; 0 means unencrypted
 # Number of packets by which one sender's packets may overtake each other. Older ones are refused.
 WINDOW = 1024
 # Limit of remembered salts: two per peer, for about 2000 peers. Packets of a forgotten salt could be replayed. Replayed
 # membership news changes nothing, but the handler of `effects.AnswerCall` must refuse replayed calls itself.
-MOST_SALTS = 4096
+MAX_SALTS = 4096
 
 
 class _Key(NamedTuple):
@@ -61,12 +61,12 @@ class _Key(NamedTuple):
 class _Nonces:
     """Makes unique nonces of a salt and a counter."""
 
-    def __init__(self, chance: Random) -> None:
-        self._chance = chance
+    def __init__(self, rng: Random) -> None:
+        self._rng = rng
         self.renew()
 
     def renew(self) -> None:
-        self.salt = self._chance.randbytes(_SALT_BYTES)
+        self.salt = self._rng.randbytes(_SALT_BYTES)
         self.counter = 0
 
     def take(self) -> bytes:
@@ -100,7 +100,7 @@ class ReplayWindows:
         else:
             seen[salt] = (highest, marks | 1 << -ahead)
         seen.move_to_end(salt)
-        if len(seen) > MOST_SALTS:
+        if len(seen) > MAX_SALTS:
             seen.popitem(last=False)
         return True
 
@@ -191,7 +191,7 @@ class Seal:
             return
         self._old_key_users[source] = key
         self._old_key_users.move_to_end(source)
-        if len(self._old_key_users) > _MOST_OLD_KEY_USERS:
+        if len(self._old_key_users) > _MAX_OLD_KEY_USERS:
             self._old_key_users.popitem(last=False)
 
     def renew(self) -> None:

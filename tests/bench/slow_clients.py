@@ -102,7 +102,7 @@ def acks(to):
         node.start(0.0)
         for _ in range(PINGS):
             node._parts.unknown_senders.ping(to, 0.0)
-            (send,) = [effect for effect in node._core.taken() if isinstance(effect, Send)]
+            (send,) = [effect for effect in node._core.take_effects() if isinstance(effect, Send)]
             begun = time.perf_counter()
             sock.sendto(send.data, to)
             sock.recv(2048)

@@ -45,7 +45,7 @@ def test_progress_names_the_phases_in_order():
 
 
 def test_big_clusters_begin_at_rest():
-    report = trial.run(trial.Trial(nodes=trial.MOST_STARTED + 1, settings=Settings.local(), crashes=1, seed=1))
+    report = trial.run(trial.Trial(nodes=trial.MAX_STARTED + 1, settings=Settings.local(), crashes=1, seed=1))
     assert report.complete_after is None
     assert report.unnoticed == report.false_failures == 0
 

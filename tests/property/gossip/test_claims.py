@@ -10,7 +10,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 from shoal.gossip import Identity, Node, Settings
 from shoal.gossip.values.member import LivenessClaim, Rank
-from shoal.gossip.values.precedence import capped, join, standing
+from shoal.gossip.values.precedence import cap_accusers, join, order_key
 from shoal.gossip.wire import codec as wire
 from shoal.gossip.wire.frames import PlainFrames
 from shoal.gossip.wire.items import pack_row
@@ -34,7 +34,7 @@ def claims(draw: st.DrawFn) -> LivenessClaim:
     accusers = tuple(sorted(bytes([name]) * 8 for name in names))
     address = draw(st.sampled_from([place(generation, incarnation), None]))
     refused = tuple(each for each in accusers if draw(st.booleans()))
-    return capped(LivenessClaim(SUBJECT, generation, incarnation, rank, address, accusers, refused), MOST)
+    return cap_accusers(LivenessClaim(SUBJECT, generation, incarnation, rank, address, accusers, refused), MOST)
 
 
 def joined(one: LivenessClaim, other: LivenessClaim) -> LivenessClaim:
@@ -47,7 +47,7 @@ def test_laws(a: LivenessClaim, b: LivenessClaim, c: LivenessClaim):
     assert joined(a, b) == joined(b, a)
     assert joined(joined(a, b), c) == joined(a, joined(b, c))
     assert joined(joined(a, b), a) == joined(a, b)
-    assert standing(joined(a, b)) == max(standing(a), standing(b))
+    assert order_key(joined(a, b)) == max(order_key(a), order_key(b))
     assert set(joined(a, b).refused) <= set(joined(a, b).accusers)
 
 

@@ -9,7 +9,7 @@ import math
 
 from shoal.gossip import Change, Rank, SectionKind, Settings, State
 from shoal.gossip.simulator.cluster import Cluster, Network
-from shoal.gossip.values.precedence import standing
+from shoal.gossip.values.precedence import order_key
 from sim_mischief import Mischief
 
 
@@ -97,9 +97,9 @@ class ClaimRules:
         before = self._held.get(key)
         self._held[key] = (claim, shown)
         if before is not None and before != (claim, shown):
-            demand(standing(before[0]) <= standing(claim), "P7 claims in a table never decrease", before, claim)
+            demand(order_key(before[0]) <= order_key(claim), "P7 claims in a table never decrease", before, claim)
             revived = before[1] in {State.DEAD, State.LEFT} and shown in {State.ALIVE, State.SUSPECT}
-            raised = standing(before[0])[:3] < standing(claim)[:3]
+            raised = order_key(before[0])[:3] < order_key(claim)[:3]
             demand(raised or not revived, "P7 dead nodes stay dead", before, claim, shown)
         owner = owners.get(entry.node_id)
         if owner is not None and claim.rank is not Rank.LEFT:
@@ -112,7 +112,7 @@ def crash_is_noticed(seed, *, count=16, victims=1, within=25.0, settings=None, n
     cluster = rest(count, seed, settings=settings, network=network)
     ClaimRules(cluster, every=0.5 if count <= 64 else 8.0)
     cluster.run(4.0)
-    dead = cluster.chance.sample(range(count), victims)
+    dead = cluster.rng.sample(range(count), victims)
     for victim in dead:
         cluster.crash(victim)
 
@@ -224,7 +224,7 @@ def spread_is_quick(seed, *, count=200, loss=0.0, news=8):
     took = []
     for number in range(news):
         cluster.shown_changes.clear()
-        index = cluster.chance.randrange(count)
+        index = cluster.rng.randrange(count)
         at = cluster.now
         cluster.publish(index, bytes([number]), SectionKind.SCHEDULE)
         cluster.run(6.0)
@@ -290,7 +290,7 @@ def all_restart(seed, *, count=100, loss=0.05, over=5.0, within=10.0):
         cluster.publish(index, bytes(440))
 
     for index in range(count):
-        cluster.after(over * cluster.chance.random(), restart, index)
+        cluster.after(over * cluster.rng.random(), restart, index)
     cluster.run(over)
     demand(cluster.run_until(lambda: meshed(cluster), within), "P11 all nodes know each other", holes(cluster))
     return cluster.now - over - 3.0

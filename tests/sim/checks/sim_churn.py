@@ -22,7 +22,7 @@ def sizes(machine):
         "stream_sync",
         "sync_server",
         "joiner",
-        "relay",
+        "vitals",
         "liveness",
         "suspicions",
         "apply",

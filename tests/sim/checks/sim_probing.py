@@ -31,7 +31,7 @@ def pings(cluster):
 def crash_once(count, seed):
     """Returns the probe intervals from a crash to the first ping at that node, and to the first suspicion."""
     cluster = rest(count, seed)
-    cluster.run(3.0 + 7.0 * cluster.chance.random())
+    cluster.run(3.0 + 7.0 * cluster.rng.random())
     cluster.shown_changes.clear()
     seen = pings(cluster)
     cluster.crash(0)

@@ -12,7 +12,7 @@ def crash_times(seed, *, count=64, crashes=4, **how):
     cluster.run(10.0)
     times = []
     for victim in range(10, 10 + crashes):
-        cluster.run(cluster.chance.random())
+        cluster.run(cluster.rng.random())
         cluster.crash(victim)
         at = cluster.now
         cluster.run(20.0)

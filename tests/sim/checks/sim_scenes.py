@@ -8,7 +8,7 @@ from __future__ import annotations
 from shoal.gossip import Change, Rank, SectionKind, State
 from shoal.gossip.simulator.cluster import Network
 from shoal.gossip.values.member import LivenessClaim
-from shoal.gossip.values.timing import most_unconfirmed, shortest
+from shoal.gossip.values.timing import max_unconfirmed, shortest
 from shoal.gossip.wire import codec as wire
 from shoal.gossip.wire.frames import PlainFrames
 from shoal.gossip.wire.items import pack_row
@@ -84,7 +84,7 @@ def deaf_node_keeps_to_its_budget(seed, *, count=32, seconds=60.0):
     end = cluster.now + seconds
     while cluster.now < end:
         cluster.run(0.5)
-        allowed = most_unconfirmed(node._core.table.size)
+        allowed = max_unconfirmed(node._core.table.size)
         demand(node.suspected <= allowed, "budget of unconfirmed suspicions", node.suspected, allowed)
     wrong = false_deaths(cluster, [3])
     demand(not wrong, "an isolated node makes no other node dead", wrong[:3])
@@ -186,16 +186,14 @@ def spoofed_flood_is_not_amplified(seed, *, count=8, packets=200, unknown_sender
     claim = claim_of(cluster, 5)
     for number in range(packets):
         speaker = (
-            SenderClaim(cluster.chance.randbytes(16), claim.generation, 0)
-            if unknown_senders
-            else SenderClaim(*claim[:3])
+            SenderClaim(cluster.rng.randbytes(16), claim.generation, 0) if unknown_senders else SenderClaim(*claim[:3])
         )
         aim = wire.aim(claim_of(cluster, 1).node_id, claim_of(cluster, 1).generation, Rank.ALIVE, 0)
         opening = wire.opening(wire.PING, number, speaker, 0, (0, bytes(8), 1, 0, 1))
         data = FRAMES.wrap(opening + aim)
         if unknown_senders and number % 2:
             rows = [
-                pack_row(Row(LivenessClaim(cluster.chance.randbytes(16), 1, 0, Rank.ALIVE, FOREIGN))) for _ in range(15)
+                pack_row(Row(LivenessClaim(cluster.rng.randbytes(16), 1, 0, Rank.ALIVE, FOREIGN))) for _ in range(15)
             ]
             data = FRAMES.wrap(wire.message(wire.GOSSIP, speaker, rows))
         received += len(data)

@@ -6,7 +6,7 @@ from shoal.gossip.simulator.cluster import Network
 from sim_checks import demand, rest
 
 # Bytes a second: full packets to all receivers at each gossip tick, and as much for pings, acks and relays.
-MOST_BYTES = 2 * 5 * 3 * 1228
+MAX_BYTES = 2 * 5 * 3 * 1228
 IDLE_BYTES, IDLE_PACKETS = 221, 2.05
 
 
@@ -67,7 +67,7 @@ def is_bounded(seed, *, fault, count=32):
     fault(cluster)
     for _ in range(30):
         for octets, _, streams in traffic(cluster, 3.0):
-            demand(octets <= MOST_BYTES and streams <= MOST_BYTES, "P6 bytes in a fault", octets, streams)
+            demand(octets <= MAX_BYTES and streams <= MAX_BYTES, "P6 bytes in a fault", octets, streams)
     cluster.heal()
     cluster.network = Network()
     cluster.run(120.0)

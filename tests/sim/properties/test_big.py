@@ -10,7 +10,7 @@ import sim_checks as checks
 from shoal.gossip import Change
 
 # The nodes share base tables. Otherwise 10 000 tables of 10 000 rows would exceed the memory.
-MOST_MIB = 8 * 1024
+MAX_MIB = 8 * 1024
 
 
 @pytest.mark.big
@@ -18,7 +18,7 @@ def test_10000_nodes_for_60_s_with_10_crashes():
     cluster = checks.rest(10_000, 1)
     cluster.recorded = frozenset({Change.FAILED, Change.SUSPECTED})
     cluster.run(5.0)
-    crashed = cluster.chance.sample(range(10_000), 10)
+    crashed = cluster.rng.sample(range(10_000), 10)
     for victim in crashed:
         cluster.crash(victim)
     at = cluster.now
@@ -29,4 +29,4 @@ def test_10000_nodes_for_60_s_with_10_crashes():
     mib = resource.getrusage(resource.RUSAGE_SELF).ru_maxrss / (1024 if sys.platform == "linux" else 1 << 20)
     print(f"\nlast survivor knew after {[round(s, 1) for s in last]} s, {seen} observers, {mib:.0f} MiB")
     assert seen == [10_000 - 10] * 10
-    assert mib < MOST_MIB
+    assert mib < MAX_MIB

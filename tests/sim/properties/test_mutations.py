@@ -48,7 +48,7 @@ def no_recheck_at_expiry(patch):
             shown_state.show(self._core, entry, State.DEAD, now)
             shown_state.report(self._core, entry, was)
             self._core.table.touch(entry, now)
-            self._broadcast.row(node_id, now)
+            self._broadcast.queue_row(node_id, now)
 
     patch(Suspicions, "expire", expire)
 
@@ -67,10 +67,10 @@ def equal_alive_accepted(patch):
     """An alive claim of the same version makes a dead node alive."""
     join = precedence.join
 
-    def mutated(held, offered, most_accusers):
+    def mutated(held, offered, max_accusers):
         if offered.rank is Rank.ALIVE and precedence.same_version(held, offered) and held.rank is not Rank.ALIVE:
             return offered
-        return join(held, offered, most_accusers)
+        return join(held, offered, max_accusers)
 
     patch(liveness, "join", mutated)
 
@@ -132,12 +132,12 @@ def no_send_limit(patch):
 
 def isolation_unnoticed(patch):
     """A node does not notice that it receives nothing."""
-    patch(core.LocalHealth, "listen", lambda *_: False)
+    patch(core.LocalHealth, "check_isolation", lambda *_: False)
 
 
 def generations_ignored(patch):
     """A restart does not count as newer than the run before."""
-    patch(precedence, "standing", lambda claim: (0, claim.rank is Rank.LEFT, claim.incarnation, claim.rank))
+    patch(precedence, "order_key", lambda claim: (0, claim.rank is Rank.LEFT, claim.incarnation, claim.rank))
 
 
 def reported_deaths_accepted(patch):
@@ -171,27 +171,27 @@ def no_anti_entropy(patch):
 
 def rows_from_dead_nodes_accepted(patch):
     """Rows from dead nodes are accepted."""
-    take = Apply.take
+    take = Apply.merge_items
 
     def mutated(self, items, _sender, now):
         return take(self, items, self._core.identity.node_id, now)
 
-    patch(Apply, "take", mutated)
+    patch(Apply, "merge_items", mutated)
 
 
 def pauses_ignored(patch):
     """A node ignores that it was paused."""
-    patch(Node, "_gap", lambda *_: None)
+    patch(Node, "_on_pause", lambda *_: None)
 
 
 def boot_ids_ignored(patch):
     """A node ignores boot ids, so it takes a live duplicate for an echo of its own packets."""
-    acked = Refutation.acked
+    acked = Refutation.on_ack
 
     def mutated(self, ack, now):
         return acked(self, ack._replace(items=ack.items._replace(boot_id=b"")), now)
 
-    patch(Refutation, "acked", mutated)
+    patch(Refutation, "on_ack", mutated)
 
 
 def unknown_senders_accepted(patch):
@@ -214,7 +214,7 @@ def no_bounds_on_claims(patch):
 
 def dead_never_retried(patch):
     """Dead nodes are never pinged."""
-    patch(Prober, "heal", lambda *_: None)
+    patch(Prober, "ping_lost", lambda *_: None)
 
 
 def relays_never_asked(patch):
@@ -230,7 +230,7 @@ def no_witness_and_no_refutation(patch):
 
 def random_probe_targets(patch):
     """The next probe target is random, without regard to earlier targets."""
-    patch(ProbeOrder, "next", lambda self, _now: next(iter(self._core.table.live.sample(self._core.chance, 1)), None))
+    patch(ProbeOrder, "next", lambda self, _now: next(iter(self._core.table.live.sample(self._core.rng, 1)), None))
 
 
 def one_receiver(patch):
@@ -251,12 +251,12 @@ def never_reaped(patch):
 
 def every_failure_is_a_refusal(patch):
     """Every failed probe counts as a refusal by the target."""
-    patch(Probe, "refused", lambda *_: True)
+    patch(Probe, "is_refused", lambda *_: True)
 
 
 def refusals_ignored(patch):
     """Refused packets do not count as evidence."""
-    patch(Probe, "refused", lambda *_: False)
+    patch(Probe, "is_refused", lambda *_: False)
 
 
 def acks_do_not_report_suspicion(patch):

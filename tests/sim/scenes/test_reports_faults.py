@@ -99,7 +99,7 @@ def test_serf_78_isolated_for_an_hour_with_churn(seed):
     cluster.cuts.block([7], range(10))
     cluster.cuts.block(range(10), [7])
     for _ in range(30):
-        index = cluster.chance.randrange(1, 6)
+        index = cluster.rng.randrange(1, 6)
         cluster.crash(index)
         cluster.run(60.0)
         cluster.restart(index)

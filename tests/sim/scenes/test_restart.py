@@ -37,7 +37,7 @@ def test_of_many_that_leave_at_once_all_are_known_to_have_left(loss):
         cluster.start(within=1.0)
         cluster.run(12.0)
         for index in range(1, 20):
-            cluster.after(0.3 * cluster.chance.random(), cluster.leave, index)
+            cluster.after(0.3 * cluster.rng.random(), cluster.leave, index)
         cluster.run(4.0)
         assert {cluster.shown(0, index) for index in range(1, 20)} == {State.LEFT}, f"seed {seed}"
 
@@ -66,7 +66,8 @@ def test_a_clone_that_joins_its_lone_original_ends_with_another_id(first_pings_l
     cluster.start([cluster.clone(0).index])
     if first_pings_lost:
         cluster.cuts.block([0], [1], streams=False)
-        assert cluster.run_until(lambda: cluster.machines[0].node._core.paused, 5.0), "the identity check begins"
+        core = cluster.machines[0].node._core
+        assert cluster.run_until(lambda: core.checking_identity, 5.0), "the identity check begins"
         cluster.heal()
     cluster.run(30.0)
     assert [machine.node.alive for machine in cluster.machines] == [2, 2]

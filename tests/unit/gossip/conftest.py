@@ -27,7 +27,7 @@ class Acquainted(Node):
     def meet(self, speaker, address, now=0.0):
         """Makes a member of a sender, as its answer to a ping would. Returns the effects."""
         self._parts.apply.merge_sender(speaker, address, now)
-        return self._core.taken()
+        return self._core.take_effects()
 
     def _greeted(self, data, source, now):
         try:

@@ -2,9 +2,9 @@
 
 import pytest
 from shoal.gossip import Rank
-from shoal.gossip.detection.sweep import FAILURES, MOST_PROBES, SILENT_SECONDS, Sweep
+from shoal.gossip.detection.sweep import FAILURES, MAX_PROBES, SILENT_SECONDS, Sweep
 
-UNHEARD = range(10, 10 + 2 * MOST_PROBES)
+UNHEARD = range(10, 10 + 2 * MAX_PROBES)
 
 
 @pytest.fixture
@@ -18,11 +18,11 @@ def node(kit, told):
 def after(node, failures):
     sweep = Sweep(node._core)
     for _ in range(failures):
-        sweep.failed()
+        sweep.on_failure()
     return sweep
 
 
-@pytest.mark.parametrize(("failures", "probes"), [(FAILURES, 0), (FAILURES + 3, 3), (1000, MOST_PROBES)])
+@pytest.mark.parametrize(("failures", "probes"), [(FAILURES, 0), (FAILURES + 3, 3), (1000, MAX_PROBES)])
 def test_more_failures_bring_more_probes_up_to_a_limit(node, failures, probes):
     assert len(after(node, failures).targets(1.0)) == probes
 
@@ -34,8 +34,8 @@ def test_each_member_that_was_never_heard_has_its_turn_and_no_other(kit, node):
 
 def test_two_answers_end_it(node):
     sweep = after(node, 1000)
-    sweep.answered()
-    sweep.answered()
+    sweep.on_answer()
+    sweep.on_answer()
     assert sweep.targets(1.0) == []
 
 

@@ -6,7 +6,7 @@ from random import Random
 
 import pytest
 from shoal.gossip import Ask, KeyRing, Node, Rank, Seal, Send, State, key_id
-from shoal.gossip.state.rate_limits import _MOST_SOURCES, PACKETS_A_SECOND, RateLimit, SourceLimit
+from shoal.gossip.state.rate_limits import _MAX_SOURCES, PACKETS_A_SECOND, RateLimit, SourceLimit
 from shoal.gossip.values.effects import Purpose, Token
 from shoal.gossip.wire import codec as wire
 from shoal.gossip.wire import items
@@ -45,9 +45,9 @@ def test_a_flood_costs_only_its_own_source():
 
 def test_sources_are_counted_within_a_bound():
     limit = SourceLimit()
-    for number in range(3 * _MOST_SOURCES):
+    for number in range(3 * _MAX_SOURCES):
         limit.take(("10.0.0.1", number), 1.0)
-    assert len(limit._counts) <= _MOST_SOURCES
+    assert len(limit._counts) <= _MAX_SOURCES
 
 
 def test_packets_over_the_limit_are_counted_and_teach_nothing(kit):
@@ -210,7 +210,7 @@ def test_a_joiner_learns_it_from_the_stream(kit):
     joiner.join(1.0)
     (ask,) = [e for e in joiner.resolved([kit.address(1)], 1.0) if isinstance(e, Ask)]
     reply, effects = seed.serve(ask.payload, ("192.0.2.1", 40_000), 1.0)
-    joiner.answered(ask.token, reply, 1.1)
+    joiner.on_outcome(ask.token, reply, 1.1)
     assert joiner._core.sends_address
     assert seed.member(kit.id(2)) is None, "the claimed address differs from the source of the stream"
     ((proof, to),) = [(e.data, e.to) for e in effects if isinstance(e, Send)]

@@ -84,8 +84,8 @@ def test_no_datagram_is_bigger_than_any_path_carries(kit, told, node):
     for number in range(10, 200):
         told(node, kit.row(number, heads=(items.Head(1, 1, bytes(8)),)), sender=number)
     for number in range(10, 200):
-        node._parts.broadcast.row(kit.id(number), 0.0)
-    effects = [e for now in range(20) for e in node._parts.broadcast.burst(float(now), 3) or node._core.taken()]
+        node._parts.broadcast.queue_row(kit.id(number), 0.0)
+    effects = [e for now in range(20) for e in node._parts.broadcast.burst(float(now), 3) or node._core.take_effects()]
     effects += node.wake(next(e.token for e in kit.node(8).start(0.0) if isinstance(e, Wake)), 30.0)
     sizes = [len(e.data) for e in effects if isinstance(e, Send)]
     assert max(sizes) <= DATAGRAM_BYTES
@@ -108,9 +108,9 @@ def test_a_row_about_the_receiver_goes_first_if_it_may_deny_it(kit, told, node):
     told(node, kit.row(10), sender=10)
     sent = []
     for now in range(30):
-        node._parts.broadcast.row(kit.id(10), float(now))
+        node._parts.broadcast.queue_row(kit.id(10), float(now))
         node._parts.broadcast.burst(float(now), 4)
-        sent += [m for m, to in kit.opened(node._core.taken(), Gossip) if to == kit.address(2)]
+        sent += [m for m, to in kit.opened(node._core.take_effects(), Gossip) if to == kit.address(2)]
     assert sent
     assert all(message.items.rows[0].claim.node_id == kit.id(2) for message in sent)
 
@@ -190,7 +190,7 @@ def test_after_a_gap_suspects_get_their_time_again_and_nobody_is_accused_until_a
 def answered(kit, node, *numbers):
     """Marks these members as having answered a ping. Only their addresses are stored for the next start."""
     for number in numbers:
-        node._core.reached(kit.id(number), kit.address(number))
+        node._core.record_answer(kit.id(number), kit.address(number))
 
 
 def test_the_snapshot_has_the_addresses_of_live_members(kit, told, node):

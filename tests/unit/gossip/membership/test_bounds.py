@@ -81,7 +81,7 @@ def test_the_sections_of_invented_nodes_have_a_bound_and_those_of_real_ones_arri
     node = kit.node(1, Settings.lan(max_members=50))
     for number in (2, *range(10, 50)):
         told(node, kit.row(number))
-    node._core.reached(kit.id(2), kit.address(2))
+    node._core.record_answer(kit.id(2), kit.address(2))
     noted = []
     for number in range(10, 50):
         for kind in range(1, 16):
@@ -146,7 +146,7 @@ def test_a_join_to_a_big_cluster_meets_no_bound(kit):
         asks += 1
         reply, proof = seed.serve(ask.payload, kit.address(2), 1.0)
         kit.answer_pings(proof, seed, joiner, 1.0)
-        effects, turns = run_timers(joiner, joiner.answered(ask.token, reply, 1.0), 1.0)
+        effects, turns = run_timers(joiner, joiner.on_outcome(ask.token, reply, 1.0), 1.0)
         worst = max(worst, turns)
         joined += sum(1 for e in effects if isinstance(e, Changed) and e.what is Change.JOINED)
         queue += [e for e in effects if isinstance(e, Ask)]
@@ -159,7 +159,7 @@ def test_a_join_to_a_big_cluster_meets_no_bound(kit):
 
 
 def test_what_waits_is_bounded(kit, told, monkeypatch):
-    monkeypatch.setattr(backlog, "MOST_WAITING_BYTES", 100_000)
+    monkeypatch.setattr(backlog, "MAX_WAITING_BYTES", 100_000)
     node = kit.node(1)
     told(node, kit.row(2))
     for turn in range(8):
@@ -184,12 +184,12 @@ def test_a_malformed_slice_ends_its_message(kit, told):
 def test_other_messages_have_few_items(kit, kind):
     wire.decode(wire.message(kind, kit.speaker(2), rows(100)))
     with pytest.raises(WireError, match="items"):
-        wire.decode(wire.message(kind, kit.speaker(2), rows(item_parser.MOST_ITEMS + 1)))
+        wire.decode(wire.message(kind, kit.speaker(2), rows(item_parser.MAX_ITEMS + 1)))
 
 
 def test_a_long_message_has_a_bound_on_its_items(kit):
     with pytest.raises(WireError, match="items"):
-        wire.decode(wire.message(wire.PUSH, kit.speaker(2), [b"\x63\0\0"] * (item_parser.MOST_STREAM_ITEMS + 1)))
+        wire.decode(wire.message(wire.PUSH, kit.speaker(2), [b"\x63\0\0"] * (item_parser.MAX_STREAM_ITEMS + 1)))
 
 
 def test_slices_hold_all_that_the_message_held(kit):

@@ -155,7 +155,7 @@ def test_a_changed_address_is_told(kit, told, node):
 
 def test_dead_members_are_removed_and_later_forgotten_and_never_return_by_themselves(kit, told, node):
     told(node, kit.row(2, Rank.LEFT), now=1.0)
-    probe = next(e for e in node._core.taken() or kit.node(3).start(0.0) if isinstance(e, Wake)).token
+    probe = next(e for e in node._core.take_effects() or kit.node(3).start(0.0) if isinstance(e, Wake)).token
     assert events(node.wake(probe, 2.0 + DAY)) == [Change.FORGOTTEN]
     assert shown(kit, node) is None
     assert events(told(node, kit.row(2), now=3.0 + DAY)) == []

@@ -109,7 +109,7 @@ def test_an_ack_tells_a_sender_what_is_held_above_its_own_counter(kit, told):
     told(owner, kit.row(2))
     effects = []
     for turn in range(1, 4):  # until the probe's timer fires
-        effects += owner._dispatch._periodic.tick(2.0 + turn) or owner._core.taken()
+        effects += owner._dispatch._periodic.tick(2.0 + turn) or owner._core.take_effects()
     ping = next(e for e in effects if getattr(e, "to", None) == kit.address(2))
     (ack,) = (e for e in other.receive(ping.data, kit.address(1), 6.0) if getattr(e, "to", None) == kit.address(1))
     owner.receive(ack.data, kit.address(2), 6.1)

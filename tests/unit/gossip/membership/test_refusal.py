@@ -6,7 +6,7 @@ from random import Random
 
 import pytest
 from shoal.gossip import Rank, Settings, State, Wake
-from shoal.gossip.membership.suspicion import CONFIRMERS, confirms, suffices
+from shoal.gossip.membership.suspicion import CONFIRMERS, has_enough_refusals, is_confirmer
 from shoal.gossip.values.effects import Purpose
 from shoal.gossip.values.timing import refused_timeout
 
@@ -86,9 +86,9 @@ def test_the_time_is_three_intervals_at_least(settings, seconds):
 
 def test_how_many_refused_accusers_suffice(kit):
     one, two = (kit.claim(2, Rank.SUSPECT, accusers=ids, refused=ids) for ids in ((3,), (3, 4)))
-    assert not suffices(kit.claim(2, Rank.SUSPECT, accusers=(3, 4)), 2)
-    assert [suffices(one, alive) for alive in (2, 3, 4, 64)] == [True, True, False, False]
-    assert suffices(two, 4)
+    assert not has_enough_refusals(kit.claim(2, Rank.SUSPECT, accusers=(3, 4)), 2)
+    assert [has_enough_refusals(one, alive) for alive in (2, 3, 4, 64)] == [True, True, False, False]
+    assert has_enough_refusals(two, 4)
 
 
 @pytest.mark.parametrize("count", [2, 5, 64, 1000])
@@ -96,14 +96,14 @@ def test_all_members_agree_on_the_few_that_confirm(kit, count):
     chance = Random(count)
     members = [chance.randbytes(16) for _ in range(count)]
     for claim in (kit.claim(2), kit.claim(2, generation=7), kit.claim(3)):
-        chosen = [node_id for node_id in members if confirms(node_id, claim, members, count)]
+        chosen = [node_id for node_id in members if is_confirmer(node_id, claim, members, count)]
         assert len(chosen) == min(count, CONFIRMERS)
 
 
 def test_the_target_confirms_nothing_of_itself(kit):
     claim = kit.claim(2)
     members = [claim.node_id, *(kit.id(number) for number in range(3, 8))]
-    assert sum(confirms(node_id, claim, members, 6) for node_id in members[1:]) == CONFIRMERS
+    assert sum(is_confirmer(node_id, claim, members, 6) for node_id in members[1:]) == CONFIRMERS
 
 
 def test_the_first_refusal_makes_the_chosen_probe_it_at_once(kit, told):

@@ -56,7 +56,7 @@ def test_nothing_is_passed_on_while_our_identity_is_in_doubt(kit, told, node):
     told(node, kit.row(5), now=5.0)
     assert len(node._parts.broadcast)
     told(node, kit.row(1, incarnation=3)._replace(heads=()), now=5.0)
-    assert node._core.paused
+    assert node._core.checking_identity
     assert node._parts.broadcast.fill(1000) == []
     assert not kit.opened(node.publish(1, b"record", 5.1), Gossip)
 

@@ -2,7 +2,7 @@
 
 import pytest
 from shoal.gossip import Ask, Rank, SectionKind, Send, State, Wake
-from shoal.gossip.membership.stream_senders import MOST_STREAMS, MOST_STREAMS_OF_ONE, MOST_WAITING, MOST_WAITING_BYTES
+from shoal.gossip.membership.stream_senders import MAX_STREAMS, MAX_STREAMS_OF_ONE, MAX_WAITING, MAX_WAITING_BYTES
 from shoal.gossip.values.effects import Purpose, Refused
 from shoal.gossip.wire import codec as wire
 from shoal.gossip.wire import items
@@ -117,12 +117,12 @@ def test_the_waiting_requests_are_bounded_and_one_of_another_host_stays(kit, nod
     for number in range(1, 301):
         stranger = SenderClaim(number.to_bytes(16, "big"), 1, 0)
         say_left(wire.PING, stranger, 66, items.pack_padding(padding))
-    assert 300 - node.counters[UNPROVEN] <= min(MOST_WAITING, MOST_WAITING_BYTES // padding)
+    assert 300 - node.counters[UNPROVEN] <= min(MAX_WAITING, MAX_WAITING_BYTES // padding)
     node.receive(ack(kit, 7, ping.request), to, 1.1)
     assert node.member(kit.id(2)).state is State.LEFT
 
 
-@pytest.mark.parametrize(("hosts", "most"), [(1, MOST_STREAMS_OF_ONE), (100, MOST_STREAMS)])
+@pytest.mark.parametrize(("hosts", "most"), [(1, MAX_STREAMS_OF_ONE), (100, MAX_STREAMS)])
 def test_the_open_pings_over_tcp_are_bounded(kit, node, say_left, hosts, most):
     def asked(number):
         host = 66 + number % hosts

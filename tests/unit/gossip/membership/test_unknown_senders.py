@@ -117,8 +117,8 @@ def test_an_answer_without_a_request_proves_nothing(kit, node):
 
 def test_a_seed_with_several_addresses_is_met_and_then_known_by_its_own(kit, node):
     node.join(0.0)
-    node._parts.joiner.met()
-    node._parts.joiner.heal_seed()
+    node._parts.joiner.mark_joined()
+    node._parts.joiner.ping_lost_seed()
     ((asked, to),) = kit.opened(node.resolved([kit.address(50)], 1.0), Ping)
     assert to == kit.address(50)
     node.receive(ack(kit, 9, asked.request), kit.address(9), 1.1)
@@ -133,17 +133,17 @@ def test_another_node_at_the_claimed_address_ends_the_check_though_unknown(kit, 
     claim = LivenessClaim(kit.id(1), 1000, 3, Rank.ALIVE, kit.address(9))
     effects = node.receive(kit.gossip(2, items.pack_row(Row(claim))), kit.address(2), 1.0)
     ((check, _),) = [(message, to) for message, to in kit.opened(effects, Ping) if to == kit.address(9)]
-    assert node._core.paused
+    assert node._core.checking_identity
     other = wire.message(wire.NOT_ME, kit.speaker(9), request=check.request)
     node.receive(kit.frames.wrap(other), kit.address(9), 1.1)
-    assert not node._core.paused
+    assert not node._core.checking_identity
     assert (node.me.incarnation, node.alive) == (4, 2)
 
 
 def test_whoever_lives_at_a_members_old_address_is_met_by_its_answer(kit, node):
     node.meet(kit.speaker(2), kit.address(2))
-    node._parts.prober.heal(node._core.table.get(kit.id(2)), 1.0)
-    ((asked, _),) = kit.opened(node._core.taken(), Ping)
+    node._parts.prober.ping_lost(node._core.table.get(kit.id(2)), 1.0)
+    ((asked, _),) = kit.opened(node._core.take_effects(), Ping)
     other = wire.message(wire.NOT_ME, kit.speaker(9), request=asked.request)
     node.receive(kit.frames.wrap(other), kit.address(2), 1.1)
     assert node.member(kit.id(9)).address == kit.address(2)

@@ -117,7 +117,7 @@ def test_two_full_tables_become_equal(kit, told):
     sections = differing_buckets(one._core.table.buckets, other._core.table.buckets)
     assert len(sections) > 10
     one._parts.stream_sync.schedule(kit.id(2), 0.0)
-    (wake,) = [e for e in one._core.taken() if isinstance(e, Wake) and e.token.purpose is Purpose.SYNC]
+    (wake,) = [e for e in one._core.take_effects() if isinstance(e, Wake) and e.token.purpose is Purpose.SYNC]
     (ask,) = [e for e in one.wake(wake.token, 10.0) if isinstance(e, Ask)]
     wires = Datagrams(kit, one, other)
     wires.run(1, one.answered(ask.token, TimedOut(), 10.0))
@@ -181,7 +181,7 @@ def test_a_partner_that_seems_dead_is_not_asked_by_pages(kit, told):
     node = kit.node(1)
     told(node, kit.row(2), sender=2)
     node._parts.stream_sync.schedule(kit.id(2), 0.0)
-    (wake,) = [e for e in node._core.taken() if isinstance(e, Wake) and e.token.purpose is Purpose.SYNC]
+    (wake,) = [e for e in node._core.take_effects() if isinstance(e, Wake) and e.token.purpose is Purpose.SYNC]
     (ask,) = [e for e in node.wake(wake.token, 10.0) if isinstance(e, Ask)]
     told(node, kit.row(2, Rank.SUSPECT, accusers=(3,)), sender=9)
     assert node.member(kit.id(2)).state is State.SUSPECT

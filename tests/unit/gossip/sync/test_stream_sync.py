@@ -110,7 +110,7 @@ def test_a_busy_seed_names_members_and_one_is_asked_soon(kit, told):
     (ask,) = [e for e in joiner.resolved([kit.address(1)], 0.0) if isinstance(e, Ask)]
     replies = [seed.serve(ask.payload, kit.address(2), 1.0)[0] for _ in range(17)]
     assert isinstance(wire.decode(kit.frames.unwrap(replies[-1])), SyncRefusal)
-    (wake,) = joiner.answered(ask.token, replies[-1], 1.0)
+    (wake,) = joiner.on_outcome(ask.token, replies[-1], 1.0)
     assert 0.05 <= wake.after <= 0.15
     (again,) = [e for e in joiner.wake(wake.token, 1.1) if isinstance(e, Ask)]
     assert again.to in [kit.address(number) for number in range(3, 9)]
@@ -238,7 +238,7 @@ def test_dead_members_and_unreached_seeds_are_always_pinged_again(kit, told):
     node = kit.node(1)
     node.join(0.0)
     node.resolved([kit.address(1), kit.address(50)], 0.0)
-    node._parts.joiner.met()
+    node._parts.joiner.mark_joined()
     for timer in [e for e in told(node, kit.row(2, Rank.SUSPECT), now=1.0) if isinstance(e, Wake)]:
         node.wake(timer.token, 90.0)
     (tick,) = [e.token for e in kit.node(8).start(0.0) if isinstance(e, Wake)]

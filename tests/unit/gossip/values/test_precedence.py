@@ -2,7 +2,7 @@ from __future__ import annotations
 
 import pytest
 from shoal.gossip.values.member import Rank
-from shoal.gossip.values.precedence import join, outdated
+from shoal.gossip.values.precedence import is_outdated, join
 
 MOST = 3
 
@@ -44,6 +44,6 @@ def test_an_address_is_filled_in_at_the_same_version_only(kit):
 
 def test_outdated_is_about_versions_not_about_ranks(kit):
     held = kit.claim(2, Rank.DEAD, incarnation=4)
-    assert outdated(kit.claim(2, Rank.DEAD, incarnation=3), held)
-    assert not outdated(kit.claim(2, incarnation=4), held)
-    assert not outdated(kit.claim(2, generation=2000), held)
+    assert is_outdated(kit.claim(2, Rank.DEAD, incarnation=3), held)
+    assert not is_outdated(kit.claim(2, incarnation=4), held)
+    assert not is_outdated(kit.claim(2, generation=2000), held)

@@ -2,7 +2,7 @@ from __future__ import annotations
 
 import pytest
 from shoal.gossip import Settings
-from shoal.gossip.values.timing import most_unconfirmed, send_limit, shortest, spread_time, timeout
+from shoal.gossip.values.timing import max_unconfirmed, send_limit, shortest, spread_time, timeout
 
 LAN, LOCAL = Settings.lan(), Settings.local()
 
@@ -30,4 +30,4 @@ def test_spread_time_and_send_limit():
 
 
 def test_an_isolated_node_may_accuse_only_few_others():
-    assert [most_unconfirmed(size) for size in (1, 2, 50, 1000)] == [2, 3, 7, 11]
+    assert [max_unconfirmed(size) for size in (1, 2, 50, 1000)] == [2, 3, 7, 11]

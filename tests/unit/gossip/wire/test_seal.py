@@ -8,7 +8,7 @@ from shoal.gossip.wire.frames import SEAL_BYTES, PlainFrames
 from shoal.gossip.wire.items import pack_row
 from shoal.gossip.wire.keyring import MOST_KEYS
 from shoal.gossip.wire.messages import Gossip
-from shoal.gossip.wire.seal import MOST_SALTS, WINDOW, ReplayWindows
+from shoal.gossip.wire.seal import MAX_SALTS, WINDOW, ReplayWindows
 
 OLD, NEW, OTHER = b"\x01" * 32, b"\x02" * 32, b"\x03" * 32
 HERE, THERE = ("10.0.0.1", 7931), ("10.0.0.2", 7931)
@@ -83,10 +83,10 @@ def test_the_window_reaches_back_1024_packets():
 
 def test_salts_are_bounded_and_the_least_recent_is_forgotten():
     windows = ReplayWindows()
-    for number in range(MOST_SALTS + 10):
+    for number in range(MAX_SALTS + 10):
         windows.fresh(number.to_bytes(8, "big"), 1)
         windows.fresh(b"busy one", number)
-    assert len(windows) == MOST_SALTS
+    assert len(windows) == MAX_SALTS
     assert not windows.fresh(b"busy one", 1)
 
 
