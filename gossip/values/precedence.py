@@ -44,7 +44,7 @@ def cap_accusers(claim: LivenessClaim, max_accusers: int) -> LivenessClaim:
     if len(claim.accusers) <= max_accusers:
         return claim
     accusers = claim.accusers[:max_accusers]
-    return claim._replace(accusers=accusers, refused=_among(claim.refused, accusers))
+    return claim._replace(accusers=accusers, refused=tuple(accuser for accuser in claim.refused if accuser in accusers))
 
 
 def join(held: LivenessClaim, offered: LivenessClaim, max_accusers: int) -> LivenessClaim:
@@ -53,21 +53,14 @@ def join(held: LivenessClaim, offered: LivenessClaim, max_accusers: int) -> Live
     if mine[:3] != theirs[:3]:
         return held if mine > theirs else cap_accusers(offered, max_accusers)
     winner = held if mine >= theirs else offered
-    accusers, refused = winner.accusers, winner.refused
+    merged, address = winner, _known_address(held.address, offered.address)
+    if address != winner.address:
+        merged = merged._replace(address=address)
     if mine == theirs and (held.accusers, held.refused) != (offered.accusers, offered.refused):
         accusers = tuple(sorted({*held.accusers, *offered.accusers}))
-        refused = tuple(sorted({*held.refused, *offered.refused}))
-    accusers = accusers[:max_accusers]
-    refused = _among(refused, accusers)
-    address = _known_address(held.address, offered.address)
-    if (accusers, refused, address) == (winner.accusers, winner.refused, winner.address):
-        return winner
-    return winner._replace(accusers=accusers, refused=refused, address=address)
-
-
-def _among(some: tuple[bytes, ...], accusers: tuple[bytes, ...]) -> tuple[bytes, ...]:
-    """Returns the ids in `some` that are also in `accusers`."""
-    return tuple(accuser for accuser in some if accuser in accusers) if some else some
+        merged = merged._replace(accusers=accusers, refused=tuple(sorted({*held.refused, *offered.refused})))
+    merged = cap_accusers(merged, max_accusers)
+    return winner if merged == winner else merged
 
 
 def _known_address(one: Address | None, other: Address | None) -> Address | None:
