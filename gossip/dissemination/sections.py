@@ -28,7 +28,7 @@ _MAX_WANTS = 64  # sections asked for in one pull
 # Limit of failed pulls of one section; after it, the next sync reports the section again. A section that is too large
 # for gossip spreads by pulls alone. Each round doubles its holders, so the last nodes need several tries.
 _MAX_TRIES = 12
-_SERVED_A_SECOND = 32
+_SERVED_A_SECOND = 32  # rate limit for answering pulls, of all senders together
 # Limit of sections that wait to be pulled. Each scan reads all of them. Syncs report the dropped ones again.
 _MAX_WANTED = 8192
 # Limit of sections that one scan requests or gives up: as many as the pulls can ask for.

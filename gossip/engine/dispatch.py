@@ -39,8 +39,8 @@ from .periodic import Periodic
 from .pings import Pings
 
 _CORRECTION_SECONDS = 1.0  # a peer is corrected at most this often
-_MAX_CORRECTED = 1024
-_PUSHES_A_SECOND = 32
+_MAX_CORRECTED = 1024  # limit of peers whose last correction is remembered
+_PUSHES_A_SECOND = 32  # rate limit for merging pushes, of all senders together
 
 
 class Dispatch:

@@ -26,7 +26,11 @@ from .parts import NodeParts
 
 
 class Node:
-    """This node of the cluster. `chance` must be unpredictable in production (`random.SystemRandom`)."""
+    """This node of the cluster. All times are seconds of the caller's monotonic clock.
+
+    `chance` must be unpredictable in production (`random.SystemRandom`). `advertise`: the address at which others
+    reach this node. `seal`: encrypts the frames; None sends them plain. `remembered`: the `snapshot` of the last run.
+    """
 
     def __init__(  # noqa: PLR0913 - the optional arguments are keywords
         self,
@@ -96,6 +100,7 @@ class Node:
 
     @property
     def counters(self) -> Mapping[str, int]:
+        """Number of events since the start, by name: probes, syncs, and everything that was refused."""
         return self._core.counters
 
     @property
@@ -137,6 +142,7 @@ class Node:
         return (entry.member() for entry in self._core.table if not entry.is_tombstone)
 
     def member(self, node_id: bytes) -> Member | None:
+        """Returns one member; None for an unknown id or a tombstone."""
         entry = self._core.table.get(node_id)
         return None if entry is None or entry.is_tombstone else entry.member()
 
@@ -311,10 +317,7 @@ class Node:
         return self._core.take_effects()
 
     def _on_pause(self, seconds: float, now: float) -> None:
-        """Handles a pause.
-
-        Renews nonces, drops old news, and accuses nobody until a sync has brought what was missed.
-        """
+        """Renews nonces, drops old news, and accuses nobody until a sync has brought what was missed."""
         core, parts = self._core, self._parts
         core.frames.renew()
         parts.broadcast.clear()

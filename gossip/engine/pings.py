@@ -22,7 +22,7 @@ from ..wire.frames import PAYLOAD_BYTES
 from ..wire.messages import ANYONE, Ping
 from .parts import NodeParts
 
-_NOT_ME_A_SECOND = 50
+_NOT_ME_A_SECOND = 50  # rate limit for answering pings that are meant for another node id
 
 
 class Pings:

@@ -34,6 +34,7 @@ MAX_WAITING = 128
 MAX_WAITING_BYTES = 2 * wire.STREAM_BYTES
 # Limits of open pings over TCP, in total and to one host.
 MAX_STREAMS, MAX_STREAMS_OF_ONE = 64, 16
+# Rate limit for pinging members that may have returned, but whose stream comes from another host.
 _RETURNS_A_SECOND = 10
 _UNPROVEN = "streams with an unproven address"
 

@@ -16,6 +16,7 @@ from ..wire.messages import ANYONE, Ack, Flag, Message, NotMe, PingRequest
 
 # Limit of remembered pings whose answers are accepted. A node sends far fewer during one round trip.
 _MAX_ASKED = 512
+# Rate limit for pinging unverified addresses. Without it, forged packets would make this node flood a victim.
 _PROOFS_A_SECOND = 50
 
 

@@ -57,7 +57,7 @@ class ShownChange:
 
 
 class Shell:
-    """Runs the nodes of many machines."""
+    """Runs the nodes of many machines. `Cluster` adds the machines, and has the commands for them."""
 
     def __init__(self, *, seed: int, network: Network | None = None) -> None:
         self.rng: Random = Random(seed)
@@ -66,6 +66,7 @@ class Shell:
         self.now: float = 0.0
         self.machines: list[Machine] = []
         self.seeds: list[int] = [0]
+        """Indexes of the machines that the default `resolve` returns."""
         self.shown_changes: list[ShownChange] = []
         self.recorded: frozenset[Change] = frozenset(Change)
         """Kinds of change that are recorded. With many nodes, fewer kinds save memory."""

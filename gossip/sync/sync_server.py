@@ -27,7 +27,7 @@ _OFFERED = 10  # members that a busy node names
 
 
 class SyncServer:
-    """Answers sync requests. `refusal` also limits syncs by datagrams."""
+    """Answers sync requests over TCP. Its rate limit (`refusal`) also applies to syncs by datagrams."""
 
     def __init__(self, core: Core) -> None:
         self._core = core

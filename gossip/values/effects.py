@@ -67,8 +67,7 @@ class Ask:
     """Open TCP to an address, send `payload` as one length-prefixed frame, read one frame, close.
 
     Then call `Node.answered(token, outcome)` once. The outcome is the frame's bytes; `Refused(...)` when the connection
-    was refused, reset, or closed without a frame; or `TimedOut()` after `within` seconds. `is_ping`: a reply that is
-    longer than a datagram need not be read. Many pings can be open at once, to addresses that others chose.
+    was refused, reset, or closed without a frame; or `TimedOut()` after `within` seconds.
     """
 
     token: Token
@@ -78,6 +77,10 @@ class Ask:
 
     @property
     def is_ping(self) -> bool:
+        """True if the reply is at most one datagram long, so the shell need not read more.
+
+        The limit matters because many pings can be open at once, to addresses that other nodes chose.
+        """
         return self.token.purpose in {Purpose.FALLBACK, Purpose.PROOF}
 
 
