@@ -130,8 +130,7 @@ class Shell:
             case Ask():
                 self._ask(machine, effect)
             case ResolveSeeds():
-                seeds = list(self.resolve(machine))
-                self.after(0.0, self._deliver, machine, machine.life, partial(machine.node.resolved, seeds))
+                self.after(0.0, self._resolved, machine, machine.life, list(self.resolve(machine)))
             case Persist(identity):
                 machine.identity = identity
                 self._index_of[identity.node_id] = machine.index
@@ -173,6 +172,9 @@ class Shell:
             self.after(machine.held_until - self.now, self._deliver, machine, life, act)
             return
         self.execute(machine, act(machine.clock.at(self.now)))
+
+    def _resolved(self, machine: Machine, life: int, seeds: list[Address]) -> None:
+        self._deliver(machine, life, partial(machine.node.resolved, seeds))
 
     def hold(self, machine: Machine, seconds: float, *, asleep: bool) -> None:
         """Stops a process, or the whole machine, for a time."""

@@ -210,7 +210,7 @@ def test_a_joiner_learns_it_from_the_stream(kit):
     joiner.join(1.0)
     (ask,) = [e for e in joiner.resolved([kit.address(1)], 1.0) if isinstance(e, Ask)]
     reply, effects = seed.serve(ask.payload, ("192.0.2.1", 40_000), 1.0)
-    joiner.on_outcome(ask.token, reply, 1.1)
+    joiner.answered(ask.token, reply, 1.1)
     assert joiner._core.sends_address
     assert seed.member(kit.id(2)) is None, "the claimed address differs from the source of the stream"
     ((proof, to),) = [(e.data, e.to) for e in effects if isinstance(e, Send)]

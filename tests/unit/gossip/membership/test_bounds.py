@@ -146,7 +146,7 @@ def test_a_join_to_a_big_cluster_meets_no_bound(kit):
         asks += 1
         reply, proof = seed.serve(ask.payload, kit.address(2), 1.0)
         kit.answer_pings(proof, seed, joiner, 1.0)
-        effects, turns = run_timers(joiner, joiner.on_outcome(ask.token, reply, 1.0), 1.0)
+        effects, turns = run_timers(joiner, joiner.answered(ask.token, reply, 1.0), 1.0)
         worst = max(worst, turns)
         joined += sum(1 for e in effects if isinstance(e, Changed) and e.what is Change.JOINED)
         queue += [e for e in effects if isinstance(e, Ask)]

@@ -110,7 +110,7 @@ def test_a_busy_seed_names_members_and_one_is_asked_soon(kit, told):
     (ask,) = [e for e in joiner.resolved([kit.address(1)], 0.0) if isinstance(e, Ask)]
     replies = [seed.serve(ask.payload, kit.address(2), 1.0)[0] for _ in range(17)]
     assert isinstance(wire.decode(kit.frames.unwrap(replies[-1])), SyncRefusal)
-    (wake,) = joiner.on_outcome(ask.token, replies[-1], 1.0)
+    (wake,) = joiner.answered(ask.token, replies[-1], 1.0)
     assert 0.05 <= wake.after <= 0.15
     (again,) = [e for e in joiner.wake(wake.token, 1.1) if isinstance(e, Ask)]
     assert again.to in [kit.address(number) for number in range(3, 9)]
