@@ -103,7 +103,7 @@ class Liveness:
         entry = Entry(Row(claim, row.heads), _ENDED.get(claim.rank, State.ALIVE), now)
         entry.is_tombstone = ended
         entry.ended_at = now - age
-        entry.reaped = ended and age > core.settings.reap_after
+        entry.reaped = ended and age >= core.settings.reap_after
         core.table.add(entry, now)
         if ended:
             core.table.gone.add(claim.node_id)

@@ -188,3 +188,13 @@ def test_forgetting_is_at_once_and_travels(kit, told, node):
     told(other, kit.row(2))
     packed = node._core.table.packed(node._core.table.get(kit.id(2)))
     assert events(other.receive(kit.gossip(9, packed), kit.address(9), 1.0)) == [Change.LEFT, Change.FORGOTTEN]
+
+
+def test_a_forgotten_member_is_reaped_also_by_a_node_that_never_knew_it(kit, node):
+    """Otherwise its table hash differs for up to a minute, and it passes the row on without the age."""
+    node.forget(kit.id(2), 5.0)
+    packed = node._core.table.packed(node._core.table.get(kit.id(2)))
+    other = kit.node(3)
+    other.receive(kit.gossip(9, packed), kit.address(9), 1.0)
+    entry = other._core.table.get(kit.id(2))
+    assert (entry.hash, other._core.table.packed(entry)) == (0, packed)
