@@ -127,10 +127,9 @@ def decode(data: bytes) -> Message:
         return Ack(request, sender, flags, summary, *_vitals_and_items(data, ACK_BYTES, flags))
     if kind == PING_REQUEST:
         return _ping_request(data, request, sender)
-    tail = _plain_items(kind, data)
     if kind not in _PLAIN:
         raise TypeUnknown("message type", "a known type", kind)
-    return _PLAIN[kind](request, sender, flags, tail)
+    return _PLAIN[kind](request, sender, flags, _plain_items(kind, data))
 
 
 def _ping(data: bytes, request: int, sender: SenderClaim, flags: int) -> Ping:

@@ -104,3 +104,12 @@ def test_a_node_of_one_cluster_never_answers_one_of_another(kit):
     effects = [effect for data in packets for effect in there.receive(data, kit.address(1), 1.0)]
     assert [type(effect) for effect in effects] == [Note]
     assert len(list(there.members())) == 1
+
+
+@pytest.mark.parametrize("fixed_part", [b"", b"\x01", b"\xff" * 21])
+def test_a_message_type_of_a_later_version_is_counted_but_not_logged(kit, take, fixed_part):
+    """A new type may have a fixed part after the header, as pings have. It must not be read as items."""
+    node = kit.node(1)
+    frame = kit.frames.wrap(wire.message(200, kit.speaker(9), [fixed_part]))
+    assert take(node, frame, kit.address(9), 1.0) == []
+    assert node.counters == {"malformed: message type": 1}
