@@ -22,6 +22,7 @@ from .probe import direct_timeout
 # Limit of relayed pings in progress. Above it, the asking node gets a nack.
 _MAX_RELAYED = 256
 _RELAYED_SECONDS = 10.0
+_ACCUSED = frozenset({Rank.SUSPECT, Rank.DEAD})
 
 
 @attrs.define
@@ -75,10 +76,10 @@ class Responder:
         sender can then refute. The room is small until the sender's address is proven.
         """
         core = self._core
-        subjects = dict.fromkeys(((core.identity.node_id,) if core.leaving else ()) + outdated)
-        rows = list(map(core.table.packed, core.table.entries(subjects)))
+        subjects = (core.identity.node_id, *outdated) if core.leaving else outdated
+        rows = [core.table.packed(entry) for entry in core.table.entries(dict.fromkeys(subjects))] if subjects else []
         held = core.table.get(sender.node_id)
-        is_accused = held is not None and held.claim.rank in {Rank.SUSPECT, Rank.DEAD} and held.claim[:3] == sender
+        is_accused = held is not None and held.claim.rank in _ACCUSED and held.claim[:3] == sender
         if held is not None and is_accused and len(core.table.packed(held)) > free_bytes:
             rows.insert(0, items.pack_view(held.claim))
         return wire.fitting(rows, free_bytes)

@@ -75,7 +75,7 @@ class Apply:
         """
         entry = self._core.table.get(sender.node_id)
         held = None if entry is None else entry.row.claim
-        if held is not None and held[:3] == sender:
+        if held is not None and held.generation == sender.generation and held.incarnation == sender.incarnation:
             verdict = RowVerdict.KNOWN if held.rank is Rank.ALIVE else RowVerdict.OUTDATED
             if claimed not in {None, held.address}:
                 verdict = self._merge_address(sender, claimed, now)

@@ -53,7 +53,7 @@ class UnknownSenders:
 
     def proven_address(self, message: Message) -> Address | None:
         """Returns the address of the ping that this message answers, or None. One ping proves only one id."""
-        if not isinstance(message, Ack | NotMe) or (asked := self._asked.get(message.request)) is None:
+        if not isinstance(message, (Ack, NotMe)) or (asked := self._asked.get(message.request)) is None:
             return None
         address, first = self._asked[message.request] = asked[0], asked[1] or message.sender.node_id
         return address if first == message.sender.node_id else None
