@@ -88,7 +88,7 @@ class Liveness:
         refusal = core.admission.refusal(held, via, now, answered=via == claim.node_id)
         if refusal is None:
             return False
-        core.count_refusal("new ids", refusal, now, sender=via.hex())
+        core.count_refusal("new ids", refusal, now, sender=via)
         has_reserve = refusal == TABLE_FULL and not core.admission.is_full(held, answered=True)
         if has_reserve and claim.rank is Rank.ALIVE and claim.address is not None and self._reserve_pings.take(now):
             self._unknown_senders.ping(claim.address, now)

@@ -209,11 +209,12 @@ class Core:
     def count(self, what: str) -> None:
         self.counters[what] += 1
 
-    def count_refusal(self, what: str, reason: str, now: float, **fields: str) -> None:
+    def count_refusal(self, what: str, reason: str, now: float, sender: bytes | None = None) -> None:
         """Counts an id or section that `admission` refused, and logs the refusals if a log event is due."""
         self.count(f"{what} refused: {reason}")
         if reasons := self.admission.take_log_text(now):
-            self.note("members.refused", **fields, reasons=reasons)
+            source = {} if sender is None else {"sender": sender.hex()}
+            self.note("members.refused", **source, reasons=reasons)
 
     def request_id(self) -> int:
         """Returns a random request id. A reply that repeats the id proves that its sender received the request."""

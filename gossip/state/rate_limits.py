@@ -86,7 +86,7 @@ class NewMemberLimits:
         self._section_bytes = 0
         """Upper bound of the stored section bytes. Removed sections are subtracted only at the next recount."""
         self._refused: Counter[str] = Counter()
-        self.origin = NewsSource.GOSSIP
+        self.origin: NewsSource = NewsSource.GOSSIP
         """Source of the news that is being merged. `news_from` sets it."""
 
     @contextlib.contextmanager

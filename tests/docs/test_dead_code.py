@@ -49,6 +49,16 @@ EXCEPTIONS = {
     "TOOL_MISSING": "a class of failure that callers name",
     "RESOURCE_EXHAUSTION": "a class of failure that callers name",
     "OPERATOR_ABORT": "a class of failure that callers name",
+    **dict.fromkeys(
+        (
+            "cpu_busy_permille",
+            "gpu_vram_free_mb",
+            "gpu_vram_free_total_mb",
+            "psi_cpu_some_avg10_centi",
+            "thermal_max_celsius",
+        ),
+        "field of the vitals, which tables read by name",
+    ),
     # Commands of the simulator, used by tests/sim and the benches.
     "clone": "scene",
     "power_off": "scene",
