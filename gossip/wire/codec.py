@@ -1,10 +1,7 @@
 """Encodes and decodes messages, and fits items into them. Decoding raises no other error than WireError.
 
-    every message    type u8, flags u8, request u64, sender id 16, generation u64, incarnation u32      38 bytes
-    ping, ack        record version u32, digest 8, table hash u32, bucket u8, bucket hash u32           21 more
-    ping             target id 16, generation u64, view rank u8, view incarnation u32                   29 more
-    ping-req         target id 16, generation u64, wait u16; the target's address is its first item
-    then vitals (30) if the flag says so, then items (see `items`)
+A message is a header, the fixed parts of its type, vitals if its flag says so, then items (see `items`). The tables of
+the README are generated from the structs below and their comments.
 
 Integers are big-endian. A frame around it (see `frames`, `seal`) makes the datagram or the stream's payload.
 """
@@ -26,10 +23,10 @@ PING, ACK, PING_REQUEST, NACK, NOT_ME, GOSSIP = range(1, 7)
 SYNC, SYNCED, BUSY, PUSH, PUSHED, PULL, PULLED = range(7, 14)
 PAGE, PAGED, CALL, CALLED = range(14, 18)
 
-_HEADER = struct.Struct(">BBQ16sQI")
-_SUMMARY = struct.Struct(">I8sIBI")
-_PING = struct.Struct(">16sQBI")
-_REQUEST = struct.Struct(">16sQH")
+_HEADER = struct.Struct(">BBQ16sQI")  # type, flags, request id, sender's node id, generation, incarnation
+_SUMMARY = struct.Struct(">I8sIBI")  # record version, record digest, table hash, bucket, bucket hash
+_PING = struct.Struct(">16sQBI")  # node id, generation, claimed rank, claimed incarnation
+_REQUEST = struct.Struct(">16sQH")  # node id, generation, wait in ms
 
 HEADER_BYTES = _HEADER.size
 ACK_BYTES = HEADER_BYTES + _SUMMARY.size

@@ -43,16 +43,16 @@ RANKS = tuple(Rank)  # by number; faster than calling `Rank`
 # row takes 0.7 KiB.
 _CACHED_ROWS = 512
 
-_ROW = struct.Struct(">16sQIBB")
-_HEAD = struct.Struct(">BI8s")
-_SECTION = struct.Struct(">16sQBI8s")
-_VITALS = struct.Struct(f">16sQH{VITALS_BYTES}s")
-_WANT = struct.Struct(">16sQBI")
+_ROW = struct.Struct(">16sQIBB")  # node id, generation, incarnation, flags, counts
+_HEAD = struct.Struct(">BI8s")  # section kind, version, digest
+_SECTION = struct.Struct(">16sQBI8s")  # node id, generation, section kind, version, digest
+_VITALS = struct.Struct(f">16sQH{VITALS_BYTES}s")  # node id, generation, age in 0.1 s, vitals
+_WANT = struct.Struct(">16sQBI")  # node id, generation, section kind, version
 _HASHES = struct.Struct(f">{BUCKETS}I")
-_AGE = struct.Struct(">I")
-_REFUSED = struct.Struct(">H")
-_POSITION = struct.Struct(">B16sB")
-_VIEW = struct.Struct(">QIB")
+_AGE = struct.Struct(">I")  # seconds since the end
+_REFUSED = struct.Struct(">H")  # refused accusers
+_POSITION = struct.Struct(">B16sB")  # phase, node id, section kind
+_VIEW = struct.Struct(">QIB")  # generation, incarnation, flags
 _VIEW_REFUSED = 4  # beside the two bits of the rank
 HASHES_BYTES = ITEM_HEADER + _HASHES.size
 POSITION_BYTES = ITEM_HEADER + _POSITION.size

@@ -201,7 +201,7 @@ class NodeFacts:
     record: NodeRecord | None = attrs.field(default=None, eq=False, repr=False)
 
     allocatable_mb: int = attrs.field(init=False, default=attrs.Factory(_allocatable, takes_self=True))
-    """MiB that new work can get: the first documented rank key."""
+    """MiB that new work can get: the rank key `allocatable_ram`."""
     hardware_kind: HardwareKind = attrs.field(
         init=False, eq=False, repr=False, default=attrs.Factory(_hardware_kind, takes_self=True)
     )

@@ -1,7 +1,7 @@
 """Policies of a placement: which guards exclude nodes, what the fit score counts, and how nodes are compared.
 
-Each rule that goes beyond the documented contract has a switch here. By default all are on, as in the agent and the
-test vectors. The `documented` policies follow the written contract exactly.
+Each optional rule has a switch here. By default all are on, as in the agent and the test vectors. The README has tables
+of the rank keys and of the score's terms.
 """
 
 from __future__ import annotations
@@ -31,7 +31,7 @@ class FilterPolicy:
 
 @attrs.frozen(kw_only=True)
 class ScorePolicy:
-    """Terms of the fit score. The contract names two policies: `documented` and `weighted`."""
+    """Terms of the fit score. `weighted` has all of them; `documented` is the basic formula."""
 
     weighted_gpu: bool = True
     """True: a GPU scores 5 to 25 points, by VRAM and backend. False: any GPU scores 25."""
@@ -63,7 +63,7 @@ class RankPolicy:
     """
 
     by_score: bool = False
-    """Compares the fit score before the documented keys, and orders equal nodes by a seeded hash."""
+    """Compares the fit score before memory, and orders equal nodes by a seeded hash."""
     band_mb: int = 1
     """MiB per step in which memory and headroom are compared."""
     warmth: bool = True

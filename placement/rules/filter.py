@@ -1,7 +1,7 @@
 """The evaluator: finds every reason why a node cannot take a task.
 
 Filtering, selection and explanations all use `reasons_against`; an index may only skip nodes that it would refuse. All
-rules are checked, and their reasons are returned in the documented order.
+rules are checked, and their reasons are returned in the order of `ReasonKind`.
 """
 
 from __future__ import annotations

@@ -1,6 +1,6 @@
 """The rank keys of a placement, in their order; the first key that differs decides.
 
-`RankPolicy.exact` uses the documented order; `banded` compares the fit score first. A key maps a node to a value, and
+`RankPolicy.exact` compares memory first; `banded` puts the fit score before that. A key maps a node to a value, and
 smaller is better. Together the keys are a total order, so the input order does not matter.
 
 An observation with an unknown peak comes after one with a known peak. Skipping this comparison would not be
@@ -50,7 +50,7 @@ def rank_keys(situation: Situation, scorer: Scorer, reserved_total_mb: Callable[
             yield RankKey("prefer", lambda node: -preference_points(node, options.prefer, now))
         if by_score:
             yield RankKey("fit_score", lambda node: -scorer.score(node))
-        yield from _documented_keys(situation, scorer, reserved_total_mb)
+        yield from _shared_keys(situation, scorer, reserved_total_mb)
         if by_score:
             yield RankKey("hash", lambda node: mix(options.seed, node_hash(node.key)))
         else:
@@ -58,7 +58,7 @@ def rank_keys(situation: Situation, scorer: Scorer, reserved_total_mb: Callable[
     yield RankKey("node_id", lambda node: node.node_id)
 
 
-def _documented_keys(situation: Situation, scorer: Scorer, total_mb: Callable[[], int]) -> Iterator[RankKey]:
+def _shared_keys(situation: Situation, scorer: Scorer, total_mb: Callable[[], int]) -> Iterator[RankKey]:
     """Yields the keys that all policies share, from memory to reservations."""
     task, policy = situation.task, situation.policy.rank
     runtime, band = task.wanted_runtime, policy.band_mb

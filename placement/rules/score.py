@@ -176,7 +176,7 @@ def _load(resources: Resources) -> int:
 
 
 def _turboquant(hardware_kind: HardwareKind, task: Task, policy: ScorePolicy) -> int:
-    """Returns the points for TurboQuant. It counts less when not verified, unless the documented policy is used."""
+    """Returns the points for TurboQuant. It counts less when not verified, except by `ScorePolicy.documented`."""
     if hardware_kind.turboquant is None or not hardware_kind.turboquant.supported:
         return 0
     full = hardware_kind.turboquant.verified or not policy.weighted_turboquant

@@ -16,8 +16,10 @@ from fnmatch import fnmatch
 from pathlib import Path
 from types import MappingProxyType
 from typing import Any
+from unittest.mock import Mock
 
 import attrs
+import wire_layout
 
 TREE = Path(__file__).parents[2]
 
@@ -89,6 +91,7 @@ def settings() -> str:
     """Lists the settings, with their defaults and flags."""
     from shoal.agent.config.config import Config
     from shoal.agent.config.settings import SETTINGS, flag_of
+    from shoal.agent.config.values import plain_value
 
     default = Config(api=attrs.evolve(Config().api, socket=""))
 
@@ -96,9 +99,8 @@ def settings() -> str:
         value = getattr(getattr(default, section), key)
         if (section, key) in {("api", "socket"), ("api", "http_socket")}:
             return "see below"
-        if section == "gossip" and key == "bind":
-            return f"`{value[0]}:{value[1]}`"
-        return f"`{value}`" if value not in ("", None, ()) else ""
+        plain = plain_value(value)
+        return f"`{json.dumps(plain)}`" if plain not in ("", None, []) else ""
 
     rows = [
         (f"`{section}.{key}`", shown(section, key), f"`{flag_of(section, key)}`", setting.help)
@@ -126,38 +128,8 @@ def timings() -> str:
 
     profiles = [Settings.lan(), Settings.wan(), Settings.local()]
     names = [field.name for field in attrs.fields(Settings) if field.name != "cluster"]
-    rows = [(f"`{name}`", *(f"{getattr(profile, name):g}" for profile in profiles)) for name in names]
+    rows = [(f"`{name}`", *(json.dumps(getattr(each, name)).removesuffix(".0") for each in profiles)) for name in names]
     return table(("setting", "lan", "wan", "local"), rows)
-
-
-def messages() -> str:
-    """Lists the gossip messages: the fixed part, and the items that follow."""
-    from shoal.gossip.wire import codec
-
-    fixed = {"PING": codec.PING_BYTES, "ACK": codec.ACK_BYTES, "PING_REQUEST": codec.REQUEST_BYTES}
-    names = [
-        "PING",
-        "ACK",
-        "PING_REQUEST",
-        "NACK",
-        "NOT_ME",
-        "GOSSIP",
-        "SYNC",
-        "SYNCED",
-        "BUSY",
-        "PUSH",
-        "PUSHED",
-        "PULL",
-        "PULLED",
-        "PAGE",
-        "PAGED",
-        "CALL",
-        "CALLED",
-    ]
-    rows = [
-        (str(getattr(codec, name)), f"`{name.lower()}`", str(fixed.get(name, codec.HEADER_BYTES))) for name in names
-    ]
-    return table(("type", "message", "fixed bytes"), rows)
 
 
 # Example values for the names that no detection case expects.
@@ -188,25 +160,40 @@ def _examples() -> dict[str, str]:
     return EXAMPLES | found
 
 
-def _sources() -> dict[str, str]:
-    """Returns the probe modules that write each label. A computed name has a `*`, such as `disk_*_count`."""
-    found: dict[str, set[str]] = {"tool_*": {"software/tools"}, "tool_*_version": {"software/tools"}}
+def _sources() -> dict[str, set[str]]:
+    """Returns the probe modules that write each label. A computed name has a `*`, such as `disk_*_count`.
+
+    Every quoted name counts as written, except in `get("name")` and `"name" in ...`.
+    """
+    found = {name: {module} for name, module in _COMPUTED.items()}
     for path in sorted((TREE / "capabilities/probes").rglob("*.py")):
         module = path.relative_to(TREE / "capabilities/probes").with_suffix("").as_posix()
-        for name in re.findall(r"\"([a-z][a-z0-9_]+(?:\{[\w.]+\}[a-z_]*)?)\"", path.read_text(encoding="utf-8")):
+        for name in _WRITTEN.findall(path.read_text(encoding="utf-8")):
             found.setdefault(re.sub(r"\{.*\}", "*", name), set()).add(module)
-    return {name: ", ".join(f"`{module}`" for module in sorted(modules)) for name, modules in found.items()}
+    return found
 
+
+_WRITTEN = re.compile(r'(?<!get\()"([a-z][a-z0-9_]+(?:\{[\w.]+\}[a-z_]*)?)"(?! in )')
+# Labels whose names begin with a computed part, and the modules that write them.
+_COMPUTED = {
+    "tool_*": "software/tools",
+    "tool_*_version": "software/tools",
+    "tpu_count": "gpu/accelerators",
+    "npu_count": "gpu/accelerators",
+}
 
 # Families of labels with the same meaning, as (start, member, end).
 _FAMILY = re.compile(r"(cpu_feature_|tool_|accelerator_)(\w+?)((?:_version)?)")
 
 
 def _names(rows: Iterable[Any]) -> str:
+    from shoal.capabilities.values.labels import NODE_FACTS
+
     examples, sources = _examples(), _sources()
 
     def source(name: str) -> str:
-        return sources.get(name) or next((sources[key] for key in sources if fnmatch(name, key)), "")
+        modules = sources.get(name) or next((sources[key] for key in sources if fnmatch(name, key)), ())
+        return ", ".join(f"`{module}`" for module in sorted(modules)) or ("the agent" if name in NODE_FACTS else "")
 
     return table(
         ("name", "type", "unit", "meaning", "written by", "example"),
@@ -260,7 +247,7 @@ def node_facts() -> str:
 
 def reasons() -> str:
     """Lists the reasons that exclude a node, in the order in which they are reported."""
-    from shoal.placement.rules.filter import ReasonKind
+    from shoal.placement.rules.filter import BATTERY_FLOOR, PSI_FULL_LIMIT, STALL_LIMIT, ReasonKind
 
     meanings = {
         "apple_fm_not_local": "the task wants Apple's model, which runs on the deciding node only",
@@ -275,11 +262,11 @@ def reasons() -> str:
         "avoided": "the caller named it under `avoid`",
         "anti_affinity": "a node that is already placed has the same value of the label",
         "label_needed": "it lacks the label of spread or anti-affinity",
-        "pressure_psi_full": "memory stalls all work more than 70 % of the time, for heavy tasks",
-        "pressure_linux_stall": "memory stalls some work more than 15 % of the time, for heavy tasks",
+        "pressure_psi_full": f"memory stalls all work more than {PSI_FULL_LIMIT:g} % of the time, for heavy tasks",
+        "pressure_linux_stall": f"memory stalls some work at least {STALL_LIMIT:g} % of the time, for heavy tasks",
         "pressure_darwin_high": "macOS reports high memory pressure, for heavy tasks",
         "pressure_other": "high memory pressure from another source, for heavy tasks",
-        "battery_low": "on battery below 20 %, for heavy tasks",
+        "battery_low": f"on battery below {BATTERY_FLOOR:g} %, for heavy tasks",
         "thermal": "thermal state serious or critical, for heavy tasks",
         "failure_memory": "this class of work had a blocking failure on it that has not expired",
         "memory_request": "the requested memory is more than the machine may use",
@@ -290,6 +277,80 @@ def reasons() -> str:
     return table(
         ("reason", "the node is excluded because"), [(f"`{kind.value}`", meanings[kind.value]) for kind in ReasonKind]
     )
+
+
+RANK_KEY_MEANINGS = {
+    "tier": "is alive with recent vitals; then alive with old vitals; then suspect",
+    "prefer": "has more points from the option `prefer`",
+    "fit_score": "has the higher fit score (`banded` only)",
+    "allocatable_ram": "has more memory for new work",
+    "observation_present": "has run this task before",
+    "observation_success": "succeeded in its last run",
+    "observation_peak_ram": "needed less memory",
+    "observation_peak_vram": "needed less GPU memory",
+    "observation_wall": "was faster",
+    "observation_samples": "has more recorded runs",
+    "resident_models": "has more models loaded in the engine that the task wants",
+    "backend": "supports a preferred backend better",
+    "gpu": "has the better GPU for the task",
+    "headroom": "has more memory left after the task",
+    "turboquant": "has TurboQuant, if the task prefers it; verified is better than announced",
+    "unified_memory": "has unified memory of a higher class, if the task wants it",
+    "pressure": "has less memory pressure",
+    "warmth": "keeps a model of the wanted engine loaded for longer",
+    "reservation_ratio": "has a smaller part of its memory reserved",
+    "reservation_share": "holds a smaller part of all reservations",
+    "hash": "has the smaller hash of seed and node id (`exact`: the smaller name)",
+    "node_id": "has the smaller id",
+}
+
+
+def rank_keys() -> str:
+    """Lists the rank keys in their order, for a situation that has all of them."""
+    from shoal.placement import Policy
+    from shoal.placement.rules.rank_keys import rank_keys
+
+    everything = Mock(options=Mock(key=""), policy=Policy.agent)
+    names = [key.name for key in rank_keys(everything, Mock(), int)]
+    return table(("key", "the better node"), [(f"`{name}`", RANK_KEY_MEANINGS[name]) for name in names])
+
+
+def score_terms() -> str:
+    """Lists the terms of the fit score, with the constants of `rules/score.py`."""
+    from shoal.placement.rules import score as s
+
+    def each(points: dict[str, int]) -> str:
+        return ", ".join(f"{name} {number}" for name, number in points.items())
+
+    (_, most_verified, most_announced), *_, (_, least_verified, least_announced) = s._TURBOQUANT
+    gpu = (
+        f"best GPU: {s._GPU_BASE}, {s._GPU_PER_BACKEND} for each preferred backend, 1 for each GiB up to "
+        f"{s._GPU_MAX_VRAM_POINTS}; half for an Intel GPU without a backend; at most {s._MAX_GPU}"
+    )
+    turboquant = (
+        f"if the task prefers it, by context length: {least_verified} to {most_verified} when verified, "
+        f"otherwise {least_announced} to {most_announced}"
+    )
+    unified = (
+        f"if wanted: {s._UNIFIED}, up to {s._MAX_CLASS} by class, {s._VERIFIED} for verified TurboQuant"
+    )
+    rows = [
+        ("memory", f"1 for each {s._MB_PER_POINT} MiB that are free, at most {s._MAX_RAM}", "the same"),
+        ("cores", f"1 for each, at most {s._MAX_CORES}", "the same"),
+        ("pressure level", each(s._PRESSURE), "the same"),
+        ("local", f"{s._LOCAL} for the deciding node", "the same"),
+        ("GPU", gpu, f"{s._MAX_GPU} for any GPU"),
+        ("TurboQuant", turboquant, "always as if verified"),
+        ("unified memory", unified, "nothing for TurboQuant"),
+        ("fast link", f"{s._FAST_LINK} for another node that is reached by a fast link", "none"),
+        ("network", each(s._NETWORK), "none"),
+        ("memory stalls", f"-{s._PSI_SHARE} for each percent, at most -{s._MAX_PSI}", "none"),
+        ("load", f"-{s._LOAD_SCALE} for each unit per core above {s._FREE_LOAD}, at most -{s._MAX_LOAD}", "none"),
+        ("storage", f"-{s._HDD} for a heavy task on a hard disk", "none"),
+        ("failures", f"-{s._SOFT_FAILURE} for each recent failure that does not block", "none"),
+        ("skew", f"-{s._SKEW_MIN} to -{s._SKEW_MAX} if the task makes `ClusterState.reservations` less even", "none"),
+    ]
+    return table(("term", "points by `weighted`", "by `documented`"), rows)
 
 
 EVENT_MEANINGS = {
@@ -476,7 +537,16 @@ TABLES: dict[tuple[str, str], Callable[[], str]] = {
     ("capabilities/README.md", "vitals"): vitals,
     ("capabilities/README.md", "node-facts"): node_facts,
     ("gossip/README.md", "timings"): timings,
-    ("gossip/README.md", "messages"): messages,
+    ("gossip/README.md", "fixed-parts"): lambda: table(("part", "bytes", "fields"), wire_layout.fixed_parts()),
+    ("gossip/README.md", "messages"): lambda: table(
+        ("type", "message", "sent by", "further parts", "reply", "meaning"), wire_layout.message_types()
+    ),
+    ("gossip/README.md", "flags"): lambda: table(("value", "flag", "meaning"), wire_layout.flags()),
+    ("gossip/README.md", "items"): lambda: table(("type", "item", "body", "meaning"), wire_layout.item_types()),
+    ("gossip/README.md", "section-kinds"): wire_layout.section_kinds,
+    ("gossip/README.md", "vitals-row"): wire_layout.vitals_row,
+    ("placement/README.md", "rank-keys"): rank_keys,
+    ("placement/README.md", "score-terms"): score_terms,
     ("placement/README.md", "reasons"): reasons,
 }
 

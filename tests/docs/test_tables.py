@@ -1,14 +1,15 @@
 """The generated tables in the READMEs match the code, and the files that the READMEs name exist."""
 
-import importlib.util
+import importlib
 import re
+import sys
 from pathlib import Path
 
 import pytest
 
-_spec = importlib.util.spec_from_file_location("tables", Path(__file__).parent / "tables.py")
-tables = importlib.util.module_from_spec(_spec)
-_spec.loader.exec_module(tables)
+# pytest imports tests by path (import-mode=importlib), so the generators of this folder need a search path.
+sys.path.insert(0, str(Path(__file__).parent))
+tables = importlib.import_module("tables")
 
 FLOORS = ("agent", "capabilities", "deploy", "gossip", "placement", "tests")
 READMES = sorted(str(path.relative_to(tables.TREE)) for path in tables.TREE.glob("*/README.md"))
@@ -31,6 +32,13 @@ def test_every_marked_table_has_a_generator(readme):
 def test_every_label_has_an_example():
     rows = f"{tables.labels()}\n{tables.vitals()}\n{tables.node_facts()}".splitlines()
     assert [row for row in rows if row.endswith("|  |")] == [], "add them to EXAMPLES in tests/docs/tables.py"
+
+
+def test_every_label_has_a_probe_that_writes_it():
+    rows = f"{tables.labels()}\n{tables.vitals()}".splitlines()
+    assert [row for row in rows if row.split(" | ")[-2] == ""] == [], (
+        "write them, or see _COMPUTED in tables.py"
+    )
 
 
 def test_every_event_of_the_log_is_described_and_none_that_is_gone():

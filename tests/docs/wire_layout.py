@@ -1,0 +1,109 @@
+"""Rows of the tables in `gossip/README.md` that give the byte layout, read from `gossip/wire/`.
+
+Numbers, widths and the order of fields come from the code. The names of the fields are in the comment behind each
+`struct.Struct`. A new type of message or item raises KeyError until it is described here.
+"""
+
+import inspect
+import re
+
+from shoal.gossip.values import member, vitals
+from shoal.gossip.wire import codec, items, messages
+
+_WIDTHS = {"B": "u8", "H": "u16", "I": "u32", "Q": "u64"}
+
+# Maps each message to its transport, its fixed parts after the header, and its reply.
+_MESSAGES = {
+    "PING": ("UDP, TCP", ("SUMMARY", "PING"), "ack, not_me"),
+    "ACK": ("UDP, TCP", ("SUMMARY",), ""),
+    "PING_REQUEST": ("UDP", ("REQUEST",), "ack, nack"),
+    "NACK": ("UDP", (), ""),
+    "NOT_ME": ("UDP, TCP", (), ""),
+    "GOSSIP": ("UDP", (), ""),
+    "SYNC": ("TCP", (), "synced, busy"),
+    "SYNCED": ("TCP", (), ""),
+    "BUSY": ("TCP", (), ""),
+    "PUSH": ("TCP", (), "pushed"),
+    "PUSHED": ("TCP", (), ""),
+    "PULL": ("TCP", (), "pulled, busy"),
+    "PULLED": ("TCP", (), ""),
+    "PAGE": ("UDP", (), "paged"),
+    "PAGED": ("UDP", (), ""),
+    "CALL": ("TCP", (), "called"),
+    "CALLED": ("TCP", (), ""),
+}
+_PARTS = {"HEADER": "header", "SUMMARY": "summary", "PING": "target", "REQUEST": "relay target"}
+
+# Maps each item to its body and its meaning. `{ROW}` stands for the fields of the struct `_ROW`.
+_ITEMS = {
+    "ROW": (
+        f"{{ROW}}; address; accusers of {member.ACCUSER_BYTES} bytes; heads of ({{HEAD}}); [{{AGE}}]; [{{REFUSED}}]",
+        "a claim, and the versions of the node's sections",
+    ),
+    "SECTION": ("{SECTION}; payload", "one section; the digest is BLAKE2b of the payload"),
+    "VITALS": ("{VITALS}", "relayed vitals of another node"),
+    "WANT": ("{WANT}", "asks for a section of this version or a newer one"),
+    "HASHES": (f"{items.BUCKETS} x u32", "the hash of each bucket of the sender's table"),
+    "ADDRESS": ("address", "the sender's address if its packets have another source; in a ping request, the target's"),
+    "BOOT": (f"boot id {member.BOOT_ID_BYTES}", "random for each process; tells two processes with one node id apart"),
+    "CURSOR": ("bucket u8", "the bucket with which a sync begins or continues"),
+    "POSITION": ("{POSITION}", "the last row or section of a sync by pages"),
+    "OBSERVED": ("address", "the source of the receiver's packets, if it differs from the claimed address"),
+    "PADDING": ("zeros", "makes a request as long as its reply may be"),
+    "BODY": ("bytes", "a call between agents, or its answer"),
+    "VIEW": ("{VIEW}", "the claim of an ack's sender about the receiver"),
+}
+
+
+def _layouts(module):
+    """Returns the fields of each commented struct of a module as text, by the name of the struct."""
+    found = {}
+    for name, comment in re.findall(
+        r"^_(\w+) = struct\.Struct\(.*\)  # (.*)$", inspect.getsource(module), re.MULTILINE
+    ):
+        codes = re.findall(r"\d+s|[BHIQ]", getattr(module, f"_{name}").format)
+        fields = zip(comment.split(", "), codes, strict=True)
+        found[name] = ", ".join(f"{field} {_WIDTHS.get(code, code[:-1])}" for field, code in fields)
+    return found
+
+
+def _numbered(module):
+    """Returns the names that a module assigns from a `range`."""
+    return re.findall(r"\w+", " ".join(re.findall(r"^([A-Z_, ]+) = range\(", inspect.getsource(module), re.MULTILINE)))
+
+
+def _size(*parts):
+    return str(sum(getattr(codec, f"_{part}").size for part in parts))
+
+
+def fixed_parts():
+    return [(_PARTS[name], _size(name), fields) for name, fields in _layouts(codec).items()]
+
+
+def message_types():
+    classes = codec._PLAIN | {codec.PING: messages.Ping, codec.ACK: messages.Ack}
+    classes[codec.PING_REQUEST] = messages.PingRequest
+    for name in _numbered(codec):
+        number, (transport, parts, reply) = getattr(codec, name), _MESSAGES[name]
+        meaning = classes[number].__doc__.splitlines()[0]
+        yield str(number), f"`{name.lower()}`", transport, ", ".join(map(_PARTS.get, parts)), reply, meaning
+
+
+def flags():
+    described = re.findall(r'(\w+): Final = (\d+)\n +"""(.*)"""', inspect.getsource(messages.Flag))
+    return [(value, f"`{name}`", meaning) for name, value, meaning in described]
+
+
+def item_types():
+    for name in _numbered(items):
+        body, meaning = _ITEMS[name]
+        yield str(getattr(items, name)), f"`{name.lower()}`", body.format(**_layouts(items)), meaning
+
+
+def vitals_row():
+    fields = [("counter", 8 * vitals.COUNTER_BYTES), *((field.name, field.bits) for field in vitals._FIELDS)]
+    return ", ".join(f"`{name}` {bits}" for name, bits in fields) + "."
+
+
+def section_kinds():
+    return ", ".join(f"{kind.value} {kind.name.lower()}" for kind in member.SectionKind) + "."
