@@ -76,7 +76,7 @@ class LineLimit:
 
     def _log_omitted(self, event: str, omitted: int) -> None:
         if omitted:
-            log.warning("log.more", of=event, lines=omitted, seconds=int(WINDOW_SECONDS))
+            log.warning("log.suppressed", of=event, lines=omitted, seconds=int(WINDOW_SECONDS))
 
 
 class ClusterLog:

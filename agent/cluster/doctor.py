@@ -230,13 +230,13 @@ def _state(facts: DoctorFacts) -> _Problems:
         if event == "state.damaged":
             what = f"{fields.get('file')} could not be used ({fields.get('why')}) and was set aside"
             yield PROBLEM, what, f"the old file is now {fields.get('set_aside')}; if nobody edited it, check the disk"
-        elif event == "state.came_late":
+        elif event == "state.mounted_late":
             what = (
                 f"{fields.get('file')} appeared after the start, perhaps on a disk"
                 " that was mounted late, and was not replaced"
             )
             yield WARNING, what, "restart the agent, so that it uses the state stored on that disk"
-        elif event == "state.mode_mended":
+        elif event == "state.permissions_fixed":
             what = (
                 f"other users could change or read {fields.get('path')} (mode {fields.get('was')}); this was corrected"
             )

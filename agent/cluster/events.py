@@ -78,7 +78,7 @@ class NodeObserver:
         except StateUnusable as error:
             # The agent runs on with an unsaved identity. The next start still gets a larger generation from the wall
             # clock.
-            log.warning("state.not_saved", error=error.message)
+            log.warning("state.not_stored", error=error.message)
         self.current = identity
         self._roster.identity(identity.node_id)
 

@@ -145,6 +145,6 @@ class PeerMemory:
         try:
             self._state.save(PEERS, rows)
         except StateUnusable as error:
-            log.warning("state.not_saved", error=error.message)
+            log.warning("state.not_stored", error=error.message)
         else:
             self._saved = rows

@@ -134,7 +134,7 @@ class Histories:
             try:
                 self._state.save(_HISTORY, value)
             except StateUnusable as error:
-                log.warning("history.not_saved", error=error.message)
+                log.warning("history.not_stored", error=error.message)
 
     @trio.lowlevel.enable_ki_protection
     async def run(self) -> None:

@@ -54,7 +54,7 @@ def take_identity(state: StateDirectory | None, unix_ms: int) -> Identity:
     except StateUnusable as error:
         if state is None or not error.passes:
             raise
-        state.warnings.append(("state.not_saved", {"error": error.message}))
+        state.warnings.append(("state.not_stored", {"error": error.message}))
     return identity
 
 

@@ -93,7 +93,7 @@ class Refutation:
                 core.health.worsen()
             core.count("refuted")
             if at_end:
-                core.note("identity.doubted", generation=claim.generation, incarnation=claim.incarnation)
+                core.note("identity.challenged", generation=claim.generation, incarnation=claim.incarnation)
             self._supersede(claim, now)
             self._reachability.on_refutation(now)
             return True
@@ -166,7 +166,7 @@ class Refutation:
         core = self._core
         if self._checked_claim is not None:
             return False
-        core.note("identity.doubted", generation=claim.generation, incarnation=claim.incarnation)
+        core.note("identity.challenged", generation=claim.generation, incarnation=claim.incarnation)
         if claim.address is None:
             self._supersede(claim, now)
             return True

@@ -40,7 +40,7 @@ class Pause:
         if core.stale or len(core.table) == 1:
             return
         core.stale = True
-        core.note("rows.doubted", members=len(core.table) - 1)
+        core.note("members.stale", members=len(core.table) - 1)
         for node_id in [entry.node_id for entry in core.table if entry is not core.me]:
             core.table.edit(node_id).unconfirmed = True
 

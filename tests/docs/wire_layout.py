@@ -58,9 +58,7 @@ _ITEMS = {
 def _layouts(module):
     """Returns the fields of each commented struct of a module as text, by the name of the struct."""
     found = {}
-    for name, comment in re.findall(
-        r"^_(\w+) = struct\.Struct\(.*\)  # (.*)$", inspect.getsource(module), re.MULTILINE
-    ):
+    for name, comment in re.findall(r"\n_(\w+) = struct\.Struct\(.*\)  # (.*)", inspect.getsource(module)):
         codes = re.findall(r"\d+s|[BHIQ]", getattr(module, f"_{name}").format)
         fields = zip(comment.split(", "), codes, strict=True)
         found[name] = ", ".join(f"{field} {_WIDTHS.get(code, code[:-1])}" for field, code in fields)

@@ -227,7 +227,7 @@ def _make_directory(directory: Path, *, restrict: bool = False) -> None:
     mode = status.st_mode
     if restrict and mode & _WRITABLE_BY_OTHERS and status.st_uid == os.geteuid():
         os.fchmod(handle, stat.S_IMODE(mode) & ~_WRITABLE_BY_OTHERS)
-        log.warning("state.mode_mended", path=str(directory), was=f"{stat.S_IMODE(mode):04o}")
+        log.warning("state.permissions_fixed", path=str(directory), was=f"{stat.S_IMODE(mode):04o}")
         mode &= ~_WRITABLE_BY_OTHERS
     os.close(handle)
     if mode & stat.S_IWOTH and not mode & stat.S_ISVTX:

@@ -201,7 +201,7 @@ class StateDirectory:
             if self.write_error != logged:
                 logged = self.write_error
                 if logged:
-                    log.warning("state.trouble", what=logged)
+                    log.warning("state.unwritten", what=logged)
                 else:
                     log.info("state.written", path=str(self.path))
 
@@ -227,7 +227,7 @@ class StateDirectory:
                 # The right state of this node is on that disk. The next start uses it.
                 del self._queued[name]
                 self.failed.pop(name, None)
-                self.warnings.append(("state.came_late", {"file": str(file)}))
+                self.warnings.append(("state.mounted_late", {"file": str(file)}))
             elif name in self._queued:
                 self.save(name, self._queued[name])
 
@@ -274,7 +274,7 @@ class StateDirectory:
 
     def _warn_of_mode(self, path: Path, mode: int) -> None:
         fields = {"path": str(path), "was": f"{stat.S_IMODE(mode):04o}"}
-        self.warnings.append(("state.mode_mended", fields))
+        self.warnings.append(("state.permissions_fixed", fields))
 
 
 def load_checked(state: StateDirectory | None, name: str, decode: Callable[[Any], _Value]) -> _Value | None:

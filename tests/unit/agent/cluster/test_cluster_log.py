@@ -178,7 +178,7 @@ def test_beyond_its_lines_an_event_is_summed_and_others_are_not():
         assert limit.allows("node.failed")
         limit.sum_up()
     assert lines == [
-        {"event": "log.more", "log_level": "warning", "of": "node.failed", "lines": 3, "seconds": WINDOW_SECONDS}
+        {"event": "log.suppressed", "log_level": "warning", "of": "node.failed", "lines": 3, "seconds": WINDOW_SECONDS}
     ]
 
 

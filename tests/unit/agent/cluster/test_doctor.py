@@ -96,7 +96,7 @@ def test_without_an_address_no_peer_is_reported_to_have_another_key():
         ({"state_warnings": (("state.copied", {"from_machine": "m"}),)}, "identity", WARNING, "another machine (m)"),
         ({"conflicts": ("two processes had it",)}, "identity", PROBLEM, "two processes had it"),
         ({"state_dir": ""}, "state", WARNING, "no state directory"),
-        ({"state_warnings": (("state.came_late", {"file": "f"}),)}, "state", WARNING, "f appeared after the start"),
+        ({"state_warnings": (("state.mounted_late", {"file": "f"}),)}, "state", WARNING, "f appeared after the start"),
         (
             {"state_warnings": (("state.damaged", {"file": "f", "why": "w"}),)},
             "state",
@@ -169,7 +169,7 @@ def test_everybody_that_a_note_names_is_told_of(monkeypatch):
     monkeypatch.setattr(time, "time", lambda: NOW)
     told = [
         (NOW - 90, Note("packet.refused", {"source": "10.0.0.7:1", "reason": "x", "packets": 1})),
-        (NOW - 60, Note("identity.doubted", {"generation": 1})),
+        (NOW - 60, Note("identity.challenged", {"generation": 1})),
         (
             NOW - 30,
             Note("packet.refused", {"source": "10.0.0.8:1", "reason": "y", "others": "10.0.0.7:2, [fd00::9]:3"}),

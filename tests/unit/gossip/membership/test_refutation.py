@@ -85,7 +85,7 @@ def test_an_accusation_of_an_older_incarnation_or_life_is_nothing(kit, told, nod
 def test_an_incarnation_driven_far_up_starts_a_new_generation(kit, told, node):
     effects = told(node, kit.row(1, Rank.SUSPECT, incarnation=(1 << 31) - 1))
     assert of(effects, Persist)[0].identity.generation == 1001
-    assert [note.event for note in of(effects, Note)] == ["identity.doubted"]
+    assert [note.event for note in of(effects, Note)] == ["identity.challenged"]
     assert (node.me.generation, node.me.incarnation) == (1001, 0)
 
 

@@ -69,7 +69,7 @@ def test_a_short_gap_doubts_nothing(kit, node):
 def test_after_an_hour_it_tells_only_of_itself(kit, told, node):
     effects = node.resumed(HOUR, 10.0)
     assert node._core.stale
-    assert any(isinstance(e, Note) and e.event == "rows.doubted" for e in effects)
+    assert any(isinstance(e, Note) and e.event == "members.stale" for e in effects)
     told(node, kit.row(5), sender=2, now=10.0)
     assert len(node._parts.broadcast) == 0
     node.publish(1, b"record", 10.0)

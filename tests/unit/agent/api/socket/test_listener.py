@@ -103,7 +103,7 @@ def test_an_own_directory_that_others_may_change_is_closed_and_told(path, direct
     with capture_logs() as logs:
         open_listener(path, NO_GROUP).close()
     assert logs == [
-        {"event": "state.mode_mended", "log_level": "warning", "path": str(directory), "was": f"{mode:04o}"}
+        {"event": "state.permissions_fixed", "log_level": "warning", "path": str(directory), "was": f"{mode:04o}"}
     ]
     assert stat.S_IMODE(directory.stat().st_mode) == 0o755
 

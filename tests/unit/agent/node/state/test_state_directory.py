@@ -459,7 +459,7 @@ def test_a_wider_mode_is_mended_and_told(where):
     where.chmod(0o777)
     state = StateDirectory(where)
     assert state.load("labels") == {"a": 1}
-    assert [event for event, _ in state.warnings] == ["state.mode_mended"] * 2
+    assert [event for event, _ in state.warnings] == ["state.permissions_fixed"] * 2
     assert stat.S_IMODE((where / "labels.json").stat().st_mode) == 0o600
     assert stat.S_IMODE(where.stat().st_mode) == 0o755
     state.close()

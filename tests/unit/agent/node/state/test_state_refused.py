@@ -45,7 +45,7 @@ def test_a_full_disk_starts_the_same_node_and_its_generation_is_written_once_the
     second = take_identity(state, NOW_MS + 1)
     assert (second.node_id, second.generation) == (first.node_id, NOW_MS + 1)
     assert "No space left" in state.write_error
-    assert [event for event, _ in state.warnings] == ["state.not_saved"]
+    assert [event for event, _ in state.warnings] == ["state.not_stored"]
     state.retry()
     assert state.write_error
     (disk / "filler").unlink()
@@ -112,6 +112,6 @@ def test_a_disk_that_is_mounted_late_keeps_the_identity_of_its_node(disk):
     (disk / "unmounted").rename(disk / "state")
     (disk / "filler").unlink()
     state.retry()
-    assert "state.came_late" in [event for event, _ in state.warnings]
+    assert "state.mounted_late" in [event for event, _ in state.warnings]
     state.close()
     assert take_identity(StateDirectory(disk / "state"), 0).node_id == first.node_id
