@@ -1,6 +1,6 @@
 """Calls between agents, for decisions that only a node's own agent can make.
 
-The body of a gossip call (`gossip.wire.messages.Call`) is one frame of the local protocol: the target with its
+The body of a gossip call (`gossip.wire.messages.CallRequest`) is one frame of the local protocol: the target with its
 generation, the call, its arguments, and the user. A target that was restarted meanwhile refuses, because the caller's
 decision is out of date. With encryption, any holder of the key may call; the calling agent has checked the user.
 Without encryption, calls that could do harm are refused (`Reach.SEALED`).

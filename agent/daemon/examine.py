@@ -25,13 +25,11 @@ from ..net.peer_checks import PeerAnswers, ask_peers, listening_at
 from ..net.seeds import resolve_seeds
 from .parts import AgentParts
 
-_LIVE = (State.ALIVE, State.SUSPECT)
-
 
 async def examine(agent: AgentParts, config: Config) -> DoctorFacts:
     """Asks the peers and resolves the seeds at the same time, then adds what this agent knows by itself."""
     node = agent.node
-    peers = {m.node_id: m for m in node.members() if m.state in _LIVE and m.node_id != node.identity.node_id}
+    peers = {m.node_id: m for m in node.members() if m.state.is_living and m.node_id != node.identity.node_id}
     unresolved: Mapping[str, str] = {}
     listening: list[str] = []
 

@@ -53,6 +53,11 @@ class State(enum.StrEnum):
     DEAD = "dead"
     LEFT = "left"
 
+    @property
+    def is_living(self) -> bool:
+        """True for alive and suspect members."""
+        return self in {State.ALIVE, State.SUSPECT}
+
 
 class SectionKind(enum.IntEnum):
     """Kinds of section that the agent knows. Others are stored and relayed too."""

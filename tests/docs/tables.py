@@ -331,9 +331,7 @@ def score_terms() -> str:
         f"if the task prefers it, by context length: {least_verified} to {most_verified} when verified, "
         f"otherwise {least_announced} to {most_announced}"
     )
-    unified = (
-        f"if wanted: {s._UNIFIED}, up to {s._MAX_CLASS} by class, {s._VERIFIED} for verified TurboQuant"
-    )
+    unified = f"if wanted: {s._UNIFIED}, up to {s._MAX_CLASS} by class, {s._VERIFIED} for verified TurboQuant"
     rows = [
         ("memory", f"1 for each {s._MB_PER_POINT} MiB that are free, at most {s._MAX_RAM}", "the same"),
         ("cores", f"1 for each, at most {s._MAX_CORES}", "the same"),
@@ -417,7 +415,7 @@ EVENT_MEANINGS = {
     "node.unreachable": "a node reports that other nodes cannot reach it at its address",
     "packet.refused": "packets with an unknown key, of another cluster, or with invalid values; summed by reason",
     "record.not_published": "the record has no space for all labels",
-    "members.stale": "this node was paused or cut off for an hour, and checks its data about others before it uses them",
+    "members.stale": "this node was paused or cut off for an hour, and checks its rows before it trusts them",
     "runtime.published": "a runtime of this node is published",
     "runtime.withdrawn": "a runtime of this node is no longer published",
     "section.forged": "another node published a section as this node; this node replaced it",

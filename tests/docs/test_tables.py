@@ -1,6 +1,7 @@
 """The generated tables in the READMEs match the code, and the files that the READMEs name exist."""
 
 import importlib
+import operator
 import re
 import sys
 from pathlib import Path
@@ -36,9 +37,7 @@ def test_every_label_has_an_example():
 
 def test_every_label_has_a_probe_that_writes_it():
     rows = f"{tables.labels()}\n{tables.vitals()}".splitlines()
-    assert [row for row in rows if row.split(" | ")[-2] == ""] == [], (
-        "write them, or see _COMPUTED in tables.py"
-    )
+    assert [row for row in rows if row.split(" | ")[-2] == ""] == [], "write them, or see _COMPUTED in tables.py"
 
 
 def test_every_event_of_the_log_is_described_and_none_that_is_gone():
@@ -57,3 +56,12 @@ def test_every_module_and_folder_that_a_readme_names_exists():
     }
     gone = [(readme, path) for readme, path in named if not any(f.endswith(f"/{path.rstrip('/')}") for f in there)]
     assert gone == [], "they were moved or removed: correct the README"
+
+
+def test_every_function_on_the_ways_through_the_agent_is_in_its_module():
+    text = (tables.TREE / "agent/README.md").read_text(encoding="utf-8")
+    steps = re.findall(r"^([a-z_]+/[a-z_/]+) +([\w.]+)  ", text, re.MULTILINE)
+    assert len(steps) > 20
+    for module, name in steps:
+        path = module if module.startswith(FLOORS) else f"agent/{module}"
+        operator.attrgetter(name)(importlib.import_module(f"shoal.{path.replace('/', '.')}"))

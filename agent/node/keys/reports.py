@@ -7,13 +7,11 @@ from __future__ import annotations
 
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 
-from ....gossip.values.member import Address, Member, SectionKind, State
+from ....gossip.values.member import Address, Member, SectionKind
 from ..sections import PayloadError
 from .authority import Witnesses
 from .document import EPOCH_LIMIT, Document, KeyReport
 from .facts import Ids
-
-_LIVE = (State.ALIVE, State.SUSPECT)
 
 
 class Reports:
@@ -47,7 +45,7 @@ class Reports:
 
     def _live(self) -> Iterator[tuple[Member, KeyReport]]:
         for member in self._members():
-            if member.state in _LIVE and (report := self.of(member)) is not None:
+            if member.state.is_living and (report := self.of(member)) is not None:
                 yield member, report
 
     def on_report(self, member: Member) -> Document | None:
@@ -58,7 +56,7 @@ class Reports:
 
     def epochs(self, *, is_check: bool = False) -> list[int]:
         """Returns the epochs to trust while this node has no document. `is_check`: also runs `Witnesses.check`."""
-        live = [member for member in self._members() if member.state in _LIVE]
+        live = [member for member in self._members() if member.state.is_living]
         of_seeds = self._epochs_at(self.seeds(), live)
         self._witnesses.note_first(of_seeds)
         if is_check:
@@ -106,7 +104,7 @@ class Reports:
             report = self.of(member)
             has = own if member.node_id == here else () if report is None else report.ids
             gone.pop(member.node_id, None)
-            (live if member.state in _LIVE else gone)[member.node_id] = has
+            (live if member.state.is_living else gone)[member.node_id] = has
         return live, gone
 
     def by_node(self) -> Mapping[str, tuple[str, ...]]:
