@@ -132,12 +132,15 @@ class ClusterLog:
         else:
             self._log.info("node.udp_works", **_node_fields(record))
 
-    def section(self, before: NodeRecord | None, record: NodeRecord, sources: Mapping[str, LabelSource]) -> None:
+    def sections(self, before: NodeRecord | None, record: NodeRecord, sources: Mapping[str, LabelSource]) -> None:
         """Logs a change of schedule, labels or reachability; other sections are not logged.
 
         `sources`: the author of each operator label, also of a removed one.
         """
-        before = before or NodeRecord(node_id="")
+        keys = changed_labels(before, record)
+        # Schedule and reachability are unknown after a restart, until the new run publishes them. That is no change.
+        if before is None or before.generation != record.generation:
+            before = NodeRecord(node_id="")
         if _schedule(before) != _schedule(record):
             reason = {"reason": record.schedule_note.reason} if record.schedule_note.reason else {}
             schedule = {"schedule": str(record.schedulable), "weight": record.weight}
@@ -146,7 +149,7 @@ class ClusterLog:
             self._log.warning("node.unreachable", **_node_fields(record), hint="the node itself reports this")
         elif before.unreachable and not record.unreachable:
             self._log.info("node.reachable", **_node_fields(record))
-        if keys := changed_labels(before, record):
+        if keys:
             more = f" and {len(keys) - _SHOWN_LABELS} more" if len(keys) > _SHOWN_LABELS else ""
             authors = {_author(sources.get(key)) for key in keys}
             labels = ", ".join(keys[:_SHOWN_LABELS]) + more

@@ -125,17 +125,18 @@ class Roster:
         self._by_accuser.setdefault(change.node_id[:ACCUSER_BYTES], node_id)
         if len(self._view) >= LARGE:
             self.large.set()
-        # A restarted node publishes its sections again: no event if nothing changed.
-        if change.again and (before, histories) == (record, self.histories):
-            return
         kind = _event_name(change)
+        is_awaited = kind in self._sections[node_id].unreported
+        # A restarted node publishes its sections again: no event if nothing changed.
+        if change.again and not is_awaited and (before, histories) == (record, self.histories):
+            return
         self._publish_change(kind, node_id, keys=self._changed_keys(kind, before, record))
         # Other changes of this node are logged elsewhere.
         if node_id != self._view.here or change.what is Change.REFUTED:
-            if change.what is Change.SECTION:
-                self.log.section(before, record, {**old_sources, **self.label_sources(node_id)})
-            else:
-                self.log.membership(change.what, before, record, map(self._accuser_name, member.accusers))
+            self.log.membership(change.what, before, record, map(self._accuser_name, member.accusers))
+        # The member is read as it is now, so a notification of any kind can be the first to see a new section.
+        if node_id != self._view.here:
+            self.log.sections(before, record, {**old_sources, **self.label_sources(node_id)})
         other = self.view.get(self._names.note(record) or "")
         # The same name at the same address is no conflict: a node without a state directory gets a new id when it
         # restarts, and its old id is still listed for a while.

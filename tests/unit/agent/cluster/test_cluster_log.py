@@ -130,6 +130,41 @@ def test_labels_are_logged_when_another_section_of_their_packet_is_reported_firs
     assert lines == [(PLACE | {"labels": "gpu_count", "set_by": "detection"}, "node.labels")]
 
 
+def sections_of(generation, **labels):
+    """Returns the sections of a cordoned node."""
+    payloads = {
+        SectionKind.RECORD: record(**labels),
+        SectionKind.SCHEDULE: SchedulePayload(Schedulable.CORDONED).encode(),
+    }
+    return {kind: Section(generation, 9, b"digest", payload) for kind, payload in payloads.items()}
+
+
+def events_of_packet(table, first, sections, **fields):
+    """Returns the logged events when the notification `first` precedes those of the sections."""
+    lines = table.show(first, sections=sections, **fields)
+    lines += [line for kind in sections for line in table.show(Change.SECTION, section=kind)]
+    return [event for _, event in lines]
+
+
+def test_a_cordon_that_arrives_with_the_join_is_logged():
+    assert events_of_packet(Table(), Change.JOINED, sections_of(7)) == ["node.joined", "node.schedule"]
+
+
+@pytest.mark.parametrize(
+    ("first", "generation", "own_line"),
+    [(Change.VITALS, 7, []), (Change.REFUTED, 7, ["node.refuted"]), (Change.REPLACED, 8, ["node.replaced"])],
+)
+def test_sections_are_logged_once_when_another_notification_sees_them_first(table, first, generation, own_line):
+    with table.roster.watchers.subscribe(vitals=True):  # otherwise new vitals do not rebuild the record
+        events = events_of_packet(table, first, sections_of(generation, gpu_count=2), generation=generation)
+    assert events == [*own_line, "node.schedule", "node.labels"]
+
+
+def test_the_restart_of_a_cordoned_node_is_not_logged_as_the_end_of_the_cordon(table):
+    table.show(Change.SECTION, section=SectionKind.SCHEDULE, sections=sections_of(7))
+    assert [event for _, event in table.show(Change.REPLACED, generation=8)] == ["node.replaced"]
+
+
 def test_of_many_labels_the_first_are_named(table):
     (fields, event), *_ = table.publish(SectionKind.RECORD, record(gpu_count=1, **{f"k{n:02}": n for n in range(25)}))
     assert event == "node.labels"

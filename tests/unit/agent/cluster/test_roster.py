@@ -315,6 +315,20 @@ def test_each_section_of_one_packet_is_reported_with_its_keys(table, step):
     assert {event.kind: event.keys for event in events} == {"record": ("zone",), "runtimes": ("toy/a",)}
 
 
+def test_runtimes_that_return_after_a_restart_are_reported_when_their_packet_has_another_section(table):
+    runtimes = RuntimesPayload((Runtime(name="toy", instance="a", handle="h"),)).encode()
+    payloads = {SectionKind.RECORD: RECORD, SectionKind.RUNTIMES: runtimes}
+    for kind, payload in payloads.items():
+        table.publish(kind, payload)
+    table.show(Change.REPLACED, generation=8)
+    sections = {kind: Section(8, 1, b"digest", payload) for kind, payload in payloads.items()}
+    member = attrs.evolve(table.members[THERE], sections=sections)
+    with table.roster.watchers.subscribe() as changes:
+        for kind in sections:
+            table.roster.changed(Changed(THERE, Change.SECTION, kind, again=True), member)
+        assert ("runtimes", ("toy/a",)) in [(event.kind, event.keys) for event in iter(changes.take, None)]
+
+
 def test_runtimes_that_come_and_go_are_told_by_name(table):
     def published(*instances):
         runtimes = tuple(Runtime(name="toy", instance=instance, handle="h") for instance in instances)
