@@ -1,4 +1,4 @@
-"""Logs each change of another node as one line with a constant event name.
+"""Logs each change of another node as one line with a constant event name. `roster` calls it.
 
 When a thousand nodes change at once (a cut cable, an attack), the log must not fill the disk. So at most `LINES` lines
 of each event are written in `WINDOW_SECONDS`, followed by one line with the number of omitted ones.

@@ -1,4 +1,7 @@
-"""The checks of `shoal doctor`. Each finds one kind of problem with a node or its cluster, and says what to do."""
+"""The checks of `shoal doctor`. Each finds one kind of problem with a node or its cluster, and says what to do.
+
+`api/calls/cluster` runs them on the facts from `daemon/examine`. They never do I/O.
+"""
 
 from __future__ import annotations
 

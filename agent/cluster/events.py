@@ -1,6 +1,8 @@
 """Routes the gossip core's notifications to the roster, the keys, the state directory and the log.
 
 With a list of listeners in the driver instead, each listener would have to ignore most kinds of notification.
+
+`daemon/parts` gives it to the driver as its observer.
 """
 
 from __future__ import annotations

@@ -2,6 +2,8 @@
 
 It also reports nodes that answered in the agent's previous run and have not been seen since. Gossip cannot do that:
 after a power failure of all machines, a node that does not return is in no member table.
+
+`daemon/parts` runs it; the doctor and the call `forget` use its missing nodes.
 """
 
 from collections.abc import Callable, Iterable, Iterator

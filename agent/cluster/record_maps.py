@@ -2,6 +2,8 @@
 
 The maps of `api.node_maps` are for people: they round times and omit fields. Here fields with their default are left
 out, times are those of the agent's clock, and unknown fields are ignored.
+
+`api/calls/replicate` encodes, and `embedding/replica_state` decodes.
 """
 
 from __future__ import annotations

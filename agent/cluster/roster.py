@@ -4,6 +4,8 @@ When gossip reports a change, the roster rebuilds that node's `NodeRecord`, repl
 in one turn of trio's thread. So readers in any thread see a complete view, old or new.
 
 Vitals arrive every second. They are applied lazily: the next reader of `view` merges them.
+
+`events` feeds it, and the API reads it through `daemon/handle`.
 """
 
 import functools

@@ -1,4 +1,4 @@
-"""Decodes the sections of a node into fields of its `NodeRecord`.
+"""Decodes the sections of a node into fields of its `NodeRecord`. Only `roster` uses it.
 
 `DECODERS` has one function for each kind; `NodeSections` calls it once for each version of a section. Published times
 are converted to our clock. `node.clock` explains why no wall clocks are compared.

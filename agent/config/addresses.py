@@ -1,4 +1,7 @@
-"""Parses addresses as people write them: `host`, `host:port`, `[v6]:port` or an IPv6 address alone."""
+"""Parses addresses as people write them: `host`, `host:port`, `[v6]:port` or an IPv6 address alone.
+
+Used by the settings, by `net`, and for the addresses of the call `join` and of stored peers.
+"""
 
 from __future__ import annotations
 

@@ -4,6 +4,8 @@
 
 Everything is checked before anything starts, and every message names the source of the wrong value. Without any
 setting, the agent runs on loopback and stores nothing.
+
+The commands and `embedding` build it, and `daemon` reads it.
 """
 
 from __future__ import annotations

@@ -1,4 +1,7 @@
-"""Generates the example `shoal.toml` with the meaning and default of every setting, from the table of settings."""
+"""Generates the example `shoal.toml` with the meaning and default of every setting, from the table of settings.
+
+Used by `shoal config example`, the manual pages and `service/contents`.
+"""
 
 from __future__ import annotations
 

@@ -2,6 +2,8 @@
 
 A file has one base64 key per line; the first key encrypts. Blank lines and lines beginning with # are skipped.
 Without `gossip.key_file`, the agent uses the systemd credential `CREDENTIAL`, which has the same form.
+
+Used by `node/keys/source`, `config` and `shoal keys`.
 """
 
 from __future__ import annotations

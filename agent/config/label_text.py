@@ -1,4 +1,4 @@
-"""Parses the value of a label in a flag, variable or argument.
+"""Parses the value of a label in a flag, variable or argument. Used by `config` and the command line.
 
 The rules are those of the requirement language, so the text that sets a label also finds it. One difference: text that
 needs quotes in a requirement, such as text with a space, needs no quotes here.

@@ -1,4 +1,7 @@
-"""The named timing profiles of gossip. The gossip package is imported lazily, so the command line starts fast."""
+"""The named timing profiles of gossip. The gossip package is imported lazily, so the command line starts fast.
+
+Used by the settings, `daemon/parts` and `shoal simulate`.
+"""
 
 from __future__ import annotations
 

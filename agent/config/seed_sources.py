@@ -1,4 +1,7 @@
-"""Parses seeds: addresses and names, SRV records, and files with a list of seeds."""
+"""Parses seeds: addresses and names, SRV records, and files with a list of seeds.
+
+The settings use it; `net/seeds` resolves the results.
+"""
 
 from __future__ import annotations
 

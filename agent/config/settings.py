@@ -1,6 +1,8 @@
 """The sections of the configuration. Each setting is one field, with its default, its check and its help text.
 
 Help texts, flags, environment variables, valid keys in files, and the table in agent/README.md are generated from them.
+
+`config` fills them; `daemon`, `net` and `node` read them.
 """
 
 # ruff: noqa: RUF009 - the helpers return `attrs.field(...)`, not a shared default

@@ -1,6 +1,8 @@
 """Reads configuration files and environment variables into individual settings, each with its source location.
 
 `tomllib` reports no line numbers. For error messages, a simple scan looks for the line of a key; the scan may miss it.
+
+`config` merges and checks the results.
 """
 
 from __future__ import annotations

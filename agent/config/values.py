@@ -2,6 +2,8 @@
 
 These checks extend `capabilities.values.checks`. The caller adds the setting's name and source to an error. It omits
 the value, which may be a secret pasted into the wrong line. Checks of a single address are in `addresses`.
+
+`settings` names the check of each setting, and `config` runs it.
 """
 
 from __future__ import annotations

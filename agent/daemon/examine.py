@@ -1,4 +1,7 @@
-"""Collects facts for `shoal doctor`: what this agent knows, and what its peers answer now."""
+"""Collects facts for `shoal doctor`: what this agent knows, and what its peers answer now.
+
+`handle` calls it for the call `doctor`.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,7 @@
-"""Unwraps a single exception from the groups that nurseries create."""
+"""Unwraps a single exception from the groups that nurseries create.
+
+Used by `agent`, `process` and `embedding`, so that callers can catch the error itself.
+"""
 
 from typing import NoReturn, cast
 

@@ -1,4 +1,7 @@
-"""The sockets of the local API: frames and HTTP on Unix sockets, HTTP on a loopback port. All use the same API."""
+"""The sockets of the local API: frames and HTTP on Unix sockets, HTTP on a loopback port. All use the same API.
+
+`agent` opens them at its start.
+"""
 
 import contextlib
 import socket

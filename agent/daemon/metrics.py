@@ -1,4 +1,7 @@
-"""The metrics of an agent, read from its parts when a client asks. A metric whose value is unknown is left out."""
+"""The metrics of an agent, read from its parts when a client asks. A metric whose value is unknown is left out.
+
+`handle` imports this module at the first request.
+"""
 
 import contextlib
 import os

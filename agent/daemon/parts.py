@@ -1,6 +1,8 @@
 """The composition: constructs the parts of one agent from its configuration. Starts nothing and sends nothing.
 
 Only this module imports all of `node`, `cluster` and `net`. A part gets its neighbours as arguments or callbacks.
+
+`agent` runs the parts; `handle`, `examine` and `metrics` read them.
 """
 
 from __future__ import annotations

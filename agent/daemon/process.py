@@ -1,4 +1,7 @@
-"""The process of an agent: logging, limits, signals, and messages to the service manager."""
+"""The process of an agent: logging, limits, signals, and messages to the service manager.
+
+`shoal run` calls `main`. An embedded agent never does, because the process belongs to its host.
+"""
 
 import contextlib
 import functools

@@ -1,4 +1,7 @@
-"""The notify protocol of sd_notify(3): READY, STOPPING, STATUS and the watchdog, over its datagram socket."""
+"""The notify protocol of sd_notify(3): READY, STOPPING, STATUS and the watchdog, over its datagram socket.
+
+Only `process` uses it.
+"""
 
 import os
 import socket

@@ -1,4 +1,7 @@
-"""Finds the advertised address: configured, bound, or chosen by the routing table."""
+"""Finds the advertised address: configured, bound, or chosen by the routing table.
+
+Used by `endpoint` and `shoal config check`.
+"""
 
 import ipaddress
 from collections.abc import Iterable

@@ -1,4 +1,7 @@
-"""Chooses the address that a rule of the configuration selects, and gives the reason."""
+"""Chooses the address that a rule of the configuration selects, and gives the reason.
+
+Used by `endpoint`, `advertise` and `shoal config check`.
+"""
 
 from __future__ import annotations
 

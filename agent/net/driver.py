@@ -2,6 +2,7 @@
 
 Everything runs in trio's thread, and nothing awaits between an input and its last effect, so no other task sees the
 node half-changed. Three tasks wait: for datagrams, for the earliest timer, and for TCP connections.
+`daemon/parts` creates it; `endpoint`, `peer_checks` and `api/remote` also call it.
 """
 
 import socket

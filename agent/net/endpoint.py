@@ -1,4 +1,4 @@
-"""The endpoint of gossip: the bound sockets, and the advertised address.
+"""The endpoint of gossip: the bound sockets, and the advertised address. Only `daemon/parts` uses it.
 
 A machine may have no address yet when the agent starts: DHCP is late, or a cable is unplugged. Then the agent serves
 its local users without gossip, and `AddressWatch.wait` binds as soon as there is one. Later, `run` follows each change.

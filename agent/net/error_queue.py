@@ -2,6 +2,8 @@
 
 Linux only; nothing depends on it. An attacker who guesses two ports can forge an ICMP message, so the gossip core never
 relies on one alone (see `gossip.detection.probe`).
+
+Used by `udp` and `stream`.
 """
 
 import errno

@@ -7,6 +7,8 @@ different on each system), and round trips, which do not distinguish a tunnel fr
 
 Direct links in the same network are not distinguished from routed ones. Most clusters are in one network, so this would
 give all nodes the same points.
+
+`daemon/parts` gives it to the roster.
 """
 
 import contextlib

@@ -1,4 +1,7 @@
-"""Tests for `shoal doctor` which peers answer now: to small and full-size pings by UDP, or else by TCP."""
+"""Tests for `shoal doctor` which peers answer now: to small and full-size pings by UDP, or else by TCP.
+
+`daemon/examine` calls it.
+"""
 
 import contextlib
 import random

@@ -2,6 +2,8 @@
 
 The system's resolver has no function for SRV records (RFC 2782). Implementing it here would need search lists, retries,
 TCP and EDNS. So they need dnspython, which is the optional extra `srv`, and is imported only if a seed needs it.
+
+Used by `driver` and `endpoint` to join, and by the doctor.
 """
 
 import os

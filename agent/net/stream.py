@@ -1,4 +1,7 @@
-"""Gossip over TCP: one request frame and one reply frame on each connection, with a deadline."""
+"""Gossip over TCP: one request frame and one reply frame on each connection, with a deadline.
+
+`driver` uses it as client and as server.
+"""
 
 import contextlib
 import errno

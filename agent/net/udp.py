@@ -2,6 +2,8 @@
 
 It waits until the socket is readable, then reads up to `DRAIN` datagrams without blocking. In bursts this takes 10-13
 us for a packet, instead of 48-97 us with `await recvfrom`.
+
+`endpoint` binds it, and `driver` reads and sends.
 """
 
 import errno

@@ -1,4 +1,4 @@
-"""Watches the inference engines of this machine, and publishes changes."""
+"""Watches the inference engines of this machine, and publishes changes. `daemon/parts` runs it as a task."""
 
 from __future__ import annotations
 

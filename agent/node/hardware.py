@@ -1,6 +1,8 @@
 """Detects the hardware of this machine, and checks it later. Everything runs in threads.
 
 Probes have their own deadlines, so an abandoned thread ends soon, unless it hangs in the kernel.
+
+Used by `record`, `engines` and `shoal detect`.
 """
 
 from __future__ import annotations

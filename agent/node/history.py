@@ -3,6 +3,8 @@
 Each node publishes only what was recorded on it. To override a failure that another node recorded, this node publishes
 the same record as overridden, with a slightly later expiry (`FailureRecord.lifted`). A later failure expires later
 still. Times are those of the agent's `Clock`; the state file has wall time.
+
+`daemon/parts` runs it; the API and embedding programs record runs in it, and read it for placements.
 """
 
 from __future__ import annotations

@@ -1,4 +1,7 @@
-"""The identity of this node: its id, stored in the state directory, and a generation that is larger in each run."""
+"""The identity of this node: its id, stored in the state directory, and a generation that is larger in each run.
+
+`daemon/parts` takes it at the start, and `cluster/events` stores later changes.
+"""
 
 from __future__ import annotations
 

@@ -2,6 +2,8 @@
 
 When a runtime's process ends, the kernel closes its connection, and the runtime is withdrawn at once. Nothing is
 stored: after a restart of the agent, runtimes publish themselves again.
+
+`api/calls/held` publishes them, and `cluster/section_fields` decodes those of all nodes.
 """
 
 from __future__ import annotations

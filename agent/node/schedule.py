@@ -2,6 +2,8 @@
 
 Only the node's own agent can change them. So they survive a restart, and two operators on different machines cannot
 contradict each other.
+
+`daemon/parts` creates it, and `api/calls/schedule` changes it.
 """
 
 from __future__ import annotations

@@ -1,6 +1,8 @@
 """Encodes and decodes the sections that gossip carries for the agent.
 
 Each payload is one msgpack array. Additional fields of later versions are ignored, so old and new agents can mix.
+
+The parts of `node` encode, and `cluster/section_fields` decodes.
 """
 
 import re

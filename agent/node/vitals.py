@@ -1,4 +1,7 @@
-"""Samples the changing load of this node, in the fields that gossip carries."""
+"""Samples the changing load of this node, in the fields that gossip carries.
+
+`daemon/parts` runs the sampling, `OwnRecord` measures, and `cluster/section_fields` converts received vitals.
+"""
 
 from collections.abc import Callable, Mapping
 from typing import Any

@@ -1,4 +1,7 @@
-"""Paths and contents of the service's files, for packaging, installation and dry runs. Writes nothing."""
+"""Paths and contents of the service's files, for packaging, installation and dry runs. Writes nothing.
+
+Used by `shoal system` and `install`.
+"""
 
 from __future__ import annotations
 

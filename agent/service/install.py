@@ -1,4 +1,7 @@
-"""Installs and removes the files of the service. A dry run only prints the steps."""
+"""Installs and removes the files of the service. A dry run only prints the steps.
+
+`shoal system install` and `shoal system uninstall` call it.
+"""
 
 from __future__ import annotations
 

@@ -3,6 +3,8 @@
 A claim enters the ledger before it is written, so that the next request sees it. Its caller gets the answer only when
 it is on disk. So even after `kill -9` a resource is never granted twice: unanswered claims may be lost, answered ones
 are not. Claims that arrive during a write are written together by the next one (group commit: DeWitt et al. 1984).
+
+`daemon/parts` runs it, and the calls of claims use it.
 """
 
 from __future__ import annotations

@@ -2,6 +2,9 @@
 
 A node's record lists groups of identical devices, which is enough to match requirements. A claim reserves single
 devices, so the agent also tracks each one. An index is valid for one run of the agent; a uuid survives restarts.
+
+`hardware` lists the GPUs, and `ledger` chooses among them. `claims` encodes the section with the claimed ones, and
+`cluster/section_fields` decodes it.
 """
 
 from __future__ import annotations

@@ -13,6 +13,8 @@ stronger, but need a second secret on another machine.
 
 For equal ranks the later epoch counts. Epochs are compared as serial numbers (RFC 1982), so they never run out. An
 epoch more than `EPOCH_STEP` ahead is refused, because normal rotations never reach it.
+
+Used by `keyring` and `reports`.
 """
 
 from __future__ import annotations
@@ -169,7 +171,7 @@ class Witnesses:
 def _judge_first(epoch: int, trusted: Sequence[int]) -> DocumentVerdict:
     """Accepts a node's first document if its epoch is within `EPOCH_STEP` of a `trusted` epoch.
 
-    Without credible epochs it is compared with 0, the epoch of a cluster that never changed its keys.
+    Without trusted epochs it is compared with 0, the epoch of a cluster that never changed its keys.
     """
     step = min((min(ahead(epoch, known), ahead(known, epoch)) for known in trusted), default=epoch)
     return DocumentVerdict.FOLLOW if step <= EPOCH_STEP else DocumentVerdict.FAR

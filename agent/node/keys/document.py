@@ -3,6 +3,8 @@
 Every node with keys publishes a **report**: the ids of its keys, first the one that encrypts. A ring changed at run
 time is a **document**, which one node adds to its report. The document with the later epoch counts; for equal epochs,
 the one with the greater digest.
+
+Used only inside `keys`.
 """
 
 from __future__ import annotations

@@ -1,4 +1,7 @@
-"""Counts which members have which key, from their reports."""
+"""Counts which members have which key, from their reports.
+
+`keyring` returns the counts to `shoal keys` and the doctor.
+"""
 
 from __future__ import annotations
 

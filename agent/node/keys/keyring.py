@@ -12,6 +12,7 @@ file), so that it is never sent. `keys rotate --to ID` then sends only its id.
 
 **No node is cut off.** A key is used only when every live member can decrypt with it. A key is removed only when every
 member, also a dead one, has the one in use. So a node that was down can rejoin while its old key is installed.
+`daemon/parts` creates it; `cluster/events` and the calls of keys use it.
 """
 
 from __future__ import annotations

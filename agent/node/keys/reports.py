@@ -1,6 +1,8 @@
 """The key reports of the members: which of them have which key, and which one sends the key document.
 
 Each report is decoded once for each version of its section.
+
+Only `keyring` uses it.
 """
 
 from __future__ import annotations

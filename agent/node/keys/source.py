@@ -1,4 +1,7 @@
-"""Reads the keys with which an agent starts, from the configured file."""
+"""Reads the keys with which an agent starts, from the configured file.
+
+Used by `daemon/parts` and `shoal config check`.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,7 @@
-"""The key ring in the state directory, readable only by the agent's user."""
+"""The key ring in the state directory, readable only by the agent's user.
+
+`keyring` loads and saves it; `authority` reads its ranks.
+"""
 
 from __future__ import annotations
 

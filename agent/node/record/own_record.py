@@ -1,4 +1,7 @@
-"""This node's own record: detected labels with the operator's labels over them, published after each change."""
+"""This node's own record: detected labels with the operator's labels over them, published after each change.
+
+`daemon/parts` creates it, `daemon/agent` runs the detection, and the API changes labels through `daemon/handle`.
+"""
 
 import contextlib
 import math

@@ -1,6 +1,8 @@
 """Labels that users set at run time, and who set each. They override detected and configured labels (`layers`).
 
 They are stored in the state directory, so they outlive the process.
+
+`OwnRecord` loads, changes and saves them.
 """
 
 from __future__ import annotations

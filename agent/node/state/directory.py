@@ -9,6 +9,8 @@ are private regardless of the umask. Otherwise a user who creates the directory 
 which root would write. With umask 0, which some container runtimes set, anybody could change the identity of the node.
 Each operation opens the directory again (`trusted`) and uses its descriptor. So a disk can be mounted there later, and
 nobody can replace the path during the operation.
+
+`daemon/parts` opens it for all parts that store something.
 """
 
 import contextlib

@@ -1,4 +1,7 @@
-"""Opens and replaces single files of the state directory, by the directory's descriptor. Never follows a link."""
+"""Opens and replaces single files of the state directory, by the directory's descriptor. Never follows a link.
+
+Only `directory` uses it.
+"""
 
 import contextlib
 import errno
