@@ -16,7 +16,7 @@ from shoal.agent.api import remote
 from shoal.agent.api.caller import Level
 from shoal.agent.api.metrics.exposition import encode_metrics
 from shoal.agent.client.answers import check_answer
-from shoal.agent.cluster import roster
+from shoal.agent.cluster import section_fields
 from shoal.agent.cluster.record_maps import record_of, record_to_map
 from shoal.agent.config.config import Config
 from shoal.agent.embedding.embed import open_agent
@@ -206,7 +206,7 @@ async def examine(agent):
 @pytest.mark.parametrize("seed", range(int(os.environ.get("SHOAL_FUZZ_SEEDS", "2"))))
 async def test_no_payload_makes_an_agent_raise(seed, tmp_path, autojump_clock, monkeypatch):
     # Without the guard of the decoders, which would hide their bugs from this search.
-    monkeypatch.setattr(roster, "fields_of", lambda kind, payload: roster.DECODERS[kind](payload))
+    monkeypatch.setattr(section_fields, "fields_of", lambda kind, payload: section_fields.DECODERS[kind](payload))
     autojump_clock.autojump_threshold = 0.001
     (tmp_path / "key").touch(0o600)
     (tmp_path / "key").write_text(key_text(KEYS[0]))
