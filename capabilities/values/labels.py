@@ -35,13 +35,13 @@ class Form(enum.Enum):
     SECONDS = "seconds, or a time with a unit (30s, 5m, 2h, 1d)"
 
 
-def form_for(name: str, unit: str = "") -> Form:
-    """Returns the notation for values of the Int label `name`. A name that ends in `_mb` always means MiB."""
-    if name.endswith("_mb"):
-        return Form.MEBIBYTES
-    if unit == "s":
-        return Form.SECONDS
-    return Form.HUNDREDS if unit == "a*100+b" else Form.PLAIN
+# Unit of a well-known name -> the notation of its values. Other units have plain numbers.
+_FORMS = {"MiB": Form.MEBIBYTES, "s": Form.SECONDS, "a*100+b": Form.HUNDREDS}
+
+
+def form_for(name: str) -> Form:
+    """Returns the notation for values of a key that is not well-known. A name that ends in `_mb` means MiB."""
+    return Form.MEBIBYTES if name.endswith("_mb") else Form.PLAIN
 
 
 @attrs.frozen
@@ -57,7 +57,7 @@ class LabelDefinition:
 
     @property
     def form(self) -> Form:
-        return form_for(self.name, self.unit)
+        return _FORMS.get(self.unit, Form.PLAIN)
 
 
 _TABLE: tuple[tuple[int, str, Kind, str, str], ...] = (

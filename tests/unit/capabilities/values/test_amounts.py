@@ -26,7 +26,7 @@ def test_a_label_is_found_by_the_text_that_set_it(key, written, value):
 
 
 @pytest.mark.parametrize("value", ["64GiB", "12.4", "007", "7", True, 7, ""])
-@pytest.mark.parametrize("key", ["rack", "hostname"])
+@pytest.mark.parametrize("key", ["rack", "hostname", "tool_cache_mb", "accelerator_memory_mb", "cpu_feature_mb"])
 def test_other_labels_stay_as_they_are(key, value):
     assert label_value(key, value, key) is value
 
