@@ -129,10 +129,11 @@ def joined(outcomes: Mapping[str, JobOutcome[ProbeRun]]) -> Detection:
     """Merges the results of the probes, in their order; later ones override."""
     detected, added, result = Findings("probes"), Findings("labels.d"), Findings("gpus")
     for name, outcome in outcomes.items():
-        part = findings_of(name, outcome)
-        for key in sorted(part.labels.keys() & added.labels.keys()):
-            problem = f"{key} is also set in {added.sources[key]}: this one counts"
-            part.warnings.append(DetectWarning(name, part.sources[key], problem))
+        part, overrides = findings_of(name, outcome), Findings(name)  # each has the full limit of warnings
+        for key in part.labels:
+            if key in added.labels:
+                overrides.warn(part.sources[key], f"{key} is also set in {added.sources[key]}: this one counts")
+        part.merge(overrides)
         (added if name in ADDED else detected).merge(part)
     gpus.summarise(result, detected.gpus, hidden=detected.hidden_gpus)
     record = _record(result, detected, added)

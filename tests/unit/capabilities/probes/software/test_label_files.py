@@ -3,7 +3,7 @@ import tempfile
 from pathlib import Path
 
 import pytest
-from shoal.capabilities.probes.access.findings import Findings
+from shoal.capabilities.probes.access.findings import WARNINGS_PER_PROBE, Findings
 from shoal.capabilities.probes.access.probe import ProbeRun
 from shoal.capabilities.probes.software.label_files import (
     feature_labels,
@@ -242,6 +242,15 @@ def test_a_key_of_a_hook_and_a_file_names_both_places(pretend):
     found = detect(machine.reader, machine.facades)
     assert found.record.get("rack") == 2
     assert f"labels.d: {DIR}/b: rack is also set in {HOOKS}/a: this one counts" in map(str, found.warnings)
+
+
+def test_warnings_about_keys_of_a_hook_and_a_file_are_limited_and_printable(pretend):
+    hook, text = f"{HOOKS}/a\x1b", "".join(f"key_{number}=1\n" for number in range(100))
+    machine = pretend({hook: "", f"call:os.stat({hook})": OPEN_HOOK, f"cmd:{hook}": text, f"{DIR}/b": text})
+    warnings = detect(machine.reader, machine.facades).warnings
+    assert [warning.reason for warning in warnings if warning.probe == "labels.d"] == [
+        f"key_{number} is also set in {HOOKS}/a: this one counts" for number in range(WARNINGS_PER_PROBE)
+    ]
 
 
 def test_too_many_labels_do_not_take_the_record_along(pretend):
