@@ -3,6 +3,8 @@
 Called at most every `CHECK_SECONDS`, from a thread. A GPU that no longer answers (lost, driver replaced, library hangs)
 leaves the record, and its labels say why. New or recovered GPUs wait for the next detection. So a GPU that fails again
 and again does not attract new work each time.
+
+Used by `agent/node/hardware`.
 """
 
 from collections.abc import Mapping, Sequence

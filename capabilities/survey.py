@@ -2,6 +2,8 @@
 
 `detect` and `check_gpus` can take seconds with broken hardware, so call them from a thread. `sample_vitals` reads only
 a few files.
+
+Used by `agent/node` and by `shoal detect`.
 """
 
 import threading

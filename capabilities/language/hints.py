@@ -1,4 +1,7 @@
-"""Hints for syntax that people know from other systems. The parser's errors include them."""
+"""Hints for syntax that people know from other systems. The parser's errors include them.
+
+Used by `parser` and `scanner`.
+"""
 
 import re
 

@@ -1,4 +1,7 @@
-"""Reads the words, values and punctuation of a requirement's text, and reports errors with their column."""
+"""Reads the words, values and punctuation of a requirement's text, and reports errors with their column.
+
+`parser` and `selector` extend its `Scanner`.
+"""
 
 import re
 from collections.abc import Callable

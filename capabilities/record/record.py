@@ -1,4 +1,7 @@
-"""The capability record of one machine: immutable, sorted, hashable, with a canonical digest."""
+"""The capability record of one machine: immutable, sorted, hashable, with a canonical digest.
+
+`survey` builds it, the agent sends it to other nodes, and placement checks requirements against it.
+"""
 
 import hashlib
 import re
@@ -280,7 +283,7 @@ class _MsgpackReader:
         self.unpacker.feed(data)
 
     def array(self, path: str, min_items: int = 0) -> int:
-        """Reads the length of an array, which must have at least `least` items."""
+        """Reads the length of an array, which must have at least `min_items` items."""
         length = self._read(path, self.unpacker.read_array_header)
         if not min_items <= length <= MAX_ITEMS:
             raise RecordError(path=path, problem=f"wanted a list of at least {min_items} items")

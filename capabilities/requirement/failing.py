@@ -1,4 +1,7 @@
-"""The terms that a record fails, each with what was wanted and what was found."""
+"""The terms that a record fails, each with what was wanted and what was found.
+
+`PlacementRequirement.check` returns them; placement uses them to explain why a node does not fit.
+"""
 
 from collections.abc import Sequence
 from typing import TYPE_CHECKING, NamedTuple

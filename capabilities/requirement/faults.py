@@ -1,4 +1,7 @@
-"""The basis of all terms: their base class, the facts that they test, and the reasons why they do not hold."""
+"""The basis of all terms: their base class, the facts that they test, and the reasons why they do not hold.
+
+Used by the modules of this package that define or check terms.
+"""
 
 import enum
 from collections.abc import Mapping

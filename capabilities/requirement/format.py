@@ -2,6 +2,8 @@
 
 An Int has the form of its label (`cuda>=12.4`). A Str is unquoted only if it cannot be read as another type. An Int for
 a Str label is written `int(5)`, because a bare number there is read as a Str.
+
+Used for `str(requirement)`, and for the terms in errors and warnings.
 """
 
 import re

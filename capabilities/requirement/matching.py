@@ -7,6 +7,8 @@ A `same` term needs one class of groups, and an `AnyOf` one alternative; these a
 
 A greedy choice would be wrong: it can give the only large GPU to a term that a small one satisfies. The theorem is from
 P. Hall, "On Representatives of Subsets", 1935.
+
+Used by `requirement`, `failing` and `agent/node/claims/devices`.
 """
 
 from collections.abc import Sequence

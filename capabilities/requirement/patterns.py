@@ -3,6 +3,8 @@
 Regular expressions were rejected: a hostile one can take minutes on 256 bytes, and compiling one takes as long as a
 hundred searches. Here each `*` takes the shortest text that allows the next piece to match, and never tries again. So
 the time is limited by the product of both lengths.
+
+The parser builds this term; `requirement` and `placement/index` evaluate it.
 """
 
 import re

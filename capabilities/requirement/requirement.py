@@ -1,4 +1,7 @@
-"""`PlacementRequirement`: terms that must all hold, with builder methods and the check of a record."""
+"""`PlacementRequirement`: terms that must all hold, with builder methods and the check of a record.
+
+The parsers in `language` build it; placement and the agent check nodes with it.
+"""
 
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from typing import TYPE_CHECKING, TypeVar

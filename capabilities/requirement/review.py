@@ -1,4 +1,7 @@
-"""Warnings for valid terms that are probably mistakes, compared with the known records."""
+"""Warnings for valid terms that are probably mistakes, compared with the known records.
+
+Used by `placement/explain/warnings`.
+"""
 
 import enum
 import re

@@ -5,6 +5,8 @@ allocates nothing, because a query calls it for ten thousand records. `Devices`,
 the devices of the record; `matching.py` checks those.
 
 All comparisons check the type first: a Bool is not an Int, and `1` is not `"1"`.
+
+The parsers in `language` build terms; this package and `placement/index` evaluate them.
 """
 
 from collections.abc import Callable, Iterable, Sequence

@@ -6,6 +6,8 @@ other words, numbers. So 1.10.0-rc1 < 1.10.0 < 6.18.44-amd64, and 4.18.0-372.9 <
 
 Existing orders do not fit. Semantic versioning makes `6.18.44-amd64` a pre-release and ignores `+k0s.0`; rpm sorts
 `rc1` after the release. Labels of kernels, distributions and Kubernetes builds mix all these forms.
+
+The parser builds these terms; `requirement` and `placement/index` evaluate them.
 """
 
 import functools

@@ -1,6 +1,8 @@
 """Accelerators: groups of identical devices, and the fields that a `Devices` term can use.
 
 A record contains only usable devices. Failed ones are counted in labels (`gpu_failed_count`). None is unknown.
+
+Probes create the groups; records, requirements, placement and the agent read them.
 """
 
 import re

@@ -1,4 +1,7 @@
-"""The result of a probe: labels with their sources, devices, vitals, and warnings about what could not be read."""
+"""The result of a probe: labels with their sources, devices, vitals, and warnings about what could not be read.
+
+Probes fill it through their `ProbeRun`; `survey` and `gpu_check` merge the results.
+"""
 
 import re
 

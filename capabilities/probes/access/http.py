@@ -1,4 +1,7 @@
-"""One HTTP GET to a process on this machine, over TCP or a Unix socket, with limits on time and size."""
+"""One HTTP GET to a process on this machine, over TCP or a Unix socket, with limits on time and size.
+
+Probes call it as `facades.http`. It must never look up a host name.
+"""
 
 from __future__ import annotations
 

@@ -4,6 +4,8 @@ Killing the process group misses children that called setsid(2). There were thre
 would also adopt the orphans of the embedding program. A control group needs permissions. A mark in the environment is
 also inherited by services that were started on purpose. A proper service closes the inherited pipe, so it is not
 killed. Works on Linux only; elsewhere nothing is found.
+
+`programs` calls it after a program has ended.
 """
 
 import contextlib

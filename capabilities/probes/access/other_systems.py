@@ -1,4 +1,7 @@
-"""Reads basic facts with psutil and sysctl. Imported only on systems without /proc and /sys."""
+"""Reads basic facts with psutil and sysctl. Imported only on systems without /proc and /sys.
+
+Probes call it as `facades.foreign`.
+"""
 
 import contextlib
 import ctypes

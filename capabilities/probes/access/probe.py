@@ -1,4 +1,8 @@
-"""`ProbeRun`, the one argument of every probe function: it reads the machine, and collects the findings."""
+"""`ProbeRun`, the one argument of every probe function: it reads the machine, and collects the findings.
+
+`survey` and `gpu_check` start their probes with `run_probes`. Never read the `ProbeRun` of a probe that has missed its
+deadline: its thread may still write it.
+"""
 
 import errno
 from collections.abc import Callable, Collection, Mapping

@@ -1,4 +1,7 @@
-"""Runs a program safely: no shell, no input, a new session, limited time and output, killed with its children."""
+"""Runs a program safely: no shell, no input, a new session, limited time and output, killed with its children.
+
+`software/tools` and `software/label_files` call it as `facades.run`.
+"""
 
 import os
 import selectors

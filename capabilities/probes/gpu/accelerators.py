@@ -1,6 +1,8 @@
 """Detects accelerators other than GPUs by vendor and device class, and counts the GPUs on the PCI bus.
 
 A device file proves nothing: NVIDIA's driver creates /dev/accel nodes too, and Google also makes network cards.
+
+`survey` runs it as a probe.
 """
 
 import re

@@ -1,4 +1,7 @@
-"""Detects AMD GPUs by the files of their driver: memory, APUs (processors with graphics), and partitions."""
+"""Detects AMD GPUs by the files of their driver: memory, APUs (processors with graphics), and partitions.
+
+`survey` and `gpu_check` run it as a probe.
+"""
 
 import errno
 from collections.abc import Mapping, Sequence

@@ -1,4 +1,7 @@
-"""Detects Intel GPUs: processor graphics, and cards, with their memory where the driver reports it."""
+"""Detects Intel GPUs: processor graphics, and cards, with their memory where the driver reports it.
+
+`survey` and `gpu_check` run it as a probe.
+"""
 
 import re
 

@@ -1,6 +1,8 @@
 """Detects NVIDIA GPUs by NVML, with a deadline, or reports its failure.
 
 Older Jetson boards have no NVML. Their integrated GPU is detected by the device tree.
+
+`survey` and `gpu_check` run it as a probe.
 """
 
 import re

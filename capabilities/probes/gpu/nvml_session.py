@@ -2,6 +2,8 @@
 
 Unusable devices are not counted: a GPU that is lost (error 15), needs a reset (16), or belongs to another user (4), and
 the parent of MIG instances.
+
+`nvidia` opens and closes the session, and imports this module only if the machine has NVML or an NVIDIA card.
 """
 
 import re

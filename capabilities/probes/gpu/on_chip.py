@@ -2,6 +2,8 @@
 
 On Linux a device is identified by its driver, never by a device file. At most one GPU per vendor is counted, even if
 several drivers serve it. The display controller is a separate device, whose driver can have a render node too.
+
+`survey` and `gpu_check` run it as two probes, one for each system.
 """
 
 import re

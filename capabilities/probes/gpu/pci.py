@@ -1,4 +1,7 @@
-"""PCI devices, as needed to detect GPUs and accelerators: vendor, class and driver."""
+"""PCI devices, as needed to detect GPUs and accelerators: vendor, class and driver.
+
+Used by the probes of this package.
+"""
 
 import re
 

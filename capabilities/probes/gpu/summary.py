@@ -2,6 +2,8 @@
 
 Integrated GPUs beside discrete ones appear only in the device list. A laptop with a 24 GB card and processor graphics
 has one GPU of 24 GB, so `gpu_count` and `gpu_vram_mb` describe the same devices.
+
+`survey` and `gpu_check` call it after their probes have ended.
 """
 
 from collections import Counter

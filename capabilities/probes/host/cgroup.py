@@ -3,6 +3,8 @@
 Version 1 has one hierarchy for each controller, version 2 one for all, and hybrid systems have both. A container sees
 its own group at the root of the mount. So every level from the process's group to the root is read, and the lowest
 limit counts. `cpu.shares` and `cpu.weight` are weights, not limits.
+
+`survey` runs it as a probe; `cpu`, `memory` and `vitals/sampler` use the limits.
 """
 
 import math

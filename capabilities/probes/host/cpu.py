@@ -1,4 +1,7 @@
-"""Detects processors: their number, how many may be used, topology, and frequency."""
+"""Detects processors: their number, how many may be used, topology, and frequency.
+
+`survey` runs it as a probe.
+"""
 
 from collections.abc import Iterable
 from operator import itemgetter

@@ -1,4 +1,7 @@
-"""Parses /proc/cpuinfo on all architectures: processors, model name, and features common to all processors."""
+"""Parses /proc/cpuinfo on all architectures: processors, model name, and features common to all processors.
+
+Used by the probes `cpu` and `platform`.
+"""
 
 import re
 from collections.abc import Callable, Iterable

@@ -1,4 +1,7 @@
-"""Detects memory: total, effective limit of all control groups, available memory, swap, huge pages."""
+"""Detects memory: total, effective limit of all control groups, available memory, swap, huge pages.
+
+`survey` runs it as a probe; `vitals/sampler` and the GPU probes read sizes with it.
+"""
 
 import re
 from collections.abc import Mapping, Sequence

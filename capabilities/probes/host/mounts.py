@@ -1,4 +1,7 @@
-"""The mount table, as far as probes need it."""
+"""The mount table, as far as probes need it.
+
+Used by the probes `cgroup`, `platform` and `storage`.
+"""
 
 import re
 from collections.abc import Sequence

@@ -1,4 +1,7 @@
-"""Detects active network links and RDMA ports."""
+"""Detects active network links and RDMA ports.
+
+`survey` runs it as a probe.
+"""
 
 import re
 

@@ -1,6 +1,8 @@
 """Detects hypervisor, cloud, container, WSL, TPM, and whether virtual machines can run.
 
 Clouds are identified by firmware tables, without network requests.
+
+`survey` runs it as a probe; `cgroup`, `gpu/amd` and `gpu/nvidia` use `container_kind`.
 """
 
 import errno

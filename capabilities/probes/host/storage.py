@@ -1,4 +1,7 @@
-"""Detects the disk under the root file system, through LVM, RAID and partitions, and counts disks by class."""
+"""Detects the disk under the root file system, through LVM, RAID and partitions, and counts disks by class.
+
+`survey` runs it as a probe, and reads free space with `usages`.
+"""
 
 import errno
 import re

@@ -1,4 +1,7 @@
-"""Detects architecture, operating system, host name, kernel and distribution."""
+"""Detects architecture, operating system, host name, kernel and distribution.
+
+`survey` runs it as a probe; other probes use its parsers.
+"""
 
 import re
 import shlex

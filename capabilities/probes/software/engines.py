@@ -1,4 +1,7 @@
-"""Detects inference engines and their loaded models: ollama by its API, llama-server by its process."""
+"""Detects inference engines and their loaded models: ollama by its API, llama-server by its process.
+
+`survey` runs it as a probe; `tools` uses it to ask servers for their versions.
+"""
 
 import datetime as dt
 import re

@@ -7,6 +7,8 @@ warning with the file and the line or key; the rest still counts.
 
 A hook runs without shell and input, in a new session, with a time limit, and as an unprivileged user if possible. A
 hook that fails, takes too long or prints too much adds nothing. Its children are killed when it ends.
+
+`survey` runs `read_files` and `run_hooks` as probes.
 """
 
 import datetime as dt
@@ -199,11 +201,9 @@ def _features(text: str, path: str, findings: Findings, now: float) -> Iterator[
         line = raw.strip()
         if line.startswith("#"):
             directive, _, value = line.lstrip("# ").partition("=")
-            if (
-                directive == "+expiry-time"
-                and (expiry := _expiry_time(value, f"{path}:{number}", findings)) is not None
-            ):
-                expired = expiry <= now
+            if directive == "+expiry-time":
+                expiry = _expiry_time(value, f"{path}:{number}", findings)
+                expired = expired if expiry is None else expiry <= now
             skip = skip or directive in ("+no-label", "+no-feature")
         elif line:
             if not expired and not skip:

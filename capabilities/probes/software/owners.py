@@ -3,6 +3,8 @@
 The process, or the listener on its port, must belong to root, to the agent's user, or to a configured user. If the
 system does not report the owner (other than Linux), the engine is trusted. On Linux an engine without an owner is not
 trusted: a fake one can exit, or close its port, just before the check.
+
+Used by `engines`.
 """
 
 import ipaddress

@@ -2,6 +2,8 @@
 
 A program exists if its file is in a program directory. The version comes from a socket or file if possible. Otherwise
 the program is run with a deadline, without shell and input, and only if nobody except root and this user can change it.
+
+`survey` runs it as a probe.
 """
 
 import errno

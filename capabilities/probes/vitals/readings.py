@@ -1,4 +1,7 @@
-"""Reads values that change every second: load, pressure, temperature, power, and CPU time."""
+"""Reads values that change every second: load, pressure, temperature and power.
+
+`survey` runs it as a probe, and `sampler` repeats the readings.
+"""
 
 import errno
 import re
