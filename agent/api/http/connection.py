@@ -65,9 +65,12 @@ class HttpConnection(BaseConnection):
         """True while an answer is being sent. An error can then only close the connection."""
 
     async def _serve(self, nursery: trio.Nursery) -> None:  # noqa: ARG002 - HTTP answers one request at a time
-        if await self._answer_all():
-            await self._outbox.drained()
-            await self._linger()
+        try:
+            if await self._answer_all():
+                await self._outbox.drained()
+                await self._linger()
+        finally:
+            del self._exchange  # frees its buffer now; the traceback of a failed call may still refer to `self`
 
     async def _answer_all(self) -> bool:
         """Answers requests until there are no more. Returns True if the client is there to receive the last answer."""

@@ -49,6 +49,8 @@ class ServerConnection(BaseConnection):
             await self._read(nursery)
         except (BadFrame, Busy, DeadlinePassed) as error:
             self._fail(None, error)
+        finally:
+            del self._reader  # frees its buffer now; the traceback of a failed call may still refer to `self`
         await self._outbox.drained()
 
     async def _read(self, nursery: trio.Nursery) -> None:

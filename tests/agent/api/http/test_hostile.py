@@ -4,6 +4,7 @@ import contextlib
 import gc
 import json
 import time
+import weakref
 
 import pytest
 import trio
@@ -218,3 +219,23 @@ async def test_two_hundred_slow_clients_on_each_socket_delay_nobody(http_client,
         gc.unfreeze()
         nursery.cancel_scope.cancel()
     assert steps.longest < 0.02
+
+
+async def test_half_a_request_is_free_at_the_end_also_after_a_failed_command(http_client, monkeypatch, eventually):
+    """The traceback of the failure refers to the connection until the next garbage collection."""
+    exchanges, make = weakref.WeakSet(), connection.Exchange
+
+    def watched():
+        exchanges.add(exchange := make())
+        return exchange
+
+    monkeypatch.setattr(connection, "Exchange", watched)
+    gc.disable()
+    try:
+        async with http_client() as client:
+            assert (await client.ask("GET", "/v1/claims?node=nobody"))[0] == 404
+            assert len(exchanges) == 1
+            await client.send("POST", "/v1/find", b" " * 1000, **{"content-length": "2000"})
+        await eventually(lambda: not exchanges)
+    finally:
+        gc.enable()

@@ -17,8 +17,8 @@ from shoal.agent.api.socket import admission, base_connection, connection, outbo
 from shoal.agent.api.socket import requests as in_flight
 from shoal.agent.api.socket.listener import Listener, open_listener
 from shoal.agent.api.socket.server import Server
-from shoal.agent.client.frames import REQUEST_BYTES, encode
-from shoal.agent.errors import SocketInUse
+from shoal.agent.client.frames import REQUEST_BYTES, FrameReader, encode
+from shoal.agent.errors import SocketInUse, UsageError
 from structlog.testing import capture_logs
 
 # Placeholder for a value that is nested too deeply for Python's `repr`.
@@ -435,6 +435,18 @@ async def test_half_a_request_is_free_when_its_connection_ends(held, connect, ev
         await wire.stream.send_all(encode({"id": 1, "call": "x" * 100_000}, REQUEST_BYTES)[:-1])
         await trio.testing.wait_all_tasks_blocked(0.01)
     await eventually(lambda: [ref() for ref in held] == [None, None])
+
+
+async def test_the_receive_buffer_is_free_at_the_end_also_while_an_error_is_kept(held, connect, serving, eventually):
+    kept = UsageError("its traceback refers to the connection")
+
+    def refuse(_request):
+        raise kept
+
+    serving._calls["refuse"] = Query(name="refuse", run=refuse)
+    async with connect() as wire:
+        assert "err" in await wire.ask("refuse")
+    await eventually(lambda: not any(isinstance(ref(), FrameReader) for ref in held))
 
 
 async def test_answers_that_nobody_read_are_free_when_their_connection_ends(
