@@ -21,7 +21,7 @@ class ClientConnection:
     """One blocking connection to the agent.
 
     `greeted`: the agent's `hello` message has arrived. `is_idle`: the last request is completely answered, so the
-    connection can take another one.
+    connection can take another one. A new connection is not idle, because the agent ends one that asks nothing.
     """
 
     def __init__(self, path: str, timeout: float) -> None:
@@ -30,7 +30,7 @@ class ClientConnection:
         self._last_id = 0
         self._socket = _connect(path, timeout)
         self.greeted: bool = False
-        self.is_idle: bool = True
+        self.is_idle: bool = False
         self._has_received = False
 
     def close(self) -> None:

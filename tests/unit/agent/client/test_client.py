@@ -302,3 +302,17 @@ def test_an_agent_of_another_protocol_is_refused_at_each_call(agent):
         agent(hello)
         with pytest.raises(Refused, match="speaks protocol 1"):
             client.status()
+
+
+@pytest.mark.parametrize("call", ["claim", "claim_held"])
+def test_a_connection_whose_first_request_could_not_be_sent_is_not_kept(tmp_path, call):
+    """The agent ends a connection without a request after 30 s. The next call on it got that error."""
+    path, note = str(tmp_path / "api.sock"), "x" * (2 << 20)
+    with socket.socket(socket.AF_UNIX) as listener, Client(path) as client:
+        listener.bind(path)
+        listener.listen()
+        claim = client.claim if call == "claim" else lambda *args, **more: client.hold(*args, **more).__enter__()
+        with pytest.raises(Refused, match="limit"):
+            claim("a", note=note)
+        with listener.accept()[0] as connection:
+            assert connection.recv(1, socket.MSG_DONTWAIT) == b""
