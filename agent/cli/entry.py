@@ -12,9 +12,7 @@ import sys
 from collections.abc import Iterable, Sequence
 
 from ..errors import ShoalError, TryAgain, UsageError
-from .command import command_of
 from .output import aligned, report
-from .parser import wants_json, write_json_error
 from .table import COMMANDS
 
 TYPE_CHECKING = False
@@ -92,6 +90,8 @@ def _run_and_flush(words: list[str]) -> int:
 
 def _report_failure(error: ShoalError, words: Sequence[str]) -> int:
     """Prints an error, as JSON if requested, and returns its exit code."""
+    from .parser import wants_json, write_json_error
+
     try:
         if wants_json(words):
             write_json_error(error)
@@ -141,6 +141,8 @@ def run(arguments: list[str]) -> int:
         return 0
     if rest[0] in ("-V", "--version"):
         rest[0] = "version"
+    from .command import command_of  # `shoal --help` needs no argparse
+
     name, following = _find_command(rest)
     command = command_of(name)
     if not command.asks_agent and name not in _SETS_SOCKET:

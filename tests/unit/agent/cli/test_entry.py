@@ -318,6 +318,12 @@ def test_client_commands_import_neither_attrs_nor_trio_nor_structlog(tmp_path):
     assert done.stdout == "69 []\n"
 
 
+def test_the_parser_is_imported_only_when_a_command_runs():
+    """Until `main` runs, Ctrl-C prints a traceback."""
+    program = "import sys, shoal.agent.cli; print('argparse' in sys.modules)"
+    assert subprocess.check_output([sys.executable, "-c", program], text=True) == "False\n"
+
+
 def test_a_closed_pipe_ends_quietly():
     reader, writer = os.pipe()
     os.close(reader)
