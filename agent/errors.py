@@ -2,6 +2,8 @@
 
 `kind` is the name of the error on the wire, and never changes its meaning. `exit_code` is that of the command line. The
 module imports almost nothing, so that client commands start fast.
+
+All packages of `agent` raise them, and the clients rebuild them with `from_wire`.
 """
 
 from __future__ import annotations

@@ -1,4 +1,7 @@
-"""One connection of the asyncio client. All calls share it; each reply goes to the caller with its id."""
+"""One connection of the asyncio client. All calls share it; each reply goes to the caller with its id.
+
+Used by `aio.client`.
+"""
 
 from __future__ import annotations
 

@@ -2,7 +2,7 @@
 
 The signatures are written twice on purpose, and a test compares them; the logic is shared in `client.questions`.
 Python's types cannot say that one method returns a value in one subclass and an awaitable in another. Generating this
-module from the blocking one would keep the types, but add a build step.
+module from the blocking one would keep the types, but add a build step. `aio.client.Client` inherits them.
 """
 
 from __future__ import annotations

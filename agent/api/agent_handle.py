@@ -1,4 +1,7 @@
-"""`AgentHandle`: the interface through which call handlers use the agent."""
+"""`AgentHandle`: the interface through which call handlers use the agent.
+
+`daemon.handle` implements it.
+"""
 
 from __future__ import annotations
 

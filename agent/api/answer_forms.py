@@ -1,6 +1,8 @@
 """The forms of an answer: a plain map, a map in parts, or one that is computed in a thread.
 
 Nothing here needs an event loop, so other programs can use it too.
+
+Call handlers return them; the connections of `socket` and `http`, and `embedding`, unpack them.
 """
 
 from __future__ import annotations

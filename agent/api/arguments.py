@@ -1,6 +1,8 @@
 """The arguments of a call, declared once, and checked completely before the handler runs.
 
 An unknown argument is an error: if a misspelt `limit` was ignored, the call would run without a limit.
+
+The modules in `calls/` declare them; the registry and `embedding` check values with them.
 """
 
 from __future__ import annotations

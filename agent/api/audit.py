@@ -1,4 +1,7 @@
-"""The audit log: one line for each call that changes something, with its user. Refused calls are included."""
+"""The audit log: one line for each call that changes something, with its user. Refused calls are included.
+
+The registry owns it, for the calls of clients, of other nodes and of a host program. It never logs a secret argument.
+"""
 
 from __future__ import annotations
 

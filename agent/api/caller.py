@@ -1,6 +1,8 @@
 """Identifies the caller of the local socket by credentials from the kernel, and decides what this user may do.
 
 Only user and groups give permissions, never the pid, because a pid is reused after its process ends.
+
+The listeners identify each connection; the registry and the handlers check the level.
 """
 
 from __future__ import annotations

@@ -1,4 +1,7 @@
-"""Converts nodes to plain maps, and finds the node that a caller names."""
+"""Converts nodes to plain maps, and finds the node that a caller names.
+
+Used by the call handlers and by `embedding`.
+"""
 
 from __future__ import annotations
 

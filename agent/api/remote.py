@@ -9,6 +9,8 @@ A call is valid for `FRESH_SECONDS`. Otherwise an attacker could record an encry
 later. Gossip keeps the counters of only the latest senders (`gossip.wire.seal`), because old gossip does no harm. The
 time is read from the target's own clock, which its vitals contain, because wall clocks can differ by years. A caller
 with a wrong reading gets the right one with the refusal, and calls again.
+
+Handlers send such calls with `Request.forward`; `daemon.agent` passes incoming ones to `answer`.
 """
 
 from __future__ import annotations

@@ -5,6 +5,8 @@ One user alone gets half, two get a third each, and something is always free for
 user would be too low for a single runtime, or would let two users take everything.
 
 The agent has two `Shares`: for connections, and for the bytes buffered for slow clients.
+
+`socket.admission` has the first, and the registry has the second.
 """
 
 from __future__ import annotations

@@ -1,4 +1,7 @@
-"""Checks requirements, tasks, options and policies with the functions of placement, and converts their errors."""
+"""Checks requirements, tasks, options and policies with the functions of placement, and converts their errors.
+
+Used by the call handlers and by the queries of `embedding`.
+"""
 
 from __future__ import annotations
 

@@ -3,7 +3,7 @@
 With a limit for each connection, 200 busy clients would delay gossip by 0.4 s, and others would suspect this node. So
 the work of all connections counts together. When the time is used up, the others wait: the users take turns, and the
 connections of one user wait in order. So a thousand connections of one user delay an administrator by one turn. Gossip
-and timers run between two turns.
+and timers run between two turns. The connections of `socket` and `http` do their work through `Turns.take`.
 """
 
 from __future__ import annotations

@@ -1,4 +1,7 @@
-"""The base of all commands: the decorator `command`, the common options, and the client."""
+"""The base of all commands: the decorator `command`, the common options, and the client.
+
+The modules in `commands/` use these; `entry` finds a command with `command_of`.
+"""
 
 from __future__ import annotations
 

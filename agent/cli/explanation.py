@@ -1,4 +1,7 @@
-"""Formats an explanation for people: verdict, request, excluded nodes, near misses, and what would help."""
+"""Formats an explanation for people: verdict, request, excluded nodes, near misses, and what would help.
+
+Used by `shoal find`, `shoal place` and `shoal explain`.
+"""
 
 from __future__ import annotations
 

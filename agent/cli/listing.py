@@ -1,4 +1,7 @@
-"""Options of commands that list nodes: order, columns, format, and repeating until Ctrl-C."""
+"""Options of commands that list nodes: order, columns, format, and repeating until Ctrl-C.
+
+Used by `shoal members` and `shoal find`.
+"""
 
 from __future__ import annotations
 

@@ -1,6 +1,8 @@
 """Writes answers: tables for people, JSON and names for programs. Only data goes to stdout.
 
 Names, labels and messages come from other machines. So text for people must pass `plain` or `escaped`.
+
+All commands print through this module.
 """
 
 from __future__ import annotations

@@ -1,4 +1,7 @@
-"""The parser of a command: the declaration of arguments, their types, and errors with hints."""
+"""The parser of a command: the declaration of arguments, their types, and errors with hints.
+
+The modules in `commands/` declare their arguments with it. Completion and the manual read the parsers.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,7 @@
-"""Command-line arguments of a placement: the task (as words, flags or a file) and the options for choosing nodes."""
+"""Command-line arguments of a placement: the task (as words, flags or a file) and the options for choosing nodes.
+
+Used by `commands.placement` and `commands.history`.
+"""
 
 from __future__ import annotations
 

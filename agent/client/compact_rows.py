@@ -8,6 +8,8 @@ each client, and both sides would have to agree on its content. Here each reply 
 Ages change with each answer. So the maps have times of the agent's clock instead, and the client subtracts them.
 
 The clients ask for compact rows, and expand them to the plain ones. Callers never see them.
+
+`api.node_maps` writes the rows, and `protocol` expands them.
 """
 
 from __future__ import annotations

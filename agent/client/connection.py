@@ -1,4 +1,7 @@
-"""One connection of the blocking client: sends requests, and reads replies in their order."""
+"""One connection of the blocking client: sends requests, and reads replies in their order.
+
+`client.Client` keeps a pool of them.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,7 @@
-"""The client side of the local protocol, without sockets: answers in parts, errors, credit of streams."""
+"""The client side of the local protocol, without sockets: answers in parts, errors, credit of streams.
+
+The blocking client and the asyncio client share it.
+"""
 
 from __future__ import annotations
 

@@ -2,6 +2,8 @@
 
 A shape is a check (see `capabilities.values.checks`) of an answer. Unlike arguments, answers may have unknown fields,
 because a later agent can add some. These must still be plain, so that a command can show them and write them as JSON.
+
+`answers` builds the shape of each call from them.
 """
 
 from __future__ import annotations

@@ -1,4 +1,7 @@
-"""Converts the arguments of queries in a host program: text and maps as over the socket, or objects."""
+"""Converts the arguments of queries in a host program: text and maps as over the socket, or objects.
+
+Used by `queries`, and by the watches of the embedded agent.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,7 @@
-"""Changes of the cluster for a host program: a queue, awaited in the agent's loop or polled in other threads."""
+"""Changes of the cluster for a host program: a queue, awaited in the agent's loop or polled in other threads.
+
+`embedded` and `agent_thread` return these queues from `changes`.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,7 @@
-"""Claims by a host program. They are async, because the agent of the claimed node decides."""
+"""Claims by a host program. They are async, because the agent of the claimed node decides.
+
+`EmbeddedAgent` inherits these methods, and `agent_thread` makes them blocking.
+"""
 
 from __future__ import annotations
 

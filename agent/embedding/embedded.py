@@ -1,4 +1,7 @@
-"""The agent as an object in its host program: queries in any thread, changes in the thread of its loop."""
+"""The agent as an object in its host program: queries in any thread, changes in the thread of its loop.
+
+`embed.open_agent` yields it, and `agent_thread` subclasses it.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,7 @@
-"""Converts nodes of a view to `client.values`, for queries in the same process."""
+"""Converts nodes of a view to `client.values`, for queries in the same process.
+
+Used by `queries` and `embedded`.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,7 @@
-"""A copy of an agent's view in another process. The stream `replicate` updates it, and any thread can read it."""
+"""A copy of an agent's view in another process. The stream `replicate` updates it, and any thread can read it.
+
+Each replica in `replica` has one.
+"""
 
 from __future__ import annotations
 

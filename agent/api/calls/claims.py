@@ -2,6 +2,8 @@
 
 The node's own agent decides, so a call about another node is forwarded to it. A refusal contains the reason and the
 current vitals of the node, which are newer than those in the caller's view.
+
+The registry loads these calls through `table`. `held` and `place_claim` build on them.
 """
 
 from __future__ import annotations

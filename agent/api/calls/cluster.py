@@ -1,4 +1,7 @@
-"""Calls with which an administrator looks after the cluster: join, leave, forget, doctor."""
+"""Calls with which an administrator looks after the cluster: join, leave, forget, doctor.
+
+The registry loads these calls through `table`.
+"""
 
 from __future__ import annotations
 

@@ -3,6 +3,8 @@
 A connection can outlive its caller, because a child process may have inherited the socket. So these streams also watch
 the caller's process with a pidfd. Doing that for all connections would double their descriptors. If the caller exits
 and its pid is reused before the pidfd is opened, the call ends with the connection.
+
+The registry loads these calls through `table`. `embedding` uses the same functions for a host program.
 """
 
 from __future__ import annotations

@@ -1,6 +1,8 @@
 """Calls about earlier runs and failures on nodes: observe, fail, override, history.
 
-All nodes use them for placements.
+All nodes use these records for placements.
+
+The registry loads these calls through `table`.
 """
 
 from __future__ import annotations

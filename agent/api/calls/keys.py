@@ -1,4 +1,7 @@
-"""Calls about the keys of the cluster: list, install, rotate, use, remove. Answers contain only ids of keys."""
+"""Calls about the keys of the cluster: list, install, rotate, use, remove. Answers contain only ids of keys.
+
+The registry loads these calls through `table`.
+"""
 
 from __future__ import annotations
 

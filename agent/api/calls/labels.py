@@ -1,4 +1,7 @@
-"""Calls about this node's labels: list, set and unset operator labels, and repeat the detection."""
+"""Calls about this node's labels: list, set and unset operator labels, and repeat the detection.
+
+The registry loads these calls through `table`.
+"""
 
 from __future__ import annotations
 

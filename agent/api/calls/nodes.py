@@ -1,4 +1,7 @@
-"""Calls that read the view: hello, version, status, members, show, wait."""
+"""Calls that read the view: hello, version, status, members, show, wait.
+
+The registry loads these calls through `table`.
+"""
 
 from __future__ import annotations
 

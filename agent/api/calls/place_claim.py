@@ -3,6 +3,8 @@
 A view is about a second old, so the best node may be taken already. Its agent refuses at once, and the next node is
 chosen without it. The choice is the better of two random candidates (Mitzenmacher 2001): if all callers took the best
 node, all but one would be refused.
+
+The registry loads it through `table`.
 """
 
 from __future__ import annotations

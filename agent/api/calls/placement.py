@@ -1,4 +1,7 @@
-"""Calls that choose nodes: find, place, explain. Each reads one view and returns the age of its data."""
+"""Calls that choose nodes: find, place, explain. Each reads one view and returns the age of its data.
+
+The registry loads these calls through `table`. `place_claim` reuses `Placement`.
+"""
 
 from __future__ import annotations
 

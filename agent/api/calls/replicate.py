@@ -2,6 +2,8 @@
 
 Each message contains the difference between the current view and what this reader was sent. So a slow reader gets the
 latest state of each node, without a gap, and the agent holds at most one row a node for it.
+
+`embedding.replica` reads this stream.
 """
 
 from __future__ import annotations

@@ -2,6 +2,8 @@
 
 Only a node's own agent can change its schedule. A call about another node is forwarded to its agent, which checks,
 stores and logs it. Without encryption it is refused, because anybody could send it.
+
+The registry loads these calls through `table`.
 """
 
 from __future__ import annotations

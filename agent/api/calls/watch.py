@@ -1,4 +1,7 @@
-"""The watch stream: a snapshot, then every change. A reader that is too slow gets a new snapshot instead."""
+"""The watch stream: a snapshot, then every change. A reader that is too slow gets a new snapshot instead.
+
+The registry loads it through `table`. `replicate` and the watches of `embedding` share parts of it.
+"""
 
 from __future__ import annotations
 

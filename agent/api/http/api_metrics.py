@@ -1,4 +1,7 @@
-"""Metrics of the local API over all sockets: calls, errors, times and connections."""
+"""Metrics of the local API over all sockets: calls, errors, times and connections.
+
+`documents` adds them to `/metrics`.
+"""
 
 from __future__ import annotations
 

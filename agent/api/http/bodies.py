@@ -1,7 +1,7 @@
 """Encodes answers as JSON: complete ones, ones in parts, and the events of a stream.
 
 An answer in parts is one JSON map. Its rows are written piece by piece, so that the loop can serve others in between,
-and the whole text is never in memory.
+and the whole text is never in memory. `connection` sends them.
 """
 
 from __future__ import annotations

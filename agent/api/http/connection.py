@@ -2,7 +2,7 @@
 
 Requests on one connection are answered one after the other, also pipelined ones. A client that closes its sending side
 still gets its answers. For one client, the agent holds at most one request, `outbox.HELD_BYTES` of answers, and one
-stream.
+stream. `server_protocol` creates one for each client.
 """
 
 from __future__ import annotations

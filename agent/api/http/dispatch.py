@@ -1,4 +1,7 @@
-"""Finds the call or document for an HTTP request, without using a socket."""
+"""Finds the call or document for an HTTP request, without using a socket.
+
+`connection` asks it for each request.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,7 @@
-"""HTTP responses that need no call of the API: the status page, the readiness check and the metrics."""
+"""HTTP responses that need no call of the API: the status page, the readiness check and the metrics.
+
+`dispatch` maps their paths to them.
+"""
 
 from __future__ import annotations
 

@@ -1,7 +1,7 @@
 """HTTP on a loopback port, which every user of the machine can reach. So it allows only reading.
 
 TCP does not show which user is connected, so all callers have the level `read`. For access from another machine use
-`ssh -L`, or a proxy with authentication.
+`ssh -L`, or a proxy with authentication. `daemon.listeners` opens the port.
 """
 
 from __future__ import annotations

@@ -9,7 +9,7 @@
 - After a request with a chunked body the connection is closed, so that no chunk can hide another request.
 
 Headers are passed to h11 only when complete, and a body only up to its length. So pipelined requests wait in this
-module's buffer until the current request is answered.
+module's buffer until the current request is answered. `connection` feeds it the bytes of one client.
 """
 
 from __future__ import annotations

@@ -1,6 +1,8 @@
 """Generates the OpenAPI 3.1 document from the declared calls.
 
 Arguments come from the schemas of their checks, answers from the shapes that clients check.
+
+`dispatch` serves it as `/v1/openapi.json`.
 """
 
 from __future__ import annotations

@@ -9,6 +9,8 @@ A browser sends requests for any page, also to loopback. Three headers reveal th
 
 Browsers cannot reach a Unix socket, so any host is accepted there (`curl --unix-socket PATH http://localhost/`). A
 request with an `Origin` is refused there, because it must come through a relay that is open to browsers.
+
+`dispatch` runs the check before it routes a request.
 """
 
 from __future__ import annotations

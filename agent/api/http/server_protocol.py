@@ -1,6 +1,8 @@
 """HTTP as a protocol for `socket.server.Server`.
 
 The modules that speak HTTP are loaded for the first client, because many agents never have one.
+
+`daemon.listeners` passes it to the HTTP servers.
 """
 
 from __future__ import annotations

@@ -1,4 +1,7 @@
-"""Writes metrics in the two text formats of Prometheus: its own (0.0.4), and OpenMetrics (1.0.0)."""
+"""Writes metrics in the two text formats of Prometheus: its own (0.0.4), and OpenMetrics (1.0.0).
+
+`http.documents` answers `/metrics` with it.
+"""
 
 from __future__ import annotations
 

@@ -1,6 +1,8 @@
 """Decides which connections are accepted: a total limit, a share for each user, and a reserve for administrators.
 
 All servers of one agent use the same `Admission`, because they share the descriptors of the process.
+
+`server` asks it for each new connection.
 """
 
 from __future__ import annotations

@@ -1,6 +1,8 @@
 """`BaseConnection`: the parts that serving a client has in common for frames and for HTTP.
 
 It owns the send buffer and the user's share of memory. It never parses or encodes a message.
+
+`socket.connection` and `http.connection` subclass it.
 """
 
 from __future__ import annotations

@@ -1,4 +1,7 @@
-"""One client of the local socket: its reading task, its writing task, and its running calls."""
+"""One client of the local socket: its reading task, its writing task, and its running calls.
+
+`server` creates one for each client.
+"""
 
 from __future__ import annotations
 

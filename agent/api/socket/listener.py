@@ -5,6 +5,8 @@ kernel releases it when its process dies; a pid file could be out of date. The t
 lock file was deleted. The rename replaces an old socket at once, so clients always find one with the right permissions.
 The usual unlink and bind would let a second agent take the path from a running one. An abstract socket needs no
 cleanup, but has no permissions. See flock(2), rename(2) and unix(7).
+
+`daemon.listeners` opens the listener, and `server` accepts its clients.
 """
 
 from __future__ import annotations

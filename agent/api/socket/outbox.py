@@ -1,6 +1,6 @@
 """The send buffer of one client.
 
-Frames are sent at once if the socket accepts them, otherwise they wait, up to a limit.
+Frames are sent at once if the socket accepts them, otherwise they wait, up to a limit. Each `BaseConnection` has one.
 """
 
 from __future__ import annotations

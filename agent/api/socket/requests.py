@@ -1,4 +1,7 @@
-"""A running request: its cancellation and deadline, and the flow control of a stream."""
+"""A running request: its cancellation and deadline, and the flow control of a stream.
+
+`connection` keeps one for each command or stream.
+"""
 
 from __future__ import annotations
 

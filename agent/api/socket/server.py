@@ -5,7 +5,7 @@ thousands of connections of one user do not keep an administrator waiting.
 
 A query is answered in the task that read it, without scheduling another one. Each command and stream has its own task,
 in the nursery of its connection. For one client, the server holds at most `outbox.HELD_BYTES`, one frame, and its
-running calls.
+running calls. `daemon.listeners` makes one server for each listening socket, also for HTTP.
 """
 
 from __future__ import annotations

@@ -2,7 +2,7 @@
 
 A script passes the words of the command line to `shoal completion words`, and inserts the resulting lines. It never
 evaluates them, because names come from other machines. `compgen -W` would: bash expands each of its words again, which
-ran a command in the name of a node.
+ran a command in the name of a node. `shoal completion` prints them, and `shoal system install` installs them.
 """
 
 from __future__ import annotations

@@ -1,4 +1,7 @@
-"""The processes of the demo's cluster. Each agent has a configuration file, and is stopped by its pid."""
+"""The processes of the demo's cluster. Each agent has a configuration file, and is stopped by its pid.
+
+Used by `demo`.
+"""
 
 import contextlib
 import json

@@ -1,4 +1,7 @@
-"""The reasons for an answer, as values."""
+"""The reasons for an answer, as values.
+
+Clients, replicas and embedded agents return them from `explain`, and within `Found` and `Decision`.
+"""
 
 from __future__ import annotations
 

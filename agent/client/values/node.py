@@ -1,4 +1,7 @@
-"""A node, its vitals and its runtimes, as values."""
+"""A node, its vitals and its runtimes, as values.
+
+Clients, replicas and embedded agents return them in their answers.
+"""
 
 from __future__ import annotations
 

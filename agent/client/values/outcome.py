@@ -1,4 +1,7 @@
-"""The answers of queries, placements and watches, as values."""
+"""The answers of queries, placements and watches, as values.
+
+`questions` builds them from the socket's maps, and `embedding` from a view.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,7 @@
-"""The state of the view behind an answer, as a value."""
+"""The state of the view behind an answer, as a value.
+
+The answers in `outcome` and `explanation` have it as `picture`.
+"""
 
 from __future__ import annotations
 
