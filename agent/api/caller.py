@@ -41,7 +41,7 @@ class Caller:
 
     `calls`: allowed regardless of their level, because the configuration gives them to the group. `node`: id of the
     node whose agent calls for this user; empty on this machine. `pid`: the process that connected; 0 if unknown.
-    `attempt`: the name of one forwarded claim of this user (see `node.claims.attempts`).
+    `attempt`: the name of one forwarded claim of this user (see `Attempts` in `node.claims.ledger`).
     """
 
     uid: int

@@ -3,11 +3,15 @@
 Clients and the embedded agent return the same classes, so changing from one to another takes one line. All are
 immutable, and need only the standard library. `of` reads the plain map of the socket: unknown fields are ignored,
 missing ones are None or empty. Embedded agents and replicas return a private subclass of `Node`.
+
+Values are pickled into actor messages between programs with different versions of shoal. A pickle names the module of
+each class, so never move or rename one.
 """
 
+from .change import Change
 from .explanation import Excluded, Explanation, Line, NearMiss, Total
 from .node import Label, Node, Runtime, Vitals, nodes_of
-from .outcome import Change, Decision, Found, Members, ShownNode
+from .outcome import Decision, Found, Members, ShownNode
 from .picture import Picture
 
 __all__ = [

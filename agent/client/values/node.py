@@ -21,10 +21,10 @@ _NO_LABELS: Mapping[str, Label] = MappingProxyType({})
 def reduce_fields(kind: type, fields: Mapping[str, Any]) -> tuple[Any, ...]:
     """Returns a `__reduce__` result for `kind(**fields)`. Read-only maps, which pickle refuses, travel as dicts."""
     maps = {name: dict(fields[name]) for name in fields if isinstance(fields[name], MappingProxyType)}
-    return _restore, (kind, {**fields, **maps}, tuple(maps))
+    return _restored, (kind, {**fields, **maps}, tuple(maps))
 
 
-def _restore(kind: Callable[..., Any], fields: dict[str, Any], maps: tuple[str, ...]) -> Any:
+def _restored(kind: Callable[..., Any], fields: dict[str, Any], maps: tuple[str, ...]) -> Any:
     return kind(**fields | {name: MappingProxyType(fields[name]) for name in maps})
 
 

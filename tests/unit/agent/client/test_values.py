@@ -2,6 +2,7 @@ import pickle
 
 import attrs
 import pytest
+from shoal.agent.client import values
 from shoal.agent.client.values import Decision, Found, Members, Node, Runtime, ShownNode, Vitals
 from shoal.placement import NodeVitals
 
@@ -42,3 +43,18 @@ def test_answers_keep_their_picture_and_take_no_attributes():
         assert value.picture.known == pickle.loads(pickle.dumps(value)).picture.known == 3
         with pytest.raises(AttributeError):
             value.other = 1
+
+
+def test_the_names_in_pickles_stay_the_same_between_versions():
+    """Programs with different versions of shoal send each other values, for example during an upgrade."""
+    homes = {
+        "change": "Change",
+        "explanation": "Excluded Explanation Line NearMiss Total",
+        "node": "Node Runtime Vitals",
+        "outcome": "Decision Found Members ShownNode",
+        "picture": "Picture",
+    }
+    for module, names in homes.items():
+        for name in names.split():
+            assert getattr(values, name).__module__ == f"shoal.agent.client.values.{module}"
+    assert b"_restored" in pickle.dumps(Node.of({"node_id": "a"}))
