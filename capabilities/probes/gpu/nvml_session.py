@@ -273,7 +273,10 @@ def _field(answer: object, name: str) -> object:
     """Returns a field of an NVML structure or mapping."""
     if isinstance(answer, Mapping):
         return cast("Mapping[str, object]", answer).get(name)
-    return getattr(answer, name, None)
+    try:
+        return getattr(answer, name, None)
+    except UnicodeDecodeError:  # pynvml decodes a text field when it is read
+        return None
 
 
 def _numbers(answer: object) -> Sequence[int]:

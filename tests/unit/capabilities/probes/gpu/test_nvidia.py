@@ -1,3 +1,4 @@
+import pynvml
 import pytest
 from shoal.capabilities.probes.gpu.nvml_session import visible_count
 from shoal.capabilities.survey import detect
@@ -53,6 +54,11 @@ def test_the_node_of_a_gpu_comes_from_the_bus(pretend):
     )
     machine = pretend(given | {"/sys/bus/pci/devices/0000:07:00.0/numa_node": "1\n"})
     assert sorted(str(group.numa) for group in detect(machine.reader, machine.facades).record.devices) == ["1", "None"]
+
+
+def test_a_bus_id_that_is_not_utf_8_costs_no_gpu(pretend):
+    machine = pretend(gpus(2, **{"nvmlDeviceGetPciInfo(0)": pynvml.nvmlPciInfo_t(busId=b"\xff:07:00.0")}))
+    assert detect(machine.reader, machine.facades).record.labels["gpu_count"] == 2
 
 
 def test_single_gpus_are_told_apart_by_their_uuid(pretend):
