@@ -42,6 +42,8 @@ _FIELDS = (
     _Field("thermal_state", 3, step=1),
     _Field("power_source", 2, step=1),
 )
+# Name, width, and the value that means unknown. Plain tuples, because they unpack faster than a `_Field`.
+_LAYOUT = tuple((field.name, field.bits, (1 << field.bits) - 1) for field in _FIELDS)
 
 
 @attrs.frozen(kw_only=True)
@@ -80,8 +82,8 @@ class Vitals:
     def pack(self) -> bytes:
         """Returns the row of 30 bytes."""
         row = self.counter
-        for name, bits, _, _ in _FIELDS:
-            value, unknown = getattr(self, name), (1 << bits) - 1
+        for name, bits, unknown in _LAYOUT:
+            value = getattr(self, name)
             row = row << bits | (unknown if value is None else min(max(value, 0), unknown - 1))
         return row.to_bytes(PACKED_BYTES, "big")
 
@@ -92,8 +94,7 @@ class Vitals:
             raise WireError("vitals", f"{PACKED_BYTES} bytes", len(data))
         row = int.from_bytes(data, "big")
         values: dict[str, int] = {}
-        for name, bits, _, _ in reversed(_FIELDS):
-            unknown = (1 << bits) - 1
+        for name, bits, unknown in reversed(_LAYOUT):
             if (value := row & unknown) != unknown:
                 values[name] = value
             row >>= bits

@@ -212,21 +212,31 @@ class PlainMessage(NamedTuple):
 class Nack(PlainMessage):
     """A relay's answer: the target did not answer the relay's ping."""
 
+    __slots__ = ()
+
 
 class NotMe(PlainMessage):
     """The reply to a ping whose target id is not the id of the node that received it."""
+
+    __slots__ = ()
 
 
 class Gossip(PlainMessage):
     """Carries rows and sections, and expects no reply."""
 
+    __slots__ = ()
+
 
 class Sync(PlainMessage):
     """Compares tables by bucket hashes. With the flag JOINING, asks for everything."""
 
+    __slots__ = ()
+
 
 class Synced(PlainMessage):
     """The reply to a Sync: the rows of the buckets that differ; for a joining node also sections and vitals."""
+
+    __slots__ = ()
 
 
 class Page(PlainMessage):
@@ -235,37 +245,55 @@ class Page(PlainMessage):
     It is padded to the length that the reply may have. The flag JOINING has the meaning that it has in a Sync.
     """
 
+    __slots__ = ()
+
 
 class Paged(PlainMessage):
     """The reply to a Page: the next rows and sections. The last reply of a sync has no position."""
+
+    __slots__ = ()
 
 
 class SyncRefusal(PlainMessage):
     """Refuses a sync or pull, and names members to ask instead."""
 
+    __slots__ = ()
+
 
 class Push(PlainMessage):
     """Sends rows and sections that the receiver lacks, as a sync has shown."""
+
+    __slots__ = ()
 
 
 class Pushed(PlainMessage):
     """Confirms a push."""
 
+    __slots__ = ()
+
 
 class Pull(PlainMessage):
     """Asks for sections."""
+
+    __slots__ = ()
 
 
 class Pulled(PlainMessage):
     """The requested sections that the sender has."""
 
+    __slots__ = ()
+
 
 class CallRequest(PlainMessage):
     """A call of the sender's agent to the receiver's agent, in `items.body`."""
 
+    __slots__ = ()
+
 
 class CallReply(PlainMessage):
     """The reply to a CallRequest, with the same request id."""
+
+    __slots__ = ()
 
 
 Message = Ping | Ack | PingRequest | PlainMessage

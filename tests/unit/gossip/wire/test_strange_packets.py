@@ -11,6 +11,7 @@ import pytest
 from shoal.gossip import KeyRing, Note, Seal, Settings
 from shoal.gossip.wire import codec as wire
 from shoal.gossip.wire.frames import MAGIC, PlainFrames
+from shoal.gossip.wire.messages import PlainMessage
 
 HTTP = b"GET / HTTP/1.1\r\nHost: 10.0.0.1:7931\r\n\r\n"
 
@@ -113,3 +114,9 @@ def test_a_message_type_of_a_later_version_is_counted_but_not_logged(kit, take, 
     frame = kit.frames.wrap(wire.message(200, kit.speaker(9), [fixed_part]))
     assert take(node, frame, kit.address(9), 1.0) == []
     assert node.counters == {"malformed: message type": 1}
+
+
+@pytest.mark.parametrize("kind", PlainMessage.__subclasses__())
+def test_a_message_has_no_dict(kind):
+    """A subclass without `__slots__` would make each received message larger, and mutable."""
+    assert not hasattr(kind(0, None, 0, None), "__dict__")
