@@ -10,6 +10,7 @@ from typing import Any, NamedTuple
 
 import attrs
 
+from ...capabilities.record.record import NodeCapabilities
 from ...capabilities.values.errors import nearest
 from ..nodes.naming import NodeNames
 from ..nodes.node_record import STALE_AFTER_SECONDS, NodeRecord
@@ -78,6 +79,11 @@ class View:
         if len(matches) == 1:
             return matches[0]
         raise UnknownNode(node, nearest(node, sorted(record.name for record in self)), len(matches))
+
+    def capabilities_of(self, node: str) -> NodeCapabilities | None:
+        """Returns the capabilities of the node with this id, name or id prefix; None unless exactly one matches."""
+        matches = self.matching(node)
+        return matches[0].capabilities if len(matches) == 1 else None
 
     @property
     def records(self) -> tuple[NodeRecord, ...]:

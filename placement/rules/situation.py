@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING
 
 import attrs
 
+from ...capabilities.record.record import NodeCapabilities
 from ...capabilities.values.values import CapValue
 from ..experience.cluster_state import NO_STATE, ClusterState
 from ..experience.failures import DecidingFailures, FailureRecord
@@ -25,6 +26,7 @@ if TYPE_CHECKING:
 # A label's value with its type, because Python treats `True` and `1` as equal.
 Value = tuple[type, CapValue | None]
 Matching = Callable[[str], Sequence[NodeRecord | NodeFacts]]
+CapabilitiesOf = Callable[[str], NodeCapabilities | None]
 
 
 @attrs.define(eq=False)
@@ -33,7 +35,7 @@ class Situation:
 
     Values that all nodes are compared with are looked up once, here. `query`: only capabilities count, so a node
     without a record can satisfy an empty requirement. `matching` is the method of a `View`; it finds the nodes that the
-    options name.
+    options name. `capabilities_of`, if given, looks up the nodes of `placed` and `apart_from` instead.
     """
 
     task: Task
@@ -42,6 +44,7 @@ class Situation:
     now: float = attrs.field(kw_only=True)
     options: Options = attrs.field(default=NO_OPTIONS, kw_only=True)
     query: bool = attrs.field(default=False, kw_only=True)
+    _capabilities_of: CapabilitiesOf | None = attrs.field(default=None, kw_only=True, alias="capabilities_of")
     _matching: Matching | None = attrs.field(default=None, kw_only=True, alias="matching")
 
     labels_needed: tuple[str, ...] = attrs.field(init=False)
@@ -55,8 +58,8 @@ class Situation:
 
     def __attrs_post_init__(self) -> None:
         self.labels_needed = self.options.labels_needed
-        if self._matching is not None and self.options.names_nodes:
-            self._resolve_names(self._matching)
+        if self.options.names_nodes:
+            self._resolve_names()
         if self.query:
             return
         state, then = self.state, self.now + self.state.epoch
@@ -66,13 +69,24 @@ class Situation:
         if state.failures:
             self.deciding = state.failures.deciding(self.task.workload_class, then) or None
 
-    def _resolve_names(self, matching: Matching) -> None:
-        self.avoided = _ids(self.options.avoid, matching)
+    def _resolve_names(self) -> None:
+        if self._matching is not None:
+            self.avoided = _ids(self.options.avoid, self._matching)
         if apart := self.options.anti_affinity:
-            values = _values(apart.apart_from, apart.label, matching)
-            self.apart_values = frozenset((apart.label, value) for value in values)
+            self.apart_values = frozenset((apart.label, value) for value in self._values(apart.apart_from, apart.label))
         if spread := self.options.spread:
-            self.placed_values = _values(spread.placed, spread.label, matching)
+            self.placed_values = self._values(spread.placed, spread.label)
+
+    def _values(self, words: Iterable[str], label: str) -> tuple[Value, ...]:
+        """Returns the label's value on each named node that has it."""
+        records = map(self._capabilities_of or self._matched_capabilities, words)
+        values = (record.get(label) for record in records if record is not None)
+        return tuple((type(value), value) for value in values if value is not None)
+
+    def _matched_capabilities(self, word: str) -> NodeCapabilities | None:
+        """Returns the capabilities of the node that a word names; None unless exactly one matches."""
+        nodes = () if self._matching is None else self._matching(word)
+        return nodes[0].capabilities if len(nodes) == 1 else None
 
     def instead(self, requirement: PlacementRequirement) -> Situation:
         """Returns a copy whose task has this requirement, for trying a fallback."""
@@ -107,9 +121,3 @@ def typed_value(node: NodeRecord | NodeFacts, label: str) -> Value:
 def _ids(words: Iterable[str], matching: Matching) -> frozenset[str]:
     """Resolves ids, names and id prefixes to the ids of all matching nodes. A node without an id gives its name."""
     return frozenset(node.node_id or node.name for word in words for node in matching(word))
-
-
-def _values(words: Iterable[str], label: str, matching: Matching) -> tuple[Value, ...]:
-    """Returns the label's value on each named node that has it. Skips words that match several nodes."""
-    values = (typed_value(nodes[0], label) for nodes in map(matching, words) if len(nodes) == 1)
-    return tuple(value for value in values if value[1] is not None)

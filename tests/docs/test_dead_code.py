@@ -31,6 +31,7 @@ EXCEPTIONS = {
     **dict.fromkeys(("cordon", "uncordon", "override", "keys_install", "keys_remove"), "client call for users"),
     "on_change": "of an agent in a thread, for users",
     "replica": "client with the picture in its own memory, for users",
+    "capabilities_of": "of a view, for users",
     "satisfies": "the record's side of a requirement, for users",
     "not_equals": "builder of requirements",
     "max_int": "builder of requirements",

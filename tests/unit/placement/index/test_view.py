@@ -42,7 +42,9 @@ def test_nodes_are_named_by_id_or_by_a_name_that_is_unique(node):
         view.named("two")
     with pytest.raises(UnknownNode, match="did you mean 'one'"):
         view.named("ones")
-    assert not view.matching("none")
+    assert view.capabilities_of("one") is view.named("1").capabilities
+    assert view.capabilities_of("two") is None
+    assert view.capabilities_of("none") is None
 
 
 @pytest.mark.parametrize(

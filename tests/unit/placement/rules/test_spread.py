@@ -4,7 +4,17 @@ from collections import Counter
 
 import pytest
 from shoal.capabilities.requirement.requirement import PlacementRequirement
-from shoal.placement import AntiAffinity, Options, Spread, View, find_suitable_nodes
+from shoal.placement import (
+    AntiAffinity,
+    Options,
+    Situation,
+    Spread,
+    Task,
+    View,
+    facts_of,
+    find_suitable_nodes,
+    select_best_node,
+)
 
 ANY = PlacementRequirement()
 
@@ -59,6 +69,14 @@ def test_anti_affinity_stays_apart_from_named_nodes(node, now):
     view = zones(node, "a", "a", "b", "c")
     options = Options(anti_affinity=AntiAffinity(label="zone", apart_from=("n1", "n3")))
     assert names(find_suitable_nodes(view, ANY, now=now, options=options)) == ["n2"]
+
+
+def test_a_caller_can_look_up_named_nodes_that_are_not_candidates(node, now):
+    view = zones(node, "a", "a", "b")
+    options = Options(anti_affinity=AntiAffinity(label="zone", apart_from=("n0",)))
+    situation = Situation(Task(), now=now, options=options, capabilities_of=view.capabilities_of)
+    decision = select_best_node([facts_of(view.named(name), "") for name in ("n1", "n2")], situation)
+    assert [facts.name for facts in decision.eligible] == ["n2"]
 
 
 def test_crossing_labels_are_searched_when_the_first_nodes_block(node, now):
