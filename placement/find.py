@@ -1,4 +1,7 @@
-"""`find_suitable_nodes`: the nodes whose capabilities satisfy a requirement, least loaded first."""
+"""`find_suitable_nodes`: the nodes whose capabilities satisfy a requirement, least loaded first.
+
+Used by the agent's calls and embedded queries, and by `explain/explanation`.
+"""
 
 from __future__ import annotations
 

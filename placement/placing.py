@@ -3,6 +3,8 @@
 The index preselects nodes, and the evaluator checks the chosen ones. The answer is the same as that of
 `select_best_node` over all nodes, but the time hardly depends on their number. Cases that the bitsets cannot decide go
 to the evaluator completely: options that name nodes, policies with other guards, and failures about all nodes.
+
+Used by the agent's calls and by `explain/explanation`.
 """
 
 from __future__ import annotations

@@ -1,6 +1,8 @@
 """Echoes: pings outside the probe rounds, which show whether datagrams of a given size reach a member and return.
 
 An operator's check sends them. They never accuse anybody.
+
+`Node.echo` is the entry; the agent calls it for `net/peer_checks`.
 """
 
 from __future__ import annotations

@@ -12,6 +12,8 @@ number of the connection, so it comes from the target or from a filter on the wa
 An ICMP message "port unreachable" from the target (RFC 1122, 3.2.2.1) confirms a refusal, but is not required: kernels
 limit how many they send, and filters drop them. It does not end the wait for an ack either. Otherwise an agent that
 restarts within a moment would be suspected, and a forger of such messages could shorten the rounds.
+
+`prober` runs the rounds; `responder` uses the same deadline for relayed pings.
 """
 
 from __future__ import annotations

@@ -15,6 +15,8 @@ neighbour's probe goes to the members that this node has heard, in turn, so that
 The turns follow the order of the ids too, from a random start. So a node stores only the last target, and members that
 join or leave do not change the turns of others. Ids are random, so neighbours are rarely in the same rack.
 
+`prober` asks it for each next target.
+
 Sources: SWIM (Das, Gupta and Motivala, 2002, section 4.3); "Cluster management in Orleans".
 """
 

@@ -6,6 +6,8 @@
                                              nack: a relay hears this node, but not the target
 
 Rounds overlap, one for each target, so a dead target does not delay the next probe. `probe_order` chooses the targets.
+
+`engine/periodic` starts the rounds; `engine/dispatch` passes in their timers and answers.
 """
 
 from __future__ import annotations

@@ -12,6 +12,8 @@ the sweep soon ends where most members are real. There the normal rounds are eno
 
 The price: the small side of a partition sweeps too, because its nodes are each other's witnesses. When the partition
 ends, more members have a suspicion to refute.
+
+`prober` reports its results here, and asks for the additional targets.
 """
 
 from __future__ import annotations

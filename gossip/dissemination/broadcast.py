@@ -1,4 +1,7 @@
-"""Gossip: queues news, fills packets with it, and sends gossip packets while the queue is not empty."""
+"""Gossip: queues news, fills packets with it, and sends gossip packets while the queue is not empty.
+
+The parts that change a row or section queue it here. `prober` and `responder` fill pings and acks from the queue.
+"""
 
 from __future__ import annotations
 

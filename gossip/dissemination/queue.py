@@ -1,4 +1,7 @@
-"""The retransmission queue: items that were sent least often come first; each subject is queued once."""
+"""The retransmission queue: items that were sent least often come first; each subject is queued once.
+
+`broadcast` has one for rows and one for sections.
+"""
 
 from __future__ import annotations
 

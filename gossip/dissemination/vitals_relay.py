@@ -1,4 +1,7 @@
-"""Sends this node's vitals in every ping and ack, and relays those of others, newest first, within a byte budget."""
+"""Sends this node's vitals in every ping and ack, and relays those of others, newest first, within a byte budget.
+
+`Node` and `membership/apply` pass vitals in; `prober` and `responder` add them to their packets.
+"""
 
 from __future__ import annotations
 

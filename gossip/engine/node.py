@@ -2,6 +2,8 @@
 
 Every method that takes `now` returns the effects of this input, to be executed in order (see `values.effects`). The
 rules of the protocol are in the parts, their shared state is in `state.core`.
+
+The agent's `net/driver` and the simulator call it.
 """
 
 from __future__ import annotations

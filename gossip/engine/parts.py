@@ -1,4 +1,7 @@
-"""Constructs the parts of a node. Each part gets only the parts that were constructed before it."""
+"""Constructs the parts of a node. Each part gets only the parts that were constructed before it.
+
+`Node` builds them once; the other modules of `engine` call them.
+"""
 
 from __future__ import annotations
 

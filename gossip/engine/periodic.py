@@ -1,4 +1,7 @@
-"""The work of each probe interval: the next probe, isolation, looking for lost nodes, removing old dead ones."""
+"""The work of each probe interval: the next probe, isolation, looking for lost nodes, removing old dead ones.
+
+`dispatch` calls it for each probe timer.
+"""
 
 from __future__ import annotations
 

@@ -2,6 +2,8 @@
 
 The message is repeated until the end. When many nodes leave at the same time, the first messages go mostly to other
 leaving nodes. These have ended before the last message, so it reaches the nodes that stay.
+
+`Node.leave` starts it.
 """
 
 from __future__ import annotations

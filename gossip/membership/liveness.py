@@ -9,6 +9,8 @@ claim left            shown left at once
 
 `since` is the time when this version of the claim first stopped being shown alive here. Hearing it again does not
 change `since`. `suspicion` computes the deadlines, `shown_state` changes the state and reports it.
+
+`apply` passes in received rows, and `detection/prober` this node's own accusations.
 """
 
 from __future__ import annotations

@@ -10,6 +10,8 @@ section.
 
 A node whose address was wrong from the start is in no member table, because a claimed address must be proven. Nobody
 suspects it, so there is nothing to refute. It detects the problem by the missing pings alone.
+
+`refutation` and `engine/pings` report to it; `engine/periodic` runs its check.
 """
 
 from __future__ import annotations

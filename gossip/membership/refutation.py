@@ -12,6 +12,8 @@ Only the owner raises its versions, so a version that it did not make is forged.
 an answer the forged value would stay in all views until the owner restarts. Signatures would prevent the forgery, but
 they need a key for each node and 64 bytes in each row. An attacker with the cluster key could still forge the
 first row of a new node.
+
+`apply`, `engine/pings` and `engine/dispatch` pass in the claims that they receive.
 """
 
 from __future__ import annotations

@@ -10,6 +10,8 @@ that a member left. Even an unknown sender's claim about itself is unsafe: gossi
 
 The request is answered in every case, so a joining node does not wait for the proof. A member behind a router that
 changes addresses loses little: its datagrams are merged, and so are its replies to the requests of this node.
+
+`engine/dispatch` and `engine/pings` ask it before they merge a request.
 """
 
 from __future__ import annotations

@@ -26,6 +26,8 @@ suspicion to `refused_timeout`. The alternatives were:
     FIN of permanent connections    the fastest (Akka, Erlang), but each node must keep connections open
 
 A filter that rejects makes a running agent look refused. That agent learns it from the acks to its pings, and refutes.
+
+`liveness` begins each suspicion; `engine/dispatch` passes in its timer.
 """
 
 from __future__ import annotations

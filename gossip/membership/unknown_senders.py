@@ -1,5 +1,7 @@
 """Handles packets from senders that are not in the member table.
 
+`engine/dispatch` asks it about each sender. The parts that send pings record their request ids here.
+
 Source addresses can be forged. So an unknown sender is believed only after it answered a ping, sent to its address,
 with the random request number of that ping. Until then it gets an ack or a ping, and never more bytes than it sent.
 Otherwise one forged packet would make the whole cluster probe a victim (memberlist#371). For streams, see

@@ -1,4 +1,7 @@
-"""One simulated machine: its node, its clocks, and the state of its process."""
+"""One simulated machine: its node, its clocks, and the state of its process.
+
+`cluster` builds the machines, and `shell` runs them.
+"""
 
 from __future__ import annotations
 

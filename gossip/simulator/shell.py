@@ -1,6 +1,8 @@
 """Virtual time, and the execution of effects: the simulator's counterpart of the agent's driver.
 
 All machines share one heap of events. A node sees the clock of its own machine; all other times are true time.
+
+`Cluster` is its subclass.
 """
 
 from __future__ import annotations

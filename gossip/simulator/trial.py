@@ -1,6 +1,8 @@
 """A trial of a cluster in the simulator: start, a label change, rest, crashes. Its figures help to choose timings.
 
 `run` returns a `Report`; `summary` and `curves` turn it into plain data for tables and JSON, `plot` into text.
+
+Used by `shoal simulate`.
 """
 
 from __future__ import annotations

@@ -1,4 +1,7 @@
-"""Limits on work and memory that other nodes can cause, per source and in total."""
+"""Limits on work and memory that other nodes can cause, per source and in total.
+
+Used by `core`, and by the parts that handle packets of other nodes.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,7 @@
-"""A sorted set of node ids, from which random members are drawn and the next one to probe is found."""
+"""A sorted set of node ids, from which random members are drawn and the next one to probe is found.
+
+`table` keeps the live members in one.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,8 @@
-"""The member table: an entry for every known node, and hashes over all entries."""
+"""The member table: an entry for every known node, and hashes over all entries.
+
+The parts of a node use it as `Core.table`. They never change an entry from `get`, only one from `edit`, because
+simulated nodes share entries.
+"""
 
 from __future__ import annotations
 

@@ -6,6 +6,8 @@
 A request is as long as its reply may be, so that a forged source address gains nothing. It contains everything that the
 reply depends on, so the serving node stores no state. A page is requested again until its reply arrives. Rows and
 vitals are sent first, then the sections that fit a packet. Both are sorted by bucket and node id.
+
+`join` and `stream_sync` start one when TCP fails; `engine/dispatch` passes in the pages.
 """
 
 from __future__ import annotations

@@ -3,6 +3,8 @@
 Seeds are resolved again at each try. A busy seed names members to ask instead. Addresses remembered from an earlier run
 are asked like seeds, so that a cluster that went down completely starts again without seeds. The node keeps looking for
 remembered addresses where it found nobody, because nodes there may have formed a separate cluster.
+
+`Node` starts the join; `engine/periodic` starts the search for lost seeds.
 """
 
 from __future__ import annotations

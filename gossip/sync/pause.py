@@ -4,6 +4,8 @@ After any pause the node accuses nobody until a sync has brought what it missed,
 succeeds. After an hour it is also `stale`: it tells others only about itself, and uses its rows only as addresses to
 ask. This ends with a sync with a node that is not stale. Rows that this sync does not confirm are dropped, because the
 others may have forgotten these nodes already.
+
+`Node` reports pauses, `engine/periodic` runs the check, and both kinds of sync report their end.
 """
 
 from __future__ import annotations

@@ -21,6 +21,8 @@ algorithms for replicated database maintenance", 1987). The alternatives were:
     a Merkle tree (Dynamo)                    sends fewer equal rows, but needs a round trip for each level
 
 The 64 buckets are a tree with one level. Its hashes cost 9 bytes in a ping, and 256 bytes in a sync request.
+
+`engine/pings` and `engine/dispatch` pass in the hashes; `join` uses the same request and merge.
 """
 
 from __future__ import annotations

@@ -2,6 +2,8 @@
 
 The reply has the rows of the buckets that differ, and for a joining node also sections and vitals. A long reply ends
 with the bucket at which the next request continues. A busy node names other members to ask instead.
+
+`engine/dispatch` passes in the requests.
 """
 
 from __future__ import annotations

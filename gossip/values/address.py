@@ -1,4 +1,7 @@
-"""IP addresses with a port: their canonical text, and their bytes in messages."""
+"""IP addresses with a port: their canonical text, and their bytes in messages.
+
+Used by `wire` and `engine`, and by the agent wherever it reads or prints an address.
+"""
 
 from __future__ import annotations
 

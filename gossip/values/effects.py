@@ -1,4 +1,7 @@
-"""Effects: what the core asks its caller (the "shell") to do. The shell runs them in order and never cancels one."""
+"""Effects: what the core asks its caller (the "shell") to do. The shell runs them in order and never cancels one.
+
+The parts of a node emit them. The shells are the agent's `net/driver` and `simulator/shell`.
+"""
 
 from __future__ import annotations
 

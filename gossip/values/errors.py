@@ -1,4 +1,7 @@
-"""Errors of gossip, for invalid input and wrong calls. Outcomes of the protocol are return values, not errors."""
+"""Errors of gossip, for invalid input and wrong calls. Outcomes of the protocol are return values, not errors.
+
+`wire`, `values` and `Node` raise them; `engine/packet_reader` and the agent catch them.
+"""
 
 
 class GossipError(Exception):

@@ -1,4 +1,7 @@
-"""A histogram with fixed bounds: the number of values up to each bound, and their sum. An observation takes 0.3 us."""
+"""A histogram with fixed bounds: the number of values up to each bound, and their sum. An observation takes 0.3 us.
+
+Used for round trips (`state/core`) and for the agent's metrics.
+"""
 
 from __future__ import annotations
 

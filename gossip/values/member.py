@@ -2,6 +2,8 @@
 
 A **claim** is sent between nodes: (generation, incarnation, rank) of one node. A **member** is what this node shows of
 another one: it follows from the claim and this node's clock, and is never sent. `precedence` merges claims.
+
+All parts of gossip use these values, and so does the agent.
 """
 
 from __future__ import annotations

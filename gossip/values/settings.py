@@ -1,4 +1,7 @@
-"""The settings of the protocol, with the three profiles lan, wan and local."""
+"""The settings of the protocol, with the three profiles lan, wan and local.
+
+The agent's `config/profiles` and the simulator pass them to `Node`; its parts read them as `Core.settings`.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,7 @@
-"""Durations of suspicions and of gossip, as functions of the number of members."""
+"""Durations of suspicions and of gossip, as functions of the number of members.
+
+Used by the parts that set deadlines or repeat news, and by `simulator/trial`.
+"""
 
 from __future__ import annotations
 

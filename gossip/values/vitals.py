@@ -1,4 +1,7 @@
-"""Vitals: the load of a node in a row of 30 bytes, big-endian. All bits set means unknown."""
+"""Vitals: the load of a node in a row of 30 bytes, big-endian. All bits set means unknown.
+
+The agent's `node/vitals` measures them; `dissemination/vitals_relay` sends them.
+"""
 
 from __future__ import annotations
 

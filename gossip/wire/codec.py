@@ -4,6 +4,8 @@ A message is a header, the fixed parts of its type, vitals if its flag says so, 
 the README are generated from the structs below and their comments.
 
 Integers are big-endian. A frame around it (see `frames`, `seal`) makes the datagram or the stream's payload.
+
+`engine/packet_reader` and `state/core` decode with it; every part that sends a message encodes with it.
 """
 
 from __future__ import annotations

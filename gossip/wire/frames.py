@@ -3,6 +3,8 @@
     magic 2 | version u8 | key id u8 | payload | CRC-32 over header, cluster name and payload
 
 The checksum detects damage and packets of another cluster. It does not stop an attacker.
+
+`state/core` wraps each message that is sent; `engine/packet_reader` unwraps received datagrams and requests.
 """
 
 from __future__ import annotations

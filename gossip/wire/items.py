@@ -2,6 +2,8 @@
 
 Each body is packed and parsed here. Unknown bytes at the end of a known body are skipped, so that later versions can
 add fields. Each length is checked before use.
+
+The parts that send messages pack their items with it.
 """
 
 from __future__ import annotations

@@ -3,6 +3,8 @@
 Over UDP: Ping, Ack, PingRequest, Nack, NotMe, Gossip, and Page -> Paged where TCP is blocked. Over TCP, one request and
 one reply per connection: Sync -> Synced or SyncRefusal, Push -> Pushed, Pull -> Pulled or SyncRefusal,
 Ping -> Ack, CallRequest -> CallReply.
+
+`engine/dispatch` passes each message to the part that handles it.
 """
 
 from __future__ import annotations

@@ -22,6 +22,8 @@ Why one shared key and AES-GCM (NIST SP 800-38D), as in memberlist? The alternat
                              IPsec (RFC 4303, 3.4.3)
 
 The cost: a frame proves only that its sender has the key, not which member sent it.
+
+The agent's `node/keys/keyring` builds the `Seal`, which `Node` then uses in place of plain frames.
 """
 
 from __future__ import annotations

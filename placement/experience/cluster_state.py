@@ -1,4 +1,7 @@
-"""The state of the cluster besides the nodes themselves: reservations, observations, failures."""
+"""The state of the cluster besides the nodes themselves: reservations, observations, failures.
+
+The agent's `node/history` and a client's replica build it; `place` reads it through a `Situation`.
+"""
 
 from __future__ import annotations
 

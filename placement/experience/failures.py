@@ -3,6 +3,8 @@
 The scope of a record says what it is about: a node, a class of work, a tool ... The active record with the narrowest
 scope decides. Equally narrow ones are ordered by severity, count and key, so the same call always gives the same
 answer. Times are seconds of the clock that `ClusterState.epoch` defines. All values are immutable.
+
+The agent's `node/history` records them; the filter and the score read them through a `Situation`.
 """
 
 from __future__ import annotations

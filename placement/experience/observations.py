@@ -2,6 +2,8 @@
 
 The values are immutable: recording returns a new `Observations`, so running queries are not disturbed. Times are
 seconds of the clock that `ClusterState.epoch` defines; 0 is an unknown time.
+
+The agent's `node/history` records them; the filter and the rank keys read them through a `Situation`.
 """
 
 from __future__ import annotations

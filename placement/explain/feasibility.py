@@ -1,4 +1,7 @@
-"""Finds out if any known node could ever fit, which nodes nearly fit, and which condition to give up."""
+"""Finds out if any known node could ever fit, which nodes nearly fit, and which condition to give up.
+
+Used by `explanation`; the agent's claims use its `Verdict`.
+"""
 
 from __future__ import annotations
 

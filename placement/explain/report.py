@@ -1,4 +1,7 @@
-"""Explains a decision as `Line`s. Each line has a stable `kind` for programs and a sentence for people."""
+"""Explains a decision as `Line`s. Each line has a stable `kind` for programs and a sentence for people.
+
+Used by `explanation`.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,7 @@
-"""Warnings for valid but probably mistaken requests: unknown nodes, label keys that no node has, wrong types."""
+"""Warnings for valid but probably mistaken requests: unknown nodes, label keys that no node has, wrong types.
+
+Used by `explanation`, and by the agent's calls and embedded queries.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,7 @@
-"""The texts of reasons and amounts for people."""
+"""The texts of reasons and amounts for people.
+
+Used by the other modules of `explain`, by `wire/replies`, and by the agent's claims and doctor.
+"""
 
 from __future__ import annotations
 

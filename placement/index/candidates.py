@@ -2,6 +2,8 @@
 
 Immutable: an update returns a new object. It is built for the first placement. Each later placement updates it with the
 nodes that changed since the last one.
+
+`Index` builds it, and `placing` queries it.
 """
 
 from __future__ import annotations

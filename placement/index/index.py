@@ -16,6 +16,8 @@ Each node has a small number, its slot. A set of nodes is a Python int with one 
 
 A mutable index would update faster, but queries run in any thread and would need a lock. A long explanation would then
 delay gossip.
+
+Each `View` has one; `find` and `placing` query it.
 """
 
 from __future__ import annotations

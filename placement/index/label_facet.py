@@ -3,6 +3,8 @@
 A facet with few values has one bitset for each value, and lets the term check each value. A facet with many values
 sorts them, which is faster for ranges and equality. An index may only skip nodes that the capability evaluator would
 refuse; the evaluator decides the answer.
+
+`facets` keeps one for each queried label.
 """
 
 from __future__ import annotations

@@ -1,4 +1,7 @@
-"""An immutable growable array. An update copies one block of it and the list of blocks."""
+"""An immutable growable array. An update copies one block of it and the list of blocks.
+
+`Index` and `Candidates` store their nodes in it.
+"""
 
 from __future__ import annotations
 

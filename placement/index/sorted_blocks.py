@@ -2,6 +2,8 @@
 
 Entries are tuples that end with their slot, so no two are equal. Each block has the bitset of its slots. So the slots
 in a range of values are the OR of a few bitsets.
+
+`Index` sorts by load and age with it, `Candidates` by memory, and a `Facet` by a label's value.
 """
 
 from __future__ import annotations

@@ -1,6 +1,8 @@
 """The view: an immutable snapshot of the cluster that queries read. Each change replaces it as a whole.
 
 Every answer also reports the age of the data in its view (`ages_of`).
+
+The agent's roster builds the views; `find`, `placing` and the agent's calls read them.
 """
 
 from __future__ import annotations

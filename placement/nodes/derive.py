@@ -3,6 +3,8 @@
 Capability labels say what the machine may use, vitals what is free now. Some labels are set only by operators:
 `system_reserve_mb`, `memory_class`, `turboquant`, `turboquant_verified`, `turboquant_backends` (separated by commas),
 `apple_fm`, `apple_fm_verified`.
+
+Used by `index`, `explain/explanation` and the agent's roster.
 """
 
 from __future__ import annotations

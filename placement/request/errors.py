@@ -1,4 +1,7 @@
-"""Errors of placement. They always concern the caller's input, never the state of a node."""
+"""Errors of placement. They always concern the caller's input, never the state of a node.
+
+Queries and the checks of their arguments raise them; the agent and programs that embed it catch them.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,7 @@
-"""Trims and folds text for comparison, independent of locale and Python version."""
+"""Trims and folds text for comparison, independent of locale and Python version.
+
+Used for the names in tasks, and for the scopes of `experience`.
+"""
 
 from __future__ import annotations
 

@@ -3,6 +3,8 @@
 It uses keywords only. A keyword matches whole words of the canonical text, so `llama.cpp` and `LLAMA-CPP` are equal,
 and plurals do not match. A caller can pass a better classifier for the class; tools, amounts and backends are always
 read from the text.
+
+`wire/requests` calls it for a task with a description; `rules/headroom` uses its estimates of peak memory.
 """
 
 from __future__ import annotations

@@ -1,4 +1,7 @@
-"""Options of a call besides its task: number of nodes, spread, anti-affinity, nodes to avoid, preferences."""
+"""Options of a call besides its task: number of nodes, spread, anti-affinity, nodes to avoid, preferences.
+
+`wire/requests` and the agent build them; `find`, `placing` and the rules read them.
+"""
 
 from __future__ import annotations
 

@@ -2,6 +2,8 @@
 
 Each optional rule has a switch here. By default all are on, as in the agent and the test vectors. The README has tables
 of the rank keys and of the score's terms.
+
+Callers pass one to `place`; the rules read it from the `Situation`.
 """
 
 from __future__ import annotations

@@ -1,4 +1,7 @@
-"""The task to place: a capability requirement plus amounts, tools and backends."""
+"""The task to place: a capability requirement plus amounts, tools and backends.
+
+`wire/requests` and the agent build tasks; `placing` and the rules read them.
+"""
 
 from __future__ import annotations
 

@@ -1,6 +1,8 @@
 """Reproducible random numbers: one for each seed and node, which a node cannot influence.
 
 All nodes compute the same numbers from the same seed, on any machine and Python version.
+
+Used by `pick`, `rank_keys` and `index/orders`. The agent gets the seed of each request here.
 """
 
 from __future__ import annotations

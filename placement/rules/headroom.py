@@ -1,4 +1,7 @@
-"""Headroom: the MiB that would be left on a node with the task, and the minimum that a task needs."""
+"""Headroom: the MiB that would be left on a node with the task, and the minimum that a task needs.
+
+Used by the filter, the rank keys, `index/candidates` and explanations.
+"""
 
 from __future__ import annotations
 

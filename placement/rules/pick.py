@@ -3,6 +3,8 @@
 Views are about a second old. So if all callers took the best node, they would all choose the same one. Taking the
 better of two random nodes spreads the load nearly as well as complete knowledge (Mitzenmacher 2001), so claims do this.
 Random choices follow from the seed, so the same call gives the same answer.
+
+`select` calls it for each decision.
 """
 
 from __future__ import annotations

@@ -1,4 +1,7 @@
-"""Orders the candidates of a placement by their rank keys (see `rank_keys`), and finds the best without sorting."""
+"""Orders the candidates of a placement by their rank keys (see `rank_keys`), and finds the best without sorting.
+
+`select` builds a `Ranking` for each decision, and `pick` chooses from it.
+"""
 
 from __future__ import annotations
 

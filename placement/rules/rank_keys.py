@@ -5,6 +5,8 @@ smaller is better. Together the keys are a total order, so the input order does 
 
 An observation with an unknown peak comes after one with a known peak. Skipping this comparison would not be
 transitive, so the order would depend on the input.
+
+`rank` sorts by them.
 """
 
 from __future__ import annotations

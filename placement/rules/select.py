@@ -1,4 +1,7 @@
-"""Combines filter, rank and pick into a decision. Details for explanations are computed on demand."""
+"""Combines filter, rank and pick into a decision. Details for explanations are computed on demand.
+
+`placing` builds its decisions with it; `explain` and `wire/replies` read them.
+"""
 
 from __future__ import annotations
 

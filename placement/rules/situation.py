@@ -1,4 +1,7 @@
-"""The situation of one call: task, options, policy and time, with the matching parts of the cluster's state."""
+"""The situation of one call: task, options, policy and time, with the matching parts of the cluster's state.
+
+`find` and `placing` build one for each call; the rules and explanations read it.
+"""
 
 from __future__ import annotations
 

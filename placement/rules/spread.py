@@ -1,4 +1,7 @@
-"""Constraints between the chosen nodes: spread over a label's values (max skew) and anti-affinity by a label."""
+"""Constraints between the chosen nodes: spread over a label's values (max skew) and anti-affinity by a label.
+
+Used by `pick`, `find` and `explain/feasibility`.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,7 @@
-"""Converts answers to plain maps for the socket and JSON. Sizes in MiB, ages in seconds; unknown values are None."""
+"""Converts answers to plain maps for the socket and JSON. Sizes in MiB, ages in seconds; unknown values are None.
+
+Used by the agent's calls of placement and history.
+"""
 
 from __future__ import annotations
 
