@@ -64,10 +64,11 @@ def take(ordered: Sequence[Node], situation: Situation) -> tuple[Node, ...]:
         return ()
     if not options.labels_needed:
         return tuple(ordered[: options.count])
-    state = SpreadState(ordered, situation)
-    if options.spread is None or options.anti_affinity is None:
-        return _greedy(ordered, state, options.count)
-    return _search(_first_of_each_kind(ordered, options.labels_needed), state, options.count)
+    # The search would find the greedy choice too, but it first reads both labels of all nodes.
+    taken = _greedy(ordered, SpreadState(ordered, situation), options.count)
+    if taken or options.spread is None or options.anti_affinity is None:
+        return taken
+    return _search(_first_of_each_kind(ordered, options.labels_needed), SpreadState(ordered, situation), options.count)
 
 
 def _first_of_each_kind(ordered: Sequence[Node], labels: Sequence[str]) -> Sequence[Node]:
@@ -101,7 +102,7 @@ def _greedy(ordered: Sequence[Node], state: SpreadState, count: int) -> tuple[No
 def _search(ordered: Sequence[Node], state: SpreadState, count: int) -> tuple[Node, ...]:
     """Returns the first valid set in a depth-first search, with at most `_MAX_STEPS` steps.
 
-    With both spread and anti-affinity, a greedy choice can miss a valid set. The search tries the greedy choice first.
+    With both spread and anti-affinity, a greedy choice can miss a valid set.
     """
     taken: list[int] = []
     start, mask = 0, 0
