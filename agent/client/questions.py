@@ -25,7 +25,8 @@ if TYPE_CHECKING:
     Question = tuple[str, dict[str, Any], Callable[[Mapping[str, Any]], Any]]
 
 # Imported late, because commands use plain maps.
-_OUTCOME = "shoal.agent.client.values.outcome"
+_VALUES = "shoal.agent.client.values"
+_OUTCOME = f"{_VALUES}.outcome"
 # Types whose `str()` is not a requirement. For example, `None` would be read as a label named "None".
 _NO_TEXT = frozenset({"NoneType", "bool", "int", "float", "bytes", "bytearray", "list", "tuple", "dict", "set"})
 # `str(member)` would give the name of an enum's member instead of its value.
@@ -201,5 +202,5 @@ def place_claim(
 
 def change(event: Mapping[str, Any] | None, token: str) -> Change:
     """Converts one event of the stream `watch`. None stands for a connection that was lost after `token`."""
-    kind = imported(_OUTCOME).Change
+    kind = imported(_VALUES).Change
     return kind("disconnected", token=token) if event is None else read(kind.of, event)
