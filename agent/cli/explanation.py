@@ -7,7 +7,8 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
 
-from .output import Answer, aligned, amount, and_more, by_count, counted, plain
+from ...capabilities.values.errors import and_more
+from .output import Answer, aligned, amount, by_count, counted, plain
 
 _VERDICTS = {
     "infeasible": "no node fits, and no known node ever can: ask for less, or add a node",

@@ -263,12 +263,6 @@ def counted(count: int, noun: str) -> str:
     return f"{count} {noun}{by_count(count, '', 's')}"
 
 
-def and_more(shown: list[str], total: int) -> str:
-    """Joins the shown items of a list, and says how many of `total` are left out: `a, b and 3 more`."""
-    text = ", ".join(shown)
-    return f"{text} and {total - len(shown)} more".lstrip() if total > len(shown) else text
-
-
 def node_name(node: TableRow) -> str:
     """Returns the name of a node, or the start of its id if the name is not known."""
     return node.get("name") or node["node_id"][:12]

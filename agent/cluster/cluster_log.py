@@ -13,6 +13,7 @@ from itertools import islice
 import structlog
 import trio
 
+from ...capabilities.values.errors import and_more
 from ...gossip.values.effects import Change
 from ...placement.nodes.node_record import NodeRecord
 from ..node.sections import CONFIGURED, UNKNOWN_USER, LabelSource
@@ -150,9 +151,8 @@ class ClusterLog:
         elif before.unreachable and not record.unreachable:
             self._log.info("node.reachable", **_node_fields(record))
         if keys:
-            more = f" and {len(keys) - _SHOWN_LABELS} more" if len(keys) > _SHOWN_LABELS else ""
             authors = {_author(sources.get(key)) for key in keys}
-            labels = ", ".join(keys[:_SHOWN_LABELS]) + more
+            labels = and_more(keys[:_SHOWN_LABELS], len(keys))
             self._log.info("node.labels", **_node_fields(record), labels=labels, set_by=", ".join(sorted(authors)))
 
 

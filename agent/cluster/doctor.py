@@ -10,6 +10,7 @@ from collections.abc import Callable, Iterator, Sequence
 
 import attrs
 
+from ...capabilities.values.errors import and_more
 from ...gossip.wire.frames import WRONG_KEY
 from ...placement.explain.wording import duration
 from ..node.clock import ahead_of_peers, apart
@@ -280,7 +281,7 @@ def _nodes(count: int, which: str = "") -> str:
 
 
 def _listed(names: Sequence[str]) -> str:
-    return ", ".join(names[:_NAMED]) + (f" and {len(names) - _NAMED} more" if len(names) > _NAMED else "")
+    return and_more(names[:_NAMED], len(names))
 
 
 def _asked(facts: DoctorFacts) -> int:

@@ -10,7 +10,7 @@ from collections.abc import Iterable
 
 import attrs
 
-from ...capabilities.values.errors import nearest
+from ...capabilities.values.errors import and_more, nearest
 from ...gossip.values.member import Address
 from ..config.own_address import AddressSetting, OwnAddress
 from ..errors import AddressUnusable
@@ -85,5 +85,4 @@ def _why_none(rule: OwnAddress, known: list[LocalAddress]) -> str:
 
 
 def _listed(words: list[str]) -> str:
-    more = f" and {len(words) - _SHOWN} more" if len(words) > _SHOWN else ""
-    return (", ".join(words[:_SHOWN]) or "none") + more
+    return and_more(words[:_SHOWN], len(words)) or "none"

@@ -36,11 +36,11 @@ def parse_key(text: str) -> bytes:
     try:
         key = b64decode(stripped.encode("ascii"), validate=True)
     except (binascii.Error, UnicodeEncodeError) as error:
-        raise KeyRefused(f"a key is base64 of {KEY_BYTES} bytes; this is not base64") from error
+        raise KeyRefused(f"expected a key of {KEY_BYTES} bytes in base64, but the text is not base64") from error
     if len(key) != KEY_BYTES:
-        raise KeyRefused(f"a key is base64 of {KEY_BYTES} bytes; this has {len(key)}")
+        raise KeyRefused(f"expected a key of {KEY_BYTES} bytes in base64, but got {len(key)} bytes")
     if key_text(key) != stripped:
-        raise KeyRefused("the base64 of a key must be in its one canonical form; make it with `keys gen`")
+        raise KeyRefused("the key is not in canonical base64; create a key with shoal keys gen")
     return key
 
 
@@ -91,7 +91,7 @@ class KeyRing:
         """Returns a ring without the key of id `wanted`. The encrypting key cannot be removed."""
         chosen = self._find(wanted)
         if chosen == self.keys[0]:
-            raise KeyRefused(f"key {wanted} seals what this node sends; use another one first")
+            raise KeyRefused(f"this node encrypts with key {wanted}; use another key first")
         return KeyRing(tuple(key for key in self.keys if key != chosen))
 
     def _find(self, wanted: str) -> bytes:

@@ -10,6 +10,7 @@ from itertools import islice
 
 import attrs
 
+from ...capabilities.values.errors import and_more
 from ..nodes.facts import NodeFacts, Resources, Status
 from ..nodes.node_record import USUAL_WEIGHT, Tier
 from ..request import task as tasks
@@ -109,9 +110,8 @@ def _about_experience(decision: Decision, node: NodeFacts) -> Iterator[Line]:
         yield Line("observation_summary", f"{run.samples} runs here, {run.wall_ms} ms{peak}{outcome}")
     runtime = decision.situation.task.wanted_runtime
     if models := resident(node, runtime):
-        named = ", ".join(model.name for model in models[:_MODELS_NAMED])
-        more = f" and {len(models) - _MODELS_NAMED} more" if len(models) > _MODELS_NAMED else ""
-        yield Line("resident_models", f"{runtime} holds {named}{more}")
+        named = and_more([model.name for model in models[:_MODELS_NAMED]], len(models))
+        yield Line("resident_models", f"{runtime} holds {named}")
 
 
 def _about_resources(node: NodeFacts, have: Resources) -> Iterator[Line]:

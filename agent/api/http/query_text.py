@@ -66,7 +66,7 @@ def value_of(schema: Schema, texts: Sequence[str], path: str) -> Any:
         item_kinds = _by_type(kinds["array"].get("items", _TEXT))
         return [_scalar(item_kinds, item) for item in (texts if len(texts) > 1 else text.split(",")) if item]
     if len(texts) > 1:
-        raise refuse(path, f"it is given {len(texts)} times")
+        raise refuse(path, f"the argument is given {len(texts)} times")
     return text
 
 
@@ -110,7 +110,7 @@ def from_body(body: bytes, media_type: str) -> dict[str, Any]:
 def merge_arguments(first: dict[str, Any], then: dict[str, Any]) -> dict[str, Any]:
     """Merges the arguments from two parts of a request. Raises BadArgument if an argument is in both."""
     for name in first.keys() & then.keys():
-        raise refuse(name, "it is given twice: in the body, and in the path or query")
+        raise refuse(name, "the argument is given twice: in the body, and in the path or query")
     return {**first, **then}
 
 

@@ -6,10 +6,11 @@ import argparse
 import sys
 import time
 
+from ....capabilities.values.errors import and_more
 from .. import output
 from ..columns import schedule_text
 from ..command import FORMATS, client, command
-from ..output import TableRow, and_more
+from ..output import TableRow
 from ..parser import flag
 
 # Limit of labels in one line. A driver update can change dozens.

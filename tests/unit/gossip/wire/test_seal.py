@@ -128,7 +128,7 @@ def test_a_ring_is_changed_by_install_use_and_remove():
         (lambda: KeyRing.of([bytes([n]) * 32 for n in range(MOST_KEYS + 1)]), "not 9"),
         (lambda: KeyRing.of([OLD]).use(key_id(NEW)), f"installed: {key_id(OLD)}"),
         (lambda: KeyRing.of([OLD]).remove(key_id(NEW)), f"no key {key_id(NEW)}"),
-        (lambda: KeyRing.of([OLD, NEW]).remove(key_id(OLD)), "use another one first"),
+        (lambda: KeyRing.of([OLD, NEW]).remove(key_id(OLD)), "use another key first"),
     ],
 )
 def test_what_a_ring_cannot_do_it_says(act, says):
