@@ -494,20 +494,22 @@ async def test_the_agent_of_the_machine_is_used_when_it_answers(config, tmp_path
 
 
 async def test_libraries_in_one_loop_share_the_agent_itself(config):
-    agents = []
+    """Both start at once. Either may enter its block first, because the socket answers before the start has ended."""
+    entered, agents = trio.open_memory_channel(2)
 
     async def library():
         async with open_local_agent(config()) as agent:
-            agents.append(agent)
-            if len(agents) == 1:
-                await trio.sleep_forever()
-        assert agent is agents[0]
-        agent.set_labels({"still": "there"})
-        nursery.cancel_scope.cancel()
+            entered.send_nowait(agent)
+            await trio.sleep_forever()
 
     async with trio.open_nursery() as nursery:
         nursery.start_soon(library)
         nursery.start_soon(library)
+        first, second = await agents.receive(), await agents.receive()
+        async with open_local_agent(config()) as third:
+            assert first is second is third
+        third.set_labels({"still": "there"})
+        nursery.cancel_scope.cancel()
 
 
 async def test_what_the_body_raises_is_not_taken_for_a_failed_start(config):
