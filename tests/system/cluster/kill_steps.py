@@ -19,6 +19,7 @@ import time
 import shoal.agent.daemon.process  # noqa: F401 - loaded once for all forks
 from shoal.agent import Client, cli
 from shoal.agent.api.socket.outbox import Outbox
+from shoal.agent.client import client as blocking
 from shoal.agent.errors import ShoalError
 from shoal.agent.node.claims.ledger import Ledger
 from shoal.agent.node.clock import Clock
@@ -77,6 +78,8 @@ def run_agent():
 
 def run_client():
     """Makes the call. The exit code is 0 if it was answered."""
+    # The agent is started again only after this client has ended, so a long wait for it would only cost time.
+    blocking.RESTART_SECONDS = 0.1
     arguments = {"renew": {"ttl_s": 2 * TTL}, "release": {}}.get(CALL, {"gpus": [1], "ttl_s": TTL})
     with contextlib.suppress(ShoalError), Client(SOCKET, 60) as client, contextlib.ExitStack() as stack:
         answer = getattr(client, CALL)("mine", **arguments)
