@@ -53,7 +53,7 @@ class ShoalError(Exception):
     exit_code: ClassVar[int] = 1
     by_kind: ClassVar[dict[str, type[ShoalError]]] = {}
     """All classes with a `kind`."""
-    passes: bool = False
+    is_temporary: bool = False
     """True if the problem can end by itself (no address yet, a full disk).
 
     `shoal run` then waits instead of exiting.
@@ -73,8 +73,8 @@ class ShoalError(Exception):
         self.details = details
 
     def because_of(self, error: OSError) -> Self:
-        """Marks this error as temporary (`passes`) if its cause `error` is a temporary disk error. Returns self."""
-        self.passes = self.passes or error.errno in _TEMPORARY_DISK_ERRORS
+        """Marks this error as temporary if its cause `error` is a temporary disk error. Returns self."""
+        self.is_temporary = self.is_temporary or error.errno in _TEMPORARY_DISK_ERRORS
         return self
 
     def to_wire(self) -> dict[str, Any]:
@@ -225,9 +225,9 @@ class StateUnusable(BadConfiguration):
 
     def __init__(self, where: str, why: str, number: int | None = None) -> None:
         """`number`: the errno of the system's error."""
-        self.passes: bool = number in _TEMPORARY_DISK_ERRORS
-        hint = "free space on its disk, or make it writable, and try again" if self.passes else None
-        retry_ms = _DISK_RETRY_MS if self.passes else None
+        self.is_temporary: bool = number in _TEMPORARY_DISK_ERRORS
+        hint = "free space on its disk, or make it writable, and try again" if self.is_temporary else None
+        retry_ms = _DISK_RETRY_MS if self.is_temporary else None
         super().__init__(f"the state directory {where} cannot be used: {why}", hint=hint, retry_ms=retry_ms)
 
 
@@ -239,7 +239,7 @@ class AddressUnusable(BadConfiguration):
     def __init__(self, where: str, why: str, number: int | None = None, what: str = "gossip") -> None:
         """`number`: the errno of the system's error."""
         super().__init__(f"the {what} address {where} cannot be used: {why}")
-        self.passes: bool = number in _TEMPORARY_NETWORK_ERRORS
+        self.is_temporary: bool = number in _TEMPORARY_NETWORK_ERRORS
 
 
 class NoRoute(AddressUnusable):
@@ -251,7 +251,7 @@ class NoRoute(AddressUnusable):
             f"gossip is bound to {host}, and no route shows which address other nodes can reach",
             hint="set gossip.advertise",
         )
-        self.passes = True
+        self.is_temporary = True
 
 
 class BadFrame(ShoalError):

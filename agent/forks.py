@@ -52,15 +52,19 @@ def call_in_child(method: Callable[[], None]) -> None:
     _callbacks.append(weakref.WeakMethod(method))
 
 
+def _close(sock: socket.socket) -> None:
+    sock.close()
+    if sock.fileno() >= 0:  # uvloop defers the close, and still owns the number
+        with socket.socket(socket.AF_UNIX) as unconnected:
+            os.dup2(unconnected.fileno(), sock.fileno(), inheritable=False)
+
+
 def _in_child() -> None:
     # This does not affect the parent: a file or socket is closed with its last descriptor. Nothing is unlinked, and
     # nothing is removed from the parent's epoll set, which the child shares.
     for sock in list(_sockets):
         with contextlib.suppress(OSError):
-            sock.close()
-            if sock.fileno() >= 0:  # uvloop defers the close, and still owns the number
-                with socket.socket(socket.AF_UNIX) as unconnected:
-                    os.dup2(unconnected.fileno(), sock.fileno(), inheritable=False)
+            _close(sock)
     for descriptor in _descriptors:
         with contextlib.suppress(OSError):
             os.close(descriptor)

@@ -14,7 +14,7 @@ from types import MappingProxyType
 import attrs
 
 from .probes.access.deadline import JobOutcome, run_one
-from .probes.access.findings import DetectedGpu, DetectWarning, Findings, FoundModel, model_slug
+from .probes.access.findings import DetectedGpu, DetectWarning, Findings, model_slug
 from .probes.access.machine import Facades, own_users, system_facades
 from .probes.access.probe import ProbeFunction, ProbeRun, findings_of, run_probes
 from .probes.access.reader import MIB, Reader, SystemReader
@@ -26,6 +26,7 @@ from .probes.vitals import readings as vitals
 from .probes.vitals.sampler import Sampler
 from .record.record import NodeCapabilities
 from .values.devices import MAX_GROUPS, group_devices
+from .values.engines import ResidentModel
 from .values.errors import RecordError
 from .values.values import CapValue
 
@@ -106,7 +107,7 @@ class Detection:
     warnings: tuple[DetectWarning, ...]
     sources: Mapping[str, str]
     engines: Mapping[str, CapValue]
-    models: tuple[FoundModel, ...]
+    models: tuple[ResidentModel, ...]
     seconds: Mapping[str, float]
     gpus: tuple[DetectedGpu, ...] = ()
 
@@ -163,6 +164,8 @@ def _record(summary: Findings, detected: Findings, added: Findings) -> NodeCapab
         summary.warn("devices", f"{len(devices)} different groups, only {MAX_GROUPS} are kept")
     labels = {"arch": "unknown", "os": "unknown", **summary.labels, **detected.labels}
     record = NodeCapabilities(labels, devices[:MAX_GROUPS])
+    if not added.labels:
+        return record
     labelled = record.with_labels(added.labels)
     try:
         labelled.to_wire()
@@ -206,7 +209,7 @@ class EngineFacts:
     """The current engines: facts by name, loaded models, and warnings."""
 
     facts: Mapping[str, CapValue]
-    models: tuple[FoundModel, ...]
+    models: tuple[ResidentModel, ...]
     warnings: tuple[DetectWarning, ...]
 
 

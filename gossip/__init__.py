@@ -3,9 +3,10 @@
 from .engine.node import Node
 from .values.effects import (
     Ask,
-    Change,
     Changed,
+    ChangeKind,
     Conflict,
+    ConnectionRefused,
     Effect,
     Isolation,
     Left,
@@ -13,7 +14,6 @@ from .values.effects import (
     Outcome,
     Persist,
     Reachability,
-    Refused,
     ResolveSeeds,
     Send,
     TimedOut,
@@ -33,9 +33,10 @@ if TYPE_CHECKING:
 __all__ = [
     "Address",
     "Ask",
-    "Change",
+    "ChangeKind",
     "Changed",
     "Conflict",
+    "ConnectionRefused",
     "Effect",
     "GossipError",
     "Identity",
@@ -50,7 +51,6 @@ __all__ = [
     "Persist",
     "Rank",
     "Reachability",
-    "Refused",
     "ResolveSeeds",
     "Seal",
     "Section",
@@ -75,7 +75,9 @@ __all__ = [
 if not TYPE_CHECKING:  # a type checker would accept every misspelled name
 
     def __getattr__(name: str) -> object:
-        """Imports `Seal` at its first use, because only a cluster with a key needs it."""
+        """Imports `Seal` at its first use, because only a cluster with a key needs it. Knows two former names."""
+        if former := {"Change": ChangeKind, "Refused": ConnectionRefused}.get(name):
+            return former
         if name != "Seal":
             raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
         from .wire.seal import Seal

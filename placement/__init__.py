@@ -7,6 +7,7 @@ answers queries over a `View`, and `place` chooses nodes for a task. `filter_can
 
 from importlib import import_module
 
+from ..capabilities.values.engines import Engines, ResidentModel
 from .experience.cluster_state import ClusterState
 from .experience.failures import FailureClass, FailureRecord, Failures, FailureScope
 from .experience.history import History, HistoryRefused, history_from_plain, history_to_plain, joined
@@ -21,16 +22,7 @@ from .experience.observations import (
 from .index.view import Ages, View, ages_of
 from .nodes.derive import facts_of
 from .nodes.facts import AppleModel, Gpu, NodeFacts, Ollama, Resources, Status, TurboQuant
-from .nodes.node_record import (
-    Engines,
-    NodeRecord,
-    NodeState,
-    NodeVitals,
-    ResidentModel,
-    Schedulable,
-    ScheduleNote,
-    Tier,
-)
+from .nodes.node_record import NodeRecord, NodeState, NodeVitals, Schedulable, ScheduleNote, Tier
 from .request.errors import OptionRefused, PlacementError, TaskRefused, UnknownNode
 from .request.options import AntiAffinity, Options, Pick, Preference, Spread
 from .request.task import Task

@@ -9,6 +9,7 @@ default handler is set again.
 """
 
 import gc
+import os
 import signal
 
 from hypothesis import settings
@@ -19,6 +20,11 @@ settings.load_profile("shoal")
 
 if signal.getsignal(signal.SIGINT) is signal.SIG_IGN:
     signal.signal(signal.SIGINT, signal.default_int_handler)
+
+# A developer's own settings, such as the socket of a private agent, must not change the results.
+for name in list(os.environ):
+    if name.startswith("SHOAL_") and not name.startswith(("SHOAL_FUZZ_", "SHOAL_SOAK_", "SHOAL_TEST_")):
+        del os.environ[name]
 
 # Simulations and property tests make many objects that reference counting frees soon. With Python's default threshold,
 # the collector would read them first.

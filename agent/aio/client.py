@@ -67,20 +67,21 @@ class Client(Queries):
         self, call: str, args: Mapping[str, Any] | None = None, timeout: float | None = None
     ) -> dict[str, Any]:
         """Returns the answer to one call as a plain map. Answers in parts are joined."""
-        loop = asyncio.get_running_loop()
         seconds = self.timeout if timeout is None else questions.seconds(timeout)
-        ends = loop.time() + seconds
         async with within(seconds + GRACE_S, self.socket_path):
-            while True:
-                connection = await self._connected(
-                    ends, RESTART_SECONDS if self._has_connected and is_repeatable(call) else 0.0
-                )
-                try:
-                    return await connection.ask(call, args or {}, max(0.001, ends - loop.time()))
-                except Gone:
-                    if not is_repeatable(call):
-                        raise
-                await asyncio.sleep(PAUSE_SECONDS)
+            return await self._ask_until(asyncio.get_running_loop().time() + seconds, call, args or {})
+
+    async def _ask_until(self, ends: float, call: str, args: Mapping[str, Any]) -> dict[str, Any]:
+        """Makes the call, and repeats a repeatable one after a lost connection."""
+        loop, repeats = asyncio.get_running_loop(), is_repeatable(call)
+        while True:
+            connection = await self._connected(ends, RESTART_SECONDS if self._has_connected and repeats else 0.0)
+            try:
+                return await connection.ask(call, args, max(0.001, ends - loop.time()))
+            except Gone:
+                if not repeats:
+                    raise
+            await asyncio.sleep(PAUSE_SECONDS)
 
     async def _connected(self, ends: float, retry_seconds: float) -> AsyncConnection:
         """Returns the connection, connecting if needed. `retry_seconds`: how long to wait for a restarting agent."""
@@ -235,15 +236,16 @@ class Client(Queries):
     async def _followed(self, call: str, args: Mapping[str, Any], token: str) -> AsyncGenerator[dict[str, Any] | None]:
         """Yields the answers of a stream without end, and None each time that the agent goes away."""
         while True:
-            asked = {**args, "resume": token} if token else args
+            events = self._stream(call, {**args, "resume": token} if token else args)
             try:
-                async with contextlib.aclosing(self._stream(call, asked)) as events:
-                    async for event in events:
-                        token = event.get("token") or token
-                        yield event
+                async for event in events:
+                    token = event.get("token") or token
+                    yield event
             except (Unreachable, Cancelled):
                 if not token or self._closed:
                     raise
+            finally:
+                await events.aclose()
             yield None
             await self._wait_until_back()
 

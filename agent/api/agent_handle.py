@@ -36,7 +36,7 @@ class AgentHandle(Protocol):
     A method that changes state raises a `ShoalError` if it cannot make the change.
     """
 
-    watchers: Subscriptions
+    subscriptions: Subscriptions
     histories: Histories
     """The runs and failures that all nodes have recorded."""
     schedule: Schedule
@@ -55,7 +55,7 @@ class AgentHandle(Protocol):
 
     @property
     def view(self) -> View:
-        """The current view, including dead and left nodes. It is replaced before `watchers` get a change."""
+        """The current view, including dead and left nodes. It is replaced before `subscriptions` get a change."""
         ...
 
     @property

@@ -10,7 +10,7 @@ from __future__ import annotations
 import gc
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from itertools import islice
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, NamedTuple, Protocol, TypeVar
 
 import attrs
 
@@ -74,6 +74,27 @@ class Later:
     def compute(self) -> Answer | Pages:
         """Returns the answer. Must be called in a thread."""
         return without_gc(self.work)
+
+
+class TwoSteps(Protocol[Result]):
+    """A query in two steps: `run` computes the result, and `answer` converts it. Both read only immutable data."""
+
+    @property
+    def is_slow(self) -> bool:
+        """True if `run` would block the event loop for too long."""
+        ...
+
+    def run(self) -> Result: ...
+    def is_slow_to_answer(self, result: Result, /) -> bool: ...
+    def answer(self, result: Result, /) -> Answer | Pages: ...
+
+
+def now_or_later(work: TwoSteps[Result]) -> Answer | Pages | Later:
+    """Does the fast steps now, and leaves the rest to a thread."""
+    if work.is_slow:
+        return Later(lambda: work.answer(work.run()))
+    result = work.run()
+    return Later(lambda: work.answer(result)) if work.is_slow_to_answer(result) else work.answer(result)
 
 
 def in_pages(items: Iterable[Any], head: Answer, writer: NodeMaps | None = None, name: str = "nodes") -> Pages:

@@ -13,11 +13,12 @@ import attrs
 from ...capabilities.record.record import NodeCapabilities
 from ...capabilities.values.checks import either, flag, list_of, text
 from ...capabilities.values.devices import DeviceGroup
+from ...capabilities.values.engines import Engines
 from ...capabilities.values.errors import nearest
 from ...capabilities.values.values import CapValue
 from ...placement.index.view import View, ages_of
 from ...placement.nodes.naming import ID_PREFIX
-from ...placement.nodes.node_record import Engines, NodeRecord, NodeVitals
+from ...placement.nodes.node_record import NodeRecord, NodeVitals
 from ...placement.nodes.runtimes import Runtime
 from ...placement.request.options import NO_OPTIONS, Options
 from ..client.compact_rows import as_seen
@@ -33,7 +34,7 @@ _DEVICE = tuple(field.name for field in attrs.fields(DeviceGroup) if field.init)
 
 # Selects the labels in the rows: all, none, or these keys.
 LabelSelection = bool | tuple[str, ...]
-LABELS = Argument("labels", either(flag, list_of(text(), most=_MAX_KEYS), bool), default=True)
+LABELS = Argument("labels", either(flag, list_of(text(), max_items=_MAX_KEYS), bool), default=True)
 NO_LABELS = attrs.evolve(LABELS, default=False)
 # A node by name, id or id prefix.
 NODE = Argument("node", text())

@@ -10,7 +10,7 @@ later. Gossip keeps the counters of only the latest senders (`gossip.wire.seal`)
 time is read from the target's own clock, which its vitals contain, because wall clocks can differ by years. A caller
 with a wrong reading gets the right one with the refusal, and calls again.
 
-Handlers send such calls with `Request.forward`; `daemon.agent` passes incoming ones to `answer`.
+Handlers send such calls with `Request.forward`; `daemon.parts` passes incoming ones to `answer`.
 """
 
 from __future__ import annotations

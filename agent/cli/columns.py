@@ -23,9 +23,9 @@ _MAX_COLUMNS = 64
 # Age of the vitals in ms above which the list marks a node, because its load may have changed.
 _STALE_MS = 120_000
 _USUAL_WEIGHT = 100
-LIVE_STATES = ("alive", "suspect")
+LIVING_STATES = ("alive", "suspect")
 GONE_STATES = ("dead", "left")
-STATES = (*LIVE_STATES, *GONE_STATES)
+STATES = (*LIVING_STATES, *GONE_STATES)
 
 
 class NodeColumn:
@@ -125,7 +125,7 @@ def _note(row: TableRow) -> str:
         notes.append(f"record unreadable: {row['error']}")
     elif row.get("labels", {}) is None:
         notes.append("no record yet")
-    if row["state"] in LIVE_STATES and (row["vitals_age_ms"] or 0) > _STALE_MS:
+    if row["state"] in LIVING_STATES and (row["vitals_age_ms"] or 0) > _STALE_MS:
         notes.append("stale")
     return ", ".join(notes)
 

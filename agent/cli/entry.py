@@ -124,13 +124,8 @@ def _give_up_output(stream: TextIO) -> None:
 
 def run(arguments: list[str]) -> int:
     leading, rest = split_leading(arguments)
-    if not rest and arguments and arguments[-1] in LEADING:
-        raise UsageError(f"the option {arguments[-1]} takes a value", hint=_SEE_HELP)
-    if not rest and leading:
-        raise UsageError("a command is missing", hint=_SEE_HELP)
     if not rest:
-        print(usage(), file=sys.stderr)
-        return UsageError.exit_code
+        return _without_command(arguments, leading)
     if rest[0] == "help":
         rest = [*rest[1:], "--help"]
     if rest[0] in _HELP:
@@ -148,6 +143,15 @@ def run(arguments: list[str]) -> int:
     if not command.asks_agent and name not in _SETS_SOCKET:
         leading = _without_socket(name, leading)
     return command.main(name, [*leading, *following])
+
+
+def _without_command(arguments: list[str], leading: list[str]) -> int:
+    if arguments and arguments[-1] in LEADING:
+        raise UsageError(f"the option {arguments[-1]} takes a value", hint=_SEE_HELP)
+    if leading:
+        raise UsageError("a command is missing", hint=_SEE_HELP)
+    print(usage(), file=sys.stderr)
+    return UsageError.exit_code
 
 
 def _without_socket(name: str, leading: list[str]) -> list[str]:

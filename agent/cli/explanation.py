@@ -7,8 +7,8 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
 
-from ...capabilities.values.errors import and_more
-from .output import Answer, aligned, amount, by_count, counted, plain
+from ...capabilities.values.phrases import and_more, by_count, counted
+from .output import Answer, aligned, amount, printable
 
 _VERDICTS = {
     "infeasible": "no node fits, and no known node ever can: ask for less, or add a node",
@@ -57,7 +57,7 @@ def explanation_lines(answer: Answer, asked: Answer, *, whole: bool) -> Iterator
     if task := task_text(answer.get("task") or {}):
         yield f"asked for {task}"
     yield view_text(answer["view"])
-    yield from (f"hint: {plain(hint)}" for hint in report["hints"])
+    yield from (f"hint: {printable(hint)}" for hint in report["hints"])
     yield from reason_lines(answer, whole=whole)
 
 
@@ -111,7 +111,7 @@ def task_text(task: Answer) -> str:
     if backends := task.get("preferred_backends"):
         parts.append(f"preferably with {', '.join(backends)}")
     parts.append(task.get("requirement", ""))
-    return plain("; ".join(part for part in parts if part and part != "unknown"))
+    return printable("; ".join(part for part in parts if part and part != "unknown"))
 
 
 def ranked_by(key: str) -> str:
@@ -120,7 +120,7 @@ def ranked_by(key: str) -> str:
 
 def _only_gone(report: Answer) -> str:
     gone: list[Answer] = report["would_fit"]
-    names = and_more([plain(node["name"]) for node in gone[:_SHORT]], len(gone))
+    names = and_more([printable(node["name"]) for node in gone[:_SHORT]], len(gone))
     verb = by_count(len(gone), "is", "are")
     how = " or ".join(sorted({_STATE_WORDS.get(node["state"], "gone") for node in gone}))
     others = "; the data about others is missing or out of date" if report["verdict"] == "unknown" else ""
@@ -128,7 +128,7 @@ def _only_gone(report: Answer) -> str:
 
 
 def _verdict(report: Answer, asked: Answer) -> str:
-    names = ", ".join(plain(node["name"]) for node in report["chosen"])
+    names = ", ".join(printable(node["name"]) for node in report["chosen"])
     fit, chosen = report["eligible_count"], len(report["chosen"])
     fitting = f"{counted(fit, 'node')} {by_count(fit, 'fits', 'fit')}"
     if report["verdict"] == "fits":
@@ -140,9 +140,9 @@ def _verdict(report: Answer, asked: Answer) -> str:
     wanted, spread, apart = asked.get("count", 1), asked.get("spread"), asked.get("anti_affinity")
     ways: list[str] = []
     if apart:
-        ways.append(f"no two with the same {plain(apart['label'])}")
+        ways.append(f"no two with the same {printable(apart['label'])}")
     if spread:
-        ways.append(f"spread evenly over {plain(spread['label'])}, with a skew of at most {spread['max_skew']}")
+        ways.append(f"spread evenly over {printable(spread['label'])}, with a skew of at most {spread['max_skew']}")
     how = f" ({' and '.join(ways)})" if ways else ""
     late = "; more may fit later: see nearest" if report["verdict"] == "busy" else ""
     return f"{fitting}, but no group of {wanted} can be formed{how}{late}"
@@ -150,7 +150,7 @@ def _verdict(report: Answer, asked: Answer) -> str:
 
 def _one_node(report: Answer) -> Iterator[str]:
     node = report["node"]
-    name = plain(node["name"])
+    name = printable(node["name"])
     if node["rank"] is not None:
         yield f"\n{name} fits, with rank {node['rank']} of {report['eligible_count']}"
     elif not node["reasons"]:
@@ -198,8 +198,8 @@ def _excluded(report: Answer) -> list[list[str]]:
 def _section(title: str, rows: Sequence[Sequence[object]]) -> Iterator[str]:
     """Yields the title and the aligned rows, with all text escaped. Yields nothing if there are no rows."""
     if rows:
-        yield f"\n{plain(title)}"
-        yield from (f"  {line}" for line in aligned([[plain(cell) for cell in row] for row in rows]))
+        yield f"\n{printable(title)}"
+        yield from (f"  {line}" for line in aligned([[printable(cell) for cell in row] for row in rows]))
 
 
 def _seconds(age: float) -> str:

@@ -12,6 +12,7 @@ import re
 import sys
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 
+from ...capabilities.values.phrases import short_id
 from ..errors import BadRequirement, ShoalError
 
 TYPE_CHECKING = False
@@ -49,7 +50,7 @@ def write(*lines: str) -> None:
 
 def warn(*warnings: object) -> None:
     for warning in warnings:
-        print(f"warning: {plain(warning)}", file=sys.stderr)
+        print(f"warning: {printable(warning)}", file=sys.stderr)
 
 
 def warn_of(answer: TableRow, *, isolated: bool = False) -> None:
@@ -91,7 +92,7 @@ def source(origin: TableRow | None, *, here: bool = True) -> str:
     text = origin["source"]
     if origin["uid"] is not None:
         text += f" by {_user(origin['uid'])}" if here else f" by uid {origin['uid']} on that node"
-    return plain(text if origin["detected"] is None else f"{text}; detected: {plain(origin['detected'])}")
+    return printable(text if origin["detected"] is None else f"{text}; detected: {printable(origin['detected'])}")
 
 
 def _user(uid: int) -> str:
@@ -154,7 +155,7 @@ def write_csv(rows: Iterable[TableRow], fields: Sequence[Column], *, headers: bo
 def _csv_cell(value: object) -> str:
     if value is None:
         return ""
-    text = plain(value)
+    text = printable(value)
     return f"'{text}" if isinstance(value, str) and text.startswith(_FORMULA) else text
 
 
@@ -177,7 +178,7 @@ def is_word(text: str) -> bool:
 
 def write_table(rows: Iterable[TableRow], columns: Sequence[Column], *, headers: bool = True) -> None:
     lines = [[escaped(header) for header, _ in columns]]
-    lines += [[plain(cell(row)) for _, cell in columns] for row in rows]
+    lines += [[printable(cell(row)) for _, cell in columns] for row in rows]
     width = _terminal_width()
     if width is not None and max(map(len, aligned(lines))) > width:
         import textwrap
@@ -232,7 +233,7 @@ def aligned(lines: Sequence[Sequence[str]], *, painted: bool = False) -> Iterato
 
 def write_pairs(pairs: Iterable[tuple[str, object]]) -> None:
     """Writes one aligned `key  value` line for each pair. Skips empty values."""
-    shown = [(escaped(key), plain(value)) for key, value in pairs if value not in (None, "")]
+    shown = [(escaped(key), printable(value)) for key, value in pairs if value not in (None, "")]
     width = max((len(key) for key, _ in shown), default=0)
     for key, value in shown:
         write(f"{key:<{width}}  {value}")
@@ -243,7 +244,7 @@ def paint(text: str) -> str:
     return f"\x1b[{code}m{text}\x1b[0m" if code else text
 
 
-def plain(value: object) -> str:
+def printable(value: object) -> str:
     """Returns a value as text without control characters."""
     return ("true" if value else "false") if isinstance(value, bool) else escaped(str(value))
 
@@ -253,19 +254,9 @@ def escaped(text: str) -> str:
     return text if text.isprintable() else "".join(c if c.isprintable() else "\N{REPLACEMENT CHARACTER}" for c in text)
 
 
-def by_count(count: int, singular: str, plural: str) -> str:
-    """Returns the form of a word that agrees with the count."""
-    return singular if count == 1 else plural
-
-
-def counted(count: int, noun: str) -> str:
-    """Returns the count with a regular noun: `1 node`, `2 nodes`."""
-    return f"{count} {noun}{by_count(count, '', 's')}"
-
-
 def node_name(node: TableRow) -> str:
     """Returns the name of a node, or the start of its id if the name is not known."""
-    return node.get("name") or node["node_id"][:12]
+    return node.get("name") or short_id(node["node_id"])
 
 
 def labels(row: TableRow) -> TableRow:

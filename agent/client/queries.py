@@ -124,7 +124,7 @@ class Queries(ABC):
 
     def unset_labels(self, keys: str | Iterable[str]) -> list[str]:
         """Removes one label, or several. Returns the keys of the labels that existed and were removed."""
-        return questions.read(itemgetter("unset"), self.call("labels_unset", questions.label_keys(keys)))
+        return questions.read(itemgetter("unset"), self.call("labels_unset", questions.unset_arguments(keys)))
 
     def observe(
         self, node: AnyNode, task: str | Mapping[str, Any], *, success: bool = True, **measures: int

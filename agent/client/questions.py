@@ -150,7 +150,7 @@ def watch(labels: LabelSelection, **switches: object) -> dict[str, Any]:
     return {"labels": labels_argument(labels), **{name: value for name, value in switches.items() if value}}
 
 
-def label_keys(keys: str | Iterable[str]) -> dict[str, Any]:
+def unset_arguments(keys: str | Iterable[str]) -> dict[str, Any]:
     """Returns the arguments of the call `labels_unset`, for one key or several."""
     return given(keys=[keys] if isinstance(keys, str) else keys)
 

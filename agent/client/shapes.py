@@ -56,11 +56,11 @@ def _plain(value: Any, path: str, depth: int = DEPTH) -> Any:
 
 
 def many(shape: Check) -> Check:
-    return list_of(shape, most=None)
+    return list_of(shape, max_items=None)
 
 
 def by_name(shape: Check) -> Check:
-    return map_of(TEXT, shape, most=None)
+    return map_of(TEXT, shape, max_items=None)
 
 
 def nullable(shape: Check) -> Check:

@@ -13,8 +13,8 @@ from itertools import islice
 import structlog
 import trio
 
-from ...capabilities.values.errors import and_more
-from ...gossip.values.effects import Change
+from ...capabilities.values.phrases import and_more, short_id
+from ...gossip.values.effects import ChangeKind
 from ...placement.nodes.node_record import NodeRecord
 from ..node.sections import CONFIGURED, UNKNOWN_USER, LabelSource
 from .subscriptions import changed_labels
@@ -90,29 +90,31 @@ class ClusterLog:
     async def run(self) -> None:
         await self._log.run()
 
-    def membership(self, what: Change, before: NodeRecord | None, record: NodeRecord, accusers: Iterable[str]) -> None:
+    def membership(
+        self, what: ChangeKind, before: NodeRecord | None, record: NodeRecord, accusers: Iterable[str]
+    ) -> None:
         """Logs a change of a node's state or address. `accusers`: names of the nodes whose probes failed."""
         # An unreachable node refutes a suspicion every second; `node.unreachable` is logged instead.
-        if record.unreachable and what in (Change.SUSPECTED, Change.REFUTED):
+        if record.unreachable and what in (ChangeKind.SUSPECTED, ChangeKind.REFUTED):
             return
         moved = {} if before is None or before.addr == record.addr else {"before": before.addr}
         match what:
-            case Change.JOINED:
+            case ChangeKind.JOINED:
                 self._log.info("node.joined", **_node_fields(record), state=str(record.state))
-            case Change.SUSPECTED:
+            case ChangeKind.SUSPECTED:
                 by = ", ".join(islice(accusers, _SHOWN_ACCUSERS))
                 self._log.info("node.suspected", **_node_fields(record), **({"by": by} if by else {}))
-            case Change.REFUTED:
+            case ChangeKind.REFUTED:
                 self._log.info("node.refuted", **_node_fields(record), incarnation=record.incarnation)
-            case Change.FAILED:
+            case ChangeKind.FAILED:
                 self._log.warning("node.failed", **_node_fields(record))
-            case Change.LEFT:
+            case ChangeKind.LEFT:
                 self._log.info("node.left", **_node_fields(record))
-            case Change.REPLACED:
+            case ChangeKind.REPLACED:
                 self._log.info("node.replaced", **_node_fields(record), **moved, generation=record.generation)
-            case Change.ADDRESS if moved:  # after a restart, `node.replaced` has logged the address
+            case ChangeKind.ADDRESS if moved:  # after a restart, `node.replaced` has logged the address
                 self._log.info("node.moved", **_node_fields(record), **moved)
-            case Change.UDP_BROKEN | Change.UDP_WORKS:
+            case ChangeKind.UDP_BROKEN | ChangeKind.UDP_WORKS:
                 self._udp(record)
             case _:
                 pass
@@ -157,7 +159,7 @@ class ClusterLog:
 
 
 def _node_fields(record: NodeRecord) -> dict[str, str]:
-    return {"node": record.node_id, "name": record.name or record.node_id[:12], "address": record.addr}
+    return {"node": record.node_id, "name": record.name or short_id(record.node_id), "address": record.addr}
 
 
 def _schedule(record: NodeRecord) -> tuple[object, ...]:

@@ -10,9 +10,9 @@ from collections.abc import Callable, Iterator, Sequence
 
 import attrs
 
-from ...capabilities.values.errors import and_more
+from ...capabilities.values.phrases import and_more, counted
 from ...gossip.wire.frames import WRONG_KEY
-from ...placement.explain.wording import duration
+from ...placement.explain.wording import duration_text
 from ..node.clock import ahead_of_peers, apart
 from ..node.keys.facts import REPLACE
 from .doctor_facts import DoctorFacts, PeerFacts
@@ -62,7 +62,7 @@ def _check(name: str, ok_text: _OkText) -> Callable[[_Finder], tuple[str, _OkTex
 
 
 def _known(facts: DoctorFacts) -> str:
-    known = f"{_nodes(len(facts.peers), 'other ')} known" if facts.peers else "no other node is known to be up"
+    known = f"{counted(len(facts.peers), 'other node')} known" if facts.peers else "no other node is known to be up"
     return f"{known}; known from the last run but not seen yet: {_listed(facts.missed)}" if facts.missed else known
 
 
@@ -87,11 +87,13 @@ def _membership(facts: DoctorFacts) -> _Problems:
         yield PROBLEM, "the member table is full: new nodes are learnt late or not at all", todo
     if facts.dead:
         known = len(facts.peers) + len(facts.dead) + 1
-        names = _listed([f"{name}, for {duration(age)}" for name, age in facts.dead])
+        names = _listed([f"{name}, for {duration_text(age)}" for name, age in facts.dead])
         todo = "restart these nodes; run shoal forget NODE for a node that will not come back"
         yield WARNING, f"{len(facts.dead)} of {known} dead: {names}", todo
     if facts.missed and not facts.is_starting:
-        what = f"{_nodes(len(facts.missed))} from the last run not seen since the start: {_listed(facts.missed)}"
+        what = (
+            f"{counted(len(facts.missed), 'node')} from the last run not seen since the start: {_listed(facts.missed)}"
+        )
         yield WARNING, what, "start these nodes; run shoal forget NAME or ADDRESS for a node that will not come back"
     if facts.health >= LATE_HEALTH:
         what = (
@@ -106,7 +108,9 @@ def _seeds(facts: DoctorFacts) -> _Problems:
         yield PROBLEM, f"the seed {seed} does not resolve: {why}", "correct gossip.seeds, or the DNS settings"
 
 
-@_check("udp", lambda facts: f"{_nodes(_asked(facts))} asked, all answer" if _asked(facts) else "no nodes to ask")
+@_check(
+    "udp", lambda facts: f"{counted(_asked(facts), 'node')} asked, all answer" if _asked(facts) else "no nodes to ask"
+)
 def _udp(facts: DoctorFacts) -> _Problems:
     silent = [peer for peer in facts.peers if peer.udp is False]
     broken = [peer for peer in facts.peers if peer.tcp or (peer.udp_broken and not peer.udp)]
@@ -274,10 +278,6 @@ def _versions(facts: DoctorFacts) -> _Problems:
 
 def _version_key(version: str) -> tuple[int, ...]:
     return tuple(int(number) for number in re.findall(r"\d{1,9}", version))
-
-
-def _nodes(count: int, which: str = "") -> str:
-    return f"{count} {which}node{'' if count == 1 else 's'}"
 
 
 def _listed(names: Sequence[str]) -> str:

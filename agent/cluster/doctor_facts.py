@@ -15,7 +15,7 @@ from ..node.sections import agent_version
 
 @attrs.frozen(kw_only=True)
 class PeerFacts:
-    """Facts about another live member.
+    """Facts about another living member.
 
     `udp`, `udp_full`, `tcp`: whether it answered a small ping, a full-size ping, a TCP connect. None: not tried.
     """

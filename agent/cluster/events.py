@@ -13,7 +13,7 @@ import structlog
 
 from ...gossip.engine.node import Node
 from ...gossip.values.address import address_text
-from ...gossip.values.effects import Change, Changed, Conflict, Reachability
+from ...gossip.values.effects import Changed, ChangeKind, Conflict, Reachability
 from ...gossip.values.member import Address, Identity, Member, SectionKind
 from ..errors import StateUnusable
 from ..node.identity import save_identity
@@ -46,9 +46,9 @@ class NodeObserver:
 
     def changed(self, change: Changed, member: Member | None) -> None:
         self._roster.changed(change, member)
-        if self._keys is None or change.what is Change.VITALS:
+        if self._keys is None or change.what is ChangeKind.VITALS:
             return
-        if change.what is not Change.SECTION:
+        if change.what is not ChangeKind.SECTION:
             self._keys.wake()
         elif change.section == SectionKind.KEYS and member is not None:
             self._keys.on_report(member)

@@ -17,15 +17,8 @@ import attrs
 
 from ...capabilities.record.record import NodeCapabilities
 from ...capabilities.values.devices import DeviceGroup
-from ...placement.nodes.node_record import (
-    Engines,
-    NodeRecord,
-    NodeState,
-    NodeVitals,
-    ResidentModel,
-    Schedulable,
-    ScheduleNote,
-)
+from ...capabilities.values.engines import Engines, ResidentModel
+from ...placement.nodes.node_record import NodeRecord, NodeState, NodeVitals, Schedulable, ScheduleNote
 from ...placement.nodes.runtimes import Runtime
 
 PlainMap = dict[str, Any]

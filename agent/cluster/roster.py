@@ -18,8 +18,9 @@ from typing import Any
 import attrs
 import trio
 
+from ...capabilities.values.phrases import short_id
 from ...gossip.values.address import address_text
-from ...gossip.values.effects import Change, Changed
+from ...gossip.values.effects import Changed, ChangeKind
 from ...gossip.values.member import ACCUSER_BYTES, Member, SectionKind, State
 from ...placement.experience.history import History
 from ...placement.index.view import View
@@ -62,7 +63,7 @@ class Roster:
         # Members with newer vitals than in the view. The lock is for readers in other threads.
         self._pending: dict[str, Member] = {}
         self._lock = threading.RLock()
-        self.watchers: Subscriptions = Subscriptions()
+        self.subscriptions: Subscriptions = Subscriptions()
         self.large: trio.Event = trio.Event()
         """Set when the view first has `LARGE` nodes."""
         self.log: ClusterLog = ClusterLog()
@@ -93,13 +94,13 @@ class Roster:
         """Handles a new generation or id of this node. Gossip reports only changes of others."""
         old = self.view.here
         if here.hex() == old:
-            self.changed(Changed(here, Change.REPLACED), self._member(here))
+            self.changed(Changed(here, ChangeKind.REPLACED), self._member(here))
             return
         with self._lock:
             self._view = View.of(self.view.records, here=here.hex(), isolated=self.view.isolated)
         old_id = bytes.fromhex(old)
-        self.changed(Changed(old_id, Change.FORGOTTEN), self._member(old_id))
-        self.changed(Changed(here, Change.JOINED), self._member(here))
+        self.changed(Changed(old_id, ChangeKind.FORGOTTEN), self._member(old_id))
+        self.changed(Changed(here, ChangeKind.JOINED), self._member(here))
 
     def changed(self, change: Changed, member: Member | None) -> None:
         """Updates the view with the current state of a member; None removes the node."""
@@ -108,12 +109,12 @@ class Roster:
             self._remove(change.node_id)
             self._publish_change(_event_name(change), node_id)
             return
-        if change.what is Change.VITALS and self._can_wait(node_id, member):
+        if change.what is ChangeKind.VITALS and self._can_wait(node_id, member):
             with self._lock:
                 self._pending[node_id] = member
         else:
             self._rebuild(change, member)
-        if change.what is Change.VITALS:
+        if change.what is ChangeKind.VITALS:
             self._publish_load(node_id, member)
 
     def _rebuild(self, change: Changed, member: Member) -> None:
@@ -134,7 +135,7 @@ class Roster:
             return
         self._publish_change(kind, node_id, keys=self._changed_keys(kind, before, record))
         # Other changes of this node are logged elsewhere.
-        if node_id != self._view.here or change.what is Change.REFUTED:
+        if node_id != self._view.here or change.what is ChangeKind.REFUTED:
             self.log.membership(change.what, before, record, map(self._accuser_name, member.accusers))
         # The member is read as it is now, so a notification of any kind can be the first to see a new section.
         if node_id != self._view.here:
@@ -171,12 +172,16 @@ class Roster:
     def _can_wait(self, node_id: str, member: Member) -> bool:
         """Returns True if new vitals can be applied lazily: nobody subscribes to them, and the clock offset holds."""
         sections = self._sections.get(node_id)
-        return sections is not None and not sections.needs_update(member, self._epoch()) and not self.watchers.of_vitals
+        return (
+            sections is not None
+            and not sections.needs_update(member, self._epoch())
+            and not self.subscriptions.of_vitals
+        )
 
     def name_of(self, node_id: str) -> str:
         """Returns the name of a node, or the beginning of its id if it has none."""
         record = self.view.get(node_id)
-        return record.name if record is not None and record.name else node_id[:12]
+        return record.name if record is not None and record.name else short_id(node_id)
 
     def label_sources(self, node_id: str) -> Mapping[str, LabelSource]:
         """Returns who set each operator label of a node, by label key. Detected labels have no entry."""
@@ -225,7 +230,7 @@ class Roster:
     def _publish_load(self, node_id: str, member: Member) -> None:
         """Publishes a `load` event if the node's load entered another band. Does nothing while no events are needed."""
         record = self._view.get(node_id)
-        if record is not None and member.vitals is not None and self.watchers.is_needed:
+        if record is not None and member.vitals is not None and self.subscriptions.is_needed:
             band = self._bands.moved(node_id, member.vitals.load1_centi, inventory_of(record.capabilities).usable_milli)
             if band:
                 self._publish_change("load", node_id, detail=band)
@@ -237,11 +242,11 @@ class Roster:
     def _publish_change(
         self, kind: str, node_id: str, other: NodeRecord | None = None, *, keys: tuple[str, ...] = (), detail: str = ""
     ) -> None:
-        if not self.watchers.is_needed:
-            self.watchers.skip(kind)
+        if not self.subscriptions.is_needed:
+            self.subscriptions.skip(kind)
         else:
             record = self.view.get(node_id)
-            self.watchers.publish(
+            self.subscriptions.publish(
                 NodeEvent(
                     kind=kind, node_id=node_id, record=record, other=other, at=time.time(), keys=keys, detail=detail
                 )
@@ -280,13 +285,13 @@ class Roster:
 
 def _event_name(change: Changed) -> str:
     """Returns the `kind` of the `NodeEvent` for a change."""
-    if change.what is Change.SECTION:
+    if change.what is ChangeKind.SECTION:
         return _SECTION_EVENTS.get(change.section or 0, "section")
     return change.what.name.lower().replace("_", "-")
 
 
 class Names:
-    """Finds live nodes with the same name. Both are shown, but requests by that name are refused.
+    """Finds living nodes with the same name. Both are shown, but requests by that name are refused.
 
     `note` may run for each update of vitals, so an unchanged name must be cheap.
     """
@@ -297,7 +302,7 @@ class Names:
         self._reported: dict[frozenset[str], None] = {}
 
     def note(self, record: NodeRecord) -> str | None:
-        """Indexes the node's name. Returns the id of another live node with that name, once for each pair, or None."""
+        """Indexes the node's name. Returns the id of another living node with that name, once for each pair."""
         node, name = record.node_id, record.name if record.state.is_living else ""
         if self._name_of.get(node, "") == name:
             return None

@@ -13,9 +13,10 @@ from typing import Any
 import attrs
 import structlog
 
+from ...capabilities.values.engines import Engines
 from ...gossip.values.member import Member, SectionKind
 from ...placement.experience.history import History
-from ...placement.nodes.node_record import NO_NOTE, Engines, Schedulable, ScheduleNote
+from ...placement.nodes.node_record import NO_NOTE, Schedulable, ScheduleNote
 from ...placement.request.task import LLAMA_CPP, LLAMA_SERVER
 from ..node.claims.devices import decode_taken
 from ..node.clock import ClockReading, shift

@@ -49,7 +49,7 @@ class NodeEvent:
     """One change, with the node as it is afterwards.
 
     `kind`: joined, suspected, refuted, failed, left, replaced, forgotten, address, record, schedule, runtimes, engines,
-    history, keys, claims, vitals, load, claim-lost, udp-broken or udp-works; name-conflict, once for two live nodes
+    history, keys, claims, vitals, load, claim-lost, udp-broken or udp-works; name-conflict, once for two living nodes
     with one name, with the `other`; or for this node isolated, connected or conflict. `record` is None when the node is
     no longer in the view. `at`: Unix time. `revision`: number of changes in this run of the agent, without vitals.
     `keys`: the changed labels or runtimes. `detail`: the new band of a `load`, or the id of a lost claim.
@@ -91,18 +91,9 @@ class Missed:
 class Subscription:
     """One subscriber's queue of changes. It receives changes inside its `with` block. Only for trio's thread."""
 
-    def __init__(
-        self,
-        watchers: Subscriptions,
-        *,
-        vitals: bool,
-        limit: int,
-        after: int | None = None,
-        missed: Iterable[NodeEvent] = (),
-    ) -> None:
-        """Creates the queue. To resume, pass the last revision read as `after`, and the later changes as `missed`."""
-        self._watchers = watchers
-        self._position = watchers.revision if after is None else after
+    def __init__(self, source: Subscriptions, *, vitals: bool, limit: int = QUEUE) -> None:
+        self._source = source
+        self._position = source.revision
         self.vitals = vitals
         self._limit = limit
         self._queue: OrderedDict[object, NodeEvent] = OrderedDict()
@@ -110,15 +101,29 @@ class Subscription:
         self._vitals: OrderedDict[str, NodeEvent] = OrderedDict()
         self._missed = False
         self._ready = trio.Event()
-        for event in missed:
-            self.offer(event)
 
     def __enter__(self) -> Self:
-        self._watchers.add(self)
+        self._source.add(self)
         return self
 
     def __exit__(self, *_exception: object) -> None:
-        self._watchers.discard(self)
+        self._source.discard(self)
+
+    def begin_watch(self, token: str = "", vitals: Iterable[NodeEvent] = ()) -> str:
+        """Subscribes this new queue, so that its reader can resume later. Returns the kind of the watch's first event.
+
+        `snapshot`: there is no `token`. `resumed`: the queue has the changes after `token`, then `vitals`, the current
+        ones of all nodes, because missed vitals are not kept. `resync`: some of those changes are no longer kept.
+        """
+        missed = self._source.since(token)
+        self._source.keep()
+        self._source.add(self)
+        self._position = self._source.revision
+        if missed is None:
+            return "resync" if token else "snapshot"
+        for event in chain(missed, vitals if self.vitals else ()):
+            self.offer(event)
+        return "resumed"
 
     def offer(self, event: NodeEvent) -> None:
         if event.kind == VITALS and not self.vitals:
@@ -152,7 +157,7 @@ class Subscription:
         """Returns the next change, `Missed` once after a loss, or None when there is nothing."""
         if self._missed:
             self._missed = False
-            self._position = self._watchers.revision
+            self._position = self._source.revision
             return Missed()
         if self._queue:
             event = self._queue.popitem(last=False)[1]
@@ -174,7 +179,7 @@ class Subscription:
 class Subscriptions:
     """The subscriptions. Call `publish` after the view was replaced, so that readers find the change in the view.
 
-    After the first `watch`, the latest changes are kept, so that clients can resume after a lost connection. Their
+    After the first watch, the latest changes are kept, so that clients can resume after a lost connection. Their
     position is the token `BOOT-REVISION`. `boot` is different in each run of the agent.
     """
 
@@ -215,28 +220,10 @@ class Subscriptions:
     def subscribe(self, *, vitals: bool = False, limit: int = QUEUE) -> Subscription:
         return Subscription(self, vitals=vitals, limit=limit)
 
-    def watch(self, *, vitals: bool) -> Subscription:
-        """Returns a subscription that can be resumed."""
-        self.keep()
-        return self.subscribe(vitals=vitals)
-
     def keep(self) -> None:
-        """Keeps the latest changes from now on, for `resume`."""
+        """Keeps the latest changes from now on, so that readers can resume."""
         if self._backlog is None:
             self._backlog = deque(maxlen=KEPT)
-
-    def resume(self, token: str, vitals: Iterable[NodeEvent] | None = None) -> Subscription | None:
-        """Returns a subscription that begins at this token; None if some changes since then are no longer kept.
-
-        Vitals are not kept. To subscribe to them too, pass the current vitals of all nodes as `vitals`.
-        """
-        changes = self.since(token)
-        if changes is None:
-            return None
-        missed = chain(changes, vitals or ())
-        return Subscription(
-            self, vitals=vitals is not None, limit=QUEUE, after=self.revision - len(changes), missed=missed
-        )
 
     def changed_since(self, token: str) -> set[str] | None:
         """Returns the ids of the nodes that changed after this token; None if some changes were dropped."""

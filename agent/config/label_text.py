@@ -6,17 +6,10 @@ needs quotes in a requirement, such as text with a space, needs no quotes here.
 
 from __future__ import annotations
 
-import re
-
 from ...capabilities.values.errors import RequirementSyntaxError
 from ...capabilities.values.quoting import quote, unquote
+from ...capabilities.values.values import BARE_MB, INT, INT_CHARACTERS, INT_MAX, INT_MIN
 
-_INT = re.compile(r"-?(?:0|[1-9][0-9]*)")
-_INT_MIN, _INT_MAX = -(2**63), 2**63 - 1
-# Limit of characters of an Int: 64 bits have 19 digits and a sign.
-_INT_CHARACTERS = 20
-# Threshold in MiB: a smaller amount without a unit was probably meant in GiB.
-_BARE_MB = 64
 _QUOTES = ('"', "'")
 
 
@@ -32,8 +25,8 @@ def label_from_text(given: str) -> bool | int | str:
     """
     if given in ("true", "false"):
         return given == "true"
-    if _INT.fullmatch(given):
-        if len(given) > _INT_CHARACTERS or not _INT_MIN <= int(given) <= _INT_MAX:
+    if INT.fullmatch(given):
+        if len(given) > INT_CHARACTERS or not INT_MIN <= int(given) <= INT_MAX:
             raise NoLabelText("the number has more than 64 bits; quote it to make it a Str")
         return int(given)
     return _unquoted(given) if given.startswith(_QUOTES) else given
@@ -41,7 +34,7 @@ def label_from_text(given: str) -> bool | int | str:
 
 def small_amount(key: str, value: object) -> str:
     """Returns a warning about a label such as `gpu_vram_mb=24`, which means 24 MiB; else an empty text."""
-    if not key.endswith("_mb") or type(value) is not int or not 1 < value < _BARE_MB:
+    if not key.endswith("_mb") or type(value) is not int or not 1 < value < BARE_MB:
         return ""
     return f"{key}={value} means {value} MiB; write {key}={value}GiB for GiB"
 
@@ -55,7 +48,7 @@ def label_text(value: bool | int | str) -> str:  # noqa: FBT001 - a value, not a
         return "true" if value else "false"
     if not isinstance(value, str):
         return str(value)
-    plain = value not in ("", "true", "false") and not _INT.fullmatch(value) and not value.startswith(_QUOTES)
+    plain = value not in ("", "true", "false") and not INT.fullmatch(value) and not value.startswith(_QUOTES)
     return value if plain and value == value.strip() else quote(value)
 
 

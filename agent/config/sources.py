@@ -82,7 +82,7 @@ def _unreadable(path: Path, error: OSError) -> ShoalError:
     A transient failure gives TryAgain, whose exit code makes systemd restart the agent.
     """
     text = f"{path}: cannot be read: {error.strerror}"
-    return TryAgain(text) if BadConfiguration(text).because_of(error).passes else BadConfiguration(text)
+    return TryAgain(text) if BadConfiguration(text).because_of(error).is_temporary else BadConfiguration(text)
 
 
 def from_file(path: Path, sections: Container[str]) -> Iterator[Given]:

@@ -12,7 +12,6 @@ Stop: leave the cluster, then everything else at once. `process.main` runs an ag
 """
 
 import contextlib
-import functools
 import socket
 from collections.abc import Callable
 
@@ -21,7 +20,6 @@ import trio
 
 from ..api.calls.table import api_for
 from ..api.registry import Api
-from ..api.remote import answer as answer_node
 from ..config.config import Config
 from ..errors import BadConfiguration, Refused
 from .exception_groups import raise_as_it_was, sole_exception
@@ -47,13 +45,13 @@ class Agent:
         config: Config,
         reread: Callable[[], Config] | None = None,
         *,
-        handed: socket.socket | None = None,
+        activated: socket.socket | None = None,
         waits: bool = False,
     ) -> None:
         """`reread` returns the configuration from its files again, for `reload`. None: always use `config`.
 
-        `handed` is the local socket if systemd has made it. The caller keeps it open. `waits`: without an address, the
-        agent serves local users and waits for one, instead of raising AddressUnusable.
+        `activated` is the local socket if systemd has made it. The caller keeps it open. `waits`: without an address,
+        the agent serves local users and waits for one, instead of raising AddressUnusable.
         """
         self._config = config
         self._starting = trio.CancelScope()
@@ -61,7 +59,7 @@ class Agent:
         self.stopped: trio.Event = trio.Event()
         with contextlib.ExitStack() as undo:
             # The lock of the local socket comes first, so that a second agent stops before it changes anything.
-            listeners = open_listeners(config, undo, handed)
+            listeners = open_listeners(config, undo, activated)
             self._has_group = listeners.local is None or listeners.local.group is not None
             self._http_address = "" if listeners.loopback is None else listeners.loopback.path
             self.parts: AgentParts = assemble(config, undo, waits=waits)
@@ -70,7 +68,7 @@ class Agent:
             )
             self.api: Api = api_for(self.handle)
             self._servers = listeners.servers(self.api, config)
-            self.parts.driver.answer_call = functools.partial(answer_node, self.api)
+            self.parts.connect_api(self.api)
             self._closing = undo.pop_all()
 
     @property
@@ -163,8 +161,7 @@ class Agent:
         # The record refers to the clock of the vitals, so the vitals come first.
         parts.send_vitals()
         try:
-            parts.own_record.fit()
-            parts.own_record.publish()
+            parts.own_record.announce()
         except Refused as error:
             raise BadConfiguration(f"this node's record: {error.message}", hint=error.hint) from error
         parts.schedule.announce()

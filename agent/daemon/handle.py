@@ -68,7 +68,7 @@ class RunningAgent:
         self.ready = False
         self.leaving: bool = False
         self.ending: trio.Event = trio.Event()
-        self.watchers: Subscriptions = parts.roster.watchers
+        self.subscriptions: Subscriptions = parts.roster.subscriptions
         self.histories: Histories = parts.histories
         self.schedule: Schedule = parts.schedule
         self.runtimes: Runtimes = parts.runtimes
@@ -166,7 +166,7 @@ class RunningAgent:
             "profile": gossip.profile,
             "http": list(self._http),
             "state_dir": self.config.node.state_dir,
-            "disk_free_mb": dict(parts.own_record.free_mib),
+            "disk_free_mb": dict(parts.own_record.disk_free_mb),
             "warnings": list(self.warnings),
             "uptime_s": round(time.monotonic() - parts.started_at, 3),
             "gossip": parts.counters,
@@ -227,7 +227,7 @@ class RunningAgent:
             TryAgain: this node has no address yet.
         """
         wanted, answered = await self._parts.addresses.join(addresses), 0
-        with trio.move_on_after(JOIN_SECONDS), self.watchers.subscribe() as changes:
+        with trio.move_on_after(JOIN_SECONDS), self.subscriptions.subscribe() as changes:
             while (answered := self._living_of(wanted)) < len(wanted):
                 await changes.next_change()
         return answered

@@ -11,7 +11,7 @@ import attrs
 from ..api.http.loopback import LoopbackListener, listen
 from ..api.http.server_protocol import http
 from ..api.registry import Api
-from ..api.socket.handed import HandedListener, handed_listener
+from ..api.socket.activation import ActivatedListener, activated_listener
 from ..api.socket.listener import Listener, open_listener
 from ..api.socket.server import Server
 from ..config.config import Config
@@ -22,7 +22,7 @@ from ..errors import ShoalError
 class Listeners:
     """The listeners of an agent. None: disabled by the configuration."""
 
-    local: Listener | HandedListener | None
+    local: Listener | ActivatedListener | None
     http: Listener | None
     loopback: LoopbackListener | None
 
@@ -43,18 +43,18 @@ class Listeners:
         return tuple(servers)
 
 
-def open_listeners(config: Config, undo: contextlib.ExitStack, handed: socket.socket | None = None) -> Listeners:
+def open_listeners(config: Config, undo: contextlib.ExitStack, activated: socket.socket | None = None) -> Listeners:
     """Opens the configured sockets. `undo` closes them.
 
-    The API is served on a duplicate of `handed`, the socket that systemd made, if there is one.
+    The API is served on a duplicate of `activated`, the socket that systemd made, if there is one.
 
     Raises:
         ShoalError: another agent uses a socket or the port, or one of them cannot be opened.
     """
     api = config.api
     local = None
-    if handed is not None:
-        local = handed_listener(handed, api.socket, api.group)
+    if activated is not None:
+        local = activated_listener(activated, api.socket, api.group)
     elif api.socket:
         local = open_listener(api.socket, api.group, makes_directory=not config.names_socket)
     if local is not None:

@@ -38,32 +38,24 @@ def configure(
     """
     out = sys.stderr if stream is None else stream
     variables = os.environ if environ is None else environ
-    lines = _LineLogger(out)
-    logger: _LineLogger | _JournalLogger = lines
-    processors: list[Processor] = [structlog.contextvars.merge_contextvars, structlog.processors.add_log_level]
-    if style == "auto" and journal.is_journal(out, variables.get("JOURNAL_STREAM", "")):
-        logger = _JournalLogger(journal.Journal(journal.SOCKET), lines)
-        processors += [_escape_fields, _entry]
-    elif style == "json":
-        processors += [
-            structlog.processors.TimeStamper(fmt="iso", utc=True),
-            _named_event,
-            structlog.processors.format_exc_info,
-            structlog.processors.JSONRenderer(default=str),
-        ]
-    else:
-        colors = out.isatty() and not variables.get("NO_COLOR")
-        processors += [
-            structlog.processors.TimeStamper(fmt="iso", utc=True),
-            _escape_fields,
-            _renderer(colors=colors),
-        ]
+    logger, formatters = _logger_for(style, out, variables)
     structlog.configure(
-        processors=processors,
+        processors=[structlog.contextvars.merge_contextvars, structlog.processors.add_log_level, *formatters],
         wrapper_class=structlog.make_filtering_bound_logger(_LEVELS[level]),
         logger_factory=lambda *_names: logger,
         cache_logger_on_first_use=cache_loggers,
     )
+
+
+def _logger_for(style: str, out: TextIO, variables: Mapping[str, str]) -> tuple[object, list[Processor]]:
+    """Returns the logger for a style, and the processors that format its events."""
+    lines, stamp = _LineLogger(out), structlog.processors.TimeStamper(fmt="iso", utc=True)
+    if style == "auto" and journal.is_journal(out, variables.get("JOURNAL_STREAM", "")):
+        return _JournalLogger(journal.Journal(journal.SOCKET), lines), [_escape_fields, _entry]
+    if style == "json":
+        as_json = structlog.processors.JSONRenderer(default=str)
+        return lines, [stamp, _named_event, structlog.processors.format_exc_info, as_json]
+    return lines, [stamp, _escape_fields, _renderer(colors=out.isatty() and not variables.get("NO_COLOR"))]
 
 
 def configure_unless_host_did(level: str, style: str) -> None:

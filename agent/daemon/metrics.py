@@ -13,7 +13,7 @@ from pathlib import Path
 
 import trio
 
-from ...gossip.values.effects import Change
+from ...gossip.values.effects import ChangeKind
 from ...gossip.values.histogram import Histogram
 from ...placement.nodes.node_record import NodeState
 from .. import __version__
@@ -57,7 +57,7 @@ def _members(parts: AgentParts) -> Iterator[Reading]:
 
 
 def _changes(parts: AgentParts) -> Iterator[Reading]:
-    return (((change.value,), parts.node.changes.get(change, 0)) for change in Change)
+    return (((change.value,), parts.node.changes.get(change, 0)) for change in ChangeKind)
 
 
 def _packets(parts: AgentParts) -> Iterator[Reading]:

@@ -23,7 +23,8 @@ from ...gossip.engine.node import Node
 from ...gossip.values.address import address_text
 from ...gossip.values.errors import SectionTooLarge
 from ...gossip.values.member import Address, Identity, SectionKind
-from ..api.remote import RemoteCalls
+from ..api import remote
+from ..api.registry import Api
 from ..cluster.events import NodeObserver, unreachable_text
 from ..cluster.known_peers import PeerMemory, remembered
 from ..cluster.roster import Roster
@@ -43,8 +44,8 @@ from ..node.engines import watch_engines
 from ..node.history import Histories
 from ..node.identity import take_identity
 from ..node.keys.source import ring_of
+from ..node.record.dynamic_labels import is_administrators
 from ..node.record.own_record import OwnRecord
-from ..node.record.runtime_labels import is_administrators
 from ..node.runtimes import Runtimes
 from ..node.schedule import Schedule
 from ..node.state.directory import StateDirectory
@@ -81,7 +82,7 @@ class AgentParts:
         self.observer: NodeObserver = NodeObserver(self.roster, self.keys, state, identity)
         self.driver: Driver = Driver(self.node, udp, tcp, seeds=config.gossip.seeds, observer=self.observer)
         self.addresses: AddressWatch = AddressWatch(config.gossip, self.driver, endpoint, known)
-        self.remote: RemoteCalls = RemoteCalls(self.driver)
+        self.remote: remote.RemoteCalls = remote.RemoteCalls(self.driver)
         self.peers: PeerMemory | None = (
             None if state is None else PeerMemory(state, address, self.node, lambda: self.roster.view)
         )
@@ -93,7 +94,7 @@ class AgentParts:
         self.histories: Histories = Histories(
             state, publish[SectionKind.HISTORY], lambda: self.roster.histories, self.clock
         )
-        self.claims: Claims = Claims(state, self.clock)
+        self.claims: Claims = Claims(state, self.clock, publish[SectionKind.CLAIMS])
         self.runtimes: Runtimes = Runtimes(publish[SectionKind.RUNTIMES])
 
     @property
@@ -116,6 +117,10 @@ class AgentParts:
     def counters(self) -> dict[str, int]:
         """The counters of the gossip core and of its sockets."""
         return {**self.node.counters, **self.driver.counters}
+
+    def connect_api(self, api: Api) -> None:
+        """Passes the calls of other nodes to the API. This is a second step, because the API is built on the parts."""
+        self.driver.answer_call = partial(remote.answer, api)
 
     def tasks(self, config: Config) -> Iterator[Callable[[], Awaitable[object]]]:
         """Yields the tasks that start after gossip, in any order, and run until the agent stops."""
@@ -161,7 +166,7 @@ def assemble(config: Config, undo: ExitStack, *, waits: bool) -> AgentParts:
     try:
         endpoint = undo.enter_context(closing(open_endpoint(config.gossip, known)))
     except ShoalError as error:
-        if not (waits and error.passes):
+        if not (waits and error.is_temporary):
             raise
         endpoint = error
     parts = AgentParts(config, state, identity, endpoint, known)
@@ -202,12 +207,11 @@ def _roster(node: Node, clock: Clock, links: Links) -> Roster:
 
 def _connect(parts: AgentParts, config: Config) -> None:
     """Sets the callbacks between the parts."""
-    record, claims, driver, roster = parts.own_record, parts.claims, parts.driver, parts.roster
+    record, claims, roster = parts.own_record, parts.claims, parts.roster
     record.may_override = partial(_may_override, config.api.group_calls)
     record.read_clock = partial(_read_clock, parts.clock, parts.node)
     claims.changed = parts.send_vitals
     claims.lost = lambda claim_id: roster.claim_lost(claim_id, roster.view.here)
-    claims.publish = partial(driver.publish, SectionKind.CLAIMS)
     if parts.keys is not None:
         _connect_keys(parts.keys, parts)
 

@@ -15,7 +15,7 @@ from collections.abc import AsyncIterator, Callable
 import structlog
 import trio
 
-from ..api.socket.handed import take_handed
+from ..api.socket.activation import take_activated
 from ..config.config import Config
 from ..errors import ShoalError, TryAgain
 from . import logs
@@ -73,7 +73,7 @@ async def _run_until_stopped(config: Config, reread: Callable[[], Config] | None
     survives_hangup = signal.getsignal(signal.SIGHUP) is signal.SIG_IGN or not has_terminal()
     with trio.open_signal_receiver(signal.SIGTERM, signal.SIGINT, signal.SIGHUP) as signals:
         notifier = Notifier()
-        make = functools.partial(Agent, handed=take_handed(), waits=lifeline is None)
+        make = functools.partial(Agent, activated=take_activated(), waits=lifeline is None)
         agent = await agent_when_possible(make, config, reread, notifier, None if lifeline is not None else signals)
         if agent is None:
             return
@@ -116,7 +116,7 @@ async def agent_when_possible(
         try:
             return make(config, reread)
         except ShoalError as error:
-            if signals is None or not error.passes:
+            if signals is None or not error.is_temporary:
                 raise
             if error.message != reported:
                 reported = error.message

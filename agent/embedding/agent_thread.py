@@ -27,8 +27,8 @@ from ..client.values import Change
 from ..config.config import Config
 from ..daemon.agent import Agent
 from ..errors import AgentClosed, BadArgument, ShoalError, UsageError
-from .arguments import label_keys
-from .changes import PolledChanges, PolledQueue, begin_watch
+from .arguments import label_selection
+from .changes import PolledChanges, PolledQueue
 from .claims import ClaimCalls
 from .embed import open_as
 from .embedded import CALL_SECONDS, EmbeddedAgent
@@ -59,7 +59,7 @@ class ThreadedAgent(EmbeddedAgent):
         """Returns the changes from now on, to be polled: `with agent.changes() as changes: changes.poll(1.0)`."""
         self._must_run()
         convert, queue = self._converter(labels), self._new_queue(vitals=vitals)
-        self._in_loop(self._handle.watchers.add, queue)
+        self._in_loop(self._handle.subscriptions.add, queue)
         return PolledChanges(queue, convert, lambda: self._close(queue))
 
     def watch(  # pyright: ignore[reportIncompatibleMethodOverride]
@@ -67,8 +67,8 @@ class ThreadedAgent(EmbeddedAgent):
     ) -> Iterator[Change]:
         """Yields a `snapshot` with all nodes, then each change (see `Client.watch`). Raises AgentClosed at the end."""
         self._must_run()
-        keys, queue = label_keys(labels), self._new_queue(vitals=vitals)
-        kind = self._in_loop(begin_watch, self._handle, queue, resume)
+        keys, queue = label_selection(labels), self._new_queue(vitals=vitals)
+        kind = self._in_loop(self._begin_watch, queue, resume)
         with PolledChanges(queue, self._converter(keys), lambda: self._close(queue)) as changes:
             change = self._marker(kind, resume) if kind == "resumed" else self._all_nodes(kind, labels=keys)
             quiet_s = watch.BOOKMARK_SECONDS if bookmarks else None
@@ -149,18 +149,20 @@ class ThreadedAgent(EmbeddedAgent):
             queue.end()
 
     def _new_queue(self, *, vitals: bool) -> PolledQueue:
-        queue = PolledQueue(self._handle.watchers, vitals=vitals, must_run=self._must_run)
+        queue = PolledQueue(self._handle.subscriptions, vitals=vitals, must_run=self._must_run)
         self._queues.add(queue)
         return queue
 
     def _close(self, queue: PolledQueue) -> None:
         queue.end()
         if self._is_running:
-            self._in_loop(self._handle.watchers.discard, queue)
+            self._in_loop(self._handle.subscriptions.discard, queue)
 
     def _start_calling(self, call: Callable[[Change], object], vitals: bool) -> Callable[[], None]:  # noqa: FBT001 private
-        subscription = self._handle.watchers.subscribe(vitals=vitals)
-        self._handle.watchers.add(subscription)  # at once, so that changes before the task's first turn are included
+        subscription = self._handle.subscriptions.subscribe(vitals=vitals)
+        self._handle.subscriptions.add(
+            subscription
+        )  # at once, so that changes before the task's first turn are included
 
         async def run() -> None:
             with subscription:

@@ -40,7 +40,7 @@ def requirement_of(requirement: object) -> PlacementRequirement:
     return requirement
 
 
-def label_keys(labels: LabelSelection) -> bool | tuple[str, ...]:
+def label_selection(labels: LabelSelection) -> bool | tuple[str, ...]:
     keys = questions.labels_argument(labels)
     return keys if isinstance(keys, bool) else LABELS.parse(keys)
 

@@ -11,28 +11,11 @@ from contextlib import AbstractContextManager
 from typing import Self
 
 from .. import forks
-from ..api.agent_handle import AgentHandle
-from ..api.calls.watch import RESUME, all_vitals
 from ..client.questions import seconds
 from ..client.values import Change
-from ..cluster.subscriptions import QUEUE, Missed, NodeEvent, Subscription, Subscriptions
+from ..cluster.subscriptions import Missed, NodeEvent, Subscription, Subscriptions
 
 _ChangeConverter = Callable[[NodeEvent | Missed], Change]
-
-
-def begin_watch(agent: AgentHandle, queue: Subscription, resume: str) -> str:
-    """Subscribes a new queue, with the changes after the token `resume`. Returns the kind of the watch's first change.
-
-    Call it in the agent's loop, so that no change comes in between.
-    """
-    missed = agent.watchers.since(RESUME.parse(resume)) if resume else None
-    agent.watchers.keep()
-    agent.watchers.add(queue)
-    if missed is None:
-        return "resync" if resume else "snapshot"
-    for event in (*missed, *(all_vitals(agent) if queue.vitals else ())):
-        queue.offer(event)
-    return "resumed"
 
 
 class Changes:
@@ -110,9 +93,9 @@ class PolledChanges:
 class PolledQueue(Subscription):
     """The queue behind `PolledChanges`: filled in the agent's loop, read in any thread."""
 
-    def __init__(self, watchers: Subscriptions, *, vitals: bool, must_run: Callable[[], None]) -> None:
+    def __init__(self, source: Subscriptions, *, vitals: bool, must_run: Callable[[], None]) -> None:
         """`must_run`: raises AgentClosed when the agent has ended."""
-        super().__init__(watchers, vitals=vitals, limit=QUEUE)
+        super().__init__(source, vitals=vitals)
         self._changed = threading.Condition()
         self._must_run = must_run
         self._ended = False

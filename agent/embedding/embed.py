@@ -91,16 +91,21 @@ async def open_as(kind: type[Kind], config: Config | None) -> AsyncGenerator[Kin
                 with body, _ExitOnLeave():
                     yield embedded
             finally:
-                agent.stop()
-                embedded.end_waits()
-                with trio.CancelScope(shield=True):
-                    await agent.stopped.wait()
+                await _stop(agent, embedded)
             if body.cancelled_caught:
                 raise AgentStopped("the agent was stopped from outside", hint="`leave` was called on its socket")
     except BaseExceptionGroup as group:
         raise_from_nursery(group)
     finally:
         del _running[embedded]
+
+
+async def _stop(agent: Agent, embedded: EmbeddedAgent) -> None:
+    """Stops the agent and waits until it has left the cluster, also if the caller was cancelled."""
+    agent.stop()
+    embedded.end_waits()
+    with trio.CancelScope(shield=True):
+        await agent.stopped.wait()
 
 
 @trio.lowlevel.enable_ki_protection

@@ -28,13 +28,13 @@ from ..api.registry import Answer, Command, Query, Reach
 from ..client import questions
 from ..client.queries import Queries
 from ..client.values import Change
-from ..cluster.subscriptions import Missed, NodeEvent
+from ..cluster.subscriptions import Missed, NodeEvent, Subscription
 from ..daemon.agent import Agent
 from ..daemon.exception_groups import raise_as_it_was, sole_exception
 from ..errors import AgentClosed, DeadlinePassed, UsageError
 from ..node.history import Histories
-from .arguments import label_keys
-from .changes import Changes, begin_watch
+from .arguments import label_selection
+from .changes import Changes
 from .claims import ClaimCalls
 from .node_values import node_value, node_values
 from .queries import ViewQueries
@@ -166,16 +166,16 @@ class EmbeddedAgent(ViewQueries, Queries, ClaimCalls):
             UsageError: this is not the thread of the agent's loop.
         """
         self._must_run_in_this_thread("changes")
-        return Changes(self._handle.watchers.subscribe(vitals=vitals), self._converter(labels), self._until_end)
+        return Changes(self._handle.subscriptions.subscribe(vitals=vitals), self._converter(labels), self._until_end)
 
     async def watch(
         self, *, labels: LabelSelection = True, vitals: bool = False, bookmarks: bool = False, resume: str = ""
     ) -> AsyncIterator[Change]:
         """Yields a `snapshot` with all nodes, then each change. See `Client.watch` and `changes`."""
         self._must_run_in_this_thread("watch")
-        keys, queue = label_keys(labels), self._handle.watchers.subscribe(vitals=vitals)
+        keys, queue = label_selection(labels), self._handle.subscriptions.subscribe(vitals=vitals)
         with Changes(queue, self._converter(keys), self._until_end) as changes:
-            kind = begin_watch(self._handle, queue, resume)
+            kind = self._begin_watch(queue, resume)
             change = self._marker(kind, resume) if kind == "resumed" else self._all_nodes(kind, labels=keys)
             while True:
                 yield change
@@ -184,14 +184,17 @@ class EmbeddedAgent(ViewQueries, Queries, ClaimCalls):
                 if quiet.cancelled_caught:
                     change = self._marker("bookmark", change.token)
 
+    def _begin_watch(self, queue: Subscription, resume: str) -> str:
+        return queue.begin_watch(watch.RESUME.parse(resume) if resume else "", watch.all_vitals(self._handle))
+
     def _marker(self, kind: str, token: str) -> Change:
         return Change(kind, token=token, isolated=self._handle.view.isolated)
 
     def _converter(self, labels: LabelSelection) -> Callable[[NodeEvent | Missed], Change]:
-        return functools.partial(self.change_of, labels=label_keys(labels))
+        return functools.partial(self.change_of, labels=label_selection(labels))
 
     def _all_nodes(self, kind: str, *, labels: bool | tuple[str, ...]) -> Change:
-        token, view, now = self._handle.watchers.token, self._handle.view, self._handle.now()
+        token, view, now = self._handle.subscriptions.token, self._handle.view, self._handle.now()
         return Change(kind, nodes=node_values(view, now, view.here, labels=labels), token=token, isolated=view.isolated)
 
     def change_of(self, event: NodeEvent | Missed, *, labels: bool | tuple[str, ...] = True) -> Change:
@@ -203,7 +206,7 @@ class EmbeddedAgent(ViewQueries, Queries, ClaimCalls):
             None if record is None else node_value(record, now, view.here, labels=labels)
             for record in (event.record, event.other)
         )
-        token = self._handle.watchers.token_of(event.revision)
+        token = self._handle.subscriptions.token_of(event.revision)
         return Change(
             event.kind, event.node_id, node, other, token=token, at=event.at, keys=event.keys, detail=event.detail
         )
@@ -218,7 +221,7 @@ class EmbeddedAgent(ViewQueries, Queries, ClaimCalls):
     async def joined(self) -> None:
         """Waits until the agent has joined a cluster. Without seeds this may never happen."""
         self._must_run_in_this_thread("joined")
-        with self._until_end(), self._handle.watchers.subscribe(vitals=True) as changes:
+        with self._until_end(), self._handle.subscriptions.subscribe(vitals=True) as changes:
             while not self._agent.parts.node.joined:
                 await changes.next_change()
 

@@ -29,7 +29,7 @@ from ..api.node_maps import NODE, with_node_ids
 from ..api.task_arguments import EXPLAIN, NEVER, TASK, CallOptions, check_explain_arguments, is_explained, task_map
 from ..client import questions
 from ..client.values import Decision, Explanation, Found, Node, Picture
-from .arguments import call_options, find_options, label_keys, policy_of, requirement_of
+from .arguments import call_options, find_options, label_selection, policy_of, requirement_of
 from .node_values import node_values
 
 if TYPE_CHECKING:
@@ -74,7 +74,7 @@ class ViewQueries(ABC):
             found = find_suitable_nodes(view, wanted, questions.plain(limit), now=now, options=chosen)
         except OptionRefused as error:
             raise refuse(error.field, f"expected {error.wanted}") from error
-        keys = label_keys(labels)
+        keys = label_selection(labels)
         warnings, reasons = snapshot.advice(wanted, chosen, found, review=review, explain=explain)
         return Found(
             nodes=node_values(found.nodes, now, view.here, labels=keys),
@@ -108,7 +108,7 @@ class ViewQueries(ABC):
             asking: Any = super()  # calls `Queries`, the next base class of every agent and replica
             return asking.place(task, options, policy, key=key, seed=seed, explain=explain, labels=labels, claim=claim)
         snapshot, when = self._snapshot(), EXPLAIN.parse(questions.plain(explain))
-        asked, keys = _task(task), label_keys(labels)
+        asked, keys = _task(task), label_selection(labels)
         placed = self._decide(snapshot, asked, call_options(options, key=key, seed=seed), policy_of(policy))
         reasons = snapshot.explain_decision(placed) if is_explained(when, ok=placed.ok) else None
         other = placed.runner_up

@@ -10,7 +10,8 @@ from collections.abc import Iterable
 
 import attrs
 
-from ...capabilities.values.errors import and_more, nearest
+from ...capabilities.values.errors import nearest
+from ...capabilities.values.phrases import and_more
 from ...gossip.values.member import Address
 from ..config.own_address import AddressSetting, OwnAddress
 from ..errors import AddressUnusable

@@ -182,18 +182,15 @@ class Driver:
 
     def execute(self, effects: list[Effect]) -> None:
         """Carries out effects in order. Effects of a failed send come after those that are already waiting."""
-        pending, self._reported_at_once = effects, 0
-        while pending:
-            more: list[Effect] = []
-            for effect in pending:
-                if type(effect) is Send:
-                    if not self._udp.send(effect.data, effect.to):
-                        more += self.node.send_failed(effect.to, trio.current_time())
-                elif type(effect) is Wake:
-                    self.timers.set(effect.token, effect.after)
-                else:
-                    self._execute_rare(effect)
-            pending = more
+        pending, self._reported_at_once = list(effects), 0
+        for effect in pending:  # also visits the effects that the loop appends
+            if type(effect) is Send:
+                if not self._udp.send(effect.data, effect.to):
+                    pending += self.node.send_failed(effect.to, trio.current_time())
+            elif type(effect) is Wake:
+                self.timers.set(effect.token, effect.after)
+            else:
+                self._execute_rare(effect)
 
     def _execute_rare(self, effect: Effect) -> None:
         match effect:

@@ -18,7 +18,7 @@ from collections.abc import Iterator
 
 import attrs
 
-from .udp import canonical
+from .udp import address_of
 
 IpAddress = ipaddress.IPv4Address | ipaddress.IPv6Address
 
@@ -64,15 +64,23 @@ def _dump() -> Iterator[bytes]:
     with socket.socket(socket.AF_NETLINK, socket.SOCK_RAW | socket.SOCK_CLOEXEC, socket.NETLINK_ROUTE) as sock:
         sock.settimeout(_SECONDS)
         sock.sendto(_HEADER.pack(_HEADER.size + _ADDRESS.size, _RTM_GETADDR, _REQUEST_DUMP, 1, 0) + bytes(8), (0, 0))
-        for _ in range(_MAX_ANSWERS):
-            data = sock.recv(_ANSWER_BYTES)
-            while len(data) >= _HEADER.size:
-                length, kind, *_rest = _HEADER.unpack_from(data)
-                if kind in (_NLMSG_DONE, _NLMSG_ERROR) or length < _HEADER.size:
-                    return
-                if kind == _RTM_NEWADDR:
-                    yield data[_HEADER.size : length]
-                data = data[_aligned(length) :]
+        for kind, body in _messages(sock):
+            if kind in (_NLMSG_DONE, _NLMSG_ERROR):
+                return
+            if kind == _RTM_NEWADDR:
+                yield body
+
+
+def _messages(sock: socket.socket) -> Iterator[tuple[int, bytes]]:
+    """Yields the type and the body of each netlink message. Ends at a message with an impossible length."""
+    for _ in range(_MAX_ANSWERS):
+        data = sock.recv(_ANSWER_BYTES)
+        while len(data) >= _HEADER.size:
+            length, kind, *_rest = _HEADER.unpack_from(data)
+            if length < _HEADER.size:
+                return
+            yield kind, data[_HEADER.size : length]
+            data = data[_aligned(length) :]
 
 
 def _parsed(message: bytes, names: dict[int, str]) -> LocalAddress | None:
@@ -129,5 +137,5 @@ def source_towards(target: str) -> str | None:
         family = socket.AF_INET6 if ipaddress.ip_address(target).version == 6 else socket.AF_INET
         with socket.socket(family, socket.SOCK_DGRAM) as sock:
             sock.connect((target, 9))
-            return canonical(sock.getsockname())[0]
+            return address_of(sock.getsockname())[0]
     return None

@@ -19,7 +19,7 @@ from ..config.addresses import NoAddress
 from ..config.addresses import seed as parse_seed
 from ..config.seed_sources import FileSeed, Seed, SrvSeed, seed_text
 from ..errors import BadConfiguration
-from .udp import canonical
+from .udp import address_of
 
 # Limit in seconds of a lookup, so that a silent resolver does not delay other seeds.
 LOOKUP_SECONDS = 5.0
@@ -91,7 +91,7 @@ async def _entries(seed: Seed, failures: dict[str, str]) -> list[Address]:
             return named
         case _:
             infos: list[Any] = await trio.socket.getaddrinfo(*seed, type=socket.SOCK_DGRAM)
-            return [canonical(info[4]) for info in infos]
+            return [address_of(info[4]) for info in infos]
 
 
 def read_seeds(path: str) -> tuple[list[Address], dict[str, str]]:

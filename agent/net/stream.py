@@ -14,12 +14,12 @@ from collections.abc import Awaitable, Callable, Generator
 import attrs
 import trio
 
-from ...gossip.values.effects import Outcome, Refused, TimedOut
+from ...gossip.values.effects import ConnectionRefused, Outcome, TimedOut
 from ...gossip.values.member import Address
 from ...gossip.wire.codec import STREAM_BYTES
 from ..forks import guarded
 from .error_queue import report_errors, returned
-from .udp import Traffic, canonical
+from .udp import Traffic, address_of
 
 _IP_BIND_ADDRESS_NO_PORT = 24  # see ip(7); Python names it from 3.12 on
 _LENGTH = struct.Struct("<I")
@@ -65,25 +65,28 @@ class NoFrame(StreamRefused):
 async def ask(  # noqa: PLR0913 - the request, its limits and its source
     to: Address, payload: bytes, within: float, zone: int = 0, *, source: str = "", limit: int = FRAME_BYTES
 ) -> Outcome:
-    """Sends `payload` as one frame, and reads one frame. `Refused` is a valid outcome too: the machine answered.
+    """Sends `payload` as one frame, and reads one frame. `ConnectionRefused` also shows that the machine runs.
 
     `zone`: index of the interface for link-local addresses. `source`: the host to connect from, if it has the family
     of `to`. The kernel might choose another address of this machine, where the receiver does not know this node.
     `limit`: a longer reply counts as refused.
     """
-    with trio.move_on_after(within):
-        try:
-            async with await _connect(to, zone, source) as stream:
-                with guarded(stream.socket.fileno()):
-                    await _send(stream, payload)
-                    return await _receive(stream, limit=limit)
-        except _Reset:
-            return Refused(closed=True)
-        except (ConnectionRefusedError, trio.BrokenResourceError, StreamRefused):
-            return Refused()
-        except OSError:
-            return TimedOut()
-    return TimedOut()
+    try:
+        with trio.fail_after(within):
+            return await _exchange(await _connect(to, zone, source), payload, limit)
+    except _Reset:
+        return ConnectionRefused(closed=True)
+    except (ConnectionRefusedError, trio.BrokenResourceError, StreamRefused):
+        return ConnectionRefused()
+    except (OSError, trio.TooSlowError):
+        return TimedOut()
+
+
+async def _exchange(stream: trio.SocketStream, payload: bytes, limit: int) -> bytes:
+    async with stream:
+        with guarded(stream.socket.fileno()):
+            await _send(stream, payload)
+            return await _receive(stream, limit=limit)
 
 
 @attrs.define(eq=False)
@@ -127,18 +130,21 @@ class StreamServer:
     @trio.lowlevel.enable_ki_protection
     async def run(self) -> None:
         async with trio.SocketListener(self._sock) as listener, trio.open_nursery() as nursery:
-            while True:
-                try:
-                    stream = await listener.accept()
-                except trio.ClosedResourceError:
-                    return  # the server was bound again; open connections continue
-                except OSError as error:
-                    if not is_exhaustion(error):
-                        raise
-                    self._count("streams: no descriptors left")
-                    await trio.sleep(EXHAUSTED_SECONDS)
-                else:
-                    nursery.start_soon(self._serve_connection, stream)
+            while (stream := await self._accept(listener)) is not None:
+                nursery.start_soon(self._serve_connection, stream)
+
+    async def _accept(self, listener: trio.SocketListener) -> trio.SocketStream | None:
+        """Returns the next connection; None after the server was bound again. Open connections then continue."""
+        while True:
+            try:
+                return await listener.accept()
+            except trio.ClosedResourceError:
+                return None
+            except OSError as error:
+                if not is_exhaustion(error):
+                    raise
+            self._count("streams: no descriptors left")
+            await trio.sleep(EXHAUSTED_SECONDS)
 
     def close(self) -> None:
         self._sock.close()
@@ -146,7 +152,7 @@ class StreamServer:
     @trio.lowlevel.enable_ki_protection
     async def _serve_connection(self, stream: trio.SocketStream) -> None:
         try:
-            source = canonical(stream.socket.getpeername())
+            source = address_of(stream.socket.getpeername())
             with (
                 guarded(stream.socket.fileno()),
                 trio.move_on_after(SERVE_SECONDS) as scope,

@@ -13,8 +13,7 @@ from collections.abc import Iterator
 import attrs
 import trio
 
-from ...gossip.values.address import address_text
-from ...gossip.values.address import canonical as canonical_host
+from ...gossip.values.address import address_text, canonical
 from ...gossip.values.member import Address
 from ..errors import AddressInUse, AddressUnusable
 from ..forks import guard_socket
@@ -58,7 +57,7 @@ class UdpSocket:
 
     @property
     def address(self) -> Address:
-        return canonical(self.sock.getsockname())
+        return address_of(self.sock.getsockname())
 
     def drain(self) -> Iterator[tuple[bytes, Address]]:
         """Yields the waiting datagrams, at most `DRAIN`. ICMP errors of earlier packets are ignored."""
@@ -70,7 +69,7 @@ class UdpSocket:
             except OSError:
                 continue
             self.received.add(len(data))
-            yield data, canonical(source)
+            yield data, address_of(source)
 
     def returned(self) -> list[Undelivered]:
         """Returns the delivery errors since the last call; none if the system does not report them.
@@ -124,10 +123,10 @@ class UdpSocket:
             self.sock.close()
 
 
-def canonical(sockaddr: tuple[str, int] | tuple[str, int, int, int]) -> Address:
+def address_of(sockaddr: tuple[str, int] | tuple[str, int, int, int]) -> Address:
     """Returns `(host, port)` with the canonical host: IPv4-mapped IPv6 addresses become IPv4 (consul#529)."""
     host, port = sockaddr[0], sockaddr[1]
-    return (canonical_host(host) if ":" in host else host), port
+    return (canonical(host) if ":" in host else host), port
 
 
 def bind_pair(host: str, port: int) -> tuple[UdpSocket, socket.socket]:

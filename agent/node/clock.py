@@ -31,7 +31,7 @@ _STEP_SECONDS = 1.0
 _BOOT_ID = Path("/proc/sys/kernel/random/boot_id")
 
 
-def boot_id() -> str:
+def kernel_boot_id() -> str:
     """Returns an id that changes at each boot; "" if the system has none."""
     try:
         return _BOOT_ID.read_text(encoding="ascii").strip()
@@ -58,12 +58,12 @@ class Clock:
         self,
         wall: Callable[[], float] = time.time,
         passed: Callable[[], float] = elapsed,
-        boot: Callable[[], str] = boot_id,
+        boot: Callable[[], str] = kernel_boot_id,
     ) -> None:
         self._wall = wall
         self._elapsed = passed
         self.boot: str = boot()
-        """The `boot_id` of this run."""
+        """The `kernel_boot_id` of this run."""
         self.zero: float = wall() - passed()
         """Unix time at which the elapsed time was 0, by the wall clock at the start. Relates the times of two runs."""
 

@@ -4,11 +4,12 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable
 
+import attrs
 import structlog
 import trio
 
 from ...capabilities import survey
-from ...placement.nodes.node_record import Engines, ResidentModel
+from ...capabilities.values.engines import Engines
 from ..config.settings import DetectConfig
 from .clock import Clock
 from .hardware import machine
@@ -65,12 +66,7 @@ def engines(sample: survey.EngineFacts, step: int = 0) -> Engines:
         llama_server_running=llama_server if type(llama_server) is bool else None,
         llama_server_port=port if type(port) is int else None,
         models=tuple(
-            ResidentModel(
-                name=model.name,
-                engine=model.engine,
-                vram_mb=model.vram_mb,
-                expires_at=None if model.expires is None else model.expires - step,
-            )
+            model if model.expires_at is None else attrs.evolve(model, expires_at=model.expires_at - step)
             for model in sample.models
         ),
     )

@@ -124,7 +124,7 @@ async def check_gpus(before: Detected) -> Detected:
     )
 
 
-async def free_mib(paths: Sequence[str]) -> dict[str, int | None]:
+async def disk_free_mb(paths: Sequence[str]) -> dict[str, int | None]:
     """Returns free MiB by path; None if unknown. A dead mount only delays the answer."""
     work = functools.partial(survey.free_space, paths)
     return await trio.to_thread.run_sync(work, abandon_on_cancel=True)

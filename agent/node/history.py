@@ -145,7 +145,7 @@ class Histories:
             await self._unpublished.wait()
             self._unpublished = trio.Event()
             with self._lock:
-                self._own = _prune(self._merge_pending(), self.clock.unix())
+                self._own = self._merge_pending().pruned(self.clock.unix())
             self.announce()
             if self._state is not None:
                 await trio.to_thread.run_sync(self.save)
@@ -204,19 +204,11 @@ def _state_of(histories: Iterable[History]) -> ClusterState:
     return ClusterState(observations=everything.observations, failures=everything.failures)
 
 
-def _prune(history: History, unix: float) -> History:
-    """Removes old observations and expired failures. Overridden failures also stay until they expire."""
-    return History(
-        observations=history.observations.pruned(unix),
-        failures=Failures(record for record in history.failures if record.expires_at > unix),
-    )
-
-
 def _load(state: StateDirectory | None, clock: Clock) -> History:
     """Returns the stored history with impossible times corrected, because the wall clock may have been wrong."""
 
     def decode(value: Any) -> History:
         now, history = clock.unix(), history_from_plain(value)
-        return _prune(history.shifted(round(clock.set_since(value[-1]))).bounded(now), now)
+        return history.shifted(round(clock.set_since(value[-1]))).bounded(now).pruned(now)
 
     return load_checked(state, _HISTORY, decode) or History()

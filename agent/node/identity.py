@@ -55,7 +55,7 @@ def take_identity(state: StateDirectory | None, unix_ms: int) -> Identity:
     try:
         save_identity(state, identity)
     except StateUnusable as error:
-        if state is None or not error.passes:
+        if state is None or not error.is_temporary:
             raise
         state.warnings.append(("state.not_stored", {"error": error.message}))
     return identity

@@ -16,7 +16,7 @@ from typing import Any
 import attrs
 import structlog
 
-from ...capabilities.requirement.runtime_keys import NAME
+from ...capabilities.requirement.runtime_keys import check_name
 from ...capabilities.values.checks import Check, checked, integer, list_of, map_of, maybe, row_of
 from ...capabilities.values.errors import ValueRefused
 from ...capabilities.values.values import CapValue, check_key, check_value
@@ -95,15 +95,6 @@ class Runtimes:
             )
 
 
-@checked({"type": "string", "minLength": 1, "maxLength": 64})
-def _name(value: object, path: str) -> str:
-    """Checks a name that requirements can use."""
-    if type(value) is not str or NAME.fullmatch(value) is None:
-        wanted = "at most 64 letters, digits, '_', '.' or '-', beginning with a letter or digit"
-        raise ValueRefused(path, wanted, value)
-    return value
-
-
 @checked({"type": "string", "minLength": 1, "maxLength": _HANDLE_CHARACTERS})
 def _handle(value: object, path: str) -> str:
     """Checks the address or id of a runtime."""
@@ -112,9 +103,9 @@ def _handle(value: object, path: str) -> str:
     return value
 
 
-_names = list_of(_name, most=_MAX_NAMES)
+_names = list_of(check_name, max_items=_MAX_NAMES)
 _value = Check(check_value, {"type": ["string", "integer", "boolean"]})
-_pairs = map_of(Check(check_key, {"type": "string"}), _value, most=_MAX_LABELS)
+_pairs = map_of(Check(check_key, {"type": "string"}), _value, max_items=_MAX_LABELS)
 
 
 @checked(_pairs.schema)
@@ -124,8 +115,8 @@ def _labels(value: object, path: str) -> Mapping[str, CapValue]:
 
 # The checks for the fields of a `Runtime`, in the order of a row.
 FIELDS: Mapping[str, Check] = {
-    "name": _name,
-    "instance": _name,
+    "name": check_name,
+    "instance": check_name,
     "handle": _handle,
     "roles": _names,
     "actors": _names,
@@ -165,4 +156,4 @@ def _runtime(row: object, path: str) -> Runtime | None:
 
 
 _ROW = row_of(FIELDS)
-_RUNTIMES = row_of({"runtimes": list_of(Check(_runtime), most=_MAX_ROWS)})
+_RUNTIMES = row_of({"runtimes": list_of(Check(_runtime), max_items=_MAX_ROWS)})

@@ -14,10 +14,11 @@ import msgpack  # pyright: ignore[reportMissingTypeStubs]
 
 from ...capabilities.record.record import NodeCapabilities
 from ...capabilities.values.checks import Check, flag, integer, list_of, maybe, row_of, text
+from ...capabilities.values.engines import Engines, ResidentModel
 from ...capabilities.values.errors import CapabilityError, ValueRefused
 from ...capabilities.values.values import INT_MAX, INT_MIN, CapValue, check_value
 from ...placement.experience.history import History, HistoryRefused, history_from_plain, history_to_plain
-from ...placement.nodes.node_record import USUAL_WEIGHT, Engines, ResidentModel, Schedulable
+from ...placement.nodes.node_record import USUAL_WEIGHT, Schedulable
 from ..config.node_name import is_name
 from .clock import ClockReading
 
@@ -229,7 +230,7 @@ def _check_length(data: bytes, limit: int, path: str) -> None:
 
 def _models(value: object, path: str) -> tuple[ResidentModel, ...]:
     """Decodes the loaded models, without those whose names cannot be shown."""
-    models = (ResidentModel(**row) for row in list_of(_MODEL, most=_SECTION_BYTES)(value, path))
+    models = (ResidentModel(**row) for row in list_of(_MODEL, max_items=_SECTION_BYTES)(value, path))
     return tuple(model for model in models if _is_readable(model.name) and _is_readable(model.engine))
 
 
@@ -300,7 +301,7 @@ _CLOCK = row_of({"unix": _READING, "ticks": _READING, "step": _READING})
 _LABEL = Check(check_value)
 _SOURCE = row_of(
     {"place": integer(0, _SECTION_BYTES), "uid": integer(UNKNOWN_USER, (1 << 32) - 1), "detected": maybe(_LABEL)},
-    least=2,
+    required=2,
 )
 _RECORD = row_of(
     {
@@ -310,7 +311,7 @@ _RECORD = row_of(
         "clock": _read_by(_reading),
         "sources": _ANYTHING,
     },
-    least=3,
+    required=3,
 )
 _SCHEDULE = row_of(
     {
@@ -320,7 +321,7 @@ _SCHEDULE = row_of(
         "since": _read_by(_moment),
         "deadline": _read_by(_moment),
     },
-    least=2,
+    required=2,
 )
 _MODEL = row_of({"name": _TEXT, "engine": _TEXT, "vram_mb": maybe(_NUMBER), "expires_at": maybe(_NUMBER)})
 _ENGINES = row_of(

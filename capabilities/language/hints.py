@@ -6,7 +6,7 @@ Used by `parser` and `scanner`.
 import re
 
 from ..values.amounts import UNITS
-from ..values.foreign import known_as, unscoped
+from ..values.synonyms import known_as, unscoped
 
 OPERATORS = ("=", "==", "!=", ">=", "<=", ">", "<")
 # The hint when nothing more specific is known.

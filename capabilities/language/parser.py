@@ -25,7 +25,7 @@ Used by `agent/api/task_arguments` and `placement/wire/requests`.
 import re
 
 from ..requirement import terms
-from ..requirement.format import label_of
+from ..requirement.format import definition_of
 from ..requirement.patterns import Glob, has_wildcard
 from ..requirement.requirement import PlacementRequirement
 from ..requirement.runtime_keys import runtime_key
@@ -258,7 +258,7 @@ class _RequirementParser(Scanner):
         return number
 
     def label(self, key: str) -> LabelDefinition | None:
-        return label_of(key, in_device=self.in_device)
+        return definition_of(key, in_device=self.in_device)
 
     def check_field(self, key: str, at: int) -> None:
         if self.in_device and key not in DEVICE_FIELDS:

@@ -12,13 +12,13 @@ any value, and `!=` also holds where the label is missing. Selector values have 
 import re
 from typing import NoReturn
 
-from ..requirement.format import FALSE, TRUE, label_of
+from ..requirement.format import FALSE, TRUE, definition_of
 from ..requirement.requirement import PlacementRequirement
 from ..requirement.terms import Constraint, Equals, HasLabel, LacksLabel, MaxInt, MinInt, NotOneOf, OneOf
 from ..values.amounts import AmountError, read_int
 from ..values.errors import RequirementSyntaxError, shown
-from ..values.foreign import KUBERNETES
 from ..values.labels import PREFIX, Form
+from ..values.synonyms import KUBERNETES
 from ..values.values import CapValue, kind_of
 from .parser import MAX_TEXT
 from .scanner import Scanner
@@ -109,7 +109,7 @@ class _Selector(Scanner):
 
 def _readings(key: str, raw: str) -> list[CapValue]:
     """Returns the typed values that `raw` can stand for: in the label's type, or in any type for an unknown label."""
-    label = label_of(key, in_device=False)
+    label = definition_of(key, in_device=False)
     read: list[CapValue] = [raw]
     if raw in (TRUE, FALSE):
         read.append(raw == TRUE)

@@ -8,10 +8,10 @@ Used by `parser` and `selector`.
 import re
 
 from ..requirement.format import FALSE, TRUE, form_of
-from ..values.amounts import AMOUNT, INT, AmountError, read_int
-from ..values.foreign import known_as
+from ..values.amounts import AMOUNT, AmountError, read_int
 from ..values.labels import LabelDefinition, lookup
-from ..values.values import CapValue, Kind
+from ..values.synonyms import known_as
+from ..values.values import INT, CapValue, Kind
 
 _VERSION = re.compile(r"v[0-9].*", re.DOTALL)
 # For an unknown label, a bound that ends in one of these units is an amount of memory; `1.1b` and `24H2` are versions.

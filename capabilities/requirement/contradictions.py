@@ -34,9 +34,8 @@ def refuse_contradictions(terms: Sequence[Constraint]) -> None:
         raise ContradictionError(conflict.terms)
 
 
-def _conflict(terms: Sequence[Constraint], around: Sequence[Scalar], *, in_device: bool) -> _Contradiction | None:
-    """Returns the first conflict among `terms`, or between them and the terms of enclosing groups (`around`)."""
-    own = [term for term in terms if not isinstance(term, (AnyOf, Devices))]
+def _of_one_key(own: Sequence[Scalar], around: Sequence[Scalar], *, in_device: bool) -> _Contradiction | None:
+    """Returns the first conflict among terms with the same key."""
     for key in dict.fromkeys(term.key for term in own):
         inside = [term for term in own if term.key == key]
         outside = [term for term in around if term.key == key]
@@ -44,6 +43,14 @@ def _conflict(terms: Sequence[Constraint], around: Sequence[Scalar], *, in_devic
             if not _possible(together):
                 texts = tuple(write_term(term, in_device=in_device) for term in _minimal(together))
                 return _Contradiction(texts, own=together is inside)
+    return None
+
+
+def _conflict(terms: Sequence[Constraint], around: Sequence[Scalar], *, in_device: bool) -> _Contradiction | None:
+    """Returns the first conflict among `terms`, or between them and the terms of enclosing groups (`around`)."""
+    own = [term for term in terms if not isinstance(term, (AnyOf, Devices))]
+    if (conflict := _of_one_key(own, around, in_device=in_device)) is not None:
+        return conflict
     for term in terms:
         conflict = None
         if isinstance(term, Devices):

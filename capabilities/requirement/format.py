@@ -30,7 +30,7 @@ _BARE = re.compile(r"[A-Za-z_][A-Za-z0-9_.\-/:+@]*")
 _BARE_PATTERN = re.compile(r"[A-Za-z0-9_*?][A-Za-z0-9_.\-/:+@*?]*")
 
 
-def label_of(key: str, *, in_device: bool) -> LabelDefinition | None:
+def definition_of(key: str, *, in_device: bool) -> LabelDefinition | None:
     return DEVICE_FIELDS.get(key) if in_device else lookup(key)
 
 
@@ -94,7 +94,7 @@ def write_value(key: str, value: CapValue, *, in_device: bool = False) -> str:
     if type(value) is bool:
         return TRUE if value else FALSE
     if type(value) is int:
-        label = label_of(key, in_device=in_device)
+        label = definition_of(key, in_device=in_device)
         if label is not None and label.kind is Kind.STR:
             return f"int({value})"
         if form_of(key, label) is Form.HUNDREDS and value >= 0:
@@ -105,7 +105,7 @@ def write_value(key: str, value: CapValue, *, in_device: bool = False) -> str:
 
 def _write_pattern(term: Glob, *, in_device: bool) -> str:
     """Returns the text of a pattern: bare if the parser would read that as a pattern, else `glob("...")`."""
-    label = label_of(term.key, in_device=in_device)
+    label = definition_of(term.key, in_device=in_device)
     bare = has_wildcard(term.pattern) and ".." not in term.pattern and _BARE_PATTERN.fullmatch(term.pattern)
     return term.pattern if bare and (label is None or label.kind is Kind.STR) else f"glob({quote(term.pattern)})"
 

@@ -213,12 +213,12 @@ _MAKERS: Mapping[str, tuple[Callable[..., Constraint], int | None]] = {
     terms.AnyOf.op: (terms.AnyOf, None),
 }
 _OPERATOR = checks.one_of(*_MAKERS)
-_ITEMS = checks.list_of(checks.Check(lambda value, _: value), least=1, most=MAX_WEIGHT)
+_ITEMS = checks.list_of(checks.Check(lambda value, _: value), min_items=1, max_items=MAX_WEIGHT)
 
 
 def _terms(depth: int) -> checks.Check:
     """Returns the check for a list of terms inside `depth` other terms."""
-    return checks.list_of(checks.Check(lambda value, path: _term(value, path, depth)), most=MAX_WEIGHT)
+    return checks.list_of(checks.Check(lambda value, path: _term(value, path, depth)), max_items=MAX_WEIGHT)
 
 
 def _term(value: object, path: str, depth: int) -> Constraint:

@@ -11,10 +11,10 @@ import attrs
 
 from ..record.record import NodeCapabilities
 from ..values.devices import DEVICE_FIELDS
-from ..values.foreign import known_value
 from ..values.labels import ENGINES, LABELS, NODE_FACTS, RUNTIME_PREFIX, VITALS, Form, form_for, nearest
 from ..values.quoting import quote
-from ..values.values import CapValue, Kind, kind_of
+from ..values.synonyms import known_value
+from ..values.values import BARE_MB, CapValue, Kind, kind_of
 from .format import write_term, write_value
 from .patterns import Glob
 from .requirement import PlacementRequirement, all_terms
@@ -27,9 +27,6 @@ _ID_DIGITS = 32
 
 # Words that people write for a Bool.
 _TRUTH = {"true": True, "yes": True, "on": True, "1": True, "false": False, "no": False, "off": False, "0": False}
-
-# A lower bound of memory below this number of MiB was probably meant in GiB. A bound of 1 means "any amount".
-_BARE_MB = 64
 
 
 class WarningKind(enum.StrEnum):
@@ -111,7 +108,7 @@ def _label_warnings(term: Constraint, known: _Known) -> Iterator[RequirementWarn
         text = f"{key} is {_type_names(types)} on every node that has it; {mismatch}{_conversion_hint(term, types)}"
         yield RequirementWarning(WarningKind.OTHER_TYPE, key, text)
     yield from _unit_warnings(term, key)
-    yield from _foreign_values(term)
+    yield from _synonym_values(term)
     yield from _absence_warnings(term, known)
 
 
@@ -162,7 +159,7 @@ def _conversion_hint(term: Constraint, types: set[Kind]) -> str:
     return f"; write {write_term(attrs.evolve(term, value=value))}" if value is not None else ""
 
 
-def _foreign_values(term: Constraint) -> Iterator[RequirementWarning]:
+def _synonym_values(term: Constraint) -> Iterator[RequirementWarning]:
     """Yields a warning about a value that another system has for this label (`arch=x86_64`), or a quoted pattern."""
     values = (term.value,) if isinstance(term, (Equals, NotEquals)) else term.values if isinstance(term, OneOf) else ()
     for value in values:
@@ -176,8 +173,8 @@ def _foreign_values(term: Constraint) -> Iterator[RequirementWarning]:
 
 
 def _unit_warnings(term: Constraint, key: str, *, in_device: bool = False) -> Iterator[RequirementWarning]:
-    """Yields a warning about a lower bound such as `ram_mb>=4`, which is 4 MiB."""
-    if isinstance(term, MinInt) and form_for(term.key) is Form.MEBIBYTES and 1 < term.bound < _BARE_MB:
+    """Yields a warning about a lower bound such as `ram_mb>=4`, which is 4 MiB. A bound of 1 means "any amount"."""
+    if isinstance(term, MinInt) and form_for(term.key) is Form.MEBIBYTES and 1 < term.bound < BARE_MB:
         written = write_term(term, in_device=in_device)
         text = f"{written} means {term.bound} MiB; write {term.key}>={term.bound}GiB for GiB"
         yield RequirementWarning(WarningKind.NO_UNIT, key, text)

@@ -12,6 +12,7 @@ from collections.abc import Iterable
 
 import attrs
 
+from ..values.checks import checked
 from ..values.errors import ValueRefused
 from ..values.labels import RUNTIME_PREFIX
 
@@ -49,8 +50,8 @@ def runtime_key(name: str, asked: Iterable[tuple[str, str]] = ()) -> RuntimeKey:
     for kind, value in pairs:
         if kind not in (ACTOR, ROLE):
             raise ValueRefused(path="runtime", wanted=f"{ACTOR}= or {ROLE}=", got=kind)
-        _check(kind, value)
-    _check("name", name)
+        check_name(value, f"runtime.{kind}")
+    check_name(name, "runtime.name")
     actors = sorted({value for kind, value in pairs if kind == ACTOR})
     roles = sorted({value for kind, value in pairs if kind == ROLE})
     return RuntimeKey(name, tuple(actors), tuple(roles))
@@ -69,7 +70,9 @@ def read_runtime_key(key: str) -> RuntimeKey | None:
         return None
 
 
-def _check(kind: str, value: str) -> None:
-    if NAME.fullmatch(value) is None:
-        wanted = "at most 64 letters, digits, '_', '.' or '-', beginning with a letter or digit"
-        raise ValueRefused(path=f"runtime.{kind}", wanted=wanted, got=value)
+@checked({"type": "string", "minLength": 1, "maxLength": 64})
+def check_name(value: object, path: str) -> str:
+    """Checks the name of a runtime, instance, actor or role."""
+    if type(value) is not str or NAME.fullmatch(value) is None:
+        raise ValueRefused(path, "at most 64 letters, digits, '_', '.' or '-', beginning with a letter or digit", value)
+    return value

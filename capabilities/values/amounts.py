@@ -9,7 +9,7 @@ import attrs
 
 from .errors import CapabilityError, ValueRefused
 from .labels import Form, form_for, lookup
-from .values import INT_MAX, CapValue, check_value
+from .values import INT, INT_CHARACTERS, INT_MAX, CapValue, check_value
 
 # Unit -> its size in bytes. Units are case-sensitive.
 UNITS = {
@@ -24,10 +24,6 @@ MEBIBYTE = 2**20
 # Unit of time -> its length in seconds.
 TIMES = {"s": 1, "m": 60, "h": 3600, "d": 86400}
 
-# Limit of characters in an Int: 64 bits have 19 digits and a sign. Longer ones are refused before conversion.
-INT_CHARACTERS = 20
-
-INT = re.compile(r"-?(?:0|[1-9][0-9]*)")
 AMOUNT = re.compile(r"([0-9]{1,19})(?:\.([0-9]{1,9}))?([A-Za-z]+)")
 _TWO_NUMBERS = re.compile(r"([0-9]{1,17})\.([0-9]{1,2})")
 _TIME = re.compile(r"([0-9]{1,9})([smhd])")

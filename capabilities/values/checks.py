@@ -112,30 +112,30 @@ def of_kind(value: object, path: str, wanted: str, *kinds: type) -> Any:
     return value
 
 
-def list_of(check_item: Check, *, most: int | None, least: int = 0) -> Check:
-    """Returns a check for a list of `least` to `most` items.
+def list_of(check_item: Check, *, max_items: int | None, min_items: int = 0) -> Check:
+    """Returns a check for a list of `min_items` to `max_items` items.
 
-    `most` None means no upper bound. Use that only for data whose size in bytes is already limited.
+    `max_items` None means no upper bound. Use that only for data whose size in bytes is already limited.
     """
 
     def check(value: Any, path: str) -> tuple[Any, ...]:
         items: Sequence[Any] = of_kind(value, path, "a list", list, tuple)
-        if len(items) < least or (most is not None and len(items) > most):
-            raise ValueRefused(path, f"a list of {_sizes(least, most)} items", len(items))
+        if len(items) < min_items or (max_items is not None and len(items) > max_items):
+            raise ValueRefused(path, f"a list of {_sizes(min_items, max_items)} items", len(items))
         return tuple(check_item.run(item, f"{path}[{index}]") for index, item in enumerate(items))
 
-    bounds = _size_schema("Items", least, most)
+    bounds = _size_schema("Items", min_items, max_items)
     return Check(check, {"type": "array", "items": check_item.schema, **bounds})
 
 
-def _sizes(least: int, most: int | None) -> str:
-    return f"{least} or more" if most is None else f"{least} to {most}"
+def _sizes(min_items: int, max_items: int | None) -> str:
+    return f"{min_items} or more" if max_items is None else f"{min_items} to {max_items}"
 
 
-def _size_schema(noun: str, least: int, most: int | None) -> dict[str, int]:
-    if most is None:
-        return {f"min{noun}": least} if least else {}
-    return {f"min{noun}": least, f"max{noun}": most}
+def _size_schema(noun: str, min_items: int, max_items: int | None) -> dict[str, int]:
+    if max_items is None:
+        return {f"min{noun}": min_items} if min_items else {}
+    return {f"min{noun}": min_items, f"max{noun}": max_items}
 
 
 def by_text(value: Any, path: str) -> Mapping[str, Any]:
@@ -147,14 +147,14 @@ def by_text(value: Any, path: str) -> Mapping[str, Any]:
     return pairs
 
 
-def map_of(check_key: Check, check_value: Check, *, most: int | None, least: int = 0) -> Check:
+def map_of(check_key: Check, check_value: Check, *, max_items: int | None, min_items: int = 0) -> Check:
     def check(value: Any, path: str) -> dict[str, Any]:
         pairs = by_text(value, path)
-        if len(pairs) < least or (most is not None and len(pairs) > most):
-            raise ValueRefused(path, f"a map of {_sizes(least, most)} entries", len(pairs))
+        if len(pairs) < min_items or (max_items is not None and len(pairs) > max_items):
+            raise ValueRefused(path, f"a map of {_sizes(min_items, max_items)} entries", len(pairs))
         return {check_key.run(key, path): check_value.run(item, f"{path}.{key}") for key, item in pairs.items()}
 
-    bounds = _size_schema("Properties", least, most)
+    bounds = _size_schema("Properties", min_items, max_items)
     return Check(check, {"type": "object", "additionalProperties": check_value.schema, **bounds})
 
 
@@ -182,12 +182,12 @@ def fields(known: Mapping[str, Check], *needed: str) -> Check:
     return Check(check, schema)
 
 
-def row_of(known: Mapping[str, Check], least: int | None = None) -> Check:
+def row_of(known: Mapping[str, Check], required: int | None = None) -> Check:
     """Returns a check for a list whose items are these fields in this order. It returns them as a map.
 
-    Additional fields of later versions are ignored. Older versions may lack the fields after the first `least`.
+    Additional fields of later versions are ignored. Older versions may lack the fields after the first `required`.
     """
-    needed = len(known) if least is None else least
+    needed = len(known) if required is None else required
 
     def check(value: Any, path: str) -> dict[str, Any]:
         items: Sequence[Any] = of_kind(value, path, "a list", list, tuple)

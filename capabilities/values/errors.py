@@ -4,7 +4,7 @@ Client commands import this module, so it does without attrs.
 """
 
 import reprlib
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable
 
 # Limit of characters of a refused value in a message: enough to recognise it.
 SHOWN_CHARACTERS = 80
@@ -103,9 +103,3 @@ class RequirementSyntaxError(RequirementError):
 
     def __str__(self) -> str:
         return f"column {self.column}: {self.problem}" + (f"; {self.hint}" if self.hint else "")
-
-
-def and_more(first: Sequence[str], total: int) -> str:
-    """Joins the first items of a list for a message, and says how many of `total` are left out: `a, b and 3 more`."""
-    text = ", ".join(first)
-    return f"{text} and {total - len(first)} more".lstrip() if total > len(first) else text

@@ -15,7 +15,7 @@ import attrs
 
 from . import errors
 from .errors import ValueRefused
-from .foreign import known_as
+from .synonyms import known_as
 from .values import Kind, check_key
 
 BOOL, INT, STR = Kind.BOOL, Kind.INT, Kind.STR

@@ -17,6 +17,11 @@ CapValue = bool | int | str
 # Signed 64 bits, which msgpack and all common languages support.
 INT_MIN = -(2**63)
 INT_MAX = 2**63 - 1
+INT = re.compile(r"-?(?:0|[1-9][0-9]*)")
+# Limit of characters in an Int: 64 bits have 19 digits and a sign. Longer ones are refused before conversion.
+INT_CHARACTERS = 20
+# An amount of memory without a unit below this number of MiB was probably meant in GiB.
+BARE_MB = 64
 # Limit of a Str in bytes. A record of 60 labels must fit a datagram.
 STR_BYTES = 256
 # Limit of a key: enough for a DNS prefix and a name (`feature.node.example.org/cpu-model`).

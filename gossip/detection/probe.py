@@ -22,7 +22,7 @@ import attrs
 
 from ..state.core import Core
 from ..state.entry import Entry, RoundTrip
-from ..values.effects import Outcome, Refused
+from ..values.effects import ConnectionRefused, Outcome
 
 # Weights of a new sample in the estimate and in its deviation, as in TCP (RFC 6298).
 _GAIN, _SPREAD_GAIN = 1 / 8, 1 / 4
@@ -60,7 +60,7 @@ class Probe:
 
     def is_refused(self, last_contact: float) -> bool:
         """Returns whether the target's machine said that no agent listens. `last_contact`: the target's last packet."""
-        reset = isinstance(self.tcp, Refused) and self.tcp.closed
+        reset = isinstance(self.tcp, ConnectionRefused) and self.tcp.closed
         return reset and not self.contradicted and not self.send_failed and last_contact <= self.sent_at
 
 

@@ -39,9 +39,9 @@ class ProbeOrder:
         """The last target of the round-robin over members that this node has heard from (crowded table only)."""
 
     def next(self, now: float) -> bytes | None:
-        """Returns the member to probe now, or None if no other member is live."""
-        live = self._core.table.live
-        urgent = live.pop_urgent()
+        """Returns the member to probe now, or None if no other member is living."""
+        living = self._core.table.living
+        urgent = living.pop_urgent()
         if urgent is not None:
             return urgent
         self._neighbour_is_next = not self._neighbour_is_next
@@ -50,7 +50,7 @@ class ProbeOrder:
             if preferred is not None:
                 return preferred
         neighbour = self._alive_after(self._core.identity.node_id)
-        target = next((node_id for node_id in live.after(self._last) if node_id != neighbour), neighbour)
+        target = next((node_id for node_id in living.after(self._last) if node_id != neighbour), neighbour)
         self._last = target or self._last
         return target
 
@@ -66,7 +66,7 @@ class ProbeOrder:
     def _alive_after(self, node_id: bytes, *, in_contact: bool = False) -> bytes | None:
         """Returns the next member on the ring that is shown alive."""
         table = self._core.table
-        for entry in table.entries(table.live.after(node_id)):
+        for entry in table.entries(table.living.after(node_id)):
             if entry.shown is State.ALIVE and (entry.last_contact > NEVER or not in_contact):
                 return entry.node_id
         return None

@@ -7,6 +7,11 @@
 
 Rounds overlap, one for each target, so a dead target does not delay the next probe. `probe_order` chooses the targets.
 
+A single lost ping must not accuse a member. Repeating it would use the same path, so SWIM asks relays (section 3.1 of
+the paper). TCP is tried too, as in memberlist, because some networks drop only UDP. In Lifeguard, missing nacks only
+make this node's timeouts longer. Here an accusation needs a nack, the "witness", as proof that this node still receives
+packets. Otherwise a node that receives nothing would accuse one healthy member after the other.
+
 `engine/periodic` starts the rounds; `engine/dispatch` passes in their timers and answers.
 """
 
@@ -19,7 +24,7 @@ from ..membership.unknown_senders import UnknownSenders
 from ..state.core import Core
 from ..state.entry import NEVER, Entry
 from ..state.rate_limits import put_bounded
-from ..values.effects import Change, Outcome, Purpose, Token
+from ..values.effects import ChangeKind, Outcome, Purpose, Token
 from ..values.member import Address, Rank, State
 from ..values.timing import shortest
 from ..values.vitals import PACKED_BYTES as VITALS_BYTES
@@ -157,7 +162,7 @@ class Prober:
         """
         core, wanted = self._core, self._core.settings.relays
         recent = [node_id for node_id in core.recent if node_id != target]
-        drawn = core.rng.sample(recent, len(recent)) + core.table.live.sample(core.rng, wanted + 1)
+        drawn = core.rng.sample(recent, len(recent)) + core.table.living.sample(core.rng, wanted + 1)
         entries = core.table.entries(node_id for node_id in dict.fromkeys(drawn) if node_id != target)
         usable = [entry for entry in entries if entry.shown is State.ALIVE]
         usable.sort(key=lambda entry: (self._is_silent_relay(entry), now - entry.last_contact > _RECENT_SECONDS))
@@ -181,7 +186,7 @@ class Prober:
             self._core.record_observed(ack.items.observed)
             if entry.udp_broken:
                 entry.udp_broken = False
-                self._core.report_change(probe.target, Change.UDP_WORKS)
+                self._core.report_change(probe.target, ChangeKind.UDP_WORKS)
         if not probe.done:
             self._close(probe)
             self._core.count("probes acked")
@@ -241,7 +246,7 @@ class Prober:
             core.health.improve()
             if entry is not None and not entry.udp_broken:
                 core.table.edit(probe.target).udp_broken = True
-                core.report_change(probe.target, Change.UDP_BROKEN)
+                core.report_change(probe.target, ChangeKind.UDP_BROKEN)
             return
         core.count("probes failed")
         self._update_local_health(probe, now)
@@ -268,7 +273,7 @@ class Prober:
     def _may_accuse(self, probe: Probe, entry: Entry, now: float) -> bool:
         """Returns whether a failed round is enough evidence to accuse its target, whose entry is `entry`."""
         core = self._core
-        if not entry.live or now < core.accuse_after:
+        if not entry.is_living or now < core.accuse_after:
             return False
         if entry.claim.generation != probe.generation:
             return False  # the target restarted meanwhile; the silence concerns its earlier run

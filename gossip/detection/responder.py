@@ -59,7 +59,7 @@ class Responder:
         """
         core = self._core
         with_vitals = free_bytes >= wire.ACK_BYTES + VITALS_BYTES
-        ack = core.opening(wire.ACK, ping.request, now, with_vitals=with_vitals)
+        ack = core.header(wire.ACK, ping.request, now, with_vitals=with_vitals)
         if with_vitals:
             ack += core.me.vitals or b""
         if ping.sender.node_id == core.identity.node_id:
@@ -83,7 +83,7 @@ class Responder:
         held = core.table.get(sender.node_id)
         is_accused = held is not None and held.claim.rank in _ACCUSED and held.claim[:3] == sender
         if held is not None and is_accused and len(core.table.packed(held)) > free_bytes:
-            rows.insert(0, items.pack_view(held.claim))
+            rows.insert(0, items.pack_receiver_claim(held.claim))
         return wire.fitting(rows, free_bytes)
 
     def relay_ping(self, request: PingRequest, source: Address, now: float) -> None:
@@ -94,7 +94,7 @@ class Responder:
         self._drop_old(now)
         core = self._core
         entry = core.table.get(request.target)
-        if entry is None or not entry.live or entry.claim.address is None or len(self._relayed) >= _MAX_RELAYED:
+        if entry is None or not entry.is_living or entry.claim.address is None or len(self._relayed) >= _MAX_RELAYED:
             core.send(core.message(wire.NACK, request=request.request), source)
             return
         mine = core.request_id()
@@ -109,8 +109,8 @@ class Responder:
         if relayed is None or ack.sender.node_id != relayed.target:
             return False
         relayed.answered = True
-        opening = wire.opening(wire.ACK, relayed.request, ack.sender, Flag.RELAYED, ack.summary)
-        self._core.send(opening, relayed.origin)
+        header = wire.pack_header(wire.ACK, relayed.request, ack.sender, Flag.RELAYED, ack.summary)
+        self._core.send(header, relayed.origin)
         return True
 
     def on_relay_deadline(self, request: int) -> None:

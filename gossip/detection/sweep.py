@@ -65,7 +65,7 @@ class Sweep:
         table, targets = self._core.table, list[bytes]()
         if not self.is_running:
             return targets
-        for entry in table.entries(islice(table.live.after(self._last), _MAX_READ)):
+        for entry in table.entries(islice(table.living.after(self._last), _MAX_READ)):
             self._last = entry.node_id
             self._skipped += 1
             if entry.shown is State.ALIVE and is_silent(entry, now):
@@ -73,6 +73,6 @@ class Sweep:
                 self._skipped = 0
                 if len(targets) == self._failures - FAILURES:
                     break
-        if self._skipped >= len(table.live):
+        if self._skipped >= len(table.living):
             self._failures = self._skipped = 0
         return targets

@@ -1,5 +1,9 @@
 """Gossip: queues news, fills packets with it, and sends gossip packets while the queue is not empty.
 
+SWIM only piggybacks news on pings and acks (section 4.1 of the paper), so each hop waits for a probe interval. IP
+multicast would be faster, but most clouds do not route it. So news also goes out in separate gossip packets, as in
+memberlist. Unlike there, the timer stops while the queue is empty, so an idle agent does not wake up for it.
+
 The parts that change a row or section queue it here. `prober` and `responder` fill pings and acks from the queue.
 """
 
@@ -68,7 +72,7 @@ class Broadcast:
     def _schedule_tick(self, now: float) -> None:
         """Starts the gossip timer if something is queued and a member is alive."""
         core = self._core
-        if self._ticking or not core.table.live or not len(self):
+        if self._ticking or not core.table.living or not len(self):
             return
         self._ticking = True
         tick = core.settings.gossip_tick
@@ -106,9 +110,9 @@ class Broadcast:
         """
         core, table = self._core, self._core.table
         suspects, rng = table.suspects, core.rng
-        recent = table.live.among(core.recent) if suspects or core.admission.is_crowded(now) else []
+        recent = table.living.among(core.recent) if suspects or core.admission.is_crowded(now) else []
         sure = rng.sample(recent, min(len(recent), (count + 1) // 2))
-        drawn = table.live.sample(rng, _DRAWN_SHARE * count if suspects else count)
+        drawn = table.living.sample(rng, _DRAWN_SHARE * count if suspects else count)
         receivers = list(dict.fromkeys([*sure, *drawn]))
         if suspects:
             receivers.sort(key=suspects.__contains__)

@@ -16,7 +16,7 @@ import attrs
 from ..state.core import Core
 from ..state.entry import Entry
 from ..state.rate_limits import RateLimit
-from ..values.effects import Change, Outcome, Purpose, Token
+from ..values.effects import ChangeKind, Outcome, Purpose, Token
 from ..values.errors import SectionTooLarge
 from ..values.member import SECTION_LIMIT, Section
 from ..values.timing import spread_time
@@ -93,7 +93,7 @@ class Sections:
         me.sections = {**me.sections, kind: section}
         _name_in_row(me, kind, section)
         self._core.table.touch(me, now)
-        self._core.report_change(me.node_id, Change.SECTION, kind)
+        self._core.report_change(me.node_id, ChangeKind.SECTION, kind)
         self._broadcast.queue_row(me.node_id, now, first=True)
         self._broadcast.queue_section(me.node_id, kind, now)
 
@@ -141,7 +141,7 @@ class Sections:
         again = held is not None and held.payload == section.payload
         if entry.is_tombstone or (again and held is not None and held.generation == section.generation):
             return
-        self._core.report_change(entry.node_id, Change.SECTION, kind, again=again)
+        self._core.report_change(entry.node_id, ChangeKind.SECTION, kind, again=again)
 
     def missing(self, node_ids: Iterable[bytes]) -> list[Want]:
         """Returns a `Want` for each section version that the rows of these nodes name and this node lacks."""
@@ -214,10 +214,10 @@ class Sections:
         if wanted.tries >= _MAX_TRIES:
             return None
         turn = wanted.tries % 3
-        if turn == 0 and wanted.via in self._core.table.live:
+        if turn == 0 and wanted.via in self._core.table.living:
             return wanted.via
         if turn == 1:
-            return next(iter(self._core.table.live.sample(self._core.rng, 1)), None)
+            return next(iter(self._core.table.living.sample(self._core.rng, 1)), None)
         return owner
 
     def ask(self, source: bytes, wants: list[Want], now: float, keys: Sequence[_SectionKey] = ()) -> None:

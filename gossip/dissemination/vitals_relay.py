@@ -12,7 +12,7 @@ import attrs
 from ..state.core import YOUNG_SECONDS, Core
 from ..state.entry import NEVER
 from ..state.rate_limits import put_bounded
-from ..values.effects import Change
+from ..values.effects import ChangeKind
 from ..values.vitals import COUNTER_BYTES, TICK, Vitals, is_significant
 from ..wire import items
 from ..wire.messages import SenderClaim, VitalsItem
@@ -54,13 +54,13 @@ class VitalsRelay:
             counter = 1
         me.vitals = attrs.evolve(vitals, counter=counter).pack()
         me.vitals_at = now
-        self._core.report_change(me.node_id, Change.VITALS)
+        self._core.report_change(me.node_id, ChangeKind.VITALS)
 
     def merge(self, item: VitalsItem, now: float) -> None:
         """Stores vitals of another node if they are newer."""
         core = self._core
         entry = core.table.get(item.node_id)
-        if entry is None or entry is core.me or not entry.live or item.generation > entry.claim.generation:
+        if entry is None or entry is core.me or not entry.is_living or item.generation > entry.claim.generation:
             return
         at = now - item.age
         offered = (item.generation, item.packed[:COUNTER_BYTES])
@@ -80,7 +80,7 @@ class VitalsRelay:
         entry.vitals_generation = item.generation
         entry.vitals = item.packed
         entry.vitals_at = at
-        core.report_change(item.node_id, Change.VITALS)
+        core.report_change(item.node_id, ChangeKind.VITALS)
         put_bounded(self._fresh, item.node_id, 0, _MAX_FRESH)
 
     def correction(self, sender: SenderClaim, packed: bytes) -> bytes:

@@ -67,8 +67,8 @@ class Dispatch:
             Purpose.PAGE: lambda token, now: parts.datagram_sync.on_timer(token.number, now),
             Purpose.EXTRA: lambda _, __: parts.stream_sync.schedule_random(),
             Purpose.JOIN: lambda token, _: parts.joiner.retry(token.number),
-            Purpose.SELF: lambda token, now: parts.refutation.on_no_answer(token.number, now),
-            Purpose.SELF_AGAIN: lambda token, now: parts.refutation.ping_claimed(token.number, now),
+            Purpose.IDENTITY_CHECK: lambda token, now: parts.refutation.on_no_answer(token.number, now),
+            Purpose.IDENTITY_PING: lambda token, now: parts.refutation.ping_claimed(token.number, now),
             Purpose.PROOF: parts.stream_senders.on_udp_timeout,
             Purpose.BACKLOG: lambda _, now: parts.apply.backlog.next_slice(now),
             Purpose.LEAVE: lambda token, _: parts.leave.repeat(token.number),
@@ -236,8 +236,8 @@ class Dispatch:
             self._mark_joined()
 
     def _mark_joined(self) -> None:
-        """Marks this node as joined after it served a sync, if it now knows a live member."""
-        if self._core.table.live:
+        """Marks this node as joined after it served a sync, if it now knows a living member."""
+        if self._core.table.living:
             self._parts.joiner.mark_joined()
 
     def _reply(self, message: Message, source: Address, size: int, now: float) -> bytes | None:

@@ -3,6 +3,15 @@
 Every method that takes `now` returns the effects of this input, to be executed in order (see `values.effects`). The
 rules of the protocol are in the parts, their shared state is in `state.core`.
 
+The protocol is SWIM (Das, Gupta, Motivala, DSN 2002) with Lifeguard's extensions. The alternatives were:
+
+    heartbeats from all to all       the load of each node grows with the cluster
+    heartbeats to a coordinator      a server to operate, and no membership while it is down or cut off
+    consensus (Raft, ZooKeeper)      all nodes agree, but the smaller side of a partition cannot update its list
+
+With SWIM each node sends the same few packets in a cluster of any size, and every side of a partition keeps working.
+The price is that tables differ for some seconds. Placement tolerates that, because a node itself grants each claim.
+
 The agent's `net/driver` and the simulator call it.
 """
 
@@ -13,7 +22,7 @@ from random import Random
 
 from ..state.core import Core
 from ..values.address import canonical
-from ..values.effects import Change, Effect, Outcome, Purpose, Token
+from ..values.effects import ChangeKind, Effect, Outcome, Purpose, Token
 from ..values.errors import UnknownNode
 from ..values.histogram import Histogram
 from ..values.member import Address, Identity, Member
@@ -30,7 +39,7 @@ from .parts import NodeParts
 class Node:
     """This node of the cluster. All times are seconds of the caller's monotonic clock.
 
-    `chance` must be unpredictable in production (`random.SystemRandom`). `advertise`: the address at which others
+    `rng` must be unpredictable in production (`random.SystemRandom`). `advertise`: the address at which others
     reach this node. `seal`: encrypts the frames; None sends them plain. `remembered`: the `snapshot` of the last run.
     """
 
@@ -38,7 +47,7 @@ class Node:
         self,
         identity: Identity,
         settings: Settings,
-        chance: Random,
+        rng: Random,
         *,
         advertise: Address,
         seal: Frames | None = None,
@@ -47,7 +56,7 @@ class Node:
     ) -> None:
         address = (canonical(advertise[0]), advertise[1])
         frames = seal or PlainFrames(settings.cluster)
-        core = self._core = Core(identity, settings, chance, frames, advertise=address, now=now)
+        core = self._core = Core(identity, settings, rng, frames, advertise=address, now=now)
         self._parts = NodeParts(core, remembered)
         self._dispatch = Dispatch(core, self._parts)
 
@@ -106,7 +115,7 @@ class Node:
         return self._core.counters
 
     @property
-    def changes(self) -> Mapping[Change, int]:
+    def changes(self) -> Mapping[ChangeKind, int]:
         """Number of changes in how members are shown, by kind of change."""
         return self._core.changes
 

@@ -32,8 +32,8 @@ class Periodic:
         if core.leaving:
             return
         core.wake(Purpose.PROBE, core.settings.probe_interval * core.health.stretch)
-        # Without a live member, silence does not mean that this node is isolated.
-        if core.table.live and core.health.check_isolation(now, shortest(core.settings, core.table.size)):
+        # Without a living member, silence does not mean that this node is isolated.
+        if core.table.living and core.health.check_isolation(now, shortest(core.settings, core.table.size)):
             core.emit(Isolation(isolated=True))
         if self._parts.pause.tick(now):
             self._parts.stream_sync.schedule_random()

@@ -125,7 +125,7 @@ class Apply:
         outdated: list[bytes] = []
         ages = dict(items.ages)
         known = self._core.table.get(sender)
-        trusted = known is None or known.live
+        trusted = known is None or known.is_living
         mine = self._core.identity.node_id
         for row in items.rows:
             node_id = row.claim.node_id

@@ -10,7 +10,7 @@ from __future__ import annotations
 
 from ..dissemination.broadcast import Broadcast
 from ..state.core import Core
-from ..values.effects import Change, Left, Purpose
+from ..values.effects import ChangeKind, Left, Purpose
 from ..values.member import Rank, State
 from ..wire import codec as wire
 
@@ -38,11 +38,11 @@ class Leave:
         core.leaving = True
         core.me.declare(Rank.LEFT)
         core.me.shown, core.me.shown_at, core.me.ended_at = State.LEFT, now, now
-        core.report_change(core.me.node_id, Change.LEFT)
+        core.report_change(core.me.node_id, ChangeKind.LEFT)
         core.table.touch(core.me, now)
         self._broadcast.queue_row(core.me.node_id, now, first=True)
         self._broadcast.burst(now, _BURSTS * core.settings.fanout)
-        if core.table.live or is_joining:
+        if core.table.living or is_joining:
             core.wake(Purpose.LEAVE, _SECONDS / _TIMES, number=_TIMES - 1)
         else:
             core.wake(Purpose.LEAVE, 0.0)
@@ -50,13 +50,13 @@ class Leave:
     def repeat(self, remaining: int) -> None:
         """Repeats the leave message, or emits `Left` at the end. `remaining`: repetitions to come."""
         core = self._core
-        if not remaining or not (core.table.live or core.table.gone):
+        if not remaining or not (core.table.living or core.table.gone):
             core.emit(Left())
             return
         core.wake(Purpose.LEAVE, _SECONDS / _TIMES, number=remaining - 1)
         if core.checking_identity:
             return
         message = core.message(wire.GOSSIP, (core.table.packed(core.me),))
-        for node_id in core.table.live.sample(core.rng, _BURSTS * core.settings.fanout):
+        for node_id in core.table.living.sample(core.rng, _BURSTS * core.settings.fanout):
             if address := core.table.address_of(node_id):
                 core.send(message, address)

@@ -22,7 +22,7 @@ from ..dissemination.sections import Sections
 from ..state.core import Core
 from ..state.entry import Entry
 from ..state.rate_limits import TABLE_FULL, RateLimit
-from ..values.effects import Change
+from ..values.effects import ChangeKind
 from ..values.member import ACCUSER_BYTES, LivenessClaim, Rank, State
 from ..values.precedence import cap_accusers, is_outdated, join, same_version
 from ..values.timing import max_unconfirmed
@@ -100,7 +100,7 @@ class Liveness:
         core = self._core
         if age > core.settings.forget_after or self._refuses(row.claim, via, now):
             return RowVerdict.IGNORED
-        claim = cap_accusers(row.claim, core.settings.most_accusers)
+        claim = cap_accusers(row.claim, core.settings.max_accusers)
         ended = claim.rank in _ENDED
         entry = Entry(Row(claim, row.heads), _ENDED.get(claim.rank, State.ALIVE), now)
         entry.is_tombstone = ended
@@ -110,9 +110,9 @@ class Liveness:
         if ended:
             core.table.gone.add(claim.node_id)
         else:
-            core.table.live.add(claim.node_id)
+            core.table.living.add(claim.node_id)
             core.table.grown_at = now
-            core.report_change(claim.node_id, Change.JOINED)
+            core.report_change(claim.node_id, ChangeKind.JOINED)
             if claim.rank is Rank.SUSPECT:
                 self._suspicions.begin(entry, now)
                 shown_state.report(self._core, entry, State.ALIVE)
@@ -123,7 +123,7 @@ class Liveness:
     def _merge(self, entry: Entry, row: Row, via: bytes, now: float, age: int | None) -> RowVerdict:
         core = self._core
         held = entry.row
-        claim = join(held.claim, row.claim, core.settings.most_accusers)
+        claim = join(held.claim, row.claim, core.settings.max_accusers)
         heads = _newest(held, row, claim.generation)
         if claim is held.claim and heads == held.heads:
             shown_state.keep_age(self._core, entry, now, age)
@@ -153,12 +153,12 @@ class Liveness:
             entry.vitals = None  # the load of the previous run is no longer valid
             entry.began_at = None
             if not entry.is_tombstone:
-                self._core.report_change(entry.node_id, Change.REPLACED)
+                self._core.report_change(entry.node_id, ChangeKind.REPLACED)
         if claim.address != before.address:
             entry.validated = None
             entry.rtt = None
             if not entry.is_tombstone:
-                self._core.report_change(entry.node_id, Change.ADDRESS)
+                self._core.report_change(entry.node_id, ChangeKind.ADDRESS)
         if entry.shown is State.ALIVE or not same_version(claim, before):
             entry.reset_suspicion(now)
         was = entry.shown
@@ -166,7 +166,7 @@ class Liveness:
             shown_state.show(self._core, entry, State.ALIVE, now)
         elif claim.rank is Rank.LEFT:
             shown_state.show(self._core, entry, State.LEFT, now)
-        elif claim.rank is Rank.SUSPECT or (entry.live and not entry.unconfirmed):
+        elif claim.rank is Rank.SUSPECT or (entry.is_living and not entry.unconfirmed):
             self._suspicions.begin(entry, now)
         else:
             # An entry that is unconfirmed after a pause of this node is also shown dead at once: the time to refute has
@@ -182,7 +182,7 @@ class Liveness:
             self._core.send(self._core.message(wire.GOSSIP, (pack_row(entry.row),)), address)
 
     def accuse(self, entry: Entry, now: float, *, refused: bool) -> None:
-        """Accuses a live member after this node's own probe failed.
+        """Accuses a living member after this node's own probe failed.
 
         `refused`: its machine answered that no agent listens.
         """

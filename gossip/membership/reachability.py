@@ -67,7 +67,7 @@ class ReachabilityMonitor:
         interval = core.settings.probe_interval * core.health.stretch
         # Missing pings prove nothing while the table may hold invented members, which attract the pings.
         in_doubt = core.table.suspects or core.admission.is_crowded(now)
-        if not core.table.live or in_doubt or core.health.isolated or now - self._checked_at > 2 * interval:
+        if not core.table.living or in_doubt or core.health.isolated or now - self._checked_at > 2 * interval:
             self._expects_pings_since = now
         self._checked_at = now
         if self.unreachable and now - self._sent_at >= _AGAIN_INTERVALS * core.settings.probe_interval:

@@ -27,7 +27,7 @@ from ..dissemination.sections import Sections
 from ..state.core import Core
 from ..state.entry import NEVER
 from ..state.rate_limits import NOTE_SECONDS, RateLimit
-from ..values.effects import Change, Conflict, Persist, Purpose
+from ..values.effects import ChangeKind, Conflict, Persist, Purpose
 from ..values.member import (
     ACCUSER_BYTES,
     BOOT_ID_BYTES,
@@ -106,22 +106,22 @@ class Refutation:
     def check_ping(self, ping: Ping, now: float) -> None:
         """Refutes a ping's claim about this node, if needed. Call it first, so that the ack carries the refutation."""
         if ping.target == self._core.identity.node_id:
-            self.about_me(ping.view, now)
+            self.about_me(ping.target_claim, now)
 
     def is_accused_by(self, ping: Ping) -> bool:
         """Returns True if a ping shows this node as suspect, dead or left, or in a version that it has not reached."""
         mine = self._core.me.claim
-        return ping.target == mine.node_id and order_key(ping.view) > order_key(mine)
+        return ping.target == mine.node_id and order_key(ping.target_claim) > order_key(mine)
 
     def check_ack(self, ack: Ack, now: float) -> None:
-        """Refutes a suspicion of this node that an ack reports in its `view` item, the short form of a row.
+        """Refutes a suspicion of this node that an ack reports in its `receiver_claim` item, the short form of a row.
 
         Views of other generations are ignored: only a whole row shows another process with this node's id.
         """
-        me, view = self._core.identity, ack.items.view
-        if view is not None and view.generation == me.generation and view.rank in {Rank.SUSPECT, Rank.DEAD}:
-            refused = (ack.sender.node_id[:ACCUSER_BYTES],) if view.refused else ()
-            claim = LivenessClaim(me.node_id, view.generation, view.incarnation, view.rank, None, refused, refused)
+        me, seen = self._core.identity, ack.items.receiver_claim
+        if seen is not None and seen.generation == me.generation and seen.rank in {Rank.SUSPECT, Rank.DEAD}:
+            refused = (ack.sender.node_id[:ACCUSER_BYTES],) if seen.refused else ()
+            claim = LivenessClaim(me.node_id, seen.generation, seen.incarnation, seen.rank, None, refused, refused)
             self.about_me(claim, now)
 
     def about_my_sections(self, generation: int, heads: Iterable[Head], now: float) -> bool:
@@ -177,8 +177,8 @@ class Refutation:
         self._check_request = core.request_id()
         self.ping_claimed(self._check_request, now)
         for share in _REPEATED_AT:
-            core.wake(Purpose.SELF_AGAIN, share * core.settings.probe_timeout, number=self._check_request)
-        core.wake(Purpose.SELF, 2 * core.settings.probe_timeout, number=self._check_request)
+            core.wake(Purpose.IDENTITY_PING, share * core.settings.probe_timeout, number=self._check_request)
+        core.wake(Purpose.IDENTITY_CHECK, 2 * core.settings.probe_timeout, number=self._check_request)
         return True
 
     def ping_claimed(self, number: int, now: float) -> None:
@@ -289,7 +289,9 @@ class Refutation:
         core, before = self._core, self._core.me.claim
         core.me.row = Row(claim, core.me.row.heads)
         if claim.generation == before.generation and claim.incarnation > before.incarnation:
-            core.report_change(claim.node_id, Change.REFUTED if claim.address == before.address else Change.ADDRESS)
+            core.report_change(
+                claim.node_id, ChangeKind.REFUTED if claim.address == before.address else ChangeKind.ADDRESS
+            )
         core.table.touch(core.me, now)
         self._broadcast.queue_row(claim.node_id, now, first=True)
         if self._bursts.take(now):

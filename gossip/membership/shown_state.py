@@ -7,10 +7,10 @@ from __future__ import annotations
 
 from ..state.core import Core
 from ..state.entry import Entry
-from ..values.effects import Change
+from ..values.effects import ChangeKind
 from ..values.member import NO_SECTIONS, State
 
-_EVENT = {State.SUSPECT: Change.SUSPECTED, State.DEAD: Change.FAILED, State.LEFT: Change.LEFT}
+_EVENT = {State.SUSPECT: ChangeKind.SUSPECTED, State.DEAD: ChangeKind.FAILED, State.LEFT: ChangeKind.LEFT}
 
 
 def show(core: Core, entry: Entry, state: State, now: float) -> None:
@@ -21,14 +21,14 @@ def show(core: Core, entry: Entry, state: State, now: float) -> None:
     entry.shown = state
     entry.shown_at = now
     (table.suspects.add if state is State.SUSPECT else table.suspects.discard)(node_id)
-    if entry.live:
+    if entry.is_living:
         table.gone.discard(node_id)
-        if node_id not in table.live:
-            table.live.add(node_id)
+        if node_id not in table.living:
+            table.living.add(node_id)
             table.grown_at = now
         entry.reaped = False
     else:
-        table.live.discard(node_id)
+        table.living.discard(node_id)
         table.gone.add(node_id)
         entry.ended_at = now
 
@@ -36,12 +36,12 @@ def show(core: Core, entry: Entry, state: State, now: float) -> None:
 def report(core: Core, entry: Entry, was: State, *, renewed: bool = False) -> None:
     """Emits `Changed` for the step from `was` to the entry's current state; nothing if it stays a tombstone."""
     if entry.is_tombstone:
-        if not entry.live:
+        if not entry.is_living:
             return
         entry.is_tombstone = False
-        core.report_change(entry.node_id, Change.JOINED)
+        core.report_change(entry.node_id, ChangeKind.JOINED)
     elif entry.shown is State.ALIVE and was is not State.ALIVE and not renewed:
-        core.report_change(entry.node_id, Change.REFUTED)
+        core.report_change(entry.node_id, ChangeKind.REFUTED)
     if entry.shown is not was and entry.shown in _EVENT:
         core.report_change(entry.node_id, _EVENT[entry.shown])
 
@@ -51,7 +51,7 @@ def keep_age(core: Core, entry: Entry, now: float, age: int | None) -> None:
 
     Otherwise nodes would keep resetting each other's ages, and the tombstone would never expire.
     """
-    if age is not None and not entry.live:
+    if age is not None and not entry.is_living:
         entry.ended_at = min(entry.ended_at, now - age)
         if age >= core.settings.reap_after and not entry.reaped:
             reap(core, entry, now)
@@ -65,5 +65,5 @@ def reap(core: Core, entry: Entry, now: float) -> None:
     entry.began_at = None
     if not entry.is_tombstone:
         entry.is_tombstone = True
-        core.report_change(entry.node_id, Change.FORGOTTEN)
+        core.report_change(entry.node_id, ChangeKind.FORGOTTEN)
     core.table.touch(entry, now)

@@ -102,7 +102,7 @@ class StreamSenders:
 
     def _has_returned(self, message: Message) -> bool:
         entry = self._core.table.get(message.sender.node_id)
-        return entry is not None and (not entry.live or message.sender > entry.claim[:3])
+        return entry is not None and (not entry.is_living or message.sender > entry.claim[:3])
 
     def _wait(self, sender: bytes, address: Address, merge: Merge, size: int, now: float) -> None:
         """Queues a request until its sender acks a ping. Sends that ping unless one is already pending."""

@@ -73,7 +73,7 @@ class Suspicions:
         """Shows a member as suspect and sets its deadline. If a peer claims it dead, the minimum timeout applies."""
         settings, size = self._core.settings, self._core.table.size
         if entry.shown is State.ALIVE and self._core.rng.random() < _SECOND_OPINIONS / size:
-            self._core.table.live.probe_next(entry.node_id)
+            self._core.table.living.probe_next(entry.node_id)
         shown_state.show(self._core, entry, State.SUSPECT, now)
         if entry.row.claim.rank is Rank.DEAD:
             duration = shortest(settings, size)
@@ -96,7 +96,7 @@ class Suspicions:
             entry.refused_at = now
             mine = core.identity.node_id
             if mine[:ACCUSER_BYTES] not in claim.accusers and is_confirmer(
-                mine, claim, core.table.live, core.table.size
+                mine, claim, core.table.living, core.table.size
             ):
                 core.wake(Purpose.CONFIRM, CONFIRM_SECONDS * core.rng.random(), key=claim.node_id)
         return (

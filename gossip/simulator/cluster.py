@@ -17,7 +17,7 @@ from random import Random
 import attrs
 
 from ..engine.node import Node
-from ..values.effects import Change
+from ..values.effects import ChangeKind
 from ..values.member import BOOT_ID_BYTES, NODE_ID_BYTES, Address, Identity, Section, SectionKind, State
 from ..values.settings import Settings
 from ..wire.frames import Frames
@@ -220,13 +220,13 @@ class Cluster(Shell):
         running = self.running()
         return all(machine.node.alive == len(running) for machine in running)
 
-    def of(self, *what: Change) -> list[ShownChange]:
+    def of(self, *what: ChangeKind) -> list[ShownChange]:
         return [shown_change for shown_change in self.shown_changes if shown_change.what in what]
 
     def index_of(self, node_id: bytes) -> int | None:
         return self._index_of.get(node_id)
 
-    def first_seen(self, what: Change, subject: int) -> dict[int, float]:
+    def first_seen(self, what: ChangeKind, subject: int) -> dict[int, float]:
         """Returns for each observer the time when it first showed this change of `subject`."""
         node_id = self.machines[subject].identity.node_id
         seen: dict[int, float] = {}

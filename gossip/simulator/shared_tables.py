@@ -15,7 +15,7 @@ import attrs
 
 from ..engine.node import Node
 from ..state.entry import Entry
-from ..state.ring import Ring, following
+from ..state.id_ring import IdRing, following
 from ..state.table import Table
 from ..values.member import Address, Identity, LivenessClaim, Rank, Section, State
 from ..values.settings import Settings
@@ -57,8 +57,8 @@ def _copy(entry: Entry) -> Entry:
     return copy
 
 
-class SharedRing(Ring):
-    """A `Ring` stored as differences from the shared `BaseTable`. It excludes this node's own id."""
+class SharedIdRing(IdRing):
+    """A `IdRing` stored as differences from the shared `BaseTable`. It excludes this node's own id."""
 
     def __init__(self, base: BaseTable, me: bytes) -> None:
         super().__init__()
@@ -121,7 +121,7 @@ class SharedTable(Table):
         self._base = base
         self._removed: set[bytes] = set()
         self._entries[me.node_id] = me
-        self.live: Ring = SharedRing(base, me.node_id)
+        self.living: IdRing = SharedIdRing(base, me.node_id)
         self.hash: int = base.hash
         self.buckets: list[int] = list(base.buckets)
 

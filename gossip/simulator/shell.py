@@ -18,16 +18,16 @@ import attrs
 
 from ..values.effects import (
     Ask,
-    Change,
     Changed,
+    ChangeKind,
     Conflict,
+    ConnectionRefused,
     Effect,
     Left,
     Note,
     Outcome,
     Persist,
     Reachability,
-    Refused,
     ResolveSeeds,
     Send,
     TimedOut,
@@ -54,7 +54,7 @@ class ShownChange:
     at: float
     observer: int
     subject: bytes
-    what: Change
+    what: ChangeKind
     section: int | None
 
 
@@ -70,7 +70,7 @@ class Shell:
         self.seeds: list[int] = [0]
         """Indexes of the machines that the default `resolve` returns."""
         self.shown_changes: list[ShownChange] = []
-        self.recorded: frozenset[Change] = frozenset(Change)
+        self.recorded: frozenset[ChangeKind] = frozenset(ChangeKind)
         """Kinds of change that are recorded. With many nodes, fewer kinds save memory."""
         self.conflicts: list[tuple[int, Conflict]] = []
         self.reachability: list[tuple[float, int, bool]] = []
@@ -252,14 +252,14 @@ class Shell:
             return
         way = 2 * self.network.delay(self.rng)
         if target.refuses or self.cuts.rejected(machine.index, target.index, self.now, stream=True):
-            self.after(way, self._finish, request, Refused(closed=True))
+            self.after(way, self._finish, request, ConnectionRefused(closed=True))
         elif target.up:
             self.after(way, self._serve, target, target.life, request)
 
     def _serve(self, target: Machine, life: int, request: _TcpRequest) -> None:
         machine = request.machine
         if target.life != life or not target.up:
-            self._finish(request, Refused(closed=target.refuses))
+            self._finish(request, ConnectionRefused(closed=target.refuses))
             return
         if target.held_until > self.now:
             self.after(target.held_until - self.now, self._serve, target, life, request)
@@ -267,7 +267,9 @@ class Shell:
         reply, effects = target.node.serve(request.effect.payload, machine.address, target.clock.at(self.now))
         target.stream_bytes_out += len(reply or b"")
         if not self.cuts.blocked(target.index, machine.index, stream=True):
-            self.after(self.network.delay(self.rng), self._finish, request, Refused() if reply is None else reply)
+            self.after(
+                self.network.delay(self.rng), self._finish, request, ConnectionRefused() if reply is None else reply
+            )
         self.execute(target, effects)
 
     def _finish(self, request: _TcpRequest, outcome: Outcome) -> None:

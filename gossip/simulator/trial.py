@@ -12,7 +12,7 @@ from collections.abc import Callable, Iterable
 
 import attrs
 
-from ..values.effects import Change
+from ..values.effects import ChangeKind
 from ..values.settings import Settings
 from ..values.timing import timeout
 from .cluster import Cluster, Network
@@ -99,7 +99,7 @@ def run(trial: Trial, progress: OnProgress = _ignore_progress) -> Report:
 
 def _measure(cluster: Cluster, trial: Trial, complete_after: float | None, phases: _Phases) -> Report:
     """Runs the phases after the start (label change, idle traffic, crashes), and returns the report."""
-    early = _false_alarms(cluster, {}, Change.SUSPECTED), _false_alarms(cluster, {}, Change.FAILED)
+    early = _false_alarms(cluster, {}, ChangeKind.SUSPECTED), _false_alarms(cluster, {}, ChangeKind.FAILED)
     cluster.shown_changes.clear()
     phases.begin("change")
     change_known = _spread_change(cluster)
@@ -108,8 +108,8 @@ def _measure(cluster: Cluster, trial: Trial, complete_after: float | None, phase
     phases.begin("crash")
     crashed = _crash(cluster, trial.crashes)
     survivors = {machine.index for machine in cluster.running()}
-    suspected = [cluster.first_seen(Change.SUSPECTED, victim) for victim in crashed]
-    failed = [_seen_by(survivors, cluster.first_seen(Change.FAILED, victim)) for victim in crashed]
+    suspected = [cluster.first_seen(ChangeKind.SUSPECTED, victim) for victim in crashed]
+    failed = [_seen_by(survivors, cluster.first_seen(ChangeKind.FAILED, victim)) for victim in crashed]
     since = zip(crashed.values(), failed, strict=True)
     noticed = sorted(moment - at for at, seen in since for moment in seen.values())
     return Report(
@@ -123,8 +123,8 @@ def _measure(cluster: Cluster, trial: Trial, complete_after: float | None, phase
         last_failed=_delays(crashed, [seen if len(seen) >= len(survivors) else {} for seen in failed], max),
         noticed=tuple(noticed),
         unnoticed=len(crashed) * len(survivors) - len(noticed),
-        false_suspicions=early[0] + _false_alarms(cluster, crashed, Change.SUSPECTED),
-        false_failures=early[1] + _false_alarms(cluster, crashed, Change.FAILED),
+        false_suspicions=early[0] + _false_alarms(cluster, crashed, ChangeKind.SUSPECTED),
+        false_failures=early[1] + _false_alarms(cluster, crashed, ChangeKind.FAILED),
         idle_bytes_per_second=idle_bytes,
         idle_packets_per_second=idle_packets,
     )
@@ -213,7 +213,7 @@ def _spread_change(cluster: Cluster) -> tuple[float, ...]:
     cluster.publish(changer.index, _RECORD)
 
     def known() -> dict[int, float]:
-        return cluster.first_seen(Change.SECTION, changer.index)
+        return cluster.first_seen(ChangeKind.SECTION, changer.index)
 
     cluster.run_until(lambda: len(known()) == len(cluster.machines), _CHANGE_TIMEOUT)
     return tuple(sorted(seen - at for observer, seen in known().items() if observer != changer.index))
@@ -254,7 +254,7 @@ def _delays(
     return tuple(pick(moments.values()) - at for at, moments in zip(crashed.values(), seen, strict=True) if moments)
 
 
-def _false_alarms(cluster: Cluster, crashed: dict[int, float], what: Change) -> int:
+def _false_alarms(cluster: Cluster, crashed: dict[int, float], what: ChangeKind) -> int:
     """Counts false alarms: reports of the change `what` about a node that had not crashed."""
     count = 0
     for shown_change in cluster.of(what):

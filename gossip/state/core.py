@@ -10,7 +10,7 @@ from collections import Counter
 from collections.abc import Iterable
 from random import Random
 
-from ..values.effects import Ask, Change, Changed, Effect, Note, Outcome, Purpose, Send, Token, Wake
+from ..values.effects import Ask, Changed, ChangeKind, Effect, Note, Outcome, Purpose, Send, Token, Wake
 from ..values.errors import WireError
 from ..values.histogram import Histogram
 from ..values.member import Address, Identity, LivenessClaim, Rank, SectionKind, State
@@ -97,7 +97,7 @@ class Core:
         self.health: LocalHealth = LocalHealth()
         self.admission: NewMemberLimits = NewMemberLimits(settings.max_members)
         self.counters: Counter[str] = Counter()
-        self.changes: Counter[Change] = Counter()
+        self.changes: Counter[ChangeKind] = Counter()
         """Number of changes in how members are shown, by kind; changes of this node included."""
         self.round_trips: Histogram = Histogram()
         """Seconds from each direct ping to its ack."""
@@ -199,7 +199,9 @@ class Core:
     def wake(self, purpose: Purpose, after: float, key: bytes = b"", number: int = 0) -> None:
         self._out.append(Wake(Token(purpose, key, number), max(after, 0.0)))
 
-    def report_change(self, node_id: bytes, what: Change, section: int | None = None, *, again: bool = False) -> None:
+    def report_change(
+        self, node_id: bytes, what: ChangeKind, section: int | None = None, *, again: bool = False
+    ) -> None:
         self.changes[what] += 1
         self._out.append(Changed(node_id, what, section, again))
 
@@ -238,7 +240,7 @@ class Core:
         """Returns the item with the advertised address, or nothing if packets arrive from that address anyway."""
         return items.pack_address(self.address) if self.sends_address else b""
 
-    def opening(self, kind: int, request: int, now: float, *, with_vitals: bool = True) -> bytes:
+    def header(self, kind: int, request: int, now: float, *, with_vitals: bool = True) -> bytes:
         """Packs the fixed part of a ping or ack, with the table hash and the hash of the next bucket in rotation.
 
         With `with_vitals`, the caller must append this node's vitals, if it has any.
@@ -258,11 +260,11 @@ class Core:
         record = self.me.sections.get(SectionKind.RECORD)
         version, digest = _NO_RECORD if record is None else (record.version, record.digest)
         summary = Summary(version, digest, table.hash, bucket, table.buckets[bucket])
-        return wire.opening(kind, request, self.sender_claim, flags, summary)
+        return wire.pack_header(kind, request, self.sender_claim, flags, summary)
 
     def ping(self, target: LivenessClaim, request: int, now: float, *, with_vitals: bool = True) -> bytes:
         """Packs a ping that tells its target this claim about it. The caller may append items."""
-        opening = self.opening(wire.PING, request, now, with_vitals=with_vitals)
-        aim = wire.aim(target.node_id, target.generation, target.rank, target.incarnation)
+        header = self.header(wire.PING, request, now, with_vitals=with_vitals)
+        target_part = wire.pack_target(target.node_id, target.generation, target.rank, target.incarnation)
         vitals = self.me.vitals if with_vitals else None
-        return b"".join((opening, aim, vitals or b"", self.address_item()))
+        return b"".join((header, target_part, vitals or b"", self.address_item()))

@@ -74,7 +74,7 @@ class Entry:
         return self.row.claim.node_id
 
     @property
-    def live(self) -> bool:
+    def is_living(self) -> bool:
         return self.shown is State.ALIVE or self.shown is State.SUSPECT
 
     @property
@@ -101,8 +101,8 @@ class Entry:
         return self.row
 
     def packed_vitals(self, now: float) -> bytes | None:
-        """Returns the vitals item of a live node, or None if its vitals are not known."""
-        if self.vitals is None or not self.live:
+        """Returns the vitals item of a living node, or None if its vitals are not known."""
+        if self.vitals is None or not self.is_living:
             return None
         generation = self.vitals_generation or self.claim.generation
         return pack_vitals(self.node_id, generation, now - self.vitals_at, self.vitals)

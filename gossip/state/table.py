@@ -11,7 +11,7 @@ from collections.abc import Iterable, Iterator
 from ..values.member import Address, Section
 from ..wire.items import BUCKETS, pack_row
 from .entry import NEVER, Entry, entry_hash
-from .ring import Ring
+from .id_ring import IdRing
 
 _HASH_MASK = 0xFFFFFFFF
 
@@ -30,7 +30,7 @@ class Table:
     def __init__(self, reap_after: float) -> None:
         self._reap_age = int(reap_after)
         self._entries: dict[bytes, Entry] = {}
-        self.live: Ring = Ring()
+        self.living: IdRing = IdRing()
         """Members shown alive or suspect, without this node."""
         self.suspects: set[bytes] = set()
         self.gone: set[bytes] = set()
@@ -50,7 +50,7 @@ class Table:
     @property
     def size(self) -> int:
         """Number of members shown alive or suspect, this node included."""
-        return len(self.live) + 1
+        return len(self.living) + 1
 
     @property
     def alive(self) -> int:
@@ -85,7 +85,7 @@ class Table:
 
     def remove(self, node_id: bytes, now: float) -> None:
         entry = self._entries.pop(node_id)
-        self.live.discard(node_id)
+        self.living.discard(node_id)
         self.suspects.discard(node_id)
         self.gone.discard(node_id)
         self._set_hash(entry, 0, now)
@@ -100,7 +100,7 @@ class Table:
 
     def packed_with_age(self, entry: Entry, now: float) -> bytes:
         """Returns the row item for a sync. For a dead or left node, it includes the seconds since the node ended."""
-        return self.packed(entry) if entry.live else pack_row(entry.outgoing_row(), int(now - entry.ended_at))
+        return self.packed(entry) if entry.is_living else pack_row(entry.outgoing_row(), int(now - entry.ended_at))
 
     def touch(self, entry: Entry, now: float) -> None:
         """Updates the packed row and the hashes after any change of an entry."""

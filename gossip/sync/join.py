@@ -32,8 +32,8 @@ _REDIRECT = -1  # timer number for `_BUSY_PAUSE`, the wait after a busy seed's r
 # often fails when all nodes start at once.
 _NOTED_TRIES = 6
 _FIRST_PAUSE = 0.5  # seconds; doubles at each failed try, up to the retry interval
-# Limit of lost members' addresses that are stored for the next start; a larger cluster stores one for each live member.
-# This is enough to find the rest of a cluster, and the next start still reaches a live member soon.
+# Limit of lost members' addresses that are stored for the next start; a larger cluster stores one for each living
+# member. This is enough to find the rest of a cluster, and the next start still reaches a living member soon.
 _MIN_LOST = 8
 
 
@@ -106,16 +106,16 @@ class Joiner:
         self._ask_next()
 
     def _others(self) -> list[Address]:
-        """Returns addresses to ask besides the seeds: some remembered ones, and after a failed try one live member."""
+        """Returns addresses to ask besides the seeds: some remembered ones, and after a failure one living member."""
         core = self._core
         known = core.rng.sample(self.remembered, min(_MAX_REMEMBERED, len(self.remembered)))
-        drawn = core.table.live.sample(core.rng, 1 if self._tries else 0)
+        drawn = core.table.living.sample(core.rng, 1 if self._tries else 0)
         return [*known, *filter(None, map(core.table.address_of, drawn))]
 
     def unreached(self) -> list[Address]:
-        """Returns the seeds where no live member is known, and the remembered addresses where no member was found."""
-        live = {entry.claim.address for entry in self._core.table if entry.live}
-        seeds = [address for address in self.seeds if address not in live]
+        """Returns the seeds where no living member is known, and the remembered addresses where no member was found."""
+        living = {entry.claim.address for entry in self._core.table if entry.is_living}
+        seeds = [address for address in self.seeds if address not in living]
         return list(dict.fromkeys(seeds + self.missing_addresses()))
 
     def forget(self, address: Address) -> bool:
@@ -139,12 +139,12 @@ class Joiner:
         return max(len(self.unreached()), int(self._seeded))
 
     def snapshot(self) -> tuple[Address, ...]:
-        """Returns the addresses to remember for the next run: of live members, and of the most recently lost nodes.
+        """Returns the addresses to remember for the next run: of living members, and of the most recently lost nodes.
 
         Only addresses that answered this node are included. Others may be invented, and would be asked indefinitely.
         """
         table = self._core.table
-        entries = [entry for entry in table.entries(table.live) if self._answered_at(entry)]
+        entries = [entry for entry in table.entries(table.living) if self._answered_at(entry)]
         dead = [entry for entry in table.entries(table.gone) if entry.shown is State.DEAD and self._answered_at(entry)]
         dead.sort(key=lambda entry: -entry.ended_at)
         lost = [*(entry.claim.address for entry in dead), *self.missing_addresses()]
@@ -203,13 +203,13 @@ class Joiner:
             self._core.wake(Purpose.JOIN, pause * (0.5 + self._core.rng.random()))
 
     def is_member(self, address: Address) -> bool:
-        """Returns True if a live member has this address."""
-        return any(entry.claim.address == address and entry.live for entry in self._core.table)
+        """Returns True if a living member has this address."""
+        return any(entry.claim.address == address and entry.is_living for entry in self._core.table)
 
     def _ask(self, address: Address, cursor: int) -> None:
         self._number += 1
         self._asked[self._number] = (address, cursor)
-        request = self._stream_sync.request(joining=not self._core.table.live, cursor=cursor)
+        request = self._stream_sync.request(joining=not self._core.table.living, cursor=cursor)
         self._core.ask(Token(Purpose.JOIN, number=self._number), address, request, _ASK_SECONDS)
 
     def on_outcome(self, number: int, outcome: Outcome, now: float) -> None:
@@ -225,7 +225,7 @@ class Joiner:
             self._redirect(reply.items.rows)
         elif not self.joined and (isinstance(outcome, TimedOut) or self._tries):
             # The seed does not answer over TCP, so try datagrams. TCP is tried again at the same time.
-            self._datagram_sync.begin(address, self._on_pages_end, now, joining=not self._core.table.live)
+            self._datagram_sync.begin(address, self._on_pages_end, now, joining=not self._core.table.living)
         self._ask_next()
 
     def _on_pages_end(self, ended: PagedSync, now: float) -> None:

@@ -15,7 +15,7 @@ from collections.abc import Iterable
 from ..state.core import Core
 from ..state.entry import NEVER
 from ..state.table import bucket_of, differing_buckets
-from ..values.effects import Change
+from ..values.effects import ChangeKind
 from ..wire.items import BUCKETS
 
 STALE_SECONDS = 3600.0
@@ -31,7 +31,7 @@ class Pause:
     def begin(self, seconds: float, now: float) -> None:
         """Records that this node was paused or cut off for `seconds`."""
         core = self._core
-        if core.table.live:
+        if core.table.living:
             core.accuse_after = now + core.settings.sync_interval
         if seconds >= STALE_SECONDS:
             self._become_stale()
@@ -61,7 +61,7 @@ class Pause:
         When all nodes are stale, as after a night with all machines off, the old rows are as good as any.
         """
         core = self._core
-        if core.health.isolated or not core.table.live:
+        if core.health.isolated or not core.table.living:
             self._in_contact_since = None
         elif self._in_contact_since is None:
             self._in_contact_since = now
@@ -93,4 +93,4 @@ class Pause:
             if drop:
                 core.table.remove(node_id, now)
                 if not entry.is_tombstone:
-                    core.report_change(node_id, Change.FORGOTTEN)
+                    core.report_change(node_id, ChangeKind.FORGOTTEN)

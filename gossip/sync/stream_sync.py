@@ -103,14 +103,14 @@ class StreamSync:
 
     def schedule(self, partner: bytes, after: float) -> None:
         """Schedules a sync with a member, unless another one is running."""
-        if self._partner is None and partner in self._core.table.live:
+        if self._partner is None and partner in self._core.table.living:
             self._partner = partner
             self._number += 1
             self._core.wake(Purpose.SYNC, after, number=self._number)
 
     def schedule_random(self) -> None:
         """Starts a sync with a random member."""
-        for node_id in self._core.table.live.sample(self._core.rng, 1):
+        for node_id in self._core.table.living.sample(self._core.rng, 1):
             self.schedule(node_id, 0.0)
 
     def begin(self, number: int) -> None:
@@ -257,7 +257,7 @@ class StreamSync:
         ours = entry.outgoing_row()
         if ours == theirs:
             return False
-        joined = join(theirs.claim, ours.claim, self._core.settings.most_accusers)
+        joined = join(theirs.claim, ours.claim, self._core.settings.max_accusers)
         return joined is not theirs.claim or not set(ours.heads) <= set(theirs.heads)
 
 

@@ -70,7 +70,7 @@ class SyncServer:
             core.count("joins served" if joining else "syncs served")
             return None
         core.count("syncs refused busy")
-        drawn = core.table.entries(core.table.live.sample(core.rng, _OFFERED + 1))
+        drawn = core.table.entries(core.table.living.sample(core.rng, _OFFERED + 1))
         offered = [entry for entry in drawn if entry.node_id != asker]
         return [*map(core.table.packed, offered[:_OFFERED])]
 

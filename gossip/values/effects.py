@@ -31,8 +31,8 @@ class Purpose(enum.Enum):
     EXTRA = "extra sync"
     PUSH = "push"
     PULL = "pull"
-    SELF = "self check"
-    SELF_AGAIN = "repeated ping of the self check"
+    IDENTITY_CHECK = "identity check"
+    IDENTITY_PING = "repeated ping of the identity check"
     PROOF = "ping to the sender of a stream"
     LEAVE = "leave"
     BACKLOG = "next slice of a long message"
@@ -69,8 +69,8 @@ class Wake:
 class Ask:
     """Open TCP to an address, send `payload` as one length-prefixed frame, read one frame, close.
 
-    Then call `Node.answered(token, outcome)` once. The outcome is the frame's bytes; `Refused(...)` when the connection
-    was refused, reset, or closed without a frame; or `TimedOut()` after `within` seconds.
+    Then call `Node.answered(token, outcome)` once. The outcome is the frame's bytes; `ConnectionRefused` when the
+    connection was refused, reset, or closed without a frame; or `TimedOut()` after `within` seconds.
     """
 
     token: Token
@@ -88,7 +88,7 @@ class Ask:
 
 
 @attrs.frozen
-class Refused:
+class ConnectionRefused:
     """Outcome of an Ask: the connection was refused, reset, or closed without a reply."""
 
     closed: bool = False
@@ -115,7 +115,7 @@ class Persist:
     identity: Identity
 
 
-class Change(enum.Enum):
+class ChangeKind(enum.Enum):
     """Kinds of change of a member, as this node shows it."""
 
     JOINED = "joined"
@@ -139,7 +139,7 @@ class Changed:
     """This node shows a member differently now; `Node.member(node_id)` returns the new values."""
 
     node_id: bytes
-    what: Change
+    what: ChangeKind
     section: int | None = None
     """The kind of the changed section; None for other changes."""
     again: bool = False
@@ -215,4 +215,4 @@ Effect = (
     | Left
     | Note
 )
-Outcome = bytes | Refused | TimedOut
+Outcome = bytes | ConnectionRefused | TimedOut

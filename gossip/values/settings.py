@@ -124,7 +124,7 @@ class Settings:
         return cls(**(profile | changes))
 
     @property
-    def most_accusers(self) -> int:
+    def max_accusers(self) -> int:
         """Limit of accusers in a suspect claim: the first accuser plus Lifeguard's k confirmations.
 
         The limit depends only on the settings, so that all nodes keep the same accusers.

@@ -61,14 +61,14 @@ _PLAIN: dict[int, type[PlainMessage]] = {
 _LONG = frozenset({SYNC, SYNCED, PUSH})  # types that may hold a whole table, and are parsed in slices
 
 
-def opening(kind: int, request: int, sender: SenderClaim, flags: int, summary: Summary) -> bytes:
+def pack_header(kind: int, request: int, sender: SenderClaim, flags: int, summary: Summary) -> bytes:
     """Packs the fixed part that pings and acks share. An ack has vitals (if flagged) and items after it."""
     return _HEADER.pack(kind, flags, request, *sender) + _SUMMARY.pack(*summary)
 
 
-def aim(target: bytes, generation: int, view_rank: int, view_incarnation: int) -> bytes:
+def pack_target(target: bytes, generation: int, target_rank: int, target_incarnation: int) -> bytes:
     """Packs the target fields of a ping: the target's id, and the sender's claim about the target."""
-    return _PING.pack(target, generation, view_rank, view_incarnation)
+    return _PING.pack(target, generation, target_rank, target_incarnation)
 
 
 def ping_request(request: int, sender: SenderClaim, target: tuple[bytes, int, int], to: Address) -> bytes:
@@ -136,9 +136,9 @@ def _ping(data: bytes, request: int, sender: SenderClaim, flags: int) -> Ping:
     if target != ANYONE:
         items.check_generation(generation, "target generation")
     if rank >= len(items.RANKS):
-        raise WireError("view", "a rank", rank)
+        raise WireError("target rank", "a rank", rank)
     vitals, tail = _vitals_and_items(data, PING_BYTES, flags)
-    items.check_incarnation(incarnation, "view incarnation")
+    items.check_incarnation(incarnation, "target incarnation")
     summary = _summary("ping", data)
     return Ping(request, sender, flags, summary, target, generation, items.RANKS[rank], incarnation, vitals, tail)
 

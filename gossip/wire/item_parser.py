@@ -31,7 +31,7 @@ _SINGLE: Mapping[int, tuple[str, Callable[[bytes], object]]] = {
     items.POSITION: ("position", items.parse_position),
     items.OBSERVED: ("observed", addresses.unpack),
     items.BODY: ("body", bytes),
-    items.VIEW: ("view", items.parse_view),
+    items.RECEIVER_CLAIM: ("receiver_claim", items.parse_receiver_claim),
 }
 
 

@@ -33,7 +33,9 @@ from ..values.vitals import PACKED_BYTES as VITALS_BYTES
 from .messages import Head, ReceiverClaim, Row, SectionItem, SyncPosition, VitalsItem, Want
 
 BUCKETS = 64
-ROW, SECTION, VITALS, WANT, HASHES, ADDRESS, BOOT, CURSOR, POSITION, OBSERVED, PADDING, BODY, VIEW = range(1, 14)
+ROW, SECTION, VITALS, WANT, HASHES, ADDRESS, BOOT, CURSOR, POSITION, OBSERVED, PADDING, BODY, RECEIVER_CLAIM = range(
+    1, 14
+)
 ITEM_HEADER = 3
 _AGE_FLAG = 16
 # Two bytes at the end of the row say which accusers were refused, one bit each. Older versions skip them.
@@ -54,7 +56,7 @@ _HASHES = struct.Struct(f">{BUCKETS}I")
 _AGE = struct.Struct(">I")  # seconds since the end
 _REFUSED = struct.Struct(">H")  # refused accusers
 _POSITION = struct.Struct(">B16sB")  # phase, node id, section kind
-_VIEW = struct.Struct(">QIB")  # generation, incarnation, flags
+_RECEIVER_CLAIM = struct.Struct(">QIB")  # generation, incarnation, flags
 _VIEW_REFUSED = 4  # beside the two bits of the rank
 HASHES_BYTES = ITEM_HEADER + _HASHES.size
 POSITION_BYTES = ITEM_HEADER + _POSITION.size
@@ -118,10 +120,10 @@ def pack_position(position: SyncPosition) -> bytes:
     return pack_item(POSITION, _POSITION.pack(*position))
 
 
-def pack_view(claim: LivenessClaim) -> bytes:
+def pack_receiver_claim(claim: LivenessClaim) -> bytes:
     """Packs how this node sees the receiver of an ack, in a third of the bytes of a row."""
     flags = claim.rank | (_VIEW_REFUSED if claim.refused else 0)
-    return pack_item(VIEW, _VIEW.pack(claim.generation, claim.incarnation, flags))
+    return pack_item(RECEIVER_CLAIM, _RECEIVER_CLAIM.pack(claim.generation, claim.incarnation, flags))
 
 
 def pack_padding(size: int) -> bytes:
@@ -233,10 +235,10 @@ def parse_vitals(body: bytes) -> VitalsItem:
     return VitalsItem(node_id, generation, tenths / 10, packed)
 
 
-def parse_view(body: bytes) -> ReceiverClaim:
-    generation, incarnation, flags = unpack("view", _VIEW, body)
-    check_generation(generation, "view generation")
-    check_incarnation(incarnation, "view incarnation")
+def parse_receiver_claim(body: bytes) -> ReceiverClaim:
+    generation, incarnation, flags = unpack("receiver claim", _RECEIVER_CLAIM, body)
+    check_generation(generation, "receiver claim generation")
+    check_incarnation(incarnation, "receiver claim incarnation")
     return ReceiverClaim(generation, incarnation, RANKS[flags & 3], bool(flags & _VIEW_REFUSED))
 
 

@@ -16,7 +16,7 @@ from ..values.errors import KeyRefused
 
 KEY_BYTES = 32
 # Limit of installed keys. A rotation needs two; with more, refusing invalid packets takes longer.
-MOST_KEYS = 8
+MAX_KEYS = 8
 _FINGERPRINT = b"shoal key id"
 
 
@@ -54,8 +54,8 @@ class KeyRing:
     keys: tuple[bytes, ...] = attrs.field(repr=False)
 
     def __attrs_post_init__(self) -> None:
-        if not 0 < len(self.keys) <= MOST_KEYS:
-            raise KeyRefused(f"a key ring has 1 to {MOST_KEYS} keys, not {len(self.keys)}")
+        if not 0 < len(self.keys) <= MAX_KEYS:
+            raise KeyRefused(f"a key ring has 1 to {MAX_KEYS} keys, not {len(self.keys)}")
         for key in self.keys:
             if len(key) != KEY_BYTES:
                 raise KeyRefused(f"a key has {KEY_BYTES} bytes, not {len(key)}")

@@ -149,7 +149,7 @@ class Items(NamedTuple):
     """The cursor of a sync by pages."""
     observed: Address | None = None
     """The source address of the receiver's packets, when it differs from the address that the receiver claims."""
-    view: ReceiverClaim | None = None
+    receiver_claim: ReceiverClaim | None = None
     body: bytes = b""
     """Body of a call or its answer. The protocol does not read it."""
     bulk: tuple[bytes, ...] = ()
@@ -168,15 +168,15 @@ class Ping(NamedTuple):
     summary: Summary
     target: bytes
     target_generation: int
-    view_rank: Rank
-    view_incarnation: int
+    target_rank: Rank
+    target_incarnation: int
     vitals: bytes
     items: Items
 
     @property
-    def view(self) -> LivenessClaim:
+    def target_claim(self) -> LivenessClaim:
         """The sender's claim about the target."""
-        return LivenessClaim(self.target, self.target_generation, self.view_incarnation, self.view_rank)
+        return LivenessClaim(self.target, self.target_generation, self.target_incarnation, self.target_rank)
 
 
 class Ack(NamedTuple):

@@ -110,12 +110,12 @@ class ReplayWindows:
 class Seal:
     """Encrypts and decrypts the frames of a cluster with keys; an argument of `Node`.
 
-    `chance` must be unpredictable in production (`random.SystemRandom`): salts come from it.
+    `rng` must be unpredictable in production (`random.SystemRandom`): salts come from it.
     """
 
     overhead = HEADER_BYTES + SEAL_BYTES
 
-    def __init__(self, ring: KeyRing, cluster: str, chance: Random) -> None:
+    def __init__(self, ring: KeyRing, cluster: str, rng: Random) -> None:
         # Imported here, so that an agent without keys does not load the library.
         from cryptography.exceptions import InvalidTag
         from cryptography.hazmat.primitives.ciphers.aead import AESGCM
@@ -124,7 +124,7 @@ class Seal:
         self._invalid_tag: type[Exception] = InvalidTag
         self._cluster = cluster.encode()
         self._windows = ReplayWindows()
-        self._datagrams, self._streams = _Nonces(chance), _Nonces(chance)
+        self._datagrams, self._streams = _Nonces(rng), _Nonces(rng)
         self._holders: frozenset[Address] = frozenset()
         self.ring = ring
 

@@ -191,7 +191,8 @@ class Failures:
         return Failures((*self._without(scope), attrs.evolve(earlier, overridden=True, expires_at=now)))
 
     def pruned(self, now: float) -> Failures:
-        return Failures(record for record in self._records if record.is_active(now))
+        """Returns the records that have not expired. Overridden ones stay, because they cancel those of other nodes."""
+        return Failures(record for record in self._records if record.expires_at > now)
 
     def narrowest(self, target: FailureScope, now: float) -> FailureRecord | None:
         """Returns the matching active record with the narrowest scope, even if a broader record is more severe.

@@ -84,14 +84,14 @@ def joined(histories: Iterable[History]) -> History:
     )
 
 
-def history_to_plain(history: History, most_bytes: int | None = None) -> list[object]:
+def history_to_plain(history: History, max_bytes: int | None = None) -> list[object]:
     """Returns plain lists for msgpack or JSON.
 
-    With `most_bytes`, rows are added until this size is reached: first failures, by latest expiry, then the newest
+    With `max_bytes`, rows are added until this size is reached: first failures, by latest expiry, then the newest
     runs.
     """
     by_expiry = sorted(history.failures, key=lambda record: (-record.expires_at, record.scope.fields))
-    failures, left = _within(1 << 60 if most_bytes is None else most_bytes, map(_failure_row, by_expiry))
+    failures, left = _within(1 << 60 if max_bytes is None else max_bytes, map(_failure_row, by_expiry))
     runs, _ = _within(left, map(_run_row, history.observations.newest()))
     return [VERSION, runs, failures]
 
@@ -149,7 +149,7 @@ _RUN = row_of(
         **dict.fromkeys(("wall_ms", "peak_ram_mb", "peak_vram_mb", "samples"), _measure),
         "uid": maybe(_number),
     },
-    least=11,
+    required=11,
 )
 _FAILURE = row_of(
     {
@@ -160,10 +160,14 @@ _FAILURE = row_of(
         "overridden": flag,
         "uid": maybe(_number),
     },
-    least=9,
+    required=9,
 )
 _HISTORY = row_of(
-    {"version": Check(_version), "runs": list_of(_RUN, most=_MAX_ROWS), "failures": list_of(_FAILURE, most=_MAX_ROWS)}
+    {
+        "version": Check(_version),
+        "runs": list_of(_RUN, max_items=_MAX_ROWS),
+        "failures": list_of(_FAILURE, max_items=_MAX_ROWS),
+    }
 )
 
 

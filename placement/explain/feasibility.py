@@ -14,6 +14,7 @@ import attrs
 
 from ...capabilities.requirement.failing import FailingTerm
 from ...capabilities.requirement.terms import Devices, MaxInt, MinInt
+from ...capabilities.values.phrases import counted
 from ..nodes.facts import NodeFacts, Status, allocatable_if_idle
 from ..nodes.node_record import Tier
 from ..rules.filter import Reason, ReasonKind
@@ -137,13 +138,13 @@ def names_by_item(excluded: Iterable[Excluded]) -> list[tuple[Item, list[str]]]:
     """Returns each condition with the names of the nodes that it excludes, most nodes first."""
     names: defaultdict[int | str, list[str]] = defaultdict(list)
     items: list[tuple[Item, list[str]]] = []
-    for node, reasons in excluded:
-        for reason in reasons:
-            for term in reason.terms or (None,):
-                its_names = names[reason.kind if term is None else term.term]
-                if not its_names:
-                    items.append((_item(reason, term), its_names))
-                its_names.append(node.name)
+    failed = ((node, reason) for node, reasons in excluded for reason in reasons)
+    for node, reason in failed:
+        for term in reason.terms or (None,):
+            its_names = names[reason.kind if term is None else term.term]
+            if not its_names:
+                items.append((_item(reason, term), its_names))
+            its_names.append(node.name)
     return sorted(items, key=lambda pair: (-len(pair[1]), pair[0]))
 
 
@@ -242,7 +243,7 @@ class Relax:
     @property
     def text(self) -> str:
         what = f"term {self.item.term + 1} ({self.item.text})" if self.item.term >= 0 else self.item.text
-        return f"without {what}: {self.nodes} more node{'' if self.nodes == 1 else 's'}"
+        return f"without {what}: {counted(self.nodes, 'more node')}"
 
 
 def relax_hints(failing: Iterable[Excluded]) -> tuple[Relax, ...]:

@@ -10,13 +10,13 @@ from itertools import islice
 
 import attrs
 
-from ...capabilities.values.errors import and_more
+from ...capabilities.values.phrases import and_more
 from ..nodes.facts import NodeFacts, Resources, Status
 from ..nodes.node_record import USUAL_WEIGHT, Tier
 from ..request import task as tasks
 from ..rules.filter import Reason, ReasonKind
 from ..rules.rank_keys import resident
-from ..rules.score import label_of
+from ..rules.score import score_word
 from ..rules.select import Decision
 from .wording import gib, reason_text
 
@@ -49,7 +49,7 @@ def _success(decision: Decision, node: NodeFacts) -> Iterator[Line]:
     yield from _about_context(decision, node)
     yield from _about_experience(decision, node)
     score = decision.fit_score
-    yield Line("fit_score", f"fit score {score} of 100: {label_of(score)}")
+    yield Line("fit_score", f"fit score {score} of 100: {score_word(score)}")
     if node.weight != USUAL_WEIGHT:
         yield Line("weight", f"weight {node.weight} of {USUAL_WEIGHT}: its score is reduced accordingly")
     yield Line("locality", "on the deciding node" if node.is_local else "on another node")

@@ -26,17 +26,17 @@ def likely_mistakes(
     options: Options = NO_OPTIONS,
     *,
     of_task: bool = False,
-    most: int | None = None,
+    max_records: int | None = None,
 ) -> tuple[str, ...]:
     """Returns the warnings for the requirement, the preferences, the fallbacks, and the labels of the options.
 
-    `of_task`: for a task, an unknown key under `prefer` may be a backend. `most`: limit of records that are examined.
+    `of_task`: for a task, an unknown key under `prefer` may be a backend. At most `max_records` records are read.
     """
     preferences = [preference.requirement for preference in options.prefer]
     wanted = [asked for asked in (requirement, *options.fallbacks) if asked is not None and not asked.is_empty()]
     warnings = list(unknown_nodes(view, options))
     if wanted or preferences or options.labels_needed:
-        records = _records(view, most)
+        records = _records(view, max_records)
         warnings += (str(warning) for asked in wanted for warning in _review(view, asked, records))
         about_preferences = [warning for asked in preferences for warning in review(asked, records)]
         warnings += (str(_or_backend(warning) if of_task else warning) for warning in about_preferences)

@@ -8,6 +8,7 @@ from __future__ import annotations
 from collections.abc import Callable
 
 from ...capabilities.requirement.failing import FailingTerm
+from ...capabilities.values.phrases import how_often
 from ..experience.failures import FailureRecord
 from ..rules.filter import Reason, ReasonKind
 
@@ -64,18 +65,17 @@ def _failure(reason: Reason) -> str:
     record = reason.actual
     if not isinstance(record, FailureRecord):
         return "failed recently"
-    often = "once" if record.count == 1 else f"{record.count} times"
-    return f"{record.failure_class} here recently, {often}: no such work here for now"
+    return f"{record.failure_class} here recently, {how_often(record.count)}: no such work here for now"
 
 
 def _status(reason: Reason) -> str:
     if reason.actual not in _GONE:
         return f"its facts are {reason.actual}, not {reason.wanted}"
     alone, dated = _GONE[str(reason.actual)]
-    return alone if reason.for_seconds is None else dated.format(duration(reason.for_seconds))
+    return alone if reason.for_seconds is None else dated.format(duration_text(reason.for_seconds))
 
 
-def duration(seconds: float) -> str:
+def duration_text(seconds: float) -> str:
     """Returns a duration in whole units: `18 s`, `5 min`, `3 h`, `2 d`."""
     for length, unit in ((86400, "d"), (3600, "h"), (60, "min")):
         if seconds >= length:
@@ -87,10 +87,10 @@ def _closed(what: str, aim: str) -> Callable[[Reason], str]:
     """Returns the formatter for a cordon or drain: `draining for 5 min, to be empty in 9 min: disk`."""
 
     def text(reason: Reason) -> str:
-        sentence = what if reason.for_seconds is None else f"{what} for {duration(reason.for_seconds)}"
+        sentence = what if reason.for_seconds is None else f"{what} for {duration_text(reason.for_seconds)}"
         if isinstance(reason.wanted, int):
             left = reason.wanted
-            sentence += f", {aim} in {duration(left)}" if left >= 0 else f", {aim} {duration(-left)} ago"
+            sentence += f", {aim} in {duration_text(left)}" if left >= 0 else f", {aim} {duration_text(-left)} ago"
         return f"{sentence}: {reason.actual}" if reason.actual else sentence
 
     return text

@@ -123,7 +123,7 @@ def ages_of(view: View, now: float) -> Ages:
 
 
 def _times(view: View) -> tuple[float, float, int, int]:
-    """Returns the latest and earliest `vitals_at`, the bitset of live nodes with vitals, and how many have none."""
+    """Returns the latest and earliest `vitals_at`, the bitset of living nodes with vitals, and how many have none."""
     index = view.index
     timed, blocks = index.present & index.timed, index.by_age.blocks
     latest = _first_time((block[::-1] for block in reversed(blocks)), timed)

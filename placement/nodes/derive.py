@@ -13,6 +13,7 @@ import functools
 from typing import NamedTuple
 
 from ...capabilities.record.record import NodeCapabilities
+from ...capabilities.values.engines import Engines
 from ...capabilities.values.levels import pressure_level
 from ..request.task import LLAMA_SERVER
 from .facts import (
@@ -28,7 +29,7 @@ from .facts import (
     Status,
     TurboQuant,
 )
-from .node_record import Engines, NodeRecord, NodeVitals
+from .node_record import NodeRecord, NodeVitals
 
 _TOOL = "tool_"
 _INTERFACES = {"nvidia": ("cuda",), "amd": ("rocm",), "apple": ("metal",)}

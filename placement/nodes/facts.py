@@ -13,8 +13,9 @@ from typing import NamedTuple
 import attrs
 
 from ...capabilities.record.record import NodeCapabilities
+from ...capabilities.values.engines import ResidentModel
 from ...capabilities.values.labels import tool_label
-from .node_record import USUAL_WEIGHT, NodeRecord, NodeState, ResidentModel, Schedulable, Tier, tier_of
+from .node_record import USUAL_WEIGHT, NodeRecord, NodeState, Schedulable, Tier, tier_of
 
 UNIFIED = "unified"
 """Memory topology where GPU and CPU share the memory."""

@@ -12,14 +12,12 @@ from typing import Any
 import attrs
 
 from ...capabilities.record.record import NodeCapabilities
+from ...capabilities.values.engines import Engines
 from ...capabilities.values.values import CapValue
 from .runtimes import Runtime
 
 # Age in seconds at which vitals are stale. The node then comes after every node with fresh vitals.
 STALE_AFTER_SECONDS = 120.0
-
-# Seconds for which an engine keeps an unused model loaded by default. Warmth is the remaining time divided by this.
-KEEP_ALIVE_SECONDS = 300.0
 
 
 class NodeState(enum.StrEnum):
@@ -99,39 +97,6 @@ class NodeVitals:
     battery_percent: int | None = None
     power_source: str | None = None
     """ac or battery."""
-
-
-@attrs.frozen(kw_only=True)
-class ResidentModel:
-    """A model that an engine has in memory.
-
-    `expires_at`: time at which the engine unloads the model, on the clock of `now`. `warmth` (0 to 1), if set,
-    overrides the value that `warmth_at` computes from this time.
-    """
-
-    name: str
-    engine: str
-    vram_mb: int | None = None
-    expires_at: float | None = None
-    warmth: float | None = None
-
-    def warmth_at(self, now: float) -> float:
-        """Returns the share of the keep-alive time that is left, 0 to 1; 0 when unknown."""
-        if self.warmth is not None:
-            return self.warmth
-        if self.expires_at is None:
-            return 0.0
-        return min(1.0, max(0.0, (self.expires_at - now) / KEEP_ALIVE_SECONDS))
-
-
-@attrs.frozen(kw_only=True)
-class Engines:
-    """The inference engines of a node; None is unknown."""
-
-    ollama_running: bool | None = None
-    llama_server_running: bool | None = None
-    llama_server_port: int | None = None
-    models: tuple[ResidentModel, ...] = ()
 
 
 @attrs.frozen(kw_only=True)

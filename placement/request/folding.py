@@ -20,7 +20,7 @@ def folded(text: str) -> str:
     return trimmed(text).lower()
 
 
-def canonical(text: str) -> str:
+def words_of(text: str) -> str:
     """Returns the words of a text: letters and digits in lower case, separated by one space.
 
     Each character is converted separately, so the result does not depend on its neighbours (a final sigma stays a

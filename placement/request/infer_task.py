@@ -14,7 +14,7 @@ from collections.abc import Callable, Iterable
 import attrs
 
 from . import task as tasks
-from .folding import canonical
+from .folding import words_of
 from .task import Task
 
 _RUNTIME_LLAMA = ("llama cpp", "llama cli", "llama server")
@@ -123,7 +123,7 @@ class _Words:
     """The canonical text of a description, to search for words and phrases."""
 
     def __init__(self, description: str) -> None:
-        self._text = f" {canonical(description)} "
+        self._text = f" {words_of(description)} "
 
     def any(self, *phrases: str) -> bool:
         return any(f" {phrase} " in self._text for phrase in phrases)

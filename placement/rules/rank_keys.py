@@ -15,11 +15,12 @@ from collections.abc import Callable, Iterator
 
 import attrs
 
+from ...capabilities.values.engines import ResidentModel
 from ...capabilities.values.levels import PRESSURES
 from ..experience.observations import Observation
 from ..nodes.facts import NodeFacts
 from ..nodes.node_labels import preference_points
-from ..nodes.node_record import ResidentModel, tier_of
+from ..nodes.node_record import tier_of
 from ..request.task import APPLE_TOOL, LLAMA_CPP, LLAMA_SERVER, MLX, Task
 from .hashing import mix, node_hash, rendezvous, text_hash
 from .headroom import headroom

@@ -194,7 +194,7 @@ def _unified(hardware_kind: HardwareKind, policy: ScorePolicy) -> int:
     return points + (_VERIFIED if policy.verified_unified_bonus and verified else 0)
 
 
-def label_of(score: int) -> str:
+def score_word(score: int) -> str:
     """Returns the score as a word."""
     for least, word in ((75, "excellent"), (50, "good"), (25, "adequate")):
         if score >= least:

@@ -21,7 +21,7 @@ from ...capabilities.values.amounts import UnitError, read_int
 from ...capabilities.values.checks import Check, checked, fields, flag, integer, list_of, one_of
 from ...capabilities.values.errors import CapabilityError, ValueRefused
 from ...capabilities.values.labels import Form
-from ...capabilities.values.values import KEY_CHARACTERS, KEY_PATTERN, check_key
+from ...capabilities.values.values import BARE_MB, INT_CHARACTERS, KEY_CHARACTERS, KEY_PATTERN, check_key
 from ..request import options
 from ..request.errors import TaskRefused
 from ..request.infer_task import infer_requirements
@@ -54,14 +54,9 @@ def _name(value: object, path: str) -> str:
     return value
 
 
-_names = list_of(_name, most=MAX_LIST)
-_nodes = list_of(_name, most=options.MAX_NAMED)
+_names = list_of(_name, max_items=MAX_LIST)
+_nodes = list_of(_name, max_items=options.MAX_NAMED)
 _label = Check(check_key, {"type": "string", "pattern": f"^{KEY_PATTERN.pattern}$", "maxLength": KEY_CHARACTERS})
-
-# A text such as `--memory 4` without a unit is refused below this value: nobody means 4 MiB. Numbers in files are
-# allowed, because the name of their field contains the unit.
-_BARE_MB = 64
-_DIGITS = 20
 
 
 def amount(maximum: int) -> Check:
@@ -70,7 +65,8 @@ def amount(maximum: int) -> Check:
 
     def check(value: object, path: str) -> int:
         if isinstance(value, str):
-            if value.isdecimal() and 0 < int(value[:_DIGITS]) < _BARE_MB:
+            # Nobody means 4 MiB by `--memory 4`. A number in a file is allowed: the name of its field has the unit.
+            if value.isdecimal() and 0 < int(value[:INT_CHARACTERS]) < BARE_MB:
                 raise ValueRefused(path, f"an amount with its unit, such as {value}GiB or {value}MiB", value)
             try:
                 value = read_int(path, value, Form.MEBIBYTES)
@@ -177,9 +173,9 @@ _OPTIONS = {
     "spread": _constructing(
         Spread, fields({"label": _label, "max_skew": integer(1, MAX_LIST), "placed": _nodes}, "label")
     ),
-    "prefer": list_of(_constructing(Preference, _PREFERENCE), most=options.MAX_PREFERENCES),
+    "prefer": list_of(_constructing(Preference, _PREFERENCE), max_items=options.MAX_PREFERENCES),
     "prefer_local": integer(0, options.MAX_WEIGHT),
-    "fallbacks": list_of(requirement_of, most=options.MAX_FALLBACKS),
+    "fallbacks": list_of(requirement_of, max_items=options.MAX_FALLBACKS),
     "seed": integer(0, (1 << options.SEED_BITS) - 1),
     "pick": Check(lambda value, path: Pick(_PICK(value, path)), _PICK.schema),
     "key": _name.described("identity of the work, such as an actor id; the same key gives the same order of nodes"),
@@ -208,7 +204,7 @@ _POLICY = fields(
     {
         "rank": one_of(*_RANKS),
         "score": one_of(*_SCORES),
-        "without": list_of(one_of(*_SWITCHES), most=MAX_LIST).described("names of rules to turn off"),
+        "without": list_of(one_of(*_SWITCHES), max_items=MAX_LIST).described("names of rules to turn off"),
     }
 )
 

@@ -28,7 +28,7 @@ class FakeBackend:
 
     def __init__(self):
         self.node_id = f"{1:032x}"
-        self.watchers = Subscriptions()
+        self.subscriptions = Subscriptions()
         self.operator_labels = {}
         self.configured = {}
         self.label_users = {}
@@ -41,7 +41,7 @@ class FakeBackend:
         self.histories = Histories(None, self.told.append, lambda: self.others)
         self.warnings = ()
         self.keys = None
-        self.claims = Claims(None, Clock(self.unix, lambda: self.time, boot=lambda: "boot"))
+        self.claims = Claims(None, Clock(self.unix, lambda: self.time, boot=lambda: "boot"), lambda _: None)
         self.runtimes = Runtimes(self.told.append)
         self.generation = 1
         self.answers_nodes = True
@@ -129,7 +129,7 @@ class FakeBackend:
 
     def change(self, record, kind="record", other=None):
         self.view = self.view.replace(record)
-        self.watchers.publish(NodeEvent(kind=kind, node_id=record.node_id, record=record, other=other, at=1.5))
+        self.subscriptions.publish(NodeEvent(kind=kind, node_id=record.node_id, record=record, other=other, at=1.5))
 
 
 def node(number, *, gpu=True, vram=8000, state=NodeState.ALIVE, load=10, **fields):

@@ -51,21 +51,21 @@ def settled(kind: str, nodes: int) -> tuple[Node, Frames]:
     return node, frames
 
 
-def opening(node: Node, kind: int, request: int, sender: int) -> bytes:
+def header(node: Node, kind: int, request: int, sender: int) -> bytes:
     table = node._core.table
     summary = (0, bytes(8), table.hash, 0, table.buckets[0])
-    return wire.opening(kind, request, SenderClaim(node_id(sender), GENERATION, 0), 16, summary) + _plus(kind)
+    return wire.pack_header(kind, request, SenderClaim(node_id(sender), GENERATION, 0), 16, summary) + _plus(kind)
 
 
 def _plus(kind: int) -> bytes:
     vitals = Vitals(ram_available_mb=500).pack()
-    return (wire.aim(node_id(1), GENERATION, Rank.ALIVE, 0) if kind == wire.PING else b"") + vitals
+    return (wire.pack_target(node_id(1), GENERATION, Rank.ALIVE, 0) if kind == wire.PING else b"") + vitals
 
 
 def pings(kind: str, nodes: int, rounds: int) -> float:
     node, frames = settled(kind, nodes)
     senders = [2 + number % (nodes - 1) for number in range(rounds)]
-    packets = [frames.wrap(opening(node, wire.PING, number, sender)) for number, sender in enumerate(senders)]
+    packets = [frames.wrap(header(node, wire.PING, number, sender)) for number, sender in enumerate(senders)]
     pace = nodes * PACKETS_A_SECOND / 2
     began = perf_counter()
     for number, (sender, packet) in enumerate(zip(senders, packets, strict=True)):
@@ -84,7 +84,7 @@ def acks(kind: str, nodes: int, rounds: int) -> float:
         (request,) = [e.token.number for e in effects if isinstance(e, Wake) and e.token.purpose is Purpose.DIRECT]
         (sent,) = [e for e in effects if isinstance(e, Send)]
         target = numbers[wire.decode(frames.unwrap(sent.data)).target]
-        packet = frames.wrap(opening(node, wire.ACK, request, target))
+        packet = frames.wrap(header(node, wire.ACK, request, target))
         began = perf_counter()
         node.receive(packet, place(target), now + 0.001)
         took += perf_counter() - began

@@ -29,8 +29,8 @@ CALLS = {
 class Backend:
     """Stands for an agent whose view does not change."""
 
-    def __init__(self, view, watchers):
-        self.view, self.watchers, self.node_id, self.operator_labels = view, watchers, view.here, {}
+    def __init__(self, view, subscriptions):
+        self.view, self.subscriptions, self.node_id, self.operator_labels = view, subscriptions, view.here, {}
 
         self.seeds = itertools.count()
         self.histories = self

@@ -404,7 +404,7 @@ EVENT_MEANINGS = {
     "node.labels": "labels changed, and their source: detection, configuration, or a user of that machine",
     "node.left": "a node left the cluster in an orderly way",
     "node.moved": "a node has another address",
-    "node.name_conflict": "two live nodes have the same name",
+    "node.name_conflict": "two living nodes have the same name",
     "node.reachable": "a node reports that other nodes can reach it again",
     "node.refuted": "a suspected node, or this one, reported that it is alive",
     "node.replaced": "a node was restarted and has a new generation",

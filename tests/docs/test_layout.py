@@ -10,6 +10,7 @@ import grimp
 
 TREE = Path(__file__).parents[2]
 PACKAGES = ("agent", "gossip", "capabilities", "placement")
+BLOCKS = (ast.If, ast.For, ast.AsyncFor, ast.While, ast.Try, ast.Match)
 
 # Class names that may be defined again, by reason. Each mention allows one more class.
 SHARED_NAMES = {
@@ -17,7 +18,7 @@ SHARED_NAMES = {
     "the blocking and the async form": "Client Queries",
     "the agent's error, under the base class of gossip": "UnknownNode",
     "the agent's error, under the base class of placement": "UnknownNode",
-    "two meanings, but users import both: from shoal.gossip and from shoal.agent": "Change Node Refused",
+    "a node as the protocol runs it, and as an answer shows it; users import both": "Node",
 }
 
 
@@ -33,6 +34,35 @@ def test_no_folder_has_more_than_16_entries():
 
 def test_no_module_has_more_than_350_lines():
     assert [path for path in modules(*PACKAGES) if path.read_text().count("\n") > 350] == []
+
+
+def nesting(node):
+    """Returns the levels of branches and loops below a node. An `elif` is on the level of its `if`."""
+    return max(
+        (
+            nesting(child) + (isinstance(child, BLOCKS) and child.col_offset != getattr(node, "col_offset", None))
+            for child in ast.iter_child_nodes(node)
+        ),
+        default=0,
+    )
+
+
+def code_lines(function):
+    return sum(
+        line.end_lineno - line.lineno + 1
+        for line in function.body
+        if not isinstance(getattr(line, "value", None), ast.Constant)
+    )
+
+
+def test_no_function_has_more_than_40_lines_of_code_or_3_levels():
+    found = [
+        f"{path.relative_to(TREE)}: {node.name}"
+        for path in modules(*PACKAGES)
+        for node in ast.walk(ast.parse(path.read_text()))
+        if isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef) and (code_lines(node) > 40 or nesting(node) > 3)
+    ]
+    assert found == [], "split them"
 
 
 def test_no_class_name_is_defined_twice_without_a_reason():

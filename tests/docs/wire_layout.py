@@ -51,7 +51,7 @@ _ITEMS = {
     "OBSERVED": ("address", "the source of the receiver's packets, if it differs from the claimed address"),
     "PADDING": ("zeros", "makes a request as long as its reply may be"),
     "BODY": ("bytes", "a call between agents, or its answer"),
-    "VIEW": ("{VIEW}", "the claim of an ack's sender about the receiver"),
+    "RECEIVER_CLAIM": ("{RECEIVER_CLAIM}", "the claim of an ack's sender about the receiver"),
 }
 
 

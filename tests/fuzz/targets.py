@@ -62,8 +62,10 @@ def gossip_messages() -> list[bytes]:
     more = [items.pack_section(other, 1, section), items.pack_want(Want(other, 1000, 1, 2)), items.pack_address(THERE)]
     summary = Summary(2, b"d" * 8, 77, 5, 78)
     vitals = Vitals.unpack(bytes(30)).pack()
-    ping = wire.opening(wire.PING, 5, me, Flag.VITALS, summary) + wire.aim(other, 1000, Rank.ALIVE, 0) + vitals
-    ack = wire.opening(wire.ACK, 5, me, 0, summary)
+    ping = (
+        wire.pack_header(wire.PING, 5, me, Flag.VITALS, summary) + wire.pack_target(other, 1000, Rank.ALIVE, 0) + vitals
+    )
+    ack = wire.pack_header(wire.ACK, 5, me, 0, summary)
     asked = wire.ping_request(9, me, (other, 1000, 500), ("10.0.0.7", 7931))
     whole = [ping + b"".join(rows), ack + rows[0], asked]
     plain = [wire.message(kind, me, [*rows, *more], request=5) for kind in range(1, 16)]

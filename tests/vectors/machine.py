@@ -215,7 +215,7 @@ class Pretend:
             disk_usage=self._disk_usage,
             open_for_write=self._open_for_write,
             wall_clock=self._wall_clock,
-            foreign=lambda: self.given.get("call:psutil", {}),
+            other_system=lambda: self.given.get("call:psutil", {}),
         )
 
     def _uname(self):

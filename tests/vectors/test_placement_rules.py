@@ -12,6 +12,7 @@ from pathlib import Path
 
 import attrs
 import pytest
+from shoal.capabilities.values.engines import ResidentModel
 from shoal.placement.experience.cluster_state import NO_STATE, ClusterState
 from shoal.placement.experience.failures import FailureRecord, Failures, FailureScope, backoff_seconds
 from shoal.placement.experience.observations import (
@@ -23,7 +24,6 @@ from shoal.placement.experience.observations import (
 )
 from shoal.placement.explain.report import decision_lines
 from shoal.placement.nodes.facts import AppleModel, Gpu, NodeFacts, Ollama, Resources, TurboQuant, allocatable
-from shoal.placement.nodes.node_record import ResidentModel
 from shoal.placement.request.infer_task import infer_requirements
 from shoal.placement.request.policy import Policy, ScorePolicy
 from shoal.placement.request.task import Task

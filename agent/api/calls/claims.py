@@ -63,7 +63,7 @@ def _new_id(value: object, path: str) -> str:
 
 
 _GPU_NUMBER = integer(0, _MAX_GPUS)
-_GPU_LIST = list_of(either(_GPU_NUMBER, text(_UUID_BYTES), int), most=64)
+_GPU_LIST = list_of(either(_GPU_NUMBER, text(_UUID_BYTES), int), max_items=64)
 
 CLAIM_ID = Argument("claim_id", _new_id)
 # Claims of earlier versions may have other ids.
@@ -255,7 +255,7 @@ def _check_owner(request: Request, held: Claim | None) -> None:
     is_root = held is not None and held.holder == here and caller.uid == 0
     if held is None or caller.level is Level.ADMIN or is_root or _is_owner(request, held):
         return
-    maker, claimed = _node_name(request.agent, held.holder), _node_name(request.agent, request.agent.node_id)
+    maker, claimed = _name_or_id(request.agent, held.holder), _name_or_id(request.agent, request.agent.node_id)
     can_sudo = request.agent.keys is not None or not caller.node or held.holder == here
     hint = "use sudo" if can_sudo else "use sudo on " + " or ".join(dict.fromkeys((claimed, maker)))
     raise NoPermission(f"the claim {held.claim_id!r} was made on {maker} by the user {held.uid}", hint=hint)
@@ -266,7 +266,7 @@ def _is_owner(request: Request, held: Claim) -> bool:
     return (held.holder, held.uid) == (caller.node or request.agent.node_id, caller.uid)
 
 
-def _node_name(agent: AgentHandle, node_id: str) -> str:
+def _name_or_id(agent: AgentHandle, node_id: str) -> str:
     node = agent.view.get(node_id)
     return node_id if node is None else node.name
 

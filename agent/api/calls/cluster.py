@@ -35,7 +35,7 @@ def _address(value: object, path: str) -> Address:
         raise refuse(path, str(error)) from None
 
 
-@command(Argument("addresses", list_of(_address, most=_MAX_ADDRESSES, least=1)))
+@command(Argument("addresses", list_of(_address, max_items=_MAX_ADDRESSES, min_items=1)))
 async def join(request: Request) -> Answer:
     """Joins the cluster of the agents at these gossip `addresses`. Fails with `try-again` if none answers."""
     addresses = request.arguments["addresses"]

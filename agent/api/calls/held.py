@@ -155,7 +155,7 @@ async def renew_until_lost(
     else:
         at, record = agent.unix() + agent.wall_step, agent.view.get(node)
         event = NodeEvent(kind="claim-lost", node_id=node, record=record, at=at, detail=asked["claim_id"])
-        agent.watchers.publish(event)
+        agent.subscriptions.publish(event)
     return reason
 
 
@@ -175,9 +175,7 @@ async def _renew_repeatedly(ends: float, ttl: float, renew_once: Callable[[], Aw
             sent = trio.current_time()
             try:
                 lease.deadline = _lease_end(sent, ttl, await renew_once())
-            except TryAgain as error:
-                if trio.current_time() + _RELEASE_SECONDS >= lease.deadline:
-                    return error.message
             except ShoalError as error:
-                return error.message
+                if not isinstance(error, TryAgain) or trio.current_time() + _RELEASE_SECONDS >= lease.deadline:
+                    return error.message
     return "the lease ended before a renewal was answered"

@@ -69,7 +69,7 @@ async def keys_rotate(request: Request) -> Answer:
 async def keys_use(request: Request) -> Answer:
     """Makes all nodes encrypt their packets with the installed key that has this `id`.
 
-    The call is refused while a live node does not have the key, unless `force` is set.
+    The call is refused while a living node does not have the key, unless `force` is set.
     """
     _keys(request).use(request.arguments["id"], force=request.arguments["force"])
     return {"id": request.arguments["id"]}

@@ -12,7 +12,7 @@ from ....capabilities.values.amounts import label_value
 from ....capabilities.values.checks import Check, checked, list_of, map_of
 from ....capabilities.values.labels import check_label_key, lookup
 from ....capabilities.values.values import CapValue, check_key, check_value
-from ...node.record.runtime_labels import is_administrators
+from ...node.record.dynamic_labels import is_administrators
 from ...node.sections import CONFIGURED, LabelSource
 from ..arguments import Argument
 from ..caller import Level
@@ -26,7 +26,7 @@ _MAX_LABELS = 256
 _NEW_KEY = Check(check_label_key, {"type": "string", "minLength": 1})
 _KEY = Check(check_key, {"type": "string", "minLength": 1})
 _VALUE = Check(check_value, {"type": ["string", "integer", "boolean"]})
-_PLAIN_LABELS = map_of(_NEW_KEY, _VALUE, most=_MAX_LABELS, least=1)
+_PLAIN_LABELS = map_of(_NEW_KEY, _VALUE, max_items=_MAX_LABELS, min_items=1)
 
 
 @checked(_PLAIN_LABELS.schema)
@@ -112,7 +112,7 @@ async def labels_set(request: Request) -> Answer:
     return {"labels": dict(request.agent.operator_labels)}
 
 
-@command(Argument("keys", list_of(_KEY, most=_MAX_LABELS, least=1)), level=Level.WRITE)
+@command(Argument("keys", list_of(_KEY, max_items=_MAX_LABELS, min_items=1)), level=Level.WRITE)
 async def labels_unset(request: Request) -> Answer:
     """Removes labels that `labels_set` has put on this node.
 

@@ -67,16 +67,16 @@ def status(request: Request) -> Answer:
         "version": __version__,
         "isolated": view.isolated,
         "members": {state: states[state] for state in _STATES},
-        "watchers": len(request.agent.watchers),
+        "watchers": len(request.agent.subscriptions),
         "calls": dict(request.api.counters),
     }
 
 
 @query(
     LABELS,
-    Argument("states", list_of(one_of(*_STATES), most=len(_STATES)), default=()),
+    Argument("states", list_of(one_of(*_STATES), max_items=len(_STATES)), default=()),
     REQUIREMENT,
-    Argument("nodes", list_of(NODE.check, most=_MAX_NAMED), default=()),
+    Argument("nodes", list_of(NODE.check, max_items=_MAX_NAMED), default=()),
 )
 def members(request: Request) -> Pages | Later:
     """Lists the nodes of the cluster, sorted by name.
@@ -85,7 +85,7 @@ def members(request: Request) -> Pages | Later:
     given. Unlike `find`, this call also lists dead, left and cordoned nodes. The answer's `warnings` name probable
     mistakes in the requirement.
     """
-    arguments, token = request.arguments, request.agent.watchers.token
+    arguments, token = request.arguments, request.agent.subscriptions.token
     view, now = request.agent.view, request.agent.now()
     wanted, named = parse(arguments["requirement"]), arguments["nodes"]
     ids = {record.node_id for node in named for record in view.matching(node) or [find_node(view, node)]}
@@ -97,7 +97,7 @@ def members(request: Request) -> Pages | Later:
             for record in nodes_that_satisfy(view, wanted, now=now)
             if (not states or record.state.value in states) and (not named or record.node_id in ids)
         )
-        warnings = list(likely_mistakes(view, wanted, most=REVIEWED))
+        warnings = list(likely_mistakes(view, wanted, max_records=REVIEWED))
         head: Answer = {"isolated": view.isolated, "view": view_map(view, now, token), "warnings": warnings}
         return in_pages(chosen, head, NodeMaps(labels=arguments["labels"], now=now, here=view.here))
 
@@ -111,7 +111,7 @@ def show(request: Request) -> Answer:
     `node` is a name, an id or an id prefix; the default is this node. The `warnings` of hardware detection are null for
     other nodes, because gossip does not carry them.
     """
-    token, view, now = request.agent.watchers.token, request.agent.view, request.agent.now()
+    token, view, now = request.agent.subscriptions.token, request.agent.view, request.agent.now()
     wanted = request.arguments["node"]
     record = find_node(view, request.agent.node_id if wanted is None else wanted)
     row = detailed_node_map(record, now=now, here=view.here)
@@ -126,7 +126,7 @@ async def wait(request: Request) -> Answer:
     wanted = parse(request.arguments["requirement"])
     # The age of a node changes without an event.
     pause = _AGE_SECONDS if "node.age" in wanted.node_keys else math.inf
-    with request.agent.watchers.subscribe() as subscription:
+    with request.agent.subscriptions.subscribe() as subscription:
         while (alive := _alive(request.agent.view, wanted, request.agent.now())) < request.arguments["members"]:
             with trio.move_on_after(pause):
                 await subscription.next_change()

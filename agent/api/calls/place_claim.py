@@ -98,9 +98,8 @@ async def _answer_repeat(
     has_answered = "claims" in outcome
     if has_answered and all((row["claim_id"], row["holder"], row["uid"]) != ours for row in outcome["claims"]):
         return None
-    placement = Placement.of(request, _options(request))
-    when = NEVER if request.arguments["explain"] == NEVER else ALWAYS
-    answer = await _decide(placement, when)
+    placement = Placement.of(request, _options(request), NEVER if request.arguments["explain"] == NEVER else ALWAYS)
+    answer = await _decide(placement)
     row = placement.row(record, fit_score)
     if has_answered:
         outcome = await _ask(request, placement.task, node_id, deadline)
@@ -118,8 +117,8 @@ async def _choose_and_claim(request: Request, deadline: float) -> Answer:
     full = _nodes_short_of_gpus(request.agent.view, count)
 
     async def decide(avoid: tuple[str, ...], when: str) -> Answer:
-        placement = Placement.of(request, attrs.evolve(options, avoid=(*options.avoid, *avoid)))
-        return await _decide(placement._replace(task=_with_gpus(task, count)), when)
+        placement = Placement.of(request, attrs.evolve(options, avoid=(*options.avoid, *avoid)), when)
+        return await _decide(placement._replace(task=_with_gpus(task, count)))
 
     while True:
         answer = await decide((*full, *(row["node_id"] for row in denied)), when)
@@ -183,12 +182,12 @@ def _options(request: Request) -> Options:
     return attrs.evolve(placement_options(request.agent.view, asked, request.agent.next_seed), pick=pick)
 
 
-async def _decide(placement: Placement, when: str) -> Answer:
+async def _decide(placement: Placement) -> Answer:
     """Returns the answer of `place`. Uses a thread, because a large cluster takes milliseconds.
 
     The answer is built before claiming, so that a grant is returned at once.
     """
-    return await trio.to_thread.run_sync(lambda: placement.answer(placement.decide(), when))
+    return await trio.to_thread.run_sync(lambda: placement.answer(placement.run()))
 
 
 async def _ask(request: Request, task: Task, node_id: str, deadline: float) -> Answer:

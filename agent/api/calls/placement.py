@@ -5,7 +5,7 @@ The registry loads these calls through `table`. `place_claim` reuses `Placement`
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping
 from typing import Any, NamedTuple
 
 import attrs
@@ -21,7 +21,7 @@ from ....placement.request.policy import Policy
 from ....placement.request.task import Task
 from ....placement.rules.select import Decision
 from ....placement.wire.replies import decision_map
-from ..answer_forms import AT_ONCE_EACH, REVIEWED, Answer, Later, Pages, in_pages
+from ..answer_forms import AT_ONCE_EACH, REVIEWED, Answer, Later, Pages, in_pages, now_or_later
 from ..arguments import Argument
 from ..node_maps import (
     LABELS,
@@ -67,7 +67,7 @@ _REVIEW = Argument("review", flag, default=False)
     Argument("explain", flag, default=False),
     LABELS,
 )
-def find(request: Request) -> Pages | Later:
+def find(request: Request) -> Answer | Pages | Later:
     """Returns the nodes that satisfy the `requirement` and take new work, least loaded first.
 
     `selector` is a Kubernetes label selector that the nodes must match too. If no node is found, `warnings` name
@@ -75,19 +75,40 @@ def find(request: Request) -> Pages | Later:
     mistakes also when it finds nodes.
     """
     arguments, snapshot = request.arguments, Snapshot.of(request.agent)
-    view = snapshot.view
     wanted = parse(arguments["requirement"], arguments["selector"])
-    options = with_node_ids(view, arguments["options"])
+    options = with_node_ids(snapshot.view, arguments["options"])
     if arguments["strict"]:
         options = attrs.evolve(options, strict=True)
+    return now_or_later(_Find(snapshot, wanted, options, arguments))
 
-    def search() -> Found:
-        return find_suitable_nodes(view, wanted, arguments["limit"], now=snapshot.now, options=options)
 
-    def answer(found: Found) -> Pages:
-        warnings, reasons = snapshot.advice(
-            wanted, options, found, review=arguments["review"], explain=arguments["explain"]
+class _Find(NamedTuple):
+    """One `find`, in `TwoSteps`."""
+
+    snapshot: Snapshot
+    wanted: PlacementRequirement
+    options: Options
+    arguments: Mapping[str, Any]
+
+    @property
+    def is_slow(self) -> bool:
+        """True in a large cluster if the index alone cannot answer."""
+        asked = self.options
+        return len(self.snapshot.view) > AT_ONCE_EACH and any(
+            (asked.names_nodes, asked.prefer, asked.asks_for_a_set, asked.fallbacks, asked.key, self.wanted.node_keys)
         )
+
+    def run(self) -> Found:
+        snapshot, wanted, options, arguments = self
+        return find_suitable_nodes(snapshot.view, wanted, arguments["limit"], now=snapshot.now, options=options)
+
+    def is_slow_to_answer(self, found: Found) -> bool:
+        return not found.nodes and (self.arguments["explain"] or len(self.snapshot.view) > _AT_ONCE)
+
+    def answer(self, found: Found) -> Pages:
+        snapshot, wanted, options, arguments = self
+        view, review, explain = snapshot.view, arguments["review"], arguments["explain"]
+        warnings, reasons = snapshot.advice(wanted, options, found, review=review, explain=explain)
         head: Answer = {
             "total": found.matching,
             "known": len(view),
@@ -99,21 +120,9 @@ def find(request: Request) -> Pages | Later:
         }
         return in_pages(found.nodes, head, NodeMaps(arguments["labels"], snapshot.now, view.here))
 
-    if len(view) > AT_ONCE_EACH and _reads_each_node(wanted, options):
-        return Later(lambda: answer(search()))
-    found = search()
-    if not found.nodes and (arguments["explain"] or len(view) > _AT_ONCE):
-        return Later(lambda: answer(found))
-    return answer(found)
-
-
-def _reads_each_node(wanted: PlacementRequirement, asked: Options) -> bool:
-    """Returns True if the index alone cannot answer."""
-    return any((asked.names_nodes, asked.prefer, asked.asks_for_a_set, asked.fallbacks, asked.key, wanted.node_keys))
-
 
 @query(TASK, OPTIONS, POLICY, EXPLAIN, _REVIEW, OPTIONAL_NODE, EXPLANATION_LIMIT, NO_LABELS)
-def place(request: Request) -> Answer | Later:
+def place(request: Request) -> Answer | Pages | Later:
     """Chooses the best node for a `task`, or several with `options.count`. Reserves nothing.
 
     `ok` is false if the task cannot be placed. `explain` says when the answer has an `explanation`: never, on failure,
@@ -123,7 +132,7 @@ def place(request: Request) -> Answer | Later:
 
 
 @query(OPTIONAL_TASK, REQUIREMENT, OPTIONS, POLICY, OPTIONAL_NODE, EXPLANATION_LIMIT)
-def explain(request: Request) -> Answer | Later:
+def explain(request: Request) -> Answer | Pages | Later:
     """Explains which nodes fit a `requirement` or a `task`, and why the others do not.
 
     Give either a requirement, as for `find`, or a task, as for `place`. `node` adds a report about that node. `limit`
@@ -146,7 +155,11 @@ def explain(request: Request) -> Answer | Later:
 
 
 class Placement(NamedTuple):
-    """One placement with all its data, so that it can run in a thread."""
+    """One placement, in `TwoSteps`.
+
+    `explain`: when the answer has an explanation: never, on failure or always. It then has a report about `node`, and
+    at most `cap` nodes in a list.
+    """
 
     snapshot: Snapshot
     task: Task
@@ -154,19 +167,29 @@ class Placement(NamedTuple):
     options: Options
     labels: bool | tuple[str, ...]
     review: bool
+    explain: str
+    node: str | None
+    cap: int
 
     @classmethod
-    def of(cls, request: Request, options: Options) -> Placement:
+    def of(cls, request: Request, options: Options, explain: str) -> Placement:
         """Returns the placement of a request's task on the current view."""
         snapshot, arguments = Snapshot.of(request.agent), request.arguments
         labels, review = arguments.get("labels", False), arguments.get("review", False)
-        return cls(snapshot, arguments["task"], arguments["policy"], options, labels, review)
+        node, cap = snapshot.node_id(arguments.get("node")), arguments.get("limit", DEFAULT_CAP)
+        return cls(snapshot, arguments["task"], arguments["policy"], options, labels, review, explain, node, cap)
 
-    def decide(self) -> Decision:
+    @property
+    def is_slow(self) -> bool:
+        return len(self.snapshot.view) > _AT_ONCE
+
+    def run(self) -> Decision:
         return self.snapshot.place(self.task, self.policy, self.options)
 
-    def answer(self, decision: Decision, when: str, node: str | None = None, cap: int = DEFAULT_CAP) -> Answer:
-        """Returns the answer of `place`, with an explanation if `when` (never, failure or always) asks for one."""
+    def is_slow_to_answer(self, decision: Decision) -> bool:
+        return is_explained(self.explain, ok=decision.ok)
+
+    def answer(self, decision: Decision) -> Answer:
         snapshot, score = self.snapshot, decision.ranking.scorer.score
         answer: Answer = {
             **decision_map(decision),
@@ -177,8 +200,8 @@ class Placement(NamedTuple):
             "task": task_map(self.task),
             "view": view_map(snapshot.view, snapshot.now, snapshot.token),
             "warnings": list(self._warnings()),
-            "explanation": snapshot.explain_decision(decision, node, cap)
-            if is_explained(when, ok=decision.ok)
+            "explanation": snapshot.explain_decision(decision, self.node, self.cap)
+            if is_explained(self.explain, ok=decision.ok)
             else None,
         }
         other = decision.runner_up
@@ -189,7 +212,9 @@ class Placement(NamedTuple):
     def _warnings(self) -> Iterable[str]:
         """Returns the warnings. Named nodes that do not exist are always reported."""
         if self.review:
-            return likely_mistakes(self.snapshot.view, self.task.requirement, self.options, of_task=True, most=REVIEWED)
+            return likely_mistakes(
+                self.snapshot.view, self.task.requirement, self.options, of_task=True, max_records=REVIEWED
+            )
         return unknown_nodes(self.snapshot.view, self.options)
 
     def row(self, record: NodeRecord | None, fit_score: int) -> dict[str, Any]:
@@ -204,13 +229,6 @@ class Placement(NamedTuple):
         }
 
 
-def _place(request: Request, when: str) -> Answer | Later:
-    arguments, view = request.arguments, request.agent.view
-    placement = Placement.of(request, placement_options(view, arguments["options"], request.agent.next_seed))
-    node, cap = placement.snapshot.node_id(arguments["node"]), arguments["limit"]
-    if len(view) > _AT_ONCE:
-        return Later(lambda: placement.answer(placement.decide(), when, node, cap))
-    decision = placement.decide()
-    if is_explained(when, ok=decision.ok):
-        return Later(lambda: placement.answer(decision, when, node, cap))
-    return placement.answer(decision, when)
+def _place(request: Request, when: str) -> Answer | Pages | Later:
+    options = placement_options(request.agent.view, request.arguments["options"], request.agent.next_seed)
+    return now_or_later(Placement.of(request, options, when))

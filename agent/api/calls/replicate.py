@@ -86,9 +86,10 @@ async def replicate(request: Request, send: Send) -> None:
     The first answer is a `snapshot`. To continue after a lost connection, pass the last `token` as `resume`. If the
     agent still knows all changes since then, the first answer is `resumed`. The stream runs until the client cancels.
     """
-    agent, watchers = request.agent, request.agent.watchers
-    with watchers.watch(vitals=False) as subscription:
-        changed = watchers.changed_since(request.arguments["resume"])
+    agent, subscriptions = request.agent, request.agent.subscriptions
+    subscriptions.keep()
+    with subscriptions.subscribe() as subscription:
+        changed = subscriptions.changed_since(request.arguments["resume"])
         event = "snapshot" if changed is None else "resumed"
         sent = Difference() if changed is None else Difference.since(agent.view, changed)
         while True:
@@ -105,7 +106,7 @@ async def _send(event: str, sent: Difference, agent: AgentHandle, send: Send) ->
     """Sends one message, in parts if it has many nodes. The last part says when the view was taken."""
     view = agent.view
     about: Answer = {
-        "token": agent.watchers.token,
+        "token": agent.subscriptions.token,
         "now": agent.now(),
         "here": view.here,
         "isolated": view.isolated,

@@ -52,7 +52,7 @@ class Snapshot(NamedTuple):
     @classmethod
     def of(cls, agent: AgentHandle) -> Snapshot:
         """Returns the agent's current view."""
-        token, now = agent.watchers.token, agent.now()
+        token, now = agent.subscriptions.token, agent.now()
         return cls(agent.view, now, token, lambda: agent.histories.state(now, agent.unix()))
 
     def advice(
@@ -64,7 +64,7 @@ class Snapshot(NamedTuple):
         """
         if found.nodes and not review:
             return (), None
-        warnings = tuple(likely_mistakes(self.view, wanted, options, most=REVIEWED))
+        warnings = tuple(likely_mistakes(self.view, wanted, options, max_records=REVIEWED))
         return warnings, self.explain_find(wanted, options) if explain and not found.nodes else None
 
     def place(self, task: Task, policy: Policy, options: Options) -> Decision:

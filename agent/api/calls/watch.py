@@ -35,13 +35,13 @@ async def watch(request: Request, send: Send) -> None:
     changes. If the agent no longer has them, it sends a new snapshot, named `resync`. With `bookmarks`, the agent sends
     a `bookmark` with the token after each 5 s without a change.
     """
-    watchers, vitals, token = request.agent.watchers, request.arguments["vitals"], request.arguments["resume"]
-    resumed = watchers.resume(token, all_vitals(request.agent) if vitals else None) if token else None
-    with resumed or watchers.watch(vitals=vitals) as subscription:
-        if resumed is None:
-            await _send_snapshot("resync" if token else "snapshot", request, send)
+    agent, token = request.agent, request.arguments["resume"]
+    with agent.subscriptions.subscribe(vitals=request.arguments["vitals"]) as subscription:
+        first = subscription.begin_watch(token, all_vitals(agent))
+        if first == "resumed":
+            await send({"event": first, "isolated": agent.view.isolated, "token": token})
         else:
-            await send({"event": "resumed", "isolated": request.agent.view.isolated, "token": token})
+            await _send_snapshot(first, request, send)
         await _send_changes(subscription, request, send)
 
 
@@ -60,7 +60,7 @@ async def _send_changes(subscription: Subscription, request: Request, send: Send
         change = change or subscription.take()
         if change is None:
             agent = request.agent
-            await send({"event": "bookmark", "isolated": agent.view.isolated, "token": agent.watchers.token})
+            await send({"event": "bookmark", "isolated": agent.view.isolated, "token": agent.subscriptions.token})
         elif isinstance(change, Missed):
             request.api.count("resync")
             await _send_snapshot("resync", request, send)
@@ -70,7 +70,7 @@ async def _send_changes(subscription: Subscription, request: Request, send: Send
 
 async def _send_snapshot(event: str, request: Request, send: Send) -> None:
     # All parts are from one view. Changes during the sending are in the queue.
-    view, token = request.agent.view, request.agent.watchers.token
+    view, token = request.agent.view, request.agent.subscriptions.token
     rows = NodeMaps(labels=request.arguments["labels"], now=request.agent.now(), here=view.here)
     about = {"isolated": view.isolated, "token": token}
     await send_parts(event, in_pages(by_name(view), {}, rows), send, about)
@@ -99,5 +99,5 @@ def _event_map(change: NodeEvent, request: Request) -> dict[str, Any]:
         "other": other,
         "keys": list(change.keys),
         "detail": change.detail or None,
-        "token": request.agent.watchers.token_of(change.revision),
+        "token": request.agent.subscriptions.token_of(change.revision),
     }

@@ -67,6 +67,6 @@ METRICS: tuple[Metric[Api], ...] = (
         name="shoal_api_watchers",
         kind=MetricKind.GAUGE,
         help="Subscriptions to changes of the cluster.",
-        read=lambda api: one(len(api.agent.watchers)),
+        read=lambda api: one(len(api.agent.subscriptions)),
     ),
 )

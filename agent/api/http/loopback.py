@@ -59,7 +59,7 @@ def listen(address: Address) -> LoopbackListener:
     try:
         return _bind(address)
     except AddressUnusable as error:
-        if not error.passes:
+        if not error.is_temporary:
             raise
         # The placeholder is never readable, because it has no port.
         placeholder = guard_socket(socket.socket(socket.AF_INET, socket.SOCK_DGRAM))

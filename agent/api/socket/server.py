@@ -94,12 +94,7 @@ class Server:
                 if self._is_first:
                     nursery.start_soon(self._api.turns.run)
                 task_status.started()
-                while True:
-                    with trio.CancelScope() as self._waiting:
-                        await self._next_turn()
-                    await self._accept_waiting()
-                    for accepted in itertools.islice(self._accepted.drain(), STARTED):
-                        nursery.start_soon(self._serve, *accepted)
+                await self._accept_forever(nursery)
         finally:
             for sock, _caller, _client in self._accepted.drain():
                 sock.close()
@@ -142,6 +137,14 @@ class Server:
             path=successor.path,
             hint="the socket file was deleted (see tmpfiles.d(5)), or the address has become available",
         )
+
+    async def _accept_forever(self, nursery: trio.Nursery) -> None:
+        while True:
+            with trio.CancelScope() as self._waiting:
+                await self._next_turn()
+            await self._accept_waiting()
+            for accepted in itertools.islice(self._accepted.drain(), STARTED):
+                nursery.start_soon(self._serve, *accepted)
 
     async def _next_turn(self) -> None:
         """Waits for a new connection. Only yields to the event loop if accepted connections still await their tasks."""

@@ -6,6 +6,7 @@ import argparse
 import os
 from collections.abc import Sequence
 
+from ....capabilities.values.phrases import short_id
 from ...errors import Refused, UsageError
 from .. import output
 from ..command import FORMATS, ask, client, command
@@ -56,7 +57,7 @@ def claim(options: argparse.Namespace) -> int:
         output.write_outcome(options.output, answer, _granted(answer))
         return 0
     output.write_outcome(options.output, answer)
-    return output.report(Refused(output.plain(f"{answer['name']} refused the claim: {answer['reason']}")))
+    return output.report(Refused(output.printable(f"{answer['name']} refused the claim: {answer['reason']}")))
 
 
 @command(*_ID_AND_NODE, option("--ttl TIME", f"{_TTL} [default: the claim's current duration]", type=duration))
@@ -72,7 +73,7 @@ def release(options: argparse.Namespace) -> None:
     answer = ask(options, "release", claim_id=options.id, node=options.node)
     missing = f"{answer['name']} has no claim {options.id}: it has ended, or is on another node (shoal release ID NODE)"
     output.write_outcome(
-        options.output, answer, f"{options.id} released" if answer["released"] else output.plain(missing)
+        options.output, answer, f"{options.id} released" if answer["released"] else output.printable(missing)
     )
 
 
@@ -89,8 +90,8 @@ def _granted(answer: TableRow) -> str:
     resources = ", ".join(part for part in (_memory(answer), _gpus(answer)) if part)
     left = output.age(round(answer["expires_s"]) * 1000)
     return (
-        f"{output.plain(answer['claim_id'])} holds {resources or 'no resources'} of"
-        f" {output.plain(answer['name'])} for {left}, fence {answer['fence']}"
+        f"{output.printable(answer['claim_id'])} holds {resources or 'no resources'} of"
+        f" {output.printable(answer['name'])} for {left}, fence {answer['fence']}"
     )
 
 
@@ -110,6 +111,6 @@ _COLUMNS: Sequence[output.Column] = (
     ("ENDS", lambda row: output.age(round(row["expires_s"]) * 1000)),
     ("FENCE", lambda row: row["fence"]),
     ("UID", lambda row: row["uid"]),
-    ("HOLDER", lambda row: row["holder"][:12]),
+    ("HOLDER", lambda row: short_id(row["holder"])),
     ("NOTE", lambda row: row["note"]),
 )

@@ -11,8 +11,8 @@ import argparse
 from collections.abc import Sequence
 
 from .. import output
-from ..candidates import candidates
 from ..command import Subcommand
+from ..completer import completions
 from ..parser import positional
 
 _BASH = """\
@@ -59,7 +59,7 @@ end
 complete -c shoal -f -a '(__shoal_words)'
 """
 SCRIPTS = {"bash": _BASH, "zsh": _ZSH, "fish": _FISH}
-# The arguments with which the completion scripts ask for candidates.
+# The arguments with which the completion scripts ask for completions.
 _ASKED = ("words", "--")
 
 
@@ -69,7 +69,7 @@ class _Completion(Subcommand):
     def main(self, name: str, words: Sequence[str]) -> int:
         if tuple(words[:2]) != _ASKED:
             return super().main(name, words)
-        kind, offers = candidates(words[2:])
+        kind, offers = completions(words[2:])
         output.write("\n".join([kind, *offers]))
         return 0
 

@@ -6,11 +6,12 @@ import argparse
 from collections.abc import Iterator, Sequence
 
 from ....capabilities.values.errors import nearest
+from ....capabilities.values.phrases import by_count
 from ...config.label_text import small_amount
 from ...errors import NoMatch, Partial, Refused, UsageError
 from .. import output
 from ..command import FORMATS, ask, by_key, client, command
-from ..output import Answer, by_count
+from ..output import Answer
 from ..parser import between, duration, flag, label, option, positional
 
 _LABEL_COLUMNS: Sequence[output.Column] = (
@@ -54,7 +55,7 @@ def forget(options: argparse.Namespace) -> int:
     if options.node is None:
         raise UsageError("no node was given", hint="name a node, or use --all-dead")
     answer = client(options).forget(options.node)
-    text = f"{output.plain(answer['name'] or answer['node_id'])} is forgotten"
+    text = f"{output.printable(answer['name'] or answer['node_id'])} is forgotten"
     output.write_outcome(options.output, answer, text)
     return 0
 
@@ -72,7 +73,7 @@ def _forget_dead(options: argparse.Namespace) -> int:
             forgotten.append(shoal.forget(row["node_id"]))
         except (NoMatch, Refused) as error:
             refused.append(error.message)
-    names = ", ".join(output.plain(answer["name"] or answer["node_id"]) for answer in forgotten)
+    names = ", ".join(output.printable(answer["name"] or answer["node_id"]) for answer in forgotten)
     lines = [f"{names} {by_count(len(forgotten), 'is', 'are')} forgotten"] if forgotten else []
     output.write_outcome(options.output, {"forgotten": forgotten}, *(lines if dead else ["no node is dead"]))
     return output.report(Partial(f"not forgotten: {'; '.join(refused)}")) if refused else 0
@@ -113,7 +114,7 @@ def _change_schedule(options: argparse.Namespace, call: str, effect: str, **args
     within = f", {output.age(left * 1000)} left" if call != "weight" and left is not None and left > 0 else ""
     if call == "uncordon" and not answer["weight"]:
         effect = "would take new work, but has the weight 0"
-    text = f"{output.plain(answer['name'] or answer['node_id'])} {effect}{within}{already}"
+    text = f"{output.printable(answer['name'] or answer['node_id'])} {effect}{within}{already}"
     output.write_outcome(options.output, answer, text)
 
 
@@ -166,7 +167,7 @@ def labels_unset(options: argparse.Namespace) -> None:
 def reload(options: argparse.Namespace) -> None:
     """Makes the agent reload. Prints changes to stdout; prints warnings and settings that need a restart to stderr."""
     answer = client(options).reload()
-    lines = [output.plain(line) for line in _changes(answer)] or ["no label changed"]
+    lines = [output.printable(line) for line in _changes(answer)] or ["no label changed"]
     output.write_outcome(options.output, answer, *lines)
     output.warn_of(answer)
     if answer["needs_restart"]:
@@ -175,12 +176,16 @@ def reload(options: argparse.Namespace) -> None:
 
 def _changes(answer: Answer) -> Iterator[str]:
     for key, value in sorted(answer["added"].items()):
-        yield f"+ {key} = {output.plain(value)}"
+        yield f"+ {key} = {output.printable(value)}"
     for key, value in sorted(answer["removed"].items()):
-        yield f"- {key} = {output.plain(value)}"
+        yield f"- {key} = {output.printable(value)}"
     for key, (before, after) in sorted(answer["changed"].items()):
         kinds = output.value_type(before), output.value_type(after)
-        was = output.plain(before) if kinds[0] == kinds[1] else f"{output.plain(before)}, {kinds[0]}, now {kinds[1]}"
-        yield f"~ {key} = {output.plain(after)} (was {was})"
+        was = (
+            output.printable(before)
+            if kinds[0] == kinds[1]
+            else f"{output.printable(before)}, {kinds[0]}, now {kinds[1]}"
+        )
+        yield f"~ {key} = {output.printable(after)} (was {was})"
     if answer["devices_changed"]:
         yield "~ devices"

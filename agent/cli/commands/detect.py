@@ -120,7 +120,7 @@ def _rows(detection: Detection, operator: frozenset[str]) -> Iterator[tuple[str,
             if groups[key] == name:
                 yield name, {"name": key, "value": value, "source": detection.sources.get(key, "")}
     for device in _devices(detection):
-        facts = ", ".join(f"{key}={output.plain(value)}" for key, value in device.items() if key != "kind")
+        facts = ", ".join(f"{key}={output.printable(value)}" for key, value in device.items() if key != "kind")
         label = "gpu_count" if device["kind"] == "gpu" else f"accelerator_{device.get('vendor')}"
         source = detection.sources.get(label, "")
         yield "devices", {"name": f"device {device['kind']}", "value": facts, "source": source}
@@ -139,14 +139,14 @@ def _group(key: str) -> str:
 def _write_groups(rows: list[tuple[str, Answer]], *, explain: bool) -> None:
     """Writes a block for each group, with aligned columns."""
     name_width = max(len(row["name"]) for _, row in rows)
-    value_width = max(len(output.plain(row["value"])) for _, row in rows) if explain else 0
+    value_width = max(len(output.printable(row["value"])) for _, row in rows) if explain else 0
     before = None
     for group, row in rows:
         if group != before:
             output.write(f"\n{group}" if before is not None else group)
             before = group
-        line = f"  {row['name']:<{name_width}}  {output.plain(row['value']):<{value_width}}"
-        output.write(f"{line}  {output.plain(row['source'])}".rstrip() if explain else line.rstrip())
+        line = f"  {row['name']:<{name_width}}  {output.printable(row['value']):<{value_width}}"
+        output.write(f"{line}  {output.printable(row['source'])}".rstrip() if explain else line.rstrip())
 
 
 def _as_json(detection: Detection, *, explain: bool) -> Answer:
@@ -158,9 +158,10 @@ def _as_json(detection: Detection, *, explain: bool) -> Answer:
         "warnings": [str(warning) for warning in detection.warnings],
     }
     if detection.models:
-        import attrs
-
-        answer["models"] = [attrs.asdict(model) for model in detection.models]
+        answer["models"] = [
+            {"name": model.name, "engine": model.engine, "vram_mb": model.vram_mb, "expires": model.expires_at}
+            for model in detection.models
+        ]
     if explain:
         answer["sources"] = dict(detection.sources)
         answer["seconds"] = {probe: round(seconds, 4) for probe, seconds in detection.seconds.items()}

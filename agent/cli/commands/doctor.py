@@ -29,7 +29,7 @@ def doctor(options: argparse.Namespace) -> int:
         if todo:
             output.write("\nwhat to do")
         for check, what in todo:
-            output.write(output.plain(f"  {check}: {what}"))
+            output.write(output.printable(f"  {check}: {what}"))
     return 0 if answer["well"] else 1
 
 

@@ -5,10 +5,11 @@ from __future__ import annotations
 import argparse
 from collections.abc import Sequence
 
+from ....capabilities.values.phrases import counted, how_often, short_id
 from ...errors import NoMatch, UsageError
 from .. import output
 from ..command import FORMATS, ask, command
-from ..output import Answer, TableRow, counted
+from ..output import Answer, TableRow
 from ..parser import duration, flag, option, positional, positive, seconds
 from ..tasks import BACKENDS, WORK, work_argument
 
@@ -47,7 +48,7 @@ def observe(options: argparse.Namespace) -> None:
     answer = ask(options, "observe", node=options.node, task=task, **measures)
     output.warn_of(answer)
     run = answer["observation"]
-    output.write_outcome(options.output, answer, f"{output.plain(run['name'])}, {_work(run)}: {_measures(run)}")
+    output.write_outcome(options.output, answer, f"{output.printable(run['name'])}, {_work(run)}: {_measures(run)}")
 
 
 @command(_NODE, positional("failure", f"one of: {', '.join(_FAILURES)}", choices=_FAILURES, metavar="FAILURE"), *WORK)
@@ -65,15 +66,15 @@ def _effect(failure: TableRow | None) -> str:
     effect = f"{work} is not placed there" if failure["blocking"] else f"{work} goes to other nodes first"
     if failure["blocking"] and work == _ALL_WORK:
         effect = "no work is placed there"
-    cause = f"{failure['failure_class']}, {_times(failure['count'])}"
-    return output.plain(f"{failure['name']}: {effect} for {_hours(failure['for_s'])} ({cause})")
+    cause = f"{failure['failure_class']}, {how_often(failure['count'])}"
+    return output.printable(f"{failure['name']}: {effect} for {_hours(failure['for_s'])} ({cause})")
 
 
 @command(_NODE, *WORK)
 def override(options: argparse.Namespace) -> int:
     answer = ask(options, "override", node=options.node, task=work_argument(options) or None)
     output.warn_of(answer)
-    lines = (f"{output.plain(row['name'])}: {_work(row)} may run there again" for row in answer["lifted"])
+    lines = (f"{output.printable(row['name'])}: {_work(row)} may run there again" for row in answer["lifted"])
     output.write_outcome(options.output, answer, *lines)
     if answer["lifted"]:
         return 0
@@ -99,7 +100,7 @@ def _work(row: TableRow) -> str:
     """Returns the kind of work of a row. A tool and its backend often have the same name, which is shown once."""
     names = [row[key] for key in ("workload_class", "tool", "backend", "model_name", "surface") if row.get(key)]
     first, *rest = dict.fromkeys(names) or [_ALL_WORK]
-    return output.plain(first + (f" ({', '.join(rest)})" if rest else ""))
+    return output.printable(first + (f" ({', '.join(rest)})" if rest else ""))
 
 
 def _measures(run: TableRow) -> str:
@@ -114,12 +115,12 @@ def _state(row: TableRow) -> str:
         return _measures(row)
     verb = "blocks" if row["blocking"] else "lowers the score"
     effect = f"{verb} for {_hours(row['for_s'])}" if row["active"] else "overridden"
-    return f"{row['failure_class']}, {_times(row['count'])}: {effect}"
+    return f"{row['failure_class']}, {how_often(row['count'])}: {effect}"
 
 
 def _recorded(row: TableRow) -> str:
     """Returns the user and node that recorded a row. The user is a uid, because only that node knows the user name."""
-    node = row.get("recorded_by_name") or str(row.get("recorded_by", ""))[:12]
+    node = row.get("recorded_by_name") or short_id(str(row.get("recorded_by", "")))
     uid = row.get("uid")
     return (f"uid {uid} on " if uid is not None else "on ") + node if node else "-"
 
@@ -130,13 +131,9 @@ def _hours(seconds: int) -> str:
     return f"{hours} h" if hours <= 48 else f"{hours / 24:.1f} days".replace(".0", "")
 
 
-def _times(count: int) -> str:
-    return "once" if count == 1 else f"{count} times"
-
-
 _PEAKS = (("peak_ram_mb", "memory"), ("peak_vram_mb", "GPU memory"))
 _COLUMNS: Sequence[output.Column] = (
-    ("NODE", lambda row: row["name"] or row["node"][:12]),
+    ("NODE", lambda row: row["name"] or short_id(row["node"])),
     ("WHAT", lambda row: row["what"]),
     ("WORK", _work),
     ("SEEN", lambda row: f"{output.age(row['age_s'] * 1000)} ago"),

@@ -124,7 +124,7 @@ def keys_rotate(options: argparse.Namespace) -> None:
     try:
         rotation.run()
     except KeyboardInterrupt:
-        print(f"interrupted at: {output.plain(rotation.last_line)}", file=sys.stderr)
+        print(f"interrupted at: {output.printable(rotation.last_line)}", file=sys.stderr)
         print("to resume, run shoal keys rotate on any node", file=sys.stderr)
         raise
     outcome = {"id": rotation.target, "members": rotation.members}
@@ -193,7 +193,7 @@ class _Rotation:
         return next((key for key in answer["keys"] if key["id"] == self.target), None)
 
     def _gone_without(self, answer: TableRow) -> Sequence[str]:
-        """Returns the dead and left nodes that lack the new key; empty until all live members use that key."""
+        """Returns the dead and left nodes that lack the new key; empty until all living members use that key."""
         key = self._target_row(answer)
         if key is None or not key["have"] == key["using"] == answer["members"]:
             return ()
@@ -215,7 +215,7 @@ class _Rotation:
         """Prints a line if it differs from the last one."""
         if line != self.last_line:
             self.last_line = line
-            print(output.plain(line), file=sys.stderr)
+            print(output.printable(line), file=sys.stderr)
 
     def _ask(self, call: str, key: str | None = None) -> Answer:
         """Calls the agent. Retries until the rotation's deadline while the agent is unreachable."""
@@ -236,7 +236,7 @@ class _Rotation:
 
 
 def _names(nodes: Sequence[str]) -> str:
-    return ", ".join(map(output.plain, nodes))
+    return ", ".join(map(output.printable, nodes))
 
 
 def _one_key(file: str) -> str:

@@ -150,7 +150,7 @@ def _footer(answer: Answer, *, wide: bool) -> list[str]:
     if other is not None:
         by = f", decided by {ranked_by(answer['decided_by'])}" if answer["decided_by"] else ""
         lines.append(
-            f"{answer['eligible']} nodes fit; runner-up {output.plain(other['name'])} with {other['fit_score']}{by}"
+            f"{answer['eligible']} nodes fit; runner-up {output.printable(other['name'])} with {other['fit_score']}{by}"
         )
     else:
         lines.append("no other node fits")

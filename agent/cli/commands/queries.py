@@ -7,13 +7,14 @@ import sys
 import time
 from collections.abc import Iterator
 
+from ....capabilities.values.phrases import by_count, counted
 from ...config.label_text import label_text
 from ...errors import BadRequirement, DeadlinePassed, TryAgain, UnknownNode, Unreachable
 from .. import output
 from ..columns import MEMBERS_KEYS, STATES, schedule_text
 from ..command import FORMATS, client, command
 from ..listing import LIST_FORMATS, LISTING, Listing, repeat
-from ..output import Answer, by_count, counted, escaped, with_caret
+from ..output import Answer, escaped, with_caret
 from ..parser import option, positional, positive, seconds
 
 # Seconds between two tries while `wait` waits for an agent to start.
@@ -233,4 +234,4 @@ def _labels(node: Answer) -> Answer:
 def _write_warnings(answer: Answer) -> None:
     """Prints the agent's warnings about its machine."""
     if warnings := answer.get("warnings"):
-        output.write("\nwarnings", *(f"  {output.plain(warning)}" for warning in warnings))
+        output.write("\nwarnings", *(f"  {output.printable(warning)}" for warning in warnings))

@@ -6,11 +6,11 @@ import argparse
 import sys
 import time
 
+from ....capabilities.values.phrases import counted
 from ...config.profiles import PROFILES, settings_of
 from ...errors import ShoalError, UsageError
 from .. import output
 from ..command import command
-from ..output import counted
 from ..parser import between, option, positive
 
 _count = between(0, 1_000_000)
@@ -35,7 +35,7 @@ def _share(text: str) -> float:
     asks_agent=False,
 )
 def simulate(options: argparse.Namespace) -> int:
-    """Runs the simulation and prints its report. Returns 1 if a crash was missed or a live node was declared dead."""
+    """Runs the simulation and prints its report. Returns 1 if a crash was missed or a living node was declared dead."""
     from ....gossip.simulator import trial
 
     crashes: int = min(1, options.nodes - 1) if options.crash is None else options.crash

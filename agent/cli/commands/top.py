@@ -7,10 +7,11 @@ import os
 import sys
 import threading
 import time
+from collections.abc import Iterable
 
 from ...client.checked import CheckedClient
 from ...errors import BadRequirement, NoPermission, ShoalError, UsageError
-from ..columns import LIVE_STATES, column_named
+from ..columns import LIVING_STATES, column_named
 from ..command import client, command
 from ..output import TableRow, colours, with_caret, write_json
 from ..parser import option, seconds
@@ -98,7 +99,7 @@ def _ask(shoal: CheckedClient, state: TopState) -> TableRow:
     answer = shoal.call("members", {"labels": sorted({*LABELS, *state.sort.labels}), "requirement": state.wanted})
     state.status = shoal.call("status")
     # The last load of a node that is gone is not shown.
-    state.rows = [row if row["state"] in LIVE_STATES else {**row, "vitals": None} for row in answer["nodes"]]
+    state.rows = [row if row["state"] in LIVING_STATES else {**row, "vitals": None} for row in answer["nodes"]]
     state.problem = "; ".join(answer["warnings"])
     return answer
 
@@ -108,11 +109,15 @@ def _listen(shoal: CheckedClient, state: TopState) -> None:
     last_seen = LastSeen(painted=False)
     while True:
         try:
-            for event in shoal.events():
-                lines = last_seen.lines(event)
-                if "nodes" not in event:
-                    state.add_event(lines[0])
+            _add_events(shoal.events(), last_seen, state)
         except NoPermission:
             return
         except ShoalError:
             time.sleep(_RECONNECT_S)
+
+
+def _add_events(events: Iterable[TableRow], last_seen: LastSeen, state: TopState) -> None:
+    for event in events:
+        lines = last_seen.lines(event)
+        if "nodes" not in event:
+            state.add_event(lines[0])

@@ -6,7 +6,7 @@ import argparse
 import sys
 import time
 
-from ....capabilities.values.errors import and_more
+from ....capabilities.values.phrases import and_more
 from .. import output
 from ..columns import schedule_text
 from ..command import FORMATS, client, command
@@ -52,9 +52,9 @@ class LastSeen:
 
     def _line(self, event: TableRow, node: TableRow, detail: str) -> str:
         stamp = time.strftime("%H:%M:%S", time.localtime(event.get("at")))
-        word = output.plain(f"{event['event']:<10}")
+        word = output.printable(f"{event['event']:<10}")
         cells = (f"{output.node_name(node):<20}", f"{node.get('state', ''):<8}", f"{node.get('addr', ''):<21}", detail)
-        rest = output.plain("  ".join(cells).rstrip())
+        rest = output.printable("  ".join(cells).rstrip())
         return f"{stamp}  {output.paint(word) if self._painted else word}  {rest}"
 
 
@@ -66,7 +66,7 @@ def _detail(event: TableRow, was: TableRow, node: TableRow) -> str:
     if kind == "vitals":
         return f"load {output.load(node)}, {output.free(node)} free"
     if kind in ("load", "claim-lost"):
-        return output.plain(event.get("detail") or "")
+        return output.printable(event.get("detail") or "")
     if kind == "schedule":
         return _schedule(was, node)
     if kind == "address":
@@ -107,8 +107,8 @@ def _label(key: str, old: TableRow, new: TableRow) -> str:
     if key not in new:
         return f"-{key}"
     if key not in old:
-        return f"+{key}={output.plain(new[key])}"
-    return f"{key} {output.plain(old[key])} -> {output.plain(new[key])}"
+        return f"+{key}={output.printable(new[key])}"
+    return f"{key} {output.printable(old[key])} -> {output.printable(new[key])}"
 
 
 def _nodes(event: TableRow) -> list[TableRow]:

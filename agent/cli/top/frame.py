@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from ..columns import GONE_STATES, LIVE_STATES, NodeColumn
-from ..output import TableRow, amount, labels, plain, vital
+from ..columns import GONE_STATES, LIVING_STATES, NodeColumn
+from ..output import TableRow, amount, labels, printable, vital
 from .state import BUSY, SHOWN, USED, TopState
 
 # Minimum size for a table.
@@ -57,7 +57,7 @@ def _filled(lines: list[StyledLine], width: int, height: int) -> list[StyledLine
 
 
 def _cut(lines: Sequence[StyledLine], width: int) -> list[StyledLine]:
-    return [(plain(text)[:width], paint) for text, paint in lines]
+    return [(printable(text)[:width], paint) for text, paint in lines]
 
 
 def _title(state: TopState, clock: str) -> str:
@@ -70,7 +70,7 @@ def _title(state: TopState, clock: str) -> str:
 def _totals(state: TopState) -> str:
     if state.problem:
         return state.problem
-    living = [row for row in state.rows if row["state"] in LIVE_STATES]
+    living = [row for row in state.rows if row["state"] in LIVING_STATES]
     cpus, ram = (sum(_int(labels(row).get(key)) for row in living) for key in ("cpu_count", "ram_mb"))
     free = sum(_int(vital(row, "ram_available_mb")) for row in living)
     load = sum(_int(vital(row, "load1_centi")) for row in living) / 100
@@ -112,7 +112,7 @@ def _table(state: TopState, width: int, height: int) -> list[StyledLine]:
 
 
 def _cell(column: NodeColumn, row: TableRow) -> str:
-    return plain(column.cell(row))[: _MAX_WIDTHS.get(column.key)]
+    return printable(column.cell(row))[: _MAX_WIDTHS.get(column.key)]
 
 
 def _line(cells: Sequence[str], widths: Sequence[int], columns: Sequence[NodeColumn]) -> str:

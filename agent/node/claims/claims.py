@@ -17,6 +17,7 @@ import attrs
 import structlog
 import trio
 
+from ....capabilities.values.phrases import short_id
 from ...errors import StateUnusable
 from ..clock import Clock
 from ..state.directory import StateDirectory, load_checked
@@ -44,12 +45,12 @@ class Claims:
     `publish` is called with the gossip section when the claimed GPUs change. `lost` is called with a lost claim's id.
     """
 
-    def __init__(self, state: StateDirectory | None, clock: Clock) -> None:
+    def __init__(self, state: StateDirectory | None, clock: Clock, publish: Callable[[bytes], None]) -> None:
         self._state = state
         self._clock = clock
         self.ledger: Ledger = self._load()
         self.changed: Callable[[], None] = lambda: None
-        self.publish: Callable[[bytes], None] = lambda _: None
+        self._publish = publish
         self._published: frozenset[int] = frozenset()
         self.lost: Callable[[str], None] = lambda _claim_id: None
         self._reported: deque[int] = deque(maxlen=MAX_CLAIMS)
@@ -87,7 +88,11 @@ class Claims:
         except Denied as denied:
             self.outcomes["denied"] += 1
             log.info(
-                "claim.denied", claim=request.claim_id, holder=request.holder[:12], uid=request.uid, reason=str(denied)
+                "claim.denied",
+                claim=request.claim_id,
+                holder=short_id(request.holder),
+                uid=request.uid,
+                reason=str(denied),
             )
             raise
         self._attempts.used(claim, request.attempt)
@@ -200,7 +205,7 @@ class Claims:
         """Publishes the claimed GPUs if they differ from those last published. Also called once at the start."""
         if self.ledger.gpus != self._published:
             self._published = self.ledger.gpus
-            self.publish(encode_taken(self._published))
+            self._publish(encode_taken(self._published))
 
     @property
     def _is_behind(self) -> bool:
@@ -268,7 +273,7 @@ def _from_plain(row: Any, now: float, shift: float) -> Claim:
 def _log_fields(claim: Claim) -> dict[str, Any]:
     return {
         "claim": claim.claim_id,
-        "holder": claim.holder[:12],
+        "holder": short_id(claim.holder),
         "uid": claim.uid,
         "memory_mb": claim.memory_mb,
         "gpus": list(claim.gpus),

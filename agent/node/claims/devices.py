@@ -24,7 +24,7 @@ from ..sections import packed, unpacked
 
 # Limit of GPU indices in a section; no machine has this many devices.
 _MAX_GPUS = 1024
-_TAKEN = row_of({"gpus": list_of(integer(0, _MAX_GPUS - 1), most=_MAX_GPUS)})
+_TAKEN = row_of({"gpus": list_of(integer(0, _MAX_GPUS - 1), max_items=_MAX_GPUS)})
 
 
 @attrs.frozen

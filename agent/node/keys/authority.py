@@ -27,7 +27,7 @@ from hashlib import blake2b
 import attrs
 
 from ....gossip.values.member import Address
-from ....gossip.wire.keyring import MOST_KEYS, KeyRing, key_id
+from ....gossip.wire.keyring import MAX_KEYS, KeyRing, key_id
 from .document import EPOCH_LIMIT, PROOF_BYTES, Document, DocumentOrder
 from .store import MAX_REMEMBERED, StoredKeys
 
@@ -105,7 +105,7 @@ def for_newcomers(stored: StoredKeys, ring: KeyRing) -> Document:
     document = stored.document
     if not document.prover or document.prover in ring.ids or stored.rank(ring.in_use) > stored.authority:
         return document
-    earlier = ((document.prover, document.proof), *document.more_proofs)[:MOST_KEYS]
+    earlier = ((document.prover, document.proof), *document.more_proofs)[:MAX_KEYS]
     leaves_only_ours = document.ids == (ring.in_use,) and set(document.carried) <= {ring.keys[0]}
     is_harmless = leaves_only_ours and ring.in_use not in document.removed
     if not is_harmless and rank_of_proof(document, stored, ring.keys[:1]) is None:

@@ -16,7 +16,7 @@ import attrs
 
 from ....capabilities.values.checks import Check, bytes_of, integer, list_of, maybe, row_of
 from ....capabilities.values.errors import ValueRefused
-from ....gossip.wire.keyring import KEY_BYTES, MOST_KEYS, KeyRing, key_id
+from ....gossip.wire.keyring import KEY_BYTES, MAX_KEYS, KeyRing, key_id
 from ..sections import packed, unpacked
 
 # Limit of removed keys in a document. A node that missed more removals may bring a key back.
@@ -94,7 +94,7 @@ class Document:
             [i for i in ids if i in by_id and i not in removed] for ids in (self.ids, [*map(key_id, own)])
         )
         wanted = [*dict.fromkeys((*reported, *mine))]
-        preferred = [*dict.fromkeys((*wanted[:1], *reversed(mine), *reported))][:MOST_KEYS]
+        preferred = [*dict.fromkeys((*wanted[:1], *reversed(mine), *reported))][:MAX_KEYS]
         return KeyRing(tuple(by_id[i] for i in wanted if i in preferred)) if wanted else known
 
 
@@ -130,23 +130,23 @@ _DOCUMENT = row_of(
     {
         "epoch": integer(1, EPOCH_LIMIT - 1),
         "issuer": bytes_of(_NODE_BYTES),
-        "ids": list_of(_ID, most=MOST_KEYS),
-        "carried": list_of(bytes_of(KEY_BYTES), most=MOST_KEYS),
-        "removed": list_of(_ID, most=MAX_REMOVED),
+        "ids": list_of(_ID, max_items=MAX_KEYS),
+        "carried": list_of(bytes_of(KEY_BYTES), max_items=MAX_KEYS),
+        "removed": list_of(_ID, max_items=MAX_REMOVED),
         "target": _or_empty(_ID, ""),
         "prover": _or_empty(_ID, ""),
         "proof": _or_empty(bytes_of(PROOF_BYTES), b""),
         "at_once": Check(lambda value, _path: value is True),
-        "more_proofs": list_of(Check(lambda value, path: (*_PROOF(value, path).values(),)), most=MOST_KEYS),
+        "more_proofs": list_of(Check(lambda value, path: (*_PROOF(value, path).values(),)), max_items=MAX_KEYS),
     },
-    least=6,
+    required=6,
 )
 _REPORT = row_of(
     {
         "format": integer(_FORMAT, _FORMAT),
         "epoch": integer(0, EPOCH_LIMIT - 1),
         "digest": _or_empty(bytes_of(_DIGEST_BYTES), b""),
-        "ids": list_of(_ID, most=MOST_KEYS),
+        "ids": list_of(_ID, max_items=MAX_KEYS),
         "document": maybe(Check(Document.from_plain)),
     }
 )

@@ -17,7 +17,7 @@ REPLACE = "other users may know the keys: shoal keys gen --out new.key, then sho
 
 @attrs.frozen(kw_only=True)
 class KeyFacts:
-    """The spread of one key: how many live members have and use it, and which do not (node ids in hex).
+    """The spread of one key: how many living members have and use it, and which do not (node ids in hex).
 
     `gone_lacking`: dead or left members that did not have the key, and may come back. `removed`: the key was removed,
     but members that still have it accept its frames during a grace period.
@@ -35,7 +35,7 @@ class KeyFacts:
 
 @attrs.frozen(kw_only=True)
 class RingFacts:
-    """The keys in the cluster. `members`: number of live members; `gone`: dead or left members that may come back."""
+    """The keys in the cluster. `members`: number of living members; `gone`: dead or left members that may come back."""
 
     in_use: str
     target: str
@@ -50,7 +50,7 @@ Ids = Mapping[bytes, tuple[str, ...]]
 
 
 def ring_facts(ring: KeyRing, live: Ids, gone: Ids, *, target: str, stored: bool) -> RingFacts:
-    """Returns the facts about our keys, then about those that only other live members have."""
+    """Returns the facts about our keys, then about those that only other living members have."""
     known = dict.fromkeys((*ring.ids, *(key for has in live.values() for key in has)))
     keys = tuple(
         KeyFacts(

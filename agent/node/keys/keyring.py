@@ -1,17 +1,16 @@
 """The keys of this agent: their source, their changes at run time, and how all nodes follow.
 
 **Source.** At the start the keys come from the key file, or the systemd credential. A ring changed at run time is
-stored in the state directory, and has priority. Other keys in the file still decrypt, unless they were removed. If the
-file has changed since the last start, an operator gave this node new keys. Then the file has priority, until the node
-hears the ring of the cluster.
+stored in the state directory, and has priority. Other keys in the file still decrypt, unless they were removed. A file
+that an operator changed since the last start has priority, until this node hears the ring of the cluster.
 
 **Distribution.** An operator changes the ring on one node. The document is sent as a gossip section, encrypted with the
-current key, and all nodes follow the latest one (see `document`). So an attacker with the current key and recorded
-traffic can read the new key. After a leak, install the new key on each machine (`keys install --here`, or the key
-file), so that it is never sent. `keys rotate --to ID` then sends only its id.
+current key, and all nodes follow the latest one (see `document`). So an attacker with that key can read the new one.
+After a leak, install it on each machine (`keys install --here`, or the key file); `keys rotate --to ID` sends its id.
 
-**No node is cut off.** A key is used only when every live member can decrypt with it. A key is removed only when every
-member, also a dead one, has the one in use. So a node that was down can rejoin while its old key is installed.
+**No node is cut off.** A key is used only when all living members can decrypt with it. A key is removed only when
+every member, also a dead one, has the one in use. So a node that was down can rejoin while its old key is installed.
+
 `daemon/parts` creates it; `cluster/events` and the calls of keys use it.
 """
 
@@ -24,6 +23,7 @@ import attrs
 import structlog
 import trio
 
+from ....capabilities.values.phrases import short_id
 from ....gossip.values.errors import KeyRefused
 from ....gossip.values.member import Member
 from ....gossip.wire.keyring import KeyRing, key_id, parse_key
@@ -62,7 +62,7 @@ class KeyManager:
         self._state = state
         self.refused: dict[tuple[bytes, DocumentOrder], str] = {}
         """Refused documents by member and order, with the reason, for the doctor."""
-        self.name_of: Callable[[str], str] = lambda node: node[:12]
+        self.name_of: Callable[[str], str] = short_id
         """Returns the name of a node by its id in hex, for messages."""
         self._wake = trio.Event()
         self._removals = trio.Event()
@@ -279,7 +279,7 @@ class KeyManager:
         return new
 
     def use(self, wanted: str, *, force: bool = False) -> None:
-        """Encrypts with this key on all nodes. Refused while a live member may lack it."""
+        """Encrypts with this key on all nodes. Refused while a living member may lack it."""
         ring = _or_refuse(self._wanted.use, wanted)
         if not force:
             lacking = self._facts_of(wanted).lacking

@@ -77,11 +77,11 @@ class Reports:
         return epochs
 
     def documents(self) -> list[tuple[Document, Member]]:
-        """Returns the documents that live members send."""
+        """Returns the documents that living members send."""
         return [(report.document, member) for member, report in self._live() if report.document is not None]
 
     def holders(self, key: str) -> frozenset[Address]:
-        """Returns the addresses of the live members that have this key."""
+        """Returns the addresses of the living members that have this key."""
         return frozenset(m.address for m, report in self._live() if m.address is not None and key in report.ids)
 
     def carrier(self, document: Document, here: bytes) -> bytes:
@@ -94,7 +94,7 @@ class Reports:
         return document.issuer if document.issuer in followers else min(followers)
 
     def ids(self, here: bytes, own: tuple[str, ...]) -> tuple[Ids, Ids]:
-        """Returns the keys of each live member, and of each dead, left or absent one. Drops reports of former members.
+        """Returns the keys of each member, also of a dead, left or absent one. Drops reports of former members.
 
         `own`: the keys of this node, because its report may be older.
         """

@@ -38,7 +38,7 @@ def ring_of(path: str, state: StateDirectory | None, environ: Mapping[str, str],
         if not where:
             raise
         refused = BadConfiguration(f"{where}: gossip.key_file: {error.message}", hint=error.hint)
-        refused.passes = error.passes
+        refused.is_temporary = error.is_temporary
         raise refused from error
 
 

@@ -6,7 +6,7 @@ that is refused leaves nothing to undo.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterator, Mapping
 
 import attrs
 
@@ -17,7 +17,7 @@ from ...config.settings import DetectConfig
 from ...errors import Refused
 from ..hardware import Detected, simulated_gpus
 from ..sections import CONFIGURED, UNKNOWN_USER, LabelSource
-from .runtime_labels import RuntimeLabels, label_bytes
+from .dynamic_labels import DynamicLabels, label_bytes
 
 # Limit in bytes of configured labels. They must leave 4 KiB for detected ones: a large machine with 60 labels and 16
 # device groups needs less than 2 KiB.
@@ -26,11 +26,11 @@ CONFIGURED_SHARE = MAX_RECORD_BYTES - 4 * 1024
 
 @attrs.frozen
 class Layers:
-    """The inputs of the record. `omitted`: keys that do not fit into it (see `fitted`)."""
+    """The inputs of the record. `omitted`: keys that do not fit into it (see `shrinking`)."""
 
     detect: DetectConfig
     configured: Mapping[str, CapValue]
-    runtime: RuntimeLabels
+    dynamic: DynamicLabels
     hardware: Detected = attrs.field(factory=Detected)
     omitted: frozenset[str] = frozenset()
 
@@ -47,14 +47,14 @@ class Layers:
     @property
     def operator_labels(self) -> dict[str, CapValue]:
         """The configured labels and those set at run time, sorted by key."""
-        return dict(sorted({**self.configured, **self.runtime.values}.items()))
+        return dict(sorted({**self.configured, **self.dynamic.values}.items()))
 
     @property
     def sources(self) -> dict[str, LabelSource]:
         """The source of each operator label."""
         return {
             key: LabelSource(
-                self.runtime.users.get(key, UNKNOWN_USER) if key in self.runtime.values else CONFIGURED,
+                self.dynamic.users.get(key, UNKNOWN_USER) if key in self.dynamic.values else CONFIGURED,
                 self.hardware.record.labels.get(key),
             )
             for key in self.operator_labels
@@ -67,8 +67,8 @@ class Layers:
     def without_replaced(self, may_override: Callable[[int], bool]) -> Layers:
         """Removes run-time labels that hide a detected or configured label, unless their user may override it."""
         # A well-known key is defined even if it is missing: then detection did not find the feature.
-        defined = {*self.hardware.record.labels, *self.configured, *filter(lookup, self.runtime.values)}
-        return attrs.evolve(self, runtime=self.runtime.without_replaced(defined, may_override))
+        defined = {*self.hardware.record.labels, *self.configured, *filter(lookup, self.dynamic.values)}
+        return attrs.evolve(self, dynamic=self.dynamic.without_replaced(defined, may_override))
 
     def check_configured(self) -> None:
         """Raises Refused if the configured labels take more than `CONFIGURED_SHARE`."""
@@ -79,21 +79,18 @@ class Layers:
                 hint="use fewer or shorter labels",
             )
 
-    def fitted(self, fits: Callable[[Layers], bool]) -> Layers:
-        """Omits labels until the record `fits`. If it never does, omits all that it may, and publishing fails.
+    def shrinking(self) -> Iterator[Layers]:
+        """Yields these layers with all labels, then with one more label omitted each time.
 
         A record can grow by a few bytes, for example by a longer kernel version, and the agent must start anyway. The
         largest labels go first, so that few are needed: first those set at run time, then configured ones, then those
         of hooks and `labels.d`. Labels of probes always stay.
         """
-        layers = attrs.evolve(self, omitted=frozenset())
+        yield (layers := attrs.evolve(self, omitted=frozenset()))
         of_hooks = {key: value for key, value in self.hardware.record.labels.items() if lookup(key) is None}
-        for labels in (self.runtime.values, self.configured, of_hooks):
+        for labels in (self.dynamic.values, self.configured, of_hooks):
             for key, _value in sorted(labels.items(), key=_largest_first):
-                if fits(layers):
-                    return layers
-                layers = attrs.evolve(layers, omitted=layers.omitted | {key})
-        return layers
+                yield (layers := attrs.evolve(layers, omitted=layers.omitted | {key}))
 
 
 def _largest_first(label: tuple[str, CapValue]) -> tuple[int, str]:

@@ -19,19 +19,18 @@ from ....capabilities.survey import DetectWarning
 from ....capabilities.values.errors import RecordError
 from ....capabilities.values.values import CapValue
 from ....gossip.values.errors import GossipError
-from ....gossip.values.member import SECTION_LIMIT
 from ....gossip.values.vitals import Vitals
 from ... import __version__
 from ...config.settings import DetectConfig
 from ...errors import Refused, ShoalError
 from ..claims.devices import Device, devices_in
 from ..clock import ClockReading
-from ..hardware import check_gpus, detect_hardware, disk_warnings, free_mib
+from ..hardware import check_gpus, detect_hardware, disk_free_mb, disk_warnings
 from ..sections import LabelSource, RecordPayload
 from ..state.directory import StateDirectory
 from ..vitals import simulated_vitals, vitals_from
+from .dynamic_labels import DynamicLabels
 from .layers import Layers, Reloaded
-from .runtime_labels import RuntimeLabels
 
 log: structlog.typing.FilteringBoundLogger = structlog.get_logger("shoal.detect")
 
@@ -42,7 +41,7 @@ PROGRAMS_SECONDS = 1.0
 class OwnRecord:
     """Keeps the `Layers` of the record up to date, and publishes the record.
 
-    `send` publishes the encoded record, or raises Refused when it is too large. `free_mib`: free space of the state
+    `send` publishes the encoded record, or raises Refused when it is too large. `disk_free_mb`: free space of the state
     directory and the configured paths; None if unknown. `read_clock`: returns the clock reading for the record; None
     before the first vitals.
     """
@@ -58,13 +57,13 @@ class OwnRecord:
         self._name = name
         self._state = state
         self._send = send
-        self._layers = Layers(detect, configured, RuntimeLabels.stored(state))
+        self._layers = Layers(detect, configured, DynamicLabels.stored(state))
         self._is_partial = False
         self._logged: tuple[DetectWarning, ...] = ()
         self._published_clock: ClockReading | None = None
         # Without the lock, a check that began before a detection could restore old data.
         self._detecting = trio.Lock()
-        self.free_mib: Mapping[str, int | None] = {}
+        self.disk_free_mb: Mapping[str, int | None] = {}
         self.read_clock: Callable[[], ClockReading | None] = lambda: None
         self.may_override: Callable[[int], bool] = lambda _uid: True
         """Returns True if a user may replace labels of detection and configuration."""
@@ -106,7 +105,7 @@ class OwnRecord:
         """The current warnings, each once."""
         problem = "not published: the record is full; shorten or unset labels"
         omitted = (DetectWarning("labels", key, problem) for key in sorted(self._layers.omitted))
-        return survey.distinct((*self._layers.hardware.warnings, *omitted, *disk_warnings(self.free_mib)))
+        return survey.distinct((*self._layers.hardware.warnings, *omitted, *disk_warnings(self.disk_free_mb)))
 
     def vitals(self, reserved_mb: int = 0) -> Vitals:
         """Measures this machine's load. A simulated node reports an idle machine."""
@@ -141,11 +140,11 @@ class OwnRecord:
         async with self._detecting:
             hardware = await detect_hardware(detect)
             before = self._layers
-            layers = Layers(detect, configured, before.runtime, hardware).without_replaced(self.may_override)
+            layers = Layers(detect, configured, before.dynamic, hardware).without_replaced(self.may_override)
             layers.check_configured()
             if before.omitted:
-                layers = layers.fitted(self._fits)
-            if layers.differs_from(before):
+                layers = self._publish_what_fits(layers)
+            elif layers.differs_from(before):
                 self._publish(layers)
             self._keep_detection(layers)
         return Reloaded.between(before.record, layers.record)
@@ -153,9 +152,9 @@ class OwnRecord:
     def _keep_detection(self, layers: Layers) -> None:
         """Keeps the result of a detection. Stores the run-time labels if it has replaced some of them."""
         before, self._layers = self._layers, layers
-        if layers.runtime is not before.runtime:
+        if layers.dynamic is not before.dynamic:
             with contextlib.suppress(ShoalError):  # then the next start drops the labels again
-                layers.runtime.save(self._state)
+                layers.dynamic.save(self._state)
         self._log_warnings()
 
     @trio.lowlevel.enable_ki_protection
@@ -183,7 +182,7 @@ class OwnRecord:
     async def measure_disks(self) -> None:
         state = [str(self._state.path)] if self._state is not None else []
         paths = dict.fromkeys([*state, *self._layers.detect.disk_paths])
-        self.free_mib = await free_mib([*paths]) if paths else {}
+        self.disk_free_mb = await disk_free_mb([*paths]) if paths else {}
         self._log_warnings()
 
     def _log_warnings(self) -> None:
@@ -193,10 +192,10 @@ class OwnRecord:
             if warning not in before:
                 log.warning("detect.warning", what=str(warning))
 
-    def fit(self) -> None:
-        """Omits labels that do not fit into the record. Raises Refused if the configured labels alone are too large."""
+    def announce(self) -> None:
+        """Publishes the record without labels that do not fit. Raises Refused if the configured ones are too large."""
         self._layers.check_configured()
-        self._layers = self._layers.fitted(self._fits)
+        self._layers = self._publish_what_fits(self._layers)
         self._log_warnings()
 
     def publish(self) -> None:
@@ -207,21 +206,21 @@ class OwnRecord:
         """Publishes the record again when its clock reading is no longer valid, because a clock was changed."""
         reading = self.read_clock()
         if reading is not None and (self._published_clock is None or not self._published_clock.still_holds(reading)):
-            # The new reading can be a few bytes longer, and a full record has no space for them.
-            self._layers = self._layers.fitted(self._fits)
-            self.publish()
-            self._log_warnings()
+            self.announce()  # the new reading can be a few bytes longer, and a full record has no space for them
 
-    def _publish(self, layers: Layers) -> None:
+    def _publish_what_fits(self, layers: Layers) -> Layers:
+        """Publishes the record with as few labels omitted as possible, and returns the layers that were published."""
+        smallest = layers
+        for smallest in layers.shrinking():
+            with contextlib.suppress(Refused):
+                return self._publish(smallest)
+        return self._publish(smallest)  # raises the reason
+
+    def _publish(self, layers: Layers) -> Layers:
         reading = self.read_clock()
         self._send(self._encode(layers, reading))
         self._published_clock = reading
-
-    def _fits(self, layers: Layers) -> bool:
-        try:
-            return len(self._encode(layers, self.read_clock())) <= SECTION_LIMIT
-        except Refused:
-            return False
+        return layers
 
     def _encode(self, layers: Layers, reading: ClockReading | None) -> bytes:
         try:
@@ -237,7 +236,7 @@ class OwnRecord:
             Refused: the record would be too large.
             StateUnusable: the labels cannot be stored; the change is undone.
         """
-        self._change(self._layers.runtime.adding(labels, uid))
+        self._change(self._layers.dynamic.adding(labels, uid))
 
     def unset_labels(self, keys: Sequence[str]) -> list[str]:
         """Removes labels that were set at run time, and returns their keys.
@@ -245,21 +244,19 @@ class OwnRecord:
         Raises:
             Refused: a label comes from detection or configuration.
         """
-        removed = [key for key in keys if key in self._layers.runtime.values]
+        removed = [key for key in keys if key in self._layers.dynamic.values]
         for key in keys:
             if key not in removed and key in self.record.labels:
                 raise Refused(f"the label {key!r} was not set at run time", hint=self._unset_hint(key))
         if removed:
-            self._change(self._layers.runtime.without(removed))
+            self._change(self._layers.dynamic.without(removed))
         return removed
 
-    def _change(self, runtime: RuntimeLabels) -> None:
-        layers = attrs.evolve(self._layers, runtime=runtime)
-        if layers.omitted:
-            layers = layers.fitted(self._fits)
-        self._publish(layers)
+    def _change(self, dynamic: DynamicLabels) -> None:
+        layers = attrs.evolve(self._layers, dynamic=dynamic)
+        layers = self._publish_what_fits(layers) if layers.omitted else self._publish(layers)
         try:
-            runtime.save(self._state)
+            dynamic.save(self._state)
         except ShoalError:
             self.publish()
             raise

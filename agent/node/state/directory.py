@@ -82,7 +82,7 @@ class StateDirectory:
             self._create_and_lock()
         except OSError as error:
             unusable = state_error(path, error)
-            if not unusable.passes:
+            if not unusable.is_temporary:
                 raise unusable from error
             self.failed["lock"] = error.strerror or str(error)
 

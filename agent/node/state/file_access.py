@@ -62,7 +62,7 @@ def open_lock(path: Path, dir_fd: int) -> int:
     try:
         return os.open("lock", flags | os.O_RDWR | os.O_CREAT, FILE_MODE, dir_fd=dir_fd)
     except OSError as error:
-        if not state_error(path, error).passes:
+        if not state_error(path, error).is_temporary:
             raise
     try:
         return os.open("lock", flags | os.O_RDONLY, dir_fd=dir_fd)

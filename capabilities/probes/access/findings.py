@@ -8,6 +8,7 @@ import re
 import attrs
 
 from ...values.devices import DeviceGroup
+from ...values.engines import ResidentModel
 from ...values.errors import ValueRefused
 from ...values.values import CapValue, check_int, check_str
 
@@ -80,20 +81,6 @@ class DetectedGpu:
         return self.shared_mb if self.unified else self.vram_mb
 
 
-@attrs.frozen(kw_only=True)
-class FoundModel:
-    """A model that an engine has loaded. `expires`: seconds since 1970; None is unknown or never.
-
-    Placement has a separate `ResidentModel`, because its `expires_at` is on the agent's clock, not in wall time. The
-    names of the fields here are also the JSON keys of `shoal detect`.
-    """
-
-    name: str
-    engine: str
-    vram_mb: int | None = None
-    expires: int | None = None
-
-
 @attrs.define
 class Findings:
     """Collects the result of the probe called `name`."""
@@ -105,7 +92,7 @@ class Findings:
     gpus: list[DetectedGpu] = attrs.field(init=False, factory=list[DetectedGpu])
     vitals: dict[str, CapValue] = attrs.field(init=False, factory=dict[str, CapValue])
     engines: dict[str, CapValue] = attrs.field(init=False, factory=dict[str, CapValue])
-    models: list[FoundModel] = attrs.field(init=False, factory=list[FoundModel])
+    models: list[ResidentModel] = attrs.field(init=False, factory=list[ResidentModel])
     warnings: list[DetectWarning] = attrs.field(init=False, factory=list[DetectWarning])
     hidden_gpus: bool = attrs.field(init=False, default=False)
     """True if the machine may have GPUs that no probe can see. An empty result then does not mean "no GPU"."""

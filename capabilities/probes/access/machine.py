@@ -63,8 +63,8 @@ class Facades:
     """Replaceable functions through which probes access the machine, apart from reading files. Each may raise OSError.
 
     `http`: GETs a URL. `run`: runs a program. `open_for_write`: opens a device for reading and writing, and closes it.
-    `wall_clock`: seconds since 1970. `foreign`: basic facts on systems other than Linux. `engine_users`: users whose
-    inference engines are trusted.
+    `wall_clock`: seconds since 1970. `other_system`: basic facts on systems other than Linux. `engine_users`: users
+    whose inference engines are trusted.
     """
 
     uname: Callable[[], Uname]
@@ -78,7 +78,7 @@ class Facades:
     disk_usage: Callable[[str], DiskUsage]
     open_for_write: Callable[[str], None]
     wall_clock: Callable[[], float]
-    foreign: Callable[[], Mapping[str, CapValue]]
+    other_system: Callable[[], Mapping[str, CapValue]]
     engine_users: frozenset[int] = attrs.field(factory=own_users)
 
 
@@ -96,7 +96,7 @@ def system_facades() -> Facades:
         disk_usage=_disk_usage,
         open_for_write=_open_for_write,
         wall_clock=time.time,
-        foreign=_foreign,
+        other_system=_other_system,
     )
 
 
@@ -128,7 +128,7 @@ def _open_for_write(path: str) -> None:
     os.close(os.open(path, os.O_RDWR | getattr(os, "O_CLOEXEC", 0) | getattr(os, "O_NONBLOCK", 0)))
 
 
-def _foreign() -> Mapping[str, CapValue]:
+def _other_system() -> Mapping[str, CapValue]:
     from .other_systems import basics
 
     return basics()

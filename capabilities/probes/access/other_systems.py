@@ -1,6 +1,6 @@
 """Reads basic facts with psutil and sysctl. Imported only on systems without /proc and /sys.
 
-Probes call it as `facades.foreign`.
+Probes call it as `facades.other_system`.
 """
 
 import contextlib

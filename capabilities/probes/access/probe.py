@@ -47,7 +47,7 @@ class ProbeRun(Findings):
 
     @property
     def on_linux(self) -> bool:
-        """True if the system has /proc and /sys. Other systems are asked through `facades.foreign`."""
+        """True if the system has /proc and /sys. Other systems are asked through `facades.other_system`."""
         return self.facades.uname().sysname in ("Linux", "")
 
     def text(self, path: str, *, quiet: Collection[int] = ()) -> str | None:

@@ -54,7 +54,7 @@ def detect_apple(probe: ProbeRun) -> None:
     """Detects the GPU and the neural engine of an Apple processor under macOS."""
     if probe.on_linux:
         return
-    basics = probe.facades.foreign()
+    basics = probe.facades.other_system()
     if basics.get("apple_silicon") is not True:
         return
     name, memory, source = basics.get("cpu_model"), basics.get("ram_mb"), "sysctl hw.optional.arm64"

@@ -33,7 +33,7 @@ SLOWEST_MHZ, FASTEST_MHZ = 50, 20_000
 def detect(probe: ProbeRun) -> None:
     """Sets all labels `cpu_*` (except `cpu_guaranteed_milli`) and `numa_*`."""
     if not probe.on_linux:
-        _foreign(probe)
+        _other_system(probe)
         return
     blocks = processors(probe)
     arch = architecture(probe.facades.uname().machine)
@@ -235,9 +235,9 @@ def _numa(probe: ProbeRun) -> None:
     probe.label("numa_cpu_nodes", len(with_cpus & nodes) or None, f"{NODE}/has_cpu")
 
 
-def _foreign(probe: ProbeRun) -> None:
+def _other_system(probe: ProbeRun) -> None:
     count = probe.facades.cpu_count()
-    basics = probe.facades.foreign()
+    basics = probe.facades.other_system()
     probe.label("cpu_count", count, "psutil")
     probe.label("cpu_usable_milli", count * 1000 if count else None, "psutil")
     probe.label("cpu_physical", basics.get("cpu_physical"), "psutil")

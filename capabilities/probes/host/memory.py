@@ -26,7 +26,7 @@ _SIZE = re.compile(
 def detect(probe: ProbeRun) -> None:
     """Sets `ram_*`, `swap_mb` and the vital `ram_available_mb` in MiB, and `hugepages_*` as numbers of pages."""
     if not probe.on_linux:
-        _foreign(probe)
+        _other_system(probe)
         return
     sizes, limits = meminfo(probe), list(memory_limits(probe))
     total = sizes.get("MemTotal")
@@ -97,8 +97,8 @@ def _huge_pages(probe: ProbeRun) -> None:
             probe.label(key, count, path)
 
 
-def _foreign(probe: ProbeRun) -> None:
-    basics = probe.facades.foreign()
+def _other_system(probe: ProbeRun) -> None:
+    basics = probe.facades.other_system()
     for key in ("ram_mb", "swap_mb"):
         probe.label(key, basics.get(key), "psutil")
     probe.label("ram_limit_mb", basics.get("ram_mb"), "psutil")

@@ -4,6 +4,7 @@
 """
 
 import re
+from collections.abc import Sequence
 
 from ..access.probe import ProbeRun
 
@@ -53,9 +54,7 @@ def _rdma(probe: ProbeRun) -> None:
     listed = probe.listing(RDMA)
     if listed is None:
         return
-    # Skip an SR-IOV virtual function if its physical card (`physfn`) is listed too. Guests see only the function.
-    cards = {probe.link_name(f"{RDMA}/{device}/device") for device in listed} - {None}
-    devices = [device for device in listed if probe.link_name(f"{RDMA}/{device}/device/physfn") not in cards]
+    devices = _physical(probe, listed)
     ports = [f"{RDMA}/{name}/ports/{port}" for name in devices for port in probe.listing(f"{RDMA}/{name}/ports") or ()]
     # An inactive port reports a default rate.
     active = [port for port in ports if (probe.attribute(f"{port}/state") or "").startswith(ACTIVE)]
@@ -67,3 +66,9 @@ def _rdma(probe: ProbeRun) -> None:
     infiniband = "InfiniBand" in layers
     probe.label("infiniband", None if None in layers and not infiniband else infiniband, RDMA)
     probe.label("rdma_max_gbps", max(rates, default=None), RDMA)
+
+
+def _physical(probe: ProbeRun, devices: Sequence[str]) -> list[str]:
+    """Leaves out an SR-IOV virtual function if its card (`physfn`) is listed too. Guests see only the function."""
+    cards = {probe.link_name(f"{RDMA}/{device}/device") for device in devices} - {None}
+    return [device for device in devices if probe.link_name(f"{RDMA}/{device}/device/physfn") not in cards]

@@ -207,26 +207,38 @@ def container_kind(probe: ProbeRun) -> tuple[str | None, str]:
 
 def _container_marks(probe: ProbeRun) -> Iterator[tuple[str, str]]:
     """Yields (kind, source) for each sign of a container, best first. An orchestrator comes before its runtime."""
+    yield from _kubernetes_marks(probe)
+    if not _owns_its_disk(probe):
+        yield from _file_marks(probe)
+    declared = _declared_kind(probe)
+    if declared is not None and declared[0] not in ANY_CONTAINER:
+        yield declared
+    yield from _kernel_marks(probe)
+    if declared is not None:
+        yield declared
+
+
+def _kubernetes_marks(probe: ProbeRun) -> Iterator[tuple[str, str]]:
     if probe.facades.environment("KUBERNETES_SERVICE_HOST") or probe.exists("/var/run/secrets/kubernetes.io"):
         yield "kubernetes", "env KUBERNETES_SERVICE_HOST"
     if "/kubepods" in (probe.text("/proc/self/cgroup") or ""):
         yield "kubernetes", "/proc/self/cgroup"
-    if not _owns_its_disk(probe):
-        yield from ((kind, path) for path, kind in MARKER_FILES if probe.exists(path))
-        if probe.exists("/run/.containerenv"):
-            engine = shell_fields(probe.text("/run/.containerenv") or "").get("engine", "")
-            yield re.split(r"[^a-z]", engine.lower(), maxsplit=1)[0] or "podman", "/run/.containerenv"
-    declared = _declared_kind(probe)
-    if declared is not None and declared[0] not in ANY_CONTAINER:
-        yield declared
+
+
+def _file_marks(probe: ProbeRun) -> Iterator[tuple[str, str]]:
+    yield from ((kind, path) for path, kind in MARKER_FILES if probe.exists(path))
+    if probe.exists("/run/.containerenv"):
+        engine = shell_fields(probe.text("/run/.containerenv") or "").get("engine", "")
+        yield re.split(r"[^a-z]", engine.lower(), maxsplit=1)[0] or "podman", "/run/.containerenv"
+
+
+def _kernel_marks(probe: ProbeRun) -> Iterator[tuple[str, str]]:
     for path in ("/proc/self/cgroup", "/proc/1/cgroup"):
         groups = probe.text(path, quiet=(errno.EACCES, errno.EPERM)) or ""
         yield from ((kind, path) for pattern, kind in GROUP_MARKS if pattern.search(groups))
     if probe.exists("/proc/vz") and not probe.exists("/proc/bc"):
         yield "openvz", "/proc/vz"
     yield from ((kind, "/proc/self/mountinfo") for kind in map(_kind_by_mount, mounts(probe)) if kind)
-    if declared is not None:
-        yield declared
 
 
 def _declared_kind(probe: ProbeRun) -> tuple[str, str] | None:

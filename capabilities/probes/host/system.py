@@ -6,7 +6,7 @@
 import re
 import shlex
 
-from ...values.foreign import ARCHITECTURES
+from ...values.synonyms import ARCHITECTURES
 from ..access.probe import ProbeRun
 
 SYSTEMS = {"Linux": "linux", "Darwin": "darwin", "Windows": "windows", "FreeBSD": "freebsd"}
@@ -35,7 +35,7 @@ def detect(probe: ProbeRun) -> None:
     else:
         probe.label("hostname", uname.nodename, "uname")
         probe.label("kernel", uname.release, "uname")
-        probe.label("distro_version", probe.facades.foreign().get("distro_version"), "sysctl")
+        probe.label("distro_version", probe.facades.other_system().get("distro_version"), "sysctl")
     _kernel_numbers(probe)
 
 

@@ -8,8 +8,8 @@ import re
 from collections.abc import Iterator, Mapping
 from typing import cast
 
+from ...values.engines import ResidentModel
 from ...values.values import STR_BYTES
-from ..access.findings import FoundModel
 from ..access.probe import ANY_ERROR, ProbeRun
 from ..access.reader import MIB
 from .owners import is_trusted_process, is_trusted_server
@@ -105,8 +105,8 @@ def _ollama(probe: ProbeRun) -> bool:
         name, size = field(model, "name") or field(model, "model"), field(model, "size_vram")
         if isinstance(name, str) and _NAME.fullmatch(name):
             vram_mb = size // MIB if type(size) is int and 0 <= size < 2**60 else None
-            expires = _seconds(field(model, "expires_at"))
-            probe.models.append(FoundModel(name=name, engine="ollama", vram_mb=vram_mb, expires=expires))
+            expires_at = _seconds(field(model, "expires_at"))
+            probe.models.append(ResidentModel(name=name, engine="ollama", vram_mb=vram_mb, expires_at=expires_at))
     return True
 
 
@@ -136,7 +136,7 @@ def _llama_server(probe: ProbeRun) -> None:
             port = _port(environ.get("LLAMA_ARG_PORT", str(LLAMA_SERVER_PORT)) if option is None else option)
         name = model_name(arguments, environ)
         if name is not None and len(probe.models) < MODELS:
-            probe.models.append(FoundModel(name=name, engine="llama-server"))
+            probe.models.append(ResidentModel(name=name, engine="llama-server"))
     if not running and _llama_server_answers(probe):
         running, port, source = True, LLAMA_SERVER_PORT, f"GET {LLAMA_MODELS}"
     probe.engine("llama_server_running", running, source)
@@ -153,7 +153,7 @@ def _llama_server_answers(probe: ProbeRun) -> bool:
         path = field(model, "id")
         name = model_name(["", "--model", path], {}) if isinstance(path, str) else None
         if name is not None:
-            probe.models.append(FoundModel(name=name, engine="llama-server"))
+            probe.models.append(ResidentModel(name=name, engine="llama-server"))
     return bool(own)
 
 

@@ -23,10 +23,10 @@ def is_trusted_process(probe: ProbeRun, pid: str, name: str) -> bool:
     users = _users_of(probe, pid)
     if not users:
         return not probe.exists("/proc/self/status")
-    foreign = [uid for uid in users if uid not in probe.facades.engine_users]
-    if foreign:
-        probe.warn(name, _untrusted(foreign[0]))
-    return not foreign
+    untrusted = [uid for uid in users if uid not in probe.facades.engine_users]
+    if untrusted:
+        probe.warn(name, _untrusted(untrusted[0]))
+    return not untrusted
 
 
 def is_trusted_server(probe: ProbeRun, url: str, name: str) -> bool:
@@ -37,10 +37,10 @@ def is_trusted_server(probe: ProbeRun, url: str, name: str) -> bool:
     if not users and probe.exists("/proc/net/tcp"):
         probe.warn(f"{name} on port {port}", "not trusted: /proc/net/tcp does not show which user listens")
         return False
-    foreign = sorted(uid for uid in users if uid not in probe.facades.engine_users)
-    for uid in foreign:
+    untrusted = sorted(uid for uid in users if uid not in probe.facades.engine_users)
+    for uid in untrusted:
         probe.warn(f"{name} on port {port}", _untrusted(uid))
-    return not foreign
+    return not untrusted
 
 
 def _untrusted(uid: int) -> str:

@@ -43,7 +43,7 @@ _LOAD = re.compile(r"([0-9]{1,9})\.([0-9]{2}) ")
 def detect(probe: ProbeRun) -> None:
     """Sets `psi_available`, and all vitals except those for memory and GPUs."""
     if not probe.on_linux:
-        basics = probe.facades.foreign()
+        basics = probe.facades.other_system()
         for key in ("load1_centi", "battery", "battery_percent", "power_source"):
             probe.vital(key, basics.get(key), "psutil")
         return

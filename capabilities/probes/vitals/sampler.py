@@ -25,7 +25,7 @@ SLOW_SAMPLES = 10
 SEARCH_SAMPLES = 60
 # Seconds that the first sample waits for the sensors, so that it is complete on a healthy machine.
 FIRST_SECONDS = 0.05
-FOREIGN_VITALS = frozenset({"ram_available_mb", "load1_centi", "battery", "battery_percent", "power_source"})
+OTHER_SYSTEM_VITALS = frozenset({"ram_available_mb", "load1_centi", "battery", "battery_percent", "power_source"})
 
 _TIMES = re.compile(r"cpu +([0-9 ]+)\n")
 # Columns of /proc/stat that count as idle; and the number of columns before guest time, which user time includes.
@@ -50,7 +50,7 @@ class Sampler:
         """Returns the vitals by name, without unknown ones. `cpu_busy_permille` is absent in the first samples."""
         probe = ProbeRun("vitals", self._reader, self._facades)
         if not probe.on_linux:
-            return {key: value for key, value in self._facades.foreign().items() if key in FOREIGN_VITALS}
+            return {key: value for key, value in self._facades.other_system().items() if key in OTHER_SYSTEM_VITALS}
         if self._samples % SLOW_SAMPLES == 0:
             self._refresh(search=self._samples % SEARCH_SAMPLES == 0)
         self._samples += 1

@@ -421,7 +421,7 @@ async def test_what_belongs_to_the_loop_is_refused_elsewhere_before_anything_is_
         for use in (agent.changes, agent.joined, lambda: agent.join([agent.address])):
             with pytest.raises(UsageError, match="thread"):
                 await in_thread(lambda use=use: _driven(use()))
-        assert len(agent._handle.watchers) == 0
+        assert len(agent._handle.subscriptions) == 0
 
 
 def _driven(result):

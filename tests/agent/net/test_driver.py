@@ -11,15 +11,15 @@ from shoal.agent.net.driver import LAG_SECONDS, MAX_ADDED_SEEDS, OLD_SECONDS, Dr
 from shoal.agent.net.udp import DRAIN, bind_pair
 from shoal.gossip import (
     Ask,
-    Change,
     Changed,
+    ChangeKind,
     Conflict,
+    ConnectionRefused,
     Identity,
     Isolation,
     Left,
     Note,
     Persist,
-    Refused,
     ResolveSeeds,
     SectionTooLarge,
     Send,
@@ -378,7 +378,7 @@ async def test_an_identity_is_stored_before_packets_that_carry_it(start, node, o
 
 
 async def test_what_the_node_shows_is_told_in_order(start, observer):
-    changed = Changed(bytes(16), Change.JOINED)
+    changed = Changed(bytes(16), ChangeKind.JOINED)
     conflict = Conflict(bytes(16), None, None)
     await start(changed, Isolation(isolated=True), Isolation(isolated=False), conflict, changed)
     assert observer.told == [
@@ -436,7 +436,7 @@ async def test_an_ask_that_is_refused_says_so(start, node, eventually):
         address = free.getsockname()
     await start(Ask(token(4), address, b"sync", 5.0))
     await eventually(lambda: len(node.log) == 2)
-    assert node.log[1] == ("answered", token(4), Refused(closed=True))
+    assert node.log[1] == ("answered", token(4), ConnectionRefused(closed=True))
 
 
 async def test_asks_end_on_their_own_and_in_their_time(start, node, answering, autojump_clock):

@@ -11,7 +11,7 @@ import pytest
 import trio
 from shoal.agent.net import stream as stream_module
 from shoal.agent.net.stream import FRAME_BYTES, SERVE_SECONDS, SERVED_AT_ONCE, StreamServer, ask
-from shoal.gossip import Refused, TimedOut
+from shoal.gossip import ConnectionRefused, TimedOut
 
 HTTP = b"GET / HTTP/1.1\r\nHost: localhost\r\nAccept: */*\r\n\r\n"
 
@@ -99,7 +99,7 @@ async def test_no_reply_closes_without_a_word(served, connect):
     async with connect() as stream:
         await stream.send_all(frame(b"question"))
         assert await rest(stream) == b""
-    assert await ask(served.address, b"question", 5) == Refused()
+    assert await ask(served.address, b"question", 5) == ConnectionRefused()
 
 
 @pytest.mark.parametrize(
@@ -227,7 +227,7 @@ async def test_one_more_than_are_being_answered_is_closed_at_once(served, crowd,
     (reader,) = await crowd(1)
     await reader.send_all(frame(b"everything"))
     await reader.receive_some(1)
-    assert await ask(served.address, b"one too many", 5) == Refused()
+    assert await ask(served.address, b"one too many", 5) == ConnectionRefused()
     assert served.counted == ["streams: too many"]
 
 
@@ -242,7 +242,7 @@ async def test_all_connections_together_hold_a_bounded_amount(served, crowd, mon
     assert await ask(served.address, bytes(20_000), 5) == b"re:" + bytes(20_000)
     assert served.counted == ["streams: made way"]
     assert [closed(stream) for stream in (first, second, third)] == [False, True, False]
-    assert await ask(served.address, bytes(200_000), 5) == Refused()
+    assert await ask(served.address, bytes(200_000), 5) == ConnectionRefused()
     assert served.counted == ["streams: made way", "streams: too many"]
     assert 125_000 < served.server.held < 126_000
 
@@ -291,7 +291,7 @@ async def test_nobody_there_is_a_refusal():
     with socket.socket() as free:
         free.bind(("127.0.0.1", 0))
         address = free.getsockname()
-    assert await ask(address, b"question", 5) == Refused(closed=True)
+    assert await ask(address, b"question", 5) == ConnectionRefused(closed=True)
 
 
 def reset(stream):
@@ -307,7 +307,7 @@ async def test_an_answer_that_is_no_frame_is_a_refusal(peer, said):
         await stream.aclose()
 
     peer.treat = treat
-    assert await ask(peer.address, b"question", 5) == Refused()
+    assert await ask(peer.address, b"question", 5) == ConnectionRefused()
 
 
 async def test_a_reset_is_a_refusal(peer):
@@ -316,7 +316,7 @@ async def test_a_reset_is_a_refusal(peer):
         reset(stream)
 
     peer.treat = treat
-    assert await ask(peer.address, b"question", 5) == Refused()
+    assert await ask(peer.address, b"question", 5) == ConnectionRefused()
 
 
 @pytest.mark.parametrize("said", [b"", frame(b"whole")[:-1]])
@@ -341,7 +341,7 @@ async def test_one_that_does_not_read_is_a_time_out(peer, autojump_clock):
 
 @pytest.mark.parametrize("address", [("255.255.255.255", 7931), ("224.0.0.1", 7931), ("127.0.0.1", 0)])
 async def test_where_no_connection_can_be_made_is_no_answer(address):
-    assert isinstance(await ask(address, b"question", 2), TimedOut | Refused)
+    assert isinstance(await ask(address, b"question", 2), TimedOut | ConnectionRefused)
 
 
 async def test_an_empty_reply_is_a_reply(peer):
@@ -374,4 +374,4 @@ async def test_a_request_comes_from_the_bound_host_where_that_is_possible(served
 
 async def test_a_reply_above_the_limit_of_its_request_is_not_read(served):
     assert await ask(served.address, b"x", 5.0, limit=4) == b"re:x"
-    assert await ask(served.address, b"x", 5.0, limit=3) == Refused()
+    assert await ask(served.address, b"x", 5.0, limit=3) == ConnectionRefused()

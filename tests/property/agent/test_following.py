@@ -43,7 +43,7 @@ class Source:
 
     def __init__(self):
         self.view = View.of([NodeRecord(node_id=f"{number:032x}") for number in range(3)], here=HERE)
-        self.watchers = Subscriptions()
+        self.subscriptions = Subscriptions()
         self.histories = Histories(None, lambda _payload: None, dict)
         self.api = api_for(self)
         self.count = 0
@@ -98,7 +98,7 @@ class Source:
         self.tell(kind, record.node_id)
 
     def tell(self, kind, node_id):
-        self.watchers.publish(NodeEvent(kind=kind, node_id=node_id, record=self.view.get(node_id), at=self.now()))
+        self.subscriptions.publish(NodeEvent(kind=kind, node_id=node_id, record=self.view.get(node_id), at=self.now()))
 
 
 class Link:
@@ -174,7 +174,7 @@ class Replica:
         held, now = self.state.snapshot(), source.now()
         assert {record.node_id: record for record in held.view} == {record.node_id: record for record in source.view}
         assert (held.view.here, held.view.isolated) == (source.view.here, source.view.isolated)
-        assert (held.token, held.now, held.cut_off_s) == (source.watchers.token, now, None)
+        assert (held.token, held.now, held.cut_off_s) == (source.subscriptions.token, now, None)
         ours, theirs = held.state(), source.histories.state(now, source.unix())
         assert (ours.epoch, [*ours.failures]) == (theirs.epoch, [*theirs.failures])
 
@@ -207,7 +207,7 @@ class Watcher:
         rows = (node_to_map(record, labels=True, now=source.now(), here=HERE) for record in source.view)
         wanted = {row["node_id"]: plain(Node.of(row)) for row in rows}
         assert {node_id: plain(node) for node_id, node in self.nodes.items()} == wanted
-        assert (self.isolated, self.token) == (source.view.isolated, source.watchers.token)
+        assert (self.isolated, self.token) == (source.view.isolated, source.subscriptions.token)
 
 
 @settings(max_examples=60)

@@ -12,7 +12,7 @@ from random import Random
 import pytest
 from shoal.gossip import Ask, Identity, Node, Send, Settings, Wake
 from shoal.gossip.values import address as addresses
-from shoal.gossip.values.effects import Refused, ResolveSeeds, TimedOut
+from shoal.gossip.values.effects import ConnectionRefused, ResolveSeeds, TimedOut
 from shoal.gossip.values.errors import UnknownNode
 from shoal.gossip.values.vitals import Vitals
 from shoal.gossip.wire import codec as wire
@@ -90,7 +90,9 @@ class Forger(Random):
             items.ADDRESS: lambda: addresses.pack(self.choice(ADDRESSES))[1],
             items.OBSERVED: lambda: addresses.pack(self.choice(ADDRESSES))[1],
             items.POSITION: lambda: struct.pack(">B16sB", self.number(8), self.who()[0], self.number(8)),
-            items.VIEW: lambda: struct.pack(">QIB", *self.who(self.node.identity.node_id)[1:], self.getrandbits(8)),
+            items.RECEIVER_CLAIM: lambda: struct.pack(
+                ">QIB", *self.who(self.node.identity.node_id)[1:], self.getrandbits(8)
+            ),
             items.PADDING: lambda: bytes(200),
         }
         body = bodies.get(kind, lambda: self.randbytes(8))()
@@ -107,7 +109,7 @@ class Forger(Random):
             parts.append(struct.pack(">I8sIBI", self.number(32), b"", self.number(32), self.number(6), 0))
             if kind == wire.PING:
                 target, generation, incarnation = self.who(self.choice((self.node.identity.node_id, None)))
-                parts.append(wire.aim(target, generation, self.number(2), incarnation))
+                parts.append(wire.pack_target(target, generation, self.number(2), incarnation))
             parts.append(self.vitals() if flags & 16 else b"")
         elif kind == wire.PING_REQUEST:
             parts.append(struct.pack(">16sQH", *self.who()[:2], self.number(16, 300)))
@@ -166,7 +168,7 @@ class Run:
         if isinstance(effect, Send):
             self.execute(self.node.receive(frame, effect.to, self.now))
         else:
-            outcome = forger.choice((frame, frame, frame, TimedOut(), Refused(closed=True)))
+            outcome = forger.choice((frame, frame, frame, TimedOut(), ConnectionRefused(closed=True)))
             self.execute(self.node.answered(effect.token, outcome, self.now))
 
     def wait(self):

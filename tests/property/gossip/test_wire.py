@@ -82,7 +82,7 @@ def test_every_thirty_bytes_are_vitals(data: bytes):
 @given(speakers, summaries, st.integers(0, (1 << 64) - 1), st.lists(rows(), max_size=4))
 def test_acks_round_trip(speaker: SenderClaim, summary: Summary, request: int, carried: list[Row]):
     frames = PlainFrames("blue")
-    data = wire.opening(wire.ACK, request, speaker, 0, summary) + b"".join(map(items.pack_row, carried))
+    data = wire.pack_header(wire.ACK, request, speaker, 0, summary) + b"".join(map(items.pack_row, carried))
     found = wire.decode(frames.unwrap(frames.wrap(data)))
     assert (found.request, found.sender, found.summary, found.items.rows) == (request, speaker, summary, tuple(carried))
 
@@ -140,7 +140,7 @@ def test_no_flipped_bit_passes(carried: list[Row], data: st.DataObject):
         frames.unwrap(bytes(flipped))
 
 
-@pytest.mark.parametrize("kind", range(items.VIEW + 2))
+@pytest.mark.parametrize("kind", range(items.RECEIVER_CLAIM + 2))
 def test_an_item_of_any_length_gives_a_typed_error_or_a_value(kind: int):
     """Random bytes seldom form an item with a right length. A short row with an age once raised `struct.error`."""
     for flags in range(64):

@@ -22,7 +22,7 @@ from shoal.placement import (
     infer_requirements,
 )
 from shoal.placement.explain.wording import gib
-from shoal.placement.request.folding import canonical
+from shoal.placement.request.folding import words_of
 from shoal.placement.wire.requests import options_from_map, policy_from_map, task_from_map
 
 FIELDS = (
@@ -83,7 +83,7 @@ def test_histories_round_trip_and_keep_to_their_budget(observations, failures, b
     back = history_from_plain(plain)
     assert set(back.observations) == set(history.observations)
     assert set(back.failures) == set(history.failures)
-    bounded = history_to_plain(history, most_bytes=budget)
+    bounded = history_to_plain(history, max_bytes=budget)
     assert len(json.dumps(bounded[1:], ensure_ascii=False).encode("utf-8", "replace")) <= 3 * budget + 20
     assert history_from_plain(bounded) is not None
 
@@ -92,7 +92,7 @@ def test_histories_round_trip_and_keep_to_their_budget(observations, failures, b
 def test_inference_takes_any_text(text):
     task = infer_requirements(text).task
     assert task.description == text
-    assert canonical(canonical(text)) == canonical(text)
+    assert words_of(words_of(text)) == words_of(text)
     assert extract_model_name(text) == "" or extract_model_name(text) in text
     assert isinstance(task, Task)
 

@@ -28,6 +28,7 @@ from shoal.capabilities.requirement.terms import (
     OneOf,
 )
 from shoal.capabilities.requirement.versions import AboveVersion, BelowVersion, MaxVersion, MinVersion
+from shoal.capabilities.values.engines import Engines
 from shoal.placement import (
     AntiAffinity,
     ClusterState,
@@ -68,7 +69,7 @@ from shoal.placement.index.candidates import Candidate
 from shoal.placement.index.label_facet import Facet
 from shoal.placement.index.orders import load_order
 from shoal.placement.index.sorted_blocks import Order
-from shoal.placement.nodes.node_record import Engines, Tier
+from shoal.placement.nodes.node_record import Tier
 from shoal.placement.rules import score
 from shoal.placement.rules.rank import Ranking
 

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import math
 
-from shoal.gossip import Change, Rank, SectionKind, Settings, State
+from shoal.gossip import ChangeKind, Rank, SectionKind, Settings, State
 from shoal.gossip.simulator.cluster import Cluster, Network
 from shoal.gossip.values.precedence import order_key
 from sim_mischief import Mischief
@@ -67,7 +67,7 @@ def differences(cluster):
 
 def false_deaths(cluster, dead=()):
     """Returns the `failed` events about nodes that are not in `dead`."""
-    deaths = cluster.of(Change.FAILED)
+    deaths = cluster.of(ChangeKind.FAILED)
     return [h for h in deaths if cluster.index_of(h.subject) not in dead and h.observer not in dead]
 
 
@@ -133,7 +133,7 @@ def loss_makes_no_node_dead(seed, *, count=32, loss=0.1, seconds=120.0, settings
     cluster = rest(count, seed, settings=settings, network=Network(loss=loss))
     ClaimRules(cluster, every=2.0)
     cluster.run(seconds)
-    demand(not cluster.of(Change.FAILED), "P5 packet loss makes no node dead", cluster.of(Change.FAILED)[:3])
+    demand(not cluster.of(ChangeKind.FAILED), "P5 packet loss makes no node dead", cluster.of(ChangeKind.FAILED)[:3])
     return cluster
 
 
@@ -155,7 +155,7 @@ def stalls_make_no_node_dead(seed, *, count=64, stalled=16, seconds=120.0, setti
         "P8 healthy nodes never declare each other dead",
         [(h.observer, cluster.index_of(h.subject)) for h in wrong],
     )
-    about_healthy = [h for h in cluster.of(Change.FAILED) if (cluster.index_of(h.subject) or 0) >= stalled]
+    about_healthy = [h for h in cluster.of(ChangeKind.FAILED) if (cluster.index_of(h.subject) or 0) >= stalled]
     demand(not about_healthy, "P8 no node declares a healthy node dead", about_healthy[:3])
     return cluster
 
@@ -189,7 +189,7 @@ def pauses_and_wrong_clocks_are_harmless(seed, *, count=32):
         cluster.drift(index, 0.9 + 0.2 * (index % 2))
         cluster.set_wall_clock(index, years if index % 3 else -years)
     cluster.run(20.0)
-    demand(not cluster.of(Change.FAILED), "P9 clock drift makes no node dead", cluster.of(Change.FAILED)[:3])
+    demand(not cluster.of(ChangeKind.FAILED), "P9 clock drift makes no node dead", cluster.of(ChangeKind.FAILED)[:3])
     cluster.crash(1)
     cluster.run(0.2)
     cluster.restart(1)  # its wall clock is ten years off
@@ -197,18 +197,20 @@ def pauses_and_wrong_clocks_are_harmless(seed, *, count=32):
     demand(
         cluster.complete(), "P9 a node restarted with a wrong clock is alive", [m.node.alive for m in cluster.running()]
     )
-    demand(not cluster.of(Change.FAILED), "P9 clock steps make no node dead", cluster.of(Change.FAILED)[:3])
+    demand(not cluster.of(ChangeKind.FAILED), "P9 clock steps make no node dead", cluster.of(ChangeKind.FAILED)[:3])
     for away, stop in ((2, cluster.freeze), (3, cluster.suspend), (4, cluster.freeze), (5, cluster.suspend)):
         seconds = 3.0 if away < 4 else 30.0
         cluster.shown_changes.clear()
         stop(away, seconds)
         cluster.run(seconds + 25.0)
         returned = cluster.now - 25.0
-        accused = [h for h in cluster.of(Change.SUSPECTED, Change.FAILED) if h.observer == away and h.at >= returned]
+        accused = [
+            h for h in cluster.of(ChangeKind.SUSPECTED, ChangeKind.FAILED) if h.observer == away and h.at >= returned
+        ]
         demand(not accused, "P9 a node accuses nobody after its pause", away, accused[:3])
         wrong = false_deaths(cluster, [away])
         demand(not wrong, "P9 a pause makes no other node dead", away, wrong[:3])
-        demand(seconds > 3 or not cluster.of(Change.FAILED), "P9 a short pause makes no node dead", away)
+        demand(seconds > 3 or not cluster.of(ChangeKind.FAILED), "P9 a short pause makes no node dead", away)
         demand(
             cluster.complete(),
             "P9 the node is alive again within seconds",
@@ -228,7 +230,7 @@ def spread_is_quick(seed, *, count=200, loss=0.0, news=8):
         at = cluster.now
         cluster.publish(index, bytes([number]), SectionKind.SCHEDULE)
         cluster.run(6.0)
-        seen = cluster.first_seen(Change.SECTION, index)
+        seen = cluster.first_seen(ChangeKind.SECTION, index)
         demand(len(seen) == count, "P3 the news reached all nodes", len(seen))
         took += [moment - at for observer, moment in seen.items() if observer != index]
     ticks = sorted(took)[int(0.99 * len(took))] / cluster.settings.gossip_tick
@@ -244,11 +246,13 @@ def leave_is_known(seed, *, count=128, loss=0.1):
     at = cluster.now
     cluster.leave(7)
     cluster.run(30.0)
-    seen = {who: when for who, when in cluster.first_seen(Change.LEFT, 7).items() if who != 7}
+    seen = {who: when for who, when in cluster.first_seen(ChangeKind.LEFT, 7).items() if who != 7}
     demand(len(seen) == count - 1, "P12 all nodes know of the leave", len(seen))
     p99 = sorted(seen.values())[int(0.99 * len(seen))] - at
     demand(p99 <= 2.0, "P12 p99 of leaving", p99)
-    demand(not cluster.of(Change.FAILED), "P12 a leave is not shown as a failure", cluster.of(Change.FAILED)[:3])
+    demand(
+        not cluster.of(ChangeKind.FAILED), "P12 a leave is not shown as a failure", cluster.of(ChangeKind.FAILED)[:3]
+    )
     return p99
 
 
@@ -267,7 +271,7 @@ def partition_heals(seed, *, count=32, seconds=600.0):
     def side(index):
         return index is not None and index < half
 
-    within = [h for h in cluster.of(Change.FAILED) if side(h.observer) == side(cluster.index_of(h.subject))]
+    within = [h for h in cluster.of(ChangeKind.FAILED) if side(h.observer) == side(cluster.index_of(h.subject))]
     demand(not within, "P13 no node is declared dead in its own half", within[:3])
     across = {cluster.shown(one, other) for one in range(half) for other in range(half, count)}
     demand(across == {State.DEAD}, "P13 the other half is shown dead", across)
@@ -281,7 +285,7 @@ def all_restart(seed, *, count=100, loss=0.05, over=5.0, within=10.0):
     """P11: restarts all nodes in random order. Returns the seconds from the last restart until all know each other."""
     cluster = rest(count, seed, network=Network(loss=loss), record=bytes(440))
     cluster.seeds = [0, 1, 2]
-    cluster.recorded = frozenset({Change.FAILED})
+    cluster.recorded = frozenset({ChangeKind.FAILED})
     cluster.run(3.0)
 
     def restart(index):

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections import Counter
 from random import Random
 
-from shoal.gossip import Change, Settings
+from shoal.gossip import ChangeKind, Settings
 from shoal.gossip.simulator.cluster import Network
 from sim_checks import demand, rest
 
@@ -59,7 +59,7 @@ def churn(seed, *, hours=24.0, count=8, settings=None):
     )
     cluster = rest(count, seed, settings=settings, network=Network(loss=0.02))
     cluster.seeds = [0, 1]
-    cluster.recorded = frozenset({Change.FAILED})
+    cluster.recorded = frozenset({ChangeKind.FAILED})
     chance, end = Random(seed), hours * 3600.0
 
     def turn():

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections import Counter
 from random import Random
 
-from shoal.gossip import Change, Rank, SectionKind, Settings, State, Vitals
+from shoal.gossip import ChangeKind, Rank, SectionKind, Settings, State, Vitals
 from shoal.gossip.simulator.cluster import Cluster
 from shoal.gossip.state.rate_limits import NEW_IDS_A_SECOND
 from shoal.gossip.values.member import GENERATION_LIMIT, INCARNATION_LIMIT, LivenessClaim, Section
@@ -135,7 +135,7 @@ def a_liar_changes_nothing_for_long(seed, *, count=8, seconds=12.0, afterwards=6
     liar.begin()
     cluster.run(seconds + afterwards)
     ids = {machine.index: machine.node.identity.node_id for machine in honest}
-    deaths = [h for h in cluster.of(Change.FAILED) if h.subject in set(ids.values()) and h.observer != count - 1]
+    deaths = [h for h in cluster.of(ChangeKind.FAILED) if h.subject in set(ids.values()) and h.observer != count - 1]
     demand(not deaths, "P17 no honest node is shown dead", deaths[:3])
     for machine in honest:
         table = machine.node._core.table
@@ -149,7 +149,7 @@ def a_liar_changes_nothing_for_long(seed, *, count=8, seconds=12.0, afterwards=6
 def flooded(seed, count, most):
     """Returns a cluster of `count` nodes whose tables of `most` places are full of invented members."""
     cluster = Cluster(count, Settings.lan(max_members=most), seed=seed)
-    cluster.recorded = frozenset({Change.FAILED})
+    cluster.recorded = frozenset({ChangeKind.FAILED})
     cluster.seeds = [0]
     cluster.start()
     cluster.run(10.0)
@@ -158,7 +158,7 @@ def flooded(seed, count, most):
 
 
 def _none_shown_dead(cluster):
-    deaths = [change for change in cluster.of(Change.FAILED) if cluster.index_of(change.subject) is not None]
+    deaths = [change for change in cluster.of(ChangeKind.FAILED) if cluster.index_of(change.subject) is not None]
     demand(not deaths, "P17 no honest node is shown dead", deaths[:3])
 
 

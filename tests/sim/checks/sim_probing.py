@@ -6,7 +6,7 @@ import math
 from collections import defaultdict
 from statistics import mean
 
-from shoal.gossip import Change
+from shoal.gossip import ChangeKind
 from shoal.gossip.wire import codec as wire
 from shoal.gossip.wire.frames import HEADER_BYTES, PlainFrames
 from shoal.gossip.wire.messages import ANYONE, Ping
@@ -36,8 +36,10 @@ def crash_once(count, seed):
     seen = pings(cluster)
     cluster.crash(0)
     at, target = cluster.now, cluster.machines[0].identity.node_id
-    demand(cluster.run_until(lambda: bool(cluster.of(Change.SUSPECTED)), 2.0 * count + 10.0), "P1 nobody suspects it")
-    return min(when for when, _, whom in seen if whom == target) - at, cluster.of(Change.SUSPECTED)[0].at - at
+    demand(
+        cluster.run_until(lambda: bool(cluster.of(ChangeKind.SUSPECTED)), 2.0 * count + 10.0), "P1 nobody suspects it"
+    )
+    return min(when for when, _, whom in seen if whom == target) - at, cluster.of(ChangeKind.SUSPECTED)[0].at - at
 
 
 def first_ping_comes_soon(seed, *, count=3, runs=120):

@@ -5,7 +5,7 @@ Forgers use only what a network neighbour can send: rows in valid frames, from a
 
 from __future__ import annotations
 
-from shoal.gossip import Change, Rank, SectionKind, State
+from shoal.gossip import ChangeKind, Rank, SectionKind, State
 from shoal.gossip.simulator.cluster import Network
 from shoal.gossip.values.member import LivenessClaim
 from shoal.gossip.values.timing import max_unconfirmed, shortest
@@ -40,7 +40,11 @@ def reported_death_is_refuted(seed, *, count=16):
     cluster.run(5.0)
     inject(cluster, 2, 3, claim_of(cluster, 5)._replace(rank=Rank.DEAD))
     cluster.run(30.0)
-    demand(not cluster.of(Change.FAILED), "P7 a reported death alone makes no node dead", cluster.of(Change.FAILED)[:3])
+    demand(
+        not cluster.of(ChangeKind.FAILED),
+        "P7 a reported death alone makes no node dead",
+        cluster.of(ChangeKind.FAILED)[:3],
+    )
     demand(claim_of(cluster, 5).incarnation == 1, "the accused node refutes", claim_of(cluster, 5))
 
 
@@ -55,7 +59,7 @@ def claims_of_dead_nodes_are_ignored(seed, *, count=16):
         dead = [claim_of(cluster, i)._replace(rank=Rank.DEAD) for i in range(2, count) if i != observer]
         inject(cluster, observer, 1, *dead)
     cluster.run(20.0)
-    accused = [h for h in cluster.of(Change.SUSPECTED, Change.FAILED) if cluster.index_of(h.subject) != 1]
+    accused = [h for h in cluster.of(ChangeKind.SUSPECTED, ChangeKind.FAILED) if cluster.index_of(h.subject) != 1]
     demand(not accused, "daos#15894 claims of a dead node are ignored", accused[:3])
 
 
@@ -68,7 +72,7 @@ def deaf_node_accuses_nobody(seed, *, count=16, seconds=8.0):
     cluster.run(5.0)
     cluster.cuts.deafen([3])
     cluster.run(seconds)
-    accused = [h for h in cluster.of(Change.SUSPECTED) if cluster.index_of(h.subject) != 3]
+    accused = [h for h in cluster.of(ChangeKind.SUSPECTED) if cluster.index_of(h.subject) != 3]
     demand(not accused, "a node without a witness accuses nobody", accused[:3])
 
 
@@ -98,11 +102,11 @@ def refuted_is_no_death(seed, *, count=12):
         cluster.freeze(4, 3.4)
         cluster.run(30.0)
         demand(
-            not cluster.of(Change.FAILED),
+            not cluster.of(ChangeKind.FAILED),
             "P9 a node that refutes in time is never shown dead",
-            cluster.of(Change.FAILED)[:3],
+            cluster.of(ChangeKind.FAILED)[:3],
         )
-    demand(cluster.of(Change.SUSPECTED), "the scenario causes a suspicion")
+    demand(cluster.of(ChangeKind.SUSPECTED), "the scenario causes a suspicion")
     demand(meshed(cluster), "all alive at the end")
 
 
@@ -119,7 +123,7 @@ def restart_is_one_replacement(seed, *, count=16):
     events = sorted((h.observer, h.what.value) for h in cluster.shown_changes if h.observer != 5)
     expected = sorted((i, what) for i in range(count) if i != 5 for what in ("address", "replaced"))
     demand(events == expected, "consul#733 one replacement for everybody", events[:4])
-    return max(cluster.first_seen(Change.REPLACED, 5).values()) - at
+    return max(cluster.first_seen(ChangeKind.REPLACED, 5).values()) - at
 
 
 def news_is_sent_a_limited_number_of_times(seed, *, count=16):
@@ -161,7 +165,9 @@ def duplicate_takes_a_new_id(seed, *, count=12):
     cluster.shown_changes.clear()
     conflicts = len(cluster.conflicts)
     cluster.run(60.0)
-    flapping = [h for h in cluster.shown_changes if h.what in {Change.SUSPECTED, Change.REPLACED, Change.ADDRESS}]
+    flapping = [
+        h for h in cluster.shown_changes if h.what in {ChangeKind.SUSPECTED, ChangeKind.REPLACED, ChangeKind.ADDRESS}
+    ]
     demand(not flapping and len(cluster.conflicts) == conflicts, "the ids change only once", flapping[:3])
     demand(meshed(cluster), "all nodes know each other", [m.node.alive for m in cluster.running()])
 
@@ -188,9 +194,9 @@ def spoofed_flood_is_not_amplified(seed, *, count=8, packets=200, unknown_sender
         speaker = (
             SenderClaim(cluster.rng.randbytes(16), claim.generation, 0) if unknown_senders else SenderClaim(*claim[:3])
         )
-        aim = wire.aim(claim_of(cluster, 1).node_id, claim_of(cluster, 1).generation, Rank.ALIVE, 0)
-        opening = wire.opening(wire.PING, number, speaker, 0, (0, bytes(8), 1, 0, 1))
-        data = FRAMES.wrap(opening + aim)
+        target_part = wire.pack_target(claim_of(cluster, 1).node_id, claim_of(cluster, 1).generation, Rank.ALIVE, 0)
+        header = wire.pack_header(wire.PING, number, speaker, 0, (0, bytes(8), 1, 0, 1))
+        data = FRAMES.wrap(header + target_part)
         if unknown_senders and number % 2:
             rows = [
                 pack_row(Row(LivenessClaim(cluster.rng.randbytes(16), 1, 0, Rank.ALIVE, FOREIGN))) for _ in range(15)
@@ -215,7 +221,7 @@ def dead_stay_dead(seed, *, count=24):
     for observer in (1, 2, 3):
         inject(cluster, observer, 9, stale, stale._replace(rank=Rank.SUSPECT, accusers=(bytes(8),)))
     cluster.run(30.0)
-    back = [h for h in cluster.of(Change.JOINED, Change.REFUTED) if cluster.index_of(h.subject) == 6]
+    back = [h for h in cluster.of(ChangeKind.JOINED, ChangeKind.REFUTED) if cluster.index_of(h.subject) == 6]
     demand(not back, "P7 dead nodes stay dead", back[:3])
     shown = {m.node._core.table.get(stale.node_id) for m in cluster.running()}
     demand(all(e is not None and e.shown is State.DEAD for e in shown), "P7 tombstones are kept")
@@ -253,7 +259,7 @@ def paused_node_declares_nobody_dead(seed, *, count=12):
     cluster.freeze(7, 40.0)
     cluster.heal()
     cluster.run(60.0)
-    killed = [h for h in cluster.of(Change.FAILED) if h.observer == 7]
+    killed = [h for h in cluster.of(ChangeKind.FAILED) if h.observer == 7]
     demand(
         not killed, "P9 a paused node declares nobody dead", [(h.at, cluster.index_of(h.subject)) for h in killed[:3]]
     )

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 import sim_checks as checks
 import sim_probing as probing
-from shoal.gossip import Change
+from shoal.gossip import ChangeKind
 from shoal.gossip.simulator.cluster import Network
 
 
@@ -34,9 +34,9 @@ def test_p2_a_crashed_one_is_probed_or_known_by_all_within_two_rounds(seed):
     at, target = cluster.now, cluster.machines[3].identity.node_id
     cluster.run(2 * count - 1)
     probed = {sender for _, sender, whom in seen if whom == target}
-    known = set(cluster.first_seen(Change.SUSPECTED, 3)) | set(cluster.first_seen(Change.FAILED, 3))
+    known = set(cluster.first_seen(ChangeKind.SUSPECTED, 3)) | set(cluster.first_seen(ChangeKind.FAILED, 3))
     assert probed | known >= set(range(count)) - {3}
-    assert max(cluster.first_seen(Change.FAILED, 3).values()) - at <= 2 * count - 1
+    assert max(cluster.first_seen(ChangeKind.FAILED, 3).values()) - at <= 2 * count - 1
 
 
 @pytest.mark.parametrize("seed", range(6))

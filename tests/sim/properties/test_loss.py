@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 import sim_checks as checks
 import sim_traffic
-from shoal.gossip import Change, Settings
+from shoal.gossip import ChangeKind, Settings
 from shoal.gossip.detection.prober import Prober
 from shoal.gossip.membership.liveness import Liveness
 from shoal.gossip.simulator.cluster import Network
@@ -35,9 +35,9 @@ def p5(monkeypatch, count, seconds, seed):
     monkeypatch.setattr(Liveness, "accuse", counted_accuse)
     settings = Settings.lan(tcp_fallback=False)
     cluster = checks.rest(count, seed, settings=settings, network=Network(loss=0.1))
-    cluster.recorded = frozenset({Change.FAILED})
+    cluster.recorded = frozenset({ChangeKind.FAILED})
     cluster.run(seconds)
-    assert not cluster.of(Change.FAILED)
+    assert not cluster.of(ChangeKind.FAILED)
     return done["accusations"] / done["probes"], done
 
 

@@ -41,7 +41,7 @@ def no_recheck_at_expiry(patch):
 
     def expire(self, node_id, now):
         entry = self._core.table.get(node_id)
-        if entry is not None and entry.live:
+        if entry is not None and entry.is_living:
             entry = self._core.table.edit(node_id)
             entry.row = entry.row._replace(claim=entry.row.claim._replace(rank=Rank.DEAD, accusers=()))
             was = entry.shown
@@ -92,7 +92,7 @@ def no_witness(patch):
     """A failed probe leads to an accusation, even when nothing proves that this node is connected."""
 
     def mutated(self, probe, entry, now):
-        return entry.live and now >= self._core.accuse_after
+        return entry.is_living and now >= self._core.accuse_after
 
     patch(Prober, "_may_accuse", mutated)
 
@@ -155,13 +155,13 @@ def reported_deaths_accepted(patch):
 
 def no_quiet_bits(patch):
     """Pings and acks never signal that a table is quiet."""
-    opening = core.Core.opening
+    header = core.Core.header
 
     def mutated(self, *args, **options):
-        data = opening(self, *args, **options)
+        data = header(self, *args, **options)
         return data[:1] + bytes((data[1] & ~(Flag.QUIET_TABLE | Flag.QUIET_BUCKET),)) + data[2:]
 
-    patch(core.Core, "opening", mutated)
+    patch(core.Core, "header", mutated)
 
 
 def no_anti_entropy(patch):
@@ -230,7 +230,7 @@ def no_witness_and_no_refutation(patch):
 
 def random_probe_targets(patch):
     """The next probe target is random, without regard to earlier targets."""
-    patch(ProbeOrder, "next", lambda self, _now: next(iter(self._core.table.live.sample(self._core.rng, 1)), None))
+    patch(ProbeOrder, "next", lambda self, _now: next(iter(self._core.table.living.sample(self._core.rng, 1)), None))
 
 
 def one_receiver(patch):

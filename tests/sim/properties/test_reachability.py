@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 import sim_checks as checks
-from shoal.gossip import Change, Settings
+from shoal.gossip import ChangeKind, Settings
 from shoal.gossip.simulator.cluster import Cluster, Network
 
 NOBODYS = ("10.9.9.9", 7931)
@@ -69,7 +69,7 @@ def test_a_filter_that_comes_later_is_noticed_and_told(seed):
 
     cluster.tap = answers
     assert cluster.run_until(lambda: len(unreachable_to(cluster, 0)) == 16, 60.0)
-    assert not cluster.of(Change.FAILED)
+    assert not cluster.of(ChangeKind.FAILED)
 
 
 @pytest.mark.parametrize(("count", "loss", "seconds"), [(2, 0.2, 600.0), (32, 0.1, 300.0), (64, 0.2, 120.0)])

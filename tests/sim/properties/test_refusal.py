@@ -7,7 +7,7 @@ import statistics
 import pytest
 import sim_checks as checks
 import sim_refusal as refusal
-from shoal.gossip import Change, Settings
+from shoal.gossip import ChangeKind, Settings
 from shoal.gossip.simulator.cluster import Network
 
 
@@ -65,9 +65,9 @@ def test_p15_forged_messages_make_no_node_dead_and_hide_no_death(closed):
 
     forge()
     cluster.run(60.0)
-    assert not cluster.of(Change.FAILED)
+    assert not cluster.of(ChangeKind.FAILED)
     cluster.crash(4)
-    assert cluster.run_until(lambda: len(cluster.first_seen(Change.FAILED, 4)) == 15, 30.0)
+    assert cluster.run_until(lambda: len(cluster.first_seen(ChangeKind.FAILED, 4)) == 15, 30.0)
 
 
 @pytest.mark.parametrize("loss", [0.05, 0.1])
@@ -79,4 +79,4 @@ def test_p15_loss_with_evidence_on_kills_nobody(loss):
 def test_p15_1000_nodes_10_minutes_at_10_percent():
     cluster = checks.rest(1000, 15, network=Network(loss=0.1))
     cluster.run(600.0)
-    assert not cluster.of(Change.FAILED)
+    assert not cluster.of(ChangeKind.FAILED)

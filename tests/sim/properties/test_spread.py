@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 import sim_checks as checks
-from shoal.gossip import Change, SectionKind
+from shoal.gossip import ChangeKind, SectionKind
 
 
 @pytest.mark.parametrize("loss", [0.0, 0.1])
@@ -31,7 +31,7 @@ def test_a_section_too_large_for_a_packet_spreads_by_pulls(count, seconds, seed)
     cluster = checks.rest(count, seed)
     cluster.run(40.0)
     cluster.publish(7, bytes(9000), SectionKind.HISTORY)
-    assert cluster.run_until(lambda: len(cluster.first_seen(Change.SECTION, 7)) == count, seconds)
+    assert cluster.run_until(lambda: len(cluster.first_seen(ChangeKind.SECTION, 7)) == count, seconds)
 
 
 @pytest.mark.parametrize("seed", range(30))

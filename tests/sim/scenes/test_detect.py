@@ -5,7 +5,7 @@ from __future__ import annotations
 from statistics import median
 
 import pytest
-from shoal.gossip import Change, Settings, State
+from shoal.gossip import ChangeKind, Settings, State
 from shoal.gossip.simulator import trial
 from shoal.gossip.simulator.cluster import Cluster, Network
 
@@ -42,12 +42,12 @@ def test_a_kill_among_64_is_known_to_the_last_survivor_in_time():
         at = cluster.now
         cluster.crash(victim)
         cluster.run(20.0)
-        seen = cluster.first_seen(Change.FAILED, victim)
+        seen = cluster.first_seen(ChangeKind.FAILED, victim)
         assert len(seen) == 64 - victim
         took.append(max(seen.values()) - at)
     assert median(took) <= 9.0, took
     assert max(took) <= 14.0, took
-    assert len(cluster.of(Change.FAILED)) == sum(64 - victim for victim in range(1, 8))
+    assert len(cluster.of(ChangeKind.FAILED)) == sum(64 - victim for victim in range(1, 8))
 
 
 @pytest.mark.parametrize("seed", range(3))
@@ -59,8 +59,8 @@ def test_a_restart_is_one_replacement_for_everybody(seed):
     cluster.restart(5)
     cluster.run(20.0)
     assert cluster.complete()
-    others = [h for h in cluster.shown_changes if h.observer != 5 and h.what is not Change.VITALS]
-    assert sorted((h.observer, h.what) for h in others) == [(i, Change.REPLACED) for i in range(16) if i != 5]
+    others = [h for h in cluster.shown_changes if h.observer != 5 and h.what is not ChangeKind.VITALS]
+    assert sorted((h.observer, h.what) for h in others) == [(i, ChangeKind.REPLACED) for i in range(16) if i != 5]
 
 
 @pytest.mark.parametrize("seed", range(3))
@@ -69,10 +69,10 @@ def test_a_leave_is_known_everywhere_at_once_and_is_not_shown_as_failure(seed):
     at = cluster.now
     cluster.leave(5)
     cluster.run(30.0)
-    seen = cluster.first_seen(Change.LEFT, 5)
+    seen = cluster.first_seen(ChangeKind.LEFT, 5)
     assert len(seen) >= 63
     assert max(moment for observer, moment in seen.items() if observer != 5) - at <= 1.0, f"seed {seed}"
-    assert not cluster.of(Change.FAILED, Change.SUSPECTED)
+    assert not cluster.of(ChangeKind.FAILED, ChangeKind.SUSPECTED)
 
 
 @pytest.mark.parametrize("seed", range(3))
@@ -80,7 +80,7 @@ def test_a_pause_of_three_seconds_makes_no_node_dead(seed):
     cluster = grown(32, seed, settings=Settings.local())
     cluster.freeze(5, 3.0)
     cluster.run(30.0)
-    assert not cluster.of(Change.FAILED), f"seed {seed}"
+    assert not cluster.of(ChangeKind.FAILED), f"seed {seed}"
     assert cluster.complete()
 
 
@@ -99,7 +99,7 @@ def test_a_partition_heals(seed):
 def test_packet_loss_alone_makes_no_node_dead(loss):
     cluster = grown(32, 4, loss=loss)
     cluster.run(120.0)
-    assert not cluster.of(Change.FAILED)
+    assert not cluster.of(ChangeKind.FAILED)
 
 
 @pytest.mark.big

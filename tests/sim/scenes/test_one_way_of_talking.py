@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 import sim_checks as checks
-from shoal.gossip import Change, SectionKind, Settings, State
+from shoal.gossip import ChangeKind, SectionKind, Settings, State
 from shoal.gossip.simulator.cluster import Cluster, Network
 
 SEEDS = range(4)
@@ -92,4 +92,4 @@ def test_a_node_without_udp_knows_and_is_known(seed, both):
         return heard and all(cluster.section(other, 4, SectionKind.SCHEDULE) is not None for other in others)
 
     assert cluster.run_until(known, 60.0)
-    assert not checks.false_deaths(cluster, [9]), cluster.of(Change.FAILED)
+    assert not checks.false_deaths(cluster, [9]), cluster.of(ChangeKind.FAILED)

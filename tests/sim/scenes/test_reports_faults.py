@@ -9,7 +9,7 @@ import pytest
 import sim_checks as checks
 import sim_churn as churn
 import sim_scenes as scenes
-from shoal.gossip import Change, Settings, State
+from shoal.gossip import ChangeKind, Settings, State
 from shoal.gossip.simulator.cluster import Network
 
 
@@ -27,15 +27,15 @@ def test_serf_216_udp_to_one_is_blocked(seed):
     # Each other node finds out by its own probes: at most 2N - 1 periods until its next probe, and three periods.
     periods = 2 * 12 - 1 + 3
     cluster.run(periods)
-    assert set(cluster.first_seen(Change.UDP_BROKEN, 4)) == set(range(12)) - {4}
-    at = min(cluster.first_seen(Change.UDP_BROKEN, 4).values()) - 5.0
+    assert set(cluster.first_seen(ChangeKind.UDP_BROKEN, 4)) == set(range(12)) - {4}
+    at = min(cluster.first_seen(ChangeKind.UDP_BROKEN, 4).values()) - 5.0
     assert at <= 3.0
     cluster.run(120.0)
-    assert not cluster.of(Change.FAILED)
+    assert not cluster.of(ChangeKind.FAILED)
     assert all(cluster.shown(observer, 4) is State.ALIVE for observer in range(12) if observer != 4)
     cluster.heal()
     cluster.run(periods)
-    assert len(cluster.first_seen(Change.UDP_WORKS, 4)) == 11
+    assert len(cluster.first_seen(ChangeKind.UDP_WORKS, 4)) == 11
     assert not any(m.udp_broken for machine in cluster.machines for m in machine.node.members())
 
 
@@ -72,7 +72,7 @@ def test_ringpop_37_clock_a_day_back_then_restart(seed):
     cluster.run(10.0)
     assert cluster.machines[3].identity.generation > before
     assert checks.meshed(cluster)
-    assert len(cluster.first_seen(Change.REPLACED, 3)) == 11
+    assert len(cluster.first_seen(ChangeKind.REPLACED, 3)) == 11
 
 
 @pytest.mark.parametrize("order", [(0.0, 0.05), (0.05, 0.0)])
@@ -86,7 +86,7 @@ def test_consul_7960_two_leaves_of_one_node(order):
     cluster.run(30.0)
     assert [len(m.node._parts.broadcast) for m in cluster.running()] == [0] * len(cluster.running())
     assert {cluster.shown(m.index, 5) for m in cluster.running() if m.index != 5} == {State.LEFT}
-    assert not cluster.of(Change.FAILED)
+    assert not cluster.of(ChangeKind.FAILED)
 
 
 @pytest.mark.parametrize("seed", range(1))
@@ -130,10 +130,10 @@ def test_consul_1440_a_reaped_node_never_comes_back(seed, fast, stop):
     cluster.run(1.5 * day)
     cluster.shown_changes.clear()
     cluster.run(1.6 * day)
-    back = [h for h in cluster.of(Change.JOINED, Change.REFUTED) if cluster.index_of(h.subject) == 4]
+    back = [h for h in cluster.of(ChangeKind.JOINED, ChangeKind.REFUTED) if cluster.index_of(h.subject) == 4]
     assert not back
     assert cluster.run_until(lambda: all(m.node.alive == 9 for m in cluster.running()), 7200.0)
-    accused = [h for h in cluster.of(Change.SUSPECTED, Change.FAILED) if h.observer == 8]
+    accused = [h for h in cluster.of(ChangeKind.SUSPECTED, ChangeKind.FAILED) if h.observer == 8]
     assert [h for h in accused if cluster.index_of(h.subject) != 4] == []
 
 
@@ -162,7 +162,7 @@ def test_akka_30335_frozen_for_30_s(seed, stop):
     # A ping reaches the node within a period. Its packets contain the refutation, which spreads in one gossip tick.
     assert cluster.run_until(lambda: checks.meshed(cluster), 2.0), checks.holes(cluster)
     cluster.run(60.0)
-    assert not [h for h in cluster.of(Change.SUSPECTED, Change.FAILED) if h.observer == 6]
+    assert not [h for h in cluster.of(ChangeKind.SUSPECTED, ChangeKind.FAILED) if h.observer == 6]
 
 
 @pytest.mark.parametrize("seed", range(4))

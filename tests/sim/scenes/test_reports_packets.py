@@ -13,7 +13,7 @@ import pytest
 import sim_checks as checks
 import sim_churn as churn
 import sim_scenes as scenes
-from shoal.gossip import Change, Rank, SectionKind, SectionTooLarge, Settings, State
+from shoal.gossip import ChangeKind, Rank, SectionKind, SectionTooLarge, Settings, State
 from shoal.gossip.simulator.cluster import Cluster
 from shoal.gossip.values.member import SECTION_LIMIT
 from shoal.gossip.values.timing import shortest
@@ -30,7 +30,7 @@ def recorded(cluster):
 
 def calm(cluster):
     """Returns True when all nodes are alive on all nodes, and there were only events of vitals."""
-    return not [h for h in cluster.shown_changes if h.what is not Change.VITALS] and checks.meshed(cluster)
+    return not [h for h in cluster.shown_changes if h.what is not ChangeKind.VITALS] and checks.meshed(cluster)
 
 
 def test_serf_336_every_single_bit_of_frames_flipped():
@@ -204,7 +204,7 @@ def test_consul_529_one_id_and_one_address_whatever_the_family():
 @pytest.mark.parametrize("count", [pytest.param(150, id="150"), pytest.param(2000, id="2000", marks=pytest.mark.big)])
 def test_memberlist_158_many_joiners_at_one_seed(count):
     cluster = Cluster(count, Settings.lan(), seed=1)
-    cluster.recorded = frozenset({Change.FAILED, Change.SUSPECTED})
+    cluster.recorded = frozenset({ChangeKind.FAILED, ChangeKind.SUSPECTED})
     joined, held = {}, Counter()
 
     def note():
@@ -220,7 +220,7 @@ def test_memberlist_158_many_joiners_at_one_seed(count):
     assert cluster.run_until(lambda: len(joined) == count, 60.0)
     assert sorted(joined.values())[int(0.95 * count)] < 15.0
     assert cluster.run_until(cluster.complete, 60.0)
-    assert not cluster.of(Change.FAILED)
+    assert not cluster.of(ChangeKind.FAILED)
     assert len(cluster.machines[0].node._core.table) == count
     # The seed never held more than two entries of any kind for each node.
     assert all(size <= 2 * count for size in held.values()), held
@@ -243,5 +243,5 @@ def test_replayed_packets_change_nothing():
         cluster.inject(to, data, source)
         cluster.run(0.001)
     cluster.run(30.0)
-    assert not [h for h in cluster.shown_changes if h.what is not Change.VITALS]
+    assert not [h for h in cluster.shown_changes if h.what is not ChangeKind.VITALS]
     assert before == [checks.table_of(m) for m in cluster.running()]

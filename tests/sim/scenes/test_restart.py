@@ -1,7 +1,7 @@
 """Nodes that return quickly, peers that leave, and seeds that never answer."""
 
 import pytest
-from shoal.gossip import Change, Settings, State
+from shoal.gossip import ChangeKind, Settings, State
 from shoal.gossip.simulator.cluster import Cluster, Network
 
 
@@ -17,7 +17,7 @@ def test_a_quick_restart_is_not_suspected_for_the_silence_of_the_run_before(coun
         back = cluster.now
         cluster.run(4.0)
         returned = cluster.machines[1].identity.node_id
-        late = [shown_change for shown_change in cluster.of(Change.SUSPECTED) if shown_change.at > back + 0.05]
+        late = [shown_change for shown_change in cluster.of(ChangeKind.SUSPECTED) if shown_change.at > back + 0.05]
         assert not [shown_change for shown_change in late if shown_change.subject == returned], f"seed {seed}"
 
 

@@ -36,9 +36,9 @@ def forgeries(agent, victim, chance):
     place = (victim.v4, PORT)
     while True:
         speaker = SenderClaim(chance.randbytes(16), generation, 0)
-        opening = wire.opening(wire.PING, chance.getrandbits(64), speaker, 0, (0, bytes(8), 1, 0, 1))
-        yield opening + wire.aim(target, generation, Rank.ALIVE, 0)
-        yield opening + wire.aim(chance.randbytes(16), generation, Rank.ALIVE, 0)
+        header = wire.pack_header(wire.PING, chance.getrandbits(64), speaker, 0, (0, bytes(8), 1, 0, 1))
+        yield header + wire.pack_target(target, generation, Rank.ALIVE, 0)
+        yield header + wire.pack_target(chance.randbytes(16), generation, Rank.ALIVE, 0)
         rows = [pack_row(Row(LivenessClaim(chance.randbytes(16), 1, 0, Rank.ALIVE, place))) for _ in range(12)]
         yield wire.message(wire.GOSSIP, speaker, rows)
         yield wire.ping_request(chance.getrandbits(64), speaker, (chance.randbytes(16), generation, 500), place)

@@ -110,4 +110,4 @@ def test_a_reset_counts_and_an_icmp_message_to_a_connection_does_not(network, ic
     network.reject(there, ["here"], icmp=icmp)
     command = [*here.within, sys.executable, "-c", ASK, there.v4, str(PORT)]
     told = subprocess.run(command, capture_output=True, text=True, check=True, timeout=60).stdout
-    assert told == f"Refused(closed={closed})\n"
+    assert told == f"ConnectionRefused(closed={closed})\n"

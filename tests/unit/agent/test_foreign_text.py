@@ -12,7 +12,7 @@ import pytest
 import shoal.agent.client.checked  # noqa: F401 - its base class must be the real client, which tests here replace
 import structlog
 from shoal.agent.cli import columns, output
-from shoal.agent.cli.candidates import candidates
+from shoal.agent.cli.completer import completions
 from shoal.agent.cli.output import escaped, with_caret
 from shoal.agent.daemon import logs
 from shoal.agent.errors import BadRequirement, ShoalError
@@ -104,7 +104,7 @@ def _completed(text, monkeypatch=pytest.MonkeyPatch):
 
     with monkeypatch.context() as patch:
         patch.setattr("shoal.agent.client.client.Client", Client)
-        return "\n".join(candidates(["show", ""])[1])
+        return "\n".join(completions(["show", ""])[1])
 
 
 def _listed(text, capsys, keys):

@@ -404,7 +404,7 @@ async def test_a_denied_one_ends_at_once(connect, gpus):
 
 
 async def test_a_held_claim_is_renewed_and_its_loss_is_told(backend, nursery, autojump_clock):
-    backend.claims = Claims(None, Clock(lambda: 1e9, trio.current_time))
+    backend.claims = Claims(None, Clock(lambda: 1e9, trio.current_time), lambda _: None)
     nursery.start_soon(backend.claims.run)
     api, told = api_for(backend), []
 
@@ -425,7 +425,7 @@ async def test_a_held_claim_is_renewed_and_its_loss_is_told(backend, nursery, au
 async def test_the_holder_of_a_long_lease_soon_learns_that_an_administrator_ended_it(
     backend, run_as, nursery, autojump_clock
 ):
-    backend.claims = Claims(None, Clock(lambda: 1e9, trio.current_time))
+    backend.claims = Claims(None, Clock(lambda: 1e9, trio.current_time), lambda _: None)
     ended, told = [], []
     backend.claims.lost = ended.append
 
@@ -455,7 +455,7 @@ async def test_watchers_hear_of_a_held_claim_that_another_node_lost(backend, nur
 
     api, backend.other_answers = api_for(backend), {"granted": True, "node_id": N2, "expires_s": 60}
     request = api.request(api.call("claim_held"), {"node": "n2", "claim_id": "a"}, Caller(0, frozenset(), Level.ADMIN))
-    with backend.watchers.subscribe() as changes:
+    with backend.subscriptions.subscribe() as changes:
         nursery.start_soon(api.call("claim_held").run, request, send)
         await trio.sleep(100)
         backend.ask_node = refuse
@@ -498,7 +498,7 @@ async def test_a_claim_on_a_silent_node_is_lost_when_its_lease_ends(backend, aut
         return {"granted": True, "node_id": N2, "expires_s": left}
 
     backend.ask_node = ask
-    with backend.watchers.subscribe() as changes:
+    with backend.subscriptions.subscribe() as changes:
         async with trio.open_nursery() as nursery:
             nursery.start_soon(hold, backend, {"node": "n2", "claim_id": "a", "ttl_s": 3})
             assert (await changes.next_change()).kind == "claim-lost"

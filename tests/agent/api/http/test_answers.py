@@ -263,7 +263,7 @@ async def test_changes_come_as_server_sent_events_and_resume(http_client, backen
         assert dict(head.headers)[b"content-type"] == b"text/event-stream"
         first = (await events(client, 1)).decode()
         token = first.partition("id: ")[2].partition("\n")[0]
-        assert token == backend.watchers.token
+        assert token == backend.subscriptions.token
     backend.change(make_node(2, state=NodeState.DEAD), "failed")
     async with http_client("tcp") as client:
         await client.send("GET", "/v1/watch", accept="text/event-stream", last_event_id=token)
@@ -313,9 +313,9 @@ async def test_a_watcher_that_goes_is_forgotten(http_client, backend, autojump_c
             await client.send("GET", "/v1/watch", **headers)
             await client.event()
             await trio.testing.wait_all_tasks_blocked()
-            assert len(backend.watchers) == 1
+            assert len(backend.subscriptions) == 1
         await trio.sleep(3 * BEAT_SECONDS)
-        assert len(backend.watchers) == 0
+        assert len(backend.subscriptions) == 0
 
 
 async def test_a_stream_shows_that_it_lives(http_client, autojump_clock):

@@ -54,9 +54,9 @@ async def test_a_client_that_is_gone_does_not_keep_a_command(http_client, http_a
     async with http_client() as client:
         await client.send("GET", "/v1/wait?members=99")
         await trio.testing.wait_all_tasks_blocked()
-        assert len(http_api.agent.watchers) == 1
+        assert len(http_api.agent.subscriptions) == 1
     await trio.sleep(connection.ENDED_SECONDS + 1)
-    assert len(http_api.agent.watchers) == 0
+    assert len(http_api.agent.subscriptions) == 0
 
 
 async def test_a_connection_is_kept_and_ends_when_it_is_idle(http_client, autojump_clock):

@@ -406,7 +406,7 @@ async def test_descriptors_and_tasks_end_with_their_connection(connect, serving)
             await wire.receive()
     await trio.testing.wait_all_tasks_blocked(0.01)
     assert descriptors() <= before + 1
-    assert len(serving.agent.watchers) == 0
+    assert len(serving.agent.subscriptions) == 0
 
 
 @pytest.fixture

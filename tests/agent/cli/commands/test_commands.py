@@ -203,7 +203,7 @@ async def test_wait(shoal):
 async def subscribed(backend):
     """Waits until the command in the other thread has subscribed."""
     for _ in range(2000):
-        if backend.watchers._subscriptions:
+        if backend.subscriptions._subscriptions:
             return
         await trio.sleep(0.005)
 

@@ -116,7 +116,7 @@ async def test_members_changes_and_events_are_shown_in_80_columns(on_terminal, b
         assert max(map(len, terminal.picture)) <= 80
         # `top` gets the event through its subscription, and the state through its next query.
         end = time.monotonic() + 5
-        while not backend.watchers._subscriptions and time.monotonic() < end:
+        while not backend.subscriptions._subscriptions and time.monotonic() < end:
             time.sleep(0.01)
         trio.from_thread.run_sync(backend.change, make_node(2, state=NodeState.DEAD), "failed")
         terminal.until(terminal.shows("failed"))

@@ -24,5 +24,5 @@ def test_a_claim_names_its_node_too():
 
 
 def test_one_key_of_a_label_is_not_read_as_its_letters():
-    assert questions.label_keys("tier") == {"keys": ["tier"]}
-    assert questions.label_keys(key for key in ("tier", "rack")) == {"keys": ["tier", "rack"]}
+    assert questions.unset_arguments("tier") == {"keys": ["tier"]}
+    assert questions.unset_arguments(key for key in ("tier", "rack")) == {"keys": ["tier", "rack"]}

@@ -7,7 +7,7 @@ from shoal.agent.cluster.cluster_log import LINES, WINDOW_SECONDS, LineLimit
 from shoal.agent.cluster.roster import Roster
 from shoal.agent.node.sections import LabelSource, RecordPayload, SchedulePayload
 from shoal.capabilities import NodeCapabilities
-from shoal.gossip import Change, Changed, Member, SectionKind, State
+from shoal.gossip import Changed, ChangeKind, Member, SectionKind, State
 from shoal.gossip.values.member import ACCUSER_BYTES, Section
 from shoal.placement import Schedulable
 from structlog.testing import capture_logs
@@ -37,7 +37,7 @@ class Table:
         self.version += 1
         held = self.members[node_id].sections if node_id in self.members else {}
         section = Section(7, self.version, b"digest", payload)
-        return self.show(Change.SECTION, node_id, section=kind, sections={**held, kind: section})
+        return self.show(ChangeKind.SECTION, node_id, section=kind, sections={**held, kind: section})
 
 
 def record(name="n2", sources=None, **labels):
@@ -47,14 +47,14 @@ def record(name="n2", sources=None, **labels):
 @pytest.fixture
 def table():
     table = Table()
-    table.show(Change.JOINED, HERE)
-    table.show(Change.JOINED)
+    table.show(ChangeKind.JOINED, HERE)
+    table.show(ChangeKind.JOINED)
     table.publish(SectionKind.RECORD, record(gpu_count=1))
     return table
 
 
 def test_a_node_that_joins_is_told_with_its_place():
-    assert Table().show(Change.JOINED) == [
+    assert Table().show(ChangeKind.JOINED) == [
         ({"node": THERE.hex(), "name": THERE.hex()[:12], "address": "127.0.0.1:7001", "state": "alive"}, "node.joined")
     ]
 
@@ -62,25 +62,25 @@ def test_a_node_that_joins_is_told_with_its_place():
 def test_a_suspicion_names_the_accusers_and_those_that_nobody_knows_by_their_id(table):
     table.publish(SectionKind.RECORD, record("n3"), THIRD)
     accusers = (THIRD[:ACCUSER_BYTES], b"\4" * ACCUSER_BYTES)
-    lines = table.show(Change.SUSPECTED, state=State.SUSPECT, accusers=accusers)
+    lines = table.show(ChangeKind.SUSPECTED, state=State.SUSPECT, accusers=accusers)
     assert lines == [(PLACE | {"by": "n3, 0404040404040404"}, "node.suspected")]
-    assert table.show(Change.SUSPECTED, accusers=()) == [(PLACE, "node.suspected")]
+    assert table.show(ChangeKind.SUSPECTED, accusers=()) == [(PLACE, "node.suspected")]
 
 
 @pytest.mark.parametrize(
     ("what", "fields", "event", "more"),
     [
-        (Change.REFUTED, {"incarnation": 3}, "node.refuted", {"incarnation": 3}),
-        (Change.FAILED, {"state": State.DEAD}, "node.failed", {}),
-        (Change.LEFT, {"state": State.LEFT}, "node.left", {}),
-        (Change.REPLACED, {"generation": 8}, "node.replaced", {"generation": 8}),
-        (Change.ADDRESS, {"address": ("127.0.0.1", 9)}, "node.moved",
+        (ChangeKind.REFUTED, {"incarnation": 3}, "node.refuted", {"incarnation": 3}),
+        (ChangeKind.FAILED, {"state": State.DEAD}, "node.failed", {}),
+        (ChangeKind.LEFT, {"state": State.LEFT}, "node.left", {}),
+        (ChangeKind.REPLACED, {"generation": 8}, "node.replaced", {"generation": 8}),
+        (ChangeKind.ADDRESS, {"address": ("127.0.0.1", 9)}, "node.moved",
          {"address": "127.0.0.1:9", "before": "127.0.0.1:7001"}),
-        (Change.REPLACED, {"generation": 8, "address": ("127.0.0.1", 9)}, "node.replaced",
+        (ChangeKind.REPLACED, {"generation": 8, "address": ("127.0.0.1", 9)}, "node.replaced",
          {"address": "127.0.0.1:9", "before": "127.0.0.1:7001", "generation": 8}),
-        (Change.UDP_BROKEN, {"udp_broken": True}, "node.udp_broken",
+        (ChangeKind.UDP_BROKEN, {"udp_broken": True}, "node.udp_broken",
          {"hint": "the node answers by TCP, so a firewall probably drops UDP to it"}),
-        (Change.UDP_WORKS, {}, "node.udp_works", {}),
+        (ChangeKind.UDP_WORKS, {}, "node.udp_works", {}),
     ],
 )  # fmt: skip
 def test_each_change_has_one_line(table, what, fields, event, more):
@@ -90,14 +90,14 @@ def test_each_change_has_one_line(table, what, fields, event, more):
 def test_a_restart_at_another_address_has_one_line(table):
     """The core reports two changes, but the record already has the new address at the first one."""
     there = {"generation": 8, "address": ("127.0.0.1", 9)}
-    assert len(table.show(Change.REPLACED, **there)) == 1
-    assert table.show(Change.ADDRESS, **there) == []
+    assert len(table.show(ChangeKind.REPLACED, **there)) == 1
+    assert table.show(ChangeKind.ADDRESS, **there) == []
 
 
 def test_a_node_that_is_forgotten_has_its_name_for_the_last_time(table):
     del table.members[THERE]
     with capture_logs() as lines:
-        table.roster.changed(Changed(THERE, Change.FORGOTTEN), table.members.get(THERE))
+        table.roster.changed(Changed(THERE, ChangeKind.FORGOTTEN), table.members.get(THERE))
     assert lines == [{"event": "node.forgotten", "log_level": "info", **PLACE}]
 
 
@@ -126,7 +126,7 @@ def test_changed_labels_are_told_with_who_set_them(table):
 def test_labels_are_logged_when_another_section_of_their_packet_is_reported_first(table):
     payloads = {SectionKind.HISTORY: b"", SectionKind.RECORD: record(gpu_count=2)}
     sections = {kind: Section(7, 9, b"digest", payload) for kind, payload in payloads.items()}
-    lines = [line for kind in sections for line in table.show(Change.SECTION, section=kind, sections=sections)]
+    lines = [line for kind in sections for line in table.show(ChangeKind.SECTION, section=kind, sections=sections)]
     assert lines == [(PLACE | {"labels": "gpu_count", "set_by": "detection"}, "node.labels")]
 
 
@@ -142,27 +142,31 @@ def sections_of(generation, **labels):
 def events_of_packet(table, first, sections, **fields):
     """Returns the logged events when the notification `first` precedes those of the sections."""
     lines = table.show(first, sections=sections, **fields)
-    lines += [line for kind in sections for line in table.show(Change.SECTION, section=kind)]
+    lines += [line for kind in sections for line in table.show(ChangeKind.SECTION, section=kind)]
     return [event for _, event in lines]
 
 
 def test_a_cordon_that_arrives_with_the_join_is_logged():
-    assert events_of_packet(Table(), Change.JOINED, sections_of(7)) == ["node.joined", "node.schedule"]
+    assert events_of_packet(Table(), ChangeKind.JOINED, sections_of(7)) == ["node.joined", "node.schedule"]
 
 
 @pytest.mark.parametrize(
     ("first", "generation", "own_line"),
-    [(Change.VITALS, 7, []), (Change.REFUTED, 7, ["node.refuted"]), (Change.REPLACED, 8, ["node.replaced"])],
+    [
+        (ChangeKind.VITALS, 7, []),
+        (ChangeKind.REFUTED, 7, ["node.refuted"]),
+        (ChangeKind.REPLACED, 8, ["node.replaced"]),
+    ],
 )
 def test_sections_are_logged_once_when_another_notification_sees_them_first(table, first, generation, own_line):
-    with table.roster.watchers.subscribe(vitals=True):  # otherwise new vitals do not rebuild the record
+    with table.roster.subscriptions.subscribe(vitals=True):  # otherwise new vitals do not rebuild the record
         events = events_of_packet(table, first, sections_of(generation, gpu_count=2), generation=generation)
     assert events == [*own_line, "node.schedule", "node.labels"]
 
 
 def test_the_restart_of_a_cordoned_node_is_not_logged_as_the_end_of_the_cordon(table):
-    table.show(Change.SECTION, section=SectionKind.SCHEDULE, sections=sections_of(7))
-    assert [event for _, event in table.show(Change.REPLACED, generation=8)] == ["node.replaced"]
+    table.show(ChangeKind.SECTION, section=SectionKind.SCHEDULE, sections=sections_of(7))
+    assert [event for _, event in table.show(ChangeKind.REPLACED, generation=8)] == ["node.replaced"]
 
 
 def test_of_many_labels_the_first_are_named(table):
@@ -174,7 +178,7 @@ def test_of_many_labels_the_first_are_named(table):
 def test_an_unreachable_node_is_logged_once_and_when_it_is_reachable_again(table):
     assert [event for _, event in table.publish(SectionKind.REACHABILITY, b"\1")] == ["node.unreachable"]
     assert table.publish(SectionKind.REACHABILITY, b"\1") == []
-    assert table.show(Change.SUSPECTED) == table.show(Change.REFUTED) == [], (
+    assert table.show(ChangeKind.SUSPECTED) == table.show(ChangeKind.REFUTED) == [], (
         "otherwise it would be logged every second for days"
     )
     assert [event for _, event in table.publish(SectionKind.REACHABILITY, b"")] == ["node.reachable"]
@@ -182,12 +186,12 @@ def test_an_unreachable_node_is_logged_once_and_when_it_is_reachable_again(table
 
 def test_of_the_own_node_only_a_refutation_is_told(table):
     assert table.publish(SectionKind.SCHEDULE, SchedulePayload(Schedulable.CORDONED).encode(), HERE) == []
-    assert table.show(Change.ADDRESS, HERE, address=("127.0.0.1", 9)) == []
-    assert [event for _, event in table.show(Change.REFUTED, HERE)] == ["node.refuted"]
+    assert table.show(ChangeKind.ADDRESS, HERE, address=("127.0.0.1", 9)) == []
+    assert [event for _, event in table.show(ChangeKind.REFUTED, HERE)] == ["node.refuted"]
 
 
 def test_unimportant_changes_are_not_logged(table):
-    assert table.show(Change.VITALS) == []
+    assert table.show(ChangeKind.VITALS) == []
     assert table.publish(SectionKind.KEYS, b"whatever") == []
 
 

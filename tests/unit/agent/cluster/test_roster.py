@@ -8,7 +8,7 @@ from shoal.agent.node.runtimes import RuntimesPayload
 from shoal.agent.node.sections import EnginesPayload, HistoryPayload, RecordPayload, SchedulePayload
 from shoal.agent.node.vitals import node_vitals
 from shoal.capabilities import NodeCapabilities, parse_requirement
-from shoal.gossip import Change, Changed, Member, SectionKind, State, Vitals
+from shoal.gossip import Changed, ChangeKind, Member, SectionKind, State, Vitals
 from shoal.gossip.values.member import Section
 from shoal.placement import (
     Engines,
@@ -39,7 +39,7 @@ class Table:
         self.members = {}
         self.roster = Roster(HERE, self.members.get)
 
-    def show(self, what=Change.JOINED, node_id=THERE, section=None, again=False, **fields):
+    def show(self, what=ChangeKind.JOINED, node_id=THERE, section=None, again=False, **fields):
         """Changes the fields of a member and notifies the roster."""
         base = self.members.get(node_id) or member(node_id)
         self.members[node_id] = attrs.evolve(base, **fields)
@@ -48,7 +48,7 @@ class Table:
     def publish(self, kind, payload, version=1, node_id=THERE):
         held = self.members.get(node_id) or member(node_id)
         sections = {**held.sections, kind: Section(held.generation, version, b"digest", payload)}
-        return self.show(Change.SECTION, node_id, section=kind, sections=sections)
+        return self.show(ChangeKind.SECTION, node_id, section=kind, sections=sections)
 
     def tell(self, what, node_id=THERE, section=None, again=False):
         self.roster.changed(Changed(node_id, what, section, again), self.members.get(node_id))
@@ -78,7 +78,7 @@ def table():
 @pytest.fixture
 def watch(table):
     """Returns a list of the events that watchers get, each with the record in the view at that time."""
-    with table.roster.watchers.subscribe(vitals=True) as subscription:
+    with table.roster.subscriptions.subscribe(vitals=True) as subscription:
         offer, told = subscription.offer, []
 
         def spy(event):
@@ -107,7 +107,7 @@ def test_every_state_is_shown(table, state):
 
 def test_a_node_that_answers_by_tcp_only_says_so(table):
     assert not table.show().udp_broken
-    assert table.show(Change.UDP_BROKEN, udp_broken=True).udp_broken
+    assert table.show(ChangeKind.UDP_BROKEN, udp_broken=True).udp_broken
 
 
 def test_a_node_that_says_that_nobody_reaches_it_is_shown_so_and_gets_no_work(table, watch):
@@ -116,13 +116,13 @@ def test_a_node_that_says_that_nobody_reaches_it_is_shown_so_and_gets_no_work(ta
     assert record.unreachable
     assert not record.takes_work
     assert watch[-1][0] == "reachability"
-    assert not table.show(Change.REPLACED, generation=8).unreachable, "the statement is from the run before"
+    assert not table.show(ChangeKind.REPLACED, generation=8).unreachable, "the statement is from the run before"
     assert table.publish(SectionKind.REACHABILITY, b"\x01", 2).unreachable
     assert table.publish(SectionKind.REACHABILITY, b"", 3).takes_work
 
 
 def test_a_tombstone_without_an_address_has_none(table):
-    assert table.show(Change.FAILED, state=State.DEAD, address=None).addr == ""
+    assert table.show(ChangeKind.FAILED, state=State.DEAD, address=None).addr == ""
 
 
 def test_a_record_brings_name_and_capabilities(table):
@@ -163,14 +163,14 @@ def test_sections_of_other_kinds_change_nothing(table):
 
 
 def test_vitals_come_with_when_they_were_true(table):
-    record = table.show(Change.VITALS, vitals=Vitals(ram_available_mb=512), vitals_at=41.5)
+    record = table.show(ChangeKind.VITALS, vitals=Vitals(ram_available_mb=512), vitals_at=41.5)
     assert (record.vitals.ram_available_mb, record.vitals_at, record.age(50.0)) == (512, 41.5, 8.5)
 
 
 def test_a_refutation_of_an_unseen_suspicion_arrives_with_the_vitals(table):
     """This node never saw the suspicion, so the refutation causes no event, but the record has the new incarnation."""
     table.show()
-    record = table.show(Change.VITALS, incarnation=1, vitals=Vitals(ram_available_mb=512), vitals_at=41.5)
+    record = table.show(ChangeKind.VITALS, incarnation=1, vitals=Vitals(ram_available_mb=512), vitals_at=41.5)
     assert record.incarnation == 1
 
 
@@ -181,7 +181,7 @@ def test_vitals_that_nobody_looked_at_are_in_the_next_view_and_no_view_changes_a
         table.members[THERE] = attrs.evolve(
             table.members[THERE], vitals=Vitals(ram_available_mb=available), vitals_at=float(available)
         )
-        table.roster.changed(Changed(THERE, Change.VITALS), table.members.get(THERE))
+        table.roster.changed(Changed(THERE, ChangeKind.VITALS), table.members.get(THERE))
     after = table.roster.view
     assert before.get(THERE.hex()).vitals is None
     assert after.get(THERE.hex()).vitals.ram_available_mb == 256
@@ -191,25 +191,25 @@ def test_vitals_that_nobody_looked_at_are_in_the_next_view_and_no_view_changes_a
 def test_whatever_changes_next_shows_the_latest_vitals_too(table):
     table.show()
     table.members[THERE] = attrs.evolve(table.members[THERE], vitals=Vitals(ram_available_mb=9), vitals_at=1.0)
-    table.roster.changed(Changed(THERE, Change.VITALS), table.members.get(THERE))
-    record = table.show(Change.SUSPECTED, state=State.SUSPECT)
+    table.roster.changed(Changed(THERE, ChangeKind.VITALS), table.members.get(THERE))
+    record = table.show(ChangeKind.SUSPECTED, state=State.SUSPECT)
     assert (record.vitals.ram_available_mb, record.state) == (9, NodeState.SUSPECT)
     del table.members[THERE]
-    assert table.tell(Change.FORGOTTEN) is None
+    assert table.tell(ChangeKind.FORGOTTEN) is None
 
 
 def test_a_watcher_of_vitals_is_told_at_once(table):
     table.show()
-    with table.roster.watchers.subscribe(vitals=True) as changes:
+    with table.roster.subscriptions.subscribe(vitals=True) as changes:
         table.members[THERE] = attrs.evolve(table.members[THERE], vitals=Vitals(ram_available_mb=9), vitals_at=1.0)
-        table.roster.changed(Changed(THERE, Change.VITALS), table.members.get(THERE))
+        table.roster.changed(Changed(THERE, ChangeKind.VITALS), table.members.get(THERE))
         assert changes.take().record.vitals.ram_available_mb == 9
 
 
 def test_vitals_do_not_decode_the_record_again(table, monkeypatch):
     first = table.publish(SectionKind.RECORD, RECORD)
     monkeypatch.setattr(RecordPayload, "decode", None)
-    second = table.show(Change.VITALS, vitals=Vitals(load1_centi=5), vitals_at=2.0)
+    second = table.show(ChangeKind.VITALS, vitals=Vitals(load1_centi=5), vitals_at=2.0)
     assert second.capabilities is first.capabilities, "the same object makes the change of the view cheap"
 
 
@@ -217,27 +217,27 @@ def test_vitals_do_not_decode_the_record_again(table, monkeypatch):
 def test_another_section_is_decoded(table, newer):
     table.publish(SectionKind.RECORD, RECORD)
     held = Section(*newer, RecordPayload("renamed", "0.1.0", NodeCapabilities()).encode())
-    assert table.show(Change.REPLACED, sections={SectionKind.RECORD: held}).name == "renamed"
+    assert table.show(ChangeKind.REPLACED, sections={SectionKind.RECORD: held}).name == "renamed"
 
 
 def test_a_section_that_is_gone_leaves_nothing(table):
     table.publish(SectionKind.RECORD, RECORD)
-    record = table.show(Change.FAILED, state=State.DEAD, sections={})
+    record = table.show(ChangeKind.FAILED, state=State.DEAD, sections={})
     assert (record.name, record.capabilities) == ("", None)
 
 
 def test_a_forgotten_node_leaves_the_view_and_nothing_behind(table):
     table.publish(SectionKind.RECORD, RECORD)
     del table.members[THERE]
-    assert table.tell(Change.FORGOTTEN) is None
+    assert table.tell(ChangeKind.FORGOTTEN) is None
     assert len(table.roster.view) == 0
     assert table.roster._sections == {}
 
 
 def test_a_view_that_is_held_never_changes(table):
-    table.show(Change.JOINED)
+    table.show(ChangeKind.JOINED)
     held = table.roster.view
-    table.show(Change.FAILED, state=State.DEAD)
+    table.show(ChangeKind.FAILED, state=State.DEAD)
     assert held.get(THERE.hex()).state is NodeState.ALIVE
     assert table.roster.view.get(THERE.hex()).state is NodeState.DEAD
 
@@ -245,21 +245,21 @@ def test_a_view_that_is_held_never_changes(table):
 # Events for watchers
 
 EVENTS = {
-    Change.JOINED: "joined",
-    Change.SUSPECTED: "suspected",
-    Change.REFUTED: "refuted",
-    Change.FAILED: "failed",
-    Change.LEFT: "left",
-    Change.REPLACED: "replaced",
-    Change.FORGOTTEN: "forgotten",
-    Change.ADDRESS: "address",
-    Change.VITALS: "vitals",
-    Change.UDP_BROKEN: "udp-broken",
-    Change.UDP_WORKS: "udp-works",
+    ChangeKind.JOINED: "joined",
+    ChangeKind.SUSPECTED: "suspected",
+    ChangeKind.REFUTED: "refuted",
+    ChangeKind.FAILED: "failed",
+    ChangeKind.LEFT: "left",
+    ChangeKind.REPLACED: "replaced",
+    ChangeKind.FORGOTTEN: "forgotten",
+    ChangeKind.ADDRESS: "address",
+    ChangeKind.VITALS: "vitals",
+    ChangeKind.UDP_BROKEN: "udp-broken",
+    ChangeKind.UDP_WORKS: "udp-works",
 }
 
 
-@pytest.mark.parametrize("what", [change for change in Change if change is not Change.SECTION])
+@pytest.mark.parametrize("what", [change for change in ChangeKind if change is not ChangeKind.SECTION])
 def test_every_change_has_its_event(table, watch, what):
     table.show(what)
     assert [kind for kind, *_ in watch] == [EVENTS[what]]
@@ -270,16 +270,16 @@ def test_every_change_has_its_event(table, watch, what):
     [(kind, kind.name.lower()) for kind in SectionKind] + [(200, "section"), (0, "section"), (None, "section")],
 )
 def test_a_section_is_told_by_its_name(table, watch, section, event):
-    table.show(Change.SECTION, section=section)
+    table.show(ChangeKind.SECTION, section=section)
     assert [kind for kind, *_ in watch] == [event]
 
 
 @pytest.mark.parametrize("vitals", [False, True])
 def test_a_node_that_becomes_busy_is_told_once(table, vitals):
     table.publish(SectionKind.RECORD, RecordPayload("n2", "0.1.0", NodeCapabilities({"cpu_count": 2})).encode())
-    with table.roster.watchers.subscribe(vitals=vitals) as changes:
+    with table.roster.subscriptions.subscribe(vitals=vitals) as changes:
         for load in (10, 20, 190, 195, 180):
-            table.show(Change.VITALS, vitals=Vitals(counter=load, load1_centi=load), vitals_at=1.0)
+            table.show(ChangeKind.VITALS, vitals=Vitals(counter=load, load1_centi=load), vitals_at=1.0)
         told = []
         while (change := changes.take()) is not None:
             told.append(change)
@@ -289,7 +289,7 @@ def test_a_node_that_becomes_busy_is_told_once(table, vitals):
 
 def test_a_lost_claim_is_told_with_its_node(table):
     table.show()
-    with table.roster.watchers.subscribe() as changes:
+    with table.roster.subscriptions.subscribe() as changes:
         table.roster.claim_lost("job-1", THERE.hex())
         table.roster.claim_lost("job-2", THERE.hex())
         found = [changes.take() for _ in range(2)]
@@ -308,9 +308,9 @@ def test_each_section_of_one_packet_is_reported_with_its_keys(table, step):
         SectionKind.RUNTIMES: RuntimesPayload((Runtime(name="toy", instance="a", handle="h"),)).encode(),
     }
     sections = {kind: Section(7, 2, b"digest", payload) for kind, payload in payloads.items()}
-    with table.roster.watchers.subscribe() as changes:
+    with table.roster.subscriptions.subscribe() as changes:
         for kind in list(sections)[::step]:
-            table.show(Change.SECTION, section=kind, sections=sections)
+            table.show(ChangeKind.SECTION, section=kind, sections=sections)
         events = [changes.take(), changes.take()]
     assert {event.kind: event.keys for event in events} == {"record": ("zone",), "runtimes": ("toy/a",)}
 
@@ -320,12 +320,12 @@ def test_runtimes_that_return_after_a_restart_are_reported_when_their_packet_has
     payloads = {SectionKind.RECORD: RECORD, SectionKind.RUNTIMES: runtimes}
     for kind, payload in payloads.items():
         table.publish(kind, payload)
-    table.show(Change.REPLACED, generation=8)
+    table.show(ChangeKind.REPLACED, generation=8)
     sections = {kind: Section(8, 1, b"digest", payload) for kind, payload in payloads.items()}
     member = attrs.evolve(table.members[THERE], sections=sections)
-    with table.roster.watchers.subscribe() as changes:
+    with table.roster.subscriptions.subscribe() as changes:
         for kind in sections:
-            table.roster.changed(Changed(THERE, Change.SECTION, kind, again=True), member)
+            table.roster.changed(Changed(THERE, ChangeKind.SECTION, kind, again=True), member)
         assert ("runtimes", ("toy/a",)) in [(event.kind, event.keys) for event in iter(changes.take, None)]
 
 
@@ -337,17 +337,17 @@ def test_runtimes_that_come_and_go_are_told_by_name(table):
 
     told = []
     table.show()
-    with table.roster.watchers.subscribe() as changes:
+    with table.roster.subscriptions.subscribe() as changes:
         published("a", "b")
         published("b")
     assert told == [("toy/a", "toy/b"), ("toy/a",)]
 
 
 def test_the_view_is_swapped_before_watchers_are_told(table, watch):
-    table.show(Change.JOINED)
-    table.show(Change.FAILED, state=State.DEAD)
+    table.show(ChangeKind.JOINED)
+    table.show(ChangeKind.FAILED, state=State.DEAD)
     del table.members[THERE]
-    table.tell(Change.FORGOTTEN)
+    table.tell(ChangeKind.FORGOTTEN)
     for kind, _, told, seen in watch:
         assert told is seen, kind
     assert [told and told.state for *_, told, _ in watch] == [NodeState.ALIVE, NodeState.DEAD, None]
@@ -355,16 +355,16 @@ def test_the_view_is_swapped_before_watchers_are_told(table, watch):
 
 def test_without_watchers_nothing_is_made_for_them(table, monkeypatch):
     monkeypatch.setattr("shoal.agent.cluster.roster.NodeEvent", None)
-    assert table.show(Change.JOINED) is not None
+    assert table.show(ChangeKind.JOINED) is not None
 
 
 def test_isolation_is_a_flag_and_an_event(table, watch):
-    table.show(Change.JOINED, HERE)
-    table.show(Change.JOINED)
+    table.show(ChangeKind.JOINED, HERE)
+    table.show(ChangeKind.JOINED)
     table.roster.isolation(isolated=True)
     assert table.roster.view.isolated
     assert len(table.roster.view) == 2
-    table.show(Change.SUSPECTED, state=State.SUSPECT)
+    table.show(ChangeKind.SUSPECTED, state=State.SUSPECT)
     assert table.roster.view.isolated, "a change of a member does not end isolation"
     table.roster.isolation(isolated=False)
     assert not table.roster.view.isolated
@@ -381,12 +381,12 @@ def test_two_live_nodes_of_one_name_are_told_of_once(table, watch):
     third = b"\3" * 16
     with structlog.testing.capture_logs() as logged:
         table.publish(SectionKind.RECORD, RECORD)
-        table.show(Change.JOINED, third, address=("127.0.0.1", 7003))
+        table.show(ChangeKind.JOINED, third, address=("127.0.0.1", 7003))
         table.publish(SectionKind.RECORD, RECORD, node_id=third)
         for _ in range(3):
-            table.show(Change.VITALS, third, vitals=Vitals(load1_centi=5), vitals_at=2.0)
-            table.show(Change.FAILED, third, state=State.DEAD)
-            table.show(Change.REFUTED, third, state=State.ALIVE)
+            table.show(ChangeKind.VITALS, third, vitals=Vitals(load1_centi=5), vitals_at=2.0)
+            table.show(ChangeKind.FAILED, third, state=State.DEAD)
+            table.show(ChangeKind.REFUTED, third, state=State.ALIVE)
     told = [(node_id, record.name) for kind, node_id, record, _ in watch if kind == "name-conflict"]
     assert told == [(third.hex(), "n2")]
     assert [entry for entry in logged if entry["event"] == "node.name_conflict"] == [
@@ -400,10 +400,10 @@ def test_two_live_nodes_of_one_name_are_told_of_once(table, watch):
 def test_a_name_is_free_again_after_its_holder_is_gone_or_renamed(table, watch):
     other = RecordPayload("n3", "0.1.0", NodeCapabilities({})).encode()
     table.publish(SectionKind.RECORD, RECORD)
-    table.show(Change.FAILED, state=State.DEAD)
+    table.show(ChangeKind.FAILED, state=State.DEAD)
     table.publish(SectionKind.RECORD, RECORD, node_id=b"\3" * 16)
     table.publish(SectionKind.RECORD, other, 2, node_id=b"\3" * 16)
-    table.show(Change.JOINED, b"\4" * 16, address=("127.0.0.1", 7004))
+    table.show(ChangeKind.JOINED, b"\4" * 16, address=("127.0.0.1", 7004))
     table.publish(SectionKind.RECORD, RECORD, node_id=b"\4" * 16)
     assert "name-conflict" not in [kind for kind, *_ in watch]
 
@@ -415,7 +415,7 @@ def test_a_restarted_node_without_a_state_directory_is_no_conflict_with_itself(t
 
 
 def test_our_own_new_generation_is_shown_and_told(table, watch):
-    table.show(Change.JOINED, HERE)
+    table.show(ChangeKind.JOINED, HERE)
     table.members[HERE] = member(HERE, generation=8)
     table.roster.identity(HERE)
     assert table.roster.view.get(HERE.hex()).generation == 8
@@ -424,7 +424,7 @@ def test_our_own_new_generation_is_shown_and_told(table, watch):
 
 def test_after_a_change_of_id_the_own_node_is_listed_once(table, watch):
     new = b"\3" * 16
-    table.show(Change.JOINED, HERE)
+    table.show(ChangeKind.JOINED, HERE)
     table.roster.isolation(isolated=True)
     del table.members[HERE]
     table.members[new] = member(new)
@@ -516,7 +516,7 @@ def test_histories_of_others_are_kept_by_node_and_swapped_whole(table):
     held = table.roster.histories
     assert (dict(before), list(held)) == ({}, [THERE.hex()])
     assert list(held[THERE.hex()].failures) == [*HISTORY.recorded_by(THERE.hex()).failures]
-    table.show(Change.VITALS, vitals=Vitals(load1_centi=5), vitals_at=2.0)
+    table.show(ChangeKind.VITALS, vitals=Vitals(load1_centi=5), vitals_at=2.0)
     assert table.roster.histories is held, "placement joins the histories again only after a change"
     table.publish(SectionKind.HISTORY, b"junk", 2)
     assert table.roster.histories == {}
@@ -556,13 +556,13 @@ def test_times_of_a_node_whose_clock_is_ten_years_ahead_are_read_by_its_vitals(d
         "the failure lasts no longer than one that was recorded now"
     )
     dated.publish(SectionKind.RECORD, DATED)
-    dated.show(Change.VITALS, vitals=Vitals(counter=200), vitals_at=30.0, began_at=12.0)
+    dated.show(ChangeKind.VITALS, vitals=Vitals(counter=200), vitals_at=30.0, began_at=12.0)
     expires, seen = held_times(dated)
     assert (expires, seen) == ([1e6 + DAY + 50.0], [1e6 + 50.0]), "the row arrived 2 s late"
-    dated.show(Change.VITALS, vitals=Vitals(counter=300), vitals_at=40.0, began_at=-10.0)
+    dated.show(ChangeKind.VITALS, vitals=Vitals(counter=300), vitals_at=40.0, began_at=-10.0)
     assert held_times(dated) == ([1e6 + DAY + 40.0], [1e6 + 40.0])
     held = dated.roster.histories
-    dated.show(Change.VITALS, vitals=Vitals(counter=400), vitals_at=50.0, began_at=-10.2)
+    dated.show(ChangeKind.VITALS, vitals=Vitals(counter=400), vitals_at=50.0, began_at=-10.2)
     assert dated.roster.histories is held, "rounding of the reading changes nothing"
     assert dated.roster.clocks_ahead(0.0)[THERE.hex()] == pytest.approx(3650 * DAY)
     assert dated.roster.clocks_ahead(5.0)[THERE.hex()] == pytest.approx(3650 * DAY - 5.0)
@@ -572,7 +572,7 @@ def test_a_clock_is_known_when_the_vitals_come_after_the_record(dated):
     """Clocks of nodes without a history were once ignored, so two correct clocks of three were not a majority."""
     dated.publish(SectionKind.RECORD, DATED)
     assert dated.roster.clocks_ahead(0.0) == {}
-    dated.show(Change.VITALS, vitals=Vitals(counter=200), vitals_at=30.0, began_at=-10.0)
+    dated.show(ChangeKind.VITALS, vitals=Vitals(counter=200), vitals_at=30.0, began_at=-10.0)
     assert dated.roster.clocks_ahead(0.0)[THERE.hex()] == pytest.approx(3650 * DAY)
 
 
@@ -584,13 +584,13 @@ def test_times_beyond_the_rules_are_limited_on_arrival(dated):
     dated.publish(SectionKind.HISTORY, HistoryPayload(told).encode())
     dated.roster._unix = lambda: 1e6 + DAY
     dated.publish(SectionKind.RECORD, DATED)
-    dated.show(Change.VITALS, vitals=Vitals(counter=300), vitals_at=40.0, began_at=-10.0)
+    dated.show(ChangeKind.VITALS, vitals=Vitals(counter=300), vitals_at=40.0, began_at=-10.0)
     assert held_times(dated)[0] == [1e6 + 50.0 + DAY]
 
 
 def test_models_unload_at_the_same_moment_everywhere(dated):
     dated.publish(SectionKind.RECORD, DATED)
-    dated.show(Change.VITALS, vitals=Vitals(counter=300), vitals_at=40.0, began_at=-10.0)
+    dated.show(ChangeKind.VITALS, vitals=Vitals(counter=300), vitals_at=40.0, began_at=-10.0)
     model = ResidentModel(name="m", engine="ollama", vram_mb=1, expires_at=1e6 + 3650 * DAY + 90.0)
     record = dated.publish(SectionKind.ENGINES, EnginesPayload(Engines(models=(model,))).encode())
     assert record.engines.models[0].expires_at == 90.0, "in the time of the vitals clock"
@@ -601,7 +601,7 @@ def test_a_forgotten_node_takes_its_history_with_it_and_our_own_is_not_read_here
     table.publish(SectionKind.HISTORY, HistoryPayload(HISTORY).encode(), node_id=HERE)
     assert list(table.roster.histories) == [THERE.hex()]
     del table.members[THERE]
-    table.tell(Change.FORGOTTEN)
+    table.tell(ChangeKind.FORGOTTEN)
     assert table.roster.histories == {}
 
 
@@ -609,19 +609,19 @@ def test_what_a_new_run_does_not_say_again_no_longer_holds(table):
     table.publish(SectionKind.RECORD, RECORD)
     table.publish(SectionKind.SCHEDULE, SchedulePayload(Schedulable.CORDONED).encode())
     table.publish(SectionKind.HISTORY, HistoryPayload(HISTORY).encode())
-    record = table.show(Change.REPLACED, generation=8)
+    record = table.show(ChangeKind.REPLACED, generation=8)
     assert (record.name, record.schedulable, table.roster.histories) == ("n2", Schedulable.YES, {})
 
 
 def test_what_a_new_run_says_again_holds_again_and_is_told_if_it_was_missed(table, watch):
     """After the restart, the node is first known by a ping, which does not contain its schedule."""
     table.publish(SectionKind.SCHEDULE, SchedulePayload(Schedulable.CORDONED).encode())
-    assert table.show(Change.REPLACED, generation=8).schedulable is Schedulable.YES
+    assert table.show(ChangeKind.REPLACED, generation=8).schedulable is Schedulable.YES
     section = table.members[THERE].sections[SectionKind.SCHEDULE]._replace(generation=8)
     del watch[:]
     for _ in range(2):
         record = table.show(
-            Change.SECTION, section=SectionKind.SCHEDULE, again=True, sections={SectionKind.SCHEDULE: section}
+            ChangeKind.SECTION, section=SectionKind.SCHEDULE, again=True, sections={SectionKind.SCHEDULE: section}
         )
         assert record.schedulable is Schedulable.CORDONED
     assert [kind for kind, *_ in watch] == ["schedule"]

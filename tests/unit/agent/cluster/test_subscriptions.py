@@ -15,33 +15,33 @@ def taken(subscription):
 
 
 def test_a_subscriber_gets_every_change_in_order():
-    watchers = Subscriptions()
-    with watchers.subscribe() as one, watchers.subscribe() as two:
+    subscriptions = Subscriptions()
+    with subscriptions.subscribe() as one, subscriptions.subscribe() as two:
         for kind in ("joined", "record", "failed"):
-            watchers.publish(event(kind))
+            subscriptions.publish(event(kind))
         assert taken(one) == taken(two) == ["joined", "record", "failed"]
 
 
 def test_a_subscriber_that_falls_behind_is_told_once_and_goes_on():
-    watchers = Subscriptions()
-    with watchers.subscribe(limit=3) as slow:
+    subscriptions = Subscriptions()
+    with subscriptions.subscribe(limit=3) as slow:
         for number in range(100):
-            watchers.publish(event("record", f"n{number}"))
+            subscriptions.publish(event("record", f"n{number}"))
         assert len(slow._queue) == 0
         assert taken(slow) == ["missed"]
-        watchers.publish(event("left"))
+        subscriptions.publish(event("left"))
         assert taken(slow) == ["left"]
 
 
 def test_what_a_slow_reader_has_to_read_is_merged_node_by_node():
-    watchers = Subscriptions("boot")
-    with watchers.subscribe(limit=4) as slow:
-        watchers.publish(event("record", keys=("rack",)))
-        watchers.publish(event("joined", "n2"))
+    subscriptions = Subscriptions("boot")
+    with subscriptions.subscribe(limit=4) as slow:
+        subscriptions.publish(event("record", keys=("rack",)))
+        subscriptions.publish(event("joined", "n2"))
         for _ in range(100):
-            watchers.publish(event("suspected"))
-            watchers.publish(event("refuted"))
-        watchers.publish(event("record", keys=("zone",)))
+            subscriptions.publish(event("suspected"))
+            subscriptions.publish(event("refuted"))
+        subscriptions.publish(event("record", keys=("zone",)))
         changes = [slow.take() for _ in range(4)]
         assert [(change.node_id, change.kind) for change in changes] == [
             ("n2", "joined"),
@@ -55,84 +55,100 @@ def test_what_a_slow_reader_has_to_read_is_merged_node_by_node():
 
 
 def test_each_restart_of_a_node_is_told_to_a_slow_reader():
-    watchers = Subscriptions()
-    with watchers.subscribe() as slow:
+    subscriptions = Subscriptions()
+    with subscriptions.subscribe() as slow:
         for _ in range(3):
-            watchers.publish(event("replaced"))
-            watchers.publish(event("record"))
+            subscriptions.publish(event("replaced"))
+            subscriptions.publish(event("record"))
         assert taken(slow) == ["replaced", "replaced", "replaced", "record"]
 
 
 def test_vitals_of_any_number_of_nodes_wait_once_each_and_behind_what_is_newer():
-    watchers = Subscriptions()
-    with watchers.subscribe(vitals=True, limit=3) as slow:
+    subscriptions = Subscriptions()
+    with subscriptions.subscribe(vitals=True, limit=3) as slow:
         for _ in range(2):
             for number in range(10):
-                watchers.publish(event("vitals", f"n{number}"))
-        watchers.publish(event("replaced", "n5"))
+                subscriptions.publish(event("vitals", f"n{number}"))
+        subscriptions.publish(event("replaced", "n5"))
         assert taken(slow) == ["replaced", *["vitals"] * 9]
 
 
+def watch(subscriptions, token="", vitals=None):
+    subscription = subscriptions.subscribe(vitals=vitals is not None)
+    assert subscription.begin_watch(token, vitals or ()) == ("resumed" if token else "snapshot")
+    return subscription
+
+
+def test_a_queue_that_was_made_before_its_watch_begins_at_the_watch():
+    """A thread makes its queue outside the agent's loop. Its vitals must not lead back to before the snapshot."""
+    subscriptions = Subscriptions("boot")
+    queue = subscriptions.subscribe(vitals=True)
+    subscriptions.publish(event("joined"))
+    queue.begin_watch()
+    subscriptions.publish(event("vitals"))
+    assert queue.take().revision == 1
+
+
 def test_vitals_stand_where_their_reader_is():
-    watchers = Subscriptions("boot")
-    with watchers.watch(vitals=True) as slow:
-        watchers.publish(event("vitals", "n2"))
-        watchers.publish(event("failed"))
+    subscriptions = Subscriptions("boot")
+    with watch(subscriptions, vitals=[]) as slow:
+        subscriptions.publish(event("vitals", "n2"))
+        subscriptions.publish(event("failed"))
         assert [slow.take().revision for _ in range(2)] == [1, 1]
-    with watchers.resume("boot-1", [event("vitals")]) as resumed:
+    with watch(subscriptions, "boot-1", [event("vitals")]) as resumed:
         assert resumed.take().revision == 1
 
 
 def test_vitals_are_only_for_those_who_ask():
-    watchers = Subscriptions()
-    with watchers.subscribe() as plain, watchers.subscribe(vitals=True) as all_of_it:
-        watchers.publish(event("vitals"))
+    subscriptions = Subscriptions()
+    with subscriptions.subscribe() as plain, subscriptions.subscribe(vitals=True) as all_of_it:
+        subscriptions.publish(event("vitals"))
         assert taken(plain) == []
         assert taken(all_of_it) == ["vitals"]
 
 
 def test_a_subscription_ends_with_its_block():
-    watchers = Subscriptions()
-    with watchers.subscribe() as gone:
+    subscriptions = Subscriptions()
+    with subscriptions.subscribe() as gone:
         pass
-    watchers.publish(event("joined"))
+    subscriptions.publish(event("joined"))
     assert taken(gone) == []
-    assert len(watchers) == 0
+    assert len(subscriptions) == 0
 
 
-def resumed(watchers, token):
-    with watchers.resume(token) as subscription:
+def resumed(subscriptions, token):
+    with watch(subscriptions, token) as subscription:
         return taken(subscription)
 
 
 def test_a_watcher_resumes_where_it_was():
-    watchers = Subscriptions("boot")
-    with watchers.watch(vitals=False) as first:
-        watchers.publish(event("joined"))
+    subscriptions = Subscriptions("boot")
+    with watch(subscriptions) as first:
+        subscriptions.publish(event("joined"))
         assert first.take().revision == 1
-    token = watchers.token
+    token = subscriptions.token
     for kind in ("record", "vitals", "failed"):
-        watchers.publish(event(kind))
-    assert resumed(watchers, token) == ["record", "failed"]
-    assert resumed(watchers, "boot-2") == ["failed"]
-    assert resumed(watchers, watchers.token) == []
+        subscriptions.publish(event(kind))
+    assert resumed(subscriptions, token) == ["record", "failed"]
+    assert resumed(subscriptions, "boot-2") == ["failed"]
+    assert resumed(subscriptions, subscriptions.token) == []
 
 
 def test_a_watcher_of_vitals_resumes_with_those_of_all_nodes():
-    watchers = Subscriptions("boot")
-    with watchers.watch(vitals=True):
-        watchers.publish(event("failed"))
-    with watchers.resume("boot-0", [event("vitals"), event("vitals", "n2")]) as subscription:
-        watchers.publish(event("vitals", "n2"))
+    subscriptions = Subscriptions("boot")
+    with watch(subscriptions, vitals=[]):
+        subscriptions.publish(event("failed"))
+    with watch(subscriptions, "boot-0", [event("vitals"), event("vitals", "n2")]) as subscription:
+        subscriptions.publish(event("vitals", "n2"))
         assert taken(subscription) == ["failed", "vitals", "vitals"]
 
 
 def test_a_resumed_watcher_hears_what_comes_after():
-    watchers = Subscriptions("boot")
-    with watchers.watch(vitals=False):
-        watchers.publish(event("joined"))
-    with watchers.resume("boot-0") as subscription:
-        watchers.publish(event("left"))
+    subscriptions = Subscriptions("boot")
+    with watch(subscriptions):
+        subscriptions.publish(event("joined"))
+    with watch(subscriptions, "boot-0") as subscription:
+        subscriptions.publish(event("left"))
         assert taken(subscription) == ["joined", "left"]
 
 
@@ -140,28 +156,28 @@ def test_a_resumed_watcher_hears_what_comes_after():
     "token", ["", "boot", "boot-", "boot-3", "other-1", "boot--1", "boot-x", "boot-²", "-1", "boot-" + "9" * 99]
 )
 def test_a_token_that_is_not_of_this_run_resumes_nothing(token):
-    watchers = Subscriptions("boot")
-    with watchers.watch(vitals=False):
-        watchers.publish(event("joined"))
-    assert watchers.resume(token) is None
+    subscriptions = Subscriptions("boot")
+    with watch(subscriptions):
+        subscriptions.publish(event("joined"))
+    assert subscriptions.subscribe().begin_watch(token) == ("resync" if token else "snapshot")
 
 
 def test_what_is_not_kept_any_more_resumes_nothing():
-    watchers = Subscriptions("boot")
-    with watchers.watch(vitals=False):
+    subscriptions = Subscriptions("boot")
+    with watch(subscriptions):
         pass
     for number in range(KEPT + 1):
-        watchers.publish(event("record", f"n{number}"))
-    assert watchers.resume("boot-0") is None
-    assert len(resumed(watchers, "boot-1")) == KEPT
+        subscriptions.publish(event("record", f"n{number}"))
+    assert subscriptions.subscribe().begin_watch("boot-0") == "resync"
+    assert len(resumed(subscriptions, "boot-1")) == KEPT
 
 
 def test_nothing_is_kept_until_somebody_watches():
-    watchers = Subscriptions("boot")
-    with watchers.subscribe():
-        assert watchers.is_needed
-    assert not watchers.is_needed
-    with watchers.watch(vitals=False):
+    subscriptions = Subscriptions("boot")
+    with subscriptions.subscribe():
+        assert subscriptions.is_needed
+    assert not subscriptions.is_needed
+    with watch(subscriptions):
         pass
-    assert watchers.is_needed
+    assert subscriptions.is_needed
     assert Subscriptions().token != Subscriptions().token

@@ -31,7 +31,7 @@ def test_a_key_file_on_a_disk_that_does_not_answer_is_waited_for(monkeypatch, nu
     monkeypatch.setattr(key_file.os, "open", _refuse(number))
     with pytest.raises(BadConfiguration) as refused:
         read_lines("/etc/shoal/gossip.key", {})
-    assert refused.value.passes is passes
+    assert refused.value.is_temporary is passes
 
 
 def test_a_byte_order_mark_is_no_part_of_a_key(tmp_path):

@@ -47,7 +47,7 @@ def test_without_any_route_it_must_be_said(routes):
     with pytest.raises(BadConfiguration, match=r"bound to 0\.0\.0\.0") as caught:
         advertised(None, ("0.0.0.0", 7931), [("10.0.0.8", 7931)])
     assert "gossip.advertise" in caught.value.hint
-    assert caught.value.passes, "the error is temporary, because a route may appear later"
+    assert caught.value.is_temporary, "the error is temporary, because a route may appear later"
 
 
 def test_without_any_route_the_only_address_is_meant(routes):

@@ -52,7 +52,7 @@ def test_the_address_that_is_meant(rule, host, why):
 def test_an_address_that_is_not_there_may_come(rule, says):
     with pytest.raises(AddressUnusable, match=says) as caught:
         choose(bind_setting(rule), MACHINE)
-    assert caught.value.passes
+    assert caught.value.is_temporary
 
 
 def test_a_machine_without_any_address_says_so():

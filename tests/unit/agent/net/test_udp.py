@@ -3,7 +3,7 @@ import socket
 
 import pytest
 from shoal.agent.errors import AddressInUse, AddressUnusable
-from shoal.agent.net.udp import DRAIN, RECEIVE_BYTES, UdpSocket, bind_pair, canonical
+from shoal.agent.net.udp import DRAIN, RECEIVE_BYTES, UdpSocket, address_of, bind_pair
 
 
 @pytest.fixture
@@ -51,7 +51,7 @@ def waiting(udp):
     ],
 )
 def test_one_host_has_one_spelling(sockaddr, address):
-    assert canonical(sockaddr) == address
+    assert address_of(sockaddr) == address
 
 
 # UDP and TCP on one port
@@ -221,4 +221,4 @@ def test_dual_stack_speaks_to_both_and_shows_one_address(ipv6, pairs):
 def test_an_interface_that_is_not_there_may_come(pairs):
     with pytest.raises(AddressUnusable, match="no interface nowhere0") as caught:
         pairs("fe80::1%nowhere0")
-    assert caught.value.passes
+    assert caught.value.is_temporary

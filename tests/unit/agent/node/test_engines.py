@@ -6,7 +6,6 @@ from shoal.agent.node import engines as engines_module
 from shoal.agent.node.clock import Clock
 from shoal.agent.node.engines import CHECK_SECONDS, engines, watch_engines
 from shoal.agent.node.sections import ENGINES_BYTES, EnginesPayload, PayloadError
-from shoal.capabilities.probes.access.findings import FoundModel
 from shoal.capabilities.survey import EngineFacts
 from shoal.placement import Engines, ResidentModel
 from structlog.testing import capture_logs
@@ -16,7 +15,7 @@ def found(*models, **facts):
     return EngineFacts(facts, tuple(models), ())
 
 
-QWEN = FoundModel(name="qwen2.5:7b", engine="ollama", vram_mb=5000, expires=1_700_000_300)
+QWEN = ResidentModel(name="qwen2.5:7b", engine="ollama", vram_mb=5000, expires_at=1_700_000_300)
 
 
 def test_what_detection_found_is_published_as_it_is():
@@ -30,7 +29,7 @@ def test_what_detection_found_is_published_as_it_is():
 
 
 def test_engines_survive_gossip():
-    whole = engines(found(QWEN, FoundModel(name="phi", engine="llama-server"), ollama_running=True))
+    whole = engines(found(QWEN, ResidentModel(name="phi", engine="llama-server"), ollama_running=True))
     assert EnginesPayload.decode(EnginesPayload(whole).encode()).engines == whole
     assert EnginesPayload.decode(EnginesPayload(Engines()).encode()).engines == Engines()
 

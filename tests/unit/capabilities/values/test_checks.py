@@ -8,8 +8,8 @@ from shoal.capabilities.values.errors import ValueRefused
 @pytest.mark.parametrize(
     ("check", "enough", "bound"),
     [
-        (list_of(flag, most=None, least=1), (True,), "minItems"),
-        (map_of(text(), flag, most=None, least=1), {"a": True}, "minProperties"),
+        (list_of(flag, max_items=None, min_items=1), (True,), "minItems"),
+        (map_of(text(), flag, max_items=None, min_items=1), {"a": True}, "minProperties"),
     ],
 )
 def test_a_lower_bound_holds_without_an_upper_one(check, enough, bound):

@@ -18,7 +18,7 @@ def probing(kit):
 
 
 def ack(kit, request, flags=0):
-    return kit.frames.wrap(wire.opening(wire.ACK, request, kit.speaker(2), flags, (0, bytes(8), 0, 0, 0)))
+    return kit.frames.wrap(wire.pack_header(wire.ACK, request, kit.speaker(2), flags, (0, bytes(8), 0, 0, 0)))
 
 
 def test_a_relayed_ack_of_a_removed_member_is_ignored(kit, probing):

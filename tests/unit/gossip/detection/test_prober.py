@@ -3,7 +3,20 @@
 from __future__ import annotations
 
 import pytest
-from shoal.gossip import Ask, Change, Changed, Node, Rank, Refused, Send, Settings, State, TimedOut, Vitals, Wake
+from shoal.gossip import (
+    Ask,
+    Changed,
+    ChangeKind,
+    ConnectionRefused,
+    Node,
+    Rank,
+    Send,
+    Settings,
+    State,
+    TimedOut,
+    Vitals,
+    Wake,
+)
 from shoal.gossip.values.effects import Purpose
 from shoal.gossip.wire import codec as wire
 from shoal.gossip.wire.items import pack_address
@@ -35,8 +48,8 @@ class Bench:
         return [e for token in tokens for e in self.node.wake(token, now)]
 
     def ack(self, ping, now: float, **speaker):
-        opening = wire.opening(wire.ACK, ping.request, self.kit.speaker(self.target, **speaker), 0, NO_SUMMARY)
-        return self.node.receive(self.kit.frames.wrap(opening), self.kit.address(self.target), now)
+        header = wire.pack_header(wire.ACK, ping.request, self.kit.speaker(self.target, **speaker), 0, NO_SUMMARY)
+        return self.node.receive(self.kit.frames.wrap(header), self.kit.address(self.target), now)
 
     def say(self, kind: int, sender: int, request: int, now: float):
         data = self.kit.frames.wrap(wire.message(kind, self.kit.speaker(sender), request=request))
@@ -69,7 +82,7 @@ def test_the_ping_says_for_whom_it_is_and_how_the_target_is_seen(kit, bench, tol
     told(two.node, kit.row(2, Rank.SUSPECT, accusers=(7,), incarnation=3), sender=2)
     ping, effects = two.probe(1.0)
     assert (ping.target, ping.target_generation) == (kit.id(2), 1000)
-    assert (ping.view_rank, ping.view_incarnation) == (Rank.SUSPECT, 3)
+    assert (ping.target_rank, ping.target_incarnation) == (Rank.SUSPECT, 3)
     assert after(effects, Purpose.PROBE) == 1.0
 
 
@@ -103,7 +116,7 @@ def test_an_ack_by_a_relay_and_a_newer_life_satisfy_too(kit, bench, generation):
     ping, effects = five.probe(1.0)
     five.fire(effects, Purpose.DIRECT, 1.5)
     speaker = kit.speaker(five.target, generation=generation)
-    relayed = wire.opening(wire.ACK, ping.request, speaker, 8, NO_SUMMARY)
+    relayed = wire.pack_header(wire.ACK, ping.request, speaker, 8, NO_SUMMARY)
     five.node.receive(kit.frames.wrap(relayed), kit.address(2 if five.target != 2 else 3), 1.7)
     assert five.fire(effects, Purpose.ROUND, 2.0) == []
     assert five.shown() is State.ALIVE
@@ -128,7 +141,7 @@ def accused(bench: Bench):
 
 @pytest.mark.parametrize(
     ("outcome", "refused"),
-    [(Refused(closed=True), True), (Refused(), False), (TimedOut(), False), (None, False)],
+    [(ConnectionRefused(closed=True), True), (ConnectionRefused(), False), (TimedOut(), False), (None, False)],
 )
 def test_only_a_reset_by_its_tcp_makes_a_round_refused(kit, bench, outcome, refused):
     five = bench(5)
@@ -148,7 +161,7 @@ def test_what_contradicts_a_reset(kit, bench, told):
         happens(five, ping)
         for ask in asked:
             if isinstance(ask, Ask):
-                five.node.answered(ask.token, Refused(closed=True), 1.6)
+                five.node.answered(ask.token, ConnectionRefused(closed=True), 1.6)
         for relay in {2, 3, 4, 5} - {five.target}:
             five.say(wire.NACK, relay, ping.request, 1.7)
         five.fire(asked, Purpose.ROUND, 2.0)
@@ -196,7 +209,7 @@ def test_a_round_asks_relays_and_tcp_once(kit, bench):
 def test_with_a_witness_a_failed_round_is_an_accusation(kit, bench):
     five = bench(5)
     effects = fail(five, nacks=1)
-    assert Changed(kit.id(five.target), Change.SUSPECTED) in effects
+    assert Changed(kit.id(five.target), ChangeKind.SUSPECTED) in effects
     row = five.node._core.table.get(kit.id(five.target)).row
     assert row.claim.accusers == (kit.id(1)[:8],)
 
@@ -219,7 +232,7 @@ def test_once_everyone_has_said_no_the_round_ends_early(bench):
     ping, effects = five.probe(1.0)
     asked = five.fire(effects, Purpose.DIRECT, 1.5)
     (ask,) = [e for e in asked if isinstance(e, Ask)]
-    five.node.answered(ask.token, Refused(), 1.51)
+    five.node.answered(ask.token, ConnectionRefused(), 1.51)
     for number in {2, 3, 4, 5} - {five.target}:
         assert five.shown() is State.ALIVE
         five.say(wire.NACK, number, ping.request, 1.6)
@@ -231,14 +244,14 @@ def test_when_tcp_answers_the_node_lives_and_its_udp_is_broken(kit, bench):
     ping, effects = five.probe(1.0)
     asked = five.fire(effects, Purpose.DIRECT, 1.5)
     (ask,) = [e for e in asked if isinstance(e, Ask)]
-    ack = wire.opening(wire.ACK, ping.request, kit.speaker(five.target), 0, NO_SUMMARY)
+    ack = wire.pack_header(wire.ACK, ping.request, kit.speaker(five.target), 0, NO_SUMMARY)
     five.node.answered(ask.token, kit.frames.wrap(ack), 1.6)
     ended = five.fire(asked, Purpose.ROUND, 2.0)
-    assert ended == [Changed(kit.id(five.target), Change.UDP_BROKEN)]
+    assert ended == [Changed(kit.id(five.target), ChangeKind.UDP_BROKEN)]
     assert five.shown() is State.ALIVE
     assert five.node.member(kit.id(five.target)).udp_broken
     late = five.ack(ping, 2.5)
-    assert Changed(kit.id(five.target), Change.UDP_WORKS) in late
+    assert Changed(kit.id(five.target), ChangeKind.UDP_WORKS) in late
 
 
 def test_an_ack_over_tcp_tells_vitals_and_that_tables_differ_as_any_other(kit, bench):
@@ -249,16 +262,16 @@ def test_an_ack_over_tcp_tells_vitals_and_that_tables_differ_as_any_other(kit, b
     (ask,) = [e for e in asked if isinstance(e, Ask)]
     request = wire.decode(kit.frames.unwrap(ask.payload)).request
     flags = Flag.VITALS | Flag.YOUNG
-    opening = wire.opening(wire.ACK, request, kit.speaker(five.target), flags, Summary(0, bytes(8), 77, 0, 0))
-    told = five.node.answered(ask.token, kit.frames.wrap(opening + Vitals(ram_available_mb=7).pack()), 1.6)
+    header = wire.pack_header(wire.ACK, request, kit.speaker(five.target), flags, Summary(0, bytes(8), 77, 0, 0))
+    told = five.node.answered(ask.token, kit.frames.wrap(header + Vitals(ram_available_mb=7).pack()), 1.6)
     assert five.node.member(kit.id(five.target)).vitals.ram_available_mb == 7
     assert [e for e in told if isinstance(e, Wake) and e.token.purpose is Purpose.SYNC]
 
 
 def test_a_ping_over_tcp_that_shows_other_tables_is_a_reason_to_sync(kit, bench):
     five = bench(5)
-    opening = wire.opening(wire.PING, 5, kit.speaker(2), Flag.YOUNG, Summary(0, bytes(8), 77, 0, 0))
-    ping = kit.frames.wrap(opening + wire.aim(kit.id(1), 1000, Rank.ALIVE, 0) + pack_address(kit.address(2)))
+    header = wire.pack_header(wire.PING, 5, kit.speaker(2), Flag.YOUNG, Summary(0, bytes(8), 77, 0, 0))
+    ping = kit.frames.wrap(header + wire.pack_target(kit.id(1), 1000, Rank.ALIVE, 0) + pack_address(kit.address(2)))
     _, effects = five.node.serve(ping, kit.address(2), 1.0)
     assert [e for e in effects if isinstance(e, Wake) and e.token.purpose is Purpose.SYNC]
 
@@ -268,7 +281,7 @@ def test_an_ack_of_somebody_else_or_over_tcp_of_anything_is_none(kit, bench):
     ping, effects = five.probe(1.0)
     asked = five.fire(effects, Purpose.DIRECT, 1.5)
     (ask,) = [e for e in asked if isinstance(e, Ask)]
-    other = wire.opening(wire.ACK, ping.request, kit.speaker(77), 0, NO_SUMMARY)
+    other = wire.pack_header(wire.ACK, ping.request, kit.speaker(77), 0, NO_SUMMARY)
     five.node.answered(ask.token, kit.frames.wrap(other), 1.6)
     five.node.answered(ask.token, b"junk", 1.6)
     five.say(wire.NACK, 2 if five.target != 2 else 3, ping.request, 1.7)
@@ -376,8 +389,8 @@ def test_only_members_are_pinged_for_others(kit, bench):
 
 
 def ping_to(kit, target: int, generation: int = 1000, rank: Rank = Rank.ALIVE, incarnation: int = 0) -> bytes:
-    opening = wire.opening(wire.PING, 5, kit.speaker(2), 0, NO_SUMMARY)
-    return kit.frames.wrap(opening + wire.aim(kit.id(target), generation, rank, incarnation))
+    header = wire.pack_header(wire.PING, 5, kit.speaker(2), 0, NO_SUMMARY)
+    return kit.frames.wrap(header + wire.pack_target(kit.id(target), generation, rank, incarnation))
 
 
 def test_a_ping_is_answered_with_no_more_than_it_brought(kit, bench):
@@ -414,7 +427,7 @@ def test_an_ack_without_room_for_the_row_says_how_its_receiver_is_seen(kit, told
     (ping,) = [e.data for e in two.wake(tick, 1.0) if isinstance(e, Send) and e.to == kit.address(1)]
     (answer,) = [e for e in one.receive(ping, kit.address(2), 1.1) if isinstance(e, Send) and e.to == kit.address(2)]
     ((ack, _),) = kit.opened([answer], Ack)
-    assert ack.items.view == ReceiverClaim(1000, 0, Rank.SUSPECT, refused=bool(refused))
+    assert ack.items.receiver_claim == ReceiverClaim(1000, 0, Rank.SUSPECT, refused=bool(refused))
     two.lagged(0.1, 1.15)  # worsens its health to 1, so that the effect of the ack is visible
     two.receive(answer.data, kit.address(1), 1.2)
     assert two.me.incarnation == 1
@@ -462,7 +475,7 @@ def test_probes_are_counted_and_measured(bench):
     assert (counters["probes sent"], counters["probes acked"], counters["probes failed"]) == (2, 1, 0)
     assert sum(two.node.round_trips.counts) == 1
     assert two.node.round_trips.total == pytest.approx(0.004)
-    assert two.node.changes[Change.JOINED] == 1
+    assert two.node.changes[ChangeKind.JOINED] == 1
     assert two.node.queued >= 0
 
 

@@ -1,7 +1,7 @@
 from __future__ import annotations
 
 import pytest
-from shoal.gossip import Ask, Change, Changed, Node, Rank, Refused, SectionKind, SectionTooLarge, Wake
+from shoal.gossip import Ask, Changed, ChangeKind, ConnectionRefused, Node, Rank, SectionKind, SectionTooLarge, Wake
 from shoal.gossip.dissemination.broadcast import LARGEST_SPREAD
 from shoal.gossip.values.effects import Purpose
 from shoal.gossip.values.member import SECTION_LIMIT, Section
@@ -30,7 +30,7 @@ def node(kit, told) -> Node:
 
 def test_what_is_published_is_told_at_once_with_its_row(kit, node):
     effects = node.publish(RECORD, b"labels", 1.0)
-    assert Changed(kit.id(1), Change.SECTION, RECORD) in effects
+    assert Changed(kit.id(1), ChangeKind.SECTION, RECORD) in effects
     for message, _ in kit.opened(effects, Gossip):
         assert message.items.rows[0].heads == (head(section(b"labels")),)
         assert message.items.sections[0].section == section(b"labels")
@@ -59,7 +59,7 @@ def arrive(kit, node, held: Section, number: int = 2, now: float = 1.0):
 
 
 def test_a_newer_section_is_held_shown_and_passed_on(kit, node):
-    assert Changed(kit.id(2), Change.SECTION, RECORD) in arrive(kit, node, section(b"new", 2))
+    assert Changed(kit.id(2), ChangeKind.SECTION, RECORD) in arrive(kit, node, section(b"new", 2))
     assert (kit.id(2), RECORD) in node._parts.broadcast.sections
     assert arrive(kit, node, section(b"old", 1)) == []
     assert node.member(kit.id(2)).sections[RECORD].payload == b"new"
@@ -116,13 +116,13 @@ def test_what_gossip_missed_is_pulled_from_who_named_it_then_from_others(kit, no
     asked = [ask.to]
     for number in range(2):
         now = 10.0 * (number + 1)
-        ((token, wait), *_) = pull_timers(node.answered(ask.token, Refused(), now))
+        ((token, wait), *_) = pull_timers(node.answered(ask.token, ConnectionRefused(), now))
         (ask,) = [e for e in node.wake(token, now + wait) if isinstance(e, Ask)]
         asked.append(ask.to)
     assert asked[2] == kit.address(2)
     reply = wire.message(wire.PULLED, kit.speaker(2), (items.pack_section(kit.id(2), RECORD, wanted),))
     effects = node.answered(ask.token, kit.frames.wrap(reply), 40.0)
-    assert Changed(kit.id(2), Change.SECTION, RECORD) in effects
+    assert Changed(kit.id(2), ChangeKind.SECTION, RECORD) in effects
 
 
 def test_news_of_another_section_does_not_put_a_pull_off(kit, node, told):
@@ -159,7 +159,7 @@ def test_what_a_new_life_says_again_is_told_though_it_is_the_same(kit, node, tol
     again = section(b"same", 1, generation=2000)
     told(node, kit.row(2, generation=2000))
     effects = arrive(kit, node, again) if whole else told(node, kit.row(2, generation=2000, heads=(head(again),)))
-    assert Changed(kit.id(2), Change.SECTION, RECORD, again=True) in effects
+    assert Changed(kit.id(2), ChangeKind.SECTION, RECORD, again=True) in effects
     assert node.member(kit.id(2)).sections[RECORD] == again
 
 
@@ -167,7 +167,7 @@ def test_the_section_of_a_tombstone_is_held_and_nobody_is_told(kit, node, told):
     told(node, kit.row(5, Rank.DEAD))
     assert not [e for e in arrive(kit, node, section(b"labels"), 5) if isinstance(e, Changed)]
     effects = told(node, kit.row(5, incarnation=1))
-    assert Changed(kit.id(5), Change.JOINED) in effects
+    assert Changed(kit.id(5), ChangeKind.JOINED) in effects
     assert node.member(kit.id(5)).sections[RECORD].payload == b"labels"
 
 

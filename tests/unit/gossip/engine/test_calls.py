@@ -1,7 +1,7 @@
 """Calls between agents: gossip carries them over encrypted streams and does not interpret them."""
 
 import pytest
-from shoal.gossip.values.effects import AnswerCall, Refused, TimedOut
+from shoal.gossip.values.effects import AnswerCall, ConnectionRefused, TimedOut
 from shoal.gossip.values.errors import UnknownNode
 from shoal.gossip.wire import codec as wire
 from shoal.gossip.wire.items import pack_address, pack_body
@@ -32,7 +32,7 @@ def test_a_call_comes_with_its_sender_and_its_answer_goes_back(kit, pair):
 def test_what_is_no_answer_to_the_call_is_none(kit, pair):
     one, two = pair
     _, _, number = one.call(kit.id(2), b"question")
-    for outcome in (Refused(), TimedOut(), b"junk", two.reply(number + 1, b"answer", kit.address(1))):
+    for outcome in (ConnectionRefused(), TimedOut(), b"junk", two.reply(number + 1, b"answer", kit.address(1))):
         assert one.called(kit.id(2), number, outcome) is None
     assert one.called(kit.id(3), number, two.reply(number, b"answer", kit.address(1))) is None
 

@@ -17,8 +17,8 @@ OLD, NEW = b"\x01" * 32, b"\x02" * 32
 
 
 def ping(kit, sender: int, *, target: int = 1, extra: bytes = b"", rank: Rank = Rank.ALIVE) -> bytes:
-    opening = wire.opening(wire.PING, 5, kit.speaker(sender), 0, (0, bytes(8), 0, 0, 0))
-    return kit.frames.wrap(opening + wire.aim(kit.id(target), 1000, rank, 0) + extra)
+    header = wire.pack_header(wire.PING, 5, kit.speaker(sender), 0, (0, bytes(8), 0, 0, 0))
+    return kit.frames.wrap(header + wire.pack_target(kit.id(target), 1000, rank, 0) + extra)
 
 
 def test_a_burst_of_refused_packets_is_one_second(kit):
@@ -166,8 +166,8 @@ def test_once_told_it_says_its_address_in_all_it_sends(kit, told, seen):
     told(node, kit.row(2), sender=2)
     request, _ = probed(kit, node, 1.0)
     assert request.items.address is None
-    opening = wire.opening(wire.ACK, request.request, kit.speaker(2), 0, (0, bytes(8), 0, 0, 0))
-    ack = kit.frames.wrap(opening + items.pack_observed(seen))
+    header = wire.pack_header(wire.ACK, request.request, kit.speaker(2), 0, (0, bytes(8), 0, 0, 0))
+    ack = kit.frames.wrap(header + items.pack_observed(seen))
     node.receive(ack, kit.address(2), 1.1)
     request, _ = probed(kit, node, 2.0)
     assert request.items.address == kit.address(1)
@@ -200,8 +200,8 @@ def test_a_wrong_address_that_wins_every_comparison_ends_by_the_members_own_word
 def test_an_unasked_report_of_our_address_is_ignored(kit, told):
     node = kit.node(1)
     told(node, kit.row(2), sender=2)
-    opening = wire.opening(wire.ACK, 77, kit.speaker(2), 0, (0, bytes(8), 0, 0, 0))
-    node.receive(kit.frames.wrap(opening + items.pack_observed(("192.0.2.1", 4000))), kit.address(2), 1.1)
+    header = wire.pack_header(wire.ACK, 77, kit.speaker(2), 0, (0, bytes(8), 0, 0, 0))
+    node.receive(kit.frames.wrap(header + items.pack_observed(("192.0.2.1", 4000))), kit.address(2), 1.1)
     assert not node._core.sends_address
 
 
@@ -227,11 +227,11 @@ def test_a_stream_that_claims_a_third_address_is_ignored(kit, told, kind):
     told(node, kit.row(2))
     left = items.pack_row(kit.row(2, Rank.LEFT))
     victim = items.pack_address(("203.0.113.9", 7931))
-    opening = wire.opening(wire.PING, 1, kit.speaker(66), 0, (0, bytes(8), 0, 0, 0))
+    header = wire.pack_header(wire.PING, 1, kit.speaker(66), 0, (0, bytes(8), 0, 0, 0))
     payloads = {
         "sync": wire.message(wire.SYNC, kit.speaker(66), [items.pack_hashes([0] * items.BUCKETS), left, victim]),
         "push": wire.message(wire.PUSH, kit.speaker(66), [left, victim]),
-        "ping": b"".join((opening, wire.aim(kit.id(1), 1000, 0, 0), left, victim)),
+        "ping": b"".join((header, wire.pack_target(kit.id(1), 1000, 0, 0), left, victim)),
     }
     sent = []
     for turn in range(200):

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import pytest
-from shoal.gossip import Change, Changed, Left, Node, Note, Rank, Send, State, UnknownNode, Vitals, Wake
+from shoal.gossip import Changed, ChangeKind, Left, Node, Note, Rank, Send, State, UnknownNode, Vitals, Wake
 from shoal.gossip.values.effects import Purpose
 from shoal.gossip.wire import codec as wire
 from shoal.gossip.wire import items
@@ -21,12 +21,12 @@ def node(kit, told) -> Node:
 
 def test_leaving_is_told_at_once_and_again_answered_as_left_and_done_after_two_seconds(kit, node):
     effects = node.leave(1.0)
-    assert Changed(kit.id(1), Change.LEFT) in effects
+    assert Changed(kit.id(1), ChangeKind.LEFT) in effects
     told = kit.opened(effects, Gossip)
     assert {to for _, to in told} == {kit.address(number) for number in (2, 3, 9)}
     assert all(m.items.rows[0] == kit.row(1, Rank.LEFT) for m, _ in told)
-    opening = wire.opening(wire.PING, 5, kit.speaker(2), 0, (0, bytes(8), 0, 0, 0))
-    ping = kit.frames.wrap(opening + wire.aim(kit.id(1), 1000, Rank.ALIVE, 0) + items.pack_row(kit.row(4)))
+    header = wire.pack_header(wire.PING, 5, kit.speaker(2), 0, (0, bytes(8), 0, 0, 0))
+    ping = kit.frames.wrap(header + wire.pack_target(kit.id(1), 1000, Rank.ALIVE, 0) + items.pack_row(kit.row(4)))
     ((ack, _),) = kit.opened(node.receive(ping, kit.address(2), 1.5), Ack)
     assert kit.row(1, Rank.LEFT) in ack.items.rows
     now = 1.0
@@ -116,7 +116,7 @@ def test_a_row_about_the_receiver_goes_first_if_it_may_deny_it(kit, told, node):
 
 
 def test_own_vitals_ride_in_pings_and_change_by_quanta(kit, node):
-    assert Changed(kit.id(1), Change.VITALS) in node.set_vitals(Vitals(ram_available_mb=1000), 1.0)
+    assert Changed(kit.id(1), ChangeKind.VITALS) in node.set_vitals(Vitals(ram_available_mb=1000), 1.0)
     assert node.set_vitals(Vitals(ram_available_mb=5000), 1.5) == []
     assert node.set_vitals(Vitals(ram_available_mb=1001), 10.0) == []
     assert node.set_vitals(Vitals(ram_available_mb=5000), 10.0) != []
@@ -137,7 +137,7 @@ def test_vitals_of_others_are_shown_with_their_age(kit, node):
         data = items.pack_vitals(kit.id(2), 1000, age, Vitals(counter=counter, ram_available_mb=counter).pack())
         return node.receive(kit.gossip(9, data), kit.address(9), now)
 
-    assert Changed(kit.id(2), Change.VITALS) in arrive(5, 2.0, 10.0)
+    assert Changed(kit.id(2), ChangeKind.VITALS) in arrive(5, 2.0, 10.0)
     assert arrive(4, 0.0, 11.0) == []
     member = node.member(kit.id(2))
     assert (member.vitals.ram_available_mb, member.vitals_at) == (5, 8.0)

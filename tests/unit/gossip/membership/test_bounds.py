@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import pytest
-from shoal.gossip import Ask, Change, Changed, Note, Rank, SectionKind, Settings, Wake
+from shoal.gossip import Ask, Changed, ChangeKind, Note, Rank, SectionKind, Settings, Wake
 from shoal.gossip.membership import backlog
 from shoal.gossip.state.rate_limits import (
     NEW_IDS_A_SECOND,
@@ -121,8 +121,8 @@ def test_a_full_table_still_hears_those_that_it_knows_and_answers_others(kit, to
     assert len(node._core.table) == 16
     told(node, kit.row(20, Rank.LEFT))
     assert node.member(kit.id(20)).state.name == "LEFT"
-    opening = wire.opening(wire.PING, 5, kit.speaker(77), 0, (0, bytes(8), 0, 0, 0))
-    ping = kit.frames.wrap(opening + wire.aim(kit.id(1), 1000, Rank.ALIVE, 0) + items.pack_padding(200))
+    header = wire.pack_header(wire.PING, 5, kit.speaker(77), 0, (0, bytes(8), 0, 0, 0))
+    ping = kit.frames.wrap(header + wire.pack_target(kit.id(1), 1000, Rank.ALIVE, 0) + items.pack_padding(200))
     assert kit.opened(node.receive(ping, kit.address(77), 5.0)), "a ping is answered"
     assert node.member(kit.id(77)) is None
 
@@ -148,7 +148,7 @@ def test_a_join_to_a_big_cluster_meets_no_bound(kit):
         kit.answer_pings(proof, seed, joiner, 1.0)
         effects, turns = run_timers(joiner, joiner.answered(ask.token, reply, 1.0), 1.0)
         worst = max(worst, turns)
-        joined += sum(1 for e in effects if isinstance(e, Changed) and e.what is Change.JOINED)
+        joined += sum(1 for e in effects if isinstance(e, Changed) and e.what is ChangeKind.JOINED)
         queue += [e for e in effects if isinstance(e, Ask)]
         assert asks < 20
     assert joined == 5001

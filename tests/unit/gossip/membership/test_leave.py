@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from shoal.gossip import Ask, Change, Changed, State, Wake
+from shoal.gossip import Ask, Changed, ChangeKind, State, Wake
 from shoal.gossip.values.effects import Purpose, Token
 
 DAY = 24 * 3600.0
@@ -22,6 +22,6 @@ def test_a_node_that_ran_for_long_is_shown_as_left_not_forgotten_when_others_syn
     leaving.leave(now)
     (timer,) = [each.token for each in staying.wake(Token(Purpose.EXTRA), now) if isinstance(each, Wake)]
     effects = sync(staying.wake(timer, now))
-    assert Changed(kit.id(1), Change.LEFT) in effects
-    assert Changed(kit.id(1), Change.FORGOTTEN) not in effects
+    assert Changed(kit.id(1), ChangeKind.LEFT) in effects
+    assert Changed(kit.id(1), ChangeKind.FORGOTTEN) not in effects
     assert staying.member(kit.id(1)).state is State.LEFT

@@ -5,7 +5,7 @@ from __future__ import annotations
 from itertools import permutations
 
 import pytest
-from shoal.gossip import Change, Changed, Node, Rank, State, Wake
+from shoal.gossip import Changed, ChangeKind, Node, Rank, State, Wake
 from shoal.gossip.values.effects import Purpose
 from shoal.gossip.wire.messages import Gossip
 
@@ -13,7 +13,7 @@ SHORTEST = 4.0  # seconds of the shortest suspicion: lan profile, up to ten memb
 DAY = 24 * 3600.0
 
 
-def events(effects) -> list[Change]:
+def events(effects) -> list[ChangeKind]:
     return [effect.what for effect in effects if isinstance(effect, Changed)]
 
 
@@ -38,23 +38,23 @@ def shown(kit, node: Node, number: int = 2) -> State | None:
 def test_a_new_member_joins(kit, told):
     node = kit.node(1)
     effects = told(node, kit.row(2))
-    assert events(effects) == [Change.JOINED, Change.JOINED]  # the sender and the member in the row
+    assert events(effects) == [ChangeKind.JOINED, ChangeKind.JOINED]  # the sender and the member in the row
     assert node.alive == 3
 
 
 def test_a_suspicion_that_is_not_refuted_ends_in_death(kit, told, node):
     suspected = told(node, kit.row(2, Rank.SUSPECT, accusers=(9,)), now=1.0)
-    assert events(suspected) == [Change.SUSPECTED]
+    assert events(suspected) == [ChangeKind.SUSPECTED]
     assert fire(node, suspected, Purpose.SUSPICION, 1.0 + SHORTEST - 0.1) == []
     assert shown(kit, node) is State.SUSPECT
     failed = fire(node, suspected, Purpose.SUSPICION, 1.0 + SHORTEST)
-    assert events(failed) == [Change.FAILED]
+    assert events(failed) == [ChangeKind.FAILED]
     assert node.member(kit.id(2)).since == 1.0 + SHORTEST
 
 
 def test_a_refutation_in_time_ends_it(kit, told, node):
     suspected = told(node, kit.row(2, Rank.SUSPECT, accusers=(9,)), now=1.0)
-    assert events(told(node, kit.row(2, incarnation=1), now=2.0)) == [Change.REFUTED]
+    assert events(told(node, kit.row(2, incarnation=1), now=2.0)) == [ChangeKind.REFUTED]
     assert fire(node, suspected, Purpose.SUSPICION, 9.0) == []
     assert shown(kit, node) is State.ALIVE
 
@@ -73,11 +73,11 @@ def test_more_accusers_shorten_a_suspicion(kit, told):
 
 def test_a_reported_death_starts_a_suspicion_and_tells_the_accused(kit, told, node):
     effects = told(node, kit.row(2, Rank.DEAD), now=1.0)
-    assert events(effects) == [Change.SUSPECTED]
+    assert events(effects) == [ChangeKind.SUSPECTED]
     warnings = [m for m, to in kit.opened(effects, Gossip) if to == kit.address(2)]
     assert warnings[0].items.rows == (kit.row(2, Rank.DEAD),)
     told(node, kit.row(2, Rank.DEAD), now=3.0)  # a repeated claim changes nothing
-    assert events(fire(node, effects, Purpose.SUSPICION, 1.0 + SHORTEST)) == [Change.FAILED]
+    assert events(fire(node, effects, Purpose.SUSPICION, 1.0 + SHORTEST)) == [ChangeKind.FAILED]
 
 
 def test_a_reported_death_is_not_spread_before_it_is_shown(kit, told, node):
@@ -92,7 +92,7 @@ def test_a_reported_death_is_not_spread_before_it_is_shown(kit, told, node):
 
 
 def test_leaving_is_shown_at_once_and_beats_death(kit, told, node):
-    assert events(told(node, kit.row(2, Rank.LEFT), now=1.0)) == [Change.LEFT]
+    assert events(told(node, kit.row(2, Rank.LEFT), now=1.0)) == [ChangeKind.LEFT]
     assert events(told(node, kit.row(2, Rank.DEAD, incarnation=7), now=1.0)) == []
     assert shown(kit, node) is State.LEFT
 
@@ -101,7 +101,7 @@ def test_leaving_is_shown_at_once_and_beats_death(kit, told, node):
 def test_a_restart_is_one_event_whatever_was_shown(kit, told, node, end):
     effects = told(node, kit.row(2, end, accusers=(9,) if end is Rank.SUSPECT else ()), now=1.0)
     fire(node, effects, Purpose.SUSPICION, 9.0)
-    assert events(told(node, kit.row(2, generation=2000), now=10.0)) == [Change.REPLACED]
+    assert events(told(node, kit.row(2, generation=2000), now=10.0)) == [ChangeKind.REPLACED]
     assert shown(kit, node) is State.ALIVE
 
 
@@ -110,7 +110,7 @@ def test_a_death_of_an_unknown_node_makes_no_event_and_no_member(kit, told, node
         assert events(told(node, kit.row(number, rank))) == []
         assert shown(kit, node, number) is None
     assert events(told(node, kit.row(5))) == []  # the tombstone still exists
-    assert events(told(node, kit.row(5, incarnation=1))) == [Change.JOINED]
+    assert events(told(node, kit.row(5, incarnation=1))) == [ChangeKind.JOINED]
 
 
 @pytest.mark.parametrize("order", list(permutations(range(4))))
@@ -135,7 +135,7 @@ def test_rows_from_a_dead_node_count_only_about_itself_and_the_receiver(kit, tol
     assert events(told(node, kit.row(2, Rank.DEAD), sender=9, now=91.0)) == []
     told(node, kit.row(1, Rank.SUSPECT, accusers=(9,)), sender=9, now=92.0)
     assert node.me.incarnation == 1
-    assert events(told(node, kit.row(9, incarnation=1), sender=9, now=93.0)) == [Change.REFUTED]
+    assert events(told(node, kit.row(9, incarnation=1), sender=9, now=93.0)) == [ChangeKind.REFUTED]
 
 
 def test_an_older_claim_is_answered_with_the_newer_one_but_not_at_once_again(kit, told, node):
@@ -149,14 +149,14 @@ def test_an_older_claim_is_answered_with_the_newer_one_but_not_at_once_again(kit
 def test_a_changed_address_is_told(kit, told, node):
     moved = kit.row(2, incarnation=1)
     moved = moved._replace(claim=moved.claim._replace(address=("10.0.0.200", 1)))
-    assert events(told(node, moved)) == [Change.ADDRESS]
+    assert events(told(node, moved)) == [ChangeKind.ADDRESS]
     assert node.member(kit.id(2)).address == ("10.0.0.200", 1)
 
 
 def test_dead_members_are_removed_and_later_forgotten_and_never_return_by_themselves(kit, told, node):
     told(node, kit.row(2, Rank.LEFT), now=1.0)
     probe = next(e for e in node._core.take_effects() or kit.node(3).start(0.0) if isinstance(e, Wake)).token
-    assert events(node.wake(probe, 2.0 + DAY)) == [Change.FORGOTTEN]
+    assert events(node.wake(probe, 2.0 + DAY)) == [ChangeKind.FORGOTTEN]
     assert shown(kit, node) is None
     assert events(told(node, kit.row(2), now=3.0 + DAY)) == []
     node.wake(probe, 2.0 + 7 * DAY)
@@ -167,7 +167,7 @@ def test_a_week_that_passes_at_once_is_told_as_a_day_is(kit, told, node):
     """After a machine was suspended, a member that is forgotten must not be shown any longer."""
     told(node, kit.row(2, Rank.LEFT), now=1.0)
     (probe,) = [e.token for e in kit.node(3).start(0.0) if isinstance(e, Wake)]
-    assert events(node.wake(probe, 2.0 + 7 * DAY)) == [Change.FORGOTTEN]
+    assert events(node.wake(probe, 2.0 + 7 * DAY)) == [ChangeKind.FORGOTTEN]
     assert node._core.table.get(kit.id(2)) is None
 
 
@@ -176,18 +176,18 @@ def test_ages_merge_by_maximum(kit, told, node):
     told(node, kit.row(2, Rank.LEFT), now=100.0, age=50)
     told(node, kit.row(2, Rank.LEFT), now=100.0, age=20)
     assert node._core.table.get(kit.id(2)).ended_at == 50.0
-    assert events(told(node, kit.row(2, Rank.LEFT), now=100.0, age=int(DAY))) == [Change.FORGOTTEN]
+    assert events(told(node, kit.row(2, Rank.LEFT), now=100.0, age=int(DAY))) == [ChangeKind.FORGOTTEN]
     assert events(told(node, kit.row(7, Rank.LEFT), now=100.0, age=int(8 * DAY))) == []
     assert node._core.table.get(kit.id(7)) is None
 
 
 def test_forgetting_is_at_once_and_travels(kit, told, node):
     effects = node.forget(kit.id(2), 5.0)
-    assert events(effects) == [Change.LEFT, Change.FORGOTTEN]
+    assert events(effects) == [ChangeKind.LEFT, ChangeKind.FORGOTTEN]
     other = kit.node(3)
     told(other, kit.row(2))
     packed = node._core.table.packed(node._core.table.get(kit.id(2)))
-    assert events(other.receive(kit.gossip(9, packed), kit.address(9), 1.0)) == [Change.LEFT, Change.FORGOTTEN]
+    assert events(other.receive(kit.gossip(9, packed), kit.address(9), 1.0)) == [ChangeKind.LEFT, ChangeKind.FORGOTTEN]
 
 
 def test_a_forgotten_member_is_reaped_also_by_a_node_that_never_knew_it(kit, node):

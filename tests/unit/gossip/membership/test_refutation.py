@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import pytest
-from shoal.gossip import Change, Changed, Conflict, Identity, Node, Note, Persist, Rank, Send, State, Token
+from shoal.gossip import Changed, ChangeKind, Conflict, Identity, Node, Note, Persist, Rank, Send, State, Token
 from shoal.gossip.values.effects import Purpose
 from shoal.gossip.values.member import INCARNATION_RENEWAL
 from shoal.gossip.wire import codec as wire
@@ -72,7 +72,7 @@ def test_a_move_is_a_new_incarnation_with_the_address(kit, node):
 def test_a_new_incarnation_of_ours_is_shown_here_too(kit, told, node):
     changes = [effect.what for effect in told(node, kit.row(1, Rank.SUSPECT)) if isinstance(effect, Changed)]
     changes += [effect.what for effect in node.move(("10.0.0.77", 9000), 5.0) if isinstance(effect, Changed)]
-    assert changes == [Change.REFUTED, Change.ADDRESS]
+    assert changes == [ChangeKind.REFUTED, ChangeKind.ADDRESS]
 
 
 def test_an_accusation_of_an_older_incarnation_or_life_is_nothing(kit, told, node):
@@ -118,8 +118,8 @@ def check(kit, told, node, **claim):
 def reply(kit, ping, boot_id: bytes, generation: int) -> bytes:
     from shoal.gossip.wire import items
 
-    opening = wire.opening(wire.ACK, ping.request, kit.speaker(1, generation=generation), 0, ping.summary)
-    return kit.frames.wrap(opening + items.pack_boot_id(boot_id))
+    header = wire.pack_header(wire.ACK, ping.request, kit.speaker(1, generation=generation), 0, ping.summary)
+    return kit.frames.wrap(header + items.pack_boot_id(boot_id))
 
 
 ECHOES = [
@@ -132,7 +132,7 @@ ECHOES = [
 @pytest.mark.parametrize(("claim", "version"), ECHOES)
 def test_an_old_claim_of_the_node_is_replaced_when_nobody_answers_at_its_address(kit, told, node, claim, version):
     ping = check(kit, told, node, **claim)
-    effects = node.wake(Token(Purpose.SELF, number=ping.request), 6.0)
+    effects = node.wake(Token(Purpose.IDENTITY_CHECK, number=ping.request), 6.0)
     assert (node.me.generation, node.me.incarnation) == version
     assert bool(of(effects, Persist)) is (version[0] > 1000)
 
@@ -176,8 +176,8 @@ def test_of_two_nodes_with_one_id_the_higher_one_keeps_it_and_reports_the_confli
 def test_a_ping_in_our_own_name_is_answered_with_the_boot_id(kit, node):
     other = kit.node(1, generation=1007)
     other._core.identity = Identity(node_id=kit.id(1), generation=1007, boot_id=b"othertwo")
-    opening = node._core.opening(wire.PING, 5, 0.0)
-    ping = kit.frames.wrap(opening + wire.aim(kit.id(1), 1007, Rank.ALIVE, 0))
+    header = node._core.header(wire.PING, 5, 0.0)
+    ping = kit.frames.wrap(header + wire.pack_target(kit.id(1), 1007, Rank.ALIVE, 0))
     ((ack, to),) = kit.opened(other.receive(ping, kit.address(1), 1.0), Ack)
     assert (ack.items.boot_id, to) == (b"othertwo", kit.address(1))
 

@@ -3,7 +3,7 @@
 import pytest
 from shoal.gossip import Ask, Rank, SectionKind, Send, State, Wake
 from shoal.gossip.membership.stream_senders import MAX_STREAMS, MAX_STREAMS_OF_ONE, MAX_WAITING, MAX_WAITING_BYTES
-from shoal.gossip.values.effects import Purpose, Refused
+from shoal.gossip.values.effects import ConnectionRefused, Purpose
 from shoal.gossip.wire import codec as wire
 from shoal.gossip.wire import items
 from shoal.gossip.wire.messages import Ping, Row, SenderClaim, Summary
@@ -32,14 +32,14 @@ def say_left(kit, node):
             body.append(items.pack_address(kit.address(claimed)))
         head = wire.message(kind, speaker)
         if kind == wire.PING:
-            head = wire.opening(kind, 1, speaker, 0, NOTHING) + wire.aim(kit.id(1), 1000, 0, 0)
+            head = wire.pack_header(kind, 1, speaker, 0, NOTHING) + wire.pack_target(kit.id(1), 1000, 0, 0)
         return node.serve(kit.frames.wrap(head + b"".join(body)), (kit.address(source)[0], 40_000), now)[1]
 
     return say
 
 
 def ack(kit, sender, request):
-    return kit.frames.wrap(wire.opening(wire.ACK, request, kit.speaker(sender), 0, NOTHING))
+    return kit.frames.wrap(wire.pack_header(wire.ACK, request, kit.speaker(sender), 0, NOTHING))
 
 
 def repeated_by_tcp(node, effects):
@@ -51,7 +51,7 @@ def repeated_by_tcp(node, effects):
 def test_a_stranger_whose_port_is_closed_changes_nothing_by_either_transport(kit, node, say_left, kind):
     before = node._core.table.hash
     (ask,) = repeated_by_tcp(node, say_left(kind, kit.speaker(66), 66))
-    node.answered(ask.token, Refused(closed=True), 1.6)
+    node.answered(ask.token, ConnectionRefused(closed=True), 1.6)
     node.receive(kit.gossip(66, items.pack_row(kit.row(2, Rank.LEFT))), kit.address(66), 2.0)
     assert (node._core.table.hash, node.counters[UNPROVEN]) == (before, 1)
 
@@ -131,7 +131,7 @@ def test_the_open_pings_over_tcp_are_bounded(kit, node, say_left, hosts, most):
     asks = [ask for number in range(10, 200) for ask in asked(number)]
     assert len(asks) == most
     assert all(ask.is_ping for ask in asks)
-    node.answered(asks[0].token, Refused(), 2.0)
+    node.answered(asks[0].token, ConnectionRefused(), 2.0)
     assert asked(200)
 
 

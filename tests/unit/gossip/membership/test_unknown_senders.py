@@ -21,13 +21,17 @@ def node(kit) -> Node:
 
 
 def ping(kit, sender: int, target: bytes = ANYONE, *tail: bytes) -> bytes:
-    body = (wire.opening(wire.PING, 5, kit.speaker(sender), 0, NOTHING), wire.aim(target, 1000, 0, 0), *tail)
+    body = (
+        wire.pack_header(wire.PING, 5, kit.speaker(sender), 0, NOTHING),
+        wire.pack_target(target, 1000, 0, 0),
+        *tail,
+    )
     return kit.frames.wrap(b"".join(body))
 
 
 def ack(kit, sender: int, request: int, *tail: bytes) -> bytes:
-    opening = wire.opening(wire.ACK, request, kit.speaker(sender), 0, NOTHING)
-    return kit.frames.wrap(b"".join((opening, *tail)))
+    header = wire.pack_header(wire.ACK, request, kit.speaker(sender), 0, NOTHING)
+    return kit.frames.wrap(b"".join((header, *tail)))
 
 
 def much(kit) -> bytes:
@@ -71,7 +75,9 @@ def test_a_ping_of_an_unknown_sender_is_answered(kit, node):
 
 @pytest.mark.parametrize("view", [(1000, Rank.LEFT, 0), (1001, Rank.ALIVE, 0), (1000, Rank.SUSPECT, 1 << 31)])
 def test_a_ping_costs_a_generation_only_after_its_sender_answered(kit, node, view):
-    data = kit.frames.wrap(wire.opening(wire.PING, 5, kit.speaker(9), 0, NOTHING) + wire.aim(kit.id(1), *view))
+    data = kit.frames.wrap(
+        wire.pack_header(wire.PING, 5, kit.speaker(9), 0, NOTHING) + wire.pack_target(kit.id(1), *view)
+    )
     ((asked, _),) = kit.opened(node.receive(data, kit.address(9), 1.0))
     assert node.me.generation == 1000
     node.receive(ack(kit, 9, asked.request), kit.address(9), 1.1)
@@ -81,7 +87,9 @@ def test_a_ping_costs_a_generation_only_after_its_sender_answered(kit, node, vie
 
 def test_the_suspicion_of_an_unknown_sender_is_not_refuted(kit, node):
     """A refutation goes to all members, and worsens the local health."""
-    data = wire.opening(wire.PING, 5, kit.speaker(9), 0, NOTHING) + wire.aim(kit.id(1), 1000, Rank.SUSPECT, 0)
+    data = wire.pack_header(wire.PING, 5, kit.speaker(9), 0, NOTHING) + wire.pack_target(
+        kit.id(1), 1000, Rank.SUSPECT, 0
+    )
     node.receive(kit.frames.wrap(data), VICTIM, 1.0)
     assert (node.me.incarnation, node.health) == (0, 0)
 
@@ -159,8 +167,8 @@ def test_a_new_version_without_an_address_waits_for_its_row(kit, node):
     """A member restarted at another address. Its first message comes over a stream and does not contain the address."""
     node.meet(kit.speaker(2), kit.address(2))
     reborn, source = kit.speaker(2, generation=2000), ("10.0.0.77", 40_000)
-    opening = wire.opening(wire.PING, 0, reborn, 0, NOTHING)
-    node.serve(kit.frames.wrap(opening + wire.aim(ANYONE, 0, 0, 0)), source, 1.0)
+    header = wire.pack_header(wire.PING, 0, reborn, 0, NOTHING)
+    node.serve(kit.frames.wrap(header + wire.pack_target(ANYONE, 0, 0, 0)), source, 1.0)
     assert node.member(kit.id(2)).generation == 1000
     moved = LivenessClaim(kit.id(2), 2000, 0, Rank.ALIVE, kit.address(77))
     node.receive(kit.gossip(2, items.pack_row(Row(moved)), generation=2000), kit.address(77), 1.1)

@@ -4,13 +4,13 @@ from random import Random
 
 from shoal.gossip import State
 from shoal.gossip.state.entry import Entry
-from shoal.gossip.state.ring import Ring
+from shoal.gossip.state.id_ring import IdRing
 from shoal.gossip.state.table import Table
 from shoal.gossip.values.member import Rank, Section
 
 
 def test_a_ring_returns_each_member_once_from_the_next_on():
-    ring = Ring()
+    ring = IdRing()
     for number in (3, 1, 4, 1, 5):
         ring.add(bytes([number]))
     assert list(ring) == [b"\x01", b"\x03", b"\x04", b"\x05"]
@@ -20,7 +20,7 @@ def test_a_ring_returns_each_member_once_from_the_next_on():
 
 
 def test_one_that_went_is_on_no_ring():
-    ring = Ring()
+    ring = IdRing()
     for number in range(4):
         ring.add(bytes([number]))
     ring.probe_next(b"\x02")
@@ -33,7 +33,7 @@ def test_one_that_went_is_on_no_ring():
 
 
 def test_an_empty_ring_gives_nothing():
-    assert list(Ring().after(b"\x01")) == []
+    assert list(IdRing().after(b"\x01")) == []
 
 
 def filled(kit, order) -> Table:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import pytest
-from shoal.gossip import Ask, Change, Changed, Node, Note, Rank, Send, State, Wake
+from shoal.gossip import Ask, Changed, ChangeKind, Node, Note, Rank, Send, State, Wake
 from shoal.gossip.values.effects import Purpose, TimedOut
 from shoal.gossip.wire import codec as wire
 from shoal.gossip.wire import items
@@ -93,8 +93,8 @@ def test_the_sync_confirms_some_rows_and_drops_the_others(kit, told, node):
     assert not node._core.stale
     # Node 2 sent the reply, 3 is in it, 4 was heard directly, 7 is in a bucket with equal hashes. Nothing confirms 6.
     assert {m.node_id for m in node.members()} == {kit.id(number) for number in (1, 2, 3, 4, 7)}
-    assert Changed(kit.id(6), Change.FORGOTTEN) in effects
-    assert kit.id(6) not in node._core.table.live
+    assert Changed(kit.id(6), ChangeKind.FORGOTTEN) in effects
+    assert kit.id(6) not in node._core.table.living
 
 
 def test_a_sync_with_another_paused_node_confirms_nothing(kit, node):
@@ -129,8 +129,8 @@ def test_an_hour_without_contact_is_the_same(kit, node):
 def test_a_stale_node_still_answers_and_still_shows_its_members(kit, node):
     node.resumed(HOUR, 10.0)
     assert node.member(kit.id(3)).state is State.ALIVE
-    opening = wire.opening(wire.PING, 5, kit.speaker(2), 0, (0, bytes(8), 0, 0, 0))
-    ping = kit.frames.wrap(opening + wire.aim(kit.id(1), 1000, Rank.ALIVE, 0))
+    header = wire.pack_header(wire.PING, 5, kit.speaker(2), 0, (0, bytes(8), 0, 0, 0))
+    ping = kit.frames.wrap(header + wire.pack_target(kit.id(1), 1000, Rank.ALIVE, 0))
     assert any(isinstance(e, Send) for e in node.receive(ping, kit.address(2), 11.0))
 
 

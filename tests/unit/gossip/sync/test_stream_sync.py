@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import pytest
-from shoal.gossip import Ask, Node, Rank, Refused, ResolveSeeds, SectionKind, State, Vitals, Wake
+from shoal.gossip import Ask, ConnectionRefused, Node, Rank, ResolveSeeds, SectionKind, State, Vitals, Wake
 from shoal.gossip.state.table import differing_buckets
 from shoal.gossip.values.effects import Purpose
 from shoal.gossip.wire import codec as wire
@@ -29,7 +29,7 @@ class Pair:
             self.carried.append(ask.payload)
             reply, more = serving.serve(ask.payload, asking.address, now)
             rest += more + self.kit.answer_pings(more, serving, asking, now)
-            got = asking.answered(ask.token, reply if reply is not None else Refused(), now)
+            got = asking.answered(ask.token, reply if reply is not None else ConnectionRefused(), now)
             queue += [effect for effect in got if isinstance(effect, Ask)]
             rest += [effect for effect in got if not isinstance(effect, Ask)]
         return rest
@@ -98,7 +98,7 @@ def test_a_refusing_seed_is_asked_again_after_a_pause(kit):
     node = kit.node(2)
     node.join(0.0)
     (ask,) = [e for e in node.resolved([kit.address(1)], 0.0) if isinstance(e, Ask)]
-    (wake,) = node.answered(ask.token, Refused(), 1.0)
+    (wake,) = node.answered(ask.token, ConnectionRefused(), 1.0)
     assert wake.token.purpose is Purpose.JOIN
     assert node.wake(wake.token, 3.0) == [ResolveSeeds()]
 
@@ -131,8 +131,8 @@ def syncs_with(pair: Pair, node: Node, partner: Node, effects, now: float):
 
 def ping_from(kit, node: Node, now: float):
     """Returns a ping that contains the hashes of the node's table, but no news."""
-    opening = node._core.opening(wire.PING, 5, now)
-    return kit.frames.wrap(opening + wire.aim(ANYONE, 0, Rank.ALIVE, 0) + (node._core.me.vitals or b""))
+    header = node._core.header(wire.PING, 5, now)
+    return kit.frames.wrap(header + wire.pack_target(ANYONE, 0, Rank.ALIVE, 0) + (node._core.me.vitals or b""))
 
 
 def test_equal_tables_start_nothing(kit, pair):

@@ -9,7 +9,7 @@ def test_profiles_differ_where_the_contract_says():
     assert (lan.probe_interval, lan.probe_timeout, lan.relays) == (1.0, 0.5, 3)
     assert (wan.probe_interval, wan.probe_timeout, wan.fanout) == (5.0, 3.0, 4)
     assert (local.probe_timeout, local.relays, local.gossip_tick) == (0.2, 1, 0.1)
-    assert (lan.most_accusers, wan.most_accusers, local.most_accusers) == (3, 5, 2)
+    assert (lan.max_accusers, wan.max_accusers, local.max_accusers) == (3, 5, 2)
 
 
 def test_single_values_can_be_set_on_a_profile():

@@ -11,20 +11,20 @@ SUMMARY = Summary(4, b"12345678", 0xDEADBEEF, 63, 0xFFFFFFFF)
 
 
 def test_a_ping_has_88_bytes_and_an_ack_59(kit):
-    opening = wire.opening(wire.PING, 1, kit.speaker(1), 0, SUMMARY)
-    ping = opening + wire.aim(kit.id(2), 1000, Rank.SUSPECT, 3)
+    header = wire.pack_header(wire.PING, 1, kit.speaker(1), 0, SUMMARY)
+    ping = header + wire.pack_target(kit.id(2), 1000, Rank.SUSPECT, 3)
     assert len(ping) == wire.PING_BYTES == 88
-    assert len(wire.opening(wire.ACK, 1, kit.speaker(1), 0, SUMMARY)) == wire.ACK_BYTES == 59
+    assert len(wire.pack_header(wire.ACK, 1, kit.speaker(1), 0, SUMMARY)) == wire.ACK_BYTES == 59
     found = wire.decode(ping)
     assert isinstance(found, Ping)
     assert (found.sender, found.summary) == (kit.speaker(1), SUMMARY)
     assert (found.target, found.target_generation) == (kit.id(2), 1000)
-    assert (found.view_rank, found.view_incarnation) == (Rank.SUSPECT, 3)
+    assert (found.target_rank, found.target_incarnation) == (Rank.SUSPECT, 3)
 
 
 def test_vitals_and_news_ride_behind(kit):
-    opening = wire.opening(wire.ACK, 9, kit.speaker(1), Flag.VITALS, SUMMARY)
-    found = wire.decode(opening + bytes(30) + items.pack_row(kit.row(3)))
+    header = wire.pack_header(wire.ACK, 9, kit.speaker(1), Flag.VITALS, SUMMARY)
+    found = wire.decode(header + bytes(30) + items.pack_row(kit.row(3)))
     assert isinstance(found, Ack)
     assert found.vitals == bytes(30)
     assert found.items.rows == (kit.row(3),)
@@ -71,8 +71,8 @@ def test_the_others_are_header_and_items(kit, kind, expected):
     ],
 )
 def test_what_is_out_of_range_is_refused(kit, spoiled):
-    opening = wire.opening(wire.PING, 1, kit.speaker(1), 0, SUMMARY)
-    data = opening + wire.aim(kit.id(2), 1000, Rank.ALIVE, 0)
+    header = wire.pack_header(wire.PING, 1, kit.speaker(1), 0, SUMMARY)
+    data = header + wire.pack_target(kit.id(2), 1000, Rank.ALIVE, 0)
     wire.decode(data)
     with pytest.raises(WireError):
         wire.decode(spoiled(data))

@@ -71,12 +71,12 @@ def test_a_version_at_the_end_of_its_type_is_refused(kit, generation, incarnatio
 def test_a_view_says_how_somebody_is_seen(kit):
     claim = kit.claim(2, Rank.SUSPECT, incarnation=7, accusers=(3,), refused=(3,))
     for seen in (claim, claim._replace(refused=()), kit.claim(2, Rank.DEAD)):
-        packed = items.pack_view(seen)
-        view = item_parser.parse(packed, 0).view
+        packed = items.pack_receiver_claim(seen)
+        view = item_parser.parse(packed, 0).receiver_claim
         assert view == (seen.generation, seen.incarnation, seen.rank, bool(seen.refused))
         assert len(packed) == 16, "an ack with this item is no longer than a ping"
-    with pytest.raises(WireError, match="view"):
-        item_parser.parse(items.pack_view(claim._replace(generation=1 << 63)), 0)
+    with pytest.raises(WireError, match="receiver claim"):
+        item_parser.parse(items.pack_receiver_claim(claim._replace(generation=1 << 63)), 0)
 
 
 def test_sections_carry_a_digest_of_their_payload(kit):

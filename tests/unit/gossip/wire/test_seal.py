@@ -6,7 +6,7 @@ from shoal.gossip.values.errors import FrameRefused, FrameReplayed
 from shoal.gossip.wire import codec as wire
 from shoal.gossip.wire.frames import SEAL_BYTES, PlainFrames
 from shoal.gossip.wire.items import pack_row
-from shoal.gossip.wire.keyring import MOST_KEYS
+from shoal.gossip.wire.keyring import MAX_KEYS
 from shoal.gossip.wire.messages import Gossip
 from shoal.gossip.wire.seal import MAX_SALTS, WINDOW, ReplayWindows
 
@@ -125,7 +125,7 @@ def test_a_ring_is_changed_by_install_use_and_remove():
         (lambda: KeyRing.of([]), "1 to 8 keys"),
         (lambda: KeyRing.of([b"short"]), "32 bytes, not 5"),
         (lambda: KeyRing.of([OLD, OLD]), "twice"),
-        (lambda: KeyRing.of([bytes([n]) * 32 for n in range(MOST_KEYS + 1)]), "not 9"),
+        (lambda: KeyRing.of([bytes([n]) * 32 for n in range(MAX_KEYS + 1)]), "not 9"),
         (lambda: KeyRing.of([OLD]).use(key_id(NEW)), f"installed: {key_id(OLD)}"),
         (lambda: KeyRing.of([OLD]).remove(key_id(NEW)), f"no key {key_id(NEW)}"),
         (lambda: KeyRing.of([OLD, NEW]).remove(key_id(OLD)), "use another key first"),

@@ -59,7 +59,7 @@ def test_a_budget_keeps_the_failures_and_then_the_newest_runs():
         *(run(f"node{number}", float(number)) for number in range(1, 500)),
         failures=[(FailureScope(node="a"), FailureClass.TIMEOUT, 10.0)],
     )
-    version, runs, failures = history_to_plain(many, most_bytes=2000)
+    version, runs, failures = history_to_plain(many, max_bytes=2000)
     assert (version, len(failures)) == (1, 1)
     assert [row[0] for row in runs] == [f"node{number}" for number in range(499, 499 - len(runs), -1)]
     assert 10 < len(runs) < 40

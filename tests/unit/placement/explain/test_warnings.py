@@ -48,7 +48,9 @@ def test_nodes_that_are_not_there_are_told_first(view):
 def test_keys_of_gone_nodes_are_known_and_those_beyond_the_bound_are_not(view, node):
     for state in (NodeState.DEAD, NodeState.LEFT, NodeState.ALIVE):
         assert likely_mistakes(view.replace(node("c", {"zoone": "a"}, state=state)), TYPO) == ()
-    assert likely_mistakes(View.of([node("a", {"zone": "a"}), node("c", {"zoone": "a"})]), TYPO, most=1) == (SAID,)
+    assert likely_mistakes(View.of([node("a", {"zone": "a"}), node("c", {"zoone": "a"})]), TYPO, max_records=1) == (
+        SAID,
+    )
 
 
 def test_a_task_may_have_meant_a_backend_and_a_query_never(view):

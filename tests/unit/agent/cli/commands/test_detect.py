@@ -6,10 +6,11 @@ import pytest
 from shoal.agent.cli import entry as cli
 from shoal.agent.cli.commands import detect as cli_detect
 from shoal.capabilities import DeviceGroup, NodeCapabilities, survey
-from shoal.capabilities.probes.access.findings import DetectWarning, FoundModel
+from shoal.capabilities.probes.access.findings import DetectWarning
 from shoal.capabilities.record import exports
 from shoal.capabilities.survey import Detection, Directories
 from shoal.capabilities.values import labels
+from shoal.capabilities.values.engines import ResidentModel
 
 FOUND = Detection(
     record=NodeCapabilities(
@@ -20,7 +21,7 @@ FOUND = Detection(
     warnings=(DetectWarning("network", "/sys/class/net/eth0/speed", "EACCES: Permission denied"),),
     sources={"arch": "uname", "cpu_count": "/sys/devices/system/cpu/online", "odd/label": "/etc/shoal/labels.d/a"},
     engines={"ollama_running": True},
-    models=(FoundModel(name="llama3:8b", engine="ollama", vram_mb=5000),),
+    models=(ResidentModel(name="llama3:8b", engine="ollama", vram_mb=5000),),
     seconds={"cpu": 0.00123},
 )
 

@@ -39,7 +39,7 @@ def state(tmp_path):
 
 @pytest.fixture
 def claims(state, times):
-    return Claims(state, times.clock())
+    return Claims(state, times.clock(), lambda _: None)
 
 
 def asked(claim_id="a", **fields):
@@ -57,10 +57,10 @@ def fits(_reserved):
 async def test_a_claim_outlives_the_agent_but_not_the_machines_run(claims, state, times):
     claim = await claims.claim(asked(memory_mb=100, any_gpus=1), gpus(2), fits)
     times.now = 10.0
-    again = Claims(state, times.clock())
+    again = Claims(state, times.clock(), lambda _: None)
     assert list(again.ledger) == [claim]
     assert again.left(claim) == 50.0
-    after = Claims(state, times.clock("boot 2"))
+    after = Claims(state, times.clock("boot 2"), lambda _: None)
     assert list(after.ledger) == []
     assert (await after.claim(asked("b"), (), fits)).fence > claim.fence
 
@@ -71,7 +71,7 @@ async def test_a_claim_outlives_a_wall_clock_that_was_set(claims, state, times, 
     await claims.claim(asked(any_gpus=1), gpus(1), fits)
     times.now = 10.0
     wall = 1e9 + 10.0 + years * 365 * 86400.0
-    again = Claims(state, Clock(lambda: wall, lambda: times.now, boot=lambda: "boot 1"))
+    again = Claims(state, Clock(lambda: wall, lambda: times.now, boot=lambda: "boot 1"), lambda _: None)
     assert [again.left(claim) for claim in again.ledger] == [50.0]
     with pytest.raises(Denied):
         await again.claim(asked("b", any_gpus=1), gpus(1), fits)
@@ -209,7 +209,7 @@ async def test_a_grant_that_was_taken_back_does_not_stay_on_disk(claims, disk, n
 
 
 async def test_time_ends_a_claim_and_a_renewal_keeps_it(nursery, autojump_clock):
-    claims = Claims(None, Clock(lambda: 1e9, trio.current_time))
+    claims = Claims(None, Clock(lambda: 1e9, trio.current_time), lambda _: None)
     nursery.start_soon(claims.run)
     ended = trio.Event()
     await claims.claim(asked(ttl=30.0, memory_mb=5), (), fits)
@@ -226,7 +226,7 @@ async def test_time_ends_a_claim_and_a_renewal_keeps_it(nursery, autojump_clock)
 @pytest.mark.parametrize("value", [7, {}, {"claims": [{}], "fence": 1, "boot": "boot 1"}, {"claims": 7}])
 async def test_a_ledger_that_makes_no_sense_is_set_aside(state, times, value):
     state.save("claims", value)
-    assert list(Claims(state, times.clock()).ledger) == []
+    assert list(Claims(state, times.clock(), lambda _: None).ledger) == []
     assert any(event.startswith("state.") for event, _ in state.warnings)
 
 
@@ -235,7 +235,7 @@ async def test_no_clock_makes_a_claim_longer_than_it_was_granted_for(claims, sta
     claims._clock = times.clock()
     await claims.claim(asked(ttl=60.0), (), fits)
     times.now = 0.0
-    again = Claims(state, times.clock())
+    again = Claims(state, times.clock(), lambda _: None)
     assert [again.left(claim) for claim in again.ledger] == [60.0]
 
 

@@ -35,7 +35,9 @@ class Machine:
 
     def start(self):
         self.kill = ""
-        self.claims = Claims(self.state, Clock(lambda: 1e9 + self.now, lambda: self.now, boot=lambda: "boot"))
+        self.claims = Claims(
+            self.state, Clock(lambda: 1e9 + self.now, lambda: self.now, boot=lambda: "boot"), lambda _: None
+        )
 
     async def claim(self, claim_id):
         """Returns the GPU that the client is granted, or () when it gets none."""

@@ -18,7 +18,7 @@ from shoal.agent.node.keys.authority import (
 from shoal.agent.node.keys.document import EPOCH_LIMIT, Document, KeyReport
 from shoal.agent.node.keys.store import MAX_REMEMBERED, StoredKeys
 from shoal.gossip import key_id, key_text
-from shoal.gossip.wire.keyring import MOST_KEYS
+from shoal.gossip.wire.keyring import MAX_KEYS
 
 KEYS = [bytes([number]) * 32 for number in range(1, 12)]
 OLD, NEW, EVIL, LATER = KEYS[:4]
@@ -148,13 +148,13 @@ def test_a_ring_that_an_attacker_filled_accepts_the_key_of_an_operator(cluster):
     nodes = [cluster.add(number) for number in (1, 2, 3)]
 
     def fill(epoch):
-        junk = tuple(bytes([100 + epoch, n]) * 16 for n in range(MOST_KEYS - 1))
+        junk = tuple(bytes([100 + epoch, n]) * 16 for n in range(MAX_KEYS - 1))
         forged(cluster, epoch, (OLD, *junk), junk)
 
     fill(1)
     fill(2)
     for node in nodes:
-        assert len(node.ring.keys) == MOST_KEYS
+        assert len(node.ring.keys) == MAX_KEYS
         node.install(key_text(NEW), everywhere=False)
         fill(3)
     fill(4)
@@ -176,11 +176,11 @@ def test_keys_that_somebody_sends_without_end_are_not_remembered_without_end(clu
     one = cluster.add(1, state=state)
     one.install(key_text(NEW), everywhere=False)
     for epoch in range(1, 100):
-        junk = tuple(bytes([100 + epoch, n]) * 16 for n in range(MOST_KEYS - 1))
+        junk = tuple(bytes([100 + epoch, n]) * 16 for n in range(MAX_KEYS - 1))
         forged(cluster, epoch, (OLD, *junk), junk)
     stored = state.load("keys")
     assert stored["epoch"] == 99
-    assert len(stored["ranks"]) <= MAX_REMEMBERED + 2 * MOST_KEYS
+    assert len(stored["ranks"]) <= MAX_REMEMBERED + 2 * MAX_KEYS
     assert stored["ranks"][key_id(NEW)] == 1
 
 

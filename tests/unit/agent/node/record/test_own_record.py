@@ -261,8 +261,7 @@ async def test_a_record_that_grew_sets_stored_labels_aside_and_takes_them_back(m
     own_record = await make(configured=many(20, "configured"))
     with pytest.raises(Refused):
         own_record.publish()
-    own_record.fit()
-    own_record.publish()
+    own_record.announce()
     assert {"tiny", *many(20, "configured"), *DETECTED} <= published.labels.keys()
     assert 0 < len(own_record._layers.omitted) < 40
     assert {
@@ -281,13 +280,12 @@ async def test_a_record_that_grew_sets_stored_labels_aside_and_takes_them_back(m
 async def test_configured_labels_give_way_after_those_set_at_run_time(make, published, state):
     state.save("labels", {"stored": "x" * 100} | many(60, "set"))
     own_record = await make(configured=many(50, "configured"))
-    own_record.fit()
-    own_record.publish()
+    own_record.announce()
     assert any(key.startswith("set") for key in own_record._layers.omitted)
     assert own_record._layers.omitted.isdisjoint(many(50, "configured"))
     assert DETECTED.items() <= published.labels.items(), "detected labels stay"
     with pytest.raises(Refused, match="configured labels take"):
-        (await make(configured=many(70, "configured"))).fit()
+        (await make(configured=many(70, "configured"))).announce()
 
 
 async def test_files_of_labels_count_on_a_pretended_machine_where_they_are_named(tmp_path):
@@ -359,8 +357,7 @@ async def test_a_clock_step_omits_a_label_of_a_full_record_instead_of_ending_the
     own_record = OwnRecord("n" * 32, DetectConfig(), {}, state, send)  # up to 255 characters, the header stays the same
     own_record.read_clock = lambda: ClockReading(unix=1, ticks=1)
     await own_record.detect()
-    own_record.fit()
-    own_record.publish()
+    own_record.announce()
     own_record._name += "x" * (SECTION_LIMIT - sizes[-1])
     own_record.publish()
     assert sizes[-1] == SECTION_LIMIT

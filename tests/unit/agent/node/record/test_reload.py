@@ -217,7 +217,7 @@ async def test_a_disk_that_is_full_or_does_not_answer_is_a_warning(make, found, 
     one = await make(disk_paths=("/srv", "/dead"))
     found.free = {"/srv": 63}
     await one.measure_disks()
-    assert one.free_mib == {"/srv": 63, "/dead": None}
+    assert one.disk_free_mb == {"/srv": 63, "/dead": None}
     assert [warning.source for warning in one.warnings] == ["/srv", "/dead"]
     found.free = {"/srv": 62}
     await one.measure_disks()
@@ -230,7 +230,7 @@ async def test_a_disk_that_is_full_or_does_not_answer_is_a_warning(make, found, 
 async def test_without_a_path_nothing_is_measured(make):
     one = await make()
     await one.measure_disks()
-    assert one.free_mib == {}
+    assert one.disk_free_mb == {}
 
 
 async def test_invented_hardware_is_dropped_when_its_user_may_no_longer_override(make, found, logged):

@@ -16,7 +16,7 @@ from shoal.agent.node.clock import Clock
 from shoal.agent.node.history import Histories
 from shoal.agent.node.identity import GENERATION_CAP, IDENTITY, save_identity, take_identity
 from shoal.agent.node.keys.store import stored_keys
-from shoal.agent.node.record.runtime_labels import RuntimeLabels
+from shoal.agent.node.record.dynamic_labels import DynamicLabels
 from shoal.agent.node.schedule import Schedule
 from shoal.agent.node.state import directory as state_module
 from shoal.agent.node.state.directory import StateDirectory
@@ -640,9 +640,9 @@ LOADERS = {
     "identity": lambda state: take_identity(state, NOW_MS),
     "schedule": lambda state: Schedule(state, print),
     "history": lambda state: Histories(state, print, dict, Clock()),
-    "claims": lambda state: Claims(state, Clock()),
+    "claims": lambda state: Claims(state, Clock(), lambda _: None),
     "keys": stored_keys,
-    "labels": RuntimeLabels.stored,
+    "labels": DynamicLabels.stored,
     "peers": remembered,
 }
 

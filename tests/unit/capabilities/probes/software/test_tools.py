@@ -73,8 +73,8 @@ def test_models_that_ollama_holds(pretend):
     assert found.record.get("tool_ollama_version") == "0.5.7"
     by_name = {model.name: model for model in found.models}
     assert by_name["qwen2.5:7b"].vram_mb == 5120
-    assert by_name["qwen2.5:7b"].expires == 1_760_000_000
-    assert by_name["llama3.1:8b"].expires is None
+    assert by_name["qwen2.5:7b"].expires_at == 1_760_000_000
+    assert by_name["llama3.1:8b"].expires_at is None
 
 
 @pytest.mark.parametrize(

@@ -47,14 +47,14 @@ def is_administrators(uid: int) -> bool:
 
 
 @attrs.frozen
-class RuntimeLabels:
+class DynamicLabels:
     """The labels set at run time. `users`: the uid that set each key, where known."""
 
     values: Mapping[str, CapValue] = attrs.field(factory=dict[str, CapValue])
     users: Mapping[str, int] = attrs.field(factory=dict[str, int])
 
     @classmethod
-    def stored(cls, state: StateDirectory | None) -> RuntimeLabels:
+    def stored(cls, state: StateDirectory | None) -> DynamicLabels:
         """Returns the stored labels. Labels that are no longer valid are dropped with a warning."""
         items = dict(load_checked(state, _FILE, Check(by_text)) or {})
         given: object = items.pop(_USERS, None)
@@ -71,7 +71,7 @@ class RuntimeLabels:
         if state is not None:
             state.save(_FILE, {**self.values, **({_USERS: self.users} if self.users else {})})
 
-    def adding(self, labels: Mapping[str, CapValue], uid: int | None) -> RuntimeLabels:
+    def adding(self, labels: Mapping[str, CapValue], uid: int | None) -> DynamicLabels:
         """Returns a copy with `labels` added. `uid`: the user who sets them.
 
         Raises:
@@ -92,9 +92,9 @@ class RuntimeLabels:
                 f" record; {max(0, LABEL_SHARE - held)} are left",
                 hint="use fewer or shorter labels, or unset some; shoal labels list shows them",
             )
-        return RuntimeLabels(values, self.users if uid is None else {**self.users, **dict.fromkeys(labels, uid)})
+        return DynamicLabels(values, self.users if uid is None else {**self.users, **dict.fromkeys(labels, uid)})
 
-    def without_replaced(self, defined: Collection[str], may_override: Callable[[int], bool]) -> RuntimeLabels:
+    def without_replaced(self, defined: Collection[str], may_override: Callable[[int], bool]) -> DynamicLabels:
         """Returns the labels without the keys in `defined`. A label stays if the user who set it `may_override`.
 
         `defined`: the keys from detection or the configuration. An ordinary user must not override these keys,
@@ -108,8 +108,8 @@ class RuntimeLabels:
         log.warning("labels.replaced", keys=", ".join(replaced), hint="detection or the configuration sets them now")
         return self.without(replaced)
 
-    def without(self, keys: Collection[str]) -> RuntimeLabels:
-        return RuntimeLabels(
+    def without(self, keys: Collection[str]) -> DynamicLabels:
+        return DynamicLabels(
             {key: value for key, value in self.values.items() if key not in keys},
             {key: uid for key, uid in self.users.items() if key not in keys},
         )

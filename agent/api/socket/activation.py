@@ -26,7 +26,7 @@ _HINT = "compare ListenStream= of shoal.socket (systemctl cat shoal.socket) with
 
 
 @attrs.define
-class HandedListener(Listening):
+class ActivatedListener(Listening):
     """A listening socket of systemd, which keeps it and its file after `close`.
 
     `group` is None when the file does not belong to the wanted group.
@@ -55,8 +55,8 @@ class HandedListener(Listening):
         )
 
 
-def take_handed(environment: MutableMapping[str, str] = os.environ) -> socket.socket | None:
-    """Takes the socket that systemd handed to this process, if any; child processes do not inherit it.
+def take_activated(environment: MutableMapping[str, str] = os.environ) -> socket.socket | None:
+    """Takes the socket that systemd passed to this process, if any; child processes do not inherit it.
 
     Raises:
         BadConfiguration: systemd passed anything other than exactly one listening Unix stream socket.
@@ -65,7 +65,7 @@ def take_handed(environment: MutableMapping[str, str] = os.environ) -> socket.so
     if pid != str(os.getpid()) or count in ("", "0"):
         return None
     if count != "1":
-        raise BadConfiguration(f"systemd handed over {count} sockets; expected one, for api.socket", hint=_HINT)
+        raise BadConfiguration(f"systemd passed {count} sockets; expected one, for api.socket", hint=_HINT)
     try:
         sock = socket.socket(fileno=_FIRST)
     except OSError as error:
@@ -75,14 +75,14 @@ def take_handed(environment: MutableMapping[str, str] = os.environ) -> socket.so
     listens = sock.getsockopt(socket.SOL_SOCKET, socket.SO_ACCEPTCONN)
     if (sock.family, sock.type, bool(listens)) != (socket.AF_UNIX, socket.SOCK_STREAM, True):
         sock.close()
-        raise BadConfiguration("the socket that systemd handed over is not a listening Unix stream socket", hint=_HINT)
+        raise BadConfiguration("the socket that systemd passed is not a listening Unix stream socket", hint=_HINT)
     sock.set_inheritable(False)
     sock.setblocking(False)
     return guard_socket(sock)
 
 
-def handed_listener(sock: socket.socket, path: str, group: str) -> HandedListener:
-    """Serves `path` on a duplicate of the handed socket, so that the socket outlives an agent that cannot start.
+def activated_listener(sock: socket.socket, path: str, group: str) -> ActivatedListener:
+    """Serves `path` on a duplicate of the activated socket, so that the socket outlives an agent that cannot start.
 
     Raises:
         BadConfiguration: `path` does not lead to this socket.
@@ -96,4 +96,4 @@ def handed_listener(sock: socket.socket, path: str, group: str) -> HandedListene
     wanted = group_id(group)
     owner = Path(path).stat().st_gid
     missing = group if wanted is None else ""
-    return HandedListener(path, guard_socket(sock.dup()), wanted if owner == wanted else None, missing, file)
+    return ActivatedListener(path, guard_socket(sock.dup()), wanted if owner == wanted else None, missing, file)

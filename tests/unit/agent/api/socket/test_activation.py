@@ -5,8 +5,8 @@ import socket
 from pathlib import Path
 
 import pytest
-from shoal.agent.api.socket import handed
-from shoal.agent.api.socket.handed import handed_listener, take_handed
+from shoal.agent.api.socket import activation
+from shoal.agent.api.socket.activation import activated_listener, take_activated
 from shoal.agent.errors import BadConfiguration, ShoalError
 
 
@@ -20,7 +20,7 @@ def given(monkeypatch):
     """Passes a descriptor as systemd does, but not as number 3, which the test runner uses."""
 
     def given(descriptor, **changed):
-        monkeypatch.setattr(handed, "_FIRST", os.dup(descriptor))
+        monkeypatch.setattr(activation, "_FIRST", os.dup(descriptor))
         return {"LISTEN_PID": str(os.getpid()), "LISTEN_FDS": "1", "LISTEN_FDNAMES": "api", "PATH": "/bin"} | changed
 
     return given
@@ -36,11 +36,11 @@ def listening(path):
 
 def test_the_socket_outlives_the_agent_that_served_it(listening, path, given):
     environment = given(listening.fileno())
-    with take_handed(environment) as sock:
+    with take_activated(environment) as sock:
         assert environment == {"PATH": "/bin"}, "child processes must not use the socket too"
         assert not sock.get_inheritable()
         for _ in range(2):
-            listener = handed_listener(sock, path, "no-such-group-here")
+            listener = activated_listener(sock, path, "no-such-group-here")
             with socket.socket(socket.AF_UNIX) as client:
                 client.connect(path)
                 listener.sock.accept()[0].close()
@@ -50,26 +50,26 @@ def test_the_socket_outlives_the_agent_that_served_it(listening, path, given):
 
 
 def test_a_socket_for_another_process_is_not_used(listening, given):
-    assert take_handed(given(listening.fileno(), LISTEN_PID=str(os.getppid()))) is None
-    assert take_handed({}) is None
+    assert take_activated(given(listening.fileno(), LISTEN_PID=str(os.getppid()))) is None
+    assert take_activated({}) is None
 
 
 def test_anything_but_one_listening_unix_socket_is_refused(tmp_path, listening, given):
-    with pytest.raises(BadConfiguration, match="handed over 2 sockets") as caught:
-        take_handed(given(listening.fileno(), LISTEN_FDS="2"))
+    with pytest.raises(BadConfiguration, match="passed 2 sockets") as caught:
+        take_activated(given(listening.fileno(), LISTEN_FDS="2"))
     assert "shoal.socket" in caught.value.hint
     with (tmp_path / "file").open("w") as file, pytest.raises(BadConfiguration, match="is not a socket"):
-        take_handed(given(file.fileno()))
+        take_activated(given(file.fileno()))
     with socket.socket(socket.AF_UNIX) as idle, pytest.raises(BadConfiguration, match="not a listening Unix"):
-        take_handed(given(idle.fileno()))
+        take_activated(given(idle.fileno()))
     with socket.create_server(("127.0.0.1", 0)) as tcp, pytest.raises(BadConfiguration, match="not a listening Unix"):
-        take_handed(given(tcp.fileno()))
+        take_activated(given(tcp.fileno()))
 
 
 def test_a_socket_where_no_client_looks_is_refused_and_a_deleted_one_is_told(listening, path):
     with pytest.raises(BadConfiguration, match=r"systemd listens on .*/api.sock, but api.socket is /run/other.sock"):
-        handed_listener(listening, "/run/other.sock", "")
-    listener = handed_listener(listening, path, "")
+        activated_listener(listening, "/run/other.sock", "")
+    listener = activated_listener(listening, path, "")
     Path(path).unlink()
     assert listener.is_lost
     with pytest.raises(ShoalError, match="is gone, and only systemd can create it"):

@@ -40,7 +40,7 @@ _BEFORE_TERM = re.compile(r"(?:.*(?:[,(|!:&]|\b(?:and|or|not) )\s*)?")
 _KEY_START = re.compile(r"[A-Za-z0-9_./-]*")
 
 
-def candidates(words: Sequence[str]) -> tuple[str, list[str]]:
+def completions(words: Sequence[str]) -> tuple[str, list[str]]:
     """Returns `FILES` or `WORDS`, and the words that can stand at the cursor.
 
     `words`: those after `shoal`; the last one is at the cursor, and may be "".

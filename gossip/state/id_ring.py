@@ -1,6 +1,6 @@
 """A sorted set of node ids, from which random members are drawn and the next one to probe is found.
 
-`table` keeps the live members in one.
+`table` keeps the living members in one.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ def following(ids: list[bytes], node_id: bytes) -> Iterator[bytes]:
     return (ids[position % len(ids)] for position in range(first, first + len(ids)))
 
 
-class Ring:
+class IdRing:
     """A sorted set of node ids.
 
     It is a sorted list: a look-up costs O(log N). A change moves at most 160 kB of references in a table of 20 000,

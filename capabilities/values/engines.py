@@ -1,0 +1,42 @@
+"""Inference engines (ollama, llama-server) and the models that they have loaded.
+
+`probes/software/engines` finds the models, the agent publishes them, and placement prefers a node that has the model.
+"""
+
+import attrs
+
+# Seconds for which an engine keeps an unused model loaded by default. Warmth is the remaining time divided by this.
+KEEP_ALIVE_SECONDS = 300.0
+
+
+@attrs.frozen(kw_only=True)
+class ResidentModel:
+    """A model that an engine has in memory.
+
+    `expires_at`: time at which the engine unloads the model; None is unknown or never. A probe gives Unix time, and the
+    agent converts it to the clock of its view. `warmth` (0 to 1), if set, overrides the value of `warmth_at`.
+    """
+
+    name: str
+    engine: str
+    vram_mb: int | None = None
+    expires_at: float | None = None
+    warmth: float | None = None
+
+    def warmth_at(self, now: float) -> float:
+        """Returns the share of the keep-alive time that is left, 0 to 1; 0 when unknown."""
+        if self.warmth is not None:
+            return self.warmth
+        if self.expires_at is None:
+            return 0.0
+        return min(1.0, max(0.0, (self.expires_at - now) / KEEP_ALIVE_SECONDS))
+
+
+@attrs.frozen(kw_only=True)
+class Engines:
+    """The inference engines of a node; None is unknown."""
+
+    ollama_running: bool | None = None
+    llama_server_running: bool | None = None
+    llama_server_port: int | None = None
+    models: tuple[ResidentModel, ...] = ()

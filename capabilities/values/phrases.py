@@ -1,0 +1,34 @@
+"""Small parts of messages for people: counts, shortened lists and ids.
+
+Placement, the agent and client commands share them, so that all messages agree. Commands must start fast, so this
+module imports nothing large.
+"""
+
+from collections.abc import Sequence
+
+# Hex digits of a node id in tables and logs, as in short ids of containers. Each command accepts them as a prefix.
+SHORT_ID = 12
+
+
+def by_count(count: int, singular: str, plural: str) -> str:
+    """Returns the form of a word that agrees with the count."""
+    return singular if count == 1 else plural
+
+
+def counted(count: int, noun: str) -> str:
+    """Returns the count with a regular noun: `1 node`, `2 nodes`."""
+    return f"{count} {noun}{by_count(count, '', 's')}"
+
+
+def how_often(count: int) -> str:
+    return by_count(count, "once", f"{count} times")
+
+
+def and_more(first: Sequence[str], total: int) -> str:
+    """Joins the first items of a list for a message, and says how many of `total` are left out: `a, b and 3 more`."""
+    text = ", ".join(first)
+    return f"{text} and {total - len(first)} more".lstrip() if total > len(first) else text
+
+
+def short_id(node_id: str) -> str:
+    return node_id[:SHORT_ID]
