@@ -534,6 +534,7 @@ TABLES: dict[tuple[str, str], Callable[[], str]] = {
     ("capabilities/README.md", "labels"): labels,
     ("capabilities/README.md", "vitals"): vitals,
     ("capabilities/README.md", "node-facts"): node_facts,
+    ("gossip/README.md", "limits"): lambda: table(("limit", "value", "where"), wire_layout.limits()),
     ("gossip/README.md", "timings"): timings,
     ("gossip/README.md", "fixed-parts"): lambda: table(("part", "bytes", "fields"), wire_layout.fixed_parts()),
     ("gossip/README.md", "messages"): lambda: table(

@@ -3,6 +3,7 @@
 import ast
 from pathlib import Path
 
+from shoal.agent import Client
 from shoal.agent.config.config import Config
 from vulture.core import Vulture
 
@@ -28,9 +29,7 @@ EXCEPTIONS = {
     **dict.fromkeys(("connection_made", "data_received", "connection_lost", "exc"), "asyncio calls it by name"),
     # Public interface for users.
     "youngest_s": "field of a picture, for users",
-    **dict.fromkeys(("cordon", "uncordon", "override", "keys_install", "keys_remove"), "client call for users"),
     "on_change": "of an agent in a thread, for users",
-    "replica": "client with the picture in its own memory, for users",
     "capabilities_of": "of a view, for users",
     "satisfies": "the record's side of a requirement, for users",
     "not_equals": "builder of requirements",
@@ -76,7 +75,9 @@ EXCEPTIONS = {
 
 def _unused():
     # Calls and commands are loaded by name. test_schemas.py and test_entry.py check that the tables list them all.
-    finder = Vulture(ignore_decorators=["@query", "@command", "@stream"])
+    # The methods of the clients are for users.
+    methods = [name for name in dir(Client) if not name.startswith("_")]
+    finder = Vulture(ignore_names=methods, ignore_decorators=["@query", "@command", "@stream"])
     finder.scavenge([str(TREE / floor) for floor in FLOORS])
     return {item.name: f"{item.filename.relative_to(TREE)}:{item.first_lineno}" for item in finder.get_unused_code()}
 

@@ -46,6 +46,30 @@ def test_every_event_of_the_log_is_described_and_none_that_is_gone():
     assert described - written == set(), "no code writes them: remove them from EVENT_MEANINGS in tests/docs/tables.py"
 
 
+def first_column(readme, head):
+    """Returns the cells of the first column of the table that begins with `head`."""
+    lines = (tables.TREE / readme).read_text(encoding="utf-8").partition(head)[2].partition("\n\n")[0].splitlines()
+    return {line.split("|")[1].strip(" `") for line in lines[2:]}
+
+
+def test_the_table_of_exit_codes_is_complete():
+    from shoal.agent.cli.commands import placement
+    from shoal.agent.errors import ShoalError
+
+    codes = {0, placement._THIS_ONE_UNFIT, *(kind.exit_code for kind in ShoalError.by_kind.values())}
+    assert first_column("agent/client/README.md", "| exit code |") == set(map(str, codes))
+
+
+def test_the_table_of_state_files_is_complete():
+    """A module reads its file by `load_checked(state, NAME, ...)`, with a constant as the name."""
+    files = {
+        getattr(importlib.import_module(f"shoal.{'.'.join(path.relative_to(tables.TREE).with_suffix('').parts)}"), name)
+        for path in (tables.TREE / "agent").rglob("*.py")
+        for name in re.findall(r"load_checked\([\w.]+, (\w+),", path.read_text())
+    }
+    assert first_column("agent/README.md", "| file | holds |") == {"lock", *(f"{name}.json" for name in files)}
+
+
 def test_every_module_and_folder_that_a_readme_names_exists():
     there = {f"/{path.relative_to(tables.TREE)}" for floor in FLOORS for path in (tables.TREE / floor).rglob("*")}
     there |= {f"/{floor}" for floor in FLOORS}

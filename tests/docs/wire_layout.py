@@ -7,8 +7,10 @@ Numbers, widths and the order of fields come from the code. The names of the fie
 import inspect
 import re
 
+from shoal.gossip import Settings
+from shoal.gossip.state import rate_limits
 from shoal.gossip.values import member, vitals
-from shoal.gossip.wire import codec, items, messages
+from shoal.gossip.wire import codec, item_parser, items, messages
 
 _WIDTHS = {"B": "u8", "H": "u16", "I": "u32", "Q": "u64"}
 
@@ -105,3 +107,18 @@ def vitals_row():
 
 def section_kinds():
     return ", ".join(f"{kind.value} {kind.name.lower()}" for kind in member.SectionKind) + "."
+
+
+def limits():
+    """Yields the limits on work that other nodes can cause: what is limited, the value, and the module."""
+    members, rates = Settings.lan().max_members, "`state/rate_limits.py`"
+    yield "size of a stream frame", f"{codec.STREAM_BYTES >> 20} MiB", "`wire/codec.py`, `agent/net/stream.py`"
+    part = f"{item_parser.SLICE_BYTES >> 10} KiB"
+    yield "part of a long message that is applied in one turn", part, "`membership/backlog.py`, `wire/item_parser.py`"
+    reserve = f"the last {100 // rate_limits._RESERVE_SHARE} % only for nodes that answered a ping"
+    yield "ids in the table", f"`max_members`, {members}; {reserve}", rates
+    sections = f"{rate_limits.SECTION_BYTES_EACH >> 10} KiB for each of `max_members`"
+    yield "bytes of all sections, except of members that answered this node", sections, rates
+    of_one = f"{rate_limits.NEW_IDS_A_SECOND_OF_ONE} a second from one member's gossip"
+    yield "new ids, except in the first sync", f"{rate_limits.NEW_IDS_A_SECOND} a second; {of_one}", rates
+    yield "packets of one source address", f"{rate_limits.PACKETS_A_SECOND} a second", rates

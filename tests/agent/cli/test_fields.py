@@ -14,7 +14,7 @@ from shoal.agent.embedding.embed import open_agent
 from shoal.gossip.values.address import address_text
 
 KEY = "c2hvYWwgdGVzdHMgdXNlIHRoaXMga2V5IG9mIDMyIGI=\n"
-# Arguments of each command that calls an agent, in an order in which each command has an effect.
+# Arguments of each command that calls an agent, in an order in which each command has an effect. `leave` runs last.
 ARGUMENTS = {
     "status": "", "members": "", "show": "one", "find": "arch", "place": "build it", "explain": "nope=1 one",
     "observe": "one build it --took 9s", "fail": "one exec-crash build it", "history": "", "override": "one build it",
@@ -120,7 +120,7 @@ async def test_every_field_is_there(alone, tmp_path, capsys):
         if not alone:
             await one.join([address_text(two.address)])
         places = {"SEED": address_text(one.address), "KEY": str(tmp_path / "new"), "ID": ""}
-        for name, arguments in ARGUMENTS.items():
+        for name, arguments in sorted(ARGUMENTS.items(), key=lambda item: item[0] == "leave"):
             with trio.fail_after(30):
                 answer = await trio.to_thread.run_sync(ask, name, places.get(arguments, arguments))
             if name == "keys install":

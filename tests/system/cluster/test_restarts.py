@@ -1,5 +1,7 @@
 """Many agents that are killed and started at the same time, and agents that were killed while they wrote a file."""
 
+import os
+
 import pytest
 from network_lab import PORT
 
@@ -83,7 +85,7 @@ def test_64_agents_on_eight_hosts_that_are_restarted_at_once(network, on_host, r
     """Uses eight hosts, because 64 hosts would need more neighbour entries than the kernel allows."""
     hosts = [network.host(f"host{number}") for number in range(8)]
     agents = []
-    for number in range(64):
+    for number in range(int(os.environ.get("SHOAL_SOAK_AGENTS", "64"))):
         host = hosts[number % len(hosts)]
         bind = f"{host.v4}:{PORT + number // len(hosts)}"
         gossip = {"bind": bind, "seeds": [hosts[0].address], "profile": "lan"}

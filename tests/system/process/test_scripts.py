@@ -105,6 +105,12 @@ def test_a_short_soak_prints_its_figures():
     assert figures["false_failures"] == 0
 
 
+@pytest.mark.root
+def test_the_restart_of_many_hosts_runs_with_a_few():
+    command = (sys.executable, *PYTEST, "-m", "soak", "tests/system/cluster/test_restarts.py")
+    assert "1 passed" in output(*command, SHOAL_SOAK_AGENTS="3")
+
+
 @pytest.fixture
 def clone(tmp_path):
     """Copies the tree without its environment and build results, for scripts that write into it."""

@@ -120,7 +120,7 @@ def test_the_forms_offered_are_those_that_exist():
 
 def test_every_well_known_label_has_a_group():
     homeless = [key for key in labels.LABELS if cli_detect._group(key) == "other"]
-    assert homeless == []
+    assert homeless == [], "add their prefix to GROUPS in agent/cli/commands/detect.py"
 
 
 def test_a_bad_configuration_is_an_error_only_when_it_was_named(asked, tmp_path, monkeypatch, capsys):
