@@ -22,8 +22,8 @@ from .record.record import NodeCapabilities
 from .values.devices import DeviceGroup
 from .values.values import CapValue
 
-# Minimum seconds between two checks. NVML takes tens of ms, and wakes every GPU if its persistence daemon is not
-# running.
+# Minimum seconds between two checks. Each check opens NVML, which wakes every GPU unless NVIDIA's persistence daemon
+# runs.
 CHECK_SECONDS = 30.0
 
 PROBES: Mapping[str, ProbeFunction] = {
@@ -64,7 +64,7 @@ class GpuCheck:
 
 
 def check_gpus(record: NodeCapabilities, reader: Reader | None = None, facades: Facades | None = None) -> GpuCheck:
-    """Checks the GPUs of `record` (as detected, without operator labels). Never raises; blocks until a deadline."""
+    """Checks the GPUs of a detected `record`, without operator labels. Never raises; may block `PROBE_SECONDS`."""
     groups = [group for group in record.devices if group.kind == "gpu"]
     if not groups:
         return GpuCheck(record=record, withdrawn=(), vitals=MappingProxyType({}), warnings=())

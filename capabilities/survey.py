@@ -51,7 +51,7 @@ __all__ = [
 ]  # fmt: skip
 
 
-# Timeout in seconds of a probe. Reading /proc and /sys takes ms, so a probe that needs longer hangs in the kernel.
+# Timeout in seconds of a probe. Reading /proc and /sys is far faster, so a slower probe is taken to hang.
 PROBE_SECONDS = 5.0
 # Longer timeouts for the probes that wait for NVML or for hooks, which have their own deadlines.
 SLOW_SECONDS: Mapping[str, float] = {
@@ -81,7 +81,7 @@ PROBES: Mapping[str, ProbeFunction] = {
 
 @attrs.frozen
 class Directories:
-    """Directories of label files and hook programs; None: do not use any."""
+    """Directories of label files and hook programs; None disables a directory."""
 
     labels: str | None = "/etc/shoal/labels.d"
     probes: str | None = "/etc/shoal/probes.d"
@@ -90,7 +90,7 @@ class Directories:
 # Names of the probes whose labels come from the operator, not from detection.
 ADDED = frozenset({"probes.d", "labels.d"})
 
-# Limit of warnings from one detection, over all probes.
+# Limit of warnings from one detection, over all probes. Without it, many broken hooks would fill the log.
 WARNINGS = 200
 
 
@@ -115,9 +115,9 @@ class Detection:
 def detect(
     reader: Reader | None = None, facades: Facades | None = None, directories: Directories | None = None
 ) -> Detection:
-    """Detects this machine, or the one behind `reader` and `facades`. Never raises; blocks until all deadlines.
+    """Detects this machine, or the one behind `reader` and `facades`. Never raises; each probe has a timeout.
 
-    Labels of the operator's files and hooks override those of the probes. `directories`: by default the usual ones.
+    Labels of the operator's files and hooks override those of the probes. `directories`: by default in /etc/shoal.
     """
     probes, directories = dict(PROBES), directories or Directories()
     if directories.probes is not None:
@@ -135,7 +135,10 @@ def joined(outcomes: Mapping[str, JobOutcome[ProbeRun]]) -> Detection:
         part, overrides = findings_of(name, outcome), Findings(name)  # each has the full limit of warnings
         for key in part.labels:
             if key in added.labels:
-                overrides.warn(part.sources[key], f"{key} is also set in {added.sources[key]}: this one counts")
+                overrides.warn(
+                    part.sources[key],
+                    f"{key} is also set in {added.sources[key]}; the value from {part.sources[key]} is used",
+                )
         part.merge(overrides)
         (added if name in ADDED else detected).merge(part)
     gpus.summarise(result, detected.gpus, hidden=detected.hidden_gpus)
@@ -161,7 +164,9 @@ def _record(summary: Findings, detected: Findings, added: Findings) -> NodeCapab
     """
     devices = group_devices([*summary.devices, *detected.devices])
     if len(devices) > MAX_GROUPS:
-        summary.warn("devices", f"{len(devices)} different groups, only {MAX_GROUPS} are kept")
+        summary.warn(
+            "devices", f"the machine has {len(devices)} groups of devices; only the first {MAX_GROUPS} are used"
+        )
     labels = {"arch": "unknown", "os": "unknown", **summary.labels, **detected.labels}
     record = NodeCapabilities(labels, devices[:MAX_GROUPS])
     if not added.labels:
@@ -170,8 +175,11 @@ def _record(summary: Findings, detected: Findings, added: Findings) -> NodeCapab
     try:
         labelled.to_wire()
     except RecordError:
-        problem = f"{len(added.labels)} labels make the record too large to send: none of them is used"
-        summary.warnings.append(DetectWarning("labels.d", "with probes.d", problem))
+        problem = (
+            f"these {len(added.labels)} labels make the record too large to send, so all are ignored; "
+            "set fewer or shorter labels"
+        )
+        summary.warnings.append(DetectWarning("labels.d", "label files and hooks", problem))
         added.sources.clear()  # a detected label that the operator tried to override keeps its source
         return record
     return labelled
@@ -206,7 +214,7 @@ def sample_vitals(reader: Reader | None = None, facades: Facades | None = None) 
 
 @attrs.frozen
 class EngineFacts:
-    """The current engines: facts by name, loaded models, and warnings."""
+    """The state of the inference engines: facts by name, loaded models, and warnings."""
 
     facts: Mapping[str, CapValue]
     models: tuple[ResidentModel, ...]
@@ -226,7 +234,7 @@ def sample_engines(reader: Reader | None = None, facades: Facades | None = None)
 def free_space(paths: Sequence[str], facades: Facades | None = None) -> dict[str, int | None]:
     """Returns the free disk space in MiB for each path; None for a path that cannot be read in time.
 
-    Call it from a thread: a dead mount takes `storage.USAGE_SECONDS`.
+    Call it from a thread: a dead mount blocks for `storage.USAGE_SECONDS`.
     """
     usage = storage.usages(ProbeRun("storage", SystemReader(), facades or system_facades()), [*dict.fromkeys(paths)])
     return {path: usage[path].free // MIB if path in usage else None for path in paths}

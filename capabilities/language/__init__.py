@@ -1,1 +1,1 @@
-"""The text form of requirements: scanner, parser, amounts with units."""
+"""Parses the text form of requirements and Kubernetes label selectors, and gives hints for syntax errors."""

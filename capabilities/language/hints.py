@@ -11,19 +11,20 @@ from ..values.synonyms import known_as, unscoped
 OPERATORS = ("=", "==", "!=", ">=", "<=", ">", "<")
 # The hint when nothing more specific is known.
 EXAMPLES = "write terms such as gpu_nvidia, zone=a, ram_mb>=16GiB, zone in (a, b) or not container"
-JOINED = "terms are joined by ',' or 'and'; text with blanks is quoted"
+JOINED = "join terms with ',' or 'and'; put text with spaces in quotes"
 
 # Kinds of devices, as people write them with another bracket: `gpu(...)`, `gpu:2`.
 KINDS = frozenset({"gpu", "npu", "tpu", "accelerator"})
 
-_PATTERN = "a pattern with * and ? is written hostname=gpu-*"
+_PATTERN = "write a pattern with * or ?, such as hostname=gpu-*"
 BOUND = "a bound is a number or a version, such as kernel>=6.1; a pattern follows '=': kernel=6.1*"
-_NOT_IN = "a negated list is written zone not in (a, b)"
-_LIST = "a list is written zone in (a, b)"
-_DEVICES = "devices are written gpu[vram_mb>=24GB]*2"
-_COUNT = "a count follows brackets: gpu[]*2"
-_QUOTES = "text is quoted with \" or '"
-_BOUNDS = "each bound needs its key: kernel>=5.4, kernel<6; or a range: kernel 5.4..6"
+_NOT_IN = "write a negated list like this: zone not in (a, b)"
+_LIST = "write a list like this: zone in (a, b)"
+_RANGE = "write a range like this: ram_mb 16GiB..64GiB"
+_DEVICES = "ask for devices like this: gpu[vram_mb>=24GB]*2"
+_COUNT = "put the count after the brackets: gpu[]*2"
+_QUOTES = "the only quotes are \" and '"
+_BOUNDS = "each bound needs its key: kernel>=5.4, kernel<6; or write a range: kernel 5.4..6"
 _MEANT_OPERATORS = {
     "===": "=", ":": "=", ":=": "=", "~": "=", "=~": "=", "~=": "=",
     "=>": ">=", ">>": ">=", "≥": ">=", ">==": ">=",
@@ -41,7 +42,7 @@ _WORDS = {
     "lte": "write '<='", "eq": "write '='", "equals": "write '='", "ne": "write '!='", "neq": "write '!='",
     "is": "write key=value, has(key) or lacks(key)", "is_set": "write has(key)", "is_not_set": "write lacks(key)",
     "exists": "write has(key)", "doesnotexist": "write lacks(key)",
-    "between": "a range is written ram_mb 16GiB..64GiB", "to": "a range is written ram_mb 16GiB..64GiB",
+    "between": _RANGE, "to": _RANGE,
     "startswith": _PATTERN, "starts_with": _PATTERN, "endswith": _PATTERN, "ends_with": _PATTERN,
     "like": _PATTERN, "matches": _PATTERN, "regexp": _PATTERN, "inregexp": _PATTERN, "glob": _PATTERN,
     "contains": "write key=*text*", "set_contains": "write key=*text*", "set_contains_any": "write key=*text*",
@@ -57,17 +58,17 @@ _MARKS = {
     "<": _BOUNDS,
     ">": _BOUNDS,
     ";": JOINED,
-    "[": "alternatives are written (a | b)",
+    "[": "write alternatives like this: (a | b)",
     "{": _DEVICES,
     "-": "put 'not' before a term, such as 'not container'",
     "~": "put 'not' before a term, such as 'not container'",
-    "#": "a requirement has no comments; a value with # is quoted",
+    "#": "a requirement has no comments; put a value with # in quotes",
     "^": _PATTERN,
     "$": "write the key alone, such as kernel>=6.1",
-    '"': 'quoted text is a value: zone="a b"; a key has no quotes',
-    "'": "quoted text is a value: zone='a b'; a key has no quotes",
-    "|": "alternatives are written (a | b), with a term on both sides",
-    ".": "a range is written ram_mb 16GiB..64GiB",
+    '"': 'quote only values, not keys: zone="a b"',
+    "'": "quote only values, not keys: zone='a b'",
+    "|": "write alternatives with a term on both sides: (a | b)",
+    ".": _RANGE,
 }  # fmt: skip
 
 
@@ -85,7 +86,7 @@ _AROUND = tuple(
         ("=", r"[(\[{]", _LIST),
         (r"\]", "[<>=]", _COUNT),
         ("gpu|npu|tpu", r"\{", _DEVICES),
-        (r"[^(,|&\s]", r"\[", "a pattern has only * and ?; a list is written zone in (a, b)"),
+        (r"[^(,|&\s]", r"\[", "a pattern has only * and ?; write a list like this: zone in (a, b)"),
         ("", r"(?!(?:in|not|not_in)\b)[a-z][a-z0-9_.\-/]*[ \t\r\n]*\(", "did you mean 'in'?"),
         (r"(?:^|[(,|&])", r"[0-9]+[ \t]*\*", _COUNT),
         (r"\[", "[0-9]", _COUNT),
@@ -103,7 +104,7 @@ def invalid_character(value: str) -> tuple[int, str] | None:
     match = _NOT_BARE.search(value)
     if match is None:
         return None
-    return match.start(), f"{_CHARACTER_HINTS.get(match[0], _QUOTES)}; a value that has {match[0]} is quoted"
+    return match.start(), f"{_CHARACTER_HINTS.get(match[0], _QUOTES)}; put a value with {match[0]} in quotes"
 
 
 def hint_at(text: str, at: int) -> str:
@@ -127,7 +128,7 @@ def operator_hint(operator: str, before: str = "", after: str = "") -> str:
         return _NOT_IN
     meant = _MEANT_OPERATORS.get(operator)
     pattern = "; " + _PATTERN if "~" in operator else ""
-    return f"did you mean {meant!r}?{pattern}" if meant else "operators are = != >= <= > <"
+    return f"did you mean {meant!r}?{pattern}" if meant else "the operators are = != >= <= > <"
 
 
 def function_hint(name: str, meant: str | None) -> str:
@@ -146,11 +147,11 @@ def hint_for(token: str) -> str:
     if token.lower() == "or":
         return _MARKS["|"]
     if token in UNITS:
-        return "write the unit without a blank: 24GB"
+        return "write the unit without a space: 24GB"
     if token[:1] in _MARKS:
         return _MARKS[token[0]]
     if token[:1].isdigit():
-        return "a key comes first and begins with a letter; a range is written ram_mb 16GiB..64GiB"
+        return f"a term begins with a key, and a key begins with a letter; {_RANGE}"
     if not token[:1].isalpha():
         return EXAMPLES
     return _WORDS.get(token.lower()) or JOINED

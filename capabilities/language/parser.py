@@ -55,12 +55,12 @@ _VERSIONS = {">=": MinVersion, ">": AboveVersion, "<=": MaxVersion, "<": BelowVe
 def parse_requirement(text: str) -> PlacementRequirement:
     """Parses a requirement. Raises RequirementSyntaxError, which has the column."""
     if type(text) is not str or len(text) > MAX_TEXT:
-        raise RequirementSyntaxError("", 1, f"wanted a text of at most {MAX_TEXT} characters")
+        raise RequirementSyntaxError("", 1, f"expected a text of at most {MAX_TEXT} characters")
     return _RequirementParser(text).requirement()
 
 
 class _RequirementParser(Scanner):
-    """Recursive descent over the text. A method that returns a list of terms means that all of them must hold."""
+    """Recursive descent over the text. When a method returns a list of terms, all of them must hold."""
 
     depth = 0
     """Number of open parentheses."""
@@ -75,7 +75,7 @@ class _RequirementParser(Scanner):
                 constraints = alternatives[0] if len(alternatives) == 1 else [terms.AnyOf(alternatives)]
         if self.peek():
             self.unexpected("',' or the end")
-        with self.errors_at(0, "ask for less, or use several requirements"):
+        with self.errors_at(0, "remove some terms, or use several requirements"):
             return PlacementRequirement(constraints)
 
     def conjunction(self) -> list[Constraint]:
@@ -85,7 +85,7 @@ class _RequirementParser(Scanner):
         start = self.skip()
         if not self.take_negations():
             return self.positive()
-        with self.errors_at(start, "label terms can be negated: not container, not (zone=a, spot)"):
+        with self.errors_at(start, "only terms about labels can be negated, such as 'not (zone=a, spot)'"):
             return negated(self.positive())
 
     def positive(self) -> list[Constraint]:
@@ -114,7 +114,7 @@ class _RequirementParser(Scanner):
 
     def group(self) -> Constraint:
         if self.depth == MAX_DEPTH:
-            self.fail(f"parentheses nest deeper than {MAX_DEPTH}", hint="write out the alternatives")
+            self.fail(f"parentheses are nested more than {MAX_DEPTH} levels deep", hint="use fewer levels")
         self.at += 1
         self.depth += 1
         alternatives = self.separated(self.conjunction, OR)
@@ -160,7 +160,7 @@ class _RequirementParser(Scanner):
             if self.take_match(_SAME):
                 field = self.argument("a field")
                 if same is not None:
-                    self.fail("same(...) is allowed only once", hint="leave the second one out")
+                    self.fail("same(...) is allowed only once", hint="remove the second same(...)")
                 same = field
             else:
                 where += self.term()
@@ -169,7 +169,7 @@ class _RequirementParser(Scanner):
             if self.peek() == "]":
                 self.unexpected("a term")
         if self.take_match(OR):
-            self.fail("wanted ',' or ']'", hint="put the alternatives of a device in parentheses: gpu[(a | b)]")
+            self.fail("expected ',' or ']'", hint="put the alternatives of a device in parentheses: gpu[(a | b)]")
         self.expect("]", "',' or ']'")
         self.in_device = False
         return terms.Devices(kind, self.count() if self.take("*") else 1, where, same)
@@ -179,14 +179,18 @@ class _RequirementParser(Scanner):
         if digits is None:
             self.unexpected("a number of devices")
         if len(digits[0]) > _COUNT_DIGITS or not 1 <= int(digits[0]) <= MAX_COUNT:
-            self.fail(f"a number of devices is from 1 to {MAX_COUNT}", at=digits.start(), hint="such as gpu[]*2")
+            self.fail(
+                f"the number of devices must be from 1 to {MAX_COUNT}", at=digits.start(), hint="example: gpu[]*2"
+            )
         return int(digits[0])
 
     def equality(self, key: str, operator: str) -> list[Constraint]:
         ends = self.range_ends(after_sign=True)
         if ends is not None:
             if operator == "!=":
-                self.fail("a range has no '!='", at=ends.start(1), hint=f"write not {key} {ends[1]}..{ends[2]}")
+                self.fail(
+                    "'!=' cannot be used with a range", at=ends.start(1), hint=f"write not {key} {ends[1]}..{ends[2]}"
+                )
             return self.between(key, ends)
         value = self.value(key)
         if isinstance(value, Glob):
@@ -212,7 +216,9 @@ class _RequirementParser(Scanner):
             low, high = ends[1], ends[2]
         bounds = [_bounded(key, ">=", low), _bounded(key, "<=", high)]
         if isinstance(low, int) and isinstance(high, int) and low > high:
-            self.fail("an empty range", at=ends.start(1), hint=f"the lower end comes first: {key} {ends[2]}..{ends[1]}")
+            self.fail(
+                "the range is empty", at=ends.start(1), hint=f"the lower end comes first: {key} {ends[2]}..{ends[1]}"
+            )
         return bounds
 
     def one_of(self, key: str) -> Constraint:
@@ -253,7 +259,7 @@ class _RequirementParser(Scanner):
         with self.errors_at(start):
             number = read_int("int", self.bare("a number"), Form.PLAIN)
         if number is None:
-            self.fail("wanted a whole number", at=start, hint="such as int(5)")
+            self.fail("expected a whole number", at=start, hint="example: int(5)")
         self.expect(")", "')'")
         return number
 
@@ -263,7 +269,7 @@ class _RequirementParser(Scanner):
     def check_field(self, key: str, at: int) -> None:
         if self.in_device and key not in DEVICE_FIELDS:
             meant = nearest(key, DEVICE_FIELDS)
-            hint = f"did you mean {meant}?" if meant else "fields are " + ", ".join(DEVICE_FIELDS)
+            hint = f"did you mean {meant}?" if meant else "the fields are " + ", ".join(DEVICE_FIELDS)
             self.fail(f"a device has no field {shown(key)}", at=at, hint=hint)
 
 

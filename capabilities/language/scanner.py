@@ -108,7 +108,7 @@ class Scanner:
         invalid = invalid_character(match[0])
         if invalid is not None:
             character = match[0][invalid[0]]
-            self.fail(f"{character} in a value without quotes", at=self.at + invalid[0], hint=invalid[1])
+            self.fail(f"an unquoted value cannot contain {character}", at=self.at + invalid[0], hint=invalid[1])
         self.at = match.end()
         return match[0]
 
@@ -137,10 +137,10 @@ class Scanner:
         character = self.peek()
         if not character:
             more = self.text.rstrip().endswith(",")
-            self.fail(f"wanted {wanted}, but the text ends", hint=hint_for(",") if more else "")
+            self.fail(f"expected {wanted}, but the text ends", hint=hint_for(",") if more else "")
         word = _WORD.match(self.text, self.at)
         found = word[0] if word is not None else character
-        self.fail(f"wanted {wanted}, found {shown(found)}", hint=hint_at(self.text, self.at) or hint_for(found))
+        self.fail(f"expected {wanted}, got {shown(found)}", hint=hint_at(self.text, self.at) or hint_for(found))
 
     def fail(self, problem: str, *, at: int | None = None, hint: str = "") -> NoReturn:
         column = (self.at if at is None else at) + 1
@@ -149,7 +149,7 @@ class Scanner:
 
 @attrs.define
 class _ErrorsAt:
-    """See `Scanner.errors_at`. A class, because each term enters several, and `contextmanager` is slower."""
+    """The context of `Scanner.errors_at`. Each term enters several, so it is a class: `contextmanager` is slower."""
 
     scanner: Scanner
     at: int

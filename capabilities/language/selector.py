@@ -1,6 +1,6 @@
 """Parses Kubernetes label selectors for `shoal find --selector`: `zone in (a,b),tier!=frontend,!spot`.
 
-The meaning is that of Kubernetes where it differs from the requirement language. A key alone asks for the label with
+Where Kubernetes and the requirement language differ, a selector follows Kubernetes. A key alone asks for the label with
 any value, and `!=` also holds where the label is missing. Selector values have no types, so `rack=5` matches both 5 and
 "5" of an unknown label.
 
@@ -30,13 +30,13 @@ _KEY = re.compile(r"[A-Za-z0-9][A-Za-z0-9_.\-/]*")
 _VALUE = re.compile(r"[A-Za-z0-9](?:[A-Za-z0-9_.\-]*[A-Za-z0-9])?")
 _OPERATOR = re.compile(r"[=!<>~]+")
 _LIST = re.compile(r"(in|notin)[ \t\r\n]*\(")
-_TERMS = "a selector has key, !key, key=value, key!=value, key in (a,b), key notin (a,b), key>5, key<5"
+_TERMS = "the terms of a selector are key, !key, key=value, key!=value, key in (a,b), key notin (a,b), key>5, key<5"
 
 
 def parse_selector(text: str) -> PlacementRequirement:
     """Converts a selector to a requirement. Raises RequirementSyntaxError, which has the column."""
     if type(text) is not str or len(text) > MAX_TEXT:
-        raise RequirementSyntaxError("", 1, f"wanted a selector of at most {MAX_TEXT} characters", _TERMS)
+        raise RequirementSyntaxError("", 1, f"expected a selector of at most {MAX_TEXT} characters", _TERMS)
     return _Selector(text).requirement()
 
 
@@ -47,7 +47,7 @@ class _Selector(Scanner):
         terms = self.separated(self.term) if self.peek() else []
         if self.peek():
             self.unexpected("',' or the end")
-        with self.errors_at(0, "ask for less"):
+        with self.errors_at(0, "remove some terms from the selector"):
             return PlacementRequirement(terms)
 
     def term(self) -> Constraint:
@@ -57,20 +57,20 @@ class _Selector(Scanner):
     def compared(self, key: str) -> Constraint:
         listed = self.take_match(_LIST)
         if listed is not None:
-            values = [value for raw in self.separated(self.value) for value in _readings(key, raw)]
+            values = [value for raw in self.separated(self.value) for value in _possible_values(key, raw)]
             self.expect(")", "',' or ')'")
             return OneOf(key, values) if listed[1] == "in" else NotOneOf(key, values)
         match = _OPERATOR.match(self.text, self.at)
         if match is None:
             return HasLabel(key)
         if match[0] not in ("=", "==", "!=", ">", "<"):
-            hint = f"leave --selector out: the requirement language has {key}>=5 and more"
+            hint = f"for terms such as {key}>=5, write a requirement instead of --selector"
             self.fail(f"a selector has no operator {match[0][:8]!r}", hint=hint)
         self.at = match.end()
         if match[0] in (">", "<"):
             number = self.number(key)
             return MinInt(key, number + 1) if match[0] == ">" else MaxInt(key, number - 1)
-        values = _readings(key, self.value())
+        values = _possible_values(key, self.value())
         if match[0] == "!=":
             return NotOneOf(key, values)
         return Equals(key, values[0]) if len(values) == 1 else OneOf(key, values)
@@ -88,7 +88,9 @@ class _Selector(Scanner):
         if match is None:
             return ""
         if len(match[0]) > _VALUE_CHARACTERS:
-            self.fail(f"a value of {len(match[0])} characters", hint=f"values have at most {_VALUE_CHARACTERS}")
+            self.fail(
+                f"the value has {len(match[0])} characters", hint=f"a selector allows at most {_VALUE_CHARACTERS}"
+            )
         self.at = match.end()
         return match[0]
 
@@ -98,16 +100,16 @@ class _Selector(Scanner):
         with self.errors_at(start):
             number = read_int(key, raw, Form.PLAIN)
         if number is None:
-            self.fail(f"wanted a whole number, found {shown(raw)}", at=start, hint=f"such as {key}>5")
+            self.fail(f"expected a whole number, got {shown(raw)}", at=start, hint=f"example: {key}>5")
         return number
 
     def unexpected(self, wanted: str) -> NoReturn:
         found = self.peek()
         hint = "values have no quotes in a selector" if found and found in "\"'" else _TERMS
-        self.fail(f"wanted {wanted}, " + (f"found {shown(found)}" if found else "but the text ends"), hint=hint)
+        self.fail(f"expected {wanted}, " + (f"got {shown(found)}" if found else "but the text ends"), hint=hint)
 
 
-def _readings(key: str, raw: str) -> list[CapValue]:
+def _possible_values(key: str, raw: str) -> list[CapValue]:
     """Returns the typed values that `raw` can stand for: in the label's type, or in any type for an unknown label."""
     label = definition_of(key, in_device=False)
     read: list[CapValue] = [raw]

@@ -1,6 +1,6 @@
 """Parses a value in a requirement. The label decides whether it is a number, an amount of memory or a version.
 
-Each function takes the key, and the definition of its label or device field; None if the key is not well-known.
+Each function takes the key, and the definition of its label or device field (None if the key is not well-known).
 
 Used by `parser` and `selector`.
 """
@@ -48,8 +48,8 @@ def read_quoted_bound(key: str, label: LabelDefinition | None, text: str, operat
     is_text = label.kind is Kind.STR if label is not None else not INT.fullmatch(text)
     if _VERSION.fullmatch(text) or (is_text and re.match("[0-9]", text)):
         return text
-    problem = f"{key}{operator} wants a number or a version, not quoted text"
-    raise AmountError(problem=problem, hint=f"leave the quotes out, such as {key}{operator}5")
+    problem = f"expected a number or a version after {key}{operator}, got quoted text"
+    raise AmountError(problem=problem, hint=f"remove the quotes, as in {key}{operator}5")
 
 
 def _looks_like_memory(raw: str) -> bool:
@@ -61,16 +61,20 @@ def check_pattern(key: str, label: LabelDefinition | None, raw: str) -> None:
     """Raises AmountError if the label is known not to be a Str, because only texts can match a pattern."""
     if label is not None and label.kind is not Kind.STR:
         hint = f"write {key} 8..16 for a range" if label.kind is Kind.INT else f"write {key} or not {key}"
-        raise AmountError(problem=f"{raw} is a pattern for texts; {key} is {label.kind.value}", hint=hint)
+        raise AmountError(
+            problem=f"the pattern {raw} matches only text, but {key} has type {label.kind.value}", hint=hint
+        )
 
 
 def _no_bound(key: str, label: LabelDefinition | None, raw: str, operator: str) -> AmountError:
     if AMOUNT.fullmatch(raw):
         memory = key + "_mb" if lookup(key + "_mb") else known_as(key) or ""
         known = memory.endswith("_mb")
-        hint = f"did you mean {memory}?" if known else "units are for amounts of memory: keys that end in _mb"
+        hint = f"did you mean {memory}?" if known else "only keys that end in _mb take a unit of memory"
         return AmountError(problem=f"{key} is not an amount of memory", hint=hint)
     may_be_text = raw[:1].isalpha() and (label is None or label.kind is Kind.STR)
-    hint = f"write {key}={raw} for equality" if may_be_text else f"such as {key}{operator}5"
+    hint = f"write {key}={raw} for equality" if may_be_text else f"example: {key}{operator}5"
     wanted = form_of(key, label).value
-    return AmountError(problem=f"{key}{operator} wants {wanted}, or a version such as v5.15", hint=hint)
+    return AmountError(
+        problem=f"{key}{operator} must be followed by {wanted}, or by a version such as v5.15", hint=hint
+    )

@@ -20,7 +20,7 @@ from .record import NodeCapabilities
 # Limits of Kubernetes for names and values of labels, and for the prefix before the slash.
 KUBERNETES_CHARACTERS = 63
 KUBERNETES_PREFIX_CHARACTERS = 253
-# Limit of a feature file in node-feature-discovery.
+# Limit of a feature file in bytes, set by node-feature-discovery. Labels that do not fit are left out.
 FEATURE_FILE_BYTES = 64 * 1024
 # Formats that include the devices.
 WITH_DEVICES = frozenset({"slurm", "prometheus"})
@@ -40,7 +40,7 @@ class Exported:
 
 @attrs.frozen
 class _ExportedLabel:
-    """One label in another format: its key, its name and whole text there, and True if nothing was changed."""
+    """One label in another format: shoal's key, the exported name and line, and `exact` if nothing was changed."""
 
     key: str
     name: str
@@ -56,7 +56,7 @@ def export(record: NodeCapabilities, form: str, vitals: Mapping[str, CapValue] |
     """Exports the record in one of the `FORMS`. Only prometheus includes the `vitals`.
 
     Raises:
-        KeyError: there is no such format.
+        KeyError: `form` is not in `FORMS`.
     """
     text, exact = FORMS[form](record)
     lossy = [key for key in record.labels if key not in exact]
@@ -189,12 +189,12 @@ def _prometheus(record: NodeCapabilities) -> _Result:
     devices = [(_device_tags(group), group.count) for group in record.devices]
     text = _gauge("shoal_capability", "Value of an Int or Bool capability label (true is 1).", numbers)
     text += _gauge("shoal_capability_info", "Text of a capability label.", texts)
-    return text + _gauge("shoal_devices", "Identical accelerators.", devices), record.labels
+    return text + _gauge("shoal_devices", "Number of accelerators with these properties.", devices), record.labels
 
 
 def _prometheus_vitals(vitals: Mapping[str, CapValue]) -> str:
     numbers = [({"vital": key}, value) for key, value in sorted(vitals.items()) if not isinstance(value, str)]
-    return _gauge("shoal_vital", "What changes: memory, load, pressure, temperature, power.", numbers)
+    return _gauge("shoal_vital", "Current value of a vital: memory, load, pressure, temperature or power.", numbers)
 
 
 def _gauge(name: str, meaning: str, samples: Iterable[tuple[Mapping[str, str], int]]) -> str:

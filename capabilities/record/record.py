@@ -36,7 +36,7 @@ def _sorted_unlisted(unlisted: Iterable[tuple[int, CapValue]]) -> tuple[tuple[in
     checked: dict[int, CapValue] = {}
     for code, value in unlisted:
         if check_int(code, "code", 0, MAX_CODE) in BY_CODE or code in checked:
-            raise ValueRefused(path="code", wanted="a code that has no name here, once", got=code)
+            raise ValueRefused(path="code", wanted="a unique code that no known label uses", got=code)
         checked[code] = check_value(value, f"code {code}")
     return tuple(sorted(checked.items()))
 
@@ -98,13 +98,13 @@ class NodeCapabilities:
         """Encodes the record as canonical bytes. Raises RecordError when it is too large to be sent."""
         data = _pack(self)
         if len(data) > MAX_RECORD_BYTES:
-            problem = f"{len(data)} bytes on the wire; at most {MAX_RECORD_BYTES}: set fewer or shorter labels"
+            problem = f"expected at most {MAX_RECORD_BYTES} bytes, got {len(data)}; set fewer or shorter labels"
             raise RecordError(path="record", problem=problem)
         return data
 
     @classmethod
     def from_wire(cls, data: bytes) -> "NodeCapabilities":
-        """Decodes the output of `to_wire`. Raises only RecordError, for any other bytes."""
+        """Decodes the output of `to_wire`. For invalid bytes it raises RecordError, and no other exception."""
         return _unpack(data)
 
     def __eq__(self, other: object) -> bool:
@@ -129,8 +129,8 @@ class NodeCapabilities:
 # code, others as text. Codes come first, ascending, so equal records have equal bytes. Additional elements are skipped,
 # so that later versions can add data.
 #
-# Decoding accepts any bytes: it returns a record or raises RecordError. It allocates no memory for a length that is
-# only claimed.
+# Decoding accepts any bytes: it returns a record or raises RecordError. It never allocates memory by a length field
+# alone, because a sender can forge that field.
 
 # msgpack has no type annotations.
 _codec: Any = msgpack
@@ -138,7 +138,7 @@ _codec: Any = msgpack
 VERSION = 1
 # Limit in bytes: a gossip section holds 16 KiB, which the record shares with the node's name and version.
 MAX_RECORD_BYTES = 16 * 1024 - 512
-# Limit of items in a list, checked before reading them. It is above what fits into the byte limit.
+# Limit of items in a list, checked before reading them. A valid record reaches `MAX_RECORD_BYTES` first.
 MAX_ITEMS = 8 * 1024
 # Codes for kinds and vendors. Like the codes of labels, they never change.
 _KIND_CODES = {"gpu": 0, "tpu": 1, "npu": 2, "fpga": 3, "dpu": 4}
@@ -199,20 +199,20 @@ def _code(name: str, codes: dict[str, int]) -> Name:
 
 def _unpack(data: bytes) -> NodeCapabilities:
     """Decodes a record. Raises only RecordError."""
-    if type(data) is not bytes:  # the payload may be anything if it was in a container
-        raise RecordError(path="record", problem=f"wanted bytes, got {shown(data)}")
+    if type(data) is not bytes:  # a decoded message can have a value of any type here
+        raise RecordError(path="record", problem=f"expected bytes, got {shown(data)}")
     if len(data) > MAX_RECORD_BYTES:
-        raise RecordError(path="record", problem=f"{len(data)} bytes; at most {MAX_RECORD_BYTES}")
+        raise RecordError(path="record", problem=f"expected at most {MAX_RECORD_BYTES} bytes, got {len(data)}")
     reader = _MsgpackReader(data)
     parts = reader.array("record", min_items=_RECORD_ITEMS)
     (version,) = reader.scalars(1, "version")
     if type(version) is not int or version != VERSION:
-        raise RecordError(path="version", problem=f"wanted {VERSION}, got {shown(version)}")
+        raise RecordError(path="version", problem=f"expected {VERSION}, got {shown(version)}")
     labels: dict[str, CapValue] = {}
     unlisted: dict[int, CapValue] = {}
     for name, value in _read_labels(reader):
         if name in labels or name in unlisted:
-            raise RecordError(path=str(name), problem="appears twice")
+            raise RecordError(path=str(name), problem="the label appears twice")
         if type(name) is int:
             unlisted[name] = value
         else:
@@ -233,11 +233,11 @@ def _read_labels(reader: "_MsgpackReader") -> Iterator[tuple[Name, CapValue]]:
             yield _label_name(name, path), value
     pairs = reader.scalars(reader.array("pairs"), "pairs")
     if len(pairs) % 2:
-        raise RecordError(path="pairs", problem="a name without its value")
+        raise RecordError(path="pairs", problem="the last label has no value")
     for coded, value in zip(pairs[::2], pairs[1::2], strict=True):
         name = _label_name(coded, "pairs")
         if type(value) is not int and type(value) is not str:
-            raise RecordError(path=str(name), problem=f"wanted an Int or a Str, got {shown(value)}")
+            raise RecordError(path=str(name), problem=f"expected an Int or a Str, got {shown(value)}")
         yield name, value
 
 
@@ -245,7 +245,7 @@ def _label_name(name: object, path: str) -> Name:
     if type(name) is str:
         return name
     if type(name) is not int or not 0 <= name <= MAX_CODE:
-        raise RecordError(path=path, problem=f"wanted a key or a code up to {MAX_CODE}, got {shown(name)}")
+        raise RecordError(path=path, problem=f"expected a key or a code up to {MAX_CODE}, got {shown(name)}")
     label = BY_CODE.get(name)
     return name if label is None else label.name
 
@@ -268,7 +268,7 @@ def _name_of_code(value: object, names: dict[int, str], path: str) -> object:
     if type(value) is not int:
         return value
     if not 0 <= value <= MAX_CODE:
-        raise RecordError(path=path, problem=f"wanted a code up to {MAX_CODE}, got {value}")
+        raise RecordError(path=path, problem=f"expected a code up to {MAX_CODE}, got {value}")
     return names.get(value, f"code_{value}")
 
 
@@ -286,7 +286,7 @@ class _MsgpackReader:
         """Reads the length of an array, which must have at least `min_items` items."""
         length = self._read(path, self.unpacker.read_array_header)
         if not min_items <= length <= MAX_ITEMS:
-            raise RecordError(path=path, problem=f"wanted a list of at least {min_items} items")
+            raise RecordError(path=path, problem=f"expected a list of {min_items} to {MAX_ITEMS} items, got {length}")
         return length
 
     def scalars(self, count: int, path: str) -> list[object]:
@@ -296,7 +296,7 @@ class _MsgpackReader:
     def _scalar(self, path: str) -> object:
         at = self.unpacker.tell()
         if at < len(self.data) and self.data[at] in _CONTAINERS:
-            raise RecordError(path=path, problem="wanted one value, got a container")
+            raise RecordError(path=path, problem="expected a single value, got a list, map or binary data")
         return self.unpacker.unpack()
 
     def skip(self, items: int) -> None:
@@ -305,7 +305,7 @@ class _MsgpackReader:
 
     def end(self) -> None:
         if self.unpacker.tell() != len(self.data):
-            raise RecordError(path="record", problem="bytes after the end")
+            raise RecordError(path="record", problem="there are extra bytes after the end")
 
     def _read(self, path: str, read: Callable[[], Result]) -> Result:
         try:

@@ -1,1 +1,1 @@
-"""Requirements: their terms, the check against a record, and why a term fails."""
+"""Requirements: their terms, the check against a record, and the reasons why a term fails."""

@@ -64,13 +64,13 @@ def _conflict(terms: Sequence[Constraint], around: Sequence[Scalar], *, in_devic
 
 def _in_alternatives(term: AnyOf, around: Sequence[Scalar], *, in_device: bool) -> _Contradiction | None:
     """Returns a conflict if any alternative contradicts itself, or if every alternative contradicts `around`."""
-    clashes = [_conflict(terms, around, in_device=in_device) for terms in term.alternatives]
-    for clash in clashes:
-        if clash is not None and clash.own:
-            return clash
-    if not all(clashes):
+    conflicts = [_conflict(terms, around, in_device=in_device) for terms in term.alternatives]
+    for conflict in conflicts:
+        if conflict is not None and conflict.own:
+            return conflict
+    if not all(conflicts):
         return None
-    involved = {text for clash in clashes if clash is not None for text in clash.terms}
+    involved = {text for conflict in conflicts if conflict is not None for text in conflict.terms}
     outside = dict.fromkeys(write_term(outer, in_device=in_device) for outer in around)
     named = [text for text in outside if text in involved]
     return _Contradiction((*named, write_term(term, in_device=in_device)), own=False)
@@ -129,7 +129,7 @@ def _minimal(terms: list[Scalar]) -> list[Scalar]:
 
 
 def _some_version(terms: Sequence[Scalar]) -> bool:
-    """Returns True if a version can be between the bounds. A negated bound counts only where a version is required."""
+    """Returns True if a version can be between the bounds. Negated bounds apply only beside a plain bound."""
     bounds = [(term.edge, term.upward) for term in terms if isinstance(term, VersionBound)]
     if not bounds:
         return True

@@ -1,4 +1,4 @@
-"""The terms that a record fails, each with what was wanted and what was found.
+"""The terms that a record fails, each with the expected and the actual value.
 
 `PlacementRequirement.check` returns them; placement uses them to explain why a node does not fit.
 """

@@ -27,7 +27,7 @@ if TYPE_CHECKING:
 # Limit of device terms in a requirement: one test examines 2^8 sets of terms.
 MAX_DEVICE_TERMS = 8
 # Limit of tests of Hall's condition in one search. `same` on different fields makes the search exponential in theory;
-# real machines need dozens. Above the limit the answer is "does not fit", so no missing device is ever promised.
+# the limit bounds its time. Above the limit the answer is "does not fit", so no missing device is ever promised.
 MAX_TESTS = 1024
 
 

@@ -1,7 +1,7 @@
 """The term that matches a text with `*` and `?`: `hostname=gpu-*`.
 
-Regular expressions were rejected: a hostile one can take minutes on 256 bytes, and compiling one takes as long as a
-hundred searches. Here each `*` takes the shortest text that allows the next piece to match, and never tries again. So
+Regular expressions were rejected: a hostile one can take minutes on 256 bytes, and compiling one costs far more than a
+search. Here each `*` takes the shortest text that allows the next piece to match, and never tries again. So
 the time is limited by the product of both lengths.
 
 The parser builds this term; `requirement` and `placement/index` evaluate it.

@@ -48,9 +48,9 @@ class PlacementRequirement:
     def __attrs_post_init__(self) -> None:
         total = sum(weight(term) for term in self.constraints)
         if total > MAX_WEIGHT:
-            raise RequirementError(f"{total} terms and values; at most {MAX_WEIGHT}")
+            raise RequirementError(f"expected at most {MAX_WEIGHT} terms and listed values, got {total}")
         if sum(device_terms(term) for term in self.constraints) > MAX_DEVICE_TERMS:
-            raise RequirementError(f"more than {MAX_DEVICE_TERMS} device terms")
+            raise RequirementError(f"the requirement has more than {MAX_DEVICE_TERMS} device terms")
         plain = tuple(
             term for term in self.constraints if not isinstance(term, terms.Devices) and not device_terms(term)
         )
@@ -141,7 +141,7 @@ class PlacementRequirement:
     def devices(
         self, kind: str, count: int = 1, where: "PlacementRequirement | None" = None, same: str | None = None
     ) -> "PlacementRequirement":
-        """Adds: at least `count` devices of `kind` satisfy `where`, and with `same` have equal values in that field."""
+        """Adds a term for `count` devices of `kind` that satisfy `where` and have equal values in the field `same`."""
         constraints = where.constraints if where is not None else ()
         return self.with_terms(terms.Devices(kind, count, constraints, same))
 
@@ -228,7 +228,7 @@ def _term(value: object, path: str, depth: int) -> Constraint:
         raise ValueRefused(path, f"{count} arguments", len(arguments))
     # The brackets of devices add one level to the parentheses, and `not` adds another.
     if depth > MAX_DEPTH + 2 or (depth > MAX_DEPTH and maker in (terms.AnyOf, terms.Devices)):
-        raise RequirementError(f"{path}: nested too deep")
+        raise RequirementError(f"{path}: terms are nested more than {MAX_DEPTH} levels deep")
     if maker is terms.AnyOf:
         arguments = [[_terms(depth + 1)(item, f"{path}[{at}]") for at, item in enumerate(arguments, start=1)]]
     elif maker is terms.Devices:

@@ -30,7 +30,7 @@ _TRUTH = {"true": True, "yes": True, "on": True, "1": True, "false": False, "no"
 
 
 class WarningKind(enum.StrEnum):
-    """Kinds of warning."""
+    """The cause of a `RequirementWarning`, for programs that handle warnings."""
 
     UNKNOWN_KEY = "unknown_key"
     UNKNOWN_DEVICE = "unknown_device"
@@ -115,7 +115,7 @@ def _label_warnings(term: Constraint, known: _Known) -> Iterator[RequirementWarn
 def _unknown_key(key: str, known: _Known) -> Iterator[RequirementWarning]:
     """Yields the warning about a key that no record has."""
     if key in VITALS or key in ENGINES:
-        text = f"{key} changes all the time, so it is not a label that a requirement can use"
+        text = f"{key} is a changing measurement, not a label, so a requirement cannot use it"
         yield RequirementWarning(WarningKind.NOT_A_LABEL, key, text)
     elif known.records:
         names = {*LABELS, *NODE_FACTS, *(name for record in known.records for name in record.labels)} - {key}
@@ -125,7 +125,7 @@ def _unknown_key(key: str, known: _Known) -> Iterator[RequirementWarning]:
         if key == "runtime":
             closest = "runtime(NAME)"
         elif closest is None and key.startswith("node.") and "/" not in key:
-            text += f"; facts about nodes are {', '.join(NODE_FACTS)}"
+            text += f"; the facts about nodes are {', '.join(NODE_FACTS)}"
         yield RequirementWarning(WarningKind.UNKNOWN_KEY, key, text, closest)
 
 
@@ -135,12 +135,12 @@ def _absence_warnings(term: Constraint, known: _Known) -> Iterator[RequirementWa
     label = LABELS.get(key)
     may_be_false = label is not None and label.kind is Kind.BOOL and not label.only_true
     if isinstance(term, HasLabel) and (may_be_false or key in known.false_somewhere):
-        text = f"has({key}) also matches nodes where it is false; write {key} for those where it is true"
+        text = f"has({key}) also matches nodes where {key} is false; write {key} alone to require true"
         yield RequirementWarning(WarningKind.ALSO_FALSE, key, text)
 
     if isinstance(term, NotEquals) and key in known.missing_somewhere:
         other = f"{key} not in ({write_value(key, term.value)})"
-        text = f"{write_term(term)} does not hold on nodes without {key}; write {other} for those too"
+        text = f"{write_term(term)} does not match nodes without {key}; write {other} to include them"
         yield RequirementWarning(WarningKind.NOT_WHERE_MISSING, key, text)
 
 
@@ -168,7 +168,7 @@ def _synonym_values(term: Constraint) -> Iterator[RequirementWarning]:
             text = f"{term.key} is never {value!r}"
             yield RequirementWarning(WarningKind.NO_SUCH_VALUE, term.key, text, str(own_value))
         elif isinstance(value, str) and "*" in value:
-            text = f"{term.key}: {write_value(term.key, value)} is compared as it is, because it is quoted"
+            text = f"{term.key}: {write_value(term.key, value)} is quoted, so * is not a wildcard"
             yield RequirementWarning(WarningKind.NO_SUCH_VALUE, term.key, text, f"{term.key}=glob({quote(value)})")
 
 

@@ -35,7 +35,7 @@ class RuntimeKey:
 
     @property
     def text(self) -> str:
-        """The key as a requirement writes it."""
+        """The key in the text form of a requirement: `runtime(name, actor=...)`."""
         asked = [*(f"{ACTOR}={actor}" for actor in self.actors), *(f"{ROLE}={role}" for role in self.roles)]
         return f"runtime({', '.join([self.name, *asked])})"
 

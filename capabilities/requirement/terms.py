@@ -1,7 +1,7 @@
 """The terms of a requirement: frozen values, each with one test.
 
-`fault(facts)` returns None when the term holds for these labels (or fields of a device), otherwise the reason. It
-allocates nothing, because a query calls it for ten thousand records. `Devices`, and an `AnyOf` that contains one, need
+`fault(facts)` returns None when the term holds for these labels (or fields of a device), otherwise a `FailKind`. It
+builds no message, because a query may call it for 10,000 records. `Devices`, and an `AnyOf` that contains one, need
 the devices of the record; `matching.py` checks those.
 
 All comparisons check the type first: a Bool is not an Int, and `1` is not `"1"`.
@@ -22,7 +22,7 @@ from .faults import FALSE, MISSING, TYPE, VALUE, Facts, FailKind, LabelTerm
 from .patterns import Glob
 from .versions import VersionBound
 
-# Limit of nested parentheses. Functions over requirements are recursive.
+# Limit of nested parentheses. Functions over requirements are recursive, so unlimited nesting would overflow the stack.
 MAX_DEPTH = 8
 
 
@@ -131,7 +131,7 @@ class IsFalse(LabelTerm):
 
 def _values(values: Iterable[object]) -> tuple[CapValue, ...]:
     if isinstance(values, str):  # a frequent mistake: the letters would become the values
-        raise ValueRefused(path="values", wanted="several values", got=values)
+        raise ValueRefused(path="values", wanted="a list of values", got=values)
     unique = {typed(check_value(value)): None for value in values}
     if not unique:
         raise RequirementError("one_of needs at least one value")
@@ -203,7 +203,7 @@ class Not:
 def _alternatives(alternatives: "Iterable[Iterable[Constraint]]") -> "tuple[tuple[Constraint, ...], ...]":
     result = tuple(tuple(alternative) for alternative in alternatives)
     if not result or not all(result):
-        raise RequirementError("any_of needs at least one alternative, and each at least one term")
+        raise RequirementError("any_of needs at least one alternative, and each alternative needs at least one term")
     return result
 
 
@@ -223,7 +223,7 @@ class AnyOf:
         inside = [term for terms in self.alternatives for term in terms]
         depth = 1 + max(term.depth if isinstance(term, AnyOf) else 0 for term in inside)
         if depth > MAX_DEPTH:
-            raise RequirementError(f"alternatives nest deeper than {MAX_DEPTH}")
+            raise RequirementError(f"alternatives are nested more than {MAX_DEPTH} levels deep")
         object.__setattr__(self, "depth", depth)
         object.__setattr__(self, "weight", 1 + sum(weight(term) for term in inside))
         object.__setattr__(self, "device_terms", sum(device_terms(term) for term in inside))
@@ -241,13 +241,13 @@ def _where(terms: "Iterable[Constraint]") -> "tuple[Term, ...]":
 
 def _check_where(term: "Constraint") -> "Term":
     if isinstance(term, Devices):
-        raise RequirementError("a devices term cannot be inside another one")
+        raise RequirementError("a device term cannot be inside another one")
     if isinstance(term, AnyOf):
         for alternative in term.alternatives:
             _where(alternative)
     elif term.key not in DEVICE_FIELDS:
         closest = nearest(term.key, DEVICE_FIELDS)
-        hint = f"did you mean {closest}?" if closest else "a device has " + ", ".join(DEVICE_FIELDS)
+        hint = f"did you mean {closest}?" if closest else "the fields are " + ", ".join(DEVICE_FIELDS)
         raise RequirementError(f"a device has no field {term.key}; {hint}")
     return term
 
@@ -262,7 +262,7 @@ def _same(field: object) -> str | None:
 class Devices:
     """At least `count` devices of `kind` satisfy all `where` terms, and no other `Devices` term uses them.
 
-    With `same`, they have equal values in that field; an unknown value equals none. `where` can use
+    With `same`, they have equal values in that field; a device without that field does not qualify. `where` can use
     `devices.DEVICE_FIELDS`.
     """
 

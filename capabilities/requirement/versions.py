@@ -23,8 +23,7 @@ from .faults import MISSING, TYPE, Facts, FailKind, LabelTerm
 Piece: TypeAlias = tuple[float, int | str] | tuple[float]
 VersionKey: TypeAlias = tuple[tuple[int, ...], tuple[Piece, ...]]
 
-# Limit of versions whose keys are cached. A cluster has dozens. Without the limit, requests with new versions would
-# fill the memory.
+# Limit of versions whose keys are cached. Without it, requests with ever new versions would fill the memory.
 _CACHED_KEYS = 1024
 
 _NUMBERS = re.compile(r"v?([0-9]+(?:\.[0-9]+)*)")

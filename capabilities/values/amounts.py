@@ -7,7 +7,7 @@ import re
 
 import attrs
 
-from .errors import CapabilityError, ValueRefused
+from .errors import CapabilityError, ValueRefused, shown
 from .labels import Form, form_for, lookup
 from .values import INT, INT_CHARACTERS, INT_MAX, CapValue, check_value
 
@@ -17,7 +17,7 @@ UNITS = {
     "KiB": 2**10, "MiB": 2**20, "GiB": 2**30, "TiB": 2**40, "PiB": 2**50,
     # The command line prints amounts with these units (powers of two), so printed amounts can be typed.
     "K": 2**10, "M": 2**20, "G": 2**30, "T": 2**40, "P": 2**50,
-    # Kubernetes writes these.
+    # The units of Kubernetes.
     "Ki": 2**10, "Mi": 2**20, "Gi": 2**30, "Ti": 2**40, "Pi": 2**50,
 }  # fmt: skip
 MEBIBYTE = 2**20
@@ -45,7 +45,7 @@ def read_int(key: str, raw: str, form: Form) -> int | None:
     """Parses an Int in this form. Returns None for a word; raises AmountError for an invalid number."""
     if INT.fullmatch(raw):
         if len(raw) > INT_CHARACTERS:
-            raise AmountError(problem="a number of more than 64 bits", hint=f"the greatest is {INT_MAX}")
+            raise AmountError(problem="the number does not fit into 64 bits", hint=f"the largest is {INT_MAX}")
         number = int(raw)
         # `cuda>=12` means CUDA 12.0, not 0.12; 1204 already has the form of the label.
         return number * 100 if form is Form.HUNDREDS and 0 <= number < 100 else number
@@ -54,7 +54,9 @@ def read_int(key: str, raw: str, form: Form) -> int | None:
     if form is Form.HUNDREDS:
         match = _TWO_NUMBERS.fullmatch(raw)
         if match is None:
-            raise AmountError(problem=f"{key} is a version of two numbers", hint=f"write {key}>=12.4")
+            raise AmountError(
+                problem=f"expected a version of two numbers for {key}, got {shown(raw)}", hint=f"write {key}>=12.4"
+            )
         return int(match[1]) * 100 + int(match[2])
     return _seconds(key, raw) if form is Form.SECONDS else _mebibytes(key, raw)
 
@@ -63,7 +65,8 @@ def _seconds(key: str, raw: str) -> int:
     match = _TIME.fullmatch(raw)
     if match is None:
         raise AmountError(
-            problem=f"{key} is a time", hint=f"write a number of seconds or {key}<=5m; units are s, m, h, d"
+            problem=f"expected a time for {key}, got {shown(raw)}",
+            hint=f"write a number of seconds or {key}<=5m; units are s, m, h, d",
         )
     return int(match[1]) * TIMES[match[2]]
 
@@ -75,7 +78,10 @@ def _mebibytes(key: str, raw: str) -> int:
     """
     match = AMOUNT.fullmatch(raw)
     if match is None:
-        raise AmountError(problem=f"{key} is an amount of memory", hint=f"write a number of MiB or {key}>=24GB")
+        raise AmountError(
+            problem=f"expected an amount of memory for {key}, got {shown(raw)}",
+            hint=f"write a number of MiB or {key}>=24GB",
+        )
     whole, fraction, unit = match[1], match[2] or "", match[3]
     size = UNITS.get(unit)
     if size is None:

@@ -1,7 +1,7 @@
 """Checks of plain data from a socket, a file or another node.
 
-A check takes a value and its path. It returns the typed value, or raises `ValueRefused` with the path. Its schema
-describes the same as a JSON Schema (2020-12), for API documents and query strings. `True` is not a number.
+A check takes a value and its path. It returns the typed value, or raises `ValueRefused` with the path. Its `schema` is
+the JSON Schema (2020-12) of the accepted values, for API documents and query strings. No check takes `True` for 1.
 
 Client commands check answers with this module, and must start fast. So it imports neither attrs nor `typing`. For the
 same reason shoal uses no library for this, such as cattrs or msgspec.
@@ -79,7 +79,7 @@ def integer(lowest: int, highest: int) -> Check:
     return Check(check, {"type": "integer", "minimum": lowest, "maximum": highest})
 
 
-# Limit of names, addresses and labels in bytes. Requirements have their own limit.
+# Default limit of a text in bytes, ample for names, addresses and labels. It bounds what a sender can make shoal store.
 TEXT_BYTES = 1024
 
 
@@ -88,7 +88,7 @@ def text(longest: int = TEXT_BYTES, *, empty: bool = False) -> Check:
 
     def check(value: object, path: str) -> str:
         if type(value) is not str or not (value or empty):
-            raise ValueRefused(path, "text", value)
+            raise ValueRefused(path, "non-empty text" if type(value) is str else "text", value)
         if len(value) > longest or len(value.encode("utf-8", "replace")) > longest:
             raise ValueRefused(path, f"at most {longest} bytes of text", len(value))
         return value
@@ -143,7 +143,7 @@ def by_text(value: Any, path: str) -> Mapping[str, Any]:
     pairs: Mapping[Any, Any] = of_kind(value, path, "a map", dict, Mapping)
     for key in pairs:
         if type(key) is not str:
-            raise ValueRefused(path, "text for a key", key)
+            raise ValueRefused(path, "keys that are text", key)
     return pairs
 
 
@@ -159,7 +159,7 @@ def map_of(check_key: Check, check_value: Check, *, max_items: int | None, min_i
 
 
 def fields(known: Mapping[str, Check], *needed: str) -> Check:
-    """Returns a check for a map of these fields, and no others. Null counts as absent."""
+    """Returns a check for a map with only the `known` fields, of which `needed` are required. Null means absent."""
 
     def check(value: Any, path: str) -> dict[str, Any]:
         below = f"{path}." if path else ""
@@ -183,7 +183,7 @@ def fields(known: Mapping[str, Check], *needed: str) -> Check:
 
 
 def row_of(known: Mapping[str, Check], required: int | None = None) -> Check:
-    """Returns a check for a list whose items are these fields in this order. It returns them as a map.
+    """Returns a check for a list whose items are these fields in this order. The check returns a map.
 
     Additional fields of later versions are ignored. Older versions may lack the fields after the first `required`.
     """

@@ -1,6 +1,7 @@
 """Accelerators: groups of identical devices, and the fields that a `Devices` term can use.
 
-A record contains only usable devices. Failed ones are counted in labels (`gpu_failed_count`). None is unknown.
+A record contains only usable devices. Failed ones are counted in labels (`gpu_failed_count`). A field that is
+None is unknown.
 
 Probes create the groups; records, requirements, placement and the agent read them.
 """
@@ -27,12 +28,12 @@ KIND_PATTERN = re.compile(r"[a-z][a-z0-9_]{0,31}")
 _FIELDS = (
     ("vendor", Kind.STR, "", "maker: nvidia, amd, intel ..."),
     ("model", Kind.STR, "", "model as a slug: a100-sxm4-80gb"),
-    ("vram_mb", Kind.INT, "MiB", "memory of one device; unknown when it is the machine's"),
+    ("vram_mb", Kind.INT, "MiB", "dedicated memory of one device; absent if it shares main memory"),
     ("compute", Kind.INT, "a*100+b", "compute capability: 8.9 is 809"),
     ("numa", Kind.INT, "", "NUMA node of the device"),
-    ("mig", Kind.BOOL, "", "an instance of a divided GPU"),
-    ("unified", Kind.BOOL, "", "shares the memory of the machine"),
-    ("memory_mb", Kind.INT, "MiB", "memory that a job can use on one device, its own or shared"),
+    ("mig", Kind.BOOL, "", "the device is a MIG instance of a partitioned GPU"),
+    ("unified", Kind.BOOL, "", "the device shares the main memory"),
+    ("memory_mb", Kind.INT, "MiB", "memory that a job can use on one device, dedicated or shared"),
 )
 DEVICE_FIELDS: Mapping[str, LabelDefinition] = uncoded(_FIELDS)
 
@@ -40,7 +41,7 @@ DEVICE_FIELDS: Mapping[str, LabelDefinition] = uncoded(_FIELDS)
 def check_kind(kind: object, path: str = "kind") -> str:
     """Returns `kind` if it is a kind of device: `gpu`, `tpu`, `npu` or another short lower-case word."""
     if type(kind) is not str or KIND_PATTERN.fullmatch(kind) is None:
-        raise ValueRefused(path=path, wanted="a device kind: a lower-case word such as gpu", got=kind)
+        raise ValueRefused(path=path, wanted="a device kind (a lower-case word such as gpu)", got=kind)
     return kind
 
 

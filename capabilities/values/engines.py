@@ -14,7 +14,7 @@ class ResidentModel:
     """A model that an engine has in memory.
 
     `expires_at`: time at which the engine unloads the model; None is unknown or never. A probe gives Unix time, and the
-    agent converts it to the clock of its view. `warmth` (0 to 1), if set, overrides the value of `warmth_at`.
+    agent converts it to the clock that placement uses. `warmth` (0 to 1), if set, overrides the value of `warmth_at`.
     """
 
     name: str

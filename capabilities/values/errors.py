@@ -1,6 +1,6 @@
 """The errors of this package. Each names the invalid part and, if possible, the nearest valid value.
 
-Client commands import this module, so it does without attrs.
+Client commands import this module, and must start fast, so it does not import attrs.
 """
 
 import reprlib
@@ -8,9 +8,9 @@ from collections.abc import Iterable
 
 # Limit of characters of a refused value in a message: enough to recognise it.
 SHOWN_CHARACTERS = 80
-# Limit of conflicting terms in a message.
+# Limit of conflicting terms in a message, so that it stays short. Further terms are only counted.
 SHOWN_TERMS = 6
-# Python refuses to print larger numbers in decimal, so only their length is shown.
+# Limit of bits of a number in a message; a larger one is shown by its size. Python refuses to print very long numbers.
 _SHOWN_BITS = 256
 # Unlike `repr`, this works for deeply nested values.
 _REPR = reprlib.Repr()
@@ -32,7 +32,7 @@ def nearest(name: str, names: Iterable[str], similarity: float = 0.6) -> str | N
 
     With the default `similarity`, two typing mistakes in a short word still match, and unrelated words do not.
     """
-    import difflib  # late, because only mistakes need it
+    import difflib  # imported here, because only error messages need it
 
     folded = {candidate.lower(): candidate for candidate in names}
     matches = difflib.get_close_matches(name.lower(), folded, n=1, cutoff=similarity)
@@ -59,7 +59,7 @@ class ValueRefused(CapabilityError):
 
     def __str__(self) -> str:
         prefix = f"{self.path}: " if self.path else ""
-        return f"{prefix}wanted {self.wanted}, got {shown(self.got)}" + (f"; {self.hint}" if self.hint else "")
+        return f"{prefix}expected {self.wanted}, got {shown(self.got)}" + (f"; {self.hint}" if self.hint else "")
 
 
 class RecordError(CapabilityError):
@@ -88,7 +88,7 @@ class ContradictionError(RequirementError):
     def __str__(self) -> str:
         more = len(self.terms) - SHOWN_TERMS
         named = " and ".join(self.terms[:SHOWN_TERMS]) + (f" and {more} more terms" if more > 0 else "")
-        return f"nothing can satisfy {named} together"
+        return f"no node can satisfy {named} together"
 
 
 class RequirementSyntaxError(RequirementError):

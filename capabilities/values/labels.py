@@ -22,19 +22,19 @@ BOOL, INT, STR = Kind.BOOL, Kind.INT, Kind.STR
 
 # The prefix of keys in exports to other systems, such as `shoal/gpu_count`.
 PREFIX = "shoal"
-# Limit of codes: two bytes.
+# Highest code: the largest number of 16 bits. The decoder refuses a record with a higher one.
 MAX_CODE = 65_535
 # Limit of cached tool labels. A placement looks up the same few programs for thousands of nodes.
 _CACHED_TOOLS = 256
 
 
 class Form(enum.Enum):
-    """Ways to write the Int of a label: plain, as an amount of memory (24GB), or as a version (12.4)."""
+    """Ways to write the Int of a label: plain, as an amount of memory (24GB), a version (12.4) or a time (5m)."""
 
     PLAIN = "a number"
-    MEBIBYTES = "MiB, or an amount with a unit"
-    HUNDREDS = "a version a.b, held as a*100+b"
-    SECONDS = "seconds, or a time with a unit (30s, 5m, 2h, 1d)"
+    MEBIBYTES = "a number of MiB or an amount such as 24GB"
+    HUNDREDS = "a version of two numbers such as 12.4"
+    SECONDS = "a number of seconds or a time such as 30s, 5m, 2h or 1d"
 
 
 # Unit of a well-known name -> the notation of its values. Other units have plain numbers.
@@ -121,7 +121,7 @@ _TABLE: tuple[tuple[int, str, Kind, str, str], ...] = (
     (49, "gpu_error", STR, "", "error code of a GPU library: nvml:18"),
     (50, "gpu_brand", STR, "", "NVIDIA product line: geforce, tesla, rtx ..."),
     (51, "nvidia_driver", STR, "", "version of the NVIDIA driver"),
-    (52, "cuda", INT, "a*100+b", "highest CUDA version that the driver serves: 12.4 is 1204"),
+    (52, "cuda", INT, "a*100+b", "highest CUDA version that the driver supports: 12.4 is 1204"),
     (53, "tpu_count", INT, "devices", "usable Google TPU chips"),
     (54, "npu_count", INT, "devices", "usable neural processors"),
     (55, "disk_root_class", STR, "", "disk under the root file system: nvme, ssd, hdd, virtual, network"),
@@ -144,11 +144,12 @@ _TABLE: tuple[tuple[int, str, Kind, str, str], ...] = (
     (72, "kvm", BOOL, "", "virtual machines can be run"),
     (73, "tpm", INT, "", "major version of the trusted platform module"),
     (74, "psi_available", BOOL, "", "the kernel reports pressure stalls"),
-    (279, "gpu_memory_mb", INT, "MiB", "memory that a job can use on the smallest GPU, its own or shared"),
+    (279, "gpu_memory_mb", INT, "MiB", "memory that a job can use on the smallest GPU, dedicated or shared"),
     (280, "gpu_missing_count", INT, "GPUs", "GPUs with a driver that NVML or the KFD does not show"),
 )
 
-# Instruction sets that all online CPUs have: (code, name after `cpu_feature_`). Never false.
+# Instruction sets that all online CPUs have: (code, name after `cpu_feature_`). Without the instruction set, the label
+# is absent instead of false.
 _FEATURES: tuple[tuple[int, str], ...] = (
     (76, "avx"), (77, "avx2"), (78, "avx512"), (79, "amx"), (80, "fma"), (81, "bf16"), (82, "neon"), (83, "sve"),
     (84, "sve2"), (85, "sse4_1"), (86, "sse4_2"), (87, "ssse3"), (88, "aes"), (89, "sha"), (90, "f16c"),
@@ -182,12 +183,12 @@ _VITALS: tuple[tuple[str, Kind, str, str], ...] = (
     ("ram_available_mb", INT, "MiB", "memory that is available without swapping"),
     ("load1_centi", INT, "1/100", "load average over one minute"),
     ("cpu_busy_permille", INT, "1/1000", "share of the machine's CPU time that was busy since the last sample"),
-    ("gpu_vram_free_mb", INT, "MiB", "free memory of the GPU that has most"),
+    ("gpu_vram_free_mb", INT, "MiB", "largest free memory of any one GPU"),
     ("gpu_vram_free_total_mb", INT, "MiB", "free memory of all GPUs together"),
-    ("psi_cpu_some_avg10_centi", INT, "1/100 %", "time in which some task waited for a CPU"),
-    ("psi_memory_some_avg10_centi", INT, "1/100 %", "time in which some task waited for memory"),
-    ("psi_memory_full_avg10_centi", INT, "1/100 %", "time in which all tasks waited for memory"),
-    ("thermal_max_celsius", INT, "C", "hottest zone"),
+    ("psi_cpu_some_avg10_centi", INT, "1/100 %", "share of time in which some task waited for a CPU"),
+    ("psi_memory_some_avg10_centi", INT, "1/100 %", "share of time in which some task waited for memory"),
+    ("psi_memory_full_avg10_centi", INT, "1/100 %", "share of time in which all tasks waited for memory"),
+    ("thermal_max_celsius", INT, "C", "temperature of the hottest sensor"),
     ("thermal_state", STR, "", "state of the sensor closest to its limits: nominal, fair, serious, critical"),
     ("battery", BOOL, "", "the machine has a system battery"),
     ("battery_percent", INT, "%", "charge of the battery"),
@@ -201,14 +202,14 @@ _ENGINES: tuple[tuple[str, Kind, str, str], ...] = (
     ("models_resident", STR, "", "loaded models, sorted, joined by comma; empty when there are none"),
 )
 
-# Facts about a node that are not in its record, because each node has its own view of them. Requirements can use these
+# Facts about a node that are not in its record, because nodes can disagree about them. Requirements can use these
 # names; labels cannot have them. Keys such as Kubernetes' `node.kubernetes.io/...` are allowed for labels.
 _NODE: tuple[tuple[str, Kind, str, str], ...] = (
-    ("node.name", STR, "", "name of the node; empty when it has none that can be shown"),
+    ("node.name", STR, "", "name of the node; empty if it has no printable name"),
     ("node.id", STR, "", "id of the node: 32 hexadecimal digits"),
     ("node.state", STR, "", "alive, suspect, dead or left, as the answering node sees it"),
     ("node.address", STR, "", "gossip address, host:port; node.address=10.0.0.* matches a network"),
-    ("node.age", INT, "s", "time since its load was measured; absent when unknown"),
+    ("node.age", INT, "s", "time since the node's load was measured; absent when unknown"),
 )
 
 
@@ -271,11 +272,11 @@ def check_label_key(value: object, path: str = "key") -> str:
     """Returns the key if an operator may use it for a label.
 
     Raises:
-        ValueRefused: the key is invalid, or is the name of a node fact (`NODE_FACTS`).
+        ValueRefused: the key is invalid, names a node fact (`NODE_FACTS`), or begins with `RUNTIME_PREFIX`.
     """
     key = check_key(value, path)
     if key in NODE_FACTS:
-        raise ValueRefused(path=path, wanted=f"another key: {key} is a fact that each node has", got=key)
+        raise ValueRefused(path=path, wanted="a key that is not reserved", got=key, hint="shoal sets this key itself")
     if key.startswith(RUNTIME_PREFIX):
         raise ValueRefused(path=path, wanted=f"a key that does not begin with {RUNTIME_PREFIX}", got=key)
     return key

@@ -3,8 +3,8 @@
 The selector parser translates only the names in `KUBERNETES`, whose values match shoal's. Hints use all names.
 """
 
-# Labels of Kubernetes nodes with the same values: of the kubelet, of NVIDIA's GPU feature discovery, and of
-# node-feature-discovery.
+# Kubernetes node label -> shoal's label with the same values. The kubelet, NVIDIA's GPU feature discovery and
+# node-feature-discovery set these labels.
 KUBERNETES = {
     "kubernetes.io/arch": "arch", "beta.kubernetes.io/arch": "arch", "kubernetes.io/os": "os",
     "beta.kubernetes.io/os": "os", "kubernetes.io/hostname": "hostname",

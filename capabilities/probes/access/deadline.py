@@ -51,7 +51,7 @@ def run_all(works: Mapping[str, Work[Answer]]) -> dict[str, JobOutcome[Answer]]:
 
 
 def run_one(name: str, run: Callable[[], Answer], seconds: float) -> JobOutcome[Answer]:
-    """Runs one function with a deadline, from within a probe."""
+    """Runs one function in a thread, and waits at most `seconds` for its outcome."""
     return run_all({name: Work(run, seconds)})[name]
 
 
@@ -65,13 +65,13 @@ class _Runner(Generic[Answer]):
         self._ended = _thread.allocate_lock()
         before = _hanging.get(name)
         if before is not None and before.locked():
-            self._outcome = JobOutcome(None, "still hangs from an earlier try", 0.0)
+            self._outcome = JobOutcome(None, "skipped, because an earlier attempt still hangs", 0.0)
             return
         self._ended.acquire()
         try:
             _thread.start_new_thread(self._run, ())
         except RuntimeError as error:
-            self._outcome = JobOutcome(None, f"no thread: {error}", 0.0)
+            self._outcome = JobOutcome(None, f"cannot start a thread: {error}", 0.0)
             self._ended.release()
 
     def _run(self) -> None:

@@ -23,7 +23,7 @@ WARNINGS_PER_PROBE = 32
 
 @attrs.frozen
 class DetectWarning:
-    """A fact that could not be read, its source, and the reason."""
+    """A problem in a detection: the probe, the file or call that it used (`source`), and the reason."""
 
     probe: str
     source: str
@@ -145,7 +145,7 @@ class Findings:
             self.warn(source, refused)
             return None
         if cleaned(text) != text:
-            self.warn(source, f"{key} is not readable text")
+            self.warn(source, f"the value of {key} has unprintable characters, so it is ignored")
             return None
         return text or None
 

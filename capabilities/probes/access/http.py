@@ -13,9 +13,9 @@ import urllib.parse
 import attrs
 import h11
 
-# Seconds for an answer. A local server answers within ms; a hanging one must not delay the detection.
+# Timeout of a request in seconds. It is short, because the server is local and a hanging one delays the detection.
 ANSWER_SECONDS = 0.5
-# Limit of an answer in bytes. The largest one is the list of loaded models.
+# Limit of an answer in bytes, ample for the list of loaded models. Without it, a local server could fill the memory.
 ANSWER_BYTES = 1024 * 1024
 
 
@@ -68,7 +68,7 @@ def _read_answer(peer: h11.Connection, connection: socket.socket, deadline: floa
         if event is h11.NEED_DATA:
             left = deadline - time.monotonic()
             if left <= 0:
-                raise TimeoutError("no whole answer in time")
+                raise TimeoutError("the server did not finish its answer in time")
             connection.settimeout(left)
             peer.receive_data(connection.recv(65536))
         elif isinstance(event, h11.Response):
@@ -78,7 +78,7 @@ def _read_answer(peer: h11.Connection, connection: socket.socket, deadline: floa
             size += len(event.data)
         elif isinstance(event, h11.EndOfMessage | h11.ConnectionClosed):
             return status, b"".join(parts)
-    raise OSError(f"an answer of more than {ANSWER_BYTES} bytes")
+    raise OSError(f"the answer is larger than the limit of {ANSWER_BYTES} bytes")
 
 
 def _address(url: str) -> tuple[socket.AddressFamily, str | tuple[str, int]]:
@@ -99,7 +99,7 @@ def _address(url: str) -> tuple[socket.AddressFamily, str | tuple[str, int]]:
         except (OSError, ValueError):
             continue
         return family, (host, port)
-    raise OSError(f"{host} is not an address")
+    raise OSError(f"expected localhost or an IP address, got {host}")
 
 
 def _target(url: str) -> tuple[str, str]:

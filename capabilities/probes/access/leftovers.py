@@ -27,7 +27,7 @@ def end_writers(descriptor: int) -> int:
     status = os.fstat(descriptor)
     if not stat.S_ISFIFO(status.st_mode) or not hasattr(os, "pidfd_open"):
         return 0
-    return sum(_end(pid, f"pipe:[{status.st_ino}]") for pid in _processes())
+    return sum(_kill_if_writer(pid, f"pipe:[{status.st_ino}]") for pid in _processes())
 
 
 def _processes() -> Iterator[int]:
@@ -37,7 +37,7 @@ def _processes() -> Iterator[int]:
                 yield int(entry.name)
 
 
-def _end(pid: int, pipe: str) -> bool:
+def _kill_if_writer(pid: int, pipe: str) -> bool:
     """Kills a process if it holds the pipe.
 
     Checks again after opening the pidfd, because the pid may have been reused.

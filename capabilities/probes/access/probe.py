@@ -16,7 +16,7 @@ from .findings import Findings, cleaned
 from .machine import Facades, system_facades
 from .reader import CachedReader, Reader, SystemReader, integer, members, natural, reason
 
-# Limit of entries in a directory. /proc of a busy server has tens of thousands.
+# Limit of entries that are used from one directory, ample for /proc of a busy server. It bounds the time of a probe.
 LIST_ENTRIES = 65536
 # Errors that mean that a file, device or process does not exist. They cause no warning.
 ABSENT = frozenset({errno.ENOENT, errno.ENOTDIR, errno.ENODEV, errno.ENXIO, errno.ESRCH})
@@ -59,7 +59,7 @@ class ProbeRun(Findings):
         return (text.strip(" \t\r\n\0") or None) if text is not None else None
 
     def attribute(self, path: str) -> str | None:
-        """Returns the `line` of a device's attribute in sysfs; None, without a warning, if the device has none now."""
+        """Returns the `line` of a device's attribute in sysfs; None, without a warning, if it is unavailable now."""
         return self.line(path, quiet=NOT_FOR_THIS_DEVICE)
 
     def integer_attribute(self, path: str) -> int | None:
@@ -73,7 +73,7 @@ class ProbeRun(Findings):
             return None
         number = integer(line)
         if number is None:
-            self.warn(path, f"not a number: {cleaned(line[:40])!r}")
+            self.warn(path, f"expected a number, got {cleaned(line[:40])!r}")
         return number
 
     def members(self, path: str) -> frozenset[int] | None:
@@ -83,7 +83,7 @@ class ProbeRun(Findings):
             return None
         numbers = members(text)
         if numbers is None:
-            self.warn(path, f"not a list of numbers: {cleaned(text.strip()[:40])!r}")
+            self.warn(path, f"expected a list of numbers such as 0-3,8, got {cleaned(text.strip()[:40])!r}")
         return numbers
 
     def listing(self, path: str) -> list[str] | None:
@@ -92,7 +92,7 @@ class ProbeRun(Findings):
         if names is None:
             return None
         if len(names) > LIST_ENTRIES:
-            self.warn(path, f"{len(names)} entries, only {LIST_ENTRIES} are looked at")
+            self.warn(path, f"the directory has {len(names)} entries; only {LIST_ENTRIES} are read")
         return sorted(names[:LIST_ENTRIES], key=natural)
 
     def link(self, path: str) -> str | None:

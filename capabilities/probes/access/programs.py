@@ -78,7 +78,7 @@ def _nobody() -> tuple[int | None, int | None]:
     try:
         entry = pwd.getpwnam(NOBODY)
     except KeyError as missing:
-        raise OSError(f"there is no user {NOBODY} to run it as") from missing
+        raise OSError(f"there is no user {NOBODY} to run the program as") from missing
     return entry.pw_uid, entry.pw_gid
 
 
@@ -106,7 +106,7 @@ def _read_ready(selector: selectors.BaseSelector, seconds: float, limit: int) ->
         part = os.read(key.fd, _READ_BYTES)
         key.data.extend(part)
         if len(key.data) > limit:
-            raise OSError(f"wrote more than {limit} bytes")
+            raise OSError(f"the program wrote more than {limit} bytes")
         if not part:
             selector.unregister(key.fileobj)
 
@@ -115,7 +115,7 @@ def _seconds_left(deadline: float) -> float:
     """Returns the seconds until the deadline. Raises TimeoutError when it has passed."""
     left = deadline - time.monotonic()
     if left <= 0:
-        raise TimeoutError("did not end in time")
+        raise TimeoutError("the program did not end in time")
     return left
 
 
@@ -128,7 +128,7 @@ def _exit_code(child: subprocess.Popen[bytes], deadline: float) -> int:
     try:
         return child.wait(max(0.0, deadline - time.monotonic()))
     except subprocess.TimeoutExpired as late:
-        raise TimeoutError("did not end in time") from late
+        raise TimeoutError("the program did not end in time") from late
 
 
 def _has_ended(child: subprocess.Popen[bytes]) -> bool:
@@ -150,7 +150,7 @@ def _kill_group(child: subprocess.Popen[bytes]) -> None:
 
 
 def _end(child: subprocess.Popen[bytes]) -> None:
-    """Kills what is left of the program's session, then reaps the program."""
+    """Kills what is left of the program's process group, then reaps the program."""
     if child.returncode is None:
         _kill_group(child)
     for stream in (child.stdout, child.stderr):

@@ -7,7 +7,8 @@ import re
 from typing import Any, Protocol
 
 MIB = 1024 * 1024
-# Limit of a file in bytes. The largest ones are pci.ids (1.5 MiB) and cpuinfo on 512 CPUs (1 MiB).
+# Limit of a file in bytes, so that an endless file cannot fill the memory. The largest real ones are pci.ids (1.5 MiB)
+# and cpuinfo on 512 CPUs (1 MiB).
 READ_BYTES = 8 * MIB
 # Limit of numbers in a kernel list of CPUs or NUMA nodes. Kernels support at most 8192 CPUs, so more is invalid.
 SET_MEMBERS = 65536
@@ -19,7 +20,7 @@ _RANGE = re.compile(r"([0-9]{1,7})(?:-([0-9]{1,7}))?", re.ASCII)
 
 
 class Reader(Protocol):
-    """The file system for probes. All methods except `exists` raise OSError."""
+    """The file system for probes. All methods except `exists` may raise OSError."""
 
     def read_text(self, path: str) -> str: ...
 
@@ -41,7 +42,7 @@ class SystemReader:
             while part := os.read(handle, 65536):
                 content += part
                 if len(content) > READ_BYTES:
-                    raise OSError(errno.EFBIG, "the file exceeds the size limit", path)
+                    raise OSError(errno.EFBIG, f"the file is larger than the limit of {READ_BYTES} bytes", path)
         finally:
             os.close(handle)
         return content.decode("utf-8", "replace")

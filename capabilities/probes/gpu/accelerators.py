@@ -23,7 +23,7 @@ GOOGLE = 0x1AE0
 # Device numbers of Google's TPUs from the second generation on. Their device class varies.
 TPUS = frozenset({0x0027, 0x0056, 0x005E, 0x0062, 0x0063, 0x006F, 0x0076})
 # PCI device ids of Intel's FPGA cards, which have the same PCI class as Intel's NPUs.
-NO_NPUS = frozenset({0x09C4, 0x09C5, 0x0B2B, 0x0B2C, 0x0B30, 0xBCBD, 0xBCC0, 0xBCC1, 0xBCCE})
+INTEL_FPGAS = frozenset({0x09C4, 0x09C5, 0x0B2B, 0x0B2C, 0x0B30, 0xBCBD, 0xBCC0, 0xBCC1, 0xBCCE})
 
 
 @attrs.frozen
@@ -109,7 +109,7 @@ def _is_accelerator(device: PciDevice) -> bool:
         return False
     if device.vendor == INTEL:
         # Intel's co-processors are for encryption and compression, so they do not count as accelerators.
-        return device.base_class == ACCELERATOR_CLASS and device.device not in NO_NPUS
+        return device.base_class == ACCELERATOR_CLASS and device.device not in INTEL_FPGAS
     numbers = VENDORS[device.vendor].numbers
     return device.device in numbers if numbers else device.has_compute_class
 

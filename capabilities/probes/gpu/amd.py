@@ -57,7 +57,7 @@ def detect(probe: ProbeRun) -> None:
     missing = _add_cards(probe, cards, nodes)
     if missing and container_kind(probe)[0] is None:
         probe.label("gpu_missing_count", len(missing), NODES)
-        probe.warn(NODES, f"does not show {', '.join(missing)}, which the driver has: {len(missing)} missing")
+        probe.warn(NODES, f"lists no compute node for these GPUs, so they are not used: {', '.join(missing)}")
     if not cards:
         probe.gpus.extend(_by_node(probe, node) for node in nodes)
     if devices is not None or nodes:

@@ -15,7 +15,8 @@ from ..host.memory import machine_memory_mb
 from ..host.platform import container_kind
 from .pci import NVIDIA, pci_devices
 
-# Limit in seconds. Initialising eight GPUs without the persistence daemon takes several seconds.
+# Timeout of an NVML session in seconds. It is long, because NVML must initialise each GPU if no persistence daemon
+# runs.
 NVML_SECONDS = 15.0
 
 # The driver that NVML needs.
@@ -42,7 +43,7 @@ BOARDS = (
 # A file that NVIDIA's system for Jetson boards always has.
 TEGRA_RELEASE = "/etc/nv_tegra_release"
 # The nouveau driver cannot compute on these chips; nvgpu can. Without nouveau, nvgpu is assumed.
-FREE_DRIVER = "/sys/module/nouveau"
+NOUVEAU = "/sys/module/nouveau"
 
 
 def detect(probe: ProbeRun) -> None:
@@ -86,21 +87,19 @@ def _report_missing(probe: ProbeRun, shown: int | None) -> None:
     probe.label("gpu_missing_count", missing, "NVML, /sys/bus/pci/devices")
     if missing:
         addresses = ", ".join(device.address for device in bound)
-        probe.warn(
-            "NVML", f"shows {shown} GPUs, but {len(bound)} on the bus have the driver ({addresses}): {missing} missing"
-        )
+        probe.warn("NVML", f"shows only {shown} of the {len(bound)} GPUs that use the NVIDIA driver ({addresses})")
 
 
 def _without_nvml(probe: ProbeRun) -> None:
     """Detects a Jetson without NVML, or reports why an existing card does not appear in NVML."""
     chip, source = _tegra_chip(probe)
-    if source is not None and not probe.exists(FREE_DRIVER):
+    if source is not None and not probe.exists(NOUVEAU):
         name, compute = CHIPS.get(chip or "", (None, None))
         gpu = DetectedGpu(vendor="nvidia", name=name and f"NVIDIA {name}", compute=compute, source=source)
         probe.gpus.append(gpu.on_chip(machine_memory_mb(probe)))
         probe.labels.pop("gpu_error", None)
     elif "gpu_error" not in probe.labels and not probe.labels.get("gpu_missing_count") and _has_card(probe):
-        probe.warn("NVML", "there is an NVIDIA GPU on the bus, but NVML shows none to this process")
+        probe.warn("NVML", "shows no GPU to this process, although the PCI bus has an NVIDIA GPU")
 
 
 def _tegra_chip(probe: ProbeRun) -> tuple[str | None, str | None]:

@@ -85,7 +85,7 @@ def _count(probe: ProbeRun) -> int | None:
         report_fault(probe, "nvmlDeviceGetCount", fault)
         return None
     if type(count) is not int or not 0 <= count <= MAX_GPUS:
-        probe.warn("NVML nvmlDeviceGetCount", f"not a number of GPUs: {count!r}"[:80])
+        probe.warn("NVML nvmlDeviceGetCount", f"expected 0 to {MAX_GPUS} GPUs, got {count!r}"[:80])
         return None
     return count
 

@@ -116,7 +116,7 @@ def hexadecimal(probe: ProbeRun, path: str) -> int | None:
     if line is None:
         return None
     if re.fullmatch(r"0x[0-9a-fA-F]{1,8}", line) is None:
-        probe.warn(path, f"not a hexadecimal number: {line[:40]!r}")
+        probe.warn(path, f"expected a hexadecimal number, got {line[:40]!r}")
         return None
     return int(line, 16)
 

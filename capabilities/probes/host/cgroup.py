@@ -2,7 +2,7 @@
 
 Version 1 has one hierarchy for each controller, version 2 one for all, and hybrid systems have both. A container sees
 its own group at the root of the mount. So every level from the process's group to the root is read, and the lowest
-limit counts. `cpu.shares` and `cpu.weight` are weights, not limits.
+limit applies. `cpu.shares` and `cpu.weight` are weights, not limits.
 
 `survey` runs it as a probe; `cpu`, `memory` and `vitals/sampler` use the limits.
 """
@@ -22,7 +22,7 @@ from .platform import container_kind
 
 # Limit of cgroup nesting, as a guard against invalid paths. No container runtime nests deeper.
 LEVELS = 64
-# Limit of hierarchies. Version 1 has about a dozen controllers.
+# Limit of lines read from /proc/self/cgroup, one per hierarchy. Version 1 has fewer controllers, so more are invalid.
 HIERARCHIES = 64
 # A memory limit of this size or more means unlimited. Kernels write about 2^63 or 2^64; no machine has 2^60 bytes.
 UNLIMITED = 2**60
@@ -117,9 +117,9 @@ def locate(probe: ProbeRun) -> Groups:
         contained = contained or path == "/" or _OF_CONTAINERS.search(path) is not None
         orchestrated = orchestrated or _OF_ORCHESTRATORS.search(path) is not None
         if controllers == "":
-            two = _levels(_mount_of_two(probe, table), path)
+            two = _levels(_v2_mount(probe, table), path)
         for controller in controllers.split(",") if controllers and not controllers.startswith("name=") else ():
-            one[controller] = _levels(_mount_of_one(probe, table, controller), path)
+            one[controller] = _levels(_v1_mount(probe, table, controller), path)
     if not two and not one:
         two = ("/sys/fs/cgroup",)
     return Groups(version=_version(probe, one, two), one=one, two=two, contained=contained, orchestrated=orchestrated)
@@ -155,7 +155,7 @@ def memory_limits(probe: ProbeRun) -> Iterator[MemoryLimit]:
         limit = integer(line)
         if limit is None or limit <= 0:
             if limit != -1:
-                probe.warn(path, f"not a memory limit: {line[:40]!r}")
+                probe.warn(path, f"expected a memory limit above 0, got {line[:40]!r}")
             continue
         # In version 1 without use_hierarchy, an ancestor limits only its own processes.
         flat = version == 1 and index > 0 and probe.line(f"{level}/memory.use_hierarchy") == "0"
@@ -235,7 +235,7 @@ def _quotas(probe: ProbeRun, version: int, levels: tuple[str, ...]) -> Iterator[
                 continue
             period = probe.integer(f"{level}/cpu.cfs_period_us") or PERIOD_MICROSECONDS
         if quota is None or period is None or quota <= 0 or period <= 0:
-            probe.warn(path, "invalid CPU quota: neither a number nor a word for unlimited")
+            probe.warn(path, "the CPU quota is ignored, because quota or period is not a number above 0")
         else:
             yield max(1, quota * 1000 // period), path
 
@@ -249,7 +249,7 @@ def _version(probe: ProbeRun, one: dict[str, tuple[str, ...]], two: tuple[str, .
     return 1 if probe.exists("/sys/fs/cgroup/memory") else None
 
 
-def _mount_of_two(probe: ProbeRun, table: list[Mount]) -> Mount:
+def _v2_mount(probe: ProbeRun, table: list[Mount]) -> Mount:
     for mount in table:
         if mount.kind == "cgroup2":
             return mount
@@ -257,7 +257,7 @@ def _mount_of_two(probe: ProbeRun, table: list[Mount]) -> Mount:
     return Mount(UNIFIED if hybrid else "/sys/fs/cgroup")
 
 
-def _mount_of_one(probe: ProbeRun, table: list[Mount], controller: str) -> Mount:
+def _v1_mount(probe: ProbeRun, table: list[Mount], controller: str) -> Mount:
     for mount in table:
         if mount.kind == "cgroup" and controller in mount.options:
             return mount

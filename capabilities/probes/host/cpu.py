@@ -87,7 +87,7 @@ def _usable(probe: ProbeRun, online: frozenset[int], allowed: frozenset[int]) ->
     """Sets `cpu_usable_milli`: the minimum of CPU affinity, cgroup cpuset and cgroup quota.
 
     Affinity and cpuset use the kernel's CPU numbers, so they are intersected. The online list can have other numbers:
-    LXCFS renumbers it in containers but not the affinity. If a set is not part of that list, only its size counts.
+    LXCFS renumbers it in containers but not the affinity. If a set is not within that list, only sizes are compared.
     """
     groups = locate(probe)
     usable, source = allowed, "sched_getaffinity"
@@ -109,7 +109,7 @@ def _tighter(first: frozenset[int], second: frozenset[int]) -> frozenset[int]:
 
 
 def _topology(probe: ProbeRun, listed: frozenset[int], online: frozenset[int], arch: str) -> None:
-    """Sets cores, SMT and hybrid cores of the online CPUs. `listed`: their numbers in /proc/cpuinfo."""
+    """Sets the labels for cores, SMT and hybrid cores. `listed`: the online CPUs as /proc/cpuinfo numbers them."""
     cores: dict[int, object] = {}
     shared = False
     for cpu in sorted(online):
@@ -218,7 +218,7 @@ def _mhz(probe: ProbeRun, path: str, divisor: int = 1000) -> tuple[int, str] | N
 
 
 def _numa(probe: ProbeRun) -> None:
-    """Sets the number of NUMA nodes, and of those with CPUs. Memory expanders and HBM are nodes without CPUs."""
+    """Sets `numa_nodes` and `numa_cpu_nodes`. Memory expanders and HBM are nodes without CPUs."""
     nodes = probe.members(f"{NODE}/online")
     if not nodes:
         names = probe.listing(NODE) or ()

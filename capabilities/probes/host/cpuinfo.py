@@ -12,7 +12,7 @@ from ..access.probe import ProbeRun
 from ..access.reader import integer
 
 CPUINFO = "/proc/cpuinfo"
-# Limit of lines: about thirty for each of 8192 processors.
+# Limit of lines that are parsed: 30 for each of the kernel's 8192 possible CPUs. It bounds the time of the probe.
 LINES = 250_000
 
 # Feature label -> its flags in cpuinfo. Any one of the flags sets the label.

@@ -31,11 +31,11 @@ def detect(probe: ProbeRun) -> None:
     sizes, limits = meminfo(probe), list(memory_limits(probe))
     total = sizes.get("MemTotal")
     if probe.text(MEMINFO) is None:
-        probe.warn(MEMINFO, "cannot be read: the memory of the machine is unknown")
+        probe.warn(MEMINFO, "cannot be read, so the memory of the machine is unknown")
     if total:
         probe.label("ram_mb", total // MIB, MEMINFO)
     elif probe.exists(MEMINFO):
-        probe.warn(MEMINFO, "MemTotal is 0" if total == 0 else "no MemTotal that can be read")
+        probe.warn(MEMINFO, "MemTotal is 0" if total == 0 else "MemTotal is missing or invalid")
     if "SwapTotal" in sizes:
         probe.label("swap_mb", sizes["SwapTotal"] // MIB, MEMINFO)
     _effective_limit(probe, total, limits)
@@ -44,7 +44,7 @@ def detect(probe: ProbeRun) -> None:
 
 
 def meminfo(probe: ProbeRun) -> dict[str, int]:
-    """Returns the sizes in /proc/meminfo in bytes, by name. If a name appears twice, the first line counts."""
+    """Returns the sizes in /proc/meminfo in bytes, by name. If a name appears twice, the first line wins."""
     return {name: int(kib) * 1024 for name, kib in reversed(_SIZE.findall(probe.text(MEMINFO) or ""))}
 
 

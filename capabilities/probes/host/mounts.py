@@ -1,4 +1,4 @@
-"""The mount table, as far as probes need it.
+"""Reads the mount table.
 
 Used by the probes `cgroup`, `platform` and `storage`.
 """
@@ -10,7 +10,7 @@ import attrs
 
 from ..access.probe import ProbeRun
 
-# Limit of mounts that are read. A host with thousands of containers has about ten thousand.
+# Limit of mounts that are parsed, ample for a host with many containers. It bounds the time of a probe.
 MOUNTS = 20_000
 
 _ESCAPE = re.compile(r"\\([0-7]{3})")

@@ -11,11 +11,12 @@ from ..access.probe import ProbeRun
 NET = "/sys/class/net"
 RDMA = "/sys/class/infiniband"
 
-# The values for an unknown speed (-1 as an unsigned number), and the limit of plausible ones in Mbit/s.
+# Drivers report an unknown speed as -1, printed as an unsigned number of 16 or 32 bits.
 UNKNOWN_SPEEDS = frozenset({65535, 4294967295})
+# Highest plausible speed in Mbit/s. A higher one is treated as unknown.
 FASTEST_MBPS = 10_000_000
 
-# Port states have the form `number: NAME`.
+# The beginning of an active port's state, `4: ACTIVE`.
 ACTIVE = "4:"
 
 _RATE = re.compile(r"([0-9]{1,6})(?:\.[0-9]+)?\s*Gb/sec")

@@ -19,7 +19,7 @@ DMI = "/sys/class/dmi/id"
 CLOCKS = "/sys/devices/system/clocksource/clocksource0/available_clocksource"
 TPM = "/sys/class/tpm"
 
-# Text in vendor or product names -> hypervisor. The first match counts.
+# Text in vendor or product names -> hypervisor. The first match wins.
 FIRMWARE = (
     ("KVM", "kvm"), ("KubeVirt", "kvm"), ("OpenStack", "kvm"), ("Amazon EC2", "kvm"), ("Google Compute Engine", "kvm"),
     ("RHEV", "kvm"), ("oVirt", "kvm"), ("VMware", "vmware"), ("VMW", "vmware"), ("innotek GmbH", "virtualbox"),
@@ -52,7 +52,7 @@ CLOUDS = (
 # The asset tag of Azure machines. Their vendor is the same as for all Hyper-V machines.
 AZURE_TAG = "7783-7084-3265-9085-8269-3286-77"
 
-# A physical machine at Google or Amazon.
+# Matches the product name of a physical machine at Google or Amazon.
 _BARE_METAL = re.compile(r"metal\b", re.IGNORECASE)
 
 # Files that a runtime creates in a container, with the kind of container.
@@ -197,7 +197,7 @@ def _container(probe: ProbeRun) -> None:
         probe.label("container", True, source)
         probe.label("container_kind", kind, source)
     elif any(probe.exists(path) for path in ("/proc/self/cgroup", "/proc/self/mountinfo", "/proc/1/environ")):
-        probe.label("container", False, "no mark of any container")
+        probe.label("container", False, "no sign of a container")
 
 
 def container_kind(probe: ProbeRun) -> tuple[str | None, str]:

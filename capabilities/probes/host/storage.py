@@ -21,8 +21,8 @@ NUMBERS = "/sys/dev/block"
 
 # Timeout in seconds for reading the usage of one file system. A dead mount never answers.
 USAGE_SECONDS = 2.0
-# Limit of devices under one file system, with LVM on RAID on partitions.
-STACK = 512
+# Limit of block devices visited under one file system, ample for LVM on RAID. It bounds the time of the probe.
+STACKED_DEVICES = 512
 
 # Names of block devices that are not disks: loop, memory, optical and floppy devices, and parts of disks.
 NOT_DISKS = re.compile(
@@ -79,7 +79,7 @@ def detect(probe: ProbeRun) -> None:
 
 
 def usages(probe: ProbeRun, paths: Sequence[str]) -> Mapping[str, DiskUsage]:
-    """Returns size and free bytes of the file systems of `paths`. No answer in time gives a warning."""
+    """Returns size and free bytes of the file systems of `paths`. A path that fails or times out is left out."""
     works = {f"statvfs {path}": Work(partial(probe.facades.disk_usage, path), USAGE_SECONDS) for path in paths}
     by_path: dict[str, DiskUsage] = {}
     for path, outcome in zip(paths, run_all(works).values(), strict=True):
@@ -138,7 +138,7 @@ def _disks_under(probe: ProbeRun, name: str) -> set[str]:
     disks: set[str] = set()
     seen: set[str] = set()
     waiting = [name]
-    while waiting and len(seen) < STACK:
+    while waiting and len(seen) < STACKED_DEVICES:
         device = waiting.pop()
         if device in seen:
             continue
@@ -167,7 +167,7 @@ def _below(probe: ProbeRun, device: str) -> Sequence[str]:
 def _backing_mount(probe: ProbeRun, device: str) -> Mount | None:
     """Returns the mount that contains the file of a loop device; None for other devices, or if it is not visible.
 
-    The file backs a loop device under `/`, so it cannot be on `/`. A path that seems to be there gives None.
+    The file backs a loop device under `/`, so it cannot be on `/`. A path that seems to be on `/` gives None.
     """
     path = probe.line(f"{_base(probe, device)}/loop/backing_file") if device.startswith("loop") else None
     if path is None:

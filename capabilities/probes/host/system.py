@@ -11,7 +11,7 @@ from ..access.probe import ProbeRun
 
 SYSTEMS = {"Linux": "linux", "Darwin": "darwin", "Windows": "windows", "FreeBSD": "freebsd"}
 
-# Limit of characters that `shell_fields` parses; a file such as os-release has about 1 KB.
+# Limit of characters that `shell_fields` parses, to bound its time. A file such as os-release has about 1 KB.
 FIELDS_CHARACTERS = 32 * 1024
 
 # The kernel's host name before anybody sets one.

@@ -20,7 +20,7 @@ LLAMA_MODELS = f"http://127.0.0.1:{LLAMA_SERVER_PORT}/v1/models"
 # Addresses that mean all interfaces -> the loopback address to ask.
 EVERYWHERE = {"0.0.0.0": "127.0.0.1", "::": "[::1]", "[::]": "[::1]", "": "127.0.0.1"}  # noqa: S104 - read, not bound
 OLLAMA_UNITS = ("/etc/systemd/system/ollama.service.d", "/etc/systemd/system", "/lib/systemd/system")
-# Limit of loaded models; no machine has more.
+# Limit of loaded models that are read from an engine, so that a faulty server cannot report an endless list.
 MODELS = 64
 
 _NAME = re.compile(r"[\w .:/@+\-]{1,128}")
@@ -99,7 +99,7 @@ def _ollama(probe: ProbeRun) -> bool:
         return True
     answer = get_json(probe, f"{address}/api/ps")
     if answer is None or not isinstance(field(answer, "models"), list | None):
-        probe.warn(f"GET {address}/api/ps", "no list of loaded models")
+        probe.warn(f"GET {address}/api/ps", "ollama did not answer with a list of its loaded models")
         return False
     for model in items(answer, "models")[:MODELS]:
         name, size = field(model, "name") or field(model, "model"), field(model, "size_vram")
@@ -214,7 +214,7 @@ def _host_of_process(probe: ProbeRun) -> str | None:
 
 
 def _host_of_unit(probe: ProbeRun) -> str | None:
-    """Returns the address from ollama's unit. The last setting counts; drop-ins override the unit."""
+    """Returns the address from ollama's unit. The last setting wins; drop-ins override the unit."""
     drop_ins = [f"{OLLAMA_UNITS[0]}/{name}" for name in probe.listing(OLLAMA_UNITS[0]) or () if name.endswith(".conf")]
     for path in (*reversed(drop_ins), *(f"{directory}/ollama.service" for directory in OLLAMA_UNITS[1:])):
         values = re.findall(r"^Environment=.*?\bOLLAMA_HOST=([^\s\"']+)", probe.text(path) or "", re.MULTILINE)

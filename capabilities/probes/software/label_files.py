@@ -3,7 +3,7 @@
 A file is TOML, or lists features as for node-feature-discovery. A hook prints such features, once for each detection.
 
 File and directory must belong to root or the agent's user, and nobody else may write them. Invalid content gives a
-warning with the file and the line or key; the rest still counts.
+warning with the file and the line or key; the valid labels are still used.
 
 A hook runs without shell and input, in a new session, with a time limit, and as an unprivileged user if possible. A
 hook that fails, takes too long or prints too much adds nothing. Its children are killed when it ends.
@@ -33,14 +33,14 @@ from ..access.reader import reason
 # Limit in bytes of a file or hook output, as in node-feature-discovery.
 FILE_BYTES = 64 * 1024
 # The prefix of keys in shoal's own exports.
-OUR_PREFIX = f"{PREFIX}/"
+EXPORT_PREFIX = f"{PREFIX}/"
 # Editors on Windows write this at the beginning of a file.
 BYTE_ORDER_MARK = "\N{BYTE ORDER MARK}"
-# Limit of files in the directory.
+# Limit of files that are used from one directory. It bounds the time of a detection and the number of hook processes.
 FILES = 256
 # Limit of a hook in seconds. A hook should read a device or file, not the network.
 HOOK_SECONDS = 5.0
-# Additional seconds to kill a hook.
+# Seconds to wait after `HOOK_SECONDS`, so that a hook that timed out can be killed and reaped.
 GRACE_SECONDS = 0.5
 
 # Limit of keys that a TOML file sets twice. Each costs another parse.
@@ -58,9 +58,9 @@ def read_files(probe: ProbeRun, directory: str) -> None:
         if text is None:
             continue
         if len(text.encode("utf-8", "replace")) > FILE_BYTES:
-            probe.warn(path, f"longer than {FILE_BYTES} bytes, not read")
+            probe.warn(path, f"not read: the file is larger than the limit of {FILE_BYTES} bytes")
         elif "\0" in text:
-            probe.warn(path, "not read: it holds NUL characters; save it as UTF-8, not as UTF-16")
+            probe.warn(path, "not read: the file contains NUL characters; save it as UTF-8, not as UTF-16")
         elif path.endswith(".toml"):
             add_labels(probe, toml_labels(text, path, probe), path)
         else:
@@ -74,7 +74,7 @@ def run_hooks(probe: ProbeRun, directory: str) -> None:
         if status.mode & 0o111:
             paths.append(path)
         else:
-            probe.warn(path, "not run: it is not executable")
+            probe.warn(path, "not run: the file is not executable; run chmod +x on it")
     run = partial(probe.facades.run, seconds=HOOK_SECONDS, limit=FILE_BYTES, unprivileged=True)
     works = {f"hook {path}": Work(partial(run, (path,)), HOOK_SECONDS + GRACE_SECONDS) for path in paths}
     for path, outcome in zip(paths, run_all(works).values(), strict=True):
@@ -92,8 +92,8 @@ def _hook_labels(outcome: JobOutcome[ProgramAnswer], path: str, findings: Findin
         return {}
     if answer.code != 0:
         error_line = cleaned(answer.errors.strip().partition("\n")[0])[:200]
-        ending = f"ended by signal {-answer.code}" if answer.code < 0 else f"ended with status {answer.code}"
-        findings.warn(path, f"{ending}{': ' if error_line else ''}{error_line}; its labels are not used")
+        ending = f"was killed by signal {-answer.code}" if answer.code < 0 else f"ended with status {answer.code}"
+        findings.warn(path, f"the hook {ending}{': ' if error_line else ''}{error_line}; its labels are not used")
         return {}
     return feature_labels(answer.output, path, findings, now)
 
@@ -104,7 +104,7 @@ def _trusted_files(probe: ProbeRun, directory: str) -> Iterator[tuple[str, FileS
     if not names or _trusted_status(probe, directory) is None:
         return
     if len(names) > FILES:
-        probe.warn(directory, f"{len(names)} files, only {FILES} are read")
+        probe.warn(directory, f"the directory has {len(names)} files; only the first {FILES} are read")
     for name in names[:FILES]:
         if name.startswith(".") or name.endswith(_BACKUP_SUFFIXES):
             continue
@@ -121,11 +121,13 @@ def _trusted_status(probe: ProbeRun, path: str) -> FileStatus | None:
         probe.warn(path, reason(error))
         return None
     if status.link_uid not in (None, *own_users()):
-        probe.warn(path, f"not read: it is a link of user {status.link_uid}, wanted root or the agent's user")
+        probe.warn(
+            path, f"not read: the link is owned by user {status.link_uid}; chown -h it to root or the agent's user"
+        )
     elif status.uid not in own_users():
-        probe.warn(path, f"not read: owned by user {status.uid}, wanted root or the agent's user")
+        probe.warn(path, f"not read: owned by user {status.uid}; chown it to root or the agent's user")
     elif status.mode & 0o022:
-        probe.warn(path, f"not read: others may write it (mode {status.mode & 0o7777:04o}, wanted 0644 or 0755)")
+        probe.warn(path, f"not read: writable by other users (mode {status.mode & 0o7777:04o}); run chmod go-w on it")
     else:
         return status
     return None
@@ -138,7 +140,7 @@ def add_labels(findings: Findings, labels: Mapping[str, CapValue], source: str) 
     """
     for key, value in labels.items():
         if key in findings.labels:
-            findings.warn(source, f"{key} is also set in {findings.sources[key]}: this one counts")
+            findings.warn(source, f"{key} is also set in {findings.sources[key]}; the value from {source} is used")
         findings.labels[key] = value
         findings.sources[key] = source
 
@@ -161,7 +163,7 @@ def toml_labels(text: str, path: str, findings: Findings) -> dict[str, CapValue]
 
 
 def _parse_toml(text: str, path: str, findings: Findings) -> dict[str, object]:
-    """Parses TOML in which a key may be set twice. The last one counts, with a warning that names both lines.
+    """Parses TOML in which a key may be set twice. The last value wins, with a warning that names both lines.
 
     TOML forbids this, so the earlier line is removed and the rest parsed again. Raises ValueError for other errors.
     """
@@ -177,7 +179,9 @@ def _parse_toml(text: str, path: str, findings: Findings) -> dict[str, object]:
             if not same:
                 raise
             lines[same[-1] - 1] = ""
-            findings.warn(f"{path}, line {last}", f"{key} is also set by line {same[-1]}: this one counts")
+            findings.warn(
+                f"{path}, line {last}", f"{key} is also set on line {same[-1]}; the value on line {last} is used"
+            )
     return tomllib.loads("\n".join([*lines, ""]))
 
 
@@ -228,8 +232,8 @@ def valid_labels(items: Iterable[tuple[str, object, str]], path: str, findings: 
     labels: dict[str, CapValue] = {}
     positions: dict[str, str] = {}
     for key, value, where in items:
-        if key.startswith(OUR_PREFIX):
-            findings.warn(path, f"{where}: {key} comes from an export of a record, which is never read back")
+        if key.startswith(EXPORT_PREFIX):
+            findings.warn(path, f"{where}: {key} is ignored, because {EXPORT_PREFIX} marks labels that shoal exported")
             continue
         try:
             labels[check_label_key(key, "key")] = label_value(key, value, key)
@@ -238,7 +242,7 @@ def valid_labels(items: Iterable[tuple[str, object, str]], path: str, findings: 
             findings.warn(f"{path}, {where}", f"{refused}{hint}")
             continue
         if key in positions:
-            findings.warn(f"{path}, {where}", f"{key} is also set by {positions[key]}: this one counts")
+            findings.warn(f"{path}, {where}", f"{key} is also set by {positions[key]}; the value from {where} is used")
         positions[key] = where
     return labels
 

@@ -1,8 +1,8 @@
 """Checks the owner of an inference engine. Any local user can start a fake one, and its facts would attract work.
 
-The process, or the listener on its port, must belong to root, to the agent's user, or to a configured user. If the
-system does not report the owner (other than Linux), the engine is trusted. On Linux an engine without an owner is not
-trusted: a fake one can exit, or close its port, just before the check.
+The process, or the listener on its port, must belong to root, to the agent's user, or to a configured user. Systems
+other than Linux do not report the owner, so there every engine is trusted. On Linux an engine without a known owner is
+not trusted: a fake one can exit, or close its port, just before the check.
 
 Used by `engines`.
 """
@@ -44,7 +44,7 @@ def is_trusted_server(probe: ProbeRun, url: str, name: str) -> bool:
 
 
 def _untrusted(uid: int) -> str:
-    return f"not trusted: it runs as user {uid}; detect.engine_users names the trusted users"
+    return f"not trusted: the engine runs as user {uid}; to trust it, add that user to detect.engine_users"
 
 
 def _users_of(probe: ProbeRun, pid: str) -> tuple[int, ...]:

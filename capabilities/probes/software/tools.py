@@ -1,4 +1,4 @@
-"""Detects programs that tasks need, and the versions of some.
+"""Detects programs that tasks need, and the versions of those in `TOOLS`.
 
 A program exists if its file is in a program directory. The version comes from a socket or file if possible. Otherwise
 the program is run with a deadline, without shell and input, and only if nobody except root and this user can change it.
@@ -71,7 +71,7 @@ DOCKER_SOCKET = "/var/run/docker.sock"
 
 
 def detect(probe: ProbeRun) -> None:
-    """Sets `tool_<name>`, and `tool_<name>_version` for some."""
+    """Sets `tool_<name>`, and `tool_<name>_version` for the programs in `TOOLS`."""
     directories = _directories(probe)
     paths = {name: _find(probe, directories, name) for name in (*PRESENT, *(tool.name for tool in TOOLS))}
     for name, path in paths.items():

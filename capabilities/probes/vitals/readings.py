@@ -15,7 +15,7 @@ THERMAL = "/sys/class/thermal"
 HARDWARE_MONITORS = "/sys/class/hwmon"
 POWER = "/sys/class/power_supply"
 
-# Plausible temperatures in C. Zones without a sensor report 0, -274000 or -32768000.
+# Range of plausible temperatures in C. Zones without a sensor report 0, -274 or -32768 C.
 COLDEST, HOTTEST = 1, 150
 
 # Limit of a battery's charge in percent. A new battery can have more than its nominal capacity.
@@ -25,7 +25,7 @@ FULLEST_PERCENT = 110
 WARM = 5_000
 # Trip points at which the machine slows down, and at which it shuts down. An `active` one only starts a fan.
 THROTTLING_TRIPS, SHUTDOWN_TRIPS = frozenset({"passive"}), frozenset({"hot", "critical"})
-# Limit of trip points in a zone of the kernel.
+# Limit of trip points that are read per thermal zone, because each costs two file reads.
 TRIPS = 32
 
 # Temperature sensors inside processors, for systems whose thermal zones do not include them.

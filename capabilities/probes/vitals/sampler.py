@@ -1,7 +1,7 @@
 """Reads the vitals of the machine once a second with few file reads.
 
 The agent may use 0.25 % of a CPU in all. So NVML is not used here (the GPU check provides free GPU memory), file lists
-are cached, and slow sensors are read rarely. A sensor can take ms in the firmware, or hang. Sensors are therefore read
+are cached, and slow sensors are read rarely. A sensor can be slow in the firmware, or hang. Sensors are therefore read
 in a thread, and a sample contains their last values. Warnings come only from `detect`.
 
 Used by `survey.sample_vitals`.
@@ -19,7 +19,7 @@ from ..host.cgroup import MemoryLimit, memory_limits
 from ..host.memory import available_memory, meminfo
 from .readings import Sensors, load_and_pressure
 
-# Samples between two reads of sensors (firmware can take ms) and of CPU times (slow to print on many CPUs).
+# Samples between two reads of sensors (slow in the firmware) and of CPU times (slow to print on many CPUs).
 SLOW_SAMPLES = 10
 # Samples between two searches for sensors, batteries and limits, which change rarely.
 SEARCH_SAMPLES = 60
@@ -28,8 +28,9 @@ FIRST_SECONDS = 0.05
 OTHER_SYSTEM_VITALS = frozenset({"ram_available_mb", "load1_centi", "battery", "battery_percent", "power_source"})
 
 _TIMES = re.compile(r"cpu +([0-9 ]+)\n")
-# Columns of /proc/stat that count as idle; and the number of columns before guest time, which user time includes.
+# The columns `idle` and `iowait` of /proc/stat.
 _IDLE_COLUMNS = (3, 4)
+# Number of columns that are summed. The later ones are guest time, which user time already includes.
 _COLUMNS = 8
 
 

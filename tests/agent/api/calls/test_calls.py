@@ -86,7 +86,7 @@ async def test_a_syntax_error_names_its_column(answer):
 async def test_a_contradiction_is_refused(answer):
     error = await answer("find", requirement="ram_mb>=2000, ram_mb<=1000")
     assert error["kind"] == "bad-requirement"
-    assert "nothing can satisfy" in error["msg"]
+    assert "no node can satisfy" in error["msg"]
 
 
 async def test_show_takes_names_ids_and_beginnings_of_ids(answer, backend, make_node):

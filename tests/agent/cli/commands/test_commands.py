@@ -93,7 +93,7 @@ async def test_a_selector_of_kubernetes_is_taken_as_it_is(shoal):
     lines = err.splitlines()
     assert lines[1] == "  gpu_nvidia, gpu_vram_mb>=8000"
     assert lines[2].index("^") == lines[1].index(">=")
-    assert "leave --selector out" in lines[3]
+    assert "write a requirement instead of --selector" in lines[3]
 
 
 async def test_a_long_requirement_is_cut_around_the_error(shoal):

@@ -151,7 +151,7 @@ def test_a_node_whose_schedule_does_not_decode_gets_no_new_work(table):
     table.publish(SectionKind.RECORD, RECORD)
     record = table.publish(SectionKind.SCHEDULE, msgpack.packb([9, 100]))
     assert record.schedulable is Schedulable.CORDONED
-    assert record.error == "schedule.schedulable: wanted a whole number from 0 to 2, got 9"
+    assert record.error == "schedule.schedulable: expected a whole number from 0 to 2, got 9"
     assert record.capabilities is not None
     assert find_suitable_nodes(table.roster.view, parse_requirement(""), now=1.0).nodes == ()
 

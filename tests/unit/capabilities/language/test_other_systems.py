@@ -43,10 +43,10 @@ NODE = NodeCapabilities({"arch": "amd64", "os": "linux", "spot": True, "rack": 7
         ("~flag", 1, "not container"),
         ("name=gpu-[0-9]*", 10, "only * and ?"),
         # the shell, and text processors
-        ("zone=a; spot", 7, "terms are joined by ','"),
-        ("zone=${ZONE}", 6, "is quoted"),
-        ("zone=\N{LEFT DOUBLE QUOTATION MARK}a\N{RIGHT DOUBLE QUOTATION MARK}", 6, "text is quoted with"),
-        ("cpu_model = AMD EPYC 7763", 17, "text with blanks is quoted"),
+        ("zone=a; spot", 7, "join terms with ','"),
+        ("zone=${ZONE}", 6, "put a value with $ in quotes"),
+        ("zone=\N{LEFT DOUBLE QUOTATION MARK}a\N{RIGHT DOUBLE QUOTATION MARK}", 6, "the only quotes are"),
+        ("cpu_model = AMD EPYC 7763", 17, "put text with spaces in quotes"),
         ("a,b,", 5, "remove the extra ','"),
     ],
 )  # fmt: skip
@@ -82,7 +82,7 @@ def test_a_foreign_form_with_one_meaning_is_understood(text, meaning):
         ("TARGET.Memory>=1024", "no known node has TARGET.Memory; did you mean ram_mb?"),
         (
             'zone="a*"',
-            'zone: "a*" is compared as it is, because it is quoted; did you mean zone=glob("a*")?',
+            'zone: "a*" is quoted, so * is not a wildcard; did you mean zone=glob("a*")?',
         ),
         ("spot=yes", "spot is Bool on every node that has it; spot=yes asks for Str; write spot=true"),
         ('rack="7"', 'rack is Int on every node that has it; rack="7" asks for Str; write rack=7'),

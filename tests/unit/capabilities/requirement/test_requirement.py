@@ -234,7 +234,7 @@ def test_without_records_only_what_is_always_wrong_is_warned_of():
 
 def test_another_value_is_told_from_another_value_or_none():
     (warning,) = review(parse_requirement("rack!=r1"), [PLAIN_BOX])[1:]
-    assert str(warning) == "rack!=r1 does not hold on nodes without rack; write rack not in (r1) for those too"
+    assert str(warning) == "rack!=r1 does not match nodes without rack; write rack not in (r1) to include them"
 
 
 def test_warnings_read_well():

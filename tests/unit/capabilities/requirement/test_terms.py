@@ -280,11 +280,11 @@ def test_illegal_arguments_are_refused(make):
     [
         (lambda: OneOf("a", []), "at least one value"),
         (lambda: AnyOf([]), "at least one alternative"),
-        (lambda: AnyOf([[IsTrue("a")], []]), "each at least one term"),
+        (lambda: AnyOf([[IsTrue("a")], []]), "each alternative needs at least one term"),
         (lambda: Devices("gpu", where=[Devices("gpu")]), "inside another"),
         (lambda: Devices("gpu", where=[AnyOf([[Devices("gpu")]])]), "inside another"),
         (lambda: Devices("gpu", where=[MinInt("vram", 1)]), "did you mean vram_mb?"),
-        (lambda: Devices("gpu", where=[AnyOf([[IsTrue("region")]])]), "a device has vendor, model"),
+        (lambda: Devices("gpu", where=[AnyOf([[IsTrue("region")]])]), "the fields are vendor, model"),
     ],
 )
 def test_illegal_structure_is_refused(make, message):
@@ -296,7 +296,7 @@ def test_alternatives_nest_only_so_deep():
     term = IsTrue("a")
     for _ in range(MAX_DEPTH):
         term = AnyOf([[term]])
-    with pytest.raises(RequirementError, match="deeper"):
+    with pytest.raises(RequirementError, match="nested more than 8 levels deep"):
         AnyOf([[term]])
 
 

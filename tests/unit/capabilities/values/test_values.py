@@ -44,7 +44,7 @@ def test_anything_else_is_refused_with_its_place(value):
     with pytest.raises(ValueRefused) as refused:
         check_value(value, "labels.x")
     assert refused.value.path == "labels.x"
-    assert str(refused.value).startswith("labels.x: wanted ")
+    assert str(refused.value).startswith("labels.x: expected ")
 
 
 @pytest.mark.parametrize("key", ["a", "A", "cpu_count", "feature.node/x-y.Z", "a" * KEY_CHARACTERS])

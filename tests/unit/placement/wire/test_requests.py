@@ -66,12 +66,12 @@ def test_a_class_that_is_given_wins_and_inference_can_be_left_out():
         ({"prefers_turboquant": 1}, "prefers_turboquant", "true or false"),
         ({"requirement": "gpu_nvidia,,"}, "requirement", "a requirement"),
         ({"requirement": [["nonsense"]]}, "requirement", "a requirement"),
-        ({7: "x"}, "", "text for a key"),
+        ({7: "x"}, "", "keys that are text"),
         ({"x": 7}, "x", "one of description"),
     ],
 )
 def test_a_bad_task_names_the_field(given, field, message):
-    with pytest.raises(ValueRefused, match="wanted") as refused:
+    with pytest.raises(ValueRefused, match="expected") as refused:
         task_from_map(given)
     assert refused.value.path == field
     assert message in str(refused.value)

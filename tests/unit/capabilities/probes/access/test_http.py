@@ -97,7 +97,7 @@ def test_a_server_that_drips_is_too_slow():
 def test_a_server_that_says_too_much():
     with (
         serving(b"HTTP/1.1 200 OK\r\n\r\n" + b"x" * 3_000_000) as ((host, port), _),
-        pytest.raises(OSError, match="more than"),
+        pytest.raises(OSError, match="larger than the limit"),
     ):
         get(f"http://{host}:{port}/", seconds=5)
 
@@ -119,5 +119,5 @@ def test_what_is_no_url(user):
 
 @pytest.mark.parametrize("url", ["http://gpu.lan:80/", "http://\xe9/", "http://127.0.0.1.5/"])
 def test_names_are_not_looked_up(url):
-    with pytest.raises(OSError, match="not an address"):
+    with pytest.raises(OSError, match="expected localhost or an IP address"):
         get(url)

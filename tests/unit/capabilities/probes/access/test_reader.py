@@ -50,7 +50,7 @@ def test_the_machines_files(tmp_path):
     assert reader.exists(f"{tmp_path}/l")
     assert not reader.exists(f"{tmp_path}/none")
     assert reader.read_text(f"{tmp_path}/fifo") == ""
-    with pytest.raises(OSError, match="exceeds the size limit") as failed:
+    with pytest.raises(OSError, match="larger than the limit") as failed:
         reader.read_text(f"{tmp_path}/big")
     assert failed.value.errno == errno.EFBIG
 
@@ -92,7 +92,7 @@ def test_absence_is_no_warning_and_failure_is_one(pretend):
     assert probe.integer("/text") is None
     assert [str(warning) for warning in probe.warnings] == [
         "test: /bad: EIO: Input/output error",
-        "test: /text: not a number: 'x'",
+        "test: /text: expected a number, got 'x'",
     ]
     probe.text("/bad")
     assert len(probe.warnings) == 2

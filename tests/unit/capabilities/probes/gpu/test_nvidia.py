@@ -290,7 +290,7 @@ def test_a_gpu_that_nvml_does_not_show_is_missing(pretend):
     found = detect(machine.reader, machine.facades)
     labels = found.record.labels
     assert (labels["gpu_count"], labels["gpu_pci_count"], labels["gpu_missing_count"]) == (3, 4, 1)
-    assert any("1 missing" in str(warning) for warning in found.warnings)
+    assert any("shows only 3 of the 4 GPUs" in str(warning) for warning in found.warnings)
     whole = pretend({**gpus(4), **bus})
     assert detect(whole.reader, whole.facades).record.get("gpu_missing_count") == 0
 

@@ -111,26 +111,26 @@ def test_a_key_that_stands_twice_names_both_places(pretend):
     findings = read(pretend, {f"{DIR}/a": "rack=1\nother=2\nrack=3\n"})
     assert findings.labels == {"rack": 3, "other": 2}
     assert [str(warning) for warning in findings.warnings] == [
-        f"labels.d: {DIR}/a, line 3: rack is also set by line 1: this one counts"
+        f"labels.d: {DIR}/a, line 3: rack is also set by line 1; the value from line 3 is used"
     ]
     findings = read(pretend, {f"{DIR}/a.toml": "rack = 1\n[labels]\nrack = 2\n"})
     assert (findings.labels, len(findings.warnings)) == ({"rack": 2}, 1)
     findings = read(pretend, {f"{DIR}/a.toml": 'rack = 1\nother = 2\n"rack" = 4\nrack = 3\nother = 5\n'})
     assert findings.labels == {"rack": 3, "other": 5}
-    assert f"labels.d: {DIR}/a.toml, line 5: other is also set by line 2: this one counts" in map(
+    assert f"labels.d: {DIR}/a.toml, line 5: other is also set on line 2; the value on line 5 is used" in map(
         str, findings.warnings
     )
     findings = read(pretend, {f"{DIR}/10-a": "rack=1\n", f"{DIR}/20-b.toml": "rack = 2\n"})
     assert findings.labels == {"rack": 2}
     assert [str(warning) for warning in findings.warnings] == [
-        f"labels.d: {DIR}/20-b.toml: rack is also set in {DIR}/10-a: this one counts"
+        f"labels.d: {DIR}/20-b.toml: rack is also set in {DIR}/10-a; the value from {DIR}/20-b.toml is used"
     ]
 
 
 def test_an_export_is_never_read_back():
     findings = Findings("x")
     assert feature_labels("shoal/cpu_count=4\nrack=1\n", "f", findings, 0.0) == {"rack": 1}
-    assert "never read back" in str(findings.warnings[0])
+    assert "marks labels that shoal exported" in str(findings.warnings[0])
 
 
 def test_later_files_override_earlier_and_left_overs_are_not_read(pretend):
@@ -241,7 +241,8 @@ def test_a_key_of_a_hook_and_a_file_names_both_places(pretend):
     machine = pretend(given)
     found = detect(machine.reader, machine.facades)
     assert found.record.get("rack") == 2
-    assert f"labels.d: {DIR}/b: rack is also set in {HOOKS}/a: this one counts" in map(str, found.warnings)
+    warning = f"labels.d: {DIR}/b: rack is also set in {HOOKS}/a; the value from {DIR}/b is used"
+    assert warning in map(str, found.warnings)
 
 
 def test_warnings_about_keys_of_a_hook_and_a_file_are_limited_and_printable(pretend):
@@ -249,7 +250,7 @@ def test_warnings_about_keys_of_a_hook_and_a_file_are_limited_and_printable(pret
     machine = pretend({hook: "", f"call:os.stat({hook})": OPEN_HOOK, f"cmd:{hook}": text, f"{DIR}/b": text})
     warnings = detect(machine.reader, machine.facades).warnings
     assert [warning.reason for warning in warnings if warning.probe == "labels.d"] == [
-        f"key_{number} is also set in {HOOKS}/a: this one counts" for number in range(WARNINGS_PER_PROBE)
+        f"key_{number} is also set in {HOOKS}/a; the value from {DIR}/b is used" for number in range(WARNINGS_PER_PROBE)
     ]
 
 
@@ -301,7 +302,7 @@ def test_a_directory_that_is_a_link_of_another_user_is_not_read(tmp_path, owner)
     os.chown(link, owner, owner, follow_symlinks=False)
     found = detect(directories=Directories(labels=str(link), probes=None))
     assert ("rack" in found.record.labels) == (owner == 0)
-    assert any("it is a link of user 1000" in str(warning) for warning in found.warnings) == (owner != 0)
+    assert any("the link is owned by user 1000" in str(warning) for warning in found.warnings) == (owner != 0)
 
 
 def test_a_file_cannot_set_the_facts_of_a_node_or_its_runtimes():
