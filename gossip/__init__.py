@@ -75,7 +75,7 @@ __all__ = [
 if not TYPE_CHECKING:  # a type checker would accept every misspelled name
 
     def __getattr__(name: str) -> object:
-        """Imports `Seal` at its first use, because only a cluster with a key needs it. Knows two former names."""
+        """Imports `Seal` at its first use, because only a cluster with a key needs it. Also resolves two old names."""
         if former := {"Change": ChangeKind, "Refused": ConnectionRefused}.get(name):
             return former
         if name != "Seal":

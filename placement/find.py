@@ -34,8 +34,8 @@ class Found:
     """The answer of a query.
 
     `matching`: number of nodes that satisfy the requirement, before any limit. `fallback`: index of the fallback
-    requirement that was used, or None for the main requirement. `isolated`: the local node is cut off from the cluster,
-    so the view may lack many nodes.
+    requirement that was used, or None for the main requirement. `isolated`: the local node hears no other node,
+    so the answer may be out of date.
     """
 
     nodes: tuple[NodeRecord, ...]
@@ -63,10 +63,10 @@ def find_suitable_nodes(
     `limit` is then ignored.
 
     Raises:
-        OptionRefused: the limit is not a whole number from 1.
+        OptionRefused: the limit is not a whole number of at least 1.
     """
     if limit is not None and (type(limit) is not int or limit < 1):
-        raise OptionRefused("limit", "a whole number from 1, or none", limit)
+        raise OptionRefused("limit", "a whole number of at least 1, or None", limit)
     if options is not NO_OPTIONS or requirement.node_keys:
         return _search(view, requirement, limit, now, options)
     # The answer is cached, because an actor runtime repeats one query for each actor. Without options and `node.age`,
@@ -136,9 +136,9 @@ def _search(view: View, requirement: PlacementRequirement, limit: int | None, no
 
 
 def nodes_that_satisfy(view: View, requirement: PlacementRequirement, *, now: float) -> list[NodeRecord]:
-    """Returns all nodes that satisfy the requirement, also dead and cordoned ones, in no particular order.
+    """Returns all nodes that satisfy the requirement, including dead and cordoned ones, in no particular order.
 
-    For lists of members. To find nodes for new work, use `find_suitable_nodes`.
+    Use it to list members. To find nodes for new work, use `find_suitable_nodes`.
     """
     if requirement.is_empty():
         return list(view)

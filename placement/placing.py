@@ -1,8 +1,8 @@
 """`place`: chooses the nodes for a task from a view, with the help of its index.
 
 The index preselects nodes, and the evaluator checks the chosen ones. The answer is the same as that of
-`select_best_node` over all nodes, but the time hardly depends on their number. Cases that the bitsets cannot decide go
-to the evaluator completely: options that name nodes, policies with other guards, and failures about all nodes.
+`select_best_node` over all nodes, but the time hardly depends on their number. The evaluator checks every node
+where bitsets cannot decide: for options that name nodes, non-default guards, and failures that apply to all nodes.
 
 Used by the agent's calls and by `explain/explanation`.
 """
@@ -135,7 +135,7 @@ class Pool(Sequence[NodeFacts]):
         by_score = policy.rank.by_score and not options.prefer and policy.score == ScorePolicy.weighted
         if not by_score:
             return self._candidates.facts(tier), 1
-        self._cache_key = self._key_of_order(tier)
+        self._cache_key = self._ranking_cache_key(tier)
         return self._view.derived.get(self._cache_key) or (self._best_scored(tier, ranking.scorer), 2)
 
     def narrowed(self, tied: Sequence[NodeFacts], decided: int) -> None:
@@ -143,7 +143,7 @@ class Pool(Sequence[NodeFacts]):
         if self._cache_key is not None:
             self._view.remember(self._cache_key, (tied, decided))
 
-    def _key_of_order(self, tier: int) -> object:
+    def _ranking_cache_key(self, tier: int) -> object:
         """Returns the cache key for the order of these nodes; None if the order depends on cluster state or time."""
         asked = self._situation
         if asked.state.reservations or asked.observed or asked.deciding is not None or asked.task.wanted_runtime:

@@ -1,6 +1,6 @@
 """Echoes: pings outside the probe rounds, which show whether datagrams of a given size reach a member and return.
 
-An operator's check sends them. They never accuse anybody.
+An operator's check sends them. An unanswered echo starts no suspicion.
 
 `Node.echo` is the entry; the agent calls it for `net/peer_checks`.
 """
@@ -13,7 +13,7 @@ from ..wire import items
 from ..wire.frames import PAYLOAD_BYTES
 from ..wire.messages import Ack
 
-# Limit of open echoes. A check sends fewer; echoes of a cancelled check are dropped.
+# Limit of unanswered echoes that are remembered. Without it, the echoes to silent members would fill the memory.
 _MAX_OPEN = 512
 
 

@@ -2,7 +2,7 @@
 
 A failed round counts as **refused** when the target's machine answered that no agent listens there. This means that it
 reset the TCP connection of the fallback, and nothing in the round contradicts it. A reset must carry the sequence
-number of the connection, so it comes from the target or from a filter on the way. These contradict it:
+number of the connection, so it comes from the target or from a filter on the way. Each of these contradicts it:
 
     a packet from the target since the ping      the target lives, whatever the filter says
     an ICMP message from another machine         a router or a filter on the way refuses, not the target
@@ -11,7 +11,7 @@ number of the connection, so it comes from the target or from a filter on the wa
 
 An ICMP message "port unreachable" from the target (RFC 1122, 3.2.2.1) confirms a refusal, but is not required: kernels
 limit how many they send, and filters drop them. It does not end the wait for an ack either. Otherwise an agent that
-restarts within a moment would be suspected, and a forger of such messages could shorten the rounds.
+restarts during the round would be suspected, and forged ICMP messages could shorten the rounds.
 
 `prober` runs the rounds; `responder` uses the same deadline for relayed pings.
 """
@@ -26,9 +26,10 @@ from ..values.effects import ConnectionRefused, Outcome
 
 # Weights of a new sample in the estimate and in its deviation, as in TCP (RFC 6298).
 _GAIN, _SPREAD_GAIN = 1 / 8, 1 / 4
-# Bounds of the adaptive direct deadline, in probe timeouts, and its largest share of a probe interval. The rest of the
-# interval is for the relays.
-_SHORTEST_DIRECT, _LONGEST_DIRECT, _DIRECT_SHARE = 0.2, 4.0, 0.75
+# Bounds of the adaptive deadline for a direct ack, as multiples of `probe_timeout`.
+_SHORTEST_DIRECT, _LONGEST_DIRECT = 0.2, 4.0
+# Largest share of a probe interval to wait for a direct ack. The relays need the rest.
+_DIRECT_SHARE = 0.75
 
 
 @attrs.define(eq=False)
@@ -46,12 +47,12 @@ class Probe:
     relays: set[bytes] = attrs.Factory(set[bytes])
     nacks: set[bytes] = attrs.Factory(set[bytes])
     tcp: Outcome | None = None
-    """Result of the TCP fallback: the frame of an ack, a refusal, silence; None while it runs."""
+    """Result of the TCP fallback: the frame of an ack, a refusal, or a timeout. None until there is a result."""
     done: bool = False
     send_failed: bool = False
     """True if the ping never left this machine, which is not the target's fault."""
     contradicted: bool = False
-    """True if a reset in this round may come from another machine than the target's."""
+    """True if a reset in this round may not have come from the target's machine."""
 
     def has_failed(self, *, tcp_asked: bool) -> bool:
         """Returns whether all relays and the TCP fallback have failed, so that a longer wait cannot help."""

@@ -1,6 +1,6 @@
 """Probe order: half of the probes go to the neighbour on the ring of ids, the others go to all members in turn.
 
-The aim is that somebody probes a crashed node soon. Alternatives, for N members and an interval T:
+The aim is that some member probes a crashed node soon. Alternatives, for N members and an interval T:
 
     a random member (SWIM's first form)   1 T on average; 4.6 T in one crash of a hundred; no upper bound
     a shuffled round (SWIM, serf)         the same, but everybody probes everybody within 2 N - 1 intervals

@@ -41,8 +41,9 @@ _LATE_SECONDS = 10.0
 # Share of the remaining round that a relay may take, so that its nack arrives in time.
 _RELAY_SHARE = 0.8
 _RECENT_SECONDS = 10.0  # relays heard within this time are preferred
-_MAX_MISSED = 1024  # limit of remembered silent relays; a forgotten relay may worsen local health again
-_SKIPPED_DRAWS = 8  # tries in one tick to find a target that is not being probed already
+# Limit of remembered silent relays, to bound memory. A forgotten relay may worsen the local health a second time.
+_MAX_MISSED = 1024
+_MAX_DRAWS = 8  # attempts in one tick to find a target that is not being probed already
 
 
 class Prober:
@@ -70,7 +71,7 @@ class Prober:
             if target not in self._in_flight:
                 self._core.count("probes of a sweep")
                 self._begin(target, now)
-        for _ in range(_SKIPPED_DRAWS):
+        for _ in range(_MAX_DRAWS):
             target = self._order.next(now)
             if target is None:
                 return

@@ -21,7 +21,7 @@ from ..wire import items
 from ..wire.messages import Ack, Flag, Ping, PingRequest, SenderClaim
 from .probe import direct_timeout
 
-# Limit of relayed pings in progress. Above it, the asking node gets a nack.
+# Limit of relayed pings within `_RELAYED_SECONDS`, so that requests cannot fill the memory. Further ones get a nack.
 _MAX_RELAYED = 256
 _RELAYED_SECONDS = 10.0
 _ACCUSED = frozenset({Rank.SUSPECT, Rank.DEAD})

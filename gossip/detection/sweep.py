@@ -7,8 +7,8 @@ a ping before any row is believed    a joining node would ping the whole cluster
 dropping all silent members         in a large cluster, these are most of the real members
 a sweep, as here                     the usual rounds and suspicions, so a real member can always refute
 
-Only failures that a relay witnessed count, so a node that is cut off does not sweep. Each answer halves the count, so
-the sweep soon ends where most members are real. There the normal rounds are enough.
+The sweep counts only failures that a relay confirmed, so a node that is cut off does not sweep. Each answer halves the
+count, so the sweep soon ends where most members are real. There the normal rounds are enough.
 
 The price: the small side of a partition sweeps too, because its nodes are each other's witnesses. When the partition
 ends, more members have a suspicion to refute.
@@ -24,12 +24,13 @@ from ..state.core import Core
 from ..state.entry import Entry
 from ..values.member import State
 
-# Failed probes above which the sweep runs. Each further failure adds one probe per interval, up to `MAX_PROBES`.
+# The sweep runs after more than this many failed probes. Each further failure adds one probe per interval.
 FAILURES = 8
-# Limit of extra probes per interval. A relay accepts 25 requests a second (see `responder`), and the normal rounds need
-# some of them.
+# Limit of extra probes per interval. A relay accepts 25 requests a second (see `responder`), and must have capacity
+# left for the normal rounds.
 MAX_PROBES = 16
-_MAX_READ = 512  # entries that are read in one interval
+# Limit of table entries read in one interval, so that a large table does not delay other work.
+_MAX_READ = 512
 # Seconds without a packet after which a member counts as silent. "Never heard" would miss invented members, because the
 # attacker can send packets under their ids.
 SILENT_SECONDS = 30.0

@@ -27,8 +27,8 @@ SECTION_SHARE_BYTES = 480
 LARGEST_SPREAD = PAYLOAD_BYTES - wire.PING_BYTES - VITALS_BYTES - items.SECTION_OVERHEAD
 _TYPICAL_ROW = 56  # bytes of a row with an IPv4 address and one section
 _DRAWN_SHARE = 3  # candidates drawn for each receiver, so that suspected members can be skipped
-# Limit of the random delay of the first tick after a pause, as a share of a tick. It prevents all nodes from sending at
-# the same moment.
+# Limit of the random delay of the first tick after an idle period, as a share of a tick. It prevents all nodes from
+# sending at the same moment.
 _FIRST_TICK_SHARE = 0.5
 
 
@@ -105,8 +105,9 @@ class Broadcast:
         """Returns random members. Those shown alive come first, because suspected members are informed by pings.
 
         The SWIM paper draws all from the table. Then a hostile member that invents a thousand ids would attract nearly
-        all gossip, including refutations. So while members are in doubt, half are drawn from those heard last, which
-        certainly exist. At other times this would miss more nodes, because those members often have the news already.
+        all gossip, including refutations. So with suspects or a crowded table, half are drawn from the members heard
+        last, which certainly exist. At other times this would miss more nodes, because those members often have the
+        news already.
         """
         core, table = self._core, self._core.table
         suspects, rng = table.suspects, core.rng

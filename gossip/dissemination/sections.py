@@ -25,16 +25,19 @@ from ..wire import items
 from ..wire.messages import Head, Pull, Pulled, SectionItem, Want, newest_heads
 from .broadcast import Broadcast
 
-_MAX_ASKS = 4  # pulls of this node in progress
-_MAX_WANTS = 64  # sections asked for in one pull
+# Limit of this node's pulls in progress, because each needs a TCP connection.
+_MAX_PULLS = 4
+# Limit of sections in one pull. It bounds the work that one request causes on the serving node.
+_MAX_WANTS = 64
 # Limit of failed pulls of one section; after it, the next sync reports the section again. A section that is too large
 # for gossip spreads by pulls alone. Each round doubles its holders, so the last nodes need several tries.
 _MAX_TRIES = 12
-_SERVED_A_SECOND = 32  # rate limit for answering pulls, of all senders together
+# Rate limit for answering pulls, for all senders together, because one reply can have 512 KiB.
+_SERVED_A_SECOND = 32
 # Limit of sections that wait to be pulled. Each scan reads all of them. Syncs report the dropped ones again.
 _MAX_WANTED = 8192
 # Limit of sections that one scan requests or gives up: as many as the pulls can ask for.
-_MAX_SCANNED = _MAX_ASKS * _MAX_WANTS
+_MAX_SCANNED = _MAX_PULLS * _MAX_WANTS
 # Seconds between two scans. With one timer for each section, a push of invented rows would stall this node.
 _SCAN_SECONDS = 0.05
 _ROUNDING = 0.001  # seconds by which the timer of a scan may come early
@@ -109,7 +112,7 @@ class Sections:
                 self._want((entry.node_id, head.kind), (generation, head.version), via, now)
 
     def merge(self, item: SectionItem, now: float, *, relay: bool) -> bool:
-        """Stores a received section if it is newer. `relay`: it came by gossip, so it is passed on by gossip."""
+        """Stores a received section if it is newer, and returns True in that case. `relay`: also gossip it."""
         core = self._core
         entry = core.table.get(item.node_id)
         if entry is None or entry is core.me or entry.reaped:
@@ -180,7 +183,7 @@ class Sections:
         later = min((wanted.due for wanted in self._wanted.values() if wanted.due > horizon), default=None)
         if later is not None:
             self._schedule_scan(max(later - now, _SCAN_SECONDS), now)
-        if len(self._asks) >= _MAX_ASKS:
+        if len(self._asks) >= _MAX_PULLS:
             return  # the end of each pull starts another scan
         due = [key for key, wanted in self._wanted.items() if not wanted.asked and wanted.due <= horizon]
         if len(due) > _MAX_SCANNED:
@@ -197,7 +200,7 @@ class Sections:
             else:
                 batches.setdefault(source, []).append(key)
         for source, batch in batches.items():
-            if len(self._asks) >= _MAX_ASKS:
+            if len(self._asks) >= _MAX_PULLS:
                 return
             keys = batch[:_MAX_WANTS]
             for key in keys:

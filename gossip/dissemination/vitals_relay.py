@@ -22,7 +22,8 @@ from ..wire.messages import SenderClaim, VitalsItem
 SHORTEST_PAUSE, LONGEST_PAUSE = 1.0, 30.0
 # Seconds by which vitals may look too new: a ping does not say how old its vitals are, and packets can wait.
 _LONGEST_DELAY = 2 * LONGEST_PAUSE
-_MAX_FRESH = 64  # rows that are relayed; older ones are dropped
+# Limit of members whose vitals wait to be relayed, because each ping and ack scans them. The oldest is dropped.
+_MAX_FRESH = 64
 _MAX_SENDS = 6
 _OLDEST = 60.0  # seconds; older vitals are not relayed, because newer ones will arrive first
 
@@ -42,7 +43,7 @@ class VitalsRelay:
         if me.vitals is not None and me.began_at is not None:
             held = Vitals.unpack(me.vitals)
             pause = now - me.vitals_at
-            # A new member needs fresh vitals: it estimates our clock from them, and a ping does not state their age.
+            # A new member needs fresh vitals: it estimates this node's clock from them, and pings omit their age.
             has_newcomer = self._core.is_young(now) or now - self._core.restart_seen_at < YOUNG_SECONDS
             is_due = pause >= LONGEST_PAUSE or has_newcomer or is_significant(held, vitals)
             if pause < SHORTEST_PAUSE or not is_due:
@@ -70,7 +71,7 @@ class VitalsRelay:
         entry = core.table.edit(item.node_id)
         entry.vitals_at = max(entry.vitals_at, at)
         # A delay on the way makes the start of the clock look later, never earlier. So the earliest value is the best.
-        # But no delay explains more than a minute: then the earlier value was forged, or the owner's clock is slow.
+        # A gap above `_LONGEST_DELAY` is no delay: the earlier value was forged, or the owner's clock is slow.
         began = at - TICK * int.from_bytes(item.packed[:COUNTER_BYTES], "big")
         known = entry.began_at if item.generation == entry.vitals_generation else None
         if known is None or not known <= began <= known + _LONGEST_DELAY:
@@ -86,7 +87,7 @@ class VitalsRelay:
     def correction(self, sender: SenderClaim, packed: bytes) -> bytes:
         """Returns an item with the sender's stored vitals if their counter is above that of `packed`; else b"".
 
-        Such stored vitals are forged, because the owner only counts up. The item makes the owner raise its counter.
+        The stored vitals are then forged, because the owner only counts up. The item makes the owner raise its counter.
         """
         entry = self._core.table.get(sender.node_id)
         if entry is None or entry.vitals is None or not packed or entry.vitals_generation != sender.generation:

@@ -39,8 +39,10 @@ from .periodic import Periodic
 from .pings import Pings
 
 _CORRECTION_SECONDS = 1.0  # a peer is corrected at most this often
-_MAX_CORRECTED = 1024  # limit of peers whose last correction is remembered
-_PUSHES_A_SECOND = 32  # rate limit for merging pushes, of all senders together
+# Limit of peers whose last correction is remembered, to bound memory. A forgotten peer may be corrected early.
+_MAX_CORRECTED = 1024
+# Rate limit for merging pushes, for all senders together, because one push can have 1 MiB.
+_PUSHES_A_SECOND = 32
 
 
 class Dispatch:

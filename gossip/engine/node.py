@@ -10,7 +10,7 @@ The protocol is SWIM (Das, Gupta, Motivala, DSN 2002) with Lifeguard's extension
     consensus (Raft, ZooKeeper)      all nodes agree, but the smaller side of a partition cannot update its list
 
 With SWIM each node sends the same few packets in a cluster of any size, and every side of a partition keeps working.
-The price is that tables differ for some seconds. Placement tolerates that, because a node itself grants each claim.
+The price is that tables differ while news spreads. Placement tolerates that, because a node itself grants each claim.
 
 The agent's `net/driver` and the simulator call it.
 """
@@ -60,8 +60,6 @@ class Node:
         self._parts = NodeParts(core, remembered)
         self._dispatch = Dispatch(core, self._parts)
 
-    # Queries
-
     @property
     def identity(self) -> Identity:
         return self._core.identity
@@ -91,7 +89,7 @@ class Node:
 
     @property
     def seen_at(self) -> Address | None:
-        """The source address of our packets as a peer last saw it, when it differs from our address."""
+        """The source address that a peer last saw on this node's packets, if it differs from `address`."""
         return self._core.seen_at
 
     @property
@@ -106,7 +104,7 @@ class Node:
 
     @property
     def health(self) -> int:
-        """Local health, from 0 (good) to 8: how slowly this node responds."""
+        """Local health, from 0 (good) to 8. It rises when this node is slow, and lengthens the probe deadlines."""
         return self._core.health.score
 
     @property
@@ -145,7 +143,7 @@ class Node:
         return self._dispatch.reader.refused
 
     def refused_seconds(self, since: float) -> int:
-        """Returns the number of seconds after `since` in which packets were refused; at most 256."""
+        """Returns in how many different seconds after `since` packets were refused; at most 256."""
         return self._dispatch.reader.refused_seconds(since)
 
     def members(self) -> Iterator[Member]:
@@ -168,8 +166,6 @@ class Node:
     def missing_addresses(self) -> tuple[Address, ...]:
         """Returns the addresses that answered in an earlier run and belong to no known member now."""
         return tuple(self._parts.joiner.missing_addresses())
-
-    # Commands
 
     def forget_address(self, address: Address) -> bool:
         """Stops contacting an address remembered from an earlier run. Returns False if it was not remembered."""
@@ -267,8 +263,6 @@ class Node:
     def reply(self, number: int, body: bytes, to: Address) -> bytes:
         """Returns the frame that answers a call (see `AnswerCall`), for the stream that it came on."""
         return self._core.stream_frame(self._core.message(wire.CALLED, [pack_body(body)], request=number), to)
-
-    # Inputs
 
     def receive(self, data: bytes, source: Address, now: float) -> list[Effect]:
         """Handles one datagram. `source` must be in canonical form."""

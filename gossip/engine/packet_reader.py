@@ -24,7 +24,7 @@ from .parts import NodeParts
 # Rate limit for pinging members that use a key unknown to this node, so that they answer with another key. Finding the
 # member scans the whole table.
 _KEY_PINGS_A_SECOND = 4
-# Limit of remembered seconds with refused packets, for `shoal doctor`.
+# Limit of remembered seconds with refused packets. `shoal doctor` looks back 150 s, so it needs no more.
 _MAX_SECONDS = 256
 # Limit of other hosts named in a log event, so that the line stays readable.
 _MAX_NAMED = 8
@@ -58,7 +58,7 @@ class PacketReader:
         return sum(refusals.packets for refusals in self._refused.values())
 
     def refused_seconds(self, since: float) -> int:
-        """Returns the number of seconds after `since` in which at least one packet was refused."""
+        """Returns in how many different seconds after `since` packets were refused."""
         return sum(second >= since for second in self._refused_seconds)
 
     def read(self, data: bytes, source: Address, now: float, *, datagram: bool) -> Message | None:
@@ -79,7 +79,7 @@ class PacketReader:
             core.count(f"refused: {refusal.path}")
             self._note(refusal, source, now)
             if datagram and isinstance(refusal, KeyUnknown):
-                self._ping_in_our_key(len(data), source, now)
+                self._ping_with_own_key(len(data), source, now)
         except WireError as error:
             core.count(f"malformed: {error.path}")
             if not isinstance(error, TypeUnknown):
@@ -101,7 +101,7 @@ class PacketReader:
         also = {"others": ", ".join(others)} if others else {}
         self._core.note("packet.refused", source=last, reason=str(refusal), packets=refused.packets, **also)
 
-    def _ping_in_our_key(self, size: int, source: Address, now: float) -> None:
+    def _ping_with_own_key(self, size: int, source: Address, now: float) -> None:
         """Pings a member whose packet used a key that is not installed here, for example because this node was paused.
 
         The member then answers with a key that this node has.

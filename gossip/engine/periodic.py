@@ -1,4 +1,4 @@
-"""The work of each probe interval: the next probe, isolation, looking for lost nodes, removing old dead ones.
+"""The work of each probe interval: probes a member, detects isolation, pings lost nodes, removes old dead ones.
 
 `dispatch` calls it for each probe timer.
 """
@@ -68,7 +68,7 @@ class Periodic:
             self._parts.joiner.ping_lost_seed()
 
     def _lost(self) -> tuple[list[Entry], int]:
-        """Returns the dead nodes to look for (recent or reaped ones), and the number of unanswered seeds."""
+        """Returns the dead nodes to look for (either the recent or the reaped ones), and the number of lost seeds."""
         core = self._core
         entries = [entry for entry in core.table.entries(core.table.gone) if entry.shown is State.DEAD]
         dead = [entry for entry in entries if not entry.reaped]

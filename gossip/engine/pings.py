@@ -1,4 +1,4 @@
-"""Handles the pings that `dispatch` receives: merge, refute, answer, compare tables.
+"""Handles the pings that `dispatch` receives: merges their news, refutes, answers, and compares tables.
 
 Refuting comes before answering, so that the ack carries the new incarnation. There are three functions, because the
 sender has proven different things. In one function, each step would need its own condition:
@@ -71,7 +71,7 @@ class Pings:
         parts.unknown_senders.ask_for_proof(source, free_bytes, now)
 
     def from_stream(self, ping: Ping, size: int, source: Address, now: float) -> bytes:
-        """Returns the answer to a ping over TCP. Merges its contents, because a node without UDP has no other way."""
+        """Returns the answer to a ping over TCP. Also merges the ping, because the sender may have no working UDP."""
         core, parts = self._core, self._parts
         outdated: tuple[bytes, ...] = ()
         if parts.stream_senders.is_proven(ping, source):

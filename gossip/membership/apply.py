@@ -97,7 +97,7 @@ class Apply:
         return verdict
 
     def _merge_address(self, sender: SenderClaim, claimed: Address | None, now: float) -> RowVerdict:
-        """Handles a member that claims another address than the one stored, for example IPv6 instead of IPv4.
+        """Handles a member that claims an address different from the stored one, for example IPv6 instead of IPv4.
 
         Both addresses have the same version, so a comparison of tables shows no difference. All nodes choose the same
         one of the two (see `precedence`). If it is not the member's own, the member gets a correction and answers with

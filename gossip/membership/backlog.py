@@ -1,6 +1,6 @@
 """Merges long messages one slice in each turn of the event loop, so that this node answers others in between.
 
-A message of 1 MiB holds up to 26 000 rows. Merging them in one turn takes 0.3 s, plus the time to report the changes.
+A message of 1 MiB holds about 27 000 rows. Merging them in one turn takes 0.3 s, plus the time to report the changes.
 The node would answer no ping during that time. One hostile push, or a join to a large cluster, would cause this.
 
 `apply` and `sync/stream_sync` add the messages; `engine/dispatch` passes in the timer.

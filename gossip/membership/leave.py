@@ -1,7 +1,7 @@
 """Leaving: tells the others that this node leaves, and answers pings for another 2 s.
 
 The message is repeated until the end. When many nodes leave at the same time, the first messages go mostly to other
-leaving nodes. These have ended before the last message, so it reaches the nodes that stay.
+leaving nodes. Those nodes are gone before the last repetition, which therefore reaches the nodes that stay.
 
 `Node.leave` starts it.
 """

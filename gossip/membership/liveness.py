@@ -33,7 +33,7 @@ from . import shown_state
 from .suspicion import Suspicions
 from .unknown_senders import UnknownSenders
 
-# Rate limit for telling nodes that somebody else declared them dead. Without it, forged death claims would make this
+# Rate limit for telling nodes that another member declared them dead. Without it, forged death claims would make this
 # node flood a victim (amplification).
 _WARNINGS_A_SECOND = 50
 # Rate limit for pinging nodes whose rows a full table refused, for the same reason.
@@ -176,7 +176,7 @@ class Liveness:
         shown_state.keep_age(self._core, entry, now, age)
 
     def _warn(self, entry: Entry, now: float) -> None:
-        """Tells a node at once that somebody else declared it dead, so that it can refute."""
+        """Tells a node at once that another member declared it dead, so that it can refute."""
         address = entry.row.claim.address
         if address is not None and self._warnings.take(now):
             self._core.send(self._core.message(wire.GOSSIP, (pack_row(entry.row),)), address)

@@ -1,11 +1,11 @@
 """Answers claims of others about this node.
 
-suspect or dead, of our version or a newer incarnation     refute: incarnation = claimed + 1, sent at once
-a greater generation; left while we are not leaving;       another process may use our id: pause our gossip and
-alive with an incarnation or address that is not ours      ping the claimed address. Its boot id decides:
+suspect or dead, of the current or a newer incarnation     refute: incarnation = claimed + 1, sent at once
+a greater generation; left while not leaving;              another process may use this node's id: pause gossip and
+alive with a greater incarnation or another address        ping the claimed address. Its boot id decides:
     another process answers                                the lower (generation, boot id) takes a new node id
-    nobody, or this process                                an old claim of our own: publish a greater one
-a section version or vitals counter above ours             publish above it; from the middle of the field's range on,
+    nobody, or this process                                an old claim of this node: publish a greater one
+a section version or vitals counter above the real one     publish above it; from the middle of the field's range on,
                                                            begin at 1 in a new generation
 
 Only the owner raises its versions, so a version that it did not make is forged. The greatest version wins, so without
@@ -47,8 +47,8 @@ from .reachability import ReachabilityMonitor
 
 # Rate limit for overriding forged versions and counters. A skipped forgery is found again by the next sync.
 _OVERRIDES_A_SECOND = 4
-# Rate limit for claims that may force a new generation, which is written to disk. A push can hold thousands of such
-# claims. This node hears skipped claims again in the acks to its pings.
+# Rate limit for claims that may force a new generation, which is written to disk. One push can hold thousands.
+# This node hears skipped claims again in the acks to its pings.
 _RENEWALS_A_SECOND = 4
 # Rate limit for sending refutations at once; further ones wait for the gossip timer. Without it, forged accusations
 # would make this node flood others (amplification).
@@ -116,7 +116,7 @@ class Refutation:
     def check_ack(self, ack: Ack, now: float) -> None:
         """Refutes a suspicion of this node that an ack reports in its `receiver_claim` item, the short form of a row.
 
-        Views of other generations are ignored: only a whole row shows another process with this node's id.
+        Claims about other generations are ignored: only a whole row shows another process with this node's id.
         """
         me, seen = self._core.identity, ack.items.receiver_claim
         if seen is not None and seen.generation == me.generation and seen.rank in {Rank.SUSPECT, Rank.DEAD}:
@@ -143,7 +143,7 @@ class Refutation:
         return True
 
     def about_my_vitals(self, generation: int, packed: bytes, now: float) -> None:
-        """Checks received vitals of this node. If their counter is above ours (forged), supersedes them."""
+        """Checks received vitals of this node. Supersedes them if their counter is too high, and so forged."""
         core, held = self._core, self._core.me.vitals
         if core.leaving or held is None or generation != core.me.claim.generation:
             return
@@ -161,10 +161,11 @@ class Refutation:
         self._core.count(event)
         if now - self._noted.get(event, NEVER) >= NOTE_SECONDS:
             self._noted[event] = now
-            self._core.note(event, hint="a member, or another holder of the key, forges values of this node", **fields)
+            hint = "a member, or someone with the cluster key, forges data about this node; set or change the key"
+            self._core.note(event, hint=hint, **fields)
 
     def _start_identity_check(self, claim: LivenessClaim, now: float) -> bool:
-        """Starts the identity check: pings the address of a claim that only a process with our id can have made."""
+        """Starts the identity check: pings the address of a claim that only a process with this id can have made."""
         core = self._core
         if self._checked_claim is not None:
             return False
@@ -214,8 +215,9 @@ class Refutation:
         self._checked_claim, self._core.checking_identity = None, False
         mine = self._core.me.claim
         if claim.rank is Rank.ALIVE and claim.generation == mine.generation and claim.address != mine.address:
-            # A node took the source address of our packets (other family, a router) for our address. Send our address
-            # in each packet from now on. Otherwise the same misunderstanding follows every new incarnation.
+            # A peer stored the source address of this node's packets (other IP family, NAT) as its address. From now
+            # on, each packet carries the advertised address. Otherwise the peer repeats the mistake at each
+            # incarnation.
             self._core.record_observed(claim.address)
         self._supersede(claim, now)
 
@@ -253,7 +255,7 @@ class Refutation:
         node_id = core.rng.randbytes(NODE_ID_BYTES)
         generation = old.generation if old.generation + 1 < GENERATION_LIMIT else 1
         core.identity = Identity(node_id=node_id, generation=generation, boot_id=core.rng.randbytes(BOOT_ID_BYTES))
-        # A clone of this machine would also repeat our nonces.
+        # A clone of this machine would also repeat this node's nonces.
         core.frames.renew()
         core.emit(Persist(core.identity))
         core.emit(Conflict(old.node_id, node_id, core.me.claim.address))

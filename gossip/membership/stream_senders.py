@@ -34,7 +34,7 @@ from .unknown_senders import UnknownSenders
 # requests, so that it cannot block other hosts.
 MAX_WAITING = 128
 MAX_WAITING_BYTES = 2 * wire.STREAM_BYTES
-# Limits of open pings over TCP, in total and to one host.
+# Limits of open pings over TCP, in total and to one host. Without them, unproven senders could use up all sockets.
 MAX_STREAMS, MAX_STREAMS_OF_ONE = 64, 16
 # Rate limit for pinging members that may have returned, but whose stream comes from another host.
 _RETURNS_A_SECOND = 10
@@ -96,8 +96,7 @@ class StreamSenders:
             if not self.is_known(message):
                 self._unknown_senders.ping_within_limit(claimed, now)
             elif self._has_returned(message) and self._returns.take(now):
-                # Merge only the ack, not the request. A member that is shown dead and has no UDP can rejoin only this
-                # way.
+                # Merge only the ack, not the request. Without UDP, a member shown dead has no other way to rejoin.
                 self._wait(sender, claimed, lambda _: None, 0, now)
 
     def _has_returned(self, message: Message) -> bool:
@@ -170,6 +169,6 @@ class StreamSenders:
 
 
 def _claims_one_address(message: Message) -> bool:
-    """Returns True unless the sender's own row contradicts the message's address item, which alone is verified."""
+    """Returns False if the sender's row and its address item differ. Only the address item is verified."""
     own = (row.claim for row in message.items.rows if row.claim.node_id == message.sender.node_id)
     return all(claim.address == message.items.address for claim in own)

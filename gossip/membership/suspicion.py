@@ -1,4 +1,4 @@
-"""Suspicions: when a suspected member is shown as dead if it does not refute.
+"""Suspicions: computes the deadline at which a suspected member is shown dead, unless it refutes.
 
 The deadline depends on the size of the cluster and on the number of accusers (Lifeguard, see `values/timing`). Refused
 accusers shorten it further (see below).
@@ -47,16 +47,15 @@ from . import shown_state
 
 # Seconds by which a timer may come early because of rounding.
 _ROUNDING = 0.001
-# Number of members that ping a new suspect next, so that a dead node is confirmed and a living one refutes soon.
-# Without this, two more accusers are found only by the normal probe rounds, which took most of the time in slow
-# detections.
+# Average number of members that ping a new suspect next, so that a dead node is confirmed and a living one refutes
+# soon. Otherwise only the normal probe rounds find more accusers, which is slow.
 _SECOND_OPINIONS = 5
 # Number of members that probe a suspect immediately after it refused a connection. Two refusals shorten the suspicion.
 CONFIRMERS = 4
 # Seconds over which the confirming members spread their probes, so that a restarting agent does not miss all four.
 CONFIRM_SECONDS = 0.5
 # With fewer members alive than this, one refused connection is enough to shorten a suspicion.
-_FEW = 4
+_SMALL_CLUSTER = 4
 # Saves work in `is_confirmer`: a node whose hash is above 64 / N of the range is almost never among the lowest. So of N
 # members only about 64 compute the hashes of all others.
 _LIKELY = 64
@@ -130,15 +129,15 @@ def has_enough_refusals(claim: LivenessClaim, alive: int) -> bool:
 
     `alive`: number of members shown alive.
     """
-    return len(claim.refused) >= (2 if alive >= _FEW else 1)
+    return len(claim.refused) >= (2 if alive >= _SMALL_CLUSTER else 1)
 
 
 def is_confirmer(mine: bytes, claim: LivenessClaim, members: Iterable[bytes], count: int) -> bool:
     """Returns True if the node `mine` must probe the suspect: it has one of the lowest rendezvous hashes.
 
-    All members agree on them without a message (Thaler and Ravishankar, "Using name-based mappings to increase hit
-    rates", 1998). If each node decided at random, nobody would probe in one case of fifty. `members`: ids of the
-    `count` members shown alive.
+    All members choose the same confirmers without a message (Thaler and Ravishankar, "Using name-based mappings to
+    increase hit rates", 1998). If each node decided at random, nobody would probe in one case of fifty. `members`: ids
+    of the other living members. `count`: the number of living members.
     """
     seed = claim.node_id + claim.generation.to_bytes(8, "big")
     own = _weight(seed, mine)

@@ -42,7 +42,7 @@ class UnknownSenders:
     def sender_address(self, message: Message, source: Address) -> Address | None:
         """Returns where the sender of a datagram can be reached: the address that it claims, else the source address.
 
-        An unknown sender may answer from another address than the pinged one, for example on a machine with several
+        An unknown sender may answer from an address other than the pinged one, for example on a machine with several
         addresses. This proves only the pinged address, so that one is returned.
         """
         if isinstance(message, PingRequest) or (isinstance(message, Ack) and message.flags & Flag.RELAYED):

@@ -57,8 +57,6 @@ class Cluster(Shell):
             cluster.execute(machine, machine.node.start(machine.clock.at(0.0)))
         return cluster
 
-    # Building
-
     def add(
         self,
         *,
@@ -94,7 +92,7 @@ class Cluster(Shell):
         return machine
 
     def _new_rng(self) -> Random:
-        """Returns the random numbers of a new process."""
+        """Returns the random number generator for a new process."""
         return Random(self.rng.getrandbits(64))
 
     def _node_id(self) -> bytes:
@@ -108,8 +106,6 @@ class Cluster(Shell):
         machine = self.machines[index]
         wall = _EPOCH_MS + int(1000 * (self.now + machine.clock.wall_error))
         return max(machine.identity.generation + 1, wall)
-
-    # Starting and stopping
 
     def start(self, indexes: Iterable[int] | None = None, *, within: float = 0.0, join: bool = True) -> None:
         """Starts machines at random moments in the next `within` seconds. Each one contacts the seeds."""
@@ -164,8 +160,6 @@ class Cluster(Shell):
         machine = self.machines[index]
         self.execute(machine, machine.node.leave(machine.clock.at(self.now)))
 
-    # Faults
-
     def freeze(self, index: int, seconds: float) -> None:
         """Stops the process (SIGSTOP). Packets and timers wait, and are handled all at once afterwards."""
         self.hold(self.machines[index], seconds, asleep=False)
@@ -195,8 +189,6 @@ class Cluster(Shell):
 
     def heal(self) -> None:
         self.cuts.heal()
-
-    # Inspection
 
     def running(self) -> list[Machine]:
         return [machine for machine in self.machines if machine.up]

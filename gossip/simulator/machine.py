@@ -11,8 +11,7 @@ from ..engine.node import Node
 from ..values.member import Address, Identity
 from ..wire.frames import Frames
 
-# Limit of packets that the kernel keeps for a stopped process: a buffer of 208 KiB, with about 800 B for a small
-# packet.
+# Limit of packets that the kernel keeps for a stopped process: its buffer has 208 KiB, and a small packet takes 800 B.
 _MAX_BUFFERED = 256
 
 
@@ -75,7 +74,7 @@ class Machine:
 
     @property
     def refuses(self) -> bool:
-        """Returns whether the machine runs without the process, so that its kernel refuses connections."""
+        """True if the machine runs without the process, so that its kernel refuses connections."""
         return self.powered and not self.up and not self.asleep
 
     def accepts(self) -> bool:

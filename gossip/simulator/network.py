@@ -49,7 +49,7 @@ class Network:
         return self.delay(rng) + extra
 
 
-# Time in which a packet filter lets in replies to what its machine sent (Linux: `nf_conntrack_udp_timeout`).
+# Seconds for which a packet filter lets in replies to what its machine sent (Linux: `nf_conntrack_udp_timeout`).
 _TRACKED_SECONDS = 30.0
 
 
@@ -91,7 +91,7 @@ class Partitions:
         """Makes the packet filters of the targets refuse what the sources send.
 
         The answer is a reset, or "port unreachable" for a datagram. With `tracking`, as most firewalls are set up,
-        datagrams pass if the target wrote to their sender recently.
+        datagrams pass if the target sent to their sender within the last 30 s.
         """
         targets = list(targets)
         self._rejecting.update((one, other) for one in sources for other in targets)

@@ -58,7 +58,7 @@ def _copy(entry: Entry) -> Entry:
 
 
 class SharedIdRing(IdRing):
-    """A `IdRing` stored as differences from the shared `BaseTable`. It excludes this node's own id."""
+    """An `IdRing` stored as differences from the shared `BaseTable`. It excludes this node's own id."""
 
     def __init__(self, base: BaseTable, me: bytes) -> None:
         super().__init__()

@@ -85,10 +85,8 @@ class Shell:
         self._heap: list[tuple[float, int, Callable[..., None], tuple[Any, ...]]] = []
         self._sequence = 0
 
-    # Time
-
     def after(self, seconds: float, act: Callable[..., None], *arguments: Any) -> None:
-        """Calls a function later."""
+        """Calls `act` after `seconds` of virtual time."""
         self._sequence += 1
         heapq.heappush(self._heap, (self.now + seconds, self._sequence, act, arguments))
 
@@ -109,8 +107,6 @@ class Shell:
                 return True
             self.run(min(every, end - self.now))
         return done()
-
-    # Effects
 
     def execute(self, machine: Machine, effects: list[Effect]) -> None:
         """Executes effects in order, as the agent's driver does."""
@@ -194,8 +190,6 @@ class Shell:
             self.execute(machine, machine.node.resumed(seconds, machine.clock.at(self.now)))
         elif seconds > _LAG_SECONDS:
             self.execute(machine, machine.node.lagged(seconds, machine.clock.at(self.now)))
-
-    # The network
 
     def _send(self, machine: Machine, data: bytes, to: Address) -> None:
         machine.packets_out += 1

@@ -1,4 +1,4 @@
-"""A trial of a cluster in the simulator: start, a label change, rest, crashes. Its figures help to choose timings.
+"""A simulated trial: a cluster starts, changes a label, idles, and loses nodes. The figures help to choose timings.
 
 `run` returns a `Report`; `summary` and `curves` turn it into plain data for tables and JSON, `plot` into text.
 
@@ -48,7 +48,7 @@ OnProgress = Callable[[str, float], None]
 
 
 def _ignore_progress(_phase: str, _seconds: float) -> None:
-    """Ignores the progress."""
+    pass
 
 
 @attrs.frozen(kw_only=True)
@@ -158,11 +158,11 @@ def curves(report: Report) -> dict[str, list[tuple[float, float]]]:
 
 def plot(report: Report) -> list[str]:
     """Returns both curves as bars of text."""
-    titles = {"change_known": "a change is known to", "crash_noticed": "a crash is noticed by"}
+    titles = {"change_known": "know a change", "crash_noticed": "have noticed a crash"}
     lines: list[str] = []
     for name, points in curves(report).items():
         if points:
-            lines.append(f"{titles[name]} ... of the others after")
+            lines.append(f"share of the other nodes that {titles[name]}, over time")
             lines += [f"{s:8.2f} s {share:6.1%} {'#' * round(share * _PLOT_WIDTH)}" for s, share in points]
     return lines
 

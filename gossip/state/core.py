@@ -29,7 +29,8 @@ from .table import Table
 YOUNG_SECONDS = 10.0
 # A table is quiet when it has not changed for this multiple of `spread_time`. By then, gossip has delivered all news.
 QUIET_SPREADS = 2
-# Limit of `recent`. A relay counts as heard recently for 10 s, and fewer members probe this node in that time.
+# Limit of the members in `recent`. `prober` prefers relays heard within 10 s, and fewer members than this probe a node
+# in that time.
 _MAX_RECENT = 32
 _NO_RECORD = (0, bytes(8))
 _REQUEST_BITS = 64
@@ -117,7 +118,7 @@ class Core:
         self.rtt: RoundTrip | None = None
         """Round-trip time to the members that answered recently."""
         self.sends_address: bool = False
-        """True when a peer saw packets of this node arrive from another address than it knows (NAT, two families).
+        """True when a peer saw this node's packets come from an unexpected address (NAT, or the other IP family).
 
         Then every packet carries the advertised address.
         """
@@ -162,7 +163,7 @@ class Core:
             self.table.edit(node_id).reached = address
 
     def record_observed(self, seen: Address | None) -> None:
-        """Handles a peer's report that our packets come from `seen`, not from the address in the peer's table.
+        """Handles a peer's report that this node's packets come from `seen`, not from the address in its table.
 
         If `seen` is the advertised address, the peer has stored a wrong one, for example of the other IP family. This
         node must then send its address too, because table hashes do not cover addresses.

@@ -9,7 +9,7 @@ from bisect import bisect_left, bisect_right, insort
 from collections.abc import Iterable, Iterator
 from random import Random
 
-# Limit of members to probe soon. If more are suspected at once, the normal order finds them as quickly.
+# Limit of members to probe out of turn. If more are suspected at once, the normal order finds them as quickly.
 _MAX_URGENT = 16
 
 
@@ -22,8 +22,7 @@ def following(ids: list[bytes], node_id: bytes) -> Iterator[bytes]:
 class IdRing:
     """A sorted set of node ids.
 
-    It is a sorted list: a look-up costs O(log N). A change moves at most 160 kB of references in a table of 20 000,
-    which takes a few microseconds.
+    It is a sorted list: a look-up costs O(log N). A change moves at most 160 kB of references in a table of 20 000.
     """
 
     def __init__(self) -> None:

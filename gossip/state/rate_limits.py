@@ -14,8 +14,8 @@ from typing import TypeVar
 from ..values.member import Address
 from .entry import NEVER, Entry
 
-# Limit of packets from one source in a second. Members send a few; a joiner of a cluster without TCP sends about a
-# hundred.
+# Limit of packets from one source in a second, so that a flood cannot keep this node busy parsing. A sync without TCP
+# needs the most: up to 100.
 PACKETS_A_SECOND = 250
 # Limit of source addresses tracked in one second. Above it the least recent source is forgotten, so forged sources
 # cannot lock out real ones.
@@ -77,7 +77,8 @@ class NewMemberLimits:
 
     One member that has the cluster's key can invent ids, and each costs memory on every node until it is reaped. Honest
     nodes stay far below the limits. A joiner learns of all members in its first sync (no rate). A sync brings what
-    gossip missed (the total rate). Gossip of one member brings the few that joined recently.
+    gossip missed (the total rate). One member's gossip brings only the nodes that have just joined (the rate per
+    sender).
     """
 
     def __init__(self, max_members: int) -> None:
@@ -153,7 +154,7 @@ class NewMemberLimits:
             return ""
         refused, self._refused = self._refused, Counter()
         self._noted_at = now
-        return ", ".join(f"{count} {reason}" for reason, count in refused.items())
+        return ", ".join(f"{reason}: {count}" for reason, count in refused.items())
 
 
 class SourceLimit:

@@ -93,8 +93,7 @@ class Table:
     def packed(self, entry: Entry) -> bytes:
         """Returns the entry's packed row, which is cached. Only the row of a reaped entry includes an age."""
         if entry.packed is None:
-            # A reaped entry is sent with the age `reap_after`, so that receivers reap it too. A sync sends the true
-            # age.
+            # A reaped entry gets the age `reap_after`, so that receivers reap it too. A sync sends the true age.
             entry.packed = pack_row(entry.outgoing_row(), self._reap_age if entry.reaped else None)
         return entry.packed
 

@@ -57,7 +57,7 @@ class PagedSync:
     on_end: Callable[[PagedSync, float], None]
     """Called once, with this sync and the time, when the sync is complete, refused or given up."""
     hashes: tuple[int, ...]
-    """Bucket hashes of our table at the start."""
+    """Bucket hashes of this node's table at the start."""
     partner: tuple[int, ...] = ()
     """Bucket hashes of the other node's table at the start."""
     unequal: AbstractSet[int] = frozenset()
@@ -83,8 +83,6 @@ class DatagramSync:
         self._pause = pause
         self._sessions: dict[int, PagedSync] = {}
         """The running syncs, by the request id of their current page."""
-
-    # The asking end
 
     def begin(self, address: Address, on_end: Callable[[PagedSync, float], None], now: float, *, joining: bool) -> bool:
         """Starts a sync. Returns False when too many are running, or when one with this address is running."""
@@ -157,8 +155,6 @@ class DatagramSync:
             self._pause.on_sync_complete(now, stale=session.stale)
         session.on_end(session, now)
 
-    # The serving end
-
     def serve(self, message: Page, free_bytes: int, now: float, *, busy: Iterable[bytes] | None, merge: bool) -> bytes:
         """Returns the reply, with at most `free_bytes` bytes of payload.
 
@@ -182,8 +178,6 @@ class DatagramSync:
         if position != END:
             body.append(items.pack_position(position))
         return wire.message(wire.PAGED, core.sender_claim, body, request=message.request, flags=flags)
-
-    # Both ends
 
     def _page(
         self, after: SyncPosition, buckets: Container[int], free_bytes: int, now: float

@@ -1,8 +1,8 @@
 """Joins the cluster: asks every seed for a sync, and tries again with increasing random pauses until one answers.
 
-Seeds are resolved again at each try. A busy seed names members to ask instead. Addresses remembered from an earlier run
-are asked like seeds, so that a cluster that went down completely starts again without seeds. The node keeps looking for
-remembered addresses where it found nobody, because nodes there may have formed a separate cluster.
+Seeds are resolved again at each attempt. A busy seed names members to ask instead. Addresses remembered from an earlier
+run are asked like seeds, so that a cluster that went down completely starts again without seeds. The node keeps looking
+for remembered addresses where it found nobody, because nodes there may have formed a separate cluster.
 
 `Node` starts the join; `engine/periodic` starts the search for lost seeds.
 """
@@ -24,16 +24,17 @@ from .datagram_sync import DatagramSync, PagedSync
 from .stream_sync import StreamSync
 
 _AT_ONCE = 3  # seeds asked in parallel
-_MAX_REMEMBERED = 3  # remembered addresses asked in one try
+# Limit of remembered addresses asked in one attempt. They may all be dead, and each can take `_ASK_SECONDS`.
+_MAX_REMEMBERED = 3
 _ASK_SECONDS = 5.0
 _BUSY_PAUSE = (0.05, 0.15)
 _REDIRECT = -1  # timer number for `_BUSY_PAUSE`, the wait after a busy seed's reply
-# Failed tries between two log events, beginning with the 2nd: about one a minute with the lan profile. The first try
-# often fails when all nodes start at once.
+# Failed attempts between two log events: about one event a minute with the lan profile. The first failure is not
+# logged, because it is common when all nodes start at once.
 _NOTED_TRIES = 6
-_FIRST_PAUSE = 0.5  # seconds; doubles at each failed try, up to the retry interval
-# Limit of lost members' addresses that are stored for the next start; a larger cluster stores one for each living
-# member. This is enough to find the rest of a cluster, and the next start still reaches a living member soon.
+_FIRST_PAUSE = 0.5  # seconds; doubles at each failed attempt, up to the retry interval
+# Up to this many addresses of lost members are stored for the next start, or one for each living member if that is
+# more. They suffice to find the rest of a cluster. With more, the next start would be slow to reach a living member.
 _MIN_LOST = 8
 
 
@@ -176,7 +177,7 @@ class Joiner:
         self._core.joining = False
 
     def retry(self, number: int) -> None:
-        """Handles the join timer: asks the members that a busy seed named, or starts the next try to join."""
+        """Handles the join timer: asks the members that a busy seed named, or starts the next attempt to join."""
         if number == _REDIRECT:
             self._waiting += self._redirected
             self._redirected = []
@@ -196,7 +197,7 @@ class Joiner:
             self._tries += 1
             if self._tries % _NOTED_TRIES == 2:
                 tried = ", ".join(map(address_text, self.seeds)) or "no seed has an address"
-                hint = "shoal doctor finds the reason: another key or cluster, a wrong address, or a firewall"
+                hint = "run shoal doctor; usual causes: another key or cluster name, a wrong address, a firewall"
                 self._core.note("join.failed", tries=self._tries, seeds=tried, hint=hint)
             pause = min(self._core.settings.retry_interval, _FIRST_PAUSE * 2 ** min(self._tries, 16))
             self._has_retry_timer = True
@@ -240,7 +241,7 @@ class Joiner:
         self._merging += 1
 
         def then(later: float, *, has_news: bool) -> None:
-            del has_news  # the reply of a seed counts even without news
+            del has_news  # a seed's reply completes the join even without news
             self._merging -= 1
             self._core.record_answer(reply.sender.node_id, address)
             if reply.items.cursor:

@@ -75,7 +75,7 @@ class StreamSync:
         self._no_news_at: dict[bytes, float] = {}
 
     def compare(self, message: Ping | Ack, now: float) -> None:
-        """Compares the hashes of a ping or ack with ours. Schedules a sync by the rules in the module docstring."""
+        """Compares the hashes of a ping or ack with this node's. Schedules a sync by the module's rules (a) to (d)."""
         table, sender, flags, summary = self._core.table, message.sender, message.flags, message.summary
         if summary.table_hash == table.hash:
             self._differs_since = None
@@ -145,7 +145,7 @@ class StreamSync:
         core.ask(token, address, self.request(joining=False, cursor=self._cursor), _ASK_SECONDS)
 
     def on_outcome(self, number: int, outcome: Outcome, now: float) -> None:
-        """Handles the reply to our request."""
+        """Handles the reply to this node's sync request."""
         partner = self._partner
         if number != self._number or partner is None:
             return
@@ -202,7 +202,7 @@ class StreamSync:
             has_news = self._apply.merge_message(reply._replace(items=parsed), parsed.address, now).has_news
         rows = {row.claim.node_id: row for row in parsed.rows}
         if origin is NewsSource.JOIN:
-            # The seed has our row from the request, and merges it once we ack its ping. So do not push the row again.
+            # The request held this node's row, and the seed merges it once its ping is acked. So do not push it again.
             rows.setdefault(self._core.me.node_id, self._core.me.row)
 
         def merge(part: Items, later: float) -> None:
@@ -236,7 +236,7 @@ class StreamSync:
         return bool(newer) or bool(wants)
 
     def _newer_than_theirs(self, reply: Synced, their_rows: Mapping[bytes, Row], start: int, now: float) -> list[bytes]:
-        """Returns our rows and sections that are newer than those of the reply, in the buckets that it covered."""
+        """Returns the rows and sections that are newer here than in the reply, in the buckets that it covered."""
         core = self._core
         covered = range(start, reply.items.cursor or items.BUCKETS)
         differing = differing_buckets(core.table.buckets, reply.items.hashes)

@@ -20,7 +20,7 @@ from ..wire.messages import Flag, Sync
 # Limit of rows in one reply, in bytes. The rest of the frame is for sections and vitals.
 _ROWS_BYTES = wire.STREAM_BYTES // 2
 BODY_BYTES = wire.STREAM_BYTES - 4096
-"""Limit of a stream message's items: the frame less its header and the hashes."""
+"""Limit of a stream message's items in bytes. It leaves 4 KiB for the header and the hashes."""
 _LONGEST_ROW = 512  # bytes of a row with the most section versions and accusers
 # Window in seconds for the limits of served joins and syncs below. They spread many joining nodes over the members.
 _BUSY_WINDOW = 0.1

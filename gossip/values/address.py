@@ -14,7 +14,8 @@ from .member import Address
 # Address families as messages encode them; also the index into SIZES.
 NONE, V4, V6 = 0, 1, 2
 SIZES = (0, 6, 18)  # host and port
-_CACHED = 1024  # Limit of the cache of packed addresses, about 0.3 KB each; most clusters have fewer members.
+# Limit of cached addresses, about 0.3 KB each. Most clusters have fewer members, so nearly all lookups hit.
+_CACHED = 1024
 
 
 def canonical(host: str) -> str:
@@ -55,7 +56,7 @@ def unpack(data: bytes) -> Address:
         raise WireError("address", "6 or 18 bytes", len(data))
     port = int.from_bytes(data[-2:], "big")
     if not port:
-        raise WireError("address port", "between 1 and 65535", port)
+        raise WireError("address port", "1 to 65535", port)
     if host.is_unspecified or host.is_multicast or str(host) == "255.255.255.255":
         raise WireError("address host", "the address of one machine", str(host))
     return str(host), port

@@ -94,7 +94,7 @@ class ConnectionRefused:
     closed: bool = False
     """True when the target's TCP answered the first segment with a reset: the machine runs, and nothing listens there.
 
-    False for an ICMP message, because an attacker can forge it; a reset must carry our sequence number (RFC 5961).
+    False for an ICMP message, because an attacker can forge it; a reset must carry the sequence number (RFC 5961).
     """
 
 

@@ -11,8 +11,8 @@ class GossipError(Exception):
 class WireError(GossipError):
     """A peer sent invalid bytes. The packet is counted and dropped; no state was changed."""
 
-    def __init__(self, path: str, expected: str, found: object) -> None:
-        super().__init__(f"{path}: expected {expected}, found {found!r:.80}")
+    def __init__(self, path: str, expected: str, got: object) -> None:
+        super().__init__(f"{path}: expected {expected}, got {got if isinstance(got, str) else repr(got):.80}")
         self.path = path
 
 
@@ -21,7 +21,7 @@ class TypeUnknown(WireError):
 
 
 class FrameRefused(WireError):
-    """The frame cannot be opened: other protocol, version, key or cluster, or damaged in transit."""
+    """The frame has another protocol, version, key or cluster, or was damaged in transit."""
 
 
 class KeyUnknown(FrameRefused):

@@ -5,7 +5,7 @@
     greater incarnation        beats the rest: only the node itself raises it
     dead > suspect > alive     within one incarnation
 
-Two suspect claims of the same version are merged: the result has the accusers of both, and keeps the lowest few ids.
+Two suspect claims of the same version are merged: the result has the accusers of both, and keeps the lowest ids.
 Refused accusers are merged in the same way. So all nodes get the same result, in whatever order and however often the
 claims arrive (a join semilattice). The address belongs to the version; a merge only fills in a missing one.
 

@@ -11,8 +11,7 @@ import attrs
 
 from .errors import SettingsRefused
 
-# Longest probe interval in seconds. A suspicion lasts a multiple of it, so a dead node would stay listed for many
-# minutes.
+# Limit of the probe interval in seconds. A suspicion lasts several intervals, so longer ones keep dead nodes listed.
 LONGEST_INTERVAL = 60.0
 
 
@@ -27,7 +26,7 @@ class Settings:
     """Name of the cluster. Every frame is bound to it, so that packets of another cluster are refused."""
 
     probe_interval: float = 1.0
-    """One member is pinged each interval."""
+    """Time between two probes. Each probe pings one member."""
     probe_timeout: float = 0.5
     """Deadline of a direct ack before any round trip was measured; also the time that relays get after it."""
     relays: int = 3
@@ -50,7 +49,7 @@ class Settings:
     refused_timeout: float = 3.0
     """Duration of a suspicion after the suspect's machine refused the TCP connections of two accusers.
 
-    At least 3 probe intervals; 0: as long as any other suspicion. A service manager restarts a crashed agent within
+    It is raised to at least 3 probe intervals; 0 turns the rule off. A service manager restarts a crashed agent within
     about 2 s.
     """
 
@@ -78,18 +77,18 @@ class Settings:
         for name in ("probe_interval", "probe_timeout", "gossip_tick", "sync_interval", "retry_interval"):
             self._check(name, "more than 0 seconds", holds=getattr(self, name) > 0)
         for name in ("fanout", "retransmit_multiplier", "suspicion_multiplier", "suspicion_max_multiplier"):
-            self._check(name, "between 1 and 16", holds=1 <= getattr(self, name) <= 16)
-        longest = f"at most {LONGEST_INTERVAL} seconds"
+            self._check(name, "1 to 16", holds=1 <= getattr(self, name) <= 16)
+        longest = f"at most {LONGEST_INTERVAL:g} seconds"
         self._check("probe_interval", longest, holds=self.probe_interval <= LONGEST_INTERVAL)
         self._check("probe_timeout", "less than probe_interval", holds=self.probe_timeout < self.probe_interval)
-        self._check("refused_timeout", "between 0 and 3600 seconds", holds=0 <= self.refused_timeout <= 3600)
-        self._check("relays", "between 0 and 16", holds=0 <= self.relays <= 16)
-        self._check("max_members", "between 16 and 1000000", holds=16 <= self.max_members <= 1_000_000)
+        self._check("refused_timeout", "0 to 3600 seconds", holds=0 <= self.refused_timeout <= 3600)
+        self._check("relays", "0 to 16", holds=0 <= self.relays <= 16)
+        self._check("max_members", "16 to 1000000", holds=16 <= self.max_members <= 1_000_000)
         self._check("cluster", "1 to 255 bytes of UTF-8", holds=0 < len(self.cluster.encode()) <= 255)
 
     def _check(self, name: str, wanted: str, *, holds: bool) -> None:
         if not holds:
-            raise SettingsRefused(f"{name} must be {wanted}, not {getattr(self, name)!r}")
+            raise SettingsRefused(f"{name}: expected {wanted}, got {getattr(self, name)!r}")
 
     @classmethod
     def lan(cls, **changes: Any) -> Settings:

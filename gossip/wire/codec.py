@@ -37,7 +37,7 @@ REQUEST_BYTES = HEADER_BYTES + _REQUEST.size
 # Minimum size in bytes: a ping request is at least as long as all packets that it makes a relay send (a ping, an
 # ack or a nack, and two headers). So a forged request cannot be used for amplification.
 MIN_REQUEST_BYTES = PING_BYTES + ACK_BYTES + 60
-# Limit of a stream message in bytes: some thousands of rows. Larger tables are sent in parts.
+# Limit of a stream message in bytes, because it is held in memory as a whole. Larger tables are sent in parts.
 STREAM_BYTES = 1 << 20
 # Limit of the body of a call between agents, and of its answer, in bytes. It must fit in one item.
 BODY_BYTES = 32 * 1024
@@ -136,7 +136,7 @@ def _ping(data: bytes, request: int, sender: SenderClaim, flags: int) -> Ping:
     if target != ANYONE:
         items.check_generation(generation, "target generation")
     if rank >= len(items.RANKS):
-        raise WireError("target rank", "a rank", rank)
+        raise WireError("target rank", f"0 to {len(items.RANKS) - 1}", rank)
     vitals, tail = _vitals_and_items(data, PING_BYTES, flags)
     items.check_incarnation(incarnation, "target incarnation")
     summary = _summary("ping", data)
@@ -154,7 +154,7 @@ def _ping_request(data: bytes, request: int, sender: SenderClaim) -> PingRequest
 
 
 def _plain_items(kind: int, data: bytes) -> Items:
-    """Parses the items of a `PlainMessage`, and checks that those which its type needs are there."""
+    """Parses the items of a `PlainMessage`. Raises WireError if an item that its type needs is missing."""
     tail = parse_long(data, HEADER_BYTES) if kind in _LONG else parse(data, HEADER_BYTES)
     if kind in {SYNC, SYNCED} and not tail.hashes:
         raise WireError("sync" if kind == SYNC else "sync reply", "bucket hashes", None)
@@ -166,7 +166,7 @@ def _plain_items(kind: int, data: bytes) -> Items:
 def _summary(path: str, data: bytes) -> Summary:
     summary = Summary(*items.unpack(path, _SUMMARY, data, HEADER_BYTES))
     if summary.bucket >= items.BUCKETS:
-        raise WireError("bucket", f"below {items.BUCKETS}", summary.bucket)
+        raise WireError("bucket", f"0 to {items.BUCKETS - 1}", summary.bucket)
     return summary
 
 

@@ -23,8 +23,8 @@ _CRC_BYTES = 4
 SEAL_BYTES = 28  # bytes of nonce and tag in an encrypted frame
 # The `path` of FrameRefused for a frame with another key or cluster; also the name of its counter.
 WRONG_KEY = "wrong key or cluster"
-# Limit of a datagram in bytes: the IPv6 minimum MTU (1280) less the IP and UDP headers. Larger packets would be
-# fragmented, and many networks drop fragments.
+# Limit of a datagram in bytes. With the IP and UDP headers, it fits the IPv6 minimum MTU (1280). Larger packets could
+# be fragmented, and many networks drop fragments.
 DATAGRAM_BYTES = 1200
 # The payload limit is equal for plain and encrypted frames, so that switching encryption on changes no other limit.
 PAYLOAD_BYTES = DATAGRAM_BYTES - HEADER_BYTES - SEAL_BYTES
@@ -72,10 +72,10 @@ class PlainFrames:
     def unwrap(self, frame: bytes, _source: Address | None = None, /) -> bytes:
         check_header(frame)
         if frame[3] != PLAIN_KEY_ID:
-            raise FrameRefused(WRONG_KEY, "an unsealed frame: this cluster has no key", frame[3])
+            raise FrameRefused(WRONG_KEY, "an unencrypted packet (this node has no key)", "an encrypted one")
         payload = frame[HEADER_BYTES:-_CRC_BYTES]
         if len(frame) < HEADER_BYTES + _CRC_BYTES or crc32(payload, self._seed) != int.from_bytes(frame[-4:], "big"):
-            raise FrameRefused(WRONG_KEY, "the checksum of this cluster", frame[-4:])
+            raise FrameRefused(WRONG_KEY, "a packet with this cluster's checksum", "another checksum")
         return payload
 
     def renew(self) -> None:
@@ -85,6 +85,6 @@ class PlainFrames:
 def check_header(frame: bytes) -> None:
     """Raises FrameRefused unless the frame has shoal's magic and version."""
     if len(frame) < HEADER_BYTES or not frame.startswith(MAGIC):
-        raise FrameRefused("frame magic", "a shoal frame", frame[:HEADER_BYTES])
+        raise FrameRefused("frame magic", "a shoal packet", frame[:HEADER_BYTES])
     if frame[2] != VERSION:
         raise FrameRefused("frame version", f"version {VERSION}", frame[2])

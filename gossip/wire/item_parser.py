@@ -20,7 +20,7 @@ from .messages import NO_ITEMS, Items, Row, SectionItem, VitalsItem, Want
 MAX_ITEMS = 1024
 # Bytes of a stream message that are parsed and merged in one turn of the event loop: about 400 rows, 5 ms.
 SLICE_BYTES = 16 * 1024
-# Limit of items in a long message. A message of 1 MiB has at most about 27 000 rows.
+# Limit of items in a long message, to bound the work of splitting it. A message of 1 MiB holds about 27 000 rows.
 MAX_STREAM_ITEMS = 1 << 15
 # Items about the message itself, at most one each: the field of `Items` that holds it, and the parser of its body.
 _SINGLE: Mapping[int, tuple[str, Callable[[bytes], object]]] = {
@@ -69,7 +69,7 @@ def _split(data: bytes, start: int, limit: int) -> Iterator[bytes]:
             raise WireError("item", f"{ITEM_HEADER} bytes of header", end - start)
         stop = start + ITEM_HEADER + (data[start + 1] << 8 | data[start + 2])
         if stop > end:
-            raise WireError("item length", f"at most {end - start - ITEM_HEADER}", stop - start - ITEM_HEADER)
+            raise WireError("item length", f"at most {end - start - ITEM_HEADER} bytes", stop - start - ITEM_HEADER)
         count += 1
         if count > limit:
             raise WireError("items", f"at most {limit}", count)

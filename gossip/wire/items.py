@@ -57,7 +57,7 @@ _AGE = struct.Struct(">I")  # seconds since the end
 _REFUSED = struct.Struct(">H")  # refused accusers
 _POSITION = struct.Struct(">B16sB")  # phase, node id, section kind
 _RECEIVER_CLAIM = struct.Struct(">QIB")  # generation, incarnation, flags
-_VIEW_REFUSED = 4  # beside the two bits of the rank
+_CLAIM_REFUSED = 4  # flag of a receiver claim, above the two bits of the rank
 HASHES_BYTES = ITEM_HEADER + _HASHES.size
 POSITION_BYTES = ITEM_HEADER + _POSITION.size
 VITALS_ITEM_BYTES = ITEM_HEADER + _VITALS.size
@@ -122,7 +122,7 @@ def pack_position(position: SyncPosition) -> bytes:
 
 def pack_receiver_claim(claim: LivenessClaim) -> bytes:
     """Packs how this node sees the receiver of an ack, in a third of the bytes of a row."""
-    flags = claim.rank | (_VIEW_REFUSED if claim.refused else 0)
+    flags = claim.rank | (_CLAIM_REFUSED if claim.refused else 0)
     return pack_item(RECEIVER_CLAIM, _RECEIVER_CLAIM.pack(claim.generation, claim.incarnation, flags))
 
 
@@ -146,7 +146,7 @@ def pack_cursor(bucket: int) -> bytes:
 def check_generation(value: int, path: str) -> None:
     """Raises WireError for the field `path` if a generation is out of range."""
     if not 0 < value < GENERATION_LIMIT:
-        raise WireError(path, "a generation between 1 and 2^63", value)
+        raise WireError(path, "a generation from 1 to 2^63 - 1", value)
 
 
 def check_incarnation(value: int, path: str) -> None:
@@ -156,7 +156,7 @@ def check_incarnation(value: int, path: str) -> None:
 
 def _section_kind(value: int, path: str) -> int:
     if not 0 < value < SECTION_KIND_LIMIT:
-        raise WireError(path, f"a kind between 1 and {SECTION_KIND_LIMIT - 1}", value)
+        raise WireError(path, f"a kind from 1 to {SECTION_KIND_LIMIT - 1}", value)
     return value
 
 
@@ -176,7 +176,7 @@ def unpack(path: str, layout: struct.Struct, data: bytes, offset: int = 0) -> tu
 def parse_row(body: bytes) -> tuple[Row, int | None]:
     """Returns the row, and the seconds since a dead or left node ended, if the row says so."""
     check_length("row", body, _ROW.size)
-    has_age = body[_ROW.size - 2] & _AGE_FLAG  # such a row changes each second, so it is not cached
+    has_age = body[_ROW.size - 2] & _AGE_FLAG  # the age changes each second, so these rows are not cached
     return _parse_row.__wrapped__(body) if has_age else _parse_row(body)
 
 
@@ -186,7 +186,7 @@ def _parse_row(body: bytes) -> tuple[Row, int | None]:
     node_id, generation, incarnation, flags, counts = fixed
     rank, family = RANKS[flags & 3], flags >> 2 & 3
     if family > addresses.V6:
-        raise WireError("row address", "an IPv4 address, an IPv6 address or none", family)
+        raise WireError("row address", "address family 0 (none), 1 (IPv4) or 2 (IPv6)", family)
     accusers_at = _ROW.size + addresses.SIZES[family]
     heads_at = accusers_at + (counts & 15) * ACCUSER_BYTES
     end = heads_at + (counts >> 4) * _HEAD.size
@@ -239,7 +239,7 @@ def parse_receiver_claim(body: bytes) -> ReceiverClaim:
     generation, incarnation, flags = unpack("receiver claim", _RECEIVER_CLAIM, body)
     check_generation(generation, "receiver claim generation")
     check_incarnation(incarnation, "receiver claim incarnation")
-    return ReceiverClaim(generation, incarnation, RANKS[flags & 3], bool(flags & _VIEW_REFUSED))
+    return ReceiverClaim(generation, incarnation, RANKS[flags & 3], bool(flags & _CLAIM_REFUSED))
 
 
 def parse_want(body: bytes) -> Want:

@@ -36,9 +36,9 @@ def parse_key(text: str) -> bytes:
     try:
         key = b64decode(stripped.encode("ascii"), validate=True)
     except (binascii.Error, UnicodeEncodeError) as error:
-        raise KeyRefused(f"expected a key of {KEY_BYTES} bytes in base64, but the text is not base64") from error
+        raise KeyRefused(f"expected a key of {KEY_BYTES} bytes in base64, got text that is not base64") from error
     if len(key) != KEY_BYTES:
-        raise KeyRefused(f"expected a key of {KEY_BYTES} bytes in base64, but got {len(key)} bytes")
+        raise KeyRefused(f"expected a key of {KEY_BYTES} bytes in base64, got {len(key)} bytes")
     if key_text(key) != stripped:
         raise KeyRefused("the key is not in canonical base64; create a key with shoal keys gen")
     return key
@@ -55,12 +55,12 @@ class KeyRing:
 
     def __attrs_post_init__(self) -> None:
         if not 0 < len(self.keys) <= MAX_KEYS:
-            raise KeyRefused(f"a key ring has 1 to {MAX_KEYS} keys, not {len(self.keys)}")
+            raise KeyRefused(f"expected 1 to {MAX_KEYS} keys, got {len(self.keys)}")
         for key in self.keys:
             if len(key) != KEY_BYTES:
-                raise KeyRefused(f"a key has {KEY_BYTES} bytes, not {len(key)}")
+                raise KeyRefused(f"expected a key of {KEY_BYTES} bytes, got {len(key)} bytes")
         if len(set(self.ids)) != len(self.keys):
-            raise KeyRefused(f"a key is given twice: {', '.join(self.ids)}")
+            raise KeyRefused(f"a key is given twice; the key ids are {', '.join(self.ids)}")
 
     @classmethod
     def of(cls, keys: Iterable[bytes], use: str | None = None) -> KeyRing:
@@ -91,11 +91,11 @@ class KeyRing:
         """Returns a ring without the key of id `wanted`. The encrypting key cannot be removed."""
         chosen = self._find(wanted)
         if chosen == self.keys[0]:
-            raise KeyRefused(f"this node encrypts with key {wanted}; use another key first")
+            raise KeyRefused(f"this node encrypts with key {wanted}; switch to another key before you remove it")
         return KeyRing(tuple(key for key in self.keys if key != chosen))
 
     def _find(self, wanted: str) -> bytes:
         for key in self.keys:
             if key_id(key) == wanted:
                 return key
-        raise KeyRefused(f"no key {wanted} is installed; installed: {', '.join(self.ids)}")
+        raise KeyRefused(f"key {wanted} is not installed; installed keys: {', '.join(self.ids)}")

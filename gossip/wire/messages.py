@@ -33,7 +33,7 @@ class Flag:
     JOINING: Final = 32
     """The sync request comes from a node without members: send everything."""
     STALE: Final = 64
-    """The sender of the reply was paused for more than an hour. Believe only what it says about itself."""
+    """The sender of the reply was paused or cut off for an hour or more. It sends only its own row."""
     BUSY: Final = 128
     """The request for a page is refused. The rows of this reply name members to ask instead."""
 
@@ -257,7 +257,7 @@ class Paged(PlainMessage):
 
 
 class SyncRefusal(PlainMessage):
-    """Refuses a sync or pull, and names members to ask instead."""
+    """Refuses a sync or pull. For a sync, it names members to ask instead."""
 
     __slots__ = ()
 

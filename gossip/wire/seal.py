@@ -1,6 +1,6 @@
 """Encrypted frames: AES-256-GCM with the keys of a ring, which can change while the node runs.
 
-    magic 2 | version u8 | key id u8 | salt 8 | counter u32 | sealed payload | tag 16
+    magic 2 | version u8 | key id u8 | salt 8 | counter u32 | encrypted payload | tag 16
 
 Header and cluster name are associated data. The salt is random for each process; with the counter it makes every nonce
 unique. A new salt is drawn when the counter is used up, and after a pause of the process. Otherwise a restored snapshot
@@ -43,7 +43,7 @@ if TYPE_CHECKING:
 _SALT_BYTES, _COUNTER_BYTES = 8, 4
 _COUNTER_LIMIT = 1 << (8 * _COUNTER_BYTES)
 _NONCE_END = HEADER_BYTES + _SALT_BYTES + _COUNTER_BYTES
-# Limit of remembered addresses that use an older key. They exist only during a rotation.
+# Limit of remembered addresses that use an older key, to bound memory. A forgotten one is answered with the new key.
 _MAX_OLD_KEY_USERS = 1024
 _KEY_IDS = 255  # possible key ids in a frame; 0 means unencrypted
 # Number of packets by which one sender's packets may overtake each other. Older ones are refused.
@@ -171,7 +171,7 @@ class Seal:
         header = frame[:HEADER_BYTES]
         candidates = [key for key in self._keys if key.header == header]
         if not candidates and header[-1] != PLAIN_KEY_ID:
-            raise KeyUnknown(WRONG_KEY, "a frame sealed by an installed key", "another key")
+            raise KeyUnknown(WRONG_KEY, "a packet encrypted with an installed key", "one with another key")
         if len(frame) >= self.overhead:
             nonce = frame[HEADER_BYTES:_NONCE_END]
             for key in candidates:
@@ -185,7 +185,8 @@ class Seal:
                 if source is not None and (key is not self._primary or self._old_key_users):
                     self._remember(source, key)
                 return payload
-        raise FrameRefused(WRONG_KEY, "a frame sealed by an installed key of this cluster", header)
+        got = "an unencrypted one" if header[-1] == PLAIN_KEY_ID else "one that cannot be decrypted"
+        raise FrameRefused(WRONG_KEY, "a packet encrypted for this cluster", got)
 
     def _remember(self, source: Address, key: _Key) -> None:
         if key is self._primary or source in self._holders:
@@ -197,7 +198,7 @@ class Seal:
             self._old_key_users.popitem(last=False)
 
     def renew(self) -> None:
-        """Starts new nonces: after a pause, a copy of this machine may have used ours."""
+        """Starts new nonces: after a pause, a copy of this machine may have used the current ones."""
         self._datagrams.renew()
         self._streams.renew()
 

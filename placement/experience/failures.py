@@ -1,7 +1,7 @@
 """Recent failures, and the work that is not placed on a node because of them.
 
-The scope of a record says what it is about: a node, a class of work, a tool ... The active record with the narrowest
-scope decides. Equally narrow ones are ordered by severity, count and key, so the same call always gives the same
+The scope of a record names a node, a class of work, a tool, or several of these. The active record with the narrowest
+scope wins. Equally narrow ones are ordered by severity, count and scope, so the same call always gives the same
 answer. Times are seconds of the clock that `ClusterState.epoch` defines. All values are immutable.
 
 The agent's `node/history` records them; the filter and the score read them through a `Situation`.
@@ -24,7 +24,7 @@ _MAX_BACKOFF = 7 * _DAY
 # still differ by this much in their estimates of its clock.
 CLOCK_TOLERANCE_SECONDS = 10.0
 
-# Limit of failure records (one per scope) in an agent. The record that expires first is dropped first.
+# Limit of failure records (one per scope), so that they cannot fill the memory. The earliest to expire is dropped.
 MAX_FAILURES = 1024
 
 
@@ -97,7 +97,7 @@ class FailureScope:
 
 @attrs.frozen(kw_only=True)
 class FailureRecord:
-    """The failures of one scope: their worst kind, their number, and the time at which the record expires."""
+    """The failures of one scope: the most severe kind, their number, and the time when the record expires."""
 
     scope: FailureScope
     failure_class: str = attrs.field(converter=str)
@@ -184,20 +184,20 @@ class Failures:
         return Failures(self._without(scope))
 
     def overridden(self, scope: FailureScope, now: float) -> Failures:
-        """Returns the failures with the record of this scope overridden. It stays visible until it is pruned."""
+        """Returns a copy in which the record of this scope is overridden. The record stays listed until `pruned`."""
         earlier = self.get(scope)
         if earlier is None:
             return self
         return Failures((*self._without(scope), attrs.evolve(earlier, overridden=True, expires_at=now)))
 
     def pruned(self, now: float) -> Failures:
-        """Returns the records that have not expired. Overridden ones stay, because they cancel those of other nodes."""
+        """Drops the expired records. Overridden ones stay until they expire, to cancel the records of other nodes."""
         return Failures(record for record in self._records if record.expires_at > now)
 
     def narrowest(self, target: FailureScope, now: float) -> FailureRecord | None:
         """Returns the matching active record with the narrowest scope, even if a broader record is more severe.
 
-        Placement uses the faster `deciding`. The test vectors need this form, because their targets also name tools.
+        Placement uses the faster `deciding`. The test vectors need this method, because their targets name tools too.
         """
         active = (record for record in self._records if record.is_active(now) and record.scope.matches(target))
         return min(active, key=FailureRecord.order, default=None)

@@ -28,7 +28,7 @@ _MAX_ROWS = 1 << 16
 _MAX_MEASURE = 1 << 40
 # Bytes budgeted for an encoded row, not counting its strings.
 _ROW_BYTES = 48
-_ID_BYTES = 16
+_NODE_ID_BYTES = 16
 
 
 class HistoryRefused(PlacementError):
@@ -91,13 +91,13 @@ def history_to_plain(history: History, max_bytes: int | None = None) -> list[obj
     runs.
     """
     by_expiry = sorted(history.failures, key=lambda record: (-record.expires_at, record.scope.fields))
-    failures, left = _within(1 << 60 if max_bytes is None else max_bytes, map(_failure_row, by_expiry))
-    runs, _ = _within(left, map(_run_row, history.observations.newest()))
+    failures, left = _rows_that_fit(1 << 60 if max_bytes is None else max_bytes, map(_failure_row, by_expiry))
+    runs, _ = _rows_that_fit(left, map(_run_row, history.observations.newest()))
     return [VERSION, runs, failures]
 
 
-def _within(budget: int, rows: Iterable[list[object]]) -> tuple[list[list[object]], int]:
-    """Returns the first rows that fit the budget, and the bytes left; negative if a row did not fit."""
+def _rows_that_fit(budget: int, rows: Iterable[list[object]]) -> tuple[list[list[object]], int]:
+    """Returns the first rows that fit the budget, and the bytes left. That number is negative if a row did not fit."""
     fitting: list[list[object]] = []
     for row in rows:
         budget -= _ROW_BYTES + sum(len(item.encode("utf-8", "replace")) for item in row if isinstance(item, str))
@@ -124,7 +124,7 @@ def _version(value: object, path: str) -> int:
     return VERSION
 
 
-def _word(value: object, path: str) -> str:
+def _printable(value: object, path: str) -> str:
     if type(value) is not str or not value.isprintable():
         raise ValueRefused(path, "text without control characters", value)
     return value
@@ -132,7 +132,7 @@ def _word(value: object, path: str) -> str:
 
 def _node(value: object, path: str) -> str:
     """Checks the id of a node, which gossip sends as 16 bytes."""
-    return value.hex() if type(value) is bytes and len(value) == _ID_BYTES else _word(value, path)
+    return value.hex() if type(value) is bytes and len(value) == _NODE_ID_BYTES else _printable(value, path)
 
 
 _number = integer(INT_MIN, INT_MAX)
@@ -142,7 +142,7 @@ _FAILURE_SCOPE = ("node", "workload_class", "tool", "backend", "surface")
 # `uid` is last and optional, because rows of older versions do not have it.
 _RUN = row_of(
     {
-        **dict.fromkeys(_RUN_SCOPE, Check(_word)),
+        **dict.fromkeys(_RUN_SCOPE, Check(_printable)),
         "node": Check(_node),
         "observed_at": _number,
         "success": flag,
@@ -153,7 +153,7 @@ _RUN = row_of(
 )
 _FAILURE = row_of(
     {
-        **dict.fromkeys((*_FAILURE_SCOPE, "failure_class"), Check(_word)),
+        **dict.fromkeys((*_FAILURE_SCOPE, "failure_class"), Check(_printable)),
         "node": Check(_node),
         "count": _measure,
         "expires_at": _number,

@@ -17,10 +17,10 @@ from ..request import task as tasks
 from ..request.folding import folded, trimmed
 from ..request.task import Task
 
-# Seconds for which an observation counts: a week. After that, software and models on the machine have often changed.
+# Seconds for which an observation is used: a week. After that, software and models on the machine have often changed.
 FRESH_SECONDS = 7 * 24 * 3600.0
 
-# Limit of remembered scopes in an agent, about 200 bytes each. The oldest is dropped first.
+# Limit of remembered scopes (about 200 bytes each), so that they cannot fill the memory. The oldest is dropped first.
 MAX_OBSERVATIONS = 2048
 
 _MODEL_CLASSES = frozenset((tasks.LOCAL_LLM, tasks.LONG_CONTEXT, tasks.APPLE_CLASS, tasks.LLAMA_CLASS))
@@ -31,7 +31,7 @@ _BACKEND_OF_TOOL = {
     tasks.LLAMA_SERVER: tasks.LLAMA_CPP,
 }
 
-# Patterns of model names. Only ASCII counts as letters and white space.
+# Patterns of model names. They match only ASCII letters and white space.
 _FLAGS = re.ASCII | re.IGNORECASE
 _SPACES = r"[\t\n\f\r ]+"
 _NAME = r"(\w[\w.\-/:]*)\b"
@@ -152,7 +152,7 @@ def _scope_tool(task: Task) -> str:
 def extract_model_name(description: str) -> str:
     """Returns the model name as written in the description, or "".
 
-    It is searched in flags, then in ollama commands, then in words with `:` or `/`.
+    Looks for a `--model` or `-m` flag, then for an ollama command, then for a word with `:` or `/`.
 
     Only the first flag and the first ollama command are considered. If the name is not plausible, the next rule is
     used. Words such as `and/or` or `host:8080` may be returned: the caller uses the name only as part of a scope.

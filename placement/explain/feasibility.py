@@ -1,4 +1,4 @@
-"""Finds out if any known node could ever fit, which nodes nearly fit, and which condition to give up.
+"""Finds out if any known node could ever fit, which nodes nearly fit, and which condition to drop.
 
 Used by `explanation`; the agent's claims use its `Verdict`.
 """
@@ -34,7 +34,7 @@ class Verdict(enum.StrEnum):
     UNKNOWN = "unknown"
     """Records are missing or stale, so some nodes cannot be checked and might fit."""
     GONE = "gone"
-    """Only dead or left nodes would fit. Starting them again helps."""
+    """Only dead or left nodes would fit. Restarting their agents helps."""
     INFEASIBLE = "infeasible"
     """No known node can ever fit."""
 
@@ -83,13 +83,13 @@ def _node_verdict(node: NodeFacts, reasons: Iterable[Reason], situation: Situati
         return Verdict.INFEASIBLE
     if node.status != Status.COMPLETE:
         return Verdict.UNKNOWN
-    if any(reason.kind in _NEVER or _exceeds(node, reason) for reason in reasons):
+    if any(reason.kind in _NEVER or _exceeds_total_memory(node, reason) for reason in reasons):
         return Verdict.INFEASIBLE
     fresh = node.vitals_at is None or node.tier(situation.now) is not Tier.STALE
     return Verdict.BUSY if fresh else Verdict.UNKNOWN
 
 
-def _exceeds(node: NodeFacts, reason: Reason) -> bool:
+def _exceeds_total_memory(node: NodeFacts, reason: Reason) -> bool:
     """Returns True if the task wants more memory than the node has when nothing runs on it."""
     if reason.kind not in _AMOUNTS or node.resources is None or not isinstance(reason.wanted, int):
         return False
@@ -126,7 +126,7 @@ class Item:
 
     @property
     def text(self) -> str:
-        """The text of the term or the name of the rule. It completes the sentence `without ...`."""
+        """The text of the term or the name of the rule, as printed after `without` or `excluded by`."""
         return _NAMES[self.kind] if self.failing is None else self.failing.text
 
 
@@ -149,30 +149,30 @@ def names_by_item(excluded: Iterable[Excluded]) -> list[tuple[Item, list[str]]]:
 
 
 _NAMES = {
-    ReasonKind.APPLE_FM_NOT_LOCAL: "the on-device model",
-    ReasonKind.APPLE_FM_NOT_READY: "a ready on-device model",
-    ReasonKind.STATUS: "complete facts",
+    ReasonKind.APPLE_FM_NOT_LOCAL: "the need for Apple's on-device model",
+    ReasonKind.APPLE_FM_NOT_READY: "the need for a ready on-device model",
+    ReasonKind.STATUS: "missing or unreadable capabilities",
     ReasonKind.UNREACHABLE: "the rule for unreachable nodes",
     ReasonKind.CORDONED: "the cordon",
     ReasonKind.DRAINING: "the drain",
     ReasonKind.WEIGHT_ZERO: "the weight of 0",
-    ReasonKind.SUSPECT: "the option strict",
-    ReasonKind.AVOIDED: "the option avoid",
+    ReasonKind.SUSPECT: "the `strict` option",
+    ReasonKind.AVOIDED: "the `avoid` option",
     ReasonKind.ANTI_AFFINITY: "the anti-affinity",
-    ReasonKind.LABEL_NEEDED: "the label for spread or anti-affinity",
-    ReasonKind.PRESSURE_PSI_FULL: "the pressure guard",
-    ReasonKind.PRESSURE_LINUX_STALL: "the pressure guard",
-    ReasonKind.PRESSURE_DARWIN_HIGH: "the pressure guard",
-    ReasonKind.PRESSURE_OTHER: "the pressure guard",
+    ReasonKind.LABEL_NEEDED: "the need for the label of spread or anti-affinity",
+    ReasonKind.PRESSURE_PSI_FULL: "the memory pressure guard",
+    ReasonKind.PRESSURE_LINUX_STALL: "the memory pressure guard",
+    ReasonKind.PRESSURE_DARWIN_HIGH: "the memory pressure guard",
+    ReasonKind.PRESSURE_OTHER: "the memory pressure guard",
     ReasonKind.BATTERY_LOW: "the battery guard",
     ReasonKind.THERMAL: "the thermal guard",
-    ReasonKind.FAILURE_MEMORY: "the failure memory",
+    ReasonKind.FAILURE_MEMORY: "the block after a recent failure",
     ReasonKind.MEMORY_REQUEST: "the memory request",
-    ReasonKind.MIN_FREE_RAM: "the minimum of free memory",
-    ReasonKind.EMPIRICAL_PEAK_RAM: "the peak of earlier runs",
+    ReasonKind.MIN_FREE_RAM: "the minimum free memory",
+    ReasonKind.EMPIRICAL_PEAK_RAM: "the peak memory of earlier runs",
     ReasonKind.MISSING_TOOLS: "the required tools",
 }
-"""Names of the rules. Each completes the sentence `without ...`."""
+"""Names of the rules, as printed after `without` or `excluded by`."""
 
 
 @attrs.frozen
@@ -189,8 +189,9 @@ class NearMiss:
 
     @property
     def text(self) -> str:
-        is_term = self.reason.kind is ReasonKind.CONSTRAINT
-        return f"only {_missed_term(self.reason.terms[0]) if is_term else reason_text(self.reason)}"
+        if self.reason.kind is ReasonKind.CONSTRAINT:
+            return f"only {_missed_term(self.reason.terms[0])}"
+        return f"only problem: {reason_text(self.reason)}"
 
 
 def failing_once(excluded: Iterable[Excluded]) -> list[Excluded]:
@@ -234,7 +235,7 @@ def _shortfall(wanted: object, actual: object) -> float:
 
 @attrs.frozen
 class Relax:
-    """The effect of giving up one condition."""
+    """The effect of dropping one condition."""
 
     item: Item
     nodes: int

@@ -10,7 +10,7 @@ from itertools import islice
 
 import attrs
 
-from ...capabilities.values.phrases import and_more
+from ...capabilities.values.phrases import and_more, counted
 from ..nodes.facts import NodeFacts, Resources, Status
 from ..nodes.node_record import USUAL_WEIGHT, Tier
 from ..request import task as tasks
@@ -18,9 +18,9 @@ from ..rules.filter import Reason, ReasonKind
 from ..rules.rank_keys import resident
 from ..rules.score import score_word
 from ..rules.select import Decision
-from .wording import gib, reason_text
+from .wording import gib, reason_text, status_text
 
-# Number of resident models that a line names. The others are counted.
+# Limit of loaded models that a line names, so that it stays short. The line gives the number of the others.
 _MODELS_NAMED = 3
 
 
@@ -33,7 +33,7 @@ class Line:
 
 
 def decision_lines(decision: Decision, limit: int | None = None) -> tuple[Line, ...]:
-    """Returns the reasons for the chosen node, or against each node when none was chosen. `limit`: limit of lines."""
+    """Returns the reasons for the chosen node, or against each node if none was chosen; at most `limit` lines."""
     node = decision.node
     return tuple(islice(_failure(decision) if node is None else _success(decision, node), limit))
 
@@ -43,16 +43,16 @@ def _success(decision: Decision, node: NodeFacts) -> Iterator[Line]:
     yield from _about_freshness(decision, node)
     task = decision.situation.task
     if node.is_local and tasks.OLLAMA in task.lower_tools:
-        yield Line("ollama_on_local", "ollama is on the deciding node")
+        yield Line("ollama_on_local", "ollama is on the local node")
     if node.is_local and task.is_apple:
-        yield Line("apple_fm_local", "the on-device model of the deciding node serves it")
+        yield Line("apple_fm_local", "Apple's on-device model on the local node runs the task")
     yield from _about_context(decision, node)
     yield from _about_experience(decision, node)
     score = decision.fit_score
     yield Line("fit_score", f"fit score {score} of 100: {score_word(score)}")
     if node.weight != USUAL_WEIGHT:
-        yield Line("weight", f"weight {node.weight} of {USUAL_WEIGHT}: its score is reduced accordingly")
-    yield Line("locality", "on the deciding node" if node.is_local else "on another node")
+        yield Line("weight", f"weight {node.weight}; a weight below {USUAL_WEIGHT} lowers the fit score")
+    yield Line("locality", "is the local node" if node.is_local else "is not the local node")
     if node.resources is not None:
         yield from _about_resources(node, node.resources)
     tools = [tool for tool in task.required_tools if node.has_tool(tool)]
@@ -61,23 +61,19 @@ def _success(decision: Decision, node: NodeFacts) -> Iterator[Line]:
     yield from _against_others(decision, node)
     failure = decision.situation.failure(node)
     if failure is not None and not failure.is_blocking:
-        yield Line(
-            "soft_failure_penalty", f"{failure.count} recent {failure.failure_class} cost {10 * failure.count} points"
-        )
+        failures = f"{counted(failure.count, 'recent failure')} ({failure.failure_class})"
+        yield Line("soft_failure_penalty", f"loses {10 * failure.count} points for {failures}")
 
 
 def _about_task(decision: Decision) -> Iterator[Line]:
     workload = decision.situation.task.workload_class
     if workload not in ("", tasks.UNKNOWN_CLASS):
-        yield Line("workload_class", f"work of class {workload}")
+        yield Line("workload_class", f"the task's workload class is {workload}")
 
 
 def _about_freshness(decision: Decision, node: NodeFacts) -> Iterator[Line]:
-    """Yields a warning if the information about the chosen node is old or doubtful.
-
-    Facts without a record exist only in tests.
-    """
-    if node.record is None:
+    """Yields a warning if the chosen node is suspect, or its vitals are stale."""
+    if node.record is None:  # only in tests
         return
     now = decision.situation.now
     tier, age = node.record.tier(now), node.record.age(now)
@@ -91,10 +87,10 @@ def _about_freshness(decision: Decision, node: NodeFacts) -> Iterator[Line]:
 def _about_context(decision: Decision, node: NodeFacts) -> Iterator[Line]:
     task = decision.situation.task
     if task.context_tokens > 0:
-        yield Line("context_tokens", f"a context of {task.context_tokens} tokens")
+        yield Line("context_tokens", f"the task has a context of {task.context_tokens} tokens")
     if task.wants_unified_memory and node.unified_memory and node.resources is not None:
         grade = node.resources.memory_class
-        yield Line("unified_memory", "unified memory" + (f" of class {grade}" if grade > 0 else ""))
+        yield Line("unified_memory", "has unified memory" + (f" of class {grade}" if grade > 0 else ""))
     if task.prefers_turboquant and node.turboquant is not None and node.turboquant_supported:
         proof = "verified" if node.turboquant_verified else "detected"
         yield Line(
@@ -105,24 +101,26 @@ def _about_context(decision: Decision, node: NodeFacts) -> Iterator[Line]:
 def _about_experience(decision: Decision, node: NodeFacts) -> Iterator[Line]:
     run = decision.situation.observation(node)
     if run is not None:
-        outcome = "" if run.success else ", the last one failed"
-        peak = f", peak {gib(run.peak_ram_mb)}" if run.peak_ram_mb > 0 else ""
-        yield Line("observation_summary", f"{run.samples} runs here, {run.wall_ms} ms{peak}{outcome}")
+        outcome = "" if run.success else "; the last run failed"
+        peak = f", peak memory {gib(run.peak_ram_mb)}" if run.peak_ram_mb > 0 else ""
+        runs = counted(run.samples, "earlier run")
+        yield Line("observation_summary", f"{runs} on this node, {run.wall_ms} ms on average{peak}{outcome}")
     runtime = decision.situation.task.wanted_runtime
     if models := resident(node, runtime):
         named = and_more([model.name for model in models[:_MODELS_NAMED]], len(models))
-        yield Line("resident_models", f"{runtime} holds {named}")
+        yield Line("resident_models", f"{runtime} has loaded {named}")
 
 
 def _about_resources(node: NodeFacts, have: Resources) -> Iterator[Line]:
     if node.reserved_mb > 0 or node.allocatable_mb_cached > 0:
-        yield Line("ram_with_reservations", f"{gib(node.allocatable_mb)} allocatable, {gib(node.reserved_mb)} reserved")
+        reserved = gib(node.reserved_mb)
+        yield Line("ram_with_reservations", f"memory: {gib(node.allocatable_mb)} for new work, {reserved} reserved")
     else:
-        yield Line("ram_plain", f"{gib(have.ram_free_mb)} of {gib(have.ram_total_mb)} free")
-    yield Line("pressure", f"memory pressure {have.pressure or 'unknown'}")
-    yield Line("cpu", f"{have.cpu_cores} cores, load {have.load_1m:.2f}")
+        yield Line("ram_plain", f"memory: {gib(have.ram_free_mb)} of {gib(have.ram_total_mb)} free")
+    yield Line("pressure", f"memory pressure: {have.pressure or 'unknown'}")
+    yield Line("cpu", f"{counted(have.cpu_cores, 'core')}, load {have.load_1m:.2f}")
     if have.gpus:
-        yield Line("gpu", ", ".join(f"{gpu.vendor or 'unknown'} {gib(gpu.vram_mb)}" for gpu in have.gpus))
+        yield Line("gpu", "GPUs: " + ", ".join(f"{gpu.vendor or 'unknown'} {gib(gpu.vram_mb)}" for gpu in have.gpus))
 
 
 def _versioned(node: NodeFacts, tool: str) -> str:
@@ -136,28 +134,28 @@ def _against_others(decision: Decision, node: NodeFacts) -> Iterator[Line]:
     other = decision.runner_up
     if count <= 1 or other is None:
         return
-    yield Line("eligible_count", f"{count} nodes were eligible")
+    yield Line("eligible_count", f"{count} nodes fit")
     key = decision.decided_by
     if decision.ranking.ran_better(node, other):
-        yield Line("versus_runner_up_observation", "earlier runs went better here than on the runner-up")
+        yield Line("versus_runner_up_observation", "earlier runs went better on this node than on the runner-up")
     runtime = decision.situation.task.wanted_runtime
     if len(resident(node, runtime)) > len(resident(other, runtime)):
-        yield Line("versus_runner_up_resident", "more of the engine's models are resident than on the runner-up")
+        yield Line("versus_runner_up_resident", f"has more {runtime} models loaded than the runner-up")
     if node.reserved_mb < other.reserved_mb:
-        yield Line("versus_runner_up_share", "has fewer reservations than the runner-up")
+        yield Line("versus_runner_up_share", "has less memory reserved than the runner-up")
     score = decision.ranking.scorer.score(other)
-    yield Line("runner_up", f"runner-up {other.name} with {score}" + (f", decided by {key}" if key else ""))
+    yield Line("runner_up", f"runner-up {other.name} with score {score}" + (f", decided by {key}" if key else ""))
 
 
 def _failure(decision: Decision) -> Iterator[Line]:
     excluded = decision.filtered.excluded
     if not decision.nodes:
-        yield Line("no_nodes", "the view holds no nodes")
+        yield Line("no_nodes", "no nodes are known")
         return
-    yield Line("none_qualify", f"{len(decision.filtered.eligible)} of {len(decision.nodes)} nodes qualify")
+    yield Line("none_qualify", f"nodes that fit: {len(decision.filtered.eligible)} of {len(decision.nodes)}")
     wanted = decision.situation.options.count
     if decision.filtered.eligible:
-        yield Line("too_few", f"{wanted} nodes were asked for together, all or nothing")
+        yield Line("too_few", f"the request needs a group of {counted(wanted, 'node')}, and no valid group was found")
     yield from _about_task(decision)
     for node, reasons in excluded:
         yield from _node_lines(node, reasons)
@@ -168,7 +166,7 @@ def _node_lines(node: NodeFacts, reasons: Iterable[Reason]) -> Iterator[Line]:
     """Yields one line for each reason against a node."""
     kinds = [reason.kind for reason in reasons]
     if node.status != Status.COMPLETE and ReasonKind.STATUS not in kinds:
-        yield Line("node:status", f"{node.name}: its facts are {node.status}, which does not matter for this task")
+        yield Line("node:status", f"{node.name}: {status_text(node.status)}, which does not matter for this task")
     for reason in reasons:
         yield Line(f"node:{reason.kind.value}", f"{node.name}: {reason_text(reason)}")
         if reason.beside is not None:
@@ -180,6 +178,6 @@ def _hints(decision: Decision) -> Iterator[Line]:
     if tasks.OLLAMA in task.lower_tools:
         yield Line("hint_bootstrap", "install ollama on a node, or ask for another engine")
     if task.prefers_turboquant or task.context_tokens > 0:
-        yield Line("hint_turboquant", "verified TurboQuant lowers the memory for long contexts to a sixth")
+        yield Line("hint_turboquant", "with verified TurboQuant, a long context needs only a sixth of the memory")
     if task.min_free_ram_mb >= tasks.HEAVY_FLOOR_MB:
         yield Line("hint_small_models", "a smaller model or a shorter context needs less free memory")

@@ -45,7 +45,7 @@ def likely_mistakes(
 
 
 def has_mistyped_key(view: View, requirement: PlacementRequirement | None) -> bool:
-    """Returns True if the requirement has a key or kind of device that no node has, and that is close to a known one.
+    """Returns True if the requirement has an unknown key or device kind that is spelled almost like a known one.
 
     A well-known key is spelled correctly even if no node has it: a cluster without GPUs has no `gpu_vram_mb`.
     """
@@ -75,7 +75,7 @@ def _or_backend(warning: RequirementWarning) -> RequirementWarning:
 
 
 def unknown_nodes(view: View, options: Options) -> Iterator[str]:
-    """Warns about named nodes that are not in the view: they may be gone, or misspelt."""
+    """Yields a warning for each node name in the options that is unknown or ambiguous."""
     for node in options.nodes_named:
         try:
             view.named(node)

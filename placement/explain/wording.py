@@ -8,13 +8,18 @@ from __future__ import annotations
 from collections.abc import Callable
 
 from ...capabilities.requirement.failing import FailingTerm
-from ...capabilities.values.phrases import how_often
+from ...capabilities.values.phrases import counted
 from ..experience.failures import FailureRecord
+from ..nodes.facts import Status
 from ..rules.filter import Reason, ReasonKind
 
 _GIB = 1024
 # Texts for dead and left nodes: without and with a duration.
 _GONE = {"dead": ("dead", "dead for {}"), "left": ("left the cluster", "left the cluster {} ago")}
+_INCOMPLETE: dict[str, str] = {
+    Status.PARTIAL: "its capabilities have not arrived yet",
+    Status.ERROR: "its capabilities could not be read",
+}
 
 
 def gib(mb: int) -> str:
@@ -41,8 +46,8 @@ def _amount(what: str) -> Callable[[Reason], str]:
     return text
 
 
-def _over(what: str, unit: str) -> Callable[[Reason], str]:
-    return lambda reason: f"{what} {reason.actual}{unit}, the limit is {reason.wanted}{unit}"
+def _waited(who: str) -> Callable[[Reason], str]:
+    return lambda reason: f"{who} waited for memory {reason.actual} % of the time; the limit is {reason.wanted} %"
 
 
 def _int(value: object) -> int:
@@ -65,12 +70,16 @@ def _failure(reason: Reason) -> str:
     record = reason.actual
     if not isinstance(record, FailureRecord):
         return "failed recently"
-    return f"{record.failure_class} here recently, {how_often(record.count)}: no such work here for now"
+    return f"blocked for this kind of work after {counted(record.count, 'recent failure')} ({record.failure_class})"
+
+
+def status_text(status: str) -> str:
+    return _INCOMPLETE.get(status, f"its status is {status}")
 
 
 def _status(reason: Reason) -> str:
     if reason.actual not in _GONE:
-        return f"its facts are {reason.actual}, not {reason.wanted}"
+        return status_text(str(reason.actual))
     alone, dated = _GONE[str(reason.actual)]
     return alone if reason.for_seconds is None else dated.format(duration_text(reason.for_seconds))
 
@@ -83,7 +92,7 @@ def duration_text(seconds: float) -> str:
     return f"{seconds:.0f} s" if seconds >= 1 else "less than 1 s"
 
 
-def _closed(what: str, aim: str) -> Callable[[Reason], str]:
+def _schedule(what: str, aim: str) -> Callable[[Reason], str]:
     """Returns the formatter for a cordon or drain: `draining for 5 min, to be empty in 9 min: disk`."""
 
     def text(reason: Reason) -> str:
@@ -102,27 +111,27 @@ def _tools(reason: Reason) -> str:
 
 
 _TEXTS: dict[ReasonKind, Callable[[Reason], str]] = {
-    ReasonKind.APPLE_FM_NOT_LOCAL: _fixed("the on-device model can only be used on the deciding node"),
-    ReasonKind.APPLE_FM_NOT_READY: _fixed("the on-device model is not ready"),
+    ReasonKind.APPLE_FM_NOT_LOCAL: _fixed("Apple's on-device model can only be used on the local node"),
+    ReasonKind.APPLE_FM_NOT_READY: _fixed("Apple's on-device model is not ready"),
     ReasonKind.STATUS: _status,
-    ReasonKind.UNREACHABLE: _fixed("other nodes cannot reach it at its address, as it reports itself"),
-    ReasonKind.CORDONED: _closed("cordoned", "to be lifted"),
-    ReasonKind.DRAINING: _closed("draining", "to be empty"),
-    ReasonKind.WEIGHT_ZERO: _closed("has weight 0", ""),
-    ReasonKind.SUSPECT: _fixed("suspected to be down, which the option strict excludes"),
+    ReasonKind.UNREACHABLE: _fixed("reports that other nodes cannot reach it at its address"),
+    ReasonKind.CORDONED: _schedule("cordoned", "to be lifted"),
+    ReasonKind.DRAINING: _schedule("draining", "to be empty"),
+    ReasonKind.WEIGHT_ZERO: _schedule("has weight 0", ""),
+    ReasonKind.SUSPECT: _fixed("suspected to be down, and the `strict` option is set"),
     ReasonKind.CONSTRAINT: _constraint,
-    ReasonKind.AVOIDED: _fixed("excluded by the option avoid"),
+    ReasonKind.AVOIDED: _fixed("named in the `avoid` option"),
     ReasonKind.ANTI_AFFINITY: lambda reason: f"anti-affinity: another node already has {reason.wanted}={reason.actual}",
     ReasonKind.LABEL_NEEDED: lambda reason: f"has no label {reason.wanted}, which spread or anti-affinity needs",
-    ReasonKind.PRESSURE_PSI_FULL: _over("all work waited for memory", " % of the time"),
-    ReasonKind.PRESSURE_LINUX_STALL: _over("memory stall", " %"),
-    ReasonKind.PRESSURE_DARWIN_HIGH: lambda reason: f"memory pressure {reason.actual}",
-    ReasonKind.PRESSURE_OTHER: lambda reason: f"memory pressure {reason.actual}",
-    ReasonKind.BATTERY_LOW: lambda reason: f"battery at {reason.actual} %, the floor is {reason.wanted} %",
-    ReasonKind.THERMAL: lambda reason: f"thermal state {reason.actual}",
+    ReasonKind.PRESSURE_PSI_FULL: _waited("all processes"),
+    ReasonKind.PRESSURE_LINUX_STALL: _waited("some processes"),
+    ReasonKind.PRESSURE_DARWIN_HIGH: lambda reason: f"memory pressure is {reason.actual}",
+    ReasonKind.PRESSURE_OTHER: lambda reason: f"memory pressure is {reason.actual}",
+    ReasonKind.BATTERY_LOW: lambda reason: f"battery at {reason.actual} %; the minimum is {reason.wanted} %",
+    ReasonKind.THERMAL: lambda reason: f"thermal state is {reason.actual}",
     ReasonKind.FAILURE_MEMORY: _failure,
     ReasonKind.MEMORY_REQUEST: _amount("memory request"),
     ReasonKind.MIN_FREE_RAM: _amount("free memory"),
-    ReasonKind.EMPIRICAL_PEAK_RAM: _amount("peak of earlier runs"),
+    ReasonKind.EMPIRICAL_PEAK_RAM: _amount("peak memory of earlier runs"),
     ReasonKind.MISSING_TOOLS: _tools,
 }

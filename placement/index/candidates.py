@@ -98,7 +98,7 @@ class Candidates:
     """Nodes with verified TurboQuant, which need less memory."""
     ollama: int = 0
     weighted: int = 0
-    """Nodes with less than the default weight. Their score is not simply the sum of their points."""
+    """Nodes with less than the default weight. Their points must be scaled to get their score."""
     reserving: int = 0
     """Nodes with reservations."""
     tools: Mapping[str, int]
@@ -225,7 +225,7 @@ class Candidates:
         return mask
 
     def at_least(self, amount_mb: int) -> int:
-        """Returns the bitset of nodes with at least `amount_mb` allocatable. Unknown memory use counts as idle."""
+        """Returns the bitset of nodes with at least `amount_mb` allocatable. Unknown memory use is taken as 0."""
         return self.by_memory.between((amount_mb,) if amount_mb > 0 else _ANY_AMOUNT, (float("inf"),))
 
 

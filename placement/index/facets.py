@@ -22,7 +22,7 @@ from .slots import Slots
 # Limit of remembered labels. Programs repeat the same queries. Without the limit, a client that always asks for new
 # labels would fill the memory.
 _MAX_FACETS = 256
-# Limit of requirements with cached answers, so that a client with ever new requirements cannot fill the memory.
+# Limit of requirements with cached answers, so that a client that varies its queries cannot fill the memory.
 _MAX_ANSWERS = 64
 
 _Answer = tuple[int, bool]
@@ -37,11 +37,11 @@ class Facets:
     """The slots of nodes with a record."""
     _by_key: dict[str, Facet] = attrs.field(factory=dict[str, Facet])
     _by_devices: Mapping[tuple[DeviceGroup, ...], int] | None = None
-    """The slots by list of devices. Clusters have few kinds of machine, so each kind is checked once."""
+    """Bitsets of nodes by their list of devices. Clusters have few different lists, and each is checked once."""
     confirmed: dict[PlacementRequirement, int] = attrs.field(factory=dict[PlacementRequirement, int])
     """The slots whose record the evaluator has accepted, by requirement."""
     _answers: dict[PlacementRequirement, _Answer] = attrs.field(factory=dict[PlacementRequirement, _Answer])
-    """Answers of `satisfying`. They hold until the record of any node changes; new vitals do not matter."""
+    """Answers of `satisfying`. They are valid until the capabilities of any node change."""
 
     def confirm(self, requirement: PlacementRequirement, slots: int) -> None:
         """Caches the bitset of nodes verified to satisfy the requirement. Views with the same records share it."""

@@ -27,7 +27,7 @@ Typed: TypeAlias = tuple[int, CapValue]
 
 # Up to this many distinct values, a label has one bitset per value. With more, a sorted sequence is cheaper.
 _FEW = 64
-# Limit of cached terms per label, so that a client with ever new terms cannot fill the memory. Unlike the cache in
+# Limit of cached terms per label, so that a client that varies its terms cannot fill the memory. Unlike the cache in
 # `Facets`, this cache survives changes of other labels. That matters: a pattern over 10 000 names takes over 1 ms.
 _MAX_MEMO = 64
 

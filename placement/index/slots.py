@@ -60,11 +60,11 @@ class Slots(Generic[T]):
         return cast("list[T]", [items[slot] for slot in map(_slot, order) if is_chosen[slot]])
 
     def changed_since(self, old: Slots[T]) -> list[int]:
-        """Returns the slots with another item than in `old`, ascending. Skips blocks that both share."""
+        """Returns the slots whose item differs from that in `old`, ascending. Skips blocks that both share."""
         changed: list[int] = []
         for at, (block, before) in enumerate(zip_longest(self._blocks, old._blocks, fillvalue=())):
             if block is not before:
-                # A new slot counts even if it is empty, because `set` can only append one slot at a time.
+                # A new slot is listed even if it is empty, because `set` can only append one slot at a time.
                 pairs = enumerate(zip_longest(block, before, fillvalue=object()), at << _SHIFT)
                 changed += [slot for slot, (item, other) in pairs if item is not other]
         return changed

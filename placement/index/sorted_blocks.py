@@ -34,7 +34,7 @@ class Order:
         self._masks = masks
         self._prefixes: tuple[int, ...] | None = None
         self._last_cut = ((0, 0), 0)
-        """Cached position and result of the last `before`. Every query asks for the stale nodes, which seldom vary."""
+        """Position and result of the last `before`, cached because every query asks for the stale nodes."""
 
     @classmethod
     def of(cls, entries: Iterable[SortEntry]) -> Order:

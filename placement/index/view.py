@@ -26,7 +26,7 @@ _MAX_DERIVED = 64
 
 @attrs.frozen(eq=False)
 class View:
-    """A snapshot of the known nodes. `here`: id of the local node. `isolated`: it is cut off from most other nodes.
+    """A snapshot of the known nodes. `here`: id of the local node. `isolated`: that node hears no other node.
 
     A change returns a new view. The time for this does not depend on the number of nodes, unless a node is added or
     removed. Readers of the old view are not disturbed. Dead and left nodes can be in the view, to explain answers; they
@@ -40,14 +40,14 @@ class View:
     """A cache for values computed from this view. Each caller uses its own keys."""
 
     def remember(self, question: object, answer: object) -> None:
-        """Puts an answer into `derived`, which holds at most `_MAX_DERIVED`."""
+        """Caches an answer in `derived`. A full cache is cleared first."""
         if len(self.derived) >= _MAX_DERIVED:
             self.derived.clear()
         self.derived[question] = answer
 
     @classmethod
     def of(cls, records: Iterable[NodeRecord] = (), here: str = "", *, isolated: bool = False) -> View:
-        """Returns a view of these records. If two have the same node id, the later one counts."""
+        """Returns a view of these records. If two have the same node id, the later one is used."""
         return cls(Index.of(records), here, isolated)
 
     def replace(self, record: NodeRecord) -> View:
@@ -68,7 +68,7 @@ class View:
         return self.index.get(node_id)
 
     def matching(self, wanted: str) -> Sequence[NodeRecord]:
-        """Returns all nodes that an id, a name or an id prefix can mean (see `nodes.naming`)."""
+        """Returns all nodes that match an id, a name or an id prefix (see `nodes.naming`)."""
         names: NodeNames[NodeRecord] | None = self.derived.get(NodeNames)
         if names is None:
             names = NodeNames(self.index.records, self.index.get)

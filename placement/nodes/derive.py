@@ -85,7 +85,7 @@ def inventory_of(have: NodeCapabilities | None) -> Inventory:
 
 
 def facts_of(record: NodeRecord, here: str) -> NodeFacts:
-    """Returns the facts of a node as seen from the deciding node `here` (a node id)."""
+    """Returns the facts of a node as seen from the local node, whose id is `here`."""
     inventory, engines = inventory_of(record.capabilities), record.engines or _NO_ENGINES
     tools = tools_of(record, inventory)
     # Positional arguments are faster, here and in `resources_of`: Python passes more than 15 keywords through a dict.

@@ -30,7 +30,7 @@ SYSTEM_RESERVE_MB = 1024
 NO_SHORTAGE_MB = 1 << 40
 """Free MiB assumed for a node whose total and free memory are unknown."""
 
-# Limit of remembered kinds of hardware and lists of tools. Clusters have few; hostile records would fill the memory.
+# Limit of cached kinds of hardware and lists of tools. Without it, hostile records could fill the memory.
 MACHINE_KINDS = 1024
 
 
@@ -172,7 +172,7 @@ def _lower_tools(node: NodeFacts) -> frozenset[str]:
 # Without slots, because a frozen class with slots makes a call to set each field.
 @attrs.frozen(slots=False)
 class NodeFacts:
-    """A node as filter, rank and score see it.
+    """The facts about one node that the filter, the ranking and the score read.
 
     The last fields are computed once from the others. Requirements are checked against `record`; facts without a record
     satisfy only an empty requirement.

@@ -1,7 +1,7 @@
 """The rule by which a caller names a node. Options, explanations and all calls of the agent use it.
 
 A word is tried as an id, then as a name, then as an id prefix. Ids may be written in upper case. If the word matches
-both living and gone nodes, only the living ones count: a reinstalled machine has its old name and a new id.
+both living and gone nodes, only the living ones are returned: a reinstalled machine has its old name and a new id.
 """
 
 from __future__ import annotations
@@ -12,7 +12,7 @@ from typing import Generic, TypeVar
 from .facts import NodeFacts
 from .node_record import NodeRecord
 
-# Minimum characters of an id prefix. Shorter ones match several nodes of a large cluster.
+# Minimum characters of an id prefix. Shorter ones would often match several nodes of a large cluster.
 ID_PREFIX = 4
 
 Node = TypeVar("Node", bound=NodeRecord | NodeFacts)
@@ -31,7 +31,7 @@ class NodeNames(Generic[Node]):
         self._by_name: dict[str, list[Node]] | None = None
 
     def matching(self, wanted: str) -> Sequence[Node]:
-        """Returns the nodes whose id, else name, else id prefix is `wanted`. Prefers living nodes to gone nodes."""
+        """Returns the nodes that match `wanted`, by the rule in the module docstring."""
         if exact := self._by_id(wanted) or self._by_id(wanted.lower()):
             return (exact,)
         nodes = self._names().get(wanted) or [node for node in self._nodes() if is_id_prefix(wanted, node.node_id)]

@@ -30,10 +30,6 @@ class NodeState(enum.StrEnum):
 
     @property
     def is_living(self) -> bool:
-        """True for alive and suspect nodes.
-
-        Loops over all nodes compare the states directly, because a call takes longer.
-        """
         return self in ("alive", "suspect")
 
     @property
@@ -91,12 +87,12 @@ class NodeVitals:
     psi_memory_full_avg10_centi: int | None = None
     thermal_max_celsius: int | None = None
     thermal_state: str | None = None
-    """nominal, fair, serious or critical."""
+    """One of nominal, fair, serious and critical."""
     pressure: str | None = None
-    """none, low, medium or high, if the node reports it. Otherwise it is computed from the memory PSI."""
+    """Memory pressure: none, low, medium or high. If it is None, placement computes it from the memory PSI."""
     battery_percent: int | None = None
     power_source: str | None = None
-    """ac or battery."""
+    """Either ac or battery."""
 
 
 @attrs.frozen(kw_only=True)
@@ -104,9 +100,9 @@ class NodeRecord:
     """One node of the view.
 
     `capabilities` is None until the record has arrived; `error` says why a record did not decode. `reserved_mb` is the
-    sum of the node's leases in MiB that the deciding agent knows; when None, the value in the vitals is used.
+    sum of the node's leases in MiB that the local agent knows; when None, the value in the vitals is used.
 
-    Some fields are relative to the deciding node. `network_class` is direct-lan, tailscale-direct, vpn, relayed or
+    Some fields are relative to the local node. `network_class` is direct-lan, tailscale-direct, vpn, relayed or
     empty; an agent sets vpn for a tunnel. `fast_link` is a fast direct link; an agent sets it for a Thunderbolt cable.
     A node with `udp_broken` answers only by TCP. A node with `unreachable` reports that others cannot reach it.
     """
@@ -123,7 +119,7 @@ class NodeRecord:
     vitals_at: float | None = None
     schedulable: Schedulable = Schedulable.YES
     weight: int = USUAL_WEIGHT
-    """Share of the work compared with other nodes; 0 is none, 100 the default."""
+    """Share of the work, relative to other nodes. The default is 100; a node with 0 gets no work."""
     schedule_note: ScheduleNote = NO_NOTE
     runtimes: tuple[Runtime, ...] = ()
     engines: Engines | None = None

@@ -17,12 +17,12 @@ class TaskRefused(PlacementError):
 
     Args:
         field: The path of the invalid field, such as `required_tools[2]`.
-        wanted: What is expected there.
+        wanted: A description of the valid values.
         got: The value that was given.
     """
 
     def __init__(self, field: str, wanted: str, got: object) -> None:
-        super().__init__(f"{field}: wanted {wanted}, got {shown(got)}")
+        super().__init__(f"{field}: expected {wanted}, got {shown(got)}")
         self.field = field
         self.wanted = wanted
         self.got = got
@@ -33,13 +33,13 @@ class OptionRefused(TaskRefused):
 
 
 class UnknownNode(PlacementError):
-    """A call names a node that is not in the view, or a name that several nodes have."""
+    """A name or id in a call matches no known node, or several."""
 
     def __init__(self, wanted: str, nearest: str | None = None, matches: int = 0) -> None:
         if matches > 1:
-            message = f"{matches} nodes are called {wanted!r}: give the node id"
+            message = f"{matches} nodes match {wanted!r}; give the full node id"
         else:
-            message = f"no node {wanted!r} in the view"
+            message = f"no node is called {wanted!r}"
             if nearest is not None:
                 message += f" (did you mean {nearest!r}?)"
         super().__init__(message)

@@ -98,7 +98,7 @@ def infer_requirements(description: str, classifier: Callable[[str], str] | None
     """Derives a task from a description.
 
     Args:
-        description: What the user wrote.
+        description: The user's text.
         classifier: Takes the description and returns a class of work. If it raises or returns no text, keywords
             decide.
     """
@@ -114,7 +114,7 @@ def _ask(classifier: Callable[[str], str] | None, description: str) -> str:
         return ""
     try:
         answer: object = classifier(description)
-    except Exception:  # noqa: BLE001 - an injected classifier may fail in any way; keywords are the answer to all
+    except Exception:  # noqa: BLE001 - an injected classifier may fail in any way; then keywords decide
         return ""
     return answer if type(answer) is str else ""
 

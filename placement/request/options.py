@@ -46,14 +46,15 @@ class Preference:
 
     def __attrs_post_init__(self) -> None:
         if not 0 < abs(self.weight) <= MAX_WEIGHT:
-            raise OptionRefused("prefer", f"a weight of 1 to {MAX_WEIGHT}, or negative", self.weight)
+            raise OptionRefused("prefer", f"a non-zero weight from -{MAX_WEIGHT} to {MAX_WEIGHT}", self.weight)
 
 
 @attrs.frozen(kw_only=True)
 class Spread:
     """Spreads the chosen nodes over the values of a label: the counts of any two values differ by at most `max_skew`.
 
-    Every value that an eligible node has is counted. `placed`: nodes (id or name) that already run a part of the work.
+    The rule covers every value that an eligible node has. `placed`: nodes (id or name) that already run a part of the
+    work.
     """
 
     label: str
@@ -81,19 +82,19 @@ def _check_label(field: str, label: str) -> None:
     try:
         check_key(label)
     except ValueRefused as error:
-        raise OptionRefused(field, f"for the label {error.wanted}", label) from error
+        raise OptionRefused(field, error.wanted, label) from error
 
 
-def _check_range(field: str, value: int, maximum: int, minimum: int = 0) -> None:
+def _check_range(field: str, value: int, maximum: int, minimum: int = 0, unit: str = "") -> None:
     if not minimum <= value <= maximum:
-        raise OptionRefused(field, f"{minimum} to {maximum}", value)
+        raise OptionRefused(field, f"{minimum} to {maximum}{unit}", value)
 
 
 @attrs.frozen(kw_only=True)
 class Options:
     """Options of a call besides its task or requirement. The defaults change nothing.
 
-    `avoid`: nodes (id or name) that must not be chosen. `prefer_local`: choose the deciding node if it is worse than
+    `avoid`: nodes (id or name) that must not be chosen. `prefer_local`: choose the local node if it is worse than
     the best one by at most this much. The unit is points of the fit score (placement) or eighths of a CPU's load
     (find). `fallbacks`: other requirements to try in order when no node fits. `seed`: decides between equal nodes and
     in random picks; 0 gives the same order on all nodes. `key`: the identity of the work, such as an actor's id; it
@@ -116,14 +117,14 @@ class Options:
 
     def __attrs_post_init__(self) -> None:
         _check_range("count", self.count, MAX_COUNT, minimum=1)
-        _check_range("prefer", len(self.prefer), MAX_PREFERENCES)
-        _check_range("fallbacks", len(self.fallbacks), MAX_FALLBACKS)
-        _check_range("avoid", len(self.avoid), MAX_NAMED)
+        _check_range("prefer", len(self.prefer), MAX_PREFERENCES, unit=" preferences")
+        _check_range("fallbacks", len(self.fallbacks), MAX_FALLBACKS, unit=" requirements")
+        _check_range("avoid", len(self.avoid), MAX_NAMED, unit=" nodes")
         _check_range("seed", self.seed, (1 << SEED_BITS) - 1)
         if self.prefer_local is not None:
             _check_range("prefer_local", self.prefer_local, MAX_WEIGHT)
         if self.key and (self.prefer or self.prefer_local is not None or self.pick is not Pick.BEST):
-            raise OptionRefused("key", "no pick, prefer or prefer_local with a key, which sets the order", self.key)
+            raise OptionRefused("key", "no key when `pick`, `prefer` or `prefer_local` is set", self.key)
 
     @property
     def asks_for_a_set(self) -> bool:

@@ -1,4 +1,4 @@
-"""Policies of a placement: which guards exclude nodes, what the fit score counts, and how nodes are compared.
+"""Policies of a placement: which guards exclude nodes, which terms the fit score has, and how nodes are compared.
 
 Each optional rule has a switch here. By default all are on, as in the agent and the test vectors. The README has tables
 of the rank keys and of the score's terms.
@@ -18,7 +18,7 @@ class FilterPolicy:
     """Guards that can exclude a node."""
 
     pressure_guard: bool = True
-    """Excludes nodes with high memory pressure from heavy tasks: PSI full above 70 %, stall of 15 %, macOS `high`."""
+    """Excludes nodes from heavy tasks at PSI `full` above 70 %, PSI `some` from 15 %, or macOS pressure `high`."""
     battery_guard: bool = True
     """Excludes nodes with a battery below 20 % from heavy tasks, unless they are on mains power."""
     thermal_guard: bool = True
@@ -69,7 +69,7 @@ class RankPolicy:
     band_mb: int = 1
     """MiB per step in which memory and headroom are compared."""
     warmth: bool = True
-    """Compares how long resident models stay loaded."""
+    """Prefers nodes whose loaded models have more of their keep-alive time left."""
 
     exact: ClassVar[RankPolicy]
     banded: ClassVar[RankPolicy]

@@ -30,8 +30,7 @@ LONG_CONTEXT = "long-context-inference"
 APPLE_CLASS = "apple-intelligence"
 LLAMA_CLASS = "llama-server"
 
-# MiB of required memory from which a task is heavy. The guards for pressure, battery and heat apply to heavy tasks
-# only.
+# A task that needs this many free MiB is heavy. The guards for pressure, battery and heat apply only to heavy tasks.
 HEAVY_FLOOR_MB = 4096
 
 _HEAVY_TOOLS = frozenset({OLLAMA, LLAMA_SERVER, APPLE_TOOL})
@@ -78,7 +77,7 @@ class Task:
 
     @cached_property
     def is_apple(self) -> bool:
-        """True if the task needs the on-device model of Apple, which works only on the deciding node itself."""
+        """True if the task needs Apple's on-device model, which works only on the local node."""
         return APPLE_TOOL in self.lower_tools or APPLE_TOOL in self.lower_backends
 
     @property

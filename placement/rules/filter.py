@@ -1,6 +1,6 @@
 """The evaluator: finds every reason why a node cannot take a task.
 
-Filtering, selection and explanations all use `reasons_against`; an index may only skip nodes that it would refuse. All
+Filtering, selection and explanations all use `reasons_against`; an index may skip only nodes that it refuses. All
 rules are checked, and their reasons are returned in the order of `ReasonKind`.
 """
 
@@ -26,9 +26,9 @@ if TYPE_CHECKING:
 
 # Percent of the time in which all work waited for memory. Above this, a heavy task would make the node unusable.
 PSI_FULL_LIMIT = 70.0
-# Percent of memory stall from which a Linux node gets no more heavy work.
+# Percent of the time in which some work waited for memory. At or above this, a Linux node gets no heavy task.
 STALL_LIMIT = 15.0
-# Percent of battery below which a node gets no heavy work.
+# Percent of battery below which a node gets no heavy task, unless it is on mains power.
 BATTERY_FLOOR = 20.0
 _HOT = frozenset(("serious", "critical"))
 

@@ -33,7 +33,7 @@ def mix(seed: int, number: int) -> int:
 
 
 def request_seed(here: str, counter: int) -> int:
-    """Returns the seed of one request. It differs between deciding nodes, and from one request to the next."""
+    """Returns the seed of one request. It differs between nodes, and from one request to the next."""
     return text_hash(f"{here}:{counter}")
 
 

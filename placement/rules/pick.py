@@ -1,6 +1,6 @@
 """Picks among the eligible nodes: the best, the better of two random nodes, or a random node of the best fifth.
 
-Views are about a second old. So if all callers took the best node, they would all choose the same one. Taking the
+Callers see nearly the same, slightly old data. If all took the best node, they would overload it. Taking the
 better of two random nodes spreads the load nearly as well as complete knowledge (Mitzenmacher 2001), so claims do this.
 Random choices follow from the seed, so the same call gives the same answer.
 

@@ -17,13 +17,17 @@ from .score import Scorer
 from .situation import Situation
 
 # Limit of nodes to fetch from `Leaders`, group by group. For more, it is faster to score all candidates once.
-_FEW = 100
+_MAX_FROM_LEADERS = 100
 # Number of tie-breaking keys at the end of every order: the seeded hash or the name, then the node id.
 _TIE_BREAKERS = 2
 
 
 class _Winner(NamedTuple):
-    """The best node. The rank key at `position` separated it from `tied`; `rivals` came second on that key."""
+    """The best node, and how it won.
+
+    `tied`: the nodes that were equal before the rank key at `position`, the winner included. `rivals`: the nodes that
+    came second on that key.
+    """
 
     node: NodeFacts
     rivals: Sequence[NodeFacts]
@@ -72,7 +76,7 @@ class Ranking:
 
     def first(self, count: int) -> list[NodeFacts]:
         """Returns the best `count` candidates in order. With `Leaders`, a small count needs no full scoring."""
-        if self._leaders is None or count > _FEW:
+        if self._leaders is None or count > _MAX_FROM_LEADERS:
             return list(islice(self._ordered(self.candidates, 0), count))
         nodes: list[NodeFacts] = []
         while len(nodes) < min(count, len(self.candidates)):

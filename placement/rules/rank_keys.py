@@ -85,7 +85,7 @@ def _shared_keys(situation: Situation, scorer: Scorer, total_mb: Callable[[], in
 
 
 def observation_keys(situation: Situation) -> list[RankKey]:
-    """Returns the keys for earlier runs: has any, last succeeded, lower memory peaks, faster, more runs."""
+    """Returns the keys for earlier runs. They prefer, in order: any run, success, low peaks, speed, more runs."""
     if not situation.observed:
         return []
 

@@ -28,7 +28,7 @@ _MAX_CORES = 10
 _LOCAL = 10
 _FAST_LINK = 15
 _NETWORK = {"direct-lan": 20, "tailscale-direct": -20, "vpn": -20, "relayed": -20}
-# Minimum context tokens, points when verified, points when only announced.
+# Each row: minimum context tokens, points for verified TurboQuant, points for unverified TurboQuant.
 _TURBOQUANT = ((1_000_000, 25, 10), (256_000, 20, 8), (0, 15, 5))
 _UNIFIED, _MAX_CLASS, _VERIFIED = 8, 8, 2
 _PSI_SHARE, _MAX_PSI = 0.25, 25
@@ -178,7 +178,7 @@ def _load(resources: Resources) -> int:
 
 
 def _turboquant(hardware_kind: HardwareKind, task: Task, policy: ScorePolicy) -> int:
-    """Returns the points for TurboQuant. It counts less when not verified, except by `ScorePolicy.documented`."""
+    """Returns the points for TurboQuant. Unverified support gets fewer, except with `ScorePolicy.documented`."""
     if hardware_kind.turboquant is None or not hardware_kind.turboquant.supported:
         return 0
     full = hardware_kind.turboquant.verified or not policy.weighted_turboquant
@@ -195,7 +195,6 @@ def _unified(hardware_kind: HardwareKind, policy: ScorePolicy) -> int:
 
 
 def score_word(score: int) -> str:
-    """Returns the score as a word."""
     for least, word in ((75, "excellent"), (50, "good"), (25, "adequate")):
         if score >= least:
             return word
@@ -225,7 +224,7 @@ class Skew:
     def penalty(self, node: NodeFacts) -> int:
         """Returns 5 to 15 points if the task on this node would make reservations more uneven; otherwise 0.
 
-        A node that is missing from `reservations` counts with its own `reserved_mb`.
+        For a node that is missing from `reservations`, its `reserved_mb` is used.
         """
         amount = self._reservations.get(node.key)
         return self.penalty_of(node.reserved_mb if amount is None else amount, added=amount is None)
@@ -250,7 +249,7 @@ class Skew:
         return min(_SKEW_MAX, max(_SKEW_MIN, rounded(_SKEW_SCALE * grown)))
 
 
-# The GPU part of the fit score: only the best GPU of a node counts.
+# The GPU part of the fit score: only the best GPU of a node is scored.
 
 _GPU_BASE = 10
 _GPU_PER_BACKEND = 10

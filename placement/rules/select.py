@@ -104,7 +104,7 @@ class Decision:
 
 
 def select_best_node(nodes: Iterable[NodeFacts], situation: Situation) -> Decision:
-    """Chooses the node or nodes for the task from facts that the caller has.
+    """Chooses the node or nodes for the task from a list of `NodeFacts`, without an index.
 
     When no node fits, the fallback requirements are tried in order. If none can be met, the decision is about the first
     requirement.

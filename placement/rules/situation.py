@@ -36,7 +36,7 @@ CapabilitiesOf = Callable[[str], NodeCapabilities | None]
 class Situation:
     """The inputs of one placement or query: task, options, cluster state, policy and time.
 
-    Values that all nodes are compared with are looked up once, here. `query`: only capabilities count, so a node
+    Values that all nodes are compared with are looked up once, here. `query`: only capabilities matter, so a node
     without a record can satisfy an empty requirement. `matching` is the method of a `View`; it finds the nodes that the
     options name. `capabilities_of`, if given, looks up the nodes of `placed` and `apart_from` instead.
     """

@@ -13,7 +13,8 @@ from ..nodes.facts import NodeFacts
 from ..nodes.node_record import NodeRecord
 from .situation import Situation, Value, typed_value
 
-# Limit of backtracking steps when spread and anti-affinity are both set. At the limit, the search reports no valid set.
+# Limit of backtracking steps when spread and anti-affinity are both set, because the search can take exponential time.
+# At the limit, it reports no valid set.
 _MAX_STEPS = 20_000
 
 Node = TypeVar("Node", NodeFacts, NodeRecord)
@@ -22,7 +23,7 @@ Node = TypeVar("Node", NodeFacts, NodeRecord)
 class SpreadState:
     """Counts the chosen nodes by label value, and checks whether one more may be added.
 
-    Every value that a candidate has counts for the skew, even if no chosen node has it yet.
+    The skew covers every value that a candidate has, even if no chosen node has it yet.
     """
 
     def __init__(self, candidates: Iterable[NodeFacts | NodeRecord], situation: Situation) -> None:
@@ -57,7 +58,7 @@ class SpreadState:
 def take(ordered: Sequence[Node], situation: Situation) -> tuple[Node, ...]:
     """Returns the first `count` nodes, in order, that satisfy spread and anti-affinity together.
 
-    Returns nothing if there is no such set.
+    Returns an empty tuple if no valid set is found.
     """
     options = situation.options
     if len(ordered) < options.count:

@@ -42,7 +42,7 @@ _MAX_CACHED = 256
 @checked({"type": "string"})
 def _text(value: object, path: str) -> str:
     if not isinstance(value, str) or len(value) > MAX_TEXT:
-        raise ValueRefused(path, f"a text of at most {MAX_TEXT} characters", value)
+        raise ValueRefused(path, f"text of at most {MAX_TEXT} characters", value)
     return value
 
 
@@ -50,7 +50,7 @@ def _text(value: object, path: str) -> str:
 def _name(value: object, path: str) -> str:
     """Checks the name of a tool, backend or node. An empty name is an error, because it matches nothing."""
     if not isinstance(value, str) or not value.strip() or len(value) > MAX_NAME:
-        raise ValueRefused(path, f"a name of at most {MAX_NAME} characters", value)
+        raise ValueRefused(path, f"a non-empty name of at most {MAX_NAME} characters", value)
     return value
 
 
@@ -110,7 +110,7 @@ def requirement_of(value: object, path: str) -> PlacementRequirement:
     try:
         return _parsed(value) if isinstance(value, str) else _validated(PlacementRequirement.from_wire(value))
     except CapabilityError as error:
-        raise ValueRefused(path, f"a requirement ({error})", value) from error
+        raise ValueRefused(path, f"a valid requirement ({error})", value) from error
 
 
 _TASK = fields(
@@ -124,7 +124,7 @@ _TASK = fields(
         "prefers_turboquant": flag,
         "preferred_backends": _names,
         "requirement": requirement_of,
-        "infer": flag.described("false: infer nothing from the description"),
+        "infer": flag.described("set to false to infer nothing from the description"),
     }
 )
 
@@ -134,7 +134,7 @@ def task_from_map(value: object, path: str) -> Task:
     """Returns the task that the map describes.
 
     Needs inferred from the description are added to the explicit ones: tools and backends are joined, the higher
-    minimum counts, and an explicit class wins. `infer` false switches this off.
+    minimum applies, and an explicit class wins. Set `infer` to false to switch this off.
     """
     given = _TASK(value, path)
     infer = given.pop("infer", True)
@@ -167,7 +167,7 @@ _WEIGHT = integer(-options.MAX_WEIGHT, options.MAX_WEIGHT)
 _PREFERENCE = fields({"requirement": requirement_of, "weight": _WEIGHT}, "requirement")
 _OPTIONS = {
     "count": integer(1, options.MAX_COUNT),
-    "strict": flag.described("leave suspect nodes out"),
+    "strict": flag.described("exclude nodes that are suspected to be down"),
     "avoid": _nodes,
     "anti_affinity": _constructing(AntiAffinity, fields({"label": _label, "apart_from": _nodes}, "label")),
     "spread": _constructing(

@@ -250,7 +250,7 @@ def reasons() -> str:
     from shoal.placement.rules.filter import BATTERY_FLOOR, PSI_FULL_LIMIT, STALL_LIMIT, ReasonKind
 
     meanings = {
-        "apple_fm_not_local": "the task wants Apple's model, which runs on the deciding node only",
+        "apple_fm_not_local": "the task wants Apple's model, which runs on the local node only",
         "apple_fm_not_ready": "Apple's model is not ready here",
         "status": "the node is dead or left, or its record is missing or cannot be read",
         "unreachable": "it reports that other nodes cannot reach its address",
@@ -336,7 +336,7 @@ def score_terms() -> str:
         ("memory", f"1 for each {s._MB_PER_POINT} MiB that are free, at most {s._MAX_RAM}", "the same"),
         ("cores", f"1 for each, at most {s._MAX_CORES}", "the same"),
         ("pressure level", each(s._PRESSURE), "the same"),
-        ("local", f"{s._LOCAL} for the deciding node", "the same"),
+        ("local", f"{s._LOCAL} for the local node", "the same"),
         ("GPU", gpu, f"{s._MAX_GPU} for any GPU"),
         ("TurboQuant", turboquant, "always as if verified"),
         ("unified memory", unified, "nothing for TurboQuant"),

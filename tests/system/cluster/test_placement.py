@@ -47,7 +47,7 @@ def test_tasks_that_fit_nearly_fit_and_never_fit(three, shoal, placed, eventuall
     assert "one" in placed(three_, "--count", "2", "--anti-affinity", "zone"), "it is the only node in its zone"
     done = shoal("place", *TASK, "--min-free-ram", "30GiB", "--require", "zone=a", agent=one)
     assert (done.returncode, done.stdout) == (3, "")
-    assert "one    only free memory: needs 30GiB, has 7GiB, 23GiB short" in done.stderr
+    assert "one    only problem: free memory: needs 30GiB, has 7GiB, 23GiB short" in done.stderr
     assert "without term 1 (zone=a): 1 more node" in done.stderr
     done = shoal("place", *TASK, "--require", "ram_mb>=1TB", "-o", "json", agent=one)
     assert done.returncode == 3
@@ -68,7 +68,9 @@ def test_a_cordon_is_known_everywhere_and_outlives_the_agent(three, shoal, place
     eventually(lambda: one.rows()["three"]["state"] == "alive")
     assert one.rows()["three"]["schedulable"] == "cordoned"
     told = shoal("place", *TASK, *only, agent=one).stderr
-    assert re.search(r"^  three  only cordoned( for .* s)? \(shoal uncordon three\)$", told, re.MULTILINE), told
+    assert re.search(r"^  three  only problem: cordoned( for .* s)? \(shoal uncordon three\)$", told, re.MULTILINE), (
+        told
+    )
     shoal("uncordon", agent=big)
     eventually(lambda: placed(one, *only) == ["three"])
 
@@ -94,7 +96,7 @@ def test_runs_seen_by_one_agent_are_experience_of_all(three, shoal, placed, even
     assert done.returncode == 0
     only = ("--avoid", "one", "--avoid", "two")
     eventually(lambda: placed(two, *only) == [])
-    assert "peak of earlier runs: needs 500GiB" in shoal("place", *TASK, *only, agent=two).stderr
+    assert "peak memory of earlier runs: needs 500GiB" in shoal("place", *TASK, *only, agent=two).stderr
     (row,) = json.loads(shoal("history", "-o", "json", agent=two).stdout)["history"]
     assert (row["name"], row["wall_ms"], row["samples"]) == ("three", 90_000, 1)
 
@@ -134,4 +136,6 @@ def test_the_models_that_an_engine_holds_are_known_to_others(agents, shoal, olla
     agents("two", gossip={"seeds": [one.address]}, detect={"enabled": True}).start(OLLAMA_HOST=ollama).ready()
     task = ("place", "--tool", "ollama", "x", "--explain")
     # The models arrive in a separate section, after the tools.
-    eventually(lambda: "ollama holds qwen2.5:7b" in shoal(*task, agent=one).stdout, "the model in the answer of one")
+    eventually(
+        lambda: "ollama has loaded qwen2.5:7b" in shoal(*task, agent=one).stdout, "the model in the answer of one"
+    )

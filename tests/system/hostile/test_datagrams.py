@@ -110,7 +110,7 @@ def test_http_and_random_bytes_are_logged_once_with_their_address_and_nothing_el
     lines = [line for line in one.output().splitlines() if "packet.refused" in line]
     assert len(lines) == 1, "once a minute"
     assert f"source={sources[0]} " in f"{lines[0]} "
-    assert "a shoal frame" in lines[0]
+    assert "a shoal packet" in lines[0]
     assert "packet.refused" not in two.output()
     assert [(agent.states(), agent.status()["members"]) for agent in pair] == before
 

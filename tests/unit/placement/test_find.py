@@ -151,7 +151,7 @@ def test_fallbacks_are_tried_in_order(node, now):
 
 @pytest.mark.parametrize("limit", [-1, 0, True, 1.5, "3"])
 def test_a_limit_is_a_whole_number_from_1(node, now, limit):
-    with pytest.raises(OptionRefused, match="limit: wanted a whole number from 1"):
+    with pytest.raises(OptionRefused, match="limit: expected a whole number of at least 1"):
         find_suitable_nodes(View.of([node("a", {})]), ANY, limit, now=now)
 
 

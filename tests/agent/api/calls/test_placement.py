@@ -238,7 +238,7 @@ async def test_explain_of_a_requirement_gives_everything_about_it(answer, backen
     assert told["verdict"] == "busy"
     assert told["node"]["reasons"][0]["terms"][0]["actual"] == 8000
     assert [node["name"] for node in told["would_fit"]] == ["n4"]
-    assert ("n5", "only cordoned") in [(miss["name"], miss["text"]) for miss in told["near_misses"]]
+    assert ("n5", "only problem: cordoned") in [(miss["name"], miss["text"]) for miss in told["near_misses"]]
     assert (await answer("explain", requirement="a", node="n9"))["kind"] == "unknown-node"
 
 
@@ -368,7 +368,7 @@ async def test_a_failure_keeps_work_away_until_it_is_overridden(answer, backend,
     assert (held["name"], held["blocking"], held["count"], held["for_s"]) == ("n2", True, 1, 86400)
     told = await answer("place", task=TASK, explain="failure")
     assert (told["ok"], told["explanation"]["verdict"]) == (False, "busy")
-    assert told["explanation"]["totals"][0]["text"] == "the failure memory"
+    assert told["explanation"]["totals"][0]["text"] == "the block after a recent failure"
     assert (await answer("place", task="other"))["ok"]
     assert (await answer("override", node="n2", task={"workload_class": "other"}))["lifted"] == []
     lifted = (await answer("override", node="n2"))["lifted"]

@@ -61,9 +61,12 @@ async def test_a_placement_that_nearly_fits_says_what_to_change(shoal, cluster):
     code, out, err = await shoal("place", "--tool", "git", "run a 7b model with ollama", "--avoid", "n1")
     assert (code, out) == (3, "")
     assert err.startswith('shoal: no node fits now, but some may fit later (see "nearest")\n')
-    assert "n2  only free memory: needs 4GiB, has 900MiB, 3.1GiB short (wait until the node has more free memory" in err
-    assert "n3  only lacks ollama (install the tool on n3)" in err
-    assert "n1  only excluded by the option avoid (leave out --avoid n1)" in err
+    assert (
+        "n2  only problem: free memory: needs 4GiB, has 900MiB, 3.1GiB short (wait until the node has more free memory"
+        in err
+    )
+    assert "n3  only problem: lacks ollama (install the tool on n3)" in err
+    assert "n1  only problem: named in the `avoid` option (leave out --avoid n1)" in err
     assert "without the required tools: 1 more node" in err
 
 
@@ -309,8 +312,8 @@ async def test_runs_and_failures_are_recorded_shown_and_lifted(shoal, cluster):
     code, _, err = await shoal("place", *task)
     assert code == 3
     assert (
-        "n1  only exec-crash here recently, once: no such work here for now (after the repair, run shoal override n1)"
-        in err
+        "n1  only problem: blocked for this kind of work after 1 recent failure (exec-crash)"
+        " (after the repair, run shoal override n1)" in err
     )
     rows = words((await shoal("history"))[1])
     assert [row[:2] for row in rows[1:]] == [["n1", "failure"], ["n2", "failure"], ["n1", "run"]]

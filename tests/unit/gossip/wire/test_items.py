@@ -99,7 +99,7 @@ def test_a_section_of_a_kind_that_no_row_can_count_is_refused(kit, kind):
     section = pack_of_kind(kit, kind)
     row = items.pack_row(kit.row(2, heads=(Head(kind, 1, bytes(8)),)))
     for packed in (section, row):
-        with pytest.raises(WireError, match="a kind between 1 and 15"):
+        with pytest.raises(WireError, match="a kind from 1 to 15"):
             item_parser.parse(packed, 0)
     assert item_parser.parse(pack_of_kind(kit, 15), 0).sections
 

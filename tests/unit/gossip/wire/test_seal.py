@@ -123,12 +123,12 @@ def test_a_ring_is_changed_by_install_use_and_remove():
     ("act", "says"),
     [
         (lambda: KeyRing.of([]), "1 to 8 keys"),
-        (lambda: KeyRing.of([b"short"]), "32 bytes, not 5"),
+        (lambda: KeyRing.of([b"short"]), "32 bytes, got 5"),
         (lambda: KeyRing.of([OLD, OLD]), "twice"),
-        (lambda: KeyRing.of([bytes([n]) * 32 for n in range(MAX_KEYS + 1)]), "not 9"),
-        (lambda: KeyRing.of([OLD]).use(key_id(NEW)), f"installed: {key_id(OLD)}"),
-        (lambda: KeyRing.of([OLD]).remove(key_id(NEW)), f"no key {key_id(NEW)}"),
-        (lambda: KeyRing.of([OLD, NEW]).remove(key_id(OLD)), "use another key first"),
+        (lambda: KeyRing.of([bytes([n]) * 32 for n in range(MAX_KEYS + 1)]), "got 9"),
+        (lambda: KeyRing.of([OLD]).use(key_id(NEW)), f"installed keys: {key_id(OLD)}"),
+        (lambda: KeyRing.of([OLD]).remove(key_id(NEW)), f"key {key_id(NEW)} is not installed"),
+        (lambda: KeyRing.of([OLD, NEW]).remove(key_id(OLD)), "switch to another key before"),
     ],
 )
 def test_what_a_ring_cannot_do_it_says(act, says):

@@ -45,7 +45,7 @@ def test_near_misses_say_what_is_missing_and_the_closest_comes_first(cluster, no
     assert [(miss.node.name, miss.text) for miss in told.near_misses] == [
         ("node7", "only gpu_vram_mb 16384 < 22888"),
         ("node8", "only gpu_vram_mb 8192 < 22888"),
-        ("off", "only cordoned"),
+        ("off", "only problem: cordoned"),
     ]
 
 
@@ -101,8 +101,8 @@ def test_misspelt_nodes_get_a_hint(cluster, now):
     options = Options(avoid=("node7", "nodee8"), spread=Spread(label="zone", placed=("ghost",)))
     told = explain_find(cluster, PlacementRequirement(), now=now, options=options)
     assert told.hints == (
-        "no node 'nodee8' in the view (did you mean 'node8'?)",
-        "no node 'ghost' in the view",
+        "no node is called 'nodee8' (did you mean 'node8'?)",
+        "no node is called 'ghost'",
         "no known node has zone",
     )
 
@@ -156,7 +156,7 @@ def test_the_choice_is_explained_against_the_runner_up(node, now):
         *("eligible_count", "versus_runner_up_observation", "runner_up"),
     ]
     assert texts["tools"] == "has git 2.43"
-    assert texts["runner_up"] == "runner-up b with 34, decided by allocatable_ram"
+    assert texts["runner_up"] == "runner-up b with score 34, decided by allocatable_ram"
 
 
 def test_a_failed_placement_reports_every_reason_of_every_node(node, now):

@@ -42,7 +42,7 @@ def test_correct_requirements_give_no_warning(view):
 
 def test_nodes_that_are_not_there_are_told_first(view):
     options = Options(avoid=("aa",), anti_affinity=AntiAffinity(label="zone", apart_from=("a",)))
-    assert likely_mistakes(view, TYPO, options) == ("no node 'aa' in the view (did you mean 'a'?)", SAID)
+    assert likely_mistakes(view, TYPO, options) == ("no node is called 'aa' (did you mean 'a'?)", SAID)
 
 
 def test_keys_of_gone_nodes_are_known_and_those_beyond_the_bound_are_not(view, node):

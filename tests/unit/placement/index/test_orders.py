@@ -69,5 +69,5 @@ def test_replicas_of_a_key_can_be_spread(view, now):
 
 
 def test_a_key_alone_orders():
-    with pytest.raises(OptionRefused, match="no pick"):
+    with pytest.raises(OptionRefused, match="expected no key when `pick`"):
         Options(key="a", pick=Pick.SPREAD)

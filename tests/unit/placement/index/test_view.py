@@ -38,7 +38,7 @@ def test_nodes_are_named_by_id_or_by_a_name_that_is_unique(node):
     view = View.of([node("one", {}, node_id="1"), node("two", {}, node_id="2"), node("two", {}, node_id="3")])
     assert view.named("2").node_id == "2"
     assert view.named("one").node_id == "1"
-    with pytest.raises(UnknownNode, match="2 nodes are called 'two'"):
+    with pytest.raises(UnknownNode, match="2 nodes match 'two'"):
         view.named("two")
     with pytest.raises(UnknownNode, match="did you mean 'one'"):
         view.named("ones")

@@ -53,10 +53,10 @@ def test_a_class_that_is_given_wins_and_inference_can_be_left_out():
         ([], "", "a map"),
         ({"required_tool": ["git"]}, "required_tool", "did you mean required_tools?"),
         ({"required_tools": "git"}, "required_tools", "a list"),
-        ({"required_tools": ["git", 3]}, "required_tools[1]", "a name"),
-        ({"required_tools": ["git", " "]}, "required_tools[1]", "a name of at most"),
-        ({"preferred_backends": [""]}, "preferred_backends[0]", "a name of at most"),
-        ({"required_tools": ["x" * 1025]}, "required_tools[0]", "a name of at most 1024"),
+        ({"required_tools": ["git", 3]}, "required_tools[1]", "a non-empty name"),
+        ({"required_tools": ["git", " "]}, "required_tools[1]", "a non-empty name of at most"),
+        ({"preferred_backends": [""]}, "preferred_backends[0]", "a non-empty name of at most"),
+        ({"required_tools": ["x" * 1025]}, "required_tools[0]", "a non-empty name of at most 1024"),
         ({"min_free_ram_mb": -1}, "min_free_ram_mb", "a whole number"),
         ({"min_free_ram_mb": True}, "min_free_ram_mb", "a whole number"),
         ({"min_free_ram_mb": "4 apples"}, "min_free_ram_mb", "an amount such as"),
@@ -64,8 +64,8 @@ def test_a_class_that_is_given_wins_and_inference_can_be_left_out():
         ({"min_free_ram_mb": "4"}, "min_free_ram_mb", "an amount with its unit, such as 4GiB"),
         ({"context_tokens": 1.5}, "context_tokens", "a whole number"),
         ({"prefers_turboquant": 1}, "prefers_turboquant", "true or false"),
-        ({"requirement": "gpu_nvidia,,"}, "requirement", "a requirement"),
-        ({"requirement": [["nonsense"]]}, "requirement", "a requirement"),
+        ({"requirement": "gpu_nvidia,,"}, "requirement", "a valid requirement"),
+        ({"requirement": [["nonsense"]]}, "requirement", "a valid requirement"),
         ({7: "x"}, "", "keys that are text"),
         ({"x": 7}, "x", "one of description"),
     ],
@@ -79,7 +79,7 @@ def test_a_bad_task_names_the_field(given, field, message):
 
 @pytest.mark.parametrize("option", [Spread, AntiAffinity])
 def test_only_a_label_is_placed_by(option):
-    with pytest.raises(OptionRefused, match="for the label a key of at most"):
+    with pytest.raises(OptionRefused, match="expected a key of at most"):
         option(label="")
 
 
