@@ -34,7 +34,7 @@ if TYPE_CHECKING:
 class Client(Queries):
     """A client of one agent, for the tasks of one event loop at a time.
 
-    It connects when needed, also after the connection was lost, in another event loop, and in a forked child. If the
+    It connects at the first call, and again after a lost connection, in a new event loop, or in a forked child. If the
     connection ends before an answer, read-only calls, `claim`, `renew` and `release` are repeated. Other calls raise
     Unreachable, because they may have been executed. Cancelling a task cancels its call at the agent. `timeout`:
     default limit in seconds for every call.
@@ -121,7 +121,7 @@ class Client(Queries):
             self._owner, self._connection, self._connecting = owner, None, asyncio.Lock()
 
     async def hello(self) -> dict[str, Any]:
-        """Returns protocol, features and version of the agent, its node id, and the level of this user."""
+        """Returns the agent's protocol versions, features, version and node id, and this user's permission level."""
         return await self.call("hello")
 
     def replica(self) -> AsyncReplica:
@@ -167,7 +167,7 @@ class Client(Queries):
         return field(await self.call("claims", questions.given(node=node)), "claims", list)
 
     async def place_claim(self, task: Any, claim_id: str, **more: Any) -> dict[str, Any]:
-        """Chooses a node for the task and claims it: `ok`, `node`, `claim`, and the refusals in `denied`."""
+        """Chooses a node for the task and claims it. Returns `ok`, `node`, `claim`, and the refusals in `denied`."""
         return await self.call("place_claim", questions.place_claim(task, claim_id, **more))
 
     async def wait(self, members: int, timeout: float = 60.0, *, requirement: object = "") -> int:
@@ -194,11 +194,11 @@ class Client(Queries):
         return field(await self.call("labels_list"), "labels", dict)
 
     async def reload(self, timeout: float = 60.0) -> dict[str, Any]:
-        """Makes the agent detect its node's capabilities again. With broken hardware, this can take seconds."""
+        """Makes the agent detect its node's capabilities again. Slow hooks or broken hardware delay the answer."""
         return await self.call("reload", {}, timeout)
 
     async def doctor(self, timeout: float = 60.0) -> dict[str, Any]:
-        """Checks the node and cluster. Returns `well`, and `findings` with check, level, what and todo."""
+        """Checks the node and cluster. Returns `well`, and `findings` with `check`, `level`, `what` and `todo`."""
         return await self.call("doctor", {}, timeout)
 
     async def keys_list(self) -> dict[str, Any]:

@@ -18,8 +18,8 @@ from ..client.frames import REPLY_BYTES, FrameReader
 from ..errors import ShoalError
 from ..forks import guard_socket
 
-# The replies to one request that are not read yet; then the error that ended the connection, if any. For a stream, the
-# credit given to the agent limits their number.
+# Queue of the unread replies to one request, followed by the error that ended the connection, if any. For a stream,
+# the credit given to the agent limits the queue's length.
 _Replies = asyncio.Queue[Mapping[str, Any] | ShoalError]
 
 
@@ -107,8 +107,6 @@ class AsyncConnection(asyncio.Protocol):
         if self._waiting.pop(number, None) is not None:
             self._write("cancel", {"id": number})
 
-    # Called by the event loop
-
     def connection_made(self, transport: Any) -> None:
         self._transport = transport
 
@@ -130,9 +128,9 @@ class AsyncConnection(asyncio.Protocol):
             return
         number = message.get("id")
         if number is None:
-            protocol.check(message)  # an error of the whole connection
+            protocol.check(message)  # a message without an id reports an error of the whole connection
             return
-        # Nobody waits for the answer to a cancelled call, or to the credit of a stream.
+        # Replies to cancelled calls and to `credit` requests have no queue, and are dropped.
         if type(number) is int and number in self._waiting:
             self._waiting[number].put_nowait(message)
             if "err" in message:
@@ -150,7 +148,7 @@ async def connect(path: str) -> AsyncConnection:
     """Connects to the agent.
 
     Raises:
-        NotThere: no agent listens there, or its backlog is full.
+        NotThere: no agent listens on `path`, or the agent's backlog is full.
         NoPermission: this user may not use the socket.
         UsageError: the path cannot be a socket.
     """

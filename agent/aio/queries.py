@@ -2,7 +2,7 @@
 
 The signatures are written twice on purpose, and a test compares them; the logic is shared in `client.questions`.
 Python's types cannot say that one method returns a value in one subclass and an awaitable in another. Generating this
-module from the blocking one would keep the types, but add a build step. `aio.client.Client` inherits them.
+module from the blocking one would keep the types, but add a build step. `aio.client.Client` inherits the methods.
 """
 
 from __future__ import annotations
@@ -78,7 +78,7 @@ class Queries(ABC):
         options: Mapping[str, Any] | None = None,
         limit: int | None = None,
     ) -> Explanation:
-        """Explains the answer of a find, or with `task` of a placement. `node`: also explain this node."""
+        """Explains the answer of `find`, or of `place` if a `task` is given. `node` adds a report about that node."""
         asked = questions.query("explain", requirement=requirement, task=task, node=node, options=options, limit=limit)
         return await self._ask(asked)
 
@@ -125,7 +125,7 @@ class Queries(ABC):
     async def cordon(
         self, node: AnyNode | None = None, *, reason: str | None = None, deadline_s: int | None = None
     ) -> None:
-        """Cordons this node, or another one in a cluster with encryption: no new work until `uncordon`."""
+        """Keeps new work away from a node until `uncordon`. Naming another `node` needs encryption."""
         await self.call("cordon", questions.given(node=node, reason=reason, deadline_s=deadline_s))
 
     async def drain(

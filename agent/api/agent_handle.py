@@ -50,17 +50,17 @@ class AgentHandle(Protocol):
 
     @property
     def node_id(self) -> str:
-        """Our node id as 32 hex digits. It changes after an id conflict."""
+        """This node's id as 32 hex digits. It changes after an id conflict."""
         ...
 
     @property
     def view(self) -> View:
-        """The current view, including dead and left nodes. It is replaced before `subscriptions` get a change."""
+        """The current view, including dead and left nodes. It is replaced before subscribers hear of a change."""
         ...
 
     @property
     def operator_labels(self) -> Mapping[str, CapValue]:
-        """The labels from configuration and operators that are in use."""
+        """The operator labels in effect: those from the configuration and from `labels_set`."""
         ...
 
     @property
@@ -74,7 +74,7 @@ class AgentHandle(Protocol):
 
     @property
     def gpus(self) -> Sequence[Device]:
-        """Returns this node's individual GPUs, which claims can reserve."""
+        """This node's individual GPUs, which claims can reserve."""
         ...
 
     @property
@@ -116,7 +116,7 @@ class AgentHandle(Protocol):
 
     @property
     def clock_warning(self) -> str:
-        """A warning if the wall clock differs much from those of the peers; otherwise empty."""
+        """A warning if the wall clock disagrees with the wall clocks of the peers; otherwise empty."""
         ...
 
     def next_seed(self) -> int:
@@ -133,7 +133,7 @@ class AgentHandle(Protocol):
 
     @property
     def warnings(self) -> Sequence[str]:
-        """The warnings of detection, each once."""
+        """The warnings of hardware detection, without duplicates."""
         ...
 
     async def reload(self) -> Reloaded:
@@ -141,7 +141,7 @@ class AgentHandle(Protocol):
         ...
 
     async def examine(self) -> DoctorFacts:
-        """Returns the facts for the doctor. Asks peers and the resolver, which can take seconds."""
+        """Collects the facts that `doctor` checks. Waits for answers from peers and from the DNS resolver."""
         ...
 
     def set_labels(self, labels: Mapping[str, CapValue], uid: int | None = None) -> None:
@@ -149,22 +149,22 @@ class AgentHandle(Protocol):
         ...
 
     def unset_labels(self, keys: Sequence[str]) -> Sequence[str]:
-        """Removes operator labels, publishes the new record, and returns the keys that were set."""
+        """Removes operator labels, publishes the new record, and returns the keys of the removed labels."""
         ...
 
     def forget(self, node_id: str) -> None:
-        """Makes a tombstone of a dead or left node."""
+        """Removes a dead or left node from the member lists of all nodes, and keeps a tombstone for it."""
         ...
 
     def forget_missed(self, wanted: str) -> KnownPeer | None:
         """Stops looking for a peer that was known before the agent's restart and has not answered since.
 
-        Returns the peer, or None if `wanted` names no such peer.
+        Returns the peer, or None if `wanted` matches none of these peers.
         """
         ...
 
     async def join(self, addresses: Sequence[Address]) -> int:
-        """Asks nodes at these addresses to join their cluster, and returns how many answered."""
+        """Joins the cluster of the nodes at these addresses, and returns how many answered."""
         ...
 
     async def leave(self) -> None:

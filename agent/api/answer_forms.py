@@ -1,8 +1,8 @@
 """The forms of an answer: a plain map, a map in parts, or one that is computed in a thread.
 
-Nothing here needs an event loop, so other programs can use it too.
+Nothing here needs an event loop, so replicas can use this module too.
 
-Call handlers return them; the connections of `socket` and `http`, and `embedding`, unpack them.
+Call handlers return these forms; the packages `socket`, `http` and `embedding` unpack them.
 """
 
 from __future__ import annotations
@@ -19,21 +19,21 @@ from .node_maps import NodeMaps
 Answer = dict[str, Any]
 Result = TypeVar("Result")
 
-# Rows in one reply. Even with the largest records, a page fits `REPLY_BYTES` and takes a few ms to encode.
+# Limit of rows in one reply, so that a page fits `REPLY_BYTES` even with the largest records.
 PAGE_ROWS = 256
 # Limit of nodes for a query that checks each node, instead of using the index. Above it, the query runs in a thread.
 AT_ONCE_EACH = 1000
-# Limit of records that are examined for warnings. Each takes a few microseconds in the event loop.
+# Limit of records that are examined for warnings, because this work can run in the event loop and delay gossip.
 REVIEWED = 2000
-# Limit of the seed of a placement. Seeds are also sent in JSON, which represents integers exactly only up to 53 bits.
+# Size of a placement's seed in bits. Seeds are also sent in JSON, which represents integers exactly only up to 53 bits.
 SEED_BITS = 53
 
 
 class Part(NamedTuple):
     """One reply of an answer in pages: the fields of `head`, and the items as the list `name`.
 
-    `writer` converts items that are node records; without it, the items are maps. All parts but the last say that
-    `more` follow.
+    `writer` converts items that are node records; without it, the items are maps. `more` is False only in the last
+    part.
     """
 
     head: Answer
@@ -55,8 +55,8 @@ class Part(NamedTuple):
 class Pages:
     """An answer in parts. Each is sent as one reply, and the client joins their lists.
 
-    Between two parts the loop serves others, so an answer with ten thousand nodes does not delay gossip. All parts come
-    from one view.
+    Between two parts the event loop runs other tasks, so an answer with ten thousand nodes does not delay gossip. All
+    parts come from one view.
     """
 
     parts: Iterator[Part]
@@ -116,7 +116,7 @@ def without_gc(work: Callable[[], Result]) -> Result:
     """Runs a long computation without garbage collection.
 
     The many objects of an explanation would cause full collections. With ten thousand nodes, each would stop all
-    threads for 40 ms and more, and an explanation would take more than twice as long.
+    threads for at least 40 ms, and an explanation would take more than twice as long.
     """
     if not gc.isenabled():
         return work()

@@ -20,9 +20,10 @@ from ..errors import BadArgument, BadRequirement
 from .caller import Level
 
 _REQUIRED: Any = object()
-# Limits of the argument cache: number of entries, and size of each. Without them, varying queries would fill the
-# memory.
-_CACHE_ENTRIES, _CACHE_KEY_BYTES = 64, 1024
+# Limit of entries in the argument cache. Without it, varying queries would fill the memory.
+_CACHE_ENTRIES = 64
+# Limit in bytes of the marshalled arguments of one entry, so that a full cache stays small. Larger ones are not cached.
+_CACHE_KEY_BYTES = 1024
 
 
 @attrs.frozen
@@ -95,7 +96,7 @@ class ArgumentCache:
         self._cache: dict[tuple[str, bytes], Mapping[str, Any]] = {}
 
     def check(self, call: str, declared: Sequence[Argument], given: Any) -> Mapping[str, Any]:
-        """See `check_arguments`."""
+        """Returns the result of `check_arguments`, from the cache if this `call` had the same arguments before."""
         try:
             # The key is marshalled, because `==` would treat 1, True and 1.0 as the same. It is never unmarshalled.
             key = call, marshal.dumps(given, 2)

@@ -1,6 +1,6 @@
 """The audit log: one line for each call that changes something, with its user. Refused calls are included.
 
-The registry owns it, for the calls of clients, of other nodes and of a host program. It never logs a secret argument.
+The registry logs the calls of clients, of other nodes and of a host program here. Secret arguments are never logged.
 """
 
 from __future__ import annotations
@@ -21,11 +21,12 @@ log: structlog.typing.FilteringBoundLogger = structlog.get_logger("shoal.audit")
 # Window in seconds of the log's rate limits. `_SUMMED_CALLS` get one line per window, user and outcome, because a
 # runtime records many runs a second.
 SUMMED_SECONDS = 60.0
-# Limits of lines per window, user, call and outcome: for successful calls, and for refused calls. A flood would fill
-# the disk. Also, systemd's journal drops lines above 10 000 in 30 s, including those about other calls.
+# Limit of lines about successful calls per window, user and call. A flood would fill the disk. Also, systemd's journal
+# drops lines above 10 000 in 30 s, including those about other calls.
 _OK_LINES = 1000
+# Limit of lines about failed calls per window, user, call and error. It is lower, because any user can cause them.
 _REFUSED_LINES = 10
-# Limit of tracked (call, user, outcome) combinations. Further combinations are logged without a rate limit.
+# Limit of tracked (call, user, outcome) combinations, to bound memory. Further ones are logged without a rate limit.
 _MAX_WINDOWS = 256
 _SHOWN_CHARACTERS = 200
 # Pseudo uid under which the failed calls of all users of other nodes share one rate limit.
@@ -46,7 +47,7 @@ class Audit:
         if not call.writes:
             return  # calls that only read must not fill the log
         limit = 1 if call.name in _SUMMED_CALLS else _OK_LINES if outcome == "ok" else _REFUSED_LINES
-        # The agent of another node can name any user.
+        # The agent of another node can name any user, and could otherwise evade the rate limit by changing the uid.
         user = _REMOTE_UID if caller.node and outcome != "ok" else caller.uid
         key, now = (call.name, user, outcome), self._agent.now()
         began, lines, suppressed = self._windows.get(key, (float("-inf"), 0, 0))

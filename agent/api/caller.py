@@ -19,7 +19,7 @@ import attrs
 
 # From Linux asm-generic/socket.h; Python's socket module has no name for it.
 _SO_PEERGROUPS = 59
-# Limit of Python's getsockopt. A user with more groups is looked up by name instead.
+# Largest buffer in bytes that Python's getsockopt accepts. If a user's groups do not fit, they are looked up by name.
 _OPTION_BYTES = 1024
 # From macOS sys/un.h: SOL_LOCAL, LOCAL_PEERCRED, and struct xucred {version, uid, ngroups, groups[16]}.
 _SOL_LOCAL = 0
@@ -39,9 +39,10 @@ class Level(enum.IntEnum):
 class Caller:
     """The user of a connection. `groups` includes the primary group.
 
-    `calls`: allowed regardless of their level, because the configuration gives them to the group. `node`: id of the
-    node whose agent calls for this user; empty on this machine. `pid`: the process that connected; 0 if unknown.
-    `attempt`: the name of one forwarded claim of this user (see `Attempts` in `node.claims.ledger`).
+    `calls`: calls that this user may make regardless of `level`, such as those in `api.group_calls`.
+    `node`: id of the node whose agent forwarded the call; empty for a user of this machine.
+    `pid`: the process that connected; 0 if unknown.
+    `attempt`: the id of one forwarded claim of this user (see `Attempts` in `node.claims.ledger`).
     """
 
     uid: int
@@ -62,8 +63,8 @@ def identify(
 ) -> Caller:
     """Returns the caller of a connected Unix socket. Raises OSError if the peer's credentials are unavailable.
 
-    Root and the agent's user have the level admin, members of the socket's `group` write, all others read. Members of
-    the group may also use `group_calls`.
+    Root and the agent's user get admin permission. Members of the socket's `group` get write permission, and may also
+    use `group_calls`. All other users get read permission.
     """
     pid, uid, groups = (0, *_darwin_peer(connection)) if sys.platform == "darwin" else _linux_peer(connection)
     calls = group_calls if group is not None and group in groups else frozenset[str]()

@@ -39,12 +39,12 @@ NO_LABELS = attrs.evolve(LABELS, default=False)
 # A node by name, id or id prefix.
 NODE = Argument("node", text())
 OPTIONAL_NODE = Argument("node", NODE.check, default=None)
-# Limit of arguments that count nodes; above the size of any cluster.
+# Largest value of an argument that counts nodes, such as `limit`. It is above the size of any cluster.
 MAX_NODES = 1_000_000
 
 
 def node_to_map(record: NodeRecord, *, labels: LabelSelection, now: float, here: str) -> dict[str, Any]:
-    """Returns one node, always with the same fields; unknown ones are None.
+    """Returns the map of one node. It always has the same fields; unknown values are None.
 
     Only `labels` can be absent, if not requested. `vitals_age_ms`: time since the vitals were measured. `since_ms`: how
     long the answering agent has shown the node in this state.
@@ -235,7 +235,7 @@ def find_node(view: View, wanted: str, *, gone: bool = False) -> NodeRecord:
 
 
 def _hint(view: View, wanted: str) -> str | None:
-    """Returns what a caller probably meant by a word that names no node."""
+    """Returns a hint for a name that matches no node; None if there is no likely cause."""
     if any(sign in wanted for sign in "=<>!"):
         return "this is a requirement, not a node: use shoal find REQUIREMENT or shoal explain REQUIREMENT NODE"
     if close := nearest(wanted, [record.name for record in view]):

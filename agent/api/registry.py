@@ -36,10 +36,10 @@ PROTOCOL = (1, 1)
 # Features of the protocol that clients can rely on. A name never changes its meaning.
 FEATURES = ("pages", "credit", "cancel", "deadline", "resync", "compact")
 
-# Limit of the bytes held for all clients together: parts of requests, and answers that are not read. One client alone
-# may have 1 MiB of requests and 17 MiB of answers, so without it some thousand slow ones would take all memory.
+# Limit of the bytes buffered for all clients together: incomplete requests, and unread answers. One client can hold
+# 1 MiB of requests and 17 MiB of answers, so without this limit a thousand slow clients could take 18 GiB.
 HELD_BYTES = 128 << 20
-# Answers computed in threads at the same time. More would only slow down the event loop, which shares the interpreter.
+# Limit of threads that compute answers. More would only slow down the event loop, which shares the GIL with them.
 WORKER_THREADS = 1
 
 
@@ -60,7 +60,10 @@ class Request:
             Refused: the call came from another node; forwarding it again would hide its origin.
         """
         if self.caller.node:
-            raise Refused("an agent forwards only the calls of its own users", hint=f"ask {node.name or node.node_id}")
+            raise Refused(
+                "an agent forwards only the calls of its own users",
+                hint=f"send the call directly to {node.name or node.node_id}",
+            )
         given = {name: value for name, value in self.given.items() if name != "node"}
         return await self.agent.ask_node(node, call, {**given, **more}, self.caller)
 
@@ -80,7 +83,7 @@ class Query(Signature):
 
 
 class Reach(enum.Enum):
-    """The callers that a call accepts besides users of this machine."""
+    """The callers that a call accepts besides users of this machine. `HERE` accepts no others."""
 
     HERE = "here"
     SEALED = "sealed"
@@ -130,7 +133,7 @@ def command(
 
 
 def stream(*arguments: Argument, level: Level = Level.READ) -> Callable[[_StreamHandler], Stream]:
-    """Declares a handler as a `Stream`. Above the level `read`, its end is written to the audit log."""
+    """Declares a handler as a `Stream`. If it needs more than read permission, the audit log records its end."""
     return lambda run: Stream(name=run.__name__, level=level, arguments=arguments, writes=level > Level.READ, run=run)
 
 
@@ -147,16 +150,16 @@ def greeting(node_id: str, level: Level, calls: Iterable[str]) -> Answer:
 
 
 def require(caller: Caller, call: str, level: Level, why: str = "") -> None:
-    """Raises NoPermission unless the caller may make this call. `why`: the reason for the required level."""
+    """Raises NoPermission unless the caller may make this call. `why` replaces the call's name in the message."""
     if caller.may(call, level):
         return
     if level is not Level.ADMIN:
         hint = "join the group of the socket, or use sudo"
     elif call in GROUP_CALLS:
-        hint = f"use sudo, or allow it to the group: api.group_calls = [{call!r}]".replace("'", '"')
+        hint = f"use sudo, or allow this call for the socket's group: api.group_calls = [{call!r}]".replace("'", '"')
     else:
         hint = "use sudo"
-    needs = f"needs the level {level.name.lower()}, this user has {caller.level.name.lower()}"
+    needs = f"needs {level.name.lower()} permission; this user has {caller.level.name.lower()} permission"
     raise NoPermission(f"{why or call} {needs}", hint=hint)
 
 
@@ -202,7 +205,7 @@ class Api:
             close = nearest(name, self._calls) if isinstance(name, str) else None
             raise UnknownCall(
                 f"there is no call {shown(name)}",
-                hint=f"did you mean {close}?" if close else "see `hello` for the calls",
+                hint=f"did you mean {close}?" if close else "the answer to `hello` lists all calls",
             )
         call = self._calls[name]
         if call is None:
@@ -225,7 +228,7 @@ class Api:
         return Request(checked, self.agent, self, caller, given)
 
     def client_request(self, call: Call, arguments: object, caller: Caller) -> Request:
-        """Does the same as `request`, and writes a missing permission to the audit log."""
+        """Does the same as `request`, and writes a call that lacks permission to the audit log."""
         try:
             return self.request(call, arguments, caller)
         except NoPermission as error:

@@ -7,10 +7,10 @@ Without encryption, calls that could do harm are refused (`Reach.SEALED`).
 
 A call is valid for `FRESH_SECONDS`. Otherwise an attacker could record an encrypted `cordon` and send it again days
 later. Gossip keeps the counters of only the latest senders (`gossip.wire.seal`), because old gossip does no harm. The
-time is read from the target's own clock, which its vitals contain, because wall clocks can differ by years. A caller
-with a wrong reading gets the right one with the refusal, and calls again.
+time is read from the target's own clock, which its vitals contain, because wall clocks can differ by years. If the
+caller's estimate of that clock is wrong, the refusal contains the right time, and the caller tries again.
 
-Handlers send such calls with `Request.forward`; `daemon.parts` passes incoming ones to `answer`.
+Handlers send these calls with `Request.forward`; `daemon.parts` passes incoming calls to `answer`.
 """
 
 from __future__ import annotations
@@ -35,14 +35,15 @@ from .registry import Answer, Api, Command, Reach
 
 log: structlog.typing.FilteringBoundLogger = structlog.get_logger("shoal.api")
 
-# Seconds to wait for an answer, which can need a write to disk.
+# Limit in seconds to wait for another agent's answer. It allows for that agent's write to disk.
 ANSWER_SECONDS = 5.0
 # Seconds between tries to call another node's agent. An agent that has just started does not know this node yet, and
 # refuses calls from unknown nodes. All calls between agents are idempotent.
 _RETRY_SECONDS = (0.3, 0.6)
-# Older calls are refused: their caller no longer waits, and an attacker may have recorded them.
+# Limit in seconds of a call's age. Older calls are refused: their caller no longer waits, and an attacker may have
+# recorded them.
 FRESH_SECONDS = ANSWER_SECONDS
-# Hex digits in the name of an attempt: too many to guess or to repeat.
+# Length of an attempt id in hex digits. With 128 random bits, ids cannot be guessed and do not collide.
 ATTEMPT_LENGTH = 32
 _UID_LIMIT = 1 << 32
 # Limit of the rows in one answer, in bytes. It leaves 2 KiB of the body for the answer's other fields.
@@ -91,8 +92,8 @@ class RemoteCalls:
         """Forwards a call of `caller` to the agent of `node`. Raises that agent's error, or TryAgain for no answer."""
         if node.state.is_gone:
             raise TryAgain(
-                f"{node.name or node.node_id} is {node.state.value}: its agent cannot be asked",
-                hint="start the agent there again, or take another node: shoal place finds one",
+                f"{node.name or node.node_id} is {node.state.value}, so its agent cannot answer",
+                hint="restart the agent on that node, or choose another node with shoal place",
             )
         question = Question(
             node_id=node.node_id,
@@ -124,7 +125,7 @@ class RemoteCalls:
                     return body
         raise TryAgain(
             f"the agent of {node.name or node.node_id} at {node.addr} did not answer",
-            hint="check that this agent runs, that TCP reaches its address, and that its version is not older",
+            hint="check that the other agent runs, is reachable by TCP, and is not older than this agent",
         )
 
     async def _try_call(self, node_id: bytes, body: bytes) -> bytes | None:
@@ -138,7 +139,7 @@ def answer_of(body: bytes, question: Question) -> Answer:
     """Parses and validates another agent's answer. It is untrusted: any holder of the cluster key can run an agent.
 
     Raises:
-        ShoalError: the other agent refused; the message is its own.
+        ShoalError: the other agent refused; the message comes from that agent.
         BadFrame: the answer is invalid, or is about another node.
     """
     from ..client import answers, shapes
@@ -158,7 +159,7 @@ def answer_of(body: bytes, question: Question) -> Answer:
 
 
 class _Late(Refused):
-    """The call is too old, or the caller has a wrong reading of our clock."""
+    """The call is too old, or the caller has a wrong estimate of this node's clock."""
 
 
 def _reported_clock(body: bytes) -> float | None:
@@ -198,9 +199,9 @@ async def _run(api: Api, sender: str, message: Mapping[str, Any]) -> Answer:
     call = api.call(message.get("call"))
     agent = api.agent
     if not isinstance(call, Command) or call.reach is Reach.HERE:
-        raise UnknownCall(f"{call.name} cannot be called from other nodes", hint="run the command on that node")
+        raise UnknownCall(f"{call.name} cannot be called from other nodes", hint="run the command on the target node")
     uid, attempt = message.get("uid"), message.get("attempt")
-    # Without encryption anybody can claim this level, so administrators are then accepted only on their own node.
+    # Without encryption anybody can forge `level`, so no remote caller is then treated as an administrator.
     is_admin = agent.keys is not None and message.get("level") == Level.ADMIN
     caller = Caller(
         uid if type(uid) is int and 0 <= uid < _UID_LIMIT else -1,
@@ -223,18 +224,21 @@ async def _run(api: Api, sender: str, message: Mapping[str, Any]) -> Answer:
 
 
 def _refusal(agent: AgentHandle, call: Command, message: Mapping[str, Any]) -> Refused | None:
-    """Returns an error unless the call names this node's id and generation, is fresh, and is allowed from outside."""
+    """Returns an error unless the call names this node's id and generation, is fresh, and is open to other nodes."""
     if message.get("to") != agent.node_id:
         return Refused(
-            f"the call is for the node {shown(message.get('to'))}, but this is {agent.node_id}", hint="repeat the call"
+            f"the call is for node {shown(message.get('to'))}, but reached node {agent.node_id}", hint="repeat the call"
         )
     if message.get("generation") != agent.generation:
         return Refused("the node was restarted: its generation has changed", hint="repeat the call")
     clock = message.get("clock")
     if not isinstance(clock, float) or not abs(clock - agent.clock()) <= FRESH_SECONDS:
-        return _Late("the call arrived too late", hint="repeat the call")
+        return _Late(f"the call arrived too late: it is valid for only {FRESH_SECONDS:.0f} s", hint="repeat the call")
     if not agent.answers_nodes:
-        return Refused("this node refuses calls from other nodes", hint="its setting api.remote_calls is false")
+        return Refused(
+            "the target node refuses calls from other nodes",
+            hint="run the command on that node, or set api.remote_calls = true on it",
+        )
     if call.reach is Reach.SEALED and agent.keys is None:
         return Refused(f"{call.name} on another node needs encryption", hint="set gossip.key_file on every node")
     return None
@@ -245,5 +249,5 @@ def _message(body: bytes) -> dict[str, Any]:
     reader.feed(body)
     message = reader.next_message()
     if message is None:
-        raise BadFrame("the frame is incomplete")
+        raise BadFrame("the message from the other agent is incomplete")
     return message

@@ -4,9 +4,7 @@ A user may hold as much as is still free (Choudhury and Hahne, "Dynamic Queue Le
 One user alone gets half, two get a third each, and something is always free for the next one. A fixed limit for each
 user would be too low for a single runtime, or would let two users take everything.
 
-The agent has two `Shares`: for connections, and for the bytes buffered for slow clients.
-
-`socket.admission` has the first, and the registry has the second.
+`socket.admission` uses a `Shares` for connections, and the registry uses one for the bytes buffered for slow clients.
 """
 
 from __future__ import annotations
@@ -19,7 +17,7 @@ class Shares:
         self.total = total
         self.held: int = 0
         self.users: dict[int, int] = {}
-        """The amount of each user that holds something."""
+        """The amount held, by uid. Users who hold nothing have no entry."""
 
     def take(self, user: int, amount: int = 1, *, beyond: int = 0) -> bool:
         """Gives the user `amount` more, or nothing. Returns True when it was given.
@@ -35,7 +33,7 @@ class Shares:
         return True
 
     def give_back(self, user: int, amount: int = 1) -> None:
-        """Takes back what the user was given."""
+        """Releases `amount` of what the user holds."""
         self.held -= amount
         rest = self.users[user] - amount
         if rest:

@@ -22,7 +22,7 @@ from ...placement.request.task import Task
 from ...placement.wire.requests import options_from_map, policy_from_map, task_from_map
 from .arguments import Argument, bad_requirement, refuse
 
-# Limit of a requirement in bytes. It takes well under 1 ms to parse.
+# Limit in bytes of a requirement, because parsing it blocks the event loop.
 REQUIREMENT_BYTES = 16 << 10
 # Limit of cached requirements. Programs repeat the same ones, and parsing takes longer than the query.
 _CACHE_ENTRIES = 256
@@ -86,9 +86,7 @@ _FIND_FIELDS = {name: schema for name, schema in _options.schema["properties"].i
 def _find_options(value: object, path: str) -> Options:
     for field in _PLACE_ONLY:
         if _fields(value).get(field) is not None:
-            raise refuse(
-                f"{path}.{field}", "a query is always ordered by load", "omit this option, or use the call place"
-            )
+            raise refuse(f"{path}.{field}", "find does not support this option", "omit the option, or use place")
     return options_from_map(value, path)
 
 
@@ -103,13 +101,13 @@ EXPLAIN = Argument("explain", one_of(NEVER, FAILURE, ALWAYS), default=NEVER)
 
 
 def check_explain_arguments(*, has_task: bool, requirement: object, seeded: bool) -> None:
-    """Raises BadArgument if both a task and a requirement are given, or a query with a seed."""
+    """Raises BadArgument if both a task and a requirement are given, or a seed without a task."""
     if has_task and requirement:
         raise refuse(
             "requirement", "a task and a separate requirement cannot be combined", "put the requirement into the task"
         )
     if seeded and not has_task:
-        raise refuse("options.seed", "a query is always ordered by load", "omit this option, or explain a task")
+        raise refuse("options.seed", "a seed applies only to a task", "omit the option, or explain a task")
 
 
 def _fields(value: object) -> Mapping[str, Any]:

@@ -1,7 +1,7 @@
 """Limits the time that all clients together use in each turn of the event loop.
 
-With a limit for each connection, 200 busy clients would delay gossip by 0.4 s, and others would suspect this node. So
-the work of all connections counts together. When the time is used up, the others wait: the users take turns, and the
+With a limit for each connection, 200 busy clients would delay gossip by 0.4 s, and other nodes would suspect this node.
+So all connections share one time slice. When the slice is used up, further work waits: the users take turns, and the
 connections of one user wait in order. So a thousand connections of one user delay an administrator by one turn. Gossip
 and timers run between two turns. The connections of `socket` and `http` do their work through `Turns.take`.
 """
@@ -16,8 +16,8 @@ import trio
 
 T = TypeVar("T")
 
-# Seconds of client work per turn of the event loop. The shortest probe deadline allows a delay of 40 ms, and other
-# tasks share each turn.
+# Limit in seconds of client work per turn of the event loop. The shortest probe deadline allows a delay of 40 ms, and
+# other tasks share each turn.
 SLICE_SECONDS = 0.002
 
 
@@ -40,7 +40,7 @@ class ByUser(Generic[T]):
             items = self._items.pop(uid)
             item = items.popleft()
             if items:
-                self._items[uid] = items  # behind the other users
+                self._items[uid] = items  # moves this user to the end of the rotation
             yield item
 
 

@@ -21,6 +21,7 @@ from typing import TYPE_CHECKING, Any
 import structlog
 import trio
 
+from ...capabilities.values.errors import shown
 from ..api.calls import watch
 from ..api.registry import Answer
 from ..client.values import Change
@@ -38,7 +39,7 @@ if TYPE_CHECKING:
 
 log: structlog.typing.FilteringBoundLogger = structlog.get_logger("shoal.agent")
 
-# Limit in seconds for a stop, which normally takes 2 to 5 s.
+# Limit in seconds to wait for the agent's thread, so that a hung agent cannot block `stop`. Leaving takes up to 4 s.
 _STOP_SECONDS = 10.0
 # Seconds between two checks whether the host program has ended.
 _POLL_SECONDS = 1.0
@@ -65,7 +66,7 @@ class ThreadedAgent(EmbeddedAgent):
     def watch(  # pyright: ignore[reportIncompatibleMethodOverride]
         self, *, labels: LabelSelection = True, vitals: bool = False, bookmarks: bool = False, resume: str = ""
     ) -> Iterator[Change]:
-        """Yields a `snapshot` with all nodes, then each change (see `Client.watch`). Raises AgentClosed at the end."""
+        """Yields a `snapshot`, then each change (see `Client.watch`). Raises AgentClosed when the agent ends."""
         self._must_run()
         keys, queue = label_selection(labels), self._new_queue(vitals=vitals)
         kind = self._in_loop(self._begin_watch, queue, resume)
@@ -80,14 +81,14 @@ class ThreadedAgent(EmbeddedAgent):
         """Passes each change from now on to `call`, in the agent's thread. Returns a function that unsubscribes.
 
         The agent waits for `call`, so it must be fast, such as `loop.call_soon_threadsafe(queue.put_nowait, change)`.
-        Its exceptions are logged, also SystemExit.
+        Exceptions from `call` are logged and ignored, even SystemExit.
 
         Raises:
             BadArgument: `call` is async, or not a function.
         """
         self._must_run()
         if not callable(call) or inspect.iscoroutinefunction(call):
-            raise BadArgument("argument call: expected a function that is not async", path="call")
+            raise BadArgument(f"argument call: expected a function that is not async, got {shown(call)}", path="call")
         return self._in_loop(self._start_calling, call, vitals)
 
     def joined(self, timeout: float = 60.0) -> None:  # pyright: ignore[reportIncompatibleMethodOverride]
@@ -97,7 +98,7 @@ class ThreadedAgent(EmbeddedAgent):
     def join(  # pyright: ignore[reportIncompatibleMethodOverride]
         self, addresses: AnyAddress | Iterable[AnyAddress], timeout: float = 60.0
     ) -> int:
-        """Joins through these addresses. Returns how many answered within a few seconds."""
+        """Joins through these addresses. Returns how many answered within 5 s."""
         return self._run_blocking(timeout, super().join, addresses)
 
     def wait(self, members: int, timeout: float = 60.0, *, requirement: object = "") -> int:  # pyright: ignore[reportIncompatibleMethodOverride]
@@ -160,9 +161,8 @@ class ThreadedAgent(EmbeddedAgent):
 
     def _start_calling(self, call: Callable[[Change], object], vitals: bool) -> Callable[[], None]:  # noqa: FBT001 private
         subscription = self._handle.subscriptions.subscribe(vitals=vitals)
-        self._handle.subscriptions.add(
-            subscription
-        )  # at once, so that changes before the task's first turn are included
+        # Added before the task starts, so that changes before its first turn are included.
+        self._handle.subscriptions.add(subscription)
 
         async def run() -> None:
             with subscription:
@@ -190,7 +190,7 @@ class ThreadedAgent(EmbeddedAgent):
 class AgentThread:
     """Runs an agent in a thread: from `start` to `stop`, for a block, or until the program ends.
 
-    Raises (`start`, and the beginning of the block):
+    Raises (from `start`, and on entering the block):
         ShoalError: the agent could not start.
     """
 
@@ -211,7 +211,7 @@ class AgentThread:
 
     @property
     def error(self) -> BaseException | None:
-        """The error that ended the agent; AgentStopped if it was made to leave from outside."""
+        """The error that ended the agent; AgentStopped if a client made it leave the cluster."""
         return self._error
 
     def start(self) -> ThreadedAgent:
@@ -230,7 +230,7 @@ class AgentThread:
             raise
         if self._agent is None:
             self._thread.join()
-            raise self._error or AgentClosed("this agent was stopped while it started")
+            raise self._error or AgentClosed("this agent was stopped before it had finished starting")
         return self._agent
 
     def stop(self) -> None:
@@ -275,7 +275,7 @@ class AgentThread:
         token, scope = trio.lowlevel.current_trio_token(), trio.CancelScope()
 
         def stop() -> None:
-            with contextlib.suppress(trio.RunFinishedError):  # it has ended by itself
+            with contextlib.suppress(trio.RunFinishedError):  # the loop has already ended
                 token.run_sync_soon(scope.cancel)
 
         self._stop = stop

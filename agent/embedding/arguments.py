@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Any
 import attrs
 
 from ...capabilities.requirement.requirement import PlacementRequirement
-from ...capabilities.values.errors import CapabilityError
+from ...capabilities.values.errors import CapabilityError, shown
 from ...placement.request.errors import OptionRefused
 from ...placement.request.options import Options
 from ...placement.request.policy import Policy
@@ -26,7 +26,7 @@ if TYPE_CHECKING:
     from ..client.questions import LabelSelection
 
 
-# Programs repeat their requirements, and the search for contradictions takes longer than a query.
+# Cached, because programs repeat their requirements, and the search for contradictions takes longer than a query.
 _validate = functools.lru_cache(256)(PlacementRequirement.validate)
 
 
@@ -64,7 +64,7 @@ def _with_choice(options: Options, **chosen: Any) -> Options:
     try:
         return attrs.evolve(options, **questions.given(**chosen))
     except OptionRefused as error:
-        raise refuse(error.field, f"expected {error.wanted}") from error
+        raise refuse(error.field, f"expected {error.wanted}, got {shown(error.got)}") from error
 
 
 def policy_of(policy: Mapping[str, Any] | Policy | None) -> Policy:

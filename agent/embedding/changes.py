@@ -19,7 +19,7 @@ _ChangeConverter = Callable[[NodeEvent | Missed], Change]
 
 
 class Changes:
-    """A limited queue of changes: a context manager and async iterator for the thread of the agent's loop.
+    """A bounded queue of changes: a context manager and async iterator for the thread of the agent's loop.
 
     A reader that is too slow gets one `resync` with all nodes instead of the missed changes.
     """
@@ -61,7 +61,7 @@ class Changes:
 
 
 class PolledChanges:
-    """A limited queue of changes for any thread. Call `poll` repeatedly. Ends with `close` or the block.
+    """A bounded queue of changes that any thread can `poll`. End it with `close`, or use it as a context manager.
 
     A reader that is too slow gets one `resync` with all nodes instead of the missed changes.
     """

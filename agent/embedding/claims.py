@@ -22,7 +22,8 @@ from ..errors import ShoalError
 if TYPE_CHECKING:
     from ..client.questions import AnyNode
 
-# Limit in seconds to release a claim at the end of a cancelled block.
+# Limit in seconds to release a claim at the end of a `hold` block. The release cannot be cancelled, so without this
+# limit a node that does not answer would delay the caller's cancellation.
 _RELEASE_SECONDS = 2.0
 
 
@@ -30,7 +31,7 @@ class ClaimCalls(ABC):
     """Claims on nodes. Arguments and answers are those of the methods of `Client` with the same names.
 
     Raises (each method):
-        ShoalError: the error of the claimed node's agent, or no answer.
+        ShoalError: the error of the claimed node's agent, or TryAgain if that agent does not answer.
     """
 
     _handle: AgentHandle
@@ -56,12 +57,12 @@ class ClaimCalls(ABC):
         return (await self._run_command("claims", questions.given(node=node)))["claims"]
 
     async def place_claim(self, task: Any, claim_id: str, **more: Any) -> Answer:
-        """Chooses a node for the task and claims it: `ok`, `node`, `claim`, and the refusals in `denied`."""
+        """Chooses a node for the task and claims it. Returns `ok`, `node`, `claim`, and the refusals in `denied`."""
         return await self._run_command("place_claim", questions.place_claim(task, claim_id, **more))
 
     @trio.lowlevel.enable_ki_protection
     async def _keep_renewed(self, claim_id: str, sent: float, claim: Answer, wanted: dict[str, Any]) -> None:
-        """Renews a claim until it is lost, which is reported as the change `claim-lost`."""
+        """Renews a claim until it is lost, which watchers see as a `claim-lost` change."""
         asked = questions.claim(claim_id, claim, wanted)
         await renew_until_lost(self._handle, asked, sent, claim, lambda: ClaimCalls.renew(self, claim_id, node=claim))
 

@@ -31,7 +31,7 @@ from ..daemon.logs import configure_unless_host_did
 from ..errors import AddressInUse, AgentStopped, BadConfiguration, SocketInUse, Unreachable
 from .embedded import EmbeddedAgent
 
-# Limit of attempts to find or start an agent. Another program may start its agent between our check and our start.
+# Limit of attempts to find or start an agent. Another program may start its agent between the check and the start.
 _LOCAL_TRIES = 3
 # Limit in seconds for the machine's agent to answer `hello`, so that a hung agent does not block the host program.
 _ANSWER_SECONDS = 2.0
@@ -48,9 +48,9 @@ _running: dict[EmbeddedAgent, trio.lowlevel.TrioToken] = {}
 def open_agent(config: Config | None = None) -> contextlib.AbstractAsyncContextManager[EmbeddedAgent]:
     """Runs an agent for the duration of the block. It is ready at the beginning, and leaves the cluster at the end.
 
-    A crash of the agent cancels the body and is raised instead. Exceptions of the body are raised unchanged. A
-    cancelled block also leaves the cluster, which takes up to `daemon.LEAVE_SECONDS`. Ctrl-C is raised in the body,
-    never in the agent. A forked child ends when it leaves the block or awaits.
+    If the agent crashes, the body is cancelled and the agent's error is raised. Exceptions of the body are raised
+    unchanged. A cancelled block also leaves the cluster, which takes up to `daemon.agent.LEAVE_SECONDS`. Ctrl-C is
+    raised in the body, never in the agent. A forked child ends when it leaves the block or awaits.
 
     Raises:
         AgentStopped: the agent was stopped from outside, for example by `shoal leave`; the body was cancelled.
@@ -101,7 +101,7 @@ async def open_as(kind: type[Kind], config: Config | None) -> AsyncGenerator[Kin
 
 
 async def _stop(agent: Agent, embedded: EmbeddedAgent) -> None:
-    """Stops the agent and waits until it has left the cluster, also if the caller was cancelled."""
+    """Stops the agent and waits until it has left the cluster, even if the caller was cancelled."""
     agent.stop()
     embedded.end_waits()
     with trio.CancelScope(shield=True):
@@ -125,10 +125,10 @@ async def run_agent(
 
 @contextlib.asynccontextmanager
 async def open_local_agent(config: Config | None = None) -> AsyncGenerator[EmbeddedAgent | Client]:
-    """Returns the machine's agent if one answers; otherwise runs one for the duration of the block.
+    """Yields a client of the machine's agent if one answers; otherwise runs an agent for the duration of the block.
 
     This lets two libraries in one program share an agent. `Client` and `EmbeddedAgent` both have the methods of
-    `Queries`, with the same answers. A client blocks the loop during a call, for some tenths of a ms. An agent that
+    `Queries`, with the same answers. A client blocks the loop during each call. An agent that
     already runs in this loop is returned without a client, and still ends with the block that started it.
 
     Raises:
@@ -145,7 +145,7 @@ async def open_local_agent(config: Config | None = None) -> AsyncGenerator[Embed
             async with open_agent(config) as agent:
                 has_begun = True
                 yield agent
-            return  # noqa: TRY300 - the body's errors are not ours to catch
+            return  # noqa: TRY300 - `has_begun` lets the body's errors pass
         except (SocketInUse, AddressInUse):
             if has_begun or attempt == _LOCAL_TRIES - 1:
                 raise

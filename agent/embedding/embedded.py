@@ -44,7 +44,8 @@ if TYPE_CHECKING:
 
 Result = TypeVar("Result")
 
-# Limit in seconds of a call that waits; longer than the agent itself waits for another node.
+# Default limit in seconds for a blocking call. It exceeds the agent's own wait for another node, so that the caller
+# gets the agent's more specific error.
 CALL_SECONDS = 60.0
 _ENDED = "this agent has ended, or is leaving the cluster"
 # Commands that never wait, so they can be plain function calls.
@@ -114,7 +115,7 @@ class EmbeddedAgent(ViewQueries, Queries, ClaimCalls):
             return self._in_loop(self._run_at_once, declared, given)
         if threading.get_ident() == self._thread:
             hint = "use a thread: await trio.to_thread.run_sync(...)"
-            raise UsageError(f"this {call} has to wait, which would block the agent's event loop", hint=hint)
+            raise UsageError(f"this {call!r} call has to wait, which would block the agent's event loop", hint=hint)
         return self._run_blocking(CALL_SECONDS if timeout is None else timeout, self._run_command, call, given)
 
     def _is_other(self, node: object) -> bool:
@@ -160,7 +161,7 @@ class EmbeddedAgent(ViewQueries, Queries, ClaimCalls):
                 self._in_loop(publication.close)
 
     def changes(self, *, labels: LabelSelection = True, vitals: bool = False) -> Changes:
-        """Returns the changes from now on, in a limited queue: `with agent.changes() as changes`.
+        """Returns the changes from now on, in a bounded queue: `with agent.changes() as changes`.
 
         Raises:
             UsageError: this is not the thread of the agent's loop.
@@ -226,7 +227,7 @@ class EmbeddedAgent(ViewQueries, Queries, ClaimCalls):
                 await changes.next_change()
 
     async def join(self, addresses: AnyAddress | Iterable[AnyAddress]) -> int:
-        """Joins through these addresses, given as text or pairs. Returns how many answered within a few seconds.
+        """Joins through these addresses, given as text or pairs. Returns how many answered within 5 s.
 
         Raises:
             BadArgument: an address is invalid.
@@ -243,13 +244,14 @@ class EmbeddedAgent(ViewQueries, Queries, ClaimCalls):
         asked = {"members": members, "requirement": questions.requirement_text(requirement)}
         with trio.move_on_after(questions.seconds(timeout, math.inf)):
             return (await self._run_command("wait", asked))["alive"]
-        raise DeadlinePassed(f"timed out after {timeout:g} s")
+        raise DeadlinePassed(f"timed out after {timeout:g} s while waiting for {members} nodes")
 
     @contextlib.contextmanager
     def _until_end(self) -> Generator[None]:
         """Ends the block with AgentClosed when the agent ends. The host's tasks may outlive the agent.
 
-        It cancels the block also after the end. So in the body of `open_agent`, the body's cancellation wins.
+        A block that begins after the agent's end is cancelled at its first await. Inside the body of `open_agent`, the
+        body's own cancellation is raised instead of AgentClosed.
         """
         if self._is_child:
             self._must_run()
@@ -276,7 +278,7 @@ class EmbeddedAgent(ViewQueries, Queries, ClaimCalls):
         if self._is_child:
             raise AgentClosed(
                 "this process was forked from the process that runs the agent",
-                hint="use a Client here, or open an agent",
+                hint="in the child process, use a Client or open a new agent",
             )
         if self._agent.ending.is_set():
             raise AgentClosed(_ENDED)
@@ -322,7 +324,7 @@ class EmbeddedAgent(ViewQueries, Queries, ClaimCalls):
         try:
             return trio.from_thread.run(bounded, trio_token=self._loop)
         except trio.TooSlowError:
-            raise DeadlinePassed(f"timed out after {timeout:g} s") from None
+            raise DeadlinePassed(f"the call timed out after {timeout:g} s") from None
         except ExceptionGroup as group:
             raise_as_it_was(sole_exception(group))
         except (trio.Cancelled, BaseExceptionGroup, trio.RunFinishedError):

@@ -24,7 +24,7 @@ _runtime = attrgetter("name", *Runtime._fields[1:])
 
 @attrs.define
 class _AnswerContext:
-    """The data that all nodes of one answer share. Never changed; a frozen class is slower to create."""
+    """The data that all nodes of one answer share. It never changes, but a frozen class would be slower to create."""
 
     now: float
     here: str

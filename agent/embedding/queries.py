@@ -12,6 +12,7 @@ from importlib import import_module
 from types import MappingProxyType
 from typing import TYPE_CHECKING, Any
 
+from ...capabilities.values.errors import shown
 from ...placement.explain.explanation import DEFAULT_CAP
 from ...placement.explain.warnings import unknown_nodes
 from ...placement.find import find_suitable_nodes
@@ -52,7 +53,7 @@ class ViewQueries(ABC):
         """Returns a snapshot of the current view. Raises AgentClosed if the agent or replica was closed."""
 
     def _next_seed(self) -> int:
-        """Returns a seed for a caller that gave none. It is random, or all replicas would choose the same node."""
+        """Returns a seed for a caller that gave none. It is random, so that replicas choose different nodes."""
         return secrets.randbits(SEED_BITS)
 
     def find(  # noqa: PLR0913 - the arguments of the call, each with a default
@@ -66,14 +67,14 @@ class ViewQueries(ABC):
         explain: bool = False,
         review: bool = False,
     ) -> Found:
-        """See `Queries.find`."""
+        """Returns the nodes that take new work and satisfy a requirement, best first (see `Queries.find`)."""
         snapshot = self._snapshot()
         view, now, wanted = snapshot.view, snapshot.now, requirement_of(requirement)
         chosen = NO_OPTIONS if options is None and key is None else with_node_ids(view, find_options(options, key))
         try:
             found = find_suitable_nodes(view, wanted, questions.plain(limit), now=now, options=chosen)
         except OptionRefused as error:
-            raise refuse(error.field, f"expected {error.wanted}") from error
+            raise refuse(error.field, f"expected {error.wanted}, got {shown(error.got)}") from error
         keys = label_selection(labels)
         warnings, reasons = snapshot.advice(wanted, chosen, found, review=review, explain=explain)
         return Found(
@@ -103,7 +104,7 @@ class ViewQueries(ABC):
         labels: LabelSelection = True,
         claim: bool | Mapping[str, Any] = False,
     ) -> Decision:
-        """See `Queries.place`. With `claim`, the agent decides, so the arguments must be text and maps."""
+        """Chooses nodes for a task (see `Queries.place`). With `claim`, the arguments must be text and maps."""
         if claim is not False:
             asking: Any = super()  # calls `Queries`, the next base class of every agent and replica
             return asking.place(task, options, policy, key=key, seed=seed, explain=explain, labels=labels, claim=claim)
@@ -142,7 +143,7 @@ class ViewQueries(ABC):
         options: Mapping[str, Any] | Options | None = None,
         limit: int | None = None,
     ) -> Explanation:
-        """See `Queries.explain`."""
+        """Explains the answer of `find`, or of `place` if a `task` is given (see `Queries.explain`)."""
         snapshot, asked = self._snapshot(), call_options(options)
         check_explain_arguments(has_task=task is not None, requirement=requirement, seeded=asked.seeded)
         node_id = None if node is None else snapshot.node_id(NODE.parse(questions.given(node=node)["node"]))

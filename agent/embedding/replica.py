@@ -4,9 +4,9 @@
         for node in shoal.find("gpu_nvidia, gpu_vram_mb>=8000", limit=3):
             print(node.name, node.addr)
 
-`find`, `place` and `explain` are answered from memory in microseconds, also while the agent restarts. Each answer has
-the revision and age of the copy, and `picture.cut_off_s`: the seconds without contact to the agent. All other methods
-ask the agent, as in any client.
+`find`, `place` and `explain` are answered from memory in microseconds, even while the agent restarts. Each answer has
+the resume token and age of the copy, and `picture.cut_off_s`: the seconds without contact to the agent. All other
+methods ask the agent, as in any client.
 """
 
 from __future__ import annotations
@@ -33,13 +33,14 @@ if TYPE_CHECKING:
 
 _IN_MEMORY = frozenset({"find", "place", "explain"})
 # Limit in seconds for which a query waits for the update of an old copy, after a fork or in a new event loop.
+# After that, the query uses the old copy, so that it is answered even if the agent is down.
 _CATCH_UP_SECONDS = 1.0
 
 
 class Replica(ViewQueries, Client):
     """A `Client` that copies the agent's view in a thread, from the first query until `close`.
 
-    The first query waits for the copy, and raises the errors of any call. After a fork, the child begins its own copy
+    The first query waits for the copy, and can fail like any other call. After a fork, the child begins its own copy
     at its next query. A replica is independent of the client that made it: only its own `close` ends the thread.
     """
 

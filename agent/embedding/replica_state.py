@@ -1,6 +1,6 @@
 """A copy of an agent's view in another process. The stream `replicate` updates it, and any thread can read it.
 
-Each replica in `replica` has one.
+`Replica` and `AsyncReplica` each have a `ReplicaState`.
 """
 
 from __future__ import annotations
@@ -62,8 +62,8 @@ class ReplicaState(ViewQueries):
             copy = self._next_copy(message)
         except (KeyError, TypeError, ValueError, AttributeError, PlacementError) as error:
             raise BadFrame(
-                f"this client cannot read the agent's view: {type(error).__name__} {error}",
-                hint="the agent may have another version",
+                f"this client cannot read the agent's list of nodes: {type(error).__name__}: {error}",
+                hint="use the same version of shoal for the client and the agent",
             ) from error
         self._copy, self._received_at, self._is_connected = copy, self._clock(), True
 

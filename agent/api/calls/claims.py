@@ -45,7 +45,7 @@ from ..task_arguments import REQUIREMENT, parse
 _ID_BYTES = 128
 _WORD = re.compile(r"[A-Za-z0-9][A-Za-z0-9._/@:+-]*")
 _NOTE_BYTES = 256
-# Limit of the reservation in the vitals (24 bits).
+# Limit in MiB of one claim, because the vitals carry the reserved memory in 24 bits.
 _MAX_MB = (1 << 24) - 2
 _MAX_GPUS = 1024
 _UUID_BYTES = 128
@@ -66,7 +66,7 @@ _GPU_NUMBER = integer(0, _MAX_GPUS)
 _GPU_LIST = list_of(either(_GPU_NUMBER, text(_UUID_BYTES), int), max_items=64)
 
 CLAIM_ID = Argument("claim_id", _new_id)
-# Claims of earlier versions may have other ids.
+# Looser than `CLAIM_ID`, because claims stored by earlier versions may have ids that are not one word.
 _ANY_ID = Argument("claim_id", text(_ID_BYTES))
 GPUS = Argument("gpus", either(_GPU_NUMBER, _GPU_LIST, int), default=0)
 TTL = Argument("ttl_s", integer(1, int(LONGEST_TTL_SECONDS)), default=60)
@@ -98,8 +98,8 @@ async def claim(request: Request) -> Answer:
     to repeat a request: with the same `claim_id`, it reserves only once.
 
     `gpus` is a list of indices and uuids, or a number. A number reserves the smallest GPUs that satisfy the `gpu[...]`
-    terms of the `requirement`. With `hold`, the claim lasts only 15 s, until the first `renew` extends it to `ttl_s`. A
-    `ttl_s` over 3600 needs the level admin.
+    terms of the `requirement`. With `hold`, the claim lasts at most 15 s, until the first `renew` extends it to
+    `ttl_s`. A `ttl_s` over 3600 needs admin permission.
     """
     node = _target(request)
     check_ttl(request, node)
@@ -148,7 +148,7 @@ async def _forward_claim(request: Request, node: NodeRecord) -> Answer:
 async def renew(request: Request) -> Answer:
     """Keeps a claim from expiring: it then ends `ttl_s` seconds from now.
 
-    Without `ttl_s`, the claim's previous duration is used again. A `ttl_s` over 3600 needs the level admin. A claim
+    Without `ttl_s`, the claim's previous duration is used again. A `ttl_s` over 3600 needs admin permission. A claim
     that has ended cannot be renewed: the call fails with `refused`.
     """
     node = _target(request)
@@ -171,7 +171,7 @@ async def renew(request: Request) -> Answer:
 async def release(request: Request) -> Answer:
     """Ends a claim, so that its memory and GPUs are free again.
 
-    It is no error if the claim has ended already; `released` is then false. Clients omit `attempt`: agents use it to
+    If the claim has already ended, the call succeeds and `released` is false. Clients omit `attempt`: agents use it to
     withdraw a claim that they forwarded.
     """
     node = _target(request)
@@ -238,7 +238,7 @@ def check_ttl(request: Request, node: NodeRecord | None) -> None:
         ", or use sudo" if is_here or agent.keys is not None else "; longer claims on other nodes need gossip.key_file"
     )
     raise NoPermission(
-        f"a claim for {ttl} s needs the level admin; this user may claim for at most {GROUP_TTL_SECONDS:.0f} s",
+        f"a claim for {ttl} s needs admin permission; this user may claim for at most {GROUP_TTL_SECONDS:.0f} s",
         hint=f"claim for 1 h and renew the claim before it ends{sudo}",
         path="ttl_s",
     )
@@ -258,7 +258,7 @@ def _check_owner(request: Request, held: Claim | None) -> None:
     maker, claimed = _name_or_id(request.agent, held.holder), _name_or_id(request.agent, request.agent.node_id)
     can_sudo = request.agent.keys is not None or not caller.node or held.holder == here
     hint = "use sudo" if can_sudo else "use sudo on " + " or ".join(dict.fromkeys((claimed, maker)))
-    raise NoPermission(f"the claim {held.claim_id!r} was made on {maker} by the user {held.uid}", hint=hint)
+    raise NoPermission(f"the claim {held.claim_id!r} belongs to user {held.uid} on {maker}", hint=hint)
 
 
 def _is_owner(request: Request, held: Claim) -> bool:
@@ -272,10 +272,10 @@ def _name_or_id(agent: AgentHandle, node_id: str) -> str:
 
 
 def _reason_to_deny(agent: AgentHandle, task: Task, reserved_mb: int) -> str:
-    """Returns why this node cannot take the task now, by the rules of placement; "" if it can."""
+    """Returns the reason why placement excludes this node for the task now; empty if the node can take the task."""
     here = agent.view.get(agent.node_id)
     if here is None:
-        return "this node is not in its own view yet"
+        return "this node is not in its own member list yet"
     view = View.of((attrs.evolve(here, reserved_mb=reserved_mb),), here=here.node_id)
     decision = place(view, task, policy=Policy.agent, now=agent.now())
     if decision.ok:

@@ -1,4 +1,4 @@
-"""Calls with which an administrator looks after the cluster: join, leave, forget, doctor.
+"""Calls for the administration of the cluster: join, leave, forget, doctor.
 
 The registry loads these calls through `table`.
 """
@@ -21,9 +21,9 @@ from ..caller import Level
 from ..node_maps import NODE, find_node
 from ..registry import Answer, Request, command
 
-# Limit of addresses in one call. A few are enough, because gossip brings the others.
+# Limit of addresses in one `join`. One that answers is enough, because gossip then supplies the other members.
 _MAX_ADDRESSES = 64
-# Limit in seconds for finding the names that do not resolve, after a failed join. The join has just looked them up.
+# Limit in seconds for the DNS lookups that explain a failed join, so that a slow resolver does not delay the error.
 _LOOK_UP_SECONDS = 1.0
 
 
@@ -46,9 +46,11 @@ async def join(request: Request) -> Answer:
 
 
 async def _no_answer_error(addresses: Sequence[Address]) -> TryAgain:
-    """Returns the error when nobody answered, with the names that do not resolve."""
+    """Returns the error for a join that no address answered. It lists the host names that do not resolve."""
     one = len(addresses) == 1
-    message = f"{address_text(addresses[0])} did not answer" if one else f"none of {len(addresses)} addresses answered"
+    message = (
+        f"{address_text(addresses[0])} did not answer" if one else f"none of the {len(addresses)} addresses answered"
+    )
     unresolved: dict[str, str] = {}
     with trio.move_on_after(_LOOK_UP_SECONDS):
         _, unresolved = await resolve_seeds(addresses)
@@ -84,11 +86,11 @@ async def forget(request: Request) -> Answer:
     return {"node_id": record.node_id, "name": record.name}
 
 
-@command(level=Level.WRITE, writes=False)  # needs the level write, because it sends packets to many nodes
+@command(level=Level.WRITE, writes=False)  # needs write permission, because it sends packets to many nodes
 async def doctor(request: Request) -> Answer:
     """Checks this node and its connections to the cluster, and says what to do about each problem.
 
-    `well` is true if all checks pass. The call takes several seconds if a peer does not answer.
+    `well` is true if all checks pass. A peer that does not answer delays the call.
     """
     from ...cluster.doctor import OK, diagnose
 

@@ -1,7 +1,7 @@
 """Streams that hold something for their caller, and end when the caller is gone: a claim, or a published runtime.
 
 A connection can outlive its caller, because a child process may have inherited the socket. So these streams also watch
-the caller's process with a pidfd. Doing that for all connections would double their descriptors. If the caller exits
+the caller's process with a pidfd. A pidfd for every connection would double the descriptors in use. If the caller exits
 and its pid is reused before the pidfd is opened, the call ends with the connection.
 
 The registry loads these calls through `table`. `embedding` uses the same functions for a host program.
@@ -28,10 +28,10 @@ from ..caller import Caller, Level
 from ..registry import Answer, Api, Command, Request, Send, stream
 from .claims import TTL, claim, release, renew
 
-# Limit in seconds between two renewals of a held claim. So its caller soon learns that an administrator has ended it,
-# however long the lease is.
+# Limit in seconds between two renewals of a held claim. Only a renewal reveals that an administrator has released the
+# claim, so without this limit the holder of a long lease would notice late.
 _RENEW_SECONDS = 20.0
-# Seconds to release a claim when its caller is gone. If the node does not answer, the claim expires.
+# Limit in seconds to release a claim when its caller is gone. If the node does not answer, the claim expires.
 _RELEASE_SECONDS = 3.0
 _ENDED = "the process that opened this connection has ended"
 
@@ -63,7 +63,7 @@ async def claim_held(request: Request, send: Send) -> None:
     finally:
         with trio.move_on_after(_RELEASE_SECONDS, shield=True), contextlib.suppress(ShoalError):
             await run(release)
-    # After the release, because a dead client gives no credit for this answer.
+    # Sent after the release, because `send` waits for flow-control credit, which a dead client never gives.
     await send({"lost": lost, "claim_id": about["claim_id"]})
 
 
@@ -81,8 +81,8 @@ async def publish_runtime(request: Request, send: Send) -> None:
     """Tells the cluster that an actor runtime, such as Ray or Dask, runs on this node.
 
     The agent answers once. It withdraws the runtime when the caller cancels, disconnects or exits. Other programs find
-    the node with the requirement `runtime(name, actor=..., role=...)`. Their answers contain the `handle`, which says
-    how to reach the runtime.
+    the node with the requirement `runtime(name, actor=..., role=...)`. The nodes that they get include the `handle`,
+    which says how to reach the runtime.
     """
     agent, caller = request.agent, request.caller
     uid = None if caller.level is Level.ADMIN else caller.uid
@@ -117,7 +117,7 @@ async def process_ended(request: Request) -> None:
     """Returns when the process that connected has ended. Waits forever if that process cannot be watched."""
     pidfd_open, watched = getattr(os, "pidfd_open", None), request.api.pidfds
     if pidfd_open is not None and len(watched) < request.api.max_pidfds:
-        # Linux before 5.3 and some sandboxes refuse the call. So does the pid 0 of a client outside our pid namespace.
+        # `pidfd_open` fails on Linux before 5.3, in some sandboxes, and for a client in another pid namespace (pid 0).
         with contextlib.suppress(OSError):
             with contextlib.suppress(ProcessLookupError):
                 await _wait_and_close(pidfd_open(request.caller.pid), watched)

@@ -13,6 +13,7 @@ from typing import Any
 import attrs
 
 from ....capabilities.values.checks import flag, integer, one_of, text
+from ....capabilities.values.errors import shown
 from ....placement.experience.failures import FailureClass, FailureRecord, FailureScope
 from ....placement.experience.observations import Observation, ObservationScope, recording_scope
 from ....placement.index.view import View
@@ -66,7 +67,7 @@ async def observe(request: Request) -> Answer:
     Argument("surface", _NAME, default=""),
 )
 async def fail(request: Request) -> Answer:
-    """Records that a task failed on a node, which counts against the node when similar tasks are placed.
+    """Records that a task failed on a node. Later placements of similar tasks take the failure into account.
 
     Tasks are similar if they have the same workload class. `tool`, `backend` and `surface` are stored, but placements
     do not compare them. The answer says when the record expires.
@@ -165,7 +166,7 @@ def _node_name(view: View, node: str) -> str:
 
 def _check_names(scope: ObservationScope | FailureScope) -> None:
     for name, value in attrs.asdict(scope).items():
-        if len(value.encode("utf-8", "replace")) > _NAME_BYTES:
-            raise refuse(name, f"expected at most {_NAME_BYTES} bytes, because it is stored and sent to every node")
+        if (size := len(value.encode("utf-8", "replace"))) > _NAME_BYTES:
+            raise refuse(name, f"expected at most {_NAME_BYTES} bytes, got {size}", "use a shorter name")
         if not value.isprintable():
-            raise refuse(name, "expected text without control characters, because every node shows it")
+            raise refuse(name, f"expected text without control characters, got {shown(value)}")

@@ -19,9 +19,9 @@ from ..registry import Answer, Request, command, query
 if TYPE_CHECKING:
     from ...node.keys.keyring import KeyManager
 
-# Limit of the text of a key. A valid one has 44 characters. The text never appears in a message.
+# Limit in bytes of a key's text. A valid key has 44 characters, so longer input is refused before it is decoded.
 _KEY_TEXT = 256
-# Limit of names in each list of nodes, such as the nodes that lack a key.
+# Limit of names in each list of nodes, such as those that lack a key, so that the answer stays small in any cluster.
 _NAMED = 20
 
 
@@ -124,10 +124,10 @@ def _names(nodes: tuple[str, ...], view: View, keys: KeyManager) -> list[str]:
 
 
 def _keys(request: Request) -> KeyManager:
-    """Returns the agent's keys. Raises Refused when it has none."""
+    """Returns the agent's keys. Raises Refused if encryption is off."""
     if request.agent.keys is None:
         raise Refused(
-            "this agent gossips without a key",
-            hint="set gossip.key_file on every node and restart them; shoal keys gen makes a key",
+            "this agent has no encryption key",
+            hint="make a key with shoal keys gen, set gossip.key_file on every node, and restart the agents",
         )
     return request.agent.keys

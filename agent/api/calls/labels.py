@@ -18,7 +18,7 @@ from ..arguments import Argument
 from ..caller import Level
 from ..registry import Answer, Request, command, query, require
 
-# Limit of labels in one call. The record also has a limit in bytes.
+# Limit of labels in one call, to bound the work of checking them. The record's limit in bytes is checked separately.
 _MAX_LABELS = 256
 
 
@@ -45,7 +45,7 @@ def labels_list(request: Request) -> Answer:
 
 
 def sources_map(sources: Mapping[str, LabelSource]) -> dict[str, dict[str, Any]]:
-    """Returns by key: `source` (configured or set), `uid` of the setter, and the replaced `detected` value or None."""
+    """Returns each label's `source` (configured or set), its setter's `uid`, and the `detected` value it replaces."""
     return {
         key: {
             "source": "configured" if source.uid == CONFIGURED else "set",
@@ -60,13 +60,14 @@ def _check_override(request: Request, keys: Iterable[str]) -> None:
     """Raises NoPermission if the user may not replace these labels.
 
     Other nodes place work by these labels. Members of the socket's group may not change values from detection or from
-    an administrator. A well-known key that was not detected is protected too: the machine lacks this feature.
+    an administrator. A well-known key that was not detected is protected too, because its absence says that the machine
+    lacks the feature.
     """
     sources = request.agent.label_sources(request.agent.node_id)
     for key in keys:
         reason = _protected_by(key, request.agent.detected_labels.get(key), sources.get(key))
         if reason:
-            require(request.caller, "labels_override", Level.ADMIN, f"to override {key}, which {reason},")
+            require(request.caller, "labels_override", Level.ADMIN, f"overriding the label {key}, which {reason},")
 
 
 def _protected_by(key: str, detected: CapValue | None, source: LabelSource | None) -> str:
@@ -104,7 +105,7 @@ async def reload(request: Request) -> Answer:
 async def labels_set(request: Request) -> Answer:
     """Adds or changes labels of this node, and tells the cluster.
 
-    If one label is refused, none is set. The level admin is needed to replace a label that comes from detection, from
+    If one label is refused, none is set. Admin permission is needed to replace a label that comes from detection, from
     the configuration or from an administrator.
     """
     _check_override(request, request.arguments["labels"])
@@ -117,7 +118,7 @@ async def labels_unset(request: Request) -> Answer:
     """Removes labels that `labels_set` has put on this node.
 
     `unset` lists the removed keys. A key that the node does not have is ignored. Detected and configured labels cannot
-    be removed. The caller needs the same level as for changing the label with `labels_set`.
+    be removed. The caller needs the same permission as for changing the label with `labels_set`.
     """
     sources = request.agent.label_sources(request.agent.node_id)
     # Configured labels cannot be unset by anybody: the agent refuses them and says what to do.

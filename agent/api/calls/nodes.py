@@ -36,7 +36,7 @@ from ..registry import PROTOCOL, Request, command, greeting, query
 from ..task_arguments import REQUIREMENT, parse
 from .labels import sources_map
 
-# Limit of nodes that one call can name.
+# Limit of nodes that one `members` call can name, because each name is looked up in the event loop.
 _MAX_NAMED = 1024
 # Seconds between two checks of `wait` for a requirement with `node.age`, which counts whole seconds.
 _AGE_SECONDS = 1.0
@@ -81,9 +81,9 @@ def status(request: Request) -> Answer:
 def members(request: Request) -> Pages | Later:
     """Lists the nodes of the cluster, sorted by name.
 
-    Three arguments shorten the list: `states`, `nodes` (names or ids) and `requirement`. A node must pass all that are
-    given. Unlike `find`, this call also lists dead, left and cordoned nodes. The answer's `warnings` name probable
-    mistakes in the requirement.
+    Three arguments shorten the list: `states`, `nodes` (names or ids) and `requirement`. A node must match all the
+    given filters. Unlike `find`, this call also lists dead, left and cordoned nodes. The answer's `warnings` name
+    probable mistakes in the requirement.
     """
     arguments, token = request.arguments, request.agent.subscriptions.token
     view, now = request.agent.view, request.agent.now()
@@ -124,7 +124,7 @@ def show(request: Request) -> Answer:
 async def wait(request: Request) -> Answer:
     """Waits until at least `members` nodes are alive. With a `requirement`, only nodes that satisfy it count."""
     wanted = parse(request.arguments["requirement"])
-    # The age of a node changes without an event.
+    # The age of a node changes without an event, so a requirement on it must be polled.
     pause = _AGE_SECONDS if "node.age" in wanted.node_keys else math.inf
     with request.agent.subscriptions.subscribe() as subscription:
         while (alive := _alive(request.agent.view, wanted, request.agent.now())) < request.arguments["members"]:

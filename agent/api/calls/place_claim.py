@@ -4,7 +4,7 @@ A view is about a second old, so the best node may be taken already. Its agent r
 chosen without it. The choice is the better of two random candidates (Mitzenmacher 2001): if all callers took the best
 node, all but one would be refused.
 
-The registry loads it through `table`.
+The registry loads this call through `table`.
 """
 
 from __future__ import annotations
@@ -48,8 +48,8 @@ _TRIES = 8
 # Limit in seconds for the whole call. Clients wait 10 s by default; without the answer, the caller would not know which
 # node may have granted the claim.
 CALL_SECONDS = 9.0
-# Limit in seconds for the answer of one node, so that there is time for others after one or two silent ones. A grant
-# takes one write to disk.
+# Limit in seconds for the answer of one node, so that there is time to ask others after one or two that do not answer.
+# A grant takes one write to disk.
 _NODE_SECONDS = 3.0
 # Limit of remembered grants, about 1 MiB. Repeating a call after its grant was evicted may claim a second node.
 _MAX_GRANTS = 4096
@@ -94,9 +94,9 @@ async def _answer_repeat(
     if record is None or record.state.is_gone:
         return None
     outcome = await _call(request, claims, {"node": node_id}, deadline)
-    ours = request.arguments["claim_id"], request.agent.node_id, request.caller.uid
+    this_claim = request.arguments["claim_id"], request.agent.node_id, request.caller.uid
     has_answered = "claims" in outcome
-    if has_answered and all((row["claim_id"], row["holder"], row["uid"]) != ours for row in outcome["claims"]):
+    if has_answered and all((row["claim_id"], row["holder"], row["uid"]) != this_claim for row in outcome["claims"]):
         return None
     placement = Placement.of(request, _options(request), NEVER if request.arguments["explain"] == NEVER else ALWAYS)
     answer = await _decide(placement)
@@ -155,7 +155,7 @@ def _with_gpus(task: Task, count: int) -> Task:
 
 
 def _explain_refusals(explanation: Answer, denied: list[dict[str, Any]]) -> Answer:
-    """Returns the explanation for nodes that fit by the view, but refused."""
+    """Returns the explanation with the verdict `busy`, and one line for each node that refused the claim."""
     lines = [{"kind": "node:denied", "text": f"{row['name']}: {row['reason']}"} for row in denied]
     return {**explanation, "verdict": Verdict.BUSY.value, "chosen": [], "lines": lines}
 
@@ -177,13 +177,17 @@ def _options(request: Request) -> Options:
     asked: CallOptions = request.arguments["options"]
     options = asked.options
     if options.count != 1:
-        raise refuse("options.count", "a call claims only one node", "make one call for each node")
+        raise refuse(
+            "options.count",
+            f"expected 1, got {options.count}",
+            "a call claims only one node: make one call for each node",
+        )
     pick = Pick.TWO_CHOICES if options.pick is Pick.BEST and not options.key else options.pick
     return attrs.evolve(placement_options(request.agent.view, asked, request.agent.next_seed), pick=pick)
 
 
 async def _decide(placement: Placement) -> Answer:
-    """Returns the answer of `place`. Uses a thread, because a large cluster takes milliseconds.
+    """Returns the answer of `place`. Uses a thread, because a large cluster would block the event loop.
 
     The answer is built before claiming, so that a grant is returned at once.
     """
@@ -191,7 +195,7 @@ async def _decide(placement: Placement) -> Answer:
 
 
 async def _ask(request: Request, task: Task, node_id: str, deadline: float) -> Answer:
-    """Asks a node for the claim of the task."""
+    """Asks a node to reserve the memory and GPUs that the task needs."""
     node = request.agent.view.get(node_id)
     arguments = {
         **{name: request.arguments[name] for name in ("claim_id", "gpus", "ttl_s", "hold", "note")},
@@ -205,7 +209,7 @@ async def _ask(request: Request, task: Task, node_id: str, deadline: float) -> A
 
 
 async def _call(request: Request, call: Command, arguments: dict[str, Any], deadline: float) -> Answer:
-    """Returns the answer of a node's agent. An error, or no answer in time, counts as a refusal."""
+    """Returns the answer of a node's agent. An error or a timeout is returned as a refusal."""
     step = request.api.request(call, arguments, request.caller)  # invalid arguments are not a refusal of the node
     within = min(max(0.0, deadline - trio.current_time()), _NODE_SECONDS)
     try:

@@ -51,7 +51,7 @@ from ..task_arguments import (
 )
 from .snapshot import EXPLANATION_LIMIT, Snapshot, placement_options
 
-# Limit of nodes for a placement in the event loop. Larger placements take milliseconds, and run in a thread.
+# Limit of nodes for a placement in the event loop. Larger placements would delay gossip, and run in a thread.
 _AT_ONCE = 200
 
 _REVIEW = Argument("review", flag, default=False)
@@ -83,7 +83,7 @@ def find(request: Request) -> Answer | Pages | Later:
 
 
 class _Find(NamedTuple):
-    """One `find`, in `TwoSteps`."""
+    """One `find` call. Implements `TwoSteps`."""
 
     snapshot: Snapshot
     wanted: PlacementRequirement
@@ -125,8 +125,9 @@ class _Find(NamedTuple):
 def place(request: Request) -> Answer | Pages | Later:
     """Chooses the best node for a `task`, or several with `options.count`. Reserves nothing.
 
-    `ok` is false if the task cannot be placed. `explain` says when the answer has an `explanation`: never, on failure,
-    or always. With `review`, `warnings` name probable mistakes in the request. To reserve the node, use `place_claim`.
+    `ok` is false if the task cannot be placed. `explain` says when the answer has an `explanation`: `never`, on
+    `failure`, or `always`. With `review`, `warnings` name probable mistakes in the request. To reserve the node, use
+    `place_claim`.
     """
     return _place(request, request.arguments["explain"])
 
@@ -155,10 +156,10 @@ def explain(request: Request) -> Answer | Pages | Later:
 
 
 class Placement(NamedTuple):
-    """One placement, in `TwoSteps`.
+    """One placement. Implements `TwoSteps`.
 
-    `explain`: when the answer has an explanation: never, on failure or always. It then has a report about `node`, and
-    at most `cap` nodes in a list.
+    `explain` says when the answer has an explanation: `never`, on `failure`, or `always`. The explanation includes a
+    report about `node`, and has at most `cap` nodes in each list.
     """
 
     snapshot: Snapshot

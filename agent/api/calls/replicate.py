@@ -1,7 +1,7 @@
 """The stream for replicas: first the agent's whole view, then what has changed.
 
 Each message contains the difference between the current view and what this reader was sent. So a slow reader gets the
-latest state of each node, without a gap, and the agent holds at most one row a node for it.
+latest state of each node, without a gap, and the agent holds at most one row per node for each reader.
 
 `embedding.replica` reads this stream.
 """
@@ -28,9 +28,9 @@ from .watch import RESUME, send_parts
 
 # Longest time in seconds between two messages. Messages carry new vitals, and serve as the agent's heartbeat.
 HEARTBEAT_SECONDS = 1.0
-# Seconds in which changes are collected for one message. To compare 10 000 nodes takes about 0.5 ms.
+# Seconds in which changes are collected for one message, because comparing 10 000 nodes takes about 0.5 ms.
 GATHER_SECONDS = 0.05
-# Limit in bytes of the recorded runs and failures. They are packed in the event loop, in a few milliseconds.
+# Limit in bytes of the recorded runs and failures in one message, because packing them blocks the event loop.
 HISTORY_BYTES = 256 << 10
 
 _UNKNOWN = NodeCapabilities()
@@ -71,7 +71,7 @@ class Difference:
             yield record_to_map(record, with_capabilities=not is_known)
 
     def history(self, state: ClusterState) -> Answer:
-        """Returns the recorded runs and failures if they have changed; `epoch` as in `ClusterState`."""
+        """Returns the recorded runs and failures with `ClusterState.epoch`; an empty map if the reader has them."""
         sent, self._history = self._history, (state.observations, state.failures)
         if sent is not None and sent[0] is state.observations and sent[1] is state.failures:
             return {}

@@ -1,7 +1,7 @@
 """Calls that set how much new work a node takes: cordon, uncordon, drain, weight.
 
 Only a node's own agent can change its schedule. A call about another node is forwarded to its agent, which checks,
-stores and logs it. Without encryption it is refused, because anybody could send it.
+stores and logs the change. Without encryption, forwarding is refused, because anybody could forge the call.
 
 The registry loads these calls through `table`.
 """
@@ -18,7 +18,7 @@ from ..caller import Level
 from ..node_maps import OPTIONAL_NODE, find_node
 from ..registry import Answer, Reach, Request, command
 
-# Limit of a deadline in seconds: a month.
+# The longest `deadline_s` of a cordon or drain: 31 days.
 _MAX_DEADLINE_S = 31 * 86400
 
 
@@ -85,12 +85,12 @@ async def _change(request: Request, call: str, to: Schedulable | None) -> Answer
 async def _forward(request: Request, call: str, node: NodeRecord) -> Answer:
     if request.caller.level is not Level.ADMIN:
         raise NoPermission(
-            f"{call} on another node needs the level admin",
+            f"{call} on another node needs admin permission",
             hint="use sudo: api.group_calls lets the group change only this node's schedule",
         )
     if request.agent.keys is None:
         raise Refused(
-            f"this cluster has no key, so only its own agent can change the schedule of {node.name or node.node_id}",
+            f"this cluster has no encryption key, so {call} cannot be sent to {node.name or node.node_id}",
             hint=f"run the command on {node.name or 'that machine'}, or set gossip.key_file on every node",
         )
     return await request.forward(node, call)

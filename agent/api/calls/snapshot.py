@@ -32,7 +32,7 @@ from ..task_arguments import CallOptions
 if TYPE_CHECKING:
     from ..agent_handle import AgentHandle
 
-# Limit of the nodes in each list of an explanation.
+# The caller's limit of nodes in each list of an explanation. It is at most 1000, because one reply holds all lists.
 EXPLANATION_LIMIT = Argument("limit", integer(1, 1000), default=DEFAULT_CAP)
 
 
@@ -51,7 +51,7 @@ class Snapshot(NamedTuple):
 
     @classmethod
     def of(cls, agent: AgentHandle) -> Snapshot:
-        """Returns the agent's current view."""
+        """Returns a snapshot of the agent's current view."""
         token, now = agent.subscriptions.token, agent.now()
         return cls(agent.view, now, token, lambda: agent.histories.state(now, agent.unix()))
 

@@ -1,8 +1,8 @@
 """The table of all calls of the local API. `MODULES` says which module declares which calls.
 
 A module is imported at the first use of one of its calls. On most nodes of a cluster, nobody ever asks for a placement
-or an explanation, and their agents start sooner and stay smaller without that code. The first use then holds the event
-loop for some hundredths of a second. In a large cluster, `daemon.agent` imports all of them beforehand.
+or an explanation, and their agents start sooner and stay smaller without that code. The import blocks the event loop at
+the first use, so in a large cluster `daemon.agent` imports all these modules in advance.
 """
 
 from __future__ import annotations

@@ -1,6 +1,6 @@
 """The watch stream: a snapshot, then every change. A reader that is too slow gets a new snapshot instead.
 
-The registry loads it through `table`. `replicate` and the watches of `embedding` share parts of it.
+The registry loads this call through `table`. `replicate` and the watches of `embedding` reuse parts of this module.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ from ..arguments import Argument
 from ..node_maps import LABELS, NodeMaps, by_name, node_to_map
 from ..registry import Answer, Pages, Request, Send, stream
 
-# Limit of a token in bytes. Valid ones have about 30.
+# Limit in bytes of a resume token. Valid tokens have about 30 bytes, so longer input is refused before it is parsed.
 _TOKEN_BYTES = 64
 # Seconds without a change after which a bookmark is sent. As in Kubernetes, it shows that the reader is up to date.
 BOOKMARK_SECONDS = 5.0
@@ -69,7 +69,7 @@ async def _send_changes(subscription: Subscription, request: Request, send: Send
 
 
 async def _send_snapshot(event: str, request: Request, send: Send) -> None:
-    # All parts are from one view. Changes during the sending are in the queue.
+    # All parts are from one view. Changes that happen meanwhile wait in the subscription's queue.
     view, token = request.agent.view, request.agent.subscriptions.token
     rows = NodeMaps(labels=request.arguments["labels"], now=request.agent.now(), here=view.here)
     about = {"isolated": view.isolated, "token": token}

@@ -37,14 +37,14 @@ METRICS: tuple[Metric[Api], ...] = (
     Metric(
         name="shoal_api_errors_total",
         kind=MetricKind.COUNTER,
-        help="Calls that ended with an error, by its kind.",
+        help="Calls that ended with an error, by kind of error.",
         labels=("kind",),
         read=_errors,
     ),
     Metric(
         name="shoal_api_call_seconds",
         kind=MetricKind.HISTOGRAM,
-        help="Time from a request to its answer, by call, without streams.",
+        help="Time from a request to its answer, by call. Streams are not measured.",
         labels=("call",),
         unit="seconds",
         read=lambda api: by_key(api.seconds),
@@ -59,7 +59,7 @@ METRICS: tuple[Metric[Api], ...] = (
     Metric(
         name="shoal_api_incidents_total",
         kind=MetricKind.COUNTER,
-        help="Clients that were refused, stalled, too slow, or had to read the view again.",
+        help="Refused, evicted, stalled or slow clients, resyncs of watches, and late calls from other nodes.",
         labels=("incident",),
         read=_incidents,
     ),

@@ -1,7 +1,7 @@
 """Encodes answers as JSON: complete ones, ones in parts, and the events of a stream.
 
-An answer in parts is one JSON map. Its rows are written piece by piece, so that the loop can serve others in between,
-and the whole text is never in memory. `connection` sends them.
+An answer in parts is one JSON map. Its rows are written piece by piece, so that other tasks can run in between,
+and the whole text is never in memory. `connection` sends the pieces.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ from ..registry import Answer, Pages
 
 JSON = "application/json"
 
-# Rows to encode at once. With large records this takes about 1 ms.
+# Limit of rows that are encoded in one step, which blocks the event loop for about 1 ms with large records.
 _ROWS = 32
 
 

@@ -1,8 +1,8 @@
 """One HTTP client: its requests, their answers, and the limits for slow clients.
 
-Requests on one connection are answered one after the other, also pipelined ones. A client that closes its sending side
-still gets its answers. For one client, the agent holds at most one request, `outbox.HELD_BYTES` of answers, and one
-stream. `server_protocol` creates one for each client.
+Requests on one connection are answered one after the other, even if they are pipelined. A client that closes its
+sending side still gets its answers. For one client, the agent holds at most one request, `outbox.HELD_BYTES` of
+answers, and one stream. `server_protocol` creates an `HttpConnection` for each client.
 """
 
 from __future__ import annotations
@@ -30,23 +30,25 @@ from .message import Exchange, HttpRequest, header_list
 
 log: structlog.typing.FilteringBoundLogger = structlog.get_logger("shoal.api")
 
-# Limit in seconds of an idle connection. It costs a descriptor and two tasks.
+# Limit in seconds for which a connection may be idle, because each one holds a descriptor and two tasks.
 IDLE_SECONDS = 60.0
-# Limits in seconds for the headers from their first byte, and then for the body.
+# Limit in seconds for the headers, from their first byte. Without it, a slow client could hold a connection forever.
 HEAD_SECONDS = 10.0
+# Limit in seconds for the body, from the end of the headers, for the same reason.
 BODY_SECONDS = 30.0
 # Limit in seconds for a command after its client closed the sending side, which looks the same as a disconnect.
 ENDED_SECONDS = 60.0
 # Seconds between two heartbeats on a stream. Proxies and browsers give up after a minute or two. If the client is gone,
 # sending the second heartbeat fails.
 BEAT_SECONDS = 15.0
-# Limits in seconds and bytes for reading from a client after the last answer. Without reading, the system would reset
-# the connection, and the answer could be lost.
+# Limit in seconds for discarding a client's input after the last answer. Closing with unread input would reset the
+# connection, and the answer could be lost.
 LINGER_SECONDS = 2.0
+# Limit in bytes of that discarded input, so that a client cannot keep the agent busy with it.
 LINGER_BYTES = 1 << 20
 
 _LIMITS = {"idle": IDLE_SECONDS, "head": HEAD_SECONDS, "body": BODY_SECONDS}
-_OUR_FAULT = "the agent failed to handle this request; its log has the details"
+_INTERNAL_ERROR = "the agent failed to handle this request; its log has the details"
 _COMMON = {
     "cache-control": "no-store",
     "x-content-type-options": "nosniff",
@@ -73,7 +75,7 @@ class HttpConnection(BaseConnection):
             del self._exchange  # frees its buffer now; the traceback of a failed call may still refer to `self`
 
     async def _answer_all(self) -> bool:
-        """Answers requests until there are no more. Returns True if the client is there to receive the last answer."""
+        """Answers requests until there are no more. Returns True if the client can still receive the last answer."""
         while True:
             try:
                 request = await self._next_request()
@@ -129,7 +131,7 @@ class HttpConnection(BaseConnection):
             self._fail(fault_of(error))
         except Exception as error:
             log.exception("api.call_failed", path="/".join(request.path)[:200])
-            self._fail(fault_of(unexpected(error, _OUR_FAULT)))
+            self._fail(fault_of(unexpected(error, _INTERNAL_ERROR)))
 
     async def _answer_call(self, routed: RoutedCall, http: HttpRequest) -> None:
         call = routed.call
@@ -167,7 +169,7 @@ class HttpConnection(BaseConnection):
                 answer = await _with_helper(self._give_up_when_ended, lambda: call.run(request))
                 self._send(HTTPStatus.OK, {"content-type": JSON}, json_line(answer))
                 return
-            raise DeadlinePassed("the deadline passed before there was an answer")
+            raise DeadlinePassed("the call did not finish before its deadline")
 
     async def _answer_stream(self, call: Stream, request: Request, http: HttpRequest) -> None:
         """Runs a stream. The response begins with the first event, so an earlier error has its own status."""
@@ -209,7 +211,7 @@ class HttpConnection(BaseConnection):
             self._scope.cancel()
 
     async def _linger(self) -> None:
-        """Closes the connection: stops sending, and reads for a moment what the client still sends."""
+        """Shuts down the sending side, and discards the client's input for at most `LINGER_SECONDS`."""
         with contextlib.suppress(OSError), trio.move_on_after(LINGER_SECONDS):
             self._sock.shutdown(socket.SHUT_WR)
             for _ in range(LINGER_BYTES // RECEIVE_BYTES):
@@ -231,7 +233,7 @@ class HttpConnection(BaseConnection):
         self._outbox.put(self._exchange.whole(status, {**_COMMON, **headers}, body, close=close))
 
     def _fail(self, fault: HttpFault, *, close: bool = False) -> None:
-        """Answers with an error. If an answer has begun, closes the connection, which the client notices."""
+        """Answers with an error. If an answer has begun, sends nothing: the connection is then closed instead."""
         self._api.count(fault.error.kind)
         if self._is_sending:
             return

@@ -1,6 +1,6 @@
 """Finds the call or document for an HTTP request, without using a socket.
 
-`connection` asks it for each request.
+`connection` calls `HttpDispatch.route` for each request.
 """
 
 from __future__ import annotations

@@ -1,6 +1,6 @@
 """HTTP responses that need no call of the API: the status page, the readiness check and the metrics.
 
-`dispatch` maps their paths to them.
+`dispatch` routes requests to these functions.
 """
 
 from __future__ import annotations
@@ -87,7 +87,7 @@ def _why_not_ready(agent: AgentHandle) -> str:
 
 
 def metrics(api: Api, accept: str) -> HttpResponse:
-    """Answers `/metrics` in the format that the header `accept` prefers."""
+    """Answers `/metrics` in the format that the `Accept` header prefers."""
     openmetrics = wants_openmetrics(accept)
     families = (*api.agent.metrics(), *read_all(METRICS, api))
     return HttpResponse(encode_metrics(families, openmetrics=openmetrics), OPENMETRICS if openmetrics else PROMETHEUS)

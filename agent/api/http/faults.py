@@ -1,7 +1,8 @@
 """Errors in HTTP: a status for each kind, with problem details (RFC 9457) as the body.
 
-The kinds are those of `agent.errors`. Errors that only HTTP has (method, media type, host) are a `HttpFault` with their
-own status and an error of one of these kinds. The other modules of `http` raise faults, and `connection` sends them.
+The kinds are those of `agent.errors`. An error that only HTTP has (method, media type, host) uses one of these kinds
+too, in an `HttpFault` with a more specific status. The other modules of `http` raise faults, and `connection` sends
+them.
 """
 
 from __future__ import annotations

@@ -1,6 +1,6 @@
 """HTTP on a loopback port, which every user of the machine can reach. So it allows only reading.
 
-TCP does not show which user is connected, so all callers have the level `read`. For access from another machine use
+TCP does not show which user is connected, so all callers have read permission. For access from another machine use
 `ssh -L`, or a proxy with authentication. `daemon.listeners` opens the port.
 """
 

@@ -9,7 +9,7 @@
 - After a request with a chunked body the connection is closed, so that no chunk can hide another request.
 
 Headers are passed to h11 only when complete, and a body only up to its length. So pipelined requests wait in this
-module's buffer until the current request is answered. `connection` feeds it the bytes of one client.
+module's buffer until the current request is answered. `connection` has one `Exchange` for each client.
 """
 
 from __future__ import annotations
@@ -27,15 +27,15 @@ import h11
 from ...client.frames import REQUEST_BYTES
 from .faults import HttpFault, malformed
 
-# Limit of the headers in bytes. Browsers can have some KiB of cookies for `localhost`.
+# Limit in bytes of the request head, which is buffered whole. It leaves room for a browser's cookies for `localhost`.
 HEAD_BYTES = 16 << 10
-# Limit of the request line: enough for a long requirement. Longer ones can be sent in the body.
+# Limit in bytes of the request line: enough for a long requirement. A longer requirement can be sent in the body.
 TARGET_BYTES = 8 << 10
 HEADERS = 100
-# The same limit as on the local socket.
+# Limit in bytes of the body: the same as for a request on the local socket, so that both accept the same calls.
 BODY_BYTES = REQUEST_BYTES
 QUERY_FIELDS = 64
-# Limit of empty lines before a request, which RFC 9112, 2.2 says to ignore.
+# Number of empty lines that are skipped before a request, as RFC 9112, 2.2 recommends.
 _EMPTY_LINES = 4
 
 _VERSIONS = (b"1.0", b"1.1")
@@ -96,7 +96,7 @@ class Exchange:
 
     @property
     def wants_continue(self) -> bool:
-        """True if the client waits for "100 Continue" before it sends the body. Ask only once."""
+        """True if the client waits for "100 Continue" before it sends the body. False after `send_continue`."""
         return self._http.they_are_waiting_for_100_continue
 
     def send_continue(self) -> bytes:
@@ -156,7 +156,7 @@ class Exchange:
         _check_lines(bytes(self._pending if end < 0 else self._pending[: end + 4]), whole=end >= 0)
         if end < 0:
             if self._ended and self._pending:
-                raise malformed("the connection ended in the middle of the head of a request")
+                raise malformed("the connection ended in the middle of the request headers")
             return False
         head = bytes(self._pending[: end + 4])
         del self._pending[: end + 4]
@@ -165,7 +165,7 @@ class Exchange:
         if not isinstance(event, h11.Request):
             raise malformed("the request line is missing or invalid")
         if event.http_version not in _VERSIONS:
-            raise malformed("only HTTP/1.1 is supported", HTTPStatus.HTTP_VERSION_NOT_SUPPORTED)
+            raise malformed("only HTTP/1.0 and HTTP/1.1 are supported", HTTPStatus.HTTP_VERSION_NOT_SUPPORTED)
         self._left = _body_length(head)
         if self._left is None and event.http_version == b"1.0":
             raise malformed("transfer-encoding is not allowed in HTTP/1.0")
@@ -180,7 +180,7 @@ class Exchange:
             del self._pending[:given]
             self._left = None if self._left is None else self._left - given
         elif self._ended and self._left != 0:
-            raise malformed("the connection ended in the middle of the body of a request")
+            raise malformed("the connection ended in the middle of the request body")
         while True:
             event = self._event()
             if isinstance(event, h11.Data):
@@ -204,13 +204,13 @@ class Exchange:
 
 
 def _check_lines(head: bytes, *, whole: bool) -> None:
-    """Refuses headers, also incomplete ones, that are too large or ambiguous."""
+    """Raises HttpFault if a request head, complete or not, is too large or ambiguous."""
     line_ends = head.count(b"\r\n")
     begun = not whole and head.endswith(b"\r")
     if not head.count(b"\n") == line_ends == head.count(b"\r") - begun:
         raise malformed("each header line must end with \\r\\n, and contain no other \\r or \\n")
     if b"\r\n " in head or b"\r\n\t" in head:
-        raise malformed("a header continues in the next line, which is not allowed")
+        raise malformed("a header continues on the next line; send each header on one line")
     if (head.find(b"\r\n") if line_ends else len(head)) > TARGET_BYTES:
         raise malformed(
             f"the request line is too long; the limit is {TARGET_BYTES} bytes", HTTPStatus.REQUEST_URI_TOO_LONG

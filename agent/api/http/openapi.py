@@ -2,7 +2,7 @@
 
 Arguments come from the schemas of their checks, answers from the shapes that clients check.
 
-`dispatch` serves it as `/v1/openapi.json`.
+`dispatch` serves the document as `/v1/openapi.json`.
 """
 
 from __future__ import annotations
@@ -22,8 +22,8 @@ from .routes import GET, POST, Route
 
 _REFERENCE = "#/components/schemas/"
 _ABOUT = (
-    "Every call of the agent, by HTTP. On the Unix socket, the caller's user decides which calls are allowed"
-    " (`x-shoal-level`). The TCP port is on loopback and allows only calls of the level `read`. Errors are problem"
+    "All calls of the agent, over HTTP. On the Unix socket, the caller's user decides which calls are allowed"
+    " (`x-shoal-level`). The TCP port is on loopback and allows only `read` calls. Errors are problem"
     " details (RFC 9457): `kind` names the error, `hint` says what to try next. Later versions may add fields to"
     " any answer."
 )
@@ -42,12 +42,12 @@ _PROBLEM: dict[str, Any] = {
     },
     "required": ["type", "title", "status", "detail", "kind"],
 }
-# The default deadline of commands. HTTP clients and proxies give up earlier.
+# The deadline of a command. The default of 10 minutes is only a backstop: HTTP clients and proxies give up earlier.
 DEADLINE = Argument("deadline_ms", requests.DEADLINE.check, default=600_000)
 _DEADLINE: dict[str, Any] = {
     "name": DEADLINE.name,
     "in": "query",
-    "description": "longest time to wait for the answer; after that, the status is 504",
+    "description": "longest time in milliseconds to wait for the answer; after that, the status is 504",
     "schema": {**DEADLINE.check.schema, "default": DEADLINE.default},
 }
 _LAST_EVENT_ID: dict[str, Any] = {

@@ -1,14 +1,14 @@
 """Checks `Host`, `Origin` and fetch metadata, so that other web sites cannot reach the agent through a browser.
 
-A browser sends requests for any page, also to loopback. Three headers reveal them:
+A browser sends requests for any page, also to loopback. Three headers reveal requests from other sites:
 
 - `Host`: with DNS rebinding, a site's name resolves to 127.0.0.1, and the browser treats it as the same origin. `Host`
   then has the name of the site instead of a loopback address.
 - `Origin`: sent with every POST from another site, and with all requests of its scripts.
 - `Sec-Fetch-Site`: sent with all requests by browsers since 2023, including those for images.
 
-Browsers cannot reach a Unix socket, so any host is accepted there (`curl --unix-socket PATH http://localhost/`). A
-request with an `Origin` is refused there, because it must come through a relay that is open to browsers.
+Browsers cannot reach a Unix socket, so that socket accepts any host (`curl --unix-socket PATH http://localhost/`). It
+refuses a request with an `Origin`, which can only have come through a relay that is open to browsers.
 
 `dispatch` runs the check before it routes a request.
 """
@@ -41,10 +41,10 @@ def check_origin(authority: str, headers: Mapping[str, str], *, loopback: bool) 
         )
     origin = headers.get("origin")
     if origin is not None and not (loopback and origin.lower() == f"http://{authority.lower()}"):
-        raise _foreign(f"a page of {origin[:100]!r}")
+        raise _foreign(f"a page from {origin[:100]!r}")
     site = headers.get("sec-fetch-site", "none")
     if site not in _OWN_SITES and not _is_navigation(headers):
-        raise _foreign(f"a page of another site ({site[:20]})")
+        raise _foreign(f"a page from another site ({site[:20]})")
 
 
 def is_loopback(authority: str) -> bool:

@@ -1,7 +1,7 @@
 """Converts query strings and JSON bodies to the arguments of a call.
 
 Query strings contain only text, so the schema of an argument decides its type: `limit=3` is a number, `labels=false` a
-Bool, `states=alive,suspect` a list, `options={"count":2}` a map. A field of a map can also be given alone:
+boolean, `states=alive,suspect` a list, `options={"count":2}` a map. A field of a map can also be given alone:
 `options.count=2`. Invalid text is left for the check of the argument to refuse. Used by `dispatch`.
 """
 
@@ -19,10 +19,10 @@ from ...errors import BadArgument, UsageError
 from ..arguments import Argument, refuse
 from .faults import HttpFault
 
-# At most the digits of a 64-bit number.
+# An integer has at most 20 digits, as a 64-bit number does. Longer input stays text, and is refused later.
 _INTEGER = re.compile(r"-?[0-9]{1,20}")
 _BOOLEANS = {"true": True, "false": False, "": True}
-# `curl -d` sends the last of these types with any data.
+# Content types that are parsed as JSON. The form type is included because `curl -d` sends it by default.
 _JSON_TYPES = frozenset({"", "application/json", "application/x-www-form-urlencoded"})
 _TEXT: Schema = {"type": "string"}
 
@@ -44,10 +44,10 @@ def from_query(declared: Sequence[Argument], pairs: Iterable[tuple[str, str]]) -
         if field and fields:
             inner = found.setdefault(head, {})
             if not isinstance(inner, dict):
-                raise refuse(name, f"{head} is also given as a whole")
+                raise refuse(name, f"{head} is also given as a whole", "give either the whole map or its fields")
             cast("dict[str, Any]", inner)[field] = value_of(fields.get(field, _TEXT), given, name)
         elif name in found:
-            raise refuse(name, "its fields are also given separately")
+            raise refuse(name, "its fields are also given separately", "give either the whole map or its fields")
         else:
             found[name] = value_of(schemas.get(name, _TEXT), given, name)
     return found
@@ -66,7 +66,7 @@ def value_of(schema: Schema, texts: Sequence[str], path: str) -> Any:
         item_kinds = _by_type(kinds["array"].get("items", _TEXT))
         return [_scalar(item_kinds, item) for item in (texts if len(texts) > 1 else text.split(",")) if item]
     if len(texts) > 1:
-        raise refuse(path, f"the argument is given {len(texts)} times")
+        raise refuse(path, f"expected one value, got {len(texts)}")
     return text
 
 
@@ -120,7 +120,7 @@ def _json(text: str, path: str) -> Any:
         if "\\u" in text:
             json.dumps(found, ensure_ascii=False).encode()  # half of a surrogate pair is not valid text
     except RecursionError:
-        raise BadArgument(f"{path}: the JSON is nested too deep", path=path) from None
+        raise BadArgument(f"{path}: the JSON is nested too deeply", path=path) from None
     except ValueError as error:
         raise BadArgument(f"{path}: not valid JSON: {error}"[:300], path=path) from None
     return found

@@ -1,4 +1,4 @@
-"""The HTTP paths of the calls. The path is made from the name of the call, except for a few.
+"""The HTTP paths of the calls. A path is the name of the call, unless `_SPECIAL` lists another one.
 
 Queries, streams, and commands that change nothing use GET, with arguments in the query string. Commands, and queries
 with arguments, also use POST, with arguments as JSON. So a new call automatically has a path and an entry in the
@@ -48,7 +48,7 @@ class Route:
 
     @property
     def can_resume(self) -> bool:
-        """True if the call takes the token of the header `Last-Event-ID`, as its argument `resume`."""
+        """True if the call has a `resume` argument, which the `Last-Event-ID` header can supply."""
         return any(argument.name == "resume" for argument in self.call.arguments)
 
     def arguments(self, parts: Sequence[str]) -> dict[str, str] | None:
@@ -74,7 +74,7 @@ class Routes:
         """Returns the route of a request, and the arguments in its path. HEAD is handled like GET.
 
         Raises:
-            HttpFault: there is no such path, or not with this method.
+            HttpFault: the path does not exist, or does not support this method.
         """
         matches = self.matches(path)
         match = matches.get(GET if method == "HEAD" else method)
@@ -96,7 +96,7 @@ class Routes:
 
 def no_such_method(method: str, methods: Iterable[str]) -> HttpFault:
     allowed = allow(methods)
-    error = UsageError(f"this path does not support the method {method[:20]}", hint=f"supported methods: {allowed}")
+    error = UsageError(f"this path does not support the {method[:20]} method", hint=f"supported methods: {allowed}")
     return HttpFault(HTTPStatus.METHOD_NOT_ALLOWED, error, {"allow": allowed})
 
 

@@ -2,7 +2,7 @@
 
 The modules that speak HTTP are loaded for the first client, because many agents never have one.
 
-`daemon.listeners` passes it to the HTTP servers.
+`daemon.listeners` passes the protocol to the HTTP servers.
 """
 
 from __future__ import annotations

@@ -1,6 +1,6 @@
 """Writes metrics in the two text formats of Prometheus: its own (0.0.4), and OpenMetrics (1.0.0).
 
-`http.documents` answers `/metrics` with it.
+`http.documents` uses this module to answer `/metrics`.
 """
 
 from __future__ import annotations
@@ -48,7 +48,7 @@ def encode_metrics(families: Iterable[Family], *, openmetrics: bool) -> bytes:
 
 def _lines(family: Family, *, openmetrics: bool) -> Iterator[str]:
     metric = family.metric
-    # In OpenMetrics, the name of a counter has no suffix; in the older format it has.
+    # OpenMetrics omits a counter's `_total` suffix in the HELP, TYPE and UNIT lines; the older format keeps it.
     name = metric.name.removesuffix(_TOTAL) if openmetrics and metric.kind is MetricKind.COUNTER else metric.name
     yield f"# HELP {name} {metric.help.translate(_ESCAPED_HELP)}"
     yield f"# TYPE {name} {metric.kind}"

@@ -32,7 +32,7 @@ class MetricKind(enum.StrEnum):
 
 @attrs.frozen(kw_only=True)
 class Metric(Generic[Source]):
-    """One metric. `name` ends with `_total` for a counter; `unit` is the suffix before it."""
+    """One metric. `name` ends with `_total` for a counter; `unit` is the name's suffix before any `_total`."""
 
     name: str
     kind: MetricKind

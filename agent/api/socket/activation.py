@@ -1,8 +1,8 @@
 """Socket activation: takes over the local socket from systemd (sd_listen_fds(3)), and checks its type and path.
 
 The socket stays when the agent restarts, so that clients wait for the new agent instead of being refused. systemd owns
-the file: this module neither binds it again nor removes it. `daemon/process.py` takes it; an embedded agent must not,
-because inherited sockets belong to its host program.
+the file: this module neither binds it again nor removes it. `daemon.process` takes the socket; an embedded agent must
+not, because inherited sockets belong to its host program.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ _HINT = "compare ListenStream= of shoal.socket (systemctl cat shoal.socket) with
 
 @attrs.define
 class ActivatedListener(Listening):
-    """A listening socket of systemd, which keeps it and its file after `close`.
+    """A listening socket that systemd passed. systemd keeps the socket and its file after `close`.
 
     `group` is None when the file does not belong to the wanted group.
     """
@@ -36,7 +36,7 @@ class ActivatedListener(Listening):
 
     @property
     def is_lost(self) -> bool:
-        """Returns True if the path no longer leads to this socket."""
+        """True if the path no longer leads to this socket."""
         return self.sock.fileno() >= 0 and file_identity(self.path) != self._file
 
     def find_group(self) -> bool:
@@ -65,7 +65,7 @@ def take_activated(environment: MutableMapping[str, str] = os.environ) -> socket
     if pid != str(os.getpid()) or count in ("", "0"):
         return None
     if count != "1":
-        raise BadConfiguration(f"systemd passed {count} sockets; expected one, for api.socket", hint=_HINT)
+        raise BadConfiguration(f"expected one socket from systemd, for api.socket, got {count}", hint=_HINT)
     try:
         sock = socket.socket(fileno=_FIRST)
     except OSError as error:

@@ -2,7 +2,7 @@
 
 All servers of one agent use the same `Admission`, because they share the descriptors of the process.
 
-`server` asks it for each new connection.
+`server` calls `admit` for each new connection.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ import trio
 from ..caller import Caller, Level
 from ..shares import Shares
 
-# Limit of connections. One user can have half of them, enough for a runtime with some thousand workers. Each needs a
+# Limit of connections. One user can have half of them, enough for a runtime with 4096 workers. Each connection needs a
 # descriptor and about 8 KiB.
 CONNECTIONS = 8192
 # Additional connections for root and the agent's user, so that an operator can always connect.
@@ -63,7 +63,8 @@ class Admission:
         """Returns a slot for the connection, or None. Release the slot with `leave`.
 
         An administrator always gets a slot. If the reserve is used up too, the user with the most connections loses the
-        youngest connection older than `SETTLED_SECONDS`. Older connections tend to be pools and watches.
+        youngest connection older than `SETTLED_SECONDS`. Older connections are spared, because they tend to be pools
+        and watches.
         """
         is_admin = caller.level is Level.ADMIN
         if not self._shares.take(caller.uid, beyond=RESERVED if is_admin else 0):

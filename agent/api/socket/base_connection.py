@@ -1,4 +1,4 @@
-"""`BaseConnection`: the parts that serving a client has in common for frames and for HTTP.
+"""`BaseConnection`: the code that msgpack connections and HTTP connections share.
 
 It owns the send buffer and the user's share of memory. It never parses or encodes a message.
 

@@ -1,6 +1,6 @@
 """One client of the local socket: its reading task, its writing task, and its running calls.
 
-`server` creates one for each client.
+`server` creates a `ServerConnection` for each client.
 """
 
 from __future__ import annotations
@@ -27,16 +27,16 @@ from .requests import CONTROLS, RequestId, RequestInFlight, reply_frame, request
 
 log: structlog.typing.FilteringBoundLogger = structlog.get_logger("shoal.api")
 
-# Limit of running commands and streams on one connection. Queries are answered in order, and do not count.
+# Limit of running commands and streams on one connection, because each needs a task. Queries need none.
 IN_FLIGHT = 64
 # Limit in seconds from connecting to the end of the first request. A client that asks nothing is broken or hostile.
 FIRST_SECONDS = 30.0
-# Limit in seconds for one request, from its first byte. The largest takes some ms.
+# Limit in seconds to receive one request, from its first byte. Without it, a stalled client would keep its buffer.
 FRAME_SECONDS = 10.0
 
 
 class ServerConnection(BaseConnection):
-    """One client that speaks frames. Each of its commands and streams has a task."""
+    """One client of the msgpack protocol. Each of its commands and streams has a task."""
 
     def __init__(self, sock: socket.socket, api: Api, caller: Caller) -> None:
         super().__init__(sock, api, caller)
@@ -94,7 +94,7 @@ class ServerConnection(BaseConnection):
     def _answer_some(self, nursery: trio.Nursery) -> Callable[[], Awaitable[None]] | None:
         """Answers requests for one slice of time.
 
-        Returns what must be awaited before the next slice; None when all are done.
+        Returns a function to await before the next slice; None when all requests are answered.
         """
         ends = trio.current_time() + SLICE_SECONDS
         while (message := self._reader.next_message()) is not None:
@@ -140,7 +140,10 @@ class ServerConnection(BaseConnection):
         self, call: Command | Stream, call_id: RequestId, message: dict[str, Any], nursery: trio.Nursery
     ) -> None:
         if call_id in self._in_flight:
-            raise UsageError(f"the request id {call_id!r} is in use by a call that is not answered yet")
+            raise UsageError(
+                f"the request id {call_id!r} is in use by a call that is not answered yet",
+                hint="give each running call its own id",
+            )
         if len(self._in_flight) >= IN_FLIGHT:
             raise Busy(f"this connection has reached the limit of {IN_FLIGHT} running calls", retry_ms=100)
         arguments, credit = message.get("args"), None

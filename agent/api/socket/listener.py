@@ -1,10 +1,10 @@
 """Binds the path of the local socket without a race, and never takes the path from a running agent.
 
-The steps are: lock file, test connection, bind under a temporary name, chmod, rename. The lock decides, because the
-kernel releases it when its process dies; a pid file could be out of date. The test connection also finds an agent whose
-lock file was deleted. The rename replaces an old socket at once, so clients always find one with the right permissions.
-The usual unlink and bind would let a second agent take the path from a running one. An abstract socket needs no
-cleanup, but has no permissions. See flock(2), rename(2) and unix(7).
+The steps are: lock file, test connection, bind under a temporary name, chmod, rename. The lock decides which agent owns
+the path, because the kernel releases it when its process dies; a pid file could be out of date. The test connection
+also finds an agent whose lock file was deleted. The rename replaces an old socket at once, so clients always find one
+with the right permissions. The usual unlink and bind would let a second agent take the path from a running one. An
+abstract socket needs no cleanup, but has no permissions. See flock(2), rename(2) and unix(7).
 
 `daemon.listeners` opens the listener, and `server` accepts its clients.
 """
@@ -31,21 +31,21 @@ from ..caller import Caller, group_id, identify
 
 log: structlog.typing.FilteringBoundLogger = structlog.get_logger("shoal.agent")
 
-# Connections that can wait to be accepted, because thousands of clients may come when an agent restarts. The kernel's
-# limit is net.core.somaxconn, 4096 since Linux 5.4. Clients try again when it is full.
+# Limit of connections that wait to be accepted. It is high, because thousands of clients may come when an agent
+# restarts. The kernel's limit is net.core.somaxconn, 4096 since Linux 5.4. Clients try again when the backlog is full.
 BACKLOG = 4096
-# Seconds for the test connection. No answer in this time counts as a running agent too.
+# Limit in seconds for the test connection. A timeout means that a busy agent listens, so the path is in use.
 _TEST_SECONDS = 1.0
-# Limit of attempts to lock the lock file. A stopping agent can delete the file between our open and flock.
+# Limit of attempts to lock the lock file. A stopping agent can delete the file between open and flock.
 _LOCK_TRIES = 100
 _WRITABLE_BY_OTHERS = 0o022
 
 
 @attrs.define
 class Listening(ABC):
-    """A listening socket that a `Server` can serve. `group`: the gid of the users with the level `write`, if any.
+    """A listening socket that a `Server` can serve. `group`: the gid of the users with write permission, if any.
 
-    `missing_group`: the name of a group that did not exist yet, for `find_group`; "" for none.
+    `missing_group`: the name of a group that did not exist yet, for `find_group`; empty if no group is missing.
     """
 
     path: str
@@ -81,8 +81,8 @@ class Listening(ABC):
 class Listener(Listening):
     """A listening Unix socket that owns its file until `close`.
 
-    It holds a shared flock on its directory if this user owns it. systemd-tmpfiles deletes no old files in such a
-    directory (tmpfiles.d(5)); otherwise it would delete the lock file of a running agent.
+    It holds a shared flock on its directory if this user owns it. systemd-tmpfiles does not clean a locked directory
+    (tmpfiles.d(5)); otherwise it would delete the lock file of a running agent.
     """
 
     _file: tuple[int, int]
@@ -200,7 +200,7 @@ def _listen(path: str, group: int | None, lock: int, missing_group: str) -> List
         sock.listen(BACKLOG)  # listens only after chmod, so nobody can connect before
         temporary.rename(path)
         file = file_identity(path)
-        assert file is not None  # noqa: S101 - we hold the lock and renamed it a moment ago
+        assert file is not None  # noqa: S101 - this process holds the lock and has just renamed the file
         directory = _lock_directory(Path(path).parent)
         return Listener(path, sock, group, missing_group, file, lock, directory)
     except BaseException:
@@ -233,7 +233,7 @@ def _make_directory(directory: Path, *, restrict: bool = False) -> None:
         mode &= ~_WRITABLE_BY_OTHERS
     os.close(handle)
     if mode & stat.S_IWOTH and not mode & stat.S_ISVTX:
-        raise BadConfiguration(f"{refused}: every user can write there", hint="choose another --socket")
+        raise BadConfiguration(f"{refused}: every user has write permission", hint="choose another --socket")
 
 
 def _lock_directory(directory: Path) -> int | None:
@@ -275,11 +275,11 @@ def _take_lock(path: str) -> int:
 
 def _is_current(path: str, lock: int) -> bool:
     """Returns True if the descriptor still is the lock file of `path`, which may have been deleted or replaced."""
-    return file_identity(f"{path}.lock") == _key(os.fstat(lock))
+    return file_identity(f"{path}.lock") == _device_and_inode(os.fstat(lock))
 
 
 def _remove_planted_lock(path: str) -> None:
-    """Deletes a lock file of another user, who could keep it locked forever, unless an agent answers on the path.
+    """Deletes another user's lock file, unless an agent answers on the path. That user could hold the lock forever.
 
     In a shared directory such as /tmp, anybody can create the lock file. The deletion then works only for root.
     """
@@ -307,7 +307,9 @@ def _refuse_if_in_use(path: str) -> None:
     except FileNotFoundError:
         return
     if not stat.S_ISSOCK(status.st_mode):
-        raise BadConfiguration(f"{path} exists and is not a socket", hint="remove it, or choose another --socket")
+        raise BadConfiguration(
+            f"{path} exists and is not a socket", hint="remove that file, or choose another --socket"
+        )
     with socket.socket(socket.AF_UNIX, socket.SOCK_STREAM) as test:
         test.settimeout(_TEST_SECONDS)
         try:
@@ -326,12 +328,12 @@ def _in_use(path: str, holder: str) -> SocketInUse:
 def file_identity(path: str) -> tuple[int, int] | None:
     """Returns the device and inode of a path, without following a link; None if they cannot be read."""
     try:
-        return _key(Path(path).lstat())
+        return _device_and_inode(Path(path).lstat())
     except OSError:
         return None
 
 
-def _key(found: os.stat_result) -> tuple[int, int]:
+def _device_and_inode(found: os.stat_result) -> tuple[int, int]:
     return found.st_dev, found.st_ino
 
 
@@ -339,6 +341,6 @@ def _error_of(path: str, error: OSError) -> ShoalError:
     if isinstance(error, PermissionError):
         return NoPermission(
             f"the socket {path} cannot be created: {error.strerror}",
-            hint="choose another --socket, or run as its owner",
+            hint="choose another --socket, or run as the owner of the socket's directory",
         )
     return BadConfiguration(f"the socket {path} cannot be created: {error.strerror or error}").because_of(error)

@@ -1,6 +1,6 @@
 """The send buffer of one client.
 
-Frames are sent at once if the socket accepts them, otherwise they wait, up to a limit. Each `BaseConnection` has one.
+Data is sent at once if the socket accepts it; otherwise it is buffered. Each `BaseConnection` has an `Outbox`.
 """
 
 from __future__ import annotations
@@ -12,7 +12,7 @@ import trio
 
 from ..shares import Hold
 
-# Limit of buffered bytes. Above it, the requests and streams of this client wait.
+# Limit of buffered bytes, so that a slow reader cannot fill the memory. Above it, its requests and streams wait.
 HELD_BYTES = 1 << 20
 # Seconds after which a client that reads nothing is disconnected, and its buffer dropped.
 STALLED_SECONDS = 60.0
@@ -21,8 +21,8 @@ STALLED_SECONDS = 60.0
 class Outbox:
     """The sending side of one non-blocking socket.
 
-    `put` never waits; after much data, await `wait_for_space`. `held`: buffered bytes, part of the user's share. The
-    scope `connection` is cancelled when the client is gone, reads nothing, or exceeds that share; then call `close`.
+    `put` never waits, so await `wait_for_space` between answers. `held` charges buffered bytes to the user's share. The
+    `connection` scope is cancelled when the client is gone, reads nothing, or exceeds that share; then call `close`.
     """
 
     def __init__(self, sock: socket.socket, held: Hold, connection: trio.CancelScope) -> None:

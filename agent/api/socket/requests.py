@@ -1,6 +1,6 @@
 """A running request: its cancellation and deadline, and the flow control of a stream.
 
-`connection` keeps one for each command or stream.
+`connection` keeps a `RequestInFlight` for each command or stream.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ RequestId = int | str
 
 # Limit of a request id in bytes: enough for a UUID.
 _ID_BYTES = 64
-# Limit of the credit, which keeps the sum an ordinary integer.
+# Limit of a stream's credit, in answers. Without it, repeated `credit` calls could grow the sum without bound.
 _CREDIT = 1 << 31
 
 _ID = Argument("id", either(integer(0, (1 << 63) - 1), text(_ID_BYTES), int))
@@ -34,7 +34,7 @@ _CREDIT_ARGUMENTS = (Argument("stream", _ID.check), Argument("add", _FIRST_CREDI
 
 @attrs.define(eq=False)
 class RequestInFlight:
-    """One running command or stream. `credit` None: no flow control."""
+    """One running command or stream. `credit`: how many more answers may be sent; None without flow control."""
 
     request_id: RequestId
     scope: trio.CancelScope
@@ -67,7 +67,7 @@ class RequestInFlight:
             return await work or {}
         if self._cancelled:
             raise Cancelled("the client cancelled the call")
-        raise DeadlinePassed("the deadline passed before there was an answer")
+        raise DeadlinePassed("the call did not finish before its deadline")
 
 
 def reply_frame(message: Mapping[str, Any], rows: Sequence[bytes] | None = None) -> bytes:
@@ -81,7 +81,7 @@ def reply_frame(message: Mapping[str, Any], rows: Sequence[bytes] | None = None)
 def request_id(message: Mapping[str, Any]) -> RequestId:
     """Returns the client's id of a request. Raises BadArgument."""
     if "id" not in message:
-        raise BadArgument("a request needs an id: a whole number or a text", path="id")
+        raise BadArgument("a request needs an id: a whole number or text", path="id")
     return _ID.parse(message["id"])
 
 

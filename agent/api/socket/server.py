@@ -1,7 +1,7 @@
 """The server of the local socket: accepts connections, and applies the limits.
 
-Accepting a connection is quick, starting its task is not. So all are accepted first, and then the users take turns:
-thousands of connections of one user do not keep an administrator waiting.
+Accepting a connection is quick, but starting its task is not. So connections are accepted first, and then the users
+take turns: thousands of connections of one user do not keep an administrator waiting.
 
 A query is answered in the task that read it, without scheduling another one. Each command and stream has its own task,
 in the nursery of its connection. For one client, the server holds at most `outbox.HELD_BYTES`, one frame, and its
@@ -36,9 +36,9 @@ log: structlog.typing.FilteringBoundLogger = structlog.get_logger("shoal.api")
 
 # Seconds between two checks whether the path still exists. A check is two calls of stat.
 PATH_SECONDS = 15.0
-# Connections accepted in one turn of the loop; each takes about 25 us, which delays gossip.
+# Limit of connections accepted in one turn of the event loop. Each takes about 25 us, and delays gossip.
 ACCEPTED = 128
-# Connections whose task starts in one turn of the loop; each takes about 200 us.
+# Limit of connection tasks started in one turn of the event loop. Each takes about 200 us, and delays gossip.
 STARTED = 16
 # Seconds between two log lines about a lack of descriptors or connections.
 LOG_SECONDS = 60.0
@@ -59,8 +59,8 @@ FRAMES = ServerProtocol("socket", ServerConnection, lambda error: reply_frame({"
 class Server:
     """Serves one API on a listening socket, and closes it at the end.
 
-    Members of the listener's group may also use `group_calls`. `beside`: another server of this process, to share its
-    limits.
+    Members of the listener's group may also use `group_calls`. `beside`: another server of this process; the two then
+    share their connection limits.
     """
 
     def __init__(
@@ -87,7 +87,7 @@ class Server:
 
     @trio.lowlevel.enable_ki_protection
     async def run(self, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
-        """Serves until cancelled, then deletes the socket's file."""
+        """Serves until cancelled, then closes the listener."""
         try:
             async with trio.open_nursery() as nursery:
                 nursery.start_soon(self._watch_path)
@@ -212,6 +212,10 @@ class Server:
         self._api.count("connections turned away")
         if self._may_log("full"):
             log.warning("api.full", uid=caller.uid, connections=self.admission.count, limit=self.admission.limit)
-        error = Busy("this user has reached the agent's limit of connections", retry_ms=1000)
+        error = Busy(
+            "this user has reached the agent's limit of connections",
+            hint="close unused connections, or try again later",
+            retry_ms=1000,
+        )
         with sock, contextlib.suppress(OSError):
             sock.send(self._protocol.refusal(error))

@@ -29,7 +29,7 @@ async def run(backend, name, arguments, caller):
     "call", ["observe", "fail", "override", "cordon", "forget", "join", "reload", "keys_rotate", "leave"]
 )
 def test_what_reaches_beyond_the_own_labels_takes_an_administrator(backend, call):
-    with pytest.raises(NoPermission, match="needs the level admin, this user has write"):
+    with pytest.raises(NoPermission, match="needs admin permission; this user has write permission"):
         api_for(backend).request(api_for(backend).call(call), {}, MEMBER)
 
 
@@ -52,7 +52,7 @@ async def test_what_detection_knows_is_overruled_by_administrators_only(backend,
     assert backend.operator_labels == {}, "all or none"
     await run(backend, "labels_set", {"labels": labels}, trusted("labels_override"))
     assert backend.operator_labels == labels
-    with pytest.raises(NoPermission, match="to override"):
+    with pytest.raises(NoPermission, match="overriding the label"):
         await run(backend, "labels_unset", {"keys": list(labels)}, MEMBER)
     assert backend.operator_labels == labels
     await run(backend, "labels_unset", {"keys": list(labels)}, ADMIN)

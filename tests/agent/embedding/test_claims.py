@@ -158,7 +158,7 @@ async def test_a_sealed_cluster_cordons_from_anywhere(pair):
 
 async def test_without_a_key_or_against_a_setting_nothing_is_changed_from_elsewhere(pair):
     async with pair() as (ask, _, __):
-        with pytest.raises(Refused, match="has no key"):
+        with pytest.raises(Refused, match="has no encryption key"):
             await ask(lambda one: one.call("cordon", {"node": "two"}))
     async with pair(sealed=True, api={"remote_calls": False}) as (ask, _, __):
         with pytest.raises(Refused, match="refuses calls from other nodes"):
@@ -178,7 +178,7 @@ async def test_a_dead_agent_is_not_asked(pair):
     async with pair() as (_, first, __):
         (seen,) = (record for record in first.view if record.name == "two")
         gone = attrs.evolve(seen, state=NodeState.DEAD)
-        with pytest.raises(TryAgain, match="two is dead: its agent cannot be asked"):
+        with pytest.raises(TryAgain, match="two is dead, so its agent cannot answer"):
             await RemoteCalls(driver=None).ask(gone, "claims", {}, 0)
 
 

@@ -104,7 +104,7 @@ def test_a_dead_target_is_not_asked(pair, eventually):
     one, two = pair
     two.kill()
     eventually(lambda: one.states()["two"] == "dead", "the failure of two", within=30)
-    with one.client() as client, pytest.raises(ShoalError, match="cannot be asked"):
+    with one.client() as client, pytest.raises(ShoalError, match="so its agent cannot answer"):
         client.claim("a", node="two")
     with one.client() as client, pytest.raises(Refused, match="this node has no claim"):
         client.renew("nothing")

@@ -370,7 +370,7 @@ def test_an_agent_without_a_key_says_so(agents, shoal, key_file):
     one = agents("one").start().ready()
     done = shoal("keys", "list", agent=one)
     assert done.returncode == 5
-    assert "this agent gossips without a key" in done.stderr
+    assert "this agent has no encryption key" in done.stderr
     assert one.status().get("encryption") is None
 
 

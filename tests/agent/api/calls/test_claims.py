@@ -155,7 +155,7 @@ async def test_a_claim_is_its_users(run_as):
     ann, bob = (Caller(uid, frozenset({5}), Level.WRITE) for uid in (1001, 1002))
     assert (await run_as(ann, "claim", claim_id="a"))["granted"]
     for call in ("renew", "release"):
-        with pytest.raises(NoPermission, match="by the user 1001"):
+        with pytest.raises(NoPermission, match="belongs to user 1001"):
             await run_as(bob, call, claim_id="a")
     assert (await run_as(ann, "renew", claim_id="a"))["uid"] == 1001
     assert (await run_as(Caller(0, frozenset(), Level.ADMIN), "release", claim_id="a"))["released"]
@@ -291,7 +291,7 @@ async def test_the_id_of_a_claim_is_a_word_that_can_be_typed(answer, claim_id):
 async def test_the_schedule_of_another_node_takes_an_administrator_there(asked, backend):
     """`api.group_calls` of one node must not allow its group to change other nodes."""
     backend.keys = object()
-    with pytest.raises(NoPermission, match="needs the level admin"):
+    with pytest.raises(NoPermission, match="needs admin permission"):
         await asked("cordon")
     assert (await asked("cordon", level=Level.ADMIN))["schedulable"] == "cordoned"
     api = api_for(backend)
@@ -347,7 +347,7 @@ async def test_a_recorded_call_is_refused_when_it_is_delivered_later(asked):
 async def test_a_call_for_another_generation_or_node_is_refused(asked):
     with pytest.raises(Refused, match="restarted"):
         await asked("claim", generation=2, claim_id="a")
-    with pytest.raises(Refused, match=f"is for the node '{N3}'"):
+    with pytest.raises(Refused, match=f"is for node '{N3}'"):
         await asked("claim", node_id=N3, claim_id="a")
 
 

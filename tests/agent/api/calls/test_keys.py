@@ -74,7 +74,7 @@ async def test_no_answer_repeats_what_was_given_for_a_key(answer, sealed, key):
 async def test_without_keys_every_call_says_what_to_do(answer):
     for call, args in (("keys_list", {}), ("keys_install", {"key": "x"}), ("keys_use", {"id": "x"})):
         error = await answer(call, **args)
-        assert (error["kind"], error["msg"]) == ("refused", "this agent gossips without a key")
+        assert (error["kind"], error["msg"]) == ("refused", "this agent has no encryption key")
 
 
 async def test_keys_are_for_admins(serving):

@@ -335,7 +335,7 @@ async def test_in_a_sealed_cluster_the_agent_of_another_node_is_asked(answer, ba
 async def test_without_encryption_only_the_own_node_can_be_cordoned(answer, backend):
     error = await answer("cordon", node="n2")
     assert error["kind"] == "refused"
-    assert "only its own agent" in error["msg"]
+    assert "no encryption key, so cordon cannot be sent to n2" in error["msg"]
     assert "n2" in error["hint"]
     assert (await answer("cordon", node="n9"))["kind"] == "unknown-node"
     assert backend.told == []

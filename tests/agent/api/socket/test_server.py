@@ -379,7 +379,7 @@ async def test_levels_are_asked_before_arguments(connect, monkeypatch):
     async with connect() as wire:
         reply = await wire.ask("forget", {"nonsense": 1})
         assert reply["err"]["kind"] == "no-permission"
-        assert "needs the level admin, this user has read" in reply["err"]["msg"]
+        assert "needs admin permission; this user has read permission" in reply["err"]["msg"]
         assert "ok" in await wire.ask("members")
         assert (await wire.ask("labels_set", {"labels": {"a": 1}}))["err"]["kind"] == "no-permission"
 

@@ -251,7 +251,7 @@ async def test_cordon_drain_and_uncordon(shoal, backend):
     assert (await shoal("uncordon"))[1] == "n1 takes new work\n"
     code, out, err = await shoal("cordon", "n2")
     assert (code, out) == (5, "")
-    assert "this cluster has no key, so only its own agent can change the schedule" in err
+    assert "this cluster has no encryption key, so cordon cannot be sent to" in err
     assert "run the command on n2" in err
 
 

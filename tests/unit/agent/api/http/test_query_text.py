@@ -45,7 +45,7 @@ def test_texts_become_what_the_argument_takes(call, pairs, arguments):
 @pytest.mark.parametrize(
     ("pairs", "says"),
     [
-        ([("limit", "1"), ("limit", "2")], "given 2 times"),
+        ([("limit", "1"), ("limit", "2")], "expected one value, got 2"),
         ([("options", "{"), ("review", "1")], "not valid JSON"),
         ([("options", '{"a": 1, "a": 2}')], "appears twice"),
         ([("options", '{"count": 1}'), ("options.count", "2")], None),

@@ -55,7 +55,7 @@ def test_a_socket_for_another_process_is_not_used(listening, given):
 
 
 def test_anything_but_one_listening_unix_socket_is_refused(tmp_path, listening, given):
-    with pytest.raises(BadConfiguration, match="passed 2 sockets") as caught:
+    with pytest.raises(BadConfiguration, match=r"expected one socket from systemd, for api\.socket, got 2") as caught:
         take_activated(given(listening.fileno(), LISTEN_FDS="2"))
     assert "shoal.socket" in caught.value.hint
     with (tmp_path / "file").open("w") as file, pytest.raises(BadConfiguration, match="is not a socket"):
