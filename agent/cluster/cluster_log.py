@@ -1,7 +1,7 @@
 """Logs each change of another node as one line with a constant event name. `roster` calls it.
 
 When a thousand nodes change at once (a cut cable, an attack), the log must not fill the disk. So at most `LINES` lines
-of each event are written in `WINDOW_SECONDS`, followed by one line with the number of omitted ones.
+of each event are written in `WINDOW_SECONDS`, followed by one line with the number of omitted lines.
 """
 
 from __future__ import annotations
@@ -21,10 +21,12 @@ from .subscriptions import changed_labels
 
 log: structlog.typing.FilteringBoundLogger = structlog.get_logger("shoal.cluster")
 
+# Limit of lines for each event name in one window, so that a mass failure does not fill the disk.
 LINES = 20
 WINDOW_SECONDS = 10.0
+# Limit of label keys in one line, so that the line stays readable.
 _SHOWN_LABELS = 20
-# Limit of accusers in one line.
+# Limit of accusers in one line, so that the line stays readable.
 _SHOWN_ACCUSERS = 4
 
 
@@ -120,7 +122,9 @@ class ClusterLog:
                 pass
 
     def bad_name(self, node_id: str, name: str) -> None:
-        self._log.warning("node.bad_name", node=node_id, name=name, hint="shown by its id")
+        self._log.warning(
+            "node.bad_name", node=node_id, name=name, hint="the node is shown by its id; correct its node.name"
+        )
 
     def shared_name(self, record: NodeRecord, other: NodeRecord) -> None:
         self._log.warning("node.name_conflict", **_node_fields(record), other=other.node_id, other_address=other.addr)
@@ -149,7 +153,11 @@ class ClusterLog:
             schedule = {"schedule": str(record.schedulable), "weight": record.weight}
             self._log.info("node.schedule", **_node_fields(record), **schedule, **reason)
         if record.unreachable and not before.unreachable:
-            self._log.warning("node.unreachable", **_node_fields(record), hint="the node itself reports this")
+            self._log.warning(
+                "node.unreachable",
+                **_node_fields(record),
+                hint="the node reports that other nodes cannot reach its address",
+            )
         elif before.unreachable and not record.unreachable:
             self._log.info("node.reachable", **_node_fields(record))
         if keys:

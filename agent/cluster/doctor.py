@@ -21,12 +21,13 @@ OK, WARNING, PROBLEM = "ok", "warning", "problem"
 # The doctor reports the packets refused within this many seconds. The gossip core notes refusals once a minute.
 REFUSED_SECONDS = 150.0
 # Refused packets are a problem if they arrive in this many different seconds within `REFUSED_SECONDS`. A node with
-# another cluster name or key sends one packet each second, while anybody can send a burst: a port scan is no reason for
-# an alarm.
+# another cluster name or key sends one packet each second. A single burst, such as a port scan, must not raise an
+# alarm.
 MANY_SECONDS = 10
-# Local health, from 0 to 8, that counts as a problem. Deadlines are then five times as long.
+# Local health score (0 to 8) from which the doctor warns. Deadlines are then five times as long.
 LATE_HEALTH = 4
-_NAMED = 8
+# Limit of nodes named in one finding, so that the line stays readable.
+_SHOWN_NODES = 8
 
 # The level, the problem and the next step of each finding.
 _Problems = Iterator[tuple[str, str, str]]
@@ -61,35 +62,39 @@ def _check(name: str, ok_text: _OkText) -> Callable[[_Finder], tuple[str, _OkTex
     return lambda find: (name, ok_text, find)
 
 
-def _known(facts: DoctorFacts) -> str:
+def _membership_text(facts: DoctorFacts) -> str:
     known = f"{counted(len(facts.peers), 'other node')} known" if facts.peers else "no other node is known to be up"
     return f"{known}; known from the last run but not seen yet: {_listed(facts.missed)}" if facts.missed else known
 
 
-@_check("membership", _known)
+@_check("membership", _membership_text)
 def _membership(facts: DoctorFacts) -> _Problems:
     if facts.no_address:
         todo = "connect the network; or correct gossip.bind or gossip.advertise, and reload"
         yield PROBLEM, f"no gossip yet: {facts.no_address}", todo
     elif facts.isolated:
         todo = "check this machine's network and firewall"
-        yield PROBLEM, "this node hears no other node: data about others is old", todo
+        yield PROBLEM, "this node hears no other node, so its data about other nodes is out of date", todo
     elif not facts.peers and not facts.seeds:
         yield WARNING, "this node is alone and has no seeds", "set gossip.seeds, or run shoal join ADDRESS"
     elif facts.unreachable:
-        yield PROBLEM, facts.unreachable, "set gossip.advertise to an address that others reach, or open its port"
+        yield (
+            PROBLEM,
+            facts.unreachable,
+            "set gossip.advertise to an address that other nodes can reach, or open its port",
+        )
     elif not facts.joined:
         tried = ", ".join(facts.seeds)
         todo = "check that the seeds run agents of this cluster with the same key, and that UDP and TCP reach them"
         yield PROBLEM, f"no seed answered: {tried}", todo
     if facts.is_full:
         todo = "raise gossip.max_members; if the members are forged, rotate to a key installed with --here"
-        yield PROBLEM, "the member table is full: new nodes are learnt late or not at all", todo
+        yield PROBLEM, "the member table is full: new nodes are added late or not at all", todo
     if facts.dead:
         known = len(facts.peers) + len(facts.dead) + 1
-        names = _listed([f"{name}, for {duration_text(age)}" for name, age in facts.dead])
+        names = _listed([f"{name} (for {duration_text(age)})" for name, age in facts.dead])
         todo = "restart these nodes; run shoal forget NODE for a node that will not come back"
-        yield WARNING, f"{len(facts.dead)} of {known} dead: {names}", todo
+        yield WARNING, f"{len(facts.dead)} of {known} nodes dead: {names}", todo
     if facts.missed and not facts.is_starting:
         what = (
             f"{counted(len(facts.missed), 'node')} from the last run not seen since the start: {_listed(facts.missed)}"
@@ -102,7 +107,7 @@ def _membership(facts: DoctorFacts) -> _Problems:
         yield WARNING, what, "check the load of this machine and its network"
 
 
-@_check("seeds", lambda facts: f"{len(facts.seeds)} given, all names resolve" if facts.seeds else "none given")
+@_check("seeds", lambda facts: f"{len(facts.seeds)} configured, all resolve" if facts.seeds else "none configured")
 def _seeds(facts: DoctorFacts) -> _Problems:
     for seed, why in facts.unresolved.items():
         yield PROBLEM, f"the seed {seed} does not resolve: {why}", "correct gossip.seeds, or the DNS settings"
@@ -116,11 +121,11 @@ def _udp(facts: DoctorFacts) -> _Problems:
     broken = [peer for peer in facts.peers if peer.tcp or (peer.udp_broken and not peer.udp)]
     gone = [peer for peer in silent if peer not in broken]
     if broken:
-        here = " between the nodes, and on this machine: no node answers" if len(broken) == _asked(facts) else ""
-        todo = f"open the UDP port in the firewalls{here}"
+        here = "; no node answers by UDP, so check this machine first" if len(broken) == _asked(facts) else ""
+        todo = f"open the UDP port in the firewalls between the nodes{here}"
         yield PROBLEM, f"TCP answers and UDP does not (udp-broken): {_names(broken)}", todo
     if gone:
-        todo = "run shoal members: restart these nodes if it shows them dead; otherwise check the network to them"
+        todo = "restart these nodes if shoal members lists them as dead; otherwise check the network to them"
         yield PROBLEM, f"neither UDP nor TCP answers: {_names(gone)}", todo
 
 
@@ -128,7 +133,7 @@ def _udp(facts: DoctorFacts) -> _Problems:
 def _mtu(facts: DoctorFacts) -> _Problems:
     short = [peer for peer in facts.peers if peer.udp and peer.udp_full is False]
     if short:
-        what = f"small datagrams arrive and those of 1200 bytes do not: {_names(short)}"
+        what = f"small datagrams arrive, but datagrams of 1200 bytes do not: {_names(short)}"
         todo = "a link on the path has an MTU below 1280 and drops larger packets: raise the MTU, or fix the tunnel"
         yield PROBLEM, what, todo
 
@@ -143,7 +148,7 @@ def _packets(facts: DoctorFacts) -> _Problems:
             what = f"{facts.refused} packets were refused within {REFUSED_SECONDS:.0f} s, {last}"
             yield PROBLEM, what, _remedy(refusal.reason)
         else:
-            yield OK, f"{facts.refused} refused within {REFUSED_SECONDS:.0f} s, {last}", ""
+            yield OK, f"{counted(facts.refused, 'packet')} refused within {REFUSED_SECONDS:.0f} s, {last}", ""
 
 
 def _remedy(reason: str) -> str:
@@ -163,26 +168,26 @@ def _remedy(reason: str) -> str:
 def _other_key(facts: DoctorFacts) -> _Problems:
     """Detects that this node missed a rotation of the keys: it receives packets but cannot decrypt them."""
     senders = [refusal.source for refusal in facts.refusals if refusal.reason.startswith(WRONG_KEY)]
-    # Anybody can send a packet with another key, so it counts only for a node without peers.
+    # Anybody can send a packet with another key, so senders are reported only if this node has no peers.
     addresses = [*dict.fromkeys(facts.listening if facts.peers else (*facts.listening, *senders))]
     if addresses and not facts.no_address:
         alone = "" if facts.peers else "this node is alone; "
         what = f"{alone}an agent with another key or cluster name is at {_listed(addresses)}"
-        todo = "were the keys rotated while this node was away? Write the key in use into gossip.key_file and restart"
+        todo = "if this node missed a key rotation, write the key in use into gossip.key_file and restart"
         yield PROBLEM, what, f"{todo}; otherwise compare gossip.cluster on both nodes"
 
 
-@_check("encryption", lambda facts: f"key {facts.ring.in_use}" if facts.ring else "none, on loopback only")
+@_check("encryption", lambda facts: f"key {facts.ring.in_use}" if facts.ring else "off; gossip uses only loopback")
 def _encryption(facts: DoctorFacts) -> _Problems:
     ring = facts.ring
     if ring is None:
         if not facts.loopback:
-            what = f"gossip on {facts.bound} is not encrypted: everybody who reaches it can join and read"
-            yield WARNING, what, "shoal keys gen makes a key; set gossip.key_file on every node"
+            what = f"gossip on {facts.bound} is not encrypted: anybody who reaches this address can join and read it"
+            yield WARNING, what, "create a key with shoal keys gen, then set gossip.key_file on every node"
         return
     used = next(key for key in ring.keys if key.in_use)
     if used.have < ring.members:
-        todo = "shoal keys list shows these nodes; if the key does not reach them, read their logs"
+        todo = "run shoal keys list to see these nodes; if the key does not reach them, read their logs"
         yield WARNING, f"{ring.members - used.have} of {ring.members} nodes are not known to have key {used.id}", todo
     if ring.target:
         yield WARNING, f"a rotation to key {ring.target} is running", "run shoal keys rotate to finish the rotation"
@@ -192,7 +197,7 @@ def _encryption(facts: DoctorFacts) -> _Problems:
         yield WARNING, what, todo
     if facts.exposed_keys:
         named = ", ".join(facts.exposed_keys)
-        yield WARNING, f"other users could read {facts.state_dir}/keys.json, with the keys {named}", REPLACE
+        yield WARNING, f"other users could read {facts.state_dir}/keys.json, which holds the keys {named}", REPLACE
     for reason in facts.refused_keys:
         what = f"a member sends a key document that this node refuses: {reason}"
         todo = (
@@ -210,7 +215,7 @@ def _names_check(facts: DoctorFacts) -> _Problems:
     for name, where in addresses.items():
         if name and len(where) > 1:
             todo = "set a different node.name on each of these nodes"
-            yield WARNING, f"{len(where)} nodes are called {name}: {', '.join(where[:_NAMED])}", todo
+            yield WARNING, f"{len(where)} nodes are called {name}: {', '.join(where[:_SHOWN_NODES])}", todo
 
 
 @_check("identity", lambda _facts: "no other node has this node's id")
@@ -218,7 +223,8 @@ def _identity(facts: DoctorFacts) -> _Problems:
     for event, fields in facts.state_warnings:
         if event == "state.copied":
             what = (
-                f"the state directory came from another machine ({fields.get('from_machine', '?')}); a new id was made"
+                f"the state directory came from another machine ({fields.get('from_machine', '?')}),"
+                " so this node took a new id"
             )
             todo = "do not copy state directories; remove /var/lib/shoal from machine images before cloning them"
             yield WARNING, what, todo
@@ -232,7 +238,7 @@ def _state(facts: DoctorFacts) -> _Problems:
     if not facts.state_dir:
         yield WARNING, "there is no state directory: each start is a new node", "set node.state_dir"
     if facts.state_trouble:
-        todo = f"free space on the disk of {facts.state_dir}, or make it writable; the agent tries again by itself"
+        todo = f"free up space on the disk of {facts.state_dir}, or make it writable; the agent tries again by itself"
         yield PROBLEM, facts.state_trouble, todo
     for event, fields in facts.state_warnings:
         if event == "state.damaged":
@@ -241,12 +247,13 @@ def _state(facts: DoctorFacts) -> _Problems:
         elif event == "state.mounted_late":
             what = (
                 f"{fields.get('file')} appeared after the start, perhaps on a disk"
-                " that was mounted late, and was not replaced"
+                " that was mounted late; the agent did not overwrite the file"
             )
             yield WARNING, what, "restart the agent, so that it uses the state stored on that disk"
         elif event == "state.permissions_fixed":
             what = (
-                f"other users could change or read {fields.get('path')} (mode {fields.get('was')}); this was corrected"
+                f"other users could change or read {fields.get('path')} (mode {fields.get('was')});"
+                " the agent corrected the mode"
             )
             yield WARNING, what, "find out what changed the mode; check that this node's labels and cordon are correct"
 
@@ -271,9 +278,9 @@ def _versions(facts: DoctorFacts) -> _Problems:
     old = [peer for peer in known if _version_key(peer.version or "") < _version_key(newest)]
     if old:
         names = _listed([f"{peer.name or peer.addr} ({peer.version})" for peer in old])
-        yield WARNING, f"older than {newest}: {names}", "update shoal on these nodes"
+        yield WARNING, f"these nodes run a version older than {newest}: {names}", "update shoal on these nodes"
     if _version_key(facts.version) < _version_key(newest):
-        yield WARNING, f"this node runs {facts.version}, others {newest}", "update shoal on this node"
+        yield WARNING, f"this node runs {facts.version}, but other nodes run {newest}", "update shoal on this node"
 
 
 def _version_key(version: str) -> tuple[int, ...]:
@@ -281,7 +288,7 @@ def _version_key(version: str) -> tuple[int, ...]:
 
 
 def _listed(names: Sequence[str]) -> str:
-    return and_more(names[:_NAMED], len(names))
+    return and_more(names[:_SHOWN_NODES], len(names))
 
 
 def _asked(facts: DoctorFacts) -> int:

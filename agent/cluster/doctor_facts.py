@@ -54,7 +54,7 @@ class Refusal:
 class DoctorFacts:
     """The facts for the checks. Times in seconds.
 
-    `clocks_ahead`: for each peer, by how much its wall clock is ahead of ours.
+    `clocks_ahead`: for each peer, by how much its wall clock is ahead of this node's.
     """
 
     clocks_ahead: Mapping[str, float] = attrs.field(factory=dict[str, float])
@@ -80,14 +80,14 @@ class DoctorFacts:
     missed: tuple[str, ...] = ()
     """Nodes that answered in the agent's previous run, but have not been seen since the restart."""
     is_starting: bool = False
-    """True in the first minute of the agent: the missed nodes may be starting too."""
+    """True in the first minute after the agent's start: the missed nodes may be starting too."""
     refusals: tuple[Refusal, ...] = ()
     refused: int = 0
     """Packets refused within `doctor.REFUSED_SECONDS`."""
     refused_seconds: int = 0
     """Number of different seconds within `doctor.REFUSED_SECONDS` in which packets were refused."""
     dead: tuple[tuple[str, float], ...] = ()
-    """Name of each dead member, and the seconds since it is shown dead."""
+    """Name of each dead member, and the seconds since this node marked it dead."""
     is_full: bool = False
     """True if the member table has reached `gossip.max_members`, apart from its reserve."""
     refused_keys: tuple[str, ...] = ()

@@ -25,14 +25,14 @@ if TYPE_CHECKING:
 
 log: structlog.typing.FilteringBoundLogger = structlog.get_logger("shoal.agent")
 
-# Limit of kept id conflicts, for the doctor.
+# Limit of id conflicts kept for the doctor, so that repeated conflicts do not fill the memory.
 _MAX_CONFLICTS = 8
 
 
 class NodeObserver:
     """The `driver.Observer` of an agent.
 
-    `current`: our identity, which changes after an id conflict. `conflicts`: the latest conflicts, for people.
+    `current`: this node's identity, which changes after an id conflict. `conflicts`: the latest conflicts, as text.
     """
 
     def __init__(
@@ -78,15 +78,15 @@ class NodeObserver:
         try:
             save_identity(self._state, identity)
         except StateUnusable as error:
-            # The agent runs on with an unsaved identity. The next start still gets a larger generation from the wall
-            # clock.
+            # The agent keeps running with an unsaved identity. The next start still gets a larger generation from the
+            # wall clock.
             log.warning("state.not_stored", error=error.message)
         self.current = identity
         self._roster.identity(identity.node_id)
 
 
 def unreachable_text(node: Node) -> str:
-    """Returns one sentence for status, doctor and service manager; empty while other nodes can reach this node."""
+    """Describes why other nodes cannot reach this node, for status, doctor and service manager; "" if they can."""
     if not node.unreachable:
         return ""
     problem = f"other nodes cannot reach {address_text(node.address)}"

@@ -16,9 +16,10 @@ from ...placement.index.view import View
 from ...placement.nodes.naming import is_id_prefix
 from ..config.node_name import is_name
 
-# Seconds for which an absent node is remembered, as long as gossip keeps a tombstone.
+# Seconds for which an absent node is remembered. Gossip keeps a tombstone equally long.
 ABSENT_SECONDS = 7 * 86400
-# Limit of nodes in the file: 100 KB. In larger clusters the last nodes by id are not remembered.
+# Limit of nodes in the file, which keeps it near 100 KB. In larger clusters the nodes with the highest ids are not
+# remembered.
 MAX_HOLDERS = 1024
 _TABLE = "holders"
 ID_CHARACTERS = 32
@@ -26,7 +27,7 @@ ID_CHARACTERS = 32
 
 @attrs.frozen
 class Holder:
-    """A node and the ids of its keys. `gone_at`: Unix time when it was first missing in a run; 0 for a known node."""
+    """A node and the ids of its keys. `gone_at`: Unix time since which it is absent; 0 for a current member."""
 
     name: str
     keys: tuple[str, ...]

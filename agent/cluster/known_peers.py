@@ -3,7 +3,7 @@
 It also reports nodes that answered in the agent's previous run and have not been seen since. Gossip cannot do that:
 after a power failure of all machines, a node that does not return is in no member table.
 
-`daemon/parts` runs it; the doctor and the call `forget` use its missing nodes.
+`daemon/parts` runs it; the doctor and the `forget` call use its list of missing nodes.
 """
 
 from collections.abc import Callable, Iterable, Iterator
@@ -29,8 +29,8 @@ log: structlog.typing.FilteringBoundLogger = structlog.get_logger("shoal.agent")
 PEERS = "peers"
 # Seconds between two writes. Members change slowly, and any valid address is enough.
 SAVE_SECONDS = 60.0
-# Seconds to the first write; short, in case the agent is stopped soon. Most members appear right after the start, so
-# the pause then doubles up to `SAVE_SECONDS`.
+# Seconds before the first write. Most members appear right after the start, and the agent may be stopped soon. The
+# pause then doubles up to `SAVE_SECONDS`.
 FIRST_SAVE_SECONDS = 2.0
 # Seconds before a node is reported as missing. After a power failure, machines can start minutes apart.
 MISSED_SECONDS = 60.0
@@ -46,7 +46,7 @@ class KnownPeer:
 
 
 def remembered(state: StateDirectory | None) -> tuple[Address, ...]:
-    """Returns the addresses that an earlier run stored, without invalid ones."""
+    """Returns the addresses that an earlier run stored. Skips invalid addresses."""
     return tuple(_addresses(_stored(state)))
 
 
@@ -89,7 +89,7 @@ class PeerMemory:
         self._saving = False
 
     def missed(self) -> tuple[KnownPeer, ...]:
-        """Returns the nodes that answered in an earlier run of this agent, and are not in the view at any address."""
+        """Returns the nodes that answered in an earlier run of this agent and are not members now, at any address."""
         view = self._view()
         addresses = map(address_text, self._node.missing_addresses())
         peers = (self._before.get(address, KnownPeer(address)) for address in addresses)

@@ -1,7 +1,7 @@
-"""Converts a node's record to plain values and back without a loss, so that a replica decides as its agent does.
+"""Converts a node's record to plain values and back without loss, so that a replica decides exactly like its agent.
 
-The maps of `api.node_maps` are for people: they round times and omit fields. Here fields with their default are left
-out, times are those of the agent's clock, and unknown fields are ignored.
+The maps of `api.node_maps` are for people: they round times and omit fields. This format omits only fields that have
+their default value, and keeps the times of the agent's clock. Decoding ignores unknown fields.
 
 `api/calls/replicate` encodes, and `embedding/replica_state` decodes.
 """

@@ -34,7 +34,8 @@ from .subscriptions import LoadBands, NodeEvent, Subscriptions, changed_labels, 
 
 _SECTION_EVENTS: dict[int, str] = {kind: kind.name.lower() for kind in SectionKind}
 _STATES = {state: NodeState[state.name] for state in State}
-# Number of nodes from which a cluster is large: its records need more memory than the code of all calls.
+# Number of nodes from which the agent imports all API calls in advance. The records then need more memory than that
+# code.
 LARGE = 250
 _NO_HISTORIES: Mapping[str, History] = MappingProxyType({})
 # Limit of remembered name conflicts. A member that keeps changing its name could otherwise fill the memory.
@@ -73,7 +74,7 @@ class Roster:
         self._unix = unix
         self._names = Names()
         self._by_accuser: dict[bytes, str] = {}
-        """Node ids by their short form in a suspicion."""
+        """Full node ids by the id prefix with which a suspicion names its accusers."""
         self._bands = LoadBands()
         self._sections: dict[str, NodeSections] = {}
 
@@ -91,7 +92,7 @@ class Roster:
                 self._view = self._view.replace(attrs.evolve(record, **volatile_fields(member)))
 
     def identity(self, here: bytes) -> None:
-        """Handles a new generation or id of this node. Gossip reports only changes of others."""
+        """Handles a new generation or id of this node. Gossip reports these changes only for other nodes."""
         old = self.view.here
         if here.hex() == old:
             self.changed(Changed(here, ChangeKind.REPLACED), self._member(here))
@@ -109,7 +110,7 @@ class Roster:
             self._remove(change.node_id)
             self._publish_change(_event_name(change), node_id)
             return
-        if change.what is ChangeKind.VITALS and self._can_wait(node_id, member):
+        if change.what is ChangeKind.VITALS and self._can_defer_vitals(node_id, member):
             with self._lock:
                 self._pending[node_id] = member
         else:
@@ -169,8 +170,8 @@ class Roster:
         with self._lock:
             self._view = self.view.remove(node_id)
 
-    def _can_wait(self, node_id: str, member: Member) -> bool:
-        """Returns True if new vitals can be applied lazily: nobody subscribes to them, and the clock offset holds."""
+    def _can_defer_vitals(self, node_id: str, member: Member) -> bool:
+        """Returns True if new vitals can be deferred: no subscriber wants them, and the clock did not drift."""
         sections = self._sections.get(node_id)
         return (
             sections is not None
@@ -189,9 +190,9 @@ class Roster:
         return NO_SOURCES if sections is None else sections.sources
 
     def clocks_ahead(self, step: float) -> Mapping[str, float]:
-        """Returns for each living node by how many seconds its wall clock is ahead of ours, if known.
+        """Returns the seconds by which each living node's wall clock is ahead of this node's, where known.
 
-        `step`: by how much our wall clock is ahead of our `Clock`.
+        `step`: the seconds by which this node's wall clock is ahead of its `Clock`.
         """
         ahead: dict[str, float] = {}
         for node_id, sections in self._sections.items():
@@ -291,7 +292,7 @@ def _event_name(change: Changed) -> str:
 
 
 class Names:
-    """Finds living nodes with the same name. Both are shown, but requests by that name are refused.
+    """Index that finds living nodes with the same name. Both nodes are shown, but requests by that name are refused.
 
     `note` may run for each update of vitals, so an unchanged name must be cheap.
     """

@@ -1,7 +1,7 @@
 """Decodes the sections of a node into fields of its `NodeRecord`. Only `roster` uses it.
 
 `DECODERS` has one function for each kind; `NodeSections` calls it once for each version of a section. Published times
-are converted to our clock. `node.clock` explains why no wall clocks are compared.
+are converted to this node's clock. `node.clock` explains why no wall clocks are compared.
 """
 
 from __future__ import annotations
@@ -28,7 +28,7 @@ log: structlog.typing.FilteringBoundLogger = structlog.get_logger("shoal.agent")
 
 # Maps the program name that detection reports for a model to the backend name that placement uses.
 _BACKENDS = {LLAMA_SERVER: LLAMA_CPP}
-# A node's clock offset is updated only if it changes by more than this. Published times are whole seconds.
+# A node's clock offset is updated only if it changes by more than this many seconds. Published times are whole seconds.
 SHIFT_SECONDS = 0.5
 
 NO_SOURCES: Mapping[str, LabelSource] = MappingProxyType({})
@@ -47,12 +47,12 @@ class NodeSections:
     sources: Mapping[str, LabelSource] = NO_SOURCES
     """The author of each label that an operator has set."""
     history: History | None = None
-    """The node's history in our clock, with impossible times corrected."""
+    """The node's history, converted to the local `Clock`, with impossible times corrected."""
     unreported: dict[str, set[str]] = attrs.field(factory=dict[str, set[str]])
     """The changed labels and runtimes that still wait for an event, by the kind of that event."""
     _decoded: dict[int, tuple[object, dict[str, Any]]] = attrs.field(factory=dict[int, Any])
     _shift: float = 0.0
-    """Seconds to add to the node's times to get times of our `Clock`."""
+    """Seconds to add to the node's times to get times of the local `Clock`."""
     _has_times: bool = False
     _published: History | None = None
     _received_at: float = 0.0
@@ -110,7 +110,7 @@ def volatile_fields(member: Member) -> dict[str, Any]:
     """Returns the `NodeRecord` fields that can change without an event for subscribers.
 
     Besides the vitals, these are `incarnation` and `since`. The incarnation grows when a node refutes a suspicion that
-    never reached us. Our own `since` is set late, because our record is made before gossip has a clock.
+    never reached this node. This node's own `since` is set late, because its record is made before gossip has a clock.
     """
     return {
         "since": member.since,
@@ -121,10 +121,10 @@ def volatile_fields(member: Member) -> dict[str, Any]:
 
 
 def fields_of(kind: int, payload: bytes) -> dict[str, Any]:
-    """Decodes a section. After a bug in the decoder, the section counts as one that cannot be decoded.
+    """Decodes a section. If the decoder crashes, logs the error and treats the section as malformed.
 
     Elsewhere a bug ends the agent, and systemd starts it again. But gossip brings a section to every agent, also after
-    each restart, so it would keep the whole cluster down. Decoders change no state, so it is safe to go on.
+    each restart, so one section could keep the whole cluster down. Decoders change no state, so it is safe to continue.
     """
     try:
         return DECODERS[kind](payload)
@@ -173,13 +173,13 @@ def _optional(field: str, decode: Callable[[bytes], object]) -> Callable[[bytes]
 
 
 def _local_note(note: ScheduleNote, epoch: float) -> ScheduleNote:
-    """Converts the times of a schedule note from its node's clock to our monotonic clock, by subtracting `epoch`."""
+    """Converts the times of a schedule note to the local monotonic clock, by subtracting `epoch`."""
     since = None if note.since is None else note.since - epoch
     return attrs.evolve(note, since=since, deadline=None if note.deadline is None else note.deadline - epoch)
 
 
 def _local_engines(engines: Engines, epoch: float) -> Engines:
-    """Converts published engines for placement: backend names, and expiry times in our monotonic clock.
+    """Converts published engines for placement: backend names, and expiry times in the local monotonic clock.
 
     `epoch`: the seconds to subtract from the publishing node's times.
     """

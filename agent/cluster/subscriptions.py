@@ -1,8 +1,8 @@
 """Subscriptions to changes of the cluster. Each subscriber reads at its own speed, with a limited queue.
 
 The roster publishes; the local API and embedding programs subscribe. The changes that wait for a slow subscriber are
-merged: of two changes of the same node and kind, only the later one stays. If more than `QUEUE` changes wait, they are
-dropped; the subscriber is notified once, and reads the whole view again. So slow subscribers delay nobody, and use
+merged: of two changes of the same node and kind, only the later one is kept. If more than `QUEUE` changes wait, they
+are dropped; the subscriber is notified once, and reads the whole view again. So slow subscribers delay nobody, and use
 limited memory.
 """
 
@@ -27,10 +27,10 @@ QUEUE = 512
 # snapshot. The changes need at most 5 MiB (10 KiB a record), and nothing until a client watches.
 KEPT = 512
 
-# Limit of digits in the revision of a token.
+# Limit of digits read from the revision of a token. A client could otherwise send a number too long for `int`.
 _DIGITS = 18
 
-# This kind of change is sent only to subscribers that ask for it, because every node has one every few seconds.
+# This kind of change is sent only to subscribers that ask for it, because every node samples its vitals once a second.
 VITALS = "vitals"
 
 # Kinds of change that are never merged. The first three mark the start or end of a node's run, and a program that
@@ -112,8 +112,9 @@ class Subscription:
     def begin_watch(self, token: str = "", vitals: Iterable[NodeEvent] = ()) -> str:
         """Subscribes this new queue, so that its reader can resume later. Returns the kind of the watch's first event.
 
-        `snapshot`: there is no `token`. `resumed`: the queue has the changes after `token`, then `vitals`, the current
-        ones of all nodes, because missed vitals are not kept. `resync`: some of those changes are no longer kept.
+        `snapshot`: there is no `token`. `resumed`: the queue has the changes after `token`, followed by `vitals`. Pass
+        the current vitals of all nodes, because missed vitals are not kept. `resync`: some changes after `token` are no
+        longer kept.
         """
         missed = self._source.since(token)
         self._source.keep()
@@ -177,7 +178,7 @@ class Subscription:
 
 
 class Subscriptions:
-    """The subscriptions. Call `publish` after the view was replaced, so that readers find the change in the view.
+    """The subscriptions. Call `publish` after replacing the view, so that readers find the change in the view.
 
     After the first watch, the latest changes are kept, so that clients can resume after a lost connection. Their
     position is the token `BOOT-REVISION`. `boot` is different in each run of the agent.
@@ -205,7 +206,7 @@ class Subscriptions:
 
     @property
     def is_needed(self) -> bool:
-        """True if somebody listens, or may resume later."""
+        """True if there is a subscriber, or a client may resume later."""
         return bool(self._subscriptions) or self._backlog is not None
 
     def publish(self, event: NodeEvent) -> None:

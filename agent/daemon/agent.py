@@ -5,7 +5,7 @@ The local socket comes first, because its lock stops a second agent before it ch
 on disk before the first packet, and READY means that the API answers (sd_notify(3)).
 
 READY could also wait for the join, but then a seed that is down would block the boot of every node. Gossip could start
-before detection, but then the others would see a member without a record.
+before detection, but then other nodes would see a member without a record.
 
 Stop: leave the cluster, then everything else at once. `process.main` runs an agent for a service manager;
 `embed.open_agent` runs one inside another trio program.
@@ -48,7 +48,7 @@ class Agent:
         activated: socket.socket | None = None,
         waits: bool = False,
     ) -> None:
-        """`reread` returns the configuration from its files again, for `reload`. None: always use `config`.
+        """`reread` reads the configuration files again, for `reload`. None: always use `config`.
 
         `activated` is the local socket if systemd has made it. The caller keeps it open. `waits`: without an address,
         the agent serves local users and waits for one, instead of raising AddressUnusable.
@@ -98,7 +98,7 @@ class Agent:
         log.info("agent.stopped", node=self.handle.node_id)
 
     async def heal(self) -> None:
-        """Checks at once if the local sockets still exist, and binds them again if not."""
+        """Checks at once if the local sockets still exist, and binds missing sockets again."""
         for server in self._servers:
             await server.heal()
 
@@ -122,7 +122,9 @@ class Agent:
         for event, fields in state.warnings if state is not None else ():
             log.warning(event, **fields)
         if group and "api.group" in self._config.origins and not self._has_group:
-            log.warning("api.no_group", group=group, hint="the group does not exist, or this user is not in it")
+            log.warning(
+                "api.no_group", group=group, hint="create the group and add the agent's user to it, or change api.group"
+            )
 
     async def _serve(self, task_status: trio.TaskStatus[None]) -> None:
         async with trio.open_nursery() as nursery:
@@ -156,7 +158,7 @@ class Agent:
         )
 
     def _publish_own_sections(self) -> None:
-        """Gives gossip everything that this node says about itself, before the first packet is sent."""
+        """Publishes all sections of this node, before the first packet is sent."""
         parts = self.parts
         # The record refers to the clock of the vitals, so the vitals come first.
         parts.send_vitals()
@@ -192,7 +194,7 @@ class Agent:
             await trio.to_thread.run_sync(lambda: self.api.calls)
 
     async def _save_and_leave(self) -> None:
-        """Leaves the cluster, or waits for the end of a leave that was already started."""
+        """Saves peers and history. Then leaves the cluster, if `node.leave_on_stop` is set or a leave has started."""
         if self.parts.peers is not None:
             self.parts.peers.save()
         self.parts.histories.close()

@@ -1,6 +1,6 @@
 """Collects facts for `shoal doctor`: what this agent knows, and what its peers answer now.
 
-`handle` calls it for the call `doctor`.
+`handle` uses it to answer the `doctor` call.
 """
 
 from __future__ import annotations
@@ -86,7 +86,7 @@ def _own_facts(agent: AgentParts, config: Config) -> DoctorFacts:
 
 
 def _refused_keys(agent: AgentParts) -> tuple[str, ...]:
-    """Returns why key documents were refused, each reason with its latest sender. Forgotten senders do not count."""
+    """Returns why key documents were refused, each reason with its latest sender. Skips forgotten senders."""
     if agent.keys is None:
         return ()
     listed = {member.node_id for member in agent.node.members()}
@@ -107,7 +107,7 @@ def _missed_addresses(agent: AgentParts) -> list[Address]:
 
 
 def _clocks_ahead(agent: AgentParts) -> Mapping[str, float]:
-    """Returns for each peer by how many seconds its wall clock is ahead of ours."""
+    """Returns the seconds by which each peer's wall clock is ahead of this node's."""
     here = agent.node.identity.node_id.hex()
     ahead = agent.roster.clocks_ahead(agent.clock.step)
     return {agent.roster.name_of(node_id): seconds for node_id, seconds in ahead.items() if node_id != here}

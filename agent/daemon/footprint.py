@@ -32,12 +32,12 @@ UNWANTED = ("rich", "better_exceptions", "_hashlib", "bz2", "lzma", "_pickle")
 # The standard library does: `singledispatch` reads annotations, and `typing` has a slot named `__doc__`.
 _UNDESCRIBED = ("shoal.", "trio", "structlog")
 
-_TPFLAGS_READY = 1 << 12  # of the C API
+_TPFLAGS_READY = 1 << 12  # Py_TPFLAGS_READY in the C API
 
 # The parameter of mallopt(3) that limits the number of heaps.
 _M_ARENA_MAX = -8
 
-# New objects between two garbage collections during the start. With fewer, more half-made objects are frozen.
+# New objects between two garbage collections during the start. A lower value freezes more temporary objects.
 _START_THRESHOLD = 5000
 
 
@@ -120,7 +120,10 @@ def _drop_descriptions(objects: list[object]) -> None:
 
 
 def _is_ready_class(item: object) -> bool:
-    """A collection can interrupt the creation of a class. Reading any attribute would then complete it too early."""
+    """Returns True for a fully created class, without reading its attributes.
+
+    A collection can interrupt the creation of a class. Reading any attribute would then complete the class too early.
+    """
     return issubclass(type(item), type) and bool(vars(type)["__flags__"].__get__(item) & _TPFLAGS_READY)
 
 

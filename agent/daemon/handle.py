@@ -1,6 +1,6 @@
 """The running agent as the local API uses it. See `api.agent_handle` for the methods.
 
-The types of `node` and `cluster` are those of that interface. Sockets and gossip are reached only through the parts.
+That interface uses the types of `node` and `cluster` directly. Sockets and gossip are reached only through the parts.
 """
 
 from __future__ import annotations
@@ -43,15 +43,15 @@ if TYPE_CHECKING:
 
 log: structlog.typing.FilteringBoundLogger = structlog.get_logger("shoal.agent")
 
-# Seconds after which `join` reports who did not answer. A name is normally resolved after one or two round trips.
+# Limit in seconds that `join` waits for answers. A seed normally appears as a member after one or two round trips.
 JOIN_SECONDS = 5.0
 
 
 class RunningAgent:
     """Implements `AgentHandle` with the parts of an agent.
 
-    `ready`: the agent serves requests. `leaving`: a leave was started. `ending`: it leaves or stops. `reread`: returns
-    the configuration from its files again.
+    `ready`: the agent serves requests. `leaving`: a leave was started. `ending`: set when the agent begins to leave or
+    stop. `reread`: reads the configuration files again.
     """
 
     def __init__(
@@ -100,7 +100,7 @@ class RunningAgent:
         return self._parts.own_record.detected
 
     def label_sources(self, node_id: str) -> Mapping[str, LabelSource]:
-        # Our own sources are known before the record is published.
+        # This node's sources are known before the record is published.
         return self._parts.own_record.sources if node_id == self.node_id else self._parts.roster.label_sources(node_id)
 
     @property
@@ -142,7 +142,7 @@ class RunningAgent:
     def clock_warning(self) -> str:
         ahead = self._parts.roster.clocks_ahead(self.wall_step)
         offset = apart(ahead_of_peers([seconds for node, seconds in ahead.items() if node != self.node_id]))
-        return f"the clock of this machine is {offset}, compared with its peers'" if offset else ""
+        return f"the clock of this machine is {offset}, compared with its peers" if offset else ""
 
     def next_seed(self) -> int:
         return request_seed(self.node_id, next(self._placements)) >> (64 - SEED_BITS)
@@ -228,12 +228,12 @@ class RunningAgent:
         """
         wanted, answered = await self._parts.addresses.join(addresses), 0
         with trio.move_on_after(JOIN_SECONDS), self.subscriptions.subscribe() as changes:
-            while (answered := self._living_of(wanted)) < len(wanted):
+            while (answered := self._count_living(wanted)) < len(wanted):
                 await changes.next_change()
         return answered
 
-    def _living_of(self, hosts: Sequence[set[str]]) -> int:
-        """Returns at how many of these hosts a living member is known. A host has one or more addresses."""
+    def _count_living(self, hosts: Sequence[set[str]]) -> int:
+        """Returns how many of these hosts have a living member. Each host is a set of addresses."""
         living = {record.addr for record in self.view if record.state.is_living}
         return sum(not living.isdisjoint(host) for host in hosts)
 

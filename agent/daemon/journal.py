@@ -1,8 +1,8 @@
 """Sends log entries to the systemd journal with fields, for `journalctl FIELD=value`. Only `logs` uses it.
 
 An entry is one datagram with `KEY=value` lines. A value with a line break is written as `KEY`, its length in eight
-bytes (little-endian), and its bytes (systemd.io, "Native Journal Protocol"). The library systemd-python needs headers
-and a compiler, while this needs forty lines. Lines on stderr also reach the journal, but only with a priority.
+bytes (little-endian), and its bytes (systemd.io, "Native Journal Protocol"). The systemd-python library is not used,
+because it needs C headers and a compiler. Lines on stderr also reach the journal, but without fields.
 """
 
 from __future__ import annotations
@@ -17,7 +17,8 @@ from typing import TextIO
 
 SOCKET = "/run/systemd/journal/socket"
 
-# Limits that keep an entry below the usual send buffer of 208 KiB, because it is sent whole or not at all.
+# Limits of a value, of the number of fields and of a field name. Together they keep an entry below the usual send
+# buffer of 208 KiB; a larger entry is not sent at all.
 _VALUE_BYTES = 4096
 _FIELDS = 32
 _NAME_CHARACTERS = 64

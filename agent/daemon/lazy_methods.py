@@ -1,7 +1,7 @@
 """Compiles the methods that attrs generates at their first use, instead of at import.
 
 attrs writes the source of `__init__`, `__repr__`, `__eq__` and `__hash__` for each class, and compiles it in each
-process. The agent and trio define 200 such classes and never call most of these methods. Compiling them all took a
+process. The agent and trio define 200 attrs classes and never call most of these methods. Compiling them all took a
 fifth of the CPU time of a start.
 
 The alternatives: `dataclasses` compiles in the same way; shared methods that loop over the fields are slower at each
@@ -23,7 +23,7 @@ _GENERATED = ("def __init__(", "def __repr__(", "def __eq__(", "def __hash__(")
 
 
 class _LazyMethod:
-    """A descriptor that compiles a method when it is first read, and puts the method in its own place in the class.
+    """A descriptor that compiles a method when it is first read, and then replaces itself with that method.
 
     Two threads may both compile the method. They get equal functions, so no lock is needed.
     """

@@ -20,7 +20,7 @@ from ..errors import ShoalError
 
 @attrs.frozen(kw_only=True)
 class Listeners:
-    """The listeners of an agent. None: disabled by the configuration."""
+    """The listeners of an agent. A listener is None if the configuration disables it."""
 
     local: Listener | ActivatedListener | None
     http: Listener | None
@@ -28,7 +28,7 @@ class Listeners:
 
     @property
     def http_places(self) -> list[str]:
-        """Returns the addresses of HTTP: a path, an address with port, or both."""
+        """The addresses at which HTTP is served: a socket path, a loopback address with port, or both."""
         return [listener.path for listener in (self.http, self.loopback) if listener is not None]
 
     def servers(self, api: Api, config: Config) -> tuple[Server, ...]:

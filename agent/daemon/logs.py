@@ -30,10 +30,10 @@ def configure(
     environ: Mapping[str, str] | None = None,
     cache_loggers: bool = True,
 ) -> None:
-    """Sends all events from `level` on to `stream`.
+    """Sends all events of `level` or higher to `stream`.
 
-    `style` json writes one object on a line. human and auto write text, in colour on a terminal unless NO_COLOR is set.
-    If `stream` leads to the journal, auto sends entries with fields to the journal's socket instead. With
+    The `json` style writes one object per line. `human` and `auto` write text, in colour on a terminal unless NO_COLOR
+    is set. If `stream` leads to the journal, `auto` sends entries with fields to the journal's socket instead. With
     `cache_loggers=False`, loggers are not cached, so that a later configuration also applies to them.
     """
     out = sys.stderr if stream is None else stream

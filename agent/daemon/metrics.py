@@ -30,7 +30,7 @@ _DROPS = {
 _REFUSED, _MALFORMED, _STREAMS = "refused: ", "malformed: ", "streams: "
 # Protocol counters that have their own metric -> its name and help.
 _DEDICATED = {
-    "probes sent": ("shoal_probes_sent_total", "Probe rounds that began."),
+    "probes sent": ("shoal_probes_sent_total", "Probe rounds that this node started."),
     "probes acked": ("shoal_probes_acked_total", "Probe rounds that were acknowledged."),
     "probes acked by stream": (
         "shoal_probes_acked_by_stream_total",
@@ -38,7 +38,7 @@ _DEDICATED = {
     ),
     "probes failed": ("shoal_probes_failed_total", "Probe rounds without an answer."),
     "accusations": ("shoal_suspicions_total", "Suspicions that this node raised."),
-    "refuted": ("shoal_refutations_total", "Suspicions of this node that it refuted."),
+    "refuted": ("shoal_refutations_total", "Suspicions against this node that it refuted."),
     "sends failed": ("shoal_sends_failed_total", "Packets this machine refused to send."),
 }
 _TRAFFIC_LABELS = ("transport", "direction")
@@ -162,8 +162,8 @@ def _durations(name: str, about: str, read: Callable[[AgentParts], Histogram]) -
 
 METRICS: tuple[Metric[AgentParts], ...] = (
     _metric("shoal_build_info", "Version of the agent; always 1.", lambda _: (((__version__,), 1),), "version"),
-    _metric("shoal_members", "Nodes in this node's view, itself included, by state.", _members, "state"),
-    _metric("shoal_member_changes_total", "Changes of members in this node's view.", _changes, "change"),
+    _metric("shoal_members", "Known nodes, including this node, by state.", _members, "state"),
+    _metric("shoal_member_changes_total", "Member changes that this node saw, by kind.", _changes, "change"),
     _metric("shoal_isolated", "1 while this node hears no other node.", lambda p: one(int(p.node.isolated))),
     _metric(
         "shoal_unreachable",
@@ -176,18 +176,18 @@ METRICS: tuple[Metric[AgentParts], ...] = (
     _durations("shoal_probe_round_trip_seconds", "Time from a direct ping to its ack.", lambda p: p.node.round_trips),
     _metric(
         "shoal_traffic_packets_total",
-        "Packets of gossip by UDP, requests and replies by TCP.",
+        "Gossip packets (UDP), and gossip requests and replies (TCP).",
         _packets,
         *_TRAFFIC_LABELS,
     ),
-    _metric(
-        "shoal_traffic_bytes_total", "Bytes of gossip, without headers of IP, UDP and TCP.", _bytes, *_TRAFFIC_LABELS
-    ),
+    _metric("shoal_traffic_bytes_total", "Gossip bytes, without IP, UDP and TCP headers.", _bytes, *_TRAFFIC_LABELS),
     _metric("shoal_packets_dropped_total", "Dropped packets, by reason.", _drops, "reason"),
     _metric("shoal_streams_failed_total", "TCP requests that got no answer.", _streams, "reason"),
-    _metric("shoal_news_queued", "Rows and sections that wait to be sent.", lambda p: one(p.node.queued)),
-    _metric("shoal_syncs_total", "Comparisons of whole tables with other nodes, by kind.", _syncs, "kind"),
-    _metric("shoal_protocol_events_total", "Further events of the protocol, by name.", _other_events, "event"),
+    _metric("shoal_news_queued", "Member updates and sections that wait to be sent.", lambda p: one(p.node.queued)),
+    _metric("shoal_syncs_total", "Comparisons of the whole member table with other nodes, by kind.", _syncs, "kind"),
+    _metric(
+        "shoal_protocol_events_total", "Protocol events that no other metric counts, by name.", _other_events, "event"
+    ),
     _durations(
         "shoal_loop_lag_seconds",
         "Delay of timers, which shows how long the agent delays packets.",
@@ -195,11 +195,11 @@ METRICS: tuple[Metric[AgentParts], ...] = (
     ),
     _metric(
         "shoal_tasks",
-        "Tasks of the event loop, those of a host program included.",
+        "Tasks in the event loop, including the tasks of a host program.",
         lambda _: one(trio.lowlevel.current_statistics().tasks_living),
     ),
-    _metric("shoal_state_writes_total", "Writes of files of the state directory.", _writes, "outcome"),
-    _metric("shoal_state_unwritten", "Files of the state directory whose last write failed.", _unwritten),
+    _metric("shoal_state_writes_total", "File writes in the state directory, by outcome.", _writes, "outcome"),
+    _metric("shoal_state_unwritten", "Files in the state directory whose last write failed.", _unwritten),
     _metric("shoal_claims_held", "Active claims on this node.", lambda p: one(len(p.claims.ledger))),
     _metric("shoal_claims_total", "Claims on this node, by outcome.", _claim_outcomes, "outcome"),
     _metric(
@@ -208,11 +208,13 @@ METRICS: tuple[Metric[AgentParts], ...] = (
         lambda p: by_key(p.own_record.survey_seconds),
         "probe",
     ),
-    _metric("shoal_warnings", "Warnings of detection about this machine.", lambda p: one(len(p.own_record.warnings))),
+    _metric(
+        "shoal_warnings", "Current detection warnings about this machine.", lambda p: one(len(p.own_record.warnings))
+    ),
     _metric("process_cpu_seconds_total", "CPU time of the agent, user plus system.", _cpu_seconds),
-    _metric("process_start_time_seconds", "Unix time of the start.", _start_time),
-    _metric("process_resident_memory_bytes", "Resident memory.", lambda _: _memory(1)),
-    _metric("process_virtual_memory_bytes", "Virtual memory.", lambda _: _memory(0)),
-    _metric("process_open_fds", "Open descriptors.", _open_descriptors),
-    _metric("process_max_fds", "Limit of open descriptors.", _descriptor_limit),
+    _metric("process_start_time_seconds", "Unix time at which the agent started.", _start_time),
+    _metric("process_resident_memory_bytes", "Resident memory of the agent.", lambda _: _memory(1)),
+    _metric("process_virtual_memory_bytes", "Virtual memory of the agent.", lambda _: _memory(0)),
+    _metric("process_open_fds", "Open file descriptors.", _open_descriptors),
+    _metric("process_max_fds", "Limit of open file descriptors.", _descriptor_limit),
 )

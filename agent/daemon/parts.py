@@ -1,4 +1,4 @@
-"""The composition: constructs the parts of one agent from its configuration. Starts nothing and sends nothing.
+"""Constructs the parts of one agent from its configuration. Starts nothing and sends nothing.
 
 Only this module imports all of `node`, `cluster` and `net`. A part gets its neighbours as arguments or callbacks.
 
@@ -99,7 +99,7 @@ class AgentParts:
 
     @property
     def address(self) -> Address:
-        """The address at which others reach this node's gossip."""
+        """The address at which other nodes reach this node's gossip."""
         return self.node.address
 
     @property
@@ -109,7 +109,7 @@ class AgentParts:
 
     @property
     def unreachable(self) -> str:
-        """The reason why other nodes cannot reach this one; empty if they can."""
+        """The reason why other nodes cannot reach this node; empty if they can."""
         missing = self.addresses.missing
         return f"no gossip yet: {missing}" if missing else unreachable_text(self.node)
 
@@ -147,13 +147,16 @@ class AgentParts:
         try:
             self.driver.publish(SectionKind.RECORD, payload)
         except SectionTooLarge as error:
-            raise Refused(f"the record would have {error.size} bytes", hint="use fewer or shorter labels") from error
+            raise Refused(
+                f"the record would have {error.size} bytes, which is more than gossip can send",
+                hint="use fewer or shorter labels",
+            ) from error
 
 
 def assemble(config: Config, undo: ExitStack, *, waits: bool) -> AgentParts:
     """Opens the state directory and the gossip sockets, and returns the connected parts. `undo` closes everything.
 
-    `waits`: it is no error if this machine has no address yet.
+    `waits`: if this machine has no address yet, the parts are constructed without one, instead of raising an error.
 
     Raises:
         ShoalError: the state directory, a seed, the gossip address or the key file cannot be used.
@@ -237,7 +240,7 @@ def _connect_keys(keys: KeyManager, parts: AgentParts) -> None:
 
 
 def _may_override(group_calls: Sequence[str], uid: int) -> bool:
-    """Returns True if a user may replace labels of detection and configuration."""
+    """Returns True if a user may override detected and configured labels."""
     return is_administrators(uid) or "labels_override" in group_calls
 
 

@@ -31,16 +31,16 @@ log: structlog.typing.FilteringBoundLogger = structlog.get_logger("shoal.agent")
 SWITCH_SECONDS = 0.0005
 # Seconds between two tries to start, while an address or disk is missing.
 RETRY_SECONDS = 2.0
-# Seconds by which each try extends the start timeout of the service manager; more than one try takes.
+# Seconds by which each try extends the start timeout of the service manager. It must be longer than one try.
 _EXTEND_SECONDS = 30.0
 # Seconds after which an agent that still cannot serve its users ends with exit code 75, so that the service manager
 # starts it again. A unit that is starting holds up the boot (multi-user.target), `systemctl restart` and `apt`.
 _START_SECONDS = 15.0
 # Seconds between two checks for a changed status line. Failed state writes are retried at the same interval.
 STATUS_SECONDS = 5.0
-# The wanted soft limit of open files; each client of the local socket needs one. The default of 1024 protects programs
-# that use select(2), which the agent does not. The hard limit can be a million, which would slow down child programs
-# that close every possible descriptor.
+# Soft limit of open files that the agent asks for; each client of the local socket needs one. The default of 1024
+# protects programs that use select(2), which the agent does not. The hard limit can be a million, which would slow down
+# child programs that close every possible descriptor.
 DESCRIPTORS = 16384
 
 
@@ -121,7 +121,7 @@ async def agent_when_possible(
             if error.message != reported:
                 reported = error.message
                 log.warning(
-                    "agent.waiting", error=reported, hint="the start continues by itself when this problem ends"
+                    "agent.waiting", error=reported, hint="the agent starts by itself once this problem is fixed"
                 )
             if notifier.has_manager and trio.current_time() - began >= _START_SECONDS:
                 raise TryAgain(error.message, hint=error.hint) from error
@@ -150,7 +150,7 @@ async def _handle_signals(
     *,
     survives_hangup: bool,
 ) -> None:
-    """Handles signals. SIGHUP reloads; all others, and the end of the terminal, stop the agent.
+    """Handles signals: SIGHUP reloads, unless the terminal has closed. All other signals stop the agent.
 
     A reload that has not started yet will read the latest files, so a second one is not queued.
     """
@@ -165,7 +165,7 @@ async def _handle_signals(
 
 
 async def _watch_lifeline(lifeline: int, agent: Agent, notifier: Notifier) -> None:
-    """Stops the agent when the descriptor is closed. If a byte comes first, it runs on (`shoal demo --keep`)."""
+    """Stops the agent when the descriptor is closed. If a byte arrives first, keeps running (`shoal demo --keep`)."""
     with contextlib.suppress(OSError):  # a regular file cannot be polled, but reading it does not block
         await trio.lowlevel.wait_readable(lifeline)
     if not os.read(lifeline, 1):
@@ -213,5 +213,5 @@ def raise_descriptor_limit() -> int:
     try:
         resource.setrlimit(resource.RLIMIT_NOFILE, (wanted, hard))
     except (OSError, ValueError):
-        return soft  # macOS has another limit too
+        return soft  # macOS has a further limit, below the hard limit
     return wanted

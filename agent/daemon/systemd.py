@@ -32,7 +32,7 @@ class Notifier:
         self._notify(f"STATUS={text}")
 
     def reloading(self, now_us: int) -> None:
-        """Reports a reload, with its monotonic time in us, as Type=notify-reload requires. `ready` ends it."""
+        """Reports a reload, with the monotonic microseconds that Type=notify-reload requires. `ready` ends it."""
         self._notify(f"RELOADING=1\nMONOTONIC_USEC={now_us}")
 
     def waiting(self, status: str, seconds: float) -> None:

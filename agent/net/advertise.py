@@ -23,18 +23,19 @@ def advertised(
 ) -> tuple[Address, str]:
     """Returns the address to advertise, and why it was chosen ("" if it is configured or bound).
 
-    If the socket is bound to all addresses, it is the one on the route to the seeds. Without a route, as on a LAN
-    without a gateway, it is the machine's only address besides loopback, or the one on the route to a `known` node.
+    If the socket is bound to all addresses, chooses the address on the route to the seeds, or else on the default
+    route. A LAN without a gateway has no default route. Then it chooses the machine's only address besides loopback, or
+    the address on the route to a `known` node.
 
     Raises:
-        BadConfiguration: the configured one is a broadcast address.
+        BadConfiguration: the configured address is a broadcast address.
         AddressUnusable: the machine has no address that matches the configured rule now.
-        NoRoute: bound to all addresses, and it is unclear which of them others can reach.
+        NoRoute: bound to all addresses, and it is unclear which of them other nodes can reach.
     """
     if configured is not None:
         choice = choose(configured)
         if fault := broadcast_fault(choice.host):
-            hint = "give the address at which others reach this node"
+            hint = "set gossip.advertise to the address at which other nodes reach this node"
             raise BadConfiguration(f"gossip.advertise: {fault}", hint=hint)
         advertised, port = with_port(choice, configured, bound[1])
         return (advertised, port or bound[1]), choice.why

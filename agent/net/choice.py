@@ -17,6 +17,7 @@ from ..config.own_address import AddressSetting, OwnAddress
 from ..errors import AddressUnusable
 from .interfaces import LocalAddress, local_addresses
 
+# Limit of addresses or interfaces in one error message, so that it stays readable.
 _SHOWN = 8
 
 
@@ -31,10 +32,11 @@ class Choice:
 def choose(setting: AddressSetting, addresses: Iterable[LocalAddress] | None = None) -> Choice:
     """Returns the address of this machine that a rule selects.
 
-    If several match, the first one in the kernel's order: IPv4 before IPv6, link-local ones last.
+    If several match, link-local IPv6 addresses come last, then primary wins over secondary, and IPv4 over IPv6. The
+    kernel's order breaks a tie.
 
     Raises:
-        AddressUnusable: none matches now. It may appear with DHCP, a VPN or a device.
+        AddressUnusable: no address matches now. One may appear with DHCP, a VPN or a device.
     """
     if not isinstance(setting, OwnAddress):
         return Choice(setting[0])
@@ -82,7 +84,7 @@ def _why_none(rule: OwnAddress, known: list[LocalAddress]) -> str:
     names = list(dict.fromkeys(address.interface for address in known))
     close = nearest(rule.interface, names)
     meant = f"; did you mean {close}?" if close else ""
-    return f"no interface of this name has an address now; available: {_listed(names)}{meant}"
+    return f"no interface with this name has an address now; interfaces with an address: {_listed(names)}{meant}"
 
 
 def _listed(words: list[str]) -> str:

@@ -46,16 +46,16 @@ log: structlog.typing.FilteringBoundLogger = structlog.get_logger("shoal.gossip"
 LAG_SECONDS = 1.0
 # CLOCK_BOOTTIME gaining this many seconds on CLOCK_MONOTONIC means a suspend. A smaller gain is measurement noise.
 SUSPEND_SECONDS = 0.5
-# Seconds of absence after which packets in the socket's buffer are dropped. Nobody waits for their answers, and the
-# kernel kept only the oldest ones.
+# Seconds of absence after which packets in the socket's buffer are dropped. Their senders no longer wait for an answer,
+# and the kernel kept only the oldest ones.
 OLD_SECONDS = 10.0
 # Limit of log events kept in `notes`. The node logs each kind once a minute, so they cover the last minutes.
 KEPT_NOTES = 32
-# Minimum interval between two log lines about the same unresolved seed; seeds are looked up more often than this.
+# Minimum seconds between two log lines about the same unresolved seed; seeds are looked up more often than this.
 UNRESOLVED_SECONDS = 60.0
-# Limits for reporting changes to the observer: how many are reported immediately, and the seconds spent on the rest in
-# each later turn of the event loop. An ack can be delayed by that time.
+# Limit of changes that one input reports to the observer immediately, so that a large sync does not block the loop.
 CHANGES_AT_ONCE = 32
+# Limit in seconds for reporting the remaining changes in each later turn of the loop. An ack can wait this long.
 TURN_SECONDS = 0.01
 # Limit of seed addresses added by `join`, because each of them is retried indefinitely.
 MAX_ADDED_SEEDS = 64
@@ -76,7 +76,7 @@ class Observer(Protocol):
 class Driver:
     """One node on one pair of sockets. `run` runs until cancelled. Call the commands in trio's thread.
 
-    `counters`: those of the node, and errors of the sockets. `notes`: the latest notes with their Unix times.
+    `counters`: failed connections and dropped datagrams. `notes`: the node's latest log events, with their Unix times.
     """
 
     def __init__(
@@ -160,11 +160,11 @@ class Driver:
         served.close()
 
     def move(self, address: Address) -> None:
-        """Changes the address of this node, and tells the others."""
+        """Changes the address of this node, and tells the other nodes."""
         self.execute(self.node.move(address, trio.current_time()))
 
     def forget(self, node_id: bytes) -> None:
-        """Makes a tombstone of a member. Raises gossip's UnknownNode."""
+        """Replaces a member with a tombstone. Raises gossip's UnknownNode."""
         self.execute(self.node.forget(node_id, trio.current_time()))
 
     def echo(self, node_id: bytes, *, full: bool) -> int | None:
@@ -291,7 +291,7 @@ class Driver:
     def traffic(self) -> Mapping[tuple[str, str], Traffic]:
         """Returns the traffic by transport (udp, tcp) and direction (received, sent).
 
-        For TCP it counts requests and replies of both sides.
+        For TCP it counts requests and replies, both as client and as server.
         """
         streams = self._streams
         return {

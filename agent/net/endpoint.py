@@ -1,7 +1,8 @@
 """The endpoint of gossip: the bound sockets, and the advertised address. Only `daemon/parts` uses it.
 
 A machine may have no address yet when the agent starts: DHCP is late, or a cable is unplugged. Then the agent serves
-its local users without gossip, and `AddressWatch.wait` binds as soon as there is one. Later, `run` follows each change.
+its local users without gossip, and `AddressWatch.wait` binds as soon as there is an address. Later, `run` follows each
+change.
 """
 
 import contextlib
@@ -125,7 +126,9 @@ class AddressWatch:
         while self.missing:
             if self.missing != self._logged_error:
                 self._logged_error = self.missing
-                log.warning("agent.waiting", error=self.missing, hint="gossip starts by itself when this problem ends")
+                log.warning(
+                    "agent.waiting", error=self.missing, hint="gossip starts by itself once this problem is fixed"
+                )
             await trio.sleep(RETRY_SECONDS)
             try:
                 endpoint = open_endpoint(self._gossip, self._known)
@@ -164,8 +167,8 @@ class AddressWatch:
     def _bind_again(self, choice: Choice) -> None:
         """Binds the address that the rule selects now, for example after a new DHCP lease, on the same port.
 
-        Also binds a link-local address again when its interface was created again, because the kernel has then given it
-        another number, and the old sockets reach nobody.
+        Also binds a link-local address again after its interface was re-created. The interface then has another index,
+        and the old sockets reach no node.
         """
         if choice.host != self._choice.host or self._is_stale(choice.host):
             self._driver.bind(*bind_pair(choice.host, self._driver.bound[1]))
@@ -186,6 +189,6 @@ class AddressWatch:
     def _log_once(self, error: ShoalError) -> None:
         """Logs once that no address matches the rule. A missing route is not logged, because it often ends soon."""
         if not isinstance(error, NoRoute) and error.message != self._logged_error:
-            hint = error.hint or "the agent continues by itself when this problem ends"
+            hint = error.hint or "the agent continues by itself once this problem is fixed"
             log.warning("agent.no_address", error=error.message, hint=hint)
             self._logged_error = error.message

@@ -32,9 +32,10 @@ _ADDRESS = struct.Struct("=BBBBI")
 _ATTRIBUTE = struct.Struct("=HH")
 # Flags: secondary (for IPv6: temporary), duplicate, deprecated, and not yet checked for a duplicate.
 _SECONDARY, _UNUSABLE = 0x01, 0x08 | 0x20 | 0x40
-# Limits of the kernel's answer, which comes at once in parts of at most 32 KiB.
+# Limits of the kernel's answer: bytes in one read, and number of reads. The kernel sends parts of at most 32 KiB.
 _ANSWER_BYTES, _MAX_ANSWERS = 65536, 256
-_SECONDS = 1.0
+# Timeout of one read. The kernel normally answers at once.
+_TIMEOUT_SECONDS = 1.0
 # The ioctl for the hardware type of an interface (netdevice(7)).
 _SIOCGIFHWADDR = 0x8927
 
@@ -62,7 +63,7 @@ def local_addresses() -> list[LocalAddress]:
 def _dump() -> Iterator[bytes]:
     """Asks the kernel for all addresses, and yields the body of each RTM_NEWADDR message."""
     with socket.socket(socket.AF_NETLINK, socket.SOCK_RAW | socket.SOCK_CLOEXEC, socket.NETLINK_ROUTE) as sock:
-        sock.settimeout(_SECONDS)
+        sock.settimeout(_TIMEOUT_SECONDS)
         sock.sendto(_HEADER.pack(_HEADER.size + _ADDRESS.size, _RTM_GETADDR, _REQUEST_DUMP, 1, 0) + bytes(8), (0, 0))
         for kind, body in _messages(sock):
             if kind in (_NLMSG_DONE, _NLMSG_ERROR):

@@ -6,7 +6,7 @@ nothing is sent. The interface with this address has a hardware type. The altern
 different on each system), and round trips, which do not distinguish a tunnel from a distant node.
 
 Direct links in the same network are not distinguished from routed ones. Most clusters are in one network, so this would
-give all nodes the same points.
+give all nodes the same score.
 
 `daemon/parts` gives it to the roster.
 """
@@ -26,7 +26,7 @@ CHECK_SECONDS = 60.0
 _TUNNELS = frozenset({512, 768, 769, 776, 778, 823, 65534})
 _THUNDERBOLT = "thunderbolt-net"
 _INTERFACES = Path("/sys/class/net")
-# Limit of remembered links: the default limit of members.
+# Limit of cached links, equal to the default of `gossip.max_members`. Without it, old addresses would pile up.
 _REMEMBERED = 20_000
 
 
@@ -70,7 +70,7 @@ class Links:
     async def check(self, changed: Callable[[], None]) -> None:
         """Reads interfaces and routes once, and calls `changed` if a link changed.
 
-        Reads in a thread, because thousands of route lookups take several milliseconds.
+        Reads in a thread, because thousands of route lookups would block the event loop.
         """
         hosts = tuple(self._known)
         special, known = await trio.to_thread.run_sync(_read_links, hosts, abandon_on_cancel=True)

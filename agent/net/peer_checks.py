@@ -14,7 +14,7 @@ from ...gossip.values.address import address_text
 from ...gossip.values.member import Address, Member
 from .driver import Driver
 
-# Limit of peers to ask: all of a small cluster, a sample of a large one.
+# Limit of peers to ask, so that the doctor does not flood a large cluster. Above it, a random sample is asked.
 PEERS_ASKED = 64
 # Pings to each peer. At 20 % packet loss, about one peer in twenty fails all three.
 TRIES = 3
@@ -24,7 +24,7 @@ _TCP_SECONDS = 2.0
 
 @attrs.define
 class PeerAnswers:
-    """The answers of one peer."""
+    """The checks that one peer passed: a small ping, a full-size ping, a TCP connect (None: not tried)."""
 
     udp: bool = False
     udp_full: bool = False
@@ -64,7 +64,7 @@ async def _echo_round(driver: Driver, answers: Mapping[bytes, PeerAnswers], wait
 
 
 async def listening_at(addresses: Iterable[Address], here: Address) -> list[str]:
-    """Returns the addresses that accept a connection, except our own. Tries at most `PEERS_ASKED`."""
+    """Returns the addresses that accept a connection, except `here`. Tries at most `PEERS_ASKED`."""
     others = [address for address in dict.fromkeys(addresses) if address != here][:PEERS_ASKED]
     accepting = await _accepting(others)
     return [address_text(address) for address in others if address in accepting]

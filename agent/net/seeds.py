@@ -1,7 +1,7 @@
 """Resolves seeds: addresses, names, SRV records and files. Each try resolves them again.
 
 The system's resolver has no function for SRV records (RFC 2782). Implementing it here would need search lists, retries,
-TCP and EDNS. So they need dnspython, which is the optional extra `srv`, and is imported only if a seed needs it.
+TCP and EDNS. So SRV seeds need dnspython (the optional `srv` extra), which is imported only if a seed needs it.
 
 Used by `driver` and `endpoint` to join, and by the doctor.
 """
@@ -23,10 +23,10 @@ from .udp import address_of
 
 # Limit in seconds of a lookup, so that a silent resolver does not delay other seeds.
 LOOKUP_SECONDS = 5.0
-# Limits of a seed file. A cluster needs only a few seeds, and each one is resolved and asked.
+# Limits of a seed file, in bytes and in seeds. A cluster needs only a few seeds, and each one is resolved and asked.
 MAX_FILE_BYTES = 64 * 1024
 MAX_FILE_SEEDS = 256
-# Limit of targets of one SRV record. Others are ignored.
+# Limit of targets of one SRV name, because each target is resolved and asked. Further targets are ignored.
 MAX_TARGETS = 32
 
 
@@ -42,8 +42,8 @@ def check_seeds(seeds: Iterable[Seed]) -> None:
                 _resolver_module()
             except ImportError as error:
                 raise BadConfiguration(
-                    f"gossip.seeds: {seed} needs the library dnspython, which is not installed",
-                    hint="pip install 'shoal[srv]'",
+                    f"gossip.seeds: {seed} needs the dnspython library, which is not installed",
+                    hint="run pip install 'shoal[srv]'",
                 ) from error
 
 
@@ -69,7 +69,7 @@ async def resolve_each(seeds: Iterable[Seed]) -> tuple[dict[Seed, tuple[Address,
             failures[seed_text(seed)] = f"the resolver did not answer within {LOOKUP_SECONDS:.0f} s"
         else:
             if not isinstance(seed, tuple):
-                # Each name in a file or record has its own deadline, so one that hangs does not cost the others.
+                # Each name in a file or record has its own deadline, so a hanging lookup does not fail the other names.
                 addresses, unresolved = await resolve_seeds(addresses)
                 failures.update(unresolved)
             resolved[seed] = tuple(addresses)
@@ -113,7 +113,7 @@ def read_seeds(path: str) -> tuple[list[Address], dict[str, str]]:
         if not given:
             continue
         if len(seeds) + len(failures) >= MAX_FILE_SEEDS:
-            failures[f"{where}:{number}"] = f"expected at most {MAX_FILE_SEEDS} seeds; the rest is not read"
+            failures[f"{where}:{number}"] = f"expected at most {MAX_FILE_SEEDS} seeds; the rest of the file is ignored"
             break
         try:
             seeds[parse_seed(given)] = None
@@ -126,10 +126,10 @@ def _read_text(path: str) -> str:
     """Reads the file. Raises OSError, or ValueError if it is not a text file within the limits."""
     with open(path, "rb", opener=lambda name, flags: os.open(name, flags | os.O_NONBLOCK)) as file:
         if not stat.S_ISREG(os.fstat(file.fileno()).st_mode):
-            raise ValueError("it is not a regular file")
+            raise ValueError("the path is not a regular file")
         content = file.read(MAX_FILE_BYTES + 1)
     if len(content) > MAX_FILE_BYTES:
-        raise ValueError(f"the file is too large: expected at most {MAX_FILE_BYTES} bytes")
+        raise ValueError(f"the file is larger than the limit of {MAX_FILE_BYTES} bytes")
     try:
         return content.decode("utf-8-sig")
     except UnicodeDecodeError as error:
@@ -140,13 +140,13 @@ def srv_targets(name: str, seconds: float) -> list[Address]:
     """Returns the targets of a record with their ports, by priority and weight. Blocks for at most `seconds`.
 
     Raises:
-        NoRecord: there is none, or no name server answered.
+        NoRecord: the name has no usable SRV record, or no name server answered.
     """
     module = _resolver_module()
     try:
         answer: Any = resolver().resolve(name, "SRV", lifetime=seconds, search=False)
     except module.NXDOMAIN:
-        raise NoRecord("there is no such name") from None
+        raise NoRecord("the name does not exist in DNS") from None
     except module.NoAnswer:
         raise NoRecord("the name has no SRV record") from None
     except module.LifetimeTimeout:
@@ -157,7 +157,7 @@ def srv_targets(name: str, seconds: float) -> list[Address]:
     # A target of "." means that the service does not exist.
     targets = [(host.rstrip("."), port) for _, _, host, port in records if host != "." and port > 0]
     if not targets:
-        raise NoRecord("the record says that the service is not offered")
+        raise NoRecord("the SRV record says that the service is not offered")
     return targets[:MAX_TARGETS]
 
 

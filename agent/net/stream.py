@@ -27,10 +27,11 @@ _LENGTH = struct.Struct("<I")
 FRAME_BYTES = STREAM_BYTES
 # Limit in seconds for a connection, so that a slow client does not block a slot.
 SERVE_SECONDS = 10.0
-# Limit of open connections. Above it, an idle one is closed. If many nodes join, the core answers `busy` first.
+# Limit of open connections, so that peers cannot use up the file descriptors. Above it, an idle connection is closed.
+# If many nodes join, the core answers `busy` first.
 SERVED_AT_ONCE = 64
-# Limit in bytes of requests and replies on all connections: the largest size for each of 16 joins at the same time. It
-# limits the memory that many hostile peers together can use.
+# Limit in bytes of requests and replies on all connections: enough for 16 simultaneous joins with frames of the largest
+# size. It limits the memory that many hostile peers together can use.
 HELD_BYTES = 16 * FRAME_BYTES
 # Limit of bytes in one read, so that a forged frame length cannot make this node allocate a large buffer.
 PIECE = 1 << 16
@@ -39,7 +40,7 @@ EXHAUSTED_SECONDS = 0.1
 
 
 def _unbounded(_count: int) -> None:
-    """Ignores the count of received bytes. Replies to our own requests need no total limit, because they are few."""
+    """Ignores the count of received bytes. Replies to this node's requests are few, so they need no total limit."""
 
 
 class _Full(Exception):
@@ -69,7 +70,7 @@ async def ask(  # noqa: PLR0913 - the request, its limits and its source
 
     `zone`: index of the interface for link-local addresses. `source`: the host to connect from, if it has the family
     of `to`. The kernel might choose another address of this machine, where the receiver does not know this node.
-    `limit`: a longer reply counts as refused.
+    `limit`: a reply with more bytes gives `ConnectionRefused`.
     """
     try:
         with trio.fail_after(within):
@@ -104,8 +105,8 @@ class StreamServer:
     """Accepts connections, and answers each with the result of `serve(payload, source)`; None closes it.
 
     When slots or bytes run out, idle connections are closed, first those of the host with the most connections. So a
-    host that only holds connections keeps nobody out. `count` is called with a constant text for each connection that
-    ended without an answer. `received` and `sent`: traffic of requests and replies.
+    host that only holds connections open cannot lock other hosts out. `count` is called with a constant text for each
+    connection that ended without an answer. `received` and `sent`: traffic of requests and replies.
     """
 
     def __init__(
@@ -134,7 +135,7 @@ class StreamServer:
                 nursery.start_soon(self._serve_connection, stream)
 
     async def _accept(self, listener: trio.SocketListener) -> trio.SocketStream | None:
-        """Returns the next connection; None after the server was bound again. Open connections then continue."""
+        """Returns the next connection; None once the listening socket is closed. Open connections then continue."""
         while True:
             try:
                 return await listener.accept()
@@ -212,7 +213,7 @@ class StreamServer:
         Chooses the host that holds the most, then its largest connection, then the oldest.
 
         Raises:
-            _Full: there is none, or all have less than the newcomer.
+            _Full: no other connection is idle, or each idle connection ranks below the newcomer.
         """
         shares: Counter[str] = Counter()
         for connection in self._connections:
@@ -235,7 +236,7 @@ async def _connect(to: Address, zone: int, source: str) -> trio.SocketStream:
     """Connects. Raises _Reset after a TCP reset, and OSError for other failures.
 
     While connecting, the kernel reports ICMP messages separately, because a reset and a forged "port unreachable" have
-    the same errno. Afterwards this is switched off, because such a message would close a working connection.
+    the same errno. Afterwards this is switched off, because an ICMP message would close a working connection.
     """
     family = socket.AF_INET6 if ":" in to[0] else socket.AF_INET
     scope = (0, zone) if family == socket.AF_INET6 else ()

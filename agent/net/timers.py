@@ -1,4 +1,4 @@
-"""The timers of the gossip core, and the sleep until the earliest one. `Driver` fires them.
+"""The timers of the gossip core, and the sleep until the earliest timer. `Driver` fires them.
 
 A timer is never cancelled: the core ignores a token that no longer matters. One heap and one sleeping task for all of
 them cost less than a task for each timer, because most pings are answered before their deadline.

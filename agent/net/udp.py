@@ -1,7 +1,7 @@
 """The UDP socket of gossip, bound to the same port as the TCP listener.
 
 It waits until the socket is readable, then reads up to `DRAIN` datagrams without blocking. In bursts this takes 10-13
-us for a packet, instead of 48-97 us with `await recvfrom`.
+microseconds per packet, instead of 48-97 with `await recvfrom`.
 
 `endpoint` binds it, and `driver` reads and sends.
 """
@@ -21,15 +21,15 @@ from .error_queue import Undelivered, report_errors, returned
 
 # Limit of datagrams in one turn, so that timers and queries are not blocked in a flood.
 DRAIN = 64
-# Larger than any valid datagram (1200 bytes). Longer ones are truncated and then refused.
+# Size of one read in bytes, more than any valid datagram has (1200). Longer datagrams are truncated and then refused.
 RECEIVE_BYTES = 2048
-# Size of the receive buffer in bytes: a few hundred packets while the loop is busy.
+# Size of the kernel's receive buffer in bytes. It holds packets while the loop is busy; further packets are lost.
 RECEIVE_BUFFER = 1 << 20
-# Limit of datagrams to discard at once: more than the buffer can hold.
+# Limit of datagrams to discard at once, more than the buffer can hold. Without it, a flood would block the loop.
 MAX_DISCARDED = 1 << 14
 # Connections that can wait to be accepted. It must be enough when many nodes join at once.
 BACKLOG = 128
-# Tries to find a port that is free for both UDP and TCP.
+# Number of attempts to find a port that is free for both UDP and TCP, if port 0 is requested.
 PAIR_TRIES = 16
 
 

@@ -1,4 +1,4 @@
-"""The agent's clock, which never jumps, and the data that others need to convert this node's times.
+"""The agent's clock, which never jumps, and the data that other nodes need to convert this node's times.
 
 Wall clocks of nodes differ, sometimes by years, and can be changed while the agent runs. So wall clocks of two nodes
 are never compared:
@@ -24,7 +24,7 @@ import attrs
 from ...gossip.values.member import Member
 from ...gossip.values.vitals import TICK
 
-# Wall clocks that differ by more than this many seconds cause a warning. Clocks set by NTP differ by ms.
+# Wall clocks that differ by more than this many seconds cause a warning. Clocks set by NTP are far closer.
 APART_SECONDS = 60.0
 # Clock readings that differ by up to this many seconds count as equal: the cause is rounding or NTP.
 _STEP_SECONDS = 1.0
@@ -118,9 +118,9 @@ class ClockReading:
 
 
 def shift(member: Member, reading: ClockReading | None, epoch: float) -> float:
-    """Returns the seconds to add to a time of `member` to get a time of our `Clock`.
+    """Returns the seconds to add to a time of `member` to get a time of the local `Clock`.
 
-    `epoch`: our `Clock` minus the monotonic clock of `Member.began_at`. Returns 0 for a node without a reading or
+    `epoch`: the local `Clock` minus the monotonic clock of `Member.began_at`. Returns 0 for a node without a reading or
     vitals, as if the clocks were equal.
     """
     if reading is None or member.began_at is None:
@@ -129,12 +129,12 @@ def shift(member: Member, reading: ClockReading | None, epoch: float) -> float:
 
 
 def ahead_of_peers(peers_ahead: list[float]) -> float:
-    """Returns the seconds by which our wall clock is ahead of the cluster's median.
+    """Returns the seconds by which this node's wall clock is ahead of the cluster's median.
 
-    `peers_ahead`: by how much each peer is ahead of us. The median includes our clock, so that of three nodes the two
-    that agree are right. With two nodes, nobody can tell which one is.
+    `peers_ahead`: the seconds by which each peer is ahead of this node. The median includes this node's clock, so of
+    three nodes the two that agree win. With two nodes, the peer's clock is the reference.
     """
-    # The module `statistics` would load decimal and fractions.
+    # The `statistics` module would load decimal and fractions.
     clocks = sorted([*peers_ahead, 0.0] if len(peers_ahead) > 1 else peers_ahead)
     return -clocks[len(clocks) // 2] if clocks else 0.0
 

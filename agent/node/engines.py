@@ -17,7 +17,7 @@ from .sections import EnginesPayload
 
 log: structlog.typing.FilteringBoundLogger = structlog.get_logger("shoal.detect")
 
-# Seconds between two checks. Models stay loaded for minutes, and listing all processes takes some ms.
+# Seconds between two checks. Models stay loaded for minutes, and each check must list all processes.
 CHECK_SECONDS = 30.0
 
 

@@ -26,7 +26,7 @@ from .claims.devices import Device, devices_of, still_there
 
 log: structlog.typing.FilteringBoundLogger = structlog.get_logger("shoal.detect")
 
-# Free MiB of a disk below which there is a warning.
+# A disk with fewer free MiB than this causes a warning.
 LOW_DISK_MB = 64
 # The labels that a simulated node takes from the real machine.
 _REAL = ("arch", "os")
@@ -55,7 +55,7 @@ class Detected:
 async def detect_hardware(config: DetectConfig) -> Detected:
     """Detects the hardware in a thread. A simulated node keeps only the labels `arch` and `os`, and runs no hooks.
 
-    Files of `labels_dir` still count, because they contain an operator's labels.
+    Files in `labels_dir` are still read, because they contain an operator's labels.
     """
     directories = survey.Directories(config.labels_dir or None, (config.probes_dir or None) if config.enabled else None)
     work = functools.partial(survey.detect, facades=machine(config), directories=directories)
@@ -136,7 +136,9 @@ def disk_warnings(free: Mapping[str, int | None]) -> tuple[DetectWarning, ...]:
     for path, amount in free.items():
         if amount is None:
             warnings.append(
-                DetectWarning("storage", path, "its free space cannot be read, or its mount does not answer")
+                DetectWarning(
+                    "storage", path, "the free space is unknown; check that the path exists and its mount answers"
+                )
             )
         elif amount < LOW_DISK_MB:
             warnings.append(DetectWarning("storage", path, f"less than {LOW_DISK_MB} MiB are free"))

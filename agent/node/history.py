@@ -29,17 +29,17 @@ from .state.directory import StateDirectory, load_checked
 log: structlog.typing.FilteringBoundLogger = structlog.get_logger("shoal.agent")
 
 _HISTORY = "history"
-# Seconds for which records are collected before they are stored and published together. The first one after a pause
-# goes out at once.
+# Seconds for which records are collected before they are stored and published together. The first record after a pause
+# is published at once.
 PUBLISH_SECONDS = 2.0
-# Seconds for which the merged history is cached, because merging takes some ms in a large cluster. Records made on this
+# Seconds for which the merged history is cached, because a merge reads the history of every node. Records made on this
 # node enter the cache at once.
 JOIN_SECONDS = 1.0
 
 
 @attrs.frozen
 class _Merged:
-    """The merged history. `others`: the histories it was made from, besides our own; `at`: when."""
+    """The merged history. `others`: the other nodes' histories that it includes. `at`: the time of the merge."""
 
     others: Mapping[str, History]
     state: ClusterState
@@ -80,13 +80,13 @@ class Histories:
     def state(self, now: float, unix: float) -> ClusterState:
         """Returns the merged state for a placement.
 
-        `now`: time of the view's clock; `unix`: the same moment in `Clock`. Own records count at once, those of others
-        after at most `JOIN_SECONDS`.
+        `now`: time of the view's clock; `unix`: the same moment in `Clock`. This node's records are included at once,
+        and those of other nodes after at most `JOIN_SECONDS`.
         """
         return attrs.evolve(self._merged_state(now), epoch=unix - now)
 
     def observe(self, seen: Observation) -> None:
-        """Records a run. A successful one deletes the failures of exactly this node and class of work."""
+        """Records a run. A successful run deletes the failures of exactly this node and class of work."""
         with self._lock:
             self._pending.append(attrs.evolve(seen.normalised(), observed_at=float(int(seen.observed_at))))
         if seen.success:
@@ -116,7 +116,7 @@ class Histories:
         return self._merged_state(None).failures
 
     def announce(self) -> None:
-        """Publishes our history if it changed. An empty history is published only to replace a non-empty one."""
+        """Publishes this node's history if it changed. An empty history is published only to replace an earlier one."""
         own = self.own
         payload = HistoryPayload(own).encode()
         if payload != self._published and (self._published is not None or own.observations or own.failures):
@@ -163,7 +163,7 @@ class Histories:
         return self._own
 
     def _record(self, failures: Failures, new: FailureRecord | None) -> None:
-        """Replaces our own failures. `new`: the added record, or None when some were removed."""
+        """Replaces this node's failures. `new`: the added record, or None if records were removed."""
         with self._lock:
             self._own = attrs.evolve(self._merge_pending(), failures=failures)
             cached = self._merged

@@ -1,6 +1,6 @@
 """The identity of this node: its id, stored in the state directory, and a generation that is larger in each run.
 
-`daemon/parts` takes it at the start, and `cluster/events` stores later changes.
+`daemon/parts` loads it at the start, and `cluster/events` stores later changes.
 """
 
 from __future__ import annotations
@@ -35,7 +35,7 @@ class StoredIdentity:
 def take_identity(state: StateDirectory | None, unix_ms: int) -> Identity:
     """Returns the identity for this run: the stored node id with a new generation, written to disk before it is used.
 
-    If the disk refuses the write, it is repeated later. The generation is above the stored one and at least the wall
+    A write that the disk refuses is repeated later. The generation is above the stored one and at least the wall
     clock, so the next run still has a larger one, unless the clock goes back.
 
     A missing or damaged file, a directory from another machine, or the largest generation lead to a new node id.

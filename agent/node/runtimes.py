@@ -26,7 +26,7 @@ from .sections import packed, unpacked
 
 log: structlog.typing.FilteringBoundLogger = structlog.get_logger("shoal.runtimes")
 
-# Limit of the section in bytes. It is sent to every node after each change.
+# Limit of the section in bytes, because it is sent to every node after each change.
 SECTION_BYTES = 8 << 10
 MAX_RUNTIMES = 64
 # One ordinary user may take three quarters of both limits. The rest stays free for other users.
@@ -35,7 +35,7 @@ _USER_RUNTIMES = MAX_RUNTIMES * 3 // 4
 _HANDLE_CHARACTERS = 256
 _MAX_NAMES = 256
 _MAX_LABELS = 32
-# Limit of rows to decode; a node has at most `MAX_RUNTIMES`.
+# Limit of rows to decode, so that a forged section costs little time. A node publishes at most `MAX_RUNTIMES`.
 _MAX_ROWS = 256
 
 
@@ -55,21 +55,22 @@ class Runtimes:
         """Publishes the runtime until the end of the returned block. `uid`: its user; None for administrators.
 
         Raises:
-            Refused: this instance is published already, or there are too many for the section or for one user.
+            Refused: this instance is already published, or a limit of the node or of the user would be exceeded.
         """
         if any((other.name, other.instance) == (runtime.name, runtime.instance) for other in self.current):
             raise Refused(
-                f"{runtime.name} {runtime.instance} is published already", hint="withdraw the published instance first"
+                f"the runtime {runtime.name}/{runtime.instance} is already published",
+                hint="withdraw the published instance first",
             )
         if len(self._entries) >= MAX_RUNTIMES:
-            raise Refused(f"a node can have at most {MAX_RUNTIMES} runtimes")
+            raise Refused(f"a node can have at most {MAX_RUNTIMES} runtimes", hint="withdraw another runtime first")
         if uid is not None:
             self._check_share(runtime, uid)
         payload = RuntimesPayload((*self.current, runtime)).encode()
         if len(payload) > SECTION_BYTES:
             hint = "publish fewer actor types, or use shorter names"
             raise Refused(
-                f"the runtimes of this node take {len(payload)} bytes; the limit is {SECTION_BYTES}", hint=hint
+                f"the runtimes of this node would take {len(payload)} bytes; the limit is {SECTION_BYTES}", hint=hint
             )
         self._entries.append((runtime, uid))
         self._publish(payload)

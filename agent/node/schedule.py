@@ -26,7 +26,7 @@ _SCHEDULE = "schedule"
 class Schedule:
     """This node's schedule (open, cordoned, draining) and weight. `publish` is called with each new gossip section.
 
-    Times are those of `clock`. The file has wall time, because that clock starts again in each run.
+    Times are those of `clock`. The file has wall time, because each run has a new `Clock`.
     """
 
     def __init__(
@@ -44,7 +44,7 @@ class Schedule:
             self._publish(self.current.encode())
 
     def seconds_left(self) -> int | None:
-        """Seconds to the deadline, negative when passed; None without one."""
+        """Returns the seconds until the deadline, negative once it has passed; None without a deadline."""
         return None if self.current.deadline is None else self.current.deadline - int(self._clock.unix())
 
     def change(

@@ -24,24 +24,25 @@ from .clock import ClockReading
 
 # The version of an agent, as in PEP 440 and semver, without characters that a terminal or shell interprets.
 _VERSION = re.compile(r"[0-9A-Za-z.+-]{1,64}")
-# Limit of the names of models and engines, as in detection (`probes.access.findings.readable`).
+# Limit of characters in the name of a model or engine. Detection has the same limit
+# (`probes.access.findings.readable`), so only a forged name is longer.
 _NAME_CHARACTERS = 128
 _ID = re.compile("[0-9a-f]{32}")
-# Gossip sends no larger section.
+# Limit of a section in bytes; gossip sends no larger section. It also bounds the texts and lists in a section.
 _SECTION_BYTES = 16 << 10
 # msgpack has no type annotations.
 _codec: Any = msgpack
 _SCHEDULES = (Schedulable.YES, Schedulable.CORDONED, Schedulable.DRAINING)
 WEIGHT_LIMIT = 1000
-# Limit of an operator's reason in characters. Every node shows it.
+# Limit of an operator's reason in characters, because every node receives and shows it.
 REASON_CHARACTERS = 200
-# Limit of seconds and ticks, above any real clock, which keeps sums exact.
+# Limit of seconds and ticks in a section. No real clock reaches it, and sums of larger numbers could lose precision.
 _CLOCK_LIMIT = 1 << 40
 
-# Limit in bytes: about fifty runs and failures. The section is sent to every node after each change, and must not delay
-# other gossip.
+# Limit of the history section in bytes: about fifty runs and failures. The section is sent to every node after each
+# change, and must not delay other gossip.
 HISTORY_BYTES = 4 << 10
-# Limit in bytes: more models than any machine has loaded.
+# Limit of the engines section in bytes, because every node receives it. Models that do not fit are left out.
 ENGINES_BYTES = 4 << 10
 # Sections up to this multiple of the two limits above are still decoded, because later versions may add fields.
 _LENGTH_FACTOR = 2
@@ -115,7 +116,7 @@ def _reading(value: object) -> ClockReading | None:
 
 
 def _sources(value: object, keys: tuple[str, ...]) -> Iterator[tuple[str, LabelSource]]:
-    """Yields the label sources by key, without invalid ones."""
+    """Yields the label sources by key, and skips invalid rows."""
     for row in cast("list[object]", value)[: len(keys)] if type(value) is list else ():
         try:
             fields = _SOURCE(row, "source")
@@ -137,8 +138,8 @@ def agent_version(payload: bytes) -> str | None:
 class SchedulePayload:
     """The schedule of a node, its weight (100 is the default), and the operator's reason.
 
-    `since` and `deadline`: whole seconds of the node's `Clock`. An invalid reason or time is ignored; the schedule
-    still counts.
+    `since` and `deadline`: whole seconds of the node's `Clock`. An invalid reason or time is ignored; the rest of the
+    schedule still applies.
     """
 
     schedulable: Schedulable = Schedulable.YES
@@ -225,7 +226,7 @@ def _check_length(data: bytes, limit: int, path: str) -> None:
     Decoding 16 KiB of small rows takes 40 ms, in which this node answers nobody.
     """
     if len(data) > _LENGTH_FACTOR * limit:
-        raise PayloadError(f"{path}: {len(data)} bytes; an agent sends at most {limit}")
+        raise PayloadError(f"{path}: expected at most {limit} bytes, got {len(data)}")
 
 
 def _models(value: object, path: str) -> tuple[ResidentModel, ...]:
@@ -277,7 +278,7 @@ def unpacked(check: Check, data: bytes, path: str) -> Any:
     try:
         value: Any = _codec.unpackb(data, strict_map_key=False)
     except (ValueError, TypeError, _codec.UnpackException, RecursionError) as error:
-        raise PayloadError(f"{path}: not msgpack: {error}") from error
+        raise PayloadError(f"{path}: the section is not msgpack: {error}") from error
     try:
         return check(value, path)
     except ValueRefused as error:

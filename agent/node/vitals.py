@@ -1,4 +1,4 @@
-"""Samples the changing load of this node, in the fields that gossip carries.
+"""Samples the changing load of this node, and converts it to the vitals that gossip carries.
 
 `daemon/parts` runs the sampling, `OwnRecord` measures, and `cluster/section_fields` converts received vitals.
 """
@@ -33,7 +33,7 @@ async def sample_periodically(sample: Callable[[], None], next_due: Callable[[fl
 
 
 def vitals_from(samples: Mapping[str, CapValue], reserved_mb: int) -> Vitals:
-    """Converts detected vitals to gossip's fields; absent ones are unknown."""
+    """Converts detected vitals to gossip's fields; missing values become None."""
     pressure = pressure_level(_number(samples, "psi_memory_some_avg10_centi"))
     fields: dict[str, Any] = {**samples, "pressure": pressure, "reserved_mb": reserved_mb}
     numbers = {name: _number(fields, name) for name in _NUMBERS}
@@ -42,7 +42,7 @@ def vitals_from(samples: Mapping[str, CapValue], reserved_mb: int) -> Vitals:
 
 
 def node_vitals(vitals: Vitals) -> NodeVitals:
-    """Converts gossip's vitals to those of placement. Levels that only newer versions know are unknown."""
+    """Converts gossip's vitals to those of placement. A level that only newer versions know becomes None."""
     fields: dict[str, Any] = {name: getattr(vitals, name) for name in _NUMBERS}
     for name, words in _WORDS.items():
         level = getattr(vitals, name)

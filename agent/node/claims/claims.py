@@ -1,10 +1,10 @@
-"""The claims on this node: granted at once, on disk before the answer, ended when they expire.
+"""Grants, stores and expires the claims on this node. A claim is on disk before its caller gets the answer.
 
 A claim enters the ledger before it is written, so that the next request sees it. Its caller gets the answer only when
-it is on disk. So even after `kill -9` a resource is never granted twice: unanswered claims may be lost, answered ones
-are not. Claims that arrive during a write are written together by the next one (group commit: DeWitt et al. 1984).
+it is on disk. So even after `kill -9` a resource is never granted twice: only unanswered claims can be lost. Claims
+that arrive during a write are written together by the next write (group commit: DeWitt et al. 1984).
 
-`daemon/parts` runs it, and the calls of claims use it.
+`daemon/parts` runs it, and `api/calls/claims` uses it.
 """
 
 from __future__ import annotations
@@ -70,7 +70,7 @@ class Claims:
         return self.ledger.reserved_mb
 
     async def claim(self, request: ClaimRequest, devices: Sequence[Device], refusal: Callable[[int], str]) -> Claim:
-        """Grants a claim, or returns the one that was granted for the same request before.
+        """Grants a claim, or returns the existing claim if the request is a repetition.
 
         `devices`: the GPUs of this node. `refusal`: takes the reserved MiB, and returns why the node cannot take the
         claim, or "".
@@ -132,12 +132,12 @@ class Claims:
         return claim
 
     async def withdraw(self, claim_id: str, attempt: str) -> Claim | None:
-        """Undoes a forwarded claim, also one that has not arrived yet. Returns the claim if this ends it."""
+        """Undoes a forwarded claim, even if its request has not arrived yet. Returns the claim if this ends it."""
         return await self.release(claim_id) if self._attempts.withdraw(self.ledger.get(claim_id), attempt) else None
 
     @trio.lowlevel.enable_ki_protection
     async def run(self) -> None:
-        """Ends expired claims."""
+        """Ends expired claims, and retries failed writes."""
         while True:
             now = self._now()
             if self._expire(now) or self._is_behind:
@@ -175,8 +175,8 @@ class Claims:
     async def _store(self, claim: Claim, before: Claim | None) -> None:
         """Stores a claim. If that fails or is cancelled, restores the state last confirmed to a caller.
 
-        A grant, its repetition and its renewals may wait together, and fail in any order. So only the last of them
-        undoes anything: an earlier one cannot know if the others will succeed.
+        A grant, its repetition and its renewals may wait together, and fail in any order. So only the last call to
+        finish undoes anything: an earlier call cannot know if the rest will succeed.
         """
         waiting = self._waiting.setdefault(claim.fence, _PendingWrite(before))
         waiting.calls += 1

@@ -22,7 +22,7 @@ from ....capabilities.values.checks import integer, list_of, row_of
 from ....capabilities.values.devices import DeviceGroup
 from ..sections import packed, unpacked
 
-# Limit of GPU indices in a section; no machine has this many devices.
+# Limit of GPU indices in a section, so that a forged section stays cheap to decode. No machine has this many devices.
 _MAX_GPUS = 1024
 _TAKEN = row_of({"gpus": list_of(integer(0, _MAX_GPUS - 1), max_items=_MAX_GPUS)})
 
@@ -68,10 +68,10 @@ def still_there(devices: Sequence[Device], answering: Sequence[DetectedGpu]) -> 
 
 
 def suitable_devices(requirement: PlacementRequirement | None, devices: Sequence[Device]) -> tuple[Device, ...]:
-    """Returns the devices that satisfy a `gpu[...]` term of the requirement, smallest first; without such a term, all.
+    """Returns the devices that satisfy a `gpu[...]` term of the requirement, smallest first; all if it has no GPU term.
 
-    The smallest ones go first, so that larger ones stay free for work that needs them. Devices that share the machine's
-    memory come last. The check is the same as for whole nodes.
+    The smallest devices come first, so that larger devices stay free for work that needs them. Devices that share the
+    machine's memory come last. The check is the same as for whole nodes.
     """
     terms = () if requirement is None else requirement.constraints
     wanted = [term for term in terms if isinstance(term, Devices) and term.kind == "gpu"]

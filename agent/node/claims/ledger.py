@@ -16,19 +16,20 @@ from collections.abc import Iterable, Iterator, Sequence
 import attrs
 
 from ....capabilities.requirement.requirement import PlacementRequirement
+from ....capabilities.values.phrases import counted
 from .devices import Device, suitable_devices
 
 # Seconds after which a claim with `hold` expires unless renewed. Frees the claim of a caller that dies early.
 HOLD_SECONDS = 15.0
-# Limit of a lease in seconds. An unlimited one would stay when its owner forgets it.
+# Limit of a lease in seconds. Without it, a claim that its owner forgot would block resources forever.
 LONGEST_TTL_SECONDS = 7 * 86400.0
 # Limit of a lease in seconds for users who are not administrators. A claim keeps work away from a node as `cordon`
 # does, so it must end soon after its owner stops renewing it.
 GROUP_TTL_SECONDS = 3600.0
-# Limit of claims on a node.
+# Limit of claims on a node. Each change writes the whole ledger to disk, so the ledger must stay small.
 MAX_CLAIMS = 1024
-# Limit of remembered attempts. An attempt matters for 5 s; after that, its call is refused as late. If an attempt is
-# forgotten, its claim ends by expiry.
+# Limit of remembered attempts, to bound the memory. An attempt matters for 5 s; after that, its call is refused as
+# late. If an attempt is forgotten, its claim ends by expiry.
 _MAX_ATTEMPTS = MAX_CLAIMS
 
 
@@ -42,7 +43,7 @@ class ClaimRequest:
 
     claim_id: str
     holder: str
-    """The id of the node whose agent asks."""
+    """The id of the node whose agent requests the claim."""
     uid: int
     memory_mb: int = 0
     gpus: tuple[int | str, ...] = ()
@@ -132,21 +133,21 @@ class Ledger:
         if existing is None:
             return None
         if (existing.holder, existing.uid, existing.memory_mb) != (request.holder, request.uid, request.memory_mb):
-            raise ClaimConflict("this claim id is used for another claim")
+            raise ClaimConflict("this claim id is used for another claim; choose a new id")
         if request.gpus:
             is_same = len(request.gpus) == len(existing.gpus) and {*request.gpus} <= {*existing.gpus, *existing.uuids}
         else:
             is_same = request.any_gpus == len(existing.gpus)
         if not is_same:
-            raise ClaimConflict("this claim id is used for a claim on other GPUs")
+            raise ClaimConflict("this claim id is used for a claim on other GPUs; choose a new id")
         return existing
 
     def grant(self, request: ClaimRequest, devices: Sequence[Device], now: float) -> Claim:
         """Chooses GPUs and adds the claim. The rules of placement have checked the memory before.
 
         A user gets another claim only while holding fewer claims than the ledger has free entries. So one user gets
-        half of the entries, and a second user half of the rest. Both may be the same person on two nodes. Others find
-        space until many users have filled it together.
+        half of the entries, and a second user half of the rest. The same uid on two nodes is two users. Only many users
+        together can fill the ledger.
 
         Raises:
             Denied: a GPU does not exist or is reserved, or the ledger or the user's part of it is full.
@@ -181,19 +182,20 @@ class Ledger:
         if request.gpus:
             named = {device.index: device for device in (self._named(name, devices) for name in request.gpus)}
             if len(named) < len(request.gpus):
-                raise Denied("one GPU is named twice, by its index and its uuid")
+                raise Denied("one GPU is named twice, by its index and by its uuid; name each GPU once")
             return [*named.values()]
         free = [device for device in devices if not self._holds(device)]
         suitable = suitable_devices(request.requirement, free)
         if len(suitable) < request.any_gpus:
-            unfit = f", of which {len(suitable)} satisfy the requirement" if len(suitable) < len(free) else ""
-            raise Denied(f"GPUs wanted {request.any_gpus}, free {len(free)} of {len(devices)}{unfit}")
+            fitting = f", {len(suitable)} free and suitable" if len(suitable) < len(free) else ""
+            counts = f"{request.any_gpus} requested, {len(free)} of {len(devices)} free{fitting}"
+            raise Denied(f"not enough GPUs: {counts}")
         return suitable[: request.any_gpus]
 
     def _named(self, name: int | str, devices: Sequence[Device]) -> Device:
         device = next((device for device in devices if device.is_called(name)), None)
         if device is None:
-            inventory = f"the node has {len(devices)}" if devices else "the node has no GPUs"
+            inventory = f"the node has {counted(len(devices), 'GPU')}" if devices else "the node has no GPUs"
             raise Denied(f"there is no GPU {name}: {inventory}")
         if self._holds(device):
             raise Denied(f"GPU {name} is reserved by another claim")
@@ -251,7 +253,7 @@ class Attempts:
 
     def __init__(self) -> None:
         self._withdrawn: deque[str] = deque(maxlen=_MAX_ATTEMPTS)
-        self._only: dict[int, str] = {}
+        self._sole_attempts: dict[int, str] = {}
         """Fence -> attempt, for claims that no other call has repeated or renewed; oldest first."""
 
     def check(self, attempt: str) -> None:
@@ -261,16 +263,16 @@ class Attempts:
 
     def granted(self, claim: Claim, attempt: str) -> None:
         """Notes the attempt that made a new claim."""
-        self._only[claim.fence] = attempt
-        if len(self._only) > _MAX_ATTEMPTS:
-            del self._only[next(iter(self._only))]
+        self._sole_attempts[claim.fence] = attempt
+        if len(self._sole_attempts) > _MAX_ATTEMPTS:
+            del self._sole_attempts[next(iter(self._sole_attempts))]
 
     def used(self, claim: Claim, attempt: str = "") -> None:
         """Records a repeated request or a renewal. Once another call has used the claim, no withdrawal can end it."""
-        if self._only.get(claim.fence) != attempt:
-            self._only.pop(claim.fence, None)
+        if self._sole_attempts.get(claim.fence) != attempt:
+            self._sole_attempts.pop(claim.fence, None)
 
     def withdraw(self, claim: Claim | None, attempt: str) -> bool:
         """Notes a withdrawal. Returns True if the claim must end, because only this attempt has asked for it."""
         self._withdrawn.append(attempt)
-        return claim is not None and self._only.get(claim.fence) == attempt
+        return claim is not None and self._sole_attempts.get(claim.fence) == attempt

@@ -11,7 +11,7 @@ A document with a proof of a lower rank than the current one is refused, regardl
 only the old key cannot undo a rotation to a key that was installed on each machine. Signatures by an operator would be
 stronger, but need a second secret on another machine.
 
-For equal ranks the later epoch counts. Epochs are compared as serial numbers (RFC 1982), so they never run out. An
+For equal ranks the later epoch wins. Epochs are compared as serial numbers (RFC 1982), so they never run out. An
 epoch more than `EPOCH_STEP` ahead is refused, because normal rotations never reach it.
 
 Used by `keyring` and `reports`.
@@ -31,10 +31,11 @@ from ....gossip.wire.keyring import MAX_KEYS, KeyRing, key_id
 from .document import EPOCH_LIMIT, PROOF_BYTES, Document, DocumentOrder
 from .store import MAX_REMEMBERED, StoredKeys
 
-# Limit of epochs that a document may be ahead. A rotation needs three. A node that missed twenty rotations needs a new
-# key file.
+# Limit of epochs that a document may be ahead, so that a forged epoch cannot outrun the cluster. A rotation needs three
+# epochs. A node that missed more than 21 rotations needs a new key file.
 EPOCH_STEP = 64
-# Limit of epochs that a node may be behind, for example with an old backup of its state directory.
+# Limit of epochs that a member's document may be behind, for example after it restored an old backup. Within the limit
+# the document is ignored; beyond it, the document is reported as refused.
 MAX_BEHIND = 1 << 16
 # Consecutive checks, one a second, in which an epoch must be reported before `Witnesses` trusts it.
 LASTING_CHECKS = 120
@@ -48,7 +49,7 @@ class DocumentVerdict(enum.Enum):
     KNOWN = "not newer than this node's document"
     UNPROVEN = "not proven by a key that this node holds"
     OUTRANKED = "proven by an older key than this node's document"
-    FAR = "its epoch is too far from that of the cluster"
+    FAR = "its epoch is too far from the cluster's epoch"
 
     @property
     def is_refusal(self) -> bool:
@@ -106,8 +107,8 @@ def for_newcomers(stored: StoredKeys, ring: KeyRing) -> Document:
     if not document.prover or document.prover in ring.ids or stored.rank(ring.in_use) > stored.authority:
         return document
     earlier = ((document.prover, document.proof), *document.more_proofs)[:MAX_KEYS]
-    leaves_only_ours = document.ids == (ring.in_use,) and set(document.carried) <= {ring.keys[0]}
-    is_harmless = leaves_only_ours and ring.in_use not in document.removed
+    keeps_only_key_in_use = document.ids == (ring.in_use,) and set(document.carried) <= {ring.keys[0]}
+    is_harmless = keeps_only_key_in_use and ring.in_use not in document.removed
     if not is_harmless and rank_of_proof(document, stored, ring.keys[:1]) is None:
         return document
     return prove(attrs.evolve(document, more_proofs=earlier), ring.keys[0])
@@ -118,7 +119,7 @@ def _mac(document: Document, key: bytes) -> bytes:
 
 
 def is_outdated(epoch: int, held: int) -> bool:
-    """Returns True if `epoch` is 1 to `EPOCH_STEP` behind our epoch `held`, as for a node that was down.
+    """Returns True if `epoch` is 1 to `EPOCH_STEP` behind this node's epoch `held`, as for a node that was down.
 
     The document of that node has proofs by old keys, which is not an attack.
     """
@@ -145,9 +146,9 @@ def judge(document: Document, stored: StoredKeys, keys: Iterable[bytes], epochs:
 class Witnesses:
     """Tracks which reported epochs a node can trust while it has no key document yet.
 
-    An operator named the seeds, so their first reports count at once. Later, one frame can forge the report of any
-    member, until that member answers it. So later reports count only if they persist over several checks. The majority
-    alone would lock out many new nodes that join a small old cluster.
+    An operator named the seeds, so their first reports are trusted at once. Later, one frame can forge the report of
+    any member, until that member answers it. So later reports are trusted only if they persist for `LASTING_CHECKS`
+    checks. The majority alone would lock out many new nodes that join a small old cluster.
     """
 
     def __init__(self) -> None:
@@ -178,7 +179,7 @@ def _judge_first(epoch: int, trusted: Sequence[int]) -> DocumentVerdict:
 
 
 def _judge_epoch(order: DocumentOrder, held: DocumentOrder) -> DocumentVerdict:
-    """Compares epochs. For equal ones (two operators at the same time) the greater digest counts."""
+    """Compares epochs. For equal epochs (two operators at the same time) the greater digest wins."""
     step = ahead(order[0], held[0])
     if step == 0:
         return DocumentVerdict.FOLLOW if order[1] > held[1] else DocumentVerdict.KNOWN
@@ -196,7 +197,7 @@ def rank_of_proof(document: Document, stored: StoredKeys, keys: Iterable[bytes])
     if not document.prover:
         return 0
     proofs = dict((*document.more_proofs, (document.prover, document.proof)))
-    # Of two keys with the same id, the first counts. An attacker may have sent the other.
+    # Of two keys with the same id, the first wins. An attacker may have sent the other.
     codes = {key_id(key): _mac(document, key) for key in reversed([*keys])}
     valid = (key for key, code in codes.items() if hmac.compare_digest(code, proofs.get(key, b"")))
     return max(map(stored.rank, valid), default=None)

@@ -1,8 +1,8 @@
 """Key documents and reports, as values: the key ring that all nodes should have, and the keys that one node has.
 
 Every node with keys publishes a **report**: the ids of its keys, first the one that encrypts. A ring changed at run
-time is a **document**, which one node adds to its report. The document with the later epoch counts; for equal epochs,
-the one with the greater digest.
+time is a **document**, which one node adds to its report. The document with the later epoch wins; for equal epochs, the
+greater digest wins.
 
 Used only inside `keys`.
 """
@@ -19,7 +19,8 @@ from ....capabilities.values.errors import ValueRefused
 from ....gossip.wire.keyring import KEY_BYTES, MAX_KEYS, KeyRing, key_id
 from ..sections import packed, unpacked
 
-# Limit of removed keys in a document. A node that missed more removals may bring a key back.
+# Limit of removed keys in a document, so that it does not grow with each rotation. A node that missed more removals may
+# bring a key back.
 MAX_REMOVED = 16
 EPOCH_LIMIT = 1 << 32
 _FORMAT = 1
@@ -85,10 +86,10 @@ class Document:
 
         `known`: the keys that the node has. Missing keys are left out, which its report then shows.
 
-        When there are too many, the key in use and the latest of `own` stay. Otherwise somebody with a leaked key could
-        fill the ring, and no operator could bring a new key.
+        Above `MAX_KEYS`, the key in use and the latest keys of `own` are kept. Otherwise an attacker with a leaked key
+        could fill the ring, and no operator could bring a new key.
         """
-        # An attacker can find another key with the same 32 bits of id. So a sent key never replaces one that is here.
+        # An attacker can find another key with the same 32 bits of id. So a sent key never replaces a key of this node.
         by_id = {key_id(key): key for key in (*self.carried, *known.keys, *own)}
         reported, mine = (
             [i for i in ids if i in by_id and i not in removed] for ids in (self.ids, [*map(key_id, own)])

@@ -11,7 +11,7 @@ import attrs
 
 from ....gossip.wire.keyring import KeyRing
 
-REPLACE = "other users may know the keys: shoal keys gen --out new.key, then shoal keys rotate new.key"
+REPLACE = "other users may know the keys: run shoal keys gen --out new.key, then shoal keys rotate new.key"
 """Advice after other users could read the keys."""
 
 
@@ -50,7 +50,7 @@ Ids = Mapping[bytes, tuple[str, ...]]
 
 
 def ring_facts(ring: KeyRing, live: Ids, gone: Ids, *, target: str, stored: bool) -> RingFacts:
-    """Returns the facts about our keys, then about those that only other living members have."""
+    """Returns the facts about this node's keys, then about the keys that only other living members have."""
     known = dict.fromkeys((*ring.ids, *(key for has in live.values() for key in has)))
     keys = tuple(
         KeyFacts(

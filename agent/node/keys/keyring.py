@@ -5,13 +5,14 @@ stored in the state directory, and has priority. Other keys in the file still de
 that an operator changed since the last start has priority, until this node hears the ring of the cluster.
 
 **Distribution.** An operator changes the ring on one node. The document is sent as a gossip section, encrypted with the
-current key, and all nodes follow the latest one (see `document`). So an attacker with that key can read the new one.
-After a leak, install it on each machine (`keys install --here`, or the key file); `keys rotate --to ID` sends its id.
+current key, and all nodes follow the latest document (see `document`). So an attacker with that key can read the new
+key. After a leak, install the new key on each machine (`keys install --here`, or the key file). Then `keys rotate --to
+ID` sends only its id.
 
 **No node is cut off.** A key is used only when all living members can decrypt with it. A key is removed only when
-every member, also a dead one, has the one in use. So a node that was down can rejoin while its old key is installed.
+every member, even a dead one, has the key in use. So a node that was down can rejoin while its old key is installed.
 
-`daemon/parts` creates it; `cluster/events` and the calls of keys use it.
+`daemon/parts` creates it; `cluster/events` and `api/calls/keys` use it.
 """
 
 from __future__ import annotations
@@ -23,7 +24,7 @@ import attrs
 import structlog
 import trio
 
-from ....capabilities.values.phrases import short_id
+from ....capabilities.values.phrases import and_more, short_id
 from ....gossip.values.errors import KeyRefused
 from ....gossip.values.member import Member
 from ....gossip.wire.keyring import KeyRing, key_id, parse_key
@@ -39,14 +40,14 @@ from .store import StoredKeys, keys_at_start, warn_if_exposed, with_keys
 log: structlog.typing.FilteringBoundLogger = structlog.get_logger("shoal.agent")
 
 
-# Grace period after a key is removed: we still decrypt with it and answer recent users of it, until the removal has
-# reached them by gossip. Gossip needs a few seconds, in the profile wan.
+# Grace period in seconds after a key is removed. This node still decrypts with the key and answers its recent users, so
+# that gossip can bring them the removal, also with the `wan` profile.
 LINGER_SECONDS = 10.0
 # Seconds between two checks of which node sends the document. This changes only with the members.
 CARRIER_SECONDS = 1.0
-# Limit of remembered refused documents, so that each is logged once.
+# Limit of refused documents that are remembered to log each once. An attacker could otherwise fill the memory.
 _MAX_REFUSED = 64
-# Limit of names in one message.
+# Limit of node names in one message, so that it stays readable.
 _MAX_NAMES = 8
 
 
@@ -75,7 +76,7 @@ class KeyManager:
     def connect(
         self, *, here: Callable[[], bytes], members: Callable[[], Iterable[Member]], publish: Callable[[bytes], None]
     ) -> None:
-        """Sets the gossip callbacks: `here` returns our node id, `members` all members; `publish` sends our report."""
+        """Sets the gossip callbacks: `here` returns this node's id, `members` all members; `publish` sends a report."""
         self._here = here
         self._publish = publish
         self.reports: Reports = Reports(members)
@@ -99,17 +100,15 @@ class KeyManager:
     def _own(self) -> tuple[bytes, ...]:
         return (*self._file.keys, *self._stored.own)
 
-    # Sending and receiving
-
     def announce(self) -> None:
-        """Publishes our report. Does nothing if it has not changed."""
+        """Publishes this node's key report. Does nothing if it has not changed."""
         document = self._stored.document
         is_carrier = bool(document.epoch) and self.reports.carrier(document, self._here()) == self._here()
         carried = for_newcomers(self._stored, self.ring) if is_carrier else None
         self._publish(KeyReport(order=document.order, ids=self.ring.ids, document=carried).encode())
 
     def on_report(self, member: Member) -> None:
-        """Handles a new keys section of a member. A document later than ours is followed at once."""
+        """Handles a new keys section of a member. A newer document is followed at once."""
         if (document := self.reports.on_report(member)) is not None and member.node_id != self._here():
             self._consider(document, member, self.reports.epochs())
         self.wake()
@@ -202,13 +201,11 @@ class KeyManager:
         ring = self.ring
         self.seal.holders = frozenset() if len(ring.keys) == 1 else self.reports.holders(ring.in_use)
 
-    # Commands
-
     def facts(self) -> RingFacts:
         """Returns which members have which keys, as far as this node knows.
 
-        Nodes that left count like dead ones: for example after a reboot they come back with their old keys. A rotation
-        has ended when only its target is left.
+        Nodes that left are treated like dead nodes, because they may come back with their old keys, for example after a
+        reboot. A rotation has ended when only its target is left.
         """
         ring = self.ring
         live, gone = self.reports.ids(self._here(), ring.ids)
@@ -230,7 +227,7 @@ class KeyManager:
             if key not in self._stored.document.carried:
                 self._issue(ring, install=key)
         elif key not in self._wanted.keys:
-            # Only locally installed keys count here, because they displace keys sent by members (see `Document.ring`).
+            # Only local keys must fit into the ring, because they displace keys sent by members (see `Document.ring`).
             own = (*(other for other in stored.own if key_id(other) not in stored.removed), key)
             _or_refuse(KeyRing.of, [*dict.fromkeys((*self._file.keys, *own))])
             ranks = {**stored.ranks, key_id(key): stored.above()}
@@ -251,7 +248,7 @@ class KeyManager:
         """Starts or resumes a rotation to a new or installed key. Returns the id of this key.
 
         Raises:
-            Refused: a rotation to another key is running, or none is and no key was given.
+            Refused: a rotation to another key is running, or no key was given and no rotation is running.
         """
         target = self.facts().target
         new = key_id(_or_refuse(parse_key, text)) if text is not None else wanted
@@ -283,8 +280,8 @@ class KeyManager:
         ring = _or_refuse(self._wanted.use, wanted)
         if not force:
             lacking = self._facts_of(wanted).lacking
-            self._refuse(lacking, f"do not have key {wanted} yet: they would be cut off", "wait, or use --force")
-        # Our ring can be unchanged while the document names another encrypting key, which this node lacks.
+            self._refuse(lacking, f"do not have key {wanted} yet and would be cut off", "wait, or use --force")
+        # The ring can be unchanged while the document names another encrypting key, which this node lacks.
         if ring != self._wanted or self._stored.document.ids[:1] not in {(), (wanted,)}:
             self._issue(ring)
 
@@ -295,7 +292,7 @@ class KeyManager:
         """
         document = self._stored.document
         known = wanted in self._wanted.ids
-        # A key that only other nodes have, for example from their key files, is removed there.
+        # A key that only other nodes have, for example from their key files, is removed on those nodes.
         elsewhere = not known and any(facts.id == wanted and not facts.removed for facts in self.facts().keys)
         if not known and not elsewhere and wanted in self._stored.removed:
             if now:
@@ -304,9 +301,11 @@ class KeyManager:
         ring = self._wanted if elsewhere else _or_refuse(self._wanted.remove, wanted)
         if not force and wanted != self._stored.document.target:
             used = self._facts_of(ring.in_use)
-            self._refuse(used.lacking, f"do not have key {used.id} yet: they would be cut off", "wait, or use --force")
-            hint = "start them, or run shoal forget NODE if one will not come back; --force removes the key anyway"
-            self._refuse(used.gone_lacking, f"are down or left and lack key {used.id}: they could not come back", hint)
+            self._refuse(used.lacking, f"do not have key {used.id} yet and would be cut off", "wait, or use --force")
+            hint = "start these nodes, or run shoal forget NODE for retired nodes; --force removes the key anyway"
+            self._refuse(
+                used.gone_lacking, f"are down or left and lack key {used.id}, so they could not come back", hint
+            )
         # A rotation ends when all keys except its target are removed.
         target = "" if wanted == document.target or ring.ids == (document.target,) else document.target
         self._issue(ring, remove=wanted, target=target, now=now)
@@ -316,7 +315,7 @@ class KeyManager:
 
     def _refuse(self, nodes: tuple[str, ...], what: str, hint: str) -> None:
         if nodes:
-            names = ", ".join(map(self.name_of, nodes[:_MAX_NAMES])) + (", ..." if len(nodes) > _MAX_NAMES else "")
+            names = and_more([*map(self.name_of, nodes[:_MAX_NAMES])], len(nodes))
             raise Refused(f"{len(nodes)} of the nodes {what}: {names}", hint=hint)
 
     def _issue(

@@ -1,4 +1,4 @@
-"""The key reports of the members: which of them have which key, and which one sends the key document.
+"""The key reports of the members: which of them have which key, and which member sends the key document.
 
 Each report is decoded once for each version of its section.
 
@@ -31,7 +31,7 @@ class Reports:
         """Returns the addresses that answered this node."""
 
     def of(self, member: Member) -> KeyReport | None:
-        """Returns a member's report; None when it has none that can be decoded."""
+        """Returns a member's report; None if it is missing, malformed or from an earlier run."""
         section = member.sections.get(SectionKind.KEYS)
         if section is None or section.generation < member.generation:
             return None
@@ -51,7 +51,7 @@ class Reports:
                 yield member, report
 
     def on_report(self, member: Member) -> Document | None:
-        """Takes a member's new report. Returns the document that it carries."""
+        """Handles a member's new report. Returns the document that it carries."""
         report = self.of(member)
         self._witnesses.note_first(self._epochs_at(self.seeds(), (member,)))
         return None if report is None else report.document
@@ -94,7 +94,7 @@ class Reports:
         return document.issuer if document.issuer in followers else min(followers)
 
     def ids(self, here: bytes, own: tuple[str, ...]) -> tuple[Ids, Ids]:
-        """Returns the keys of each member, also of a dead, left or absent one. Drops reports of former members.
+        """Returns the key ids of living members, and of dead, left or absent nodes. Drops reports of former members.
 
         `own`: the keys of this node, because its report may be older.
         """

@@ -25,7 +25,7 @@ def ring_of(path: str, state: StateDirectory | None, environ: Mapping[str, str],
     `where`: the setting that names the file; messages begin with it.
 
     Raises:
-        BadConfiguration: the file cannot be used, or others can read it. Also if only a stored ring exists, because an
+        BadConfiguration: the file cannot be used, or other users can read it. Also if only a stored ring exists: an
             agent must not lose its encryption by a mistake in the configuration.
     """
     if not path:
@@ -49,7 +49,9 @@ def _check_stored(state: StateDirectory) -> None:
         if not state.has(KEYS):
             return
     except OSError as error:
-        raise BadConfiguration(f"the key file {stored} cannot be read: {error.strerror}").because_of(error) from error
+        raise BadConfiguration(f"the stored keys in {stored} cannot be read: {error.strerror}").because_of(
+            error
+        ) from error
     raise BadConfiguration(
         f"{stored} holds the keys of this agent, and gossip.key_file is not set",
         hint=f"set gossip.key_file; or remove {stored} to gossip without encryption",

@@ -23,7 +23,8 @@ from .source import KEYS
 
 log: structlog.typing.FilteringBoundLogger = structlog.get_logger("shoal.agent")
 
-# Limit of removed keys that a node remembers: more than a year with one rotation a week.
+# Limit of removed keys that a node remembers, so that the file stays small. With one rotation a week it lasts more than
+# a year. A key that is forgotten can be installed again.
 MAX_REMEMBERED = 64
 
 
@@ -35,7 +36,7 @@ class StoredKeys:
     own: tuple[bytes, ...] = attrs.field(default=(), repr=False)
     file: tuple[str, ...] = ()
     ranks: Mapping[str, int] = attrs.field(factory=dict[str, int])
-    """Rank of each key that this node was given; 0 for others. See `authority`."""
+    """Rank of each key that this node was given; 0 for other keys. See `authority`."""
     authority: int = 0
     """Rank of the key that proved `document`."""
     removed: tuple[str, ...] = ()
@@ -77,7 +78,7 @@ class StoredKeys:
             state.save(KEYS, self.plain())
 
     def save_or_keep(self, state: StateDirectory | None) -> None:
-        """Stores the keys now, or lets the state directory do it later, so that a full disk does not isolate a node."""
+        """Stores the keys now, or queues the write for a retry, so that a full disk does not isolate a node."""
         try:
             self.save(state)
         except StateUnusable as error:

@@ -42,7 +42,7 @@ def label_bytes(labels: Mapping[str, CapValue]) -> int:
 
 
 def is_administrators(uid: int) -> bool:
-    """Returns True if this user's labels count as an administrator's. An unknown user is the embedding program."""
+    """Returns True for root, the agent's user, and `UNKNOWN_USER`, which is the embedding program."""
     return uid in {UNKNOWN_USER, 0, os.getuid()}
 
 
@@ -88,8 +88,8 @@ class DynamicLabels:
         wanted, held = label_bytes(values), label_bytes(self.values)
         if wanted > LABEL_SHARE and wanted > held:
             raise Refused(
-                f"labels set at run time may use {LABEL_SHARE} bytes of the"
-                f" record; {max(0, LABEL_SHARE - held)} are left",
+                f"labels set at run time may use {LABEL_SHARE} bytes of the record;"
+                f" only {max(0, LABEL_SHARE - held)} bytes are left",
                 hint="use fewer or shorter labels, or unset some; shoal labels list shows them",
             )
         return DynamicLabels(values, self.users if uid is None else {**self.users, **dict.fromkeys(labels, uid)})
@@ -105,7 +105,11 @@ class DynamicLabels:
         ]
         if not replaced:
             return self
-        log.warning("labels.replaced", keys=", ".join(replaced), hint="detection or the configuration sets them now")
+        log.warning(
+            "labels.replaced",
+            keys=", ".join(replaced),
+            hint="these run-time labels were removed, because detection or the configuration now sets them",
+        )
         return self.without(replaced)
 
     def without(self, keys: Collection[str]) -> DynamicLabels:

@@ -19,7 +19,7 @@ from ..hardware import Detected, simulated_gpus
 from ..sections import CONFIGURED, UNKNOWN_USER, LabelSource
 from .dynamic_labels import DynamicLabels, label_bytes
 
-# Limit in bytes of configured labels. They must leave 4 KiB for detected ones: a large machine with 60 labels and 16
+# Limit in bytes of configured labels. They must leave 4 KiB for detected labels: a large machine with 60 labels and 16
 # device groups needs less than 2 KiB.
 CONFIGURED_SHARE = MAX_RECORD_BYTES - 4 * 1024
 
@@ -73,18 +73,18 @@ class Layers:
     def check_configured(self) -> None:
         """Raises Refused if the configured labels take more than `CONFIGURED_SHARE`."""
         if (size := label_bytes(self.configured)) > CONFIGURED_SHARE:
+            amount = size if size <= MAX_RECORD_BYTES else f"more than {MAX_RECORD_BYTES}"
             raise Refused(
-                f"configured labels take {size if size <= MAX_RECORD_BYTES else 'too many'} bytes; at"
-                f" most {CONFIGURED_SHARE} fit beside the detected labels",
+                f"configured labels take {amount} bytes; the limit is {CONFIGURED_SHARE}",
                 hint="use fewer or shorter labels",
             )
 
     def shrinking(self) -> Iterator[Layers]:
         """Yields these layers with all labels, then with one more label omitted each time.
 
-        A record can grow by a few bytes, for example by a longer kernel version, and the agent must start anyway. The
-        largest labels go first, so that few are needed: first those set at run time, then configured ones, then those
-        of hooks and `labels.d`. Labels of probes always stay.
+        A record can grow by a few bytes, for example by a longer kernel version, and the agent must start anyway.
+        Labels set at run time are omitted first, then configured labels, then those of hooks and `labels.d`. In each
+        group the largest go first, so that few are lost. Labels of probes are never omitted.
         """
         yield (layers := attrs.evolve(self, omitted=frozenset()))
         of_hooks = {key: value for key, value in self.hardware.record.labels.items() if lookup(key) is None}

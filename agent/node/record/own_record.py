@@ -1,4 +1,4 @@
-"""This node's own record: detected labels with the operator's labels over them, published after each change.
+"""This node's own record: detected labels, overridden by the operator's labels. It is published after each change.
 
 `daemon/parts` creates it, `daemon/agent` runs the detection, and the API changes labels through `daemon/handle`.
 """
@@ -66,7 +66,7 @@ class OwnRecord:
         self.disk_free_mb: Mapping[str, int | None] = {}
         self.read_clock: Callable[[], ClockReading | None] = lambda: None
         self.may_override: Callable[[int], bool] = lambda _uid: True
-        """Returns True if a user may replace labels of detection and configuration."""
+        """Returns True if a user may override detected and configured labels."""
 
     @property
     def record(self) -> NodeCapabilities:
@@ -103,7 +103,7 @@ class OwnRecord:
     @property
     def warnings(self) -> tuple[DetectWarning, ...]:
         """The current warnings, each once."""
-        problem = "not published: the record is full; shorten or unset labels"
+        problem = "this label is not published, because the record is full; shorten or unset labels"
         omitted = (DetectWarning("labels", key, problem) for key in sorted(self._layers.omitted))
         return survey.distinct((*self._layers.hardware.warnings, *omitted, *disk_warnings(self.disk_free_mb)))
 
@@ -132,7 +132,7 @@ class OwnRecord:
                 await self.reload(self._layers.detect, self._layers.configured)
 
     async def reload(self, detect: DetectConfig, configured: Mapping[str, CapValue]) -> Reloaded:
-        """Repeats the detection, possibly with another configuration, and publishes changes, all or none.
+        """Repeats the detection, possibly with another configuration, and publishes all changes or none.
 
         Raises:
             Refused: the record or the configured labels would be too large; the old record stays in use.
@@ -193,7 +193,7 @@ class OwnRecord:
                 log.warning("detect.warning", what=str(warning))
 
     def announce(self) -> None:
-        """Publishes the record without labels that do not fit. Raises Refused if the configured ones are too large."""
+        """Publishes the record without labels that do not fit. Raises Refused if configured labels are too large."""
         self._layers.check_configured()
         self._layers = self._publish_what_fits(self._layers)
         self._log_warnings()
@@ -265,8 +265,8 @@ class OwnRecord:
 
     def _unset_hint(self, key: str) -> str:
         if key in self._layers.configured:
-            return "it comes from the configuration: remove it there and reload"
-        return "it was detected; set it to another value to override it"
+            return "remove the label from the configuration, then run shoal reload"
+        return "a detected label cannot be removed; set another value to override it"
 
 
 def _has_programs(config: DetectConfig) -> bool:

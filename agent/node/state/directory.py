@@ -7,8 +7,8 @@ without it.
 Protection against other users: the directory must belong to root or this user, links in it are not followed, and files
 are private regardless of the umask. Otherwise a user who creates the directory first could place links there, through
 which root would write. With umask 0, which some container runtimes set, anybody could change the identity of the node.
-Each operation opens the directory again (`trusted`) and uses its descriptor. So a disk can be mounted there later, and
-nobody can replace the path during the operation.
+Each operation opens the directory again (`trusted`) and uses its descriptor. So a disk can be mounted at that path
+later, and nobody can replace the path during the operation.
 
 `daemon/parts` opens it for all parts that store something.
 """
@@ -37,7 +37,7 @@ from .trusted import is_own, open_directory
 
 log: structlog.typing.FilteringBoundLogger = structlog.get_logger("shoal.agent")
 
-# Seconds between two tries to write what the disk refused.
+# Seconds between two retries of the writes that the disk refused.
 RETRY_SECONDS = 5.0
 _DIRECTORY_MODE = 0o750
 _WRITABLE_BY_OTHERS = 0o022
@@ -58,8 +58,8 @@ class StateDirectory:
 
     Raises:
         StateInUse: another agent uses this directory.
-        NoPermission: this user may not use it.
-        StateUnusable: it cannot be created or locked, and waiting cannot help.
+        NoPermission: this user may not use the directory.
+        StateUnusable: the directory cannot be created or locked, and waiting cannot help.
     """
 
     def __init__(self, path: Path) -> None:
@@ -74,7 +74,7 @@ class StateDirectory:
         self._absent: set[str] = set()
         """Names that did not exist at the start.
 
-        If such a file appears later, it came with another file system, and is not replaced.
+        If one of these files appears later, it came with another file system, and is not replaced.
         """
         self._lock: int | None = None
         self._writing = threading.RLock()
@@ -96,7 +96,7 @@ class StateDirectory:
         if self._lock is not None:
             return
         with _opened(self.path, _DIRECTORY_MODE) as dir_fd:
-            self._close_to_others(dir_fd)
+            self._restrict_directory(dir_fd)
             lock = open_lock(self.path, dir_fd)
         try:
             fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
@@ -160,7 +160,7 @@ class StateDirectory:
         self.warnings.append(("state.damaged", {"file": str(file), "set_aside": str(aside), "why": why}))
 
     def save(self, name: str, value: Any) -> None:
-        """Stores a value. On return it is on disk; after a crash there is either the old or the new one.
+        """Stores a value. On return it is on disk; after a crash the file has either the old or the new value.
 
         Only the agent's user can read or write the file.
 
@@ -254,7 +254,7 @@ class StateDirectory:
             forks.release(self._lock)
             os.close(self._lock)
 
-    def _close_to_others(self, dir_fd: int) -> None:
+    def _restrict_directory(self, dir_fd: int) -> None:
         """Removes write permission of other users on the directory, with a warning."""
         mode = os.fstat(dir_fd).st_mode
         if mode & _WRITABLE_BY_OTHERS:

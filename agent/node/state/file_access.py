@@ -49,7 +49,7 @@ def open_own(name: str, dir_fd: int) -> int:
         return handle
     os.close(handle)
     owner = f"the file belongs to another user (uid {status.st_uid})"
-    raise ForeignFile(owner if stat.S_ISREG(status.st_mode) else "it is not a regular file")
+    raise ForeignFile(owner if stat.S_ISREG(status.st_mode) else "the path is not a regular file")
 
 
 def open_lock(path: Path, dir_fd: int) -> int:
@@ -75,7 +75,7 @@ def write_file(dir_fd: int, name: str, document: dict[str, Any]) -> None:
     draft = f".{name}.draft"
     remove_file(dir_fd, draft)
     try:
-        # O_EXCL: a link that somebody planted there is not followed.
+        # O_EXCL: a link that an attacker planted under this name is not followed.
         flags = os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC
         handle = os.open(draft, flags, FILE_MODE, dir_fd=dir_fd)
         with os.fdopen(handle, "w", encoding="utf-8") as out:

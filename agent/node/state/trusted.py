@@ -28,8 +28,8 @@ def open_directory(path: Path, mode: int | None = None) -> int:
     """Returns a descriptor of the directory. With a `mode`, a missing directory and its parents are created.
 
     Raises:
-        PermissionError: another user, except root, owns it or a link in the path, or can replace a part of the path.
-        OSError: it is missing, is not a directory, or cannot be created.
+        PermissionError: another user (not root) owns the directory or a link to it, or can replace part of the path.
+        OSError: the path is missing, is not a directory, or cannot be created.
     """
     is_new = mode is not None and not path.exists()
     handle = _walk(path.absolute(), mode) if _O_PATH else _open_by_path(path, mode)
@@ -107,9 +107,14 @@ def _step(here: int, name: str, mode: int | None) -> int:
 def _check_replaceable(status: os.stat_result, where: Path) -> None:
     """Refuses a directory in which every user can rename others' files, such as /tmp without its sticky bit."""
     if status.st_mode & stat.S_IWOTH and not status.st_mode & stat.S_ISVTX:
-        raise PermissionError(errno.EPERM, f"every user can replace it: {where} has no sticky bit")
+        raise PermissionError(
+            errno.EPERM,
+            f"every user can replace the directory, because {where} is writable by all and has no sticky bit",
+        )
 
 
 def _check_owner(status: os.stat_result) -> None:
     if status.st_uid not in {0, os.geteuid()}:
-        raise PermissionError(errno.EPERM, f"it belongs to the user with id {status.st_uid}")
+        raise PermissionError(
+            errno.EPERM, f"the directory, or a link in its path, belongs to the user with id {status.st_uid}"
+        )

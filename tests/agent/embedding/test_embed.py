@@ -286,7 +286,9 @@ async def test_an_agent_that_cannot_be_put_together_holds_nothing(config, free, 
 
 async def test_labels_that_no_record_can_hold_are_a_configuration_error(config, free):
     labels = {f"label-{number}": "x" * 200 for number in range(100)}
-    with pytest.raises(BadConfiguration, match=r"record: configured labels take too many bytes; at most") as caught:
+    with pytest.raises(
+        BadConfiguration, match=r"record: configured labels take more than \d+ bytes; the limit is"
+    ) as caught:
         async with open_agent(config(labels=labels)):
             pytest.fail("the agent must not have started")
     assert caught.value.hint == "use fewer or shorter labels"

@@ -549,7 +549,7 @@ async def test_a_runtime_of_the_host_is_found_with_its_handle(config):
             (node,) = await in_thread(lambda: agent.find("runtime(tiny, actor=Resizer)").nodes)
             (runtime,) = node.runtimes
             assert (runtime.handle, runtime.actors, runtime.slots) == ("tcp://here:1", ("Resizer",), 2)
-            with pytest.raises(ShoalError, match="published already"), agent.published("tiny", "1", "x"):
+            with pytest.raises(ShoalError, match="already published"), agent.published("tiny", "1", "x"):
                 pytest.fail("it is there")
         assert not agent.find("runtime(tiny)")
         with pytest.raises(BadArgument), agent.published("tiny", "1", 5):

@@ -295,7 +295,7 @@ def test_a_node_that_missed_a_rotation_says_so_itself(sealed, eventually, shoal,
     found = eventually(told, "the warning of the node that missed the rotation")
     assert one.address in found["what"]
     assert "an agent with another key or cluster name is at" in found["what"]
-    assert "Write the key in use into gossip.key_file and restart" in found["todo"]
+    assert "write the key in use into gossip.key_file and restart" in found["todo"]
     three.stop()
     three.configure({"gossip": {"key_file": str(key_file("again.key", NEW)), "seeds": [one.address]}})
     three.start().ready()

@@ -63,7 +63,7 @@ def test_an_interface_that_comes_later_is_waited_for(network, on_host, eventuall
     host = network.hosts["one"]
     one.configure(rules(bind="eth1"))
     one.start().ready()
-    assert "available: lo, eth0; did you mean eth0?" in one.status()["unreachable"]
+    assert "interfaces with an address: lo, eth0; did you mean eth0?" in one.status()["unreachable"]
     add_interface(host, "eth1", "192.168.7.7/24")
     eventually(lambda: one.address == f"192.168.7.7:{PORT}", "the address of the new interface")
 

@@ -263,7 +263,7 @@ async def test_claims_are_granted_listed_renewed_and_released(shoal, backend):
     assert (await shoal("renew", "a", "--ttl", "1h"))[1] == "a holds 1.0G of n1 for 1h, fence 1\n"
     code, out, err = await shoal("claim", "--gpus", "1")
     assert (code, out) == (5, "")
-    assert "n1 refused the claim: GPUs wanted 1, free 0 of 0" in err
+    assert "n1 refused the claim: not enough GPUs: 1 requested, 0 of 0 free" in err
     code, out, _ = await shoal("claim", "--gpu", "0", "-o", "json")
     assert (code, json.loads(out)["granted"]) == (5, False)
     assert (await shoal("release", "a"))[1] == "a released\n"

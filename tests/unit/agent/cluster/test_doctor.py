@@ -47,7 +47,7 @@ def test_a_healthy_node_has_a_line_for_every_check_and_no_problem():
 def test_a_full_member_table_is_a_problem():
     assert wrong(is_full=True) == (
         [("membership", PROBLEM)],
-        "the member table is full: new nodes are learnt late or not at all",
+        "the member table is full: new nodes are added late or not at all",
     )
 
 
@@ -90,7 +90,7 @@ def test_without_an_address_no_peer_is_reported_to_have_another_key():
             {"ring": ring(), "file_keys": ("1" * 8,), "exposed_keys": ("1" * 8,)},
             "encryption",
             WARNING,
-            "keys.json, with the keys 11111111",
+            "keys.json, which holds the keys 11111111",
         ),
         ({"peers": (peer("here"), peer("b"))}, "names", WARNING, "2 nodes are called here"),
         ({"state_warnings": (("state.copied", {"from_machine": "m"}),)}, "identity", WARNING, "another machine (m)"),
@@ -112,7 +112,12 @@ def test_without_an_address_no_peer_is_reported_to_have_another_key():
         ),
         ({"clocks_ahead": {"a": -90.0}}, "clock", WARNING, "this machine is 90 s ahead, compared"),
         ({"peers": (peer("a", version="1.9.2"), peer("b"))}, "versions", WARNING, "older than 1.10.0: a (1.9.2)"),
-        ({"peers": (peer("a", version="1.11.0"), peer("b", version="1.11.0"))}, "versions", WARNING, "others 1.11.0"),
+        (
+            {"peers": (peer("a", version="1.11.0"), peer("b", version="1.11.0"))},
+            "versions",
+            WARNING,
+            "nodes run 1.11.0",
+        ),
     ],
 )
 def test_each_trouble_is_found_by_one_check(changes, check, level, says):
@@ -138,7 +143,7 @@ def test_one_refused_datagram_is_not_reported():
     (line,) = [
         finding for finding in diagnose(attrs.evolve(WELL, refusals=stray, refused=1)) if finding.check == "packets"
     ]
-    assert line.what.startswith("1 refused within 150 s, last from 10.0.0.9:1 3 s ago")
+    assert line.what.startswith("1 packet refused within 150 s, last from 10.0.0.9:1 3 s ago")
 
 
 def test_a_short_burst_of_refused_datagrams_is_not_reported():
@@ -156,7 +161,7 @@ def test_a_node_of_the_last_run_is_awaited_for_a_minute_and_told_at_once():
 def test_a_dead_member_is_told_with_its_time():
     found, what = wrong(dead=(("n3", 18.0), ("n9", 7300.0)))
     assert found == [("membership", WARNING)]
-    assert what == "2 of 6 dead: n3, for 18 s, n9, for 2 h"
+    assert what == "2 of 6 nodes dead: n3 (for 18 s), n9 (for 2 h)"
 
 
 def test_a_refused_key_document_is_told():

@@ -45,7 +45,7 @@ def test_the_address_that_is_meant(rule, host, why):
 @pytest.mark.parametrize(
     ("rule", "says"),
     [
-        ("eht0", r"eht0:7931 .*available: lo, docker0, eth0, eth1, usb0; did you mean eth0\?"),
+        ("eht0", r"eht0:7931 .*interfaces with an address: lo, docker0, eth0, eth1, usb0; did you mean eth0\?"),
         ("203.0.113.0/24", "no address in this network now; it has 127.0.0.1, 172.17.0.1"),
     ],
 )
@@ -56,7 +56,7 @@ def test_an_address_that_is_not_there_may_come(rule, says):
 
 
 def test_a_machine_without_any_address_says_so():
-    with pytest.raises(AddressUnusable, match="available: none"):
+    with pytest.raises(AddressUnusable, match="interfaces with an address: none"):
         choose(bind_setting("eth0"), [])
 
 

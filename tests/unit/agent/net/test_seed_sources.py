@@ -82,7 +82,7 @@ async def test_the_targets_of_a_record_are_seeds_with_their_ports(server):
 @pytest.mark.parametrize(
     ("records", "says"),
     [
-        (None, "there is no such name"),
+        (None, "the name does not exist in DNS"),
         ([], "the name has no SRV record"),
         (["0 0 7931 ."], "not offered"),
         (["0 0 0 10.0.0.1."], "not offered"),
@@ -113,7 +113,7 @@ def test_without_the_library_the_configuration_says_what_to_install(monkeypatch)
 
     monkeypatch.setattr(seeds, "_resolver_module", missing)
     check_seeds([("10.0.0.1", 7931)])
-    with pytest.raises(BadConfiguration, match="needs the library dnspython") as caught:
+    with pytest.raises(BadConfiguration, match="needs the dnspython library") as caught:
         check_seeds([SrvSeed(NAME)])
     assert "shoal[srv]" in caught.value.hint
 
@@ -136,7 +136,7 @@ def test_a_file_that_is_none_is_told_and_waits_for_nobody(tmp_path):
     says = {
         "missing": "No such file",
         "pipe": "not a regular file",
-        "large": f"at most {MAX_FILE_BYTES} bytes",
+        "large": f"larger than the limit of {MAX_FILE_BYTES} bytes",
         "latin": "byte 9",
         ".": "Is a directory",
     }

@@ -30,7 +30,7 @@ def test_a_runtime_is_shown_while_it_is_held(runtimes, told):
 
 def test_one_instance_is_published_once_and_all_fit_the_section(runtimes, told):
     with runtimes.published(RAY):
-        with pytest.raises(Refused, match="ray 1 is published already"), runtimes.published(RAY):
+        with pytest.raises(Refused, match="ray/1 is already published"), runtimes.published(RAY):
             pass
         many = Runtime(name="big", instance="1", handle="x", actors=tuple(f"{n:060}" for n in range(256)))
         with pytest.raises(Refused, match="the limit is"), runtimes.published(many):

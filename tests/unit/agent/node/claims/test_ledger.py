@@ -44,7 +44,7 @@ def test_what_is_granted_is_reserved_until_it_ends(ledger):
     [
         ({"gpus": (0,)}, "GPU 0 is reserved by another claim"),
         ({"gpus": (2,)}, "there is no GPU 2: the node has 2"),
-        ({"any_gpus": 2}, "GPUs wanted 2, free 1 of 2"),
+        ({"any_gpus": 2}, "not enough GPUs: 2 requested, 1 of 2 free"),
     ],
 )
 def test_a_gpu_is_granted_once(ledger, wanted, why):
@@ -72,7 +72,7 @@ def test_the_smallest_gpus_that_suit_the_requirement_are_taken(ledger, requireme
 
 
 def test_gpus_that_do_not_suit_are_not_taken(ledger):
-    with pytest.raises(Denied, match="GPUs wanted 2, free 3 of 3, of which 1 satisfy the requirement"):
+    with pytest.raises(Denied, match="not enough GPUs: 2 requested, 3 of 3 free, 1 free and suitable"):
         ledger.grant(asked(any_gpus=2, requirement=parse_requirement("gpu[vram_mb>=40GiB]")), MIXED, 0.0)
 
 

@@ -165,7 +165,7 @@ async def test_all_labels_or_none_are_set(make, published, state, bad):
 async def test_a_record_too_big_to_spread_is_refused_and_nothing_changes(make, published, state):
     own_record = await make()
     own_record.set_labels({"kept": 1})
-    with pytest.raises(Refused, match=r"may use 8192 bytes of the record; 81\d\d are left"):
+    with pytest.raises(Refused, match=r"may use 8192 bytes of the record; only 81\d\d bytes are left"):
         own_record.set_labels({f"label-{number}": "x" * 200 for number in range(100)})
     assert (own_record.operator_labels, len(published), state.load("labels")) == ({"kept": 1}, 1, {"kept": 1})
 
@@ -205,7 +205,11 @@ async def test_unset_answers_what_was_set_and_passes_over_what_is_not_there(make
 
 
 @pytest.mark.parametrize(
-    ("key", "hint"), [("region", "it comes from the configuration"), ("ram_mb", "it was detected; set it to another")]
+    ("key", "hint"),
+    [
+        ("region", "remove the label from the configuration"),
+        ("ram_mb", "a detected label cannot be removed; set another"),
+    ],
 )
 async def test_a_label_that_is_there_for_another_reason_is_not_taken_away(make, key, hint):
     own_record = await make({"region": "eu"})

@@ -543,7 +543,7 @@ def test_a_pipe_in_place_of_a_file_does_not_block_the_start(where):
     state = StateDirectory(where)
     os.mkfifo(where / "identity.json")
     assert state.load("identity") is None
-    assert state.warnings[0][1]["why"] == "it is not a regular file"
+    assert state.warnings[0][1]["why"] == "the path is not a regular file"
     state.close()
 
 
@@ -584,7 +584,7 @@ def test_a_directory_that_every_user_may_replace_is_refused(tmp_path, depth):
     shared.mkdir()
     (shared / depth).mkdir(parents=True, mode=0o700)
     shared.chmod(0o777)
-    with pytest.raises(NoPermission, match="every user can replace it"):
+    with pytest.raises(NoPermission, match="every user can replace the directory"):
         StateDirectory(shared / depth)
     shared.chmod(0o1777)
     StateDirectory(shared / depth).close()
