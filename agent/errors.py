@@ -1,7 +1,7 @@
 """The errors of the agent, its socket and its command line: one class for each outcome that callers can act on.
 
-`kind` is the name of the error on the wire, and never changes its meaning. `exit_code` is that of the command line. The
-module imports almost nothing, so that client commands start fast.
+`kind` is the name of the error on the wire, and never changes its meaning. `exit_code` is the CLI's exit code for it.
+The module imports almost nothing, so that client commands start fast.
 
 All packages of `agent` raise them, and the clients rebuild them with `from_wire`.
 """
@@ -16,8 +16,8 @@ if TYPE_CHECKING:
     from typing import Any, ClassVar, Self
 
 
-# Disk errors that can end without an operator: full, over quota, read-only after a fault, not mounted yet; a server
-# that does not answer, or has no locks yet; an encrypted directory before the login; no memory or descriptors.
+# Disk errors that can end without an operator. The disk may be full, over quota, read-only after a fault, or still
+# encrypted before a login. A file server may not answer or grant locks yet. Memory or descriptors may have run out.
 _TEMPORARY_DISK_ERRORS = frozenset(
     getattr(errno, name)
     for name in (
@@ -44,7 +44,7 @@ _DISK_RETRY_MS = 5000
 
 
 class ShoalError(Exception):
-    """Something failed. `hint`: what to try next. `retry_ms`: when to try again.
+    """The base of all errors of the agent. `hint`: what to try next. `retry_ms`: when to try again.
 
     `details`: further plain values for the wire, such as the `column` of a syntax error or the `path` of an argument.
     """
@@ -87,7 +87,7 @@ class ShoalError(Exception):
 
 
 class UsageError(ShoalError):
-    """The request has no valid meaning. Repeating it cannot help."""
+    """The request is invalid. Repeating it cannot help."""
 
     kind = "usage"
     exit_code = 2
@@ -112,7 +112,7 @@ class BadRequirement(UsageError):
 
 
 class NoMatch(ShoalError):
-    """No node satisfies the request."""
+    """No node satisfies the request, or a named label or failure does not exist."""
 
     kind = "no-match"
     exit_code = 3
@@ -158,7 +158,7 @@ class AgentStopped(AgentClosed):
 
 
 class TryAgain(ShoalError):
-    """Not possible now; the same request may succeed later."""
+    """The request is not possible now, but may succeed later."""
 
     kind = "try-again"
     exit_code = 75
@@ -188,9 +188,7 @@ class StateInUse(TryAgain):
     kind = "state-in-use"
 
     def __init__(self, where: str) -> None:
-        super().__init__(
-            f"another agent runs on the state directory {where}", hint="give this agent its own --state-dir"
-        )
+        super().__init__(f"another agent uses the state directory {where}", hint="give this agent its own --state-dir")
 
 
 class AddressInUse(TryAgain):
@@ -200,7 +198,8 @@ class AddressInUse(TryAgain):
 
     def __init__(self, where: str, what: str = "gossip", flag: str = "--bind") -> None:
         super().__init__(
-            f"the {what} address {where} is in use", hint=f"another agent may run here; choose another {flag}"
+            f"the {what} address {where} is in use",
+            hint=f"another agent may run on this machine; choose another {flag}",
         )
 
 
@@ -224,7 +223,7 @@ class StateUnusable(BadConfiguration):
     kind = "state-unusable"
 
     def __init__(self, where: str, why: str, number: int | None = None) -> None:
-        """`number`: the errno of the system's error."""
+        """Builds the error. `number`, the errno of the cause, decides whether the error is temporary."""
         self.is_temporary: bool = number in _TEMPORARY_DISK_ERRORS
         hint = "free space on its disk, or make it writable, and try again" if self.is_temporary else None
         retry_ms = _DISK_RETRY_MS if self.is_temporary else None
@@ -232,18 +231,18 @@ class StateUnusable(BadConfiguration):
 
 
 class AddressUnusable(BadConfiguration):
-    """The system refuses the address for gossip or HTTP, for another reason than a used port."""
+    """The system refuses the address for gossip or HTTP, for a reason other than a port in use."""
 
     kind = "address-unusable"
 
     def __init__(self, where: str, why: str, number: int | None = None, what: str = "gossip") -> None:
-        """`number`: the errno of the system's error."""
+        """Builds the error. `number`, the errno of the cause, decides whether the error is temporary."""
         super().__init__(f"the {what} address {where} cannot be used: {why}")
         self.is_temporary: bool = number in _TEMPORARY_NETWORK_ERRORS
 
 
 class NoRoute(AddressUnusable):
-    """The agent is bound to all addresses, and it is not known yet which of them others can reach."""
+    """The agent is bound to all addresses, and does not know yet which address other nodes can reach."""
 
     def __init__(self, host: str) -> None:
         BadConfiguration.__init__(
@@ -255,7 +254,7 @@ class NoRoute(AddressUnusable):
 
 
 class BadFrame(ShoalError):
-    """The bytes on the local socket are not a frame. The connection cannot be used any more."""
+    """A message on the local socket breaks the protocol: it is not a valid frame, or has the wrong fields."""
 
     kind = "bad-frame"
 
@@ -267,7 +266,7 @@ class Cancelled(ShoalError):
 
 
 class Internal(ShoalError):
-    """A fault of the agent itself; its log has the details."""
+    """The agent failed because of an unexpected exception; its log has the details."""
 
     kind = "internal"
 

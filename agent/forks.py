@@ -3,7 +3,7 @@
 A forked child has copies of all sockets and locks. Without this, an agent's ports and locks would stay in use after its
 process has died, until the last child ends. So would the claims and runtimes that a client holds by a connection. Each
 part registers its descriptors here, and `os.register_at_fork` closes the copies in the child. Executed programs do not
-inherit them, because Python opens all with O_CLOEXEC.
+inherit the descriptors, because Python opens them with O_CLOEXEC.
 """
 
 from __future__ import annotations

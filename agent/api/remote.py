@@ -151,10 +151,10 @@ def answer_of(body: bytes, question: Question) -> Answer:
     try:
         answers.check_answer(question.call, question.arguments, answer)
     except ValueRefused as error:
-        raise BadFrame(f"the other agent's answer to {question.call} {shapes.mismatch(error)}") from None
+        raise BadFrame(f"in the other agent's answer to {question.call}, {shapes.mismatch(error)}") from None
     found = cast("Answer", answer)
     if found.get("node_id") != question.node_id:
-        raise BadFrame(f"the other agent's answer to {question.call} is about another node")
+        raise BadFrame(f"in the other agent's answer to {question.call}, is about another node")
     return found
 
 

@@ -18,11 +18,11 @@ Value = bool | int | float | str | None
 
 
 _LABEL = "label:"
-# Limit of columns in one list.
+# Limit of columns in one list. It bounds the label keys that one request asks the agent for.
 _MAX_COLUMNS = 64
-# Age of the vitals in ms above which the list marks a node, because its load may have changed.
+# Age of the vitals in ms above which a node gets the note `stale`, because its load may have changed.
 _STALE_MS = 120_000
-_USUAL_WEIGHT = 100
+_DEFAULT_WEIGHT = 100
 LIVING_STATES = ("alive", "suspect")
 GONE_STATES = ("dead", "left")
 STATES = (*LIVING_STATES, *GONE_STATES)
@@ -53,7 +53,7 @@ class NodeColumn:
 
     @property
     def shown(self) -> output.Column:
-        """Returns header and cell for a table."""
+        """The header and the cell function, as `output.write_table` takes them."""
         return self.header, self.cell
 
     def _text(self, row: TableRow) -> Value:
@@ -115,7 +115,7 @@ def _note(row: TableRow) -> str:
     notes = ["here"] if row["here"] else []
     if row["schedulable"] != "yes":
         notes.append(str(row["schedulable"]))
-    if row["weight"] != _USUAL_WEIGHT:
+    if row["weight"] != _DEFAULT_WEIGHT:
         notes.append(f"weight {row['weight']}")
     if row.get("unreachable"):
         notes.append("unreachable")
@@ -170,7 +170,7 @@ def column_named(key: str, option: str) -> NodeColumn:
     """Returns the column with this key.
 
     Raises:
-        UsageError: no column has this key. The message names the command-line `option`, the hint the nearest key.
+        UsageError: no column has this key. The message names `option`; the hint suggests the nearest key.
     """
     if key.startswith(_LABEL) and len(key) > len(_LABEL):
         return _label_column(key, key.removeprefix(_LABEL), label_text)
@@ -190,7 +190,7 @@ def columns_named(text: str) -> list[NodeColumn]:
     """
     keys = dict.fromkeys(key.strip() for key in text.split(",") if key.strip())
     if not 0 < len(keys) <= _MAX_COLUMNS:
-        raise UsageError(f"--columns takes 1 to {_MAX_COLUMNS} columns, not {len(keys)}")
+        raise UsageError(f"--columns: expected 1 to {_MAX_COLUMNS} columns, got {len(keys)}")
     return [column_named(key, "--columns") for key in keys]
 
 

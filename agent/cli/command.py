@@ -31,7 +31,7 @@ FORMATS = ("table", "wide", "json", "jsonl", "name")
 # Limit in seconds for an answer, so that scripts do not hang on a stopped agent.
 TIMEOUT_S = 10.0
 _SOCKET = option(
-    "--socket PATH", "socket of the agent [SHOAL_API_SOCKET; default: the user's own, else /run/shoal/api.sock]"
+    "--socket PATH", "socket of the agent [SHOAL_API_SOCKET; default: your own agent's, else /run/shoal/api.sock]"
 )
 
 
@@ -75,7 +75,7 @@ class Subcommand:
 
 
 def command(*arguments: Argument, **how: Any) -> Callable[[_Run], Subcommand]:
-    """Makes a command of a function. `how`: the keyword arguments of `Subcommand`."""
+    """Returns a decorator that turns a function into a command. `how`: the keyword arguments of `Subcommand`."""
     return lambda run: Subcommand(run, arguments, **how)
 
 
@@ -85,7 +85,7 @@ def command_of(name: str) -> Subcommand:
 
 
 def client(options: argparse.Namespace, timeout: float = TIMEOUT_S) -> CheckedClient:
-    """Returns a client of the agent that checks the form of all answers."""
+    """Returns a client that checks the shape of each answer of the agent."""
     from ..client.checked import CheckedClient  # `shoal run` needs no client
 
     return CheckedClient(options.socket or None, timeout=timeout)
@@ -111,7 +111,7 @@ def by_key(pairs: Iterable[tuple[str, _Value]]) -> dict[str, _Value]:
     for key, value in pairs:
         first = values.setdefault(key, value)
         if (type(first), first) != (type(value), value):
-            raise UsageError(f"{key} is given twice")
+            raise UsageError(f"{key} is given twice with different values", hint="keep only one of the values")
     return values
 
 
@@ -124,4 +124,4 @@ def read_input(limit: int) -> str:
     try:
         return sys.stdin.read(limit).removeprefix("\ufeff")
     except UnicodeDecodeError:
-        raise UsageError("standard input is not text") from None
+        raise UsageError(f"standard input is not text in the encoding {sys.stdin.encoding}") from None

@@ -1,9 +1,9 @@
-"""Finds the words that can stand at the cursor of a `shoal` command line, for completion in shells.
+"""Finds the shell completions for the word at the cursor of a `shoal` command line.
 
 The scripts of the shells (`commands/completion`) pass the words so far, and insert the result without evaluating it.
-The parsers know the command line already; a script that repeats it would be a second description in a language where
-quoting errors are easy. Names come from the agent, and only those that are one harmless shell word are offered. This
-module never raises and never prints; a failed completion offers nothing.
+Completions come from the parsers, so the scripts need no second description of the commands. Names come from the agent,
+and are offered only if they need no quoting in a shell. This module never raises and never prints; a failed completion
+offers nothing.
 """
 
 from __future__ import annotations
@@ -41,9 +41,9 @@ _KEY_START = re.compile(r"[A-Za-z0-9_./-]*")
 
 
 def completions(words: Sequence[str]) -> tuple[str, list[str]]:
-    """Returns `FILES` or `WORDS`, and the words that can stand at the cursor.
+    """Returns `FILES` or `WORDS`, and the completions of the word at the cursor.
 
-    `words`: those after `shoal`; the last one is at the cursor, and may be "".
+    `words`: the words after `shoal`; the last one is at the cursor, and may be "".
     """
     *before, current = _joined([_unquoted(word) for word in words]) or [""]
     offers = _offers(before, current)
@@ -158,7 +158,7 @@ def _with_label_keys(before: Sequence[str], current: str, more: Iterable[str]) -
 
 
 def _ask(before: Sequence[str], call: str, args: Answer, read: Callable[[Answer], Iterable[str]]) -> list[str]:
-    """Calls the agent, and returns the shell-safe words that `read` extracts from the answer; none on an error."""
+    """Calls the agent, and returns the shell-safe words that `read` extracts from the answer; [] on an error."""
     from ..client.client import Client
 
     path = next((value for word, value in pairwise(before) if word == "--socket"), None)

@@ -1,6 +1,6 @@
 """The command line: finds the command, builds its parser, and converts every outcome to an exit code.
 
-Client commands must start fast. So this module imports only the standard library and msgpack, and each command's module
+Client commands must start fast. So this module imports no third-party package, and each command's module
 is imported when it is used.
 """
 
@@ -22,7 +22,7 @@ if TYPE_CHECKING:
 
 # The default action of each command group: `shoal labels` means `shoal labels list`.
 _DEFAULTS = {"labels": "list", "config": "show", "keys": "list"}
-# Names of commands in other programs -> our names, for hints.
+# Names of commands in other programs -> the matching shoal commands, for hints.
 _SYNONYMS = {
     "ls": ("members",), "list": ("members",), "nodes": ("members",), "ps": ("members",), "node": ("show",),
     "info": ("show", "status"), "describe": ("show",), "get": ("members", "show"), "inspect": ("show",),
@@ -30,7 +30,7 @@ _SYNONYMS = {
     "force-leave": ("forget",), "remove": ("forget",), "rm": ("forget",), "schedule": ("place",), "query": ("find",),
     "tags": ("labels",), "health": ("doctor",), "check": ("doctor",), "tag": ("labels set",),
 }  # fmt: skip
-# Options with a value that may stand before the command.
+# Options with a value that may come before the command.
 LEADING = ("--socket", "--output", "-o")
 # Commands in which `--socket` sets api.socket. With `alias shoal='shoal --socket PATH'`, `shoal run` therefore listens
 # where the other commands connect.
@@ -41,7 +41,7 @@ _SHOWN_EXAMPLES = ("run", "members", "find", "place", "explain")
 _USAGE = """\
 usage: shoal [--socket PATH] [-o FORMAT] COMMAND ...
 
-The agent of a node: who is in the cluster, what each machine has, and which suits a task.
+Tracks the machines of a cluster and their hardware, and chooses the best machine for a task.
 
 {commands}
 
@@ -69,10 +69,10 @@ def main(arguments: Sequence[str] | None = None) -> int:
     except KeyboardInterrupt:
         return _INTERRUPTED
     except BrokenPipeError:
-        _give_up_output(sys.stdout)
+        _flush_or_discard(sys.stdout)
         return _CLOSED_PIPE
     except OSError as error:
-        _give_up_output(sys.stdout)
+        _flush_or_discard(sys.stdout)
         where = f"{error.filename}: " if error.filename else ""
         return _report_failure(ShoalError(f"{where}{error.strerror or error}"), words)
 
@@ -96,12 +96,12 @@ def _report_failure(error: ShoalError, words: Sequence[str]) -> int:
         if wants_json(words):
             write_json_error(error)
     except (OSError, ValueError):
-        _give_up_output(sys.stdout)
+        _flush_or_discard(sys.stdout)
     try:
         report(error)
         sys.stderr.flush()
     except OSError:
-        _give_up_output(sys.stderr)
+        _flush_or_discard(sys.stderr)
     # An error with `retry_ms` is temporary, for example a full disk, so it gets the exit code for "try again".
     return error.exit_code if error.retry_ms is None else TryAgain.exit_code
 
@@ -113,7 +113,7 @@ def _open_closed_streams() -> None:
             setattr(sys, name, open(os.devnull, mode, encoding="utf-8"))  # noqa: PTH123, SIM115 - pathlib is slow to import; stays open
 
 
-def _give_up_output(stream: TextIO) -> None:
+def _flush_or_discard(stream: TextIO) -> None:
     """Flushes the stream. If that fails, redirects it to /dev/null, so that Python's flush at exit cannot fail too."""
     try:
         stream.flush()
@@ -147,7 +147,7 @@ def run(arguments: list[str]) -> int:
 
 def _without_command(arguments: list[str], leading: list[str]) -> int:
     if arguments and arguments[-1] in LEADING:
-        raise UsageError(f"the option {arguments[-1]} takes a value", hint=_SEE_HELP)
+        raise UsageError(f"the {arguments[-1]} option needs a value", hint=_SEE_HELP)
     if leading:
         raise UsageError("a command is missing", hint=_SEE_HELP)
     print(usage(), file=sys.stderr)
@@ -227,11 +227,11 @@ def _find_command(words: list[str]) -> tuple[str, list[str]]:
             return f"{first} {rest[0]}", [*leading, *rest[1:]]
         if not rest or rest[0].startswith("-"):
             if first not in _DEFAULTS:
-                raise UsageError(f"the command {first} needs an action: {' or '.join(actions)}")
+                raise UsageError(f"shoal {first} needs an action: {' or '.join(actions)}")
             return f"{first} {_DEFAULTS[first]}", following
         raise _unknown(f"{first} {rest[0]}", [f"{first} {action}" for action in actions])
     if first.startswith("-"):
-        raise UsageError(f"the option {first} must come after the command", hint=_SEE_HELP)
+        raise UsageError(f"the {first} option must come after the command", hint=_SEE_HELP)
     raise _unknown(first, [*COMMANDS, *_DEFAULTS])
 
 

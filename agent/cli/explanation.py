@@ -11,18 +11,18 @@ from ...capabilities.values.phrases import and_more, by_count, counted
 from .output import Answer, aligned, amount, printable
 
 _VERDICTS = {
-    "infeasible": "no node fits, and no known node ever can: ask for less, or add a node",
+    "infeasible": "no node fits, and no known node ever can: relax the request, or add a node",
     "busy": 'no node fits now, but some may fit later (see "nearest")',
     "unknown": "no known node fits; the data about some nodes is missing or out of date",
 }
 _ALONE = "this node does not fit, and it knows no other node; if you expect others, run shoal doctor"
-_ASK_LESS = "ask for less"
-_WAIT = "wait until the node has more free memory, or ask for less"
+_LESS_MEMORY = "ask for less memory"
+_WAIT = "wait until the node has more free memory, or ask for less memory"
 # Advice for a near miss, by the kind of the only reason that excludes the node.
 _ADVICE = {
     "unreachable": "run shoal doctor on {name}",
-    "cordoned": "shoal uncordon {name}",
-    "draining": "shoal uncordon {name}",
+    "cordoned": "run shoal uncordon {name}",
+    "draining": "run shoal uncordon {name}",
     "suspect": "wait until the node answers again, or leave out --strict",
     "avoided": "leave out --avoid {name}",
     "failure_memory": "after the repair, run shoal override {name}",
@@ -35,12 +35,12 @@ _ADVICE = {
     "battery_low": "connect {name} to mains power",
 }
 _STATE_WORDS = {"dead": "dead", "left": "stopped"}
-# Limit of rows in each list of a short explanation.
+# Limit of rows in each list of a short explanation, to keep an error brief. `shoal explain` shows more.
 _SHORT = 5
 _RANKS = {
     "fit_score": "the fit score",
     "allocatable_ram": "free memory",
-    "hash": "chance",
+    "hash": "a random tie-break",
     "key": "the key",
     "tier": "the freshness of the data",
 }
@@ -86,13 +86,13 @@ def reason_lines(answer: Answer, *, whole: bool) -> Iterator[str]:
 
 
 def view_text(view: Answer) -> str:
-    """Returns how many nodes are known, and the age of the data."""
+    """Formats the number of known nodes and the age of their data."""
     text = f"{counted(view['known'], 'node')} known"
     if view["oldest_s"] is not None:
         youngest, oldest = _seconds(view["youngest_s"]), _seconds(view["oldest_s"])
         text += f", data from {oldest} s ago" if youngest == oldest else f", data from {youngest} to {oldest} s ago"
     if view["stale"]:
-        text += f", {view['stale']} of them stale"
+        text += f", {view['stale']} with stale data"
     if view["unknown"]:
         text += f", {view['unknown']} without data"
     return text
@@ -118,13 +118,14 @@ def ranked_by(key: str) -> str:
     return _RANKS.get(key, key.replace("_", " "))
 
 
-def _only_gone(report: Answer) -> str:
+def _gone_verdict(report: Answer) -> str:
     gone: list[Answer] = report["would_fit"]
     names = and_more([printable(node["name"]) for node in gone[:_SHORT]], len(gone))
     verb = by_count(len(gone), "is", "are")
     how = " or ".join(sorted({_STATE_WORDS.get(node["state"], "gone") for node in gone}))
     others = "; the data about others is missing or out of date" if report["verdict"] == "unknown" else ""
-    return f"no node fits now; {names} would, but {verb} {how}: start the agent there again{others}"
+    where = by_count(len(gone), "that node", "those nodes")
+    return f"no node fits now; {names} would, but {verb} {how}: restart the agent on {where}{others}"
 
 
 def _verdict(report: Answer, asked: Answer) -> str:
@@ -134,7 +135,7 @@ def _verdict(report: Answer, asked: Answer) -> str:
     if report["verdict"] == "fits":
         return f"{names}: the best of {fit} that fit" if fit > chosen else f"{fitting}: {names}"
     if not fit and report["would_fit"] and report["verdict"] != "busy":
-        return _only_gone(report)
+        return _gone_verdict(report)
     if not fit:
         return _VERDICTS.get(report["verdict"], _VERDICTS["unknown"])
     wanted, spread, apart = asked.get("count", 1), asked.get("spread"), asked.get("anti_affinity")
@@ -144,7 +145,7 @@ def _verdict(report: Answer, asked: Answer) -> str:
     if spread:
         ways.append(f"spread evenly over {printable(spread['label'])}, with a skew of at most {spread['max_skew']}")
     how = f" ({' and '.join(ways)})" if ways else ""
-    late = "; more may fit later: see nearest" if report["verdict"] == "busy" else ""
+    late = '; more may fit later (see "nearest")' if report["verdict"] == "busy" else ""
     return f"{fitting}, but no group of {wanted} can be formed{how}{late}"
 
 
@@ -172,7 +173,7 @@ def _near_misses(report: Answer, limit: int | None) -> list[list[str]]:
     for miss in report["near_misses"][:limit]:
         advice = _ADVICE.get(miss["kind"], "").format(name=miss["name"])
         # Do not advise waiting if no node can ever fit.
-        advice = _ASK_LESS if never and advice == _WAIT else advice
+        advice = _LESS_MEMORY if never and advice == _WAIT else advice
         rows.append([miss["name"], miss["text"] + (f" ({advice})" if advice else "")])
     return rows
 
@@ -192,7 +193,7 @@ def _eligible(report: Answer) -> list[list[str]]:
 def _excluded(report: Answer) -> list[list[str]]:
     rows = [[node["name"], reason["text"]] for node in report["excluded"] for reason in node["reasons"]]
     more = report["excluded_count"] - len(report["excluded"])
-    return [*rows, ["", f"{and_more([], more)}, or gone"]] if more > 0 and rows else rows
+    return [*rows, ["", f"{and_more([], more)}, including dead or left nodes"]] if more > 0 and rows else rows
 
 
 def _section(title: str, rows: Sequence[Sequence[object]]) -> Iterator[str]:

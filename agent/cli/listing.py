@@ -20,7 +20,7 @@ from .parser import flag, option, seconds
 LIST_FORMATS = (*FORMATS, "csv")
 _WITH_COLUMNS = ("table", "wide", "csv")
 _WATCH_S = 2.0
-# Minimum seconds between two lists.
+# Minimum seconds between two lists, so that `--watch` does not keep the agent busy.
 _MIN_WATCH_S = 0.1
 _CLEAR = "\x1b[H\x1b[J"
 _KEYS = ", ".join(COLUMNS)
@@ -71,7 +71,7 @@ class Listing:
             if given and self.form not in _WITH_COLUMNS:
                 raise UsageError(f"{name} works only with -o {', '.join(_WITH_COLUMNS)}, not with {self.form}")
         if options.watch is not None and options.watch < _MIN_WATCH_S:
-            raise UsageError(f"--watch takes {_MIN_WATCH_S:g} seconds or more")
+            raise UsageError(f"--watch: expected at least {_MIN_WATCH_S:g} seconds, got {options.watch:g}")
 
     @property
     def labels(self) -> bool | list[str]:
@@ -103,7 +103,9 @@ def repeat(options: argparse.Namespace, once: Callable[[], int]) -> int:
     first = True
     while True:
         if on_screen:
-            sys.stdout.write(f"{_CLEAR}every {options.watch:g} s, {time.strftime('%H:%M:%S')}; Ctrl-C ends it\n\n")
+            sys.stdout.write(
+                f"{_CLEAR}every {options.watch:g} s, {time.strftime('%H:%M:%S')}; press Ctrl-C to stop\n\n"
+            )
         elif not first and options.output in ("table", "wide"):
             output.write("")
         try:

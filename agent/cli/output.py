@@ -1,6 +1,6 @@
 """Writes answers: tables for people, JSON and names for programs. Only data goes to stdout.
 
-Names, labels and messages come from other machines. So text for people must pass `plain` or `escaped`.
+Names, labels and messages come from other machines. So text for people must pass through `printable` or `escaped`.
 
 All commands print through this module.
 """
@@ -32,14 +32,14 @@ _WORD = re.compile(r"[A-Za-z0-9][A-Za-z0-9._/@:+-]*")
 # Units of amounts in tables, with their size in MiB. Values below 100 are shown with one decimal.
 _UNITS = ((1 << 20, "T"), (1 << 10, "G"))
 _TIMES = ((86400, "d"), (3600, "h"), (60, "m"))
-# A spreadsheet interprets text with such a beginning as a formula (CWE-1236).
+# A spreadsheet interprets text that begins with one of these characters as a formula (CWE-1236).
 _FORMULA = ("=", "+", "-", "@")
-# Limit of characters of a requirement in an error. A longer one is cut around the error.
+# Limit of characters of a requirement in an error, so that the caret lines up. Longer text is cut around the error.
 _SHOWN_CHARACTERS = 100
 
 
 def colours() -> bool:
-    """Returns True if stdout is a terminal that shows colours, and the user wants them."""
+    """Returns True if stdout is a terminal that shows colours, and NO_COLOR is not set."""
     return sys.stdout.isatty() and not os.environ.get("NO_COLOR") and os.environ.get("TERM") != "dumb"
 
 
@@ -57,7 +57,7 @@ def warn_of(answer: TableRow, *, isolated: bool = False) -> None:
     """Writes the warnings of an answer to stderr, and one more if its agent is `isolated`."""
     warn(*answer.get("warnings", ()))
     if isolated:
-        warn("this node hears no other node; its data about them may be out of date")
+        warn("this node hears no other node; its data about other nodes may be out of date")
 
 
 def report(error: ShoalError) -> int:
@@ -222,7 +222,7 @@ def _narrow(lines: Sequence[Sequence[str]], width: int) -> Iterator[str]:
 
 
 def aligned(lines: Sequence[Sequence[str]], *, painted: bool = False) -> Iterator[str]:
-    """Yields the lines with aligned cells."""
+    """Yields each line with its cells padded to the width of their columns. `painted`: colour the node states."""
     widths = [max(map(len, column)) for column in zip(*lines, strict=True)]
     for line in lines:
         cells = [text.ljust(width) for text, width in zip(line, widths, strict=True)]
@@ -294,11 +294,11 @@ def vital(row: TableRow, key: str) -> Any:
 
 
 def load(row: TableRow) -> str:
-    """Returns the load average of the last minute."""
+    """Formats the node's load average of the last minute; `-` when unknown."""
     centi = vital(row, "load1_centi")
     return f"{centi / 100:.2f}" if isinstance(centi, int) else "-"
 
 
 def free(row: TableRow) -> str:
-    """Returns the free memory."""
+    """Formats the node's available memory; `-` when unknown."""
     return amount(vital(row, "ram_available_mb"))

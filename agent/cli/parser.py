@@ -21,19 +21,19 @@ Argument = Callable[["Parser"], object]
 """A function that adds arguments to a parser. `positional`, `option` and `flag` return such functions."""
 
 _DAY_S, _YEAR_D = 24 * 3600, 366
-# Limit of digits of a 64-bit number.
+# Limit of digits in a number: enough for 64 bits. Without a limit, `int` raises ValueError for very long text.
 _DIGITS = 20
 
 # Separates an error of the arguments from its hint.
 _HINT = "\n  hint: "
-# Options that users guess -> our option, where the spelling gives no hint. The setting of `--join` is gossip.seeds.
+# Options that users guess -> the real option, if the spellings are not similar. `--join` sets gossip.seeds.
 _SYNONYMS = {"--seed": "--join", "--seeds": "--join"}
 
 
 class Parser(argparse.ArgumentParser):
     """A parser that accepts only complete option names, so that new options never change old scripts.
 
-    Mistakes get a hint.
+    An unknown option gets a hint with the nearest valid one.
     """
 
     def __init__(self, name: str, arguments: Iterable[Argument]) -> None:
@@ -171,7 +171,7 @@ def pair(text: str) -> tuple[str, str]:
     """Splits an argument KEY=VALUE."""
     key, equals, value = text.partition("=")
     if not equals or not key:
-        raise argparse.ArgumentTypeError(f"expected KEY=VALUE, not {text!r}")
+        raise argparse.ArgumentTypeError(f"expected KEY=VALUE, got {text!r}")
     return key, value
 
 
@@ -187,17 +187,17 @@ def label(text: str) -> tuple[str, bool | int | str]:
 
 
 def whole(text: str) -> int | None:
-    """Returns a number from digits; None for other text or too many digits."""
+    """Parses a whole number without a sign. Returns None for other text or too many digits."""
     return int(text) if text.isascii() and text.isdigit() and len(text) <= _DIGITS else None
 
 
 def between(minimum: int, maximum: int) -> Callable[[str], int]:
-    """Returns the type of an argument that is a whole number in this range."""
+    """Returns an argparse `type` function that accepts a whole number in this range."""
 
     def parse(text: str) -> int:
         number = whole(text)
         if number is None or not minimum <= number <= maximum:
-            raise argparse.ArgumentTypeError(f"expected a whole number from {minimum} to {maximum}, not {text!r}")
+            raise argparse.ArgumentTypeError(f"expected a whole number from {minimum} to {maximum}, got {text!r}")
         return number
 
     return parse
@@ -214,7 +214,7 @@ def seconds(text: str) -> float:
     except ValueError:
         value = -1.0
     if not 0 < value <= _DAY_S:
-        raise argparse.ArgumentTypeError(f"expected a time such as 30s, 5m or 1h, at most 24h, not {text!r}")
+        raise argparse.ArgumentTypeError(f"expected a time above 0 and up to 24h, such as 30s, 5m or 1h, got {text!r}")
     return value
 
 
@@ -226,4 +226,6 @@ def duration(text: str) -> float:
     try:
         return seconds(text)
     except argparse.ArgumentTypeError:
-        raise argparse.ArgumentTypeError(f"expected a time such as 30m, 2h or 7d, not {text!r}") from None
+        raise argparse.ArgumentTypeError(
+            f"expected a time such as 30m, 2h or 7d (above 0; up to 24h, or whole days up to {_YEAR_D}d), got {text!r}"
+        ) from None

@@ -34,8 +34,8 @@ _PATH_BEGINNINGS = ("/", "./", "../", "~")
 # The same limits as in `placement.request.options`, which is not imported here. The agent checks them too.
 _MAX_WEIGHT = 1000
 _MAX_SKEW = 64
-# Limit of a task file in bytes.
-_FILE_BYTES = 1 << 20
+# Limit of a task file in characters, so that a wrong file is not read whole. A request has at most 1 MiB anyway.
+_FILE_CHARACTERS = 1 << 20
 # Range of integers in messages. The agent checks each field more strictly.
 _INT_MIN, _INT_MAX = -(1 << 63), (1 << 64) - 1
 _DATES = ("date", "datetime", "time")
@@ -44,7 +44,7 @@ _DATES = ("date", "datetime", "time")
 def _seed(text: str) -> int:
     seed = whole(text)
     if seed is None or seed >= 1 << 64:
-        raise argparse.ArgumentTypeError(f"expected a whole number of at least 0, not {text!r}")
+        raise argparse.ArgumentTypeError(f"expected a whole number from 0 to 2^64 - 1, got {text!r}")
     return seed
 
 
@@ -63,8 +63,8 @@ TASK = (
         "--min-free-ram AMOUNT",
         "free memory that the node must have, such as 4GiB [default: depends on the class of work]",
     ),
-    option("--memory AMOUNT", "memory that the task will take"),
-    option("--context TOKENS", "length of a model's context", type=positive),
+    option("--memory AMOUNT", "memory that the task will use, such as 8GiB"),
+    option("--context TOKENS", "context length of the model, in tokens", type=positive),
     flag("--turboquant", "prefer TurboQuant for long contexts"),
     option("--require REQ", "requirement that the node must satisfy, such as 'gpu_vram_mb>=20GiB'"),
 )
@@ -85,9 +85,9 @@ RANKING = (
 def selection(*, placing: bool) -> tuple[Argument, ...]:
     """Returns the options that `find`, `explain` and `place` share. `placing`: with the help texts for `place`."""
     backend = f"a backend ({', '.join(BACKENDS)}), or " if placing else ""
-    count = "1" if placing else "1, for which find lists all nodes that fit"
+    count = "1" if placing else "1; find then lists all nodes that fit"
     spread = "spread the nodes over the values of a label; counts per value differ by at most SKEW [default SKEW: 1]"
-    placed = "a node that already runs this work and counts for --spread and --anti-affinity; repeatable"
+    placed = "a node that already runs this work; --spread and --anti-affinity take it into account; repeatable"
     prefer = "a requirement that nodes should preferably satisfy; a negative weight avoids such nodes: --prefer=-5:REQ"
     local = "choose the local node unless another node's score is higher by more than MARGIN"
     return (
@@ -132,13 +132,15 @@ def work_argument(options: argparse.Namespace) -> dict[str, Any]:
     for table in ("options", "policy"):
         task.pop(table, None)
     if options.file is not None and not task:
-        raise UsageError(f"{options.file} does not name any work")
+        raise UsageError(
+            f"{options.file} does not name any work", hint="add a description or workload_class to the file"
+        )
     _describe(task, options, getattr(options, "prefer", None) or [])
     return task
 
 
 def option_arguments(options: argparse.Namespace) -> dict[str, Any]:
-    """Returns the argument `options` of a find or placement."""
+    """Builds the `options` argument of the calls `find`, `explain` and `place`."""
     names = ("count", "avoid", "prefer_local", "pick", "seed", "key")
     chosen = present(strict=options.strict or None, **{name: getattr(options, name, None) for name in names})
     if options.spread is not None:
@@ -207,7 +209,7 @@ def _preference(text: str) -> dict[str, Any]:
         return {"requirement": text}
     weight = whole(digits)
     if weight is None or weight > _MAX_WEIGHT:
-        raise UsageError(f"--prefer: expected a weight from -{_MAX_WEIGHT} to {_MAX_WEIGHT}, not {number!r}")
+        raise UsageError(f"--prefer: expected a weight from -{_MAX_WEIGHT} to {_MAX_WEIGHT}, got {number!r}")
     return {"requirement": requirement, "weight": -weight if number[0] == "-" else weight}
 
 
@@ -216,7 +218,7 @@ def _skew(text: str) -> int:
         return 1
     skew = whole(text)
     if skew is None or skew > _MAX_SKEW:
-        raise UsageError(f"--spread: expected LABEL:SKEW with a whole number up to {_MAX_SKEW}, not {text!r}")
+        raise UsageError(f"--spread: expected a SKEW from 1 to {_MAX_SKEW} in LABEL:SKEW, got {text!r}")
     return skew
 
 
@@ -224,7 +226,7 @@ def _table(task: dict[str, Any], name: str) -> dict[str, Any]:
     """Pops the sub-table `name` from the parsed task, and returns it; empty if there is none."""
     table: dict[str, Any] = task.pop(name, None) or {}
     if not hasattr(table, "keys"):
-        raise UsageError(f"{name}: expected a table")
+        raise UsageError(f"{name}: expected a table, got {type(table).__name__}")
     return dict(table)
 
 
@@ -242,20 +244,20 @@ def task_from(given: str) -> dict[str, Any]:
         UsageError: there is no such file, or it is not valid TOML or JSON, or it contains an unsupported value.
     """
     if given == "-":
-        return _parse_task(read_input(_FILE_BYTES + 1), "standard input")
+        return _parse_task(read_input(_FILE_CHARACTERS + 1), "standard input")
     try:
-        with open(given, encoding="utf-8-sig") as file:  # noqa: PTH123 - pathlib costs every command its import
-            return _parse_task(file.read(_FILE_BYTES + 1), given)
+        with open(given, encoding="utf-8-sig") as file:  # noqa: PTH123 - pathlib is slow to import
+            return _parse_task(file.read(_FILE_CHARACTERS + 1), given)
     except OSError as error:
         raise UsageError(f"the task file {given} cannot be read: {error.strerror}") from None
     except UnicodeDecodeError:
-        raise UsageError(f"the task file {given} is not text") from None
+        raise UsageError(f"the task file {given} is not UTF-8 text") from None
 
 
 def _parse_task(text: str, where: str) -> dict[str, Any]:
     """Parses JSON if the name ends with .json or the text begins with `{`, otherwise TOML."""
-    if len(text) > _FILE_BYTES:
-        raise UsageError(f"{where} is not a valid task: it is longer than {_FILE_BYTES >> 20} MiB")
+    if len(text) > _FILE_CHARACTERS:
+        raise UsageError(f"{where} is not a valid task: it is larger than the limit of {_FILE_CHARACTERS >> 20} MiB")
     is_json = where.endswith(".json") or text.lstrip()[:1] == "{"
     try:
         if is_json:
@@ -270,9 +272,9 @@ def _parse_task(text: str, where: str) -> dict[str, Any]:
     except ValueError as error:
         raise UsageError(f"{where} is not valid {'JSON' if is_json else 'TOML'}: {error}") from None
     except RecursionError:
-        raise UsageError(f"{where} is not a valid task: its values are nested too deep") from None
+        raise UsageError(f"{where} is not a valid task: its values are nested too deeply") from None
     if not hasattr(task, "keys"):
-        raise UsageError(f"{where} is not a valid task: expected a map of fields")
+        raise UsageError(f"{where} is not a valid task: expected a map of fields, got {type(task).__name__}")
     if not task:
         raise UsageError(f"{where} is not a valid task: it is empty")
     if problem is not None:

@@ -120,10 +120,10 @@ _RING = Fields(
     {"target": nullable(WORD), "members": INT, "gone": TEXTS, "stored": FLAG, "keys": many(_KEY)},
     {"in_use": WORD},
 )
-_PLACE = {"node_id": TEXT, "name": TEXT, "addr": TEXT, "generation": INT}
+_CLAIMED_NODE = {"node_id": TEXT, "name": TEXT, "addr": TEXT, "generation": INT}
 _CLAIM = Fields(
     {
-        **_PLACE,
+        **_CLAIMED_NODE,
         "claim_id": TEXT,
         "fence": INT,
         "memory_mb": INT,
@@ -136,12 +136,12 @@ _CLAIM = Fields(
         "note": TEXT,
     }
 )
-_DENIED = {name: NOTHING for name in _CLAIM.must if name not in _PLACE}
+_DENIED = {name: NOTHING for name in _CLAIM.must if name not in _CLAIMED_NODE}
 _CLAIMED = any_of(
     _CLAIM.also({"granted": FLAG.where(bool, "true"), "reason": NOTHING, "vitals": NOTHING}),
     Fields(
         {
-            **_PLACE,
+            **_CLAIMED_NODE,
             **_DENIED,
             "granted": FLAG,
             "reason": TEXT,
@@ -285,6 +285,6 @@ def answer_schema(call: str) -> Schema:
 
 
 def check_answer(call: str, args: Mapping[str, Any], answer: object) -> None:
-    """Raises ValueRefused if an agent cannot have given this answer to the call."""
+    """Raises ValueRefused if the answer does not have the shape that this call returns."""
     shape = _find(args) if call == "find" else _place(args) if call == "place" else _ANSWERS.get(call, PLAIN)
     shape(answer)

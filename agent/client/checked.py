@@ -35,6 +35,6 @@ class CheckedClient(Client):
         except ValueRefused as error:
             raise BadFrame(
                 f"the program on {self.socket_path} is not an agent of this version: "
-                f"its answer to {call} {mismatch(error)}",
+                f"in its answer to {call}, {mismatch(error)}",
                 hint="check whether another program, or an agent of another version, uses this socket",
             ) from None

@@ -34,7 +34,7 @@ if TYPE_CHECKING:
 
 __all__ = ["PROTOCOL", "Client"]
 
-# Limit of idle connections in the pool. Each uses a descriptor of the agent.
+# Limit of idle connections in the pool. Each holds a file descriptor in the agent, so further ones are closed.
 _POOL_SIZE = 4
 
 
@@ -50,7 +50,7 @@ class Client(Queries):
         AgentClosed: this client was closed, possibly by another thread.
         NoPermission: this user may not use the socket or make this call.
         BadArgument: an argument cannot be sent, or the agent refuses it.
-        BadFrame: the answer is not that of an agent.
+        BadFrame: the answer does not follow the agent's protocol.
         ShoalError: the error of the agent; see `errors`.
     """
 
@@ -99,7 +99,7 @@ class Client(Queries):
                 if not (isinstance(error, Gone) and repeats and has_connected) or time.monotonic() >= ends:
                     raise
             finally:
-                self._give_back(connection)
+                self._return_to_pool(connection)
             time.sleep(PAUSE_SECONDS)
 
     def _take_idle(self, *, checked: bool) -> ClientConnection | None:
@@ -137,7 +137,7 @@ class Client(Queries):
                     raise
             time.sleep(PAUSE_SECONDS)
 
-    def _give_back(self, connection: ClientConnection) -> None:
+    def _return_to_pool(self, connection: ClientConnection) -> None:
         """Keeps the connection for the next call, or closes it."""
         with self._lock:
             self._used.discard(connection)
@@ -159,7 +159,7 @@ class Client(Queries):
                 connection.close()
 
     def hello(self) -> dict[str, Any]:
-        """Returns protocol, features and version of the agent, its node id, and the level of this user."""
+        """Returns protocol, features and version of the agent, its node id, and this user's permission level."""
         return self.call("hello")
 
     def replica(self) -> Replica:
@@ -182,7 +182,7 @@ class Client(Queries):
 
     @contextlib.contextmanager
     def hold(self, claim_id: str, *, node: AnyNode | None = None, **wanted: Any) -> Generator[dict[str, Any]]:
-        """Claims for the duration of the block. The agent renews the claim, and releases it when this process ends."""
+        """Holds a claim during the block. The agent renews the claim, and releases it if this process dies."""
         with contextlib.closing(self._stream("claim_held", questions.claim(claim_id, node, wanted))) as answers:
             yield next(answers)
 
@@ -211,7 +211,7 @@ class Client(Queries):
     def place_claim(self, task: Any, claim_id: str, **more: Any) -> dict[str, Any]:
         """Chooses a node for the task and claims it: `ok`, `node`, `claim`, and the refusals in `denied`.
 
-        Silent nodes are left out after 3 s each, and the whole call takes at most 9 s.
+        A node that does not answer within 3 s is skipped, and the whole call takes at most 9 s.
         Takes the arguments of `claim`, and `options`, `policy` and `key` of `place`.
         """
         return self.call("place_claim", questions.place_claim(task, claim_id, **more))
@@ -227,7 +227,7 @@ class Client(Queries):
     def join(self, addresses: AnyAddress | Iterable[AnyAddress], timeout: float | None = None) -> int:
         """Joins through these addresses, given as text or (host, port) pairs. Returns how many answered.
 
-        Raises TryAgain when none did.
+        Raises TryAgain if no address answered.
         """
         return field(self.call("join", {"addresses": questions.address_texts(addresses)}, timeout), "answered", int)
 
@@ -242,7 +242,7 @@ class Client(Queries):
         return field(self.call("labels_list"), "labels", dict)
 
     def reload(self, timeout: float = 60.0) -> dict[str, Any]:
-        """Makes the agent detect its node's capabilities again. With broken hardware, this can take seconds.
+        """Makes the agent detect its node's capabilities again. Broken hardware can make this slow.
 
         Returns `added`, `removed` and `changed` labels, `devices_changed`, `needs_restart` and `warnings`.
         """
@@ -277,9 +277,11 @@ class Client(Queries):
     ) -> Iterator[Change]:
         """Yields changes without end, on a separate connection.
 
-        First comes a `snapshot` with all nodes, then each change. A `resync` has all nodes again, because this reader
-        was too slow. When the agent goes away, `disconnected` comes once; when it is back, `resumed` or `resync`.
-        `resume`: the `token` of a change, to continue after it. `bookmarks`: a `bookmark` after 5 s without a change.
+        First comes a `snapshot` with all nodes, then each change. If the caller reads too slowly, a `resync`
+        brings all nodes again. When the agent goes away, `disconnected` comes once. When the agent is back, `resumed`
+        or `resync` follows.
+
+        `resume`: continue after the change with this `token`. `bookmarks`: yield a `bookmark` after 5 s of no change.
 
         Raises:
             NotThere: no agent answers at the beginning.
@@ -305,7 +307,6 @@ class Client(Queries):
             self._wait_until_back()
 
     def _wait_until_back(self) -> None:
-        """Waits until the agent answers again."""
         while True:
             time.sleep(5 * PAUSE_SECONDS)
             with contextlib.suppress(Unreachable, Cancelled):
@@ -315,7 +316,7 @@ class Client(Queries):
     def events(
         self, *, labels: LabelSelection = True, vitals: bool = False, resume: str = ""
     ) -> Iterator[dict[str, Any]]:
-        """Yields the changes of `watch` as plain maps."""
+        """Yields the changes of `watch` as plain maps. Unlike `watch`, does not reconnect if the agent goes away."""
         yield from self._stream("watch", questions.watch(labels, vitals=vitals, resume=resume))
 
     def _stream(self, call: str, args: Mapping[str, Any]) -> Generator[dict[str, Any]]:
@@ -329,4 +330,4 @@ class Client(Queries):
             self._must_be_open()
             raise
         finally:
-            self._give_back(connection)
+            self._return_to_pool(connection)

@@ -1,9 +1,9 @@
 """Compact rows: a form of the list `nodes` that a client need not decode again while the nodes do not change.
 
 Decoding 64 rows with 60 labels takes longer than the agent needs for the whole answer. But labels change
-rarely, and vitals every few seconds. So a compact row has both as encoded maps, and the client looks these bytes up in
-a cache. The alternative was to send only what the connection has not seen yet. Then the agent would need memory for
-each client, and both sides would have to agree on its content. Here each reply is complete.
+rarely, and vitals stay the same for many calls. So a compact row has both as encoded maps, and the client looks these
+bytes up in a cache. The alternative was to send only what the connection has not seen yet. Then the agent would need
+memory for each client, and both sides would have to agree on its content. Here each reply is complete.
 
 Ages change with each answer. So the maps have times of the agent's clock instead, and the client subtracts them.
 
@@ -25,7 +25,7 @@ if TYPE_CHECKING:
 
 # The version of the form, in the field `compact` of a request. An agent that does not know it sends plain rows.
 VERSION = 2
-# Limit of decoded maps in each cache, to bound the memory of a client. Longer answers are decoded each time.
+# Limit of decoded maps in each cache, to bound the memory of a client. Answers with more rows are decoded each time.
 _CACHE_SIZE = 512
 # Two caches, so that the constantly changing vitals do not evict the labels.
 _fields = functools.lru_cache(_CACHE_SIZE)(decode)
@@ -36,7 +36,7 @@ def expand(compact: Any) -> list[dict[str, Any]]:
     """Expands compact rows to plain node maps. The maps are copies, so changing them does not affect the caches.
 
     Raises:
-        BadFrame: these are not compact rows.
+        BadFrame: `compact` does not have the form of compact rows.
     """
     try:
         now, here, fields, labels = compact

@@ -24,7 +24,7 @@ class ClientConnection:
     """One blocking connection to the agent.
 
     `greeted`: the agent's `hello` message has arrived. `is_idle`: the last request is completely answered, so the
-    connection can take another one. A new connection is not idle, because the agent ends one that asks nothing.
+    connection can take another one. A new connection is not idle, because the agent closes unused new connections.
     """
 
     def __init__(self, path: str, timeout: float) -> None:
@@ -74,7 +74,7 @@ class ClientConnection:
             raise
 
     def _finish(self) -> None:
-        """Waits until the agent has ended our calls. Does nothing in a forked child, whose socket is closed."""
+        """Waits until the agent has ended this connection's calls. In a forked child, the socket is already closed."""
         with contextlib.suppress(OSError):
             self._socket.settimeout(protocol.ENDING_SECONDS)
             self._socket.shutdown(socket.SHUT_WR)
@@ -110,7 +110,7 @@ class ClientConnection:
         return protocol.request(self._last_id, call, args, **fields)
 
     def _reply(self, request: int) -> dict[str, Any]:
-        """Returns the next reply to `request`. Others, such as those to a stream's credit, are skipped."""
+        """Returns the next reply to `request`. Skips replies to other requests, such as `credit`."""
         while True:
             message = self._message()
             if "hello" in message and not self.greeted:

@@ -17,9 +17,9 @@ if TYPE_CHECKING:
     from typing import Any
 
 
-# Limit of a request in bytes. Requirements and labels need a few KB.
+# Limit of a request in bytes. It is far above real requests, and bounds the agent's buffer for each connection.
 REQUEST_BYTES = 1 << 20
-# Limit of a reply in bytes: a page of 256 nodes with the largest records (16 KiB), doubled for everything else.
+# Limit of a reply in bytes. A page of 256 nodes with the largest records (16 KiB) needs 4 MiB; the rest is headroom.
 REPLY_BYTES = 16 << 20
 LENGTH_BYTES = 4
 # Type bytes of msgpack maps. A fixmap adds its entry count (up to 15) to the byte; a map 16 has a 2-byte count next.
@@ -47,12 +47,14 @@ def encode(message: Mapping[str, Any], limit: int, rows: Sequence[bytes] | None 
         # An empty list is one byte, and the last value of nested maps ends the payload.
         payload = b"".join((payload[:-1], _codec.Packer().pack_array_header(len(rows)), *rows))
     if len(payload) > limit:
-        raise Refused(f"the message has {len(payload)} bytes; the limit is {limit}", hint="ask for less")
+        raise Refused(
+            f"the message has {len(payload)} bytes; the limit is {limit}",
+            hint="send smaller arguments, or ask for fewer nodes or labels",
+        )
     return len(payload).to_bytes(LENGTH_BYTES, "little") + payload
 
 
 def pack_fields(fields: Mapping[str, Any]) -> bytes:
-    """Encodes a map."""
     return _codec.packb(fields)
 
 
@@ -105,8 +107,8 @@ class FrameReader:
         length = int.from_bytes(self._buffer[:LENGTH_BYTES], "little")
         if length > self._limit:
             if self._buffer.startswith(b"HTTP"):
-                raise BadFrame("this socket answers in HTTP, not in frames; use api.sock instead of http.sock")
-            raise BadFrame(f"the frame has {length} bytes; the limit is {self._limit}")
+                raise BadFrame("this socket answers in HTTP; use api.sock instead of http.sock")
+            raise BadFrame(f"the message has {length} bytes; the limit is {self._limit}")
         end = LENGTH_BYTES + length
         if len(self._buffer) < end:
             return None
@@ -116,18 +118,18 @@ class FrameReader:
 
 
 def decode(payload: bytes | bytearray) -> dict[str, Any]:
-    """Returns the map in `payload`. Raises BadFrame."""
+    """Returns the map in `payload`. Raises BadFrame unless it is a msgpack map with string keys."""
     try:
         message = _codec.unpackb(payload, ext_hook=_no_extension)
     except (ValueError, TypeError, RecursionError) as error:
-        raise BadFrame(f"the frame is not msgpack: {error}") from error
+        raise BadFrame(f"the message is not valid msgpack: {error}") from error
     if (kind := type(message).__name__) != "dict":
-        raise BadFrame(f"expected a map in the frame, got {kind}")
+        raise BadFrame(f"expected a map as the message, got {kind}")
     for key in message:
         if type(key) is not str:
-            raise BadFrame(f"the frame has the key {key!r}; keys must be strings")
+            raise BadFrame(f"the message has the key {key!r}; keys must be strings")
     return message
 
 
 def _no_extension(code: int, _data: bytes) -> None:
-    raise ValueError(f"extension type {code}")
+    raise ValueError(f"extension type {code} is not supported")

@@ -1,7 +1,7 @@
 """Lazy imports that are safe against a fork in another thread.
 
 Clients import some modules late, so that commands start fast. If another thread forks meanwhile, the child inherits a
-half-made module and its lock, and hangs at its first call. So a fork waits until such an import has ended.
+half-made module and its lock, and hangs at its first call. So a fork waits until a running import has ended.
 """
 
 from __future__ import annotations
@@ -16,14 +16,14 @@ TYPE_CHECKING = False
 if TYPE_CHECKING:
     from typing import Any
 
-# Limit in seconds for which a fork waits in one hook. The import may need a lock that the forking thread holds.
+# Limit in seconds for a fork's wait in one hook. It ends a deadlock if the import needs a lock of the forking thread.
 _WAIT_SECONDS = 10.0
 _importing: Any = RLock()  # pyright: ignore[reportUnknownVariableType]
 
 
 @functools.cache
 def imported(name: str) -> Any:
-    """Returns the module with this absolute name."""
+    """Imports and returns the module with this absolute name. Forks wait during the import."""
     # The hook that was registered last runs first. So a fork waits here before it takes the lock of `logging`.
     _delay_forks()
     with _importing:
@@ -32,10 +32,10 @@ def imported(name: str) -> Any:
 
 
 def replicas() -> Any:
-    """Returns the module of the replicas."""
-    # Import `logging` first, so that our fork hook runs before its hook while other modules create their loggers. A
-    # fork during this line makes `logging` print an ignored error. Importing it at the top would slow down every
-    # client.
+    """Imports and returns `embedding.replica`."""
+    # Import `logging` first, so that this module's fork hook runs before that of `logging` while other modules create
+    # their loggers. A fork during this line makes `logging` print an ignored error. Importing `logging` at the top
+    # would slow down every client.
     imported("logging")
     return imported("shoal.agent.embedding.replica")
 

@@ -22,12 +22,12 @@ PROTOCOL = 1
 RECEIVE_BYTES = 256 << 10
 # Seconds that a client waits after its deadline. The agent reports a passed deadline itself, unless it hangs.
 GRACE_S = 2.0
-# Limit of the deadline of a request in seconds: a day.
+# Limit of a request's deadline in seconds. Longer timeouts are cut to this, because infinity cannot be sent.
 LONGEST_SECONDS = 24 * 3600
 # Flow control of streams: the agent may send `CREDIT` replies ahead; the client adds credit every `REFILL` replies.
 CREDIT = 64
 REFILL = 32
-# Seconds that a program waits for an agent that answered before and is restarted.
+# Seconds that a client waits for a restart of an agent that has answered before.
 RESTART_SECONDS = 5.0
 # Seconds between two tries to connect.
 PAUSE_SECONDS = 0.02
@@ -123,12 +123,12 @@ def field(answer: Mapping[str, Any], name: str, kind: type) -> Any:
     """Returns a field of an answer.
 
     Raises:
-        BadFrame: it is missing or has another type.
+        BadFrame: the field is missing, or its type is not `kind`.
     """
     value = answer.get(name)
     if type(value) is not kind:
         what = "nothing" if name not in answer else type(value).__name__
-        raise BadFrame(f"the answer has {what} for {name!r}; expected a {kind.__name__}")
+        raise BadFrame(f"expected {kind.__name__} for {name!r} in the answer, got {what}")
     return value
 
 
@@ -137,7 +137,7 @@ def check_hello(message: Mapping[str, Any]) -> None:
     hello = field(message, "hello", dict)
     protocol: list[Any] = field(hello, "protocol", list)
     if [type(number) for number in protocol] != [int, int]:
-        raise BadFrame(f"the agent's hello has the protocol {protocol!r}; expected two numbers")
+        raise BadFrame(f"expected two numbers as the protocol in the agent's hello, got {protocol!r}")
     lowest, highest = protocol
     if not lowest <= PROTOCOL <= highest:
         raise Refused(
@@ -167,10 +167,10 @@ def silent(path: str) -> Unreachable:
 
 
 def unreachable(path: str, error: OSError | ValueError) -> ShoalError:
-    """Converts an error of `connect`."""
+    """Converts an error of `socket.connect` to a ShoalError that says what to do."""
     if not isinstance(error, OSError):
         return UsageError(f"{path!r} cannot be the path of a socket: {error}")
-    start = "start one with `shoal run`, or name its socket with --socket or SHOAL_API_SOCKET"
+    start = "start an agent with `shoal run`, or name its socket with --socket or SHOAL_API_SOCKET"
     if isinstance(error, PermissionError):
         return NoPermission(
             f"no permission to use the socket {path}", hint="join the group that owns the socket, or use sudo"
@@ -178,7 +178,7 @@ def unreachable(path: str, error: OSError | ValueError) -> ShoalError:
     if isinstance(error, FileNotFoundError):
         return NotThere(f"no agent answers on {path}: there is no such socket", hint=start)
     if isinstance(error, ConnectionRefusedError):
-        why = "nothing listens there any more" if _is_socket(path) else "it is not a socket"
+        why = "nothing listens on this socket any more" if _is_socket(path) else "the path is not a socket"
         return NotThere(f"no agent answers on {path}: {why}", hint=start)
     if isinstance(error, (TimeoutError, BlockingIOError)):
         full = NotThere(

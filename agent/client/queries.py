@@ -17,7 +17,7 @@ if TYPE_CHECKING:
 
 
 class Queries(ABC):
-    """Typed queries over `call`, which makes one call and returns the plain map.
+    """Typed query methods. A subclass provides the transport by implementing `call`.
 
     Raises (each method):
         BadRequirement: the requirement is invalid or contradicts itself; `details["column"]` if known.
@@ -48,8 +48,8 @@ class Queries(ABC):
         """Returns the nodes that take new work and satisfy a requirement, best first.
 
         `requirement`: text, or an object whose `str()` is the text. `options`: count, strict, avoid, anti_affinity,
-        spread, prefer, prefer_local and fallbacks. `explain`: an empty answer says why. `review`: `warnings` contains
-        probable mistakes.
+        spread, prefer, prefer_local and fallbacks. `explain`: add an `explanation` if no node fits. `review`: list
+        probable mistakes in `warnings`.
 
         `key`: the identity of the work, such as an actor's id. Nodes are then ordered by the key instead of by load.
         All agents with the same view return the same first node for a key. If that node leaves, the second takes over.
@@ -97,7 +97,7 @@ class Queries(ABC):
         options: Mapping[str, Any] | None = None,
         limit: int | None = None,
     ) -> Explanation:
-        """Explains the answer of a find, or with `task` of a placement. `node`: also explain this node.
+        """Explains the answer of `find`, or of `place` if `task` is given. `node`: also explain this node.
 
         `limit` shortens the lists. The counts always cover all nodes.
         """
@@ -155,7 +155,7 @@ class Queries(ABC):
         return questions.read(itemgetter("history"), self.call("history", questions.given(node=node)))
 
     def cordon(self, node: AnyNode | None = None, *, reason: str | None = None, deadline_s: int | None = None) -> None:
-        """Cordons this node, or another one in a cluster with encryption: no new work until `uncordon`."""
+        """Stops placing new work on a node until `uncordon`. Naming another `node` needs encryption."""
         self.call("cordon", questions.given(node=node, reason=reason, deadline_s=deadline_s))
 
     def drain(self, node: AnyNode | None = None, *, reason: str | None = None, deadline_s: int | None = None) -> None:

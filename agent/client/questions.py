@@ -1,4 +1,4 @@
-"""The queries as values: name and arguments of a call, and the conversion of its answer.
+"""Builds queries as values: the name and arguments of a call, and the function that converts its answer.
 
 The blocking client, the asyncio client and the embedded agent share them, and differ only in the transport. Invalid
 arguments are refused before anything is sent.
@@ -29,7 +29,7 @@ _VALUES = "shoal.agent.client.values"
 _OUTCOME = f"{_VALUES}.outcome"
 # Types whose `str()` is not a requirement. For example, `None` would be read as a label named "None".
 _NO_TEXT = frozenset({"NoneType", "bool", "int", "float", "bytes", "bytearray", "list", "tuple", "dict", "set"})
-# `str(member)` would give the name of an enum's member instead of its value.
+# Converters to each base type. `str.__str__` is used because `str(member)` would give the name of an enum's member.
 _AS_BASE: dict[type, Callable[[Any], Any]] = {str: str.__str__, int: int, float: float, bytes: bytes}
 _BASES = tuple(_AS_BASE)
 _SCALARS = frozenset({*_BASES, bool, type(None)})
@@ -130,11 +130,13 @@ def _no_address(value: object) -> BadArgument:
 
 
 def labels_argument(labels: LabelSelection) -> bool | list[str]:
-    """Returns the selection of labels: all, none, or these keys. Raises BadArgument."""
+    """Returns True (all labels), False (no labels) or a list of keys. Raises BadArgument for any other value."""
     if isinstance(labels, bool):
         return labels
     if isinstance(labels, str) or not hasattr(labels, "__iter__"):
-        raise BadArgument("argument labels: expected true, false or a list of keys", path="labels")
+        raise BadArgument(
+            f"argument labels: expected true, false or a list of keys, got {type(labels).__name__}", path="labels"
+        )
     return [plain(key) for key in labels]
 
 
@@ -146,12 +148,12 @@ def seconds(timeout: object, limit: float = LONGEST_SECONDS) -> float:
 
 
 def watch(labels: LabelSelection, **switches: object) -> dict[str, Any]:
-    """Returns the arguments of the stream `watch`, without the switches that are off."""
+    """Returns the arguments of the `watch` stream, without the switches that are off."""
     return {"labels": labels_argument(labels), **{name: value for name, value in switches.items() if value}}
 
 
 def unset_arguments(keys: str | Iterable[str]) -> dict[str, Any]:
-    """Returns the arguments of the call `labels_unset`, for one key or several."""
+    """Returns the arguments of the `labels_unset` call, for one key or several."""
     return given(keys=[keys] if isinstance(keys, str) else keys)
 
 
@@ -177,12 +179,15 @@ def query(call: str, *, key: object = None, seed: object = None, **arguments: An
 
 
 def place(claim: Any, **arguments: Any) -> Question:
-    """Returns the query `place`, or `place_claim` if `claim` is True or a map of the claim's arguments."""
+    """Returns a `place` query, or `place_claim` if `claim` is True or a map of the claim's arguments."""
     call, args, make = query("place", **arguments)
     if claim is False:
         return call, args, make
     if claim is not True and not hasattr(claim, "keys"):
-        raise BadArgument("argument claim: expected true, false or a map such as {'gpus': 1}", path="claim")
+        raise BadArgument(
+            f"argument claim: expected true, false or a map such as {{'gpus': 1}}, got {type(claim).__name__}",
+            path="claim",
+        )
     wanted = {} if claim is True else given(**plain(claim))
     return "place_claim", {"claim_id": os.urandom(8).hex(), **wanted, **args}, make
 
@@ -196,11 +201,11 @@ def claim(claim_id: str, node: AnyNode | None, wanted: Mapping[str, Any]) -> dic
 def place_claim(
     task: object, claim_id: str, key: str | None = None, options: Mapping[str, Any] | None = None, **more: Any
 ) -> dict[str, Any]:
-    """Returns the arguments of the call `place_claim`."""
+    """Returns the arguments of the `place_claim` call."""
     return given(task=task, claim_id=claim_id, options=with_choice(options, key=key), **more)
 
 
 def change(event: Mapping[str, Any] | None, token: str) -> Change:
-    """Converts one event of the stream `watch`. None stands for a connection that was lost after `token`."""
+    """Converts one event of the `watch` stream. None stands for a connection that was lost after `token`."""
     kind = imported(_VALUES).Change
     return kind("disconnected", token=token) if event is None else read(kind.of, event)

@@ -1,9 +1,9 @@
 """The parts that the answers of several calls share: plain values, nodes, the view, explanations, tasks.
 
 A shape is a check (see `capabilities.values.checks`) of an answer. Unlike arguments, answers may have unknown fields,
-because a later agent can add some. These must still be plain, so that a command can show them and write them as JSON.
+because a later agent can add some. Unknown fields must still be plain values, so that a command can write them as JSON.
 
-`answers` builds the shape of each call from them.
+`answers` builds the shape of each call from these parts.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ if TYPE_CHECKING:
     from collections.abc import Mapping
     from typing import Any
 
-# Limit of nested values, far above real answers and below the limits of JSON and recursion.
+# Limit of nesting depth, far above that of real answers. Without it, a hostile answer could cause a RecursionError.
 DEPTH = 24
 ABSENT = object()
 
@@ -39,7 +39,7 @@ class Fields(Check):
             (self.must.get(key) or self._may.get(key) or PLAIN).run(item, below + key)
         for key in self.must:
             if key not in value:
-                raise ValueRefused(below + key, "something", ABSENT)
+                raise ValueRefused(below + key, "a value", ABSENT)
         return value
 
 
@@ -72,14 +72,14 @@ def mismatch(error: ValueRefused) -> str:
     kind = error.got if isinstance(error.got, type) else type(error.got)
     got = "nothing" if error.got is ABSENT else "null" if kind is type(None) else kind.__name__
     where = f" at {error.path}" if error.path and error.path.isprintable() else ""
-    return f"holds {got}{where}, where {error.wanted} is expected"
+    return f"expected {error.wanted}{where}, got {got}"
 
 
 PLAIN = Check(_plain)
 TEXT = of_type("text", str)
 FLAG: Check = flag
 INT = of_type("a whole number", int)
-COUNT = INT.where(lambda value: value >= 0, "a whole number from 0")
+COUNT = INT.where(lambda value: value >= 0, "a whole number of at least 0")
 NOTHING = of_type("null", type(None))
 # JSON has no form for infinity and NaN. Larger numbers come only from a hostile agent, and overflow when converted.
 NUMBER = of_type("a number", int, float).where(lambda value: abs(value) < 1 << 64, "a finite number of at most 64 bits")
@@ -91,7 +91,7 @@ WORD = TEXT.where(str.isprintable, "printable text")
 # Unix time within the range of calendars.
 MOMENT = NUMBER.where(lambda value: 0 <= value < 1 << 36, "a Unix time")
 
-# Who set a label (user id on that machine), and the detected value that it replaces.
+# The origin of a label: its source, the uid of the user who set it, and the detected value that it replaces.
 SOURCE = Fields({"source": TEXT, "uid": nullable(INT), "detected": nullable(SCALAR)})
 PEER = Fields({"address": TEXT}, {"name": TEXT, "node_id": TEXT})
 NAMED = Fields({"node_id": TEXT, "name": TEXT, "addr": nullable(TEXT), "state": nullable(TEXT)})
@@ -144,7 +144,7 @@ WHOLE_NODE = NODE.also(
 )
 VIEW = Fields({"known": INT, "isolated": FLAG, "youngest_s": AGE, "oldest_s": AGE, "stale": INT, "unknown": INT}).where(
     lambda view: (view["youngest_s"] is None) == (view["oldest_s"] is None),
-    "the ages of the youngest and the oldest, or of neither",
+    "both youngest_s and oldest_s, or neither",
 )
 SENTENCES = many(Fields({"text": TEXT}))
 EXPLANATION = Fields(

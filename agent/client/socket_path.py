@@ -12,7 +12,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Mapping
 
 
-# The variable of the setting api.socket, for the agent and every client.
+# The environment variable for `api.socket`, for the agent and every client.
 VARIABLE = "SHOAL_API_SOCKET"
 SYSTEM_SOCKET = "/run/shoal/api.sock"
 SYSTEM_CONFIGURATION = "/etc/shoal/shoal.toml"
@@ -52,7 +52,7 @@ def asking_path(
 ) -> str:
     """Returns a client's default socket path: the user's own socket if it exists, else the system-wide socket.
 
-    Anybody could create the user's path under /tmp, so there the socket's directory must belong to the user.
+    Anybody could create the user's path under /tmp, so that path is used only if its directory belongs to the user.
     """
     if given := environ.get(VARIABLE):
         return given
@@ -74,7 +74,7 @@ def _user_socket(environ: Mapping[str, str], uid: int) -> str:
 def _configured(path: str) -> str | None:
     """Returns api.socket from the system's configuration.
 
-    Read only if the default paths do not exist, because parsing is slow.
+    Parsing is slow, so `asking_path` calls this only if no default socket exists.
     """
     tomllib = imported("tomllib")
     try:

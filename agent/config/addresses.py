@@ -1,6 +1,6 @@
 """Parses addresses as people write them: `host`, `host:port`, `[v6]:port` or an IPv6 address alone.
 
-Used by the settings, by `net`, and for the addresses of the call `join` and of stored peers.
+Used by the settings, by `net`, and for the addresses of the `join` call and of stored peers.
 """
 
 from __future__ import annotations
@@ -22,15 +22,15 @@ _HOST = re.compile(r"[A-Za-z0-9_]([A-Za-z0-9_.-]{0,251}[A-Za-z0-9_])?\.?")
 
 
 class NoAddress(ValueError):
-    """Not a valid address. The message says what was expected."""
+    """A value is not a valid address. The message says what was expected."""
 
 
 def bind_address(value: object) -> Address:
     """Parses an address to bind: an IP address of this machine, or the wildcard. Port 0 means any free port."""
     host, port = _split(value, lowest_port=0)
     host = _literal(host)
-    if not is_wildcard(host) and (fault := _unreachable(host)) is not None:
-        raise NoAddress(f"expected an address of this machine, not {host}: {fault}")
+    if not is_wildcard(host) and (fault := _why_unreachable(host)) is not None:
+        raise NoAddress(f"expected an address of this machine, got {host}: {fault}")
     return host, port
 
 
@@ -43,7 +43,7 @@ def loopback_address(value: object) -> Address | None:
     host = "127.0.0.1" if host == "localhost" else _literal(host)
     if not ipaddress.ip_address(host).is_loopback:
         raise NoAddress(
-            f"expected a loopback address, such as 127.0.0.1:{HTTP_PORT}, not {host}: anyone who reaches the"
+            f"expected a loopback address, such as 127.0.0.1:{HTTP_PORT}, got {host}: anyone who reaches the"
             f" port can read everything; from other machines use ssh -L {HTTP_PORT}:localhost:{HTTP_PORT}"
         )
     return host, port
@@ -55,20 +55,20 @@ def advertised_address(value: object) -> Address | None:
         return None
     host, port = _split(value, lowest_port=1)
     host = _literal(host)
-    if (fault := _unreachable(host)) is not None:
+    if (fault := _why_unreachable(host)) is not None:
         advice = "; leave the setting empty to let the routing table decide" if is_wildcard(host) else ""
-        raise NoAddress(f"expected an address of this machine that others reach, not {host}: {fault}{advice}")
+        raise NoAddress(f"expected an address of this machine that other nodes can reach, got {host}: {fault}{advice}")
     return host, port
 
 
-def _unreachable(host: str) -> str | None:
+def _why_unreachable(host: str) -> str | None:
     """Returns why no other machine can reach this address; None when it may be reachable.
 
-    An agent with such an address would run without an error and never join.
+    An agent with an unreachable address would run without an error and never join.
     """
     address = ipaddress.ip_address(host)
     if address.is_unspecified:
-        return "it means all addresses"
+        return "it is the wildcard for all addresses"
     if address.is_multicast:
         return "it is a multicast address"
     if address.version == 4 and int(address) == 0xFFFFFFFF:
@@ -90,9 +90,9 @@ def seed(value: object) -> Address:
     except NoAddress:
         if _HOST.fullmatch(host) and not _looks_numeric(host):
             return host, port
-        raise NoAddress(f"expected a host name or an IP address with a port, not {value!r}") from None
-    if (fault := _unreachable(literal)) is not None:
-        raise NoAddress(f"expected the address of one node, not {literal}: {fault}")
+        raise NoAddress(f"expected a host name or an IP address with a port, got {value!r}") from None
+    if (fault := _why_unreachable(literal)) is not None:
+        raise NoAddress(f"expected the address of one node, got {literal}: {fault}")
     return literal, port
 
 
@@ -117,7 +117,7 @@ def _split(value: object, lowest_port: int, default_port: int = GOSSIP_PORT) -> 
         raise NoAddress(f'expected an address such as "10.0.0.7:{default_port}"')
     host, port = split_port(value)
     if host == value and value.startswith("["):
-        raise NoAddress(f"expected [address]:port, not {value!r}")
+        raise NoAddress(f"expected [address]:port, got {value!r}")
     return host, default_port if port is None else port_number(port, lowest_port)
 
 
@@ -132,7 +132,7 @@ def split_port(text: str) -> tuple[str, str | None]:
 
 def port_number(text: str, lowest: int) -> int:
     if not re.fullmatch(r"[0-9]{1,5}", text) or not lowest <= int(text) < 65536:
-        raise NoAddress(f"expected a port between {lowest} and 65535, not {text!r}")
+        raise NoAddress(f"expected a port between {lowest} and 65535, got {text!r}")
     return int(text)
 
 
@@ -149,7 +149,7 @@ def _literal(host: str) -> str:
     try:
         zone = getattr(ipaddress.ip_address(host), "scope_id", None)
     except ValueError:
-        raise NoAddress(f"expected an IP address with a port, not {host!r}") from None
+        raise NoAddress(f"expected an IP address with a port, got {host!r}") from None
     text = canonical(host)
     return f"{text}%{zone}" if zone and ":" in text else text
 

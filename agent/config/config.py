@@ -5,7 +5,7 @@
 Everything is checked before anything starts, and every message names the source of the wrong value. Without any
 setting, the agent runs on loopback and stores nothing.
 
-The commands and `embedding` build it, and `daemon` reads it.
+The commands and `embedding` build the configuration, and `daemon` reads it.
 """
 
 from __future__ import annotations
@@ -130,7 +130,7 @@ def load(
         section, _, key = name.partition(".")
         shown = f"--label {key}" if section == "labels" else flag_of(section, key)
         given.append(Given(section, key, text, "flag", shown, is_text=True))
-    unknown = (f"the variable {name} names no section of the configuration" for name in unknown_names)
+    unknown = (f"the {name} variable is ignored: it names no section of the configuration" for name in unknown_names)
     return build(given, environ=variables, warnings=(*unknown, *open_to_all(files)))
 
 
@@ -210,14 +210,17 @@ def _warnings(config: Config) -> Iterator[str]:
         return
     for host in (seed[0] for seed in config.gossip.seeds if isinstance(seed, tuple)):
         if is_elsewhere(host):
-            yield f"the seed {host} cannot be reached from the loopback address of gossip.bind: set gossip.bind"
+            yield (
+                f"the seed {host} cannot be reached from the loopback address of gossip.bind:"
+                " set gossip.bind to a network address of this machine"
+            )
 
 
 def _contradictions(config: Config) -> Iterator[tuple[str, str]]:
     """Yields (path, problem) for valid values that contradict each other."""
     for name, path in (("socket", config.api.socket), ("http_socket", config.api.http_socket)):
         if len(os.fsencode(path)) > _LONGEST_PATH:
-            yield f"api.{name}", f"expected a path of at most {_LONGEST_PATH} bytes, not {path!r}"
+            yield f"api.{name}", f"expected a path of at most {_LONGEST_PATH} bytes, got {path!r}"
     if config.api.http_socket == config.api.socket != "":
         yield "api.http_socket", "api.socket already uses this path; the two sockets need different paths"
     bound = config.gossip.bind
@@ -234,7 +237,7 @@ def _contradictions(config: Config) -> Iterator[tuple[str, str]]:
             "gossip.advertise",
             (
                 f"other machines cannot reach the loopback address {host_of(advertised)}, and"
-                f" gossip.bind is {host}: leave this setting empty"
+                f" gossip.bind is {host}: leave gossip.advertise empty"
             ),
         )
 
@@ -250,7 +253,7 @@ def _checked(item: Given) -> tuple[str, object]:
     if item.section not in _ALL_SECTIONS:
         raise BadConfiguration(f"unknown section [{item.section}]{_did_you_mean(str(item.section), _ALL_SECTIONS)}")
     if item.key is None:
-        raise BadConfiguration(f"{item.section}: expected a section [{item.section}], not a value")
+        raise BadConfiguration(f"{item.section}: expected a section [{item.section}], got a value")
     path = f"{item.section}.{item.key}"
     setting = _label(item.key) if item.section == "labels" else SETTINGS[item.section].get(item.key)
     if setting is None:

@@ -21,12 +21,12 @@ _HEAD = """\
 """
 _LABELS = """\
 [labels]
-# Labels of this node, for example its location. Values have types: true is a Bool, 7 an Int, "true" a text.
+# Labels of this node, for example its location. Values have types: true is a Bool, 7 an Int, "true" a Str.
 # region = "us-east"
 # rack = 7
 """
 # These defaults depend on the user who runs the agent. The example shows the values of the systemd service.
-_OF_THE_SERVICE = {("api", "socket"): "/run/shoal/api.sock", ("api", "http_socket"): "/run/shoal/http.sock"}
+_SERVICE_DEFAULTS = {("api", "socket"): "/run/shoal/api.sock", ("api", "http_socket"): "/run/shoal/http.sock"}
 
 
 def example() -> str:
@@ -39,7 +39,7 @@ def _sections() -> Iterator[str]:
     for section, keys in SETTINGS.items():
         lines = [f"[{section}]"]
         for key, setting in keys.items():
-            value = _OF_THE_SERVICE.get((section, key), getattr(getattr(default, section), key))
+            value = _SERVICE_DEFAULTS.get((section, key), getattr(getattr(default, section), key))
             about = f"{setting.help} [{flag_of(section, key)}]"
             lines += [f"# {line}" for line in textwrap.wrap(about, _WIDTH, break_on_hyphens=False)]
             lines.append(f"#{key} = {toml(value)}")
@@ -47,5 +47,5 @@ def _sections() -> Iterator[str]:
 
 
 def toml(value: object) -> str:
-    """Returns the value of a setting in TOML, which writes these types as JSON does. None is the empty text."""
+    """Formats a setting's value as TOML; None becomes "". For these types, JSON is valid TOML."""
     return json.dumps("" if value is None else plain_value(value))

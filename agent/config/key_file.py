@@ -22,7 +22,7 @@ if TYPE_CHECKING:
 # In the unit: LoadCredential=gossip.key:/etc/shoal/gossip.key
 CREDENTIAL = "gossip.key"
 CREDENTIALS_VARIABLE = "CREDENTIALS_DIRECTORY"
-# Limit of a key file in bytes: a full key ring with comments.
+# Limit of a key file in bytes: enough for a full key ring with comments. A wrong, large file is not read whole.
 _FILE_BYTES = 4096
 _BY_OTHERS = 0o077
 # systemd grants access by an ACL, whose mask appears as permissions of the group.
@@ -67,12 +67,12 @@ def check_private(path: str, status: os.stat_result, by_others: int = _BY_OTHERS
     if status.st_uid not in {0, os.geteuid()}:
         raise BadConfiguration(
             f"the key file {path} belongs to user {status.st_uid}, not to the user that reads it ({os.geteuid()})",
-            hint=f"chown {os.geteuid()} {path}",
+            hint=f"run chown {os.geteuid()} {path}",
         )
     if status.st_mode & by_others:
         raise BadConfiguration(
-            f"the key file {path} can be used by others: its mode is {stat.S_IMODE(status.st_mode):04o}",
-            hint=f"chmod 600 {path}; other users may have read the keys, so rotate them",
+            f"the key file {path} is accessible to other users: its mode is {stat.S_IMODE(status.st_mode):04o}",
+            hint=f"run chmod 600 {path}; other users may have read the keys, so rotate them",
         )
 
 
@@ -82,5 +82,5 @@ def _read(path: str, by_others: int) -> str:
         check_private(path, os.fstat(file.fileno()), by_others)
         data = file.read(_FILE_BYTES + 1)
     if len(data) > _FILE_BYTES:
-        raise BadConfiguration(f"the key file {path} has more than {_FILE_BYTES} bytes")
+        raise BadConfiguration(f"the key file {path} is larger than the limit of {_FILE_BYTES} bytes")
     return data.removeprefix(codecs.BOM_UTF8).decode("ascii", "replace")

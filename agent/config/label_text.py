@@ -18,10 +18,12 @@ class NoLabelText(ValueError):
 
 
 def label_from_text(given: str) -> bool | int | str:
-    """Parses a value: `true` and `false` are Bool, whole numbers without leading zeros Int, others and quoted text Str.
+    """Parses a label's value.
+
+    `true` and `false` are Bool. Whole numbers without leading zeros are Int. Quoted text and all other text are Str.
 
     Raises:
-        NoLabelText: a number of more than 64 bits, or an unfinished quoted text or an unknown escape in it.
+        NoLabelText: the number has more than 64 bits, or the quoted text is malformed.
     """
     if given in ("true", "false"):
         return given == "true"
@@ -58,5 +60,5 @@ def _unquoted(given: str) -> str:
     except RequirementSyntaxError as error:
         raise NoLabelText(error.problem + (f"; {error.hint}" if error.hint else "")) from None
     if end != len(given):
-        raise NoLabelText("text follows the closing quote")
+        raise NoLabelText("text follows the closing quote; put the whole value inside the quotes")
     return content

@@ -31,7 +31,7 @@ IpNetwork = ipaddress.IPv4Network | ipaddress.IPv6Network
 _INTERFACE = re.compile(r"(?=.*[A-Za-z])[A-Za-z0-9_][A-Za-z0-9_.@-]{0,14}")
 _PORT = re.compile(r"[0-9]{1,5}")
 _LOOPBACKS = ("lo", "lo0")
-_WANTED = "expected an IP address, an interface such as eth0, or a network such as 10.0.0.0/8, with or without a port"
+_EXPECTED = "expected an IP address, an interface such as eth0, or a network such as 10.0.0.0/8, with or without a port"
 
 
 @attrs.frozen
@@ -61,7 +61,7 @@ AddressSetting = Address | OwnAddress
 
 
 def bind_setting(value: object) -> AddressSetting:
-    """Parses where gossip is bound. `:7931`: all addresses; `localhost`: 127.0.0.1; port 0: any free port."""
+    """Parses `gossip.bind`. `:7931`: all addresses; `localhost`: 127.0.0.1; port 0: any free port."""
     if isinstance(value, str):
         value = _resolve_localhost(value)
         if value.startswith(":") and _PORT.fullmatch(value[1:]):
@@ -129,9 +129,9 @@ def _network(text: str) -> IpNetwork:
     try:
         meant = ipaddress.ip_network(text, strict=False)
     except ValueError:
-        raise NoAddress(f"expected a network such as 10.0.0.0/8, not {text!r}") from None
+        raise NoAddress(f"expected a network such as 10.0.0.0/8, got {text!r}") from None
     raise NoAddress(
-        f"expected a network, not {text!r}; did you mean {meant}, or the address {text.split('/', maxsplit=1)[0]}?"
+        f"expected a network, got {text!r}; did you mean {meant}, or the address {text.split('/', maxsplit=1)[0]}?"
     )
 
 
@@ -147,7 +147,7 @@ def _check_brackets(text: str) -> None:
     if host.count(":") < 2 or text.startswith("[") or not _PORT.fullmatch(port):
         return
     if _is_address(host) and (int(port) in (GOSSIP_PORT, HTTP_PORT) or not _is_address(text)):
-        raise NoAddress(f"expected brackets around an IPv6 address with a port: [{host}]:{port}, not {text!r}")
+        raise NoAddress(f"expected brackets around an IPv6 address with a port: [{host}]:{port}, got {text!r}")
 
 
 def _is_address(text: str) -> bool:
@@ -164,8 +164,8 @@ def _literal(check: Callable[[object], Address | None], value: object) -> Addres
         address = check(value)
     except NoAddress as error:
         if str(error).startswith("expected an IP address"):
-            raise NoAddress(f"{_WANTED}, not {value!r}") from None
+            raise NoAddress(f"{_EXPECTED}, got {value!r}") from None
         raise
     if address is None:
-        raise NoAddress(f"{_WANTED}, not {value!r}")
+        raise NoAddress(f"{_EXPECTED}, got {value!r}")
     return address

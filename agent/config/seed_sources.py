@@ -69,10 +69,10 @@ def seed_text(given: Seed) -> str:
 def _service(name: str) -> str:
     if len(name) <= _NAME_CHARACTERS and _SERVICE.fullmatch(name):
         return name
-    raise NoAddress(f"expected the name of an SRV record such as srv:_shoal._udp.example.com, not {_SRV + name!r}")
+    raise NoAddress(f"expected the name of an SRV record such as srv:_shoal._udp.example.com, got {_SRV + name!r}")
 
 
 def _path(path: str) -> str:
     if path.startswith("/") and "\0" not in path:
         return path
-    raise NoAddress(f"expected an absolute path such as file:/etc/shoal/seeds, not {_FILE + path!r}")
+    raise NoAddress(f"expected an absolute path such as file:/etc/shoal/seeds, got {_FILE + path!r}")

@@ -1,8 +1,8 @@
 """The sections of the configuration. Each setting is one field, with its default, its check and its help text.
 
-Help texts, flags, environment variables, valid keys in files, and the table in agent/README.md are generated from them.
+Help texts, flags, environment variables, valid keys in files, and the table in agent/README.md come from the fields.
 
-`config` fills them; `daemon`, `net` and `node` read them.
+`config` fills the sections; `daemon`, `net` and `node` read them.
 """
 
 # ruff: noqa: RUF009 - the helpers return `attrs.field(...)`, not a shared default
@@ -73,7 +73,7 @@ def _switch(about: str, *, default: bool, flag: str = "") -> Any:
 
 def _choice(default: str, choices: tuple[str, ...], about: str, flag: str = "") -> Any:
     def check(value: object) -> str:
-        """Also takes a subclass of text, such as the enum of a host program."""
+        """Checks the choice. Also accepts a subclass of `str`, such as an enum of the host program."""
         return checks.one_of(*choices)(str.__str__(value) if isinstance(value, str) else value)
 
     return _field(default, Setting(check, help=about, choices=choices, flag=flag))
@@ -100,23 +100,25 @@ class GossipConfig:
         "address, interface or network (CIDR) of this machine for gossip, with a port",
     )
     advertise: AddressSetting | None = _value(
-        None, advertise_setting, "address to announce, or an interface or network that selects it; empty: the bound one"
+        None,
+        advertise_setting,
+        "address to announce, or an interface or network that selects it; empty: the address of gossip.bind",
     )
     seeds: tuple[Seed, ...] = _list(
         (), kinds.seeds, "address or name of a node to join, srv:NAME or file:PATH; may be repeated", "--join"
     )
-    profile: str = _choice("lan", PROFILES, f"timings: {', '.join(PROFILES)}")
+    profile: str = _choice("lan", PROFILES, f"timings of gossip: {', '.join(PROFILES)}")
     cluster: str = _value("shoal", kinds.name, "name of the cluster; packets of other clusters are ignored")
     key_file: str = _value(
         "",
         kinds.path,
-        "file with the cluster's keys; by default the systemd credential gossip.key; without either, no encryption",
+        "file with the cluster's keys; empty: use the systemd credential gossip.key if it exists, else no encryption",
     )
     max_members: int = _number(
         20_000,
         checks.integer(16, 1_000_000),
         "maximum number of members, including those dead for up to a week;"
-        " above 95 %, new members must answer a ping first",
+        " above 95 % of this number, new members must answer a ping first",
     )
     refused_timeout: int = _number(
         3,
@@ -151,9 +153,7 @@ class ApiConfig:
         f"path of the HTTP socket; {NO_SOCKET} disables it",
     )
     http: Address | None = _value(None, loopback_address, "loopback address for read-only HTTP, such as 127.0.0.1:7932")
-    remote_calls: bool = _switch(
-        "accept calls from the agents of other nodes: claims and the schedule of this node", default=True
-    )
+    remote_calls: bool = _switch("let other nodes claim, cordon or drain this node, or set its weight", default=True)
 
 
 @attrs.frozen(kw_only=True)
@@ -181,7 +181,9 @@ class DetectConfig:
     """
 
     enabled: bool = _switch(
-        "detect this machine; false: publish only arch, os and given labels", default=True, flag="--detect"
+        "detect this machine's hardware; false: publish only arch, os and the operator's labels",
+        default=True,
+        flag="--detect",
     )
     labels_dir: str = _value("/etc/shoal/labels.d", kinds.path, "directory of files with additional labels")
     probes_dir: str = _value("/etc/shoal/probes.d", kinds.path, "directory of programs that print additional labels")

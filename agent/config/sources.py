@@ -21,7 +21,7 @@ from ..errors import BadConfiguration, ShoalError, TryAgain
 
 DEFAULT_DIRECTORY = "/etc/shoal"
 MAIN_FILE = "shoal.toml"
-# Limit of a file in bytes. Settings are a few hundred lines; a disk image must not reach the parser.
+# Limit of a file in bytes. It is far above real files, and keeps a wrong file such as a disk image from the parser.
 FILE_BYTES = 1 << 20
 # Variables that Kubernetes sets in every pod for a service named shoal or shoal-api. They are ignored.
 _SERVICE_LINK = re.compile(r"SHOAL_(.*_)?(SERVICE_HOST|SERVICE_PORT(_.*)?|PORT(_[0-9]+_(TCP|UDP)(_.*)?)?)")
@@ -40,9 +40,9 @@ class Given:
     key: str | None
     value: object
     source: str
-    """file, environment, flag or code"""
+    """The kind of source: file, environment, flag or code."""
     where: str
-    """`/etc/shoal/shoal.toml:3`, the variable, or the flag"""
+    """The exact location: a file and line such as `/etc/shoal/shoal.toml:3`, a variable, or a flag."""
     is_text: bool = False
     """True for values from environment and flags, which are always text."""
 
@@ -73,7 +73,7 @@ def open_to_all(files: Iterable[Path]) -> Iterator[str]:
     for file in files:
         mode = stat.S_IMODE(file.stat().st_mode)
         if mode & stat.S_IWOTH:
-            yield f"every user of this machine can change {file} (mode {mode:04o}): chmod 644 {file}"
+            yield f"every user of this machine can change {file} (mode {mode:04o}): run chmod 644 {file}"
 
 
 def _unreadable(path: Path, error: OSError) -> ShoalError:
@@ -86,7 +86,7 @@ def _unreadable(path: Path, error: OSError) -> ShoalError:
 
 
 def from_file(path: Path, sections: Container[str]) -> Iterator[Given]:
-    """Yields the settings of one file in order. A section that is unknown or not a table yields one item, key None.
+    """Yields the settings of one file in order. An unknown or non-table section yields one item with key None.
 
     Raises:
         BadConfiguration: the file cannot be read, or is not TOML.
@@ -97,15 +97,15 @@ def from_file(path: Path, sections: Container[str]) -> Iterator[Given]:
     except OSError as error:
         raise _unreadable(path, error) from error
     except UnicodeDecodeError as error:
-        raise BadConfiguration(f"{path}: is not UTF-8 text (byte {error.start})") from error
+        raise BadConfiguration(f"{path}: the file is not UTF-8 text (at byte {error.start})") from error
     except tomllib.TOMLDecodeError as error:
         line = re.search(r"\(at line ([0-9]+), column", str(error))
         where = f"{path}:{line[1]}" if line else str(path)
-        raise BadConfiguration(f"{where}: is not TOML: {error}") from error
+        raise BadConfiguration(f"{where}: the file is not valid TOML: {error}") from error
     except ValueError as error:  # a number with more digits than Python converts
         raise BadConfiguration(f"{path}: {error}") from error
     except RecursionError as error:
-        raise BadConfiguration(f"{path}: its values are nested too deep") from error
+        raise BadConfiguration(f"{path}: the values are nested too deeply") from error
     for section, table in tables.items():
         if section not in sections or not _is_table(table):
             yield Given(section, None, table, "file", _where(path, content, (section,)))
@@ -118,7 +118,7 @@ def _read(path: Path) -> str:
     with path.open("rb") as file:
         content = file.read(FILE_BYTES + 1)
     if len(content) > FILE_BYTES:
-        raise BadConfiguration(f"{path}: is longer than {FILE_BYTES} bytes")
+        raise BadConfiguration(f"{path}: the file is larger than the limit of {FILE_BYTES} bytes")
     return content.decode("utf-8-sig")  # without the byte order mark of editors on Windows
 
 

@@ -1,7 +1,7 @@
 """Checks of single values, from TOML or from the text of a flag or variable.
 
-These checks extend `capabilities.values.checks`. The caller adds the setting's name and source to an error. It omits
-the value, which may be a secret pasted into the wrong line. Checks of a single address are in `addresses`.
+These checks extend `capabilities.values.checks`. The caller adds the setting's name and source to an error. It does
+not add the value, which may be a secret pasted into the wrong line. Checks of a single address are in `addresses`.
 
 `settings` names the check of each setting, and `config` runs it.
 """
@@ -24,7 +24,7 @@ from .seed_sources import seed_source
 
 # Names that useradd(8) allows, and the dots and final dollar of Samba and LDAP.
 _USER = re.compile(r"[A-Za-z0-9_][A-Za-z0-9_.-]{0,63}\$?")
-# Limit of digits of a 64-bit number.
+# Limit of digits in a number: enough for 64 bits. Without a limit, `int` raises ValueError for very long text.
 _DIGITS = 20
 _TRUE = frozenset({"true", "yes", "on", "1"})
 _FALSE = frozenset({"false", "no", "off", "0"})
@@ -42,7 +42,7 @@ def path(value: object) -> str:
     try:
         return str(Path(given).expanduser()) if given.startswith("~") else given
     except RuntimeError:
-        raise ValueRefused("", "a path", given, f"the home of {given!r} is not known") from None
+        raise ValueRefused("", "a path", given, f"the home directory in {given!r} is not known") from None
 
 
 def _list(item: Callable[[Any], object], wanted: str) -> Check:
@@ -56,14 +56,14 @@ def _list(item: Callable[[Any], object], wanted: str) -> Check:
 
 def _absolute_path(value: object) -> str:
     if not (expanded := path(value)).startswith("/"):
-        raise ValueRefused("", f"paths that begin with /, not {expanded!r}", value)
+        raise ValueRefused("", f"paths that begin with /, got {expanded!r}", value)
     return expanded
 
 
 def _user(value: object) -> str:
     """Checks the name or number of a user. Whether the user exists is checked later."""
     if not isinstance(value, str) or not _USER.fullmatch(value):
-        raise ValueRefused("", f"names or numbers of users, not {value!r}", value)
+        raise ValueRefused("", f"names or numbers of users, got {value!r}", value)
     return value
 
 
@@ -77,7 +77,7 @@ def some_of(*words: str) -> Callable[[Any], tuple[str, ...]]:
 
     def word(value: object) -> object:
         if of_kind(value, "", "a list of words", str) not in words:
-            raise ValueRefused("", f"one of {', '.join(words)}, not {value!r}", value, close_to(value, words))
+            raise ValueRefused("", f"one of {', '.join(words)}, got {value!r}", value, close_to(value, words))
         return value
 
     check = _list(word, f'words, such as ["{words[0]}"]')
@@ -88,9 +88,9 @@ def name(value: object) -> str:
     if isinstance(value, str) and is_name(value):
         return value
     if isinstance(value, str) and len(value) > NAME_CHARACTERS:
-        raise ValueRefused("", f"a name of at most {NAME_CHARACTERS} characters, not {len(value)}", value)
-    wanted = "a name that begins with a letter or digit, then also dots, underscores and hyphens"
-    raise ValueRefused("", wanted, value, "not 32 hexadecimal digits, which are the id of a node")
+        raise ValueRefused("", f"a name of at most {NAME_CHARACTERS} characters, got {len(value)}", value)
+    wanted = "a name that begins with a letter or digit, and has only letters, digits, dots, underscores and hyphens"
+    raise ValueRefused("", wanted, value, "a name must not look like a node id (32 hexadecimal digits)")
 
 
 def name_or_empty(value: object) -> str:
@@ -104,12 +104,8 @@ def whole_from_text(given: str) -> object:
 
 def label(key: str, value: object) -> CapValue:
     """Checks that an operator's label is valid in a capability record, and returns the label's typed value."""
-    try:
-        check_label_key(key, "the key")
-        return label_value(key, value, "the value")
-    except ValueRefused as error:
-        wanted = f"{error.wanted.removeprefix('a key of ')}, for {error.path}"
-        raise ValueRefused("", wanted, value, error.hint) from None
+    check_label_key(key, "")
+    return label_value(key, value, "")
 
 
 def boolean_from_text(given: str) -> object:

@@ -17,7 +17,8 @@ from .contents import File, installed_paths
 
 # This directory exists on systems that run systemd (sd_booted(3)).
 _BOOTED = Path("/run/systemd/system")
-_SECONDS = 60.0
+# Limit in seconds for one systemd command, so that a hung systemd does not block the installation forever.
+_COMMAND_SECONDS = 60.0
 _AFTER_INSTALL = (
     ("systemd-sysusers", "/etc/sysusers.d/shoal.conf"),
     ("systemd-tmpfiles", "--create", "/etc/tmpfiles.d/shoal.conf"),
@@ -124,18 +125,23 @@ def check_program(program: Path) -> None:
     for path in (*reversed(program.resolve().parents), program.resolve()):
         if not path.stat().st_mode & stat.S_IXOTH:
             raise Refused(
-                f"the user of the service cannot run {program}: {path} is not accessible for other users",
+                f"the user of the service cannot run {program}: {path} is not accessible to other users",
                 hint="install shoal where all users can read it, for example in a virtual environment at /opt/shoal",
             )
 
 
 def _run(command: Sequence[str]) -> None:
     try:
-        done = subprocess.run(  # noqa: S603 - one of those above
-            command, capture_output=True, text=True, check=False, timeout=_SECONDS, env=os.environ | {"LC_ALL": "C"}
+        done = subprocess.run(  # noqa: S603 - a fixed command of this module
+            command,
+            capture_output=True,
+            text=True,
+            check=False,
+            timeout=_COMMAND_SECONDS,
+            env=os.environ | {"LC_ALL": "C"},
         )
     except (OSError, subprocess.TimeoutExpired) as error:
-        raise ShoalError(f"{command[0]}: {error}") from error
+        raise ShoalError(f"{command[0]} failed: {error}") from error
     if done.returncode != 0:
         raise ShoalError(f"{' '.join(command)} failed: {(done.stderr or done.stdout).strip()}")
 

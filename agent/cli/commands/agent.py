@@ -22,7 +22,7 @@ if TYPE_CHECKING:
 
 
 # Wildcard addresses, which bind all addresses of the machine.
-_WILDCARDS = frozenset({"0.0.0.0", "::"})  # noqa: S104 - compared with, not bound
+_WILDCARDS = frozenset({"0.0.0.0", "::"})  # noqa: S104 - only compared, never bound
 # Sources of settings besides files, as `config check` names them.
 _SOURCES = {"environment": "SHOAL_ variables", "credential": "systemd credentials", "flag": "options"}
 
@@ -80,7 +80,7 @@ def _run_settings(parser: Parser) -> None:
     _run_settings,
     flag(
         "--until-eof",
-        "stop when standard input closes, for example when the parent dies; any byte of input turns this off",
+        "stop when standard input closes, for example when the parent dies; after any input, keep running instead",
     ),
     prints_text=True,
     asks_agent=False,
@@ -124,23 +124,26 @@ def config_check(options: argparse.Namespace) -> None:
     if options.path is not None:
         raise UsageError(
             f"config check takes no positional argument, got {options.path!r}",
-            hint=f"shoal config check --config {options.path}",
+            hint=f"run shoal config check --config {options.path}",
         )
     config = _load(options)
     ring_of(config.gossip.key_file, None, os.environ, where=config.origin("gossip.key_file").where)
     looked_at = _looked_at(options, config)
-    warnings = [*config.warnings, *_missing_here(config)]
+    warnings = [*config.warnings, *_machine_warnings(config)]
     lines = [f"warning: {warning}" for warning in warnings] + [f"looked at: {', '.join(looked_at) or 'defaults only'}"]
     outcome = {"ok": True, "looked_at": looked_at, "warnings": warnings}
     output.write_outcome(options.output, outcome, *map(escaped, lines), "the configuration is valid")
 
 
-def _missing_here(config: Config) -> Iterator[str]:
-    """Warns about configured paths and addresses that are missing here. The file may be for another machine."""
+def _machine_warnings(config: Config) -> Iterator[str]:
+    """Yields a warning for each configured path or address that this machine lacks.
+
+    These are not errors, because the file may be meant for another machine.
+    """
     from pathlib import Path
 
     for name, setting in (("gossip.bind", config.gossip.bind), ("gossip.advertise", config.gossip.advertise)):
-        if setting is not None and (fault := _fault_here(setting, is_bound=name == "gossip.bind")) is not None:
+        if setting is not None and (fault := _address_problem(setting, is_bound=name == "gossip.bind")) is not None:
             yield f"{name}: {fault}"
     directory = Path(config.api.socket).parent
     if config.names_socket and config.api.socket and not directory.is_dir():
@@ -150,7 +153,7 @@ def _missing_here(config: Config) -> Iterator[str]:
         yield f"node.state_dir: {state} is not a directory"
 
 
-def _fault_here(setting: AddressSetting, *, is_bound: bool) -> str | None:
+def _address_problem(setting: AddressSetting, *, is_bound: bool) -> str | None:
     """Returns why this machine cannot bind or advertise an address now; None if it can."""
     from ...config.addresses import is_elsewhere
     from ...net.advertise import broadcast_fault

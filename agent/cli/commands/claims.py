@@ -14,10 +14,10 @@ from ..output import Answer, TableRow
 from ..parser import duration, flag, option, positional, positive
 
 # The limit of 1h repeats `GROUP_TTL_SECONDS` of the claims ledger, which client commands do not import.
-_TTL = "duration of the claim, such as 30s or 1h; more than 1h needs sudo"
+_TTL = "duration of the claim, such as 30s or 1h; more than 1h needs admin permission (sudo)"
 _ID_AND_NODE = (
     positional("id", "id of the claim; shoal claims lists the ids", metavar="ID", ask=("claims", "claims", "claim_id")),
-    positional("node", "the claimed node [default: this node]", nargs="?", metavar="NODE"),
+    positional("node", "node that granted the claim [default: this node]", nargs="?", metavar="NODE"),
 )
 
 
@@ -25,7 +25,7 @@ def _device(text: str) -> int | str:
     if text.isdecimal() and len(text) <= 4:
         return int(text)
     if not text.startswith(("GPU-", "MIG-")):
-        raise argparse.ArgumentTypeError(f"expected the index of a GPU, such as 0, or its uuid (GPU-...), not {text!r}")
+        raise argparse.ArgumentTypeError(f"expected the index of a GPU, such as 0, or its uuid (GPU-...), got {text!r}")
     return text
 
 

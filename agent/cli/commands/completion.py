@@ -1,8 +1,9 @@
 """Completion scripts for bash, zsh and fish.
 
 A script passes the words of the command line to `shoal completion words`, and inserts the resulting lines. It never
-evaluates them, because names come from other machines. `compgen -W` would: bash expands each of its words again, which
-ran a command in the name of a node. `shoal completion` prints them, and `shoal system install` installs them.
+evaluates them, because names come from other machines. So `compgen -W` is not used: it expands each word again, and
+would run a command hidden in a node's name. `shoal completion` prints the scripts; `shoal system install` installs
+them.
 """
 
 from __future__ import annotations
@@ -60,14 +61,14 @@ complete -c shoal -f -a '(__shoal_words)'
 """
 SCRIPTS = {"bash": _BASH, "zsh": _ZSH, "fish": _FISH}
 # The arguments with which the completion scripts ask for completions.
-_ASKED = ("words", "--")
+_WORDS_ARGUMENTS = ("words", "--")
 
 
 class _Completion(Subcommand):
     """The `completion` command. It handles `completion words` without argparse, which would interpret `--`."""
 
     def main(self, name: str, words: Sequence[str]) -> int:
-        if tuple(words[:2]) != _ASKED:
+        if tuple(words[:2]) != _WORDS_ARGUMENTS:
             return super().main(name, words)
         kind, offers = completions(words[2:])
         output.write("\n".join([kind, *offers]))
@@ -78,5 +79,7 @@ def _print_script(options: argparse.Namespace) -> None:
     output.write(SCRIPTS[options.shell].rstrip())
 
 
-_SHELL = positional("shell", "the shell; try the script with `source <(shoal completion bash)`", choices=tuple(SCRIPTS))
+_SHELL = positional(
+    "shell", "shell to print the script for; try it with `source <(shoal completion bash)`", choices=tuple(SCRIPTS)
+)
 completion: Subcommand = _Completion(_print_script, [_SHELL], prints_text=True, asks_agent=False)

@@ -1,4 +1,4 @@
-"""Commands that change something: join, leave, forget, cordon, drain, weight, labels, reload."""
+"""Commands that change a node or the cluster: join, leave, forget, cordon, drain, weight, labels, reload."""
 
 from __future__ import annotations
 
@@ -21,12 +21,12 @@ _LABEL_COLUMNS: Sequence[output.Column] = (
     ("SOURCE", lambda row: output.source(row.get("source"))),
 )
 _NODE_AND_REASON = (
-    positional("node", "node to change; other nodes only in an encrypted cluster [default: this node]", nargs="?"),
-    option("--reason TEXT", "reason for the change; appears in members -o wide, show and explanations"),
+    positional("node", "node to change; another node needs an encrypted cluster [default: this node]", nargs="?"),
+    option("--reason TEXT", "reason for the change; shown by shoal members -o wide, shoal show and shoal explain"),
 )
 _DEADLINE = option(
     "--deadline TIME",
-    "planned duration, such as 30m or 2d; only shown as a countdown, nothing happens when it ends",
+    "planned duration, such as 30m or 2d; shown as a countdown, but not enforced",
     type=duration,
 )
 
@@ -76,7 +76,7 @@ def _forget_dead(options: argparse.Namespace) -> int:
     names = ", ".join(output.printable(answer["name"] or answer["node_id"]) for answer in forgotten)
     lines = [f"{names} {by_count(len(forgotten), 'is', 'are')} forgotten"] if forgotten else []
     output.write_outcome(options.output, {"forgotten": forgotten}, *(lines if dead else ["no node is dead"]))
-    return output.report(Partial(f"not forgotten: {'; '.join(refused)}")) if refused else 0
+    return output.report(Partial(f"some dead nodes were not forgotten: {'; '.join(refused)}")) if refused else 0
 
 
 @command(*_NODE_AND_REASON, _DEADLINE)
@@ -101,7 +101,7 @@ def uncordon(options: argparse.Namespace) -> None:
     ),
 )
 def weight(options: argparse.Namespace) -> None:
-    effect = f"has the weight {options.weight}" + ("" if options.weight else ": it gets no new work")
+    effect = f"has weight {options.weight}" + ("" if options.weight else ": it gets no new work")
     _change_schedule(options, "weight", effect, weight=options.weight)
 
 
@@ -113,7 +113,7 @@ def _change_schedule(options: argparse.Namespace, call: str, effect: str, **args
     left = answer.get("deadline_s")
     within = f", {output.age(left * 1000)} left" if call != "weight" and left is not None and left > 0 else ""
     if call == "uncordon" and not answer["weight"]:
-        effect = "would take new work, but has the weight 0"
+        effect = "is uncordoned, but gets no new work because its weight is 0"
     text = f"{output.printable(answer['name'] or answer['node_id'])} {effect}{within}{already}"
     output.write_outcome(options.output, answer, text)
 
@@ -127,7 +127,7 @@ def labels_list(options: argparse.Namespace) -> None:
 
 
 def _every_label(options: argparse.Namespace) -> Answer:
-    """Returns all labels, also detected ones, in the form of the call `labels_list`."""
+    """Returns all labels, also detected ones, in the form of a `labels_list` answer."""
     node = client(options).call("show")["node"]
     return {"labels": node["labels"] or {}, "sources": node["label_sources"]}
 

@@ -1,4 +1,4 @@
-"""`shoal detect`: shows what this machine has, without an agent; also in formats of other systems."""
+"""`shoal detect`: shows this machine's hardware and software without an agent, also in formats of other systems."""
 
 from __future__ import annotations
 
@@ -96,7 +96,7 @@ def _configuration(path: str | None) -> Config:
         if chosen is not None:
             raise
         for line in error.message.splitlines():
-            output.warn(f"configuration not used: {line}")
+            output.warn(f"the configuration is ignored: {line}")
         return Config()
 
 

@@ -59,13 +59,13 @@ def fail(options: argparse.Namespace) -> None:
 
 
 def _effect(failure: TableRow | None) -> str:
-    """Says what a new failure means for placement."""
+    """Describes how a new failure affects placement."""
     if failure is None:
-        return "not recorded: the history is full of failures that expire later"
+        return "the failure was not recorded: the history is full of failures that expire later"
     work = _work(failure)
-    effect = f"{work} is not placed there" if failure["blocking"] else f"{work} goes to other nodes first"
+    effect = f"{work} is not placed on this node" if failure["blocking"] else f"{work} goes to other nodes first"
     if failure["blocking"] and work == _ALL_WORK:
-        effect = "no work is placed there"
+        effect = "no work is placed on this node"
     cause = f"{failure['failure_class']}, {how_often(failure['count'])}"
     return output.printable(f"{failure['name']}: {effect} for {_hours(failure['for_s'])} ({cause})")
 
@@ -74,7 +74,7 @@ def _effect(failure: TableRow | None) -> str:
 def override(options: argparse.Namespace) -> int:
     answer = ask(options, "override", node=options.node, task=work_argument(options) or None)
     output.warn_of(answer)
-    lines = (f"{output.printable(row['name'])}: {_work(row)} may run there again" for row in answer["lifted"])
+    lines = (f"{output.printable(row['name'])}: {_work(row)} may run on this node again" for row in answer["lifted"])
     output.write_outcome(options.output, answer, *lines)
     if answer["lifted"]:
         return 0
@@ -126,7 +126,7 @@ def _recorded(row: TableRow) -> str:
 
 
 def _hours(seconds: int) -> str:
-    """Returns a duration in hours or days."""
+    """Formats a duration in hours, rounded up; above 48 hours, in days."""
     hours = -(-seconds // 3600)
     return f"{hours} h" if hours <= 48 else f"{hours / 24:.1f} days".replace(".0", "")
 

@@ -17,11 +17,11 @@ from ..parser import flag, option, positional, seconds
 
 # Source of key ids for shell completion: the call, the list in its answer, and the field of each row.
 _IDS = ("keys_list", "keys", "id")
-# Seconds between two checks while waiting for gossip, which needs about a second.
+# Seconds between two `keys_list` calls while a rotation waits for the other nodes.
 _POLL_S = 0.2
 # Default timeout of a whole rotation in seconds, long enough for an agent to restart meanwhile.
 _ROTATION_TIMEOUT_S = 300.0
-# Seconds to wait for nodes that are down or left: enough for a restart of their agent.
+# Seconds to wait for dead or left nodes to return: enough for a restart of their agent.
 _RESTART_S = 10.0
 _FILE = "file with the key; - is standard input"
 _ID_AND_FORCE = (
@@ -101,8 +101,8 @@ def keys_remove(options: argparse.Namespace) -> int:
 
 def _accepted(answer: TableRow) -> str:
     if answer["accepted_s"]:
-        return f"its frames are accepted for {answer['accepted_s']} more seconds"
-    return "this node refuses its frames now; other nodes will when the removal reaches them"
+        return f"messages encrypted with it are accepted for {answer['accepted_s']} more seconds"
+    return "this node now refuses messages encrypted with it; other nodes do so once they learn of the removal"
 
 
 @command(
@@ -130,7 +130,10 @@ def keys_rotate(options: argparse.Namespace) -> None:
     outcome = {"id": rotation.target, "members": rotation.members}
     text = f"key {rotation.target} is the only key of all {rotation.members} nodes"
     output.write_outcome(options.output, outcome, text)
-    print("replace the key in each node's key file; a node without state reads only that file", file=sys.stderr)
+    print(
+        "next, put the new key in each node's key file: a node without stored state reads only that file",
+        file=sys.stderr,
+    )
 
 
 class _Rotation:
@@ -156,18 +159,21 @@ class _Rotation:
             if not others:
                 self._print_progress(f"remove: {self.members}/{self.members}")
                 return
-            if gone := self._gone_without(answer):
+            if gone := self._gone_lacking_key(answer):
                 self._wait_for_return(gone, ", ".join(others))
             else:
                 self._remove(others)
             time.sleep(_POLL_S)
 
     def _wait(self, step: str, done: str, late: str) -> None:
-        """Waits until all members have done a step. The key's field `done` counts them, and `late` names the others."""
+        """Waits until all members have done a step.
+
+        `done` and `late` name fields of the key's row: the number of finished members, and the names of the others.
+        """
         while True:
             answer = self._ask("keys_list")
             if (key := self._target_row(answer)) is None:
-                raise Refused(f"key {self.target} was removed while the rotation ran")
+                raise Refused(f"key {self.target} was removed while the rotation ran", hint="start a new rotation")
             self.members = answer["members"]
             names = f", waiting for {_names(key[late])}" if key.get(late) else ""
             line = f"{step} {self.target}: {key[done]}/{self.members}{names}"
@@ -179,7 +185,7 @@ class _Rotation:
 
     def _remove(self, others: Mapping[str, bool]) -> None:
         """Removes the old keys. `others` maps each id to True if the key is removed and in its grace period."""
-        # Asks the agent no more than needed, because each request is a line in its log.
+        # Skips keys that are already removed, because each request adds a line to the agent's log.
         for other in (key for key, removed in others.items() if not removed):
             try:
                 self._ask("keys_remove", other)
@@ -192,7 +198,7 @@ class _Rotation:
     def _target_row(self, answer: TableRow) -> TableRow | None:
         return next((key for key in answer["keys"] if key["id"] == self.target), None)
 
-    def _gone_without(self, answer: TableRow) -> Sequence[str]:
+    def _gone_lacking_key(self, answer: TableRow) -> Sequence[str]:
         """Returns the dead and left nodes that lack the new key; empty until all living members use that key."""
         key = self._target_row(answer)
         if key is None or not key["have"] == key["using"] == answer["members"]:
@@ -206,7 +212,7 @@ class _Rotation:
         if time.monotonic() < self._return_deadline:
             return
         raise Partial(
-            f"key {self.target} is in use on all {self.members} nodes that are up; {old_keys} stays"
+            f"key {self.target} is in use on all {self.members} living nodes; {old_keys} stays"
             f" installed, because these dead or left nodes lack the new key: {_names(gone)}",
             hint="start these nodes or drop them with shoal forget NODE; then run shoal keys rotate on any node",
         )
@@ -255,7 +261,7 @@ def _one_key(file: str) -> str:
         lines = [line.strip() for line in read_input(4096).splitlines() if line.strip()]
     if len(lines) != 1:
         raise UsageError(
-            f"expected one key, found {len(lines)}", hint="shoal keys gen --out FILE creates a file with one key"
+            f"expected one key, got {len(lines)}", hint="shoal keys gen --out FILE creates a file with one key"
         )
     return lines[0]
 
@@ -284,7 +290,7 @@ def _note(row: TableRow, answer: TableRow) -> str:
 def _remarks(answer: TableRow) -> list[str]:
     lines: list[str] = []
     if answer["gone"]:
-        lines.append(f"down or left, not counted: {_names(answer['gone'])}")
+        lines.append(f"dead or left nodes, not counted: {_names(answer['gone'])}")
     for key in answer["keys"]:
         if key["in_use"] and key["gone_lacking"]:
             names = _names(key["gone_lacking"])

@@ -22,15 +22,15 @@ COMMANDS_PAGE, SETTINGS_PAGE = "shoal.1", "shoal.toml.5"
 _SYNOPSIS = r""".B shoal
 [\fB\-\-socket\fR \fIPATH\fR] [\fB\-o\fR \fIFORMAT\fR] \fICOMMAND\fR ..."""
 _ABOUT = """\
-One shoal agent runs on each machine of a cluster. It detects what the machine has, keeps membership by gossip, and
-answers from its own memory which nodes suit a requirement, best first, and why the others do not. The commands ask
-the agent of this machine over its local socket."""
+One shoal agent runs on each machine of a cluster. It detects the machine's hardware and software, and tracks the other
+nodes by gossip. From this data, it lists the nodes that satisfy a requirement, and explains why the others do not. The
+commands ask the agent of this machine over its local socket."""
 _ABOUT_SETTINGS = """\
 Settings are read from the TOML file /etc/shoal/shoal.toml, then from conf.d/*.toml beside it; later files win.
 A variable SHOAL_SECTION_KEY overrides the files, and a flag of shoal run overrides both. Run shoal config check to find
 mistakes: it names the file, the line and the nearest valid key. Run shoal config example to print every setting."""
 _FILES = (
-    ("/etc/shoal/shoal.toml", "the configuration, see shoal.toml(5); then each *.toml of conf.d beside it"),
+    ("/etc/shoal/shoal.toml", "the configuration, see shoal.toml(5); the files conf.d/*.toml override it"),
     ("/etc/shoal/labels.d", "label files with one KEY=VALUE per line"),
     ("/etc/shoal/probes.d", "programs that print labels"),
     ("/var/lib/shoal", "the state of the service: node id, labels set at run time, keys"),
@@ -47,11 +47,11 @@ _VARIABLES = (
 _EXITS = (
     ("0", "success"),
     ("1", "an error occurred, or doctor found a problem"),
-    ("2", "the command, a requirement or a task is wrong"),
-    ("3", "no node fits now"),
+    ("2", "the command, a requirement or a task is invalid"),
+    ("3", "no node fits now, or the named node, label or failure was not found"),
     ("4", "partial success; the message says which part failed"),
     ("5", "refused: the current state does not allow the request"),
-    ("6", "the node that explain was asked about does not fit"),
+    ("6", "the node given to shoal explain does not fit"),
     ("69", "no agent answers"),
     ("75", "try again later: another agent runs, or no agent answered in time"),
     ("77", "no permission"),
@@ -69,10 +69,10 @@ def manual(options: argparse.Namespace) -> None:
 
 
 def command_page() -> str:
-    """Returns the page shoal(1)."""
+    """Returns the roff source of shoal(1)."""
     parts = [
         _title("shoal", 1),
-        _section("NAME", r"shoal \- who is in the cluster, what each machine has, and which suits a task"),
+        _section("NAME", r"shoal \- track the machines of a cluster, and choose the best one for a task"),
         _section("SYNOPSIS", _SYNOPSIS),
         _section("DESCRIPTION", _text(_ABOUT)),
         ".SH COMMANDS",
@@ -86,7 +86,7 @@ def command_page() -> str:
 
 
 def settings_page() -> str:
-    """Returns the page shoal.toml(5)."""
+    """Returns the roff source of shoal.toml(5)."""
     from ...config.config import Config
     from ...config.example import toml
     from ...config.settings import SETTINGS, flag_of

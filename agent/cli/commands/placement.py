@@ -24,14 +24,19 @@ if TYPE_CHECKING:
     from typing import Any
 
 
-# Timeout in seconds for the agent's answer. An explanation for a very large cluster takes seconds.
+# Timeout in seconds for the agent's answer. It is above the default, because an explanation checks every node.
 _TIMEOUT_S = 60.0
-# Exit code of `explain REQ NODE` if this node does not fit, to distinguish it from a cluster without any fitting node.
-_THIS_ONE_UNFIT = 6
+# Exit code of `explain REQ NODE` if NODE does not fit. It differs from 3, which means that no node fits.
+_NODE_UNFIT_CODE = 6
 
 
 @command(
-    positional("requirement", "such as 'gpu_nvidia, gpu_vram_mb>=8000' [default: all nodes]", nargs="?", default=""),
+    positional(
+        "requirement",
+        "requirement that the nodes must satisfy, such as 'gpu_nvidia, gpu_vram_mb>=8000' [default: all nodes]",
+        nargs="?",
+        default="",
+    ),
     option("--selector SEL", "a Kubernetes label selector, such as 'zone in (a,b),!spot'"),
     option("--limit N", "show only the best N nodes [default: all]", type=positive),
     *selection(placing=False),
@@ -91,7 +96,9 @@ def place(options: argparse.Namespace) -> int:
 
 
 @command(
-    positional("requirement", "as for shoal find; '' matches all nodes. To explain a task, use shoal place --explain"),
+    positional(
+        "requirement", "requirement as for shoal find; '' matches all nodes. For a task, use shoal place --explain"
+    ),
     positional("node", "explain why this node fits or does not fit", nargs="?"),
     option("--limit N", "maximum number of rows in each list [default: 20]", type=positive),
     *selection(placing=False),
@@ -107,12 +114,12 @@ def explain(options: argparse.Namespace) -> int:
     else:
         output.write(*explanation_lines(answer, args["options"], whole=True))
     if explanation["node"] is not None:
-        return _no_fit_code(explanation, _THIS_ONE_UNFIT) if explanation["node"]["reasons"] else 0
+        return _no_fit_code(explanation, _NODE_UNFIT_CODE) if explanation["node"]["reasons"] else 0
     return 0 if explanation["chosen"] else _no_fit_code(explanation)
 
 
 def _no_fit_code(explanation: Answer, unfit: int = NoMatch.exit_code) -> int:
-    """Returns the exit code when nothing fits. A mistyped key is wrong usage, because waiting cannot help."""
+    """Returns the exit code when nothing fits. A mistyped label key is a usage error, because waiting cannot help."""
     return UsageError.exit_code if explanation.get("mistyped") is True else unfit
 
 
@@ -163,7 +170,7 @@ def _report_fallback(answer: Answer, options: argparse.Namespace) -> None:
     if taken is not None:
         texts: list[str] = options.fallback or []
         which = f" ({texts[taken]})" if taken < len(texts) else ""
-        print(f"no node satisfies the requirement: fallback {taken + 1}{which} was taken", file=sys.stderr)
+        print(f"no node satisfies the requirement: fallback {taken + 1}{which} was used", file=sys.stderr)
 
 
 def _note(row: TableRow) -> str:

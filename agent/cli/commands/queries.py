@@ -19,10 +19,10 @@ from ..parser import option, positional, positive, seconds
 
 # Seconds between two tries while `wait` waits for an agent to start.
 _POLL_S = 0.05
-# Seconds after which `wait` says what it waits for.
+# Seconds after which `wait` prints a line that says what it waits for.
 _SILENT_S = 0.25
 # Characters that only a requirement can contain, not the name of a node.
-_SIGNS = frozenset("=<>!()[],|& ")
+_REQUIREMENT_CHARACTERS = frozenset("=<>!()[],|& ")
 _FIRST_FACTS = ("name", "node_id", "addr", "cluster", "generation", "version")
 
 
@@ -50,7 +50,7 @@ def status(options: argparse.Namespace) -> None:
 )
 def members(options: argparse.Namespace) -> int:
     listing = Listing(options, MEMBERS_KEYS)
-    names, requirement = _which(options)
+    names, requirement = _names_and_requirement(options)
     args = {"labels": listing.labels, "states": options.state or [], "nodes": names, "requirement": requirement}
     shoal = client(options)
 
@@ -60,7 +60,7 @@ def members(options: argparse.Namespace) -> int:
         except BadRequirement as error:
             raise with_caret(error, requirement) from None
         except UnknownNode as error:
-            hint = f"if this word is a requirement, use --filter: members --filter {names[0]}"
+            hint = f"if you meant a requirement, use shoal members --filter {names[0]}"
             raise UnknownNode(error.message, hint=error.hint or hint) from None
         listing.write(answer)
         if not listing.quiet:
@@ -70,15 +70,15 @@ def members(options: argparse.Namespace) -> int:
     return repeat(options, once)
 
 
-def _which(options: argparse.Namespace) -> tuple[list[str], str]:
+def _names_and_requirement(options: argparse.Namespace) -> tuple[list[str], str]:
     """Returns the names and the requirement in the arguments of `members` and its `--filter`.
 
-    If any word has a character that names cannot contain, all words form a requirement. Compare `members n1 n2`,
-    `members region=us-east`.
+    If any word has a character that names cannot contain, all words form one requirement. So `members n1 n2` names two
+    nodes, and `members region=us-east` is a requirement.
     """
     words: list[str] = options.which
     wanted: str = options.filter or ""
-    if not any(_SIGNS.intersection(word) for word in words):
+    if not any(_REQUIREMENT_CHARACTERS.intersection(word) for word in words):
         return words, wanted
     typed = " ".join(words)
     return [], f"({typed}), ({wanted})" if wanted else typed
@@ -152,10 +152,10 @@ def _facts(answer: Answer, *, wide: bool) -> Iterator[tuple[str, object]]:
     if wide:
         yield "seeds", ", ".join(answer.get("seeds", ()))
     if answer.get("isolated"):
-        yield "isolated", "yes: this node hears no other node; its data about them may be out of date"
+        yield "isolated", "yes: this node hears no other node; its data about other nodes may be out of date"
     yield "unreachable", answer.get("unreachable")
     if answer.get("missed"):
-        yield "missed", f"{_peers(answer['missed'])}: not seen since the start"
+        yield "missed", f"{_peers(answer['missed'])}: not seen since this agent started"
     shown = (*_FIRST_FACTS, "members", "joined", "seeds", "isolated", "unreachable", "missed", "warnings")
     rest = {key: value for key, value in answer.items() if key not in shown}
     for key, value in rest.items():
@@ -191,9 +191,9 @@ def _summary(node: Answer) -> Iterator[tuple[str, object]]:
     yield "schedulable", schedule_text(node)
     yield from ((key, node[key]) for key in ("weight", "generation", "incarnation", "error"))
     if node["udp_broken"]:
-        yield "udp_broken", "yes: it answers by TCP only; see shoal doctor"
+        yield "udp_broken", "yes: the node answers only over TCP; run shoal doctor"
     if node.get("unreachable"):
-        yield "unreachable", "yes: other nodes cannot reach it at its address; run shoal doctor there"
+        yield "unreachable", "yes: other nodes cannot reach its address; run shoal doctor on that node"
     yield "gpus_taken", ", ".join(map(str, node["gpus_taken"]))
     yield "link", node["network_class"] or ("a fast cable" if node["fast_link"] else "")
 
@@ -219,7 +219,7 @@ def _write_node(node: Answer) -> None:
     if node["here"]:
         _write_warnings(node)
     else:
-        output.write("\nto see this node's detection warnings, run shoal show, status or detect on that machine")
+        output.write("\nto see the detection warnings, run shoal show, status or detect on that node")
 
 
 def _labels(node: Answer) -> Answer:

@@ -1,4 +1,4 @@
-"""`shoal simulate`: simulates a cluster with many nodes in virtual time: start, rest, crashes, detection."""
+"""`shoal simulate`: simulates a cluster in virtual time: start-up, a quiet period, crashes and their detection."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ def _share(text: str) -> float:
     except ValueError:
         value = -1.0
     if not 0 <= value < 1:
-        raise argparse.ArgumentTypeError(f"expected a share of at least 0 and below 1, such as 0.05, not {text!r}")
+        raise argparse.ArgumentTypeError(f"expected a fraction of at least 0 and below 1, such as 0.05, got {text!r}")
     return value
 
 
@@ -40,7 +40,7 @@ def simulate(options: argparse.Namespace) -> int:
 
     crashes: int = min(1, options.nodes - 1) if options.crash is None else options.crash
     if crashes >= options.nodes:
-        raise UsageError(f"at most {options.nodes - 1} of {options.nodes} nodes can crash")
+        raise UsageError(f"--crash: at most {options.nodes - 1} of {options.nodes} nodes can crash, got {crashes}")
     seed = time.time_ns() % 1_000_000 if options.seed is None else options.seed
     print(f"{counted(options.nodes, 'node')}, seed {seed} ...", file=sys.stderr)
     settings = settings_of(options.profile)

@@ -19,7 +19,7 @@ if TYPE_CHECKING:
     from ...service.install import Installer
 
 _NEXT = """\
-next: write /etc/shoal/shoal.toml (shoal config check), then
+next: edit /etc/shoal/shoal.toml, test it with shoal config check, then run
   systemctl enable --now shoal"""
 _DRY_RUN_AND_ROOT = (
     flag("--dry-run", "only print the steps"),
@@ -61,11 +61,11 @@ def _installer(options: argparse.Namespace) -> Installer:
 
     if sys.platform != "linux":
         raise Refused(
-            "the service is for systemd, which is Linux only", hint="start `shoal run` from your own supervisor"
+            "the service needs systemd, which runs only on Linux", hint="start `shoal run` from your own supervisor"
         )
     root = Path(options.root)
     if not root.is_absolute():
-        raise UsageError(f"--root: expected an absolute path, not {options.root!r}")
+        raise UsageError(f"--root: expected an absolute path, got {options.root!r}")
     if (root / PACKAGE.units / "shoal.service").exists():
         raise Refused(
             "the service on this machine was installed by a package", hint="uninstall it with apt remove shoal"
@@ -80,11 +80,11 @@ def _program(options: argparse.Namespace) -> Path:
     if options.program is not None:
         named = Path(options.program)
         if not named.is_absolute():
-            raise UsageError(f"--program: expected an absolute path, not {options.program!r}")
+            raise UsageError(f"--program: expected an absolute path, got {options.program!r}")
         return named
     beside = Path(sys.executable).with_name("shoal")
     if beside.exists():
         return beside
     raise Refused(
-        f"there is no program shoal beside {sys.executable}", hint="give its path: --program /opt/shoal/bin/shoal"
+        f"there is no shoal program beside {sys.executable}", hint="give its path: --program /opt/shoal/bin/shoal"
     )

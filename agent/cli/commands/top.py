@@ -37,11 +37,16 @@ _COLUMNS = {column.key: column for column in SHOWN}
         offer=_COLUMNS,
     ),
     option("--filter REQ", "only nodes that satisfy this requirement, such as 'gpu_nvidia'"),
-    option("--interval SECONDS", f"update interval [default: {_INTERVAL_S:g}]", type=seconds, default=_INTERVAL_S),
+    option(
+        "--interval SECONDS",
+        f"seconds between two updates [default: {_INTERVAL_S:g}]",
+        type=seconds,
+        default=_INTERVAL_S,
+    ),
 )
 def top(options: argparse.Namespace) -> None:
     if options.output != "json":
-        _must_be_a_terminal()
+        _require_terminal()
     key: str = options.sort or ""
     name = key.removeprefix("-")
     column = _COLUMNS.get(name) or (column_named(name, "--sort") if name else None)
@@ -60,7 +65,7 @@ def top(options: argparse.Namespace) -> None:
         _main_loop(screen, state, shoal, max(_MIN_INTERVAL_S, options.interval))
 
 
-def _must_be_a_terminal() -> None:
+def _require_terminal() -> None:
     term = os.environ.get("TERM", "")
     for stream, name in ((sys.stdin, "standard input"), (sys.stdout, "standard output")):
         if not stream.isatty():
@@ -85,7 +90,7 @@ def _main_loop(screen: Screen, state: TopState, shoal: CheckedClient, every: flo
 
 
 def _refresh(shoal: CheckedClient, state: TopState) -> None:
-    """Asks the agent again. After an error the old data stays, with a message."""
+    """Asks the agent again. After an error, keeps the old data and shows the error in `state.problem`."""
     try:
         _ask(shoal, state)
     except BadRequirement as error:
@@ -98,7 +103,7 @@ def _ask(shoal: CheckedClient, state: TopState) -> TableRow:
     """Puts the current data into the state. Returns the answer of `members`."""
     answer = shoal.call("members", {"labels": sorted({*LABELS, *state.sort.labels}), "requirement": state.wanted})
     state.status = shoal.call("status")
-    # The last load of a node that is gone is not shown.
+    # The last vitals of a dead or left node are out of date, so they are hidden.
     state.rows = [row if row["state"] in LIVING_STATES else {**row, "vitals": None} for row in answer["nodes"]]
     state.problem = "; ".join(answer["warnings"])
     return answer

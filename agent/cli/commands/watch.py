@@ -13,7 +13,7 @@ from ..command import FORMATS, client, command
 from ..output import TableRow
 from ..parser import flag
 
-# Limit of labels in one line. A driver update can change dozens.
+# Limit of changed labels in one line. A driver update can change so many that the line would be unreadable.
 _MAX_LABELS = 8
 
 
@@ -32,7 +32,7 @@ def watch(options: argparse.Namespace) -> None:
 
 
 class LastSeen:
-    """The last known state of the nodes, to show differences: an event contains only the new state."""
+    """The last known state of each node. Events contain only the new state, so the old values come from here."""
 
     def __init__(self, *, painted: bool) -> None:
         self._painted = painted

@@ -88,30 +88,30 @@ def main(*, keep: bool = False) -> int:
             finally:
                 shutil.rmtree(directory, ignore_errors=True)
     if not kept:
-        _print("All agents are stopped and their files removed. Next: `shoal run`, and README.md for three machines.")
+        _print("All agents are stopped and their files removed. Next, try `shoal run`; README.md shows a real cluster.")
     return 0
 
 
 class Interrupts:
     """Raises Ctrl-C and other stop signals as KeyboardInterrupt, but never during a step that must be completed.
 
-    Raises nothing before `begin` and after `over`.
+    A signal before `begin` is delayed until then. Signals after `over` are ignored.
     """
 
     def __init__(self) -> None:
         self._holding = 1
-        self._wanted = False
+        self._pending = False
         for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP):
             signal.signal(number, self._arrived)
 
     def _arrived(self, _number: int, _frame: object) -> None:
-        self._wanted = True
+        self._pending = True
         if not self._holding:
             raise KeyboardInterrupt
 
     def begin(self) -> None:
         self._holding -= 1
-        if self._wanted and not self._holding:
+        if self._pending and not self._holding:
             raise KeyboardInterrupt
 
     @contextlib.contextmanager
@@ -173,7 +173,10 @@ def _fail_and_return(cluster: DemoCluster, own: str) -> None:
     )
     after = cluster.client(own).show(VICTIM)
     if after.node_id != before.node_id or after.generation <= before.generation:
-        raise DemoFailed(f"{VICTIM} came back as {after.node_id} in generation {after.generation}")
+        raise DemoFailed(
+            f"{VICTIM} came back as {after.node_id} in generation {after.generation}; "
+            f"expected {before.node_id} in a generation above {before.generation}"
+        )
     _print(
         f"All agents showed it alive again after {time.monotonic() - again:.1f} s: the same node {after.node_id[:8]}, "
         f"generation {before.generation} -> {after.generation}.\n"
@@ -184,7 +187,7 @@ def _run(cluster: DemoCluster, name: str, *arguments: str) -> None:
     """Runs a `shoal` command against the agent `name`, and prints the command line and its output."""
     _print(f"$ shoal {shlex.join(arguments)}")
     environment = cluster.environment(SHOAL_API_SOCKET=cluster.socket(name))
-    done = subprocess.run(  # noqa: S603 - our own command line
+    done = subprocess.run(  # noqa: S603 - the demo builds this command line
         cluster.command(*arguments), env=environment, timeout=20, check=False, capture_output=True, text=True
     )
     _print(done.stdout + done.stderr)

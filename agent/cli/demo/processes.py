@@ -16,9 +16,9 @@ from pathlib import Path
 from ...client.client import Client
 from ...errors import ShoalError
 
-# Limit in seconds for the start of an agent. On a loaded machine, five at once take a few seconds.
+# Limit in seconds for the start of an agent. It is generous, because five agents start at once on one machine.
 START_SECONDS = 20.0
-# Seconds after SIGTERM before an agent is killed. It normally needs less than 5.
+# Seconds after SIGTERM before an agent is killed. It is above the 4 s that an agent may take to leave.
 STOP_SECONDS = 6.0
 
 
@@ -27,7 +27,7 @@ class DemoFailed(Exception):
 
 
 class DemoCluster:
-    """Agents on loopback, by name. `directory` contains all their files.
+    """The demo's agents, which run on loopback and are addressed by name. `directory` contains all their files.
 
     Processes are started, polled and killed under `defer_signals`. Otherwise a signal could leave an untracked process
     behind, or leave a `Popen` locked, which would block `stop` forever. The agents stop by themselves when the demo
@@ -47,7 +47,7 @@ class DemoCluster:
         config = self.directory / f"{name}.toml"
         config.write_text(self._configuration(name, labels, simulated=simulated, seed=seed), encoding="utf-8")
         with (self.directory / f"{name}.log").open("ab") as log, self._defer_signals():
-            self._processes[name] = subprocess.Popen(  # noqa: S603 - our own command line
+            self._processes[name] = subprocess.Popen(  # noqa: S603 - the demo builds this command line
                 self.command("run", "--until-eof", "--config", str(config)),
                 stdin=subprocess.PIPE,
                 stdout=log,

@@ -8,7 +8,7 @@ from ..columns import GONE_STATES, LIVING_STATES, NodeColumn
 from ..output import TableRow, amount, labels, printable, vital
 from .state import BUSY, SHOWN, USED, TopState
 
-# Minimum size for a table.
+# Minimum terminal size in columns and lines. A smaller terminal shows only a message.
 MIN_WIDTH, MIN_HEIGHT = 40, 8
 _TITLE, _HEAD, _DIM, _BAD, _WARN = "1", "7", "2", "31", "33"
 # Columns that are left out in a narrow terminal, in this order. Only the name is shortened.
@@ -24,13 +24,13 @@ _HELP = (
     "s, S             sort by the next column, or the one before",
     "r                reverse the order",
     "/ REQ Enter      only nodes that satisfy a requirement: gpu_nvidia, node.state=dead",
-    "Esc              all nodes again",
+    "Esc              clear the filter",
     "arrows, j k, PgUp PgDn, Home End    scroll",
     "p, space         pause and continue",
     "h, ?             this help",
     "",
-    "cpu  time in which CPUs were busy          load  load average of a minute",
-    "mem  part of the memory that is in use     since in this state, as this node sees it",
+    "cpu  share of time the CPUs were busy    load   load average of the last minute",
+    "mem  share of the memory in use          since  time in the current state",
 )
 
 StyledLine = tuple[str, str]
@@ -75,7 +75,7 @@ def _totals(state: TopState) -> str:
     free = sum(_int(vital(row, "ram_available_mb")) for row in living)
     load = sum(_int(vital(row, "load1_centi")) for row in living) / 100
     shown = f"{len(state.rows)} shown" + (f": {state.wanted}" if state.wanted else "")
-    order = f"by {state.sort.key}{', greatest first' if state.reverse else ''}"
+    order = f"by {state.sort.key}{', highest first' if state.reverse else ''}"
     isolated = "  ISOLATED: this node hears no other node" if state.status.get("isolated") else ""
     return f"{cpus} CPUs, load {load:.1f}  memory {amount(ram)}, {amount(free)} free  {order}  {shown}{isolated}"
 
@@ -92,7 +92,10 @@ def _events(state: TopState, height: int) -> list[StyledLine]:
     if height < 2:
         return []
     latest = state.events[-(height - 1) :]
-    lines: list[StyledLine] = [("EVENTS", _HEAD), *((line, "") for line in latest or ["no change since the start"])]
+    lines: list[StyledLine] = [
+        ("EVENTS", _HEAD),
+        *((line, "") for line in latest or ["no change since shoal top started"]),
+    ]
     return lines + [("", "")] * (height - len(lines))
 
 

@@ -1,6 +1,6 @@
 """The terminal of `shoal top`: alternate screen, keys and size. Restores the terminal on every exit.
 
-Keys are read without Enter. Signals are not changed, so Ctrl-C, Ctrl-Z and a hang-up work.
+Keys are read without Enter. The terminal still sends signals, so Ctrl-C, Ctrl-Z and a hang-up work.
 """
 
 from __future__ import annotations
@@ -19,8 +19,9 @@ from typing import Any, NoReturn, Self
 
 from .frame import StyledLine
 
-# Switches to the alternate screen, without cursor and line wrapping; and back.
+# Switches to the alternate screen, hides the cursor and turns line wrapping off.
 _ENTER = "\x1b[?1049h\x1b[?25l\x1b[?7l"
+# Resets the colours and undoes `_ENTER`.
 _LEAVE = "\x1b[0m\x1b[?7h\x1b[?25h\x1b[?1049l"
 _KEYS = {
     "\x1b[A": "up", "\x1b[B": "down", "\x1bOA": "up", "\x1bOB": "down", "\x1b[5~": "page-up", "\x1b[6~": "page-down",
@@ -34,7 +35,7 @@ _READ_BYTES = 1024
 
 
 def keys(text: str) -> list[str]:
-    """Returns the keys that a terminal sent, as words. Unknown control sequences are skipped."""
+    """Splits terminal input into keys: characters, or names such as `up`. Skips unknown control sequences."""
     return [_KEYS.get(press) or press for press in _PRESS.findall(text) if press in _KEYS or press.isprintable()]
 
 
@@ -55,10 +56,10 @@ class Screen:
             os.set_blocking(self._woken, False)
             signal.set_wakeup_fd(self._wake, warn_on_full_buffer=False)
             for number, handler in (
-                (signal.SIGWINCH, _nothing),
+                (signal.SIGWINCH, _wake_only),
                 (signal.SIGTSTP, self._stop_soon),
-                (signal.SIGTERM, _end),
-                (signal.SIGHUP, _end),
+                (signal.SIGTERM, _exit_on_signal),
+                (signal.SIGHUP, _exit_on_signal),
             ):
                 self._handlers[number] = signal.signal(number, handler)
             self._enter_full_screen()
@@ -108,7 +109,7 @@ class Screen:
 
     @property
     def size(self) -> tuple[int, int]:
-        """Returns columns and lines; 80 x 24 if unknown."""
+        """The terminal's columns and lines; 80 x 24 if unknown."""
         try:
             size = os.get_terminal_size(self._out)
         except OSError:
@@ -145,9 +146,9 @@ class Screen:
         return keys(data.decode("utf-8", "ignore")) if data else ["eof"]
 
 
-def _nothing(_number: int, _frame: FrameType | None) -> None:
+def _wake_only(_number: int, _frame: FrameType | None) -> None:
     """Handles SIGWINCH by doing nothing. With a handler set, the signal wakes `Screen.wait` through the wakeup fd."""
 
 
-def _end(number: int, _frame: FrameType | None) -> NoReturn:
+def _exit_on_signal(number: int, _frame: FrameType | None) -> NoReturn:
     raise SystemExit(128 + number)

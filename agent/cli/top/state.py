@@ -1,4 +1,4 @@
-"""The choices of the user of `shoal top`, and what each key changes. Uses no terminal and no agent."""
+"""The state of `shoal top` (sort order, filter, data), and its key bindings. Uses no terminal and no agent."""
 
 from __future__ import annotations
 
@@ -7,9 +7,9 @@ from collections.abc import Sequence
 from ..columns import COLUMNS, NodeColumn, Value, in_order
 from ..output import Answer, TableRow, labels, vital
 
-# Limit of kept events: more than a terminal shows.
+# Limit of kept events, so that memory does not grow while `shoal top` runs. Only the latest ones are shown.
 EVENTS = 200
-# Limit of characters in a filter.
+# Limit of characters in a typed filter, so that a large accidental paste is cut off.
 _FILTER_CHARACTERS = 500
 _QUIT = ("q", "Q", "eof")
 _SCROLL = {"up": -1, "k": -1, "down": 1, "j": 1, "page-up": -10, "page-down": 10, "home": -(1 << 30), "end": 1 << 30}

@@ -1,6 +1,6 @@
 """The values in answers: nodes, query results, decisions, explanations, changes.
 
-Clients and the embedded agent return the same classes, so changing from one to another takes one line. All are
+Clients and the embedded agent return the same classes, so a program can switch between them. All classes are
 immutable, and need only the standard library. `of` reads the plain map of the socket: unknown fields are ignored,
 missing ones are None or empty. Embedded agents and replicas return a private subclass of `Node`.
 

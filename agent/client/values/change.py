@@ -14,7 +14,7 @@ class Change(NamedTuple):
     `kind` is joined, suspected, refuted (alive again), failed, left, replaced, forgotten, address, record, schedule,
     runtimes, engines, history, keys, claims, vitals, load, claim-lost, udp-broken, udp-works, name-conflict, isolated,
     connected or conflict. `snapshot` and `resync` have all `nodes`, and replace everything before. `resumed`: no change
-    was lost. `bookmark`: nothing changed. `disconnected` comes from the client: it waits for the agent.
+    was lost. `bookmark`: nothing changed. `disconnected`: the client lost the agent, and waits for it.
 
     `token`: the position after this change, for `resume`. `keys`: the labels that a `record` changed, or each
     `name/instance` that `runtimes` published, changed or withdrew. `detail`: the new band of a `load` (light, busy or
@@ -34,7 +34,7 @@ class Change(NamedTuple):
 
     @classmethod
     def of(cls, event: Mapping[str, Any]) -> Change:
-        """Reads one event of the stream `watch`."""
+        """Reads one event of the `watch` stream."""
         node, other = event.get("node"), event.get("other")
         return cls(
             kind=event["event"],

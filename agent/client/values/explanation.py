@@ -48,7 +48,7 @@ class Explanation(OfPicture):
     """The reasons for an answer.
 
     `verdict` is fits, busy, gone, infeasible (no known node can ever fit) or unknown. Lists are limited; counts cover
-    all nodes. `relax` and `hints`: what to change. `asked`: the node given as `explain(node=...)`, with its reasons.
+    all nodes. `relax` and `hints`: suggested changes. `asked`: the node given as `explain(node=...)`, with its reasons.
     `rank`: that node's position among the nodes that fit, from 1. The nodes have no labels; `show(node)` returns them.
     """
 

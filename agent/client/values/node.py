@@ -29,7 +29,10 @@ def _restored(kind: Callable[..., Any], fields: dict[str, Any], maps: tuple[str,
 
 
 class Vitals(NamedTuple):
-    """The load of a node; None is unknown. `_mb`: MiB; `_centi`: hundredths; PSI in hundredths of a percent."""
+    """The current load of a node. None means unknown.
+
+    Fields with `_mb` are in MiB, and fields with `_centi` in hundredths (of a percent, for PSI).
+    """
 
     ram_available_mb: int | None = None
     reserved_mb: int | None = None
@@ -48,12 +51,12 @@ class Vitals(NamedTuple):
 
     @classmethod
     def of(cls, plain: Mapping[str, Any]) -> Vitals:
-        """Reads the vitals of a node's map."""
+        """Reads the `vitals` field of a node's map."""
         return cls._make(map(plain.get, cls._fields))
 
 
 class Runtime(NamedTuple):
-    """An actor runtime on a node. `handle`: its address or id there. `slots`: None if unknown."""
+    """An actor runtime on a node. `handle`: the runtime's address or id on that node. `slots`: None if unknown."""
 
     runtime: str
     instance: str
@@ -71,7 +74,6 @@ class Runtime(NamedTuple):
 
     @classmethod
     def of(cls, plain: Mapping[str, Any]) -> Runtime:
-        """Reads the map of a runtime."""
         names = tuple(plain.get("roles") or ()), tuple(plain.get("actors") or ())
         labels = MappingProxyType(plain.get("labels") or {})
         return cls(plain["runtime"], plain["instance"], plain["handle"], *names, labels, plain.get("slots"))
@@ -316,5 +318,5 @@ class Node:
 def nodes_of(rows: Sequence[Mapping[str, Any]]) -> tuple[Node, ...]:
     """Reads a list of nodes. Raises BadFrame when it is not a list."""
     if type(rows) not in (list, tuple):
-        raise BadFrame(f"the answer has {type(rows).__name__} for nodes; expected a list")
+        raise BadFrame(f"expected a list of nodes in the answer, got {type(rows).__name__}")
     return tuple(map(Node.of, rows))

@@ -21,7 +21,7 @@ def _picture_of(answer: Mapping[str, Any]) -> Picture:
 
 
 class Members(tuple[Node, ...], OfPicture):  # noqa: SLOT001 - a tuple cannot have a slot
-    """The known nodes, as a tuple with the `picture` of their view."""
+    """The known nodes, as a tuple. `picture` says how complete and how fresh the data is."""
 
     _picture = Picture()
 
@@ -34,7 +34,7 @@ class Members(tuple[Node, ...], OfPicture):  # noqa: SLOT001 - a tuple cannot ha
 
     @classmethod
     def of(cls, answer: Mapping[str, Any]) -> Members:
-        """Reads the answer of the call `members`."""
+        """Reads the answer of the `members` call."""
         members = cls(nodes_of(answer["nodes"]))
         vars(members)["_picture"] = _picture_of(answer)
         return members
@@ -61,7 +61,7 @@ class ShownNode(Node, OfPicture):
 
     @classmethod
     def of_answer(cls, answer: Mapping[str, Any]) -> ShownNode:
-        """Reads the answer of the call `show`."""
+        """Reads the answer of the `show` call."""
         return cls(**Node.of(answer["node"])._asdict(), picture=_picture_of(answer))
 
 
@@ -107,7 +107,7 @@ class Found(OfPicture):
 
     @classmethod
     def of(cls, answer: Mapping[str, Any]) -> Found:
-        """Reads the answer of the call `find`."""
+        """Reads the answer of the `find` call."""
         picture, explanation = _picture_of(answer), answer.get("explanation")
         return cls(
             nodes=nodes_of(answer["nodes"]),
@@ -156,7 +156,7 @@ class Decision(OfPicture):
 
     @property
     def is_local(self) -> bool:
-        """True if the chosen node is that of the deciding agent."""
+        """True if the chosen node is the node of the answering agent."""
         return bool(self.nodes) and self.nodes[0].here
 
     def __reduce__(self) -> tuple[Any, ...]:
@@ -167,7 +167,7 @@ class Decision(OfPicture):
 
     @classmethod
     def of(cls, answer: Mapping[str, Any]) -> Decision:
-        """Reads the answer of the call `place` or `place_claim`."""
+        """Reads the answer of the `place` or `place_claim` call."""
         other, explanation = answer.get("runner_up"), answer.get("explanation")
         task: Mapping[str, Any] = answer.get("task") or {}
         picture = _picture_of(answer)

@@ -1,6 +1,6 @@
-"""The state of the view behind an answer, as a value.
+"""Describes how complete and how fresh the data behind an answer is.
 
-The answers in `outcome` and `explanation` have it as `picture`.
+The answers in `outcome` and `explanation` have this description as `picture`.
 """
 
 from __future__ import annotations
@@ -10,7 +10,7 @@ from typing import Any, NamedTuple, Protocol
 
 
 class Picture(NamedTuple):
-    """The state of the view behind an answer.
+    """A summary of the agent's data at the time of an answer: node counts, ages and revision.
 
     `token`: the resume token for `watch`, `BOOT-REVISION`. BOOT differs in each run of the agent; REVISION counts the
     changes in that run, without vitals. Ages are those of the vitals of living nodes, in seconds. `isolated`: the agent
@@ -45,7 +45,7 @@ class _HasPicture(Protocol):
 
 
 class OfPicture:
-    """An answer from one view, described by `picture`."""
+    """A mixin for answers with a `picture`. It adds shortcuts to the picture's main fields."""
 
     __slots__ = ()
 

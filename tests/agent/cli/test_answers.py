@@ -258,7 +258,7 @@ def test_the_error_says_where_and_what():
     client = CheckedClient("/run/shoal/api.sock")
     with pytest.raises(BadFrame) as caught:
         client._check("members", {}, {"nodes": [{"node_id": "a", "name": 5}]})
-    assert "its answer to members holds int at nodes[0].name, where text is expected" in caught.value.message
+    assert "its answer to members, expected text at nodes[0].name, got int" in caught.value.message
     assert "/run/shoal/api.sock" in caught.value.message
 
 

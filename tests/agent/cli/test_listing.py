@@ -63,11 +63,11 @@ async def test_what_is_meant_wrongly_is_told(shoal, labelled):
     for options, told in [
         (("--columns", "nam"), "did you mean name?"),
         (("--sort", "label:"), "there is no column 'label:'"),
-        (("--columns", ",,"), "1 to 64 columns, not 0"),
+        (("--columns", ",,"), "1 to 64 columns, got 0"),
         (("--columns", "name", "-o", "json"), "--columns works only with -o table, wide, csv, not with json"),
         (("--no-headers", "-q"), "--no-headers works only with"),
         (("-q", "-o", "json"), "-q prints only names"),
-        (("--watch", "0.01"), "--watch takes 0.1 seconds or more"),
+        (("--watch", "0.01"), "--watch: expected at least 0.1 seconds, got 0.01"),
     ]:
         code, out, err = await shoal("members", *options)
         assert (code, told in err) == (2, True), (options, out, err)

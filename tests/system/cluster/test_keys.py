@@ -97,13 +97,13 @@ def test_nodes_with_another_key_or_none_are_kept_out_counted_and_logged(sealed, 
 @pytest.mark.parametrize(
     ("mode", "text", "says"),
     [
-        (0o640, OLD, "can be used by others: its mode is 0640"),
-        (0o604, OLD, "can be used by others: its mode is 0604"),
+        (0o640, OLD, "is accessible to other users: its mode is 0640"),
+        (0o604, OLD, "is accessible to other users: its mode is 0604"),
         (0o600, "AAAA" + OLD[4:30], "line 1: expected a key of 32 bytes"),
         (0o600, f"{OLD}\n\n# two\nsesame", "line 4: expected a key of 32 bytes in base64"),
         (0o600, f"{OLD}\n{OLD}", "a key is given twice"),
         (0o600, "# nothing\n", "holds no key"),
-        (0o600, OLD + "x" * 5000, "has more than 4096 bytes"),
+        (0o600, OLD + "x" * 5000, "is larger than the limit of 4096 bytes"),
         (None, "", "is not a regular file"),
     ],
 )
@@ -262,7 +262,7 @@ def test_a_node_that_left_for_a_reboot_comes_back_after_a_rotation(sealed, event
     eventually(lambda: two.states()["three"] == "left", "three to be shown as left")
     stopped = shoal("keys", "rotate", key_file("new.key", NEW), "--timeout", "2s", agent=one)
     assert stopped.returncode == 4, stopped.stderr
-    assert f"key {ID[NEW]} is in use on all 2 nodes that are up" in stopped.stderr
+    assert f"key {ID[NEW]} is in use on all 2 living nodes" in stopped.stderr
     assert "three" in stopped.stderr
     listed = shoal("keys", agent=two)
     assert listed.returncode == 4
@@ -282,7 +282,7 @@ def test_a_node_that_missed_a_rotation_says_so_itself(sealed, eventually, shoal,
     assert shoal("keys", "rotate", key_file("new.key", NEW), "--timeout", "1s", agent=one).returncode == 4
     removed = shoal("keys", "remove", ID[OLD], "--force", "--now", agent=one)
     assert removed.returncode == 4
-    assert "other nodes will when the removal reaches them" in removed.stdout
+    assert "other nodes do so once they learn of the removal" in removed.stdout
     assert "cannot rejoin, because they have only older keys: three" in removed.stderr
     assert "write the key in use into gossip.key_file" in removed.stderr
     eventually(lambda: [*installed(two)] == [ID[NEW]], "two to remove the old key")

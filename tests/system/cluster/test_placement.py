@@ -68,9 +68,9 @@ def test_a_cordon_is_known_everywhere_and_outlives_the_agent(three, shoal, place
     eventually(lambda: one.rows()["three"]["state"] == "alive")
     assert one.rows()["three"]["schedulable"] == "cordoned"
     told = shoal("place", *TASK, *only, agent=one).stderr
-    assert re.search(r"^  three  only problem: cordoned( for .* s)? \(shoal uncordon three\)$", told, re.MULTILINE), (
-        told
-    )
+    assert re.search(
+        r"^  three  only problem: cordoned( for .* s)? \(run shoal uncordon three\)$", told, re.MULTILINE
+    ), told
     shoal("uncordon", agent=big)
     eventually(lambda: placed(one, *only) == ["three"])
 
@@ -79,7 +79,7 @@ def test_a_failure_told_to_one_agent_counts_for_all_until_another_lifts_it(three
     one, two, big = three
     only = ("--avoid", "one", "--avoid", "two")
     done = shoal("fail", "three", "exec-crash", TASK[0], agent=two)
-    assert done.stdout == "three: local-llm-inference is not placed there for 24 h (exec-crash, once)\n"
+    assert done.stdout == "three: local-llm-inference is not placed on this node for 24 h (exec-crash, once)\n"
     eventually(lambda: placed(one, *only) == placed(two, *only) == placed(big, *only) == [])
     assert "shoal override three" in shoal("place", *TASK, *only, agent=one).stderr
     two.kill()

@@ -183,7 +183,7 @@ def test_a_node_that_does_not_come_back_after_a_power_loss_is_missed_until_it_is
     assert [peer["name"] for peer in one.status()["missed"]] == [lost.name]
     shown = shoal("status", agent=two).stdout
     assert "n02 at 127.0.0.1:" in shown
-    assert "not seen since the start" in shown
+    assert "not seen since this agent started" in shown
     assert shoal("forget", lost.name, agent=one).stdout == "n02 is forgotten\n"
     assert one.status()["missed"] == []
     one.stop()

@@ -38,7 +38,7 @@ def test_a_second_agent_on_the_same_port(one, shoal, directory):
 def test_a_second_agent_on_the_same_state(one, shoal, directory):
     generation = one.status()["generation"]
     done = shoal("run", "--socket", directory / "two.sock", "--bind", "127.0.0.1:0", "--state-dir", one.state)
-    assert f"another agent runs on the state directory {one.state}" in refused(done, 75)
+    assert f"another agent uses the state directory {one.state}" in refused(done, 75)
     assert undisturbed(one)
     assert one.status()["generation"] == generation
 
@@ -86,7 +86,7 @@ def test_every_problem_of_a_configuration_is_told_at_once(shoal, directory):
 def test_a_configuration_that_is_no_toml_names_the_line(shoal, directory):
     config = directory / "shoal.toml"
     config.write_text("[gossip]\nbind = \n")
-    assert f"{config}:2: is not TOML" in refused(shoal("run", "--config", config), 78)
+    assert f"{config}:2: the file is not valid TOML" in refused(shoal("run", "--config", config), 78)
 
 
 def test_a_record_too_big_to_spread(shoal, directory):

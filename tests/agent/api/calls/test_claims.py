@@ -373,9 +373,9 @@ async def test_an_invalid_call_from_another_node_gets_an_error(backend):
 @pytest.mark.parametrize(
     ("said", "wrong"),
     [
-        ({}, "holds null, where a map"),
-        ({"ok": 5}, "holds int"),
-        ({"ok": {"node_id": N1, "name": "n1", "reserved_mb": "all", "claims": []}}, "holds str at reserved_mb"),
+        ({}, "expected a map, got null"),
+        ({"ok": 5}, "expected a map, got int"),
+        ({"ok": {"node_id": N1, "name": "n1", "reserved_mb": "all", "claims": []}}, "at reserved_mb, got str"),
         ({"ok": {"node_id": N3, "name": "n1", "reserved_mb": 0, "claims": []}}, "about another node"),
     ],
 )

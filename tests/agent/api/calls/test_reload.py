@@ -74,7 +74,7 @@ async def test_only_this_node_shows_its_warnings(shoal, backend):
     assert out.endswith("\nwarnings\n  cpu: /sys: EACCES\n")
     out = (await shoal("show", "n2"))[1]
     assert "EACCES" not in out
-    assert "to see this node's detection warnings" in out
+    assert "to see the detection warnings" in out
     assert json.loads((await shoal("show", "n1", "-o", "json"))[1])["warnings"] == ["cpu: /sys: EACCES"]
     assert json.loads((await shoal("show", "n2", "-o", "json"))[1])["warnings"] is None
 

@@ -178,7 +178,7 @@ async def test_an_answer_over_the_limit_is_refused(connect, serving):
     async with connect() as wire:
         reply = await wire.ask("big")
         assert reply["err"]["kind"] == "refused"
-        assert reply["err"]["hint"] == "ask for less"
+        assert reply["err"]["hint"] == "send smaller arguments, or ask for fewer nodes or labels"
 
 
 @pytest.fixture

@@ -158,7 +158,10 @@ async def test_labels_are_typed_by_their_look(shoal, backend):
     code, _, err = await shoal("labels", "set", "ok=1", "7up=1")
     assert code == 2
     assert "begins with a letter, got '7up'" in err
-    assert (await shoal("labels", "set", "a=1", "a=2"))[::2] == (2, "shoal: a is given twice\n")
+    assert (await shoal("labels", "set", "a=1", "a=2"))[::2] == (
+        2,
+        "shoal: a is given twice with different values\n  hint: keep only one of the values\n",
+    )
     assert await shoal("labels", "set", "code='7'", 'code="7"') == (0, "", ""), "giving the same value twice is allowed"
     assert backend.operator_labels == {"zone": "us east", "code": "7"}
     told = "warning: cache_mb=32 means 32 MiB; write cache_mb=32GiB for GiB\n"

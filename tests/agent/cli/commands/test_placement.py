@@ -73,7 +73,7 @@ async def test_a_placement_that_nearly_fits_says_what_to_change(shoal, cluster):
 async def test_a_placement_that_never_fits_says_so(shoal, cluster):
     code, _, err = await shoal("place", "x", "--memory", "500GiB", "--require", "gpu_nvdia")
     assert code == 2, "the key is mistyped, so waiting does not help"
-    assert "no known node ever can: ask for less, or add a node" in err
+    assert "no known node ever can: relax the request, or add a node" in err
     assert "hint: no known node has gpu_nvdia; did you mean gpu_nvidia?" in err
     assert ["gpu_nvdia", "3", "n1,", "n2,", "n3"] in words(err)
     code, out, err = await shoal("place", "x", "--memory", "500GiB", "-o", "json")
@@ -117,7 +117,7 @@ async def test_a_node_where_a_requirement_belongs_is_told_as_one(shoal, cluster)
 async def test_a_fallback_that_was_taken_is_told(shoal, cluster):
     code, out, err = await shoal("find", "zone=c", "--fallback", "zone=d", "--fallback", "zone=a", "-o", "name")
     assert (code, out) == (0, "n1\n")
-    assert err == "no node satisfies the requirement: fallback 2 (zone=a) was taken\n"
+    assert err == "no node satisfies the requirement: fallback 2 (zone=a) was used\n"
 
 
 async def test_a_dead_node_that_would_fit_is_named(shoal, cluster, make_node):
@@ -125,7 +125,7 @@ async def test_a_dead_node_that_would_fit_is_named(shoal, cluster, make_node):
     code, _, err = await shoal("find", "zone=c")
     assert code == 3
     assert "gone\n  n4  would fit: dead" in err
-    assert err.startswith("shoal: no node fits now; n4 would, but is dead: start the agent there again")
+    assert err.startswith("shoal: no node fits now; n4 would, but is dead: restart the agent on that node")
     assert "no known node ever can" not in err
 
 
@@ -284,9 +284,9 @@ async def test_a_drain_says_why_and_for_how_long(shoal, backend, make_node):
     out = (await shoal("drain", "--reason", "kernel update", "--deadline", "150m"))[1]
     assert out == "n1 is draining: it gets no new work, and running work should end, 2h left\n"
     assert backend.schedule.current.reason == "kernel update"
-    assert (await shoal("weight", "0"))[1] == "n1 has the weight 0: it gets no new work\n"
-    assert (await shoal("uncordon"))[1] == "n1 would take new work, but has the weight 0\n"
-    assert (await shoal("weight", "n1", "40"))[1] == "n1 has the weight 40\n"
+    assert (await shoal("weight", "0"))[1] == "n1 has weight 0: it gets no new work\n"
+    assert (await shoal("uncordon"))[1] == "n1 is uncordoned, but gets no new work because its weight is 0\n"
+    assert (await shoal("weight", "n1", "40"))[1] == "n1 has weight 40\n"
     assert (await shoal("weight", "101"))[0] == 2
     assert (await shoal("weight", "n2", "40"))[0] == 5
     note = ScheduleNote(reason="kernel update", since=backend.time - 300, deadline=backend.time - 60)
@@ -305,7 +305,7 @@ async def test_runs_and_failures_are_recorded_shown_and_lifted(shoal, cluster):
     assert (code, out) == (0, "n1, local-llm-inference (ollama): 1 run, 90 s each, up to 6.0G of memory\n")
     assert (await shoal("observe", "n1", "--failed", *task))[1].endswith("the last one failed\n")
     code, out, _ = await shoal("fail", "n1", "exec-crash", task[0])
-    assert out == "n1: local-llm-inference is not placed there for 24 h (exec-crash, once)\n"
+    assert out == "n1: local-llm-inference is not placed on this node for 24 h (exec-crash, once)\n"
     assert (await shoal("fail", "n2", "timeout"))[
         1
     ] == "n2: all work goes to other nodes first for 24 h (timeout, once)\n"
@@ -318,7 +318,7 @@ async def test_runs_and_failures_are_recorded_shown_and_lifted(shoal, cluster):
     rows = words((await shoal("history"))[1])
     assert [row[:2] for row in rows[1:]] == [["n1", "failure"], ["n2", "failure"], ["n1", "run"]]
     assert [line.split()[1] for line in (await shoal("history", "n2"))[1].splitlines()[1:]] == ["failure"]
-    assert (await shoal("override", "n1"))[1] == "n1: local-llm-inference may run there again\n"
+    assert (await shoal("override", "n1"))[1] == "n1: local-llm-inference may run on this node again\n"
     assert (await shoal("place", *task, "-o", "name"))[:2] == (0, "n1\n")
     assert (await shoal("override", "n1"))[0] == 3
     assert json.loads((await shoal("history", "-o", "json"))[1])["history"][0]["active"] is False

@@ -223,7 +223,7 @@ def test_errors_of_the_agent_and_of_the_caller_are_typed(run, tmp_path):
         with pytest.raises(UsageError):
             await aio.Client("\ud800").version()
         (tmp_path / "file").write_text("")
-        with pytest.raises(Unreachable, match="it is not a socket"):
+        with pytest.raises(Unreachable, match="the path is not a socket"):
             await aio.Client(str(tmp_path / "file")).version()
 
     run(body)
@@ -256,7 +256,7 @@ def test_an_answer_in_an_unknown_form_is_told(run):
         task = asyncio.create_task(client.find())
         writer, message = await server.open.get()
         server.reply(writer, message["id"], ok={"nodes": 7})
-        with pytest.raises(BadFrame, match="the answer has int for nodes"):
+        with pytest.raises(BadFrame, match="expected a list of nodes in the answer, got int"):
             await task
 
     run(body)

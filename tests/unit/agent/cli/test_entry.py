@@ -121,12 +121,18 @@ def test_help_names_default_variable_and_closed_values_of_each_option(name):
 def test_two_values_of_a_label_are_refused(shoal):
     for command in (("config", "check"), ("config", "show"), ("run",)):
         code, out, err = shoal(*command, "--label", "x=1", "--label", "y=1", "--label", "x=2")
-        assert (code, out, err) == (2, "", "shoal: x is given twice\n")
+        assert (code, out, err) == (
+            2,
+            "",
+            "shoal: x is given twice with different values\n  hint: keep only one of the values\n",
+        )
     code, out, _ = shoal("config", "show", "--label", "x=1", "--label", "x=1", "-o", "json")
     assert (code, json.loads(out)["labels.x"]) == (0, 1)
-    assert shoal("labels", "set", "x=1", "x=true") == (2, "", "shoal: x is given twice\n"), (
-        "refused before a call to the agent"
-    )
+    assert shoal("labels", "set", "x=1", "x=true") == (
+        2,
+        "",
+        "shoal: x is given twice with different values\n  hint: keep only one of the values\n",
+    ), "refused before a call to the agent"
 
 
 @pytest.mark.parametrize("group", ["labels", "keys", "config"])
@@ -163,7 +169,7 @@ def test_two_hyphens_are_not_a_value_of_an_option(shoal, arguments):
 def test_an_option_before_the_command_without_its_value_says_so(shoal, option):
     code, out, err = shoal(option)
     assert (code, out) == (2, "")
-    assert err.startswith(f"shoal: the option {option} takes a value\n")
+    assert err.startswith(f"shoal: the {option} option needs a value\n")
 
 
 def test_no_input_for_a_key_is_an_error(shoal, tmp_path, monkeypatch):
@@ -174,7 +180,7 @@ def test_no_input_for_a_key_is_an_error(shoal, tmp_path, monkeypatch):
     monkeypatch.setattr("sys.stdin.isatty", lambda: True, raising=False)
     code, _, err = shoal("keys", "install", "--socket", str(tmp_path / "none.sock"))
     assert code == 2
-    assert err.startswith("shoal: expected one key, found 0\n")
+    assert err.startswith("shoal: expected one key, got 0\n")
 
 
 def test_a_key_goes_into_a_new_file_or_nowhere(shoal, tmp_path):
@@ -289,7 +295,7 @@ def test_config_check_names_what_this_machine_lacks(shoal, tmp_path, monkeypatch
 def test_a_file_that_stands_where_an_option_is_meant_is_refused_with_the_way(shoal):
     code, out, err = shoal("config", "check", "site.toml")
     assert (code, out) == (2, "")
-    assert "hint: shoal config check --config site.toml" in err
+    assert "hint: run shoal config check --config site.toml" in err
 
 
 @pytest.mark.parametrize("command", [["members", "--staet", "dead"], ["wait"], ["find", "a", "b"]])

@@ -106,11 +106,11 @@ def test_a_file_is_read_and_flags_stand_over_it(placing, tmp_path, monkeypatch, 
         (b"a = ", "task.toml is not valid TOML"),
         (b"[options]\ncount == 1\n", r"task.toml is not valid TOML: .*line 2, column 8"),
         (b"[1, 2]", "task.toml is not valid TOML"),
-        (b'{"a": ' + b"[" * 100_000, "nested too deep"),
-        (b"a = " + b"[" * 100_000, "nested too deep"),
-        (b"\xff\xfe", "is not text"),
+        (b'{"a": ' + b"[" * 100_000, "nested too deeply"),
+        (b"a = " + b"[" * 100_000, "nested too deeply"),
+        (b"\xff\xfe", "is not UTF-8 text"),
         (b'options = 3\na = "x"\n', "options: expected a table"),
-        (b"#" * (1 << 20) + b"##", "longer than 1 MiB"),
+        (b"#" * (1 << 20) + b"##", "larger than the limit of 1 MiB"),
     ],
 )
 def test_a_file_that_is_no_task_is_refused(placing, tmp_path, content, message):
@@ -170,7 +170,7 @@ def test_what_cannot_be_meant_is_refused(placing, finding, tmp_path):
     with pytest.raises(UsageError, match="cannot be read"):
         placing("--file", str(tmp_path / "none.json"))
     for skew in ("two", "65", "1" * 23, "1" * 5000, "²"):
-        with pytest.raises(UsageError, match="--spread: expected LABEL:SKEW with a whole number up to 64"):
+        with pytest.raises(UsageError, match="--spread: expected a SKEW from 1 to 64 in LABEL:SKEW"):
             finding("--spread", f"zone:{skew}")
     for weight in ("1001", "-1001", "1" * 23, "-" + "1" * 5000):
         with pytest.raises(UsageError, match="--prefer: expected a weight from -1000 to 1000"):

@@ -67,7 +67,7 @@ def test_what_fits_and_what_does_not(shape, fits, others):
     ("value", "path", "wanted", "got"),
     [
         (5, "", "a map", "int"),
-        ({}, "nodes", "something", "nothing"),
+        ({}, "nodes", "a value", "nothing"),
         ({"nodes": None}, "nodes", "a list", "null"),
         ({"nodes": [{"name": "a"}, {"name": 5}]}, "nodes[1].name", "text", "int"),
         (
@@ -82,4 +82,4 @@ def test_what_fits_and_what_does_not(shape, fits, others):
 def test_the_refusal_leads_to_the_place(value, path, wanted, got):
     with pytest.raises(ValueRefused) as caught:
         NESTED(value)
-    assert mismatch(caught.value) == f"holds {got}{path and ' at '}{path}, where {wanted} is expected"
+    assert mismatch(caught.value) == f"expected {wanted}{path and ' at '}{path}, got {got}"

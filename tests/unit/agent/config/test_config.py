@@ -92,30 +92,30 @@ def test_a_configuration_can_be_written_in_code():
     [
         ("[gossip]\n\nbnid = 1\n", "shoal.toml:3: gossip.bnid: unknown key; did you mean bind?"),
         ("[gosip]\nbind = 1\nseeds = 2\n", "shoal.toml:1: unknown section [gosip]; did you mean gossip?"),
-        ("node = 7\n", "shoal.toml:1: node: expected a section [node], not a value"),
+        ("node = 7\n", "shoal.toml:1: node: expected a section [node], got a value"),
         ('[log]\nlevel = "infos"\n', "expected one of debug, info, warning, error; did you mean info?"),
-        (f'[node]\nname = "{"n" * 254}"\n', "node.name: expected a name of at most 253 characters, not 254"),
+        (f'[node]\nname = "{"n" * 254}"\n', "node.name: expected a name of at most 253 characters, got 254"),
         ('[log]\nlevel = "loud"\n', "shoal.toml:2: log.level: expected one of debug, info, warning, error"),
         ("log.level = 3\n", "shoal.toml:1: log.level: expected one of debug, info, warning, error"),
         ("log = {level = 3}\n", "shoal.toml:1: log.level: expected one of debug, info, warning, error"),
         ("[node]\nleave_on_stop = 1\n", "shoal.toml:2: node.leave_on_stop: expected true or false"),
-        ('[node]\nname = "a b"\n', "shoal.toml:2: node.name: expected a name that begins with a letter or digit, then"),
-        ('[gossip]\nbind = "127.0.0.1:70000"\n', "gossip.bind: expected a port between 0 and 65535, not '70000'"),
+        ('[node]\nname = "a b"\n', "shoal.toml:2: node.name: expected a name that begins with a letter or digit, and"),
+        ('[gossip]\nbind = "127.0.0.1:70000"\n', "gossip.bind: expected a port between 0 and 65535, got '70000'"),
         ('[gossip]\nbind = "node one:1"\n', "gossip.bind: expected an IP address, an interface such as eth0, or a net"),
         ('[gossip]\nbind = "::1:7931"\n', "gossip.bind: expected brackets around an IPv6 address with a port: [::1]:7"),
         (
             '[gossip]\nbind = "10.0.0.7/8"\n',
-            "gossip.bind: expected a network, not '10.0.0.7/8'; did you mean 10.0.0.0/8",
+            "gossip.bind: expected a network, got '10.0.0.7/8'; did you mean 10.0.0.0/8",
         ),
         ('[gossip]\nseeds = ["srv:x"]\n', "gossip.seeds: expected the name of an SRV record such as srv:_shoal._udp.e"),
         ('[gossip]\nseeds = ["file:seeds"]\n', "gossip.seeds: expected an absolute path such as file:/etc/shoal/seeds"),
         ('[gossip]\nseeds = "10.0.0.1"\n', 'gossip.seeds: expected a list of addresses, such as ["10.0.0.7:7931"]'),
         ('[gossip]\nseeds = ["10.0.0.256"]\n', "gossip.seeds: expected a host name or an IP address with a port"),
-        ('[gossip]\nseeds = ["10.0.0.1:0"]\n', "gossip.seeds: expected a port between 1 and 65535, not '0'"),
-        ("[labels]\nrack = 1.5\n", "shoal.toml:2: labels.rack: expected a Bool, an Int or a Str, for the value"),
-        ("[labels]\nrack = 9223372036854775808\n", "labels.rack: expected an Int of 64 bits, for the value"),
-        ('[labels]\n"7up" = 1\n', "shoal.toml:2: labels.7up: expected at most 128 letters"),
-        ("[gossip\n", "shoal.toml:1: is not TOML"),
+        ('[gossip]\nseeds = ["10.0.0.1:0"]\n', "gossip.seeds: expected a port between 1 and 65535, got '0'"),
+        ("[labels]\nrack = 1.5\n", "shoal.toml:2: labels.rack: expected a Bool, an Int or a Str"),
+        ("[labels]\nrack = 9223372036854775808\n", "labels.rack: expected an Int of 64 bits"),
+        ('[labels]\n"7up" = 1\n', "shoal.toml:2: labels.7up: expected a key of at most 128 letters"),
+        ("[gossip\n", "shoal.toml:1: the file is not valid TOML"),
         ('[gossip]\nbind = "0.0.0.0"\n', "gossip.bind: other machines can reach 0.0.0.0: set gossip.key_file, or"),
         (f'[api]\nsocket = "/{"x" * 100}"\n', "shoal.toml:2: api.socket: expected a path of at most 95 bytes"),
     ],
@@ -146,14 +146,14 @@ def test_variables_that_others_set_stop_nothing(tmp_path):
         "SHOAL_GOSIP_BIND": "127.0.0.1",
     }
     config = load(str(tmp_path), environ=environ)
-    assert config.warnings == ("the variable SHOAL_GOSIP_BIND names no section of the configuration",)
+    assert config.warnings == ("the SHOAL_GOSIP_BIND variable is ignored: it names no section of the configuration",)
 
 
 @pytest.mark.parametrize(("mode", "warned"), [(0o666, True), (0o664, False), (0o600, False)])
 def test_a_file_that_every_user_can_change_gives_a_warning(write, mode, warned):
     path = Path(write("[labels]\nrack = 7\n"), "shoal.toml")
     path.chmod(mode)
-    told = (f"every user of this machine can change {path} (mode 0666): chmod 644 {path}",)
+    told = (f"every user of this machine can change {path} (mode 0666): run chmod 644 {path}",)
     assert load(str(path), environ={}).warnings == (told if warned else ())
 
 
@@ -186,7 +186,7 @@ def test_a_named_file_stands_alone_and_must_exist(write, tmp_path):
 
 def test_a_file_that_is_no_text_is_named(tmp_path):
     (tmp_path / "shoal.toml").write_bytes(b"\xff\xfe")
-    with pytest.raises(BadConfiguration, match=r"shoal.toml: is not UTF-8 text \(byte 0\)"):
+    with pytest.raises(BadConfiguration, match=r"shoal.toml: the file is not UTF-8 text \(at byte 0\)"):
         load(str(tmp_path), environ={})
 
 
@@ -225,7 +225,7 @@ def test_watched_paths_are_a_list_of_absolute_paths(write, refused):
     config = load(write('[detect]\ndisk_paths = ["/srv", "/var/lib"]\n'), environ={})
     assert config.detect.disk_paths == ("/srv", "/var/lib")
     assert load(write(""), environ={"SHOAL_DETECT_DISK_PATHS": "/a, /b"}).detect.disk_paths == ("/a", "/b")
-    assert "expected paths that begin with /, not 'srv'" in refused('[detect]\ndisk_paths = ["srv"]\n')
+    assert "expected paths that begin with /, got 'srv'" in refused('[detect]\ndisk_paths = ["srv"]\n')
     assert "expected a list of paths" in refused('[detect]\ndisk_paths = "/srv"\n')
 
 
@@ -245,9 +245,9 @@ def test_an_unknown_section_is_told_once_at_its_header(refused, text, message):
 @pytest.mark.parametrize(
     ("text", "says"),
     [
-        ("a=" + "[" * 100_000, "nested too deep"),
+        ("a=" + "[" * 100_000, "nested too deeply"),
         ("a=" + "9" * 5000, "shoal.toml: "),
-        ("#" * (FILE_BYTES + 1), f"longer than {FILE_BYTES} bytes"),
+        ("#" * (FILE_BYTES + 1), f"larger than the limit of {FILE_BYTES} bytes"),
     ],
 )
 def test_a_file_that_is_too_large_or_too_deep_is_refused(refused, text, says):
@@ -257,9 +257,9 @@ def test_a_file_that_is_too_large_or_too_deep_is_refused(refused, text, says):
 @pytest.mark.parametrize(
     ("settings", "message"),
     [
-        ({"gossip": 5}, "gossip: expected a section [gossip], not a value"),
+        ({"gossip": 5}, "gossip: expected a section [gossip], got a value"),
         ({"gosip": {}}, "gosip: unknown section [gosip]; did you mean gossip?"),
-        ({"labels": None}, "labels: expected a section [labels], not a value"),
+        ({"labels": None}, "labels: expected a section [labels], got a value"),
         ({"gossip": {5: 1}}, "gossip.5: unknown key"),
         ({5: {"a": 1}}, "5: unknown section [5]"),
     ],
@@ -273,8 +273,8 @@ def test_wrong_settings_in_code_are_refused(settings, message):
 @pytest.mark.parametrize(
     ("advertise", "fault"),
     [
-        ("0.0.0.0", "it means all addresses"),
-        ("[::]:7931", "it means all addresses"),
+        ("0.0.0.0", "it is the wildcard for all addresses"),
+        ("[::]:7931", "it is the wildcard for all addresses"),
         ("224.0.0.1", "multicast"),
         ("[ff02::1]:7931", "multicast"),
         ("255.255.255.255", "broadcast"),
@@ -325,7 +325,7 @@ def test_an_advertised_address_without_a_port_has_the_bound_one(write):
 def test_an_address_of_no_machine_is_refused_wherever_it_stands(refused, setting):
     said = refused(f"[gossip]\nallow_plaintext = true\n{setting}\n")
     assert f"gossip.{setting.partition(' ')[0]}" in said
-    assert "it m" in said or "it is a multicast address" in said
+    assert "it is the wildcard" in said or "it is a multicast address" in said
 
 
 def test_loopback_is_told_where_the_socket_is_on_loopback(write):

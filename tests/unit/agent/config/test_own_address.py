@@ -66,7 +66,7 @@ def test_what_others_may_be_told():
     assert advertise_setting("") is None
     assert advertise_setting("eth0") == OwnAddress("eth0")
     assert advertise_setting("10.0.0.0/8:9") == OwnAddress(network=NET, port=9)
-    with pytest.raises(NoAddress, match="it means all addresses"):
+    with pytest.raises(NoAddress, match="it is the wildcard for all addresses"):
         advertise_setting("0.0.0.0")
     with pytest.raises(NoAddress, match="between 1 and 65535"):
         advertise_setting("eth0:0")

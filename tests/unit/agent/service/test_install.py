@@ -94,7 +94,7 @@ def test_what_the_units_user_cannot_run_is_refused(tmp_path):
     program.write_text("#!/bin/sh\n")
     program.chmod(0o755)
     program.parent.chmod(0o700)
-    with pytest.raises(Refused, match=r"cannot run .* is not accessible for other users") as caught:
+    with pytest.raises(Refused, match=r"cannot run .* is not accessible to other users") as caught:
         check_program(program)
     assert "/opt/shoal" in caught.value.hint
 

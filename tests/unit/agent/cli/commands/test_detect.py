@@ -132,4 +132,4 @@ def test_a_bad_configuration_is_an_error_only_when_it_was_named(asked, tmp_path,
     assert cli.main(["detect"]) == 0
     out, err = capsys.readouterr()
     assert "cpu_count" in out
-    assert "configuration not used" in err
+    assert "the configuration is ignored" in err

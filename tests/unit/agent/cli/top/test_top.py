@@ -40,7 +40,7 @@ def test_a_picture_has_totals_members_events_and_keys(state):
     state.add_event("12:00:01  failed  n3")
     lines = shown(state)
     assert lines[0] == "shoal top  n1  12:00:00  2 alive, 1 dead"
-    assert lines[1].startswith("8 CPUs, load 3.8  memory 2.0G, 1000M free  by cpu, greatest first  3 shown")
+    assert lines[1].startswith("8 CPUs, load 3.8  memory 2.0G, 1000M free  by cpu, highest first  3 shown")
     assert names(state) == ["n2", "n1", "n3"]
     assert lines[3].split()[:5] == ["n2", "alive", "5s", "95%", "3.80"]
     assert lines[5].split()[:5] == ["n3", "dead", "5s", "-", "-"]
