@@ -227,7 +227,8 @@ class StateUnusable(BadConfiguration):
         self.is_temporary: bool = number in _TEMPORARY_DISK_ERRORS
         hint = "free space on its disk, or make it writable, and try again" if self.is_temporary else None
         retry_ms = _DISK_RETRY_MS if self.is_temporary else None
-        super().__init__(f"the state directory {where} cannot be used: {why}", hint=hint, retry_ms=retry_ms)
+        what = "file" if where.endswith(".json") else "directory"
+        super().__init__(f"the state {what} {where} cannot be used: {why}", hint=hint, retry_ms=retry_ms)
 
 
 class AddressUnusable(BadConfiguration):

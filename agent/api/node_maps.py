@@ -230,7 +230,7 @@ def find_node(view: View, wanted: str, *, gone: bool = False) -> NodeRecord:
         return candidates[0]
     if candidates:
         ids = ", ".join(record.node_id for record in by_name(candidates)[:5])
-        raise UsageError(f"{len(candidates)} nodes are called {wanted!r}", hint=f"give the id of one of them: {ids}")
+        raise UsageError(f"{len(candidates)} nodes match {wanted!r}", hint=f"give the id of one of them: {ids}")
     raise UnknownNode(f"no node is called {wanted!r}", hint=_hint(view, wanted))
 
 

@@ -122,7 +122,7 @@ def decode(payload: bytes | bytearray) -> dict[str, Any]:
     try:
         message = _codec.unpackb(payload, ext_hook=_no_extension)
     except (ValueError, TypeError, RecursionError) as error:
-        raise BadFrame(f"the message is not valid msgpack: {error}") from error
+        raise BadFrame(f"the message is not valid msgpack: {str(error) or type(error).__name__}") from error
     if (kind := type(message).__name__) != "dict":
         raise BadFrame(f"expected a map as the message, got {kind}")
     for key in message:

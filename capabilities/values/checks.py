@@ -89,8 +89,8 @@ def text(longest: int = TEXT_BYTES, *, empty: bool = False) -> Check:
     def check(value: object, path: str) -> str:
         if type(value) is not str or not (value or empty):
             raise ValueRefused(path, "non-empty text" if type(value) is str else "text", value)
-        if len(value) > longest or len(value.encode("utf-8", "replace")) > longest:
-            raise ValueRefused(path, f"at most {longest} bytes of text", len(value))
+        if (size := len(value.encode("utf-8", "replace"))) > longest:
+            raise ValueRefused(path, f"at most {longest} bytes of text", size)
         return value
 
     return Check(check, {"type": "string", "maxLength": longest, **({} if empty else {"minLength": 1})})
@@ -209,7 +209,7 @@ def bytes_of(size: int) -> Check:
 
     def check(value: object, path: str) -> bytes:
         if type(value) is not bytes or len(value) != size:
-            raise ValueRefused(path, f"{size} bytes", type(value))
+            raise ValueRefused(path, f"{size} bytes", len(value) if type(value) is bytes else type(value))
         return value
 
     return Check(check, {"type": "string", "minLength": size, "maxLength": size})

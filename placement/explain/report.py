@@ -60,7 +60,7 @@ def _success(decision: Decision, node: NodeFacts) -> Iterator[Line]:
         yield Line("tools", "has " + ", ".join(_versioned(node, tool) for tool in tools))
     yield from _against_others(decision, node)
     failure = decision.situation.failure(node)
-    if failure is not None and not failure.is_blocking:
+    if failure is not None and not failure.is_blocking and decision.situation.policy.score.soft_failures:
         failures = f"{counted(failure.count, 'recent failure')} ({failure.failure_class})"
         yield Line("soft_failure_penalty", f"loses {10 * failure.count} points for {failures}")
 
@@ -77,11 +77,15 @@ def _about_freshness(decision: Decision, node: NodeFacts) -> Iterator[Line]:
         return
     now = decision.situation.now
     tier, age = node.record.tier(now), node.record.age(now)
+    if tier is Tier.FRESH:
+        return
+    # A key or a random pick can choose this node although a better one fits.
+    is_best = all(other.record is None or other.record.tier(now) >= tier for other in decision.ranking.candidates)
     if tier is Tier.SUSPECT:
-        yield Line("suspect", "suspected to be down; no better node fits")
+        yield Line("suspect", "suspected to be down" + ("; no better node fits" if is_best else ""))
     elif tier is Tier.STALE:
         load_age = "has not sent its load yet" if age is None else f"sent its load {age:.0f} s ago"
-        yield Line("stale", f"{load_age}; no node with newer data fits")
+        yield Line("stale", load_age + ("; no node with newer data fits" if is_best else ""))
 
 
 def _about_context(decision: Decision, node: NodeFacts) -> Iterator[Line]:

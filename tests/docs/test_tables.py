@@ -56,7 +56,7 @@ def test_the_table_of_exit_codes_is_complete():
     from shoal.agent.cli.commands import placement
     from shoal.agent.errors import ShoalError
 
-    codes = {0, placement._THIS_ONE_UNFIT, *(kind.exit_code for kind in ShoalError.by_kind.values())}
+    codes = {0, placement._NODE_UNFIT_CODE, *(kind.exit_code for kind in ShoalError.by_kind.values())}
     assert first_column("agent/client/README.md", "| exit code |") == set(map(str, codes))
 
 

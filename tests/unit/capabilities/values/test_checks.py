@@ -1,7 +1,7 @@
-"""The bounds of lists and maps."""
+"""The bounds of lists, maps, texts and bytes."""
 
 import pytest
-from shoal.capabilities.values.checks import flag, list_of, map_of, text
+from shoal.capabilities.values.checks import bytes_of, flag, list_of, map_of, text
 from shoal.capabilities.values.errors import ValueRefused
 
 
@@ -17,3 +17,9 @@ def test_a_lower_bound_holds_without_an_upper_one(check, enough, bound):
     with pytest.raises(ValueRefused, match="1 or more"):
         check(type(enough)(), "value")
     assert check.schema[bound] == 1
+
+
+@pytest.mark.parametrize(("check", "value"), [(text(4), "äöü"), (bytes_of(4), b"123456")])
+def test_a_wrong_size_is_reported_in_bytes(check, value):
+    with pytest.raises(ValueRefused, match=r"4 bytes.*, got 6$"):
+        check(value, "value")

@@ -6,11 +6,15 @@ from shoal.capabilities.language.parser import parse_requirement
 from shoal.capabilities.requirement.requirement import PlacementRequirement
 from shoal.placement import (
     ClusterState,
+    Failures,
+    FailureScope,
     NodeState,
     Observation,
     Observations,
     Options,
+    Policy,
     Schedulable,
+    ScorePolicy,
     Spread,
     Task,
     UnknownNode,
@@ -211,6 +215,22 @@ def test_a_stale_or_suspect_choice_says_so(node, now):
     assert first(node("a", {}, free=None)) == "has not sent its load yet; no node with newer data fits"
     assert first(node("a", {}, state=NodeState.SUSPECT)) == "suspected to be down; no better node fits"
     assert first(node("a", {})).startswith("fit score")
+
+
+def test_a_stale_node_that_a_key_chose_is_not_called_the_newest(node, now):
+    view = View.of([node("stale", {}, age=200), node("fresh", {})])
+    decisions = (place(view, Task(), now=now, options=Options(key=f"actor-{number}")) for number in range(20))
+    texts = {decision_lines(decision)[0].text for decision in decisions if decision.node.name == "stale"}
+    assert texts == {"sent its load 200 s ago"}
+
+
+@pytest.mark.parametrize("counts", [True, False])
+def test_lost_points_for_failures_are_named_only_if_the_policy_takes_them(node, now, counts):
+    record, task = node("a", {}), Task(workload_class="go-build")
+    failures = Failures().recorded(FailureScope(node=record.node_id, workload_class="go-build"), "timeout", now)
+    policy = Policy(score=ScorePolicy(soft_failures=counts))
+    lines = decision_lines(place(View.of([record]), task, ClusterState(failures=failures), policy, now=now))
+    assert ("soft_failure_penalty" in {line.kind for line in lines}) is counts
 
 
 def test_a_dead_node_that_would_fit_is_named(cluster, now):
