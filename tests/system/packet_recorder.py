@@ -43,8 +43,9 @@ class Recorder:
     """Records the packets to one host, as a context manager. `play` sends packets to the same host."""
 
     def __init__(self, switch, cable):
-        self._sock = within(switch, lambda: socket.socket(socket.AF_PACKET, socket.SOCK_RAW, socket.htons(_EVERYTHING)))
-        self._sock.bind((cable, 0))
+        # With a protocol from the start, the socket would also get the frames of all other cables until it is bound.
+        self._sock = within(switch, lambda: socket.socket(socket.AF_PACKET, socket.SOCK_RAW, 0))
+        self._sock.bind((cable, _EVERYTHING))
         self._stopping = threading.Event()
         self._thread = threading.Thread(target=self._record, daemon=True)
         self.frames = []
