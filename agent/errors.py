@@ -199,7 +199,7 @@ class AddressInUse(TryAgain):
     def __init__(self, where: str, what: str = "gossip", flag: str = "--bind") -> None:
         super().__init__(
             f"the {what} address {where} is in use",
-            hint=f"another agent may run on this machine; choose another {flag}",
+            hint=f"check whether another agent is running on this machine, or choose another {flag}",
         )
 
 
@@ -225,7 +225,7 @@ class StateUnusable(BadConfiguration):
     def __init__(self, where: str, why: str, number: int | None = None) -> None:
         """Builds the error. `number`, the errno of the cause, decides whether the error is temporary."""
         self.is_temporary: bool = number in _TEMPORARY_DISK_ERRORS
-        hint = "free space on its disk, or make it writable, and try again" if self.is_temporary else None
+        hint = "free up space on the disk, or make the directory writable, and try again" if self.is_temporary else None
         retry_ms = _DISK_RETRY_MS if self.is_temporary else None
         what = "file" if where.endswith(".json") else "directory"
         super().__init__(f"the state {what} {where} cannot be used: {why}", hint=hint, retry_ms=retry_ms)

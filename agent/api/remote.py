@@ -154,7 +154,7 @@ def answer_of(body: bytes, question: Question) -> Answer:
         raise BadFrame(f"in the other agent's answer to {question.call}, {shapes.mismatch(error)}") from None
     found = cast("Answer", answer)
     if found.get("node_id") != question.node_id:
-        raise BadFrame(f"in the other agent's answer to {question.call}, is about another node")
+        raise BadFrame(f"the other agent's answer to {question.call} is about another node")
     return found
 
 
@@ -207,7 +207,7 @@ async def _run(api: Api, sender: str, message: Mapping[str, Any]) -> Answer:
         uid if type(uid) is int and 0 <= uid < _UID_LIMIT else -1,
         frozenset(),
         Level.ADMIN if is_admin else Level.WRITE,
-        # The caller's `api.group_calls` is valid only on its own node.
+        # Grant no admin call here: `api.group_calls` of the sending node does not apply on this node.
         calls=frozenset[str]() if call.level is Level.ADMIN else frozenset({call.name}),
         node=sender,
         attempt=attempt[:ATTEMPT_LENGTH] if isinstance(attempt, str) else "",

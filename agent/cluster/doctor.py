@@ -28,6 +28,7 @@ MANY_SECONDS = 10
 LATE_HEALTH = 4
 # Limit of nodes named in one finding, so that the line stays readable.
 _SHOWN_NODES = 8
+_NEW_KEY = "run shoal keys install --here FILE with a new key on each node, then shoal keys rotate --to ID"
 
 # The level, the problem and the next step of each finding.
 _Problems = Iterator[tuple[str, str, str]]
@@ -88,7 +89,7 @@ def _membership(facts: DoctorFacts) -> _Problems:
         todo = "check that the seeds run agents of this cluster with the same key, and that UDP and TCP reach them"
         yield PROBLEM, f"no seed answered: {tried}", todo
     if facts.is_full:
-        todo = "raise gossip.max_members; if the members are forged, rotate to a key installed with --here"
+        todo = f"raise gossip.max_members; if the members are forged, {_NEW_KEY}"
         yield PROBLEM, "the member table is full: new nodes are added late or not at all", todo
     if facts.dead:
         known = len(facts.peers) + len(facts.dead) + 1
@@ -201,7 +202,7 @@ def _encryption(facts: DoctorFacts) -> _Problems:
     for reason in facts.refused_keys:
         what = f"a member sends a key document that this node refuses: {reason}"
         todo = (
-            "an attacker may have a key of this cluster; rotate to a key installed with --here. If this node is new and"
+            f"an attacker may have a key of this cluster; {_NEW_KEY}. If this node is new and"
             " you trust the member, run shoal join ADDRESS with its address from shoal members"
         )
         yield PROBLEM, what, todo
@@ -238,7 +239,7 @@ def _state(facts: DoctorFacts) -> _Problems:
     if not facts.state_dir:
         yield WARNING, "there is no state directory: each start is a new node", "set node.state_dir"
     if facts.state_trouble:
-        todo = f"free up space on the disk of {facts.state_dir}, or make it writable; the agent tries again by itself"
+        todo = f"free up disk space for {facts.state_dir}, or make that directory writable; the agent tries again"
         yield PROBLEM, facts.state_trouble, todo
     for event, fields in facts.state_warnings:
         if event == "state.damaged":

@@ -141,7 +141,7 @@ class ApiConfig:
     socket: str = _value(
         attrs.Factory(lambda: serving_path(os.environ, os.getuid())),
         kinds.path,
-        f'path of the local socket; {NO_SOCKET} disables it, as does `api = "{NO_SOCKET}"`',
+        f'path of the local socket; the value "{NO_SOCKET}" disables it, as does `api = "{NO_SOCKET}"`',
     )
     group: str = _value("shoal", kinds.text, "group that may use the local socket")
     group_calls: tuple[str, ...] = _list(
@@ -150,7 +150,7 @@ class ApiConfig:
     http_socket: str = _value(
         attrs.Factory(lambda self: http_beside(self.socket), takes_self=True),
         kinds.path,
-        f"path of the HTTP socket; {NO_SOCKET} disables it",
+        f'path of the HTTP socket; the value "{NO_SOCKET}" disables it',
     )
     http: Address | None = _value(None, loopback_address, "loopback address for read-only HTTP, such as 127.0.0.1:7932")
     remote_calls: bool = _switch("let other nodes claim, cordon or drain this node, or set its weight", default=True)

@@ -15,7 +15,7 @@ from typing import Any
 
 from ...capabilities.values.amounts import label_value
 from ...capabilities.values.checks import Check, close_to, of_kind
-from ...capabilities.values.errors import ValueRefused
+from ...capabilities.values.errors import ValueRefused, shown
 from ...capabilities.values.labels import check_label_key
 from ...capabilities.values.values import CapValue
 from ...gossip.values.address import address_text
@@ -90,7 +90,9 @@ def name(value: object) -> str:
     if isinstance(value, str) and len(value) > NAME_CHARACTERS:
         raise ValueRefused("", f"a name of at most {NAME_CHARACTERS} characters, got {len(value)}", value)
     wanted = "a name that begins with a letter or digit, and has only letters, digits, dots, underscores and hyphens"
-    raise ValueRefused("", wanted, value, "a name must not look like a node id (32 hexadecimal digits)")
+    looks_like_id = isinstance(value, str) and len(value) == 32
+    hint = "a name must not look like a node id (32 hexadecimal digits)" if looks_like_id else ""
+    raise ValueRefused("", f"{wanted}, got {shown(value)}", value, hint)
 
 
 def name_or_empty(value: object) -> str:

@@ -17,7 +17,7 @@ def sole_exception(error: BaseException) -> BaseException:
 
 
 def raise_as_it_was(error: BaseException) -> NoReturn:
-    """Raises the error inside an `except` block without adding that block to its context."""
+    """Raises `error` and keeps its `__context__`. A plain `raise` in an `except` block would overwrite it."""
     context = error.__context__
     try:
         raise error

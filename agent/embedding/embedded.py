@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING, Any, Self, TypeVar
 
 import trio
 
+from ...capabilities.values.phrases import counted
 from ...gossip.values.member import Address
 from ...placement.index.view import View
 from .. import forks
@@ -244,7 +245,7 @@ class EmbeddedAgent(ViewQueries, Queries, ClaimCalls):
         asked = {"members": members, "requirement": questions.requirement_text(requirement)}
         with trio.move_on_after(questions.seconds(timeout, math.inf)):
             return (await self._run_command("wait", asked))["alive"]
-        raise DeadlinePassed(f"timed out after {timeout:g} s while waiting for {members} nodes")
+        raise DeadlinePassed(f"timed out after {timeout:g} s while waiting for {counted(members, 'node')}")
 
     @contextlib.contextmanager
     def _until_end(self) -> Generator[None]:

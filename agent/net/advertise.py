@@ -60,8 +60,8 @@ def advertised(
 def _source(bound: str, target: str) -> str | None:
     """Returns the local address on the route to `target`; None without a route, or if other nodes could not use it.
 
-    A socket bound to 0.0.0.0 receives no IPv6. A link-local source for another kind of target is provisional: the
-    kernel takes it for about 1 s, while it checks the machine's new IPv6 address for duplicates.
+    A socket bound to 0.0.0.0 receives no IPv6. A link-local source is refused unless the target is link-local too. The
+    kernel uses that source only for about 1 s, while it checks a new IPv6 address for duplicates.
     """
     source = source_towards(target)
     if source is None or (":" in source and ":" not in bound):

@@ -1,7 +1,6 @@
 """The schedule of this node (open, cordoned, draining) and its weight: set by an operator, stored and published.
 
-Only the node's own agent can change them. So they survive a restart, and two operators on different machines cannot
-contradict each other.
+Only the node's own agent can change them. So two operators on different machines cannot contradict each other.
 
 `daemon/parts` creates it, and `api/calls/schedule` changes it.
 """

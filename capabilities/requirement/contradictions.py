@@ -102,8 +102,8 @@ def _ruled_out(term: Scalar) -> tuple[CapValue, ...]:
 def _some_text(terms: Sequence[Scalar], excluded: Collection[tuple[str, CapValue]]) -> bool:
     """Returns True if some text may satisfy these terms. They must not include `Equals` or `OneOf`.
 
-    There are infinitely many texts, and always a version between two others. So bounds conflict only when no version is
-    between them, and patterns are assumed to match.
+    Version bounds conflict only if the lower bound is not below the upper bound. Patterns are assumed to match, because
+    there are infinitely many texts.
     """
     if not _some_version(terms):
         return False

@@ -38,7 +38,8 @@ from .parts import NodeParts
 from .periodic import Periodic
 from .pings import Pings
 
-_CORRECTION_SECONDS = 1.0  # a peer is corrected at most this often
+# Minimum seconds between two corrections to one peer. A correction sends the rows that the peer has out of date.
+_CORRECTION_SECONDS = 1.0
 # Limit of peers whose last correction is remembered, to bound memory. A forgotten peer may be corrected early.
 _MAX_CORRECTED = 1024
 # Rate limit for merging pushes, for all senders together, because one push can have 1 MiB.

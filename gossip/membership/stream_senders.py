@@ -135,7 +135,7 @@ class StreamSenders:
         """Merges the requests that waited for this ack. Returns False if none did."""
         sender = ack.sender.node_id
         waiting = self._pending(sender, ack.request)
-        # A clone of this node has its id, and must be heard. An ack from this process itself proves nothing.
+        # Ignore an ack from this process itself. Compare boot ids, because a clone has the same node id.
         if waiting is None or ack.items.boot_id == self._core.identity.boot_id:
             return False
         del self._waiting[sender]

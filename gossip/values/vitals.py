@@ -28,7 +28,7 @@ class _Field(NamedTuple):
     """The change must also be at least this share of the old value."""
 
 
-# The fields after the counter, in their order in the row. A change of less than 256 MiB does not affect placement.
+# The fields after the counter, in their order in the row. A change of less than 256 MiB rarely affects placement.
 _FIELDS = (
     _Field("load1_centi", 24, step=25, share=0.05),
     _Field("cpu_busy_permille", 16, step=50),

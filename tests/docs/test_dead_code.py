@@ -75,11 +75,16 @@ EXCEPTIONS = {
 
 def _unused():
     # Calls and commands are loaded by name. test_schemas.py and test_entry.py check that the tables list them all.
-    # The methods of the clients are for users.
-    methods = [name for name in dir(Client) if not name.startswith("_")]
-    finder = Vulture(ignore_names=methods, ignore_decorators=["@query", "@command", "@stream"])
+    finder = Vulture(ignore_decorators=["@query", "@command", "@stream"])
     finder.scavenge([str(TREE / floor) for floor in FLOORS])
-    return {item.name: f"{item.filename.relative_to(TREE)}:{item.first_lineno}" for item in finder.get_unused_code()}
+    found = [(item.name, f"{item.filename.relative_to(TREE)}:{item.first_lineno}") for item in finder.get_unused_code()]
+    return {name: where for name, where in found if not _is_client_method(name, where)}
+
+
+def _is_client_method(name, where):
+    """The public methods of the clients and of embedded agents are for users."""
+    is_of_client = where.startswith(("agent/client/", "agent/aio/", "agent/embedding/"))
+    return is_of_client and not name.startswith("_") and hasattr(Client, name)
 
 
 def test_what_no_product_code_uses_has_its_reason():

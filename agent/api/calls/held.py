@@ -1,8 +1,8 @@
 """Streams that hold something for their caller, and end when the caller is gone: a claim, or a published runtime.
 
 A connection can outlive its caller, because a child process may have inherited the socket. So these streams also watch
-the caller's process with a pidfd. A pidfd for every connection would double the descriptors in use. If the caller exits
-and its pid is reused before the pidfd is opened, the call ends with the connection.
+the caller's process with a pidfd. Other calls open none, because that would double the descriptors in use. If the
+caller's pid is reused before the pidfd is opened, the stream misses the exit and lasts until the connection closes.
 
 The registry loads these calls through `table`. `embedding` uses the same functions for a host program.
 """

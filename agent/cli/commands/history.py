@@ -63,9 +63,9 @@ def _effect(failure: TableRow | None) -> str:
     if failure is None:
         return "the failure was not recorded: the history is full of failures that expire later"
     work = _work(failure)
-    effect = f"{work} is not placed on this node" if failure["blocking"] else f"{work} goes to other nodes first"
+    effect = f"{work} is not placed on that node" if failure["blocking"] else f"{work} goes to other nodes first"
     if failure["blocking"] and work == _ALL_WORK:
-        effect = "no work is placed on this node"
+        effect = "no work is placed on that node"
     cause = f"{failure['failure_class']}, {how_often(failure['count'])}"
     return output.printable(f"{failure['name']}: {effect} for {_hours(failure['for_s'])} ({cause})")
 
@@ -74,7 +74,7 @@ def _effect(failure: TableRow | None) -> str:
 def override(options: argparse.Namespace) -> int:
     answer = ask(options, "override", node=options.node, task=work_argument(options) or None)
     output.warn_of(answer)
-    lines = (f"{output.printable(row['name'])}: {_work(row)} may run on this node again" for row in answer["lifted"])
+    lines = (f"{output.printable(row['name'])}: {_work(row)} may run on that node again" for row in answer["lifted"])
     output.write_outcome(options.output, answer, *lines)
     if answer["lifted"]:
         return 0

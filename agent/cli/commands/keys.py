@@ -9,6 +9,7 @@ import sys
 import time
 from collections.abc import Mapping, Sequence
 
+from ....capabilities.values.phrases import counted
 from ...errors import Partial, Refused, ShoalError, TryAgain, Unreachable, UsageError
 from .. import output
 from ..command import ask, client, command, read_input
@@ -128,7 +129,7 @@ def keys_rotate(options: argparse.Namespace) -> None:
         print("to resume, run shoal keys rotate on any node", file=sys.stderr)
         raise
     outcome = {"id": rotation.target, "members": rotation.members}
-    text = f"key {rotation.target} is the only key of all {rotation.members} nodes"
+    text = f"key {rotation.target} is the only key in the cluster ({counted(rotation.members, 'node')})"
     output.write_outcome(options.output, outcome, text)
     print(
         "next, put the new key in each node's key file: a node without stored state reads only that file",
@@ -294,7 +295,9 @@ def _remarks(answer: TableRow) -> list[str]:
     for key in answer["keys"]:
         if key["in_use"] and key["gone_lacking"]:
             names = _names(key["gone_lacking"])
-            lines.append(f"these dead or left nodes lack key {key['id']} and will return with an older key: {names}")
+            lines.append(
+                f"these dead or left nodes lack key {key['id']}; if they return, they use an older key: {names}"
+            )
     if answer["target"]:
         lines.append(f"a rotation to {answer['target']} is running; shoal keys rotate resumes it")
     return lines

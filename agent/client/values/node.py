@@ -121,7 +121,7 @@ class Node:
     `addr`: its gossip address as text. `state`: alive, suspect, dead or left. `schedulable`: yes, cordoned or draining.
     `since_s`: how long the answering agent has shown this state. `age_s`: age of the vitals. `unreachable`: the node
     reports that others cannot reach it. `gpus_taken`: indices of the claimed GPUs. In a placement, `fit_score` is 0 to
-    100, and `tier` fresh, stale or suspect. `schedule_reason` and `schedule_deadline_s` (seconds left, negative when
+    100, and `tier` is fresh, stale or suspect. `schedule_reason` and `schedule_deadline_s` (seconds left, negative when
     overdue) belong to a cordon or drain.
 
     `==` compares all fields, also the ages, so a node differs between two answers. Compare `token` to recognize the

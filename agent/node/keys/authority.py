@@ -185,7 +185,7 @@ def _judge_epoch(order: DocumentOrder, held: DocumentOrder) -> DocumentVerdict:
         return DocumentVerdict.FOLLOW if order[1] > held[1] else DocumentVerdict.KNOWN
     if step <= EPOCH_STEP:
         return DocumentVerdict.FOLLOW
-    # No wrap-around here: the highest epochs precede 1, but only a forger sends them to a young cluster.
+    # Subtract without wrap-around. Otherwise a forged epoch near the limit would look just older than 1.
     return DocumentVerdict.KNOWN if 0 < held[0] - order[0] <= MAX_BEHIND else DocumentVerdict.FAR
 
 

@@ -62,7 +62,8 @@ class Reports:
         of_seeds = self._epochs_at(self.seeds(), live)
         self._witnesses.note_first(of_seeds)
         if is_check:
-            self._witnesses.check(of_seeds, [0, *self._epochs_at(set(self.answered()), live).values()])  # 0: this node
+            # This node counts with epoch 0, because it has no key document yet.
+            self._witnesses.check(of_seeds, [0, *self._epochs_at(set(self.answered()), live).values()])
         return self._witnesses.trusted_epochs()
 
     def _epochs_at(self, addresses: Collection[Address], members: Iterable[Member]) -> dict[Address, int]:

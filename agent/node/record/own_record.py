@@ -143,7 +143,7 @@ class OwnRecord:
             layers = Layers(detect, configured, before.dynamic, hardware).without_replaced(self.may_override)
             layers.check_configured()
             if before.omitted:
-                layers = self._publish_what_fits(layers)
+                layers = self._publish_what_fits(layers, unless=before)
             elif layers.differs_from(before):
                 self._publish(layers)
             self._keep_detection(layers)
@@ -208,13 +208,18 @@ class OwnRecord:
         if reading is not None and (self._published_clock is None or not self._published_clock.still_holds(reading)):
             self.announce()  # the new reading can be a few bytes longer, and a full record has no space for them
 
-    def _publish_what_fits(self, layers: Layers) -> Layers:
-        """Publishes the record with as few labels omitted as possible, and returns the layers that were published."""
+    def _publish_what_fits(self, layers: Layers, unless: Layers | None = None) -> Layers:
+        """Publishes the record with as few labels omitted as possible, and returns the layers that were published.
+
+        Sends nothing if other nodes would see no difference from the layers in `unless`.
+        """
         smallest = layers
         for smallest in layers.shrinking():
+            if unless is not None and not smallest.differs_from(unless):
+                return smallest
             with contextlib.suppress(Refused):
                 return self._publish(smallest)
-        return self._publish(smallest)  # raises the reason
+        return self._publish(smallest)  # nothing fits: repeat the last attempt to raise its Refused
 
     def _publish(self, layers: Layers) -> Layers:
         reading = self.read_clock()

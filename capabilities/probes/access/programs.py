@@ -65,6 +65,8 @@ def run(
     )
     try:
         return _collect(child, time.monotonic() + seconds, limit)
+    except TimeoutError as late:
+        raise TimeoutError(f"{late} (the limit is {seconds:g} s)") from None
     finally:
         _end(child)
 
@@ -78,7 +80,7 @@ def _nobody() -> tuple[int | None, int | None]:
     try:
         entry = pwd.getpwnam(NOBODY)
     except KeyError as missing:
-        raise OSError(f"there is no user {NOBODY} to run the program as") from missing
+        raise OSError(f"cannot run the program as the user {NOBODY!r}: that user does not exist") from missing
     return entry.pw_uid, entry.pw_gid
 
 

@@ -217,7 +217,7 @@ def _features(text: str, path: str, findings: Findings, now: float) -> Iterator[
 
 
 def typed(text: str) -> CapValue:
-    """Returns the typed value of an unquoted word. Numbers with leading zeros, such as 007, are text."""
+    """Converts text to a Bool, Int or Str. Quoted text, and numbers with leading zeros such as 007, are Str."""
     if text in ("true", "false"):
         return text == "true"
     if re.fullmatch(r"-?(?:0|[1-9][0-9]{0,18})", text):

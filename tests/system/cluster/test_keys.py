@@ -198,7 +198,9 @@ def test_a_key_is_rotated_under_load_and_nobody_notices(sealed, eventually, shoa
     done = shoal("keys", "rotate", key_file("new.key", NEW), agent=agents[1])
     eventually(lambda until=load.rounds + 20: load.rounds > until, "some changes and queries")
     load.end()
-    assert (done.returncode, done.stdout) == (0, f"key {ID[NEW]} is the only key of all 5 nodes\n"), done.stderr
+    assert (done.returncode, done.stdout) == (0, f"key {ID[NEW]} is the only key in the cluster (5 nodes)\n"), (
+        done.stderr
+    )
     assert [f"{step} {ID[NEW]}: 5/5" in done.stderr for step in ("install", "use")] == [True, True]
     assert agents[1].output().count("call=keys_remove") == 1, "the log has one line for one change"
     assert load.failures == []
@@ -266,12 +268,12 @@ def test_a_node_that_left_for_a_reboot_comes_back_after_a_rotation(sealed, event
     assert "three" in stopped.stderr
     listed = shoal("keys", agent=two)
     assert listed.returncode == 4
-    assert f"dead or left nodes lack key {ID[NEW]} and will return with an older key: three" in listed.stdout
+    assert f"dead or left nodes lack key {ID[NEW]}; if they return, they use an older key: three" in listed.stdout
     three.start().ready()
     eventually(lambda: installed(one)[ID[NEW]] == (3, 3), "three to have the new key")
     done = shoal("keys", "rotate", agent=two)
     assert done.returncode == 0, done.stderr
-    assert f"key {ID[NEW]} is the only key of all 3 nodes" in done.stdout
+    assert f"key {ID[NEW]} is the only key in the cluster (3 nodes)" in done.stdout
 
 
 def test_a_node_that_missed_a_rotation_says_so_itself(sealed, eventually, shoal, key_file):
@@ -403,7 +405,7 @@ print("cryptography" in sys.modules)
 
 
 def test_a_node_that_stays_away_when_all_others_restart_keeps_its_way_back(sealed, eventually, shoal):
-    """After a restart of the others, a rotation once ended with "the only key of all 2 nodes"."""
+    """After a restart of the others, a rotation once ended with "the only key in the cluster (2 nodes)"."""
     agents = one, _, _ = sealed("one", "two", "three")
     eventually(lambda: installed(one) == {ID[OLD]: (3, 3)}, "the reports of the others")
     for agent in agents:

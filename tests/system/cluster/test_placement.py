@@ -79,7 +79,7 @@ def test_a_failure_told_to_one_agent_counts_for_all_until_another_lifts_it(three
     one, two, big = three
     only = ("--avoid", "one", "--avoid", "two")
     done = shoal("fail", "three", "exec-crash", TASK[0], agent=two)
-    assert done.stdout == "three: local-llm-inference is not placed on this node for 24 h (exec-crash, once)\n"
+    assert done.stdout == "three: local-llm-inference is not placed on that node for 24 h (exec-crash, once)\n"
     eventually(lambda: placed(one, *only) == placed(two, *only) == placed(big, *only) == [])
     assert "shoal override three" in shoal("place", *TASK, *only, agent=one).stderr
     two.kill()

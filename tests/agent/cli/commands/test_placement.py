@@ -305,7 +305,7 @@ async def test_runs_and_failures_are_recorded_shown_and_lifted(shoal, cluster):
     assert (code, out) == (0, "n1, local-llm-inference (ollama): 1 run, 90 s each, up to 6.0G of memory\n")
     assert (await shoal("observe", "n1", "--failed", *task))[1].endswith("the last one failed\n")
     code, out, _ = await shoal("fail", "n1", "exec-crash", task[0])
-    assert out == "n1: local-llm-inference is not placed on this node for 24 h (exec-crash, once)\n"
+    assert out == "n1: local-llm-inference is not placed on that node for 24 h (exec-crash, once)\n"
     assert (await shoal("fail", "n2", "timeout"))[
         1
     ] == "n2: all work goes to other nodes first for 24 h (timeout, once)\n"
@@ -318,7 +318,7 @@ async def test_runs_and_failures_are_recorded_shown_and_lifted(shoal, cluster):
     rows = words((await shoal("history"))[1])
     assert [row[:2] for row in rows[1:]] == [["n1", "failure"], ["n2", "failure"], ["n1", "run"]]
     assert [line.split()[1] for line in (await shoal("history", "n2"))[1].splitlines()[1:]] == ["failure"]
-    assert (await shoal("override", "n1"))[1] == "n1: local-llm-inference may run on this node again\n"
+    assert (await shoal("override", "n1"))[1] == "n1: local-llm-inference may run on that node again\n"
     assert (await shoal("place", *task, "-o", "name"))[:2] == (0, "n1\n")
     assert (await shoal("override", "n1"))[0] == 3
     assert json.loads((await shoal("history", "-o", "json"))[1])["history"][0]["active"] is False

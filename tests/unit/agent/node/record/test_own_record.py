@@ -281,6 +281,15 @@ async def test_a_record_that_grew_sets_stored_labels_aside_and_takes_them_back(m
     assert own_record.operator_labels.items() <= published.labels.items()
 
 
+async def test_a_reload_that_changes_nothing_does_not_send_a_full_record_again(make, published, state):
+    state.save("labels", many(90, "stored"))
+    own_record = await make()
+    own_record.announce()
+    assert own_record._layers.omitted
+    await own_record.reload(DetectConfig(), {})
+    assert len(published) == 1
+
+
 async def test_configured_labels_give_way_after_those_set_at_run_time(make, published, state):
     state.save("labels", {"stored": "x" * 100} | many(60, "set"))
     own_record = await make(configured=many(50, "configured"))
