@@ -22,13 +22,18 @@ _MIN_ALPHANUMERIC = 2
 _ID_DIGITS = 8
 
 
+def is_node_id(text: object) -> bool:
+    """Returns True if the text has the form of a whole node id."""
+    return isinstance(text, str) and _ID.fullmatch(text) is not None
+
+
 def is_name(text: object) -> bool:
     """Returns True if the text is a valid name of a node or cluster."""
     return (
         isinstance(text, str)
         and len(text) <= NAME_CHARACTERS
         and _NAME.fullmatch(text) is not None
-        and _ID.fullmatch(text) is None
+        and not is_node_id(text)
     )
 
 

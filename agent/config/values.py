@@ -19,7 +19,7 @@ from ...capabilities.values.errors import ValueRefused, shown
 from ...capabilities.values.labels import check_label_key
 from ...capabilities.values.values import CapValue
 from ...gossip.values.address import address_text
-from .node_name import NAME_CHARACTERS, is_name
+from .node_name import NAME_CHARACTERS, is_name, is_node_id
 from .seed_sources import seed_source
 
 # Names that useradd(8) allows, and the dots and final dollar of Samba and LDAP.
@@ -90,8 +90,7 @@ def name(value: object) -> str:
     if isinstance(value, str) and len(value) > NAME_CHARACTERS:
         raise ValueRefused("", f"a name of at most {NAME_CHARACTERS} characters, got {len(value)}", value)
     wanted = "a name that begins with a letter or digit, and has only letters, digits, dots, underscores and hyphens"
-    looks_like_id = isinstance(value, str) and len(value) == 32
-    hint = "a name must not look like a node id (32 hexadecimal digits)" if looks_like_id else ""
+    hint = "a name must not look like a node id (32 hexadecimal digits)" if is_node_id(value) else ""
     raise ValueRefused("", f"{wanted}, got {shown(value)}", value, hint)
 
 

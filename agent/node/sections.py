@@ -19,7 +19,7 @@ from ...capabilities.values.errors import CapabilityError, ValueRefused
 from ...capabilities.values.values import INT_MAX, INT_MIN, CapValue, check_value
 from ...placement.experience.history import History, HistoryRefused, history_from_plain, history_to_plain
 from ...placement.nodes.node_record import USUAL_WEIGHT, Schedulable
-from ..config.node_name import is_name
+from ..config.node_name import is_name, is_node_id
 from .clock import ClockReading
 
 # The version of an agent, as in PEP 440 and semver, without characters that a terminal or shell interprets.
@@ -27,7 +27,6 @@ _VERSION = re.compile(r"[0-9A-Za-z.+-]{1,64}")
 # Limit of characters in the name of a model or engine. Detection has the same limit
 # (`probes.access.findings.readable`), so only a forged name is longer.
 _NAME_CHARACTERS = 128
-_ID = re.compile("[0-9a-f]{32}")
 # Limit of a section in bytes; gossip sends no larger section. It also bounds the texts and lists in a section.
 _SECTION_BYTES = 16 << 10
 # msgpack has no type annotations.
@@ -246,7 +245,7 @@ def _with_short_ids(plain: list[Any]) -> list[object]:
 
 
 def _id_bytes(node: str) -> str | bytes:
-    return bytes.fromhex(node) if _ID.fullmatch(node) else node
+    return bytes.fromhex(node) if is_node_id(node) else node
 
 
 def _history(value: object, path: str) -> History:

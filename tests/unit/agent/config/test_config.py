@@ -340,3 +340,10 @@ def test_a_socket_that_somebody_named_is_told_from_the_usual_one(write, tmp_path
 def test_a_choice_may_be_the_member_of_a_text_enum():
     level = enum.StrEnum("Level", ["ERROR"])
     assert Config.of({"log": {"level": level.ERROR}}).log.level == "error"
+
+
+@pytest.mark.parametrize(("name", "is_id"), [("ab" * 16, True), ("a b " * 8, False), ("my box", False)])
+def test_only_a_name_like_a_node_id_gets_the_hint_about_ids(name, is_id):
+    with pytest.raises(BadConfiguration) as caught:
+        Config.of({"node": {"name": name}})
+    assert ("node id" in caught.value.message) is is_id
