@@ -24,7 +24,7 @@ if TYPE_CHECKING:
     from .embedding.replica import AsyncReplica, Replica
     from .errors import ShoalError
 
-__version__ = "0.2.0"
+__version__ = "0.3.0"
 __all__ = [
     "AgentThread",
     "AnyClient",

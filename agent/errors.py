@@ -9,6 +9,7 @@ All packages of `agent` raise them, and the clients rebuild them with `from_wire
 from __future__ import annotations
 
 import errno
+import sys
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -305,6 +306,24 @@ def from_wire(wire: Any) -> ShoalError:
     if type(error) is ShoalError and isinstance(kind, str):
         error.kind = kind
     return error
+
+
+def missing_extra(what: str, *packages: str) -> BadConfiguration:
+    """Returns the error for `what` when the optional libraries `packages`, by their names on PyPI, are not installed.
+
+    The hint names the libraries and not shoal's extra: shoal is on no index, so pip would get a stranger's package.
+    """
+    import shlex
+    from importlib.util import find_spec
+
+    python = shlex.quote(sys.executable)
+    # The Debian package's environment has no pip of its own.
+    pip = f"{python} -m pip" if find_spec("pip") else f"pip --python {python}"
+    libraries = "library, which is" if len(packages) == 1 else "libraries, which are"
+    return BadConfiguration(
+        f"{what} needs the {' and '.join(packages)} {libraries} not installed",
+        hint=f"run {pip} install {shlex.join(packages)}",
+    )
 
 
 def unexpected(error: Exception, message: str) -> ShoalError:

@@ -20,7 +20,7 @@ from ...gossip.values.member import Address
 from ..config.addresses import NoAddress, is_elsewhere
 from ..config.addresses import seed as parse_seed
 from ..config.seed_sources import FileSeed, Seed, SrvSeed, seed_text
-from ..errors import BadConfiguration
+from ..errors import missing_extra
 from .interfaces import local_addresses
 from .udp import address_of
 
@@ -44,10 +44,7 @@ def check_seeds(seeds: Iterable[Seed]) -> None:
             try:
                 _resolver_module()
             except ImportError as error:
-                raise BadConfiguration(
-                    f"gossip.seeds: {seed} needs the dnspython library, which is not installed",
-                    hint="run pip install 'shoal[srv]'",
-                ) from error
+                raise missing_extra(f"gossip.seeds: {seed}", "dnspython") from error
 
 
 async def resolve_seeds(seeds: Iterable[Seed]) -> tuple[list[Address], dict[str, str]]:

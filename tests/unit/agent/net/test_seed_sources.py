@@ -115,7 +115,7 @@ def test_without_the_library_the_configuration_says_what_to_install(monkeypatch)
     check_seeds([("10.0.0.1", 7931)])
     with pytest.raises(BadConfiguration, match="needs the dnspython library") as caught:
         check_seeds([SrvSeed(NAME)])
-    assert "shoal[srv]" in caught.value.hint
+    assert caught.value.hint.endswith("-m pip install dnspython")
 
 
 async def test_a_file_of_seeds_is_read_again_and_a_wrong_line_takes_no_other_along(tmp_path):
