@@ -1,6 +1,6 @@
 """The shapes of the answers about claims, GPUs and capacity (see `answer_shapes`).
 
-Fields that an agent of release 0.1 does not send are optional.
+Fields that an agent of an earlier release does not send are optional.
 """
 
 from __future__ import annotations
@@ -26,6 +26,7 @@ from .shape_parts import (
 _NODE = {"node_id": TEXT, "name": TEXT, "addr": TEXT, "generation": INT}
 _WHO = {"claim_id": TEXT, "user": TEXT, "holder_name": TEXT, "note": TEXT}
 _SHARE = {"since_s": nullable(NUMBER), "gpu_share": NUMBER, "gpu_memory_mb": INT}
+_OF_JOB = {"limit_s": nullable(NUMBER), "cancelled": FLAG, "job": nullable(TEXT)}
 _OF_CLAIM = {
     "claim_id": TEXT,
     "fence": INT,
@@ -47,6 +48,7 @@ _NEWER = {
     "gpu_ids": TEXTS,
     "gpu_vendor": nullable(TEXT),
     "ttl_s": nullable(INT),
+    **_OF_JOB,
 }
 _CLAIM = Fields({**_NODE, **_OF_CLAIM}, _NEWER)
 # Only the grant of a claim that is handed over says how to reach the node's agent.
@@ -79,7 +81,10 @@ _RESERVED = Fields(
     },
     {"need": nullable(NEED)},
 )
-_KEPT = Fields({"renewed_s": NUMBER}), Fields({"lost": TEXT, "claim_id": TEXT})
+_KEPT = (
+    Fields({"renewed_s": NUMBER}, {"limit_s": nullable(NUMBER), "cancelled": FLAG}),
+    Fields({"lost": TEXT, "claim_id": TEXT}),
+)
 _WAITER = Fields({**_WHO, "demand": TEXT, "copies": INT, "waited_s": NUMBER, "nodes": TEXTS})
 _GPU = Fields(
     {

@@ -164,6 +164,7 @@ def _record_fields(payload: bytes) -> dict[str, Any]:
         "clock": record.clock,
         "sources": record.sources,
         "is_basic": record.agent_version.startswith(_BASIC_RELEASE),
+        "is_before_0_3": record.agent_version.startswith((_BASIC_RELEASE, "0.2.")),
     }
 
 

@@ -133,6 +133,8 @@ class NodeRecord:
     """The node's claims and devices; None if it has nothing to tell (see `stocks`)."""
     is_basic: bool = False
     """True if the node's agent is of release 0.1, which grants only memory and whole GPUs."""
+    is_before_0_3: bool = False
+    """True if the node's agent is of release 0.1 or 0.2, which know no time limits, no fair order and no `cancel`."""
     network_class: str = ""
     fast_link: bool = False
     udp_broken: bool = False

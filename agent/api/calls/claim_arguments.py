@@ -25,6 +25,8 @@ from ..registry import Request
 ID_BYTES = 128
 _WORD = re.compile(r"[A-Za-z0-9][A-Za-z0-9._/@:+-]*")
 _NOTE_BYTES = 256
+_JOB_BYTES = 64
+_LONGEST_SECONDS = 1 << 31
 _MAX_GPUS = 1024
 _UUID_BYTES = 128
 
@@ -53,6 +55,13 @@ def _gpus(value: Any, path: str) -> int | tuple[int | str, ...]:
     return (_GPU_LIST if isinstance(value, list | tuple) else _GPU_AMOUNT)(value, path)
 
 
+@checked({"type": "number", "minimum": 0, "maximum": _LONGEST_SECONDS})
+def _seconds(value: Any, path: str) -> float:
+    if type(value) not in (int, float) or not 0 <= value <= _LONGEST_SECONDS:
+        raise ValueRefused(path, f"a number of seconds, at most {_LONGEST_SECONDS}", value)
+    return float(value)
+
+
 CLAIM_ID = Argument("claim_id", new_id)
 # Looser than `CLAIM_ID`, because claims stored by earlier versions may have ids that are not one word.
 ANY_ID = Argument("claim_id", text(ID_BYTES))
@@ -60,6 +69,12 @@ TTL = Argument("ttl_s", integer(1, int(LONGEST_TTL_SECONDS)), default=60)
 HOLD = Argument("hold", flag, default=False)
 NOTE = Argument("note", text(_NOTE_BYTES, empty=True), default="")
 HANDOVER = Argument("handover", text(ID_BYTES), default="", secret=True)
+TIME = Argument("time_s", _seconds.where(bool, "more than 0 seconds"), default=None)
+GRACE = Argument("grace_s", _seconds, default=0.0)
+JOB = Argument("job", text(_JOB_BYTES).where(str.isprintable, "printable text"), default="")
+ADOPT = Argument("adopt_s", TIME.check, default=None)
+OF_JOB = (TIME, GRACE, JOB, ADOPT)
+"""The terms of a claim that agents know from release 0.3 on."""
 FENCE = integer(0, (1 << 63) - 1)
 NAMING_DEMAND = (
     *(argument for argument in DEMAND if argument.name != "gpus"),

@@ -38,13 +38,18 @@ from ..registry import Answer, Reach, Request, command
 from ..remote import ATTEMPT_LENGTH
 from ..task_arguments import REQUIREMENT, parse
 from .claim_arguments import (
+    ADOPT,
     ANY_ID,
     CLAIM_ID,
     FENCE,
+    GRACE,
     HANDOVER,
     HOLD,
+    JOB,
     NAMING_DEMAND,
     NOTE,
+    OF_JOB,
+    TIME,
     TTL,
     check_owner,
     check_ttl,
@@ -67,6 +72,9 @@ CLAIM_ARGUMENTS = (
     HOLD,
     REQUIREMENT,
     NOTE,
+    TIME,
+    GRACE,
+    JOB,
 )
 TICKET = Argument("ticket", new_id, default="")
 
@@ -74,6 +82,7 @@ TICKET = Argument("ticket", new_id, default="")
 @command(
     *CLAIM_ARGUMENTS,
     HANDOVER,
+    ADOPT,
     TICKET,
     Argument("more_ids", list_of(new_id, max_items=MAX_BATCH), default=()),
     level=Level.WRITE,
@@ -87,7 +96,8 @@ async def claim(request: Request) -> Answer:
 
     `gpus` is an amount, or a list of numbers and uuids. An amount gets the smallest GPUs that satisfy the
     `requirement`. With `hold`, the claim lasts at most 15 s, until the first `renew` extends it to `ttl_s`. A `ttl_s`
-    over 3600 needs admin permission. Clients omit `ticket` and `more_ids`: agents use them for `reserve`.
+    over 3600 needs admin permission. With `time_s`, the claim ends `time_s` plus `grace_s` after the grant, even if it
+    is renewed. Clients omit `ticket`, `more_ids` and `adopt_s`: agents use them for `reserve`.
     """
     node, arguments, agent = target(request), request.arguments, request.agent
     check_ttl(request, node)
@@ -126,6 +136,7 @@ def claim_request(request: Request) -> ClaimRequest:
         attempt=caller.attempt,
         ticket=arguments["ticket"],
         handover=arguments.get("handover", ""),
+        **{term.name: arguments[term.name] for term in OF_JOB if term.name in arguments},
     )
 
 
@@ -133,6 +144,8 @@ async def _forward_claim(request: Request, node: NodeRecord, demand: Demand) -> 
     """Forwards a claim to the agent of `node`. Withdraws the claim if the outcome is unknown, as after a timeout."""
     given, ids = request.given, (request.arguments["claim_id"], *request.arguments["more_ids"])
     request.api.coordinator.owners.owed.difference_update((node.node_id, claim_id) for claim_id in ids)
+    if node.is_before_0_3:
+        given = {name: value for name, value in given.items() if all(name != term.name for term in OF_JOB)}
     if node.is_basic:
         if not demand.is_basic:
             return _denied(request.agent, node, TOO_OLD)
@@ -324,9 +337,12 @@ def claim_map(agent: AgentHandle, node: NodeRecord, held: Claim) -> dict[str, An
 
 
 def completed(agent: AgentHandle, row: Answer) -> Answer:
-    """Adds the fields that a claim of an agent of release 0.1 lacks."""
-    if "env" in row or row.get("fence") is None:
+    """Adds the fields that a claim of an agent of an earlier release lacks."""
+    if "limit_s" in row or row.get("fence") is None:
         return row
+    if "env" in row:
+        copies = {"copies": [completed(agent, copy) for copy in row["copies"]]} if "copies" in row else {}
+        return {**row, **copies, "limit_s": None, "cancelled": False, "job": None}
     held = Claim.from_plain({**row, "uuids": row["gpu_uuids"], "ttl": row["expires_s"], "expires_at": 0})
     return {**held.to_map(0), "ttl_s": None, "holder_name": name_or_id(agent, held.holder), **row}
 

@@ -16,7 +16,7 @@ from typing import Any
 
 import trio
 
-from ....capabilities.values.checks import fields, flag, list_of
+from ....capabilities.values.checks import fields, flag, integer, list_of
 from ....placement.nodes.runtimes import Runtime
 from ....placement.request.options import MAX_COUNT
 from ... import forks
@@ -34,6 +34,7 @@ from .claims import CLAIM_ARGUMENTS, claim
 from .reserve import RESERVE_ARGUMENTS, reserved
 
 _ENDED = "the process that opened this connection has ended"
+_MAX_TASKS = 1 << 31
 _KEPT = fields({"claim_id": ANY_ID.check, "node": NODE.check, "fence": FENCE}, "claim_id", "node", "fence")
 
 
@@ -55,11 +56,18 @@ async def claim_held(request: Request, send: Send) -> None:
     await _hold(request, send, keeper, granted, tells_renewals=request.arguments["renewals"])
 
 
-@stream(*RESERVE_ARGUMENTS, Argument("detach", flag, default=False), level=Level.WRITE)
+@stream(
+    *RESERVE_ARGUMENTS,
+    Argument("detach", flag, default=False),
+    Argument("progress", flag, default=True),
+    Argument("tasks", integer(1, _MAX_TASKS), default=1),
+    level=Level.WRITE,
+)
 async def reserve_held(request: Request, send: Send) -> None:
     """Does the same as `reserve`, and then goes on as `keep` does. With `detach`, it ends and leaves the claims.
 
-    While it waits, it sends `waiting` about once a second, with a `text` and `waited_s`.
+    While it waits, it sends `waiting` about once a second, with a `text` and `waited_s`, unless `progress` is false.
+    `tasks`: how many tasks wait behind this request, itself included.
     """
     async with request.api.coordinator.owners.unless_delivered(request.caller) as granted:
         answer = await _reserve_with_news(request, send, granted)
@@ -76,8 +84,9 @@ async def keep(request: Request, send: Send) -> None:
     """Takes existing claims up: renews them while the caller is connected, and releases them at the end.
 
     An agent that stops releases nothing, so a client calls this again after a restart. Each `renewed_s` says for how
-    many seconds all claims are safe. If one is lost, the others are released, and a last answer has `lost`. With the
-    `handover` that was given to `reserve`, a user of the claimed node adopts the claim.
+    many seconds all claims are safe, `limit_s` when the first reaches its time limit, and `cancelled` that their work
+    should end. If one is lost, the others are released, and a last answer has `lost`. With the `handover` that was
+    given to `reserve`, a user of the claimed node adopts the claim.
     """
 
     def unknown() -> list[str]:
@@ -101,7 +110,8 @@ async def _reserve_with_news(request: Request, send: Send, granted: list[Answer]
     outcomes: list[Answer | ShoalError] = []
 
     def waiting(waited: float, text: str) -> None:
-        news.put({"waiting": {"text": text, "waited_s": round(waited, 1)}})
+        if request.arguments["progress"]:
+            news.put({"waiting": {"text": text, "waited_s": round(waited, 1)}})
 
     async with trio.open_nursery() as nursery:
         nursery.start_soon(_cancel_with_process, request, nursery.cancel_scope)
@@ -131,7 +141,7 @@ async def _hold(
 
     def renewed() -> None:
         if tells_renewals:
-            news.put({"renewed_s": round(keeper.safe_seconds, 3)})
+            news.put(keeper.news())
 
     try:
         if first is not None:

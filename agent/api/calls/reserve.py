@@ -36,7 +36,18 @@ from ..demand_arguments import DEMAND, check_counters
 from ..node_maps import NO_LABELS, OPTIONAL_NODE, find_node
 from ..registry import Answer, Request, command
 from ..task_arguments import ALWAYS, EXPLAIN, NEVER, OPTIONAL_TASK, OPTIONS, POLICY, REQUIREMENT, TASK, parse, user_of
-from .claim_arguments import CLAIM_ID, HANDOVER, HOLD, ID_BYTES, NAMING_DEMAND, NOTE, TTL, check_ttl, naming_demand
+from .claim_arguments import (
+    CLAIM_ID,
+    HANDOVER,
+    HOLD,
+    ID_BYTES,
+    NAMING_DEMAND,
+    NOTE,
+    OF_JOB,
+    TTL,
+    check_ttl,
+    naming_demand,
+)
 from .placement import Placement
 from .snapshot import Snapshot, placement_options, with_default_pick
 
@@ -73,7 +84,9 @@ RESERVE_ARGUMENTS = (
     Argument("copies", integer(1, MAX_COUNT), default=1),
     Argument("strategy", one_of(*Strategy), default=Strategy.PACK),
     HANDOVER,
+    *OF_JOB,
 )
+_TERMS = (TTL, NOTE, HANDOVER, *OF_JOB)
 
 
 @command(*RESERVE_ARGUMENTS, level=Level.WRITE)
@@ -83,6 +96,9 @@ async def reserve(request: Request) -> Answer:
     With `wait_s` (seconds, or true for ever), a busy cluster means a place in line. `copies` asks for the demand that
     many times, all or nothing, laid out by the `strategy`. If nothing is granted, `ok` is false, and `verdict`,
     `reason` and `explanation` say why. It is safe to repeat a request with the same `claim_id`.
+
+    `time_s` and `grace_s`: as in `claim`. With `handover` and `adopt_s`, a claim ends if nobody has adopted it that
+    many seconds after the grant.
     """
     return await reserved(request)
 
@@ -157,7 +173,7 @@ def _wish(request: Request) -> Wish:
         task=task,
         options=options,
         policy=arguments["policy"],
-        terms={name: arguments[name] for name in ("ttl_s", "note", "handover") if arguments[name]},
+        terms={term.name: arguments[term.name] for term in _TERMS if arguments[term.name]},
         least_mb=read.min_free_ram_mb,
         copies=arguments["copies"],
         strategy=Strategy(arguments["strategy"]),

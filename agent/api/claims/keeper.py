@@ -5,6 +5,7 @@ An error that can pass is retried as long as the lease lasts, so a restart of a 
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable, Mapping, Sequence
 from functools import partial
 from typing import Any, NamedTuple
@@ -49,6 +50,8 @@ class Keeper:
         self._claims = claims
         self._handover = handover
         self._ends: dict[str, float] = {}
+        self._limits: dict[str, float] = {}
+        self._is_cancelled = False
         self._loss: Loss | None = None
         self._released: set[str] = set()
 
@@ -56,14 +59,21 @@ class Keeper:
     def first_id(self) -> str:
         return self._claims[0]["claim_id"]
 
-    @property
-    def safe_seconds(self) -> float:
-        """The time for which all claims last without another renewal."""
-        return max(0.0, min(self._ends.values()) - trio.current_time())
+    def news(self) -> Answer:
+        """Returns the seconds that all claims last without another renewal, and at most; and if one is cancelled."""
+        news = {"renewed_s": _seconds_to_first(self._ends), "limit_s": _seconds_to_first(self._limits)}
+        return {**news, "cancelled": True} if self._is_cancelled else news
 
     def granted(self, sent: float) -> None:
         """Starts the leases of claims that were just granted. `sent`: a time before their nodes answered."""
-        self._ends = {claim["claim_id"]: sent + claim["expires_s"] for claim in self._claims}
+        for claim in self._claims:
+            self._note(claim["claim_id"], claim, sent)
+
+    def _note(self, claim_id: str, answer: Mapping[str, Any], sent: float) -> None:
+        self._ends[claim_id] = sent + answer["expires_s"]
+        self._is_cancelled |= answer.get("cancelled") is True
+        if answer.get("limit_s") is not None:
+            self._limits[claim_id] = sent + answer["limit_s"]
 
     async def take_up(self) -> Loss | None:
         """Renews each claim once. Returns the first that has ended. Raises an error that can pass."""
@@ -112,6 +122,8 @@ class Keeper:
                 else:
                     lease.deadline, longest = self._ends[claim_id], _RENEW_SECONDS
                     renewed()
+        if self._limits.get(claim_id, math.inf) <= trio.current_time():
+            reason = "the claim was cancelled" if self._is_cancelled else "the claim has reached its time limit"
         self._loss = self._loss or self._lose(claim, reason)
         all_claims.cancel()
 
@@ -120,7 +132,7 @@ class Keeper:
         answer = await self._ask(claim, "renew", **adopting)
         if answer.get("fence", claim.get("fence")) != claim.get("fence"):
             raise Refused(f"the claim {claim['claim_id']!r} has ended, and its id was used again")
-        self._ends[claim["claim_id"]] = sent + answer["expires_s"]
+        self._note(claim["claim_id"], answer, sent)
 
     def _lose(self, claim: Mapping[str, Any], reason: str) -> Loss:
         """Tells the watchers of this agent. The end of a claim that was handed over is its adopter's matter."""
@@ -172,6 +184,10 @@ class Keeper:
     async def _ask(self, claim: Mapping[str, Any], call: str, **more: Any) -> Answer:
         given = {name: value for name, value in more.items() if value is not None}
         return await self._owners.ask(claim["node_id"], call, {"claim_id": claim["claim_id"], **given}, self._caller)
+
+
+def _seconds_to_first(times: Mapping[str, float]) -> float | None:
+    return round(max(0.0, min(times.values()) - trio.current_time()), 3) if times else None
 
 
 def _is_final(error: ShoalError) -> bool:

@@ -7,6 +7,7 @@ earlier release lacked has a default.
 from __future__ import annotations
 
 import hashlib
+import math
 from collections.abc import Mapping
 from typing import Any
 
@@ -57,6 +58,16 @@ class ClaimRequest:
     """The id under which the caller waits in line."""
     handover: str = ""
     """A secret with which a process on this node can adopt the claim."""
+    adopt_s: float | None = None
+    """The claim ends if nobody has adopted it this many seconds after the grant."""
+    time_s: float | None = None
+    grace_s: float = 0.0
+    job: str = ""
+
+    @property
+    def limit_s(self) -> float | None:
+        """Seconds from the grant until the owner ends the claim; None without a time limit."""
+        return None if self.time_s is None else self.time_s + self.grace_s
 
 
 def digest(secret: str) -> str:
@@ -69,6 +80,9 @@ def _numbers(values: Any) -> tuple[int, ...]:
 
 def _texts(values: Any) -> tuple[str, ...]:
     return tuple(map(str, values))
+
+
+_time = attrs.converters.optional(float)
 
 
 def _whole_if_any(claim: Claim) -> int:
@@ -94,8 +108,13 @@ class Claim:
     fence: int = attrs.field(converter=int)
     ttl: float = attrs.field(converter=float)
     expires_at: float = attrs.field(converter=float)
-    granted_at: float | None = attrs.field(default=None, converter=attrs.converters.optional(float))
+    granted_at: float | None = attrs.field(default=None, converter=_time)
     is_held: bool = attrs.field(default=False, converter=bool)
+    limit_at: float | None = attrs.field(default=None, converter=_time)
+    """The time limit with its grace. No renewal goes beyond it."""
+    grace_s: float = attrs.field(default=0.0, converter=float)
+    is_cancelled: bool = attrs.field(default=False, converter=bool)
+    job: str = attrs.field(default="", converter=str)
 
     cpus_milli: int = attrs.field(default=0, converter=int)
     memory_mb: int = attrs.field(default=0, converter=int, validator=attrs.validators.ge(0))
@@ -119,6 +138,8 @@ class Claim:
     """The `digest` of the request's secret."""
     adopted_by: int | None = attrs.field(default=None, converter=attrs.converters.optional(int))
     """The user of this node who has shown that secret."""
+    adopt_until: float | None = attrs.field(default=None, converter=_time)
+    """The end of the claim, as long as nobody has adopted it."""
 
     def to_plain(self) -> dict[str, Any]:
         return {name: getattr(self, name) for name in _FIELDS}
@@ -127,6 +148,21 @@ class Claim:
     def from_plain(cls, row: Mapping[str, Any]) -> Claim:
         """Reads the result of `to_plain`, also that of other releases. Raises TypeError or ValueError."""
         return cls(**{name: row[name] for name in _FIELDS if name in row})
+
+    def shifted(self, seconds: float) -> Claim:
+        """Returns the claim with all its times later by `seconds`."""
+        times = {name: getattr(self, name) for name in ("expires_at", "granted_at", "limit_at", "adopt_until")}
+        return attrs.evolve(self, **{name: at + seconds for name, at in times.items() if at is not None})
+
+    @property
+    def safe_until(self) -> float:
+        """The end of the lease, or the time limit if that comes first."""
+        return self.expires_at if self.limit_at is None else min(self.expires_at, self.limit_at)
+
+    @property
+    def ends_at(self) -> float:
+        """The time when the owner ends the claim, unless it is renewed or adopted."""
+        return min(self.safe_until, math.inf if self.adopt_until is None else self.adopt_until)
 
     @property
     def sums(self) -> Amounts:
@@ -156,7 +192,9 @@ class Claim:
             "gpu_share": self.gpu_milli / WHOLE,
             "gpu_memory_mb": self.gpu_memory_mb,
             "env": dict(self.env) or environment_of(self.uuids or self.gpus),
-            "expires_s": round(max(0.0, self.expires_at - now), 3),
+            "expires_s": round(max(0.0, self.safe_until - now), 3),
+            "limit_s": None if self.limit_at is None else round(max(0.0, self.limit_at - now), 3),
+            "cancelled": self.is_cancelled,
             "ttl_s": int(self.ttl),
             "since_s": None if self.granted_at is None else round(max(0.0, now - self.granted_at), 3),
             "state": "hold" if self.is_held else "lease",
@@ -164,6 +202,7 @@ class Claim:
             "uid": self.uid,
             "user": self.user or str(self.uid),
             "note": self.note,
+            "job": self.job or None,
         }
 
 

@@ -293,7 +293,7 @@ class Claims:
 
     def left(self, claim: Claim) -> float:
         """Returns the seconds until the claim ends."""
-        return max(0.0, claim.expires_at - self.now())
+        return max(0.0, claim.ends_at - self.now())
 
     def now(self) -> float:
         """Returns the time of the clock that claims and tickets use."""

@@ -51,14 +51,14 @@ class Ledger:
     @property
     def next_end(self) -> float:
         """Time when the first claim ends; infinity when there is none."""
-        return min((claim.expires_at for claim in self._claims.values()), default=float("inf"))
+        return min((claim.ends_at for claim in self._claims.values()), default=float("inf"))
 
     def get(self, claim_id: str) -> Claim | None:
         return self._claims.get(claim_id)
 
     def expire(self, now: float) -> tuple[Claim, ...]:
         """Removes the expired claims, and returns them."""
-        expired = tuple(claim for claim in self if claim.expires_at <= now)
+        expired = tuple(claim for claim in self if claim.ends_at <= now)
         for claim in expired:
             del self._claims[claim.claim_id]
         return expired
@@ -139,6 +139,9 @@ class Ledger:
             expires_at=now + (min(HOLD_SECONDS, request.ttl) if request.hold else request.ttl),
             granted_at=now,
             is_held=request.hold,
+            limit_at=None if request.limit_s is None else now + request.limit_s,
+            grace_s=request.grace_s,
+            job=request.job,
             cpus_milli=demand.cpus_milli,
             memory_mb=sums.get(MEMORY, 0),
             counters=demand.counters,
@@ -153,11 +156,12 @@ class Ledger:
             env=environment(chosen) | threads,
             is_tied=bool(chosen) and request.requirement is not None and gpus_implied(request.requirement) > 0,
             handover=digest(request.handover),
+            adopt_until=None if request.adopt_s is None or not request.handover else now + request.adopt_s,
         )
         return claim
 
     def adopt(self, claim: Claim, uid: int) -> None:
-        self._claims[claim.claim_id] = attrs.evolve(claim, adopted_by=uid)
+        self._claims[claim.claim_id] = attrs.evolve(claim, adopted_by=uid, adopt_until=None)
 
     def renew(self, claim_id: str, ttl: float | None, now: float, longest: float = LONGEST_TTL_SECONDS) -> Claim | None:
         """Extends a claim to `ttl` seconds from now. Returns None if it has ended: others may have its resources now.

@@ -192,6 +192,5 @@ class Store:
 
     def _shifted(self, claim: Claim, shift: float) -> Claim:
         """Moves the times of a claim by `shift` seconds, but its end to at most one TTL from now."""
-        granted_at = None if claim.granted_at is None else claim.granted_at + shift
-        expires_at = min(claim.expires_at + shift, self._clock.unix() + claim.ttl)
-        return attrs.evolve(claim, granted_at=granted_at, expires_at=expires_at)
+        claim = claim.shifted(shift)
+        return attrs.evolve(claim, expires_at=min(claim.expires_at, self._clock.unix() + claim.ttl))

@@ -1,0 +1,41 @@
+"""Claims that their node ends: at a time limit, or because nobody has adopted them."""
+
+import pytest
+import trio
+from shoal.agent.errors import BadArgument
+
+
+async def test_a_claim_ends_at_its_time_and_grace_despite_renewals_and_a_restart(open_lab):
+    async with open_lab(desk=0, box=1) as lab:
+        answer = await lab.call("desk", "reserve", claim_id="a", gpus=1, ttl_s=3000, time_s=900, grace_s=30, job="17_3")
+        (claim,) = answer["claims"]
+        assert (claim["job"], claim["limit_s"]) == ("17_3", pytest.approx(930, abs=20))
+        await lab.stop("box")
+        await lab.start("box")
+        renewed = await lab.call("box", "renew", claim_id="a", ttl_s=3000)
+        assert renewed["expires_s"] == renewed["limit_s"] <= claim["limit_s"]
+
+
+async def test_a_held_claim_is_lost_at_its_limit(open_lab):
+    async with open_lab(desk=0, box=1) as lab:
+        asked = {"claim_id": "a", "gpus": 1, "time_s": 0.8, "progress": False}
+        answers, _ = await lab["desk"]._begin("reserve_held", asked)
+        while "lost" not in (answer := await lab["desk"]._next(answers, 30)):
+            assert answer["renewed_s"] == pytest.approx(answer["limit_s"], abs=0.1)
+        assert "time limit" in answer["lost"]
+        await lab.until_empty()
+
+
+async def test_a_claim_that_nobody_adopts_ends(open_lab):
+    async with open_lab(desk=0, box=2) as lab:
+        for claim_id, seconds in (("taken", 600), ("left", 0.2)):
+            await lab.call("desk", "reserve", claim_id=claim_id, gpus=1, handover="secret", adopt_s=seconds)
+        await trio.sleep(0.3)
+        assert [claim.claim_id for claim in await lab["box"].claims()] == ["taken"]
+
+
+@pytest.mark.parametrize("bad", [{"time_s": 0}, {"time_s": "1h"}, {"grace_s": -1}, {"job": "a\x1b"}], ids=str)
+async def test_bad_terms_are_refused(open_lab, bad):
+    async with open_lab(box=1) as lab:
+        with pytest.raises(BadArgument, match=next(iter(bad))):
+            await lab.call("box", "claim", claim_id="a", gpus=1, **bad)
