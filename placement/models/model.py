@@ -24,6 +24,21 @@ class Tuning(enum.StrEnum):
     QLORA = "qlora"
 
 
+class Engine(enum.StrEnum):
+    """The programs whose defaults are known."""
+
+    OLLAMA = "ollama"
+    LLAMA_CPP = "llama.cpp"
+    VLLM = "vllm"
+
+
+CACHE_BITS = {
+    "f32": 32.0, "f16": 16.0, "bf16": 16.0, "q8_0": 8.5, "q5_1": 6.0, "q5_0": 5.5, "q4_1": 5.0, "q4_0": 4.5,
+    "iq4_nl": 4.5, "fp8": 8.0, "nvfp4": 4.5,
+}  # fmt: skip
+"""Bits of one number in each type of cache, with its share of the block's scale."""
+
+
 class ModelShape(NamedTuple):
     """The dimensions of attention. They decide how much memory a token of context takes."""
 
@@ -50,8 +65,17 @@ class Model:
     shape: ModelShape | None = None
     context: int = 0
     tuning: Tuning | None = None
-    flash_attention: bool = False
     is_given: bool = True
+    engine: Engine | None = None
+    """The program that runs it. Its defaults then apply, instead of the usual ones."""
+    flash_attention: bool = True
+    key_type: str = ""
+    """The type of the cached keys, from `CACHE_BITS`; empty for 16 bits."""
+    value_type: str = ""
+    parallel: int = 0
+    """The sequences that are served at once. In ollama each has the whole `context`; in other engines they share it."""
+    gpu_fraction: float = 0.0
+    """The part of each GPU to which vLLM is limited; 0 if its command sets none."""
 
     @property
     def has_size(self) -> bool:
