@@ -33,6 +33,10 @@ def record(release, agents, directory):
     outcomes = scene.run(release, agent, (*claims, *scene.STORING))
     assert not any(outcome["code"] for outcome in outcomes), outcomes
     agent.stop()
+    if (agent.state / "claims.changes").exists():  # only a killed agent leaves claims in that log
+        outcomes = scene.run(release, agent.start().ready(), scene.LOGGED_CLAIMS)
+        agent.kill()
+        assert not any(outcome["code"] for outcome in outcomes), outcomes
     shutil.rmtree(folder / "state", ignore_errors=True)
     shutil.copytree(agent.state, folder / "state", ignore=shutil.ignore_patterns("lock"))
 

@@ -2,6 +2,7 @@
 
 import base64
 import json
+import re
 import shlex
 import subprocess
 import sys
@@ -68,7 +69,11 @@ def run(release, agent, commands, form="json"):
     for name, text in _TASK_FILES.items():
         (agent.socket.parent / name).write_text(text)
     plain = _WITHOUT_FORMAT if release == "d138bc4" else ()
-    words = [shlex.split(command if command.startswith(plain) else f"{command} -o {form}") for command in commands]
+    # The flag goes before the `--` of exec.
+    formatted = [
+        each if each.startswith(plain) else re.sub("(?= -- )|$", f" -o {form}", each, count=1) for each in commands
+    ]
+    words = [shlex.split(command) for command in formatted]
     done = subprocess.run(
         [*python(release), HERE / "run_commands.py"],
         input=json.dumps(words),
@@ -116,4 +121,11 @@ STORING_CLAIMS = (
     "claim --id memory --memory 8GiB --ttl 1h --note training",
     "claim --id card --gpu 1 --memory 1GiB --ttl 1h",
     "weight 50",
+)
+LOGGED_CLAIMS = (
+    "uncordon",
+    "claim --id gone --cpus 1 --ttl 1h",
+    "claim --id share --gpus 0.25 --cpus 2 --ttl 1h",
+    "release gone",
+    "cordon",
 )

@@ -28,7 +28,7 @@ def test_all_releases_share_members_labels_history_and_keys(agents, directory, e
     eventually(lambda: all(agent.states()[TODAY] == "left" for agent in made[:-1]), "the leave")
 
 
-@pytest.mark.parametrize(("asking", "owning"), [("1004c0c", TODAY), (TODAY, "1004c0c")])
+@pytest.mark.parametrize(("asking", "owning"), [pair for old in RELEASES[1:] for pair in ((old, TODAY), (TODAY, old))])
 def test_claims_across_releases(agents, directory, eventually, asking, owning):
     asker, owner = scene.start(agents, directory, asker=(asking, scene.PLAIN), owner=(owning, scene.GPU_BOX))
 
@@ -62,7 +62,7 @@ def test_claims_across_releases(agents, directory, eventually, asking, owning):
     eventually(lambda: seen() == ([], 0), "the releases in gossip")
 
 
-def test_reserve_on_a_node_of_the_last_release(agents, directory, eventually):
+def test_reserve_on_a_node_of_the_second_release(agents, directory, eventually):
     asker, owner = scene.start(agents, directory, asker=(TODAY, scene.PLAIN), owner=("1004c0c", scene.GPU_BOX))
     with asker.client() as client:
         with client.reserve_group(2, gpus=1, node="owner") as group:
@@ -79,8 +79,9 @@ def test_reserve_on_a_node_of_the_last_release(agents, directory, eventually):
         assert "older" in refused["reason"]
 
 
-def test_an_upgrade_in_place_keeps_the_node_and_its_claims(agents, directory, eventually):
-    asker, owner = scene.start(agents, directory, asker=("1004c0c", scene.PLAIN), owner=("1004c0c", scene.GPU_BOX))
+@pytest.mark.parametrize("release", RELEASES[1:])
+def test_an_upgrade_in_place_keeps_the_node_and_its_claims(agents, directory, eventually, release):
+    asker, owner = scene.start(agents, directory, asker=(release, scene.PLAIN), owner=(release, scene.GPU_BOX))
     wanted = {"claim_id": "job", "node": "owner"}
     before = asker.call("claim", {**wanted, "gpus": [1], "memory_mb": 4096, "ttl_s": 600})
     owner.stop()

@@ -29,18 +29,26 @@ def as_if_just_written(value, here, written):
     return value + int(time.time() - written) if is_time else value
 
 
+def checksum(text):
+    return hashlib.blake2b(text.encode(), digest_size=8).hexdigest()
+
+
 def install(release, state, peer):
     """Copies the directory of a release, with the modes that the release gave it. `peer`: the other node's address."""
     texts = {file.name: file.read_text() for file in (scene.HERE / release / "state").iterdir()}
     identity = json.loads(texts["identity.json"])["value"]
     here = {"machine": machine_id(), **Clock().mark()}
     state.mkdir(0o750)
+    for line in texts.pop("claims.changes", "").splitlines():
+        change = as_if_just_written(json.loads(line.partition(" ")[2]), here, identity["generation"] / 1000)
+        with (state / "claims.changes").open("a") as log:
+            print(checksum(json.dumps(change)), json.dumps(change), file=log)
+        (state / "claims.changes").chmod(0o600)
     for name, text in texts.items():
         stored = json.loads(re.sub(r"127\.0\.0\.1:\d+", peer, text))["value"]
         value = as_if_just_written(stored, here, identity["generation"] / 1000)
-        canonical = json.dumps(value, sort_keys=True, separators=(",", ":")).encode()
-        checksum = hashlib.blake2b(canonical, digest_size=8).hexdigest()
-        (state / name).write_text(json.dumps({"sum": checksum, "value": value}))
+        canonical = json.dumps(value, sort_keys=True, separators=(",", ":"))
+        (state / name).write_text(json.dumps({"sum": checksum(canonical), "value": value}))
         (state / name).chmod(0o644 if release == "d138bc4" and name != "keys.json" else 0o600)
     return identity
 
@@ -69,15 +77,21 @@ def test_the_state_of_a_release_opens_whole(agents, directory, release):
     if release == "d138bc4":
         return
 
-    assert (row["weight"], row["gpus_taken"]) == (50, [1])
+    first = 2
+    if release != "1004c0c":
+        first, share = 6, agent.call("claims")["claims"][-1]
+        assert (share["claim_id"], share["cpus"], share["gpus"], share["gpu_share"]) == ("share", 2, [0], 0.25)
+        assert agent.call("release", {"claim_id": "share"})["released"]
+    assert row["weight"] == 50
+    assert 1 in row["gpus_taken"]
     claims = [
         [each[key] for key in ("claim_id", "memory_mb", "gpus", "fence", "note")]
         for each in agent.call("claims")["claims"]
     ]
-    assert claims == [["memory", 8192, [], 2, "training"], ["card", 1024, [1], 3, ""]]
+    assert claims == [["memory", 8192, [], first, "training"], ["card", 1024, [1], first + 1, ""]]
     agent.call("uncordon")
     assert not agent.call("claim", {"claim_id": "same", "gpus": [1]})["granted"]
     other = agent.call("claim", {"claim_id": "other", "gpus": 1})
-    assert (other["gpus"], other["fence"] > 3) == ([0], True)
+    assert (other["gpus"], other["fence"] > first + 1) == ([0], True)
     assert agent.call("renew", {"claim_id": "card"})["expires_s"] > 3000
     assert agent.call("release", {"claim_id": "card"})["released"]

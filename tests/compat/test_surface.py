@@ -23,6 +23,7 @@ EXCEPTED = {
         "call shoal.capabilities.RequirementWarning(",
     ),
     "1004c0c": (),
+    "78ccd073": (),
 }
 _VARIABLE = (Parameter.VAR_POSITIONAL, Parameter.VAR_KEYWORD)
 
