@@ -15,7 +15,7 @@ from collections.abc import Iterable, Sequence
 
 from ..errors import ShoalError, TryAgain, UsageError
 from .output import aligned, report
-from .table import COMMANDS
+from .table import COMMANDS, SECTIONS
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -39,18 +39,18 @@ LEADING = ("--socket", "--output", "-o")
 _SETS_SOCKET = ("run", "config check", "config show")
 _HELP = ("-h", "--help")
 _SEE_HELP = "shoal --help lists the commands"
-_SHOWN_EXAMPLES = ("run", "members", "find", "place", "explain")
+_SHOWN_EXAMPLES = ("init", "exec", "gpus", "members", "find")
 _USAGE = """\
 usage: shoal [--socket PATH] [-o FORMAT] COMMAND ...
 
-Tracks the machines of a cluster and their hardware, and chooses the best machine for a task.
+Knows the hardware of a cluster without a server, chooses the best machines for work, and runs jobs there.
 
 {commands}
 
 Commands reach the agent at --socket, else at SHOAL_API_SOCKET, else at the user's own socket or
 /run/shoal/api.sock. Help for one command: shoal COMMAND --help.
 
-examples:
+Examples:
 {examples}"""
 # Exit codes that shells use after a closed pipe and after Ctrl-C.
 _CLOSED_PIPE = 128 + 13
@@ -193,8 +193,10 @@ def _without_socket(name: str, leading: list[str]) -> list[str]:
 
 
 def usage() -> str:
+    lines = dict(zip(COMMANDS, _summaries(COMMANDS).splitlines(), strict=True))
+    sections = ("\n".join([f"{title}:", *(lines[name] for name in names)]) for title, names in SECTIONS.items())
     return _USAGE.format(
-        commands=_summaries(COMMANDS), examples="\n".join(f"  {COMMANDS[name][2]}" for name in _SHOWN_EXAMPLES)
+        commands="\n\n".join(sections), examples="\n".join(f"  {COMMANDS[name][2]}" for name in _SHOWN_EXAMPLES)
     )
 
 

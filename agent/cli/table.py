@@ -4,129 +4,155 @@ A command has one entry here, and a function of the same name with `@command` in
 no command.
 """
 
-# Command -> its module in `commands/`, its line in the help, and an example for the end of its own help.
-COMMANDS = {
-    "init": (
-        "init",
-        "set up this machine and start its agent: in a new cluster, or by a token",
-        "shoal init --join TOKEN",
-    ),
-    "invite": ("init", "print the command with which another machine joins this cluster", "shoal invite"),
-    "run": (
-        "agent",
-        "run the agent of this machine",
-        "shoal run --bind 10.0.0.7 --join 10.0.0.8 --key-file /etc/shoal/gossip.key",
-    ),
-    "demo": ("agent", "start five local agents, query them, kill one, run jobs, and stop", "shoal demo --keep"),
-    "status": ("queries", "show the state of this node's agent", "shoal status -o json"),
-    "members": (
-        "queries",
-        "list all nodes of the cluster",
-        "shoal members region=us-east --sort load --columns name,load,free,label:zone",
-    ),
-    "show": ("queries", "show all details of a node", "shoal show gpu-box"),
-    "find": (
-        "placement",
-        "list the nodes that satisfy a requirement, least loaded first",
-        "shoal find 'gpu_nvidia, gpu_vram_mb>=20GiB' --limit 3",
-    ),
-    "place": (
-        "placement",
-        "choose the best nodes for a task, or explain why none fits",
-        "shoal place run a 7b model with ollama --memory 8GiB",
-    ),
-    "explain": (
-        "placement",
-        "explain why nodes do or do not satisfy a requirement",
-        "shoal explain 'gpu_vram_mb>=20GiB' gpu-box",
-    ),
-    "observe": (
-        "history",
-        "record how a run on a node went, for later placements",
-        "shoal observe gpu-box run a 7b model --took 90s --peak-ram 7.5GiB",
-    ),
-    "fail": (
-        "history",
-        "record that a node failed at a kind of work; placement avoids the node for a day or more",
-        "shoal fail gpu-box exec-crash run a 7b model",
-    ),
-    "override": ("history", "ignore recorded failures of a node", "shoal override gpu-box run a 7b model"),
-    "history": ("history", "list the recorded runs and failures of all nodes", "shoal history gpu-box --since 2d"),
-    "top": (
-        "top",
-        "show GPUs, claims, load and events live in the terminal",
-        "shoal top --filter 'region=us-east' --sort mem",
-    ),
-    "watch": ("watch", "print changes of the cluster as they happen", "shoal watch -o jsonl"),
-    "wait": (
-        "queries",
-        "wait until enough nodes are alive, or have given amounts free",
-        "shoal wait --members 3 --matching gpu_nvidia --timeout 2m",
-    ),
-    "join": ("control", "join a cluster through the addresses of its nodes", "shoal join 10.0.0.8:7931"),
-    "leave": ("control", "leave the cluster and stop the agent", "shoal leave"),
-    "forget": ("control", "remove a dead node from all lists", "shoal forget old-box"),
-    "cordon": ("control", "stop placing new work on a node", "shoal cordon --reason 'new disks'"),
-    "uncordon": ("control", "place new work on a node again", "shoal uncordon"),
-    "drain": (
-        "control",
-        "stop placing new work on a node, and ask its running work to end",
-        "shoal drain --deadline 30m --reason 'kernel update'",
-    ),
-    "weight": ("control", "set a node's share of new work, from 0 to 100", "shoal weight 50"),
-    "exec": (
-        "resources.exec",
-        "claim CPUs, memory or GPUs on the best node, and run a command there",
-        "shoal exec --gpu-memory 20GiB --cpus 4 --wait -- python train.py",
-    ),
-    "gpus": ("resources.gpus", "list the GPUs of the cluster, and who uses them", "shoal gpus 'gpu_vram_mb>=20GiB'"),
-    "claim": (
-        "resources.claims",
-        "reserve CPUs, memory and GPUs for a limited time",
-        "shoal claim --anywhere --gpus 0.5 --memory 8GiB --ttl 1h --note training",
-    ),
-    "renew": ("resources.claims", "extend a claim", "shoal renew 5f0c1d --ttl 1h"),
-    "release": ("resources.claims", "end a claim", "shoal release 5f0c1d"),
-    "claims": ("resources.claims", "list the claims on a node, or all claims and waiters", "shoal claims --all"),
-    "labels list": (
-        "control",
-        "list the labels set by configuration and operators, and who set them",
-        "shoal labels list -o json",
-    ),
-    "labels set": ("control", "set labels of this node", "shoal labels set rack=7 zone=west"),
-    "labels unset": ("control", "remove labels of this node", "shoal labels unset rack"),
-    "reload": ("control", "detect this machine's hardware and read the configured labels again", "shoal reload"),
-    "doctor": ("doctor", "find problems of this node and its cluster, and suggest fixes", "shoal doctor -o json"),
-    "keys gen": ("keys", "make a key for a cluster; needs no agent", "shoal keys gen --out gossip.key"),
-    "keys list": ("keys", "list the keys of the cluster, and how many nodes have each", "shoal keys list"),
-    "keys install": ("keys", "install another key on all nodes, for decryption", "shoal keys install gossip.key"),
-    "keys use": ("keys", "encrypt with an installed key, on all nodes", "shoal keys use 1a2b3c4d"),
-    "keys remove": ("keys", "remove a key on all nodes", "shoal keys remove 1a2b3c4d --now"),
-    "keys rotate": (
-        "keys",
-        "replace the key on all nodes: install the new key, use it, remove the old one",
-        "shoal keys rotate gossip.key --timeout 10m",
-    ),
-    "detect": ("detect", "show this machine's hardware and software; needs no agent", "shoal detect --explain"),
-    "simulate": (
-        "simulate",
-        "simulate a large cluster with packet loss and crashes",
-        "shoal simulate --nodes 200 --loss 0.05 --crash 3",
-    ),
-    "config check": ("agent", "check the configuration for mistakes", "shoal config check --config ./shoal.toml"),
-    "config example": ("agent", "print an example file with every setting and its default", "shoal config example"),
-    "config show": (
-        "agent",
-        "show the settings that shoal run would use, and their sources",
-        "shoal config show --origin",
-    ),
-    "system install": (
-        "system",
-        "install the service of this machine: unit files, manual, completion",
-        "shoal system install --dry-run",
-    ),
-    "system uninstall": ("system", "stop the service and remove its files", "shoal system uninstall --dry-run"),
-    "completion": ("completion", "print a completion script for bash, zsh or fish", "shoal completion bash"),
-    "manual": ("manual", "print a manual page; view it with man -l", "shoal manual shoal.1"),
-    "version": ("agent", "print the version of shoal", "shoal version -o json"),
+# Heading in the help, everyday ones first -> command -> its module in `commands/`, its line in the help, and an example
+# for the end of its own help.
+SECTIONS = {
+    "Run jobs": {
+        "exec": (
+            "resources.exec",
+            "claim CPUs, memory or GPUs on the best node, and run a command there",
+            "shoal exec --gpu-memory 20GiB --cpus 4 --wait -- python train.py",
+        )
+    },
+    "See the cluster": {
+        "gpus": (
+            "resources.gpus",
+            "list the GPUs of the cluster, and who uses them",
+            "shoal gpus 'gpu_vram_mb>=20GiB'",
+        ),
+        "claims": ("resources.claims", "list the claims on a node, or all claims and waiters", "shoal claims --all"),
+        "top": (
+            "top",
+            "show GPUs, claims, load and events live in the terminal",
+            "shoal top --filter 'region=us-east' --sort mem",
+        ),
+        "members": (
+            "queries",
+            "list all nodes of the cluster",
+            "shoal members region=us-east --sort load --columns name,load,free,label:zone",
+        ),
+        "show": ("queries", "show all details of a node", "shoal show gpu-box"),
+        "status": ("queries", "show the state of this node's agent", "shoal status -o json"),
+        "watch": ("watch", "print changes of the cluster as they happen", "shoal watch -o jsonl"),
+    },
+    "Choose nodes": {
+        "find": (
+            "placement",
+            "list the nodes that satisfy a requirement, least loaded first",
+            "shoal find 'gpu_nvidia, gpu_vram_mb>=20GiB' --limit 3",
+        ),
+        "place": (
+            "placement",
+            "choose the best nodes for a task, or explain why none fits",
+            "shoal place run a 7b model with ollama --memory 8GiB",
+        ),
+        "explain": (
+            "placement",
+            "explain why nodes do or do not satisfy a requirement",
+            "shoal explain 'gpu_vram_mb>=20GiB' gpu-box",
+        ),
+        "wait": (
+            "queries",
+            "wait until enough nodes are alive, or have given amounts free",
+            "shoal wait --members 3 --matching gpu_nvidia --timeout 2m",
+        ),
+    },
+    "Set up": {
+        "init": (
+            "init",
+            "set up this machine and start its agent: in a new cluster, or by a token",
+            "shoal init --join TOKEN",
+        ),
+        "invite": ("init", "print the command with which another machine joins this cluster", "shoal invite"),
+        "doctor": ("doctor", "find problems of this node and its cluster, and suggest fixes", "shoal doctor -o json"),
+        "demo": ("agent", "start five local agents, query them, kill one, run jobs, and stop", "shoal demo --keep"),
+        "detect": ("detect", "show this machine's hardware and software; needs no agent", "shoal detect --explain"),
+        "run": (
+            "agent",
+            "run the agent of this machine",
+            "shoal run --bind 10.0.0.7 --join 10.0.0.8 --key-file /etc/shoal/gossip.key",
+        ),
+        "join": ("control", "join a cluster through the addresses of its nodes", "shoal join 10.0.0.8:7931"),
+        "leave": ("control", "leave the cluster and stop the agent", "shoal leave"),
+    },
+    "Reserve without running a job": {
+        "claim": (
+            "resources.claims",
+            "reserve CPUs, memory and GPUs for a limited time",
+            "shoal claim --anywhere --gpus 0.5 --memory 8GiB --ttl 1h --note training",
+        ),
+        "renew": ("resources.claims", "extend a claim", "shoal renew 5f0c1d --ttl 1h"),
+        "release": ("resources.claims", "end a claim", "shoal release 5f0c1d"),
+    },
+    "Manage nodes": {
+        "cordon": ("control", "stop placing new work on a node", "shoal cordon --reason 'new disks'"),
+        "uncordon": ("control", "place new work on a node again", "shoal uncordon"),
+        "drain": (
+            "control",
+            "stop placing new work on a node, and ask its running work to end",
+            "shoal drain --deadline 30m --reason 'kernel update'",
+        ),
+        "weight": ("control", "set a node's share of new work, from 0 to 100", "shoal weight 50"),
+        "forget": ("control", "remove a dead node from all lists", "shoal forget old-box"),
+        "labels list": (
+            "control",
+            "list the labels set by configuration and operators, and who set them",
+            "shoal labels list -o json",
+        ),
+        "labels set": ("control", "set labels of this node", "shoal labels set rack=7 zone=west"),
+        "labels unset": ("control", "remove labels of this node", "shoal labels unset rack"),
+        "reload": ("control", "detect this machine's hardware and read the configured labels again", "shoal reload"),
+    },
+    "Steer placement by past runs": {
+        "history": ("history", "list the recorded runs and failures of all nodes", "shoal history gpu-box --since 2d"),
+        "observe": (
+            "history",
+            "record how a run on a node went, for later placements",
+            "shoal observe gpu-box run a 7b model --took 90s --peak-ram 7.5GiB",
+        ),
+        "fail": (
+            "history",
+            "record that a node failed at a kind of work; placement avoids the node for a day or more",
+            "shoal fail gpu-box exec-crash run a 7b model",
+        ),
+        "override": ("history", "ignore recorded failures of a node", "shoal override gpu-box run a 7b model"),
+    },
+    "Keys": {
+        "keys gen": ("keys", "make a key for a cluster; needs no agent", "shoal keys gen --out gossip.key"),
+        "keys list": ("keys", "list the keys of the cluster, and how many nodes have each", "shoal keys list"),
+        "keys install": ("keys", "install another key on all nodes, for decryption", "shoal keys install gossip.key"),
+        "keys use": ("keys", "encrypt with an installed key, on all nodes", "shoal keys use 1a2b3c4d"),
+        "keys remove": ("keys", "remove a key on all nodes", "shoal keys remove 1a2b3c4d --now"),
+        "keys rotate": (
+            "keys",
+            "replace the key on all nodes: install the new key, use it, remove the old one",
+            "shoal keys rotate gossip.key --timeout 10m",
+        ),
+    },
+    "Configuration and service": {
+        "config check": ("agent", "check the configuration for mistakes", "shoal config check --config ./shoal.toml"),
+        "config example": ("agent", "print an example file with every setting and its default", "shoal config example"),
+        "config show": (
+            "agent",
+            "show the settings that shoal run would use, and their sources",
+            "shoal config show --origin",
+        ),
+        "system install": (
+            "system",
+            "install the service of this machine: unit files, manual, completion",
+            "shoal system install --dry-run",
+        ),
+        "system uninstall": ("system", "stop the service and remove its files", "shoal system uninstall --dry-run"),
+    },
+    "Other": {
+        "simulate": (
+            "simulate",
+            "simulate a large cluster with packet loss and crashes",
+            "shoal simulate --nodes 200 --loss 0.05 --crash 3",
+        ),
+        "completion": ("completion", "print a completion script for bash, zsh or fish", "shoal completion bash"),
+        "manual": ("manual", "print a manual page; view it with man -l", "shoal manual shoal.1"),
+        "version": ("agent", "print the version of shoal", "shoal version -o json"),
+    },
 }
+COMMANDS = {name: entry for section in SECTIONS.values() for name, entry in section.items()}
