@@ -1,0 +1,58 @@
+"""The environment of a program that runs under a claim. `shoal exec`, `Claim.environ` and the actors share it.
+
+A claim comes from another node, so only the variables of `OF_CLAIMS` are taken from it, and never PATH or LD_PRELOAD.
+"""
+
+from __future__ import annotations
+
+TYPE_CHECKING = False
+if TYPE_CHECKING:
+    from collections.abc import Mapping
+    from typing import Any
+
+_THREADS = "OMP_NUM_THREADS"
+# Repeats the number of threads that a claim has set, so that a job within that job does not take it for the user's.
+_CLAIMED_THREADS = "SHOAL_THREADS"
+_SELECTORS = frozenset({
+    "CUDA_VISIBLE_DEVICES", "ROCR_VISIBLE_DEVICES", "HIP_VISIBLE_DEVICES", "ZE_AFFINITY_MASK",
+    "GGML_VK_VISIBLE_DEVICES", "DRI_PRIME",
+})  # fmt: skip
+
+OF_CLAIMS = _SELECTORS | {"ZE_FLAT_DEVICE_HIERARCHY", "OLLAMA_VULKAN", _THREADS}
+"""The variables that the `env` of a claim may set."""
+NOT_INHERITED = _SELECTORS | {"GPU_DEVICE_ORDINAL", "SHOAL_GPU_UUIDS", _CLAIMED_THREADS}
+"""An earlier choice of GPUs. Runtimes apply these on top of each other, so one of them could hide the claimed GPU."""
+
+
+def environment_for(claim: Mapping[str, Any], inherited: Mapping[str, str]) -> dict[str, str]:
+    """Returns the whole environment for a program on the claim's node: `inherited`, confined to the claimed GPUs.
+
+    The user's own OMP_NUM_THREADS stays. A claim without `env`, such as a refused one, changes nothing.
+    """
+    given: Mapping[str, str] = claim.get("env") or {}
+    if not given:
+        return dict(inherited)
+    kept = {name: value for name, value in inherited.items() if name not in NOT_INHERITED}
+    if kept.get(_THREADS) in ("", inherited.get(_CLAIMED_THREADS)):
+        kept.pop(_THREADS, None)
+    if inherited.get("GGML_VK_VISIBLE_DEVICES") == "":  # an outer claim has closed Vulkan
+        kept.pop("OLLAMA_VULKAN", None)
+    assigned = {name: value for name, value in given.items() if name in OF_CLAIMS}
+    if _THREADS in kept:
+        assigned.pop(_THREADS, None)
+    elif _THREADS in assigned:
+        assigned[_CLAIMED_THREADS] = assigned[_THREADS]
+    assigned["SHOAL_GPU_UUIDS"] = ",".join(claim.get("gpu_uuids") or ())
+    return kept | assigned | _by_number(claim, assigned)
+
+
+def _by_number(claim: Mapping[str, Any], assigned: Mapping[str, str]) -> dict[str, str]:
+    """Selects NVIDIA cards by number where the owner is sure of it. DeepSpeed and vLLM up to 0.23 fail on a uuid.
+
+    The numbers are not in `env`, because release 0.2.0 would pass them on without the order that they count in.
+    """
+    numbers = ",".join(str(int(number)) for number in claim.get("cuda_numbers") or ())
+    if not numbers:
+        return {}
+    same = {"HIP_VISIBLE_DEVICES": numbers} if "HIP_VISIBLE_DEVICES" in assigned else {}  # Ray wants both equal
+    return {"CUDA_VISIBLE_DEVICES": numbers, "CUDA_DEVICE_ORDER": "PCI_BUS_ID", **same}
