@@ -48,6 +48,8 @@ class Probe:
     nacks: set[bytes] = attrs.Factory(set[bytes])
     tcp: Outcome | None = None
     """Result of the TCP fallback: the frame of an ack, a refusal, or a timeout. None until there is a result."""
+    restarted: bool = False
+    """True if a later run of the target answered over TCP. The ping over UDP then found no agent."""
     done: bool = False
     send_failed: bool = False
     """True if the ping never left this machine, which is not the target's fault."""

@@ -227,7 +227,7 @@ class Prober:
         ack = self._core.decode_reply(outcome)
         if not isinstance(ack, Ack) or ack.sender.node_id != probe.target or ack.request != request:
             return None
-        probe.tcp = outcome
+        probe.tcp, probe.restarted = outcome, ack.sender.generation > probe.generation
         return ack
 
     def _end_early(self, probe: Probe, now: float) -> None:
@@ -245,7 +245,7 @@ class Prober:
         if isinstance(probe.tcp, bytes):
             core.count("probes acked by stream")
             core.health.improve()
-            if entry is not None and not entry.udp_broken:
+            if entry is not None and not entry.udp_broken and not probe.restarted:
                 core.table.edit(probe.target).udp_broken = True
                 core.report_change(probe.target, ChangeKind.UDP_BROKEN)
             return

@@ -254,6 +254,19 @@ def test_when_tcp_answers_the_node_lives_and_its_udp_is_broken(kit, bench):
     assert Changed(kit.id(five.target), ChangeKind.UDP_WORKS) in late
 
 
+def test_a_restart_between_the_two_pings_is_no_broken_udp(kit, bench):
+    five = bench(5)
+    ping, effects = five.probe(1.0)
+    asked = five.fire(effects, Purpose.DIRECT, 1.5)
+    (ask,) = [e for e in asked if isinstance(e, Ask)]
+    successor = kit.speaker(five.target, generation=kit.speaker(five.target).generation + 1)
+    ack = wire.pack_header(wire.ACK, ping.request, successor, 0, NO_SUMMARY)
+    five.node.answered(ask.token, kit.frames.wrap(ack), 1.6)
+    assert Changed(kit.id(five.target), ChangeKind.UDP_BROKEN) not in five.fire(asked, Purpose.ROUND, 2.0)
+    assert five.shown() is State.ALIVE
+    assert not five.node.member(kit.id(five.target)).udp_broken
+
+
 def test_an_ack_over_tcp_tells_vitals_and_that_tables_differ_as_any_other(kit, bench):
     """A node without UDP receives no gossip. It learns what it missed only from the state that streams report."""
     five = bench(5)
