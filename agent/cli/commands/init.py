@@ -90,14 +90,21 @@ def _own_invitation(plan: Plan) -> Invitation:
 
 
 def _start(options: argparse.Namespace, plan: Plan, places: Places, invitation: Invitation | None) -> Answer:
+    from ..init.address import bound_address, same_address_hint
     from ..init.launch import await_join, count_nodes, has_systemd, problems_of, start, status_of
 
     if options.no_start or (places.is_service and not has_systemd()):
         return {"started": False, "address": None, "nodes": None}
     _say(options, start(plan, places))
     address = (status_of(plan.config) or {}).get("addr")
-    has_others = invitation is not None and any(address_text(seed) != address for seed in invitation.seeds)
-    nodes = await_join(plan.config, options.timeout) if has_others else count_nodes(plan.config)
+    seeds = () if invitation is None else invitation.seeds
+    # A token with only this node's address may be another machine's. The first machine has no seeds, or says --bind.
+    is_first = all(address_text(seed) == address for seed in seeds) and (options.bind or not plan.config.gossip.seeds)
+    if seeds and not is_first:
+        hint = same_address_hint(seeds, bound_address(plan.config.gossip)[1])
+        nodes = await_join(plan.config, options.timeout, hint)
+    else:
+        nodes = count_nodes(plan.config)
     output.warn(*(f"{finding['what']}; {finding['todo']}" for finding in problems_of(plan.config)))
     return {"started": True, "address": address, "nodes": nodes}
 

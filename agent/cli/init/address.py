@@ -12,7 +12,12 @@ from ...config.settings import GossipConfig
 from ...errors import NoRoute, UsageError
 from ...net.advertise import advertised, own_addresses
 from ...net.choice import choose, with_port
-from ...net.interfaces import local_addresses
+from ...net.interfaces import LocalAddress, local_addresses
+
+# VirtualBox and QEMU give every virtual machine this address, behind a NAT of its own.
+_PRIVATE_NAT = "10.0.2.15"
+# Beginnings of the interfaces that lead only to this machine's own containers and virtual machines.
+_INNER = ("docker", "br-", "virbr", "podman", "cni", "lxcbr", "lxdbr")
 
 
 def chosen_bind(seeds: Sequence[Address]) -> str:
@@ -27,7 +32,9 @@ def chosen_bind(seeds: Sequence[Address]) -> str:
     try:
         (host, _), _ = advertised(None, ("::", GOSSIP_PORT), seeds)
     except NoRoute:
-        host = _only_address()
+        host = _only_address(own_addresses(v6=False) or own_addresses(v6=True))
+    if not seeds and host == _PRIVATE_NAT and (others := other_addresses(host)):
+        host = _only_address([str(address.host) for address in others])
     for address in local_addresses() if is_elsewhere(host) else ():
         rule = OwnAddress(network=address.network)
         if str(address.host) == host and address.network is not None and choose(rule).host == host:
@@ -35,8 +42,27 @@ def chosen_bind(seeds: Sequence[Address]) -> str:
     return address_text((host, GOSSIP_PORT))
 
 
-def _only_address() -> str:
-    hosts = own_addresses(v6=False) or own_addresses(v6=True)
+def other_addresses(host: str) -> list[LocalAddress]:
+    """Returns the IPv4 addresses besides `host` at which other machines may reach this one."""
+    usable = set(own_addresses(v6=False)) - {host}
+    return [each for each in local_addresses() if str(each.host) in usable and not each.interface.startswith(_INNER)]
+
+
+def same_address_hint(seeds: Sequence[Address], own_port: int) -> str | None:
+    """Says what to do if the token's addresses lead to this very node; None if they do not."""
+    own = own_addresses(v6=True)
+    if not all(host in own and port == own_port for host, port in seeds):
+        return None
+    host = seeds[0][0]
+    shared = " or ".join(str(each.network or each.host) for each in other_addresses(host))
+    return (
+        f"the token's address {host} is this machine's own too, as behind the NAT of virtual machines. Run shoal init"
+        f" --force --bind {shared or 'NETWORK'} on the first machine, with a network that both share; then join here"
+        f" with the new token, --force and the same --bind. On the first machine itself, add --force --bind {host}"
+    )
+
+
+def _only_address(hosts: Sequence[str]) -> str:
     if not hosts:
         hint = "connect the network; for a cluster on this machine alone, add --bind 127.0.0.1"
         raise UsageError("this machine has no address that other machines can reach", hint=hint)

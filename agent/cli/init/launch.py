@@ -26,6 +26,7 @@ _LOG = "agent.log"
 _START_SECONDS = 45.0
 _POLL_SECONDS = 0.05
 _LOG_LINES = 5
+_SAME_NAME = ("names", "warning")
 
 
 def status_of(config: Config) -> Answer | None:
@@ -123,10 +124,12 @@ def count_nodes(config: Config) -> int:
 
 
 def problems_of(config: Config) -> list[Answer]:
-    return [finding for finding in _call(config, "doctor")["findings"] if finding["level"] == "problem"]
+    """Returns the doctor's problems, and its warning of nodes with the same name: ssh could reach the wrong one."""
+    findings = _call(config, "doctor")["findings"]
+    return [each for each in findings if each["level"] == "problem" or (each["check"], each["level"]) == _SAME_NAME]
 
 
-def await_join(config: Config, seconds: float) -> int:
+def await_join(config: Config, seconds: float, hint: str | None) -> int:
     """Waits until the node knows the cluster, and returns the number of its nodes.
 
     Raises:
@@ -138,7 +141,7 @@ def await_join(config: Config, seconds: float) -> int:
     reasons = "".join(f"\n  {finding['what']}\n    {finding['todo']}" for finding in problems_of(config))
     raise TryAgain(
         f"not joined after {seconds:g} s; {counted(count_nodes(config), 'node')} known{reasons}",
-        hint="the agent keeps trying, and shoal doctor shows how it goes; to use another token, add --force",
+        hint=hint or "the agent keeps trying, and shoal doctor shows how it goes; to use another token, add --force",
     )
 
 

@@ -157,6 +157,33 @@ def test_the_address_is_chosen_only_where_it_is_clear(machine):
     assert "address    172.17.0.1:7931" in alpha.shoal("init", "--no-start")
 
 
+def behind_nat(machine, address):
+    """Returns two machines that share a network, and have the same address on their default route."""
+    pair = machine("alpha"), machine("beta")
+    for each in pair:
+        link = "ip link add nat type veth peer name end; ip link set nat up; ip link set end up"
+        each.run("sh", "-ec", f"{link}; ip address add {address}.15/24 dev nat; ip route add default via {address}.2")
+    return pair
+
+
+def test_virtual_machines_join_over_the_network_that_they_share_and_hear_of_their_same_name(machine):
+    alpha, beta = behind_nat(machine, "10.0.2")
+    token = token_in(alpha.shoal("init", "--name", "ubuntu"))
+    printed = beta.run("sh", "-c", f"{sys.executable} -m shoal.agent.cli init --name ubuntu --join {token} 2>&1")
+    assert "2 nodes are called ubuntu" in printed
+    assert printed.endswith("joined, 2 nodes\n")
+
+
+def test_a_token_with_the_own_address_fails_and_names_the_shared_network(machine):
+    alpha, beta = behind_nat(machine, "172.30.0")
+    token = token_in(alpha.shoal("init", "--no-start"))
+    for _again in range(2):
+        assert "--force --bind 10.79.0.0/16" in beta.shoal("init", "--join", token, "--timeout", "0.1s", code=75)
+    assert alpha.shoal("init", "--join", token).endswith("started, 1 node\n")
+    token = token_in(alpha.shoal("init", "--force", "--bind", "10.79.0.0/16"))
+    assert beta.shoal("init", "--join", token, "--force", "--bind", "10.79.0.0/16").endswith("joined, 2 nodes\n")
+
+
 def test_a_service_that_is_installed_later_can_read_the_key(machine):
     alpha = machine("alpha")
     alpha.run("sh", "-ec", "mount -t tmpfs none /usr/local/share; id shoal || useradd --system --no-log-init shoal")
