@@ -27,7 +27,13 @@ _DIGITS = 20
 # Separates an error of the arguments from its hint.
 _HINT = "\n  hint: "
 # Options that users guess -> the real option, if the spellings are not similar. `--join` sets gossip.seeds.
-_SYNONYMS = {"--seed": "--join", "--seeds": "--join", "--node": "--on", "--host": "--on", "--nodelist": "--on"}
+_SYNONYMS = {
+    "--seed": "--join", "--seeds": "--join", "--node": "--on", "--host": "--on", "--nodelist": "--on",
+    "--vram": "--gpu-memory", "--ram": "--memory", "--cores": "--cpus", "--cpus-per-task": "--cpus",
+    "--job-name": "--name", "--constraint": "--require",
+}  # fmt: skip
+# One slip in a name of four letters is this similar. Less similar options mean something else: --time and --name.
+_SLIP = 0.75
 
 
 class Parser(argparse.ArgumentParser):
@@ -113,8 +119,6 @@ class Parser(argparse.ArgumentParser):
         self.exit(2)
 
     def _nearest(self, word: str) -> str:
-        from ...capabilities.values.errors import nearest
-
         name, known = word.partition("=")[0], self.option_words()
         if _SYNONYMS.get(name) in known:
             name = _SYNONYMS[name]
@@ -125,8 +129,18 @@ class Parser(argparse.ArgumentParser):
             )
         if "--on" in (name, _SYNONYMS.get(name)) and any(action.dest == "node" for action in self.positionals()):
             return f"{_HINT}the node is an argument without an option: {self.prog} ... NODE"
-        close = nearest(name, [other for other in known if len(other) > 2 or len(name) <= 3])
+        close = name if name in known else None if name in _SYNONYMS else _mistyped(name, known)
         return f"{_HINT}did you mean {close}?" if close else ""
+
+
+def _mistyped(word: str, options: Iterable[str]) -> str | None:
+    """Returns the option of which the word is a beginning, or a spelling with a slip after the first letter."""
+    from ...capabilities.values.errors import nearest
+
+    name = word.lstrip("-").lower()
+    alike = {other[2:]: other for other in options if len(name) > 1 and other.startswith(f"--{name[0]}")}
+    begun = [other for other in alike if other.startswith(name)]
+    return alike.get(nearest(name, begun or alike, 0.0 if begun else _SLIP) or "")
 
 
 def _formatter(prog: str) -> argparse.HelpFormatter:

@@ -580,3 +580,27 @@ def test_config_check_refuses_labels_that_the_agent_could_not_publish(shoal, tmp
 def test_a_simulation_above_the_limit_is_refused(shoal):
     code, _, err = shoal("simulate", "--nodes", "1000000")
     assert (code, "from 1 to 10000" in err) == (2, True)
+
+
+@pytest.mark.parametrize(
+    ("words", "meant"),
+    [
+        ("exec --vram 8G", "--gpu-memory"),
+        ("exec --mem 8G", "--memory"),
+        ("exec --gpu_memory 8G", "--gpu-memory"),
+        ("exec --cores 8", "--cpus"),
+        ("exec --nmae a", "--name"),
+        ("exec --note a", None),
+        ("exec --nodes 2", None),
+        ("exec --mem-per-gpu 8G", None),
+        ("exec --requeue", None),
+        ("init --time 1:00:00", "--timeout"),
+        ("run --time 1:00:00", None),
+        ("members --cpus 2", None),
+    ],
+)
+def test_a_hint_names_only_an_option_of_the_same_meaning(capsys, words, meant):
+    name, *arguments = words.split()
+    with pytest.raises(SystemExit):
+        command_of(name).parser(name).parse(arguments)
+    assert re.findall(r"did you mean (.*)\?", capsys.readouterr().err) == [meant] * bool(meant)
