@@ -22,6 +22,13 @@ _IP_ADDRESS = re.compile(r"[0-9a-f][0-9a-f.:]*|::[0-9a-f.:]*")
 _NOT_IN_NAMES = re.compile(r"[^A-Za-z0-9_]")
 # Endings of labels whose value differs on nearly every node, so that each group would have one host.
 _NO_GROUPS = ("_mb", "_milli", "hostname")
+# Names that are no host for Open MPI: the keywords of its hostfile, with `-` or `_` between their words.
+_MPI_WORDS = re.compile(
+    r"localhost|(?:cpu|count|slots)(?:_max)?|max_(?:cpu|count|slots)|user_?name|port|rank|slot|boards"
+    r"|sockets(?:_per_board)?|cores(?:_per_socket)?"
+)
+# Names of groups. Ansible would take a host of such a name for the group.
+_ANSIBLE_WORDS = re.compile(rf"all|ungrouped|{_PREFIX}\w*")
 
 
 def slots(text: str) -> str | int:
@@ -35,8 +42,13 @@ def slots(text: str) -> str | int:
 def hostfile(rows: Sequence[TableRow], per_node: str | int | None, *, by_address: bool) -> Iterator[str]:
     """Yields a line `HOST slots=N` for each host. DeepSpeed refuses a repeated host, so its slots are added up."""
     hosts: Counter[str] = Counter()
+    # Open MPI cuts a name at its first dot.
+    short_names = Counter(row["name"].partition(".")[0] for row in rows)
     for row, name in zip(rows, _unique_names(rows), strict=True):
-        host = _address(row) if by_address or name is None else name
+        is_clear = (
+            name and short_names[name.partition(".")[0]] == 1 and not _MPI_WORDS.fullmatch(name.replace("-", "_"))
+        )
+        host = name if is_clear and not by_address else _address(row)
         if host is not None and (count := _slots(output.labels(row), per_node)):
             hosts[host] += count
     return (f"{host} slots={count}" for host, count in hosts.items())
@@ -56,7 +68,8 @@ def ansible(rows: Sequence[TableRow]) -> Iterator[str]:
     groups: dict[str, dict[str, None]] = {}
     yield from ("all:", "  hosts:" if rows else "  hosts: {}")
     for row, name in zip(rows, _unique_names(rows), strict=True):
-        host = _scalar(name or f"node-{_NOT_IN_NAMES.sub('_', row['node_id'])}")
+        is_clear = name and not _ANSIBLE_WORDS.fullmatch(name)
+        host = _scalar(name if is_clear else f"node-{_NOT_IN_NAMES.sub('_', row['node_id'])}")
         labels = output.labels(row)
         variables = {"ansible_host": _address(row), f"{_PREFIX}node_id": row["node_id"]}
         # `rack_row` comes before `rack.row`, and keeps the name that both would get.
@@ -80,8 +93,9 @@ def _scalar(value: object) -> str:
     if not isinstance(value, str):
         return output.printable(value)
     quoted = value.encode("unicode_escape").decode().replace('"', '\\"')
-    # Every template of Jinja has a brace. Ansible evaluates templates on its own machine, with their lookups.
-    return f'!unsafe "{quoted}"' if "{" in value else f'"{quoted}"'
+    # Ansible evaluates templates on its own machine, with their lookups. A template has a brace, or a header that sets
+    # other delimiters.
+    return f'!unsafe "{quoted}"' if "{" in value or "#jinja2" in value else f'"{quoted}"'
 
 
 def _unique_names(rows: Sequence[TableRow]) -> list[str | None]:

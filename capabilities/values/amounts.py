@@ -30,7 +30,7 @@ AMOUNT = re.compile(r"([0-9]{1,19})(?:[.,]([0-9]{1,9}))?\s?([A-Za-z]+)")
 _QUANTITY = re.compile(rf"({NUMBER})\s*([A-Za-z]*)")
 _TWO_NUMBERS = re.compile(r"([0-9]{1,17})[.,]([0-9]{1,2})")
 # An amount as tables print it, rounded to its last digit: `24.0G`, and without a decimal from `100G`.
-_PRINTED = re.compile(r"([0-9]{1,3}\.[0-9]|[1-9][0-9]{2,3})([GT])")
+_PRINTED = re.compile(r"([0-9]{1,3}\.[0-9]|[1-9][0-9]{2,3})\s*([GT])", re.IGNORECASE)
 
 
 @attrs.define
@@ -144,7 +144,7 @@ def printed_range(raw: str) -> tuple[int, int] | None:
     if match is None:
         return None
     digits, scale = decimal(match[1])
-    size = UNITS[match[2]] // MEBIBYTE
+    size = UNITS[match[2].upper()] // MEBIBYTE
     return max(0, -((1 - 2 * digits) * size // (2 * scale))), (2 * digits + 1) * size // (2 * scale)
 
 

@@ -73,7 +73,7 @@ def _with_unit(read: Check) -> Check:
 def _gpu_memory(value: object, path: str) -> int:
     """Checks GPU memory. `24G` and `24.0G` are the least amount that tables print so: such a card has 24564 MiB."""
     exact: int = _MEMORY(value, path)
-    typed = value.strip() if isinstance(value, str) else ""
+    typed = "".join(value.split()).upper() if isinstance(value, str) else ""
     printed = printed_range(typed) or printed_range(typed.replace("G", ".0G"))
     return exact if printed is None or exact <= _GIB else printed[0]
 

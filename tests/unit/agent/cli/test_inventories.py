@@ -25,3 +25,20 @@ def test_labels_keep_their_type_and_text():
 
 def test_an_empty_inventory_is_valid():
     assert yaml.safe_load("\n".join(ansible([]))) == {"all": {"hosts": {}, "children": {}}}
+
+
+def test_words_of_a_tool_are_no_hosts():
+    names = ("cpu", "max-slots", "localhost", "n1.lab-a", "n1.lab-b", "n2.lab-a", "cpu1", "all", "shoal_gpu")
+    rows = [row(name, number) for number, name in enumerate(names, 1)]
+    hosts = [line.split()[0] for line in hostfile(rows, None, by_address=False)]
+    assert hosts == [*(f"fd00::{number}" for number in range(1, 6)), *names[5:]]
+    assert [*yaml.safe_load("\n".join(ansible(rows)))["all"]["hosts"]] == [
+        *names[:7],
+        f"node-{8:032x}",
+        f"node-{9:032x}",
+    ]
+
+
+def test_a_template_with_other_delimiters_is_marked_as_text():
+    template = "#jinja2:variable_start_string:'[[',variable_end_string:']]'\n[[ 6*7 ]]"
+    assert any(line.startswith('      shoal_room: !unsafe "#jinja2') for line in ansible([row("a", 1, room=template)]))

@@ -32,7 +32,10 @@ def test_a_bare_number_that_may_be_gib_is_refused(name):
     assert [read(name, value) for value in (0, "20MiB", "20M", 1024, "8192")] == [0, 20, 20, 1024, 8192]
 
 
-@pytest.mark.parametrize(("typed", "card"), [("24G", 24_564), ("24.0G", 24_564), ("79.6G", 81_559), ("140G", 143_771)])
+@pytest.mark.parametrize(
+    ("typed", "card"),
+    [("24G", 24_564), ("24g", 24_564), ("24 G", 24_564), ("24.0G", 24_564), ("79.6G", 81_559), ("140G", 143_771)],
+)
 def test_gpu_memory_as_tables_print_it_fits_that_card(typed, card):
     assert card * 0.99 < read("gpu_memory", typed) <= card
 
