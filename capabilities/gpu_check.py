@@ -1,4 +1,4 @@
-"""Looks at the GPUs again while the agent runs: which exist, how much of their memory is free, and who uses them.
+"""Looks at the GPUs again while the agent runs: which exist, how well and how full they are, and who uses them.
 
 A driver can hang, so call these functions from a thread. None raises, and each has a deadline.
 
@@ -12,22 +12,23 @@ from functools import partial
 import attrs
 
 from .probes.access.deadline import run_one
-from .probes.access.findings import DetectedGpu, Fault, Findings
+from .probes.access.findings import Condition, DetectedGpu, Fault, Findings, GpuUser
 from .probes.access.machine import Facades, system_facades
 from .probes.access.nvml import NvmlFault
 from .probes.access.probe import ProbeRun, run_probes
-from .probes.access.reader import Reader, SystemReader
+from .probes.access.reader import CachedReader, Reader, SystemReader
 from .probes.gpu import amd, nvidia, pci, summary
 from .probes.gpu.activity import Activity, GpuProcess, read_activity
 from .probes.gpu.look import PROBES, GpuLook
+from .probes.gpu.sleep import Power, power_of
 from .record.record import NodeCapabilities
 from .values.devices import MAX_GROUPS, group_devices
 from .values.labels import lookup
 from .values.values import CapValue
 
 __all__ = [
-    "PROBES", "Activity", "Fault", "GpuLook", "GpuProcess", "activity", "free_memory", "look", "signs",
-    "vitals_of", "with_gpus",
+    "PROBES", "Activity", "Condition", "Fault", "GpuLook", "GpuProcess", "GpuUser", "Power", "activity", "look",
+    "measure", "power", "signs", "vitals_of", "with_gpus",
 ]  # fmt: skip
 
 PROBE_SECONDS = nvidia.NVML_SECONDS + 5.0
@@ -38,28 +39,35 @@ def look(reader: Reader | None = None, facades: Facades | None = None) -> GpuLoo
     return GpuLook.of(run_probes({name: (probe, PROBE_SECONDS) for name, probe in PROBES.items()}, reader, facades))
 
 
-def free_memory(
+def measure(
     gpus: Sequence[DetectedGpu], reader: Reader | None = None, facades: Facades | None = None
-) -> dict[str, int | None] | None:
-    """Returns the free MiB of the `gpus` of the last look, by identity. It is much cheaper than a `look`.
+) -> dict[str, DetectedGpu] | None:
+    """Returns those `gpus` that can be measured, by identity, with their free memory and condition as of now.
 
+    It is much cheaper than a `look`. It also reads the links between the cards, if one of the `gpus` lacks them.
     Returns None if the drivers do not answer, or show other devices. Then it is time to look again.
     """
-    return run_one("gpu memory", partial(_free_memory, _probe(reader, facades), gpus), nvidia.NVML_SECONDS).answer
+    return run_one("gpu memory", partial(_measure, _probe(reader, facades), gpus), nvidia.NVML_SECONDS).answer
 
 
-def _free_memory(probe: ProbeRun, gpus: Sequence[DetectedGpu]) -> dict[str, int | None] | None:
-    free = {gpu.identity: amd.free_mb(probe, gpu) for gpu in gpus if gpu.vendor == "amd" and gpu.free_mb is not None}
-    if None in free.values():
+def _measure(probe: ProbeRun, gpus: Sequence[DetectedGpu]) -> dict[str, DetectedGpu] | None:
+    found = [amd.measured(probe, gpu) for gpu in gpus if gpu.vendor == "amd" and gpu.free_mb is not None]
+    if any(gpu.free_mb is None for gpu in found):
         return None
-    if expected := {gpu.identity for gpu in gpus if gpu.source == "NVML"}:
+    if expected := {gpu.identity: gpu for gpu in gpus if gpu.source == "NVML"}:
         from .probes.gpu.nvml_session import survey
 
         with contextlib.suppress(NvmlFault), nvidia.session(probe):
-            survey(probe)
-        if {gpu.identity for gpu in probe.gpus} != expected:
+            survey(probe, links=len(expected) > 2 and any(gpu.links is None for gpu in expected.values()))
+        if {gpu.identity for gpu in probe.gpus} != expected.keys():
             return None
-    return free | {gpu.identity: gpu.free_mb for gpu in probe.gpus}
+    return {gpu.identity: gpu for gpu in (*found, *probe.gpus)}
+
+
+def power(gpus: Sequence[DetectedGpu], reader: Reader | None = None, facades: Facades | None = None) -> Power:
+    """Returns whether these GPUs may sleep or do. It reads only sysfs, which wakes no GPU."""
+    work = partial(power_of, _probe(reader, facades), gpus)
+    return run_one("gpu power", work, nvidia.NVML_SECONDS).answer or Power()
 
 
 def activity(
@@ -88,7 +96,7 @@ def _signs(probe: ProbeRun, before: object) -> object:
 
 
 def _probe(reader: Reader | None, facades: Facades | None) -> ProbeRun:
-    return ProbeRun("gpus", reader or SystemReader(), facades or system_facades())
+    return ProbeRun("gpus", CachedReader(reader or SystemReader()), facades or system_facades())
 
 
 def vitals_of(gpus: Sequence[DetectedGpu]) -> Mapping[str, CapValue]:

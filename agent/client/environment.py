@@ -43,16 +43,13 @@ def environment_for(claim: Mapping[str, Any], inherited: Mapping[str, str]) -> d
     elif _THREADS in assigned:
         assigned[_CLAIMED_THREADS] = assigned[_THREADS]
     assigned["SHOAL_GPU_UUIDS"] = ",".join(claim.get("gpu_uuids") or ())
-    return kept | assigned | _by_number(claim, assigned)
+    return kept | assigned | _by_number(claim)
 
 
-def _by_number(claim: Mapping[str, Any], assigned: Mapping[str, str]) -> dict[str, str]:
+def _by_number(claim: Mapping[str, Any]) -> dict[str, str]:
     """Selects NVIDIA cards by number where the owner is sure of it. DeepSpeed and vLLM up to 0.23 fail on a uuid.
 
     The numbers are not in `env`, because release 0.2.0 would pass them on without the order that they count in.
     """
     numbers = ",".join(str(int(number)) for number in claim.get("cuda_numbers") or ())
-    if not numbers:
-        return {}
-    same = {"HIP_VISIBLE_DEVICES": numbers} if "HIP_VISIBLE_DEVICES" in assigned else {}  # Ray wants both equal
-    return {"CUDA_VISIBLE_DEVICES": numbers, "CUDA_DEVICE_ORDER": "PCI_BUS_ID", **same}
+    return {"CUDA_VISIBLE_DEVICES": numbers, "CUDA_DEVICE_ORDER": "PCI_BUS_ID"} if numbers else {}

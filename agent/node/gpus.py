@@ -11,10 +11,12 @@ from collections.abc import Iterable, Sequence
 
 import attrs
 
+from ...capabilities.gpu_check import Condition
 from ...capabilities.values.devices import DeviceGroup
 
 # Level Zero reads an empty mask as "all devices", and skips numbers that no device has.
 _NO_INTEL_DEVICE = "9999"
+_NO_VULKAN = {"GGML_VK_VISIBLE_DEVICES": "", "OLLAMA_VULKAN": "0"}
 
 
 def _default_identity(device: Device) -> str:
@@ -43,6 +45,15 @@ class Device:
     """The device's name in the environment variable of its vendor."""
     used_mb: int | None = attrs.field(default=None, kw_only=True)
     """The part of `group.memory_mb` that was in use at the last measurement; None if unknown or unified."""
+    condition: Condition = attrs.field(factory=Condition, kw_only=True)
+    """Health, load and processes at the last measurement."""
+    address: str | None = attrs.field(default=None, kw_only=True)
+    """The card's place on the PCI bus."""
+    cuda_number: int | None = attrs.field(default=None, kw_only=True)
+    links: tuple[tuple[str, int], ...] = attrs.field(default=(), kw_only=True)
+    """The identities of other cards, each with a score of the link to it."""
+    machine: tuple[str | None, ...] = attrs.field(default=(), kw_only=True)
+    """The vendor of each GPU of the machine, also of this one, and of those that cannot be claimed."""
 
     def is_called(self, name: int | str) -> bool:
         """Returns True if the given number, uuid or identity names this device."""
@@ -51,24 +62,51 @@ class Device:
 
 def environment(devices: Sequence[Device]) -> dict[str, str]:
     """Returns the variables that show a program these devices, which are of one vendor, and hide other GPUs."""
-    hidden = {"CUDA_VISIBLE_DEVICES": "", "ROCR_VISIBLE_DEVICES": "", "ZE_AFFINITY_MASK": _NO_INTEL_DEVICE}
+    # Ray refuses ROCR_VISIBLE_DEVICES without HIP_VISIBLE_DEVICES, and PyTorch counts it as one GPU if it is empty.
+    no_amd = {"ROCR_VISIBLE_DEVICES": "", "HIP_VISIBLE_DEVICES": ""}
+    no_intel = {"ZE_AFFINITY_MASK": _NO_INTEL_DEVICE}
     if not devices:
-        return hidden
+        return {"CUDA_VISIBLE_DEVICES": "", **no_amd, **no_intel, **_NO_VULKAN}
     selectors = ",".join(device.selector for device in devices)
+    # Programs that support both vendors take AMD's variables for a sign of AMD, or want them equal to CUDA's.
+    hidden = {"CUDA_VISIBLE_DEVICES": "", **(no_amd if "amd" in devices[0].machine else {}), **no_intel}
     match devices[0].group.vendor:
         case "nvidia" | None:
-            return hidden | {"CUDA_VISIBLE_DEVICES": selectors}
+            own = hidden | {"CUDA_VISIBLE_DEVICES": selectors}
         case "amd":
-            # HIP applies HIP_VISIBLE_DEVICES or CUDA_VISIBLE_DEVICES to what ROCr has left, so neither may be set.
-            return {"ROCR_VISIBLE_DEVICES": selectors, "ZE_AFFINITY_MASK": _NO_INTEL_DEVICE}
+            # HIP's numbers count within what ROCr has left. HIP also reads CUDA_VISIBLE_DEVICES, so that is not set.
+            within = ",".join(map(str, range(len(devices))))
+            own = {"ROCR_VISIBLE_DEVICES": selectors, "HIP_VISIBLE_DEVICES": within, **no_intel}
         case "intel":
             # In the other hierarchies, the mask numbers tiles and not cards.
-            return hidden | {"ZE_AFFINITY_MASK": selectors, "ZE_FLAT_DEVICE_HIERARCHY": "COMPOSITE"}
+            own = hidden | {"ZE_AFFINITY_MASK": selectors, "ZE_FLAT_DEVICE_HIERARCHY": "COMPOSITE"}
         case _:
-            return hidden
+            own = hidden
+    return own | _vulkan(devices)
+
+
+def _vulkan(devices: Sequence[Device]) -> dict[str, str]:
+    """Keeps Vulkan, which ignores the vendors' variables, away from the GPUs of others.
+
+    Its numbers depend on the loader and the display, so they cannot be used. Mesa, which has the drivers for AMD and
+    Intel, can show one card by its address. Otherwise ollama and llama.cpp must use the vendor's own runtime.
+    """
+    first = devices[0]
+    if len(devices) >= len(first.machine) and first.parent is None:
+        return {}
+    if len(devices) == 1 and first.group.vendor in ("amd", "intel") and first.address and first.parent is None:
+        return {"DRI_PRIME": f"pci-{first.address.replace(':', '_').replace('.', '_')}!"}
+    return _NO_VULKAN
+
+
+def cuda_numbers(devices: Sequence[Device]) -> list[int] | None:
+    """Returns the numbers of these devices for CUDA, in the order of the PCI bus; None unless all are certain."""
+    numbers = [device.cuda_number for device in devices if device.cuda_number is not None]
+    return numbers if numbers and len(numbers) == len(devices) else None
 
 
 def devices_in(groups: Iterable[DeviceGroup], name: str | None = None) -> tuple[Device, ...]:
     """Expands the GPU groups of a record into single devices. Used for simulated nodes, which detect no GPUs."""
-    single = (attrs.evolve(group, count=1) for group in groups if group.kind == "gpu" for _ in range(group.count))
-    return tuple(Device(index, group, name=name) for index, group in enumerate(single))
+    single = [attrs.evolve(group, count=1) for group in groups if group.kind == "gpu" for _ in range(group.count)]
+    machine = tuple(group.vendor for group in single)
+    return tuple(Device(index, group, name=name, machine=machine) for index, group in enumerate(single))

@@ -17,7 +17,7 @@ from collections.abc import Iterable, Mapping, Sequence
 
 import attrs
 
-from ....capabilities.gpu_check import Fault, GpuLook
+from ....capabilities.gpu_check import Condition, Fault, GpuLook
 from ....capabilities.survey import DetectedGpu
 from ....capabilities.values.values import CapValue
 from ..gpus import Device
@@ -34,7 +34,11 @@ MEMORY_SECONDS = 3600.0
 # Facts that a look can fail to read. The earlier value stays then, so that the device does not change.
 _LASTING = (
     "name", "uuid", "vram_mb", "reserved_mb", "free_mb", "shared_mb", "compute", "numa", "mig", "unified", "integrated",
+    "links",
 )  # fmt: skip
+# NVML's error after an upgrade of the driver's packages. It does not pass, and every new process fails with it.
+_MISMATCH = "nvml:18"
+_UPGRADED = Condition("admits no process: driver and library differ in version")
 
 
 @attrs.frozen(kw_only=True)
@@ -54,6 +58,7 @@ class _KnownGpu:
         lasting = {name: getattr(self.gpu, name) for name in _LASTING if getattr(gpu, name) is None}
         # The numbers in CUDA_VISIBLE_DEVICES mean the cards that had them at first.
         gpu = attrs.evolve(gpu, **lasting, is_allowed=self.gpu.is_allowed)
+        gpu = attrs.evolve(gpu, links=None) if pardon else gpu
         since = now if self.misses else self.since
         losses = 0 if pardon or now - since >= MEMORY_SECONDS else self.losses
         is_listed = self.is_listed or losses < 2 or now - since >= PROBATION_SECONDS * 2 ** (losses - 2)
@@ -74,11 +79,25 @@ class _KnownGpu:
             return known.uuid == gpu.uuid
         return known.place == gpu.place
 
-    def device(self, number: int) -> Device:
+    def measured(self, now: DetectedGpu) -> _KnownGpu:
         gpu = self.gpu
+        free_mb = gpu.free_mb if now.free_mb is None else now.free_mb
+        links = gpu.links if now.links is None else now.links
+        # A measurement can end the certainty of the numbers. Only a look, which reads the PCI bus, can restore it.
+        number = gpu.cuda_number if gpu.cuda_number == now.cuda_number else None
+        if (free_mb, now.condition, links, number) == (gpu.free_mb, gpu.condition, gpu.links, gpu.cuda_number):
+            return self
+        gpu = attrs.evolve(gpu, free_mb=free_mb, condition=now.condition, links=links, cuda_number=number)
+        return attrs.evolve(self, gpu=gpu)
+
+    def device(self, number: int, machine: tuple[str | None, ...], look: GpuLook) -> Device:
+        gpu = self.gpu
+        is_upgraded = self.misses and gpu.source == "NVML" and look.labels.get("gpu_error") == _MISMATCH
         return Device(
             number, gpu.group(), gpu.uuid, identity=self.identity, name=gpu.name, parent=gpu.parent,
-            selector=gpu.uuid or str(gpu.number), used_mb=gpu.used_mb,
+            selector=gpu.uuid or str(gpu.number), used_mb=gpu.used_mb, address=gpu.address, machine=machine,
+            cuda_number=None if self.misses else gpu.cuda_number, links=gpu.links or (),
+            condition=_UPGRADED if is_upgraded else gpu.condition,
         )  # fmt: skip
 
 
@@ -99,8 +118,14 @@ class GpuInventory:
     def devices(self) -> tuple[Device, ...]:
         """The GPUs that can be claimed, by number."""
         offered = (entry for entry in self._entries if entry.is_listed and entry.gpu.is_allowed)
-        devices = (entry.device(entry.number) for entry in offered if entry.number is not None)
+        machine = tuple(entry.gpu.vendor for entry in self._entries if entry.number is not None and not entry.is_gone)
+        devices = (entry.device(entry.number, machine, self.look) for entry in offered if entry.number is not None)
         return tuple(sorted(devices, key=lambda device: device.index))
+
+    @property
+    def answering(self) -> list[DetectedGpu]:
+        """The GPUs of the last look, with all that is known of them."""
+        return [entry.gpu for entry in self._entries if not entry.misses]
 
     @property
     def is_empty(self) -> bool:
@@ -145,13 +170,9 @@ class GpuInventory:
         result = GpuInventory(_numbered(entries, cards_counted if type(cards_counted) is int else 0), look, look.labels)
         return attrs.evolve(result, labels={**self.labels, **look.labels}) if result.is_in_doubt else result
 
-    def measured(self, free_mb: Mapping[str, int | None]) -> GpuInventory:
-        """Returns the inventory with the result of `gpu_check.free_memory`."""
-        entries = (
-            entry if (free := free_mb.get(entry.gpu.identity)) in (None, entry.gpu.free_mb)
-            else attrs.evolve(entry, gpu=attrs.evolve(entry.gpu, free_mb=free))
-            for entry in self._entries
-        )  # fmt: skip
+    def measured(self, gpus: Mapping[str, DetectedGpu]) -> GpuInventory:
+        """Returns the inventory with the result of `gpu_check.measure`."""
+        entries = (entry.measured(now) if (now := gpus.get(entry.gpu.identity)) else entry for entry in self._entries)
         return GpuInventory(tuple(entries), self.look, self.labels)
 
 

@@ -9,6 +9,7 @@ from itertools import chain, repeat
 
 import trio
 
+from ....capabilities import gpu_check
 from .gpu_inventory import GpuInventory
 
 # Seconds between two looks. Each reads the PCI bus and opens NVML, which wakes every GPU unless NVIDIA's persistence
@@ -22,10 +23,12 @@ MEASURE_SECONDS = 5.0
 MEASURE_SHARE = 0.01
 # Limit in seconds of a grant's wait for a measurement. A slower driver's last figures are used instead.
 WAIT_SECONDS = 0.5
+# A GPU with less than this many MiB in use holds no job. NVIDIA's driver lets it sleep with up to 200 MB.
+_IDLE_MB = 256
 
 
 class GpuWatch:
-    """`look` updates the `inventory`. `measure` updates only its used memory, or returns False if a look is needed."""
+    """`look` updates the `inventory`. `measure` updates memory and condition, or returns False if it needs a look."""
 
     def __init__(
         self,
@@ -38,10 +41,26 @@ class GpuWatch:
         self._measure = measure
         self._wanted = trio.Event()
         self._measured = trio.Event()
+        self._power = gpu_check.Power()
 
     @property
     def _can_measure(self) -> bool:
         return any(gpu.used_mb is not None for gpu in self._inventory().listed.values())
+
+    @property
+    def _is_idle(self) -> bool:
+        inventory = self._inventory()
+        cards = [gpu for gpu in inventory.listed.values() if not gpu.integrated]
+        is_empty = all(gpu.used_mb is not None and gpu.used_mb < _IDLE_MB for gpu in cards)
+        return bool(cards) and is_empty and not inventory.is_in_doubt
+
+    async def _sleeps(self) -> bool:
+        """Returns True if the GPUs are suspended, and no device has come or gone. A look would only wake them."""
+        before, self._power = self._power, gpu_check.Power()
+        if self._is_idle:
+            gpus = [*self._inventory().listed.values()]
+            self._power = await trio.to_thread.run_sync(gpu_check.power, gpus, abandon_on_cancel=True)
+        return self._power.sleeps and before.bus in ((), self._power.bus)
 
     async def fresh(self) -> None:
         """Waits for the next measurement that begins. Returns at once if no GPU reports its used memory."""
@@ -54,9 +73,14 @@ class GpuWatch:
         pauses: Iterator[float] = chain(EARLY_SECONDS, repeat(LOOK_SECONDS))
         look_at, pace = trio.current_time() + next(pauses), MEASURE_SECONDS
         while True:
-            measure_at = trio.current_time() + pace if self._can_measure else math.inf
+            # Each question keeps a laptop's GPU awake for longer than `pace`, so it would never fall asleep.
+            may_rest = self._power.may_sleep and self._is_idle
+            measure_at = trio.current_time() + pace if self._can_measure and not may_rest else math.inf
             with trio.move_on_at(min(look_at, measure_at)):
                 await self._wanted.wait()
+            if trio.current_time() >= look_at and await self._sleeps() and not self._wanted.is_set():
+                look_at = trio.current_time() + next(pauses)
+                continue
             measured, self._measured, self._wanted = self._measured, trio.Event(), trio.Event()
             began = trio.current_time()
             if began < look_at and await self._measure():

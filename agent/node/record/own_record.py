@@ -135,7 +135,11 @@ class OwnRecord:
         omitted = (DetectWarning("labels", key, problem) for key in sorted(self._layers.omitted))
         flapping = "the GPU has failed repeatedly, and gets no work until it stays well; shoal reload ends the wait"
         waiting = (DetectWarning("gpus", identity, flapping) for identity in self._layers.inventory.on_probation)
-        return survey.distinct((*self._layers.hardware.warnings, *waiting, *omitted, *disk_warnings(self.disk_free_mb)))
+        faulty = (
+            DetectWarning("gpus", f"GPU {gpu.index}", gpu.condition.fault) for gpu in self.gpus if gpu.condition.fault
+        )
+        own = (*self._layers.hardware.warnings, *faulty, *waiting, *omitted)
+        return survey.distinct((*own, *disk_warnings(self.disk_free_mb)))
 
     def vitals(self, reserved_mb: int = 0) -> Vitals:
         """Measures this machine's load. A simulated node reports an idle machine."""
@@ -228,12 +232,12 @@ class OwnRecord:
             self._keep(layers)
 
     async def _measure_gpus(self) -> bool:
-        """Updates the used memory of the GPUs. Returns False if the drivers do not show those of the last look."""
-        gpus = self._layers.inventory.look.gpus
-        free = await trio.to_thread.run_sync(gpu_check.free_memory, gpus, abandon_on_cancel=True)
-        if free is not None and (inventory := self._layers.inventory.measured(free)) != self._layers.inventory:
+        """Updates memory and condition of the GPUs. Returns False if the drivers show others than at the last look."""
+        gpus = self._layers.inventory.answering
+        now = await trio.to_thread.run_sync(gpu_check.measure, gpus, abandon_on_cancel=True)
+        if now is not None and (inventory := self._layers.inventory.measured(now)) != self._layers.inventory:
             self._keep(attrs.evolve(self._layers, inventory=inventory))
-        return free is not None
+        return now is not None
 
     async def measure_disks(self) -> None:
         state = [str(self._state.path)] if self._state is not None else []

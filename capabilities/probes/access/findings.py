@@ -5,6 +5,7 @@ Probes fill it through their `ProbeRun`; `survey` and `gpu_check` merge the resu
 
 import enum
 import re
+from typing import NamedTuple
 
 import attrs
 
@@ -42,6 +43,28 @@ class Fault(enum.Enum):
     SILENT = "the driver cannot be asked, and jobs may still run on the device"
 
 
+class GpuUser(NamedTuple):
+    """A process on a GPU. `computes`: False if it only draws. `line`: its pid, then those of its ancestors."""
+
+    pid: int
+    memory_mb: int | None
+    computes: bool = True
+    uid: int | None = None
+    line: tuple[int, ...] = ()
+
+
+class Condition(NamedTuple):
+    """The state of a GPU at one measurement. `fault`: why it should get no new work, such as "needs a reset".
+
+    `is_exclusive`: it admits one process only. `utilisation`: in percent. `processes`: empty if the driver lists none.
+    """
+
+    fault: str = ""
+    is_exclusive: bool = False
+    utilisation: int | None = None
+    processes: tuple[GpuUser, ...] = ()
+
+
 @attrs.frozen(kw_only=True)
 class DetectedGpu:
     """One usable GPU or slice of one. None is unknown; amounts in MiB; `compute` 809 means 8.9.
@@ -77,6 +100,11 @@ class DetectedGpu:
     """The id of an AMD device in the files about processes."""
     is_allowed: bool = True
     """False if a variable of this process, such as CUDA_VISIBLE_DEVICES, hides the device."""
+    cuda_number: int | None = None
+    """The number that CUDA gives the card in the order of the PCI bus, if that is certain."""
+    condition: Condition = attrs.field(factory=Condition)
+    links: tuple[tuple[str, int], ...] | None = None
+    """The identities of other cards, each with a score of the link to it (see `gpu/nvml_links`)."""
 
     @property
     def card(self) -> str:

@@ -8,7 +8,10 @@ Used by `gpu/nvidia` and `gpu/nvml_session`, through `facades.nvml`.
 """
 
 import ctypes
+import functools
 import importlib
+import importlib.util
+import os
 import sys
 from types import ModuleType
 from typing import Protocol
@@ -25,6 +28,7 @@ RESET_REQUIRED = 16
 VERSION_MISMATCH = 18
 GPU_NOT_FOUND = 28
 UNKNOWN = 999
+_RTLD_DI_LINKMAP = 2
 
 MEANINGS = {
     NOT_SUPPORTED: "not supported by this device",
@@ -86,11 +90,55 @@ class SystemNvml:
     def _loaded(self) -> ModuleType:
         if self._library is None:
             try:
-                ctypes.CDLL("nvml.dll" if sys.platform == "win32" else "libnvidia-ml.so.1")
-                self._library = importlib.import_module("pynvml")
+                first = ctypes.CDLL("nvml.dll" if sys.platform == "win32" else "libnvidia-ml.so.1")
+                binding, newer = importlib.import_module("pynvml"), _replacement(first)
+                self._library = binding if newer is None else _bound_to(binding, newer)
             except (ImportError, OSError) as error:
                 raise NvmlFault(LIBRARY_NOT_FOUND) from error
         return self._library
+
+
+def _replacement(library: ctypes.CDLL) -> str | None:
+    """Returns the file that a new process would load, if an upgrade has put one in the place of the loaded library.
+
+    Raises OSError if the library has been removed.
+    """
+    if (origin := _origin(getattr(library, "_handle", 0))) is None:
+        return None
+    now = os.path.realpath(origin[0], strict=True)
+    return None if now == origin[1] else now
+
+
+@functools.cache
+def _origin(handle: int) -> tuple[str, str] | None:
+    """Returns the path at which the dynamic linker has found a library, and the file that it led to at first."""
+    if not handle or sys.platform != "linux":
+        return None
+    # A `struct link_map` begins with an address and the path.
+    entry = ctypes.POINTER(ctypes.c_char_p)()
+    dlinfo = getattr(ctypes.pythonapi, "dlinfo", None)
+    if dlinfo is None or dlinfo(ctypes.c_void_p(handle), _RTLD_DI_LINKMAP, ctypes.byref(entry)) or not entry[1]:
+        return None
+    path = os.fsdecode(entry[1])
+    return path, os.path.realpath(path)
+
+
+@functools.cache
+def _bound_to(binding: ModuleType, path: str) -> ModuleType:
+    """Returns a second copy of the binding, which calls the library in `path`.
+
+    `pynvml` never unloads its library, and the old one disagrees with new processes about whether the driver works.
+    The first copy stays as it is, because a program that embeds the agent may use it too.
+    """
+    source = sys.modules[binding.nvmlInit.__module__].__file__
+    spec = importlib.util.spec_from_file_location(f"_shoal_pynvml_{abs(hash(path))}", source)
+    if spec is None or spec.loader is None:
+        raise ImportError(source)
+    library = ctypes.CDLL(path)
+    copy = sys.modules[spec.name] = importlib.util.module_from_spec(spec)
+    spec.loader.exec_module(copy)
+    vars(copy)["nvmlLib"] = library
+    return copy
 
 
 class NvmlDecodeError(NvmlFault):

@@ -52,14 +52,13 @@ def read_activity(probe: ProbeRun, gpus: Sequence[DetectedGpu]) -> dict[Detected
 
 
 def _of_amd(probe: ProbeRun, gpu: DetectedGpu) -> Activity:
-    percent = probe.integer_attribute(f"{gpu.source}/gpu_busy_percent") if gpu.parent is None else None
-    return _activity(probe, percent, amd.bytes_by_process(probe, gpu.kfd_id) or {})
+    return _activity(probe, amd.utilisation(probe, gpu), amd.bytes_by_process(probe, gpu.kfd_id) or {})
 
 
-def _activity(probe: ProbeRun, percent: object, memory: Mapping[int, int | None]) -> Activity:
+def _activity(probe: ProbeRun, percent: int | None, memory: Mapping[int, int | None]) -> Activity:
     largest = sorted(memory, key=lambda pid: (-(memory[pid] or 0), pid))[:MAX_PROCESSES]
     processes = tuple(_process(probe, pid, memory[pid]) for pid in largest)
-    return Activity(percent if type(percent) is int and 0 <= percent <= 100 else None, processes)
+    return Activity(percent, processes)
 
 
 def _process(probe: ProbeRun, pid: int, size: int | None) -> GpuProcess:

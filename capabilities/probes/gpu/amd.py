@@ -9,12 +9,13 @@ from collections.abc import Mapping, Sequence
 
 import attrs
 
-from ..access.findings import DetectedGpu, readable
+from ..access.findings import Condition, DetectedGpu, readable
 from ..access.probe import ANY_ERROR, NOT_FOR_THIS_DEVICE, ProbeRun
 from ..access.reader import MIB, integer
 from ..host.memory import machine_memory_mb
 from ..host.platform import container_kind
 from .pci import AMD, PCI, PciDevice, gpu_devices, product_name
+from .users import percent, users_of
 from .visibility import selected
 
 NODES = "/sys/class/kfd/kfd/topology/nodes"
@@ -116,14 +117,22 @@ def _apply_variables(probe: ProbeRun, nodes: Sequence[KfdNode]) -> None:
     probe.gpus[:] = [attrs.evolve(gpu, is_allowed=gpu.number in allowed) for gpu in gpus]
 
 
-def free_mb(probe: ProbeRun, gpu: DetectedGpu) -> int | None:
-    """Measures the free memory of a card or a partition. The driver has a total only for the whole card."""
+def measured(probe: ProbeRun, gpu: DetectedGpu) -> DetectedGpu:
+    """Returns a card or a partition with its free memory and condition. The driver has a total only for a card."""
+    sizes = bytes_by_process(probe, gpu.kfd_id)
     if gpu.parent is None:
         used = _mebibytes(probe, f"{gpu.source}/mem_info_vram_used")
     else:
-        sizes = bytes_by_process(probe, gpu.kfd_id)
         used = None if sizes is None else sum(sizes.values()) // MIB
-    return gpu.vram_mb - used if gpu.vram_mb is not None and used is not None and used <= gpu.vram_mb else None
+    free = gpu.vram_mb - used if gpu.vram_mb is not None and used is not None and used <= gpu.vram_mb else None
+    # Asking for the load can wake a card that sleeps.
+    load = utilisation(probe, gpu) if sizes else None if sizes is None else 0
+    condition = Condition(utilisation=load, processes=users_of(probe, sizes or {}, sizes or ()))
+    return attrs.evolve(gpu, free_mb=free, condition=condition)
+
+
+def utilisation(probe: ProbeRun, gpu: DetectedGpu) -> int | None:
+    return percent(probe.integer_attribute(f"{gpu.source}/gpu_busy_percent")) if gpu.parent is None else None
 
 
 def bytes_by_process(probe: ProbeRun, kfd_id: int | None) -> dict[int, int] | None:
@@ -156,7 +165,7 @@ def _gpus(probe: ProbeRun, device: PciDevice, nodes: Sequence[KfdNode]) -> list[
         return parts
     sizes = [node.memory_mb for node in nodes] if is_divided and nodes else [total]
     parts = [part.on_card(size) for part, size in zip(parts, sizes, strict=True)]
-    return [attrs.evolve(part, free_mb=free_mb(probe, part)) for part in parts]
+    return [measured(probe, part) for part in parts]
 
 
 def _as_node(card: DetectedGpu, node: KfdNode, partitions: Sequence[KfdNode]) -> DetectedGpu:

@@ -7,7 +7,7 @@ Older Jetson boards have no NVML. Their integrated GPU is detected by the device
 
 import contextlib
 import re
-from collections.abc import Generator
+from collections.abc import Generator, Sequence
 
 import attrs
 
@@ -17,7 +17,7 @@ from ..access.nvml import LIBRARY_NOT_FOUND, NvmlFault, nvml_call
 from ..access.probe import ProbeRun
 from ..host.memory import machine_memory_mb
 from ..host.platform import container_kind
-from .pci import NVIDIA, pci_devices
+from .pci import NVIDIA, PCI, PciDevice, pci_devices
 from .visibility import selected
 
 # Timeout of an NVML session in seconds. It is long, because NVML must initialise each GPU if no persistence daemon
@@ -79,16 +79,20 @@ def _has_card(probe: ProbeRun) -> bool:
     return any(device.vendor == NVIDIA and device.is_gpu and not device.passed_through for device in devices)
 
 
-def _report_missing(probe: ProbeRun, shown: int | None) -> None:
+def _bound(probe: ProbeRun) -> list[PciDevice]:
+    """Returns the GPUs on the PCI bus that use NVIDIA's driver."""
+    devices = pci_devices(probe) or ()
+    return [device for device in devices if device.vendor == NVIDIA and device.is_gpu and device.driver == DRIVER]
+
+
+def _report_missing(probe: ProbeRun, shown: int | None, bound: Sequence[PciDevice]) -> None:
     """Reports GPUs that are on the PCI bus and missing in NVML. A failed GPU stays in the list of PCI devices.
 
     A container sees the whole bus but may use only some GPUs, so a container is checked only if it was given all GPUs.
     """
-    devices = pci_devices(probe)
     inside = container_kind(probe)[0] is not None
-    if devices is None or shown is None or (inside and probe.facades.environment(CONTAINER_GPUS) != "all"):
+    if probe.listing(PCI) is None or shown is None or (inside and probe.facades.environment(CONTAINER_GPUS) != "all"):
         return
-    bound = [device for device in devices if device.vendor == NVIDIA and device.is_gpu and device.driver == DRIVER]
     missing = max(0, len(bound) - shown)
     probe.label("gpu_missing_count", missing, "NVML, /sys/bus/pci/devices")
     if missing:
@@ -138,7 +142,10 @@ def _by_nvml(probe: ProbeRun) -> None:
         with session(probe):
             from .nvml_session import survey
 
-            _report_missing(probe, survey(probe))
+            shown, bound = survey(probe), _bound(probe)
+            _report_missing(probe, shown, bound)
+            if (shown or 0) < len(bound):  # a job may see cards that this process does not
+                probe.gpus[:] = [attrs.evolve(gpu, cuda_number=None) for gpu in probe.gpus]
     except NvmlFault as fault:
         # A missing library is normal on a machine without an NVIDIA card.
         if fault.code != LIBRARY_NOT_FOUND or _has_card(probe):

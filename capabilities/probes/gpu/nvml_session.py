@@ -7,19 +7,23 @@ the parent of MIG instances.
 """
 
 import re
-from collections.abc import Iterator, Mapping, Sequence
-from typing import cast
+from collections.abc import Sequence
+from functools import partial
 
 import attrs
 
 from ..access import nvml
-from ..access.findings import DetectedGpu, Fault, readable
+from ..access.findings import Condition, DetectedGpu, Fault, readable
 from ..access.nvml import NvmlDecodeError, NvmlFault, nvml_call
 from ..access.probe import ProbeRun
 from ..access.reader import MIB
 from ..host.memory import machine_memory_mb
 from ..host.system import architecture
-from .pci import normal_address, numa_node
+from .nvml_health import PROHIBITED, condition_of, fault_of, processes, utilisation
+from .nvml_links import links_of
+from .nvml_optional import Ask, optionally
+from .nvml_values import address_of, field_of, numbers_of, text_of
+from .pci import numa_node
 from .visibility import selected
 
 # Limits of GPUs per machine and of MIG instances per GPU. A larger count from NVML is treated as invalid.
@@ -48,36 +52,54 @@ BRANDS = {
 }  # fmt: skip
 
 
-def survey(probe: ProbeRun) -> int | None:
+def survey(probe: ProbeRun, *, links: bool = False) -> int | None:
     """Detects driver and devices in an open session. Returns the number of devices; None if NVML does not report it."""
     count = _count(probe)
     if count is None:
         probe.gpu_faults.setdefault((probe.name, None), Fault.SILENT)
         return None
-    probe.label("nvidia_driver", readable(_text(ask(probe, "nvmlSystemGetDriverVersion"))), "NVML")
+    probe.label("nvidia_driver", readable(text_of(ask(probe, "nvmlSystemGetDriverVersion"))), "NVML")
     probe.label("cuda", _cuda(probe), "NVML")
     if count > 0:
         devices = _queried(probe, count)
         _summarise(probe, devices)
-        _add_visible(probe, devices)
+        _add_visible(probe, devices, _with_conditions(probe, devices, links=links))
     return count
 
 
-def uses(probe: ProbeRun) -> Iterator[tuple[str, object, dict[int, int | None]]]:
-    """Yields the identity of each device in an open session, its utilisation, and the bytes that each process uses."""
-    for device in _queried(probe, _count(probe) or 0):
-        for gpu, handle in device.usable:
-            utilisation = _field(ask(probe, "nvmlDeviceGetUtilizationRates", handle), "gpu")
-            yield gpu.identity, utilisation, dict(_processes(probe, handle))
+def uses(probe: ProbeRun) -> list[tuple[str, int | None, dict[int, int | None]]]:
+    """Returns the identity of each device in an open session, its utilisation, and the bytes of each process."""
+    usable = [pair for device in _queried(probe, _count(probe) or 0) for pair in device.usable]
+
+    def read(ask: Ask) -> list[tuple[str, int | None, dict[int, int | None]]]:
+        return [(gpu.identity, utilisation(ask, handle), processes(ask, handle)[1]) for gpu, handle in usable]
+
+    return optionally(probe.facades.nvml, read) or []
 
 
-def _processes(probe: ProbeRun, handle: object) -> Iterator[tuple[int, int | None]]:
-    for name in ("nvmlDeviceGetGraphicsRunningProcesses", "nvmlDeviceGetComputeRunningProcesses"):
-        answer = ask(probe, name, handle)
-        for process in cast("list[object]", answer) if isinstance(answer, list) else ():
-            pid, size = _field(process, "pid"), _field(process, "usedGpuMemory")
-            if type(pid) is int:
-                yield pid, size if type(size) is int and 0 <= size < 2**63 else None
+def _with_conditions(probe: ProbeRun, devices: "Sequence[_PhysicalGpu]", *, links: bool) -> list[DetectedGpu]:
+    """Returns the usable devices, each with its condition, its number for CUDA, and if asked for, its links."""
+    usable = [pair for device in devices for pair in device.usable]
+
+    def read(ask: Ask) -> list[Condition]:
+        faults = {device.index: fault_of(ask, device.handle) for device in devices if device.usable}
+        return [condition_of(probe, ask, gpu, handle, faults[gpu.number]) for gpu, handle in usable]
+
+    conditions = optionally(probe.facades.nvml, read) or [Condition()] * len(usable)
+    cards = [(gpu, handle) for gpu, handle in usable if not gpu.mig]
+    scores = (optionally(probe.facades.nvml, partial(links_of, cards=cards)) or {}) if links else None
+    # CUDA may skip a card that is lost or faulty, and counts a divided one in its own way.
+    addresses = sorted({gpu.address for gpu, _ in cards if gpu.address})
+    is_certain = len(addresses) == len(devices) and all(each.fault in ("", PROHIBITED) for each in conditions)
+    return [
+        attrs.evolve(
+            gpu,
+            condition=condition,
+            cuda_number=addresses.index(gpu.address or "") if is_certain else None,
+            links=None if scores is None else tuple(scores.get(gpu.identity, {}).items()),
+        )
+        for (gpu, _), condition in zip(usable, conditions, strict=True)
+    ]
 
 
 def _queried(probe: ProbeRun, count: int) -> "list[_PhysicalGpu]":
@@ -145,9 +167,10 @@ class _PhysicalGpu:
 
     def __init__(self, probe: ProbeRun, index: int) -> None:
         self._probe = probe
-        self._index = index
+        self.index = index
         # Function and error code of each call so far; None for a call that NVML answered.
         self._calls: set[tuple[str, int | None]] = set()
+        self.handle: object = None
         self.uuid: str | None = None
         self.usable: list[tuple[DetectedGpu, object]] = []
         """The device, or its MIG instances, with their handles."""
@@ -159,23 +182,23 @@ class _PhysicalGpu:
     def query(self) -> None:
         """Asks NVML about the device. A device of another user does not count as failed."""
         try:
-            handle = nvml_call(self._probe.facades.nvml, "nvmlDeviceGetHandleByIndex", self._index)
-            if handle is not None:
-                self._read(handle)
+            self.handle = nvml_call(self._probe.facades.nvml, "nvmlDeviceGetHandleByIndex", self.index)
+            if self.handle is not None:
+                self._read(self.handle)
         except NvmlFault as fault:
             self.failed = fault.code != nvml.NO_PERMISSION
             if self.failed:
-                report_fault(self._probe, f"device {self._index}", fault, self._index)
+                report_fault(self._probe, f"device {self.index}", fault, self.index)
             else:
-                self._probe.gpu_fault(Fault.SILENT, self._index)
-                self._probe.warn(f"NVML device {self._index}", fault)
+                self._probe.gpu_fault(Fault.SILENT, self.index)
+                self._probe.warn(f"NVML device {self.index}", fault)
 
     def _read(self, handle: object) -> None:
         """Reads all facts. Raises NvmlFault if an answer says that the device is lost, or if nothing is answered."""
         name = self._ask_text("nvmlDeviceGetName", handle)
         mig = _is_enabled(self._ask("nvmlDeviceGetMigMode", handle))
         compute = _compute(self._ask("nvmlDeviceGetCudaComputeCapability", handle))
-        bus_id = _text(_field(self._ask("nvmlDeviceGetPciInfo", handle), "busId"))
+        address = address_of(self._ask("nvmlDeviceGetPciInfo", handle))
         ecc = _is_enabled(self._ask("nvmlDeviceGetEccMode", handle))
         brand = self._ask("nvmlDeviceGetBrand", handle)
         # Only root may ask a divided card for its memory.
@@ -183,10 +206,9 @@ class _PhysicalGpu:
         codes = {code for _, code in self._calls}
         if nvml.UNKNOWN in codes and None not in codes:
             raise NvmlFault(nvml.UNKNOWN)
-        address = normal_address(bus_id) if bus_id and "/" not in bus_id else None
         self.uuid = self._ask_text("nvmlDeviceGetUUID", handle)
         gpu = DetectedGpu(
-            vendor="nvidia", name=name, compute=compute, mig=mig, source="NVML", uuid=self.uuid, number=self._index,
+            vendor="nvidia", name=name, compute=compute, mig=mig, source="NVML", uuid=self.uuid, number=self.index,
             address=address, numa=numa_node(self._probe, address) if address else None,
         )  # fmt: skip
         if mig:
@@ -228,7 +250,7 @@ class _PhysicalGpu:
         """Only the new structure has `reserved`. Some libraries support only the old or only the new one."""
         for version in ("nvmlMemory_v2", None):
             answer = self._ask("nvmlDeviceGetMemoryInfo", handle, version=version)
-            total, free, reserved = (_field(answer, name) for name in ("total", "free", "reserved"))
+            total, free, reserved = (field_of(answer, name) for name in ("total", "free", "reserved"))
             if type(total) is int and 0 < total < 2**63:
                 return _Memory(
                     total // MIB,
@@ -240,7 +262,7 @@ class _PhysicalGpu:
         return _Memory()
 
     def _ask_text(self, name: str, handle: object) -> str | None:
-        return readable(_text(self._ask(name, handle)))
+        return readable(text_of(self._ask(name, handle)))
 
     def _ask(self, name: str, *arguments: object, version: str | None = None) -> object | None:
         """Like `ask`, but records the call, and raises a `FATAL` fault."""
@@ -254,7 +276,7 @@ class _PhysicalGpu:
                 raise
             self._calls.add((name, fault.code))
             if name in _STRUCTURE and fault.code not in ORDINARY | {nvml.NOT_FOUND, nvml.INVALID_ARGUMENT}:
-                self._probe.gpu_fault(Fault.FAILING, self._index)
+                self._probe.gpu_fault(Fault.FAILING, self.index)
             # A position without a MIG instance is ordinary too, and so is a new structure that a library lacks.
             if fault.code not in ORDINARY and name != "nvmlDeviceGetMigDeviceHandleByIndex" and version is None:
                 self._probe.warn(f"NVML {name}", fault)
@@ -273,16 +295,16 @@ def _summarise(probe: ProbeRun, devices: Sequence[_PhysicalGpu]) -> None:
     probe.label("gpu_brand", ",".join(sorted({device.brand for device in devices if device.brand})), "NVML")
 
 
-def _add_visible(probe: ProbeRun, devices: Sequence[_PhysicalGpu]) -> None:
+def _add_visible(probe: ProbeRun, devices: Sequence[_PhysicalGpu], gpus: Sequence[DetectedGpu]) -> None:
     """Adds the usable devices to the findings. Applies CUDA_VISIBLE_DEVICES, in which a card stands for its slices."""
     variable = probe.facades.environment("CUDA_VISIBLE_DEVICES")
-    gpus = [gpu for device in devices for gpu, _ in device.usable]
     cards, slices = [device.uuid for device in devices], [gpu.uuid for gpu in gpus if gpu.mig]
     allowed_cards = selected(variable, cards)
     named = [entry for entry in map(str.strip, (variable or "").split(",")) if entry.startswith("MIG-")]
     allowed_slices = {slices[place] for place in selected(",".join(named), slices)}
     for gpu in gpus:
-        probe.gpus.append(attrs.evolve(gpu, is_allowed=gpu.number in allowed_cards or gpu.uuid in allowed_slices))
+        is_allowed = gpu.number in allowed_cards or gpu.uuid in allowed_slices
+        probe.gpus.append(gpu if is_allowed else attrs.evolve(gpu, is_allowed=False))
     if variable is not None:
         count = visible_count(variable, len(devices), cards, slices)
         probe.label("gpu_visible_count", count, "env CUDA_VISIBLE_DEVICES")
@@ -323,39 +345,13 @@ def _device_index(entry: str, count: int, ids: Sequence[str | None]) -> int | No
     return None
 
 
-def _text(value: object) -> str | None:
-    """Returns text from NVML. Old modules return bytes, new ones str; None if it is not UTF-8."""
-    if isinstance(value, bytes):
-        try:
-            return value.rstrip(b"\0").decode("utf-8")
-        except UnicodeDecodeError:
-            return None
-    return value if isinstance(value, str) else None
-
-
-def _field(answer: object, name: str) -> object:
-    """Returns a field of an NVML structure or mapping."""
-    if isinstance(answer, Mapping):
-        return cast("Mapping[str, object]", answer).get(name)
-    try:
-        return getattr(answer, name, None)
-    except UnicodeDecodeError:  # pynvml decodes a text field when it is read
-        return None
-
-
-def _numbers(answer: object) -> Sequence[int]:
-    """Returns an answer that is a sequence of whole numbers; empty for anything else."""
-    values = cast("Sequence[int]", answer) if isinstance(answer, (list, tuple)) else ()
-    return values if all(type(value) is int for value in values) else ()
-
-
 def _is_enabled(answer: object) -> bool | None:
     """Returns the current mode from an answer (current, pending)."""
-    modes = _numbers(answer)
+    modes = numbers_of(answer)
     return modes[0] == 1 if modes else None
 
 
 def _compute(answer: object) -> int | None:
     """Converts a compute capability (major, minor) to major*100+minor."""
-    pair = _numbers(answer)
+    pair = numbers_of(answer)
     return pair[0] * 100 + pair[1] if len(pair) == 2 and 0 < pair[0] < 100 and 0 <= pair[1] < 100 else None

@@ -139,9 +139,10 @@ def test_an_error_says_how_sure_a_loss_is(on, call, code, faults):
 def test_a_measurement_gives_free_memory_or_asks_for_a_look(on):
     gpus = on(nvidia(2) | amd(1), gpu_check.look).gpus
     free = {"GPU-a": 10240, "GPU-b": 10240, "GPU-f000000000000001": 191 * 1024}
-    assert on(nvidia(2, free=10) | amd(1), gpu_check.free_memory, gpus) == free
+    now = on(nvidia(2, free=10) | amd(1), gpu_check.measure, gpus)
+    assert {identity: gpu.free_mb for identity, gpu in now.items()} == free
     for changed in (nvidia(1) | amd(1), nvidia(3) | amd(1), nvidia(2), amd(1)):
-        assert on(changed, gpu_check.free_memory, gpus) is None
+        assert on(changed, gpu_check.measure, gpus) is None
 
 
 def test_the_memory_of_a_partition_is_that_of_its_processes(on):

@@ -3,7 +3,15 @@ from shoal.agent.node.gpus import Device, devices_in, environment
 from shoal.agent.node.hardware import simulated_gpus
 from shoal.capabilities import DeviceGroup
 
-HIDDEN = {"CUDA_VISIBLE_DEVICES": "", "ROCR_VISIBLE_DEVICES": "", "ZE_AFFINITY_MASK": "9999"}
+NO_AMD = {"ROCR_VISIBLE_DEVICES": "", "HIP_VISIBLE_DEVICES": ""}
+NO_VULKAN = {"GGML_VK_VISIBLE_DEVICES": "", "OLLAMA_VULKAN": "0"}
+NO_INTEL = {"ZE_AFFINITY_MASK": "9999"}
+HIDDEN = {"CUDA_VISIBLE_DEVICES": "", **NO_INTEL}
+
+
+def device(vendor, number, uuid=None, others=(), **more):
+    group = DeviceGroup(kind="gpu", vendor=vendor)
+    return Device(number, group, uuid, machine=(vendor, *others), address="0000:c1:00.0", **more)
 
 
 @pytest.mark.parametrize(
@@ -11,15 +19,35 @@ HIDDEN = {"CUDA_VISIBLE_DEVICES": "", "ROCR_VISIBLE_DEVICES": "", "ZE_AFFINITY_M
     [
         ("nvidia", HIDDEN | {"CUDA_VISIBLE_DEVICES": "GPU-a,3"}),
         (None, HIDDEN | {"CUDA_VISIBLE_DEVICES": "GPU-a,3"}),
-        ("amd", {"ROCR_VISIBLE_DEVICES": "GPU-a,3", "ZE_AFFINITY_MASK": "9999"}),
+        ("amd", {"ROCR_VISIBLE_DEVICES": "GPU-a,3", "HIP_VISIBLE_DEVICES": "0,1", **NO_INTEL}),
         ("intel", HIDDEN | {"ZE_AFFINITY_MASK": "GPU-a,3", "ZE_FLAT_DEVICE_HIERARCHY": "COMPOSITE"}),
         ("apple", HIDDEN),
     ],
 )
 def test_the_environment_selects_the_devices_and_hides_other_vendors(vendor, variables):
-    group = DeviceGroup(kind="gpu", vendor=vendor)
-    assert environment([Device(0, group, "GPU-a"), Device(3, group)]) == variables
-    assert environment([]) == HIDDEN
+    assert environment([device(vendor, 0, "GPU-a", [vendor]), device(vendor, 3, None, [vendor])]) == variables
+
+
+def test_amd_is_hidden_in_a_way_that_ray_takes():
+    assert environment([]) == HIDDEN | NO_AMD | NO_VULKAN
+    assert environment([device("nvidia", 0, others=["amd"])]).items() >= NO_AMD.items()
+
+
+@pytest.mark.parametrize(
+    ("devices", "variables"),
+    [
+        ([device("nvidia", 0)], {}),
+        ([device("nvidia", 0, others=["nvidia"])], NO_VULKAN),
+        ([device("nvidia", 0, parent="GPU-a")], NO_VULKAN),
+        ([device("amd", 0, others=["amd"])], {"DRI_PRIME": "pci-0000_c1_00_0!"}),
+        ([device("intel", 0, others=["nvidia"])], {"DRI_PRIME": "pci-0000_c1_00_0!"}),
+        ([device("amd", number, others=["amd", "amd"]) for number in (0, 1)], NO_VULKAN),
+    ],
+)
+def test_vulkan_sees_no_gpu_of_another_claim(devices, variables):
+    assert {
+        name: value for name, value in environment(devices).items() if name in (*NO_VULKAN, "DRI_PRIME")
+    } == variables
 
 
 @pytest.mark.parametrize(

@@ -30,6 +30,7 @@ class Machine:
 
     def __init__(self):
         self.now, self.seconds, self.signs = GpuLook(), 0.001, None
+        self.power = gpu_check.Power()
         self.calls, self.published, self.changes = [], [], []
 
     async def detect(self, _config):
@@ -40,9 +41,11 @@ class Machine:
         self.calls.append(function.__name__)
         now = self.now
         await trio.sleep(self.seconds)
-        if function is gpu_check.free_memory:
-            free = {gpu.identity: gpu.free_mb for gpu in now.gpus}
+        if function is gpu_check.measure:
+            free = {gpu.identity: gpu for gpu in now.gpus}
             return free if free.keys() == {gpu.identity for gpu in arguments[0]} else None
+        if function is gpu_check.power:
+            return self.power
         return now if function is gpu_check.look else self.signs
 
     async def start(self, nursery, look):
@@ -89,7 +92,7 @@ async def test_concurrent_grants_share_one_measurement_that_began_after_they_ask
     async with trio.open_nursery() as callers:
         for _ in range(8):
             callers.start_soon(record.measure_gpus)
-    assert (record.gpus[0].used_mb, machine.calls) == (900, ["free_memory"] * 2)
+    assert (record.gpus[0].used_mb, machine.calls) == (900, ["measure"] * 2)
 
 
 async def test_a_slow_driver_delays_no_grant_for_long_and_is_asked_less_often(machine, nursery, autojump_clock):
@@ -98,7 +101,7 @@ async def test_a_slow_driver_delays_no_grant_for_long_and_is_asked_less_often(ma
     await record.measure_gpus()
     assert trio.current_time() == WAIT_SECONDS
     await trio.sleep(600)
-    assert len(machine.calls) < 40
+    assert len(machine.calls) - machine.calls.count("power") < 40
 
 
 async def test_a_silent_driver_withdraws_its_gpus_late_and_ends_no_claim(machine, nursery, autojump_clock):
