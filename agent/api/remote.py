@@ -50,6 +50,8 @@ ATTEMPT_LENGTH = 32
 # Limits of a signal's time in seconds, and of the signals that are sent at the same time.
 _SIGNAL_SECONDS = 2.0
 _SIGNALS_AT_ONCE = 16
+# Agents before 0.3 have no detail `repeat`, and send and expect exactly this hint instead.
+_REPEAT = "repeat the call"
 _UID_LIMIT = 1 << 32
 # Limit of the rows in one answer, in bytes. It leaves 2 KiB of the body for the answer's other fields.
 _PART_BYTES = BODY_BYTES - 2048
@@ -159,7 +161,10 @@ def answer_of(body: bytes, question: Question) -> Answer:
 
     message = _message(body)
     if isinstance(message.get("err"), dict):
-        raise from_wire(message["err"])
+        refusal = from_wire(message["err"])
+        if refusal.hint == _REPEAT:
+            refusal.details["repeat"] = 1
+        raise refusal
     answer = message.get("ok")
     try:
         answer_shapes.check_answer(question.call, question.arguments, answer)
@@ -171,7 +176,14 @@ def answer_of(body: bytes, question: Question) -> Answer:
     return found
 
 
-class _Late(Refused):
+class _Misdirected(Refused):
+    """A refusal that is about the call itself, and says nothing about its subject. It has the detail `repeat`."""
+
+    def __init__(self, message: str) -> None:
+        super().__init__(message, hint=_REPEAT, repeat=1)
+
+
+class _Late(_Misdirected):
     """The call is too old, or the caller has a wrong estimate of this node's clock."""
 
 
@@ -266,14 +278,12 @@ async def _run(api: Api, sender: str, message: Mapping[str, Any]) -> Answer:
 def _refusal(agent: AgentHandle, call: Command, message: Mapping[str, Any]) -> Refused | None:
     """Returns an error unless the call names this node's id and generation, is fresh, and is open to other nodes."""
     if message.get("to") != agent.node_id:
-        return Refused(
-            f"the call is for node {shown(message.get('to'))}, but reached node {agent.node_id}", hint="repeat the call"
-        )
+        return _Misdirected(f"the call is for node {shown(message.get('to'))}, but reached node {agent.node_id}")
     if message.get("generation") != agent.generation:
-        return Refused("the node was restarted: its generation has changed", hint="repeat the call")
+        return _Misdirected("the node was restarted: its generation has changed")
     clock = message.get("clock")
     if not isinstance(clock, float) or not abs(clock - agent.clock()) <= FRESH_SECONDS:
-        return _Late(f"the call arrived too late: it is valid for only {FRESH_SECONDS:.0f} s", hint="repeat the call")
+        return _Late(f"the call arrived too late: it is valid for only {FRESH_SECONDS:.0f} s")
     if not agent.answers_nodes:
         return Refused(
             "the target node refuses calls from other nodes",

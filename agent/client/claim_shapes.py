@@ -51,8 +51,9 @@ _NEWER = {
     **_OF_JOB,
 }
 _CLAIM = Fields({**_NODE, **_OF_CLAIM}, _NEWER)
-# Only the grant of a claim that is handed over says how to reach the node's agent.
-_OF_GRANT = {**_NEWER, "launch": Fields({"python": TEXT, "socket": TEXT})}
+# Of grants, only those that are handed over say how to reach the node's agent.
+_LAUNCH = Fields({"python": TEXT, "socket": TEXT})
+_OF_GRANT = {**_NEWER, "launch": _LAUNCH}
 _GRANT = Fields(_CLAIM.must, _OF_GRANT)
 CLAIMED = any_of(
     Fields(
@@ -134,9 +135,12 @@ CLAIM_ANSWERS: dict[str, Check] = {
     "release": Fields(
         {"claim_id": TEXT, "node_id": TEXT, "name": TEXT, "released": FLAG}, {"known": FLAG, "claim_ids": TEXTS}
     ),
+    "cancel": Fields(
+        {"claim_id": TEXT, "node_id": TEXT, "name": TEXT, "was": WORD, "claim_ids": TEXTS, "limit_s": nullable(NUMBER)}
+    ),
     "claims": Fields(
         {"node_id": TEXT, "name": TEXT, "reserved_mb": INT, "claims": many(_CLAIM)},
-        {"waiters": many(_WAITER), "unanswered": _REFUSALS},
+        {"waiters": many(_WAITER), "unanswered": _REFUSALS, "launch": _LAUNCH},
     ),
     "gpus": Fields({"gpus": many(_USED_GPU), "unanswered": _REFUSALS}),
     "capacity": Fields({"nodes": many(_CAPACITY)}),

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
+from datetime import timedelta
 from os import PathLike
 from typing import Any, Literal, Protocol, TypedDict
 
@@ -33,6 +34,7 @@ class ClaimKeywords(_Amounts, total=False):
     ttl_s: int | None
     hold: bool | None
     note: str | None
+    time: float | str | timedelta | None
     generation: int | None
 
 
@@ -49,6 +51,7 @@ class ReserveKeywords(DemandKeywords, total=False):
     options: Mapping[str, Any] | None
     note: str | None
     ttl_s: int | None
+    time: float | str | timedelta | None
     claim_id: str | None
     handover: str | None
 

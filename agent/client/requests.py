@@ -6,9 +6,8 @@ arguments are refused before anything is sent.
 
 from __future__ import annotations
 
-import os
-
 from ..errors import BadArgument, BadFrame
+from .claim_ids import new_id
 from .late_imports import imported
 from .protocol import LONGEST_SECONDS, field
 
@@ -30,7 +29,7 @@ _OUTCOME = f"{_VALUES}.outcome"
 _DEMAND = ("cpus", "memory", "gpus", "gpu_memory", "resources")
 # The other keywords of `reserve`: those that the agent gets as they are, and the rest.
 _RESERVE_SENT = ("node", "task", "options", "note", "ttl_s", "claim_id", "handover")
-_RESERVE_CONVERTED = ("require", "wait", "on_wait", "model", "context")
+_RESERVE_CONVERTED = ("require", "wait", "on_wait", "model", "context", "time")
 # Types whose `str()` is not a requirement. For example, `None` would be read as a label named "None".
 _NO_TEXT = frozenset({"NoneType", "bool", "int", "float", "bytes", "bytearray", "list", "tuple", "dict", "set"})
 # Converters to each base type. `str.__str__` is used because `str(member)` would give the name of an enum's member.
@@ -198,13 +197,25 @@ def place(claim: Any, **arguments: Any) -> Question:
             path="claim",
         )
     wanted = {} if claim is True else given(**plain(claim))
-    return "place_claim", {"claim_id": os.urandom(8).hex(), **wanted, **args}, make
+    return "place_claim", {"claim_id": new_id(), **wanted, **args}, make
 
 
 def claim(claim_id: str, node: AnyNode | None, wanted: Mapping[str, Any]) -> dict[str, Any]:
     """Returns the arguments of a claim. A `Node` adds its generation, so the node refuses if it was restarted since."""
     generation = getattr(node, "generation", None) or None
-    return given(claim_id=claim_id, node=node, **{"generation": generation, **wanted})
+    sent = {"generation": generation, **wanted}
+    limit = _time_limit(sent.pop("time", None))
+    return given(claim_id=claim_id, node=node, **sent) | limit
+
+
+def _time_limit(time: Any) -> dict[str, float]:
+    """Returns the argument for the keyword `time`: seconds, a `timedelta`, or text such as `1h30m`."""
+    if not isinstance(time, str):
+        return given(time_s=time.total_seconds() if hasattr(time, "total_seconds") else time)
+    try:
+        return {"time_s": imported("shoal.capabilities.values.durations").read_seconds(time, "time")}
+    except imported("shoal.capabilities.values.errors").ValueRefused as error:
+        raise BadArgument(f"argument {error}", path="time") from None
 
 
 def place_claim(
@@ -228,7 +239,8 @@ def reserve(keywords: Mapping[str, Any]) -> dict[str, Any]:
     require, wait = keywords.get("require"), keywords.get("wait")
     model, context = keywords.get("model"), keywords.get("context")
     sent = {name: value for name, value in keywords.items() if name not in _RESERVE_CONVERTED}
-    args = {"claim_id": os.urandom(8).hex(), **demand(sent, (*_DEMAND, *_RESERVE_SENT, *_RESERVE_CONVERTED))}
+    args = {"claim_id": new_id(), **demand(sent, (*_DEMAND, *_RESERVE_SENT, *_RESERVE_CONVERTED))}
+    args |= _time_limit(keywords.get("time"))
     if require is not None:
         args["requirement"] = requirement_text(require)
     if wait is not None and wait is not False:

@@ -185,7 +185,7 @@ class AgentParts:
 
     def send_vitals(self) -> None:
         """Measures the vitals, and gives them to gossip. Claims count as reservations."""
-        self.driver.set_vitals(self.own_record.vitals(0 if self._claims is None else self._claims.reserved_mb))
+        self.driver.set_vitals(self.own_record.vitals(0 if self._claims is None else self._claims.claimed_mb))
 
     def usage_changed(self, usage: Usage) -> None:
         """Puts this node's new books into its view at once, and into gossip soon."""
@@ -193,7 +193,7 @@ class AgentParts:
         self.usage.offer(usage)
         if here is not None:
             self.roster.usage_heard(here, usage)
-            if here.reserved != self.claims.reserved_mb:
+            if here.reserved != self.claims.claimed_mb:
                 self.send_vitals()
 
     def _sample(self) -> None:

@@ -14,13 +14,17 @@ from ....placement.nodes.node_record import NodeRecord
 from ....placement.resources.demand import WHOLE, Demand
 from ....placement.wire.demands import FIELDS, demand_of
 from ...errors import NoPermission
-from ...node.claims.claim import GROUP_TTL_SECONDS, LONGEST_TTL_SECONDS, Claim
+from ...node.claims.claim import GROUP_TTL_SECONDS, LONGEST_TTL_SECONDS, Claim, ClaimRequest
 from ..agent_handle import AgentHandle
 from ..arguments import Argument, refuse
 from ..caller import Level
+from ..claims.survey import is_same_user
 from ..demand_arguments import DEMAND
 from ..node_maps import find_node
 from ..registry import Request
+
+Holding = Claim | ClaimRequest
+"""A claim, or the request of a waiter."""
 
 ID_BYTES = 128
 _WORD = re.compile(r"[A-Za-z0-9][A-Za-z0-9._/@:+-]*")
@@ -76,6 +80,7 @@ ADOPT = Argument("adopt_s", TIME.check, default=None)
 OF_JOB = (TIME, GRACE, JOB, ADOPT)
 """The terms of a claim that agents know from release 0.3 on."""
 FENCE = integer(0, (1 << 63) - 1)
+FENCE_ARGUMENT = Argument("fence", FENCE, default=None)
 NAMING_DEMAND = (
     *(argument for argument in DEMAND if argument.name != "gpus"),
     Argument("gpus", _gpus, default=None),
@@ -130,7 +135,13 @@ def check_ttl(request: Request, node: NodeRecord | None) -> None:
     )
 
 
-def check_owner(request: Request, held: Claim | None) -> None:
+def check_user(request: Request, held: Holding) -> None:
+    """Does the same as `check_owner`, but with encryption a user of the same name on any node passes too."""
+    if not is_same_user(request.agent, request.caller, held.user):
+        check_owner(request, held)
+
+
+def check_owner(request: Request, held: Holding | None) -> None:
     """Raises NoPermission unless the caller made the claim, on the same node, or is an administrator.
 
     With encryption, administrators of all nodes pass. Without it, administrators of this node pass, and root on the
@@ -144,13 +155,22 @@ def check_owner(request: Request, held: Claim | None) -> None:
     maker, claimed = name_or_id(request.agent, held.holder), name_or_id(request.agent, request.agent.node_id)
     can_sudo = request.agent.keys is not None or not caller.node or held.holder == here
     hint = "use sudo" if can_sudo else "use sudo on " + " or ".join(dict.fromkeys((claimed, maker)))
-    raise NoPermission(f"the claim {held.claim_id!r} belongs to user {held.uid} on {maker}", hint=hint)
+    if held.user and held.user == caller.name:
+        hint = f"run the command on {maker}"
+    named = f" ({held.user})" if held.user else ""
+    raise NoPermission(f"the claim {held.claim_id!r} belongs to user {held.uid}{named} on {maker}", hint=hint)
 
 
-def is_owner(request: Request, held: Claim) -> bool:
+def is_owner(request: Request, held: Holding) -> bool:
     caller = request.caller
-    has_adopted = not caller.node and caller.uid == held.adopted_by
+    has_adopted = not caller.node and isinstance(held, Claim) and caller.uid == held.adopted_by
     return has_adopted or (held.holder, held.uid) == (caller.node or request.agent.node_id, caller.uid)
+
+
+def who(request: Request) -> str:
+    """Returns the caller for people: `ada@gpu1`."""
+    caller = request.caller
+    return f"{caller.name or caller.uid}@{name_or_id(request.agent, caller.node or request.agent.node_id)}"
 
 
 def name_or_id(agent: AgentHandle, node_id: str) -> str:

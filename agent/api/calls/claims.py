@@ -31,7 +31,7 @@ from ..agent_handle import AgentHandle
 from ..arguments import Argument
 from ..caller import Level
 from ..claims.owners import MAX_BATCH, WITHDRAW_SECONDS, for_each
-from ..claims.survey import MeantClaims, find_claims, nodes_with_claims
+from ..claims.survey import MeantClaims, Reading, find_claims, nodes_with_claims
 from ..demand_arguments import check_counters
 from ..node_maps import OPTIONAL_NODE, node_to_map
 from ..registry import Answer, Reach, Request, command
@@ -41,7 +41,7 @@ from .claim_arguments import (
     ADOPT,
     ANY_ID,
     CLAIM_ID,
-    FENCE,
+    FENCE_ARGUMENT,
     GRACE,
     HANDOVER,
     HOLD,
@@ -53,15 +53,17 @@ from .claim_arguments import (
     TTL,
     check_owner,
     check_ttl,
+    check_user,
     is_owner,
     name_or_id,
     naming_demand,
     new_id,
     target,
+    who,
 )
 
 _NO_CLAIM = Claim(claim_id="", holder="", uid=0, fence=0, ttl=0, expires_at=0)
-_PREFIX = Argument("prefix", flag, default=False)
+_LOOKING = Argument("prefix", flag, default=False), Argument("search", flag, default=False)
 
 CLAIM_ARGUMENTS = (
     OPTIONAL_NODE,
@@ -115,9 +117,14 @@ async def claim(request: Request) -> Answer:
         granted = await agent.claims.claim((asked, *copies), lambda: reason_to_deny(agent, asked.requirement))
     except Denied as why:
         return _denied(agent, node, str(why))
-    launch = {"launch": {"python": sys.executable, "socket": agent.socket_path}} if asked.handover else {}
+    launch = launch_of(agent) if asked.handover else {}
     first, *more = (claim_map(agent, node, held) | launch for held in granted)
     return {"granted": True, "reason": None, "vitals": None, **first, **({"copies": more} if more else {})}
+
+
+def launch_of(agent: AgentHandle) -> Answer:
+    """Returns how a login on this node starts shoal, and reaches this agent."""
+    return {"launch": {"python": sys.executable, "socket": agent.socket_path}}
 
 
 def claim_request(request: Request) -> ClaimRequest:
@@ -165,7 +172,7 @@ async def _forward_claim(request: Request, node: NodeRecord, demand: Demand) -> 
 
 
 @command(
-    OPTIONAL_NODE, ANY_ID, attrs.evolve(TTL, default=None), _PREFIX, HANDOVER, level=Level.WRITE, reach=Reach.CLUSTER
+    OPTIONAL_NODE, ANY_ID, attrs.evolve(TTL, default=None), *_LOOKING, HANDOVER, level=Level.WRITE, reach=Reach.CLUSTER
 )
 async def renew(request: Request) -> Answer:
     """Keeps a claim from expiring: it then ends `ttl_s` seconds from now.
@@ -192,14 +199,16 @@ async def renew(request: Request) -> Answer:
     check_owner(request, agent.claims.ledger.get(claim_id))
     longest = LONGEST_TTL_SECONDS if request.caller.level is Level.ADMIN else GROUP_TTL_SECONDS
     held = await agent.claims.renew(claim_id, None if ttl is None else float(ttl), longest)
+    if held is None and (why := agent.claims.why_ended(claim_id)):
+        raise Refused(f"the claim {claim_id!r} {why}")
     if held is None:
         raise _no_claim(f"{node.name} has no", request)
     return claim_map(agent, node, held)
 
 
-def _no_claim(who: str, request: Request) -> Refused:
+def _no_claim(head: str, request: Request) -> Refused:
     return Refused(
-        f"{who} claim {request.arguments['claim_id']!r}; it may have expired or been released, or lost its GPU",
+        f"{head} claim {request.arguments['claim_id']!r}; it may have expired or been released, or lost its GPU",
         hint="shoal claims --all lists the claims that exist",
     )
 
@@ -207,9 +216,9 @@ def _no_claim(who: str, request: Request) -> Refused:
 @command(
     OPTIONAL_NODE,
     ANY_ID,
-    _PREFIX,
+    *_LOOKING,
     Argument("attempt", text(ATTEMPT_LENGTH), default=None),
-    Argument("fence", FENCE, default=None),
+    FENCE_ARGUMENT,
     Argument("unless_adopted", flag, default=False),
     level=Level.WRITE,
     reach=Reach.CLUSTER,
@@ -217,9 +226,11 @@ def _no_claim(who: str, request: Request) -> Refused:
 async def release(request: Request) -> Answer:
     """Ends a claim, so that its amounts are free again.
 
-    Without `node`, the agent finds the claim's node. The id of a group means all its copies. With `prefix`, the id may
-    be shortened. If the claim has already ended, `released` is false; if no node knows the id, `known` is false too.
-    With `fence`, only that grant is released. Clients omit `attempt` and `unless_adopted`, which agents use.
+    Without `node`, the agent finds the claim's node. The id of a group means all its copies, and an id that shoal made
+    up may be shortened; with `search`, also on a named node. With `prefix`, any id may. A waiter is cancelled.
+
+    If the claim has already ended, `released` is false; if no node knows the id, `known` is false too. With `fence`,
+    only that grant is released. Clients omit `attempt` and `unless_adopted`, which agents use.
     """
     await _until_node_is_known(request)
     node, agent, claim_id = target(request), request.agent, request.arguments["claim_id"]
@@ -236,9 +247,9 @@ async def release(request: Request) -> Answer:
         return answers[0] | ids if answers else answer | {"known": found.has_ended}
     if node.node_id != agent.node_id:
         answer = await _forward(request, node, "release")
+        request.api.coordinator.signals.send(claim_id, node.node_id)
     else:
         answer |= {"released": await _release_here(request), "known": claim_id in agent.claims.ended}
-    request.api.coordinator.signals.send(claim_id, node.node_id)
     return answer | {"claim_ids": [claim_id] if answer["released"] else []}
 
 
@@ -253,18 +264,28 @@ async def _release_here(request: Request) -> bool:
     elif held is None or is_spared:
         return False
     else:
-        check_owner(request, held)
-        ended = await claims.release(claim_id)
-    if ended is not None and not is_owner(request, ended):
-        claims.report_lost(claim_id, ended.fence)
-    if ended is not None and ended.holder not in (request.caller.node, request.agent.node_id):
-        claims.notify(ended.holder, claim_id)
+        check_user(request, held)
+        ended = await claims.release(claim_id, "" if is_owner(request, held) else f"was released by {who(request)}")
+    if ended is not None:
+        tell_of_end(request, ended)
     return ended is not None
 
 
+def tell_of_end(request: Request, ended: Claim) -> None:
+    """Tells those who hold or watch a claim of this node that the caller has ended it."""
+    if not is_owner(request, ended):
+        request.agent.claims.report_lost(ended.claim_id, ended.fence)
+    request.api.coordinator.signals.send(ended.claim_id, request.agent.node_id)
+    if ended.holder not in (request.caller.node, request.agent.node_id):
+        request.agent.claims.notify(ended.holder, ended.claim_id)
+
+
 async def _forward(request: Request, node: NodeRecord, call: str) -> Answer:
-    given = {name: value for name, value in request.given.items() if name != "prefix"}
-    return await attrs.evolve(request, given=given).forward(node, call)
+    return await attrs.evolve(request, given=_as_found(request)).forward(node, call)
+
+
+def _as_found(request: Request) -> Answer:
+    return {name: value for name, value in request.given.items() if all(name != way.name for way in _LOOKING)}
 
 
 async def _until_node_is_known(request: Request) -> None:
@@ -278,30 +299,32 @@ async def _look_up(request: Request) -> MeantClaims | None:
     `silent` has only nodes that are known to have granted some of them.
     """
     arguments, agent, caller = request.arguments, request.agent, request.caller
-    wanted, is_named, prefix = arguments["claim_id"], arguments["node"] is not None, arguments["prefix"]
-    if caller.node or arguments.get("attempt") or (is_named and not prefix):
+    wanted, is_named = arguments["claim_id"], arguments["node"] is not None
+    reading = Reading.PREFIX if arguments["prefix"] else Reading.TYPED if arguments["search"] else Reading.OF_PROGRAM
+    if caller.node or arguments.get("attempt") or (is_named and reading is Reading.OF_PROGRAM):
         return None
-    if target(request).node_id == agent.node_id and agent.claims.ledger.get(wanted) is not None:
+    held = agent.claims.ledger.get(wanted) if target(request).node_id == agent.node_id else None
+    if held is not None and (is_named or arguments.get("handover") or is_owner(request, held)):
         return None
     coordinator = request.api.coordinator
     if is_named:
-        return await find_claims(coordinator.owners, [target(request)], wanted, caller, prefix=True)
+        return await find_claims(coordinator.owners, [target(request)], wanted, caller, reading)
     if known := list(filter(None, map(agent.view.get, coordinator.nodes_of(caller.uid, wanted)))):
-        found = await find_claims(coordinator.owners, known, wanted, caller, prefix=False)
-        if found.claims or found.silent:  # otherwise the id may have been used again, on another node
+        found = await find_claims(coordinator.owners, known, wanted, caller, Reading.OF_PROGRAM)
+        is_own = any((row["holder"], row["uid"]) == (agent.node_id, caller.uid) for row in found.claims)
+        if is_own or found.silent:  # otherwise the id may have been used again, on another node
             return found
     await coordinator.settle()
     nodes = {node.node_id: node for node in (target(request), *known, *nodes_with_claims(coordinator.owners))}
-    found = await find_claims(coordinator.owners, list(nodes.values()), wanted, caller, prefix=prefix)
+    found = await find_claims(coordinator.owners, list(nodes.values()), wanted, caller, reading)
     return found._replace(silent=[])
 
 
 async def _on_each(request: Request, call: str, found: MeantClaims) -> list[Answer]:
     """Repeats the call for each claim on its node. Raises an error only after all that can be reached are done."""
-    given = {name: value for name, value in request.given.items() if name != "prefix"}
 
     async def ask(row: Answer) -> Answer:
-        about = {**given, "claim_id": row["claim_id"]}
+        about = {**_as_found(request), "claim_id": row["claim_id"]}
         return await request.api.coordinator.owners.ask(row["node_id"], call, about, request.caller)
 
     answers: list[Answer] = []

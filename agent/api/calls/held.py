@@ -25,8 +25,8 @@ from ...node.runtimes import FIELDS
 from ..agent_handle import AgentHandle
 from ..arguments import Argument
 from ..caller import Caller, Level
-from ..claims.keeper import Keeper, Loss
 from ..claims.owners import WITHDRAW_SECONDS
+from ..claims.renewer import Loss, Renewer
 from ..node_maps import NODE, find_node
 from ..registry import Answer, Api, Request, Send, stream
 from .claim_arguments import ANY_ID, FENCE, HANDOVER
@@ -34,7 +34,7 @@ from .claims import CLAIM_ARGUMENTS, claim
 from .reserve import RESERVE_ARGUMENTS, reserved
 
 _ENDED = "the process that opened this connection has ended"
-_MAX_TASKS = 1 << 31
+_MAX_TASKS = 1_000_000
 _KEPT = fields({"claim_id": ANY_ID.check, "node": NODE.check, "fence": FENCE}, "claim_id", "node", "fence")
 
 
@@ -51,9 +51,9 @@ async def claim_held(request: Request, send: Send) -> None:
     if granted.get("granted") is not True:
         await send(granted)
         return
-    keeper = _keeper(request, [{"claim_id": request.arguments["claim_id"], **granted}])
-    keeper.granted(sent)
-    await _hold(request, send, keeper, granted, tells_renewals=request.arguments["renewals"])
+    renewer = _renewer(request, [{"claim_id": request.arguments["claim_id"], **granted}])
+    renewer.granted(sent)
+    await _hold(request, send, renewer, granted, tells_renewals=request.arguments["renewals"])
 
 
 @stream(
@@ -74,9 +74,9 @@ async def reserve_held(request: Request, send: Send) -> None:
     if not answer["ok"] or request.arguments["detach"]:
         await send(answer)
         return
-    keeper = _keeper(request, answer["claims"])
-    keeper.granted(trio.current_time() - WITHDRAW_SECONDS / 2)
-    await _hold(request, send, keeper, answer)
+    renewer = _renewer(request, answer["claims"])
+    renewer.granted(trio.current_time() - WITHDRAW_SECONDS / 2)
+    await _hold(request, send, renewer, answer)
 
 
 @stream(Argument("claims", list_of(_KEPT, min_items=1, max_items=MAX_COUNT)), HANDOVER, level=Level.WRITE)
@@ -97,11 +97,11 @@ async def keep(request: Request, send: Send) -> None:
         raise TryAgain(f"the node {unknown()[0]} is not known yet")
     view = request.agent.view
     claims = [{**kept, "node_id": find_node(view, kept["node"]).node_id} for kept in request.arguments["claims"]]
-    keeper = _keeper(request, claims, request.arguments["handover"])
-    if (loss := await keeper.take_up()) is None:
-        await _hold(request, send, keeper, None)
+    renewer = _renewer(request, claims, request.arguments["handover"])
+    if (loss := await renewer.take_up()) is None:
+        await _hold(request, send, renewer, None)
     else:
-        await keeper.release()
+        await renewer.release()
         await send({"lost": loss.reason, "claim_id": loss.claim_id})
 
 
@@ -128,20 +128,20 @@ async def _reserve_with_news(request: Request, send: Send, granted: list[Answer]
     return outcome
 
 
-def _keeper(request: Request, claims: Sequence[Answer], handover: str = "") -> Keeper:
+def _renewer(request: Request, claims: Sequence[Answer], handover: str = "") -> Renewer:
     coordinator = request.api.coordinator
-    return Keeper(coordinator.owners, coordinator.signals, request.caller, claims, handover)
+    return Renewer(coordinator.owners, coordinator.signals, request.caller, claims, handover)
 
 
 async def _hold(
-    request: Request, send: Send, keeper: Keeper, first: Answer | None, *, tells_renewals: bool = True
+    request: Request, send: Send, renewer: Renewer, first: Answer | None, *, tells_renewals: bool = True
 ) -> None:
     """Sends the `first` answer, and keeps the claims until one is lost or the caller has gone."""
-    news, loss = _News(send), Loss(keeper.first_id, _ENDED)
+    news, loss = _News(send), Loss(renewer.first_id, _ENDED)
 
     def renewed() -> None:
         if tells_renewals:
-            news.put(keeper.news())
+            news.put(renewer.news())
 
     try:
         if first is not None:
@@ -150,10 +150,10 @@ async def _hold(
             nursery.start_soon(_cancel_with_process, request, nursery.cancel_scope)
             nursery.start_soon(news.run)
             renewed()
-            loss = await keeper.run(renewed)
+            loss = await renewer.run(renewed)
             nursery.cancel_scope.cancel()
     finally:
-        await keeper.release()
+        await renewer.release()
     # Sent after the release, because `send` waits for flow-control credit, which a dead client never gives.
     await send({"lost": loss.reason, "claim_id": loss.claim_id})
 

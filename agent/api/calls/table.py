@@ -21,6 +21,7 @@ MODULES: dict[str, tuple[str, ...]] = {
     "labels": ("labels_list", "labels_set", "labels_unset", "reload"),
     "schedule": ("cordon", "uncordon", "drain", "weight"),
     "claims": ("claim", "renew", "release"),
+    "cancel": ("cancel",),
     "usage": ("claims", "gpus", "capacity"),
     "reserve": ("reserve", "place_claim"),
     "held": ("claim_held", "reserve_held", "keep", "publish_runtime"),

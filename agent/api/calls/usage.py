@@ -31,7 +31,7 @@ from ..registry import Answer, Reach, Request, command, query
 from ..remote import first_part
 from ..task_arguments import REQUIREMENT, parse
 from .claim_arguments import ANY_ID, FENCE, name_or_id, target
-from .claims import claim_map, completed
+from .claims import claim_map, completed, launch_of
 
 # Limit of the claims and of the processes that are listed for one GPU, so that its row fits into a message.
 _PER_GPU = 24
@@ -56,7 +56,7 @@ async def claims(request: Request) -> Answer:
     `all`, the answer has the claims and `waiters` of all nodes, and names the nodes that are `unanswered`.
     """
     node, agent, arguments = target(request), request.agent, request.arguments
-    answer = {"node_id": node.node_id, "name": node.name, "reserved_mb": agent.claims.reserved_mb}
+    answer = {"node_id": node.node_id, "name": node.name, "reserved_mb": agent.claims.claimed_mb}
     if arguments["all"] and not request.caller.node:
         return answer | await _of_cluster(request)
     if node.node_id != agent.node_id:
@@ -68,7 +68,7 @@ async def claims(request: Request) -> Answer:
         answer["has_ended"] = wanted in agent.claims.ended or f"{wanted}.0" in agent.claims.ended
     active = (held for held in agent.claims.ledger if held.fence > arguments["after"] and agent.claims.left(held) > 0)
     rows = [claim_map(agent, node, held) for held in active if held.claim_id.startswith(wanted or "")]
-    return answer | _part(request, "claims", rows)
+    return answer | launch_of(agent) | _part(request, "claims", rows)
 
 
 def _part(request: Request, name: str, rows: list[Answer]) -> Answer:

@@ -2,20 +2,23 @@
 
 from __future__ import annotations
 
+import enum
 import re
 from collections.abc import Mapping
 from typing import Any, NamedTuple
 
 from ....placement.nodes.node_record import NodeRecord, NodeState
+from ...client.claim_ids import is_made_up
 from ...errors import Refused, ShoalError, TryAgain
+from ..agent_handle import AgentHandle
 from ..answer_forms import Answer
 from ..caller import Caller
 from .owners import Owners, for_each
 
 # Up to this many nodes, all are asked. In a larger cluster, only those of which the view shows claims or waiters.
 _ALL_UP_TO = 64
-# Ids that shoal makes up are hex digits, and may always be shortened.
-_HEX = re.compile(r"[0-9a-f]{4,}")
+# Least number of digits that stand for a whole id.
+_SHORTEST = 4
 _COPY = re.compile(r"(.*)\.[0-9]+")
 
 
@@ -54,39 +57,65 @@ def _shows_claims(node: NodeRecord) -> bool:
     return bool(node.reserved or node.gpus_taken if usage is None else usage.claims or usage.waiters)
 
 
+class Reading(enum.IntEnum):
+    """What an id may stand for, besides a claim, a group or a waiter with exactly that id."""
+
+    EXACT = 0
+    """Nothing else."""
+    OF_PROGRAM = 1
+    """The beginning of an id that shoal made up. If the id has ended, claims of others count only here."""
+    TYPED = 2
+    """The beginning of an id that shoal made up."""
+    PREFIX = 3
+    """The beginning of any id."""
+
+
 class MeantClaims(NamedTuple):
-    """The claims that an id means. `has_ended`: a node knows the id as that of an earlier claim.
+    """The claims that an id means, or else the waiters. `has_ended`: a node knows the id as that of an earlier claim.
 
     `silent`: the names of the nodes that did not answer, and may have claims.
     """
 
     claims: list[Answer]
+    waiters: list[Answer]
     has_ended: bool
     silent: list[str]
 
 
 async def find_claims(
-    owners: Owners, nodes: list[NodeRecord], wanted: str, caller: Caller, *, prefix: bool
+    owners: Owners, nodes: list[NodeRecord], wanted: str, caller: Caller, reading: Reading
 ) -> MeantClaims:
-    """Returns the claim with this id; else the copies of the group with this id; else those whose id begins with it.
+    """Returns what has this id; else the copies of the group with this id; else what the id is the beginning of.
+
+    Several users may have chosen the same id. Then it means the caller's own, or else that on this node.
 
     Raises:
         Refused: the id means claims of several groups or nodes.
         TryAgain: nothing was found, and a node that may have claims did not answer.
     """
     found = await survey(owners, nodes, "claims", caller, claim_id=wanted)
-    rows = [row for answer in found.answers for row in answer["claims"]]
+    claims = [row for answer in found.answers for row in answer["claims"]]
+    rows = claims + [row for answer in found.answers for row in answer.get("waiters", ())]
     has_ended = any(answer.get("has_ended") is True for answer in found.answers)
-    own = [row for row in rows if (row["holder"], row["uid"]) == (owners.agent.node_id, caller.uid)]
-    # An id that has ended must not be taken for a longer one, or for the same id of somebody else.
-    may_shorten = not has_ended and (prefix or _HEX.fullmatch(wanted) is not None)
-    among = own if has_ended and not prefix else rows
-    matches = [row for row in among if row["claim_id"] == wanted]
-    matches = [row for row in matches if row in own] or matches
-    matches = matches or [row for row in among if _group(row) == wanted]
-    matches = matches or [row for row in rows if may_shorten and row["claim_id"].startswith(wanted)]
-    groups = {(_group(row), row["holder"], row["uid"]) for row in matches}
-    if len(groups) > 1 or len({row["claim_id"] for row in matches}) < len(matches):
+    here = owners.agent.node_id
+
+    def distance(row: Answer) -> tuple[bool, ...]:
+        is_own = (row["holder"], row["uid"]) == (here, caller.uid)
+        is_users = is_own or is_same_user(owners.agent, caller, row.get("user", ""))
+        return not is_own, not is_users, row["claim_id"] != wanted, not is_users and row["node_id"] != here
+
+    matches = [row for row in rows if wanted in (row["claim_id"], _group(row))]
+    if has_ended and reading is Reading.OF_PROGRAM:  # its id must not be taken for the same id of somebody else
+        matches = [row for row in matches if not distance(row)[1] or row["node_id"] == here]
+    if matches:
+        nearest = min(map(distance, matches))
+        first = next(row for row in matches if distance(row) == nearest)
+        is_exact = first["claim_id"] == wanted
+        matches = [row for row in matches if distance(row) == nearest or (not is_exact and _who(row) == _who(first))]
+    elif not has_ended:  # an id that has ended must not be taken for a longer one
+        matches = [row for row in rows if _begins(row, wanted, reading)]
+    granted = [row for row in matches if row in claims]
+    if len(set(map(_who, matches))) > 1 or len({row["claim_id"] for row in granted}) < len(granted):
         listed = ", ".join(f"{row['claim_id']} on {row['name']}" for row in matches[:4])
         raise Refused(f"{wanted!r} means {len(matches)} claims: {listed}", hint="give the whole id, and the node")
     # A node that is dead or has left may only be restarting. Its claims are on its disk.
@@ -94,7 +123,21 @@ async def find_claims(
     silent = [row["name"] for row in found.unanswered if row["node_id"] in possible]
     if silent and not matches and not has_ended:
         raise TryAgain(f"no node that answered has a claim {wanted!r}; {', '.join(silent)} did not answer")
-    return MeantClaims(matches, has_ended, silent)
+    return MeantClaims(granted, [row for row in matches if row not in granted], has_ended, silent)
+
+
+def is_same_user(agent: AgentHandle, caller: Caller, name: str) -> bool:
+    """Returns True if the caller is the user of this name on any node. Without a key, anybody could say any name."""
+    return agent.keys is not None and bool(name) and caller.name == name
+
+
+def _begins(row: Mapping[str, Any], wanted: str, reading: Reading) -> bool:
+    is_short = reading is not Reading.EXACT and len(wanted) >= _SHORTEST and is_made_up(_group(row))
+    return (is_short or reading is Reading.PREFIX) and row["claim_id"].startswith(wanted)
+
+
+def _who(row: Mapping[str, Any]) -> tuple[str, str, int]:
+    return _group(row), row["holder"], row["uid"]
 
 
 def _group(row: Mapping[str, Any]) -> str:

@@ -297,7 +297,8 @@ class ClaimCalls(Streams):
         `context` needs. `require`: a requirement. `node`: only this node. `options`: as in `place`. `wait`: seconds to
         wait in line, or True for no limit; `on_wait` gets the reason and the seconds so far, about once a second.
         `note`: shown with the claim. `ttl_s`: the lease, 60 by default. `claim_id`: random by default. `handover`: a
-        secret with which a process on the claimed node can adopt the claim (see `keep`).
+        secret with which a process on the claimed node can adopt the claim (see `keep`). `time`: a limit such as
+        `"2h"`, after which the node ends the claim; work with a limit may start sooner.
 
         Raises:
             NotReserved: no node fits, or none became free in time.
@@ -402,7 +403,7 @@ class ClaimCalls(Streams):
         """Reserves a demand on one node for `ttl_s` seconds. If `granted` is false, `reason` says why.
 
         `claim_id` is chosen by the caller. The same request with the same id is granted only once. `gpus`: a number, or
-        a list of indices and uuids. The default `node` is the agent's own.
+        a list of indices and uuids. The default `node` is the agent's own. `time`: as in `reserve`.
 
         Raises:
             NoPermission: `ttl_s` is over 3600, and the user is not an administrator. Renew the claim, or use `hold`.
@@ -416,6 +417,15 @@ class ClaimCalls(Streams):
     def release(self, claim_id: str, *, node: AnyNode | None = None) -> bool:
         """Ends a claim. Returns False when it had ended already."""
         return field(self._run_command("release", requests.given(claim_id=claim_id, node=node)), "released", bool)
+
+    def cancel(self, claim_id: str) -> float:
+        """Ends a claim, group or waiter on any node. Returns the seconds that its job still has to end in order.
+
+        Raises:
+            NoMatch: nothing has this id.
+            NoPermission: it is somebody else's, and the user is not an administrator.
+        """
+        return (self._run_command("cancel", requests.given(claim_id=claim_id))).get("limit_s") or 0.0
 
     def claims(self, node: AnyNode | None = None, *, all: bool = False) -> ClaimList:  # noqa: A002 - as `--all`
         """Returns the claims on a node, by default the agent's own, oldest first. `all`: on all nodes, with waiters."""

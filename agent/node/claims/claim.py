@@ -164,6 +164,12 @@ class Claim:
         """The time when the owner ends the claim, unless it is renewed or adopted."""
         return min(self.safe_until, math.inf if self.adopt_until is None else self.adopt_until)
 
+    def why_over(self, now: float) -> str:
+        """Returns the end of a sentence about a claim that no renewal could have saved; else an empty text."""
+        if self.limit_at is not None and self.limit_at <= now:
+            return "was cancelled" if self.is_cancelled else "has reached its time limit"
+        return "was not adopted in time" if self.adopt_until is not None and self.adopt_until <= now else ""
+
     @property
     def sums(self) -> Amounts:
         """The amounts that the claim takes from sum pools."""
@@ -207,6 +213,12 @@ class Claim:
 
 
 _FIELDS = tuple(attrs.fields_dict(Claim))
+
+
+def fields_of_sums(sums: Amounts) -> dict[str, Any]:
+    """Returns the fields of a claim with these `sums`. Any pool without a field of its own is among the counters."""
+    others = dict(sums)
+    return {"cpus_milli": others.pop(CPUS, 0), "memory_mb": others.pop(MEMORY, 0), "counters": others}
 
 
 def environment_of(names: tuple[int | str, ...]) -> dict[str, str]:

@@ -91,6 +91,7 @@ class Claims:
         self.outcomes: Counter[str] = Counter[str]()
         """Number of granted, denied, released, expired and lost claims in this run."""
         self._reported: deque[int] = deque(maxlen=MAX_CLAIMS)
+        self._endings: deque[tuple[str, str]] = deque(maxlen=MAX_CLAIMS)
         self._attempts = Attempts()
         self._waiting: dict[int, _PendingWrite] = {}
         self._turns: set[Key] = set()
@@ -98,9 +99,9 @@ class Claims:
         """Its deadline is the time of the next check."""
 
     @property
-    def reserved_mb(self) -> int:
-        """MiB reserved by the active claims."""
-        return self.ledger.reserved_mb
+    def claimed_mb(self) -> int:
+        """MiB of the active claims."""
+        return self.ledger.claimed_mb
 
     async def claim(self, requests: Sequence[ClaimRequest], refusal: Callable[[], str] = str) -> list[Claim]:
         """Grants a claim for each request of one caller, all or none. A repeated request gets its existing claim.
@@ -168,11 +169,25 @@ class Claims:
         if claim is not None and claim.adopted_by is None and hmac.compare_digest(claim.handover, digest(secret)):
             self.ledger.adopt(claim, uid)
 
-    async def release(self, claim_id: str) -> Claim | None:
+    async def cancel(self, claim: Claim) -> Claim:
+        """Asks the job of a claim to end, and leaves it the claim for its grace."""
+        marked = self.ledger.cancel(claim, self.now())
+        log.info("claim.cancelled", **_log_fields(claim))
+        self.notify(claim.holder, claim.claim_id)
+        self._plan_check()
+        self.refresh()
+        await self._store.write_or_log()
+        return marked
+
+    def why_ended(self, claim_id: str) -> str:
+        """Returns the end of a sentence about a claim that has ended; empty if there is nothing to tell."""
+        return next((why for ended, why in reversed(self._endings) if ended == claim_id), "")
+
+    async def release(self, claim_id: str, why: str = "") -> Claim | None:
         """Ends a claim and returns it; None if it is unknown. A failed write is retried later and raises no error."""
         claim = self.ledger.release(claim_id)
         if claim is not None:
-            self._note_end(claim, "released")
+            self._note_end(claim, "released", why)
             log.info("claim.released", **_log_fields(claim))
             self._store.outdate()
             self._plan_check()
@@ -271,14 +286,15 @@ class Claims:
             self.changed(self.usage)
 
     def _lose(self, claim: Claim, outcome: str) -> None:
-        self._note_end(claim, outcome)
+        self._note_end(claim, outcome, claim.why_over(self.now()))
         self._store.write_if_quick()
         self._plan_check()
         self.report_lost(claim.claim_id, claim.fence)
         self.notify(claim.holder, claim.claim_id)
 
-    def _note_end(self, claim: Claim, outcome: str) -> None:
+    def _note_end(self, claim: Claim, outcome: str, why: str) -> None:
         self.outcomes[outcome] += 1
+        self._endings.append((claim.claim_id, why))
         self.ended.append(claim.claim_id)
 
     def notify(self, holder: str, claim_id: str) -> None:

@@ -10,18 +10,19 @@ Pure: the time is an argument. `claims` stores the ledger.
 
 from __future__ import annotations
 
+import math
 from collections.abc import Iterable, Iterator, Sequence
 
 import attrs
 
 from ....placement.resources.binding import binding_of, gpus_implied
-from ....placement.resources.demand import CPUS, MEMORY, WHOLE, Demand
+from ....placement.resources.demand import CPUS, MEMORY, WHOLE, Demand, amounts_of
 from ....placement.resources.fit import Shortage, fit
 from ....placement.resources.stock import Allocation, Holder, Stock
 from ....placement.resources.wording import shortage_text
 from ..gpus import Device, environment
 from .books import Measured, pools_of
-from .claim import HOLD_SECONDS, LONGEST_TTL_SECONDS, Claim, ClaimConflict, ClaimRequest, Denied, digest
+from .claim import HOLD_SECONDS, LONGEST_TTL_SECONDS, Claim, ClaimConflict, ClaimRequest, Denied, digest, fields_of_sums
 
 # Limit of claims on a node. Each change recounts the whole ledger, so the ledger must stay small.
 MAX_CLAIMS = 1024
@@ -44,8 +45,8 @@ class Ledger:
         return len(self._claims)
 
     @property
-    def reserved_mb(self) -> int:
-        """MiB reserved by all claims together."""
+    def claimed_mb(self) -> int:
+        """MiB of all claims together."""
         return sum(claim.memory_mb for claim in self._claims.values())
 
     @property
@@ -73,8 +74,8 @@ class Ledger:
         if existing is None:
             return None
         demand = request.demand
-        asked = request.holder, request.uid, demand.cpus_milli, demand.counters, demand.memory_mb
-        if (existing.holder, existing.uid, existing.cpus_milli, existing.counters, existing.asked[0]) != asked:
+        sums = amounts_of({**dict(existing.sums), MEMORY: existing.asked[0]})
+        if (existing.holder, existing.uid, sums) != (request.holder, request.uid, amounts_of(demand.sums)):
             raise ClaimConflict("this claim id is used for another claim; choose a new id")
         names = {*existing.gpus, *existing.uuids, *existing.gpu_ids}
         if existing.asked != _asked(demand) or not names.issuperset(demand.named_gpus):
@@ -111,7 +112,7 @@ class Ledger:
             raise Denied(f"the node already holds {MAX_CLAIMS} claims, which is the limit")
         own = earlier + sum((existing.holder, existing.uid) == user for existing in self._claims.values())
         if own >= free:
-            raise Denied(f"this user holds {own} claims on the node; the remaining {free} are reserved for other users")
+            raise Denied(f"this user holds {own} claims on the node; the remaining {free} are left for other users")
 
     def _holders(self, pools: Iterable[str]) -> tuple[Holder, ...]:
         """Names the oldest claims on each of these pools, for a refusal."""
@@ -142,9 +143,7 @@ class Ledger:
             limit_at=None if request.limit_s is None else now + request.limit_s,
             grace_s=request.grace_s,
             job=request.job,
-            cpus_milli=demand.cpus_milli,
-            memory_mb=sums.get(MEMORY, 0),
-            counters=demand.counters,
+            **fields_of_sums(taken.sums),
             gpus=[device.index for device in chosen],
             gpu_milli=taken.gpu_milli,
             gpu_memory_mb=taken.gpu_memory_mb,
@@ -162,6 +161,12 @@ class Ledger:
 
     def adopt(self, claim: Claim, uid: int) -> None:
         self._claims[claim.claim_id] = attrs.evolve(claim, adopted_by=uid, adopt_until=None)
+
+    def cancel(self, claim: Claim, now: float) -> Claim:
+        """Marks a claim as cancelled. It ends after its grace, or at an earlier limit."""
+        limit_at = min(now + claim.grace_s, math.inf if claim.limit_at is None else claim.limit_at)
+        marked = self._claims[claim.claim_id] = attrs.evolve(claim, is_cancelled=True, limit_at=limit_at)
+        return marked
 
     def renew(self, claim_id: str, ttl: float | None, now: float, longest: float = LONGEST_TTL_SECONDS) -> Claim | None:
         """Extends a claim to `ttl` seconds from now. Returns None if it has ended: others may have its resources now.

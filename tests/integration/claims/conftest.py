@@ -1,5 +1,7 @@
+import base64
 import contextlib
 import functools
+import os
 
 import pytest
 import structlog
@@ -15,9 +17,13 @@ PATIENCE = 90
 class Lab:
     """Agents in one process, which call each other on loopback. `lab[name]` is the embedded agent."""
 
-    def __init__(self, nursery, folder):
+    def __init__(self, nursery, folder, *, has_key=False):
         self._nursery, self.folder = nursery, folder
         self._agents, self._stops, self._tables = {}, {}, {}
+        self._key = {"key_file": str(folder / "gossip.key")} if has_key else {}
+        if has_key:
+            (folder / "gossip.key").touch(0o600)
+            (folder / "gossip.key").write_bytes(base64.b64encode(os.urandom(32)))
 
     def __getitem__(self, name):
         return self._agents[name]
@@ -34,7 +40,7 @@ class Lab:
         seeds = [address_text(agent.address) for agent in self._agents.values()]
         config = {
             "node": {"name": name, "state_dir": str(self.folder / name), "leave_on_stop": False},
-            "gossip": {"bind": "127.0.0.1:0", "profile": "local", "seeds": seeds},
+            "gossip": {"bind": "127.0.0.1:0", "profile": "local", "seeds": seeds, **self._key},
             "api": {"socket": str(self.folder / f"{name}.sock"), "group": "no-such-group", **tables.pop("api", {})},
             "detect": {"enabled": False},
             **tables,
@@ -96,10 +102,10 @@ def open_lab(tmp_path):
     """Opens a lab whose nodes are given as name=number of GPUs."""
 
     @contextlib.asynccontextmanager
-    async def open_lab(**nodes):
+    async def open_lab(*, has_key=False, **nodes):
         with structlog.testing.capture_logs() as log, trio.fail_after(PATIENCE):
             async with trio.open_nursery() as nursery:
-                lab = Lab(nursery, tmp_path)
+                lab = Lab(nursery, tmp_path, has_key=has_key)
                 for name, gpus in nodes.items():
                     await lab.add(name, gpus, known=name == list(nodes)[-1])
                 yield lab

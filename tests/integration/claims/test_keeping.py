@@ -21,7 +21,7 @@ async def test_a_restarted_agent_finds_claims_by_id_prefix_and_group(open_lab):
         assert (await after_restart("renew", claim_id="train-2", node="b"))["name"] == "b"
         with pytest.raises(Refused, match="'train' means 2 claims"):
             await lab.call("desk", "release", claim_id="train", prefix=True)
-        assert not (await lab.call("desk", "release", claim_id="train-"))["known"]
+        assert not (await lab.call("desk", "release", claim_id="train-", search=True))["known"]
         assert (await after_restart("release", claim_id="train-1"))["released"]
         assert (await lab.call("desk", "renew", claim_id="tra", prefix=True))["claim_id"] == "train-2"
         assert (await lab.call("desk", "release", claim_id="tra", prefix=True))["released"]

@@ -31,7 +31,7 @@ class Cluster:
             self.claim(chance.choice([*self.ledgers]), "earlier", 0.0)
 
     def view(self, now):
-        return View.of([record(node_id, ledger.reserved_mb, now) for node_id, ledger in self.ledgers.items()], here="")
+        return View.of([record(node_id, ledger.claimed_mb, now) for node_id, ledger in self.ledgers.items()], here="")
 
     def claim(self, node_id, holder, now):
         ledger = self.ledgers[node_id]
@@ -39,11 +39,11 @@ class Cluster:
             claim_id=str(ledger.fence), holder=holder, uid=0, demand=Demand(memory_mb=ACTOR_MB), ttl=60.0
         )
         try:
-            (claim,) = ledger.grant([asked], stock_of(record(node_id, ledger.reserved_mb, now)), Measured(MACHINE), now)
+            (claim,) = ledger.grant([asked], stock_of(record(node_id, ledger.claimed_mb, now)), Measured(MACHINE), now)
         except Denied:
             return False
         self.actors.append((ledger, claim.claim_id))
-        assert ledger.reserved_mb <= NODE_MB - RESERVE_MB, "over-committed"
+        assert ledger.claimed_mb <= NODE_MB - RESERVE_MB, "over-committed"
         return True
 
     def end_one(self):

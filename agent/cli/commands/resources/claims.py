@@ -9,14 +9,15 @@ import time
 from collections.abc import Sequence
 
 from .....capabilities.values.phrases import short_id
-from ....errors import NoMatch, Refused, ShoalError, UsageError
+from ....client.claim_ids import new_id
+from ....errors import Refused, ShoalError, UsageError
 from ... import output
 from ...command import FORMATS, client, command, present
-from ...demand import DEMAND, demand_arguments, flags_of, knows_demands, memory_as_released, require_support
+from ...demand import DEMAND, demand_arguments, flags_of, memory_as_released, require_support
 from ...output import Answer, TableRow
 from ...parser import duration, flag, option, positional
 from . import texts
-from .reserving import ANYWHERE, new_id, report_refusal, request_of, reserve
+from .reserving import ANYWHERE, report_refusal, request_of, reserve
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -27,7 +28,7 @@ _TTL = "duration of the claim, such as 30s or 1h; more than 1h needs admin permi
 _ID_AND_NODE = (
     positional(
         "id",
-        "id of the claim, or its beginning; shoal claims --all lists the ids",
+        "id of the claim; of one that shoal made up, 4 digits will do. shoal claims --all lists the ids",
         metavar="ID",
         ask=("claims", "claims", "claim_id"),
     ),
@@ -56,6 +57,7 @@ def _device(text: str) -> int | str:
     *ANYWHERE,
     option("--id ID", "id for the claim; repeating a request with the same id claims only once [default: a new id]"),
     option("--ttl TIME", f"{_TTL} [default: 60s]", type=duration, default=60.0),
+    option("--time TIME", "end the claim after this time, even if it is renewed; it may start sooner", type=duration),
     flag("--hold", "make a short hold: it ends after 15 s unless shoal renew confirms it"),
     option("--note TEXT", "purpose of the claim"),
 )
@@ -74,7 +76,7 @@ def claim(options: argparse.Namespace) -> int:
     require_support(shoal, flags_of(demand))
     wanted = present(memory_mb=memory, gpus=options.gpu or whole, requirement=options.require, note=options.note)
     about = present(claim_id=options.id or new_id(), node=options.node, ttl_s=math.ceil(options.ttl), hold=options.hold)
-    answer = shoal.call("claim", about | wanted | demand)
+    answer = shoal.call("claim", about | wanted | demand | _time_limit(shoal, options))
     if answer["granted"]:
         output.write_outcome(options.output, answer, _granted(answer))
         return 0
@@ -92,6 +94,7 @@ def _claim_anywhere(options: argparse.Namespace) -> int:
     request |= present(claim_id=options.id or new_id(), note=options.note, detach=True)
     shoal = client(options)
     require_support(shoal, "--anywhere")
+    request |= _time_limit(shoal, options)
     try:
         answer, stream = reserve(shoal, request, time.monotonic() + options.wait)
         stream.close()
@@ -99,13 +102,28 @@ def _claim_anywhere(options: argparse.Namespace) -> int:
         # The grant may have been on its way. A claim with the user's own id may be older than this command.
         with contextlib.suppress(ShoalError):
             if options.id is None:
-                shoal.call("release", {"claim_id": request["claim_id"], "prefix": True}, 2.0)
+                shoal.call("release", {"claim_id": request["claim_id"]}, 2.0)
         raise
     if not answer["ok"]:
         return report_refusal(answer, options)
     output.warn_of(answer)
     output.write_outcome(options.output, answer, *map(_granted, answer["claims"]))
     return 0
+
+
+def _time_limit(shoal: Client, options: argparse.Namespace) -> Answer:
+    if options.time is None:
+        return {}
+    if not options.time:
+        raise UsageError("--time must be more than 0", hint="leave it out for no limit")
+    if not _has_cancel(hello := shoal.hello()):
+        raise Refused(f"the agent (version {hello['version']}) is too old for --time", hint="upgrade and restart it")
+    return {"time_s": options.time}
+
+
+def _has_cancel(hello: Answer) -> bool:
+    """Returns True for an agent from release 0.3 on."""
+    return "cancel" in hello["calls"]
 
 
 @command(*_ID_AND_NODE, option("--ttl TIME", f"{_TTL} [default: the claim's current duration]", type=duration))
@@ -117,12 +135,14 @@ def renew(options: argparse.Namespace) -> None:
 
 @command(*_ID_AND_NODE)
 def release(options: argparse.Namespace) -> None:
-    """Releases a claim. Also succeeds if the claim has already ended, but not if no node knows it."""
+    """Releases a claim. Also succeeds if there is none: scripts clear an id before they claim it."""
     shoal = client(options)
     answer = shoal.call("release", _named(shoal, options))
     if answer.get("known") is False:
         where = f" on {options.node}" if options.node else ""
-        raise NoMatch(f"there is no claim {options.id}{where}", hint="shoal claims --all lists the claims")
+        output.warn(output.printable(f"there is no claim {options.id}{where}; shoal claims --all lists the claims"))
+        output.write_outcome(options.output, answer)
+        return
     if answer["released"]:
         text = f"{answer['claim_id']} released"
     elif answer.get("known"):
@@ -135,8 +155,8 @@ def release(options: argparse.Namespace) -> None:
 
 
 def _named(shoal: Client, options: argparse.Namespace) -> Answer:
-    """Returns the arguments that name a claim. Older agents take only a whole id."""
-    return present(claim_id=options.id, node=options.node, prefix=knows_demands(shoal.hello()) or None)
+    """Returns the arguments that name a claim. Older agents do not know `search`."""
+    return present(claim_id=options.id, node=options.node, search=_has_cancel(shoal.hello()) or None)
 
 
 @command(

@@ -9,6 +9,7 @@ import os
 import sys
 import time
 
+from ....client.claim_ids import new_id as new_id  # noqa: PLC0414
 from ....client.models import CONTEXT_HELP, MODEL_HELP, model_task
 from ....client.protocol import field
 from ....errors import BadRequirement, Cancelled, NoMatch, TryAgain, UnknownNode, Unreachable, UsageError
@@ -60,10 +61,6 @@ def request_of(options: argparse.Namespace, demand: Answer) -> Answer:
         task=model_task(options.model, options.context) or None,
         ttl_s=math.ceil(options.ttl),
     )
-
-
-def new_id() -> str:
-    return os.urandom(8).hex()
 
 
 def reserve(shoal: Client, request: Answer, until: float) -> tuple[Answer, Generator[Answer]]:

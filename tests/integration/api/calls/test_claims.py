@@ -143,6 +143,7 @@ async def test_silent_nodes_never_take_longer_than_a_caller_waits(backend, make_
 
 @pytest.fixture
 def run_as(backend):
+    backend.other_answers = {"claims": []}
     api = api_for(backend)
 
     async def run_as(caller, name, **arguments):
@@ -442,7 +443,7 @@ async def test_the_holder_of_a_long_lease_soon_learns_that_an_administrator_ende
     await run_as(admin, "release", claim_id="a")
     assert ended == ["a"], "watchers are notified at once"
     await trio.sleep(21)
-    assert "may have expired or been released" in told[-1]["lost"]
+    assert told[-1]["lost"] == "the claim 'a' was released by root@n1"
     await run_as(member, "claim", claim_id="b")
     await run_as(member, "release", claim_id="b")
     assert ended == ["a"], "users get no notice of claims that they release themselves"

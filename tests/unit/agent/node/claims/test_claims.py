@@ -122,7 +122,7 @@ async def test_what_the_disk_refuses_is_not_granted(claims, state, monkeypatch):
 
     monkeypatch.setattr(state, "save", refuse)
     told = []
-    claims.changed = lambda _usage: told.append(claims.reserved_mb)
+    claims.changed = lambda _usage: told.append(claims.claimed_mb)
     with pytest.raises(StateUnusable):
         await claims.one(asked(memory_mb=7))
     assert (list(claims.ledger), told[-2:]) == ([], [7, 0])
@@ -211,7 +211,7 @@ async def test_time_ends_a_claim_and_a_renewal_keeps_it(machine, nursery, autoju
     nursery.start_soon(claims.run)
     ended = trio.Event()
     await claims.one(asked(ttl=30.0, memory_mb=5))
-    claims.changed = lambda _usage: None if claims.reserved_mb else ended.set()
+    claims.changed = lambda _usage: None if claims.claimed_mb else ended.set()
     await trio.sleep(20)
     assert (await claims.renew("a", None)).claim_id == "a"
     await trio.sleep(20)
@@ -239,7 +239,7 @@ async def test_no_clock_makes_a_claim_longer_than_it_was_granted_for(machine, cl
 async def test_a_claim_that_is_over_is_told_wherever_that_is_found(claims, times):
     await claims.one(asked("a", memory_mb=100))
     told = []
-    claims.changed = lambda _usage: told.append(claims.reserved_mb)
+    claims.changed = lambda _usage: told.append(claims.claimed_mb)
     times.now = 60.0
     with capture_logs() as lines:
         await claims.one(asked("b", memory_mb=30))

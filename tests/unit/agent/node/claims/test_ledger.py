@@ -42,13 +42,13 @@ def ledger():
 def test_what_is_granted_is_reserved_until_it_ends(ledger):
     first = ledger.grant(asked("a", memory_mb=1000, any_gpus=1), gpus(2), 0.0)
     second = ledger.grant(asked("b", memory_mb=500, gpus=(1,)), gpus(2), 10.0)
-    assert (first.gpus, second.gpus, ledger.reserved_mb, ledger.gpus) == ((0,), (1,), 1500, {0, 1})
+    assert (first.gpus, second.gpus, ledger.claimed_mb, ledger.gpus) == ((0,), (1,), 1500, {0, 1})
     assert second.fence > first.fence
     assert [claim.claim_id for claim in ledger] == ["a", "b"]
     assert ledger.next_end == 60.0
     assert ledger.expire(59.9) == ()
     assert ledger.expire(60.0) == (first,)
-    assert (ledger.reserved_mb, ledger.gpus) == (500, {1})
+    assert (ledger.claimed_mb, ledger.gpus) == (500, {1})
     assert ledger.release("b") == second
     assert ledger.release("b") is None
     assert (len(ledger), ledger.next_end) == (0, float("inf"))
@@ -142,7 +142,7 @@ def test_a_user_of_several_nodes_cannot_fill_the_ledger(ledger):
     for node in range(5):
         for number in range(MAX_CLAIMS >> (node + 1)):
             ledger.grant(asked(f"a{node}-{number}", holder=f"n{node}"), (), 0.0)
-        with pytest.raises(Denied, match=f"the remaining {MAX_CLAIMS >> (node + 1)} are reserved for other users"):
+        with pytest.raises(Denied, match=f"the remaining {MAX_CLAIMS >> (node + 1)} are left for other users"):
             ledger.grant(asked("more", holder=f"n{node}"), (), 0.0)
     ledger.grant(asked("b", uid=1001), (), 0.0)
 

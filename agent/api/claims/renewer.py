@@ -1,4 +1,4 @@
-"""`Keeper`: renews the claims of a connected caller, tells how long they are safe, and releases them at the end.
+"""`Renewer`: renews the claims of a connected caller, tells how long they are safe, and releases them at the end.
 
 An error that can pass is retried as long as the lease lasts, so a restart of a claim's node ends nothing.
 """
@@ -27,8 +27,6 @@ _RETRY_SECONDS = 0.05, 0.5
 _RELEASE_SECONDS = 2.0
 # Seconds for which that is tried if the node has not said yet when the lease ends.
 _UNKNOWN_LEASE_SECONDS = 60.0
-REPEAT = "repeat the call"
-"""The hint of a refusal that is about the call, and not about the claim."""
 
 
 class Loss(NamedTuple):
@@ -38,7 +36,7 @@ class Loss(NamedTuple):
     reason: str
 
 
-class Keeper:
+class Renewer:
     """Keeps claims, each a map with `claim_id`, `node_id` and `fence`. `handover`: the secret that adopts them."""
 
     def __init__(
@@ -192,4 +190,4 @@ def _seconds_to_first(times: Mapping[str, float]) -> float | None:
 
 def _is_final(error: ShoalError) -> bool:
     """Returns True if the claim's node has said that the caller has no such claim."""
-    return isinstance(error, NoPermission) or (type(error) is Refused and error.hint != REPEAT)
+    return isinstance(error, NoPermission) or (type(error) is Refused and "repeat" not in error.details)

@@ -1,0 +1,86 @@
+"""The call `cancel`: ends a claim or a waiter, wherever it is. Unlike `release`, it gives a job time to end in order.
+
+The registry loads this call through `table`.
+"""
+
+from __future__ import annotations
+
+from ...errors import NoMatch, ShoalError, TryAgain
+from ..caller import Level
+from ..claims.owners import for_each
+from ..claims.survey import Reading, find_claims, nodes_with_claims
+from ..node_maps import OPTIONAL_NODE
+from ..registry import Answer, Reach, Request, command
+from .claim_arguments import ANY_ID, FENCE_ARGUMENT, check_user, target, who
+from .claims import tell_of_end
+
+
+@command(OPTIONAL_NODE, ANY_ID, FENCE_ARGUMENT, level=Level.WRITE, reach=Reach.CLUSTER)
+async def cancel(request: Request) -> Answer:
+    """Ends a claim, a group or a waiter by its whole id: the caller's own, or anybody's for an administrator.
+
+    An adopted claim with `grace_s` is marked as `cancelled`, and ends after `limit_s` seconds at the latest, so that
+    its job can end in order. Any other claim is released. A waiter's request ends with the verdict `cancelled`. `was`
+    is claim or waiter. An id that nothing has is the error `no-match`. Clients omit `fence`, which agents use.
+    """
+    if request.caller.node:
+        return await _cancel_here(request)
+    try:
+        return await _find_and_cancel(request)
+    except NoMatch:  # a waiter may just have become a claim on another node
+        return await _find_and_cancel(request)
+
+
+async def _find_and_cancel(request: Request) -> Answer:
+    agent, coordinator, wanted = request.agent, request.api.coordinator, request.arguments["claim_id"]
+    await coordinator.settle()
+    others = nodes_with_claims(coordinator.owners) if request.arguments["node"] is None else ()
+    nodes = {node.node_id: node for node in (target(request), *others)}
+    found = await find_claims(coordinator.owners, list(nodes.values()), wanted, request.caller, Reading.EXACT)
+
+    async def end(row: Answer) -> Answer:
+        about, node = {"claim_id": row["claim_id"]}, nodes[row["node_id"]]
+        if node.is_before_0_3:
+            await coordinator.owners.ask(node.node_id, "release", about, request.caller)
+            return _answer(row["claim_id"], node.node_id, node.name, "claim")
+        step = request.api.request(cancel, about | {"fence": row.get("fence")}, request.caller)
+        return await (_cancel_here(step) if node.node_id == agent.node_id else step.forward(node, "cancel"))
+
+    # A group that still waits may have tentative claims. Its waiter gives them back.
+    results = await for_each(found.waiters or found.claims, end)
+    answers = [result for result in results if not isinstance(result, ShoalError)]
+    # The end of one copy of a group ends the others, so they may be gone by now.
+    for error in (result for result in results if isinstance(result, ShoalError)):
+        if not (answers and isinstance(error, NoMatch)):
+            raise error
+    if not answers:
+        raise _unknown(wanted, has_ended=found.has_ended)
+    if found.silent and answers[0]["claim_id"] != wanted:
+        raise TryAgain(f"{', '.join(found.silent)} did not answer, and may have more copies of {wanted!r}")
+    limits = [answer["limit_s"] for answer in answers if answer["limit_s"] is not None]
+    ids = [answer["claim_id"] for answer in answers]
+    return answers[0] | {"claim_id": wanted, "claim_ids": ids, "limit_s": max(limits, default=None)}
+
+
+async def _cancel_here(request: Request) -> Answer:
+    agent, claim_id, claims = request.agent, request.arguments["claim_id"], request.agent.claims
+    held, name = claims.ledger.get(claim_id), target(request).name
+    if held is None or request.arguments["fence"] != held.fence:
+        raise _unknown(claim_id, has_ended=claim_id in claims.ended)
+    check_user(request, held)
+    if held.adopted_by is None or not held.grace_s:
+        await claims.release(claim_id, f"was cancelled by {who(request)}")
+        tell_of_end(request, held)
+        return _answer(claim_id, agent.node_id, name, "claim")
+    marked = await claims.cancel(held)
+    return _answer(claim_id, agent.node_id, name, "claim", marked.to_map(claims.now())["limit_s"])
+
+
+def _answer(claim_id: str, node_id: str, name: str, was: str, limit_s: float | None = None) -> Answer:
+    where = {"node_id": node_id, "name": name}
+    return {"claim_id": claim_id, **where, "was": was, "claim_ids": [claim_id], "limit_s": limit_s}
+
+
+def _unknown(claim_id: str, *, has_ended: bool) -> NoMatch:
+    text = f"{claim_id!r} has already ended" if has_ended else f"there is no claim or waiter {claim_id!r}"
+    return NoMatch(text, hint="shoal claims --all lists the ids")

@@ -1,0 +1,90 @@
+"""Which claim an id means, who may end it, and how `cancel` ends it."""
+
+import pytest
+from shoal.agent.api.caller import Caller, Level
+from shoal.agent.client.claim_ids import new_id
+from shoal.agent.errors import NoMatch, NoPermission
+
+ANN, BOB = 2001, 2002
+
+
+@pytest.fixture(autouse=True)
+def users(monkeypatch):
+    """Ann has another uid on the third node."""
+    monkeypatch.setattr("shoal.agent.api.caller._user_name", {0: "root", ANN: "ann", 3001: "ann", BOB: "bob"}.get)
+
+
+async def call_as(lab, uid, node, call, /, **arguments):
+    api = lab[node]._agent.api
+    return await api.run_here(api.call(call), arguments, Caller(uid, frozenset(), Level.WRITE))
+
+
+@pytest.mark.parametrize("how", [{}, {"search": True}, {"search": True, "node": "box"}], ids=str)
+async def test_only_an_id_that_shoal_made_up_may_be_shortened(open_lab, how):
+    made_up, chosen = new_id(), {"job-1": "job-10", "1234": "12345", "1735203723": "1735203723123456"}
+    async with open_lab(box=0) as lab:
+        for claim_id in (made_up, *chosen.values()):
+            await lab["box"].claim(claim_id, cpus=1)
+        for short in (made_up[:3], *chosen):
+            assert not (await lab.call("box", "release", claim_id=short, **how))["known"]
+        assert (await lab.call("box", "release", claim_id=made_up[:12], **how))["claim_ids"] == [made_up]
+        assert lab.held() == {"box": list(chosen.values())}
+
+
+async def test_an_id_of_two_users_means_the_callers_claim(open_lab):
+    async with open_lab(a=1, b=1) as lab:
+        await call_as(lab, ANN, "a", "claim", claim_id="notebook", gpus=1)
+        assert (await call_as(lab, BOB, "a", "reserve", claim_id="notebook", gpus=1))["ok"]
+        assert (await call_as(lab, BOB, "a", "renew", claim_id="notebook"))["name"] == "b"
+        assert (await call_as(lab, BOB, "a", "release", claim_id="notebook"))["name"] == "b"
+        with pytest.raises(NoPermission, match="ann"):
+            await call_as(lab, BOB, "a", "cancel", claim_id="notebook")
+        assert lab.held() == {"a": ["notebook"]}
+
+
+@pytest.mark.parametrize("call", ["cancel", "release"])
+async def test_with_a_key_a_user_is_the_same_name_on_every_node(open_lab, call):
+    async with open_lab(alpha=0, beta=1, gamma=0, has_key=True) as lab:
+        await call_as(lab, ANN, "alpha", "reserve", claim_id="a", gpus=1)
+        for uid, refused in ((BOB, call), (3001, "renew")):
+            with pytest.raises(NoPermission):
+                await call_as(lab, uid, "gamma", refused, claim_id="a")
+        await call_as(lab, 3001, "gamma", call, claim_id="a")
+        assert lab.held() == {}
+
+
+async def test_without_a_key_a_user_is_led_to_the_node_where_the_claim_was_made(open_lab):
+    async with open_lab(alpha=1, gamma=0) as lab:
+        await call_as(lab, ANN, "alpha", "claim", claim_id="a", gpus=1)
+        with pytest.raises(NoPermission) as refused:
+            await call_as(lab, ANN, "gamma", "cancel", claim_id="a")
+        assert refused.value.hint == "run the command on alpha"
+
+
+async def test_cancel_takes_only_whole_ids_of_what_exists(open_lab):
+    claim_id = new_id()
+    async with open_lab(desk=0, box=2) as lab:
+        async with lab["desk"].reserve_group(2, gpus=1, claim_id=claim_id) as claims:
+            with pytest.raises(NoMatch, match="no claim or waiter"):
+                await lab["box"].cancel(claim_id[:8])
+            assert await lab["box"].cancel(claim_id) == 0
+            await claims[0].lost.wait()
+            assert "was cancelled by root@box" in claims[0].lost_reason
+        with pytest.raises(NoMatch, match="has already ended"):
+            await lab["box"].cancel(claim_id)
+
+
+async def test_a_cancelled_job_keeps_its_claim_for_its_grace_even_without_the_node_that_asked(open_lab):
+    async with open_lab(desk=0, box=1) as lab:
+        (claim,) = (await lab.call("desk", "reserve", claim_id="a", gpus=1, handover="s", grace_s=1.5))["claims"]
+        kept = {"claims": [{"claim_id": "a", "node": "box", "fence": claim["fence"]}], "handover": "s"}
+        answers, first = await lab["box"]._begin("keep", kept)
+        assert first["limit_s"] is None
+        await lab.stop("desk")
+        assert 0 < (await lab.call("box", "cancel", claim_id="a", node="box"))["limit_s"] <= 1.5
+        told = await lab["box"]._next(answers, 30)
+        assert told["cancelled"]
+        while "lost" not in told:
+            told = await lab["box"]._next(answers, 30)
+        assert "cancelled" in told["lost"]
+        await lab.until_empty()
