@@ -100,7 +100,7 @@ def _about_demand(decision: Decision, node: NodeFacts) -> Iterator[Line]:
     taken = fit_on(record, demand, requirement)
     if not isinstance(taken, Allocation):
         return
-    yield Line("demand", allocation_text(demand, taken))
+    yield Line("demand", allocation_text(demand, taken, stock_of(record)))
     if asked.options.pick is Pick.PACK and len(decision.ranking.candidates) > 1:
         others = (other.record for other in decision.ranking.candidates if other is not node)
         stocks = ((other.name, stock_of(other)) for other in others if other is not None)

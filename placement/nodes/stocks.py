@@ -82,7 +82,8 @@ def stock_from(have: NodeCapabilities | None, free_mb: int | None, usage: Usage)
     if usage.gpus is None:
         return Stock(pools, tuple(GpuPool(*gpu) for gpu in enumerate(_counted(groups))), usage.holders)
     # The record and the usage travel apart, so for a moment one may name devices that the other lacks.
-    gpus = [GpuPool(gpu.number, groups[gpu.group], *gpu[2:]) for gpu in usage.gpus if gpu.group < len(groups)]
+    known = (gpu for gpu in usage.gpus if gpu.group < len(groups))
+    gpus = [GpuPool(gpu.number, groups[gpu.group], *gpu[2:], links=usage.links) for gpu in known]
     return Stock(pools, tuple(gpus), usage.holders)
 
 

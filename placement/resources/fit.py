@@ -10,6 +10,7 @@ from typing import NamedTuple
 
 from .binding import Binding
 from .demand import CPUS, GPUS, MEMORY, WHOLE, Demand
+from .links import best_of
 from .stock import Allocation, GpuPool, Stock
 
 VERSION = "version"
@@ -109,20 +110,34 @@ def can_take_whole(stock: Stock, demand: Demand, gpu: GpuPool) -> bool:
 
 
 def _sets(gpus: Sequence[GpuPool], count: int) -> Iterator[Sequence[GpuPool]]:
-    """Yields sets of `count` GPUs of one vendor: equal devices first, and small before large.
+    """Yields sets of `count` GPUs of one vendor: equal devices first, idle before used, and small before large.
 
     A process can use only one MIG slice, so slices are never combined.
     """
     if len({id(gpu.group) for gpu in gpus}) == 1 and not gpus[0].group.mig:
-        yield gpus[:count]  # the usual machine, on which no set is better than another
+        is_plain = not gpus[0].links and not any(gpu.foreign_mb for gpu in gpus)
+        yield gpus[:count] if is_plain else best_of(gpus, count)  # the usual machine, whose GPUs are equal
         return
     ordered = sorted((gpu for gpu in gpus if count == 1 or not gpu.group.mig), key=_size)
-    for fields in (("vendor", "model", "memory_mb", "numa"), ("vendor", "model", "memory_mb"), ("vendor",)):
-        alike: dict[object, list[GpuPool]] = {}
-        for gpu in ordered:
-            alike.setdefault(tuple(map(gpu.group.facts.get, fields)), []).append(gpu)
-        for members in alike.values():
+    equal = _alike(ordered, "vendor", "model", "memory_mb")
+    # Links say more than NUMA nodes do.
+    near = [] if gpus[0].links else _alike(ordered, "vendor", "model", "memory_mb", "numa")
+    for kinds in ([*near, *equal], _alike(ordered, "vendor")):
+        large = [members for members in kinds if len(members) >= count]
+        yield from sorted((best_of(members, count) for members in large), key=_use)
+        for members in large:  # a requirement on the sum of their memory may refuse the best set
             yield from (members[first : first + count] for first in range(len(members) - count + 1))
+
+
+def _alike(gpus: Sequence[GpuPool], *fields: str) -> list[list[GpuPool]]:
+    alike: dict[object, list[GpuPool]] = {}
+    for gpu in gpus:
+        alike.setdefault(tuple(map(gpu.group.facts.get, fields)), []).append(gpu)
+    return list(alike.values())
+
+
+def _use(gpus: Sequence[GpuPool]) -> int:
+    return sum(gpu.use[0] for gpu in gpus)
 
 
 def _size(gpu: GpuPool) -> tuple[bool, int, int]:
@@ -131,10 +146,12 @@ def _size(gpu: GpuPool) -> tuple[bool, int, int]:
 
 
 def _share(stock: Stock, demand: Demand, binding: Binding | None) -> Allocation | None:
-    """Returns a share of the fullest GPU that has room for it. Busy GPUs are the last choice."""
+    """Returns a share of the fullest GPU that has room for it, or all of an exclusive GPU. Busy ones come last."""
     fullest = WHOLE - (demand.gpu_milli or 1)
     roomy = [gpu for gpu in suitable(stock, demand, binding) if gpu.claimed_milli <= fullest and not gpu.is_reserved]
     if len(roomy) > 1:
+        if roomy[0].links and (whole := [gpu for gpu in roomy if not gpu.claimed_milli]):
+            roomy.insert(0, roomy.pop(roomy.index(best_of(whole, 1)[0])))
         roomy.sort(key=share_order)
     for gpu in roomy:
         milli, memory_mb = share_of(demand, gpu)
@@ -142,14 +159,18 @@ def _share(stock: Stock, demand: Demand, binding: Binding | None) -> Allocation 
         # Two halves must fit although a desktop uses some memory. So it is taken from the last share.
         tolerated = 0 if demand.gpu_memory_mb or gpu.is_busy else gpu.foreign_mb
         has_room = milli <= gpu.free_milli and memory_mb <= free + tolerated
+        if gpu.is_exclusive:
+            has_room, milli = has_room and gpu.is_free, WHOLE
+            memory_mb = free = gpu.memory_mb
         if has_room and (binding is None or binding.accepts((gpu,), stock.gpus)):
             return _allocation(demand, (gpu,), milli, min(memory_mb, free))
     return None
 
 
-def share_order(gpu: GpuPool) -> tuple[bool, int, bool, int]:
+def share_order(gpu: GpuPool) -> tuple[int, ...]:
     group = gpu.group
-    return gpu.foreign_mb > 0 and gpu.is_busy, -gpu.claimed_milli, group.unified is True, group.memory_mb or 0
+    is_busy, (used, touched) = (gpu.is_busy, gpu.use) if gpu.foreign_mb else (False, (0, 0))
+    return is_busy, used, -gpu.claimed_milli, group.unified is True, gpu.is_exclusive, group.memory_mb or 0, touched
 
 
 def share_of(demand: Demand, gpu: GpuPool) -> tuple[int, int]:

@@ -15,6 +15,8 @@ from .demand import GPUS, MEMORY, WHOLE, Amounts
 # A GPU is busy from this foreign use on: a tenth of its memory, and at least 1 GiB. A desktop needs less.
 _BUSY_PART = 10
 _BUSY_MB = 1024
+# Foreign use below this many MiB is the driver's own.
+_TOUCHED_MB = 128
 
 
 def foreign_use(used_mb: int, claimed_mb: int, before_mb: int) -> int:
@@ -49,7 +51,9 @@ class GpuPool(NamedTuple):
     """One GPU, with its own share and memory.
 
     `number`: its driver's number. `group`: its hardware. `is_reserved`: kept back from claims. `name`: the driver's
-    name of the model, if the node has several models.
+    name of the model, if the node has several models. `is_working`: work without a claim computes on it.
+    `is_exclusive`: it admits one process only. `fault`: why it gets no work; it `is_reserved` then, which is all that
+    older agents read. `links`: those of the whole node (see `links`).
     """
 
     number: int
@@ -59,6 +63,10 @@ class GpuPool(NamedTuple):
     foreign_mb: int = 0
     is_reserved: bool = False
     name: str = ""
+    is_working: bool = False
+    is_exclusive: bool = False
+    fault: str = ""
+    links: str = ""
 
     @property
     def memory_mb(self) -> int:
@@ -72,7 +80,14 @@ class GpuPool(NamedTuple):
     @property
     def is_busy(self) -> bool:
         """True if work without a claim uses the GPU."""
+        if self.is_working and self.is_exclusive:
+            return True
         return self.foreign_mb >= _BUSY_MB and self.foreign_mb >= busy_from_mb(self.memory_mb)
+
+    @property
+    def use(self) -> tuple[int, int]:
+        """Orders GPUs by their use without a claim: that of a job, then a small one, such as a desktop's."""
+        return 2 if self.is_working else int(self.foreign_mb >= _BUSY_MB), int(self.foreign_mb >= _TOUCHED_MB)
 
     @property
     def is_free(self) -> bool:
@@ -80,7 +95,9 @@ class GpuPool(NamedTuple):
 
     @property
     def state(self) -> str:
-        """One of claimed, shared, reserved, busy and free."""
+        """One of faulty, claimed, shared, reserved, busy and free."""
+        if self.fault:
+            return "faulty"
         if self.claimed_milli:
             return "claimed" if self.claimed_milli >= WHOLE else "shared"
         return "reserved" if self.is_reserved else "busy" if self.is_busy else "free"
@@ -143,7 +160,7 @@ class Stock(NamedTuple):
     def idle(self) -> Stock:
         """Returns the stock when nothing runs on the node: the most that it can ever grant."""
         pools = {name: Pool(pool.total, pool.reserved) for name, pool in self.pools.items()}
-        gpus = [GpuPool(gpu.number, gpu.group, is_reserved=gpu.is_reserved, name=gpu.name) for gpu in self.gpus]
+        gpus = [gpu._replace(claimed_milli=0, claimed_mb=0, foreign_mb=0, is_working=False) for gpu in self.gpus]
         return Stock(pools, tuple(gpus), (), self.is_basic)
 
     @property

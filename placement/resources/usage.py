@@ -11,6 +11,7 @@ from typing import Any, NamedTuple
 
 from ...capabilities.values.checks import Check, flag, integer, list_of, row_of, text
 from .demand import CPUS, GPUS, MEMORY, WHOLE, Amounts
+from .links import MAX_LINKED
 from .stock import Holder
 
 # Limits of one node's lists. They keep a section small, and a forged one cheap to decode.
@@ -34,6 +35,9 @@ class GpuUsage(NamedTuple):
     foreign_mb: int = 0
     is_reserved: bool = False
     name: str = ""
+    is_working: bool = False
+    is_exclusive: bool = False
+    fault: str = ""
 
 
 class Shape(NamedTuple):
@@ -50,7 +54,7 @@ class Usage(NamedTuple):
 
     `gpus`: None means that all GPUs of the record are free. `foreign_mb`: the main memory in use without a claim; 0
     while no memory is claimed, because the vitals say it then. `counters`: the size of each named counter. `shapes`:
-    the most frequent shapes of the claims, each with their number.
+    the most frequent shapes of the claims, each with their number. `links`: those between the GPUs (see `links`).
     """
 
     serial: int = 0
@@ -63,6 +67,7 @@ class Usage(NamedTuple):
     holders: tuple[Holder, ...] = ()
     reserved: Amounts = ()
     counters: Amounts = ()
+    links: str = ""
 
     @property
     def gpus_taken(self) -> tuple[int, ...]:
@@ -125,6 +130,9 @@ _GPUS = list_of(
         foreign_mb=_AMOUNT,
         is_reserved=flag,
         name=_NAME,
+        is_working=flag,
+        is_exclusive=flag,
+        fault=_NAME,
     ),
     max_items=MAX_GPUS,
 )
@@ -143,5 +151,6 @@ usage_from_plain: Check = _row(
     holders=list_of(_row(Holder, name=_NAME, pools=list_of(_POOL, max_items=_MAX_POOLS)), max_items=MAX_HOLDERS),
     reserved=_AMOUNTS,
     counters=_AMOUNTS,
+    links=text(MAX_LINKED * MAX_LINKED // 2, empty=True),
 )
 """Checks the result of `Usage.to_plain`, and returns the `Usage`. Further fields of later versions are ignored."""

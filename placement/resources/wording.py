@@ -6,11 +6,13 @@ Used by the explanations and by a node's refusals.
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Iterator, Sequence
+from itertools import combinations
 
 from ...capabilities.values.phrases import counted
 from .demand import CPUS, GPUS, MEMORY, WHOLE, Demand, gib, units
 from .fit import VERSION, Shortage, can_take_whole, free_mb_for, share_of, suitable
+from .links import NVLINK, score
 from .stock import Allocation, GpuPool, Stock
 
 TOO_OLD = "its agent has an older version, which grants only memory and whole GPUs"
@@ -19,11 +21,39 @@ _STATES = {
     "shared": "partly claimed",
     "busy": "in use without a claim",
     "reserved": "kept back by the node's settings",
+    "faulty": "faulty",
 }
 
 
-def allocation_text(demand: Demand, taken: Allocation) -> str:
-    return f"has {demand} free" + (f", on GPU {', '.join(map(str, taken.gpus))}" if taken.gpus else "")
+def allocation_text(demand: Demand, taken: Allocation, stock: Stock) -> str:
+    if not taken.gpus:
+        return f"has {demand} free"
+    why = "; ".join(_why_these(demand, taken, stock))
+    return f"has {demand} free, on GPU {_listed(taken.gpus)}" + (f" ({why})" if why else "")
+
+
+def _why_these(demand: Demand, taken: Allocation, stock: Stock) -> Iterator[str]:
+    chosen = [gpu for gpu in stock.gpus if gpu.number in taken.gpus]
+    others = [gpu for gpu in stock.gpus if gpu.is_free and gpu.number not in taken.gpus]
+    links = chosen[0].links
+    if demand.is_share and chosen[0].is_exclusive:
+        yield "all of it, because it admits one process only"
+    if demand.named_gpus or chosen[0].claimed_milli:
+        return
+    if len(chosen) > 1 and links:
+        is_linked = all(score(links, *pair) >= NVLINK for pair in combinations(taken.gpus, 2))
+        yield "linked by NVLink" if is_linked else "the best-linked set that is free"
+    elif links:
+        idle = [gpu.number for gpu in others if not gpu.use[0]]
+        kept = sorted({number for pair in combinations(idle, 2) if score(links, *pair) >= NVLINK for number in pair})
+        if kept and all(score(links, taken.gpus[0], number) < NVLINK for number in idle):
+            yield f"keeps the linked GPUs {_listed(kept)} together"
+    if used := [gpu.number for gpu in others if gpu.use[0] > max(own.use[0] for own in chosen)]:
+        yield f"somebody uses GPU {_listed(used)}"
+
+
+def _listed(numbers: Iterable[int]) -> str:
+    return ", ".join(map(str, numbers))
 
 
 def packing_text(stock: Stock, taken: Allocation, others: Iterable[tuple[str, Stock]]) -> str:
@@ -93,7 +123,8 @@ def _gpus_text(shortage: Shortage) -> str:
     text = _share_text(shortage, gpus) if demand.is_share else _whole_text(shortage, gpus)
     states = Counter(gpu.state for gpu in gpus)
     rest = ", ".join(f"{states[state]} {words}" for state, words in _STATES.items() if states[state])
-    return f"{text} ({rest})" if rest else text
+    fault = next((f"; GPU {gpu.number} {gpu.fault}" for gpu in gpus if gpu.fault), "")
+    return f"{text} ({rest}{fault})" if rest else text
 
 
 def _named_text(shortage: Shortage, number: int | str, allowed: Sequence[GpuPool]) -> str:
@@ -102,6 +133,8 @@ def _named_text(shortage: Shortage, number: int | str, allowed: Sequence[GpuPool
         return f"there is no GPU {number}: the node has {counted(len(shortage.stock.gpus), 'GPU')}"
     if gpu not in allowed:
         return f"GPU {number} does not satisfy the requirement"
+    if gpu.fault:
+        return f"GPU {number} {gpu.fault}"
     if gpu.is_reserved:
         return f"GPU {number} is {_STATES['reserved']}"
     return f"GPU {number} is reserved by another claim" if gpu.claimed_milli and not shortage.demand.is_share else ""
@@ -136,6 +169,8 @@ def _share_text(shortage: Shortage, gpus: Sequence[GpuPool]) -> str:
         best = max(gpus, key=lambda gpu: gpu.free_milli - share_of(demand, gpu)[0])
         milli, free = share_of(demand, best)[0], best.free_milli
         return f"share of a GPU: needs {units(milli)}, has {units(free)}, {units(milli - free)} short"
+    if all(gpu.is_exclusive and not gpu.is_free for gpu in roomy):
+        return f"GPU {_listed(gpu.number for gpu in roomy)} cannot be shared: the compute mode is exclusive"
     best = max(roomy, key=lambda gpu: free_mb_for(stock, demand, gpu) - share_of(demand, gpu)[1])
     needed, free = share_of(demand, best)[1], free_mb_for(stock, demand, best)
     return _memory_text(needed, free, 1) if free < needed else "no GPU with room satisfies the requirement by itself"

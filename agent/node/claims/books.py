@@ -1,13 +1,13 @@
 """The books of this node: its `Usage`, made of the claims, the settings and the latest measurement.
 
-Pure. The only state is the memory in use without a claim, which depends on earlier measurements (`foreign_use`).
+Pure. The only state is whose memory is in use, which depends on earlier measurements (`foreign_use`, `MemoryOwners`).
 """
 
 from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Iterable, Mapping, Sequence
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 import attrs
 
@@ -15,10 +15,12 @@ from ....capabilities.record.record import NodeCapabilities
 from ....capabilities.values.devices import DeviceGroup
 from ....placement.nodes.stocks import stock_from, used_mb
 from ....placement.resources.demand import GPUS, MEMORY, WHOLE, Amounts, amounts_of
-from ....placement.resources.stock import Holder, Stock, busy_from_mb, foreign_use
+from ....placement.resources.links import links_text
+from ....placement.resources.stock import Holder, Stock, foreign_use
 from ....placement.resources.usage import MAX_GPUS, MAX_HOLDERS, MAX_SHAPES, NAME_BYTES, GpuUsage, Shape, Usage
-from ..gpus import Device
+from ..gpus import Device, cuda_numbers
 from .claim import Claim
+from .memory_owners import MemoryOwners
 
 # Other nodes hear of a change in foreign use from this part of the memory on, and at least from this many MiB.
 _STEP_PART = 50
@@ -52,6 +54,8 @@ class Books:
         self._claims: Sequence[Claim] | None = None
         self._unclaimed: Sequence[GpuUsage] | None = None
         """The GPUs as far as claims do not change them."""
+        self._links = ""
+        self.owners: MemoryOwners = MemoryOwners()
         self.usage: Usage = Usage()
         self.stock: Stock = Stock({})
 
@@ -70,6 +74,7 @@ class Books:
         devices = measured.devices[:MAX_GPUS]
         if self._unclaimed is None or (record, devices) != (self.measured.record, self.measured.devices[:MAX_GPUS]):
             self._unclaimed = [self._gpu(device, record) for device in devices]
+            self._links = _links_of(devices)
         gpus = [self._with_claims(*pair, with_gpus) for pair in zip(self._unclaimed, devices, strict=True)]
         foreign |= {device.identity: gpu.foreign_mb for device, gpu in zip(devices, gpus, strict=True)}
         self.measured, self.foreign = measured, foreign
@@ -82,29 +87,46 @@ class Books:
             holders=_holders(claims),
             reserved=self._offer.reserved,
             counters=self._offer.counters,
+            links=self._links,
         )
         self.stock = stock_from(record, measured.free_mb, self.usage)
         return True
+
+    def gpu_facts(self, claim: Claim) -> dict[str, Any]:
+        """Returns the fields of a claim's map that follow from the latest measurement."""
+        held = [device for device in self.measured.devices if claim.holds(device)] if claim.gpus else []
+        numbers = cuda_numbers(held) if len(held) == len(claim.gpus) else None
+        return {"cuda_numbers": numbers, "peak_gpu_memory_mb": self.owners.peak_mb(claim)}
 
     def _gpu(self, device: Device, record: NodeCapabilities) -> GpuUsage:
         return GpuUsage(
             number=device.index,
             group=_position(device.group, record.devices),
-            is_reserved=any(map(device.is_called, self._offer.reserved_gpus)),
+            is_reserved=bool(device.condition.fault) or any(map(device.is_called, self._offer.reserved_gpus)),
             name="" if device.name == record.get("gpu_name") else _short(device.name or ""),
+            is_exclusive=device.condition.is_exclusive,
+            fault=_short(device.condition.fault),
         )
 
     def _with_claims(self, gpu: GpuUsage, device: Device, claims: Sequence[Claim]) -> GpuUsage:
         milli, claimed_mb, is_reserved = 0, 0, gpu.is_reserved
+        held: list[Claim] = []
         for claim in claims:
             if claim.holds(device):
+                held.append(claim)
                 milli += claim.gpu_milli
                 claimed_mb += (device.group.memory_mb or 0) if claim.gpu_milli == WHOLE else claim.gpu_memory_mb
             elif device.identity in claim.parents or device.parent in claim.identities:
                 is_reserved = True  # a card and its slices are the same hardware
-        before = self.foreign.get(device.identity, 0)
-        foreign_mb = before if device.used_mb is None else foreign_use(device.used_mb, claimed_mb, before)
-        return GpuUsage(gpu.number, gpu.group, min(WHOLE, milli), claimed_mb, foreign_mb, is_reserved, gpu.name)
+        foreign_mb, is_working = self.owners.foreign(device, held, self.foreign.get(device.identity, 0))
+        milli = min(WHOLE, milli)
+        return gpu._replace(
+            claimed_milli=milli,
+            claimed_mb=claimed_mb,
+            foreign_mb=foreign_mb,
+            is_reserved=is_reserved,
+            is_working=is_working,
+        )
 
     def differs_from(self, told: Usage) -> bool:
         """Returns True if the usage has changed enough since `told` that other nodes should hear of it."""
@@ -115,13 +137,13 @@ class Books:
             return True
         return any(
             _has_moved(gpu.foreign_mb, old.foreign_mb, gpu.memory_mb)
-            or gpu.is_busy != (old.foreign_mb >= busy_from_mb(gpu.memory_mb))
+            or gpu.is_busy != gpu._replace(foreign_mb=old.foreign_mb, is_working=old.is_working).is_busy
             for gpu, old in zip(self.stock.gpus, told.gpus or (), strict=False)
         )
 
 
 def _books_only(usage: Usage) -> Usage:
-    gpus = None if usage.gpus is None else tuple(gpu._replace(foreign_mb=0) for gpu in usage.gpus)
+    gpus = None if usage.gpus is None else tuple(gpu._replace(foreign_mb=0, is_working=False) for gpu in usage.gpus)
     return usage._replace(serial=0, waiters=0, foreign_mb=0, gpus=gpus)
 
 
@@ -133,6 +155,12 @@ def _position(group: DeviceGroup, groups: Sequence[DeviceGroup]) -> int:
     """Returns the position of a device's hardware in the record; beyond the end if the record lacks it."""
     facts = group.facts
     return next((at for at, other in enumerate(groups) if other.kind == "gpu" and other.facts == facts), len(groups))
+
+
+def _links_of(devices: Sequence[Device]) -> str:
+    numbers = {device.identity: device.index for device in devices}
+    pairs = ((device.index, numbers.get(other), score) for device in devices for other, score in device.links)
+    return links_text({(high, low): score for high, low, score in pairs if low is not None and low < high})
 
 
 def _shape(claim: Claim) -> Shape:
