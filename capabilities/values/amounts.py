@@ -31,6 +31,8 @@ _QUANTITY = re.compile(rf"({NUMBER})\s*([A-Za-z]*)")
 _TWO_NUMBERS = re.compile(r"([0-9]{1,17})[.,]([0-9]{1,2})")
 # An amount as tables print it, rounded to its last digit: `24.0G`, and without a decimal from `100G`.
 _PRINTED = re.compile(r"([0-9]{1,3}\.[0-9]|[1-9][0-9]{2,3})\s*([GT])", re.IGNORECASE)
+# An amount that lacks one part in so many of the next thousandth is meant as that.
+_FLOAT_ERROR = 1_000_000
 
 
 @attrs.define
@@ -49,7 +51,7 @@ def unit_size(unit: str) -> int | None:
 def thousandths(value: object, path: str = "") -> int:
     """Returns an amount of CPUs or GPUs in thousandths, at least 0: `2`, `0.5`, `"0,5"`, `"500m"`.
 
-    A float is rounded to the nearest thousandth, so that a program can ask for `1 / 3`.
+    It is rounded down, so that N shares of `1 / N` fit one GPU; but not for the error of a float, as in `1 - 0.9`.
 
     Raises:
         ValueRefused: the value is no such amount, or is above 0 and less than one thousandth.
@@ -61,7 +63,7 @@ def thousandths(value: object, path: str = "") -> int:
     digits *= 1 if unit else 1000
     if 0 < digits < scale:
         raise ValueRefused(path, "0, or at least 0.001", value, "m means thousandths" if unit else "")
-    return _bounded((2 * digits + scale) // (2 * scale), value, path)
+    return _bounded((digits * _FLOAT_ERROR + scale) // (scale * _FLOAT_ERROR), value, path)
 
 
 def mebibytes(value: object, path: str = "") -> int:

@@ -14,6 +14,7 @@ from typing import NamedTuple
 from ...capabilities.record.record import NodeCapabilities
 from .facts import MACHINE_KINDS, UNIFIED, AppleModel, Gpu, TurboQuant
 
+SYSTEM_RESERVE = "system_reserve_mb"
 _TOOL = "tool_"
 _INTERFACES = {"nvidia": ("cuda",), "amd": ("rocm",), "apple": ("metal",)}
 
@@ -40,6 +41,11 @@ class Inventory(NamedTuple):
 _NO_INVENTORY = Inventory()
 
 
+def changes_capacity(key: str) -> bool:
+    """Returns True for a label that detection never sets, and that changes what a node can grant."""
+    return key == SYSTEM_RESERVE
+
+
 def inventory_of(have: NodeCapabilities | None) -> Inventory:
     """Returns the inventory for these capabilities. It is cached, because they change far less often than vitals."""
     if have is None:
@@ -50,7 +56,7 @@ def inventory_of(have: NodeCapabilities | None) -> Inventory:
         inventory = have.derived[Inventory] = Inventory(
             usable_milli=_int_label(have, "cpu_usable_milli", 1000 * _int_label(have, "cpu_count")),
             total_mb=_int_label(have, "ram_limit_mb", _int_label(have, "ram_mb")),
-            system_reserve_mb=_int_label(have, "system_reserve_mb"),
+            system_reserve_mb=_int_label(have, SYSTEM_RESERVE),
             memory_topology=UNIFIED if is_unified else "",
             memory_class=_int_label(have, "memory_class"),
             storage_class=_str_label(have, "disk_root_class"),

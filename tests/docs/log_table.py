@@ -40,6 +40,7 @@ EVENT_MEANINGS = {
     "claim.granted": "amounts or GPUs are reserved",
     "claim.not_stored": "the list of claims could not be written to disk",
     "claim.cancelled": "the job of a claim was asked to end; the claim lasts for its grace",
+    "claim.paused": "stored claims are lost, so nothing is granted until their jobs have had time to stop",
     "claim.released": "a claim was released before its lease ended",
     "detect.warning": "a source of the detection could not be read, or has invalid content",
     "engines.warning": "an inference engine is not trusted, or does not answer",

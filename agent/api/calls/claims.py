@@ -9,6 +9,7 @@ The registry loads these calls through `table`. The coordinator makes them on be
 from __future__ import annotations
 
 import contextlib
+import math
 import secrets
 import sys
 from typing import Any
@@ -344,6 +345,8 @@ def reason_to_deny(agent: AgentHandle, requirement: PlacementRequirement | None)
         return "this node is not in its own member list yet"
     if here.state.is_gone:
         return "the node is leaving the cluster"
+    if (paused := agent.claims.paused_until - agent.claims.now()) > 0:
+        return f"its agent has lost stored claims, whose jobs may still run; it grants again in {math.ceil(paused)} s"
     situation = Situation(Task(requirement=requirement), now=agent.now(), query=True)
     return "; ".join(map(reason_text, standing_against(here, situation)))
 

@@ -12,6 +12,7 @@ from ....capabilities.values.amounts import label_value
 from ....capabilities.values.checks import Check, checked, list_of, map_of
 from ....capabilities.values.labels import check_label_key, lookup
 from ....capabilities.values.values import CapValue, check_key, check_value
+from ....placement.nodes.inventory import changes_capacity
 from ...node.record.dynamic_labels import is_administrators
 from ...node.sections import CONFIGURED, LabelSource
 from ..arguments import Argument
@@ -76,6 +77,8 @@ def _protected_by(key: str, detected: CapValue | None, source: LabelSource | Non
         return f"was detected as {detected!r}"
     if lookup(key) is not None:
         return "detection did not find"
+    if changes_capacity(key):
+        return "changes what the node can grant"
     if source is None:
         return ""
     if source.uid == CONFIGURED:
@@ -106,7 +109,7 @@ async def labels_set(request: Request) -> Answer:
     """Adds or changes labels of this node, and tells the cluster.
 
     If one label is refused, none is set. Admin permission is needed to replace a label that comes from detection, from
-    the configuration or from an administrator.
+    the configuration or from an administrator, and for one that changes what the node can grant.
     """
     _check_override(request, request.arguments["labels"])
     request.agent.set_labels(request.arguments["labels"], request.caller.uid)

@@ -29,6 +29,7 @@ from ..state.directory import StateDirectory
 from .attempts import Attempts
 from .books import Books, Measured, Offer
 from .claim import LONGEST_TTL_SECONDS, Claim, ClaimRequest, Denied, digest
+from .idleness import Idleness
 from .ledger import MAX_CLAIMS, Ledger, by_number
 from .line import TICKET_SECONDS, Key, Place, Ticket, WaitingLine, key_of
 from .store import Store, Stored
@@ -84,6 +85,8 @@ class Claims:
         """The books as other nodes should know them."""
         self.ended: deque[str] = deque(stored.ended, maxlen=MAX_CLAIMS)
         """The ids of the latest claims that have ended or were refused."""
+        self.paused_until: float = stored.paused_until
+        self.idleness: Idleness = Idleness()
         self.changed: Callable[[Usage], None] = lambda _usage: None
         self.lost: Callable[[str], None] = lambda _claim_id: None
         self._notify, notices = trio.open_memory_channel[tuple[str, str]](MAX_CLAIMS)
@@ -272,6 +275,7 @@ class Claims:
             self.ledger.release(claim.claim_id)
             log.warning("claim.gpu_lost", **_log_fields(claim))
             self._lose(claim, "lost")
+        self.idleness.observe(machine.gpus, now)
         self._recount(Measured(machine.record, machine.available_memory_mb(), machine.gpus), now)
 
     def _recount(self, measured: Measured, now: float) -> None:
@@ -316,7 +320,7 @@ class Claims:
         return self._clock.unix()
 
     def _contents(self) -> Stored:
-        return Stored(self.ledger, self.books.foreign, list(self.ended)[-_ENDED_STORED:])
+        return Stored(self.ledger, self.books.foreign, list(self.ended)[-_ENDED_STORED:], self.paused_until)
 
     async def _write(self, claims: Sequence[Claim], before: Sequence[Claim | None]) -> None:
         """Stores claims. If that fails or is cancelled, restores the states last confirmed to a caller.

@@ -27,7 +27,7 @@ import trio
 from ...errors import StateUnusable
 from ..clock import Clock
 from ..state.change_log import LoggedChanges
-from ..state.directory import StateDirectory, load_checked
+from ..state.directory import LOSSES, StateDirectory, load_checked
 from .claim import Claim
 from .ledger import MAX_CLAIMS, Ledger
 
@@ -40,14 +40,20 @@ _FENCES_AHEAD = 1000
 # An append that takes this many seconds shows a stalled disk. Threads then write for a while, so that gossip goes on.
 _STALL_SECONDS = 0.1
 _AFTER_STALL_SECONDS = 600.0
+# Seconds without grants after a loss of claims: the default lease. By its end, their holders have noticed and stopped.
+PAUSE_SECONDS = 60.0
 
 
 class Stored(NamedTuple):
-    """The contents of the file. `foreign`: see `Books`. `ended`: the ids of the latest claims that have ended."""
+    """The contents of the file. `foreign`: see `Books`. `ended`: the ids of the latest claims that have ended.
+
+    `paused_until`: claims were lost, so their jobs may run until this time, and nothing is granted.
+    """
 
     ledger: Ledger
     foreign: Mapping[str, int]
     ended: Sequence[str]
+    paused_until: float = 0.0
 
 
 class Store:
@@ -119,7 +125,7 @@ class Store:
 
     def _append(self, state: StateDirectory) -> bool:
         """Stores the changes since the last write. Returns False if the whole ledger must be written instead."""
-        (ledger, foreign, ended), before, began = self._contents(), self._claims, time.monotonic()
+        (ledger, foreign, ended, _), before, began = self._contents(), self._claims, time.monotonic()
         if before is None or ledger.fence > self._last_fence or began - self._stalled_at < _AFTER_STALL_SECONDS:
             return False
         claims = {claim.claim_id: claim for claim in ledger}
@@ -146,6 +152,7 @@ class Store:
             "claims": [claim.to_plain() for claim in contents.ledger],
             "foreign": contents.foreign,
             "ended": contents.ended,
+            "paused_until": contents.paused_until,
         }
 
     def _save(self, state: StateDirectory, value: dict[str, Any]) -> None:
@@ -163,9 +170,18 @@ class Store:
     def load(self) -> Stored:
         """Returns the stored claims of the last run; none after a reboot, because their work has ended."""
         self._last_fence = load_checked(self._state, _FENCE, int) or 0
-        if self._state is not None:
-            self._state.check_changes(_CLAIMS)
-        return load_checked(self._state, _CLAIMS, self._decode) or Stored(Ledger((), self._last_fence), {}, ())
+        nothing = Stored(Ledger((), self._last_fence), {}, ())
+        if (state := self._state) is None:
+            return nothing
+        # A loss of power is the usual cause of damage, and has ended all jobs too.
+        is_of_this_boot, warnings = state.written_at(_CLAIMS) >= self._clock.zero, len(state.warnings)
+        state.check_changes(_CLAIMS)
+        stored = load_checked(state, _CLAIMS, self._decode) or nothing
+        if not is_of_this_boot or not any(event in LOSSES for event, _ in state.warnings[warnings:]):
+            return stored
+        log.warning("claim.paused", seconds=PAUSE_SECONDS)
+        self.outdate()  # otherwise each start would find the same damage
+        return stored._replace(paused_until=self._clock.unix() + PAUSE_SECONDS)
 
     def _decode(self, value: Any) -> Stored:
         if self._state is not None and "changes" in value and value["boot"] == self._clock.boot:
@@ -176,7 +192,9 @@ class Store:
         fence, ended = int(value["fence"]), [str(claim_id) for claim_id in value.get("ended", ())]
         if value["boot"] != self._clock.boot:
             return Stored(Ledger((), max(fence, self._last_fence)), {}, [*ended, *(claim.claim_id for claim in claims)])
-        return Stored(Ledger(claims, fence), {name: int(mb) for name, mb in value.get("foreign", {}).items()}, ended)
+        foreign = {name: int(mb) for name, mb in value.get("foreign", {}).items()}
+        paused_until = float(value["paused_until"]) + shift if value.get("paused_until") else 0.0
+        return Stored(Ledger(claims, fence), foreign, ended, min(paused_until, self._clock.unix() + PAUSE_SECONDS))
 
     def _changed(self, value: dict[str, Any], changes: LoggedChanges) -> dict[str, Any]:
         """Applies the log to the stored value. If lines are lost, their fences are skipped."""

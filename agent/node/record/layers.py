@@ -15,6 +15,7 @@ from ....capabilities import gpu_check
 from ....capabilities.record.record import MAX_RECORD_BYTES, NodeCapabilities
 from ....capabilities.values.labels import lookup
 from ....capabilities.values.values import CapValue, same
+from ....placement.nodes.inventory import changes_capacity
 from ...config.settings import DetectConfig
 from ...errors import Refused
 from ..gpus import Device, devices_in
@@ -115,6 +116,7 @@ class Layers:
         """Removes run-time labels that hide a detected or configured label, unless their user may override it."""
         # A well-known key is defined even if it is missing: then detection did not find the feature.
         defined = {*self.hardware.record.labels, *self.configured, *filter(lookup, self.dynamic.values)}
+        defined.update(filter(changes_capacity, self.dynamic.values))
         return attrs.evolve(self, dynamic=self.dynamic.without_replaced(defined, may_override))
 
     def check_configured(self) -> None:

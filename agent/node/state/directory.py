@@ -40,6 +40,8 @@ log: structlog.typing.FilteringBoundLogger = structlog.get_logger("shoal.agent")
 
 # Seconds between two retries of the writes that the disk refused.
 RETRY_SECONDS = 5.0
+# The warnings which say that something stored is gone.
+LOSSES = ("state.damaged", "state.changes_lost")
 _DIRECTORY_MODE = 0o750
 _WRITABLE_BY_OTHERS = 0o022
 _OTHERS = 0o077
@@ -217,6 +219,14 @@ class StateDirectory:
     def was_used(self, name: str) -> bool:
         """Returns True if there is a file of this name, or a log of its changes."""
         return os.path.lexists(self.file(name)) or os.path.lexists(self.path / log_name(name))
+
+    def written_at(self, name: str) -> float:
+        """Returns the Unix time of the last write to this file or its log of changes; 0 if there is neither."""
+        times = [0.0]
+        for file in (self.file(name), self.path / log_name(name)):
+            with contextlib.suppress(OSError):
+                times.append(os.lstat(file).st_mtime)
+        return max(times)
 
     def check_changes(self, name: str) -> None:
         """Adds a warning if there is a log of changes without the file that they apply to."""

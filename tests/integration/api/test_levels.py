@@ -59,6 +59,13 @@ async def test_what_detection_knows_is_overruled_by_administrators_only(backend,
     assert backend.operator_labels == {}
 
 
+async def test_a_label_that_changes_capacity_needs_an_administrator(backend):
+    with pytest.raises(NoPermission, match="changes what the node can grant"):
+        await run(backend, "labels_set", {"labels": {"system_reserve_mb": 131072}}, MEMBER)
+    await run(backend, "labels_set", {"labels": {"system_reserve_mb": 2048}}, ADMIN)
+    assert backend.operator_labels == {"system_reserve_mb": 2048}
+
+
 async def test_own_labels_are_for_the_group(backend):
     await run(backend, "labels_set", {"labels": {"rack": 7, "team/role": "web"}}, MEMBER)
     await run(backend, "labels_unset", {"keys": ["rack"]}, MEMBER)

@@ -75,6 +75,16 @@ def test_thousandths_are_exact(given, milli):
     assert thousandths(given) == milli
 
 
+def test_n_shares_of_one_nth_are_at_most_one_and_a_floats_error_costs_nothing():
+    assert all(1000 - n < n * thousandths(1 / n) <= 1000 for n in range(1, 1001))
+    assert [thousandths(sum_) for sum_ in (1 - 0.9, 0.1 + 0.2, sum([0.1] * 10), sum([0.1] * 20))] == [
+        100,
+        300,
+        1000,
+        2000,
+    ]
+
+
 @pytest.mark.parametrize(
     "given", [True, None, -1, -0.5, float("nan"), float("inf"), 1e300, 10**30, "", "2G", "1,500", "0.5m", "1..2", 1e-4]
 )

@@ -3,12 +3,13 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 from shoal.agent.node.claims.books import Books, Measured, Offer
-from shoal.agent.node.claims.claim import HOLD_SECONDS, ClaimConflict, ClaimRequest, Denied
+from shoal.agent.node.claims.claim import HOLD_SECONDS, Claim, ClaimConflict, ClaimRequest, Denied
 from shoal.agent.node.claims.ledger import MAX_CLAIMS, Ledger
 from shoal.agent.node.gpus import Device, devices_in
 from shoal.capabilities import NodeCapabilities, parse_requirement
 from shoal.capabilities.values.devices import DeviceGroup
 from shoal.placement import Demand
+from shoal.placement.resources.stock import Pool, Stock
 
 BASE = ClaimRequest(claim_id="a", holder="n1", uid=1000, ttl=60.0)
 
@@ -37,6 +38,17 @@ class BookedLedger(Ledger):
 @pytest.fixture
 def ledger():
     return BookedLedger()
+
+
+def test_a_new_kind_of_sum_is_booked_without_a_change_to_the_ledger(ledger):
+    class WithDisk(Demand):
+        sums = (("disk", 7),)
+
+    request, node = asked(demand=WithDisk()), Measured(NodeCapabilities())
+    (claim,) = Ledger.grant(ledger, [request], Stock({"disk": Pool(10)}), node, 0.0)
+    books = Books(Offer())
+    books.update([Claim.from_plain(claim.to_plain())], node)
+    assert (books.usage.claimed, ledger.known(request)) == ((("disk", 7),), claim)
 
 
 def test_what_is_granted_is_reserved_until_it_ends(ledger):

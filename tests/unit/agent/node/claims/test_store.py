@@ -3,6 +3,7 @@
 import errno
 import os
 import random
+import time
 
 import pytest
 import trio
@@ -125,6 +126,23 @@ async def test_a_log_that_is_lost_as_a_whole_is_reported(start, state, log, dama
     damage(log)
     assert start().ledger.fence >= claims.ledger.fence
     assert [event for event, _ in state.warnings] == ["state.changes_lost"]
+
+
+@pytest.mark.parametrize("damaged", ["claims.json", "claims.changes"])
+async def test_a_loss_of_claims_pauses_grants_once_unless_the_machine_was_rebooted(state, machine_with, damaged):
+    def start(wall, uptime, boot="boot"):
+        return Claims(state, Clock(lambda: wall, lambda: uptime, lambda: boot), machine_with(2))
+
+    now = time.time()
+    await grant(start(now, 1000.0), *"abc")
+    assert not start(now, 1000.0).paused_until
+    os.truncate(state.path / damaged, 30)
+    paused = start(now + 10, 1010.0)
+    assert paused.paused_until == pytest.approx(now + 10 + store.PAUSE_SECONDS)
+    paused.close()
+    assert start(now + 30, 1030.0).paused_until == pytest.approx(paused.paused_until, abs=0.01)
+    os.truncate(state.path / damaged, 30)
+    assert not start(now + 500, 20.0, "next").paused_until
 
 
 async def test_a_claim_that_lost_its_gpu_does_not_come_back(start, monkeypatch):

@@ -1,0 +1,31 @@
+"""For how long each GPU has done nothing, by the utilisation that its driver reports every few seconds. Pure."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+
+from ..gpus import Device
+from .claim import Claim
+
+# Below this percentage a GPU counts as idle. Drawing a desktop takes a few percent.
+_WORKING_PERCENT = 5
+
+
+class Idleness:
+    """Remembers since when each GPU has been idle. A restart of the agent begins the count again."""
+
+    def __init__(self) -> None:
+        self._since: dict[str, float] = {}
+
+    def observe(self, devices: Iterable[Device], now: float) -> None:
+        self._since = {
+            device.identity: self._since.get(device.identity, now)
+            for device in devices
+            if device.condition.utilisation is not None and device.condition.utilisation < _WORKING_PERCENT
+        }
+
+    def seconds(self, device: Device, claims: Iterable[Claim], now: float) -> float | None:
+        """Returns for how long a claimed GPU has been idle while claimed; None if it works, or nobody knows."""
+        grants = [claim.granted_at or 0.0 for claim in claims if claim.holds(device)]
+        since = self._since.get(device.identity)
+        return None if since is None or not grants else round(max(0.0, now - max(since, min(grants))), 1)
