@@ -106,12 +106,19 @@ groups:
           summary: "The agent of {{ $labels.instance }} uses {{ $value | humanizePercentage }} of its descriptors"
           todo: "raise LimitNOFILE of the unit, or look for clients that hold connections"
       - alert: ShoalGpuFault
-        expr: shoal_gpu_fault == 1
+        expr: shoal_gpu_fault == 1 unless on (instance) shoal_gpu_faulty
         for: 5m
         labels: {severity: critical}
         annotations:
           summary: "A GPU of {{ $labels.instance }}, or its driver, has a fault"
           todo: "shoal doctor on that machine names the fault"
+      - alert: ShoalGpuFaulty
+        expr: shoal_gpu_faulty == 1
+        for: 5m
+        labels: {severity: critical}
+        annotations:
+          summary: "GPU {{ $labels.gpu }} of {{ $labels.instance }} gets no work: it {{ $labels.reason }}"
+          todo: "shoal doctor on that machine says what to do"
       - alert: ShoalGpuClaimedAndIdle
         expr: shoal_gpu_claimed_ratio == 1 and shoal_gpu_utilisation_ratio < 0.01 and on (instance) shoal_waiters > 0
         for: 1h

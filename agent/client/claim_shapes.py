@@ -97,7 +97,8 @@ _GPU = Fields(
         "free_mb": INT,
         "claimed_share": NUMBER,
         "state": WORD,
-    }
+    },
+    {"fault": nullable(TEXT)},
 )
 _PROCESS = Fields({"pid": INT, "user": nullable(TEXT), "name": nullable(TEXT), "memory_mb": nullable(INT)})
 _USED_GPU = _GPU.also(

@@ -11,6 +11,7 @@ from ...capabilities.values.values import CapValue
 from ...gossip.values.address import address_text
 from ...gossip.values.member import Member, SectionKind
 from ...placement.index.view import View
+from ...placement.resources.usage import Usage
 from ..node.keys.facts import RingFacts
 from ..node.sections import agent_version
 
@@ -18,9 +19,10 @@ from ..node.sections import agent_version
 _GPU_FAULTS = ("gpu_error", "gpu_failed_count", "gpu_missing_count")
 
 
-def gpu_fault_in(labels: Mapping[str, CapValue]) -> str:
-    """Returns the labels that report a fault of GPUs, as text; "" without a fault."""
-    return ", ".join(f"{key}={labels[key]}" for key in _GPU_FAULTS if labels.get(key))
+def gpu_fault_in(labels: Mapping[str, CapValue], usage: Usage | None = None) -> str:
+    """Returns the labels that report a fault of GPUs, and the faulty GPUs, as text; "" without a fault."""
+    faulty = (f"GPU {gpu.number} {gpu.fault}" for gpu in (usage and usage.gpus) or () if gpu.fault)
+    return ", ".join([*(f"{key}={labels[key]}" for key in _GPU_FAULTS if labels.get(key)), *faulty])
 
 
 @attrs.frozen(kw_only=True)
@@ -54,7 +56,9 @@ class PeerFacts:
             version=None if section is None else agent_version(section.payload),
             udp_broken=member.udp_broken,
             error="" if record is None or section is None else record.error or "",
-            gpu_fault="" if record is None or record.capabilities is None else gpu_fault_in(record.capabilities.labels),
+            gpu_fault=""
+            if record is None or (have := record.capabilities) is None
+            else gpu_fault_in(have.labels, record.usage),
         )
 
 

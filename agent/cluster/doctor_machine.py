@@ -64,12 +64,22 @@ def _is_of_gpus(warning: DetectWarning) -> bool:
     return warning.probe in _GPU_PROBES or warning.probe.startswith("gpu")
 
 
+def _remedy(fault: str) -> str:
+    """Returns what mends a faulty card. It then gets work again by itself."""
+    remedies = {
+        "needs a reset": "when the GPU's jobs have ended, run nvidia-smi --gpu-reset -i NUMBER, or reboot",
+        "cannot be remapped": "have the card replaced; until then, list it in reserve.gpus",
+        "prohibited": "run nvidia-smi --compute-mode DEFAULT -i NUMBER, or list the GPU in reserve.gpus",
+    }
+    return next((remedy for words, remedy in remedies.items() if words in fault), "")
+
+
 @check("gpus", _gpus_text)
 def _gpus(facts: DoctorFacts) -> Problems:
     todo = "check the driver with nvidia-smi or rocm-smi; after an update of the driver, reboot the machine"
     found = [str(warning) for warning in facts.detect_warnings if _is_of_gpus(warning)]
     for what in found or filter(None, [facts.gpu_fault]):
-        yield PROBLEM if facts.gpu_fault else WARNING, what, todo
+        yield PROBLEM if facts.gpu_fault else WARNING, what, _remedy(what) or todo
     if others := [f"{peer.name or peer.addr} ({peer.gpu_fault})" for peer in facts.peers if peer.gpu_fault]:
         yield WARNING, f"other nodes report a fault of their GPUs: {listed(others)}", "run shoal doctor on these nodes"
 

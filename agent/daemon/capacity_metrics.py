@@ -19,7 +19,7 @@ from ..node.gpus import Device
 from .parts import AgentParts
 
 _MIB = 1 << 20
-_GPU_STATES = ("free", "shared", "claimed", "busy", "reserved")
+_GPU_STATES = ("free", "shared", "claimed", "busy", "reserved", "faulty")
 # Minimum of seconds between two measurements, so that the clients of an open port cannot keep a GPU driver busy.
 _MEASURE_SECONDS = 1.0
 
@@ -35,7 +35,9 @@ class CapacityMeter:
 
     async def read(self) -> list[Family]:
         async with self._measuring:
-            if trio.current_time() - self._measured_at >= _MEASURE_SECONDS:
+            if await self.parts.own_record.gpus_sleep():
+                self.parts.claims.refresh()
+            elif trio.current_time() - self._measured_at >= _MEASURE_SECONDS:
                 activity = await self.parts.own_record.gpu_activity()
                 self.utilisation = {identity: found.utilisation for identity, found in activity.items()}
                 await self.parts.claims.measure()
@@ -95,7 +97,11 @@ def _gpu_states(meter: CapacityMeter) -> Iterator[Reading]:
 
 
 def _gpu_fault(meter: CapacityMeter) -> tuple[Reading]:
-    return one(int(bool(gpu_fault_in(meter.parts.own_record.detected))))
+    return one(int(bool(gpu_fault_in(meter.parts.own_record.detected, meter.parts.claims.books.usage))))
+
+
+def _gpu_faulty(meter: CapacityMeter) -> Iterator[Reading]:
+    return (((str(gpu.number), gpu.fault), 1) for gpu in meter.stock.gpus if gpu.fault)
 
 
 def _used(_meter: CapacityMeter, _gpu: GpuPool, device: Device) -> int | None:
@@ -120,6 +126,7 @@ METRICS: tuple[Metric[CapacityMeter], ...] = (
     _of_pools("shoal_pool_available", "Amount that is left for new claims.", lambda pool: pool.available),
     metric("shoal_gpus", "GPUs of this node, by state.", _gpu_states, "state"),
     metric("shoal_gpu_fault", "1 while a GPU or its driver has a fault.", _gpu_fault),
+    metric("shoal_gpu_faulty", "1 for each GPU that gets no new work, with the reason.", _gpu_faulty, "gpu", "reason"),
     metric("shoal_gpu_info", "Identity and model of each GPU; always 1.", _gpu_info, "gpu", "id", "vendor", "model"),
     _of_gpus("shoal_gpu_claimed_ratio", "Claimed share of each GPU.", lambda _m, gpu, _d: units(gpu.claimed_milli)),
     _of_gpus("shoal_gpu_utilisation_ratio", "Share of the time in which a GPU computes, by its driver.", _utilisation),

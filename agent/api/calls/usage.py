@@ -219,6 +219,7 @@ def _gpu_map(node: NodeRecord, stock: Stock, gpu: GpuPool) -> Answer:
         "free_mb": stock.free_mb(gpu),
         "claimed_share": gpu.claimed_milli / WHOLE,
         "state": gpu.state,
+        "fault": gpu.fault or None,
     }
 
 

@@ -99,13 +99,14 @@ class Books:
         return {"cuda_numbers": numbers, "peak_gpu_memory_mb": self.owners.peak_mb(claim)}
 
     def _gpu(self, device: Device, record: NodeCapabilities) -> GpuUsage:
+        is_kept_back = any(map(device.is_called, self._offer.reserved_gpus))
         return GpuUsage(
             number=device.index,
             group=_position(device.group, record.devices),
-            is_reserved=bool(device.condition.fault) or any(map(device.is_called, self._offer.reserved_gpus)),
+            is_reserved=is_kept_back or bool(device.condition.fault),
             name="" if device.name == record.get("gpu_name") else _short(device.name or ""),
             is_exclusive=device.condition.is_exclusive,
-            fault=_short(device.condition.fault),
+            fault="" if is_kept_back else _short(device.condition.fault),
         )
 
     def _with_claims(self, gpu: GpuUsage, device: Device, claims: Sequence[Claim]) -> GpuUsage:

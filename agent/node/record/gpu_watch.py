@@ -42,6 +42,8 @@ class GpuWatch:
         self._wanted = trio.Event()
         self._measured = trio.Event()
         self._power = gpu_check.Power()
+        self._bus: tuple[str, ...] = ()
+        """The PCI devices at the last look."""
 
     @property
     def _can_measure(self) -> bool:
@@ -54,13 +56,14 @@ class GpuWatch:
         is_empty = all(gpu.used_mb is not None and gpu.used_mb < _IDLE_MB for gpu in cards)
         return bool(cards) and is_empty and not inventory.is_in_doubt
 
-    async def _sleeps(self) -> bool:
+    async def sleeps(self) -> bool:
         """Returns True if the GPUs are suspended, and no device has come or gone. A look would only wake them."""
-        before, self._power = self._power, gpu_check.Power()
-        if self._is_idle:
-            gpus = [*self._inventory().listed.values()]
-            self._power = await trio.to_thread.run_sync(gpu_check.power, gpus, abandon_on_cancel=True)
-        return self._power.sleeps and before.bus in ((), self._power.bus)
+        if not self._is_idle:
+            return False
+        gpus = [*self._inventory().listed.values()]
+        self._power = await trio.to_thread.run_sync(gpu_check.power, gpus, abandon_on_cancel=True)
+        self._bus = self._bus or self._power.bus
+        return self._power.sleeps and self._power.bus == self._bus
 
     async def fresh(self) -> None:
         """Waits for the next measurement that begins. Returns at once if no GPU reports its used memory."""
@@ -78,7 +81,7 @@ class GpuWatch:
             measure_at = trio.current_time() + pace if self._can_measure and not may_rest else math.inf
             with trio.move_on_at(min(look_at, measure_at)):
                 await self._wanted.wait()
-            if trio.current_time() >= look_at and await self._sleeps() and not self._wanted.is_set():
+            if trio.current_time() >= look_at and await self.sleeps() and not self._wanted.is_set():
                 look_at = trio.current_time() + next(pauses)
                 continue
             measured, self._measured, self._wanted = self._measured, trio.Event(), trio.Event()
@@ -86,6 +89,7 @@ class GpuWatch:
             if began < look_at and await self._measure():
                 pace = max(MEASURE_SECONDS, (trio.current_time() - began) / MEASURE_SHARE)
             else:
+                self._bus = self._power.bus
                 await self._look()
                 pace = max(MEASURE_SECONDS, pace / 2)  # or one slow measurement would be the last
                 look_at = trio.current_time() + (MEASURE_SECONDS if self._inventory().is_in_doubt else next(pauses))

@@ -111,6 +111,10 @@ class OwnRecord:
         """Refreshes `gpus` and their used memory, unless the driver is slow. Concurrent callers share the work."""
         await self._gpu_watch.fresh()
 
+    async def gpus_sleep(self) -> bool:
+        """Returns True if the GPUs are suspended, so that a measurement would only wake them."""
+        return await self._gpu_watch.sleeps()
+
     async def gpu_activity(self) -> Mapping[str, gpu_check.Activity]:
         """Returns utilisation and processes by identity, of those GPUs whose drivers report them in time."""
         if listed := self._layers.inventory.listed:

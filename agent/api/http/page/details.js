@@ -63,12 +63,13 @@ const listing = (title, items, columns) =>
   ];
 
 const GPU_STATES = { busy: "used without a claim", reserved: "kept back" };
+const gpuState = (gpu) => joined([GPU_STATES[gpu.state] ?? gpu.state, gpu.fault], ": ");
 const claimText = (claim) => joined([userOf(claim), claim.note], ": ");
 const processText = (p) => `${p.user ?? "?"}: ${joined([p.name, `pid ${p.pid}`, size(p.memory_mb)], ", ")}`;
 
 const GPU_COLUMNS = {
   GPU: (gpu) => h("span", { title: gpu.id }, `${gpu.index} \u00b7 ${modelOf(gpu)}`),
-  State: (gpu) => GPU_STATES[gpu.state] ?? gpu.state,
+  State: gpuState,
   Memory: (gpu) =>
     h("div", gpu.memory_mb ? `${sizeOf(gpu.free_mb, gpu.memory_mb)} free` : "unknown", bar(gpuParts(gpu))),
   Use: (gpu) => gpu.utilisation != null && `${gpu.utilisation}%`,

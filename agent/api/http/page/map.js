@@ -23,11 +23,12 @@ function gpuCell(n, gpu) {
     free,
     shared: free && `${free} left`,
     busy: "no claim",
+    faulty: gpu.fault,
     claimed: unique(claims.map((c) => c.note)).join(", "),
   };
   const title = joined(
     [
-      `GPU ${gpu.index}, ${gpu.model ?? "unknown model"}: ${GPU_STATES[gpu.state] ?? gpu.state}`,
+      `GPU ${gpu.index}, ${gpu.model ?? "unknown model"}: ${gpuState(gpu)}`,
       gpu.memory_mb && `${size(gpu.claimed_mb)} claimed, ${size(gpu.foreign_mb)} used without a claim, ${free} free`,
       ...claims.map(claimText),
       ...processes.map(processText),

@@ -50,7 +50,7 @@ function total(title, parts, text, whole = sum(Object.values(parts), (amount) =>
   );
 }
 
-const KIND_OF_GPU = { shared: "claimed", busy: "foreign" };
+const KIND_OF_GPU = { shared: "claimed", busy: "foreign", faulty: "reserved" };
 const gpuCounts = (gpus) => gpus.map((gpu) => ({ [KIND_OF_GPU[gpu.state] ?? gpu.state]: 1 }));
 
 function drawTotals(all) {

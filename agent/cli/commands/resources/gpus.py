@@ -59,7 +59,7 @@ def _columns(answer: Answer, nodes: Sequence[TableRow], *, wide: bool) -> Sequen
         ("USE", lambda row: "-" if row["utilisation"] is None else f"{row['utilisation']}%"),
         *(more if wide else ()),
         ("SINCE", lambda row: texts.time_text(max((claim["since_s"] or 0 for claim in row["claims"]), default=None))),
-        ("WHO", _who),
+        ("WHO", _who_or_why),
     )
 
 
@@ -71,6 +71,11 @@ def _marks(node: TableRow) -> str:
 
 def _identity(text: str, *, wide: bool) -> str:
     return text[:_SHORT_UUID] if text.startswith(("GPU-", "MIG-")) and not wide else text
+
+
+def _who_or_why(row: TableRow) -> str:
+    who, fault = _who(row), row.get("fault")
+    return who if not fault else f"({fault})" if who == "-" else f"{who}; ({fault})"
 
 
 def _who(row: TableRow) -> str:
