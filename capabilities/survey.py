@@ -26,7 +26,7 @@ from .probes.vitals import readings as vitals
 from .probes.vitals.sampler import Sampler
 from .record.record import NodeCapabilities
 from .values.devices import MAX_GROUPS, group_devices
-from .values.engines import ResidentModel
+from .values.engines import ResidentModel, Server
 from .values.errors import RecordError
 from .values.values import CapValue
 
@@ -230,6 +230,7 @@ class EngineFacts:
     models: tuple[ResidentModel, ...]
     warnings: tuple[DetectWarning, ...]
     store: ollama.ModelStore = attrs.field(factory=ollama.ModelStore)
+    servers: tuple[Server, ...] = ()
 
 
 def sample_engines(
@@ -242,6 +243,7 @@ def sample_engines(
     probe = ProbeRun("engines", CachedReader(reader or SystemReader()), facades or system_facades())
     findings = findings_of("engines", run_one("engines", partial(probe.run, engines.detect), PROBE_SECONDS))
     facts = EngineFacts(MappingProxyType(findings.engines), tuple(findings.models), tuple(findings.warnings))
+    facts = attrs.evolve(facts, servers=tuple({server.url: server for server in findings.servers}.values()))
     if findings.engines.get("ollama_running") is not True:
         return facts
     known = (before or facts).store

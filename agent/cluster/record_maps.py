@@ -17,7 +17,7 @@ import attrs
 
 from ...capabilities.record.record import NodeCapabilities
 from ...capabilities.values.devices import DeviceGroup
-from ...capabilities.values.engines import Engines, ResidentModel, StoredModel
+from ...capabilities.values.engines import Engines, ResidentModel, ServedModel, Server, StoredModel
 from ...placement.nodes.node_record import NodeRecord, NodeState, NodeVitals, Schedulable, ScheduleNote
 from ...placement.nodes.runtimes import Runtime
 from ...placement.resources.usage import Usage, usage_from_plain
@@ -97,13 +97,18 @@ def _runtime_of(plain: Mapping[str, Any]) -> Runtime:
 
 def _engines_map(engines: Engines) -> PlainMap:
     models, stored = [_to_map(model) for model in engines.models], [_to_map(model) for model in engines.stored]
-    return {**_to_map(engines), "models": models, "stored": stored}
+    servers = [{**_to_map(server), "models": list(map(_to_map, server.models))} for server in engines.servers]
+    return {**_to_map(engines), "models": models, "stored": stored, "servers": servers}
 
 
 def _engines_of(plain: Mapping[str, Any]) -> Engines:
     models = tuple(_from_map(ResidentModel, model) for model in plain["models"])
     stored = tuple(_from_map(StoredModel, model) for model in plain.get("stored", ()))
-    return _from_map(Engines, plain, models=models, stored=stored)
+    servers = tuple(
+        _from_map(Server, server, models=tuple(_from_map(ServedModel, model) for model in server["models"]))
+        for server in plain.get("servers", ())
+    )
+    return _from_map(Engines, plain, models=models, stored=stored, servers=servers)
 
 
 @attrs.frozen

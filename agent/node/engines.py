@@ -44,7 +44,7 @@ async def watch_engines(
                 warned.add(warning)
                 log.warning("engines.warning", what=warning)
         current = engines(facts, round(clock.step))
-        is_any_seen = current.ollama_running or current.llama_server_running or current.models
+        is_any_seen = current.ollama_running or current.llama_server_running or current.models or current.servers
         if current != published and (is_any_seen or published != Engines()):
             published = current
             publish(EnginesPayload(current).encode())
@@ -71,4 +71,5 @@ def engines(sample: survey.EngineFacts, step: int = 0) -> Engines:
             for model in sample.models
         ),
         stored=sample.store.models,
+        servers=sample.servers,
     )

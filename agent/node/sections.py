@@ -22,6 +22,7 @@ from ...placement.experience.history import History, HistoryRefused, history_fro
 from ...placement.nodes.node_record import USUAL_WEIGHT, Schedulable
 from ..config.node_name import is_name, is_node_id
 from .clock import ClockReading
+from .server_rows import server_rows, servers_in
 
 # The version of an agent, as in PEP 440 and semver, without characters that a terminal or shell interprets.
 _VERSION = re.compile(r"[0-9A-Za-z.+-]{1,64}")
@@ -207,8 +208,10 @@ class EnginesPayload:
             ([model.name, model.engine, model.vram_mb, _expiry(model)] for model in known.models), ENGINES_BYTES
         )
         rows = ([getattr(model, name) for name in _STORED_FIELDS] for model in known.stored)
-        stored = _fitting(rows, ENGINES_BYTES - len(packed(models)))
-        later = [stored] if stored else []
+        left = ENGINES_BYTES - len(packed(models))
+        servers = server_rows(known.servers, left, lambda row: len(packed(row)))
+        stored = _fitting(rows, left - len(packed(servers)))
+        later = [stored, servers] if servers else [stored] if stored else []
         return packed([known.ollama_running, known.llama_server_running, known.llama_server_port, models, *later])
 
     @classmethod
@@ -369,6 +372,7 @@ _ENGINES = row_of(
         "llama_server_port": maybe(_NUMBER),
         "models": Check(_models),
         "stored": _read_by(_stored),
+        "servers": _read_by(servers_in),
     },
     required=4,
 )

@@ -1,9 +1,13 @@
-"""Inference engines (ollama, llama-server) and the models that they have loaded or stored.
+"""Inference engines (ollama, llama-server, vLLM) and the models that they have loaded or stored.
 
 `probes/software/engines` finds the models, the agent publishes them, and placement prefers a node that has the model.
 """
 
+import re
+
 import attrs
+
+from .engine_commands import LLAMA_SERVER as LLAMA_SERVER  # noqa: PLC0414 - other folders take it from here
 
 # Seconds for which an engine keeps an unused model loaded by default. Warmth is the remaining time divided by this.
 KEEP_ALIVE_SECONDS = 300.0
@@ -12,9 +16,11 @@ NEVER = 2**33
 # Limit of each figure of a stored model, far above the parameters of any model. It bounds the products of figures.
 FIGURE_LIMIT = 2**50
 
-# The server program of llama.cpp, and the name of that backend.
-LLAMA_SERVER = "llama-server"
+# The backend whose server is `LLAMA_SERVER`.
 LLAMA_CPP = "llama.cpp"
+
+SERVER_URL = re.compile(r"(https?://)([0-9.]{7,15}|\[[0-9a-f:.]{2,45}\])(:[0-9]{1,5}(?:/[A-Za-z0-9_./-]{1,64})?)")
+"""The URL of a `Server`, as scheme, host and the rest. It holds nothing that a shell or a terminal interprets."""
 
 
 @attrs.frozen(kw_only=True)
@@ -69,6 +75,37 @@ class StoredModel:
 
 
 @attrs.frozen(kw_only=True)
+class ServedModel:
+    """A model for which a server takes requests; None is unknown.
+
+    `name`: what a request calls it. `aliases`: its other names, such as that of its repository. `loaded`: False if the
+    server would load it for a request. `context`: the tokens that one request may have now.
+    """
+
+    name: str
+    aliases: tuple[str, ...] = ()
+    loaded: bool = True
+    size_mb: int | None = None
+    context: int | None = None
+
+    @property
+    def names(self) -> tuple[str, ...]:
+        return (self.name, *self.aliases)
+
+
+@attrs.frozen(kw_only=True)
+class Server:
+    """A running engine. `url` has the address to which it is bound, which may be loopback or a wildcard.
+
+    The first server of ollama also offers the `stored` models of its node.
+    """
+
+    engine: str
+    url: str
+    models: tuple[ServedModel, ...] = ()
+
+
+@attrs.frozen(kw_only=True)
 class Engines:
     """The inference engines of a node; None is unknown."""
 
@@ -77,3 +114,4 @@ class Engines:
     llama_server_port: int | None = None
     models: tuple[ResidentModel, ...] = ()
     stored: tuple[StoredModel, ...] = ()
+    servers: tuple[Server, ...] = ()

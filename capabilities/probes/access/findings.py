@@ -10,7 +10,7 @@ from typing import NamedTuple
 import attrs
 
 from ...values.devices import DeviceGroup
-from ...values.engines import ResidentModel
+from ...values.engines import ResidentModel, Server
 from ...values.errors import ValueRefused
 from ...values.values import CapValue, check_int, check_str
 
@@ -166,6 +166,7 @@ class Findings:
     vitals: dict[str, CapValue] = attrs.field(init=False, factory=dict[str, CapValue])
     engines: dict[str, CapValue] = attrs.field(init=False, factory=dict[str, CapValue])
     models: list[ResidentModel] = attrs.field(init=False, factory=list[ResidentModel])
+    servers: list[Server] = attrs.field(init=False, factory=list[Server])
     warnings: list[DetectWarning] = attrs.field(init=False, factory=list[DetectWarning])
     gpu_faults: dict[tuple[str, int | None], Fault] = attrs.field(
         init=False, factory=dict[tuple[str, int | None], Fault]
@@ -207,6 +208,7 @@ class Findings:
         self.vitals |= other.vitals
         self.engines |= other.engines
         self.models += other.models
+        self.servers += other.servers
         self.warnings += other.warnings
         self.hidden_gpus |= other.hidden_gpus
 

@@ -2,6 +2,7 @@
 
 import os
 import platform
+import re
 import socket
 import sys
 import time
@@ -46,6 +47,18 @@ class DiskUsage:
     free: int
 
 
+@attrs.frozen(kw_only=True)
+class Process:
+    """A running program. `addresses`: the hosts and ports on which it listens. What the agent may not see is empty."""
+
+    pid: str
+    parent: str
+    parent_name: str
+    arguments: list[str]
+    environ: dict[str, str]
+    addresses: list[tuple[str, int]]
+
+
 class Run(Protocol):
     """Runs a program to its end within limits (see `programs.run`)."""
 
@@ -88,6 +101,8 @@ class Facades:
     http_post: Callable[[str, object], HttpAnswer] = _no_server
     metal_memory_mb: Callable[[], int | None] = lambda: None
     """Returns the memory that the GPU of a Mac may use."""
+    other_processes: Callable[[re.Pattern[str]], Sequence[Process]] = lambda _: ()
+    """Returns the processes whose names match, on a system without /proc."""
 
 
 def system_facades() -> Facades:
@@ -107,6 +122,7 @@ def system_facades() -> Facades:
         other_system=_other_system,
         http_post=http.post,
         metal_memory_mb=_metal_memory_mb,
+        other_processes=_other_processes,
     )
 
 
@@ -148,6 +164,12 @@ def _metal_memory_mb() -> int | None:
     from .other_systems import metal_memory_mb
 
     return metal_memory_mb()
+
+
+def _other_processes(names: re.Pattern[str]) -> Sequence[Process]:
+    from .other_systems import processes
+
+    return [Process(**fields) for fields in processes(names)]
 
 
 def boot_id() -> str:

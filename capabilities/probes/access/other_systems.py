@@ -7,9 +7,11 @@ import contextlib
 import ctypes
 import ctypes.util
 import functools
+import re
 import sys
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from pathlib import Path
+from typing import Any
 
 import psutil
 
@@ -50,6 +52,24 @@ def basics() -> dict[str, CapValue]:
         note("kernel", lambda: sysctl_text("kern.osrelease"))
         note("distro_version", lambda: sysctl_text("kern.osproductversion"))
     return facts
+
+
+def processes(names: re.Pattern[str]) -> Iterator[dict[str, Any]]:
+    """Yields the fields of a `Process` for each one whose name matches. macOS shows only those of the agent's user."""
+    for process in psutil.process_iter():
+        with contextlib.suppress(psutil.Error, OSError):
+            if names.fullmatch(process.name()):
+                # psutil before 6.0 has the method under its old name.
+                listed = getattr(process, "net_connections", None) or getattr(process, "connections")  # noqa: B009
+                parent, sockets = process.parent(), listed("tcp")
+                yield {
+                    "pid": str(process.pid),
+                    "parent": str(process.ppid()),
+                    "parent_name": "" if parent is None else parent.name(),
+                    "arguments": process.cmdline(),
+                    "environ": process.environ(),
+                    "addresses": [tuple(each.laddr) for each in sockets if each.status == psutil.CONN_LISTEN],
+                }
 
 
 def boot_session() -> str:

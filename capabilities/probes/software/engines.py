@@ -2,14 +2,14 @@
 
 from ...values.values import STR_BYTES
 from ..access.probe import ProbeRun
-from . import llama_cpp, ollama
+from . import llama_cpp, ollama, vllm
 
 
 def detect(probe: ProbeRun) -> None:
-    """Sets the facts about engines, and adds all loaded models."""
+    """Sets the facts about engines, and adds all servers and loaded models."""
     known = ollama.detect(probe)
-    if probe.on_linux:
-        llama_cpp.detect(probe)
+    llama_cpp.detect(probe)
+    vllm.detect(probe)
     if known:
         names = sorted({model.name for model in probe.models})
         probe.engine("models_resident", joined_names(names), "engines")

@@ -6,17 +6,19 @@ Used by `engines`, `tools` and `survey.sample_engines`.
 import datetime as dt
 import re
 import time
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from typing import cast
 
 import attrs
 
-from ...values.engines import FIGURE_LIMIT, NEVER, ResidentModel, StoredModel
+from ...values.engine_commands import OLLAMA
+from ...values.engines import FIGURE_LIMIT, NEVER, ResidentModel, ServedModel, Server, StoredModel
+from ..access.machine import Process
 from ..access.probe import ProbeRun
-from ..access.reader import MIB
-from .owners import is_trusted_process, is_trusted_server
-from .processes import environ_of, processes
-from .servers import EVERYWHERE, MODELS, field, get_json, is_name, items, port_number
+from . import servers
+from .engine_processes import bound_host, engine_processes
+from .owners import is_trusted_server
+from .servers import EVERYWHERE, MODELS, field, get_json, is_name, items, mebibytes, port_number
 
 # The port when OLLAMA_HOST names none, without a scheme and with one. The server always speaks plain HTTP.
 PORT = 11434
@@ -35,20 +37,30 @@ class ModelStore:
 
 
 def detect(probe: ProbeRun) -> bool:
-    """Sets the facts about ollama. Returns True if its loaded models are known."""
-    address = _address(probe)
-    running = _server_version(probe, address) is not None
-    probe.engine("ollama_running", running, f"GET {address}/api/version")
-    if not running:
-        return True
+    """Sets the facts about ollama, and adds its servers. Returns True if their loaded models are known."""
+    found = [process for process, _ in engine_processes(probe, OLLAMA)]
+    addresses = _addresses(probe, found)
+    running = [address for address in addresses if _server_version(probe, address) is not None]
+    probe.engine("ollama_running", bool(running), f"GET {(running or addresses)[0]}/api/version")
+    known = [_add_server(probe, address, found) for address in running]
+    return all(known)
+
+
+def _add_server(probe: ProbeRun, address: str, found: Sequence[Process]) -> bool:
     answer = get_json(probe, f"{address}/api/ps")
     if answer is None or not isinstance(field(answer, "models"), list | None):
         probe.warn(f"GET {address}/api/ps", "ollama did not answer with a list of its loaded models")
         return False
+    served: list[ServedModel] = []
     for model in items(answer, "models")[:MODELS]:
         if is_name(name := _name(model)):
-            loaded = ResidentModel(name=name, engine="ollama", vram_mb=_mebibytes(field(model, "size_vram")))
+            loaded = ResidentModel(name=name, engine=OLLAMA, vram_mb=mebibytes(field(model, "size_vram")))
             probe.models.append(loaded.expiring(_seconds(field(model, "expires_at"))))
+            served.append(ServedModel(name=name, context=servers.figure(field(model, "context_length"))))
+    asked, _, port = address.removeprefix("http://").rpartition(":")
+    likely = next((host for process in found for host, own in process.addresses if own == int(port)), asked)
+    if host := bound_host(probe, int(port), likely):
+        probe.servers.append(Server(engine=OLLAMA, url=f"http://{host}:{port}", models=tuple(served)))
     return True
 
 
@@ -96,7 +108,7 @@ def _stored(row: object, shape: StoredModel | None) -> StoredModel:
     return attrs.evolve(
         shape or _shape(None),
         name=str(_name(row)),
-        size_mb=_mebibytes(field(row, "size")),
+        size_mb=mebibytes(field(row, "size")),
         quantisation=level if is_name(level) and level != "unknown" else None,
     )
 
@@ -131,10 +143,6 @@ def _figure(value: object) -> int | None:
     return (-(-sum(known) // len(known)) or None) if known and len(known) == len(numbers) else None
 
 
-def _mebibytes(size: object) -> int | None:
-    return size // MIB if type(size) is int and 0 <= size < 2**60 else None
-
-
 def _seconds(moment: object) -> int | None:
     """Parses an ISO time to seconds since 1970. For `keep_alive=-1`, ollama writes a time 292 years from now."""
     if not isinstance(moment, str):
@@ -155,8 +163,17 @@ def _server_version(probe: ProbeRun, address: str) -> str | None:
 
 
 def _address(probe: ProbeRun) -> str:
-    """Returns ollama's `http://host:port`, by OLLAMA_HOST of this process, ollama's process or its systemd unit."""
-    return address_of(probe.facades.environment("OLLAMA_HOST") or _host_of_process(probe) or _host_of_unit(probe) or "")
+    """Returns `http://host:port` of the first server that answers, or else of the likeliest one."""
+    first, *others = _addresses(probe, [process for process, _ in engine_processes(probe, OLLAMA)])
+    answering = (address for address in (first, *others) if _server_version(probe, address) is not None)
+    return next(answering, first) if others else first
+
+
+def _addresses(probe: ProbeRun, found: Sequence[Process]) -> list[str]:
+    """Returns the addresses by OLLAMA_HOST of this process, of ollama's processes, or of its systemd unit."""
+    own, usual = probe.facades.environment("OLLAMA_HOST"), _host_of_unit(probe) or ""
+    hosts = [own] * bool(own) + [process.environ.get("OLLAMA_HOST") or usual for process in found]
+    return list(dict.fromkeys(address_of(host or usual) for host in hosts or [usual]))
 
 
 def address_of(value: str) -> str:
@@ -170,13 +187,6 @@ def address_of(value: str) -> str:
     if not re.fullmatch(r"[\w.\-]*|\[[0-9a-fA-F:.]+\]", host):
         host = ""
     return f"http://{EVERYWHERE.get(host, host)}:{port_number(port) or SCHEME_PORTS.get(scheme, PORT)}"
-
-
-def _host_of_process(probe: ProbeRun) -> str | None:
-    for pid, arguments in processes(probe, "ollama"):
-        if arguments[1:2] in (["serve"], ["start"]) and is_trusted_process(probe, pid, "ollama"):
-            return environ_of(probe, pid).get("OLLAMA_HOST")
-    return None
 
 
 def _host_of_unit(probe: ProbeRun) -> str | None:

@@ -1,9 +1,11 @@
 """Reads the processes of this machine from /proc. A process can end, or deny access, at any time; neither warns.
 
-Used by `ollama`, `llama_cpp` and `owners`.
+Used by the probes of engines, and by `owners`.
 """
 
+import ipaddress
 import re
+import sys
 from collections.abc import Iterator
 
 import attrs
@@ -13,7 +15,7 @@ from ..access.probe import ANY_ERROR, ProbeRun
 _LISTENING = "0A"
 # Fields of a line in /proc/net/tcp (proc(5)): local address, state, user, inode.
 _LOCAL, _STATE, _USER, _INODE = 1, 3, 7, 9
-_ADDRESS = re.compile(r"([0-9A-F]+):([0-9A-F]{4})")
+_ADDRESS = re.compile(r"([0-9A-F]{8}|[0-9A-F]{32}):([0-9A-F]{4})")
 
 
 @attrs.frozen
@@ -25,6 +27,13 @@ class ListeningSocket:
     uid: int
     inode: str | None
 
+    @property
+    def host(self) -> str:
+        """The address as text. The kernel writes words of 32 bits in the byte order of the machine."""
+        words = (int(self.address[at : at + 8], 16) for at in range(0, len(self.address), 8))
+        address = ipaddress.ip_address(b"".join(word.to_bytes(4, sys.byteorder) for word in words))
+        return str(getattr(address, "ipv4_mapped", None) or address)
+
 
 def listeners(probe: ProbeRun, directory: str = "/proc/net") -> Iterator[ListeningSocket]:
     for name in ("tcp", "tcp6"):
@@ -35,21 +44,21 @@ def listeners(probe: ProbeRun, directory: str = "/proc/net") -> Iterator[Listeni
                 yield ListeningSocket(local[1], int(local[2], 16), int(fields[_USER]), inode)
 
 
-def ports_of(probe: ProbeRun, pid: str) -> list[int]:
-    """Returns the ports on which a process listens. Only root and the process's user may see them."""
+def addresses_of(probe: ProbeRun, pid: str) -> list[tuple[str, int]]:
+    """Returns the hosts and ports on which a process listens. Only root and the process's user may see them."""
     directory = f"/proc/{pid}/fd"
     try:
         sockets = {probe.link(f"{directory}/{number}", quiet=ANY_ERROR) for number in probe.reader.listdir(directory)}
     except OSError:
         return []
     visible = [*listeners(probe, f"/proc/{pid}/net")] or listeners(probe)
-    return sorted({listener.port for listener in visible if f"socket:[{listener.inode}]" in sockets})
+    return [(listener.host, listener.port) for listener in visible if f"socket:[{listener.inode}]" in sockets]
 
 
-def processes(probe: ProbeRun, *names: str) -> Iterator[tuple[str, list[str]]]:
-    """Yields (pid, arguments) of each process with one of these names. Zombies have no arguments and are skipped."""
+def processes(probe: ProbeRun, names: re.Pattern[str]) -> Iterator[tuple[str, list[str]]]:
+    """Yields (pid, arguments) of each process whose name matches. Zombies have no arguments and are skipped."""
     for pid in probe.listing("/proc") or ():
-        if pid.isdecimal() and name_of(probe, pid) in names:
+        if pid.isdecimal() and names.fullmatch(name_of(probe, pid)):
             arguments = _file(probe, f"/proc/{pid}/cmdline").removesuffix("\0").split("\0")
             if arguments[0]:
                 yield pid, arguments

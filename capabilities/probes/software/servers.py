@@ -1,13 +1,15 @@
 """Asks servers on this machine for JSON, and reads their answers, which may have any form.
 
-Used by `ollama`, `llama_cpp` and `tools`.
+Used by the probes of engines, and by `tools`.
 """
 
 import re
 from collections.abc import Mapping
 from typing import TypeGuard, cast
 
+from ...values.engines import FIGURE_LIMIT
 from ..access.probe import ProbeRun
+from ..access.reader import MIB
 
 # Addresses that mean all interfaces -> the loopback address to ask.
 EVERYWHERE = {"0.0.0.0": "127.0.0.1", "::": "[::1]", "[::]": "[::1]", "": "127.0.0.1"}  # noqa: S104 - read, not bound
@@ -30,6 +32,15 @@ def get_json(probe: ProbeRun, url: str, body: object = None) -> object | None:
     return answer.json if answer.status == 200 and answer.local and is_object else None
 
 
+def status_of(probe: ProbeRun, url: str) -> int | None:
+    """Returns the status with which a process of this machine answers; None without an answer."""
+    try:
+        answer = probe.facades.http(url)
+    except (OSError, ValueError):
+        return None
+    return answer.status if answer.local else None
+
+
 def field(value: object, name: str) -> object:
     """Returns a member of a JSON object; None when there is none."""
     return cast("Mapping[str, object]", value).get(name) if isinstance(value, Mapping) else None
@@ -48,3 +59,11 @@ def is_name(value: object) -> TypeGuard[str]:
 
 def port_number(text: str) -> int | None:
     return int(text) if re.fullmatch(r"[0-9]{1,5}", text) and 0 < int(text) < 65536 else None
+
+
+def figure(value: object) -> int | None:
+    return value if type(value) is int and 0 < value <= FIGURE_LIMIT else None
+
+
+def mebibytes(size: object) -> int | None:
+    return size // MIB if type(size) is int and 0 <= size < 2**60 else None

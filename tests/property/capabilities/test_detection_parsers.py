@@ -11,10 +11,11 @@ from shoal.capabilities.probes.gpu.nvml_session import visible_count
 from shoal.capabilities.probes.gpu.pci import listed_name, normal_address
 from shoal.capabilities.probes.host.system import architecture, shell_fields
 from shoal.capabilities.probes.software.label_files import feature_labels, toml_labels
-from shoal.capabilities.probes.software.llama_cpp import model_names
 from shoal.capabilities.probes.software.ollama import address_of
+from shoal.capabilities.probes.software.openai_servers import command_names
 from shoal.capabilities.probes.software.tools import TOOLS, version_in
 from shoal.capabilities.probes.vitals.readings import averages, parse_load
+from shoal.capabilities.values.engine_commands import engine_command
 from shoal.capabilities.values.values import check_key, check_value
 
 import_query = runpy.run_path(str(Path(__file__).parents[2] / "vectors" / "smi.py"))["import_query"]
@@ -51,7 +52,7 @@ def test_texts(text):
     assert address_of(text).startswith("http://")
     assert isinstance(normal_address(text), str)
     assert listed_name(text, 0x1002, 0x744C) is None or text
-    assert all(name in text for name in model_names(text.split("\0"), {}))
+    assert all(name in text for name in command_names(engine_command(["llama-server", *text.split("\0")])))
     slug = model_slug(text)
     assert slug == model_slug(slug)
     assert readable(text) is None or readable(readable(text)) == readable(text)

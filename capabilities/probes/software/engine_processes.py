@@ -1,0 +1,90 @@
+"""Finds the processes of inference engines, and the addresses on which they listen.
+
+Used by `engines`, `ollama` and `openai_servers`.
+"""
+
+import ipaddress
+import re
+from collections.abc import Iterator
+from typing import NamedTuple
+
+from ...values.engine_commands import EngineCommand, engine_command
+from ..access.machine import Process
+from ..access.probe import ProbeRun
+from .owners import is_trusted_process
+from .processes import addresses_of, environ_of, listeners, name_of, parent_of, processes
+
+# vLLM is a Python program, and has either name.
+_NAME = re.compile(r"ollama|llama|llama-server|vllm|[pP]ython[0-9.]*")
+_BLOB = re.compile(r"sha256-[0-9a-f]+")
+_WILDCARDS = ("0.0.0.0", "::")  # noqa: S104 - read, not bound
+
+
+class EngineProcess(NamedTuple):
+    """A running server, and what its command and its environment say."""
+
+    process: Process
+    command: EngineCommand
+
+
+def engine_processes(probe: ProbeRun, engine: str) -> list[EngineProcess]:
+    """Returns the trusted servers of an engine. Those that ollama has started, and their models, are ollama's."""
+    found = _of_proc(probe, engine) if probe.on_linux else probe.facades.other_processes(_NAME)
+    return [
+        EngineProcess(process, command)
+        for process in found
+        if (command := _server_command(process.arguments, process.environ, engine))
+        and process.parent_name != "ollama"
+        and (process.parent_name or not is_blob(command.model))
+        and (not probe.on_linux or is_trusted_process(probe, process.pid, engine))
+    ]
+
+
+def is_blob(path: str) -> bool:
+    """Returns True for a file of ollama, which names them by their digests."""
+    return _BLOB.search(path) is not None
+
+
+def _server_command(arguments: list[str], environ: dict[str, str], engine: str) -> EngineCommand | None:
+    command = engine_command(arguments, environ)
+    return command if command and command.engine == engine and command.beginning != ("ollama", "run") else None
+
+
+def _of_proc(probe: ProbeRun, engine: str) -> Iterator[Process]:
+    for pid, arguments in processes(probe, _NAME):
+        if _server_command(arguments, {}, engine):
+            parent = parent_of(probe, pid) or ""
+            yield Process(
+                pid=pid,
+                parent=parent,
+                parent_name=parent and name_of(probe, parent),
+                arguments=arguments,
+                environ=environ_of(probe, pid),
+                addresses=addresses_of(probe, pid),
+            )
+
+
+def bound_host(probe: ProbeRun, port: int, likely: str) -> str | None:
+    """Returns the address on which this machine listens at the port, as it stands in a URL; None if it does not.
+
+    `likely`: decides between several addresses, and is the answer on a system that does not list its sockets.
+    """
+    likely = "127.0.0.1" if likely == "localhost" else likely.strip("[]")
+    hosts = [listener.host for listener in listeners(probe) if listener.port == port]
+    if not hosts and (probe.exists("/proc/net/tcp") or probe.exists("/proc/net/tcp6")):
+        return None
+    host = min(hosts, key=lambda host: (host != likely, host not in _WILDCARDS), default=likely)
+    try:
+        return f"[{host}]" if ipaddress.ip_address(host).version == 6 else host
+    except ValueError:
+        return None
+
+
+def outer_ports(probe: ProbeRun, pid: str, port: int) -> list[int]:
+    """Returns the ports of this machine that may lead to a port of the process: itself, or those that Docker maps."""
+    inner = {listener for listener in listeners(probe, f"/proc/{pid}/net") if listener.port == port}
+    if not inner or not inner.isdisjoint(listeners(probe)):
+        return [port]
+    lines = (" ".join(arguments) + " " for _, arguments in processes(probe, re.compile("docker-proxy")))
+    found = (re.search(rf"-host-port ([0-9]{{1,5}}) .*-container-port {port} ", line) for line in lines)
+    return [int(match[1]) for match in found if match]

@@ -1,0 +1,211 @@
+"""Reads the command line of an inference engine, by one table for each engine.
+
+Used for the words of a task, for the command of a job, and for the processes of running servers. The command line
+imports it, so it must stay light. The tables follow `--help` of ollama 0.24 and llama-server b9222, and the argument
+parser of vLLM 0.35.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterator, Mapping, Sequence
+from typing import NamedTuple
+
+OLLAMA, LLAMA_SERVER, VLLM = "ollama", "llama-server", "vllm"
+
+
+class _Table(NamedTuple):
+    """The flags of an engine. Each text is a list of names, separated by blanks.
+
+    `settings`: setting -> its flags, and its variables of the environment. `passed`: flags with a value that change no
+    need. `switches`: the same without a value. Any other flag may change the need, and is reported as unread.
+    """
+
+    settings: Mapping[str, str]
+    passed: str
+    switches: str
+
+
+TABLES = {
+    OLLAMA: _Table(
+        {
+            "context": "OLLAMA_CONTEXT_LENGTH",
+            "cache_type": "OLLAMA_KV_CACHE_TYPE",
+            "flash_attention": "OLLAMA_FLASH_ATTENTION",
+            "parallel": "OLLAMA_NUM_PARALLEL",
+        },
+        passed="--format --keepalive --dimensions --width --height --steps --seed --negative",
+        switches="--verbose --think --hidethinking --nowordwrap --insecure --truncate --experimental",
+    ),
+    LLAMA_SERVER: _Table(
+        {
+            "model": "-m --model LLAMA_ARG_MODEL",
+            "repository": "-hf -hfr --hf-repo LLAMA_ARG_HF_REPO",
+            "file": "-hff --hf-file LLAMA_ARG_HF_FILE",
+            "context": "-c --ctx-size LLAMA_ARG_CTX_SIZE",
+            "key_type": "-ctk --cache-type-k LLAMA_ARG_CACHE_TYPE_K",
+            "value_type": "-ctv --cache-type-v LLAMA_ARG_CACHE_TYPE_V",
+            "flash_attention": "-fa --flash-attn LLAMA_ARG_FLASH_ATTN",
+            "parallel": "-np --parallel LLAMA_ARG_N_PARALLEL",
+            "gpu_layers": "-ngl --gpu-layers --n-gpu-layers LLAMA_ARG_N_GPU_LAYERS",
+            "devices": "-dev --device LLAMA_ARG_DEVICE",
+            "split": "-ts --tensor-split LLAMA_ARG_TENSOR_SPLIT",
+            "alias": "-a --alias LLAMA_ARG_ALIAS",
+            "host": "--host LLAMA_ARG_HOST",
+            "port": "--port LLAMA_ARG_PORT",
+            "prefix": "--api-prefix LLAMA_ARG_API_PREFIX",
+            "certificate": "--ssl-cert-file LLAMA_ARG_SSL_CERT_FILE",
+        },
+        passed="-t --threads -tb --threads-batch --threads-http -n --predict --n-predict -b --batch-size --keep -s"
+        " --seed --temp --temperature --top-k --top-p --min-p --repeat-penalty --presence-penalty --frequency-penalty"
+        " --samplers --rope-scaling --rope-scale --rope-freq-base --yarn-orig-ctx --api-key --api-key-file"
+        " --ssl-key-file -hft --hf-token --chat-template --chat-template-file --chat-template-kwargs -rea --reasoning"
+        " --reasoning-format --reasoning-budget --pooling --cache-reuse -to --timeout --log-file --numa --prio -mg"
+        " --main-gpu --slot-save-path",
+        switches="--jinja --no-jinja --mlock --mmap --no-mmap --metrics --slots --no-slots --props -v --verbose"
+        " --webui --no-webui --ui --no-ui --embedding --embeddings --rerank --reranking -cb --cont-batching -kvu"
+        " --kv-unified --context-shift --no-context-shift --no-warmup --no-mmproj --offline --log-disable",
+    ),
+    VLLM: _Table(
+        {
+            "model": "--model",
+            "context": "--max-model-len",
+            "cache_type": "--kv-cache-dtype",
+            "quantisation": "-q --quantization",
+            "dtype": "--dtype",
+            "parallel": "--max-num-seqs",
+            "tensor_parallel": "-tp --tensor-parallel-size",
+            "pipeline_parallel": "-pp --pipeline-parallel-size",
+            "data_parallel": "-dp --data-parallel-size",
+            "gpu_fraction": "--gpu-memory-utilization --device-memory-utilization",
+            "alias": "--served-model-name",
+            "host": "--host",
+            "port": "--port",
+            "certificate": "--ssl-certfile",
+        },
+        passed="--api-key --ssl-keyfile --root-path --uvicorn-log-level --chat-template --tool-call-parser"
+        " --reasoning-parser --tokenizer --tokenizer-mode --revision --download-dir --hf-token --load-format"
+        " --config-format --generation-config --override-generation-config --seed --block-size --runner"
+        " --max-num-batched-tokens --limit-mm-per-prompt --distributed-executor-backend --attention-backend",
+        switches="--trust-remote-code --enforce-eager --enable-prefix-caching --enable-chunked-prefill"
+        " --enable-auto-tool-choice -ep --enable-expert-parallel --async-scheduling --disable-log-stats"
+        " --enable-log-requests --disable-custom-all-reduce --enable-sleep-mode",
+    ),
+}
+_SETTING_OF = {
+    engine: {name: setting for setting, names in table.settings.items() for name in names.split()}
+    for engine, table in TABLES.items()
+}
+# The words with which a command begins -> its engine, and True if the model follows them.
+_BEGINNINGS = {
+    ("ollama", "run"): (OLLAMA, True),
+    ("ollama", "serve"): (OLLAMA, False),
+    ("ollama", "start"): (OLLAMA, False),
+    ("llama-server",): (LLAMA_SERVER, False),
+    ("llama", "serve"): (LLAMA_SERVER, False),
+    ("llama", "server"): (LLAMA_SERVER, False),
+    ("vllm", "serve"): (VLLM, True),
+    ("vllm.entrypoints.openai.api_server",): (VLLM, False),
+}
+# Programs that run the command behind them. After any other, as in `pkill llama-server`, an engine is only an argument.
+_WRAPPERS = (
+    "env", "nohup", "nice", "time", "timeout", "stdbuf", "numactl", "taskset", "uv", "uvx", "pixi", "conda", "mamba",
+    "micromamba",
+)  # fmt: skip
+_PYTHON = re.compile(r"[pP]ython[0-9.]*")
+_VARIABLE = re.compile(r"([A-Za-z_]\w*)=(.*)", re.DOTALL)
+_FLAG = re.compile(r"--?[A-Za-z][\w.-]*(?:=.*)?", re.DOTALL)
+# Older releases of llama.cpp take `-fa` without a value.
+_FLASH_VALUES = ("on", "off", "auto", "true", "false", "enabled", "disabled", "1", "0", "-1")
+
+
+class EngineCommand(NamedTuple):
+    """The command of an engine.
+
+    `beginning`: the program and its subcommand. `settings`: the values as they were written. `unread`: flags that may
+    change the need, without their values. `rest`: the words that do not belong to the command.
+    """
+
+    engine: str
+    beginning: tuple[str, ...]
+    settings: Mapping[str, str]
+    unread: tuple[str, ...] = ()
+    rest: tuple[str, ...] = ()
+
+    @property
+    def model(self) -> str:
+        """The path or name of the model; empty if the command has none."""
+        return self.settings.get("file") or self.settings.get("model") or self.settings.get("repository", "")
+
+    @property
+    def words(self) -> list[str]:
+        """The command with only what was read. Other words may be secret, such as a key or a prompt."""
+        table, variables, flags = TABLES[self.engine].settings, list[str](), list[str]()
+        for setting, value in self.settings.items():
+            name = table.get(setting, "").partition(" ")[0]
+            (variables if name.isupper() else flags).append(f"{name}={value}" if name else value)
+        return [*variables, *self.beginning, *flags, *self.unread]
+
+
+def engine_command(
+    words: Sequence[str], environ: Mapping[str, str] | None = None, *, in_prose: bool = False
+) -> EngineCommand | None:
+    """Reads a command; None if it runs no engine. Flags win over assignments, and those over `environ`.
+
+    `in_prose`: any words may stand before the command.
+    """
+    is_wrapped = False
+    for at, word in enumerate(words):
+        program = word.rpartition("/")[2]
+        for beginning in ((program,), (program, *words[at + 1 : at + 2])):
+            if beginning in _BEGINNINGS and "=" not in word:
+                return _read(beginning, words[:at], words[at + len(beginning) :], environ or {})
+        if in_prose or word.startswith("-") or _VARIABLE.fullmatch(word):
+            continue
+        if _PYTHON.fullmatch(program) or program in _WRAPPERS:
+            is_wrapped = program in _WRAPPERS
+        elif not is_wrapped or program.endswith((".py", ".sh")):
+            break
+    return None
+
+
+def _read(
+    beginning: tuple[str, ...], before: Sequence[str], arguments: Sequence[str], environ: Mapping[str, str]
+) -> EngineCommand:
+    engine, takes_model = _BEGINNINGS[beginning]
+    table, known = TABLES[engine], _SETTING_OF[engine]
+    settings = {setting: environ[name] for name, setting in known.items() if environ.get(name)}
+    unread, rest = list[str](), list[str]()
+    for word in before:
+        if (variable := _VARIABLE.fullmatch(word)) and variable[1] in known:
+            settings[known[variable[1]]] = variable[2]
+        elif word != "-m":  # that of `python -m`
+            rest.append(word)
+    for flag, value in _options(arguments, known, table.switches.split()):
+        if flag in known and value:
+            settings[known[flag]] = value
+        elif flag and flag not in f"{table.passed} {table.switches}".split():
+            unread.append(flag)
+        elif not flag and takes_model and "model" not in settings:
+            settings["model"] = value
+        elif not flag:
+            rest.append(value)
+    return EngineCommand(engine, beginning, settings, tuple(dict.fromkeys(unread)), tuple(rest))
+
+
+def _options(words: Sequence[str], known: Mapping[str, str], switches: Sequence[str]) -> Iterator[tuple[str, str]]:
+    """Yields each flag with its value, and each other word with an empty flag."""
+    at = 0
+    while at < len(words):
+        word, following = words[at], words[at + 1] if at + 1 < len(words) else "--end"
+        at += 1
+        if not _FLAG.fullmatch(word):
+            yield "", word
+            continue
+        flag, equals, value = word.partition("=")
+        flag = flag.replace("_", "-")  # llama.cpp and vLLM take both
+        if not equals and known.get(flag) == "flash_attention" and following not in _FLASH_VALUES:
+            value = "on"
+        elif not equals and flag not in switches and not _FLAG.fullmatch(following):
+            value, at = following, at + 1
+        yield flag, value
