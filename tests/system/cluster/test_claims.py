@@ -123,8 +123,16 @@ def run_kills(script, *arguments, env):
     return steps
 
 
-@pytest.mark.parametrize("victims", ["agent", "client", "both"])
-@pytest.mark.parametrize("call", ["claim", "hold", "renew", "release"])
+# Each call and each victim is in a usual run; the other pairs need `-m big`.
+USUAL = {("claim", "both"), ("hold", "client"), ("hold", "agent"), ("renew", "agent"), ("release", "both")}
+KILLS = [
+    pytest.param(call, victims, marks=() if (call, victims) in USUAL else pytest.mark.big)
+    for call in ("claim", "hold", "renew", "release")
+    for victims in ("agent", "client", "both")
+]
+
+
+@pytest.mark.parametrize(("call", "victims"), KILLS)
 def test_a_kill_at_any_step_grants_no_gpu_twice_and_leaks_none(agents, clean_environment, call, victims):
     agent = agents("one", labels=GPUS)
     steps = run_kills("kill_steps.py", agent.config, agent.socket, call, victims, env=clean_environment())

@@ -8,7 +8,7 @@ import subprocess
 import pytest
 from debian_container import booted
 
-pytestmark = pytest.mark.root
+pytestmark = [pytest.mark.root, pytest.mark.big]
 
 NAMES = ("alpha", "beta", "gamma")
 CONFIG = """

@@ -6,7 +6,7 @@ import subprocess
 import pytest
 from debian_container import booted
 
-pytestmark = pytest.mark.root
+pytestmark = [pytest.mark.root, pytest.mark.big]
 
 # apt, dpkg and systemd write here whatever is installed.
 OF_THE_SYSTEM = ("/proc", "/sys", "/run", "/tmp", "/var/log", "/var/cache", "/var/lib/apt", "/var/lib/dpkg")

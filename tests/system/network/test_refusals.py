@@ -54,7 +54,7 @@ def test_one_that_its_supervisor_starts_again_is_never_dead(lan, watch, througho
 
 @pytest.mark.parametrize(
     ("share", "tracking"),
-    [(NAMES[1:2], False), (NAMES[1:3], False), (NAMES[1:], True)],
+    [pytest.param(NAMES[1:2], False, marks=pytest.mark.big), (NAMES[1:3], False), (NAMES[1:], True)],
     ids=["one peer", "some", "all"],
 )
 def test_a_filter_that_rejects_incoming_packets_makes_no_node_dead(lan, network, watch, throughout, share, tracking):

@@ -103,8 +103,8 @@ def test_the_demo_shows_what_it_promises_and_leaves_nothing(demo, directory, tmp
     ("moment", "number"),
     [
         ("Starting five agents", signal.SIGINT),
-        ("Starting five agents", signal.SIGTERM),
-        ("Killing", signal.SIGINT),
+        pytest.param("Starting five agents", signal.SIGTERM, marks=pytest.mark.big),
+        pytest.param("Killing", signal.SIGINT, marks=pytest.mark.big),
         ("Killing", signal.SIGTERM),
         ("job 2 runs", signal.SIGHUP),
     ],
@@ -136,7 +136,7 @@ def test_what_was_killed_is_stopped_with_the_others(directory):
     assert [psutil.pid_exists(pid) for pid in cluster.pids()] == [False] * 3
 
 
-@pytest.mark.parametrize("moment", ["Starting five agents", "Killing"])
+@pytest.mark.parametrize("moment", ["Starting five agents", pytest.param("Killing", marks=pytest.mark.big)])
 def test_the_agents_of_a_demo_that_is_killed_stop_by_themselves(demo, directory, moment):
     process = demo()
     said(process, moment)

@@ -16,6 +16,7 @@ LIBRARIES = [Requirement(text) for text in (*PROJECT["dependencies"], *PROJECT["
 LOWEST = {each.name: bound.version for each in LIBRARIES for bound in each.specifier if bound.operator == ">="}
 
 pytestmark = [
+    pytest.mark.big,
     pytest.mark.xdist_group("lowest_versions"),
     pytest.mark.skipif(sys.version_info >= (3, 13), reason="the lowest versions have no wheels for this Python"),
 ]

@@ -64,6 +64,7 @@ def test_every_bench_has_a_small_run():
 
 
 @pytest.mark.parametrize("script", [name for name, arguments in SMALL.items() if arguments is not None])
+@pytest.mark.big
 def test_a_bench_runs_and_prints_json(script):
     if script == "serf.py" and shutil.which("serf") is None:
         pytest.skip("serf is not installed")
@@ -99,6 +100,7 @@ def fuzz_targets():
     return [line.split()[0] for line in run(FUZZ / "run.py", "--list").splitlines()]
 
 
+@pytest.mark.big
 def test_every_fuzz_target_checks_one_input(tmp_path):
     sample = tmp_path / "input"
     sample.write_bytes(b'[node]\nname = "x"\n')
@@ -118,14 +120,17 @@ def test_every_fuzz_target_accepts_its_seeds():
 
 
 @pytest.mark.skipif(importlib.util.find_spec("atheris") is None, reason="atheris has no wheel for this system")
+@pytest.mark.big
 def test_the_fuzzer_runs_for_a_second():
     assert " runs in " in run(FUZZ / "run.py", "--seconds", "1", "seal")
 
 
+@pytest.mark.big
 def test_the_big_simulations_are_collected_and_one_of_them_runs():
     assert "1 passed" in run(*PYTEST, "-m", "big", "tests/sim", "-k", "test_p14_many_times and 10")
 
 
+@pytest.mark.big
 def test_a_short_soak_prints_its_figures():
     """The soak's verdict is not read: it compares memory and threads, which still grow in the first minutes."""
     small = {"SHOAL_SOAK_SECONDS": "22", "SHOAL_SOAK_AGENTS": "4"}
@@ -137,6 +142,7 @@ def test_a_short_soak_prints_its_figures():
 
 
 @pytest.mark.root
+@pytest.mark.big
 def test_the_restart_of_many_hosts_runs_with_a_few():
     command = (sys.executable, *PYTEST, "-m", "soak", "tests/system/cluster/test_restarts.py")
     assert "1 passed" in output(*command, SHOAL_SOAK_AGENTS="3")
@@ -149,10 +155,12 @@ def clone(tmp_path):
     return shutil.copytree(TREE, tmp_path / "clone", ignore=ignored)
 
 
+@pytest.mark.big
 def test_the_first_command_of_the_readme_installs_shoal_and_runs_the_demo(clone):
     assert "showed it as dead after" in output(clone / "deploy/demo", PYTHON=sys.executable)
 
 
+@pytest.mark.big
 def test_the_lock_script_writes_both_lock_files(clone):
     files = list(clone.glob("deploy/requirements*.txt"))
     for file in files:
@@ -161,6 +169,7 @@ def test_the_lock_script_writes_both_lock_files(clone):
     assert ["\ntrio==" in file.read_text() for file in files] == [True, True]
 
 
+@pytest.mark.big
 def test_the_table_script_renews_a_stale_table(clone):
     page = clone / "docs/protocol.md"
     fresh = page.read_text(encoding="utf-8")
