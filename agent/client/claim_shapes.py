@@ -26,7 +26,9 @@ from .shape_parts import (
 _NODE = {"node_id": TEXT, "name": TEXT, "addr": TEXT, "generation": INT}
 _WHO = {"claim_id": TEXT, "user": TEXT, "holder_name": TEXT, "note": TEXT}
 _SHARE = {"since_s": nullable(NUMBER), "gpu_share": NUMBER, "gpu_memory_mb": INT}
-_OF_JOB = {"limit_s": nullable(NUMBER), "cancelled": FLAG, "job": nullable(TEXT)}
+_OF_JOB = {"limit_s": nullable(NUMBER), "ends_s": nullable(NUMBER), "cancelled": FLAG, "job": nullable(TEXT)}
+_IDLE = {"idle_s": nullable(NUMBER)}
+_PEAK = {"peak_gpu_memory_mb": nullable(INT)}
 _OF_CLAIM = {
     "claim_id": TEXT,
     "fence": INT,
@@ -49,6 +51,9 @@ _NEWER = {
     "gpu_vendor": nullable(TEXT),
     "ttl_s": nullable(INT),
     **_OF_JOB,
+    **_IDLE,
+    **_PEAK,
+    "cuda_numbers": nullable(many(INT)),
 }
 _CLAIM = Fields({**_NODE, **_OF_CLAIM}, _NEWER)
 # Of grants, only those that are handed over say how to reach the node's agent.
@@ -86,7 +91,10 @@ _KEPT = (
     Fields({"renewed_s": NUMBER}, {"limit_s": nullable(NUMBER), "cancelled": FLAG}),
     Fields({"lost": TEXT, "claim_id": TEXT}),
 )
-_WAITER = Fields({**_WHO, "demand": TEXT, "copies": INT, "waited_s": NUMBER, "nodes": TEXTS})
+_WAITER = Fields(
+    {**_WHO, "demand": TEXT, "copies": INT, "waited_s": NUMBER, "nodes": TEXTS},
+    {"job": nullable(TEXT), "count": INT, "holder": TEXT, "uid": INT, "place": TEXT},
+)
 _GPU = Fields(
     {
         "index": INT,
@@ -109,9 +117,10 @@ _USED_GPU = _GPU.also(
         "vendor": nullable(TEXT),
         "used_mb": nullable(INT),
         "utilisation": nullable(INT),
-        "claims": many(Fields({**_WHO, **_SHARE})),
+        "claims": many(Fields({**_WHO, **_SHARE}, _OF_JOB)),
         "processes": many(_PROCESS),
-    }
+    },
+    {**_IDLE, "kept_for": nullable(_WAITER)},
 )
 _CAPACITY = Fields(
     {
@@ -134,7 +143,8 @@ CLAIM_ANSWERS: dict[str, Check] = {
     "keep": any_of(*_KEPT),
     "renew": _CLAIM,
     "release": Fields(
-        {"claim_id": TEXT, "node_id": TEXT, "name": TEXT, "released": FLAG}, {"known": FLAG, "claim_ids": TEXTS}
+        {"claim_id": TEXT, "node_id": TEXT, "name": TEXT, "released": FLAG},
+        {"known": FLAG, "claim_ids": TEXTS, **_PEAK},
     ),
     "cancel": Fields(
         {"claim_id": TEXT, "node_id": TEXT, "name": TEXT, "was": WORD, "claim_ids": TEXTS, "limit_s": nullable(NUMBER)}

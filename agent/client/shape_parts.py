@@ -30,8 +30,8 @@ class Fields(Check):
         properties = {name: shape.schema for name, shape in {**must, **self._may}.items()}
         super().__init__(self._check, {"type": "object", "properties": properties, "required": sorted(must)})
 
-    def also(self, must: Mapping[str, Check]) -> Fields:
-        return Fields({**self.must, **must}, self._may)
+    def also(self, must: Mapping[str, Check], may: Mapping[str, Check] | None = None) -> Fields:
+        return Fields({**self.must, **must}, {**self._may, **(may or {})})
 
     def _check(self, value: Any, path: str) -> Any:
         below = f"{path}." if path else ""

@@ -8,7 +8,7 @@ from __future__ import annotations
 from ...errors import NoMatch, ShoalError, TryAgain
 from ..caller import Level
 from ..claims.owners import for_each
-from ..claims.survey import Reading, find_claims, nodes_with_claims
+from ..claims.survey import IdReading, find_claims, nodes_with_claims
 from ..node_maps import OPTIONAL_NODE
 from ..registry import Answer, Reach, Request, command
 from .claim_arguments import ANY_ID, FENCE_ARGUMENT, check_user, target, who
@@ -36,7 +36,7 @@ async def _find_and_cancel(request: Request) -> Answer:
     await coordinator.settle()
     others = nodes_with_claims(coordinator.owners) if request.arguments["node"] is None else ()
     nodes = {node.node_id: node for node in (target(request), *others)}
-    found = await find_claims(coordinator.owners, list(nodes.values()), wanted, request.caller, Reading.EXACT)
+    found = await find_claims(coordinator.owners, list(nodes.values()), wanted, request.caller, IdReading.EXACT)
 
     async def end(row: Answer) -> Answer:
         about, node = {"claim_id": row["claim_id"]}, nodes[row["node_id"]]

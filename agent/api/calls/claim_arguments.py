@@ -77,7 +77,8 @@ TIME = Argument("time_s", _seconds.where(bool, "more than 0 seconds"), default=N
 GRACE = Argument("grace_s", _seconds, default=0.0)
 JOB = Argument("job", text(_JOB_BYTES).where(str.isprintable, "printable text"), default="")
 ADOPT = Argument("adopt_s", TIME.check, default=None)
-OF_JOB = (TIME, GRACE, JOB, ADOPT)
+ATTACHED = Argument("attached", flag, default=False)
+OF_JOB = (TIME, GRACE, JOB, ADOPT, ATTACHED)
 """The terms of a claim that agents know from release 0.3 on."""
 FENCE = integer(0, (1 << 63) - 1)
 FENCE_ARGUMENT = Argument("fence", FENCE, default=None)

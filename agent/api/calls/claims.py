@@ -32,7 +32,7 @@ from ..agent_handle import AgentHandle
 from ..arguments import Argument
 from ..caller import Level
 from ..claims.owners import MAX_BATCH, WITHDRAW_SECONDS, for_each
-from ..claims.survey import MeantClaims, Reading, find_claims, nodes_with_claims
+from ..claims.survey import IdReading, MeantClaims, find_claims, nodes_with_claims
 from ..demand_arguments import check_counters
 from ..node_maps import OPTIONAL_NODE, node_to_map
 from ..registry import Answer, Reach, Request, command
@@ -41,6 +41,7 @@ from ..task_arguments import REQUIREMENT, parse
 from .claim_arguments import (
     ADOPT,
     ANY_ID,
+    ATTACHED,
     CLAIM_ID,
     FENCE_ARGUMENT,
     GRACE,
@@ -64,6 +65,7 @@ from .claim_arguments import (
 )
 
 _NO_CLAIM = Claim(claim_id="", holder="", uid=0, fence=0, ttl=0, expires_at=0)
+_BEFORE_0_3 = dict.fromkeys(("limit_s", "job", "idle_s", "cuda_numbers", "peak_gpu_memory_mb")) | {"cancelled": False}
 _LOOKING = Argument("prefix", flag, default=False), Argument("search", flag, default=False)
 
 CLAIM_ARGUMENTS = (
@@ -86,6 +88,7 @@ TICKET = Argument("ticket", new_id, default="")
     *CLAIM_ARGUMENTS,
     HANDOVER,
     ADOPT,
+    ATTACHED,
     TICKET,
     Argument("more_ids", list_of(new_id, max_items=MAX_BATCH), default=()),
     level=Level.WRITE,
@@ -100,7 +103,8 @@ async def claim(request: Request) -> Answer:
     `gpus` is an amount, or a list of numbers and uuids. An amount gets the smallest GPUs that satisfy the
     `requirement`. With `hold`, the claim lasts at most 15 s, until the first `renew` extends it to `ttl_s`. A `ttl_s`
     over 3600 needs admin permission. With `time_s`, the claim ends `time_s` plus `grace_s` after the grant, even if it
-    is renewed. Clients omit `ticket`, `more_ids` and `adopt_s`: agents use them for `reserve`.
+    is renewed. `attached`: the caller renews it while its work runs, so `ends_s` is its time limit, and not the end of
+    its lease. Clients omit `ticket`, `more_ids` and `adopt_s`: agents use them for `reserve`.
     """
     node, arguments, agent = target(request), request.arguments, request.agent
     check_ttl(request, node)
@@ -118,6 +122,8 @@ async def claim(request: Request) -> Answer:
         granted = await agent.claims.claim((asked, *copies), lambda: reason_to_deny(agent, asked.requirement))
     except Denied as why:
         return _denied(agent, node, str(why))
+    for held in granted:
+        _note_process(request, held)
     launch = launch_of(agent) if asked.handover else {}
     first, *more = (claim_map(agent, node, held) | launch for held in granted)
     return {"granted": True, "reason": None, "vitals": None, **first, **({"copies": more} if more else {})}
@@ -204,7 +210,12 @@ async def renew(request: Request) -> Answer:
         raise Refused(f"the claim {claim_id!r} {why}")
     if held is None:
         raise _no_claim(f"{node.name} has no", request)
+    _note_process(request, held)
     return claim_map(agent, node, held)
+
+
+def _note_process(request: Request, held: Claim) -> None:
+    request.agent.claims.books.owners.held_by(held, request.caller.pid)
 
 
 def _no_claim(head: str, request: Request) -> Refused:
@@ -250,11 +261,13 @@ async def release(request: Request) -> Answer:
         answer = await _forward(request, node, "release")
         request.api.coordinator.signals.send(claim_id, node.node_id)
     else:
-        answer |= {"released": await _release_here(request), "known": claim_id in agent.claims.ended}
+        ended = await _release_here(request)
+        answer |= {"released": ended is not None, "known": claim_id in agent.claims.ended}
+        answer["peak_gpu_memory_mb"] = ended and agent.claims.books.owners.peak_mb(ended)
     return answer | {"claim_ids": [claim_id] if answer["released"] else []}
 
 
-async def _release_here(request: Request) -> bool:
+async def _release_here(request: Request) -> Claim | None:
     claims, arguments = request.agent.claims, request.arguments
     claim_id, held = arguments["claim_id"], claims.ledger.get(arguments["claim_id"])
     is_spared = held is not None and (
@@ -263,13 +276,13 @@ async def _release_here(request: Request) -> bool:
     if attempt := arguments["attempt"]:
         ended = await claims.withdraw(claim_id, attempt)  # only the owner's agent knows the attempt
     elif held is None or is_spared:
-        return False
+        return None
     else:
         check_user(request, held)
         ended = await claims.release(claim_id, "" if is_owner(request, held) else f"was released by {who(request)}")
     if ended is not None:
         tell_of_end(request, ended)
-    return ended is not None
+    return ended
 
 
 def tell_of_end(request: Request, ended: Claim) -> None:
@@ -301,8 +314,10 @@ async def _look_up(request: Request) -> MeantClaims | None:
     """
     arguments, agent, caller = request.arguments, request.agent, request.caller
     wanted, is_named = arguments["claim_id"], arguments["node"] is not None
-    reading = Reading.PREFIX if arguments["prefix"] else Reading.TYPED if arguments["search"] else Reading.OF_PROGRAM
-    if caller.node or arguments.get("attempt") or (is_named and reading is Reading.OF_PROGRAM):
+    reading = (
+        IdReading.PREFIX if arguments["prefix"] else IdReading.TYPED if arguments["search"] else IdReading.OF_PROGRAM
+    )
+    if caller.node or arguments.get("attempt") or (is_named and reading is IdReading.OF_PROGRAM):
         return None
     held = agent.claims.ledger.get(wanted) if target(request).node_id == agent.node_id else None
     if held is not None and (is_named or arguments.get("handover") or is_owner(request, held)):
@@ -311,7 +326,7 @@ async def _look_up(request: Request) -> MeantClaims | None:
     if is_named:
         return await find_claims(coordinator.owners, [target(request)], wanted, caller, reading)
     if known := list(filter(None, map(agent.view.get, coordinator.nodes_of(caller.uid, wanted)))):
-        found = await find_claims(coordinator.owners, known, wanted, caller, Reading.OF_PROGRAM)
+        found = await find_claims(coordinator.owners, known, wanted, caller, IdReading.OF_PROGRAM)
         is_own = any((row["holder"], row["uid"]) == (agent.node_id, caller.uid) for row in found.claims)
         if is_own or found.silent:  # otherwise the id may have been used again, on another node
             return found
@@ -359,7 +374,12 @@ def _denied(agent: AgentHandle, node: NodeRecord, why: str) -> Answer:
 
 
 def claim_map(agent: AgentHandle, node: NodeRecord, held: Claim) -> dict[str, Any]:
-    return {**_node_fields(node), **held.to_map(agent.claims.now()), "holder_name": name_or_id(agent, held.holder)}
+    claims, now = agent.claims, agent.claims.now()
+    idle = [claims.idleness.seconds(gpu, (held,), now) for gpu in claims.books.measured.devices if held.holds(gpu)]
+    measured = claims.books.gpu_facts(held) | {
+        "idle_s": None if None in idle else min(filter(None, idle), default=None)
+    }
+    return {**_node_fields(node), **held.to_map(now), **measured, "holder_name": name_or_id(agent, held.holder)}
 
 
 def completed(agent: AgentHandle, row: Answer) -> Answer:
@@ -368,9 +388,10 @@ def completed(agent: AgentHandle, row: Answer) -> Answer:
         return row
     if "env" in row:
         copies = {"copies": [completed(agent, copy) for copy in row["copies"]]} if "copies" in row else {}
-        return {**row, **copies, "limit_s": None, "cancelled": False, "job": None}
+        return {**_BEFORE_0_3, "ends_s": row["expires_s"], **row, **copies}
     held = Claim.from_plain({**row, "uuids": row["gpu_uuids"], "ttl": row["expires_s"], "expires_at": 0})
-    return {**held.to_map(0), "ttl_s": None, "holder_name": name_or_id(agent, held.holder), **row}
+    named = {"ttl_s": None, "ends_s": row["expires_s"], "holder_name": name_or_id(agent, held.holder)}
+    return {**held.to_map(0), **_BEFORE_0_3, **named, **row}
 
 
 def _node_fields(node: NodeRecord) -> dict[str, Any]:

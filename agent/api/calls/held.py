@@ -14,6 +14,7 @@ import os
 from collections.abc import Mapping, Sequence
 from typing import Any
 
+import attrs
 import trio
 
 from ....capabilities.values.checks import fields, flag, integer, list_of
@@ -47,7 +48,7 @@ async def claim_held(request: Request, send: Send) -> None:
     `keep` does.
     """
     sent, given = trio.current_time(), {name: value for name, value in request.given.items() if name != "renewals"}
-    granted = await claim.run(request.api.request(claim, given, request.caller))
+    granted = await claim.run(request.api.request(claim, given | {"attached": True}, request.caller))
     if granted.get("granted") is not True:
         await send(granted)
         return
@@ -69,6 +70,8 @@ async def reserve_held(request: Request, send: Send) -> None:
     While it waits, it sends `waiting` about once a second, with a `text` and `waited_s`, unless `progress` is false.
     `tasks`: how many tasks wait behind this request, itself included.
     """
+    if not request.arguments["detach"]:
+        request = attrs.evolve(request, arguments={**request.arguments, "attached": True})
     async with request.api.coordinator.owners.unless_delivered(request.caller) as granted:
         answer = await _reserve_with_news(request, send, granted)
     if not answer["ok"] or request.arguments["detach"]:

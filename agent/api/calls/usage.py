@@ -35,7 +35,8 @@ from .claims import claim_map, completed, launch_of
 
 # Limit of the claims and of the processes that are listed for one GPU, so that its row fits into a message.
 _PER_GPU = 24
-_OF_CLAIM = ("claim_id", "user", "holder_name", "note", "since_s", "gpu_share", "gpu_memory_mb")
+_SINCE_0_3 = ("idle_s", "kept_for")
+_OF_CLAIM = ("claim_id", "user", "holder_name", "note", "since_s", "gpu_share", "gpu_memory_mb", "job", "ends_s")
 
 
 @command(
@@ -56,7 +57,7 @@ async def claims(request: Request) -> Answer:
     `all`, the answer has the claims and `waiters` of all nodes, and names the nodes that are `unanswered`.
     """
     node, agent, arguments = target(request), request.agent, request.arguments
-    answer = {"node_id": node.node_id, "name": node.name, "reserved_mb": agent.claims.claimed_mb}
+    answer = {"node_id": node.node_id, "name": node.name, "reserved_mb": agent.claims.claimed_mb, **launch_of(agent)}
     if arguments["all"] and not request.caller.node:
         return answer | await _of_cluster(request)
     if node.node_id != agent.node_id:
@@ -68,7 +69,7 @@ async def claims(request: Request) -> Answer:
         answer["has_ended"] = wanted in agent.claims.ended or f"{wanted}.0" in agent.claims.ended
     active = (held for held in agent.claims.ledger if held.fence > arguments["after"] and agent.claims.left(held) > 0)
     rows = [claim_map(agent, node, held) for held in active if held.claim_id.startswith(wanted or "")]
-    return answer | launch_of(agent) | _part(request, "claims", rows)
+    return answer | _part(request, "claims", rows)
 
 
 def _part(request: Request, name: str, rows: list[Answer]) -> Answer:
@@ -147,7 +148,8 @@ async def gpus(request: Request) -> Answer:
         rows = [row | {"claims": [_brief(claim) for claim in held if row["index"] in claim["gpus"]]} for row in rows]
         return {"node_id": node.node_id, "gpus": rows, "unanswered": []}
     if node.node_id != agent.node_id:
-        return await _in_parts(request, node, "gpus", "index", MAX_GPUS)
+        answer = await _in_parts(request, node, "gpus", "index", MAX_GPUS)
+        return answer | {"gpus": [dict.fromkeys(_SINCE_0_3) | row for row in answer["gpus"]]}
     rows = [row for row in await _own_gpus(request, node, wanted) if row["index"] > request.arguments["after"]]
     return {"node_id": node.node_id, "unanswered": [], **_part(request, "gpus", rows)}
 
@@ -181,6 +183,7 @@ async def _own_gpus(request: Request, node: NodeRecord, wanted: PlacementRequire
             "model": device.name or row["model"],
             "used_mb": device.used_mb,
             "claims": held[:_PER_GPU],
+            "idle_s": agent.claims.idleness.seconds(device, agent.claims.ledger, agent.claims.now()),
         }
         if (active := activity.get(device.identity)) is not None:
             row |= {"utilisation": active.utilisation, "processes": [*map(attrs.asdict, active.processes[:_PER_GPU])]}
@@ -194,7 +197,7 @@ def _brief(claim: Mapping[str, Any]) -> Answer:
 def _gpu_rows(node: NodeRecord, stock: Stock, wanted: PlacementRequirement) -> list[Answer]:
     """Returns the rows of `gpus` with what gossip knows."""
     binding = binding_of(wanted, node.capabilities)
-    unknown: Answer = {"id": None, "used_mb": None, "utilisation": None, "claims": [], "processes": []}
+    unknown: Answer = {**dict.fromkeys(("id", "used_mb", "utilisation", *_SINCE_0_3)), "claims": [], "processes": []}
     return [
         {
             "node": node.name,

@@ -57,7 +57,7 @@ def _shows_claims(node: NodeRecord) -> bool:
     return bool(node.reserved or node.gpus_taken if usage is None else usage.claims or usage.waiters)
 
 
-class Reading(enum.IntEnum):
+class IdReading(enum.IntEnum):
     """What an id may stand for, besides a claim, a group or a waiter with exactly that id."""
 
     EXACT = 0
@@ -83,7 +83,7 @@ class MeantClaims(NamedTuple):
 
 
 async def find_claims(
-    owners: Owners, nodes: list[NodeRecord], wanted: str, caller: Caller, reading: Reading
+    owners: Owners, nodes: list[NodeRecord], wanted: str, caller: Caller, reading: IdReading
 ) -> MeantClaims:
     """Returns what has this id; else the copies of the group with this id; else what the id is the beginning of.
 
@@ -105,7 +105,7 @@ async def find_claims(
         return not is_own, not is_users, row["claim_id"] != wanted, not is_users and row["node_id"] != here
 
     matches = [row for row in rows if wanted in (row["claim_id"], _group(row))]
-    if has_ended and reading is Reading.OF_PROGRAM:  # its id must not be taken for the same id of somebody else
+    if has_ended and reading is IdReading.OF_PROGRAM:  # its id must not be taken for the same id of somebody else
         matches = [row for row in matches if not distance(row)[1] or row["node_id"] == here]
     if matches:
         nearest = min(map(distance, matches))
@@ -131,9 +131,9 @@ def is_same_user(agent: AgentHandle, caller: Caller, name: str) -> bool:
     return agent.keys is not None and bool(name) and caller.name == name
 
 
-def _begins(row: Mapping[str, Any], wanted: str, reading: Reading) -> bool:
-    is_short = reading is not Reading.EXACT and len(wanted) >= _SHORTEST and is_made_up(_group(row))
-    return (is_short or reading is Reading.PREFIX) and row["claim_id"].startswith(wanted)
+def _begins(row: Mapping[str, Any], wanted: str, reading: IdReading) -> bool:
+    is_short = reading is not IdReading.EXACT and len(wanted) >= _SHORTEST and is_made_up(_group(row))
+    return (is_short or reading is IdReading.PREFIX) and row["claim_id"].startswith(wanted)
 
 
 def _who(row: Mapping[str, Any]) -> tuple[str, str, int]:

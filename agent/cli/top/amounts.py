@@ -11,13 +11,13 @@ from collections.abc import Iterable, Mapping
 from ..columns import LIVING_STATES
 from ..output import Answer, TableRow
 
-CLAIMED, SHARED, FOREIGN, FREE, RESERVED = "■◧▒□░"
+CLAIMED, SHARED, FOREIGN, KEPT, FREE, RESERVED = "■◧▒◇□░"
 # The colour (SGR) of each mark, and its form in a terminal without UTF-8.
-COLOURS = {CLAIMED: "94", SHARED: "94", FOREIGN: "33", FREE: "32", RESERVED: "90"}
-ASCII = str.maketrans({CLAIMED: "#", SHARED: "+", FOREIGN: "!", FREE: ".", RESERVED: "x", "…": "~"})
-LEGEND = f"{FREE} free  {CLAIMED} claimed  {SHARED} partly  {FOREIGN} used without a claim  {RESERVED} kept back"
+COLOURS = {CLAIMED: "94", SHARED: "94", FOREIGN: "33", KEPT: "35", FREE: "32", RESERVED: "90"}
+ASCII = str.maketrans({CLAIMED: "#", SHARED: "+", FOREIGN: "!", KEPT: "k", FREE: ".", RESERVED: "x", "…": "~"})
+LEGEND = f"{FREE} free  {CLAIMED} claimed  {SHARED} partly  {FOREIGN} no claim  {KEPT} kept  {RESERVED} reserved"
 
-_OF_STATE = {"claimed": CLAIMED, "shared": SHARED, "busy": FOREIGN, "free": FREE}
+_OF_STATE = {"claimed": CLAIMED, "shared": SHARED, "busy": FOREIGN, "kept": KEPT, "free": FREE}
 # Limit of GPUs that get one mark each. More are drawn as a bar of this length.
 _MAX_MARKS = 16
 
@@ -59,7 +59,7 @@ def pool_parts(pool: Answer) -> Parts:
 
 
 def memory_parts(gpu: Answer) -> Parts:
-    if not gpu["memory_mb"]:
+    if not gpu["memory_mb"] or gpu["state"] == "kept":
         return {mark(gpu): 1}
     return _parts(gpu["memory_mb"], gpu["claimed_mb"], gpu["foreign_mb"], gpu["free_mb"])
 
@@ -70,7 +70,7 @@ def _parts(total: float, claimed: float, foreign: float, free: float) -> Parts:
 
 
 def total_parts(rows: Iterable[TableRow], name: str) -> Parts:
-    """Adds up one pool, or the `gpus`. What is free on a node that takes no work counts as kept back."""
+    """Adds up one pool, or the `gpus`. What is free on a node that takes no work counts as reserved."""
     total: dict[str, float] = dict.fromkeys(COLOURS, 0)
     for row in rows:
         pool = pool_of(row, name)

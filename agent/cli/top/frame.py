@@ -4,10 +4,11 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
 
+from .. import claim_texts
 from ..columns import GONE_STATES, LIVING_STATES, NodeColumn
-from ..output import TableRow, age, aligned, amount, labels, node_name, printable, vital
+from ..output import TableRow, aligned, amount, labels, node_name, printable, vital
 from . import amounts
-from .amounts import CLAIMED, FOREIGN, FREE, LEGEND, SHARED
+from .amounts import CLAIMED, FOREIGN, FREE, KEPT, LEGEND, SHARED
 from .state import BUSY, SHOWN, USED, TopState, count_text, memory_text
 
 # Minimum terminal size in columns and lines. A smaller terminal shows only a message.
@@ -24,6 +25,7 @@ _MIN_NAME_WIDTH, _MIN_WHO_WIDTH = 8, 14
 _TALL = 16
 _TOTALS = (("GPUs", "gpus", count_text), ("CPUs", "cpus", count_text), ("memory", "memory_mb", memory_text))
 _MEMORY_BAR_WIDTH = 12
+_UNHELD = {"busy": "in use, no claim", "kept": "kept for a waiter"}
 _RIGHT_ALIGNED = frozenset({"since", "cpu", "load", "cpus", "mem", "free", "ram"})
 # CPU or memory use in percent at which a node's row is highlighted.
 _FULL_PERCENT = 90
@@ -42,6 +44,7 @@ _HELP = (
     "h, ?             this help",
     "",
     LEGEND,
+    "kept  free, but promised to a waiter     no claim  in use without a claim",
     "cpu  share of time the CPUs were busy    load   load average of the last minute",
     "mem  share of the memory in use          since  time in the current state",
 )
@@ -101,7 +104,7 @@ def _totals(rows: Sequence[TableRow], width: int) -> list[str]:
     for title, name, text in _TOTALS:
         parts = amounts.total_parts(rows, name)
         if whole := sum(parts.values()):
-            used = {"claimed": parts[CLAIMED] + parts[SHARED], "without a claim": parts[FOREIGN]}
+            used = {"claimed": parts[CLAIMED] + parts[SHARED], "kept": parts[KEPT], "without a claim": parts[FOREIGN]}
             rest = "".join(f", {text(size)} {what}" for what, size in used.items() if size)
             bar = amounts.bar(parts, max(8, min(40, width - 64)))
             lines.append(f"{title:<7}{bar} {text(parts[FREE])} of {text(whole)} free{rest}")
@@ -129,15 +132,17 @@ def _waiting(state: TopState, spare: int) -> list[StyledLine]:
         return []
     shown = state.waiters[: max(1, spare // 2)]
     rows = [
-        (age(round(waiter["waited_s"]) * 1000), amounts.user_of(waiter), _wanted(waiter), waiter["note"] or "")
-        for waiter in shown
+        (claim_texts.time_text(row["waited_s"]), amounts.user_of(row), claim_texts.wanted(row), _whose(row))
+        for row in shown
     ]
-    return [(f"WAITING: {len(state.waiters)}", _HEAD), *((line, "") for line in aligned(rows))]
+    count = sum(waiter.get("count", 1) for waiter in state.waiters)
+    return [(f"WAITING: {count}", _HEAD), *((line, "") for line in aligned(rows))]
 
 
-def _wanted(waiter: TableRow) -> str:
-    copies = waiter.get("copies", 1)
-    return f"{copies} x {waiter['demand']}" if copies > 1 else waiter["demand"]
+def _whose(waiter: TableRow) -> str:
+    first = " ".join(filter(None, (claim_texts.job(waiter) and f"job {claim_texts.job(waiter)}", waiter["note"])))
+    more = waiter.get("count", 1) - 1
+    return first if not more else f"{first} and {more} more" if first else f"{more + 1} times"
 
 
 def _events(state: TopState, height: int) -> list[StyledLine]:
@@ -164,10 +169,13 @@ def _gpu_memory(row: TableRow) -> str:
 def _gpu_holders(row: TableRow) -> str:
     gpu = row["device"]
     claims = [claim for claim in row["claims"] if gpu["index"] in claim["gpus"] and gpu["claimed_share"]]
-    held = (amounts.user_of(claim) + (f" ({claim['note']})" if claim["note"] else "") for claim in claims)
-    unheld = "in use, no claim" if gpu["state"] == "busy" else str(gpu["state"])
+    held = ", ".join(
+        dict.fromkeys(amounts.user_of(claim) + claim_texts.about({**claim, "gpu_share": 1}) for claim in claims)
+    )
+    unheld = _UNHELD.get(gpu["state"]) or ": ".join(filter(None, (gpu["state"], gpu.get("fault"))))
+    idle = claims and claim_texts.idle(claims[0])  # the oldest claim has seen most of it
     closed = "" if amounts.is_open(row) else "; the node takes no work"
-    return (", ".join(dict.fromkeys(held)) or unheld) + closed
+    return (f"idle {idle}: " if idle else "") + (held or unheld) + closed
 
 
 _GPU_COLUMNS = (

@@ -63,6 +63,8 @@ class ClaimRequest:
     time_s: float | None = None
     grace_s: float = 0.0
     job: str = ""
+    attached: bool = False
+    """True if the claim is renewed for as long as its work runs, so that the lease says nothing about its end."""
 
     @property
     def limit_s(self) -> float | None:
@@ -115,6 +117,7 @@ class Claim:
     grace_s: float = attrs.field(default=0.0, converter=float)
     is_cancelled: bool = attrs.field(default=False, converter=bool)
     job: str = attrs.field(default="", converter=str)
+    is_attached: bool = attrs.field(default=False, converter=bool)
 
     cpus_milli: int = attrs.field(default=0, converter=int)
     memory_mb: int = attrs.field(default=0, converter=int, validator=attrs.validators.ge(0))
@@ -185,6 +188,7 @@ class Claim:
 
     def to_map(self, now: float) -> dict[str, Any]:
         """Returns the claim as callers see it."""
+        end = self.limit_at if self.is_attached else self.safe_until
         return {
             "claim_id": self.claim_id,
             "fence": self.fence,
@@ -200,6 +204,7 @@ class Claim:
             "env": dict(self.env) or environment_of(self.uuids or self.gpus),
             "expires_s": round(max(0.0, self.safe_until - now), 3),
             "limit_s": None if self.limit_at is None else round(max(0.0, self.limit_at - now), 3),
+            "ends_s": None if end is None else round(max(0.0, end - now), 3),
             "cancelled": self.is_cancelled,
             "ttl_s": int(self.ttl),
             "since_s": None if self.granted_at is None else round(max(0.0, now - self.granted_at), 3),

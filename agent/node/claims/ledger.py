@@ -143,6 +143,7 @@ class Ledger:
             limit_at=None if request.limit_s is None else now + request.limit_s,
             grace_s=request.grace_s,
             job=request.job,
+            is_attached=request.attached,
             **fields_of_sums(taken.sums),
             gpus=[device.index for device in chosen],
             gpu_milli=taken.gpu_milli,
@@ -160,7 +161,7 @@ class Ledger:
         return claim
 
     def adopt(self, claim: Claim, uid: int) -> None:
-        self._claims[claim.claim_id] = attrs.evolve(claim, adopted_by=uid, adopt_until=None)
+        self._claims[claim.claim_id] = attrs.evolve(claim, adopted_by=uid, adopt_until=None, is_attached=True)
 
     def cancel(self, claim: Claim, now: float) -> Claim:
         """Marks a claim as cancelled. It ends after its grace, or at an earlier limit."""

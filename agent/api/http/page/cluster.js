@@ -18,6 +18,8 @@ const OWNERS_MS = 2000,
   UNCHANGED_MS = 15000;
 // The agent asks every node of a cluster up to this size for its claims, and in a larger one only those that have some.
 const ALL_ASKED = 64;
+// A GPU that rests for less than this is not called idle: its job may be loading data.
+const PAUSE_S = 60;
 const STALE_S = 120,
   EVENTS = 200;
 
@@ -149,7 +151,7 @@ function askOwners(subjects, read, fewest = () => 0) {
           s.node_id,
           s.claims,
           s.waiters,
-          s.gpus.map((g) => g.claimed_share),
+          s.gpus.map((g) => [g.claimed_share, g.state === "kept"]),
           Object.values(s.pools).map((pool) => pool.claimed),
         ]),
       );
@@ -210,6 +212,10 @@ const usersOf = (n) => (isLiving(n) ? unique([...stockOf(n).holders, ...claimsOf
 const loadOf = (n) => (isLiving(n) && n.vitals?.load1_centi != null ? n.vitals.load1_centi / 100 : null);
 const ageOf = (n, ms = n.vitals_age_ms) => (ms == null ? null : (ms + performance.now() - n.received) / 1000);
 const sinceClaims = (seconds) => seconds + (performance.now() - cluster.claimsAt) / 1000;
+const jobOf = (row) => row.job && `job ${row.job}@${row.holder_name}`;
+const wantedBy = (waiter) => `${waiter.copies > 1 ? `${waiter.copies} \u00d7 ` : ""}${waiter.demand}`;
+const endOf = (claim) => claim.ends_s != null && `ends in ${time(claim.ends_s)}`;
+const idleOf = (gpu) => gpu.idle_s >= PAUSE_S && `idle ${time(gpu.idle_s)}`;
 const modelOf = (gpu) => (gpu.model || "GPU").replace(/^(NVIDIA|AMD) (GeForce |Instinct )?/, "");
 
 function gpusText(n) {
@@ -232,7 +238,7 @@ const troubleOf = (n) =>
     n.error,
   ]);
 
-// The parts of a bar. What is neither claimed, foreign nor available is kept back.
+// The parts of a bar. What is neither claimed, foreign nor available is reserved.
 function poolParts({ total, claimed, available, foreign = 0 }) {
   foreign = Math.min(foreign, total - claimed - available);
   return { claimed, foreign, free: available, reserved: total - claimed - foreign - available };
@@ -248,7 +254,7 @@ function cpuParts(n) {
 const isOverloaded = (n) => loadOf(n) > 1.25 * (stockOf(n).pools.cpus?.total ?? Infinity);
 
 function gpuParts(gpu) {
-  if (!gpu.memory_mb) return { [gpu.state]: 1 };
+  if (!gpu.memory_mb || gpu.state === "kept") return { [gpu.state]: 1 };
   return poolParts({ total: gpu.memory_mb, claimed: gpu.claimed_mb, foreign: gpu.foreign_mb, available: gpu.free_mb });
 }
 

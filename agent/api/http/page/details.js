@@ -62,9 +62,10 @@ const listing = (title, items, columns) =>
     ),
   ];
 
-const GPU_STATES = { busy: "used without a claim", reserved: "kept back" };
+const GPU_STATES = { busy: "used without a claim", kept: "kept for a waiter" };
 const gpuState = (gpu) => joined([GPU_STATES[gpu.state] ?? gpu.state, gpu.fault], ": ");
-const claimText = (claim) => joined([userOf(claim), claim.note], ": ");
+const claimText = (claim) => joined([userOf(claim), joined([jobOf(claim), claim.note, endOf(claim)], ", ")], ": ");
+const keptText = ({ kept_for: waiter }) => waiter && `kept for ${userOf(waiter)}, who waits for ${wantedBy(waiter)}`;
 const processText = (p) => `${p.user ?? "?"}: ${joined([p.name, `pid ${p.pid}`, size(p.memory_mb)], ", ")}`;
 
 const GPU_COLUMNS = {
@@ -72,16 +73,17 @@ const GPU_COLUMNS = {
   State: gpuState,
   Memory: (gpu) =>
     h("div", gpu.memory_mb ? `${sizeOf(gpu.free_mb, gpu.memory_mb)} free` : "unknown", bar(gpuParts(gpu))),
-  Use: (gpu) => gpu.utilisation != null && `${gpu.utilisation}%`,
-  "Held by": (gpu) => unique((gpu.claims ?? []).map(userOf)).join(", "),
+  Use: (gpu) => joined([gpu.utilisation != null && `${gpu.utilisation}%`, idleOf(gpu)], ", "),
+  "Held by": (gpu) => unique([...(gpu.claims ?? []).map(userOf), keptText(gpu)]).join(", "),
   Processes: (gpu) => (gpu.processes ?? []).map((process) => h("div", processText(process))),
 };
 const CLAIM_COLUMNS = {
   User: (claim) => joined([userOf(claim), claim.holder_name], "@"),
-  Note: (claim) => claim.note,
+  Note: (claim) => joined([jobOf(claim), claim.note]),
   Holds: (claim) => holding([claim]),
   GPUs: (claim) => claim.gpus.join(", "),
   For: (claim) => claim.since_s != null && time(claim.since_s),
+  "Ends in": (claim) => claim.ends_s != null && time(claim.ends_s),
   Id: (claim) => claim.claim_id,
 };
 const MODEL_COLUMNS = { Model: (m) => m.name, Engine: (m) => m.engine, "GPU memory": (m) => size(m.vram_mb) };

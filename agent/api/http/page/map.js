@@ -19,17 +19,22 @@ function gpuCell(n, gpu) {
   const processes = activity.processes ?? [];
   const users = unique(gpu.state === "busy" ? processes.map((process) => process.user) : claims.map(userOf));
   const free = gpu.memory_mb ? size(gpu.free_mb) : "";
+  const idle = claims.length > 0 && idleOf(activity),
+    ends = claims.map((claim) => claim.ends_s);
   const what = {
     free,
     shared: free && `${free} left`,
     busy: "no claim",
     faulty: gpu.fault,
-    claimed: unique(claims.map((c) => c.note)).join(", "),
+    claimed: unique(claims.map((c) => c.note || (c.job && `job ${c.job}`))).join(", "),
+    kept: activity.kept_for && `for ${userOf(activity.kept_for)}`,
   };
   const title = joined(
     [
       `GPU ${gpu.index}, ${gpu.model ?? "unknown model"}: ${gpuState(gpu)}`,
       gpu.memory_mb && `${size(gpu.claimed_mb)} claimed, ${size(gpu.foreign_mb)} used without a claim, ${free} free`,
+      keptText(activity),
+      idle,
       ...claims.map(claimText),
       ...processes.map(processText),
     ],
@@ -41,6 +46,9 @@ function gpuCell(n, gpu) {
     pair(h("span", gpu.index), h("span", activity.utilisation != null && `${activity.utilisation}%`)),
     h("strong", users.join(", ") || { busy: "in use" }[gpu.state] || gpu.state),
     h("span.what", what[gpu.state] || "\u00a0"),
+    idle
+      ? h("span.what.warn", idle)
+      : ends.length > 0 && !ends.some((end) => end == null) && h("span.what", `${time(Math.max(...ends))} to go`),
     bar(gpuParts(gpu)),
   );
 }

@@ -19,9 +19,9 @@ function drawHeader(nodes) {
   document.title = own ? `shoal: ${nameOf(own)}` : "shoal";
 }
 
-// Adds up the parts of bars. `of` returns those of one node. What is free on a closed node counts as kept back.
+// Adds up the parts of bars. `of` returns those of one node. What is free on a closed node counts as reserved.
 function added(nodes, of) {
-  const all = { claimed: 0, foreign: 0, free: 0, reserved: 0 };
+  const all = { claimed: 0, foreign: 0, kept: 0, free: 0, reserved: 0 };
   for (const n of nodes) {
     for (const [kind, amount] of of(n).flatMap(Object.entries))
       all[kind === "free" && !isOpen(n) ? "reserved" : kind] += amount;
@@ -41,9 +41,10 @@ function total(title, parts, text, whole = sum(Object.values(parts), (amount) =>
         "p.soft",
         joined([
           `${text(parts.claimed)} claimed`,
+          parts.kept && `${text(parts.kept)} kept`,
           parts.foreign
             ? `${text(parts.foreign)} without a claim`
-            : parts.reserved && `${text(parts.reserved)} kept back`,
+            : parts.reserved && `${text(parts.reserved)} reserved`,
         ]),
       ),
     )
@@ -87,7 +88,7 @@ function drawTotals(all) {
         h(
           first ? "p.warn" : "p.soft",
           first
-            ? `${number(cluster.waiters.length)} waiting, up to ${time(sinceClaims(first.waited_s))}`
+            ? `${number(sum(cluster.waiters, (w) => w.count ?? 1))} waiting, up to ${time(sinceClaims(first.waited_s))}`
             : unnamedWaiters(nodes) || "nobody is waiting",
         ),
       ),
@@ -116,12 +117,13 @@ function drawWaiters(nodes) {
         h(
           "li",
           pair(
-            h("span.cut", h("strong", userOf(waiter)), " ", h("span.soft", waiter.note)),
+            h("span.cut", h("strong", userOf(waiter)), " ", h("span.soft", joined([jobOf(waiter), waiter.note]))),
             h("span.warn", time(sinceClaims(waiter.waited_s))),
           ),
           h(
             "span.soft",
-            `${waiter.copies > 1 ? `${waiter.copies} \u00d7 ` : ""}${waiter.demand}, at ${waiter.nodes.join(", ")}`,
+            waiter.count > 1 && [h("strong", number(waiter.count)), " waiting, each for "],
+            joined([wantedBy(waiter), waiter.nodes.join(", ")], ", at "),
           ),
         ),
       unnamedWaiters(nodes) || "Nobody.",

@@ -11,7 +11,7 @@ from collections.abc import Sequence
 from .....capabilities.values.phrases import short_id
 from ....client.claim_ids import new_id
 from ....errors import Refused, ShoalError, UsageError
-from ... import output
+from ... import claim_texts, output
 from ...command import FORMATS, client, command, present
 from ...demand import DEMAND, demand_arguments, flags_of, memory_as_released, require_support
 from ...output import Answer, TableRow
@@ -175,29 +175,34 @@ def claims(options: argparse.Namespace) -> int:
         rows = [{"name": row["claim_id"]} for row in rows]
     elif not options.all:  # in the rows of one node, `name` has always been the claim's id
         rows = [{**row, "name": row["claim_id"]} for row in rows]
-    columns = _ALL_COLUMNS if options.all else _columns(answer["claims"], wide=options.output == "wide")
+    wide = options.output == "wide"
+    columns = [*_ALL_COLUMNS, *_needed(rows, _OF_JOBS)] if options.all else _columns(answer["claims"], wide=wide)
     output.write_rows(answer, rows, options.output, columns)
     if not options.all:
         return 0
     if answer.get("waiters") and options.output not in output.FOR_PROGRAMS:
         output.write("")
-        output.write_table(answer["waiters"], _WAITER_COLUMNS)
+        output.write_table(answer["waiters"], [*_WAITER_COLUMNS, *_needed(answer["waiters"], _LATER_OF_WAITERS)])
     return texts.report_unanswered(answer, "the list has only the other nodes")
 
 
 def _granted(answer: TableRow) -> str:
     return (
         f"{output.printable(answer['claim_id'])} holds {texts.holding(answer)} of"
-        f" {output.printable(answer['name'])} for {texts.time_text(answer['expires_s'])}, fence {answer['fence']}"
+        f" {output.printable(answer['name'])} for {claim_texts.time_text(answer['expires_s'])}, fence {answer['fence']}"
     )
 
 
 def _columns(rows: Sequence[TableRow], *, wide: bool) -> Sequence[output.Column]:
-    """Returns the columns for one node. The later ones come last and only if needed: scripts count columns."""
-    later = [(header, cell) for header, cell in _LATER_COLUMNS if any(map(cell, rows))]
+    """Returns the columns for one node."""
     has_names = all(row.get("holder_name") for row in rows)  # agents of release 0.1 send only the ids
     who = _IDS if wide or not has_names else (("USER", texts.user),)
-    return [*_COLUMNS, *who, _NOTE, *((header, lambda row, cell=cell: cell(row) or "-") for header, cell in later)]
+    return [*_COLUMNS, *who, _NOTE, *_needed(rows, (*_LATER_COLUMNS, *_OF_JOBS))]
+
+
+def _needed(rows: Sequence[TableRow], later: Sequence[output.Column]) -> Sequence[output.Column]:
+    """Returns those of the later columns that have content. They come last: scripts count columns."""
+    return [(header, lambda row, cell=cell: cell(row) or "-") for header, cell in later if any(map(cell, rows))]
 
 
 _COLUMNS: Sequence[output.Column] = (
@@ -205,31 +210,33 @@ _COLUMNS: Sequence[output.Column] = (
     ("STATE", lambda row: row["state"]),
     ("MEMORY", lambda row: output.amount(row["memory_mb"] or None)),
     ("GPUS", lambda row: texts.numbers(row) or "-"),
-    ("ENDS", lambda row: texts.time_text(row["expires_s"])),
+    ("ENDS", claim_texts.end),
     ("FENCE", lambda row: row["fence"]),
 )
 _IDS: Sequence[output.Column] = (("UID", lambda row: row["uid"]), ("HOLDER", lambda row: short_id(row["holder"])))
 _NOTE: output.Column = ("NOTE", lambda row: row["note"])
 _LATER_COLUMNS: Sequence[output.Column] = (
     ("CPUS", lambda row: row.get("cpus") and f"{row['cpus']:g}"),
-    ("SHARE", texts.share),
+    ("SHARE", claim_texts.share),
     ("RESOURCES", texts.counters),
     ("GPU-IDS", texts.gpu_ids),
 )
+_OF_JOBS: Sequence[output.Column] = (("JOB", claim_texts.job), ("IDLE", claim_texts.idle))
 _ALL_COLUMNS: Sequence[output.Column] = (
     ("CLAIM", lambda row: row["claim_id"]),
     ("NODE", lambda row: row["name"]),
     ("USER", texts.user),
-    ("SINCE", lambda row: texts.time_text(row.get("since_s"))),
-    ("ENDS", lambda row: texts.time_text(row["expires_s"])),
+    ("SINCE", lambda row: claim_texts.time_text(row.get("since_s"))),
+    ("ENDS", claim_texts.end),
     ("NOTE", lambda row: row["note"] or "-"),
     ("HOLDS", texts.holding),
 )
 _WAITER_COLUMNS: Sequence[output.Column] = (
     ("WAITER", lambda row: row["claim_id"]),
-    ("IN-LINE-AT", lambda row: ",".join(row["nodes"])),
+    ("IN-LINE-AT", lambda row: ",".join(row["nodes"]) or "-"),
     ("USER", texts.user),
-    ("WAITED", lambda row: texts.time_text(row["waited_s"])),
+    ("WAITED", lambda row: claim_texts.time_text(row["waited_s"])),
     ("NOTE", lambda row: row["note"] or "-"),
-    ("WANTS", lambda row: (f"{row['copies']} x " if row["copies"] > 1 else "") + row["demand"]),
+    ("WANTS", claim_texts.wanted),
 )
+_LATER_OF_WAITERS: Sequence[output.Column] = (("JOB", claim_texts.job), ("COUNT", lambda row: row.get("count")))

@@ -7,7 +7,7 @@ import sys
 from collections.abc import Sequence
 
 from ....errors import BadRequirement
-from ... import output
+from ... import claim_texts, output
 from ...command import client, command
 from ...demand import require_support
 from ...output import Answer, TableRow
@@ -58,7 +58,10 @@ def _columns(answer: Answer, nodes: Sequence[TableRow], *, wide: bool) -> Sequen
         ("FREE", lambda row: f"{output.amount(row['free_mb'])}/{output.amount(row['memory_mb'])}"),
         ("USE", lambda row: "-" if row["utilisation"] is None else f"{row['utilisation']}%"),
         *(more if wide else ()),
-        ("SINCE", lambda row: texts.time_text(max((claim["since_s"] or 0 for claim in row["claims"]), default=None))),
+        (
+            "SINCE",
+            lambda row: claim_texts.time_text(max((claim["since_s"] or 0 for claim in row["claims"]), default=None)),
+        ),
         ("WHO", _who_or_why),
     )
 
@@ -79,13 +82,11 @@ def _who_or_why(row: TableRow) -> str:
 
 
 def _who(row: TableRow) -> str:
-    """Names the holders of claims, and the users of processes who have no claim on this GPU."""
+    """Names the holders of claims, the users of processes who have no claim on this GPU, and whom it is kept for."""
     holders = {claim["user"] for claim in row["claims"]}
     others = (process for process in row["processes"] if process["user"] not in holders)
     unclaimed = (f"{process['user'] or '?'} ({process['name'] or process['pid']}, no claim)" for process in others)
-    return ", ".join([*map(_holder, row["claims"]), *dict.fromkeys(unclaimed)]) or "-"
-
-
-def _holder(claim: TableRow) -> str:
-    details = ", ".join(filter(None, (claim["note"], texts.share(claim))))
-    return (claim["user"] or "?") + (f" ({details})" if details else "")
+    held = ((claim["user"] or "?") + claim_texts.about(claim) for claim in row["claims"])
+    idle, waiter = claim_texts.idle(row), row.get("kept_for")
+    kept = waiter and f"kept for {waiter['user']} (waits for {claim_texts.wanted(waiter)})"
+    return ", ".join(filter(None, (*held, idle and f"idle for {idle}", *dict.fromkeys(unclaimed), kept))) or "-"

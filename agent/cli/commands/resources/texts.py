@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from ....errors import Partial
 from ... import output
+from ...claim_texts import share
 from ...output import Answer, TableRow
 
 
@@ -36,11 +37,6 @@ def gpu_ids(claim: TableRow) -> str:
     return ",".join(claim.get("gpu_ids") or claim["gpu_uuids"])
 
 
-def share(claim: TableRow) -> str:
-    """Returns the part of its GPU that a claim has, such as `0.25`; empty for whole GPUs or none."""
-    return "" if claim.get("gpu_share") in (None, 0, 1) else f"{claim['gpu_share']:g}"
-
-
 def counters(claim: TableRow) -> str:
     resources: Answer = claim.get("resources") or {}
     return ", ".join(f"{name}={count}" for name, count in resources.items())
@@ -49,10 +45,6 @@ def counters(claim: TableRow) -> str:
 def user(row: TableRow) -> str:
     """Returns who made a claim or waits, and on which node: `ada@gpu1`."""
     return "@".join(filter(None, (row.get("user") or f"uid {row.get('uid', '?')}", row.get("holder_name"))))
-
-
-def time_text(seconds: float | None) -> str:
-    return "-" if seconds is None else output.age(round(seconds) * 1000)
 
 
 def report_unanswered(answer: Answer, consequence: str) -> int:
