@@ -9,18 +9,18 @@ from __future__ import annotations
 import os
 
 from ..errors import NoMatch
+from .environment import environment_for
 from .late_imports import imported
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
-    from typing import Any
+    from typing import Any, TypeVar
 
     from .hints import AsyncEvent, Event
     from .values import Explanation
 
-# AMD's runtime applies these on top of `ROCR_VISIBLE_DEVICES`, so an inherited one would hide the claimed device.
-_INHERITED_SELECTORS = ("CUDA_VISIBLE_DEVICES", "HIP_VISIBLE_DEVICES", "GPU_DEVICE_ORDINAL")
+    AnyClaim = TypeVar("AnyClaim", bound="Claim")
 
 
 class Claim(dict[str, "Any"]):
@@ -32,6 +32,7 @@ class Claim(dict[str, "Any"]):
 
     lost: Event
     lost_reason: str | None = None
+    _is_elsewhere = False
 
     @property
     def granted(self) -> bool:
@@ -109,10 +110,18 @@ class Claim(dict[str, "Any"]):
         return self.get("env") or {}
 
     def environ(self, base: Mapping[str, str] | None = None) -> dict[str, str]:
-        """Returns a whole environment for a program: `base` or this process's, with `env` as its choice of GPUs."""
-        inherited = os.environ if base is None else base
-        dropped = _INHERITED_SELECTORS if self.env else ()
-        return {name: value for name, value in inherited.items() if name not in dropped} | self.env
+        """Returns a whole environment for a program: `base` or this process's, confined to the claimed GPUs.
+
+        Warns if the claim is on another node. For a program there, `environ({})` returns only the claim's variables.
+        """
+        if self._is_elsewhere and (base is None or base):
+            imported("warnings").warn(
+                f"the claim is on {self.node}, not on this machine: a program that starts here has no claim, and may"
+                " take somebody's GPU. Reserve with node=, or run the program there with shoal exec",
+                RuntimeWarning,
+                stacklevel=2,
+            )
+        return environment_for(self, os.environ if base is None else base)
 
     def __reduce__(self) -> tuple[Any, ...]:
         # Answers of `claim` and `hold` travel as dicts, because the receiver may have a release without this class.
@@ -123,6 +132,12 @@ class AsyncClaim(Claim):
     """A claim of asyncio or trio: `await claim.lost.wait()`."""
 
     lost: AsyncEvent  # pyright: ignore[reportIncompatibleVariableOverride]
+
+
+def received(claim: AnyClaim) -> AnyClaim:
+    """Marks a claim that was granted to this process. Only then is its node known to be this one or another."""
+    vars(claim)["_is_elsewhere"] = claim.get("holder") not in (None, claim.get("node_id"))
+    return claim
 
 
 class ClaimList(list[Claim]):

@@ -17,6 +17,7 @@ from typing import TYPE_CHECKING, NamedTuple
 
 from ..client.claim import Claim
 from ..client.client import Client
+from ..client.environment import environment_for
 from ..client.requests import requirement_text
 from ..errors import TryAgain
 
@@ -35,14 +36,24 @@ class ActorClaim(NamedTuple):
     claim: Claim
     secret: str
 
-    def adopt(self) -> None:
+    def select(self, *, keeps_threads: bool = False) -> None:
+        """Gives this process the claim's environment.
+
+        `keeps_threads`: an inherited OMP_NUM_THREADS is the user's. Ray and Dask set it to a default of their own.
+        """
+        inherited = dict(os.environ)
+        if not keeps_threads and "OMP_NUM_THREADS" in self.claim.env:
+            inherited.pop("OMP_NUM_THREADS", None)
+        environment = environment_for(self.claim, inherited)
+        for name in os.environ.keys() - environment.keys():
+            del os.environ[name]
+        os.environ.update(environment, SHOAL_NODE=self.claim.node, SHOAL_CLAIM=self.claim.claim_id)
+
+    def adopt(self, *, keeps_threads: bool = False) -> None:
         """Holds the claim until this process ends, and selects its GPUs. Ends the process if the claim is lost."""
         shoal = _for_life.enter_context(Client(self.claim["launch"]["socket"]))
         (claim,) = _for_life.enter_context(shoal.keep([self.claim], handover=self.secret))
-        environment = claim.environ()
-        for name in os.environ.keys() - environment.keys():
-            del os.environ[name]
-        os.environ.update(environment, SHOAL_NODE=claim.node, SHOAL_CLAIM=claim.claim_id)
+        self.select(keeps_threads=keeps_threads)
         threading.Thread(target=_end_when_lost, args=(claim,), name="shoal-claim", daemon=True).start()
 
 

@@ -8,7 +8,8 @@ trainer = create_actor(Trainer, gpus=1)
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
+from functools import partial
 from importlib import import_module
 from typing import TYPE_CHECKING, Any, Unpack
 
@@ -92,9 +93,14 @@ def create_actor(
     """
     # Ray keeps the class and the options of its decorator in these attributes.
     base, declared = getattr(cls, "__ray_actor_class__", cls), getattr(cls, "_default_options", {})
-    options = {"num_cpus": 0, **declared, **(actor_options or {}), "num_gpus": 0, "max_restarts": 0}
+    options: dict[str, Any] = {"num_cpus": 0, **declared, **(actor_options or {}), "num_gpus": 0, "max_restarts": 0}
     with reserved(shoal, "ray", _cluster(), wanted) as (claim, node_id):
-        remote = _ray.remote(_under_claim(base, claim)).options(**{**options, "scheduling_strategy": _on(node_id)})
+        runtime_env: dict[str, Any] = dict(options.get("runtime_env") or {})
+        variables: dict[str, str] = runtime_env.get("env_vars") or {}
+        # With a variable of its own, the actor gets a new worker, and not one in which a task has started CUDA.
+        runtime_env["env_vars"] = {**variables, "SHOAL_CLAIM": claim.claim.claim_id}
+        options |= {"runtime_env": runtime_env, "scheduling_strategy": _on(node_id)}
+        remote = _ray.remote(_under_claim(base, claim, keeps_threads="OMP_NUM_THREADS" in variables)).options(**options)
         actor = remote.remote(*args, **(kwargs or {}))
         try:
             _ray.get(actor.__ray_ready__.remote())
@@ -104,14 +110,26 @@ def create_actor(
     return actor
 
 
-def _under_claim(base: Any, claim: ActorClaim) -> type:
-    """Returns a subclass that adopts the claim before its constructor runs.
+class _WhenLoaded:
+    """Calls a function in the process that unpickles it."""
 
-    A `runtime_env` cannot select the GPUs, because Ray's workers refuse to start with AMD's `ROCR_VISIBLE_DEVICES`.
+    def __init__(self, function: Callable[[], None]) -> None:
+        self._function = function
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        return self._function, ()
+
+
+def _under_claim(base: Any, claim: ActorClaim, *, keeps_threads: bool) -> type:
+    """Returns a subclass that has the claim's environment before `base` is imported, and adopts the claim at its start.
+
+    CUDA reads its variables once, often at an import. A `runtime_env` cannot select the GPUs, because the tasks that
+    the actor starts on other nodes would inherit it. But Ray's worker unpickles the bases of a class in their order.
     """
 
     def construct(self: object, *args: Any, **kwargs: Any) -> None:
-        claim.adopt()
+        claim.adopt(keeps_threads=keeps_threads)
         base.__init__(self, *args, **kwargs)
 
-    return type(base.__name__, (base,), {"__init__": construct, "__module__": base.__module__})
+    first = type("Selecting", (), {"_shoal": _WhenLoaded(partial(claim.select, keeps_threads=keeps_threads))})
+    return type(base.__name__, (first, base), {"__init__": construct, "__module__": base.__module__})

@@ -65,11 +65,11 @@ class _ClaimHolder(Actor):
 
     @staticmethod
     def actorSystemCapabilityCheck(capabilities: Mapping[str, Any], requirements: Mapping[str, Any]) -> bool:  # noqa: N802
-        if capabilities.get(_SYSTEM) != requirements[_SYSTEM]:
-            return False
-        # An actor that refuses this system would be created in another one, without a claim.
-        check = getattr(pkgutil.resolve_name(requirements[_CLASS]), "actorSystemCapabilityCheck", None)
-        return check is None or check(capabilities, requirements)
+        # This runs in the process that all actors are forked from, so it must not import the actor's module.
+        return capabilities.get(_SYSTEM) == requirements[_SYSTEM]
+
+    def __init__(self, capabilities: Mapping[str, Any]) -> None:
+        self._capabilities = capabilities
 
     def receiveMessage(self, message: Any, sender: Any) -> None:  # noqa: N802 # pyright: ignore[reportIncompatibleMethodOverride]
         me: Any = self
@@ -79,10 +79,23 @@ class _ClaimHolder(Actor):
             return
         claim, requirements = message
         try:
-            claim.adopt()
-            me.send(sender, me.createActor(requirements[_CLASS], requirements))
+            claim.adopt(keeps_threads=True)
+            # An actor that refuses this system would be created in another one, without a claim.
+            refusal = self._refusal(requirements)
+            me.send(sender, refusal or me.createActor(requirements[_CLASS], requirements))
         except ShoalError as error:
             me.send(sender, error)
+
+    def _refusal(self, requirements: Mapping[str, Any]) -> str:
+        try:
+            check = getattr(pkgutil.resolve_name(requirements[_CLASS]), "actorSystemCapabilityCheck", None)
+            return (
+                ""
+                if check is None or check(self._capabilities, requirements)
+                else "the capability check refuses the claimed node"
+            )
+        except Exception as error:  # noqa: BLE001 - the user's module; raised again in the creator
+            return f"loading on the claimed node fails with {error!r}"
 
 
 def join(system: Any, socket_path: str | None = None) -> None:
@@ -135,6 +148,8 @@ def _start(
             raise DeadlinePassed(f"the actor did not start within {_START_SECONDS:.0f} s")  # noqa: TRY301
         if isinstance(answer, PoisonMessage):
             raise ShoalError(f"the actor failed to start: {answer.details}")  # noqa: TRY301 # pyright: ignore[reportUnknownMemberType]
+        if cls is _ClaimHolder and isinstance(answer, str):
+            raise NoCompatibleSystemForActor(requirements[_CLASS], answer)  # noqa: TRY301
         if isinstance(answer, ShoalError):
             raise answer  # noqa: TRY301
     except BaseException:

@@ -1,107 +1,87 @@
 """A fake NVIDIA driver for real agents. Start an agent with `FakeDriver.environment`, and change its GPUs with `set`.
 
-This file is also the agent's `pynvml`. It reads the GPUs from a file at each session, and answers as NVML does: the
-old memory structure counts `reserved` as used, and only root may ask a divided card for its memory.
+The agent runs the real nvidia-ml-py on a library that is built from `fake_nvidia.c`, so this needs a C compiler.
 """
 
-import json
-import os
+import functools
+import subprocess
+import tempfile
 from pathlib import Path
-from types import SimpleNamespace
 
-NOT_SUPPORTED, NO_PERMISSION, NOT_FOUND, NOT_LOADED, LOST, MISMATCH, UNKNOWN = 3, 4, 6, 9, 15, 18, 999
-_VARIABLE = "FAKE_NVIDIA"
+NOT_SUPPORTED, NOT_LOADED, NO_FUNCTION, LOST, MISMATCH, HANGS = 3, 9, 13, 15, 18, -1
+PROHIBITED, EXCLUSIVE = 2, 3
+VERSION = 570
+
+
+def uuid_of(number):
+    return f"GPU-{number:08x}-0a1b-2c3d-4e5f-60718293a4b5"
 
 
 def gpu(uuid, mb=81920, used=0, name="NVIDIA A100-SXM4-80GB", **more):
-    """Describes a GPU, with amounts in MiB.
+    """Describes a GPU, with amounts in MiB. A number in place of the uuid gets one of the real form.
 
     `more`: `error` (the code of every call), `reserved`, `mig` (a list of GPUs), `instance` (the GPU instance of a
-    slice), `utilisation`, `processes` (a list of [pid, MiB]), `compute`, `address`.
+    slice), `utilisation`, `processes` and `drawing` (lists of [pid, MiB]; -1 MiB is unknown), `bus`, `mode`,
+    `recovery`, `remap_pending`, `remap_failed`, `ecc_errors`, `retiring`, `links` (the card at the end of each NVLink),
+    `nvswitch`, `switch` (the number of its PCIe switch), `context_error` (CUDA's code; -1 is a crash).
     """
-    return {"uuid": uuid, "mb": mb, "used": used, "name": name, **more}
+    return {"uuid": uuid_of(uuid) if isinstance(uuid, int) else uuid, "mb": mb, "used": used, "name": name, **more}
+
+
+@functools.cache
+def _library(version):
+    with tempfile.TemporaryDirectory() as directory:
+        built, source = Path(directory) / "library", Path(__file__).with_suffix(".c")
+        flags = ["-shared", "-fPIC", "-Wl,-soname,libnvidia-ml.so.1", f"-DVERSION={version}"]
+        subprocess.run(["cc", *flags, "-o", built, source], check=True)
+        return built.read_bytes()
+
+
+def _lines(owner, facts):
+    for key, value in facts.items():
+        if key == "mig":
+            yield f"{owner}.slices {len(value)}"
+            for at, part in enumerate(value):
+                yield from _lines(100 * owner + at, part)
+        elif key == "links":
+            yield from (f"{owner}.link{at} {card + 1}" for at, card in enumerate(value))
+        elif key in ("processes", "drawing"):
+            yield f"{owner}.{key} {' '.join(f'{pid} {size}' for pid, size in value)}"
+        elif value is not None:
+            yield f"{owner}.{key} {value}"
 
 
 class FakeDriver:
     """The driver of one machine. It keeps its files in `directory`, which it creates."""
 
-    def __init__(self, directory, *gpus, error=0):
+    def __init__(self, directory, *gpus, **driver):
         self._directory = Path(directory)
         self._directory.mkdir(parents=True)
-        (self._directory / "pynvml.py").symlink_to(Path(__file__).resolve())
-        # The agent only checks that a library of this name can be loaded.
-        loaded = (line.split()[-1] for line in Path("/proc/self/maps").read_text().splitlines())
-        (self._directory / "libnvidia-ml.so.1").symlink_to(next(path for path in loaded if "/libm." in path))
-        self.set(*gpus, error=error)
+        self.install(VERSION)
+        for name in ("libcuda.so.1", "libamdhip64.so"):
+            (self._directory / name).symlink_to("libnvidia-ml.so.1")
+        self.set(*gpus, **driver)
 
     @property
     def environment(self):
-        return dict.fromkeys(("PYTHONPATH", "LD_LIBRARY_PATH", _VARIABLE), str(self._directory))
+        return {"LD_LIBRARY_PATH": str(self._directory), "FAKE_NVIDIA": str(self._directory / "machine")}
 
-    def set(self, *gpus, error=0):
-        """Sets what the driver reports from now on. `error`: the code with which the library refuses to start."""
-        new = self._directory / "new.json"
-        new.write_text(json.dumps({"gpus": gpus, "error": error}))
-        new.replace(self._directory / "gpus.json")
+    def install(self, version):
+        """Installs the library of this version as a package does: a new file, and a new link to it."""
+        (self._directory / f"libnvidia-ml.so.{version}").write_bytes(_library(version))
+        (self._directory / "link").symlink_to(f"libnvidia-ml.so.{version}")
+        (self._directory / "link").replace(self._directory / "libnvidia-ml.so.1")
 
+    def set(self, *gpus, kernel=VERSION, **driver):
+        """Sets what the driver reports from now on. `kernel`: the version of its module.
 
-class NVMLError(Exception):
-    def __init__(self, value):
-        super().__init__(value)
-        self.value = value
-
-
-_gpus = []
-
-
-def _init():
-    state = json.loads((Path(os.environ[_VARIABLE]) / "gpus.json").read_text())
-    if state["error"]:
-        raise NVMLError(state["error"])
-    _gpus[:] = state["gpus"]
-
-
-def _known(value, error=NOT_SUPPORTED):
-    if value is None:
-        raise NVMLError(error)
-    return value
-
-
-def _handle(index):
-    if _gpus[index].get("error"):
-        raise NVMLError(_gpus[index]["error"])
-    return _gpus[index]
-
-
-def _memory(device, version=None):
-    if "mig" in device:
-        raise NVMLError(NO_PERMISSION)
-    total, used, reserved = (device.get(name, 0) << 20 for name in ("mb", "used", "reserved"))
-    sizes = {"used": used, "reserved": reserved} if version else {"used": used + reserved}
-    return SimpleNamespace(total=total, free=total - used - reserved, **sizes)
-
-
-def _processes(device):
-    return [SimpleNamespace(pid=pid, usedGpuMemory=size << 20) for pid, size in device.get("processes", ())]
-
-
-globals().update(
-    nvmlMemory_v2=0x02000028,
-    nvmlInit=_init,
-    nvmlShutdown=lambda: None,
-    nvmlSystemGetDriverVersion=lambda: "570.124.06",
-    nvmlSystemGetCudaDriverVersion_v2=lambda: 12080,
-    nvmlDeviceGetCount=lambda: len(_gpus),
-    nvmlDeviceGetHandleByIndex=_handle,
-    nvmlDeviceGetName=lambda device: device["name"],
-    nvmlDeviceGetUUID=lambda device: _known(device["uuid"]),
-    nvmlDeviceGetPciInfo=lambda device: SimpleNamespace(busId=_known(device.get("address"))),
-    nvmlDeviceGetCudaComputeCapability=lambda device: device.get("compute", (8, 0)),
-    nvmlDeviceGetMigMode=lambda device: [int("mig" in device)] * 2,
-    nvmlDeviceGetMaxMigDeviceCount=lambda device: 7,
-    nvmlDeviceGetMigDeviceHandleByIndex=lambda device, at: _known(dict(enumerate(device["mig"])).get(at), NOT_FOUND),
-    nvmlDeviceGetGpuInstanceId=lambda device: _known(device.get("instance")),
-    nvmlDeviceGetMemoryInfo=_memory,
-    nvmlDeviceGetUtilizationRates=lambda device: SimpleNamespace(gpu=_known(device.get("utilisation"))),
-    nvmlDeviceGetComputeRunningProcesses=_processes,
-)
+        `driver`: `error`, with which the library refuses to start; by a function's name, its error or `HANGS`.
+        """
+        lines = [*_lines(0, {"count": len(gpus), "kernel": kernel, **driver})]
+        buses = [facts.get("bus", 0xE0 + at) for at, facts in enumerate(gpus)]
+        for at, (facts, bus) in enumerate(zip(gpus, buses, strict=True)):
+            place = {"address": f"0000FFF0:{bus:02X}:00.0", "bus_id": f"FFF0:{bus:02X}:00.0"}
+            lines += _lines(at + 1, {**facts, **place, "place": sorted(buses).index(bus)})
+        new = self._directory / "new"
+        new.write_text("\n".join(["", *lines, ""]))
+        new.replace(self._directory / "machine")

@@ -8,7 +8,9 @@ from collections.abc import Sequence
 from ...errors import NoPermission, Unreachable
 from .. import output
 from ..command import client, command
+from ..demand import require_support
 from ..output import TableRow
+from ..parser import flag
 
 _COLUMNS: Sequence[output.Column] = (
     ("CHECK", lambda row: row["check"]),
@@ -17,9 +19,13 @@ _COLUMNS: Sequence[output.Column] = (
 )
 
 
-@command()
+@command(
+    flag("--gpus", "instead, claim each free GPU of this node, and check that CUDA or HIP then sees only that one")
+)
 def doctor(options: argparse.Namespace) -> int:
     """Prints the findings and their remedies. Returns 1 if there is a problem or no agent answers, otherwise 0."""
+    if options.gpus:
+        return _try_gpus(options)
     answer = _answer(options)
     if options.output == "json":
         output.write_json(answer)
@@ -30,6 +36,16 @@ def doctor(options: argparse.Namespace) -> int:
             output.write("\nwhat to do")
         for check, what in todo:
             output.write(output.printable(f"  {check}: {what}"))
+    return 0 if answer["well"] else 1
+
+
+def _try_gpus(options: argparse.Namespace) -> int:
+    from ..gpu_trial import trial, write_report
+
+    shoal = client(options)
+    require_support(shoal, "shoal doctor --gpus")
+    answer = trial(shoal)
+    (output.write_json if options.output == "json" else write_report)(answer)
     return 0 if answer["well"] else 1
 
 

@@ -1,10 +1,9 @@
 """A real agent on a driver that loads late, loses a card and divides another."""
 
-from conftest import wait_until
 from fake_nvidia import LOST, NOT_LOADED, FakeDriver, gpu
 
 
-def test_an_agent_follows_its_driver_without_an_operator(agents, directory):
+def test_an_agent_follows_its_driver_without_an_operator(agents, directory, eventually):
     driver = FakeDriver(directory / "driver", error=NOT_LOADED)
     agent = agents("box", detect={"enabled": True, "labels_dir": "", "probes_dir": ""})
     agent.start(**driver.environment, CUDA_VISIBLE_DEVICES="0,1,2").ready()
@@ -19,11 +18,11 @@ def test_an_agent_follows_its_driver_without_an_operator(agents, directory):
 
     assert label("gpu_error") == "nvml:9"
     driver.set(gpu("GPU-a"), gpu("GPU-b"), gpu("GPU-c"), gpu("GPU-hidden"))
-    wait_until(lambda: label("gpu_count") == 4, "the late driver")
+    eventually(lambda: label("gpu_count") == 4, "the late driver")
     assert label("gpu_error") is None
 
     slices = [gpu("MIG-x", 20096), gpu("MIG-y", 20096)]
     driver.set(gpu("GPU-a", error=LOST), gpu("GPU-b"), gpu("GPU-c", mig=slices), gpu("GPU-hidden"))
-    wait_until(lambda: label("gpu_mig"), "the slices")
+    eventually(lambda: label("gpu_mig"), "the slices")
     assert claim("a") | claim("b") | claim("c") | claim("d") == {1: "GPU-b", 2: "MIG-x", 4: "MIG-y"}
     assert label("gpu_error") == "nvml:15"

@@ -134,6 +134,7 @@ def test_metrics_show_pools_gpus_and_waiters(network, on_host, directory, eventu
     [
         ("ShoalClientsTurnedAway", {'shoal_api_incidents_total{incident="connections turned away"}': "0x65 9x10"}),
         ("ShoalGpuFault", {"shoal_gpu_fault": "1x70"}),
+        ("ShoalGpuFaulty", {"shoal_gpu_fault": "1x70", 'shoal_gpu_faulty{gpu="0",reason="needs a reset"}': "1x70"}),
         ("ShoalLongWait", {"shoal_longest_wait_seconds": "20000+60x70"}),
         ("ShoalGpuUsedWithoutClaim", {'shoal_gpus{state="busy"}': "1x70", "shoal_waiters": "1x70"}),
         (

@@ -8,9 +8,18 @@ import pytest
 pytest.importorskip("ray", reason="Ray is not installed: pip install ray")
 
 RAY = "from ray.scripts.scripts import main; main()"
+# CUDA reads its variables at its first call, which is often at an import.
+TRAINING = """
+import os
+AT_IMPORT = os.environ.get("CUDA_VISIBLE_DEVICES")
+
+class Trainer:
+    def gpus(self):
+        return AT_IMPORT
+"""
 USER = """
 import os, sys, time
-import ray
+import ray, training
 from shoal.agent.integrations.ray import create_actor, join
 
 @ray.remote(max_restarts=3, num_gpus=1)
@@ -38,7 +47,8 @@ def end(name):
 
 
 @pytest.mark.big
-def test_an_actor_lives_under_its_claim(network, hosts, python, user, check_actors, monkeypatch):
+def test_an_actor_lives_under_its_claim(network, hosts, python, user, check_actors, monkeypatch, directory):
+    (directory / "training.py").write_text(TRAINING)
     monkeypatch.setenv("RAY_USAGE_STATS_ENABLED", "0")
     monkeypatch.setenv("RAY_AUTH_MODE", "disabled")
     one, two = hosts
@@ -54,3 +64,4 @@ def test_an_actor_lives_under_its_claim(network, hosts, python, user, check_acto
     assert evaluate("join()") == evaluate("join()") == ["one", "two"]
     assert [runtime.slots for runtime in two.client().show().runtimes] == [1]
     check_actors("ray", evaluate, one, two)
+    assert evaluate("ray.get((actor := create_actor(training.Trainer, gpus=2)).gpus.remote())") == "0,1"

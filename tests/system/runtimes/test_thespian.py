@@ -9,13 +9,20 @@ ACTORS = """
 import os
 from thespian.actors import Actor
 
+AT_IMPORT = os.environ["CUDA_VISIBLE_DEVICES"] if "SHOAL_CLAIM" in os.environ else "too early"
+
 class Resizer(Actor):
     def __init__(self):
-        self.seen = [os.getpid(), os.environ["SHOAL_NODE"], os.environ["CUDA_VISIBLE_DEVICES"]]
+        self.seen = [os.getpid(), os.environ["SHOAL_NODE"], AT_IMPORT]
 
     def receiveMessage(self, message, sender):
         if message == "where":
             self.send(sender, self.seen)
+
+class Picky(Resizer):
+    @staticmethod
+    def actorSystemCapabilityCheck(capabilities, requirements):
+        return "camera" in capabilities
 """
 
 SYSTEM = """
@@ -46,6 +53,8 @@ def test_an_actor_lives_under_its_claim(network, hosts, directory, user, check_a
     assert second("join(system)") is None
     assert len(two.client().show().runtimes) == 1
     check_actors("thespian", first, one, two)
+    assert first("create_actor(system, 'resizer.Picky', gpus=1)").startswith("NoCompatibleSystemForActor: the capab")
+    eventually(lambda: not two.client().claims(), "the end of the refused actor's claim")
 
     assert second("system.shutdown()") is None
     eventually(lambda: two.client().show().runtimes == (), "the end of the publication with its system")

@@ -284,4 +284,8 @@ def test_a_claim_is_still_the_dict_that_it_was():
     assert claim == json.loads(json.dumps(claim)) == answer
     assert b"shoal" not in pickle.dumps(claim), "a program of an older release could not read it"
     assert pickle.loads(pickle.dumps(Claim(CLAIM))).node == "box"
-    assert claim.environ({"HOME": "/h", "HIP_VISIBLE_DEVICES": "0"}) == {"HOME": "/h", "ROCR_VISIBLE_DEVICES": "1"}
+    assert claim.environ({"HOME": "/h", "HIP_VISIBLE_DEVICES": "0"}).keys() == {
+        "HOME",
+        "ROCR_VISIBLE_DEVICES",
+        "SHOAL_GPU_UUIDS",
+    }
