@@ -61,7 +61,7 @@ TABLES = {
         " --samplers --rope-scaling --rope-scale --rope-freq-base --yarn-orig-ctx --api-key --api-key-file"
         " --ssl-key-file -hft --hf-token --chat-template --chat-template-file --chat-template-kwargs -rea --reasoning"
         " --reasoning-format --reasoning-budget --pooling --cache-reuse -to --timeout --log-file --numa --prio -mg"
-        " --main-gpu --slot-save-path",
+        " --main-gpu -p --prompt --slot-save-path",
         switches="--jinja --no-jinja --mlock --mmap --no-mmap --metrics --slots --no-slots --props -v --verbose"
         " --webui --no-webui --ui --no-ui --embedding --embeddings --rerank --reranking -cb --cont-batching -kvu"
         " --kv-unified --context-shift --no-context-shift --no-warmup --no-mmproj --offline --log-disable",
@@ -102,6 +102,7 @@ _BEGINNINGS = {
     ("ollama", "serve"): (OLLAMA, False),
     ("ollama", "start"): (OLLAMA, False),
     ("llama-server",): (LLAMA_SERVER, False),
+    ("llama-cli",): (LLAMA_SERVER, False),
     ("llama", "serve"): (LLAMA_SERVER, False),
     ("llama", "server"): (LLAMA_SERVER, False),
     ("vllm", "serve"): (VLLM, True),
@@ -114,6 +115,7 @@ _WRAPPERS = (
 )  # fmt: skip
 _PYTHON = re.compile(r"[pP]ython[0-9.]*")
 _VARIABLE = re.compile(r"([A-Za-z_]\w*)=(.*)", re.DOTALL)
+_WORD = re.compile(r""""([^"]*)"|'([^']*)'(?!\w)|(\S+)""")
 _FLAG = re.compile(r"--?[A-Za-z][\w.-]*(?:=.*)?", re.DOTALL)
 # Older releases of llama.cpp take `-fa` without a value.
 _FLASH_VALUES = ("on", "off", "auto", "true", "false", "enabled", "disabled", "1", "0", "-1")
@@ -123,13 +125,14 @@ class EngineCommand(NamedTuple):
     """The command of an engine.
 
     `beginning`: the program and its subcommand. `settings`: the values as they were written. `unread`: flags that may
-    change the need, without their values. `rest`: the words that do not belong to the command.
+    change the need, without their values. `before`, `rest`: the words around it that do not belong to it.
     """
 
     engine: str
     beginning: tuple[str, ...]
     settings: Mapping[str, str]
     unread: tuple[str, ...] = ()
+    before: tuple[str, ...] = ()
     rest: tuple[str, ...] = ()
 
     @property
@@ -169,18 +172,29 @@ def engine_command(
     return None
 
 
+def command_in(description: str) -> EngineCommand | None:
+    """Reads the command within a description, if it has any setting or flag. A prompt in quotes is left out."""
+    words = [quoted or single or bare for quoted, single, bare in _WORD.findall(description) if bare != "\\"]
+    command = engine_command(words, in_prose=True)
+    if command is None or not (command.settings or command.unread):
+        return None
+    # The punctuation of a sentence may follow a value.
+    settings = {setting: value.rstrip(",;.") for setting, value in command.settings.items()}
+    return command._replace(settings=settings, rest=tuple(word for word in command.rest if " " not in word))
+
+
 def _read(
     beginning: tuple[str, ...], before: Sequence[str], arguments: Sequence[str], environ: Mapping[str, str]
 ) -> EngineCommand:
     engine, takes_model = _BEGINNINGS[beginning]
     table, known = TABLES[engine], _SETTING_OF[engine]
     settings = {setting: environ[name] for name, setting in known.items() if environ.get(name)}
-    unread, rest = list[str](), list[str]()
+    unread, others, rest = list[str](), list[str](), list[str]()
     for word in before:
         if (variable := _VARIABLE.fullmatch(word)) and variable[1] in known:
             settings[known[variable[1]]] = variable[2]
         elif word != "-m":  # that of `python -m`
-            rest.append(word)
+            others.append(word)
     for flag, value in _options(arguments, known, table.switches.split()):
         if flag in known and value:
             settings[known[flag]] = value
@@ -190,7 +204,7 @@ def _read(
             settings["model"] = value
         elif not flag:
             rest.append(value)
-    return EngineCommand(engine, beginning, settings, tuple(dict.fromkeys(unread)), tuple(rest))
+    return EngineCommand(engine, beginning, settings, tuple(dict.fromkeys(unread)), tuple(others), tuple(rest))
 
 
 def _options(words: Sequence[str], known: Mapping[str, str], switches: Sequence[str]) -> Iterator[tuple[str, str]]:

@@ -18,11 +18,11 @@ from ...capabilities.values.phrases import NOT_UNDERSTOOD
 from ..index.view import View
 from ..request.errors import UnknownNode
 from ..request.options import NO_OPTIONS, Options
-from ..request.task import BACKENDS
+from ..request.task import BACKENDS, Reading
 from ..rules.situation import Situation
 from .wording import SIZE_ADVICE
 
-_UNREAD_SHOWN = 3
+_UNREAD_SHOWN, _UNREAD_CHARACTERS = 5, 80
 
 
 def likely_mistakes(
@@ -50,26 +50,35 @@ def likely_mistakes(
 
 
 def task_warnings(situation: Situation) -> tuple[str, ...]:
-    """Returns a warning if the answer is a guess, because the task did not say what it needs."""
-    task, read, options = situation.task, situation.task.reading, situation.options
-    if read is not None and read.unknown_gpu:
-        return (f"no node has a GPU named {read.unknown_gpu}; shoal gpus lists the models",)
-    if read is not None and read.refused_gpu:
-        other = f"--require 'gpu[model!={read.refused_gpu}]'"
-        return (f"words that refuse a GPU are not read, so the answer may have it; ask for another with {other}",)
-    if read is not None and read.unread:
-        words = ", ".join(map(repr, read.unread[:_UNREAD_SHOWN]))
-        return (f"the answer ignores {words}; say that with --require, --count, or amounts such as --gpu-memory",)
+    """Returns warnings if the answer is a guess, because words were not read or did not say what the task needs."""
+    task, read = situation.task, situation.task.reading
+    warnings = [] if read is None else list(_passed_over(read, "" if task.model is None else task.model.name))
     if task.demand or situation.observed or situation.lacks_size:
-        return ()
-    if task.model is not None:
-        unknown = f"the size of the model {task.model.name} is unknown, so its memory was not checked; {SIZE_ADVICE}"
-        return () if task.model.has_size else (unknown,)
+        return tuple(warnings)
+    if task.model is not None and not task.model.has_size:
+        name = task.model.name
+        warnings.append(f"the size of the model {name} is unknown, so its memory was not checked; {SIZE_ADVICE}")
+    options = situation.options
     is_told = task.requirement is not None or options.prefer or options.fallbacks or options.key
-    if read is None or not read.is_empty or is_told:
-        return ()
-    flags = "--cpus, --memory, --gpus, --gpu-memory, --model, --tool or --require"
-    return (f"{NOT_UNDERSTOOD}, so the answer is only a guess; say what it needs with {flags}",)
+    if task.model is None and read is not None and read.is_empty and not (is_told or warnings):
+        flags = "--cpus, --memory, --gpus, --gpu-memory, --model, --tool or --require"
+        warnings.append(f"{NOT_UNDERSTOOD}, so the answer is only a guess; say what it needs with {flags}")
+    return tuple(warnings)
+
+
+def _passed_over(read: Reading, model: str) -> Iterator[str]:
+    """Yields the warnings for words that were not used. `model`: the name that was; an engine may have told it."""
+    unread = [words for words in read.unread if words != model]
+    if read.unknown_gpu:
+        yield f"no node has a GPU named {read.unknown_gpu}; shoal gpus lists the models"
+    if read.refused_gpu:
+        other = f"--require 'gpu[model!={read.refused_gpu}]'"
+        yield f"words that refuse a GPU are not read, so the answer may have it; ask for another with {other}"
+        unread = unread[len(read.negated) == 1 :]
+    if unread:
+        words = ", ".join(repr(words[:_UNREAD_CHARACTERS]) for words in unread[:_UNREAD_SHOWN])
+        more = f" and {len(unread) - _UNREAD_SHOWN} more" if len(unread) > _UNREAD_SHOWN else ""
+        yield f"the answer ignores {words}{more}; say what matters with --model, --require, --count or an amount"
 
 
 def has_mistyped_key(view: View, requirement: PlacementRequirement | None) -> bool:

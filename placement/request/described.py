@@ -1,25 +1,43 @@
-"""Completes a task from its description: the keyword guesses of `infer_task`, and the `Reading` of what it states.
+"""Completes a task from its description and its command: the guesses of `infer_task`, and its `Reading`.
 
-Used by `wire/requests`.
+The command of an engine is read first, by its table. Of the other words, clauses with a negation are set aside, and
+the rest is searched for patterns and keywords. Used by `wire/requests`.
 """
 
 from __future__ import annotations
 
 import functools
+from typing import NamedTuple
 
 import attrs
 
-from ..models.model import Model
-from ..models.names import model_named, quantised_as_in, used_as_in
+from ...capabilities.values.engine_commands import EngineCommand, command_in, engine_command
+from ..models.model import Engine, Model
+from ..models.names import model_named
+from ..resources.demand import WHOLE, Demand
 from . import task as tasks
+from .commands import ENGINES, use_of
 from .folding import short_name
 from .infer_task import infer_requirements
+from .model_words import model_in, quantised_as_in, used_as_in
+from .negation import split_negations
 from .task import Reading, Task
-from .words import Stated, stated_in
+from .words import GPU_NAME, MAX_READ, Stated, as_requirement, stated_in
 
 _MODEL_CLASSES = (tasks.LOCAL_LLM, tasks.LONG_CONTEXT, tasks.LLAMA_CLASS)
 # Limit of cached tasks. Programs repeat a few, and reading one costs about as much as placing it.
 _MAX_CACHED = 256
+# The only negations that are read, each as a whole clause.
+_NO_GPU = frozenset(f"{no} gpu{s}" for no in ("no", "without", "without a") for s in ("", "s"))
+_NO_FLASH = frozenset(f"{no} flash{gap}attention" for no in ("no", "without") for gap in " -")
+
+
+class _Parts(NamedTuple):
+    """A description in parts. `text`: its words without the negated clauses, and without the command's flags."""
+
+    text: str
+    negated: tuple[str, ...] = ()
+    command: EngineCommand | None = None
 
 
 def described(task: Task, *, infer: bool) -> Task:
@@ -30,8 +48,8 @@ def described(task: Task, *, infer: bool) -> Task:
     """
     if task.model is not None:
         task = attrs.evolve(task, model=attrs.evolve(task.model, context=task.context_tokens))
-    if infer and task.description.strip():
-        return _inferred(task)
+    if task.command or (infer and task.description.strip()):
+        return _inferred(task, task.description if infer else "")
     return _with_work(task) if task.description or task.model is not None else task
 
 
@@ -44,14 +62,17 @@ def _with_work(task: Task) -> Task:
 
 
 @functools.lru_cache(_MAX_CACHED)
-def _inferred(given: Task) -> Task:
-    stated = stated_in(given.description)
+def _inferred(given: Task, description: str) -> Task:
+    whole = as_requirement(description.strip())
+    parts = _parts("" if whole is not None else description, given.command)
+    guess = infer_requirements(parts.text, lambda _: given.workload_class).task
+    stated = stated_in(parts.text, runs_a_model=guess.workload_class in _MODEL_CLASSES and given.model is None)
+    stated = stated if whole is None else Stated(requirement=whole)
     requirement = stated.requirement or given.requirement
     if stated.requirement is not None and given.requirement is not None:
         requirement = given.requirement.with_terms(*stated.requirement.constraints)
     if stated.requirement is not None and requirement is not None:
         requirement.validate()
-    guess = infer_requirements("" if stated.is_requirement else given.description, lambda _: given.workload_class).task
     task = attrs.evolve(
         given,
         workload_class=guess.workload_class,
@@ -62,48 +83,103 @@ def _inferred(given: Task) -> Task:
         preferred_backends=_union(given.preferred_backends, guess.preferred_backends),
         requirement=requirement,
     )
-    return _with_work(attrs.evolve(task, reading=_reading(given, task, stated)))
+    reading = _reading(given, task, stated, parts)
+    if parts.command is not None:
+        reading = _with_command(reading, given, parts.command)
+    return _with_work(attrs.evolve(task, reading=reading))
 
 
-def _reading(given: Task, guessed: Task, stated: Stated) -> Reading:
+def _parts(description: str, words: tuple[str, ...]) -> _Parts:
+    text = " ".join(description[:MAX_READ].split())
+    if (command := command_in(text)) is not None:
+        text = " ".join((*command.before, *command.beginning, command.model.rpartition(" ")[2], *command.rest))
+    text, negated = split_negations(text)
+    return _Parts(
+        text, negated, engine_command(words) or (command if command and command.beginning[0] in text else None)
+    )
+
+
+def _reading(given: Task, guessed: Task, stated: Stated, parts: _Parts) -> Reading:
     """Returns the reading. A model replaces the guesses that stand for one: free memory, and ollama as its engine."""
     if stated.compiles and stated.model is None and guessed.workload_class in _MODEL_CLASSES:
         guessed = given  # `compile llama.cpp` runs no model
-    context = given.context_tokens or stated.context or _guessed_context(guessed, stated)
-    model = None if guessed.is_apple else given.model or stated.model
+    context = given.context_tokens or stated.context or _guessed_context(guessed, stated, parts.text)
+    model = None if guessed.is_apple else given.model or _model(stated, parts)
     possible = model_named(stated.possible_model) if stated.possible_model and not guessed.is_apple else None
     tools = guessed.required_tools
     if model is not None:
         tools = tuple(tool for tool in tools if tool != tasks.OLLAMA or tool in (*given.required_tools, *stated.tools))
     is_llm = guessed.workload_class in _MODEL_CLASSES and not guessed.is_apple
     says_more = attrs.evolve(given, description="") != Task() or bool(guessed.preferred_backends or tools or context)
+    wants_gpu = (is_llm or None) if stated.wants_gpu is None else stated.wants_gpu
+    refuses_gpus = not _NO_GPU.isdisjoint(parts.negated)
+    unread = tuple(clause for clause in parts.negated if clause not in _NO_GPU | _NO_FLASH)
     return Reading(
-        model=model and _used(model, given, context),
-        possible_model=possible and _used(possible, given, context),
-        wants_gpu=(is_llm or None) if stated.wants_gpu is None else stated.wants_gpu,
+        model=model and _used(model, given, context, parts),
+        possible_model=possible and _used(possible, given, context, parts),
+        wants_gpu=False if refuses_gpus else wants_gpu,
         required_tools=_union(tools, stated.tools),
         preferred_backends=_union(guessed.preferred_backends, stated.backends),
         min_free_ram_mb=(guessed if model is None else given).min_free_ram_mb,
         context_tokens=context,
         demand=stated.demand,
-        may_name_gpus=stated.may_name_gpus,
-        unread=stated.unread,
-        is_empty=stated.is_empty and guessed.workload_class == tasks.UNKNOWN_CLASS and not says_more,
+        may_name_gpus=any(map(GPU_NAME.search, (stated.prose, *unread))),
+        prose=stated.prose,
+        negated=unread,
+        unread=tuple(dict.fromkeys((*unread, *stated.unread))),
+        is_empty=stated.is_empty and guessed.workload_class == tasks.UNKNOWN_CLASS and not (says_more or refuses_gpus),
     )
 
 
-def _guessed_context(guessed: Task, stated: Stated) -> int:
+def _model(stated: Stated, parts: _Parts) -> Model | None:
+    """Returns the model of the command, unless only the words have a size: `vllm serve a 70b model`."""
+    if parts.command is None or not parts.command.model:
+        return stated.model
+    model = model_named(parts.command.model)
+    if model.has_size or model_in(_beside(parts)) is None:
+        return quantised_as_in(model, _beside(parts))
+    return stated.model
+
+
+def _beside(parts: _Parts) -> str:
+    """Returns the text in lower case, without the model of its command."""
+    model = "" if parts.command is None else parts.command.model
+    return " ".join(word for word in parts.text.split() if not model.endswith(word)).lower()
+
+
+def _with_command(read: Reading, given: Task, command: EngineCommand) -> Reading:
+    """Returns the reading with the settings of the command. Flags of shoal win over them, and they over other words."""
+    use = use_of(command)
+    context = given.context_tokens or use.context or read.context_tokens
+    model = read.model and attrs.evolve(use.applied_to(read.model), context=context, tuning=None)
+    # vLLM takes one GPU unless it is told otherwise. A job must fit that; a question is told how many it needs.
+    gpus = use.gpus or int(bool(given.command) and use.engine is Engine.VLLM and "gpu_fraction" not in use.values)
+    return attrs.evolve(
+        read,
+        model=model,
+        context_tokens=context,
+        wants_gpu=False if use.is_on_cpu else read.wants_gpu is not False,
+        demand=attrs.evolve(read.demand or Demand(), gpu_milli=WHOLE * gpus) if gpus else read.demand,
+        starts_server=use.engine is not Engine.OLLAMA,
+        unread=(*use.unread_for(model), *(word for word in read.unread if word != command.model)),
+        is_empty=False,
+    )
+
+
+def _guessed_context(guessed: Task, stated: Stated, text: str) -> int:
     """Returns the context of phrases such as `long context`. The 128k in a model's name is only its maximum."""
     if stated.model is None or not guessed.context_tokens:
         return guessed.context_tokens
-    return infer_requirements(guessed.description.replace(stated.model.name, " ")).task.context_tokens
+    return infer_requirements(text.replace(stated.model.name, " ")).task.context_tokens
 
 
-def _used(model: Model, given: Task, context: int) -> Model:
-    sentence, is_given = given.description.lower(), model is given.model
+def _used(model: Model, given: Task, context: int, parts: _Parts) -> Model:
+    sentence, is_given = parts.text.lower(), model is given.model
     if is_given and not model.weights_mb:
-        model = quantised_as_in(model, sentence)
-    return attrs.evolve(used_as_in(sentence, model), context=context, is_given=is_given)
+        model = quantised_as_in(model, _beside(parts))
+    has_flash = model.flash_attention and _NO_FLASH.isdisjoint(parts.negated)
+    model = used_as_in(sentence, model, None if parts.command is None else ENGINES[parts.command.engine])
+    return attrs.evolve(model, context=context, is_given=is_given, flash_attention=has_flash)
 
 
 def _union(first: tuple[str, ...], then: tuple[str, ...]) -> tuple[str, ...]:

@@ -14,12 +14,11 @@ from ...capabilities.requirement.requirement import PlacementRequirement
 from ...capabilities.values.devices import DeviceGroup
 from .numerals import COUNT
 from .task import Task
-from .words import GPU_NAME, demand_in, prose_of
+from .words import GPU_NAME, demand_in
 
 # A short name or a bare number, such as T4 or 4090, could be anything. It counts only where hardware would stand.
 _DISTINCT = re.compile(r"[a-z]\w{3,}")
 _AS_HARDWARE = re.compile(rf"(?:\b(?:on|on the|needs?|or)|{COUNT}(?: ?x)?) ?$")
-_NEGATED = re.compile(r"\b(?:not?|but|except|without|avoid)(?: on| use)?(?: an?| the)?(?: [a-z]+)? $")
 _TYPICAL = re.compile(r"(?:[a-z]{1,2}[0-9]{2,3}0[a-z]?|[a-z][0-9]0s?|[0-9]{3}0s?)")
 _COUNTED = re.compile(rf"{COUNT}(?: ?x)?(?: nvidia)?(?: [rg]tx)? ?$")
 _ASKED_FOR = re.compile(rf"(?:^|\b(?:on|needs?) ){_COUNTED.pattern}")
@@ -31,15 +30,13 @@ def with_named_gpus(task: Task, devices: Callable[[], Iterable[DeviceGroup]]) ->
     read = task.reading
     if read is None or not read.may_name_gpus:
         return task
-    text, named, unknown = prose_of(task.description), set[str](), ""
+    text, named, unknown = read.prose, set[str](), ""
     models = {group.model: group.model.split("-") for group in devices() if group.kind == "gpu" and group.model}
-    read = attrs.evolve(read, may_name_gpus=False)
+    refused = [model for clause in read.negated for word in GPU_NAME.findall(clause) for model in _having(models, word)]
+    read = attrs.evolve(read, may_name_gpus=False, refused_gpu=min(refused, default=""))
     for match in reversed(list(GPU_NAME.finditer(text))):
         before, word, after = text[: match.start()], match[0], text[match.end() :]
-        found = _having(models, word) or _having(models, word.removesuffix("s"))
-        if _NEGATED.search(before):
-            # `not the A100 or H100`: the names behind it are refused too.
-            return attrs.evolve(task, reading=attrs.evolve(read, refused_gpu=min(found or named, default="")))
+        found = _having(models, word)
         is_in_name = any(part in models[model] for model in found for part in before.split()[-1:])
         if found and (is_in_name or _DISTINCT.match(word) or _AS_HARDWARE.search(before) or after.startswith(" gpu")):
             text, named = f"{before}gpu{after}", named.union(found)
@@ -64,4 +61,6 @@ def _is_asked_for(before: str, word: str, after: str) -> bool:
 
 
 def _having(models: dict[str, list[str]], word: str) -> list[str]:
-    return [model for model, parts in models.items() if word in parts]
+    """Returns the models with this word in their names, or else with its singular."""
+    found = ([model for model, parts in models.items() if form in parts] for form in (word, word.removesuffix("s")))
+    return next(filter(None, found), [])

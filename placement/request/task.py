@@ -58,6 +58,12 @@ class Reading:
     is_empty: bool = False
     may_name_gpus: bool = False
     """True until `gpu_names` has compared the words with the GPUs of a cluster."""
+    prose: str = ""
+    """The words that may name GPUs."""
+    negated: tuple[str, ...] = ()
+    """The clauses with a negation, which were not read."""
+    starts_server: bool = False
+    """True if the task loads the model itself, so that a copy in another server is of no use to it."""
     unknown_gpu: str = ""
     """The name of a GPU that the words ask for, but that no node has."""
     unread: tuple[str, ...] = ()
@@ -87,6 +93,8 @@ class Task:
     """The amounts that the task will take. They must be free on the node."""
     model: Model | None = None
     """The language model to run or tune. On each node, its best way adds to the demand."""
+    command: tuple[str, ...] = attrs.field(default=(), converter=tuple[str, ...])
+    """The command that the task runs. That of an inference engine says the model and how it is used."""
     wants_gpu: bool | None = None
     """True if the work is faster on a GPU, False if it must not use one, None if that is unknown."""
     least_speed: Speed = Speed.CPU

@@ -1,7 +1,7 @@
 """Reads what the words of a task say outright: a requirement, a model, amounts, tools, and if it wants a GPU.
 
 `infer_task` guesses a class of work from keywords. This module only takes what is stated, by a few patterns, and says
-when that was nothing. `wire/requests` calls it for a task with a description.
+when that was nothing. `described` calls it with what is left of a description without commands and negations.
 """
 
 from __future__ import annotations
@@ -16,12 +16,13 @@ from ...capabilities.values.amounts import MEBIBYTE, UNITS
 from ...capabilities.values.errors import CapabilityError
 from ...capabilities.values.labels import LABELS, lookup, tool_label
 from ..models.model import Model
-from ..models.names import context_in, model_in, other_models_in, possible_model_in
 from ..resources.demand import WHOLE, Demand
+from .model_words import context_in, model_in, other_models_in, possible_model_in
 from .numerals import COUNT, count_of, with_digits
+from .unread import AT_MOST, unread_in
 
 # Limit of the characters that are read. A longer description is a command line or a prompt, which begins with its work.
-_MAX_READ = 1024
+MAX_READ = 1024
 
 _TERM = re.compile(r"(?<![^\s,])[!(]?(?:([a-z][\w./-]*) ?(?:[<>!=~]=?) ?[^\s,]+|gpu\[[^\]]*\][^\s,]*)")
 # The settings of a command, such as `train.py arch=resnet50`, are no terms.
@@ -46,17 +47,9 @@ _GPU_BEFORE = re.compile(rf"{_GPU}(?: memory)?{_OF} ?$")
 _RAM_BEFORE = re.compile(rf"\b(?:ram|memory|cores|cpus|machine|node){_OF}(?: and|,)? ?$")
 _NOT_MEMORY = re.compile(r"(?: of)?(?: free)? (?:disk|storage|ssd|nvme|space|data)")
 
-_PARALLEL = re.compile(r"(?<!\S)--(?:nproc[-_]per[-_]node|tensor[-_]parallel[-_]size)[ =]([0-9]{1,3})\b")
-_AT_MOST = r"\b(?:at most|(?:less|fewer|no more|not more) than|under) [0-9][0-9.]* ?(?:[mgt]i?b|cores?|v?cpus?|gpus?)\b"
-_LIMIT = re.compile(_AT_MOST)
-# Needs that no pattern here can turn into a demand or a term. Passing over them would be a silent guess.
-_UNREAD = re.compile(
-    rf"{_AT_MOST}|\bnot (?:on )?(?:an? |the )?(?:nvidia|amd|intel|arm|arm64|mac|macos|linux)\b"
-    r"|\b(?:cuda|rocm|compute capability) [0-9]+(?:\.[0-9]+)?"
-    r"|\b(?:ampere|ada|hopper|blackwell) (?:gpus?|cards?)\b|\b(?!1 )[0-9]+ (?:nodes|machines|servers)\b"
-)
+_PARALLEL = re.compile(r"(?<!\S)--nproc[-_]per[-_]node[ =]([0-9]{1,3})\b")
 
-_NO_GPU = re.compile(r"\b(?:no|without(?: an?)?) gpus?\b|\bcpu[- ]only\b|\bon (?:the |a )?cpus?\b")
+_ON_CPU = re.compile(r"\bcpu[- ]only\b|\bon (?:the |a )?cpus?\b")
 _GPU_WORK = re.compile(
     r"\b(?:(?<!\ba )(?<!the )train|(?:pre)?training|fine[- ]?tun(?:e|ing)|q?lora|inference|llm|diffusion|whisper"
     r"|(?:py)?torch)\b"
@@ -65,12 +58,12 @@ _GPU_ITSELF = re.compile(rf"\b(?:{_GPU}|cuda|rocm|(?:\w+_)?nvenc)\b")
 # What is compiled need not be installed, and does not run.
 _COMPILED = re.compile(r"(?<![.\w])compil(?:e|ing) (?!with\b)([\w.+-]+)|([\w.+-]+) from source\b")
 _CPU_WORK = re.compile(r"\b(?:compil|(?:re)?build|transcod|encod|compress|render|simulat|test|benchmark)[a-z]{0,5}\b")
-_VENDOR = re.compile(r"(?<!not )(?<!not an )\b(nvidia|amd|intel) (?:[0-9.]+ ?gi?b )?gpus?\b")
+_VENDOR = re.compile(r"\b(nvidia|amd|intel) (?:[0-9.]+ ?gi?b )?gpus?\b")
 
 
 def _platform(names: str) -> str:
     """Returns the pattern of a platform where it names the machine, and not the target of a build."""
-    where = r"(?<!not )\bon (?:an? |the )?(?:(?:arm64|amd64|linux) )?"
+    where = r"\bon (?:an? |the )?(?:(?:arm64|amd64|linux) )?"
     return rf"{where}(?:{names})(?![\w.-]*\w)|\b(?:{names}) (?:machine|node|box|server)\b"
 
 
@@ -93,12 +86,10 @@ _ARGUMENT = re.compile(r" (?:-\w|(?:all|build|check|install|test)\b|[\w/]+\.[a-z
 class Stated:
     """The needs that a description states.
 
-    `is_requirement`: it is nothing else. `possible_model`: a word that is a model if an engine has it.
-    `wants_gpu`: None if the words do not say.
+    `possible_model`: a word that is a model if an engine has it. `wants_gpu`: None if the words do not say.
     """
 
     requirement: PlacementRequirement | None = None
-    is_requirement: bool = False
     model: Model | None = None
     possible_model: str = ""
     context: int = 0
@@ -108,7 +99,7 @@ class Stated:
     wants_gpu: bool | None = None
     is_cpu_work: bool = False
     compiles: bool = False
-    may_name_gpus: bool = False
+    prose: str = ""
     unread: tuple[str, ...] = ()
 
     @property
@@ -117,12 +108,8 @@ class Stated:
         return not (any(needs) or self.is_cpu_work) and self.wants_gpu is None
 
 
-def stated_in(description: str) -> Stated:
-    """Reads a description. Raises CapabilityError if it is meant as a requirement, but is not a valid one."""
-    whole = _as_requirement(description.strip())
-    if whole is not None:
-        return Stated(requirement=whole, is_requirement=True)
-    text = " ".join(description[:_MAX_READ].split())
+def stated_in(text: str, *, runs_a_model: bool) -> Stated:
+    """Reads one line. `runs_a_model`: its keywords say so. Raises CapabilityError for an invalid term in it."""
     found = () if _COMMAND_LINE.search(text) else _TERM.finditer(text)
     terms = [match[0] for match in found if match[1] is None or lookup(match[1]) is not None]
     for term in terms:
@@ -132,31 +119,39 @@ def stated_in(description: str) -> Stated:
     terms += [term for term, pattern in _IMPLIED_TERMS.items() if pattern.search(lower)]
     running = _COMPILED.sub("", lower)
     is_for_gpus = _GPU_ITSELF.search(lower) or _GPU_WORK.search(running)
-    wants_gpu = False if _NO_GPU.search(lower) else True if is_for_gpus else None
+    wants_gpu = False if _ON_CPU.search(lower) else True if is_for_gpus else None
+    (context, of_context), prose = context_in(lower), prose_of(text)
+    flags = [found[0] for found in _PARALLEL.finditer(lower)] + ["--model"] * (model is not None)
+    # The pattern of a context matches only the end of a flag such as `--max-model-len`.
+    flags += [word for word in lower.split() if of_context and of_context.split()[0] in word]
+    unread = unread_in(text, prose, " ".join((of_context, *flags)), model, runs_a_model=runs_a_model)
     return Stated(
         requirement=parse_requirement(", ".join(dict.fromkeys(terms))) if terms else None,
         model=model,
         possible_model=possible_model_in(text),
-        context=context_in(lower),
-        demand=demand_in(_NO_GPU.sub("", lower)) or None,
+        context=context,
+        demand=demand_in(_ON_CPU.sub("", lower)) or None,
         tools=_tools(running),
         backends=tuple(_BACKEND.findall(lower)),
         wants_gpu=wants_gpu,
         is_cpu_work=_CPU_WORK.search(lower) is not None,
         compiles=running != lower,
-        may_name_gpus=GPU_NAME.search(prose_of(text)) is not None,
-        unread=(*_UNREAD.findall(prose_of(text)), *other_models_in(text)),
+        prose=prose,
+        unread=(*other_models_in(text), *unread, *_amounts(with_digits(lower).replace(of_context or "\0", " "))[1]),
     )
 
 
-def prose_of(description: str) -> str:
+def prose_of(text: str) -> str:
     """Returns the words in lower case, up to the first option or script of a command line."""
-    text = " ".join(description[:_MAX_READ].lower().split())
-    return with_digits(_COMMAND_LINE.split(text, maxsplit=1)[0])
+    return with_digits(_COMMAND_LINE.split(text.lower(), maxsplit=1)[0])
 
 
-def _as_requirement(text: str) -> PlacementRequirement | None:
-    """Returns the requirement if the whole text is one. A bare word parses too, so it must be a well-known label."""
+def as_requirement(text: str) -> PlacementRequirement | None:
+    """Returns the requirement if the whole text is one. A bare word parses too, so it must be a well-known label.
+
+    Raises:
+        CapabilityError: the text is meant as a requirement, but is not a valid one.
+    """
     first = _KEY.match(text)
     if first is None:
         return None
@@ -175,11 +170,8 @@ def _as_requirement(text: str) -> PlacementRequirement | None:
 
 def demand_in(text: str) -> Demand:
     """Returns the amounts in a lower-case text."""
-    text, memory = _LIMIT.sub("", with_digits(text)), {"ram": 0, "gpu": 0}
-    for match in _AMOUNT.finditer(text):
-        if kind := _kind_of_memory(text[: match.start()], text[match.end() :]):
-            unit = match[2].upper() + {"b": "B"}.get(match[3], "iB")
-            memory[kind] = int(float(match[1].replace(",", ".")) * UNITS[unit] / MEBIBYTE)
+    text = AT_MOST.sub("", with_digits(text))
+    memory = {"ram": 0, "gpu": 0} | _amounts(text)[0]
     counts = [match[1] for match in _GPUS.finditer(text) if not _JOINING.search(match[0], len(match[1]))]
     gpus = next(map(count_of, counts + _PARALLEL.findall(text)), 0)
     cores = _CORES.search(text)
@@ -191,6 +183,22 @@ def demand_in(text: str) -> Demand:
         if gpus and re.search(r"\b(?:total|together)\b", text)
         else memory["gpu"],
     )
+
+
+def _amounts(text: str) -> tuple[dict[str, int], list[str]]:
+    """Returns the MiB of each kind of memory, the largest if there are several, and the amounts that are not used."""
+    text, found = AT_MOST.sub("", text), list[tuple[int, str, str]]()
+    for match in _AMOUNT.finditer(text):
+        unit = match[2].upper() + {"b": "B"}.get(match[3], "iB")
+        mb = int(float(match[1].replace(",", ".")) * UNITS[unit] / MEBIBYTE)
+        kind = _kind_of_memory(text[: match.start()], text[match.end() :])
+        # `30m` is more often a time, and `1t` the size of a model. `A100 80GB` is read with the names of GPUs.
+        if kind or (
+            (match[3] or match[2] == "g") and not GPU_NAME.search(" ".join(text[: match.start()].split()[-2:]))
+        ):
+            found.append((mb, kind, match[0]))
+    memory = {kind: mb for mb, kind, _ in sorted(found) if kind}
+    return memory, [words for mb, kind, words in found if memory.get(kind) != mb]
 
 
 def _kind_of_memory(before: str, after: str) -> str:

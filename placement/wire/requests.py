@@ -34,6 +34,7 @@ from .model_fields import context_length, model_from_plain
 MAX_TEXT = 16 << 10
 MAX_LIST = 64
 MAX_NAME = 1024
+MAX_WORDS = 256
 _MAX_MB = 1 << 40
 # Limit of cached texts. Programs repeat a few tasks, and parsing one costs about as much as placing it.
 _MAX_CACHED = 256
@@ -113,6 +114,9 @@ _TASK = fields(
         "memory_request_mb": amount_mb,
         "context_tokens": context_length,
         "model": model_from_plain,
+        "command": list_of(_text, max_items=MAX_WORDS).described(
+            "the words of a command of ollama, llama-server or vllm"
+        ),
         "prefers_turboquant": flag,
         "preferred_backends": _names,
         "requirement": requirement_of,

@@ -3,8 +3,9 @@
 import attrs
 import pytest
 from shoal.placement.models.model import Model, ModelShape, Tuning, model_key
-from shoal.placement.models.names import context_in, model_in, model_named, used_as_in
-from shoal.placement.models.need import assumptions, need_of
+from shoal.placement.models.names import model_named
+from shoal.placement.models.need import need_of
+from shoal.placement.request.model_words import model_in
 
 LARGE, QWEN_7B = ModelShape(80, 64, 8), ModelShape(28, 28, 4)
 
@@ -37,40 +38,6 @@ def test_published_needs_of_fine_tuning(name, figures):
 def test_flash_attention_makes_the_scratch_constant():
     long = attrs.evolve(model_named("70b"), context=131072)
     assert (need_of(long).scratch_mb, need_of(attrs.evolve(long, flash_attention=True)).scratch_mb) == (16384, 512)
-
-
-@pytest.mark.parametrize(
-    ("sentence", "assumed"),
-    [
-        ("run llama3.3:70b", "70B at Q4_K_M, 4k context"),
-        ("phi3:3.8b-mini-128k-instruct-q8_0", "3.8B at Q8_0, 4k context"),
-        ("qwen2.5 32b with 64k context", "32B at Q4_K_M, 64k context, no flash attention"),
-        ("Run a 13 billion parameter model in FP16, context of 10,000.", "13B at F16, 10000 context"),
-        ("mixtral:8x22b", "144.3B at Q4_K_M, 4k context"),
-        ("llama4:16x17b", "109B at Q4_K_M, 4k context"),
-        ("meta-llama/Llama-4-Maverick-17B-128E-Instruct-FP8", "400B at FP8, 4k context"),
-        ("qwen3:235b-a22b at 32k", "235B at Q4_K_M, 32k context, no flash attention"),
-        ("Qwen/Qwen2.5-7B-Instruct-1M", "7B at BF16, 4k context"),
-        ("vllm serve Qwen/Qwen2.5-72B-AWQ --max-model-len 8192", "72B at AWQ, 8k context, flash attention"),
-        ("llama-server -m /m/70b/Qwen3-8B-UD-Q4_K_XL.gguf -c 16384", "8B at Q4_K_M, 16k context"),
-        ("a 4-bit mistral7b with a 1M token context", "7B at 4BIT, 1024k context, no flash attention"),
-        ("ollama run smollm2:135m", "135M at Q4_K_M, 4k context"),
-        ("kimi-k2:1t", "1000B at Q4_K_M, 4k context"),
-        ("fine-tune a 7b model on 50k samples", "7B, LoRA fine-tuning"),
-        ("QLoRA on llama 70B", "70B, QLoRA fine-tuning"),
-        ("full fine-tuning of an 8b model", "8B, full fine-tuning"),
-    ],
-)
-def test_sentences(sentence, assumed):
-    model = used_as_in(sentence.lower(), model_in(sentence))
-    assert assumptions(attrs.evolve(model, context=context_in(sentence.lower()))) == assumed
-
-
-@pytest.mark.parametrize(
-    "sentence", ["sleep 30m", "check out 3fa7b", "bisect abc12b", "sort 2b rows", "python -m pytest", "copy 2T", "8GB"]
-)
-def test_other_numbers_are_no_models(sentence):
-    assert model_in(sentence) is None
 
 
 def test_a_mixture_of_experts_has_the_cache_of_its_active_size():

@@ -1,0 +1,109 @@
+"""Reads a model from a sentence: its name, its context, its engine, and if it is tuned.
+
+Used by `words` and `described`. The commands of engines are read by `commands`.
+"""
+
+from __future__ import annotations
+
+import re
+
+import attrs
+
+from ..models.model import Engine, Model, Tuning
+from ..models.names import NUMBER, SIZE, TOKENS, model_named, quantisation_in, read_tokens
+from ..models.need import USUAL_QUANTISATION
+from .folding import words_of
+from .unread import NOT_OF_WEIGHTS
+
+_ENGINES = {
+    "vllm": Engine.VLLM,
+    **dict.fromkeys(("llama cpp", "llama cli", "llama server"), Engine.LLAMA_CPP),
+    "ollama": Engine.OLLAMA,
+}
+
+_CONTEXTS = (
+    re.compile(rf"(?<![\w.-]){TOKENS}[- ](?:tokens?[- ](?:of )?)?(?:context|ctx)\b"),
+    re.compile(
+        rf"(?:\bcontext|[-_ ]ctx|max.model.len|(?<!\S)-c)(?:[-_ ](?:length|size|window))?(?: of)?[ =:]+{TOKENS}\b"
+    ),
+    re.compile(r"(?<!\S)([0-9]{1,4})(k) tokens\b"),
+    re.compile(r"\bwith ([0-9]{4,7})() tokens(?:,|$)"),
+    re.compile(r"(?<!\S)(2|4|8|16|32|64|128|256|512)(k)(?:,|$)"),
+)
+
+_TUNINGS = (
+    (Tuning.QLORA, re.compile(r"\bq-?lora\b")),
+    (Tuning.FULL, re.compile(r"\bfull(?:y|[- ]parameter)? (?:fine|sft|train)|\bpre-?train|\bfrom scratch|\(full\)")),
+    (Tuning.FULL, re.compile(r"\b(?:tun(?:e|ing)|train(?:ing)?) all (?:the )?(?:parameters|weights)\b")),
+    # LoRA is what most people mean by fine-tuning. The answer says that it was assumed.
+    (Tuning.LORA, re.compile(r"\bfine[- ]?tun(?:e|ing)\b|(?<![\w-])lora\b(?! adapter)|^train(?:ing)?\b|\btrain an?\b")),
+    (Tuning.LORA, re.compile(r"(?<!\S)(?:sft|dpo|grpo) (?:on|of|train)")),
+)
+
+_SPELLED_SIZE = re.compile(rf"\b({NUMBER})[- ](?:billion|b\b)", re.IGNORECASE)
+_WORD = re.compile(r"[\w./:@+-]+")
+_NAMED = re.compile(r"(?:\bollama pull|--model)[ =]([\w./][\w./:@+-]*)", re.IGNORECASE)
+_RUN = re.compile(r"\b(?:run|serve|load|chat with) ([\w][\w./:@+-]*)", re.IGNORECASE)
+_NO_FAMILY = frozenset(("a", "an", "the", "my", "of", "on", "with", "for", "run", "serve", "tune", "train", "local"))
+_COUNTED = frozenset(("rows", "records", "tokens", "lines", "samples", "events"))
+
+
+def context_in(text: str) -> tuple[int, str]:
+    """Returns the context length that a lower-case sentence gives, and its words; 0 if it gives none."""
+    found = next((match for pattern in _CONTEXTS if (match := pattern.search(text))), None)
+    return (0, "") if found is None else (read_tokens(found[1] + found[2]) or 0, found[0])
+
+
+def model_in(sentence: str) -> Model | None:
+    """Returns the model that a sentence names, by its size or behind `--model`."""
+    sentence = _SPELLED_SIZE.sub(r"\1b", sentence)
+    words = [word.rstrip(".:") for word in _WORD.findall(sentence)]
+    for before, word, after in zip(["", *words], words, [*words[1:], ""], strict=False):
+        if _has_size(word, after.lower()):
+            is_bare = SIZE.fullmatch(word.lower()) is not None
+            has_family = is_bare and before[:1].isalpha() and before.lower().rpartition("-")[2] not in _NO_FAMILY
+            return quantised_as_in(model_named(f"{before}:{word}" if has_family else word), sentence.lower())
+    named = _NAMED.search(sentence)
+    return None if named is None else quantised_as_in(model_named(named[1]), sentence.lower())
+
+
+def other_models_in(sentence: str) -> list[str]:
+    """Returns the words with a model's size, except for the model that `model_in` takes."""
+    words = [word.rstrip(".:") for word in _WORD.findall(_SPELLED_SIZE.sub(r"\1b", sentence))]
+    sized = [word for word, after in zip(words, [*words[1:], ""], strict=False) if _has_size(word, after.lower())]
+    return [word for word in sized[1:] if model_named(word).parameters != model_named(sized[0]).parameters]
+
+
+def possible_model_in(sentence: str) -> str:
+    """Returns the word behind `run` or `serve`, or "". It is a model only if an engine in the cluster has it."""
+    match = _RUN.search(sentence)
+    return "" if match is None else match[1]
+
+
+def _has_size(word: str, after: str) -> bool:
+    """Returns True if the word has a model's size. `30m` and `2t` are more often a time and a disk."""
+    units = {size[3] for size in SIZE.finditer(word.lower().rpartition("/")[2])}
+    if "b" in units:
+        return after not in _COUNTED
+    is_name = re.search(r"[a-zA-Z][\w.]*(?::[0-9.]+[mt]|-[0-9]{2,3}M)\b", word) is not None
+    return bool(units) and (is_name or after.startswith(("model", "param")))
+
+
+def quantised_as_in(model: Model, sentence: str) -> Model:
+    """Applies a quantisation that stands beside the name. The name then shows it, as it is another file."""
+    quantisation = quantisation_in(NOT_OF_WEIGHTS.sub(" ", sentence.replace(model.name.lower(), " ")))
+    if not quantisation:
+        return model
+    name = model.name if quantisation == USUAL_QUANTISATION else f"{model.name}-{quantisation.lower()}"
+    return attrs.evolve(model, name=name, quantisation=quantisation)
+
+
+def used_as_in(sentence: str, model: Model, engine: Engine | None = None) -> Model:
+    """Returns the model with the use that a lower-case sentence describes: fine-tuning, and its engine."""
+    tuning = model.tuning or next((method for method, pattern in _TUNINGS if pattern.search(sentence)), None)
+    words = f" {words_of(sentence.replace(model.name.lower(), ' ') if model.name else sentence)} "
+    engine = engine or model.engine or next((known for name, known in _ENGINES.items() if f" {name} " in words), None)
+    is_unquantised = engine is Engine.VLLM and not (model.quantisation or model.weights_mb)
+    return attrs.evolve(
+        model, tuning=tuning, engine=engine, quantisation="BF16" if is_unquantised else model.quantisation
+    )

@@ -1,0 +1,44 @@
+"""Finds what looks like a need in a description, but is not read. Passing over it would be a silent guess.
+
+Used by `words`. It only knows forms, so it errs towards a warning.
+"""
+
+from __future__ import annotations
+
+import re
+
+from ..models.model import Model
+
+AT_MOST = re.compile(r"\b(?:at most|(?:less|fewer) than|under) [0-9][0-9.]* ?(?:[mgt]i?b|cores?|v?cpus?|gpus?)\b")
+_NEED = re.compile(
+    rf"{AT_MOST.pattern}|\b(?:cuda|rocm|compute capability) [0-9]+(?:\.[0-9]+)?"
+    r"|\b(?:ampere|ada|hopper|blackwell) (?:gpus?|cards?)\b|\b(?!1 )[0-9]+ (?:nodes|machines|servers)\b"
+)
+_CACHE = (
+    r"\b[a-z]{0,5}[0-9][\w-]{0,8} (?:kv|(?:kv[- ])?cache)\b|\b(?:kv|cache) (?:(?:in|at|as|of|type) )?[a-z]{0,5}[0-9]\w*"
+)
+NOT_OF_WEIGHTS = re.compile(rf"{_CACHE}|(?<!\S)-[\w-]+[ =]\S+")
+"""Finds words in which a type such as `fp8` is not that of the weights: those about the cache, and a flag's value."""
+_OF_A_MODEL = re.compile(rf"{_CACHE}|(?<!\S)[0-9]+ ?k\b")
+_FLAG = re.compile(r"(?<!\S)--?[a-zA-Z][\w.-]*")
+# A tag of ollama, a repository of Hugging Face, a file of weights, or a name with a version such as `qwen2.5`.
+_MODEL = re.compile(
+    r"(?<![^\s=])(?:[a-z][\w.-]+:[a-z0-9][\w.-]*|[\w.-]+/(?=[\w.-]*[0-9])[A-Za-z][\w.]*-[\w.-]+|\S+\.(?:gguf|safetensors)"
+    r"|(?P<versioned>[A-Za-z]{3,}-?[0-9][\w.-]*))(?=[\s,;)]|$)"
+)
+
+
+def unread_in(text: str, prose: str, read: str, model: Model | None, *, runs_a_model: bool) -> list[str]:
+    """Returns the needs, models and flags in a text.
+
+    `prose`: its part before a command line. `read`: the words that were used, in lower case. `model`: the one that was
+    found. `runs_a_model`: keywords say that there should be one.
+    """
+    name, is_sought = "" if model is None else model.name.lower(), runs_a_model and model is None
+    models = [found[0].rstrip(".") for found in _MODEL.finditer(text) if is_sought or not found["versioned"]]
+    return [
+        *_NEED.findall(prose),
+        *(word for word in models if word.lower() not in name),
+        *(words for words in _OF_A_MODEL.findall(prose) if name and words not in read),
+        *(flag for flag in _FLAG.findall(text) if flag.lower() not in read.replace("=", " ").split()),
+    ]
