@@ -1,7 +1,8 @@
 """Measures queries over the local socket: three constraints on 64 nodes with 60 labels each. Prints JSON.
 
 Run: `python tests/bench/socket_queries.py [queries] [--serf]`. The view does not change, as between two packets of
-gossip. `--serf` also starts 64 agents of serf on loopback, and asks one of them for the member with a tag.
+gossip. `--serf` measures something else: 16 live agents of shoal and 16 of serf on loopback, and one of each is asked
+for the member with a label. Both are asked with bare msgpack on a kept connection, and shoal also through `Client`.
 """
 
 import argparse
@@ -13,6 +14,7 @@ import random
 import socket
 import statistics
 import subprocess
+import sys
 import tempfile
 import time
 from functools import partial
@@ -22,6 +24,7 @@ import msgpack
 from fleet import free_ports
 
 NODES = 64
+LIVE_NODES = 16
 LABELS = 60
 CALLS = {
     "version": {},
@@ -86,15 +89,47 @@ def serve(path):
     trio.run(Server(api_for(Backend(view, Subscriptions())), open_listener(path, "")).run)
 
 
+def started(stack, command):
+    agent = stack.enter_context(subprocess.Popen(command, stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL))
+    stack.callback(agent.kill)
+
+
+def shoal_queries(stack, directory):
+    """Starts the agents of shoal, and returns two functions that ask for one member by its label."""
+    from shoal.agent.client.client import Client
+    from shoal.agent.client.frames import REQUEST_BYTES, decode, encode
+
+    ports = free_ports(LIVE_NODES)
+    for number, port in enumerate(ports):
+        flags = [f"--name=n{number}", f"--label=rack=r{number}", f"--bind=127.0.0.1:{port}"]
+        flags += [f"--socket={directory}/{number}.sock", f"--join=127.0.0.1:{ports[0]}"]
+        started(stack, [sys.executable, "-m", "shoal.agent.cli", "run", *flags])
+    wait = ["wait", f"--socket={directory}/0.sock", f"--members={LIVE_NODES}", "--matching=rack", "--timeout=2m"]
+    subprocess.run([sys.executable, "-m", "shoal.agent.cli", *wait], check=True, capture_output=True)
+    sock = stack.enter_context(socket.socket(socket.AF_UNIX))
+    sock.connect(f"{directory}/0.sock")
+    replies, arguments = stack.enter_context(sock.makefile("rb")), {"requirement": "rack=r7", "labels": False}
+
+    def reply():
+        return decode(replies.read(int.from_bytes(replies.read(4), "little")))
+
+    def bare():
+        sock.sendall(encode({"id": 1, "call": "find", "args": arguments}, REQUEST_BYTES))
+        return reply()["ok"]
+
+    reply()  # the greeting
+    by_client = partial(stack.enter_context(Client(f"{directory}/0.sock")).call, "find", arguments)
+    assert len(bare()["nodes"]) == len(by_client()["nodes"]) == 1
+    return {"shoal": bare, "shoal_by_client": by_client}
+
+
 def serf_query(stack):
     """Starts the agents of serf, and returns a function that asks for one member by its tag."""
-    ports = free_ports(2 * NODES)
-    for number in range(NODES):
+    ports = free_ports(2 * LIVE_NODES)
+    for number in range(LIVE_NODES):
         flags = [f"-node=n{number}", f"-tag=rack=r{number}", f"-bind=127.0.0.1:{ports[2 * number]}"]
         flags += [f"-rpc-addr=127.0.0.1:{ports[2 * number + 1]}", f"-retry-join=127.0.0.1:{ports[0]}"]
-        agent = subprocess.Popen(["serf", "agent", "-retry-interval=1s", *flags], stdout=subprocess.DEVNULL)
-        stack.enter_context(agent)
-        stack.callback(agent.kill)
+        started(stack, ["serf", "agent", "-retry-interval=1s", *flags])
     time.sleep(10)  # until the news of the joins has died down
     sock, replies = stack.enter_context(socket.create_connection(("127.0.0.1", ports[1]))), msgpack.Unpacker(raw=True)
 
@@ -107,7 +142,7 @@ def serf_query(stack):
         return reply[-1]
 
     ask("handshake", {"Version": 1}, 1)
-    assert len(ask("members-filtered", {}, 2)[b"Members"]) == NODES
+    assert len(ask("members-filtered", {}, 2)[b"Members"]) == LIVE_NODES
     query = partial(ask, "members-filtered", {"Tags": {"rack": "r7"}}, 2)
     assert len(query()[b"Members"]) == 1
     return query
@@ -135,6 +170,13 @@ def figures(times, floor):
     return {"p50_us": round(quantiles[49], 1), "p99_us": round(quantiles[98], 1), "ratio": round(ratio, 2)}
 
 
+def beside_serf(queries):
+    with tempfile.TemporaryDirectory() as directory, contextlib.ExitStack() as stack:
+        times = measure({**shoal_queries(stack, directory), "serf": serf_query(stack)}, queries)
+    found = {name: figures(taken, times["serf"]) for name, taken in times.items()}
+    print(json.dumps({"nodes": LIVE_NODES, "queries": queries, "socket": found}))
+
+
 def main():
     from shoal.agent.client.client import Client
 
@@ -143,15 +185,18 @@ def main():
     parser.add_argument("--serf", action="store_true")
     given = parser.parse_args()
     queries = given.queries
+    if given.serf:
+        beside_serf(queries)
+        return
     with tempfile.TemporaryDirectory() as directory:
         path = str(Path(directory) / "api.sock")
         server = multiprocessing.get_context("spawn").Process(target=serve, args=(path,), daemon=True)
         server.start()
         while not Path(path).exists():
             time.sleep(0.01)
-        with Client(path) as client, contextlib.ExitStack() as stack:
+        with Client(path) as client:
             calls = {name: partial(client.call, name.split("_")[0], args) for name, args in CALLS.items()}
-            times = measure(calls | ({"serf_one_by_tag": serf_query(stack)} if given.serf else {}), queries)
+            times = measure(calls, queries)
         server.terminate()
         server.join()
     found = {name: figures(taken, times["version"]) for name, taken in times.items()}
