@@ -70,15 +70,18 @@ class ServerConnection(BaseConnection):
         due = trio.current_time() + FIRST_SECONDS
         with trio.CancelScope(deadline=due) as waiting:
             while data := await self._receive():
-                # The limit applies only while the client has to send something.
-                waiting.deadline = math.inf
+                # The limit applies only while the client has to send something. Usually there is none, and setting
+                # a deadline costs as much as parsing the request.
+                if due < math.inf:
+                    waiting.deadline = math.inf
                 self._reader.feed(data)
                 if await self._answer_all(nursery):
                     due = math.inf
                 if self._reader.pending:
                     due = min(due, trio.current_time() + FRAME_SECONDS)
                 self._account_unparsed(self._reader.pending)
-                waiting.deadline = due
+                if due < math.inf:
+                    waiting.deadline = due
         if waiting.cancelled_caught:
             self._api.count("slow requests")
             raise DeadlinePassed(
