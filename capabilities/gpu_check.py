@@ -27,8 +27,8 @@ from .values.labels import lookup
 from .values.values import CapValue
 
 __all__ = [
-    "PROBES", "Activity", "Condition", "Fault", "GpuLook", "GpuProcess", "GpuUser", "Power", "activity", "look",
-    "measure", "power", "signs", "vitals_of", "with_gpus",
+    "PROBES", "Activity", "Condition", "Fault", "GpuLook", "GpuProcess", "GpuUser", "Power", "activity", "lacks_links",
+    "look", "measure", "power", "signs", "vitals_of", "with_gpus",
 ]  # fmt: skip
 
 PROBE_SECONDS = nvidia.NVML_SECONDS + 5.0
@@ -54,14 +54,20 @@ def _measure(probe: ProbeRun, gpus: Sequence[DetectedGpu]) -> dict[str, Detected
     found = [amd.measured(probe, gpu) for gpu in gpus if gpu.vendor == "amd" and gpu.free_mb is not None]
     if any(gpu.free_mb is None for gpu in found):
         return None
-    if expected := {gpu.identity: gpu for gpu in gpus if gpu.source == "NVML"}:
+    if expected := {gpu.identity for gpu in gpus if gpu.source == "NVML"}:
         from .probes.gpu.nvml_session import survey
 
         with contextlib.suppress(NvmlFault), nvidia.session(probe):
-            survey(probe, links=len(expected) > 2 and any(gpu.links is None for gpu in expected.values()))
-        if {gpu.identity for gpu in probe.gpus} != expected.keys():
+            survey(probe, links=lacks_links(gpus))
+        if {gpu.identity for gpu in probe.gpus} != expected:
             return None
     return {gpu.identity: gpu for gpu in (*found, *probe.gpus)}
+
+
+def lacks_links(gpus: Sequence[DetectedGpu]) -> bool:
+    """Returns True if `measure` would read the links. Between fewer than three cards there is nothing to choose."""
+    cards = [gpu for gpu in gpus if gpu.source == "NVML"]
+    return len(cards) > 2 and any(gpu.links is None for gpu in cards)
 
 
 def power(gpus: Sequence[DetectedGpu], reader: Reader | None = None, facades: Facades | None = None) -> Power:

@@ -9,7 +9,9 @@ Used by `fit`, and by `wording` for the reason.
 from __future__ import annotations
 
 import functools
+import math
 from collections.abc import Mapping, Sequence
+from itertools import accumulate, compress
 
 from .stock import GpuPool
 
@@ -19,6 +21,10 @@ MAX_LINKED = 32
 _ZERO, _HIGHEST = ord("0"), ord("~")
 # Limit of cached choices. A cluster has few kinds of machines, and each has a few hundred states.
 _MAX_CACHED = 4096
+# Weights in the value of a set. Each outweighs any sum of the next: a job's use, links, a desktop's use, lost links.
+_USED, _LINK, _TOUCHED = 1 << 42, 1 << 24, 1 << 17
+# Limit of the steps of one search, which then gives the best set so far. It keeps a forged section cheap.
+_MAX_STEPS = 400
 
 
 def links_text(scores: Mapping[tuple[int, int], int]) -> str:
@@ -46,29 +52,38 @@ def best_of(gpus: Sequence[GpuPool], count: int) -> list[GpuPool]:
 
 @functools.lru_cache(_MAX_CACHED)
 def _best(links: str, gpus: tuple[tuple[int, tuple[int, int]], ...], count: int) -> tuple[int, ...]:
-    """Grows a set from each GPU by its best neighbour, and returns the places of the best of these sets.
+    """Returns the places of the best set, by branch and bound. Trying all sets would take 12 870 steps for 8 of 16."""
+    table = _table(links)
+    numbers = [min(number, MAX_LINKED) for number, _ in gpus]
+    rows = [[table[one][other] for other in numbers] for one in numbers]
+    idle = [not used for _, (used, _) in gpus]
+    # What a GPU costs by itself: somebody's use of it, and the links that the idle GPUs lose with it.
+    alone = [
+        -_USED * used - _TOUCHED * touched - sum(compress(row, idle))
+        for row, (_, (used, touched)) in zip(rows, gpus, strict=True)
+    ]
+    # The most that a GPU can gain from so many further members. Each end of a link counts half of it.
+    hopes = [[0, *accumulate(sorted(row, reverse=True)[: count - 1])] for row in rows]
+    best: tuple[float, tuple[int, ...]] = -math.inf, ()
+    steps = _MAX_STEPS
 
-    Trying all sets would take 12 870 steps for 8 of 16. Links form groups within groups, for which this is as good.
-    """
-    table, places = _table(links), range(len(gpus))
-    rows = [[table[min(one, MAX_LINKED)][min(other, MAX_LINKED)] for other, _ in gpus] for one, _ in gpus]
-    heavy, light = zip(*(use for _, use in gpus), strict=True)
-    # What the idle GPUs lose with each one. Within a set, the links among its members are the same for equal sets.
-    ties = [sum([link for link, used in zip(row, heavy, strict=True) if not used]) for row in rows]
-    order = sorted(places, key=lambda at: (light[at], ties[at]))
+    def grow(members: tuple[int, ...], value: int, gains: list[int], rest: list[int]) -> None:
+        nonlocal best, steps
+        steps -= 1
+        missing = count - len(members)
+        ranked = sorted([(-gains[at] - _LINK // 2 * hopes[at][missing - 1], at) for at in rest])
+        bounds, rest = [-bound for bound, _ in ranked], [at for _, at in ranked]
+        for place, at in enumerate(rest[: len(rest) - missing + 1]):
+            if steps < 0 or value + sum(bounds[place : place + missing]) <= best[0]:
+                return
+            if missing == 1:
+                best = value + gains[at], (*members, at)
+            else:
+                more = [gain + _LINK * link for gain, link in zip(gains, rows[at], strict=True)]
+                grow((*members, at), value + gains[at], more, rest[place + 1 :])
 
-    def grown(first: int) -> tuple[int, int, int, int, tuple[int, ...]]:
-        members, gains, inner = [first], rows[first], 0
-        rest = [at for at in order if at != first]
-        while len(members) < count:
-            best = min([(heavy[at], -gains[at], place) for place, at in enumerate(rest)])
-            members.append(added := rest.pop(best[2]))
-            inner += best[1]
-            gains = [gain + link for gain, link in zip(gains, rows[added], strict=True)]
-        used, touched, lost = (sum([each[at] for at in members]) for each in (heavy, light, ties))
-        return used, inner, touched, lost, tuple(sorted(members))
-
-    return min(map(grown, places))[-1]
+    grow((), 0, alone, list(range(len(gpus))))
+    return best[1]
 
 
 @functools.lru_cache(64)

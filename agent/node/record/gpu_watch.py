@@ -72,9 +72,15 @@ class GpuWatch:
             with trio.move_on_after(WAIT_SECONDS):
                 await self._measured.wait()
 
+    async def _read_links(self) -> None:
+        """Measures at once after a new card has appeared, so that other nodes learn of its links."""
+        if gpu_check.lacks_links(self._inventory().answering):
+            await self._measure()
+
     async def run(self) -> None:
         pauses: Iterator[float] = chain(EARLY_SECONDS, repeat(LOOK_SECONDS))
         look_at, pace = trio.current_time() + next(pauses), MEASURE_SECONDS
+        await self._read_links()
         while True:
             # Each question keeps a laptop's GPU awake for longer than `pace`, so it would never fall asleep.
             may_rest = self._power.may_sleep and self._is_idle
@@ -91,6 +97,7 @@ class GpuWatch:
             else:
                 self._bus = self._power.bus
                 await self._look()
+                await self._read_links()
                 pace = max(MEASURE_SECONDS, pace / 2)  # or one slow measurement would be the last
                 look_at = trio.current_time() + (MEASURE_SECONDS if self._inventory().is_in_doubt else next(pauses))
             measured.set()

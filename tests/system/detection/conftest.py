@@ -6,10 +6,9 @@ from fake_nvidia import FakeDriver
 def machine(agents, directory):
     """Starts an agent on a fake driver with these GPUs, and returns both."""
 
-    def machine(*gpus, within=(), **driver):
+    def machine(*gpus, api=None, **driver):
         fake = FakeDriver(directory / "driver", *gpus, **driver)
-        agent = agents("box", detect={"enabled": True, "labels_dir": "", "probes_dir": ""})
-        agent.within = within
+        agent = agents("box", api=api or {}, detect={"enabled": True, "labels_dir": "", "probes_dir": ""})
         return agent.start(**fake.environment).ready(), fake
 
     return machine

@@ -182,3 +182,47 @@ def test_a_record_with_other_gpus_is_the_one_that_a_detection_would_give(on):
         assert gpu_check.with_gpus(one.record, other.gpus, other.gpu_look.labels, ()) == other.record
     named = attrs.evolve(before.record, labels={**before.record.labels, "gpu_name": "ours"})
     assert gpu_check.with_gpus(named, before.gpus[:1], {}, {"gpu_name"}).get("gpu_name") == "ours"
+
+
+def on_the_bus(*buses, **files):
+    given = nvidia(
+        len(buses), **{f"nvmlDeviceGetPciInfo({at})": {"busId": f"0:{bus}:00.0"} for at, bus in enumerate(buses)}
+    )
+    for bus in buses:
+        given |= card(f"0000:{bus}:00.0", "0x10de", "nvidia", **files)
+    return given
+
+
+@pytest.mark.parametrize(
+    ("more", "numbers"),
+    [
+        ({}, [1, 2, 0]),
+        ({"nvml:nvmlDeviceGetComputeMode(0)": 2}, [1, 2, 0]),
+        ({"nvml:nvmlDeviceGetRetiredPagesPendingStatus(0)": 1}, [None] * 3),
+        ({"nvml:nvmlDeviceGetName(0)": {"nvml_error": 15}}, [None] * 2),
+        (card("0000:01:00.0", "0x10de", "nvidia"), [None] * 3),
+        (card("0000:01:00.0", "0x10de", "vfio-pci"), [1, 2, 0]),
+    ],
+)
+def test_numbers_for_cuda_follow_the_bus_and_are_given_only_if_certain(on, more, numbers):
+    assert [gpu.cuda_number for gpu in on(on_the_bus("41", "c1", "0a") | more, gpu_check.look).gpus] == numbers
+
+
+def test_links_are_scored_by_nvlink_else_by_the_bus(on):
+    given = on_the_bus("01", "02", "03", "04") | {"nvml:nvmlDeviceGetP2PStatus(0,2,2)": 0}
+    given["nvml:nvmlDeviceGetTopologyCommonAncestor(0,3)"] = 10
+    for link in (0, 3):
+        given[f"nvml:nvmlDeviceGetNvLinkState(0,{link})"] = 1
+        given[f"nvml:nvmlDeviceGetNvLinkRemotePciInfo(0,{link})"] = {"busId": "00000000:02:00.0"}
+    measured = on(given, gpu_check.measure, on(given, gpu_check.look).gpus)
+    assert dict(measured["GPU-a"].links) == {"GPU-b": 12, "GPU-c": 6, "GPU-d": 4}
+    assert not gpu_check.lacks_links([*measured.values()])
+
+
+@pytest.mark.parametrize(
+    ("control", "status", "power"),
+    [("auto", "suspended", (True, True)), ("auto", "active", (True, False)), ("on", "active", (False, False))],
+)
+def test_sysfs_tells_whether_a_card_sleeps(on, control, status, power):
+    given = on_the_bus("01", **{"power/control": control, "power/runtime_status": status})
+    assert on(given, gpu_check.power, on(given, gpu_check.look).gpus)[:2] == power

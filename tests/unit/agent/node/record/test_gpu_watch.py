@@ -130,3 +130,23 @@ async def test_a_machine_without_gpus_looks_once_and_then_only_for_signs(machine
     machine.now, machine.signs = gpus(0), None
     await trio.sleep(30)
     assert len(record.gpus) == 1
+
+
+async def test_a_laptop_s_idle_gpu_can_fall_asleep_and_is_woken_only_for_a_reason(machine, nursery, autojump_clock):
+    async def asked(seconds):
+        machine.calls.clear()
+        await trio.sleep(seconds)
+        return [name for name in machine.calls if name != "power"]
+
+    machine.power = gpu_check.Power(may_sleep=True, bus=("a",))
+    record = await machine.start(nursery, gpus(4))
+    await trio.sleep(40)
+    assert await asked(60) == ["look"] * 2
+    machine.power = machine.power._replace(sleeps=True)
+    assert (await asked(600), await record.gpus_sleep()) == ([], True)
+    machine.power = machine.power._replace(bus=("a", "b"))
+    assert await asked(600) == ["look"]
+
+    machine.now = gpus(900)
+    await record.measure_gpus()
+    assert (await asked(30)).count("measure") >= 4

@@ -1,0 +1,133 @@
+"""A real agent with the real nvidia-ml-py: what it reads of a driver, and which GPUs it then grants."""
+
+import os
+import subprocess
+import sys
+import urllib.request
+
+import pytest
+from fake_nvidia import EXCLUSIVE, HANGS, LOST, NO_FUNCTION, PROHIBITED, VERSION, FakeDriver, gpu
+from shoal.agent.cli.gpu_trial import _ask_runtime, _judged
+
+
+def rows(agent):
+    return agent.call("gpus")["gpus"]
+
+
+def claim(agent, name, **demand):
+    return agent.call("claim", {"claim_id": name, **demand})
+
+
+def test_cards_slices_and_processes_are_read_through_the_real_binding(machine):
+    slices = [gpu("MIG-a", 40192, instance=1), gpu("MIG-b", 40192, instance=2)]
+    used = gpu(1, used=3000, utilisation=80, processes=[[os.getpid(), 2800]], drawing=[[1, -1]])
+    agent, _ = machine(gpu(0, 15360, name="Tesla T4", reserved=446), used, gpu(2, mig=slices), gpu(3, error=LOST))
+    small, used, *parts = rows(agent)
+    assert (small["model"], small["memory_mb"], [part["id"] for part in parts]) == (
+        "Tesla T4",
+        14914,
+        ["MIG-a", "MIG-b"],
+    )
+    assert [(each["pid"], each["memory_mb"]) for each in used["processes"]] == [(os.getpid(), 2800), (1, None)]
+    assert used["utilisation"] == 80
+    assert claim(agent, "a", gpus=[0])["cuda_numbers"] is None, "CUDA may count the other cards in any way"
+
+
+def test_a_faulty_card_gets_no_work_is_shown_everywhere_and_returns_by_itself(machine, shoal, free_port, eventually):
+    troubles = {"recovery": 1}, {"remap_failed": 1}, {"ecc_errors": 2}, {"retiring": 1}, {"mode": PROHIBITED}
+    well, port = [gpu(number, remap_pending=1) for number in range(6)], free_port()
+    agent, driver = machine(*well, api={"metrics": f"127.0.0.1:{port}"})
+    running = claim(agent, "running", gpus=[0])
+    driver.set(*(card | trouble for card, trouble in zip(well, (*troubles, {}), strict=True)))
+    eventually(lambda: [row["state"] for row in rows(agent)] == ["faulty"] * 5 + ["free"], "the faults")
+
+    assert claim(agent, "a", gpus=1)["gpus"] == [5]
+    assert "5 faulty; GPU 0 needs a reset" in claim(agent, "b", gpus=0.1)["reason"]
+    assert "compute mode is prohibited" in claim(agent, "c", gpus=[4])["reason"]
+    assert agent.call("renew", {"claim_id": "running"})["fence"] == running["fence"]
+    assert "(has bad memory that cannot be remapped)" in shoal("gpus", agent=agent).stdout
+    doctor = shoal("doctor", agent=agent)
+    assert (doctor.returncode, "nvidia-smi --gpu-reset" in doctor.stdout) == (1, True)
+    with urllib.request.urlopen(f"http://127.0.0.1:{port}/metrics") as metrics:
+        assert b'shoal_gpu_faulty{gpu="0",reason="needs a reset"} 1\n' in metrics.read()
+
+    driver.set(*well)
+    eventually(lambda: claim(agent, "d", gpus=4)["gpus"] == [1, 2, 3, 4], "the repaired cards")
+
+
+def test_the_best_cards_are_granted_and_other_nodes_know_why(machine, agents, eventually, shoal):
+    cards = [gpu(number, links=[number ^ 1] * 12) for number in range(6)]
+    cards[0] |= {"used": 500, "utilisation": 95, "processes": [[1, 500]]}
+    agent, _ = machine(*cards)
+    other = agents("other", gossip={"seeds": [agent.address]}).start().ready()
+
+    def explained():
+        return shoal("place", "--gpus", "2", "--explain", agent=other).stdout
+
+    eventually(lambda: "on GPU 2, 3 (linked by NVLink" in explained(), "the links in the other node's view")
+    assert [claim(agent, f"job{at}", gpus=count)["gpus"] for at, count in enumerate((1, 1, 2))] == [[1], [2], [4, 5]]
+
+
+def test_an_exclusive_card_has_one_process(machine):
+    agent, _ = machine(gpu(0, mode=EXCLUSIVE, used=400, processes=[[1, 400]]), gpu(1, mode=EXCLUSIVE))
+    first, second = (claim(agent, name, gpus=0.25) for name in "ab")
+    assert (first["gpus"], first["gpu_share"], second["granted"]) == ([1], 1, False)
+
+
+def test_a_call_that_hangs_or_is_missing_loses_only_its_fact(machine, eventually):
+    cards = gpu(0, recovery=1), gpu(1, ecc_errors=1), gpu(2, remap_failed=1, used=9000)
+    agent, driver = machine(*cards, nvmlDeviceGetFieldValues=HANGS, nvmlDeviceGetRemappedRows=NO_FUNCTION)
+    assert [row["state"] for row in rows(agent)] == ["free", "faulty", "busy"]
+    driver.set(*cards)
+    eventually(lambda: [row["state"] for row in rows(agent)] == ["faulty"] * 3, "the facts, once the calls answer")
+
+
+def test_an_upgrade_of_the_driver_needs_no_restart_of_the_agent(machine, eventually):
+    agent, driver = machine(gpu(0), gpu(1))
+    claim(agent, "running", gpus=1)
+    driver.install(VERSION + 10)
+    eventually(lambda: all(row["state"] == "faulty" for row in rows(agent)), "the mismatch")
+    assert not claim(agent, "a", gpus=1)["granted"]
+
+    driver.set(gpu(0), gpu(1), kernel=VERSION + 10)
+    eventually(lambda: claim(agent, "b", gpus=1)["gpus"] == [1], "the new driver")
+    eventually(lambda: agent.client().show().get("nvidia_driver") == f"{VERSION + 10}.124.06", "its version")
+
+
+def test_a_job_s_memory_is_its_own_and_its_peak_is_told(machine, eventually):
+    agent, driver = machine(gpu(0))
+    claim(agent, "greedy", gpu_memory="10GiB")
+    with subprocess.Popen([sys.executable, "-c", "input()"], stdin=subprocess.PIPE) as job:
+        driver.set(gpu(0, used=14240, processes=[[job.pid, 14240]]))
+        eventually(lambda: rows(agent)[0]["foreign_mb"] == 4000, "the excess")
+        job.communicate(b"\n")
+    assert agent.call("release", {"claim_id": "greedy"})["peak_gpu_memory_mb"] == 14240
+
+
+def test_the_doctor_tries_each_free_card_as_a_job_would(machine, shoal):
+    cards = gpu(0, bus=3), gpu(1, bus=1), gpu(2, bus=2, context_error=46), gpu(3, context_error=-1), gpu(4)
+    agent, driver = machine(*cards)
+    claim(agent, "other", gpus=[4])
+    done = shoal("doctor", "--gpus", agent=agent, **driver.environment)
+    head, _, *lines = done.stdout.splitlines()
+    assert (done.returncode, f"nvidia_driver {VERSION}.124.06" in head) == (1, True)
+    expected = (
+        "ok       CUDA sees only this GPU and opens it, with CUDA_VISIBLE_DEVICES=2 CUDA_DEVICE_ORDER=PCI_BUS_ID",
+        "ok       CUDA sees only this GPU and opens it, with CUDA_VISIBLE_DEVICES=0",
+        "problem  CUDA: cuDevicePrimaryCtxRetain failed with error 46 (CUDA_ERROR_DEVICE_UNAVAILABLE)",
+        "problem  CUDA: it crashed with status 139",
+        "skipped  it is claimed",
+    )
+    assert all(text in line for text, line in zip(expected, lines, strict=True)), done.stdout
+    assert [each["claim_id"] for each in agent.call("claims")["claims"]] == ["other"]
+
+    driver.set(*cards, ignores_variables=1)
+    assert "CUDA should see only GPU-00000000-" in shoal("doctor", "--gpus", agent=agent, **driver.environment).stdout
+
+
+@pytest.mark.parametrize(("identity", "level"), [("GPU-00000000000000b2", "ok"), ("GPU-00000000000000a1", "problem")])
+def test_the_doctor_asks_hip_about_a_card_of_amd(directory, identity, level):
+    driver = FakeDriver(directory / "driver", gpu("GPU-00000000000000a1"), gpu("GPU-00000000000000b2"))
+    seen = _ask_runtime("amd", {**driver.environment, "ROCR_VISIBLE_DEVICES": "GPU-00000000000000b2"})
+    assert _judged({"vendor": "amd", "id": identity}, seen)[0] == level
+    assert _judged({"vendor": "amd", "id": "fff0:e1:00.0"}, seen)[0] == "ok"

@@ -1,0 +1,42 @@
+import pickle
+
+import pytest
+from shoal.agent.client.claim import Claim, received
+from shoal.agent.client.environment import OF_CLAIMS, environment_for
+from shoal.agent.node.gpus import Device, environment
+from shoal.capabilities import DeviceGroup
+
+CLAIM = {"env": {"CUDA_VISIBLE_DEVICES": "GPU-a,GPU-b", "OMP_NUM_THREADS": "4"}, "gpu_uuids": ["GPU-a", "GPU-b"]}
+
+
+def test_numbers_come_with_their_order_and_uuids_stay_at_hand():
+    made = environment_for(CLAIM | {"cuda_numbers": [2, 0]}, {"CUDA_DEVICE_ORDER": "FASTEST_FIRST"})
+    assert (made["CUDA_VISIBLE_DEVICES"], made["CUDA_DEVICE_ORDER"]) == ("2,0", "PCI_BUS_ID")
+    assert made["SHOAL_GPU_UUIDS"] == environment_for(CLAIM | {"cuda_numbers": None}, {})["CUDA_VISIBLE_DEVICES"]
+
+
+def test_another_node_cannot_choose_the_programs_that_run():
+    made = environment_for({"env": {"PATH": "/x", "LD_PRELOAD": "/x.so"}}, {"PATH": "/bin", "HIP_VISIBLE_DEVICES": "1"})
+    assert made == {"PATH": "/bin", "SHOAL_GPU_UUIDS": ""}
+
+
+@pytest.mark.parametrize("vendor", ["nvidia", "amd", "intel"])
+@pytest.mark.parametrize("address", [None, "0000:01:00.0"])
+def test_every_variable_that_an_owner_sets_is_taken(vendor, address):
+    device = Device(0, DeviceGroup(kind="gpu", vendor=vendor), address=address, machine=(vendor, "amd"))
+    assert environment([device]).keys() <= OF_CLAIMS
+
+
+def test_the_user_s_threads_win_and_those_of_an_outer_claim_do_not():
+    outer = {"env": {**environment([]), "OMP_NUM_THREADS": "16"}}
+    assert environment_for(CLAIM, environment_for(outer, {"OMP_NUM_THREADS": "2"}))["OMP_NUM_THREADS"] == "2"
+    assert environment_for(CLAIM, environment_for(outer, {})) == environment_for(CLAIM, {})
+
+
+@pytest.mark.filterwarnings("error")
+def test_the_environment_of_another_node_s_claim_warns_where_it_was_granted():
+    claim = received(Claim(CLAIM, name="there", node_id="2", holder="1"))
+    with pytest.warns(RuntimeWarning, match="the claim is on there"):
+        claim.environ()
+    assert claim.environ({})["SHOAL_GPU_UUIDS"] == "GPU-a,GPU-b"
+    assert pickle.loads(pickle.dumps(claim)).environ() == received(Claim(claim, holder="2")).environ()

@@ -1,0 +1,81 @@
+"""Whose memory is on a GPU. The holder of the claim with the fence N is the process 100 N."""
+
+import pytest
+from shoal.agent.node.claims.claim import Claim
+from shoal.agent.node.claims.memory_owners import MemoryOwners
+from shoal.agent.node.gpus import Device
+from shoal.capabilities import DeviceGroup
+from shoal.capabilities.gpu_check import Condition, GpuUser
+from shoal.placement.resources.stock import foreign_use
+
+ANN, BOB, OLLAMA = 1000, 1001, 900
+
+
+def share(fence, mb, uid=ANN):
+    facts = {"claim_id": str(fence), "holder": "", "ttl": 60, "expires_at": 60}
+    return Claim(**facts, uid=uid, fence=fence, gpus=[0], gpu_milli=100, gpu_memory_mb=mb)
+
+
+def process(pid, mb, uid=ANN, below=None, computes=True):
+    return GpuUser(pid, mb, computes, uid, (pid, 100 * below.fence) if below else (pid,))
+
+
+class Card:
+    def __init__(self, foreign_mb=0):
+        self.owners, self.foreign_mb = MemoryOwners(), foreign_mb
+
+    def see(self, claims, *processes, unlisted=0):
+        used = unlisted + sum(each.memory_mb or 0 for each in processes)
+        group = DeviceGroup(kind="gpu", vram_mb=80_000)
+        for claim in claims:
+            self.owners.held_by(claim, 100 * claim.fence)
+        device = Device(0, group, used_mb=used, condition=Condition(processes=processes))
+        self.foreign_mb = self.owners.foreign(device, claims, self.foreign_mb).memory_mb
+        return self.foreign_mb
+
+
+A, B = share(1, 36_000), share(2, 36_000)
+
+
+@pytest.mark.parametrize("is_still_listed", [True, False])
+def test_memory_that_an_ended_job_frees_late_does_not_stay_foreign(is_still_listed):
+    card, short, long = Card(), process(1, 35_000, below=A), process(2, 35_000, below=B)
+    assert card.see([A, B], short, long) == 0
+    assert (card.see([B], short, long) if is_still_listed else card.see([B], long, unlisted=35_000)) >= 34_000
+    assert card.see([B], long) == 0
+
+
+def test_a_colleague_s_memory_is_foreign_while_it_is_there():
+    card, colleague, job = Card(), process(7, 5000, BOB), process(1, 20_000, below=A)
+    assert [card.see([], colleague), card.see([A], colleague, job), card.see([A], job)] == [5000, 5000, 0]
+    assert card.see([A], job, process(8, 9000, BOB)) == 9000
+    assert card.owners.peak_mb(A) == 20_000
+
+
+def test_a_job_s_excess_does_not_hide_in_another_claim():
+    card = Card()
+    assert card.see([A, B], process(1, 30_000, below=A), process(3, 20_000, below=A)) == 14_000
+    card.see([A, B], process(1, 1000, below=A))
+    assert (card.owners.peak_mb(A), card.owners.peak_mb(B)) == (50_000, None)
+
+
+@pytest.mark.parametrize(("uid", "peak"), [(0, 30_000), (None, 30_000), (OLLAMA, None)])
+def test_a_container_or_daemon_works_for_the_claim_that_came_before_it(uid, peak):
+    card = Card()
+    card.see([A])
+    assert (card.see([A], process(9, 30_000, uid)), card.owners.peak_mb(A)) == (0, peak)
+    assert card.see([B], process(9, 30_000, uid)) == 30_000
+
+
+def test_a_desktop_belongs_to_no_claim():
+    assert Card().see([A], process(9, 500, computes=False)) == 500
+
+
+def test_a_restart_does_not_give_a_colleague_s_memory_to_a_claim():
+    assert Card(foreign_mb=5000).see([A], process(7, 5000, BOB), process(1, 20_000)) == 5000
+
+
+@pytest.mark.parametrize("listed", [(), (process(1, None, below=A),)])
+@pytest.mark.parametrize(("before", "used"), [(0, 30_000), (0, 50_000), (5000, 30_000), (5000, 2000), (5000, 0)])
+def test_without_sizes_the_formula_decides(listed, before, used):
+    assert Card(before).see([A], *listed, unlisted=used) == foreign_use(used, 36_000, before)
