@@ -33,6 +33,8 @@ from .rules.select import Decision
 
 # Limit of nodes to ask for one claim. Each refusal takes a round trip, and shows that the view is out of date.
 TRIES = 8
+# Limit of nodes at which a place waits, unless its group needs more. Each of them costs renewals.
+MAX_LINES = 64
 
 
 class Strategy(enum.StrEnum):
@@ -54,6 +56,13 @@ class Part(NamedTuple):
     node: NodeRecord
     demand: Demand
     copies: int = 1
+
+
+class CandidateNode(NamedTuple):
+    """A node at which to wait. `part` has the copies that fit when it is idle; `room`: those that fit by the view."""
+
+    part: Part
+    room: int
 
 
 def avoiding(options: Options, node_ids: Collection[str]) -> Options:
@@ -82,13 +91,16 @@ def whom_to_ask(decision: Decision, view: View) -> Iterator[Part]:
     return looking_full(decision, view) if decision.node is None else iter((part_on(decision, decision.node),))
 
 
-def looking_full(decision: Decision, view: View) -> Iterator[Part]:
-    """Yields the nodes that lack only amounts that can become free. The seed says which comes first."""
+def looking_full(decision: Decision, view: View, leading: Collection[str] = ()) -> Iterator[Part]:
+    """Yields the nodes that lack only amounts that can become free: the `leading` ones, and then as the seed says."""
     asked = decision.situation
     members = view.index.candidates(view.here).members
     slots = list(compress(count(), selectors(preselected(view.index, asked.task.requirement)[0])))
     first = mix(asked.options.seed, 0) % len(slots) if slots else 0
-    for member in filter(None, map(members.get, (*slots[first:], *slots[:first]))):
+    slots = slots[first:] + slots[:first]
+    if led := {view.index.slot_of.get(node_id) for node_id in leading}:
+        slots.sort(key=lambda slot: slot not in led)
+    for member in filter(None, map(members.get, slots)):
         reasons = reasons_against(member.facts, asked)
         if reasons and all(can_pass(member.facts, reason) for reason in reasons):
             yield part_on(decision, member.facts)
@@ -104,6 +116,31 @@ def room_if_idle(decision: Decision, view: View, copies: int) -> list[Part]:
     """Returns the nodes that could ever fit, each with the copies that it has room for when nothing runs on it."""
     parts = (*(part_on(decision, node) for node in decision.eligible), *looking_full(decision, view))
     return [_with_room(decision, part, copies, is_idle=True) for part in parts]
+
+
+def candidates_for(
+    decision: Decision, view: View, copies: int, strategy: Strategy, kept: Collection[str]
+) -> list[CandidateNode]:
+    """Returns the nodes at which to wait: those with room, best first, then the others; none if no group fits them.
+
+    Of too many, those stay that have room, whose ids are `kept`, or that an idle layout of the group would use.
+    """
+    free = [part_on(decision, node) for node in decision.eligible]
+    room = {part.node.node_id: _with_room(decision, part, copies).copies for part in free[: max(copies, MAX_LINES)]}
+    if copies == 1:
+        parts = (
+            *free[: MAX_LINES // 2],
+            *islice(looking_full(decision, view, kept), MAX_LINES),
+            *free[MAX_LINES // 2 :],
+        )
+        return [CandidateNode(part, room.get(part.node.node_id, 0)) for part in parts[:MAX_LINES]]
+    least = copies if strategy is Strategy.STRICT_PACK else 1
+    idle = [part for part in room_if_idle(decision, view, copies) if part.copies >= least]
+    if not (layout := lay_out(idle, copies, strategy, decision.situation.now)):
+        return []
+    needed = {*kept, *(part.node.node_id for part in layout)}
+    chosen = (part for at, part in enumerate(idle) if at < MAX_LINES or part.node.node_id in needed)
+    return [CandidateNode(part, room.get(part.node.node_id, 0)) for part in chosen]
 
 
 def _with_room(decision: Decision, part: Part, most: int, *, is_idle: bool = False) -> Part:

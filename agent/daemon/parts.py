@@ -122,7 +122,7 @@ class AgentParts:
         reserve, counters = self._config.reserve, tuple(sorted(self._config.resources.items()))
         reserved = {CPUS: reserve.cpus, MEMORY: reserve.memory}
         offer = Offer(counters=counters, reserved=reserved, reserved_gpus=reserve.gpus)
-        claims = self._claims = Claims(self.state, self.clock, self.own_record, offer)
+        claims = self._claims = Claims(self.state, self.clock, self.own_record, offer, by_name=self.keys is not None)
         claims.changed = self.usage_changed
         claims.lost = lambda claim_id: self.roster.claim_lost(claim_id, self.roster.view.here)
         self.has_claims.set()

@@ -18,6 +18,7 @@ from .stock import Holder
 MAX_GPUS = 512
 MAX_SHAPES = 6
 MAX_HOLDERS = 3
+MAX_USERS = 32
 MAX_AMOUNT = 1 << 40
 NAME_BYTES = 64
 _MAX_POOLS = 64
@@ -68,6 +69,8 @@ class Usage(NamedTuple):
     reserved: Amounts = ()
     counters: Amounts = ()
     links: str = ""
+    held: tuple[tuple[str, Amounts], ...] = ()
+    """What each user holds, for the fair order of the line."""
 
     @property
     def gpus_taken(self) -> tuple[int, ...]:
@@ -77,9 +80,9 @@ class Usage(NamedTuple):
     def to_plain(self) -> list[Any]:
         """Returns nested lists. Fields at the end of a row that have their default are left out."""
         gpus = None if self.gpus is None else tuple(map(_trimmed, self.gpus))
-        claimed = tuple((_code(name), amount) for name, amount in self.claimed)
         holders = tuple((holder.name, tuple(map(_code, holder.pools))) for holder in self.holders)
-        return _trimmed(self._replace(gpus=gpus, claimed=claimed, holders=holders))
+        held = tuple((user, _coded(amounts)) for user, amounts in self.held)
+        return _trimmed(self._replace(gpus=gpus, claimed=_coded(self.claimed), holders=holders, held=held))
 
 
 NO_USAGE = Usage()
@@ -87,6 +90,10 @@ NO_USAGE = Usage()
 
 def _code(pool: str) -> int | str:
     return _CODED.index(pool) if pool in _CODED else pool
+
+
+def _coded(amounts: Amounts) -> tuple[tuple[int | str, int], ...]:
+    return tuple((_code(name), amount) for name, amount in amounts)
 
 
 def _trimmed(row: Usage | GpuUsage) -> list[Any]:
@@ -152,5 +159,6 @@ usage_from_plain: Check = _row(
     reserved=_AMOUNTS,
     counters=_AMOUNTS,
     links=text(MAX_LINKED * MAX_LINKED // 2, empty=True),
+    held=list_of(_pair(_NAME, _AMOUNTS), max_items=MAX_USERS),
 )
 """Checks the result of `Usage.to_plain`, and returns the `Usage`. Further fields of later versions are ignored."""

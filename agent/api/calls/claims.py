@@ -28,6 +28,7 @@ from ....placement.rules.filter import standing_against
 from ....placement.rules.situation import Situation
 from ...errors import BadFrame, Internal, Refused, ShoalError, TryAgain
 from ...node.claims.claim import GROUP_TTL_SECONDS, LONGEST_TTL_SECONDS, Claim, ClaimRequest, Denied
+from ...node.claims.tickets import summary_from_plain
 from ..agent_handle import AgentHandle
 from ..arguments import Argument
 from ..caller import Level
@@ -82,6 +83,7 @@ CLAIM_ARGUMENTS = (
     JOB,
 )
 TICKET = Argument("ticket", new_id, default="")
+PLACE = Argument("place", summary_from_plain, default=None)
 
 
 @command(
@@ -90,6 +92,7 @@ TICKET = Argument("ticket", new_id, default="")
     ADOPT,
     ATTACHED,
     TICKET,
+    PLACE,
     Argument("more_ids", list_of(new_id, max_items=MAX_BATCH), default=()),
     level=Level.WRITE,
     reach=Reach.CLUSTER,
@@ -104,7 +107,7 @@ async def claim(request: Request) -> Answer:
     `requirement`. With `hold`, the claim lasts at most 15 s, until the first `renew` extends it to `ttl_s`. A `ttl_s`
     over 3600 needs admin permission. With `time_s`, the claim ends `time_s` plus `grace_s` after the grant, even if it
     is renewed. `attached`: the caller renews it while its work runs, so `ends_s` is its time limit, and not the end of
-    its lease. Clients omit `ticket`, `more_ids` and `adopt_s`: agents use them for `reserve`.
+    its lease. Clients omit `ticket`, `place`, `more_ids` and `adopt_s`: agents use them for `reserve`.
     """
     node, arguments, agent = target(request), request.arguments, request.agent
     check_ttl(request, node)
@@ -149,6 +152,7 @@ def claim_request(request: Request) -> ClaimRequest:
         note=arguments["note"],
         attempt=caller.attempt,
         ticket=arguments["ticket"],
+        place=arguments["place"],
         handover=arguments.get("handover", ""),
         **{term.name: arguments[term.name] for term in OF_JOB if term.name in arguments},
     )

@@ -113,14 +113,13 @@ async def _reserve_with_news(request: Request, send: Send, granted: list[Answer]
     outcomes: list[Answer | ShoalError] = []
 
     def waiting(waited: float, text: str) -> None:
-        if request.arguments["progress"]:
-            news.put({"waiting": {"text": text, "waited_s": round(waited, 1)}})
+        news.put({"waiting": {"text": text, "waited_s": round(waited, 1)}})
 
     async with trio.open_nursery() as nursery:
         nursery.start_soon(_cancel_with_process, request, nursery.cancel_scope)
         nursery.start_soon(news.run)
         try:
-            outcomes.append(answer := await reserved(request, waiting))
+            outcomes.append(answer := await reserved(request, waiting if request.arguments["progress"] else None))
             granted += answer["claims"]
         except ShoalError as error:  # the nursery would wrap it
             outcomes.append(error)

@@ -7,23 +7,26 @@ from __future__ import annotations
 
 from ....capabilities.values.checks import flag, integer
 from ....placement.request.options import MAX_COUNT
-from ...node.claims.claim import Denied
-from ...node.claims.line import since_of
+from ...node.claims.claim import ClaimRequest
+from ...node.claims.fairness import share_in
+from ...node.claims.tickets import PlaceSummary, Standing
 from ..arguments import Argument
 from ..caller import Level
 from ..node_maps import OPTIONAL_NODE
 from ..registry import Answer, Reach, Request, command
 from ..task_arguments import REQUIREMENT
-from .claim_arguments import ANY_ID, NAMING_DEMAND, NOTE, target
-from .claims import TICKET, claim_request, reason_to_deny
+from .claim_arguments import ANY_ID, JOB, NAMING_DEMAND, NOTE, target
+from .claims import PLACE, TICKET, claim_request, reason_to_deny
 
 
 @command(
     OPTIONAL_NODE,
     TICKET,
+    PLACE,
     *NAMING_DEMAND,
     REQUIREMENT,
     NOTE,
+    JOB,
     Argument("copies", integer(0, MAX_COUNT), default=0),
     Argument("keeps", flag, default=False),
     Argument("waited_ms", integer(0, 1 << 50), default=0),
@@ -33,36 +36,53 @@ from .claims import TICKET, claim_request, reason_to_deny
     reach=Reach.CLUSTER,
 )
 async def ticket(request: Request) -> Answer:
-    """Leaves or renews a `ticket` for `copies` times a demand; 0 withdraws it. Without one, the node only measures.
+    """Leaves or renews the `ticket` of a `place`, and returns its `standing`. Without a place, it is withdrawn.
 
-    `turn`: a claim with this ticket would be granted. `hopeful`: the end of other claims would be enough for that.
-    `by_age`: the clocks of the two nodes differ, so the place follows `waited_ms`, and not `since_us`.
+    Without a ticket, the node only measures. Release 0.2 sends `copies`, `keeps`, `waited_ms` and `since_us` instead of
+    a place, and gets the answer that it knows.
     """
-    node, claims, arguments = target(request), request.agent.claims, request.arguments
+    node, claims = target(request), request.agent.claims
     if node.node_id != request.agent.node_id:
         return await request.forward(node, "ticket")
-    asked, copies = claim_request(request), arguments["copies"]
+    asked = claim_request(request)
     answer: Answer = {"node_id": node.node_id}
     if not asked.ticket:
         await claims.measure()
         return answer
-    why = reason_to_deny(request.agent, asked.requirement) if copies else "withdrawn"
-    if why:
-        claims.leave_line(asked, is_final=not copies)
-        return {**answer, "reason": why}
-    stamp = arguments["since_us"] / 1e6
-    since = since_of(stamp, arguments["waited_ms"] / 1000, claims.now())
-    try:
-        place = claims.wait(asked, copies, since, keeps=arguments["keeps"])
-    except Denied as full:
-        return {**answer, "full": True, "reason": str(full)}
-    reason = claims.why_waiting(asked, place, copies)
-    answer |= {"by_age": since != stamp}
-    return {**answer, "turn": place.has_turn, "hopeful": place.is_hopeful, "ahead": place.ahead, "reason": reason}
+    summary = asked.place or _old_summary(request, asked)
+    if summary is None:
+        claims.leave_line(asked, is_final=True)
+        return answer
+    if why := reason_to_deny(request.agent, asked.requirement):
+        claims.leave_line(asked, is_final=False)
+        standing = Standing(reason=why)
+    else:
+        standing = claims.wait(asked, summary)
+    if asked.place is not None:
+        return {**answer, "standing": standing.to_plain()}
+    is_servable = any(start.copies >= summary.size for start in standing.starts)
+    answer |= {"turn": standing.room >= summary.size, "hopeful": is_servable, "ahead": standing.ahead}
+    by_age = not claims.line.believes(summary, claims.now())
+    return {**answer, "by_age": by_age, "reason": standing.reason}
+
+
+def _old_summary(request: Request, asked: ClaimRequest) -> PlaceSummary | None:
+    """Returns the ticket of a waiter of release 0.2 as a summary. This agent's view says what its user holds."""
+    arguments, agent = request.arguments, request.agent
+    if not (copies := arguments["copies"]):
+        return None
+    return PlaceSummary(
+        claim_id=asked.ticket,
+        waited=arguments["waited_ms"] / 1e3,
+        stamp=arguments["since_us"] / 1e6,
+        size=copies,
+        keeps=copies if arguments["keeps"] else 0,
+        share=share_in(agent.view, agent.claims.line.user_of(asked), asked.demand).seen_from(agent.node_id),
+    )
 
 
 @command(ANY_ID, level=Level.WRITE, writes=False, reach=Reach.CLUSTER)
 async def signal(request: Request) -> Answer:
-    """Tells this agent that the calling node has news for a claim id: a waiter's turn, or the end of a claim."""
+    """Tells this agent that the calling node has news for an id: room for a place, or the end of a claim."""
     request.api.coordinator.signals.send(request.arguments["claim_id"], request.caller.node)
     return {"node_id": request.agent.node_id}

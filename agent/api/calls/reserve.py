@@ -6,10 +6,10 @@ The registry loads these calls through `table`. `held` builds on `reserve`.
 from __future__ import annotations
 
 import math
-from collections.abc import Callable
 from typing import Any
 
 import attrs
+import trio
 
 from ....capabilities.values.checks import checked, integer, one_of
 from ....capabilities.values.errors import ValueRefused
@@ -28,10 +28,11 @@ from ....placement.wire.replies import need_map
 from ...errors import BadArgument
 from ..arguments import Argument, refuse
 from ..caller import Level
-from ..claims.coordinator import NO_PATIENCE, Patience, verdict
+from ..claims.coordinator import Patience, verdict
 from ..claims.fastest import at_best_speed
+from ..claims.request import Outcome, ReserveRequest
 from ..claims.search import Search
-from ..claims.wish import Outcome, Wish
+from ..claims.waitlist import Progress
 from ..demand_arguments import DEMAND, check_counters
 from ..node_maps import NO_LABELS, OPTIONAL_NODE, find_node
 from ..registry import Answer, Request, command
@@ -103,17 +104,10 @@ async def reserve(request: Request) -> Answer:
     return await reserved(request)
 
 
-async def reserved(request: Request, progress: Callable[[float, str], None] = NO_PATIENCE.progress) -> Answer:
-    """Returns the answer of `reserve`. `progress`: see `Waiter`."""
+async def reserved(request: Request, progress: Progress | None = None) -> Answer:
+    """Returns the answer of `reserve`."""
     arguments, coordinator = request.arguments, request.api.coordinator
-    check_ttl(request, None)
-    if arguments["node"] is not None:
-        await coordinator.settle(lambda: request.agent.view.matching(arguments["node"]), arguments["wait_s"])
-    wish = await at_best_speed(coordinator.owners, _wish(request), waits=bool(arguments["wait_s"]))
-    if wish.task.demand and not (arguments["wait_s"] and coordinator.is_starting):
-        check_counters(wish.task.demand, request.agent.view)
-    patience = Patience(arguments["wait_s"], min(arguments["waited_s"], _LONGEST_WAIT), progress)
-    outcome = await coordinator.reserve(wish, patience)
+    asked, outcome = await _outcome(request, progress)
     denied = [{"name": node.name, "node_id": node.node_id, "reason": reason} for node, reason in outcome.refusals]
     claims = [
         {name: value for name, value in claim.items() if name not in ("granted", "reason", "vitals")}
@@ -123,31 +117,53 @@ async def reserved(request: Request, progress: Callable[[float, str], None] = NO
     answer["need"] = need_map(outcome.decision) if claims and outcome.decision is not None else None
     if claims:
         return {**answer, "verdict": Verdict.FITS.value, "reason": None, "explanation": None}
+    if outcome.is_cancelled:
+        return {**answer, "verdict": "cancelled", "reason": outcome.reason, "explanation": None}
     snapshot = Snapshot.of(request.agent)
 
     def explain(decision: Decision, view: View) -> Answer:
         found = Verdict.INFEASIBLE if outcome.is_infeasible else verdict(decision)
         explanation = _with_refusals(snapshot._replace(view=view).explain_decision(decision), outcome, found)
-        reason = _reason(wish, outcome, explanation, view)
+        reason = _reason(asked, outcome, explanation, view)
         return {"verdict": found.value, "reason": reason, "explanation": explanation}
 
-    search = Search(coordinator.owners, wish)
+    search = Search(coordinator.owners, asked)
     if arguments["handover"] and (reason := await _only_too_old(search)):
         outcome = outcome._replace(reason=reason)
     return answer | await search.decide(explain)
 
 
+async def _outcome(request: Request, progress: Progress | None) -> tuple[ReserveRequest, Outcome]:
+    arguments, coordinator = request.arguments, request.api.coordinator
+    check_ttl(request, None)
+    if arguments["node"] is not None:
+        await coordinator.settle(lambda: request.agent.view.matching(arguments["node"]), arguments["wait_s"])
+    seconds, waited = arguments["wait_s"], min(arguments["waited_s"], _LONGEST_WAIT)
+    while True:
+        began, asked = (
+            trio.current_time(),
+            await at_best_speed(coordinator.owners, _asked(request), waits=bool(seconds)),
+        )
+        if asked.task.demand and not (seconds and coordinator.is_starting):
+            check_counters(asked.task.demand, request.agent.view)
+        outcome = await coordinator.reserve(asked, Patience(seconds, waited, progress, arguments.get("tasks", 1)))
+        if not outcome.is_outdated:
+            return asked, outcome
+        passed = trio.current_time() - began
+        seconds, waited = max(0.0, seconds - passed), waited + passed
+
+
 async def _only_too_old(search: Search) -> str:
-    """Returns a reason if only nodes of release 0.1 could ever fit. A wish with `handover` leaves those out."""
+    """Returns a reason if only nodes of release 0.1 could ever fit. A request with `handover` leaves those out."""
     if await search.room_if_idle():
         return ""
-    parts = await Search(search.owners, attrs.evolve(search.wish, terms={})).room_if_idle()
+    parts = await Search(search.owners, attrs.evolve(search.request, terms={})).room_if_idle()
     names = sorted(part.node.name for part in parts)
     listed = ", ".join(names[:_NAMED]) + (", ..." if len(names) > _NAMED else "")
     return listed and f"only nodes with an older release of shoal fit, which cannot run jobs; upgrade {listed}"
 
 
-def _wish(request: Request) -> Wish:
+def _asked(request: Request) -> ReserveRequest:
     arguments, view = request.arguments, request.agent.view
     task = as_meant(view, arguments["task"] or Task(), arguments["policy"])
     wanted, demand = parse(arguments["requirement"]), demand_of(arguments) or Demand()
@@ -164,10 +180,10 @@ def _wish(request: Request) -> Wish:
     if len(arguments["claim_id"]) + len(f".{arguments['copies']}") > ID_BYTES and arguments["copies"] > 1:
         raise refuse("claim_id", f"with the number of a copy, the id has more than {ID_BYTES} characters")
     options = _options(request, task)
-    if arguments["node"] is not None:
-        only = wanted.equals("node.id", find_node(view, arguments["node"]).node_id)
-        task = attrs.evolve(task, requirement=only)
-    return Wish(
+    named = None if arguments["node"] is None else (arguments["node"], find_node(view, arguments["node"]).node_id)
+    if named is not None:
+        task = attrs.evolve(task, requirement=wanted.equals("node.id", named[1]))
+    return ReserveRequest(
         claim_id=arguments["claim_id"],
         caller=request.caller,
         task=task,
@@ -177,6 +193,7 @@ def _wish(request: Request) -> Wish:
         least_mb=read.min_free_ram_mb,
         copies=arguments["copies"],
         strategy=Strategy(arguments["strategy"]),
+        named_node=named,
     )
 
 
@@ -197,7 +214,7 @@ def _options(request: Request, task: Task) -> Options:
 
 
 def _with_refusals(explanation: Answer, outcome: Outcome, found: Verdict) -> Answer:
-    """Returns the explanation of a wish without claims. A node's own words replace those of the view."""
+    """Returns the explanation of a request without claims. A node's own words replace those of the view."""
     asked = tuple(f"{node.name}: " for node, _ in outcome.refusals)
     lines = [{"kind": "not_granted", "text": outcome.reason}] if outcome.reason else []
     lines += [{"kind": "node:denied", "text": f"{node.name}: {reason}"} for node, reason in outcome.refusals]
@@ -206,11 +223,11 @@ def _with_refusals(explanation: Answer, outcome: Outcome, found: Verdict) -> Ans
     return {**explanation, "verdict": found.value, "chosen": [], "lines": lines}
 
 
-def _reason(wish: Wish, outcome: Outcome, explanation: Answer, view: View) -> str:
+def _reason(asked: ReserveRequest, outcome: Outcome, explanation: Answer, view: View) -> str:
     """Returns the gist of an explanation in one line."""
     if outcome.reason:
         return outcome.reason
-    what = wish.task.demand or "what the task needs"
+    what = asked.task.demand or "what the task needs"
     head = f"no node has {what} free now" if explanation["verdict"] == Verdict.BUSY else f"no node can give {what}"
     nearest = [f"{node.name}: {reason}" for node, reason in outcome.refusals]
     misses = sorted(explanation["near_misses"], key=lambda miss: miss["lasting"])
@@ -219,7 +236,7 @@ def _reason(wish: Wish, outcome: Outcome, explanation: Answer, view: View) -> st
     def distance(row: Answer) -> tuple[bool, bool, int, int]:
         """A node that the requirement excludes is further from fitting than one that lacks an amount."""
         node, is_unwanted = view.get(row["node_id"]), any(why["terms"] for why in row["reasons"])
-        lacks_gpus = bool(wish.task.demand and wish.task.demand.gpu_count) and not (node and node.has_gpus)
+        lacks_gpus = bool(asked.task.demand and asked.task.demand.gpu_count) and not (node and node.has_gpus)
         return is_unwanted, lacks_gpus, ranks.get(row["node_id"], len(ranks)), len(row["reasons"])
 
     nearest += [f"{row['name']}: {row['reasons'][0]['text']}" for row in sorted(explanation["excluded"], key=distance)]
@@ -242,7 +259,7 @@ async def place_claim(request: Request) -> Answer:
     if options.pick is Pick.BEST and not options.key:
         # If all callers took the best node, all but one would be refused.
         options = attrs.evolve(options, pick=Pick.TWO_CHOICES)
-    wish = Wish(
+    asked = ReserveRequest(
         claim_id=arguments["claim_id"],
         caller=request.caller,
         task=task,
@@ -252,18 +269,18 @@ async def place_claim(request: Request) -> Answer:
         least_mb=task.memory_request_mb or _as_read(request, task).min_free_ram_mb + _MARGIN_MB,
         named_gpus=demand.named_gpus,
     )
-    outcome = await coordinator.reserve(wish)
-    return await Search(coordinator.owners, wish).decide(
-        lambda decision, _: _placed(request, wish, outcome, decision), known=outcome.decision
+    outcome = await coordinator.reserve(asked)
+    return await Search(coordinator.owners, asked).decide(
+        lambda decision, _: _placed(request, asked, outcome, decision), known=outcome.decision
     )
 
 
-def _placed(request: Request, wish: Wish, outcome: Outcome, decision: Decision) -> Answer:
+def _placed(request: Request, asked: ReserveRequest, outcome: Outcome, decision: Decision) -> Answer:
     """Returns the answer of `place_claim`."""
     when = request.arguments["explain"]
     is_chosen = decision is outcome.decision and decision.ok
     when = when if is_chosen else NEVER if when == NEVER or outcome.claims else ALWAYS
-    placement = Placement.of(request, wish.task, wish.options, when)
+    placement = Placement.of(request, asked.task, asked.options, when)
 
     def row_of(record: NodeRecord) -> Answer:
         """Returns the map of a node that was asked. One that does not fit by the view has no score."""
@@ -279,5 +296,5 @@ def _placed(request: Request, wish: Wish, outcome: Outcome, decision: Decision) 
     if not is_chosen:  # a repeated request, or a node that looked full
         facts, row = facts_of(outcome.parts[0].node, request.agent.node_id), row_of(outcome.parts[0].node)
         answer |= {"nodes": [row], "fit_score": row["fit_score"], "is_local": row["is_local"], "fallback": None}
-        answer |= {"ok": True, "tool": selected_tool(facts, wish.task), "runner_up": None, "decided_by": None}
+        answer |= {"ok": True, "tool": selected_tool(facts, asked.task), "runner_up": None, "decided_by": None}
     return {**answer, "node": answer["nodes"][0], "claim": outcome.claims[0]}

@@ -93,12 +93,12 @@ def _waiters(request: Request, node: NodeRecord) -> Iterator[Answer]:
     for ticket in request.agent.claims.line:
         asked = ticket.request
         yield {
-            "claim_id": asked.ticket,
+            "claim_id": asked.claim_id,
             "user": asked.user or str(asked.uid),
             "holder_name": name_or_id(request.agent, asked.holder),
             "note": asked.note,
             "demand": str(asked.demand),
-            "copies": ticket.copies,
+            "copies": ticket.size,
             "waited_s": round(request.agent.claims.now() - ticket.since, 1),
             "nodes": [node.name],
         }

@@ -5,11 +5,12 @@ It has no authority: the owner of the resources decides. It only remembers where
 
 from __future__ import annotations
 
-from collections.abc import Callable
+import math
+from collections import deque
+from collections.abc import Callable, Hashable
 from typing import NamedTuple
 from weakref import WeakValueDictionary
 
-import attrs
 import trio
 
 from ....placement.claiming import Part
@@ -18,11 +19,12 @@ from ....placement.rules.select import Decision
 from ...errors import ShoalError
 from ..agent_handle import AgentHandle
 from .owners import WITHDRAW_SECONDS, Later, Owners, Run
+from .request import Outcome, Refusal, ReserveRequest
 from .search import Search
 from .signals import Signals
 from .survey import nodes_with_claims, survey
-from .waiter import Waiter
-from .wish import Outcome, Refusal, Wish
+from .waiters import Waiter
+from .waitlist import Progress, Waitlist
 
 # Limit in seconds for a request that does not wait. Clients wait 10 s by default; without the answer, the caller would
 # not know which node may have granted the claim.
@@ -34,14 +36,17 @@ STARTING_SECONDS = 15.0
 # Limit in seconds for which such an agent delays a call that does not wait, and seconds between two looks at its view.
 _SETTLE_SECONDS = 3.0
 _POLL_SECONDS = 0.05
+# Seconds for which the age of a wait that has ended is remembered. A job whose start fails asks again with that age.
+_AGE_SECONDS = 180.0
 
 
 class Patience(NamedTuple):
-    """The terms of a wait. `waited`: the seconds that the caller has waited before, at an earlier run of this agent."""
+    """The terms of a wait. `waited`: the seconds that the caller has waited before. `tasks`: see `Waiter`."""
 
     seconds: float = 0.0
     waited: float = 0.0
-    progress: Callable[[float, str], None] = lambda _waited, _text: None
+    progress: Progress | None = None
+    tasks: int = 1
 
 
 NO_PATIENCE = Patience()
@@ -54,49 +59,92 @@ class Coordinator:
         self._agent = agent
         self.owners: Owners = Owners(agent, run, later)
         self.signals: Signals = Signals()
-        self._grants: dict[tuple[int, str], tuple[Wish, tuple[Part, ...]]] = {}
+        self.waitlist: Waitlist = Waitlist(self.owners, self.signals, self._can_wait)
+        self._searching: set[Hashable] = set()
+        """The kinds of the waiters that are looking for room before they stand in line."""
+        self._ages: dict[int, deque[tuple[float, float]]] = {}
+        """By uid, the begin and the end of recent waits. Both rise, so the first is the oldest."""
+        self._grants: dict[tuple[int, str], tuple[ReserveRequest, tuple[Part, ...]]] = {}
         """The latest grants by uid and claim id, oldest first."""
         self._running: WeakValueDictionary[tuple[int, str], trio.Lock] = WeakValueDictionary()
         """Locks, so that a repeated request waits for the first."""
 
-    async def reserve(self, wish: Wish, patience: Patience = NO_PATIENCE) -> Outcome:
-        """Returns the claims for a wish, or the refusals. The same wish with the same id gets the same claims."""
-        key, began = (wish.caller.uid, wish.claim_id), trio.current_time()
+    async def reserve(self, request: ReserveRequest, patience: Patience = NO_PATIENCE) -> Outcome:
+        """Returns the claims for a request, or the refusals. The same request with the same id gets the same claims."""
+        key, began = (request.caller.uid, request.claim_id), trio.current_time()
         async with self._running.setdefault(key, trio.Lock()):
-            # An age is believed only where a restart explains it. Otherwise anybody could go to the front of the line.
-            if self._agent.clock() > 4 * STARTING_SECONDS:
-                patience = patience._replace(waited=0.0)
-            if patience.waited and key not in self._grants:
-                await self._give_back_unanswered(wish)
-            search = Search(self.owners, wish)
-            deadline = (trio.current_time() if patience.waited else began) + CALL_SECONDS - WITHDRAW_SECONDS
-            outcome = await self._try(search, key, deadline)
-            if not (outcome.claims or outcome.refusals or patience.seconds) and self.is_starting:
-                await self.settle()
-                outcome = await self._try(search, key, deadline)
-            if (
-                not outcome.claims
-                and patience.seconds
-                and key not in self._grants
-                and await self._can_wait(search, outcome)
-            ):
-                outcome = await self._wait(wish, began, patience)
+            since = max(began - patience.waited, min(began, self._oldest_since(request.caller.uid)))
+            # Only this agent's memory or its restart explains an age. Otherwise anybody could go to the front.
+            if since > began - patience.waited + _POLL_SECONDS and self._agent.clock() <= 4 * STARTING_SECONDS:
+                since = began - patience.waited
+                if key not in self._grants:
+                    await self._give_back_unanswered(request)
+            searching_since = trio.current_time() if patience.waited else began
+            try:
+                outcome = await self._get(
+                    request, patience, searching_since, Waiter(request.claim_id, since, request.limit, patience.tasks)
+                )
+            finally:
+                if patience.seconds:
+                    self._note_age(request.caller.uid, since)
             if outcome.claims:
-                self._grants[key] = wish, outcome.parts
+                self._grants[key] = request, outcome.parts
                 if len(self._grants) > _MAX_GRANTS:
                     del self._grants[next(iter(self._grants))]
             else:
-                self._agent.claims.ended.append(wish.claim_id)
+                self._agent.claims.ended.append(request.claim_id)
             return outcome
 
-    async def _give_back_unanswered(self, wish: Wish) -> None:
+    async def _get(self, request: ReserveRequest, patience: Patience, began: float, waiter: Waiter) -> Outcome:
+        """Looks for room, and then waits. Behind equal waiters there is no room, so their search is not repeated."""
+        may_wait = bool(patience.seconds) and (request.caller.uid, request.claim_id) not in self._grants
+        kind = request.kind if may_wait else None
+        if not (may_wait and (kind in self.waitlist.places or (kind in self._searching and request.copies == 1))):
+            self._searching.add(kind)
+            try:
+                outcome = await self._search(
+                    request, began + CALL_SECONDS - WITHDRAW_SECONDS, waits=bool(patience.seconds)
+                )
+            finally:
+                self._searching.discard(kind)
+            is_repeat = (request.caller.uid, request.claim_id) in self._grants
+            if outcome.claims or is_repeat or not patience.seconds:
+                return outcome
+            if not (self.is_starting or (not outcome.is_infeasible and await self._can_wait(request))):
+                return outcome
+        return await self.waitlist.wait(request, waiter, began + patience.seconds, patience.progress)
+
+    async def _search(self, request: ReserveRequest, deadline: float, *, waits: bool) -> Outcome:
+        search, key = Search(self.owners, request), (request.caller.uid, request.claim_id)
+        outcome = await self._try(search, key, deadline)
+        if not (outcome.claims or outcome.refusals or waits) and self.is_starting:
+            await self.settle()
+            outcome = await self._try(search, key, deadline)
+        return outcome
+
+    def _oldest_since(self, uid: int) -> float:
+        """Returns the begin of the user's oldest wait that goes on, or has ended lately."""
+        ages = self._ages.get(uid, deque[tuple[float, float]]())
+        while ages and ages[0][1] < trio.current_time() - _AGE_SECONDS:
+            ages.popleft()
+        return min(ages[0][0] if ages else math.inf, self.waitlist.oldest_since(uid))
+
+    def _note_age(self, uid: int, since: float) -> None:
+        ages = self._ages.setdefault(uid, deque())
+        while ages and ages[-1][0] >= since:
+            ages.pop()
+        ages.append((since, trio.current_time()))
+
+    async def _give_back_unanswered(self, request: ReserveRequest) -> None:
         """Releases what this agent's last run got for a waiter and never told it. It would be in the waiter's way."""
         await self.settle()
-        found = await survey(self.owners, nodes_with_claims(self.owners), "claims", wish.caller, claim_id=wish.claim_id)
-        own = {(claim_id, self._agent.node_id, wish.caller.uid) for claim_id in wish.claim_ids}
+        found = await survey(
+            self.owners, nodes_with_claims(self.owners), "claims", request.caller, claim_id=request.claim_id
+        )
+        own = {(claim_id, self._agent.node_id, request.caller.uid) for claim_id in request.claim_ids}
         rows = (row for answer in found.answers for row in answer["claims"])
         await self.owners.give_back(
-            [row for row in rows if (row["claim_id"], row["holder"], row["uid"]) in own], wish.caller
+            [row for row in rows if (row["claim_id"], row["holder"], row["uid"]) in own], request.caller
         )
 
     async def _try(self, search: Search, key: tuple[int, str], deadline: float) -> Outcome:
@@ -118,35 +166,31 @@ class Coordinator:
         """
         if key not in self._grants:
             return None
-        (earlier, parts), wish, view = self._grants[key], search.wish, self._agent.view
+        (earlier, parts), request, view = self._grants[key], search.request, self._agent.view
         parts = tuple(part._replace(node=view.get(part.node.node_id) or part.node) for part in parts)
         held: set[str] = set()
         for part in parts:
             if part.node.node_id not in view or part.node.state.is_gone:
                 continue
             try:
-                rows = (await self.owners.ask(part.node.node_id, "claims", {}, wish.caller))["claims"]
+                rows = (await self.owners.ask(part.node.node_id, "claims", {}, request.caller))["claims"]
             except ShoalError as error:
                 return Outcome(refusals=(Refusal(part.node, error.message),))
             held |= {row["claim_id"] for row in rows if (row["holder"], row["uid"]) == (self._agent.node_id, key[0])}
         if not held.issuperset(earlier.claim_ids):
             del self._grants[key]
             return None
-        if not wish.asks_the_same(earlier):
+        if not request.asks_the_same(earlier):
             return Outcome(
                 refusals=(Refusal(parts[0].node, "this claim id is used for another claim; choose a new id"),)
             )
         claims = await search.acquire(parts, is_repeat=True)
         return Outcome(claims, parts) if claims else search.refused()
 
-    async def _can_wait(self, search: Search, outcome: Outcome) -> bool:
+    async def _can_wait(self, request: ReserveRequest) -> bool:
         """Returns False if no known node can ever fit."""
-        if self.is_starting:
-            return True
-        return (
-            not outcome.is_infeasible
-            and await search.decide(lambda decision, _: verdict(decision)) is not Verdict.INFEASIBLE
-        )
+        search = Search(self.owners, request)
+        return self.is_starting or await search.decide(lambda decision, _: verdict(decision)) is not Verdict.INFEASIBLE
 
     @property
     def is_starting(self) -> bool:
@@ -170,14 +214,9 @@ class Coordinator:
             while not is_enough() and self.is_starting:  # noqa: ASYNC110 - `is_starting` has no event
                 await trio.sleep(_POLL_SECONDS)
 
-    async def _wait(self, wish: Wish, began: float, patience: Patience) -> Outcome:
-        search = Search(self.owners, attrs.evolve(wish, is_waiting=True))
-        waiter = Waiter(search, self.signals, began - patience.waited, patience.progress)
-        return await waiter.run(began + patience.seconds, lambda: self._can_wait(search, Outcome()))
-
 
 def verdict(decision: Decision) -> Verdict:
-    """Returns the verdict for a wish that got no claim. If a node fits by the view, it has refused, and so is busy."""
+    """Returns the verdict for a request without claims. A node that fits by the view has refused, so it is busy."""
     filtered = decision.filtered
     found = verdict_of(decision.chosen, filtered.eligible, filtered.excluded, decision.situation)
     return Verdict.BUSY if found is Verdict.FITS else found

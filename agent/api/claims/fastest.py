@@ -13,28 +13,28 @@ from ....placement.index.view import View
 from ....placement.models.ways import Speed
 from ....placement.rules.select import Decision
 from .owners import Owners
+from .request import ReserveRequest
 from .search import Search
-from .wish import Wish
 
 
-async def at_best_speed(owners: Owners, wish: Wish, *, waits: bool) -> Wish:
-    """Returns the wish with the highest speed at which all its copies fit: now, or on idle nodes if it waits.
+async def at_best_speed(owners: Owners, request: ReserveRequest, *, waits: bool) -> ReserveRequest:
+    """Returns the request with the highest speed at which all its copies fit: now, or on idle nodes if it waits.
 
-    It is decided once, because later looks leave out nodes that have refused or have a ticket.
+    It is decided once, because later looks leave out nodes that have refused.
     """
-    read = wish.task.as_read()
+    read = request.task.as_read()
     has_model = read.model is not None or (read.reading is not None and read.reading.possible_model is not None)
-    if not has_model or not (waits or wish.copies > 1):
-        return wish
+    if not has_model or not (waits or request.copies > 1):
+        return request
 
     def has_room(decision: Decision, view: View) -> bool:
-        if wish.copies == 1:
+        if request.copies == 1:
             return decision.ok or any(looking_full(decision, view))
-        room = room_if_idle(decision, view, wish.copies) if waits else room_now(decision, wish.copies, {})
-        return most_copies(room, wish.strategy) >= wish.copies
+        room = room_if_idle(decision, view, request.copies) if waits else room_now(decision, request.copies, {})
+        return most_copies(room, request.strategy) >= request.copies
 
     for speed in (Speed.GPU, Speed.OFFLOAD):
-        faster = attrs.evolve(wish, task=attrs.evolve(wish.task, least_speed=speed))
+        faster = attrs.evolve(request, task=attrs.evolve(request.task, least_speed=speed))
         if await Search(owners, faster).decide(has_room):
             return faster
-    return wish
+    return request

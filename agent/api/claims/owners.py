@@ -9,15 +9,17 @@ from typing import Any, TypeVar
 import attrs
 import trio
 
+from ....capabilities.values.errors import ValueRefused
 from ....placement.claiming import Part
 from ....placement.nodes.node_record import NodeRecord
 from ....placement.resources.demand import Demand
 from ....placement.wire.demands import demand_map
-from ...errors import ShoalError, TryAgain
+from ...errors import BadFrame, ShoalError, TryAgain
+from ...node.claims.tickets import Blocker, PlaceSummary, Standing, Start, standing_from_plain
 from ..agent_handle import AgentHandle
 from ..answer_forms import Answer
 from ..caller import Caller
-from .wish import Wish
+from .request import ReserveRequest
 
 # Limit in seconds for the answer of one node, so that there is time to ask others after one or two that do not answer.
 # A grant takes one write to disk.
@@ -53,17 +55,21 @@ class Owners:
             return await self._run(call, {**arguments, "node": node_id}, caller)
         raise TryAgain(f"no answer within {NODE_SECONDS:.0f} s")
 
-    async def claim(self, wish: Wish, part: Part, ids: Sequence[str], *, hold: bool = False) -> list[Answer] | str:
+    async def claim(
+        self, request: ReserveRequest, part: Part, ids: Sequence[str], *, hold: bool = False
+    ) -> list[Answer] | str:
         """Asks a node for a claim under each id. Returns the claims, or the reason for a refusal or an error."""
-        arguments = {**self.demand_arguments(wish, part), **wish.terms, "claim_id": ids[0]}
+        arguments = {**self.demand_arguments(request, part), **request.terms, "claim_id": ids[0]}
         arguments |= {"generation": part.node.generation, **({"hold": True} if hold else {})}
         if part.node.is_basic:
             arguments.pop("handover", None)
         else:
-            arguments |= {"ticket": wish.claim_id} if wish.is_waiting else {}
+            arguments |= {"ticket": request.ticket} if request.ticket else {}
+            if summary := request.summaries.get(part.node.node_id):
+                arguments["place"] = summary.to_plain()
             arguments |= {"more_ids": list(ids[1:])} if len(ids) > 1 else {}
         try:
-            answer = await self.ask(part.node.node_id, "claim", arguments, wish.caller)
+            answer = await self.ask(part.node.node_id, "claim", arguments, request.caller)
         except ShoalError as error:  # one node's error must not prevent asking the next
             return error.message
         if answer.get("granted") is not True:
@@ -71,16 +77,36 @@ class Owners:
         claims = [answer, *answer.pop("copies", ())]
         return claims if len(claims) == len(ids) else "its answer has the wrong number of claims"
 
-    def demand_arguments(self, wish: Wish, part: Part) -> dict[str, Any]:
+    async def ticket(self, request: ReserveRequest, part: Part, summary: PlaceSummary | None) -> Standing:
+        """Leaves or renews the ticket of a place on a node; without a summary, withdraws it. Raises as `ask` does."""
+        node, terms = part.node, request.terms
+        arguments = {**self.demand_arguments(request, part), "ticket": request.ticket, "note": terms.get("note", "")}
+        if summary is not None and node.is_before_0_3:
+            arguments |= _as_in_0_2(summary)
+        elif summary is not None:
+            arguments |= {"place": summary.to_plain(), **({"job": terms["job"]} if "job" in terms else {})}
+        answer = await self.ask(node.node_id, "ticket", arguments, request.caller)
+        if summary is None:
+            return Standing()
+        try:
+            return (
+                _from_0_2(answer, arguments["copies"])
+                if node.is_before_0_3
+                else standing_from_plain(answer.get("standing"), "standing")
+            )
+        except ValueRefused as error:
+            raise BadFrame(f"the answer of {node.name} to a ticket is invalid: {error}") from None
+
+    def demand_arguments(self, request: ReserveRequest, part: Part) -> dict[str, Any]:
         """Returns the demand and the requirement as arguments. Release 0.1 understands those of a basic demand."""
-        arguments = demand_map(sized(wish, part.demand))
+        arguments = demand_map(sized(request, part.demand))
         if "memory" in arguments:
             arguments["memory_mb"] = arguments.pop("memory")
         if "gpu_memory" in arguments:  # a small number without a unit would be refused
             arguments["gpu_memory"] = f"{arguments['gpu_memory']}MiB"
-        if wish.named_gpus:
-            arguments["gpus"] = list(wish.named_gpus)
-        return {**arguments, "requirement": "" if wish.task.requirement is None else str(wish.task.requirement)}
+        if request.named_gpus:
+            arguments["gpus"] = list(request.named_gpus)
+        return {**arguments, "requirement": "" if request.task.requirement is None else str(request.task.requirement)}
 
     async def give_back(self, claims: Iterable[Answer], caller: Caller) -> None:
         """Releases claims, also if the caller is cancelled. One whose node does not answer expires."""
@@ -112,8 +138,26 @@ class Owners:
             await for_each([node for node in nodes if not node.is_basic], measure)
 
 
-def sized(wish: Wish, demand: Demand) -> Demand:
-    return demand if demand.memory_mb or not wish.least_mb else attrs.evolve(demand, memory_mb=wish.least_mb)
+def _as_in_0_2(summary: PlaceSummary) -> dict[str, Any]:
+    age = {"waited_ms": int(1e3 * summary.waited), "since_us": int(1e6 * summary.stamp)}
+    return {"copies": summary.keeps or 1, "keeps": bool(summary.keeps), **age}
+
+
+def _from_0_2(answer: Answer, copies: int) -> Standing:
+    """Reads an answer of release 0.2, which says only whether the end of claims would help, and not when."""
+    ahead, has_turn = answer.get("ahead"), answer.get("turn") is True
+    ahead = ahead if type(ahead) is int else 0
+    return Standing(
+        room=copies if has_turn else 0,
+        starts=(Start(0.0, copies, is_certain=False),) if answer.get("hopeful") is True else (),
+        ahead=ahead,
+        reason=str(answer.get("reason") or ""),
+        blocker=Blocker.OLD_TICKET if ahead and not has_turn else Blocker.NONE,
+    )
+
+
+def sized(request: ReserveRequest, demand: Demand) -> Demand:
+    return demand if demand.memory_mb or not request.least_mb else attrs.evolve(demand, memory_mb=request.least_mb)
 
 
 @trio.lowlevel.enable_ki_protection

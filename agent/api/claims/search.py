@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import random
-from collections.abc import Callable, Collection, Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from itertools import islice
 from typing import TypeVar
 
@@ -27,7 +27,7 @@ from ....placement.rules.select import Decision
 from ...errors import ShoalError
 from ..answer_forms import Answer
 from .owners import MAX_BATCH, Owners, for_each
-from .wish import Outcome, Refusal, Wish
+from .request import Outcome, Refusal, ReserveRequest
 
 # Limit of nodes for a placement in the event loop. Larger placements would delay gossip, and run in a thread.
 _AT_ONCE = 200
@@ -40,43 +40,42 @@ _Result = TypeVar("_Result")
 
 
 class Search:
-    """One wish, and the refusals that it has met."""
+    """One request, and the refusals that it has met."""
 
-    def __init__(self, owners: Owners, wish: Wish) -> None:
+    def __init__(self, owners: Owners, request: ReserveRequest) -> None:
         self.owners: Owners = owners
         self._agent = owners.agent
-        self.wish: Wish = wish
+        self.request: ReserveRequest = request
         self.refusals: dict[str, Refusal] = {}
 
     async def decide(
         self, then: Callable[[Decision, View], _Result], options: Options | None = None, known: Decision | None = None
     ) -> _Result:
         """Places the task on the current view, and returns what `then` makes of the decision, or of a `known` one."""
-        agent, wish = self._agent, self.wish
+        agent, request = self._agent, self.request
         view, now = agent.view, agent.now()
         state = agent.histories.state(now, agent.unix())
-        options = options or wish.options
-        if "handover" in wish.terms and (too_old := [node.node_id for node in view if node.is_basic]):
+        options = options or request.options
+        if "handover" in request.terms and (too_old := [node.node_id for node in view if node.is_basic]):
             options = avoiding(options, too_old)
 
         def work() -> _Result:
-            return then(known or place(view, wish.task, state, wish.policy, now=now, options=options), view)
+            return then(known or place(view, request.task, state, request.policy, now=now, options=options), view)
 
         return await trio.to_thread.run_sync(work) if len(view) > _AT_ONCE else work()
 
-    async def run(self, *, is_thorough: bool = True, without: Collection[str] = ()) -> Outcome:
-        """Tries to get the claims. `is_thorough`: nodes that only look full are asked too. `without`: ids to skip."""
-        options = avoiding(self.wish.options, without)
-        return await (self._one if self.wish.copies == 1 else self._group)(options, is_thorough=is_thorough)
+    async def run(self) -> Outcome:
+        """Tries to get the claims. Nodes that only look full are asked too."""
+        return await (self._one if self.request.copies == 1 else self._group)(self.request.options)
 
     def refused(self, decision: Decision | None = None) -> Outcome:
         return Outcome(refusals=tuple(self.refusals.values()), decision=decision)
 
-    async def _one(self, options: Options, *, is_thorough: bool) -> Outcome:
+    async def _one(self, options: Options) -> Outcome:
         is_refreshed, asked = False, list[str]()
 
         def whom(decision: Decision, view: View) -> tuple[Decision, list[Part]]:
-            return decision, list(islice(whom_to_ask(decision, view), _REFRESHED if is_thorough else decision.ok))
+            return decision, list(islice(whom_to_ask(decision, view), _REFRESHED))
 
         while len(asked) < TRIES:
             decision, parts = await self.decide(whom, after_refusals(options, asked))
@@ -86,18 +85,19 @@ class Search:
                 break  # the view is fresh, and one refusal says it in a node's own words
             if len(parts) > TRIES - len(asked) and not is_refreshed:
                 is_refreshed = True
-                await self.owners.refresh([part.node for part in parts], self.wish.caller)
+                await self.owners.refresh([part.node for part in parts], self.request.caller)
                 continue
             if claims := await self.acquire(parts[:1]):
                 return Outcome(claims, (parts[0],), tuple(self.refusals.values()), decision)
             asked.append(parts[0].node.node_id)
         return self.refused()
 
-    async def _group(self, options: Options, *, is_thorough: bool) -> Outcome:
-        wish, limits, is_refreshed = self.wish, dict[str, int](), not is_thorough
+    async def _group(self, options: Options) -> Outcome:
+        request, limits, is_refreshed = self.request, dict[str, int](), False
+        whole = f"{request.copies} copies ({request.strategy})"
         for _ in range(TRIES):
             room = await self._room(options, limits)
-            if parts := lay_out(room, wish.copies, wish.strategy, self._agent.now()):
+            if parts := lay_out(room, request.copies, request.strategy, self._agent.now()):
                 self.refusals.clear()
                 if claims := await self.acquire(parts):
                     return Outcome(claims, tuple(parts))
@@ -106,24 +106,22 @@ class Search:
             if is_refreshed:
                 break
             is_refreshed, idle = True, await self.room_if_idle()
-            if (most := most_copies(idle, wish.strategy)) < wish.copies:
-                reason = (
-                    f"the nodes have room for at most {most} of {wish.copies} copies ({wish.strategy}), even when idle"
-                )
+            if (most := most_copies(idle, request.strategy)) < request.copies:
+                reason = f"the nodes have room for at most {most} of {whole}, even when idle"
                 return Outcome(reason=reason, is_infeasible=True) if most else Outcome()
-            await self.owners.refresh([part.node for part in idle[:_REFRESHED]], wish.caller)
+            await self.owners.refresh([part.node for part in idle[:_REFRESHED]], request.caller)
         else:
             return self.refused()
-        most = most_copies(room, wish.strategy)
+        most = most_copies(room, request.strategy)
         last = "".join(f"; {node.name}: {why}" for node, why in self.refusals.values())
-        reason = f"there is room for {most} of {wish.copies} copies ({wish.strategy}) now{last}"
+        reason = f"there is room for {most} of {whole} now{last}"
         return self.refused()._replace(reason=reason)
 
     async def _room(self, options: Options, limits: Mapping[str, int]) -> list[Part]:
-        return await self.decide(lambda decision, _: room_now(decision, self.wish.copies, limits), options)
+        return await self.decide(lambda decision, _: room_now(decision, self.request.copies, limits), options)
 
     async def room_if_idle(self) -> list[Part]:
-        return await self.decide(lambda decision, view: room_if_idle(decision, view, self.wish.copies))
+        return await self.decide(lambda decision, view: room_if_idle(decision, view, self.request.copies))
 
     async def _limits_after_refusal(self, parts: Sequence[Part], options: Options) -> dict[str, int]:
         """Pauses, and returns a lower limit for a node that refused although the view still shows room on it."""
@@ -136,14 +134,14 @@ class Search:
 
     async def acquire(self, parts: Sequence[Part], *, is_repeat: bool = False) -> tuple[Answer, ...]:
         """Claims all parts, or none. With several calls, the claims are tentative until all are granted."""
-        wish, ids = self.wish, iter(self.wish.claim_ids)
+        request, ids = self.request, iter(self.request.claim_ids)
         batches = [(part, list(islice(ids, size))) for part in parts for size in _sizes(part)]
         is_tentative, claims, is_complete = len(batches) > 1 and not is_repeat, list[Answer](), False
         try:
             for part, its_ids in batches:
                 # This stands if the time of the whole request runs out.
                 self.refusals[part.node.node_id] = Refusal(part.node, "no answer in time")
-                granted = await self.owners.claim(wish, part, its_ids, hold=is_tentative)
+                granted = await self.owners.claim(request, part, its_ids, hold=is_tentative)
                 if isinstance(granted, str):
                     self.refusals[part.node.node_id] = Refusal(part.node, granted)
                     return ()
@@ -154,11 +152,13 @@ class Search:
             return tuple(confirmed)
         finally:
             if claims and not is_complete and not is_repeat:
-                await self.owners.give_back(claims, wish.caller)
+                await self.owners.give_back(claims, request.caller)
 
     async def _confirmed(self, claims: Sequence[Answer], parts: Sequence[Part]) -> list[Answer]:
         async def confirm(claim: Answer) -> Answer:
-            return await self.owners.ask(claim["node_id"], "renew", {"claim_id": claim["claim_id"]}, self.wish.caller)
+            return await self.owners.ask(
+                claim["node_id"], "renew", {"claim_id": claim["claim_id"]}, self.request.caller
+            )
 
         sent, confirmed = trio.current_time(), list[Answer]()
         for claim, answer in zip(claims, await for_each(claims, confirm), strict=True):

@@ -16,6 +16,7 @@ import attrs
 from ....capabilities.requirement.requirement import PlacementRequirement
 from ....placement.resources.demand import CPUS, MEMORY, WHOLE, Amounts, Demand, amounts_of, units
 from ..gpus import Device
+from .tickets import PlaceSummary
 
 # Seconds after which a claim with `hold` expires unless renewed. Frees the claim of a caller that dies early.
 HOLD_SECONDS = 15.0
@@ -55,7 +56,9 @@ class ClaimRequest:
     attempt: str = ""
     """Random id of the forwarding call, if another agent forwarded this request (see `Attempts`)."""
     ticket: str = ""
-    """The id under which the caller waits in line."""
+    """The id of the place in which the caller waits."""
+    place: PlaceSummary | None = None
+    """The latest news of that place; None from release 0.2."""
     handover: str = ""
     """A secret with which a process on this node can adopt the claim."""
     adopt_s: float | None = None

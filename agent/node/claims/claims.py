@@ -19,10 +19,7 @@ import trio
 
 from ....capabilities.record.record import NodeCapabilities
 from ....capabilities.values.phrases import short_id
-from ....placement.resources.binding import binding_of
-from ....placement.resources.fit import Shortage, copies_that_fit, fit
 from ....placement.resources.usage import NO_USAGE, Usage
-from ....placement.resources.wording import shortage_text
 from ..clock import Clock
 from ..gpus import Device
 from ..state.directory import StateDirectory
@@ -30,19 +27,17 @@ from .attempts import Attempts
 from .books import Books, Measured, Offer
 from .claim import LONGEST_TTL_SECONDS, Claim, ClaimRequest, Denied, digest
 from .idleness import Idleness
-from .ledger import MAX_CLAIMS, Ledger, by_number
-from .line import TICKET_SECONDS, Key, Place, Ticket, WaitingLine, key_of
+from .ledger import MAX_CLAIMS, Ledger
+from .line import PLAN_SECONDS, Key, WaitingLine, key_of
 from .store import Store, Stored
+from .tickets import PlaceSummary, Standing
 
 log: structlog.typing.FilteringBoundLogger = structlog.get_logger("shoal.claims")
 
 # Limit in seconds between two checks for expired claims, so that a clock that jumps causes no long delay.
 _CHECK_SECONDS = 5.0
-# Seconds between two measurements while somebody waits: memory becomes free without an event.
-_WAITING_SECONDS = 0.5
 # Limit of the ids of ended claims that are stored. A client repeats its release after a restart of the agent.
 _ENDED_STORED = 32
-KEPT = "what is free is kept for an older waiter"
 
 
 class Measurements(Protocol):
@@ -72,7 +67,13 @@ class Claims:
     """
 
     def __init__(
-        self, state: StateDirectory | None, clock: Clock, machine: Measurements, offer: Offer | None = None
+        self,
+        state: StateDirectory | None,
+        clock: Clock,
+        machine: Measurements,
+        offer: Offer | None = None,
+        *,
+        by_name: bool = False,
     ) -> None:
         self._clock = clock
         self._machine = machine
@@ -80,7 +81,7 @@ class Claims:
         stored = self._store.load()
         self.ledger: Ledger = stored.ledger
         self.books: Books = Books(offer or Offer(), stored.foreign)
-        self.line: WaitingLine = WaitingLine()
+        self.line: WaitingLine = WaitingLine(self.ledger, self.books, by_name=by_name)
         self.usage: Usage = NO_USAGE
         """The books as other nodes should know them."""
         self.ended: deque[str] = deque(stored.ended, maxlen=MAX_CLAIMS)
@@ -97,7 +98,6 @@ class Claims:
         self._endings: deque[tuple[str, str]] = deque(maxlen=MAX_CLAIMS)
         self._attempts = Attempts()
         self._waiting: dict[int, _PendingWrite] = {}
-        self._turns: set[Key] = set()
         self._pause = trio.CancelScope()
         """Its deadline is the time of the next check."""
 
@@ -143,15 +143,11 @@ class Claims:
             return []
         if why := refusal():
             raise Denied(why)
-        first = requests[0]
-        place, node = self.place_of(first), self.books.measured
-        why = "" if place.keeper is None else self.why_waiting(first, place, len(requests))
-        if why.startswith(KEPT):
-            raise Denied(why)
-        # If the node is short even without the line, the ledger refuses, and names the claims that are in the way.
-        claims = self.ledger.grant(requests, self.books.stock if why else place.stock, node, self.now())
-        if not first.hold:  # a tentative claim may be given back, and its group keeps its place
-            self.line.remove(key_of(first))
+        try:
+            claims = self.line.grant(requests, self.now())
+        except Denied:
+            self._serve_line(self.now())  # the request may have brought news that gives the turn to another
+            raise
         for claim in claims:
             self._attempts.granted(claim, requests[0].attempt)
         return claims
@@ -210,14 +206,13 @@ class Claims:
         await self._machine.measure_gpus()
         self.refresh()
 
-    def wait(self, request: ClaimRequest, copies: int, since: float, *, keeps: bool) -> Place:
-        """Leaves or renews a ticket, and returns its place. Raises Denied if the line is full."""
+    def wait(self, request: ClaimRequest, summary: PlaceSummary) -> Standing:
+        """Leaves or renews a ticket, and returns its standing. Raises Denied if it was withdrawn already."""
         self._attempts.check(request.attempt)
-        now = self.now()
-        self.line.put(Ticket(request=request, copies=copies, keeps=keeps, since=since, expires_at=now + TICKET_SECONDS))
-        self._plan_check()
-        self.refresh()
-        return self.place_of(request)
+        if self.line.put(request, summary, self.now()):
+            self._plan_check()
+            self.refresh(key_of(request))
+        return self.line.standing(request, summary, self.now())
 
     def leave_line(self, request: ClaimRequest, *, is_final: bool) -> None:
         """Removes a ticket. `is_final`: a renewal that is still on its way does not bring it back."""
@@ -225,21 +220,6 @@ class Claims:
             self._attempts.withdraw(None, request.attempt)
         self.line.remove(key_of(request), request.attempt)
         self.refresh()
-
-    def place_of(self, request: ClaimRequest) -> Place:
-        return self.line.place_of(key_of(request), self.books.stock, self.books.measured.record, self.now())
-
-    def why_waiting(self, request: ClaimRequest, place: Place, copies: int) -> str:
-        """Returns why the copies do not fit at this place in line; empty if they do."""
-        node = self.books.measured
-        demand, binding = by_number(request.demand, node.devices), binding_of(request.requirement, node.record)
-        fitting, left = copies_that_fit(self.books.stock, demand, binding, copies)
-        if fitting < copies and isinstance(shortage := fit(left, demand, binding), Shortage):
-            return shortage_text(shortage)
-        if place.keeper is None or copies_that_fit(place.stock, demand, binding, copies)[0] == copies:
-            return ""
-        older = place.keeper.request
-        return f"{KEPT}: {older.user or older.uid} waits for {older.demand}"
 
     @trio.lowlevel.enable_ki_protection
     async def run(self) -> None:
@@ -258,14 +238,14 @@ class Claims:
     def _plan_check(self) -> None:
         """Brings the next check forward, if a change needs an earlier one."""
         if len(self.ledger) or self.line or self._store.is_behind:
-            pause = min(_WAITING_SECONDS if self.line else _CHECK_SECONDS, max(0.0, self.ledger.next_end - self.now()))
+            pause = min(PLAN_SECONDS if self.line else _CHECK_SECONDS, max(0.0, self.ledger.next_end - self.now()))
             if (due := trio.current_time() + pause) < self._pause.deadline:
                 self._pause.deadline = due
 
     def close(self) -> None:
         self._store.close()
 
-    def refresh(self) -> None:
+    def refresh(self, asking: Key | None = None) -> None:
         """Ends the claims that are over, and brings the books, the turns of the waiters and `usage` up to date."""
         now, machine = self.now(), self._machine
         for claim in self.ledger.expire(now):
@@ -276,18 +256,19 @@ class Claims:
             log.warning("claim.gpu_lost", **_log_fields(claim))
             self._lose(claim, "lost")
         self.idleness.observe(machine.gpus, now)
-        self._recount(Measured(machine.record, machine.available_memory_mb(), machine.gpus), now)
+        self._recount(Measured(machine.record, machine.available_memory_mb(), machine.gpus), now, asking)
 
-    def _recount(self, measured: Measured, now: float) -> None:
+    def _recount(self, measured: Measured, now: float, asking: Key | None = None) -> None:
         is_new = self.books.update(list(self.ledger), measured)
-        self.line.expire(now)
-        places = self.line.places(self.books.stock, measured.record, now) if self.line else ()
-        before, self._turns = self._turns, {key_of(at.ticket.request) for at in places if at.ticket and at.has_turn}
-        for holder, _, ticket in self._turns - before:
-            self.notify(holder, ticket)
-        if len(self.line) != self.usage.waiters or (is_new and self.books.differs_from(self.usage)):
-            self.usage = self.books.usage._replace(serial=self.usage.serial + 1, waiters=len(self.line))
+        self._serve_line(now, asking)
+        waiters, held = self.line.waiters, self.line.held
+        if (waiters, held) != (self.usage.waiters, self.usage.held) or (is_new and self.books.differs_from(self.usage)):
+            self.usage = self.books.usage._replace(serial=self.usage.serial + 1, waiters=waiters, held=held)
             self.changed(self.usage)
+
+    def _serve_line(self, now: float, asking: Key | None = None) -> None:
+        for holder, _, ticket in self.line.update(now, asking):
+            self.notify(holder, ticket)
 
     def _lose(self, claim: Claim, outcome: str) -> None:
         self._note_end(claim, outcome, claim.why_over(self.now()))

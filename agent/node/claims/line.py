@@ -1,83 +1,66 @@
-"""The waiting line of this node: who is served next, and what is kept for them meanwhile.
+"""The waiting line of this node: its tickets, their fair order, and whom to signal.
 
-A waiter leaves a ticket at a few nodes, and claims at the first that gives it a turn (late binding). The oldest ticket
-is served first. A younger request may pass a ticket that does not fit yet, except at the one node where that waiter
-`keeps` what becomes free. Without that, small requests would starve a large one; with it at all nodes, each waiter
-would leave GPUs idle on all of them.
+The next turn goes to the user who holds the smallest part of the cluster, and then to the oldest waiter. `plan` has the
+rules for turns, keeping and backfill. The other side is `api/claims/place`.
 
-Pure: the time is an argument. Tickets are not stored, because their waiters renew them every few seconds.
+Pure: the time is an argument. Tickets are not stored, because their places renew them every few seconds.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterator
-from typing import NamedTuple
+import math
+from collections.abc import Iterator, Sequence
 
 import attrs
 
-from ....capabilities.record.record import NodeCapabilities
-from ....placement.resources.binding import Binding, binding_of
-from ....placement.resources.demand import Demand
-from ....placement.resources.fit import copies_that_fit, fit, suitable
-from ....placement.resources.stock import Allocation, Stock
-from .claim import ClaimRequest, Denied
+from ....placement.resources.demand import Amounts
+from .books import Books
+from .claim import Claim, ClaimRequest, Denied
+from .fairness import Held, as_gossiped, held_by, user_key
+from .ledger import Ledger, by_number
+from .plan import LinePlan, Ticket
+from .tickets import Blocker, PlaceSummary, Standing
 
-# Seconds that a ticket lasts without a renewal. A waiter whose agent has died keeps its turn at most this long.
-TICKET_SECONDS = 8.0
-# Limit of tickets on a node, because each change looks at all of them. One user gets half of the free places.
-MAX_TICKETS = 256
-# Seconds for which a ticket goes on keeping when work without a claim is in its way. The memory of a job that has just
-# ended looks like that for a moment. If it lasts, keeping would only leave the rest of the node idle.
-_PATIENCE_SECONDS = 30.0
+# Limit of tickets on a node, because each change looks at all of them. One user gets half of the free entries.
+MAX_TICKETS = 512
+# Seconds between two plans while somebody waits. Memory becomes free without an event, and a signal may get lost.
+PLAN_SECONDS = 0.5
+# Seconds after which a ticket ends if its agent neither takes its turn nor renews it. The room idles meanwhile.
+TURN_SECONDS = 3.0
 # Limit in seconds of the difference between two clocks, with the delay of a call. A slow clock gains at most this much.
 _SKEW_SECONDS = 2.0
 
 Key = tuple[str, int, str]
-"""The waiter's node, its user, and the id of its ticket."""
+"""The node of a place, its user, and its id."""
 
 
 def key_of(request: ClaimRequest) -> Key:
     return request.holder, request.uid, request.ticket
 
 
-def since_of(stamp: float, waited: float, now: float) -> float:
-    """Returns when a waiter began, by this node's clock. `stamp`: the same by the waiter's clock.
+@attrs.define
+class _Told:
+    """The last news that a ticket's agent got, and when. `turn_since`: since when it has left a turn unanswered."""
 
-    Ages arrive with different delays, so two nodes could order two groups differently, and each would keep what the
-    other needs. A stamp is the same at all nodes. But clocks can be wrong, so it counts only if the age confirms it.
-    """
-    return stamp if abs(now - waited - stamp) < _SKEW_SECONDS else now - waited
-
-
-@attrs.define(kw_only=True)
-class Ticket:
-    """A place in line for `copies` times the request's demand. `since`: when its waiter began to wait."""
-
-    request: ClaimRequest
-    copies: int = 1
-    keeps: bool = False
-    since: float
-    expires_at: float
-    hopeful_until: float = float("-inf")
-    """Until this time, the ticket counts as one that the end of other claims will serve."""
-
-
-class Place(NamedTuple):
-    """A ticket's place in line. `stock`: what older tickets leave for it. `keeper`: the last of them that took some."""
-
-    ticket: Ticket | None
-    stock: Stock
-    keeper: Ticket | None
-    ahead: int
-    has_turn: bool = False
-    is_hopeful: bool = False
+    room: int = 0
+    blocker: Blocker = Blocker.NONE
+    at: float = -math.inf
+    turn_since: float = math.inf
 
 
 class WaitingLine:
-    """The tickets of one node."""
+    """The tickets of one node, in front of its ledger. `by_name`: see `user_key`. Call `update` after each change."""
 
-    def __init__(self) -> None:
+    def __init__(self, ledger: Ledger, books: Books, *, by_name: bool = False) -> None:
+        self._ledger, self._books, self._by_name = ledger, books, by_name
         self._tickets: dict[Key, Ticket] = {}
+        self._told: dict[Ticket, _Told] = {}
+        self._plan = LinePlan((), self._rank, books, (), 0.0)
+        self._here: Held = {}
+        self._published: Held = {}
+        self._elsewhere: dict[tuple[str, str], int] = {}
+        self._totals: dict[str, int] = {}
+        self._released_at: dict[tuple[str, str], float] = {}
 
     def __len__(self) -> int:
         return len(self._tickets)
@@ -86,59 +69,147 @@ class WaitingLine:
         """Yields the tickets, oldest first."""
         return iter(sorted(self._tickets.values(), key=lambda ticket: (ticket.since, key_of(ticket.request))))
 
-    def put(self, ticket: Ticket) -> None:
-        """Adds or renews a ticket. Raises Denied if the line, or the user's part of it, is full."""
-        key = key_of(ticket.request)
-        if (old := self._tickets.get(key)) is not None:
-            ticket.hopeful_until = old.hopeful_until
-        elif (own := sum(other[:2] == key[:2] for other in self._tickets)) >= MAX_TICKETS - len(self._tickets):
-            raise Denied(f"the line of this node is full: {len(self._tickets)} wait, {own} of them for this user")
-        self._tickets[key] = ticket
+    @property
+    def waiters(self) -> int:
+        return sum(ticket.waiters for ticket in self._tickets.values())
+
+    @property
+    def held(self) -> tuple[tuple[str, Amounts], ...]:
+        """The value for `Usage.held`."""
+        return as_gossiped(self._published)
+
+    def kept_gpus(self) -> dict[int, Ticket]:
+        return self._plan.kept_gpus()
+
+    def user_of(self, request: ClaimRequest) -> str:
+        return user_key(request.holder, request.uid, request.user, by_name=self._by_name)
+
+    def put(self, request: ClaimRequest, summary: PlaceSummary, now: float) -> bool:
+        """Adds or renews a ticket, if the line has an entry for it. Returns False if that changes no plan."""
+        key, request = key_of(request), attrs.evolve(request, claim_id=summary.claim_id)
+        by_number(request.demand, self._books.measured.devices)  # raises Denied now, and not in each plan
+        ticket = self._tickets.get(key)
+        if ticket is None:
+            if sum(other[:2] == key[:2] for other in self._tickets) >= MAX_TICKETS - len(self._tickets):
+                return False
+            ticket = self._tickets[key] = self._ticket(request, summary, now)
+            self._told[ticket] = _Told()
+            self._note(ticket, summary, now)
+            return True
+        is_same = (ticket.request.demand, ticket.request.requirement) == (request.demand, request.requirement)
+        ticket.request = request
+        return self._note(ticket, summary, now) or not is_same
+
+    def _ticket(self, request: ClaimRequest, summary: PlaceSummary, now: float) -> Ticket:
+        user, since = self.user_of(request), self._since(summary, now)
+        return Ticket(request=request, summary=summary, user=user, since=since, is_old=request.place is None)
+
+    def believes(self, summary: PlaceSummary, now: float) -> bool:
+        """Returns True if the age of a waiter confirms its stamp, the time at which it began by its own clock.
+
+        Ages arrive with different delays, so two nodes could order two waiters differently. A stamp is the same at all
+        nodes, but clocks can be wrong.
+        """
+        return abs(now - summary.waited - summary.stamp) < _SKEW_SECONDS
+
+    def _since(self, summary: PlaceSummary, now: float) -> float:
+        return summary.stamp if self.believes(summary, now) else now - summary.waited
+
+    def _note(self, ticket: Ticket, summary: PlaceSummary, now: float) -> bool:
+        """Takes the news of a place. Returns True if they can change the plan."""
+        before, (pool, elsewhere, total) = ticket.summary, summary.share
+        is_new = summary._replace(waited=before.waited, lease=before.lease) != before
+        is_new |= self._elsewhere.get((ticket.user, pool)) != elsewhere
+        if summary.stamp != before.stamp:
+            ticket.since = self._since(summary, now)
+        ticket.summary, ticket.others_start, ticket.expires_at = (
+            summary,
+            now + summary.others_start,
+            now + summary.lease,
+        )
+        self._elsewhere[ticket.user, pool], self._totals[pool] = elsewhere, total
+        self._told[ticket].turn_since = math.inf
+        return is_new
 
     def remove(self, key: Key, attempt: str = "") -> None:
-        """Removes a ticket. With `attempt`, a later ticket of the same waiter stays."""
+        """Removes a ticket. With `attempt`, a later ticket of the same place stays."""
         if key in self._tickets and attempt in ("", self._tickets[key].request.attempt):
-            del self._tickets[key]
+            del self._told[self._tickets.pop(key)]
 
-    def expire(self, now: float) -> None:
-        self._tickets = {key: ticket for key, ticket in self._tickets.items() if ticket.expires_at > now}
+    def update(self, now: float, asking: Key | None = None) -> list[Key]:
+        """Plans anew. Returns the tickets whose agents need a signal. The one that is `asking` gets an answer."""
+        for key, ticket in list(self._tickets.items()):
+            if min(ticket.expires_at, self._told[ticket].turn_since + TURN_SECONDS) <= now:
+                self.remove(key)
+        self._replan(now)
+        return [key for key, ticket in self._tickets.items() if key != asking and self._has_news(ticket, now)]
 
-    def place_of(self, key: Key, stock: Stock, record: NodeCapabilities, now: float) -> Place:
-        """Returns the place of a ticket. A request without a ticket comes behind all others."""
-        places = self.places(stock, record, now)
-        return next(place for place in places if place.ticket is None or key_of(place.ticket.request) == key)
+    def _replan(self, now: float) -> None:
+        claims, before = list(self._ledger), self._here
+        self._here = held_by(claims, by_name=self._by_name)
+        self._released_at |= {key: now for key, amount in before.items() if self._here.get(key, 0) < amount}
+        waiting = {(ticket.user, ticket.summary.share.pool) for ticket in self._tickets.values()}
+        self._released_at = {key: at for key, at in self._released_at.items() if key in waiting}
+        self._elsewhere = {key: self._elsewhere[key] for key in waiting}
+        self._totals = {pool: self._totals[pool] for _, pool in waiting}
+        self._plan = LinePlan(list(self), self._rank, self._books, claims, now)
+        # Between two tasks of a sweep, its user would seem to hold less, and other nodes would serve that user first.
+        served = {ticket.user for ticket, room in self._plan.room.items() if room and not ticket.is_group}
+        bridged = {key: amount for key, amount in self._published.items() if key[0] in served}
+        self._published = {**self._here, **{key: max(bridged[key], self._here.get(key, 0)) for key in bridged}}
 
-    def places(self, stock: Stock, record: NodeCapabilities, now: float) -> Iterator[Place]:
-        """Yields the place of each ticket, oldest first, and at last the place behind the line."""
-        unclaimed, keeper = stock.unclaimed() if self._tickets else stock, None
-        for ahead, ticket in enumerate(self):
-            demand, copies = ticket.request.demand, ticket.copies
-            binding = binding_of(ticket.request.requirement, record)
-            fitting, left = copies_that_fit(stock, demand, binding, copies)
-            if fitting == copies or copies_that_fit(unclaimed, demand, binding, copies)[0] == copies:
-                ticket.hopeful_until = now + _PATIENCE_SECONDS
-            is_hopeful = ticket.hopeful_until > now
-            yield Place(ticket, stock, keeper, ahead, fitting == copies, is_hopeful)
-            if fitting == copies:
-                stock, keeper = left, ticket
-            elif ticket.keeps and is_hopeful and copies_that_fit(stock.idle(), demand, binding, copies)[0] == copies:
-                for _ in range(copies):
-                    stock, keeper = _kept(stock, demand, binding), ticket
-        yield Place(None, stock, keeper, len(self))
+    def _rank(self, ticket: Ticket, more: int) -> tuple[float, ...]:
+        """Orders by the user's part of the cluster, and then by age.
 
+        Between users, the age counts from the end of the user's last claim here. Otherwise an old sweep would win each
+        time that its last task ends, and a large waiter would keep GPUs idle until the whole sweep is over.
+        """
+        key = ticket.user, ticket.summary.share.pool
+        share = (self._elsewhere[key] + self._here.get(key, 0) + more) / self._totals[key[1]]
+        return share, max(ticket.since, self._released_at.get(key, -math.inf)), ticket.since
 
-def _kept(stock: Stock, demand: Demand, binding: Binding | None) -> Stock:
-    """Returns the stock without what is kept for a demand that does not fit yet."""
-    pools = dict(stock.pools)
-    for name, amount in demand.sums:
-        if pool := pools.get(name):
-            pools[name] = pool._replace(reserved=pool.reserved + amount)
-    only_gpus = Demand(gpu_milli=demand.gpu_milli, gpu_memory_mb=demand.gpu_memory_mb)
-    if isinstance(taken := fit(stock, only_gpus, binding), Allocation) and demand.is_share:
-        return stock.after(taken)._replace(pools=pools)
-    # Of the devices that could ever serve the demand, it keeps those that are closest to being free.
-    usable = [gpu for gpu in suitable(stock, demand, binding) if not gpu.is_reserved]
-    usable = [gpu for gpu in usable if gpu.memory_mb >= demand.gpu_memory_mb]
-    chosen = sorted(usable, key=lambda gpu: (gpu.is_busy, gpu.claimed_milli))[: demand.gpu_count]
-    gpus = tuple(gpu._replace(is_reserved=True) if gpu in chosen else gpu for gpu in stock.gpus)
-    return stock._replace(pools=pools, gpus=gpus)
+    def _has_news(self, ticket: Ticket, now: float) -> bool:
+        told, room, blocker = self._told[ticket], self._plan.room[ticket], self._plan.blocker(ticket)
+        has_turn = bool(room) and not (ticket.is_group or ticket.is_old)
+        has_news = room > told.room or blocker > told.blocker or (has_turn and now >= told.at + PLAN_SECONDS)
+        told.room, told.blocker, told.at = room, blocker, now if has_news else told.at
+        told.turn_since = min(told.turn_since, now) if has_turn else math.inf
+        return has_news
+
+    def standing(self, request: ClaimRequest, summary: PlaceSummary, now: float) -> Standing:
+        """Returns the answer to a ticket. If the line was too full for it, it stands behind all others."""
+        if (ticket := self._tickets.get(key_of(request))) is None:
+            return self._plan.standing(self._ticket(request, summary, now), now)
+        self._has_news(ticket, now)
+        self._told[ticket].at = now
+        return self._plan.standing(ticket, now)
+
+    def grant(self, requests: Sequence[ClaimRequest], now: float) -> list[Claim]:
+        """Grants the requests of one caller, if the line leaves room for them. Raises Denied.
+
+        A request from a place brings its latest summary, because its user may have been served elsewhere meanwhile.
+        """
+        first, books = requests[0], self._books
+        if not self._tickets:
+            return self._ledger.grant(requests, books.stock, books.measured, now)
+        ticket = self._tickets.get(key_of(first))
+        if ticket is not None and first.place is not None:
+            self._note(ticket, first.place, now)
+        self._replan(now)
+        stock = self._plan.position(ticket).stock_until(math.inf)
+        if not self._plan.fits(stock, first, len(requests)) and first.limit_s is not None:
+            stock = self._plan.position(ticket).stock_until(now + first.limit_s)
+        if not self._plan.fits(stock, first, len(requests)):
+            if self._plan.fits(books.stock, first, len(requests)):
+                raise Denied(self._plan.kept_text(ticket))
+            stock = books.stock  # the ledger refuses, and names the claims that are in the way
+        claims = self._ledger.grant(requests, stock, books.measured, now)
+        if ticket is not None and not first.hold:  # a tentative claim may be given back, and its group keeps its place
+            self._served(ticket)
+        return claims
+
+    def _served(self, ticket: Ticket) -> None:
+        ticket.summary = ticket.summary._replace(waiters=max(0, ticket.waiters - 1), tasks=max(0, ticket.tasks - 1))
+        self._told[ticket] = _Told()
+        if not ticket.tasks:
+            self.remove(key_of(ticket.request))

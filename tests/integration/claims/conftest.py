@@ -83,8 +83,13 @@ class Lab:
         return {name: ids for name, ids in held.items() if ids}
 
     def waiting(self):
-        """Returns the ids of the waiters that have a ticket at some node."""
-        return {ticket.request.ticket for name in self._agents for ticket in self.books(name).line}
+        """Returns the ids of the waiters whose place has a ticket at some node, and those that tickets name."""
+        tickets = [ticket.request for name in self._agents for ticket in self.books(name).line]
+        places = {ticket.ticket for ticket in tickets}
+        waiters = [each for agent in self._agents.values() for each in agent._agent.api.coordinator.waitlist.waiting()]
+        placed = [waiter for waiter in waiters if waiter.place_id in places]
+        left_behind = [ticket for ticket in tickets if all(ticket.ticket != waiter.place_id for waiter in placed)]
+        return {each.claim_id for each in (*placed, *left_behind)}
 
     async def until(self, holds):
         while not holds():  # noqa: ASYNC110 - the agents have no event for it

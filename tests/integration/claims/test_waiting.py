@@ -7,9 +7,9 @@ import random
 import pytest
 import trio
 from shoal.agent import NotReserved
-from shoal.agent.api.claims import waiter
+from shoal.agent.api.claims import owners, place, waitlist
 from shoal.agent.errors import AgentClosed
-from shoal.agent.node.claims import line
+from shoal.agent.node.claims import line, tickets
 
 
 async def wait_for(lab, asker, claim_id, answers, **wanted):
@@ -24,8 +24,13 @@ async def stand_in_line(lab, nursery, asker, claim_id, answers, **wanted):
 @pytest.fixture
 def _only_signals(monkeypatch):
     """Stops all polling, so that a waiter is served by the node's signal or never. No test then needs a stopwatch."""
-    monkeypatch.setattr(waiter, "_LOOK_SECONDS", 3600)
-    monkeypatch.setattr(waiter, "_RENEW_SECONDS", 3600)
+    monkeypatch.setattr(waitlist.Waitlist, "pace", place.Pace(renew=19))
+    monkeypatch.setattr(waitlist, "_LOOK_SECONDS", 3600)
+    monkeypatch.setattr(place, "_LEASE_FACTOR", 1e-3)
+    monkeypatch.setattr(
+        place.Place, "_summary", lambda *given, own=place.Place._summary: own(*given)._replace(lease=60.0)
+    )
+    monkeypatch.setattr(line, "PLAN_SECONDS", 3600)
 
 
 async def test_a_waiter_for_two_gpus_is_served_when_the_jobs_that_ran_have_ended(open_lab):
@@ -38,7 +43,7 @@ async def test_a_waiter_for_two_gpus_is_served_when_the_jobs_that_ran_have_ended
                     started.append(claim.fence)
                     await trio.sleep(seconds)
 
-        for asker, seconds in (("desk", 0.11), ("box", 0.17), ("desk", 0.23)):
+        for asker, seconds in (("desk", 0.11), ("desk", 0.17), ("desk", 0.23)):
             loops.start_soon(loop, asker, seconds)
         await lab.until(lambda: len(started) > 4)
         answers = {}
@@ -81,17 +86,17 @@ async def test_the_release_itself_starts_the_waiter(open_lab, taken, wanted):
 async def test_a_signal_that_overtakes_the_answer_to_a_ticket_is_not_lost(open_lab, monkeypatch):
     async with open_lab(desk=0, box=1) as lab:
         await lab.call("box", "claim", claim_id="first", gpus=1)
-        ask, signalled = waiter.Waiter._ask, trio.Event()
+        ask, signalled = owners.Owners.ticket, trio.Event()
 
-        async def slow(self, ticket, copies):
-            answer = await ask(self, ticket, copies)
-            if copies:
-                with lab["desk"]._agent.api.coordinator.signals.listening("next", lambda _: signalled.set()):
+        async def slow(self, request, part, summary):
+            answer = await ask(self, request, part, summary)
+            if summary and not signalled.is_set():
+                with lab["desk"]._agent.api.coordinator.signals.listening(request.ticket, lambda _: signalled.set()):
                     await lab.call("box", "release", claim_id="first")
                     await signalled.wait()
             return answer
 
-        monkeypatch.setattr(waiter.Waiter, "_ask", slow)
+        monkeypatch.setattr(owners.Owners, "ticket", slow)
         assert (await lab.call("desk", "reserve", claim_id="next", gpus=1, wait_s=True))["ok"]
 
 
@@ -109,14 +114,14 @@ async def test_a_waiter_for_a_model_gets_the_gpu_that_holds_it(open_lab):
 
 async def test_fifty_waiters_on_four_nodes_are_served_in_order_and_no_gpu_idles(open_lab):
     names = ["a", "b", "c", "d"]
-    async with open_lab(**dict.fromkeys(names, 2)) as lab, trio.open_nursery() as nursery:
+    async with open_lab(has_key=True, **dict.fromkeys(names, 2)) as lab, trio.open_nursery() as nursery:
         answers, chance = {}, random.Random(1)
         for name, gpu in itertools.product(names, (0, 1)):
             await lab.call(name, "claim", claim_id=f"first-{name}{gpu}", gpus=[gpu], ttl_s=600)
         for number in range(50):
             await stand_in_line(lab, nursery, names[number % 4], f"w{number}", answers, gpus=1, ttl_s=600)
             await trio.sleep(0.02)
-        assert len((await lab.call("a", "claims", all=True))["waiters"]) == 50
+        assert len(lab.waiting()) == 50
         while len(answers) < 50:
             running = [(name, claim_id) for name, ids in lab.held().items() for claim_id in ids]
             assert len(running) == 8
@@ -124,7 +129,7 @@ async def test_fifty_waiters_on_four_nodes_are_served_in_order_and_no_gpu_idles(
             served = len(answers) + len(ending)
             for name, claim_id in ending:
                 await lab.call(name, "release", claim_id=claim_id)
-            with trio.fail_after(line.TICKET_SECONDS - 1):
+            with trio.fail_after(tickets.TICKET_SECONDS - 1):
                 await lab.until(lambda served=served: len(answers) == served)
         assert max(abs(int(claim_id[1:]) - at) for at, claim_id in enumerate(answers)) <= 8
         assert not lab.waiting()
@@ -136,7 +141,7 @@ async def test_a_large_waiter_keeps_gpus_at_only_one_node(open_lab):
         for name in "abc":
             await lab.call(name, "claim", claim_id=f"on-{name}", gpus=1)
         await stand_in_line(lab, nursery, "a", "large", answers, gpus=2)
-        await lab.until(lambda: any(ticket.keeps for name in "abc" for ticket in lab.books(name).line))
+        await lab.until(lambda: any(ticket.summary.keeps for name in "abc" for ticket in lab.books(name).line))
         small = [await lab.call("b", "reserve", claim_id=f"small-{number}", gpus=1) for number in range(3)]
         assert [answer["ok"] for answer in small] == [True, True, False]
         assert "kept for an older waiter" in small[2]["reason"]
@@ -188,15 +193,19 @@ async def test_what_can_never_fit_fails_without_waiting(open_lab, wanted, reason
         assert (answer["ok"], answer["verdict"], answer["reason"]) == (False, "infeasible", reason)
 
 
-async def test_a_full_line_refuses_a_waiter(open_lab, monkeypatch):
-    monkeypatch.setattr(line, "MAX_TICKETS", 4)
+@pytest.mark.parametrize(
+    ("limit", "amounts", "words"),
+    [("MAX_WAITERS", (1, 1, 1), "2 requests"), ("MAX_PLACES", (1, 0.5, 0.25), "2 different requests")],
+)
+async def test_a_waiter_past_a_limit_is_refused_and_told_why(open_lab, monkeypatch, limit, amounts, words):
+    monkeypatch.setattr(waitlist, limit, 4)
     async with open_lab(desk=0, box=1) as lab, trio.open_nursery() as nursery:
         await lab.call("box", "claim", claim_id="first", gpus=1)
-        for claim_id in ("a", "b"):
-            await stand_in_line(lab, nursery, "desk", claim_id, {}, gpus=1)
-        refused = await lab.call("desk", "reserve", claim_id="c", gpus=1, wait_s=True)
+        for claim_id, gpus in zip("ab", amounts, strict=False):
+            await stand_in_line(lab, nursery, "desk", claim_id, {}, gpus=gpus)
+        refused = await lab.call("desk", "reserve", claim_id="c", gpus=amounts[2], wait_s=True)
         assert refused["verdict"] == "busy"
-        assert "the line of this node is full: 2 wait, 2 of them for this user" in refused["reason"]
+        assert f"no place in line: {words} of this user wait at this agent" in refused["reason"]
         await stand_in_line(lab, nursery, "box", "other-user", {}, gpus=1)
         nursery.cancel_scope.cancel()
 

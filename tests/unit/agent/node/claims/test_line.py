@@ -1,78 +1,243 @@
-"""The waiting line of one node: who has a turn, and what is kept."""
+"""The waiting line of one node: who has a turn, what is kept, and who may use it meanwhile."""
 
+import math
+
+import attrs
 import pytest
+from shoal.agent.node.claims.books import Books, Measured, Offer
 from shoal.agent.node.claims.claim import ClaimRequest, Denied
-from shoal.agent.node.claims.line import MAX_TICKETS, Ticket, WaitingLine, since_of
+from shoal.agent.node.claims.ledger import Ledger
+from shoal.agent.node.claims.line import MAX_TICKETS, PLAN_SECONDS, TURN_SECONDS, WaitingLine, key_of
+from shoal.agent.node.claims.tickets import (
+    Blocker,
+    PlaceSummary,
+    Standing,
+    Start,
+    UserShare,
+    standing_from_plain,
+    summary_from_plain,
+)
+from shoal.agent.node.gpus import devices_in
 from shoal.capabilities import DeviceGroup, NodeCapabilities
 from shoal.placement import Demand
-from shoal.placement.resources.stock import GpuPool, Pool, Stock
-
-CARD = DeviceGroup(kind="gpu", vendor="nvidia", vram_mb=24576)
-FREE, CLAIMED, BUSY = {}, {"claimed_milli": 1000, "claimed_mb": 24576}, {"foreign_mb": 20000}
 
 
-def ticket(name, since, gpus=0, cpus=0, uid=1, attempt="", **more):
+class Box:
+    """A node with 8 CPUs. A user is the first letter of an id."""
+
+    def __init__(self, gpus, *, by_name=True):
+        groups = [DeviceGroup(kind="gpu", vendor="nvidia", vram_mb=24576, count=gpus)]
+        self.measured = Measured(NodeCapabilities({"cpu_usable_milli": 8000}, groups), None, devices_in(groups))
+        self.ledger, self.books, self.now, self.tickets = Ledger(), Books(Offer()), 1000.0, {}
+        self.line = WaitingLine(self.ledger, self.books, by_name=by_name)
+        self.signals()
+
+    def signals(self):
+        self.books.update(list(self.ledger), self.measured)
+        return [key[2] for key in self.line.update(self.now)]
+
+    def wait(self, name, age=0.0, gpus=1, cpus=0, held=0, *, is_old=False, holder="n", attempt="", **summary):
+        summary = PlaceSummary(
+            name, age, self.now - age, share=UserShare("gpus", 1000 * held, 100_000), **{"lease": 60, **summary}
+        )
+        asked = request(name, gpus, cpus, holder, ticket=name, attempt=attempt, place=None if is_old else summary)
+        self.tickets[name] = asked, summary
+        self.line.put(asked, summary, self.now)
+        return self.signals()
+
+    def standing(self, name):
+        return self.line.standing(*self.tickets[name], self.now)
+
+    def turns(self):
+        self.signals()
+        return {name: room for name in self.tickets if (room := self.standing(name).room)}
+
+    def claim(self, name, gpus=1, cpus=0, **more):
+        (claim,) = self.line.grant([request(name, gpus, cpus, **more)], self.now)
+        self.signals()
+        return claim
+
+    def release(self, name):
+        self.ledger.release(name)
+        return self.signals()
+
+
+def request(name, gpus, cpus, holder="n", **more):
     demand = Demand(gpu_milli=int(1000 * gpus), cpus_milli=1000 * cpus)
-    request = ClaimRequest(claim_id="", holder="n", uid=uid, demand=demand, ttl=0, ticket=name, attempt=attempt)
-    return Ticket(request=request, since=since, expires_at=100, **more)
+    return ClaimRequest(claim_id=name, holder=holder, uid=ord(name[0]), user=name[0], demand=demand, ttl=1e6, **more)
 
 
-def line_of(*tickets):
-    line = WaitingLine()
-    for each in tickets:
-        line.put(each)
-    return line
+def test_the_user_who_holds_least_goes_first_and_then_the_oldest_waiter():
+    box = Box(1)
+    box.wait("a", age=9, held=2)
+    box.wait("b-young", age=1, held=1)
+    box.wait("b-old", age=2, held=1)
+    box.wait("c", age=1.5, held=1)
+    assert box.turns() == {"b-old": 1}
 
 
-def turns(line, *gpus, now=0):
-    stock = Stock({"cpus": Pool(8000)}, tuple(GpuPool(number, CARD, **use) for number, use in enumerate(gpus)))
-    places = line.places(stock, NodeCapabilities({}, [CARD] * len(gpus)), now)
-    return [place.ticket.request.ticket for place in places if place.has_turn]
+def test_each_turn_counts_for_the_next():
+    box = Box(5)
+    box.claim("a-running")
+    box.wait("a", age=9, tasks=100)
+    box.wait("b", age=1, tasks=100)
+    assert box.turns() == {"a": 2, "b": 2}
 
 
-def test_the_oldest_tickets_have_a_turn_as_far_as_the_node_reaches():
-    line = line_of(ticket("young", 3, 1), ticket("old", 1, 1), ticket("half", 2, 0.5), ticket("rest", 4, 0.5))
-    assert turns(line, FREE, CLAIMED) == ["old"]
-    assert turns(line, FREE, FREE) == ["old", "half", "rest"]
+@pytest.mark.parametrize(("by_name", "first"), [(True, "b"), (False, "a")])
+def test_only_a_cluster_with_a_key_knows_a_user_of_two_nodes_as_one(by_name, first):
+    box = Box(2, by_name=by_name)
+    box.claim("a-running", holder="other")
+    box.wait("a", age=9)
+    box.wait("b", age=1)
+    assert box.turns() == {first: 1}
 
 
-@pytest.mark.parametrize("large", [{"gpus": 2}, {"gpus": 1, "copies": 2}])
-@pytest.mark.parametrize(("keeps", "served"), [(True, []), (False, ["small"])])
-def test_only_a_ticket_that_keeps_is_not_passed(large, keeps, served):
-    assert turns(line_of(ticket("large", 1, keeps=keeps, **large), ticket("small", 2, 1)), FREE, CLAIMED) == served
+def test_a_user_whose_claim_has_just_ended_goes_behind_a_newcomer():
+    box = Box(1)
+    box.claim("a-running")
+    box.wait("a", age=9, tasks=100)
+    box.wait("b", age=1)
+    assert box.release("a-running") == ["b"]
+
+
+def test_a_claim_that_tells_of_a_grant_elsewhere_loses_its_turn():
+    box = Box(1)
+    box.wait("a", age=9, tasks=2)
+    box.wait("b", age=1)
+    news = box.tickets["a"][1]._replace(share=UserShare("gpus", 1000, 100_000))
+    with pytest.raises(Denied, match="kept for a waiter ahead: b waits for 1 GPU"):
+        box.claim("a-next", ticket="a", place=news)
+    assert box.signals() == ["b"]
+
+
+def test_gossip_does_not_show_the_gap_between_two_tasks():
+    box = Box(1)
+    box.claim("a-running")
+    box.wait("a")
+    box.release("a-running")
+    assert box.line.held == (("a", (("gpus", 1000),)),)
+    box.line.remove(key_of(box.tickets["a"][0]))
+    box.signals()
+    assert box.line.held == ()
+
+
+def test_tickets_of_release_0_2_keep_their_order_of_age():
+    box = Box(1)
+    box.wait("a", age=9, held=5, is_old=True)
+    box.wait("b", age=1, is_old=True)
+    assert box.turns() == {"a": 1}
+
+
+@pytest.mark.parametrize("large", [{"gpus": 2}, {"size": 2, "is_old": True}])
+@pytest.mark.parametrize("keeps", [True, False])
+def test_only_a_ticket_that_keeps_is_not_passed(large, keeps):
+    box = Box(2)
+    box.claim("x")
+    box.wait("large", age=9, keeps=keeps * large.get("size", 1), **large)
+    box.wait("small")
+    assert box.turns() == ({} if keeps else {"small": 1})
+    assert list(box.line.kept_gpus()) == [1] * keeps
 
 
 def test_a_ticket_keeps_no_more_than_its_demand():
-    line = line_of(ticket("gpu", 1, 1, cpus=6, keeps=True), ticket("four", 2, cpus=4), ticket("two", 3, cpus=2))
-    assert turns(line, CLAIMED) == ["two"]
+    box = Box(1)
+    box.claim("x")
+    box.wait("gpu", age=9, cpus=6, keeps=1)
+    box.wait("four", age=2, gpus=0, cpus=4)
+    box.wait("two", age=1, gpus=0, cpus=2)
+    assert box.turns() == {"two": 1}
+
+
+def test_a_claim_without_a_limit_is_guessed_to_last_as_long_again():
+    box = Box(3)
+    box.claim("x-guessed")
+    box.claim("x-limited", time_s=60, grace_s=10)
+    box.now += 50
+    box.wait("group", size=3)
+    assert box.standing("group").starts == (Start(0, 1, True), Start(20, 2, True), Start(50, 3, False))
+
+
+@pytest.mark.parametrize(
+    ("terms", "fits"), [({"time_s": 100}, True), ({"time_s": 90, "grace_s": 11}, False), ({}, False)]
+)
+def test_what_is_kept_goes_only_to_work_that_ends_before_the_start(terms, fits):
+    box = Box(2)
+    box.claim("x", time_s=100)
+    box.wait("large", age=9, gpus=2, keeps=1)
+    box.wait("small", limit=request("small", 1, 0, **terms).limit_s or math.inf)
+    assert box.standing("small")[:2] == ((1, 100) if fits else (0, math.inf))
+    if fits:
+        assert box.claim("small", ticket="small", **terms).gpus == (1,)
+    else:
+        with pytest.raises(Denied, match="kept for an older waiter: l waits for 2 GPUs"):
+            box.claim("y", **terms)
+
+
+def test_a_group_lends_its_room_until_its_other_nodes_have_theirs():
+    box = Box(1)
+    box.wait("group", age=9, size=2, keeps=1, others_start=100.0)
+    box.wait("other", size=2, keeps=1)
+    assert (box.turns(), box.standing("other").blocker) == ({"group": 1}, Blocker.GROUP)
+    assert box.claim("y", time_s=99).gpus == (0,)
 
 
 def test_work_without_a_claim_ends_the_keeping_after_a_while():
-    line = line_of(ticket("large", 1, 2, keeps=True), ticket("small", 2, 1))
-    assert turns(line, FREE, CLAIMED) == turns(line, FREE, BUSY, now=10) == []
-    assert turns(line, FREE, BUSY, now=40) == ["small"]
+    box = Box(2)
+    box.claim("x")
+    box.wait("large", age=9, gpus=2, keeps=1)
+    box.wait("small")
+    box.ledger.release("x")
+    box.measured = box.measured._replace(
+        devices=[attrs.evolve(box.measured.devices[0], used_mb=20000), box.measured.devices[1]]
+    )
+    box.now += 10
+    assert box.turns() == {}
+    box.now += 30
+    assert box.turns() == {"small": 1}
+
+
+def test_a_turn_is_signalled_again_and_then_goes_to_the_next():
+    box = Box(1)
+    assert (box.wait("a", age=9), box.wait("b")) == (["a"], [])
+    box.now += PLAN_SECONDS
+    assert box.signals() == ["a"]
+    box.now += TURN_SECONDS
+    assert box.signals() == ["b"]
 
 
 def test_a_ticket_ends_by_its_own_withdrawal_or_its_lease():
-    line = line_of(ticket("a", 1, 1, attempt="new"), ticket("b", 2, 1))
-    line.remove(("n", 1, "a"), "old")
-    assert len(line) == 2
-    line.remove(("n", 1, "a"), "new")
-    line.expire(99)
-    assert len(line) == 1
-    line.expire(100)
-    assert not line
+    box = Box(1)
+    box.wait("a", gpus=2, attempt="new")
+    box.wait("b", gpus=2)
+    box.line.remove(key_of(box.tickets["a"][0]), "old")
+    assert len(box.line) == 2
+    box.line.remove(key_of(box.tickets["a"][0]), "new")
+    for seconds, left in ((59, 1), (1, 0)):
+        box.now += seconds
+        box.signals()
+        assert len(box.line) == left
 
 
-def test_one_user_gets_half_of_the_line():
-    line = line_of(*(ticket(str(number), 1, 1) for number in range(MAX_TICKETS // 2)))
-    with pytest.raises(Denied, match="full"):
-        line.put(ticket("more", 1, 1))
-    line.put(ticket("0", 1, 1))
-    line.put(ticket("more", 1, 1, uid=2))
-    assert len(line) == MAX_TICKETS // 2 + 1
+def test_one_user_gets_half_of_the_line_and_the_rest_stand_behind_it():
+    box = Box(1)
+    for number in range(MAX_TICKETS // 2):
+        box.line.put(request(f"a{number}", 2, 0, ticket=str(number)), PlaceSummary(), box.now)
+    box.wait("a-more")
+    assert (len(box.line), box.standing("a-more").room) == (MAX_TICKETS // 2, 1)
+    box.wait("b")
+    assert len(box.line) == MAX_TICKETS // 2 + 1
 
 
 @pytest.mark.parametrize(("stamp", "since"), [(989.5, 989.5), (991, 991), (0, 990), (5000, 990)])
 def test_a_stamp_counts_only_if_the_age_confirms_it(stamp, since):
-    assert since_of(stamp, waited=10, now=1000) == since
+    box = Box(1)
+    box.line.put(request("a", 1, 0, ticket="a"), PlaceSummary(waited=10, stamp=stamp), box.now)
+    assert [ticket.since for ticket in box.line] == [since]
+
+
+def test_the_messages_are_read_as_written_also_with_fields_of_a_later_release():
+    summary = PlaceSummary("a", 1.5, -2.25, 3, 4, 5, 2, 60.0, 7.0, UserShare("matlab", 1, 2), 8.0)
+    standing = Standing(1, math.inf, (Start(0.5, 2, True),), 3, "why", Blocker.GROUP)
+    assert summary_from_plain([*summary.to_plain(), "more"], "") == summary
+    assert standing_from_plain([*standing.to_plain(), "more"], "") == standing

@@ -1,0 +1,108 @@
+"""`Keeping`: chooses the nodes on which a place keeps what becomes free. They are those where it can start soonest.
+
+Keeping everywhere would leave GPUs idle on all nodes, and keeping nowhere would let small work starve large work. The
+choice is judged again as claims end. Two rules make sure that moving does not starve the place either:
+
+- It gives up its nodes only after the new ones, which keep on trial, have confirmed the earlier start.
+- Most starts are guesses, and a node with young jobs always looks good. So each move for a guess doubles the time for
+  which the place must stay. In the end it stays longer than the jobs last.
+
+Pure. `place` uses it.
+"""
+
+from __future__ import annotations
+
+from bisect import bisect_left
+from collections.abc import Mapping, Sequence
+from typing import NamedTuple
+
+from ....placement.claiming import Part, Strategy, lay_out, most_copies
+from ...node.claims.tickets import Start
+
+# Seconds by which a start must be earlier to be worth a move.
+_MARGIN_SECONDS = 1.0
+# Seconds that a place stays after its first move.
+_FIRST_STAY_SECONDS = 1.0
+# A guess counts as earlier if the remaining wait is shorter by this factor.
+_GUESS_FACTOR = 2
+
+Layout = Mapping[str, int]
+"""Copies by node id."""
+
+
+class Outlook(NamedTuple):
+    """The `starts` that a node has named, by this agent's clock. `keeps`: the copies for which it kept then."""
+
+    part: Part
+    starts: Sequence[Start]
+    keeps: int
+
+    def start_of(self, copies: int) -> Start | None:
+        return next((start for start in self.starts if start.copies >= copies), None)
+
+    def room_at(self, time: float) -> Part:
+        return self.part._replace(copies=max((start.copies for start in self.starts if start.at <= time), default=0))
+
+
+class Keeping:
+    """The `layout` for which a place of `size` copies keeps, and another one on `trial`."""
+
+    def __init__(self, size: int, strategy: Strategy) -> None:
+        self._size, self._strategy = size, strategy
+        self.layout: Layout = {}
+        self.trial: Layout = {}
+        self._stay = 0.0
+        self._stay_until = 0.0
+
+    def copies_on(self, node_id: str) -> int:
+        return max(self.layout.get(node_id, 0), self.trial.get(node_id, 0))
+
+    def served(self) -> None:
+        """Lets the next waiter of the place choose freely."""
+        self._stay = self._stay_until = 0.0
+
+    def judge(self, outlooks: Mapping[str, Outlook], now: float) -> None:
+        """Takes the next step towards the earliest start. `outlooks`: by node id, the better of equal nodes first."""
+        start = _start_of(self.layout, outlooks)
+        if start is None:
+            self.layout, self.trial = self._soonest(outlooks, now), {}
+        elif not self.trial:
+            soonest = self._soonest(outlooks, now)
+            self.trial = soonest if self._is_earlier(_start_of(soonest, outlooks), start, now) else {}
+        elif all(node not in outlooks or outlooks[node].keeps >= copies for node, copies in self.trial.items()):
+            new = _start_of(self.trial, outlooks)
+            if new is not None and self._is_earlier(new, start, now):
+                self.layout = self.trial
+                self._stay = (
+                    self._stay if new.is_certain and start.is_certain else 2 * self._stay or _FIRST_STAY_SECONDS
+                )
+                self._stay_until = now + self._stay
+            self.trial = {}
+
+    def _is_earlier(self, new: Start | None, old: Start, now: float) -> bool:
+        if new is None:
+            return False
+        if new.is_certain and old.is_certain:
+            return max(now, new.at) + _MARGIN_SECONDS < old.at
+        return now >= self._stay_until and _GUESS_FACTOR * max(0.0, new.at - now) + _MARGIN_SECONDS < old.at - now
+
+    def _soonest(self, outlooks: Mapping[str, Outlook], now: float) -> Layout:
+        nodes = [outlooks[node_id] for node_id in sorted(outlooks, key=lambda node_id: node_id not in self.layout)]
+        times = sorted({start.at for node in nodes for start in node.starts})
+
+        def has_room(time: float) -> bool:
+            return most_copies([node.room_at(time) for node in nodes], self._strategy) >= self._size
+
+        if (first := bisect_left(times, True, key=has_room)) == len(times):
+            return {}
+        parts = lay_out([node.room_at(times[first]) for node in nodes], self._size, self._strategy, now)
+        return {part.node.node_id: part.copies for part in parts}
+
+
+def _start_of(layout: Layout, outlooks: Mapping[str, Outlook]) -> Start | None:
+    """Returns when all nodes of a layout have room; None if one of them never will."""
+    found = [outlooks[node].start_of(copies) if node in outlooks else None for node, copies in layout.items()]
+    starts = [start for start in found if start is not None]
+    if not starts or len(starts) < len(layout):
+        return None
+    return max(starts)._replace(is_certain=all(start.is_certain for start in starts))

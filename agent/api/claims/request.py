@@ -1,0 +1,99 @@
+"""`ReserveRequest`: a caller's request to place and claim, and its `Outcome`."""
+
+from __future__ import annotations
+
+import hashlib
+import math
+from collections.abc import Hashable, Mapping
+from functools import cached_property
+from typing import Any, NamedTuple
+
+import attrs
+
+from ....placement.claiming import Part, Strategy
+from ....placement.index.view import View
+from ....placement.nodes.node_record import NodeRecord
+from ....placement.request.options import Options
+from ....placement.request.policy import Policy
+from ....placement.request.task import Task
+from ....placement.rules.select import Decision
+from ...node.claims.tickets import PlaceSummary
+from ..answer_forms import Answer
+from ..caller import Caller
+
+
+@attrs.frozen(kw_only=True, slots=False)
+class ReserveRequest:
+    """A task to claim for. `terms`: the arguments of `claim` on the lease, such as `ttl_s` and `note`.
+
+    `least_mb`: the memory to claim if the demand has none. `named_gpus`: the devices, if the caller chooses them.
+    """
+
+    claim_id: str
+    caller: Caller
+    task: Task
+    options: Options
+    policy: Policy = Policy.agent
+    terms: Mapping[str, Any]
+    least_mb: int = 0
+    named_gpus: tuple[int | str, ...] = ()
+    copies: int = 1
+    strategy: Strategy = Strategy.PACK
+    named_node: tuple[str, str] | None = None
+    """The word by which the caller has named a node, and that node's id."""
+    ticket: str = ""
+    """The id of the place whose turn this request takes."""
+    summaries: Mapping[str, PlaceSummary] = attrs.field(factory=dict[str, PlaceSummary])
+    """That place as each node should know it, by node id."""
+
+    @cached_property
+    def kind(self) -> Hashable:
+        """The same for requests that share a place in line: one user, and the same answer from every node."""
+        what = self.task, attrs.evolve(self.options, seed=0), self.policy, self.least_mb, self.named_gpus
+        terms = self.terms.get("ttl_s"), "handover" in self.terms
+        return self.caller.uid, self.caller.level, what, terms, self.copies, self.strategy, self.named_node
+
+    @property
+    def kind_id(self) -> str:
+        return hashlib.sha256(ascii(self.kind).encode()).hexdigest()[:16]
+
+    @property
+    def limit(self) -> float:
+        """The seconds after which the owner ends the claim."""
+        return self.terms.get("time_s", math.inf) + self.terms.get("grace_s", 0.0)
+
+    def names_other_node(self, view: View) -> bool:
+        """Returns True if the caller's word means another node now, as after that machine was installed anew."""
+        meant = () if self.named_node is None else view.matching(self.named_node[0])
+        return self.named_node is not None and len(meant) == 1 and meant[0].node_id != self.named_node[1]
+
+    @property
+    def claim_ids(self) -> list[str]:
+        return [self.claim_id] if self.copies == 1 else [f"{self.claim_id}.{rank}" for rank in range(self.copies)]
+
+    def asks_the_same(self, other: ReserveRequest) -> bool:
+        return all(getattr(self, name) == getattr(other, name) for name in ("least_mb", "named_gpus", "copies")) and (
+            self.task.demand == other.task.demand
+        )
+
+
+class Refusal(NamedTuple):
+    """A node that was asked, and why it granted nothing."""
+
+    node: NodeRecord
+    reason: str
+
+
+class Outcome(NamedTuple):
+    """The `claims` that were granted, or none. `parts`: where they are. `decision`: the last one, for the answer."""
+
+    claims: tuple[Answer, ...] = ()
+    parts: tuple[Part, ...] = ()
+    refusals: tuple[Refusal, ...] = ()
+    decision: Decision | None = None
+    reason: str = ""
+    """Why nothing was granted, if neither the refusals nor the decision say it."""
+    is_infeasible: bool = False
+    is_cancelled: bool = False
+    is_outdated: bool = False
+    """True if the request must be made anew, because it `names_other_node`."""

@@ -1,0 +1,90 @@
+"""`Waiters`: the waiters of one place, oldest first, with the sums that its tickets carry. Pure."""
+
+from __future__ import annotations
+
+import math
+from bisect import insort
+from collections import Counter
+from collections.abc import Container, Iterator
+from itertools import islice
+
+import attrs
+
+# Seconds for which a place waits for the next request after a grant to a waiter with more tasks. Its turns idle then.
+_GAP_SECONDS = 0.5
+
+
+@attrs.frozen(eq=False)
+class Waiter:
+    """A request that waits. `limit`: its time limit with the grace. `tasks`: itself, and those that will follow it."""
+
+    claim_id: str
+    since: float
+    limit: float = math.inf
+    tasks: int = 1
+
+
+class Waiters:
+    """The open requests of a place. Between the tasks of a queue there is none, and the next one is `expected`."""
+
+    def __init__(self) -> None:
+        self._waiters: list[Waiter] = []
+        self._limits: Counter[float] = Counter()
+        self._tasks = 0
+        self._shortest: float | None = None
+        self._expected: Waiter | None = None
+        self.expected_until: float = math.inf
+
+    def __len__(self) -> int:
+        return len(self._waiters)
+
+    def __iter__(self) -> Iterator[Waiter]:
+        return iter(self._waiters)
+
+    @property
+    def first(self) -> Waiter | None:
+        """The oldest waiter, or else the expected one. Without either, the place is over."""
+        return self._waiters[0] if self._waiters else self._expected
+
+    @property
+    def tasks(self) -> int:
+        return self._tasks + (0 if self._expected is None else self._expected.tasks)
+
+    @property
+    def shortest_limit(self) -> float:
+        if self._shortest is None:
+            self._shortest = min(self._limits, default=math.inf)
+        return self._shortest if self._expected is None else min(self._shortest, self._expected.limit)
+
+    def add(self, waiter: Waiter) -> None:
+        insort(self._waiters, waiter, key=lambda each: each.since)
+        self._limits[waiter.limit] += 1
+        self._tasks += waiter.tasks
+        self._shortest = None if self._shortest is None else min(self._shortest, waiter.limit)
+        if waiter.tasks > 1 or (self._expected is not None and self._expected.tasks == 1):
+            self.expire(math.inf)
+
+    def remove(self, waiter: Waiter) -> None:
+        self._waiters.remove(waiter)
+        self._tasks -= waiter.tasks
+        self._limits[waiter.limit] -= 1
+        if not self._limits[waiter.limit]:
+            del self._limits[waiter.limit]
+            self._shortest = None if waiter.limit == self._shortest else self._shortest
+
+    def expect_after(self, served: Waiter, now: float) -> None:
+        if served.tasks > 1:
+            self._expected = attrs.evolve(served, since=now, tasks=served.tasks - 1)
+            self.expected_until = now + _GAP_SECONDS
+
+    def expire(self, now: float) -> None:
+        if now >= self.expected_until:
+            self._expected, self.expected_until = None, math.inf
+
+    def oldest(self, within: float, busy: Container[Waiter], skip: int = 0) -> Waiter | None:
+        """Returns the oldest waiter that is not `busy` and ends `within` these seconds, or one up to `skip` later."""
+        if within < self.shortest_limit:
+            return None
+        fitting = (waiter for waiter in self._waiters if waiter.limit <= within and waiter not in busy)
+        found = list(islice(fitting, skip + 1))
+        return found[skip % len(found)] if found else None

@@ -1,0 +1,319 @@
+"""`Waitlist`: the waiters of this agent's callers. It runs a task for each `Place`, which does what the place decides.
+
+A waiter's own task sleeps until its turn, so thousands of them cost no time. It then makes the claims itself, so that
+they are given back if it is cancelled.
+"""
+
+from __future__ import annotations
+
+import math
+import secrets
+from collections.abc import Awaitable, Callable, Hashable, Iterator
+from typing import NamedTuple
+
+import attrs
+import trio
+
+from ....placement.claiming import candidates_for
+from ....placement.resources.demand import Demand
+from ....placement.rules.hashing import mix
+from ...errors import ShoalError
+from ...node.claims.fairness import share_in, user_key
+from ..caller import Caller
+from ..shares import Shares
+from .owners import WITHDRAW_SECONDS, Owners, for_each
+from .place import RENEW_SECONDS, Acquire, Effect, Pace, Place, Renew, Withdraw
+from .request import Outcome, ReserveRequest
+from .search import Search
+from .signals import Signals
+from .waiters import Waiter
+
+# Limits of an agent's waiters, for their memory, and of its places, for their calls. A user gets half of what is free.
+MAX_WAITERS = 20_000
+MAX_PLACES = 512
+# Seconds between two looks at the view, for nodes that have joined or were uncordoned. They grow with the `Pace`.
+_LOOK_SECONDS = 1.0
+# Seconds after which a place tries other nodes, if there are more than it has tickets.
+_ROTATE_SECONDS = 60.0
+_PROGRESS_SECONDS = 1.0
+
+Progress = Callable[[float, str], None]
+"""Is called about once a second with the seconds waited, and what the wait is for."""
+CanWait = Callable[[ReserveRequest], Awaitable[bool]]
+
+
+class Waiting(NamedTuple):
+    """A waiter, for lists."""
+
+    claim_id: str
+    caller: Caller
+    place_id: str
+    job: str
+    note: str
+    tasks: int
+    copies: int
+    demand: Demand
+    waited_s: float
+
+
+@attrs.define(eq=False)
+class _Call:
+    """The task of a waiter. `turn`: what it is to claim. `end`: its answer, if it is to stop waiting."""
+
+    request: ReserveRequest
+    woken: trio.Event = attrs.field(factory=trio.Event)
+    turn: Acquire | None = None
+    end: Outcome | Exception | None = None
+
+    def stop(self, end: Outcome | Exception) -> None:
+        self.end = end
+        self.woken.set()
+
+
+class Waitlist:
+    """The places of one agent. `can_wait` returns False if no known node can ever fit a request."""
+
+    def __init__(self, owners: Owners, signals: Signals, can_wait: CanWait) -> None:
+        self.owners: Owners = owners
+        self.signals: Signals = signals
+        self.can_wait: CanWait = can_wait
+        self.places: dict[Hashable, _PlaceTask] = {}
+        self.place_shares: Shares = Shares(MAX_PLACES)
+        self._waiter_shares = Shares(MAX_WAITERS)
+
+    @property
+    def pace(self) -> Pace:
+        return Pace.of(sum(task.place.tickets for task in self.places.values()))
+
+    def oldest_since(self, uid: int) -> float:
+        firsts = (task.place.waiters.first for task in self.places.values() if task.request.caller.uid == uid)
+        return min((first.since for first in firsts if first is not None), default=math.inf)
+
+    def waiting(self) -> Iterator[Waiting]:
+        """Yields all waiters; those of one place together, oldest first."""
+        now = trio.current_time()
+        for task in self.places.values():
+            demand = task.demand
+            for waiter in task.place.waiters:
+                request = task.calls[waiter].request
+                job, note = request.terms.get("job", ""), request.terms.get("note", "")
+                about = job, note, waiter.tasks, request.copies, demand, now - waiter.since
+                yield Waiting(waiter.claim_id, request.caller, task.place_id, *about)
+
+    def cancel(self, waiting: Waiting) -> None:
+        calls = (
+            call for task in self.places.values() if task.place_id == waiting.place_id for call in task.calls.values()
+        )
+        for call in calls:
+            if call.request.claim_id == waiting.claim_id:
+                call.stop(Outcome(reason="the wait was cancelled", is_cancelled=True))
+
+    async def wait(
+        self, request: ReserveRequest, waiter: Waiter, deadline: float, progress: Progress | None
+    ) -> Outcome:
+        """Returns the grant; or a refusal at the deadline, past a limit, or when `can_wait` says no."""
+        uid = request.caller.uid
+        if not self._waiter_shares.take(uid):
+            return _too_many("requests", self._waiter_shares, uid, "shoal submit queues any number of jobs")
+        try:
+            if (task := self.places.get(request.kind)) is None:
+                if not self.place_shares.take(uid):
+                    return _too_many("different requests", self.place_shares, uid, "equal requests count as one")
+                task = self.places[request.kind] = _PlaceTask(self, request)
+                self.owners.later(task.run)
+            return await task.wait(request, waiter, deadline, progress)
+        finally:
+            self._waiter_shares.give_back(uid)
+
+
+def _too_many(what: str, shares: Shares, uid: int, hint: str) -> Outcome:
+    own = shares.users.get(uid, 0)
+    return Outcome(reason=f"no place in line: {own} {what} of this user wait at this agent, which is the limit; {hint}")
+
+
+class _PlaceTask:
+    """One place, with the `calls` of its waiters. `request`: that of the first one, which stands for all."""
+
+    def __init__(self, waitlist: Waitlist, request: ReserveRequest) -> None:
+        self._waitlist, self._owners, self._agent = waitlist, waitlist.owners, waitlist.owners.agent
+        self.request = request
+        self.place = Place(request.copies, request.strategy, self._agent.claims.now() - trio.current_time())
+        self.calls: dict[Waiter, _Call] = {}
+        # The same id after a restart of this agent lets the new tickets replace the old ones.
+        self.place_id = request.kind_id
+        while any(other.place_id == self.place_id for other in waitlist.places.values()):
+            self.place_id = secrets.token_hex(8)
+        caller = request.caller
+        self._user = user_key(self._agent.node_id, caller.uid, caller.name, by_name=self._agent.keys is not None)
+        self._attempts = secrets.token_hex(12)
+        self._woken, self._has_looked, self._has_ended = trio.Event(), trio.Event(), trio.Event()
+        self._ranks: dict[Waiter, int] = {}
+
+    @property
+    def demand(self) -> Demand:
+        nearest = self.place.nearest()
+        return nearest[0].demand if nearest else self.request.task.demand or Demand()
+
+    def _text(self, waiter: Waiter) -> str:
+        """Returns what a waiter waits for, and why it is not served yet."""
+        demand, copies = self.demand or "a node", self.request.copies
+        what = f"{demand}" if copies == 1 else f"{copies} x ({demand})"
+        if (nearest := self.place.nearest()) is None:
+            return f"{what}; no node that could take it is open for work"
+        self._ranks = self._ranks or {each: rank for rank, each in enumerate(self.place.waiters)}
+        part, ahead, reason = nearest
+        ahead += self._ranks.get(waiter, len(self.calls) - 1)
+        return f"{what}; {part.node.name}{f', {ahead} ahead' if ahead else ''}: {reason}" if reason else what
+
+    async def wait(
+        self, request: ReserveRequest, waiter: Waiter, deadline: float, progress: Progress | None
+    ) -> Outcome:
+        call = self.calls[waiter] = _Call(request)
+        self.place.waiters.add(waiter)
+        self._woken.set()
+        outcome = Outcome()
+        async with self._owners.unless_delivered(request.caller) as granted:
+            try:
+                with trio.move_on_at(deadline) as patience:
+                    outcome = await self._wait(waiter, call, progress)
+                    granted.extend(outcome.claims)
+                if patience.cancelled_caught:
+                    waited = trio.current_time() - waiter.since
+                    outcome = Outcome(reason=f"waited {waited:.0f} s in vain for {self._text(waiter)}")
+            finally:
+                await self._leave(waiter, is_served=bool(granted))
+        return outcome
+
+    async def _wait(self, waiter: Waiter, call: _Call, progress: Progress | None) -> Outcome:
+        await self._has_looked.wait()
+        tell_at = math.inf if progress is None else 0.0
+        while call.end is None:
+            if call.turn is not None:
+                turn, call.turn = call.turn, None
+                if (outcome := await self._take(turn, call)).claims:
+                    return outcome
+                continue
+            if progress is not None and trio.current_time() >= tell_at:
+                progress(trio.current_time() - waiter.since, self._text(waiter))
+                tell_at = trio.current_time() + _PROGRESS_SECONDS
+            call.woken = trio.Event()
+            with trio.move_on_at(tell_at):
+                await call.woken.wait()
+        if isinstance(call.end, Exception):
+            raise call.end
+        return call.end
+
+    async def _take(self, turn: Acquire, call: _Call) -> Outcome:
+        # A node may have been restarted since the last look.
+        parts = [part._replace(node=self._agent.view.get(part.node.node_id) or part.node) for part in turn.parts]
+        search = Search(self._owners, attrs.evolve(call.request, ticket=self.place_id, summaries=turn.summaries))
+        claims = await search.acquire(parts)
+        if claims and call.end is None:
+            return Outcome(claims, tuple(parts))
+        if claims:
+            await self._owners.give_back(claims, call.request.caller)
+        reasons = {node_id: refusal.reason for node_id, refusal in search.refusals.items()}
+        self.place.refused(turn.waiter, reasons, trio.current_time())
+        self._woken.set()
+        return Outcome()
+
+    async def _leave(self, waiter: Waiter, *, is_served: bool) -> None:
+        """Removes a waiter. The last one waits until the tickets are gone: they would hinder its next request."""
+        del self.calls[waiter]
+        if is_served:
+            self.place.granted(waiter, trio.current_time())
+        else:
+            self.place.leave(waiter)
+        self._woken.set()
+        if self.place.waiters.first is None:
+            self._retire()
+            with trio.move_on_after(WITHDRAW_SECONDS / 2, shield=True):
+                await self._has_ended.wait()
+
+    def _retire(self) -> None:
+        if self._waitlist.places.get(self.request.kind) is self:
+            del self._waitlist.places[self.request.kind]
+            self._waitlist.place_shares.give_back(self.request.caller.uid)
+
+    @trio.lowlevel.enable_ki_protection
+    async def run(self) -> None:
+        try:
+            with self._waitlist.signals.listening(self.place_id, self._on_signal):
+                async with trio.open_nursery() as nursery:
+                    await self._serve(nursery)
+                    self._retire()
+                    await self._withdraw_all()
+                    nursery.cancel_scope.cancel()
+        except Exception as error:  # noqa: BLE001 - the calls of its waiters report it, and the agent goes on
+            self._stop_all(error)
+        finally:
+            self._retire()
+            await self._withdraw_all()
+
+    async def _withdraw_all(self) -> None:
+        with trio.move_on_after(WITHDRAW_SECONDS, shield=True):
+            await for_each(self.place.close(), self._do)
+        self._has_ended.set()
+
+    def _stop_all(self, end: Outcome | Exception) -> None:
+        self._has_looked.set()
+        for call in self.calls.values():
+            call.stop(end)
+
+    def _on_signal(self, node_id: str) -> None:
+        self.place.signalled(node_id, trio.current_time())
+        self._woken.set()
+
+    async def _serve(self, nursery: trio.Nursery) -> None:
+        look_at = 0.0
+        while self.place.waiters.first is not None:
+            self._woken = trio.Event()
+            if trio.current_time() >= look_at:
+                await self._look()
+                look_at = trio.current_time() + _LOOK_SECONDS * self._waitlist.pace.renew / RENEW_SECONDS
+            share = share_in(self._agent.view, self._user, self.demand)
+            for effect in self.place.step(trio.current_time(), share, self._waitlist.pace):
+                if isinstance(effect, Acquire):
+                    self.calls[effect.waiter].turn = effect
+                    self.calls[effect.waiter].woken.set()
+                else:
+                    nursery.start_soon(self._do, effect)
+            if self.place.waiters.first is not None:
+                with trio.move_on_at(min(look_at, self.place.wake_at)):
+                    await self._woken.wait()
+
+    async def _look(self) -> None:
+        request, keeps_on = self.request, self.place.keeps_on
+        seed = mix(request.options.seed, int(trio.current_time() / _ROTATE_SECONDS))
+        try:
+            candidates = await Search(self._owners, request).decide(
+                lambda decision, view: candidates_for(decision, view, request.copies, request.strategy, keeps_on),
+                attrs.evolve(request.options, seed=seed),
+            )
+            self.place.look(candidates, trio.current_time())
+            if request.names_other_node(self._agent.view):
+                self._stop_all(Outcome(is_outdated=True))
+            elif not candidates and not await self._waitlist.can_wait(request):
+                self._stop_all(Outcome())
+        except ShoalError as error:
+            self._stop_all(error)
+        self._ranks = {}
+        self._has_looked.set()
+
+    @trio.lowlevel.enable_ki_protection
+    async def _do(self, effect: Effect) -> None:
+        assert isinstance(effect, Renew | Withdraw)  # noqa: S101 - waiters acquire in their own tasks
+        first = self.place.waiters.first
+        request = self.calls[first].request if first in self.calls else self.request
+        caller = attrs.evolve(request.caller, attempt=f"{self._attempts}{effect.serial:08x}")
+        request = attrs.evolve(request, caller=caller, ticket=self.place_id)
+        summary = effect.summary if isinstance(effect, Renew) else None
+        try:
+            standing = await self._owners.ticket(request, effect.part, summary)
+        except ShoalError as error:
+            if isinstance(effect, Renew):
+                self.place.failed(effect, error.message, trio.current_time())
+        else:
+            if isinstance(effect, Renew):
+                self.place.answered(effect, standing, trio.current_time())
+        self._woken.set()

@@ -1,0 +1,65 @@
+"""Says when a demand will fit on a node, and what it will get then. Pure; `line` keeps and backfills by it."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator, Sequence
+from typing import NamedTuple
+
+from ....placement.resources.binding import Binding
+from ....placement.resources.demand import Demand
+from ....placement.resources.fit import fit
+from ....placement.resources.stock import Allocation, GpuPool, Stock
+from ..gpus import Device
+from .claim import Claim
+
+
+class TimedAmounts(NamedTuple):
+    """Amounts that become free, or are taken, `at` a time. It `is_certain` if time limits say so."""
+
+    at: float
+    is_certain: bool
+    amounts: Allocation
+
+
+def end_of(claim: Claim, devices: Sequence[Device], now: float) -> TimedAmounts:
+    """Returns the end of a claim: its time limit, or else the guess that it lasts as long again as it has lasted."""
+    gpus = tuple(device.index for device in devices if claim.holds(device)) if claim.gpus else ()
+    amounts = Allocation(claim.sums, gpus, claim.gpu_milli, claim.gpu_memory_mb)
+    if claim.limit_at is not None:
+        return TimedAmounts(claim.limit_at, is_certain=True, amounts=amounts)
+    guess = claim.expires_at if claim.granted_at is None else 2 * now - claim.granted_at
+    return TimedAmounts(guess, is_certain=False, amounts=amounts)
+
+
+def forecast(
+    stock: Stock, ends: Iterable[TimedAmounts], demand: Demand, binding: Binding | None, now: float
+) -> Iterator[TimedAmounts]:
+    """Yields the start of one copy of the demand after the other, as the `ends` make room."""
+    at, is_certain, coming = now, True, iter(sorted(ends))
+    while True:
+        if isinstance(taken := fit(stock, demand, binding), Allocation):
+            yield TimedAmounts(at, is_certain, taken)
+            stock = stock.after(taken)
+        elif (end := next(coming, None)) is not None:
+            at, is_certain, stock = max(at, end.at), is_certain and end.is_certain, _freed(stock, end.amounts)
+        else:
+            return
+
+
+def without_foreign_use(stock: Stock) -> Stock:
+    pools = {name: pool._replace(foreign=0) for name, pool in stock.pools.items()}
+    return stock._replace(pools=pools, gpus=tuple(gpu._replace(foreign_mb=0, is_working=False) for gpu in stock.gpus))
+
+
+def _freed(stock: Stock, amounts: Allocation) -> Stock:
+    pools = dict(stock.pools)
+    for name, amount in amounts.sums:
+        if pool := pools.get(name):
+            pools[name] = pool._replace(claimed=max(0, pool.claimed - amount))
+    gpus = tuple(_freed_gpu(gpu, amounts) if gpu.number in amounts.gpus else gpu for gpu in stock.gpus)
+    return stock._replace(pools=pools, gpus=gpus)
+
+
+def _freed_gpu(gpu: GpuPool, amounts: Allocation) -> GpuPool:
+    milli = max(0, gpu.claimed_milli - amounts.gpu_milli)
+    return gpu._replace(claimed_milli=milli, claimed_mb=max(0, gpu.claimed_mb - amounts.gpu_memory_mb) if milli else 0)

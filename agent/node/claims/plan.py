@@ -1,0 +1,273 @@
+"""`LinePlan`: one pass over a node's tickets in the fair order. It says who has a turn, and what is kept for whom.
+
+A ticket that fits gets a turn. One that does not fit may be passed, unless its place `keeps` on this node. Then it
+keeps what it would get at its earliest start. Those behind it may use that only if their time limit ends before this
+start (EASY backfill).
+
+Pure. `line` makes a new plan at each change.
+"""
+
+from __future__ import annotations
+
+import heapq
+import math
+from collections import Counter, deque
+from collections.abc import Callable, Iterator, Sequence
+from functools import cached_property, reduce
+from itertools import groupby, islice
+from typing import NamedTuple
+
+import attrs
+
+from ....placement.resources.binding import Binding, binding_of
+from ....placement.resources.demand import GPUS, WHOLE, Demand
+from ....placement.resources.fit import Shortage, copies_that_fit, fit
+from ....placement.resources.stock import Allocation, Stock
+from ....placement.resources.wording import shortage_text
+from .books import Books
+from .claim import Claim, ClaimRequest
+from .forecast import TimedAmounts, end_of, forecast, without_foreign_use
+from .ledger import by_number
+from .tickets import MAX_TURNS, Blocker, PlaceSummary, Standing, Start
+
+# Limit of the tickets that keep on one node. Each costs a forecast, and only the first needs to keep to be served.
+_MAX_KEEPING = 16
+# Seconds for which a ticket goes on keeping when work without a claim is in its way. The memory of a job that has just
+# ended looks like that for a moment. If it lasts, keeping would only leave the rest of the node idle.
+_PATIENCE_SECONDS = 30.0
+# Limit in seconds of the time for which a turn is taken to occupy the node, if its work has no shorter limit.
+_TURN_GUESS_SECONDS = 3600.0
+# The waiters of release 0.2 compare a reason with these words.
+_KEPT_FOR_OLDER = "what is free is kept for an older waiter"
+_KEPT_FOR_AHEAD = "what is free is kept for a waiter ahead"
+
+
+@attrs.define(kw_only=True, eq=False)
+class Ticket:
+    """A place's entry in the line of this node. `user`: see `user_key`. `since`: when its oldest waiter began.
+
+    `is_old`: it comes from release 0.2. Then it stands for one waiter, and its `size` is the copies on this node.
+    """
+
+    request: ClaimRequest
+    summary: PlaceSummary
+    user: str
+    since: float
+    is_old: bool = False
+    others_start: float = 0.0
+    expires_at: float = math.inf
+    patient_until: float = -math.inf
+    """Until this time, the ticket keeps although foreign use is in its way."""
+
+    @property
+    def waiters(self) -> int:
+        return self.summary.waiters
+
+    @property
+    def tasks(self) -> int:
+        return self.summary.tasks
+
+    @property
+    def size(self) -> int:
+        return self.summary.size
+
+    @property
+    def is_group(self) -> bool:
+        """True if its agent decides when it starts, by the room on all nodes. It gets no turns, and only keeps."""
+        return self.size > 1 and not self.is_old
+
+
+class _Kept(NamedTuple):
+    """What a ticket keeps until it can start."""
+
+    ticket: Ticket
+    start: float
+    is_certain: bool
+    copies: tuple[Allocation, ...]
+
+
+class Position(NamedTuple):
+    """What the tickets `ahead` leave: the `stock` after their `turns`, of which parts are `kept`."""
+
+    stock: Stock
+    ahead: int = 0
+    turns: tuple[tuple[Ticket, TimedAmounts], ...] = ()
+    kept: tuple[_Kept, ...] = ()
+
+    def stock_until(self, end: float) -> Stock:
+        """Returns the stock for work that ends by this time."""
+        copies = (taken for kept in self.kept if kept.start < end for taken in kept.copies)
+        return reduce(Stock.after, copies, self.stock)
+
+
+class _Fitting(NamedTuple):
+    """The `copies` that fit at a position, for work that ends by `until`."""
+
+    copies: Sequence[Allocation] = ()
+    until: float = math.inf
+
+
+Order = Callable[[Ticket, int], tuple[float, ...]]
+"""Returns the rank of a ticket, if its user held this much more of the ticket's pool."""
+
+
+class LinePlan:
+    """The line of a node at one moment. `room`: by ticket, the copies that it would be granted."""
+
+    def __init__(
+        self, tickets: Sequence[Ticket], order: Order, books: Books, claims: Sequence[Claim], now: float
+    ) -> None:
+        """`tickets`: oldest first."""
+        self.now: float = now
+        self.room: Counter[Ticket] = Counter()
+        self._stock, self._node, self._claims = books.stock, books.measured, claims
+        self._positions: dict[Ticket, Position] = {}
+        self._last = Position(books.stock)
+        self._given: Counter[tuple[str, str]] = Counter()
+        """The amounts of the turns so far, by user and pool."""
+        self._serve(tickets, order)
+
+    def _serve(self, tickets: Sequence[Ticket], order: Order) -> None:
+        def rank(ticket: Ticket) -> tuple[float, ...]:
+            return order(ticket, self._given[ticket.user, ticket.summary.share.pool])
+
+        waiting = sorted((rank(ticket), at) for at, ticket in enumerate(tickets))
+        old = deque(ticket for ticket in tickets if ticket.is_old)
+        while waiting:
+            before, at = heapq.heappop(waiting)
+            ticket = tickets[at]
+            # Among themselves, old tickets stay in order of age. Their groups rely on one order at all nodes.
+            if rank(ticket) != before or self._visit(old.popleft() if ticket.is_old else ticket):
+                heapq.heappush(waiting, (rank(ticket), at))
+
+    def _visit(self, ticket: Ticket) -> bool:
+        """Gives a ticket a turn, or lets it keep. Returns True if it wants another turn."""
+        last, summary = self._last, ticket.summary
+        if ticket not in self._positions:
+            self._positions[ticket], self._last = last, last._replace(ahead=last.ahead + 1)
+        room = self._room(ticket, last) if summary.tasks else _Fitting()
+        if ticket.is_group:
+            self.room[ticket] = len(room.copies)
+        elif len(room.copies) == ticket.size:
+            self._give_turn(ticket, room.copies)
+            # Only one waiter is known to be short enough for backfill.
+            return not ticket.is_old and room.until == math.inf and self.room[ticket] < min(summary.tasks, MAX_TURNS)
+        if summary.keeps and len(last.kept) < _MAX_KEEPING:
+            self._keep(ticket, last)
+        return False
+
+    def _room(self, ticket: Ticket, position: Position) -> _Fitting:
+        """Returns the most copies that fit, with as little backfill as that allows."""
+        (demand, binding), best = self._wanted(ticket.request), _Fitting()
+        soonest_end = self.now + ticket.summary.limit
+        ends = sorted({kept.start for kept in position.kept if kept.start >= soonest_end}, reverse=True)
+        for end in (math.inf, *ends):
+            starts = islice(forecast(position.stock_until(end), (), demand, binding, self.now), ticket.size)
+            if len(copies := [start.amounts for start in starts]) > len(best.copies):
+                best = _Fitting(copies, end)
+        return best
+
+    def _give_turn(self, ticket: Ticket, copies: Sequence[Allocation]) -> None:
+        last, limit = self._last, ticket.summary.limit
+        ends = (
+            TimedAmounts(self.now + min(limit, _TURN_GUESS_SECONDS), is_certain=False, amounts=its) for its in copies
+        )
+        turns = (*last.turns, *((ticket, end) for end in ends))
+        self._last = last._replace(stock=reduce(Stock.after, copies, last.stock), turns=turns)
+        self.room[ticket] += len(copies)
+        for taken in copies:
+            for pool, amount in (*taken.sums, (GPUS, taken.gpu_milli * len(taken.gpus))):
+                self._given[ticket.user, pool] += amount
+
+    def _keep(self, ticket: Ticket, position: Position) -> None:
+        starts = self._starts(ticket, position, ticket.summary.keeps)
+        if len(starts) == ticket.summary.keeps:
+            start, copies = max(starts[-1].at, ticket.others_start), tuple(start.amounts for start in starts)
+            self._last = self._last._replace(kept=(*position.kept, _Kept(ticket, start, starts[-1].is_certain, copies)))
+
+    def _starts(self, ticket: Ticket, position: Position, most: int) -> list[TimedAmounts]:
+        """Returns the starts of up to `most` copies.
+
+        What is kept ahead counts as free again from its start on. So large waiters line up on the node that is empty
+        soonest, and do not drain one node each.
+        """
+        (demand, binding), stock = self._wanted(ticket.request), position.stock_until(math.inf)
+        ends = [*self._ends, *(end for _, end in position.turns)]
+        ends += [TimedAmounts(kept.start, kept.is_certain, taken) for kept in position.kept for taken in kept.copies]
+        starts = list(islice(forecast(stock, ends, demand, binding, self.now), most))
+        if len(starts) >= (ticket.summary.keeps or 1):
+            ticket.patient_until = self.now + _PATIENCE_SECONDS
+        elif ticket.patient_until > self.now:
+            return list(islice(forecast(without_foreign_use(stock), ends, demand, binding, self.now), most))
+        return starts
+
+    @cached_property
+    def _ends(self) -> list[TimedAmounts]:
+        return sorted(end_of(claim, self._node.devices, self.now) for claim in self._claims)
+
+    def _wanted(self, request: ClaimRequest) -> tuple[Demand, Binding | None]:
+        return by_number(request.demand, self._node.devices), binding_of(request.requirement, self._node.record)
+
+    def position(self, ticket: Ticket | None) -> Position:
+        """Returns the position of a ticket. A request without one comes behind all others."""
+        return self._last if ticket is None else self._positions.get(ticket, self._last)
+
+    def standing(self, ticket: Ticket, now: float) -> Standing:
+        """Returns the answer to a ticket, also to one for which the line had no entry left."""
+        position = self.position(ticket)
+        room = self._room(ticket, position)
+        starts, copies = list[Start](), 0
+        for (at, is_certain), same in groupby(self._starts(ticket, position, ticket.size), lambda start: start[:2]):
+            copies += len(list(same))
+            starts.append(Start(max(0.0, at - now), copies, is_certain))
+        return Standing(
+            room=self.room[ticket] if ticket in self._positions else len(room.copies),
+            within=max(0.0, room.until - now),
+            starts=tuple(starts),
+            ahead=position.ahead,
+            reason="" if len(room.copies) == ticket.size else self._reason(ticket, len(room.copies)),
+            blocker=self.blocker(ticket),
+        )
+
+    def _reason(self, ticket: Ticket, room: int) -> str:
+        demand, binding = self._wanted(ticket.request)
+        needed = ticket.size if ticket.is_old else max(room + 1, ticket.summary.keeps)
+        fitting, left = copies_that_fit(self._stock, demand, binding, needed)
+        if fitting < needed and isinstance(shortage := fit(left, demand, binding), Shortage):
+            return shortage_text(shortage)
+        return self.kept_text(ticket)
+
+    def kept_text(self, ticket: Ticket | None) -> str:
+        """Returns the reason for a request that would fit without the line."""
+        first = next(self._in_the_way(ticket), None)
+        words = _KEPT_FOR_OLDER if ticket is None or ticket.is_old else _KEPT_FOR_AHEAD
+        if first is None:
+            return words
+        copies = f"{first.size} x " if first.size > 1 else ""
+        return f"{words}: {first.request.user or first.request.uid} waits for {copies}{first.request.demand}"
+
+    def _in_the_way(self, ticket: Ticket | None) -> Iterator[Ticket]:
+        position = self.position(ticket)
+        yield from (kept.ticket for kept in position.kept)
+        yield from (other for other, _ in position.turns)
+
+    def blocker(self, ticket: Ticket) -> Blocker:
+        others = [other for other in self._in_the_way(ticket) if other.is_group or other.is_old]
+        if not (ticket.is_group and others):
+            return Blocker.NONE
+        if copies_that_fit(self._stock, *self._wanted(ticket.request), ticket.size)[0] <= self.room[ticket]:
+            return Blocker.NONE
+        return Blocker.OLD_TICKET if any(other.is_old for other in others) else Blocker.GROUP
+
+    def fits(self, stock: Stock, request: ClaimRequest, copies: int) -> bool:
+        return copies_that_fit(stock, *self._wanted(request), copies)[0] == copies
+
+    def kept_gpus(self) -> dict[int, Ticket]:
+        """Returns the numbers of the GPUs of which a free part is kept, each with the first ticket that keeps it."""
+        free = {gpu.number for gpu in self._stock.gpus if gpu.claimed_milli < WHOLE}
+        return {
+            number: kept.ticket
+            for kept in reversed(self._last.kept)
+            for taken in kept.copies
+            for number in free.intersection(taken.gpus)
+        }

@@ -1,0 +1,145 @@
+"""The two messages of the line: a place's `PlaceSummary`, which its tickets carry, and a node's answer, the `Standing`.
+
+No two clocks need to agree: all times but `stamp` are durations. Later releases may extend their plain lists.
+"""
+
+from __future__ import annotations
+
+import enum
+import math
+from typing import Any, NamedTuple
+
+from ....capabilities.values.checks import Check, flag, integer, list_of, maybe, row_of, text
+from ....placement.request.options import MAX_COUNT
+from ....placement.resources.demand import GPUS
+from ....placement.resources.usage import NAME_BYTES
+
+# Seconds that a ticket lasts without a renewal, unless it asks for more. Release 0.2 knows no other duration.
+TICKET_SECONDS = 8.0
+# Limit of that duration in seconds. A place whose agent has died keeps what becomes free at most this long.
+LONGEST_TICKET_SECONDS = 64.0
+# Limit of the turns that one ticket has at a time. Each costs a `fit` whenever the line changes.
+MAX_TURNS = 64
+_TEXT_BYTES = 4096
+_LARGE = 1 << 62
+
+
+class UserShare(NamedTuple):
+    """The amount of a `pool` that a user holds on all other nodes, and the `total` of that pool in the cluster."""
+
+    pool: str = GPUS
+    elsewhere: int = 0
+    total: int = 1
+
+
+class PlaceSummary(NamedTuple):
+    """A place as one node should know it. Its oldest waiter has the `claim_id`, and has `waited` since `stamp`.
+
+    `tasks`: the turns that the place could use. `size`: the copies that one waiter needs on all nodes together.
+    `keeps`: the copies for which this node keeps what becomes free. `limit`: the shortest time limit of a waiter.
+    `others_start`: the seconds until the other nodes of a group have room. `lease`: how long the ticket lasts.
+    """
+
+    claim_id: str = ""
+    waited: float = 0.0
+    stamp: float = 0.0
+    waiters: int = 1
+    tasks: int = 1
+    size: int = 1
+    keeps: int = 0
+    limit: float = math.inf
+    others_start: float = 0.0
+    share: UserShare = UserShare()
+    lease: float = TICKET_SECONDS
+
+    def to_plain(self) -> list[Any]:
+        return [_plain(field) for field in self]
+
+
+class Start(NamedTuple):
+    """The time at which a node has room for `copies`. It `is_certain` if time limits say so, and else a guess."""
+
+    at: float
+    copies: int
+    is_certain: bool
+
+
+class Blocker(enum.IntEnum):
+    """What stands between a group and free room on a node, if it may itself be waiting for another node."""
+
+    NONE = 0
+    GROUP = 1
+    OLD_TICKET = 2
+    """A waiter of release 0.2, which does not say whether it is a group, and never gives way."""
+
+
+class Standing(NamedTuple):
+    """A node's answer to a ticket. `starts`, in seconds from now, is empty if the end of claims would not help.
+
+    `room`: the copies that the node would grant now, to work whose time limit is at most `within` seconds.
+    """
+
+    room: int = 0
+    within: float = math.inf
+    starts: tuple[Start, ...] = ()
+    ahead: int = 0
+    reason: str = ""
+    blocker: Blocker = Blocker.NONE
+
+    def to_plain(self) -> list[Any]:
+        return [_plain(field) for field in self]
+
+
+def _plain(value: Any) -> Any:
+    """Writes seconds as whole microseconds, and infinity as null."""
+    if isinstance(value, float):
+        return None if value == math.inf else round(1e6 * value)
+    if isinstance(value, tuple):
+        items: Any = value
+        return [_plain(item) for item in items]
+    return int(value) if isinstance(value, Blocker) else value
+
+
+def _as(kind: Any, check: Check) -> Check:
+    return Check(lambda value, path: kind(check(value, path)), check.schema)
+
+
+def _row(kind: Any, **fields: Check) -> Check:
+    def make(values: dict[str, Any]) -> Any:
+        return kind(**values)
+
+    return _as(make, row_of(fields))
+
+
+def _seconds(microseconds: int | None) -> float:
+    return math.inf if microseconds is None else microseconds / 1e6
+
+
+_COUNT = integer(0, _LARGE)
+_COPIES = integer(0, MAX_COUNT)
+_SECONDS = _as(_seconds, _COUNT)
+_LIMIT = _as(_seconds, maybe(_COUNT))
+
+summary_from_plain: Check = _row(
+    PlaceSummary,
+    claim_id=text(128, empty=True).where(str.isprintable, "printable text"),
+    waited=_SECONDS,
+    stamp=_as(_seconds, integer(-_LARGE, _LARGE)),
+    waiters=integer(0, 1 << 24),
+    tasks=_COUNT,
+    size=integer(1, MAX_COUNT),
+    keeps=_COPIES,
+    limit=_LIMIT,
+    others_start=_SECONDS,
+    share=_row(UserShare, pool=text(NAME_BYTES), elsewhere=_COUNT, total=integer(1, _LARGE)),
+    lease=_as(_seconds, integer(0, int(1e6 * LONGEST_TICKET_SECONDS))),
+)
+standing_from_plain: Check = _row(
+    Standing,
+    room=_COPIES,
+    within=_LIMIT,
+    starts=_as(tuple, list_of(_row(Start, at=_SECONDS, copies=_COPIES, is_certain=flag), max_items=MAX_COUNT)),
+    ahead=_COUNT,
+    reason=text(_TEXT_BYTES, empty=True),
+    blocker=_as(Blocker, integer(0, max(Blocker))),
+)

@@ -1,0 +1,357 @@
+"""A cluster in virtual time that runs the real places, lines, ledgers and books, with delay, loss and restarts.
+
+It stands in for what has I/O: `waitlist`, the calls between agents, gossip, and the jobs. A seed decides everything.
+"""
+
+import heapq
+import itertools
+import math
+import random
+from collections import Counter
+
+import attrs
+from shoal.agent.api.claims.place import RENEW_SECONDS, Acquire, Pace, Place, Renew
+from shoal.agent.api.claims.waiters import Waiter
+from shoal.agent.cluster.section_fields import usage_fields
+from shoal.agent.node.claims.books import Books, Measured, Offer
+from shoal.agent.node.claims.claim import ClaimRequest, Denied
+from shoal.agent.node.claims.fairness import share_in
+from shoal.agent.node.claims.ledger import Ledger
+from shoal.agent.node.claims.line import PLAN_SECONDS, WaitingLine, key_of
+from shoal.agent.node.gpus import devices_in
+from shoal.capabilities import DeviceGroup, NodeCapabilities
+from shoal.placement import Demand, NodeRecord, NodeVitals, Options, Pick, Policy, Task, View, place
+from shoal.placement.claiming import Strategy, candidates_for
+
+TIMEOUT = 3.0
+# Seconds after which a claim ends that nobody renews.
+LEASE = 15.0
+FOR_EVER = 1e12
+
+
+@attrs.define(eq=False)
+class Job:
+    """Work that waits at the node `home`, and then runs for `seconds`. `is_limited`: it states them as its limit."""
+
+    user: str
+    seconds: float
+    gpus: float = 1
+    copies: int = 1
+    home: int = 0
+    is_limited: bool = False
+    strategy: Strategy = Strategy.PACK
+    cpus: float = 0
+    tasks: int = 1
+    on_start: object = None
+    on_end: object = None
+    name: str = ""
+    submitted: float = 0.0
+    started: float | None = None
+    claims: list = attrs.field(factory=list)
+
+    @property
+    def demand(self):
+        return Demand(gpu_milli=round(1000 * self.gpus), cpus_milli=round(1000 * self.cpus))
+
+    @property
+    def kind(self):
+        return f"{self.user}/{self.gpus}/{self.cpus}/{self.copies}/{self.strategy}"
+
+    @property
+    def waited(self):
+        return self.started - self.submitted
+
+
+class Lab:
+    """Nodes with these numbers of `gpus`. `slow` stretches all periodic work, so that long runs take less time."""
+
+    def __init__(self, gpus, seed=0, *, delay=0.002, loss=0.0, gossip=0.5, slow=1.0, cpus=64):
+        self.chance, self.delay, self.loss, self.gossip, self.slow = random.Random(seed), delay, loss, gossip, slow
+        self.now, self.calls, self.jobs, self.in_use = 0.0, 0, [], Counter()
+        self._events, self._numbers = [], itertools.count()
+        self.nodes = [Node(self, number, count, cpus) for number, count in enumerate(gpus)]
+        self.by_id = {node.node_id: node for node in self.nodes}
+
+    def after(self, seconds, action, *arguments):
+        heapq.heappush(self._events, (self.now + seconds, next(self._numbers), action, arguments))
+
+    def run(self, seconds=math.inf, until=bool):
+        """Runs for this long, or until a condition holds. Returns whether it does."""
+        end = self.now + seconds
+        while self._events and self._events[0][0] <= end and not until():
+            self.now, _, action, arguments = heapq.heappop(self._events)
+            action(*arguments)
+        self.now = self.now if until() or end == math.inf else end
+        return bool(until())
+
+    def submit(self, job):
+        job.name, job.submitted = f"j{len(self.jobs)}", self.now
+        self.jobs.append(job)
+        self.nodes[job.home].wait(job)
+        return job
+
+    def occupy(self, node, job):
+        """Starts a job on a node at once, without the line."""
+        terms = {"demand": job.demand, "time_s": job.seconds if job.is_limited else None, "ttl": LEASE}
+        request = ClaimRequest(claim_id=f"o{next(self._numbers)}", holder=node.node_id, uid=0, user=job.user, **terms)
+        self.start(job, [(node, claim) for claim in node.claim([request])])
+
+    def call(self, caller, owner, work, answered=None, failed=None):
+        """Runs `work` on the owner. The caller gets its result, or else hears of a failure after a timeout."""
+        generations, lost = (caller.generation, owner.generation), self.loss * (caller is not owner)
+        deadline = self.now + TIMEOUT
+        self.calls += 1
+
+        def reply(action, *arguments):
+            if action is not None and caller.generation == generations[0]:
+                action(*arguments)
+
+        def hear(record, result):
+            caller.hear(record)
+            if answered is not None:
+                answered(result)
+
+        def arrive():
+            if owner.generation == generations[1] and self.chance.random() >= lost:
+                result = work()
+                if self.chance.random() >= lost:
+                    return self.after(self._latency(), reply, hear, owner.record, result)
+            return self.after(deadline - self.now, reply, failed)
+
+        self.after(self._latency(), arrive)
+
+    def _latency(self):
+        return self.delay * self.chance.uniform(0.2, 1.8)
+
+    def start(self, job, claims):
+        """Runs a job. The use of each GPU is counted here, apart from the ledgers."""
+        assert job.started is None, f"{job.name} starts twice"
+        job.started, job.claims = self.now, claims
+        for node, claim in claims:
+            node.renew(claim)
+            for gpu in claim.gpus:
+                self.in_use[node, gpu] += claim.gpu_milli
+                assert self.in_use[node, gpu] <= 1000, f"GPU {gpu} of {node.node_id} is granted twice"
+        ends = [self.now + job.seconds, *(claim.limit_at for _, claim in claims if claim.limit_at is not None)]
+        self.after(max(0.0, min(ends) - self.now), self._end, job)
+        if job.on_start:
+            job.on_start(job)
+
+    def _end(self, job):
+        for node, claim in job.claims:
+            self.in_use.subtract({(node, gpu): claim.gpu_milli for gpu in claim.gpus})
+        for node, claim in job.claims:
+            node.release(claim)
+        if job.on_end:
+            job.on_end(job)
+
+    def waiting(self):
+        return [job for job in self.jobs if job.started is None]
+
+
+class Node:
+    """An agent: the owner of its GPUs, and the home of some places."""
+
+    def __init__(self, lab, number, gpus, cpus):
+        self.lab, self.node_id, self.generation = lab, f"n{number:04}", 1
+        groups = [DeviceGroup(kind="gpu", vendor="nvidia", count=gpus, vram_mb=24576)] if gpus else []
+        have = NodeCapabilities({"gpu_count": gpus, "cpu_usable_milli": 1000 * cpus, "ram_mb": 1 << 18}, groups)
+        self.measured, self.ledger = Measured(have, 1 << 18, devices_in(groups)), Ledger()
+        vitals = NodeVitals(ram_available_mb=1 << 18, load1_centi=0)
+        self.record = NodeRecord(
+            node_id=self.node_id, name=self.node_id, capabilities=have, vitals=vitals, vitals_at=FOR_EVER
+        )
+        self.gossiped, self.places, self._serials = self.record, {}, itertools.count(1)
+        self._boot()
+
+    def _boot(self):
+        self.books = Books(Offer())
+        self.line = WaitingLine(self.ledger, self.books, by_name=True)
+        self._withdrawn, self._heard, self._view, self._is_ticking = set(), {}, View.of(), False
+        self.record = attrs.evolve(self.record, generation=self.generation, usage=None)
+        self.refresh()
+
+    def restart(self):
+        """Loses all but the ledger. The callers ask again, with their age."""
+        jobs = [job for task in self.places.values() for job in task.jobs.values()]
+        self.generation, self.places = self.generation + 1, {}
+        self._boot()
+        for job in jobs:
+            self.wait(job)
+
+    def refresh(self, asking=None):
+        lab, before = self.lab, self.record.usage
+        is_new = self.books.update(list(self.ledger), self.measured)
+        for holder, _, kind in self.line.update(lab.now, asking):
+            home = lab.by_id[holder]
+            lab.call(self, home, lambda home=home, kind=kind: home.signal(kind, self.node_id))
+        if is_new or before.held != self.line.held:
+            usage = self.books.usage._replace(serial=next(self._serials), held=self.line.held)
+            self.record = attrs.evolve(self.record, **usage_fields(usage))
+            lab.after(lab.gossip, setattr, self, "gossiped", self.record)
+        if self.line and not self._is_ticking:
+            self._is_ticking = True
+            lab.after(PLAN_SECONDS * lab.slow, self._tick, self.generation)
+
+    def _tick(self, generation):
+        if generation == self.generation:
+            self._is_ticking = False
+            self.refresh()
+
+    def ticket(self, request, summary):
+        if request.attempt in self._withdrawn:
+            return None
+        if self.line.put(request, summary, self.lab.now):
+            self.refresh(key_of(request))
+        return self.line.standing(request, summary, self.lab.now)
+
+    def withdraw(self, request):
+        self._withdrawn.add(request.attempt)
+        self.line.remove(key_of(request), request.attempt)
+        self.refresh()
+
+    def claim(self, requests):
+        """Returns the claims, or the reason why there are none."""
+        try:
+            claims = self.line.grant(requests, self.lab.now)
+        except Denied as denied:
+            claims = str(denied)
+        else:
+            self.lab.after(LEASE, self._expire, claims)
+        self.refresh()
+        return claims
+
+    def renew(self, claim):
+        assert self.ledger.renew(claim.claim_id, FOR_EVER, self.lab.now, FOR_EVER) is not None
+        if claim.is_held:
+            self.refresh()
+
+    def _expire(self, claims):
+        for claim in claims:
+            if self.ledger.has(claim) and self.ledger.get(claim.claim_id).ttl == LEASE:
+                self.release(claim)
+
+    def release(self, claim):
+        if self.ledger.has(claim):
+            self.ledger.release(claim.claim_id)
+            self.refresh()
+
+    def hear(self, record):
+        self._heard[record.node_id] = _newer(record, self._heard.get(record.node_id, record))
+
+    def records(self):
+        self.hear(self.record)
+        return [_newer(node.gossiped, self._heard.get(node.node_id, node.gossiped)) for node in self.lab.nodes]
+
+    def view(self):
+        for record in self.records():
+            if self._view.get(record.node_id) is not record:
+                self._view = self._view.replace(record)
+        return self._view
+
+    def wait(self, job):
+        task = self.places.get(job.kind) or self.places.setdefault(job.kind, PlaceTask(self, job))
+        waiter = Waiter(job.name, job.submitted, job.seconds if job.is_limited else math.inf, job.tasks)
+        task.jobs[waiter] = job
+        task.place.waiters.add(waiter)
+        task.wake()
+
+    def signal(self, kind, node_id):
+        if task := self.places.get(kind):
+            task.place.signalled(node_id, self.lab.now)
+            task.wake()
+
+    @property
+    def pace(self):
+        pace = Pace.of(sum(task.place.tickets for task in self.places.values()))
+        return Pace(pace.renew * self.lab.slow, pace.news)
+
+
+def _newer(one, other):
+    return max(one, other, key=lambda record: -1 if record.usage is None else record.usage.serial)
+
+
+class PlaceTask:
+    """Does for one place what `waitlist` does in an agent."""
+
+    def __init__(self, home, job):
+        self.home, self.lab, self.sample, self.jobs = home, home.lab, job, {}
+        self.place, self.demand = Place(job.copies, job.strategy), job.demand
+        self._look_at, self._wake_at, self._name = 0.0, math.inf, self.lab.chance.getrandbits(48)
+        self._tries = itertools.count()
+
+    def wake(self, at=0.0):
+        at = max(at, self.lab.now)
+        if at < self._wake_at:
+            self._wake_at = at
+            self.lab.after(at - self.lab.now, self._step, at)
+
+    def _step(self, at):
+        home, job = self.home, self.sample
+        if at != self._wake_at or home.places.get(job.kind) is not self:
+            return
+        now, self._wake_at = max(at, self.lab.now), math.inf
+        if now >= self._look_at:
+            view, options = home.view(), Options(pick=Pick.PACK, seed=self._name)
+            decision = place(view, Task(demand=self.demand), policy=Policy.agent, now=now, options=options)
+            self.place.look(candidates_for(decision, view, job.copies, job.strategy, self.place.keeps_on), now)
+            self._look_at = now + home.pace.renew / RENEW_SECONDS
+        for effect in self.place.step(now, share_in(home.records(), job.user, self.demand), home.pace):
+            if isinstance(effect, Acquire):
+                self._acquire(effect, list(effect.parts), [])
+            else:
+                self._ask(effect)
+        if self.place.waiters.first is None:
+            del home.places[job.kind]
+        else:
+            self.wake(min(self._look_at, self.place.wake_at))
+
+    def _request(self, **more):
+        job, holder = self.sample, self.home.node_id
+        return ClaimRequest(holder=holder, uid=0, user=job.user, demand=self.demand, ticket=job.kind, ttl=LEASE, **more)
+
+    def _ask(self, effect):
+        owner, summary = self.lab.by_id[effect.part.node.node_id], getattr(effect, "summary", None)
+        request = self._request(claim_id="", attempt=f"{self._name}/{effect.serial}", place=summary)
+        if not isinstance(effect, Renew):
+            self.lab.call(self.home, owner, lambda: owner.withdraw(request))
+            return
+
+        def answered(standing=None):
+            if standing is None:
+                self.place.failed(effect, "no answer", self.lab.now)
+            else:
+                self.place.answered(effect, standing, self.lab.now)
+            self.wake()
+
+        self.lab.call(self.home, owner, lambda: owner.ticket(request, summary), answered, answered)
+
+    def _acquire(self, turn, parts, claims):
+        """Claims part after part. After a refusal, the earlier ones are given back."""
+        lab, job = self.lab, self.jobs[turn.waiter]
+        if not parts or (claims and lab.now > claims[0][1].granted_at + LEASE - 1):
+            self._finish(turn, claims, {} if parts else None)
+            return
+        owner = lab.by_id[parts[0].node.node_id]
+        terms = {"hold": len(turn.parts) > 1, "place": turn.summaries.get(owner.node_id)}
+        terms |= {"time_s": job.seconds} if job.is_limited else {}
+        ids = (f"{job.name}.{self._name}.{next(self._tries)}" for _ in range(parts[0].copies))
+        requests = [self._request(claim_id=claim_id, **terms) for claim_id in ids]
+
+        def answered(granted="no answer"):
+            if isinstance(granted, str):
+                self._finish(turn, claims, {owner.node_id: granted})
+            else:
+                self._acquire(turn, parts[1:], [*claims, *((owner, claim) for claim in granted)])
+
+        lab.call(self.home, owner, lambda: owner.claim(requests), answered, answered)
+
+    def _finish(self, turn, claims, refusals):
+        if refusals is None:
+            self.place.granted(turn.waiter, self.lab.now)
+            self.lab.start(self.jobs.pop(turn.waiter), claims)
+        else:
+            self.place.refused(turn.waiter, refusals, self.lab.now)
+            for node, claim in claims:
+                self.lab.call(self.home, node, lambda node=node, claim=claim: node.release(claim))
+        self.wake()

@@ -1,0 +1,156 @@
+"""The promises of the waiting line, on simulated clusters of 2 to 50 nodes. `-m big` runs more seeds."""
+
+import random
+from collections import Counter
+
+import pytest
+from shoal.placement.claiming import Strategy
+from sim_line import Job, Lab
+
+SIZES = (2, 3, 5, 9, 12, 20, 50)
+clusters = pytest.mark.parametrize(
+    ("nodes", "seed"),
+    [
+        *((2, 0), (3, 1), (5, 2), (9, 3), (50, 4)),
+        *(pytest.param(SIZES[seed % len(SIZES)], seed, marks=pytest.mark.big) for seed in range(5, 75)),
+    ],
+)
+
+
+def mixed_job(chance, nodes, seconds):
+    shapes = [{"gpus": 1}] * 4 + [{"gpus": 0.5}, {"gpus": 2}, {"gpus": 0, "cpus": 40}]
+    shapes += [{"copies": 2, "strategy": chance.choice(list(Strategy))}, {"gpus": 2, "copies": 2}]
+    user = chance.randrange(3)
+    about = {"home": (user + chance.randrange(2)) % nodes, "is_limited": chance.random() < 0.5}
+    return Job(f"user{user}", seconds * chance.uniform(0.2, 1.8), **about, **chance.choice(shapes))
+
+
+def stream(lab, count, make):
+    """Keeps `count` jobs waiting or running for ever."""
+
+    def submit(_ended=None):
+        job = make()
+        job.on_end = submit
+        lab.submit(job)
+
+    for _ in range(count):
+        lab.after(lab.chance.uniform(0, 1), submit)
+
+
+def pinned(nodes, seed, free, **faults):
+    """Returns nodes of two GPUs. On all but `free` of them, a notebook holds both, or one, for ever."""
+    lab = Lab([2] * nodes, seed, **faults)
+    for node in lab.chance.sample(lab.nodes, nodes - free):
+        lab.occupy(node, Job("notebooks", 1e9, gpus=1 if node is lab.nodes[0] or nodes < 10 else 2))
+    return lab
+
+
+@clusters
+def test_under_loss_and_restarts_each_job_runs_once_and_no_gpu_is_granted_twice(nodes, seed):
+    """`Lab.start` asserts both."""
+    chance, lab = random.Random(seed), pinned(nodes, seed, min(nodes, 4), loss=0.05, delay=0.02)
+    for _ in range(30):
+        lab.after(chance.uniform(0, 20), lab.submit, mixed_job(chance, nodes, 4))
+    for _ in range(4):
+        lab.after(chance.uniform(0, 30), chance.choice(lab.nodes[:5]).restart)
+    lab.run(21)
+    assert lab.run(900, until=lambda: not lab.waiting())
+    assert lab.run(100, until=lambda: not any(node.line or node.places for node in lab.nodes))
+    lab.run(30)
+    assert {claim.user for node in lab.nodes for claim in node.ledger} <= {"notebooks"}
+
+
+@clusters
+@pytest.mark.parametrize("shape", [{"gpus": 2}, {"gpus": 2, "copies": 2}], ids=["job", "group"])
+def test_the_user_who_holds_least_is_served_under_an_endless_stream(nodes, seed, shape):
+    longest, chance = 10, random.Random(seed)
+    lab = pinned(nodes, seed, 2, loss=0.02 * (seed % 2))
+
+    def small():  # all these users hold nothing either, again and again
+        user = chance.randrange(3)
+        return Job(f"user{user}", chance.uniform(2, longest), home=user % nodes, is_limited=seed % 3 == 0)
+
+    stream(lab, 8 + min(nodes, 10), small)
+    lab.run(5)
+    large = lab.submit(Job("light", 1, home=nodes - 1, **shape))
+    assert lab.run(12 * longest, until=lambda: large.started)
+
+
+@clusters
+def test_no_gpu_idles_while_a_waiter_fits_it_unless_it_is_kept(nodes, seed):
+    chance, lab = random.Random(seed), pinned(nodes, seed, min(nodes, 4))
+    stream(lab, 20, lambda: mixed_job(chance, nodes, 8))
+    before, busy = set(), 0
+    for _ in range(100):
+        lab.run(0.25)
+        kept = {node: node.line.kept_gpus() for node in lab.nodes}
+        free = {node: sum(not lab.in_use[node, gpu] and gpu not in kept[node] for gpu in (0, 1)) for node in lab.nodes}
+        waiting = [job for job in lab.waiting() if job.gpus and job.copies == 1]
+        idle = {(job, node) for job in waiting for node in lab.nodes if job.gpus <= free[node]}
+        assert not idle & before
+        before, busy = idle, busy + bool(waiting)
+        # A place keeps one demand, and a second one while it moves.
+        places = Counter(
+            (it.request.holder, it.request.ticket, it.size * it.request.demand.gpu_count)
+            for gpus in kept.values()
+            for it in gpus.values()
+        )
+        assert all(count <= 2 * most for (*_, most), count in places.items())
+    assert busy > 20
+
+
+@clusters
+@pytest.mark.parametrize("copies", [1, 2])
+def test_backfill_never_delays_the_first_waiter_if_all_limits_are_known(nodes, seed, copies):
+    chance, lab, ends = random.Random(seed), Lab([4] * nodes, seed), []
+    for node in lab.nodes:
+        lengths = [chance.uniform(20, 40) for _ in range(3)] + [chance.uniform(1, 3) if len(ends) < 5 else 40]
+        ends.append(max(lengths))
+        for seconds in lengths:
+            lab.occupy(node, Job("others", seconds, is_limited=True))
+    first = lab.submit(Job("first", 1, gpus=4, copies=copies, home=nodes - 1, is_limited=True))
+    lab.run(0.5)
+    kept = [node for node in lab.nodes if any(ticket.summary.keeps for ticket in node.line)]
+    stream(lab, 30, lambda: Job("others", chance.choice((3, 5, 8, 30, 60)), is_limited=True))
+    assert lab.run(60, until=lambda: first.started)
+    assert first.started == pytest.approx(sorted(ends)[copies - 1], abs=0.1)
+    if any(node in lab.nodes[:5] for node in kept):
+        assert any(node in kept for job in lab.jobs if job is not first for node, _ in job.claims)
+
+
+@clusters
+def test_two_sweeps_share_the_cluster_and_a_newcomer_gets_the_next_gpu(nodes, seed):
+    chance, gpus = random.Random(seed), 2 * min(nodes, 10)
+    lab = Lab([2] * (gpus // 2) + [0] * (nodes - gpus // 2) if nodes < 20 else [1] * gpus + [0] * (nodes - gpus), seed)
+    stream(lab, 2 * gpus, lambda: Job("long", chance.uniform(8, 12), home=chance.randrange(min(nodes, 3))))
+    stream(lab, 2 * gpus, lambda: Job("short", chance.uniform(1, 3), home=nodes - 1))
+    lab.run(13)
+    held = []
+    for _ in range(40):
+        lab.run(0.25)
+        held.append(sum(claim.user == "long" for node in lab.nodes for claim in node.ledger))
+    assert sum(held) / len(held) == pytest.approx(gpus / 2, abs=max(0.5, gpus / 20))
+    newcomer = lab.submit(Job("new", 1, home=chance.randrange(nodes)))
+    assert lab.run(13, until=lambda: newcomer.started)
+    assert not [
+        job for job in lab.jobs if job.started and newcomer.submitted + 0.02 < job.started < newcomer.started - 0.02
+    ]
+
+
+def test_a_sweep_that_is_older_does_not_leave_a_node_idle_for_a_large_job():
+    lab = Lab([4])
+    for number in range(40):
+        lab.submit(Job("sweep", 10 + number % 4))
+    lab.run(1)
+    large = lab.submit(Job("light", 1, gpus=4))
+    assert lab.run(13, until=lambda: large.started)
+
+
+def test_a_seed_decides_a_run():
+    def starts():
+        chance, lab = random.Random(1), Lab([2] * 3, 1, loss=0.05)
+        stream(lab, 10, lambda: mixed_job(chance, 3, 2))
+        lab.run(10)
+        return [(job.started, [node.node_id for node, _ in job.claims]) for job in lab.jobs]
+
+    assert starts() == starts()
