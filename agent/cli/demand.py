@@ -87,12 +87,6 @@ def demand_text(demand: Answer, memory_text: Callable[[object], str] = str) -> s
     return ", ".join((*parts, *(f"{count} {name}" for name, count in demand.get("resources", {}).items())))
 
 
-def is_nothing(demand: Answer) -> bool:
-    """Returns True if no amount is above 0, as in `--gpus 0`."""
-    amounts = [value for name, value in demand.items() if name != "resources"]
-    return set("123456789").isdisjoint("".join(map(str, (*amounts, *demand.get("resources", {}).values()))))
-
-
 def knows_demands(hello: Answer) -> bool:
     """Returns True if the agent that sent this answer to `hello` has demands, waiting and groups."""
     return "demand" in hello["features"]

@@ -9,7 +9,7 @@ no command.
 SECTIONS = {
     "Run jobs": {
         "exec": (
-            "resources.exec",
+            "jobs.exec",
             "claim CPUs, memory or GPUs on the best node, and run a command there",
             "shoal exec --gpu-memory 20GiB --cpus 4 --wait -- python train.py",
         )

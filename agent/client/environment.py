@@ -29,21 +29,31 @@ def environment_for(claim: Mapping[str, Any], inherited: Mapping[str, str]) -> d
 
     The user's own OMP_NUM_THREADS stays. A claim without `env`, such as a refused one, changes nothing.
     """
-    given: Mapping[str, str] = claim.get("env") or {}
-    if not given:
+    if not claim.get("env"):
         return dict(inherited)
+    kept = without_claim(inherited)
+    return kept | set_by_claim(claim, kept)
+
+
+def without_claim(inherited: Mapping[str, str]) -> dict[str, str]:
+    """Returns the variables without an earlier choice of GPUs, and without what an outer claim has set."""
     kept = {name: value for name, value in inherited.items() if name not in NOT_INHERITED}
     if kept.get(_THREADS) in ("", inherited.get(_CLAIMED_THREADS)):
         kept.pop(_THREADS, None)
     if inherited.get("GGML_VK_VISIBLE_DEVICES") == "":  # an outer claim has closed Vulkan
         kept.pop("OLLAMA_VULKAN", None)
-    assigned = {name: value for name, value in given.items() if name in OF_CLAIMS}
+    return kept
+
+
+def set_by_claim(claim: Mapping[str, Any], kept: Mapping[str, str]) -> dict[str, str]:
+    """Returns the variables that a claim adds to the result of `without_claim`."""
+    assigned = {name: value for name, value in claim["env"].items() if name in OF_CLAIMS}
     if _THREADS in kept:
         assigned.pop(_THREADS, None)
     elif _THREADS in assigned:
         assigned[_CLAIMED_THREADS] = assigned[_THREADS]
     assigned["SHOAL_GPU_UUIDS"] = ",".join(claim.get("gpu_uuids") or ())
-    return kept | assigned | _by_number(claim)
+    return assigned | _by_number(claim)
 
 
 def _by_number(claim: Mapping[str, Any]) -> dict[str, str]:

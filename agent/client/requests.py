@@ -254,15 +254,6 @@ def reserve(keywords: Mapping[str, Any]) -> dict[str, Any]:
     return args
 
 
-def after_waiting(args: dict[str, Any], waited: float) -> dict[str, Any]:
-    """Returns the arguments with which a waiter asks again: the time that is left, and its age for the line."""
-    wait = args.get("wait_s", 0)
-    rest = {name: value for name, value in args.items() if name != "wait_s"}
-    if wait is not True and wait <= waited:
-        return rest
-    return {**rest, "wait_s": True if wait is True else wait - waited, "waited_s": waited}
-
-
 def claims_to_keep(claims: Any) -> list[Mapping[str, Any]]:
     """Returns one claim or several as a list. Raises BadArgument unless each names a granted claim."""
     rows = [claims] if hasattr(claims, "keys") or not hasattr(claims, "__iter__") else list(claims)

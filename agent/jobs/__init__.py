@@ -1,14 +1,16 @@
-"""Runs a user's command for as long as its claim lasts: the processes behind `shoal exec`. The agent never uses it.
+"""Runs users' commands for as long as their claims last. The agent never uses this package.
 
-    here:       exec (`run`) -- keeper -- command
-    elsewhere:  exec (`run`) -- ssh ~~ sshd -- relay -- keeper -- command
+    exec, here:       attached/run -- keeper -- command
+    exec, elsewhere:  attached/run -- ssh ~~ sshd -- attached/relay -- keeper -- command
+    submit:           queue/server -- ssh ~~ sshd -- queue/runner -- keeper -- command
 
 The keeper holds the claim, is the parent of the command, and outlives it. Every other process of a chain can die at any
-time: its neighbour then reads the end of a pipe, and the keeper ends the command before it releases the claim.
+time. Under exec the keeper then ends the command; under a runner it goes on, and leaves its result in a file.
 
-Each copy of a command takes the messages `start`, `signal` and `end`. It answers `ready` when it holds its claim,
-`stopped` after Ctrl-Z, and exactly one `ended`. Like the clients, this package imports no attrs, trio or structlog.
+Like the clients, this package imports no attrs, trio or structlog on the way of an ordinary job.
 """
 
-# The argument of `shoal exec` that makes it the relay.
-RELAY_FLAG = "--relay"
+# The arguments of `shoal exec` that make it the far end of an ssh connection: of exec, of a queue, of a job command.
+RELAY_FLAG, RUNNER_FLAG, BRIDGE_FLAG = "--relay", "--runner", "--bridge"
+# The argument of `shoal jobs` that makes it the queue.
+QUEUE_FLAG = "--run-queue"

@@ -13,18 +13,18 @@ import signal
 import sys
 import time
 
-from . import processes, terminal
+from . import processes, surroundings, terminal
+from .messages import SIGNALLED, CopyStopped
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
     from collections.abc import Iterator, Sequence
     from typing import NoReturn
 
-    from .events import Message
-    from .job import ExecJob, Variables
+    from .job import JobTerms, Launch, Variables
 
-# The exit codes of shells for a command that cannot be executed, or is not found; 128 + N stands for signal N.
-_NOT_EXECUTABLE, _NOT_FOUND, SIGNALLED = 126, 127, 128
+# The exit codes of shells for a command that cannot be executed, or is not found.
+_NOT_EXECUTABLE, _NOT_FOUND = 126, 127
 _FOR_TERMINAL = (signal.SIGTTIN, signal.SIGTTOU)
 # getrusage(2) counts bytes on macOS, and KiB elsewhere.
 _RSS_PER_MB = 1 << 20 if sys.platform == "darwin" else 1 << 10
@@ -36,7 +36,9 @@ class RunningCommand:
     `caller`: the process group that has the terminal when the command does not. `foreground`: take it at once.
     """
 
-    def __init__(self, job: ExecJob, inherited: Variables, *, caller: int, foreground: bool) -> None:
+    def __init__(
+        self, launch: Launch, terms: JobTerms, environment: Variables, *, caller: int, foreground: bool
+    ) -> None:
         self.code: int | None = None
         self.peak_mb: int = 0
         self.wall_ms: int = 0
@@ -46,11 +48,13 @@ class RunningCommand:
         switch = processes.DeadMansSwitch()
         self._pid = os.fork()
         if self._pid == 0:
-            self._become(job, inherited, switch)
+            self._become(launch, terms, environment, switch)
         with contextlib.suppress(OSError):  # both sides set the group, because either may need it first
             os.setpgid(self._pid, self._pid)
 
-    def _become(self, job: ExecJob, inherited: Variables, switch: processes.DeadMansSwitch) -> NoReturn:
+    def _become(
+        self, launch: Launch, terms: JobTerms, environment: Variables, switch: processes.DeadMansSwitch
+    ) -> NoReturn:
         code = _NOT_EXECUTABLE
         try:
             os.setpgid(0, 0)
@@ -59,13 +63,16 @@ class RunningCommand:
                 terminal.hand_over(self._caller, os.getpid())
             for number in (signal.SIGPIPE, signal.SIGXFSZ):  # Python ignores them, and a program would inherit that
                 signal.signal(number, signal.SIG_DFL)
-            _execute(job.arguments, job.environment(inherited))
+            surroundings.set_limits(terms)
+            _execute(launch.arguments, environment)
         except (OSError, ValueError) as error:
             if isinstance(error, FileNotFoundError | ValueError):  # ValueError: an empty name
                 code, why = _NOT_FOUND, "command not found"
             else:
                 why = error.strerror
-            os.write(2, os.fsencode(f"shoal: cannot run {os.fsdecode(job.arguments[0])!r} on {job.node}: {why}\n"))
+            os.write(
+                2, os.fsencode(f"shoal: cannot run {os.fsdecode(launch.arguments[0])!r} on {launch.node}: {why}\n")
+            )
         finally:
             os._exit(code)
 
@@ -83,11 +90,17 @@ class RunningCommand:
         for pid in others:
             processes.kill(pid, number)
 
+    def terminate_others(self, passed: int) -> None:
+        """Sends SIGTERM to the processes that the signal `passed` has missed. A second one could end a checkpoint."""
+        for pid, group in processes.descendants().items():
+            if group != self._pid or processes.ignores(pid, passed):
+                processes.kill(pid, signal.SIGTERM)
+
     def measure(self) -> None:
         self.peak_mb = max(self.peak_mb, processes.memory_mb(processes.descendants()))
 
-    def reap(self) -> Iterator[Message]:
-        """Collects the children that have ended. Yields `stopped` if the caller must stop with the command."""
+    def reap(self) -> Iterator[CopyStopped]:
+        """Collects the children that have ended. Yields a message if the caller must stop with the command."""
         while self._has_children:
             try:
                 pid, status, usage = os.wait4(-1, os.WNOHANG | os.WUNTRACED)
@@ -105,7 +118,7 @@ class RunningCommand:
                 self.wall_ms = int((time.monotonic() - self._started) * 1000)
                 terminal.hand_over(self._pid, self._caller)
 
-    def _stopped(self, number: signal.Signals) -> Iterator[Message]:
+    def _stopped(self, number: signal.Signals) -> Iterator[CopyStopped]:
         if number in _FOR_TERMINAL:
             self._wants_terminal = True
             if terminal.foreground() in (self._caller, self._pid):
@@ -115,11 +128,11 @@ class RunningCommand:
         # Whoever sends SIGSTOP to a command in the background will continue that command, and not the caller.
         if had_terminal or number != signal.SIGSTOP:
             name = "SIGTSTP" if had_terminal else number.name
-            yield {"kind": "stopped", "name": name, "whole_job": had_terminal or number in _FOR_TERMINAL}
+            yield CopyStopped(name=name, whole_job=had_terminal or number in _FOR_TERMINAL)
 
     def is_gone(self) -> bool:
         """Returns True if no process of the command is left."""
-        if self._has_children:
+        if self.code is None or (self._has_children and processes.descendants()):
             return False
         self.signal(0)
         return not self._has_group

@@ -15,39 +15,38 @@ from queue import Empty, SimpleQueue
 
 from .. import forks
 from ..client.frames import REPLY_BYTES, FrameReader, encode
-from ..errors import BadFrame
+from ..errors import BadFrame, TryAgain
+from .messages import PassSignal
+from .values import JobMessage, read_message
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
     from collections.abc import Callable, Generator, Iterable, Iterator
-    from typing import Any
-
-    from ..errors import ShoalError
-
-Message = dict[str, "Any"]
 
 # The signals that end a program by default, and all that are passed on to the command.
 ENDING = ("SIGINT", "SIGTERM", "SIGHUP", "SIGQUIT", "SIGUSR1", "SIGUSR2")
 PASSED_ON = (*ENDING, "SIGTSTP", "SIGCONT", "SIGWINCH")
 # Bytes in one read: the size of a pipe's buffer on Linux.
 CHUNK_BYTES = 64 << 10
+# Limit of one wait in seconds, because a lock takes no infinite timeout.
+_LONGEST_SECONDS = 1e8
 
 
 class Events:
-    """A queue of messages, each with its source. Signals have the source None, and go by name: numbers differ by OS."""
+    """A queue of messages, each with its source. Signals have the source None."""
 
     def __init__(self) -> None:
-        self._queue: SimpleQueue[tuple[object, Message]] = SimpleQueue()
+        self._queue: SimpleQueue[tuple[object, JobMessage | None]] = SimpleQueue()
 
-    def post(self, source: object, message: Message) -> None:
+    def post(self, source: object, message: JobMessage | None) -> None:
         self._queue.put((source, message))
 
-    def take(self, timeout: float | None = None) -> tuple[object, Message]:
-        """Returns the next event, or one of the kind `timeout`."""
+    def take(self, timeout: float | None = None) -> tuple[object, JobMessage | None]:
+        """Returns the next event. Its message is None after the timeout."""
         try:
-            return self._queue.get(timeout=None if timeout is None else max(0.0, timeout))
+            return self._queue.get(timeout=None if timeout is None else min(max(0.0, timeout), _LONGEST_SECONDS))
         except Empty:
-            return None, {"kind": "timeout"}
+            return None, None
 
     @contextlib.contextmanager
     def signals(self, names: Iterable[str]) -> Generator[None]:
@@ -71,8 +70,41 @@ class Events:
     def _read_signals(self, descriptor: int) -> None:
         while numbers := os.read(descriptor, CHUNK_BYTES):
             for number in numbers:
-                self.post(None, {"kind": "signal", "name": signal.Signals(number).name})
+                self.post(None, PassSignal(name=signal.Signals(number).name))
         close(descriptor)
+
+
+class MessageWriter:
+    """Writes messages to a descriptor in a thread, and closes it at the end."""
+
+    def __init__(self, descriptor: int) -> None:
+        self._outbox: SimpleQueue[JobMessage | threading.Event | None] = SimpleQueue()
+        self._is_open = True
+        in_thread(lambda: self._write(descriptor))
+
+    def _write(self, descriptor: int) -> None:
+        while (message := self._outbox.get()) is not None:
+            if isinstance(message, threading.Event):
+                message.set()
+            else:
+                send(descriptor, message)
+        close(descriptor)
+
+    def send(self, message: JobMessage) -> None:
+        """Queues a message. Never blocks, even if the cable is cut."""
+        if self._is_open:
+            self._outbox.put(message)
+
+    def flush(self, timeout: float) -> None:
+        """Waits until the queued messages are written."""
+        written = threading.Event()
+        self._outbox.put(written)
+        written.wait(timeout)
+
+    def close(self) -> None:
+        """Ends after the queued messages."""
+        self._is_open = False
+        self._outbox.put(None)
 
 
 def _wake(_number: int, _frame: object) -> None:
@@ -80,8 +112,12 @@ def _wake(_number: int, _frame: object) -> None:
 
 
 def in_thread(work: Callable[[], object]) -> threading.Thread:
+    """Starts a thread that does not keep the process alive. Raises TryAgain if the system has none left."""
     thread = threading.Thread(target=work, daemon=True)
-    thread.start()
+    try:
+        thread.start()
+    except RuntimeError:
+        raise TryAgain("cannot start a thread", hint="raise the limits of ulimit -u and ulimit -v") from None
     return thread
 
 
@@ -116,23 +152,24 @@ def write(descriptor: int, data: bytes) -> None:
             select.select([], [descriptor], [])
 
 
-def send(descriptor: int, message: Message) -> None:
+def send(descriptor: int, message: JobMessage) -> None:
     """Sends a message. A dead receiver is no error here, because the reader of the other direction notices it."""
     with contextlib.suppress(OSError):
-        write(descriptor, encode(message, REPLY_BYTES))
+        write(descriptor, encode(message.to_map(), REPLY_BYTES))
 
 
-def messages(descriptor: int, first: bytes = b"") -> Iterator[Message]:
+def messages(descriptor: int, first: bytes = b"") -> Iterator[JobMessage]:
     """Yields the messages in `first` and from the descriptor, until it ends or brings something else."""
     reader = FrameReader(REPLY_BYTES)
     with contextlib.suppress(OSError, BadFrame):
         data = first or read(descriptor)
         while data:
             reader.feed(data)
-            yield from iter(reader.next_message, None)  # pyright: ignore[reportReturnType]
+            yield from complete(reader)
             data = read(descriptor)
 
 
-def failed(error: ShoalError, *, skip: bool = False) -> Message:
-    """Returns the `ended` message for a failure of shoal. `skip`: nothing has run, and another node may do."""
-    return {"kind": "ended", "code": error.exit_code, "problem": error.to_wire(), "skip": skip}
+def complete(reader: FrameReader) -> Iterator[JobMessage]:
+    """Yields the messages that have arrived whole. Raises BadFrame."""
+    while (given := reader.next_message()) is not None:
+        yield read_message(given)

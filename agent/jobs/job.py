@@ -1,9 +1,14 @@
-"""One copy of a command as a value, and the environment that it gets. Nothing here touches the system.
+"""A job as a value, one copy of it under a claim, and the environment that the copy gets. Nothing here does I/O.
 
 Arguments, paths and variables are bytes, so that they arrive unchanged on a node with another locale.
 """
 
 from __future__ import annotations
+
+import os
+
+from ..client.environment import set_by_claim, without_claim
+from .values import Plain
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -11,18 +16,14 @@ if TYPE_CHECKING:
     from typing import Any
 
     Variables = Mapping[bytes, bytes]
+    ClaimRow = Mapping[str, Any]
 
-# The variables that a claim may set. It comes from another node, which must not set LD_PRELOAD or PATH for this user.
-_OF_CLAIMS = frozenset(
-    {"CUDA_VISIBLE_DEVICES", "ROCR_VISIBLE_DEVICES", "ZE_AFFINITY_MASK", "ZE_FLAT_DEVICE_HIERARCHY", "OMP_NUM_THREADS"}
-)
-# Variables that a command never inherits. HIP would apply its own on top of the claim's list, and find no device.
+# Seconds from SIGTERM to SIGKILL: Slurm's KillWait, for which programs write their checkpoints.
+GRACE_SECONDS = 30.0
+# Variables that a command never inherits: they are about the job from which it was started.
 _STALE = frozenset(
-    {
-        b"CUDA_VISIBLE_DEVICES", b"HIP_VISIBLE_DEVICES", b"GPU_DEVICE_ORDINAL", b"ROCR_VISIBLE_DEVICES",
-        b"ZE_AFFINITY_MASK", b"SHOAL_RANK", b"SHOAL_WORLD_SIZE", b"SHOAL_HOSTS", b"SHOAL_ADDRESSES",
-    }
-)  # fmt: skip
+    b"SHOAL_" + name for name in (b"RANK", b"WORLD_SIZE", b"HOSTS", b"ADDRESSES", b"JOB", b"TASK", b"ATTEMPT")
+)
 # Variables that describe the caller's machine or login. On another node, the values of the login there apply.
 _OF_LOGINS = frozenset(
     {
@@ -33,52 +34,118 @@ _OF_LOGINS = frozenset(
 _OF_LOGINS_BEGINNINGS = (b"SSH_", b"DBUS_", b"XDG_RUNTIME_", b"XDG_SESSION_")
 
 
-class ExecJob:
-    """One copy of a command, with its claim. `ExecJob(**vars(job))` is a copy, so `vars(job)` is its form on the link.
+class JobTerms(Plain):
+    """How each copy of a command runs. `limits`: the caller's soft limits, by their names in `resource`.
 
-    `claim`: an entry of `claims` of the call `keep`. `socket`: the socket of the agent that granted it. `assigned`: the
-    variables that shoal sets.
+    `venv`: the caller's virtual environment. `needs_venv`: the command lies in it.
     """
 
-    def __init__(  # noqa: PLR0913 - a value
-        self,
-        *,
-        arguments: Sequence[bytes],
-        directory: bytes,
-        assigned: Variables,
-        claim: Mapping[str, Any],
-        handover: str,
-        socket: str,
-    ) -> None:
-        self.arguments: Sequence[bytes] = arguments
-        self.directory: bytes = directory
-        self.assigned: Variables = assigned
-        self.claim: Mapping[str, Any] = claim
-        self.handover: str = handover
-        self.socket: str = socket
+    time_s: float | None = None
+    grace_s: float = GRACE_SECONDS
+    umask: int | None = None
+    limits: Mapping[str, int] | None = None
+    venv: bytes = b""
+    needs_venv: bool = False
+
+    @property
+    def time_up_text(self) -> str:
+        minutes, seconds = divmod(self.time_s or 0, 60)
+        parts = ((minutes // 60, "h"), (minutes % 60, "m"), (seconds, "s"))
+        return f"the job reached its time limit of {''.join(f'{count:g}{unit}' for count, unit in parts if count)}"
+
+
+class JobSpec(Plain):
+    """All that a job is. `request`: the arguments of `reserve` that say which claims it needs."""
+
+    arguments: Sequence[bytes]
+    directory: bytes
+    variables: Variables
+    request: Mapping[str, Any]
+    terms: JobTerms = JobTerms()
+    name: str = ""
+    is_distributed: bool = False
+
+    def launch(self, claims: Sequence[ClaimRow], rank: int, handover: str) -> Launch:
+        """Returns the copy that runs under `claims[rank]`."""
+        claim = claims[rank]
+        assigned = set_by_claim(claim, without_claim(_texts(self.variables)))
+        assigned |= {"SHOAL_NODE": claim["name"], "SHOAL_CLAIM": claim["claim_id"]}
+        if "copies" in self.request or self.is_distributed:
+            assigned |= _group_variables(claims, rank)
+        if self.is_distributed:
+            assigned |= _torch_variables(claims, rank)
+        held = {"claim_id": claim["claim_id"], "node": claim["node_id"], "fence": claim["fence"]}
+        return Launch(
+            arguments=self.arguments,
+            directory=self.directory,
+            assigned=as_bytes(assigned),
+            claim=held,
+            handover=handover,
+            socket=claim["launch"]["socket"],
+        )
+
+
+class Launch(Plain):
+    """One copy of a command. `assigned`: the variables that shoal sets. `socket`: that of the claim's agent.
+
+    The relay of release 0.2 fails on any further field here, so new ones belong in `JobTerms`.
+    """
+
+    arguments: Sequence[bytes]
+    directory: bytes
+    assigned: Variables
+    claim: ClaimRow
+    handover: str
+    socket: str
 
     @property
     def node(self) -> str:
         return self.assigned[b"SHOAL_NODE"].decode()
 
+    @property
+    def cluster_host(self) -> str:
+        """The address at which the other copies reach this one; empty unless the job is distributed."""
+        if b"MASTER_ADDR" not in self.assigned:
+            return ""
+        return self.assigned[b"SHOAL_ADDRESSES"].decode().split(",")[int(self.assigned[b"SHOAL_RANK"])]
+
     def environment(self, inherited: Variables) -> dict[bytes, bytes]:
-        kept = {name: value for name, value in inherited.items() if name not in _STALE}
+        dropped = _STALE | {b"LOCAL_RANK"} if self.cluster_host else _STALE
+        kept = {
+            name: value for name, value in as_bytes(without_claim(_texts(inherited))).items() if name not in dropped
+        }
         return {**kept, **self.assigned, b"PWD": self.directory, b"SHOAL_API_SOCKET": self.socket.encode()}
 
 
-def assigned_variables(claims: Sequence[Mapping[str, Any]], rank: int, *, is_group: bool) -> dict[bytes, bytes]:
-    """Returns the variables that shoal sets for the copy that runs under `claims[rank]`."""
-    claim = claims[rank]
-    variables = {name: value for name, value in claim["env"].items() if name in _OF_CLAIMS}
-    variables |= {"SHOAL_NODE": claim["name"], "SHOAL_CLAIM": claim["claim_id"]}
-    if is_group:
-        variables |= {
-            "SHOAL_RANK": str(rank),
-            "SHOAL_WORLD_SIZE": str(len(claims)),
-            "SHOAL_HOSTS": ",".join(each["name"] for each in claims),
-            "SHOAL_ADDRESSES": ",".join(host_of(each["addr"]) for each in claims),
-        }
-    return {name.encode(): value.encode() for name, value in variables.items()}
+def as_bytes(variables: Mapping[str, str]) -> dict[bytes, bytes]:
+    return {os.fsencode(name): os.fsencode(value) for name, value in variables.items()}
+
+
+def _texts(variables: Variables) -> dict[str, str]:
+    return {os.fsdecode(name): os.fsdecode(value) for name, value in variables.items()}
+
+
+def _group_variables(claims: Sequence[ClaimRow], rank: int) -> dict[str, str]:
+    return {
+        "SHOAL_RANK": str(rank),
+        "SHOAL_WORLD_SIZE": str(len(claims)),
+        "SHOAL_HOSTS": ",".join(each["name"] for each in claims),
+        "SHOAL_ADDRESSES": ",".join(host_of(each["addr"]) for each in claims),
+    }
+
+
+def _torch_variables(claims: Sequence[ClaimRow], rank: int) -> dict[str, str]:
+    """Each copy is a node to PyTorch, because it sees only its own GPUs. torchrun reads `PET_FLAG` for `--flag`."""
+    master, gpus = host_of(claims[0]["addr"]), len(claims[rank]["gpus"])
+    variables: dict[str, object] = {
+        **dict.fromkeys(("RANK", "NODE_RANK", "PET_NODE_RANK"), rank),
+        **dict.fromkeys(("WORLD_SIZE", "PET_NNODES"), len(claims)),
+        **dict.fromkeys(("MASTER_ADDR", "PET_MASTER_ADDR"), master),
+        "PET_NPROC_PER_NODE": max(1, gpus),
+    }
+    if gpus <= 1:  # with more, a launcher starts a process for each; Lightning does so only without LOCAL_RANK
+        variables |= {"LOCAL_RANK": 0, "LOCAL_WORLD_SIZE": 1}
+    return {name: str(value) for name, value in variables.items()}
 
 
 def host_of(address: str) -> str:

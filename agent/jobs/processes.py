@@ -8,9 +8,11 @@ import os
 import signal
 import sys
 
+from . import QUEUE_FLAG
+
 TYPE_CHECKING = False
 if TYPE_CHECKING:
-    from collections.abc import Iterable
+    from collections.abc import Container, Iterable
 
 _PR_SET_CHILD_SUBREAPER = 36
 
@@ -27,17 +29,38 @@ def adopt_orphans() -> None:
             ctypes.CDLL(None).prctl(_PR_SET_CHILD_SUBREAPER, *map(ctypes.c_ulong, (1, 0, 0, 0)))
 
 
-def descendants() -> dict[int, int]:
-    """Returns the process group of each descendant of this process, by pid."""
+def descendants(without: Container[int] = ()) -> dict[int, int]:
+    """Returns the process group of each descendant of this process, by pid, but none below the children `without`.
+
+    A queue is left out too. A job that submits the next one may have started it, and it must outlive that job.
+    """
     children: dict[int, list[tuple[int, int]]] = {}
-    for name in filter(str.isdigit, os.listdir("/proc") if sys.platform == "linux" else ()):  # noqa: PTH208
+    for name in filter(str.isdigit, os.listdir("/proc") if sys.platform == "linux" else ()):
         # The program's name, in brackets, can contain anything.
         if fields := _proc(name, "stat").rpartition(b")")[2].split():
             children.setdefault(int(fields[1]), []).append((int(name), int(fields[2])))
-    found = children.pop(os.getpid(), [])
+    found = [child for child in children.pop(os.getpid(), ()) if child[0] not in without and not _is_queue(child[0])]
     for pid, _ in found:
         found.extend(children.pop(pid, ()))  # a breadth-first walk
     return dict(found)
+
+
+def _is_queue(pid: int) -> bool:
+    return f"\0jobs\0{QUEUE_FLAG}\0".encode() in _proc(str(pid), "cmdline")
+
+
+def ignores(pid: int, number: int) -> bool:
+    """Returns True if a process ignores the signal, as the background jobs of a script do with SIGINT."""
+    masks = (line.split()[1] for line in _proc(str(pid), "status").splitlines() if line.startswith(b"SigIgn:"))
+    return bool(int(next(masks, b"0"), 16) >> (number - 1) & 1)
+
+
+def kill_orphans(keepers: Container[int] = ()) -> None:
+    """Kills what a killed keeper has left to this process. `keepers`: the children that are no orphans."""
+    while orphans := [pid for pid in descendants(keepers) if kill(pid, signal.SIGKILL)]:
+        for pid in orphans:
+            with contextlib.suppress(ChildProcessError):
+                os.waitpid(pid, 0)
 
 
 def memory_mb(pids: Iterable[int]) -> int:
@@ -48,7 +71,7 @@ def memory_mb(pids: Iterable[int]) -> int:
 
 def _proc(pid: str, name: str) -> bytes:
     try:
-        with open(f"/proc/{pid}/{name}", "rb") as file:  # noqa: PTH123 - pathlib is slow to import
+        with open(f"/proc/{pid}/{name}", "rb") as file:
             return file.read()
     except OSError:
         return b""

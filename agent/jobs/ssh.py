@@ -1,4 +1,4 @@
-"""Starts the relay on another node with the user's own ssh: `PROGRAM [OPTIONS] HOST COMMAND`.
+"""Starts shoal on another node with the user's own ssh: `PROGRAM [OPTIONS] HOST COMMAND`.
 
 COMMAND is a constant. All that comes from the user or from another node travels on standard input, so no login shell
 ever parses it, and `ps` does not show it.
@@ -15,19 +15,27 @@ import subprocess
 import sys
 
 from ..errors import BadConfiguration
-from . import RELAY_FLAG, events
+from . import events
 from .job import host_of
-from .link import GREETING
+from .values import Plain
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
-    from collections.abc import Mapping
+    from collections.abc import Callable, Mapping
     from typing import Any
 
+    from .job import Variables
+
 VARIABLE = "SHOAL_SSH"
+# The first output of the far end. What comes before it is from the login.
+GREETING = b"\0shoal exec link 1\0"
 # Each option is one word, so that a simple replacement of ssh can skip them. Like scp, exec switches off the parts of
-# the user's configuration that are meant for logins.
-_OPTIONS = ("-T", "-oConnectTimeout=10", "-oRemoteCommand=none", "-oClearAllForwardings=yes")
+# the user's configuration that are meant for logins. It may use a shared connection but never offers one,
+# which would end with this job. And it needs ssh's errors, which `LogLevel QUIET` hides.
+_OPTIONS = (
+    "-T", "-oConnectTimeout=10", "-oRemoteCommand=none", "-oClearAllForwardings=yes", "-oControlMaster=no",
+    "-oLogLevel=ERROR",
+)  # fmt: skip
 # Names and addresses that are safe as HOST. ssh puts HOST into the shell command of a ProxyCommand.
 _NAME, _ADDRESS = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]*"), re.compile(r"[0-9A-Fa-f:][0-9A-Za-z:.%_-]*")
 # OpenSSH's words for a name that is neither in the user's configuration nor in DNS.
@@ -42,25 +50,30 @@ _FIND_SHOAL = (
     "IFS= read -r python; IFS= read -r part; "
     'while [ -n "$part" ] && [ -n "$(find "$part" -prune -user 0 -o -prune -user "$(id -u)" 2>/dev/null)" ]; '
     'do part="${part%/*}"; done; '
-    f'if [ -z "$part" ] && [ -x "$python" ]; then exec "$python" -P -m shoal.agent.cli exec {RELAY_FLAG}; fi; '
-    f"if command -v shoal >/dev/null; then exec shoal exec {RELAY_FLAG}; fi; "
+    'if [ -z "$part" ] && [ -x "$python" ]; then exec "$python" -P -m shoal.agent.cli exec FLAG; fi; '
+    "if command -v shoal >/dev/null; then exec shoal exec FLAG; fi; "
     'echo "shoal is not on the PATH, and $python is missing or belongs to another user"; exit 127'
 )
-COMMAND = f"exec sh -c '{_FIND_SHOAL}'"
 # Runs ssh beside exec on the terminal, where it gets the keys' signals too. They are meant for the command.
 _IGNORING_KEYS = ("/bin/sh", "-c", 'trap "" INT QUIT TSTP; exec "$@"', "sh")
 # Limit in bytes of the login's output that is kept for an error message.
 _NOISE_BYTES = 2000
 
 
-def program() -> list[str]:
+def command(flag: str) -> str:
+    """Returns the COMMAND that starts `shoal exec FLAG`."""
+    return f"exec sh -c '{_FIND_SHOAL.replace('FLAG', flag)}'"
+
+
+def program(variables: Variables) -> list[str]:
     """Returns the words that start ssh. `SHOAL_SSH` is the path of a program, or a program with arguments."""
-    given = os.environ.get(VARIABLE) or "ssh"
+    given = os.fsdecode(variables.get(VARIABLE.encode()) or b"ssh")
+    path = os.fsdecode(variables.get(b"PATH") or os.defpath)
     try:
-        words = [given] if shutil.which(given) else shlex.split(given)
+        words = [given] if shutil.which(given, path=path) else shlex.split(given)
     except ValueError as error:
         raise BadConfiguration(f"{VARIABLE} is not a valid command line: {error}") from None
-    if not words or shutil.which(words[0]) is None:
+    if not words or shutil.which(words[0], path=path) is None:
         raise BadConfiguration(
             f"cannot reach other nodes: there is no program {given!r}",
             hint=f"install the OpenSSH client, or name another program in {VARIABLE}",
@@ -75,26 +88,56 @@ def hosts(claim: Mapping[str, Any]) -> list[str]:
 
 
 def launch_lines(python: str) -> bytes:
-    """Returns the input of `COMMAND`. The caller's own interpreter needs no check, because the user has chosen it."""
+    """Returns the input of `command`. The caller's own interpreter needs no check, because the user has chosen it."""
     if not python.startswith("/") or "\n" in python:
         return b"\n\n"
     return os.fsencode(f"{python}\n{'' if python == sys.executable else python}\n")
 
 
-class Ssh:
-    """One run of ssh. `may_ask`: it shares the terminal, so that it can ask for a password or about a host key."""
+class SshCaller(Plain):
+    """The variables and the directory that ssh runs with."""
 
-    def __init__(self, words: list[str], host: str, *, may_ask: bool) -> None:
+    variables: Variables
+    directory: bytes
+
+
+class Ssh:
+    """One run of ssh, as a process of `caller` with its variables. `flag`: see `command`.
+
+    `may_ask`: it shares the terminal, so that it can ask for a password or about a host key. `show` gets each line of
+    its errors; without that, only the last one is kept for `failure`.
+    """
+
+    def __init__(
+        self,
+        caller: SshCaller,
+        host: str,
+        flag: str,
+        *,
+        may_ask: bool = False,
+        show: Callable[[bytes], None] | None = None,
+    ) -> None:
+        words = program(caller.variables)
         (stdin, writing), (reading, stdout), (errors, stderr) = events.pipe(), events.pipe(), events.pipe()
         self.writing: int = writing
         self.reading: int = reading
         line = [*_IGNORING_KEYS, *words, *_OPTIONS] if may_ask else [*words, *_OPTIONS, "-oBatchMode=yes"]
         try:
             self.process: subprocess.Popen[bytes] = subprocess.Popen(  # noqa: S603 - the user's own ssh
-                [*line, host, COMMAND], stdin=stdin, stdout=stdout, stderr=stderr, start_new_session=not may_ask
+                [*line, host, command(flag)],
+                stdin=stdin,
+                stdout=stdout,
+                stderr=stderr,
+                env=caller.variables,
+                cwd=caller.directory if os.path.isdir(caller.directory) else None,
+                start_new_session=not may_ask,
             )
+        except OSError:
+            events.close(writing, reading, errors)
+            raise
         finally:
             events.close(stdin, stdout, stderr)
+        self._show = show
         self.is_unresolved: bool = False
         self._noise = b""
         self._errors = events.in_thread(lambda: self._pass_errors(errors))
@@ -105,13 +148,15 @@ class Ssh:
             for line in lines:
                 if _UNRESOLVED in line and not self.is_unresolved:
                     self.is_unresolved, self._noise = True, line
-                else:
+                elif self._show is not None:
                     with contextlib.suppress(OSError):
-                        events.write(2, line)
+                        self._show(line)
+                elif line.strip() and not self.is_unresolved:
+                    self._noise = line[-_NOISE_BYTES:]
         events.close(descriptor)
 
     def greet(self, python: str) -> bytes | None:
-        """Starts the relay, and skips the login's output. Returns what follows the greeting; None if none came."""
+        """Starts the far end, and skips the login's output. Returns what follows the greeting; None if none came."""
         with contextlib.suppress(OSError):
             events.write(self.writing, launch_lines(python))
         seen = b""

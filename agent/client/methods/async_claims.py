@@ -3,15 +3,14 @@
 from __future__ import annotations
 
 import contextlib
-import time
 from abc import abstractmethod
 
-from ...errors import AgentClosed, BadArgument, Cancelled, Refused, Unreachable
+from ...errors import BadArgument, Refused, ShoalError
 from .. import requests
 from ..claim import AsyncClaim, Claim, ClaimList, GpuList, NotReserved
-from ..protocol import RESTART_SECONDS, field
+from ..protocol import field
 from .async_streams import AsyncStreams
-from .holding import RETRY_SECONDS, Lease
+from .holding import Lease, Reserving
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -20,9 +19,6 @@ if TYPE_CHECKING:
 
     from ..hints import AsyncAnswers, ClaimKeywords, DemandKeywords, ReserveKeywords, Strategy
     from ..requests import AnyAddress, AnyNode
-
-# Least limit in seconds for the answer to a reservation. Each node that does not answer delays it by 3 s.
-_RESERVE_SECONDS = 30.0
 
 
 class AsyncClaimCalls(AsyncStreams):
@@ -71,46 +67,35 @@ class AsyncClaimCalls(AsyncStreams):
     async def _reserved(
         self, args: dict[str, Any], on_wait: Callable[[str, float], object] | None
     ) -> AsyncGenerator[list[AsyncClaim]]:
-        answers, claims = await self._granted(args, on_wait)
+        answers, answer = await self._granted(args, on_wait)
+        claims = [AsyncClaim(row) for row in answer["claims"]]
         async with self._held(answers, Lease(claims, self._new_event())):
             yield claims
 
     async def _granted(
         self, args: dict[str, Any], on_wait: Callable[[str, float], object] | None
-    ) -> tuple[AsyncAnswers, list[AsyncClaim]]:
-        """Returns the claims of a reservation, and the stream that holds them. Asks again after a restart."""
-        began = heard = time.monotonic()
-        asked = args
-
-        def waiting(text: str) -> None:
-            nonlocal heard
-            heard = time.monotonic()
-            if on_wait is not None:
-                on_wait(text, heard - began)
-
+    ) -> tuple[AsyncAnswers, dict[str, Any]]:
+        """Returns the stream that holds the claims of a reservation, and its answer. Asks again after a restart."""
+        reserving = Reserving(args, on_wait)
         while True:
             try:
-                return await self._stand_in_line(asked, waiting)
-            except (Unreachable, Cancelled) as error:
-                asked = requests.after_waiting(args, time.monotonic() - began)
-                is_patient = asked.get("wait_s") or time.monotonic() < heard + RESTART_SECONDS
-                if isinstance(error, AgentClosed) or not (self._has_connected and is_patient):
+                return await self._stand_in_line(reserving)
+            except ShoalError as error:
+                if (pause := reserving.pause_after(error, has_connected=self._has_connected)) is None:
                     raise
-            await self._sleep(RETRY_SECONDS)
+            await self._sleep(pause)
 
-    async def _stand_in_line(
-        self, args: Mapping[str, Any], waiting: Callable[[str], None]
-    ) -> tuple[AsyncAnswers, list[AsyncClaim]]:
+    async def _stand_in_line(self, reserving: Reserving) -> tuple[AsyncAnswers, dict[str, Any]]:
         async with contextlib.AsyncExitStack() as unless_granted:
-            answers = await self._open_stream("reserve_held", args, self.timeout)
+            answers = await self._open_stream("reserve_held", reserving.args(), self.timeout)
             unless_granted.push_async_callback(answers.close)
-            while "waiting" in (answer := await self._next(answers, max(self.timeout, _RESERVE_SECONDS))):
-                waiting(field(field(answer, "waiting", dict), "text", str))
+            while "waiting" in (answer := await self._next(answers, reserving.silence(self.timeout))):
+                reserving.waiting(field(field(answer, "waiting", dict), "text", str))
             if not field(answer, "ok", bool):
                 raise requests.read(NotReserved.of, answer)
-            claims = requests.read(lambda rows: [AsyncClaim(row) for row in rows], field(answer, "claims", list))
+            requests.read(lambda rows: [dict(row) for row in rows], field(answer, "claims", list))
             unless_granted.pop_all()
-        return answers, claims
+        return answers, answer
 
     @contextlib.asynccontextmanager
     async def keep(

@@ -7,15 +7,14 @@ from __future__ import annotations
 
 import contextlib
 import os
-import time
 from abc import ABC, abstractmethod
 from operator import itemgetter
 
 from ...errors import AgentClosed, BadArgument, BadFrame, Cancelled, Refused, ShoalError, Unreachable
 from .. import requests
 from ..claim import Claim, ClaimList, GpuList, NotReserved
-from ..protocol import GRACE_S, RESTART_SECONDS, field
-from .holding import RETRY_SECONDS, Holding, Lease
+from ..protocol import GRACE_S, field
+from .holding import RETRY_SECONDS, Holding, Lease, Reserving
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -272,10 +271,6 @@ class Streams(ABC):
                 self._sleep(pause)
 
 
-# Least limit in seconds for the answer to a reservation. Each node that does not answer delays it by 3 s.
-_RESERVE_SECONDS = 30.0
-
-
 class ClaimCalls(Streams):
     """Claims on nodes. The agent of the claimed node decides.
 
@@ -320,44 +315,35 @@ class ClaimCalls(Streams):
 
     @contextlib.contextmanager
     def _reserved(self, args: dict[str, Any], on_wait: Callable[[str, float], object] | None) -> Generator[list[Claim]]:
-        answers, claims = self._granted(args, on_wait)
+        answers, answer = self._granted(args, on_wait)
+        claims = [Claim(row) for row in answer["claims"]]
         with self._held(answers, Lease(claims, self._new_event())):
             yield claims
 
     def _granted(
         self, args: dict[str, Any], on_wait: Callable[[str, float], object] | None
-    ) -> tuple[Answers, list[Claim]]:
-        """Returns the claims of a reservation, and the stream that holds them. Asks again after a restart."""
-        began = heard = time.monotonic()
-        asked = args
-
-        def waiting(text: str) -> None:
-            nonlocal heard
-            heard = time.monotonic()
-            if on_wait is not None:
-                on_wait(text, heard - began)
-
+    ) -> tuple[Answers, dict[str, Any]]:
+        """Returns the stream that holds the claims of a reservation, and its answer. Asks again after a restart."""
+        reserving = Reserving(args, on_wait)
         while True:
             try:
-                return self._stand_in_line(asked, waiting)
-            except (Unreachable, Cancelled) as error:
-                asked = requests.after_waiting(args, time.monotonic() - began)
-                is_patient = asked.get("wait_s") or time.monotonic() < heard + RESTART_SECONDS
-                if isinstance(error, AgentClosed) or not (self._has_connected and is_patient):
+                return self._stand_in_line(reserving)
+            except ShoalError as error:
+                if (pause := reserving.pause_after(error, has_connected=self._has_connected)) is None:
                     raise
-            self._sleep(RETRY_SECONDS)
+            self._sleep(pause)
 
-    def _stand_in_line(self, args: Mapping[str, Any], waiting: Callable[[str], None]) -> tuple[Answers, list[Claim]]:
+    def _stand_in_line(self, reserving: Reserving) -> tuple[Answers, dict[str, Any]]:
         with contextlib.ExitStack() as unless_granted:
-            answers = self._open_stream("reserve_held", args, self.timeout)
+            answers = self._open_stream("reserve_held", reserving.args(), self.timeout)
             unless_granted.callback(answers.close)
-            while "waiting" in (answer := self._next(answers, max(self.timeout, _RESERVE_SECONDS))):
-                waiting(field(field(answer, "waiting", dict), "text", str))
+            while "waiting" in (answer := self._next(answers, reserving.silence(self.timeout))):
+                reserving.waiting(field(field(answer, "waiting", dict), "text", str))
             if not field(answer, "ok", bool):
                 raise requests.read(NotReserved.of, answer)
-            claims = requests.read(lambda rows: [Claim(row) for row in rows], field(answer, "claims", list))
+            requests.read(lambda rows: [dict(row) for row in rows], field(answer, "claims", list))
             unless_granted.pop_all()
-        return answers, claims
+        return answers, answer
 
     @contextlib.contextmanager
     def keep(self, claims: Iterable[Mapping[str, Any]], *, handover: str | None = None) -> Generator[list[Claim]]:

@@ -1,4 +1,4 @@
-"""The state of a block that holds claims or a published runtime, without I/O. `async_streams` drives it.
+"""The state of a caller that waits for claims, or holds them or a runtime, without I/O. The async methods drive it.
 
 The agent holds these for as long as a stream is open. When the stream breaks, as in a restart of the agent, the client
 opens another one. The block's own thread or task calls only `end` and `give_up`; its background calls the rest.
@@ -6,14 +6,26 @@ opens another one. The block's own thread or task calls only `end` and `give_up`
 
 from __future__ import annotations
 
+import math
 import time
 
-from ...errors import AgentClosed, ShoalError, Unreachable, UsageError
-from ..protocol import ENDING_SECONDS, field
+from ...errors import (
+    AgentClosed,
+    BadArgument,
+    Busy,
+    Cancelled,
+    NoPermission,
+    ShoalError,
+    TryAgain,
+    UnknownNode,
+    Unreachable,
+    UsageError,
+)
+from ..protocol import ENDING_SECONDS, RESTART_SECONDS, NotThere, field
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
-    from collections.abc import Mapping, Sequence
+    from collections.abc import Callable, Mapping, Sequence
     from typing import Any
 
     from ..claim import Claim
@@ -25,6 +37,71 @@ RETRY_SECONDS = 0.1
 _REFUSED_SECONDS = 1.0
 # Seconds for which a read may wait even after the end of the lease. If this process was paused, renewals are waiting.
 _LAST_READ_SECONDS = 0.05
+# Least limit in seconds for the answer to a reservation. Each node that does not answer delays it by 3 s.
+_RESERVE_SECONDS = 30.0
+# Seconds after a restart of the agent in which it may not know a node yet.
+_LEARNING_SECONDS = 60.0
+# Limit of `Lease.notice_seconds`. Short, because a claim that is lost may already belong to another job.
+_NOTICE_SECONDS = 5.0
+
+
+class Reserving:
+    """A request for claims, over restarts and delays of the agent. A waiter outlasts both, and keeps its age."""
+
+    def __init__(self, args: Mapping[str, Any], on_wait: Callable[[str, float], object] | None) -> None:
+        self._args, self._on_wait = dict(args), on_wait
+        wait = self._args.get("wait_s") or 0.0
+        if wait and on_wait is None:
+            self._args["progress"] = False
+        self._began = self._heard = time.monotonic()
+        self._until: float = math.inf if wait is True else self._began + wait
+        self._waited_before: float = self._args.get("waited_s", 0.0)
+        self._interrupted_at: float | None = None
+
+    def args(self) -> dict[str, Any]:
+        """Returns the arguments of `reserve_held` for the next try."""
+        if self._interrupted_at is None:
+            return self._args
+        now = time.monotonic()
+        rest = {name: value for name, value in self._args.items() if name not in ("wait_s", "waited_s")}
+        if now >= self._until:
+            return rest
+        return rest | {"wait_s": self._until == math.inf or self._until - now, "waited_s": self._waited(now)}
+
+    def silence(self, timeout: float) -> float | None:
+        """Returns how long the agent may stay silent. None: without limit."""
+        quiet = max(0.0, self._until - time.monotonic()) if "progress" in self._args else 0.0
+        return None if quiet == math.inf else quiet + max(timeout, _RESERVE_SECONDS)
+
+    def waiting(self, text: str) -> None:
+        self._heard = time.monotonic()
+        if self._on_wait is not None:
+            self._on_wait(text, self._waited(self._heard))
+
+    def _waited(self, now: float) -> float:
+        return self._waited_before + now - self._began
+
+    def pause_after(self, error: ShoalError, *, has_connected: bool) -> float | None:
+        """Returns the seconds until the next try; None if the error is final."""
+        now = time.monotonic()
+        if isinstance(error, BadArgument) and error.details.get("path") == "progress":  # an agent of release 0.2
+            return None if self._args.pop("progress", None) is None else 0.0
+        is_waiter, since = now < self._until, self._interrupted_at
+        if isinstance(error, UnknownNode):
+            return RETRY_SECONDS if is_waiter and since is not None and now < since + _LEARNING_SECONDS else None
+        if isinstance(error, AgentClosed) or not isinstance(error, (Unreachable, Cancelled, TryAgain)):
+            return None
+        if isinstance(error, TryAgain):
+            is_patient = is_waiter and (since is not None or not isinstance(error, Busy))
+        else:
+            is_there = has_connected or (isinstance(error, NotThere) and error.is_full)
+            is_patient = is_there and (is_waiter or now < self._heard + RESTART_SECONDS)
+        if not is_patient:
+            return None
+        self._interrupted_at = now
+        if is_waiter and now > self._heard + _REFUSED_SECONDS:  # a quick restart is no news
+            self.waiting("waiting for the agent of this node, which does not answer")
+        return _REFUSED_SECONDS if isinstance(error, TryAgain) else RETRY_SECONDS
 
 
 class Holding:
@@ -72,17 +149,30 @@ class Holding:
 class Lease(Holding):
     """Claims that the agent renews. They are lost when it says so, or when their time passes without a renewal.
 
+    With `handover`, this process must be dead by then. So they count as lost a little more than `notice_seconds`
+    earlier, which is the time that it gets to end. `limit`: the monotonic time at which their owner ends them.
     `is_told`: the agent reports its renewals. One of an older release does not, so its silence means nothing.
+    `changed` is called after each renewal, and at the loss.
     """
 
     def __init__(
-        self, claims: Sequence[Claim], lost: Event | AsyncEvent, *, handover: str | None = None, is_told: bool = True
+        self,
+        claims: Sequence[Claim],
+        lost: Event | AsyncEvent,
+        *,
+        handover: str | None = None,
+        is_told: bool = True,
+        changed: Callable[[], None] = lambda: None,
     ) -> None:
         kept = [{"claim_id": claim.claim_id, "node": claim.node_id, "fence": claim.fence} for claim in claims]
         super().__init__("keep", {"claims": kept} if handover is None else {"claims": kept, "handover": handover})
-        self._claims, self._lost, self._is_told = claims, lost, is_told
+        self._claims, self._lost, self._is_told, self._changed = claims, lost, is_told, changed
         self._first_seconds: float = min(claim.get("expires_s") or 0 for claim in claims)
         self._ends = time.monotonic() + self._first_seconds if is_told else None
+        self.limit: float = math.inf
+        self.notice_seconds: float = _NOTICE_SECONDS
+        self.is_renewed: bool = False
+        self.is_cancelled: bool = False
         for claim in claims:
             vars(claim)["lost"] = lost
 
@@ -93,13 +183,22 @@ class Lease(Holding):
         if "lost" in answer:
             self.lose(field(answer, "lost", str))
         elif isinstance(seconds := answer.get("renewed_s"), (int, float)):
-            self._ends, self._is_told = time.monotonic() + seconds, True
+            now, limit = time.monotonic(), answer.get("limit_s")
+            self.limit = now + limit if isinstance(limit, (int, float)) else math.inf
+            self.is_cancelled = answer.get("cancelled") is True
+            self._ends = now + seconds
+            if "handover" in self.args and self._ends < self.limit - _LAST_READ_SECONDS:
+                self.notice_seconds = notice_seconds(seconds)
+                self._ends -= 1.2 * self.notice_seconds
+            self._is_told = self.is_renewed = True
+            self._changed()
 
     def interrupted(self, error: ShoalError) -> float:
         now = time.monotonic()
         if self._ends is None:  # older agents renew when a third of the lease has passed
             self._ends = now + self._first_seconds * 2 / 3
-        if isinstance(error, (AgentClosed, UsageError)):
+        is_unwelcome = isinstance(error, NoPermission) and "handover" in self.args and not self.is_renewed
+        if isinstance(error, (AgentClosed, UsageError)) or is_unwelcome:
             self.lose(f"the claim is no longer renewed: {error.message}")
         elif now >= self._ends:
             self.lose(f"the lease ended without a renewal: {error.message}")
@@ -114,4 +213,10 @@ class Lease(Holding):
             for claim in self._claims:
                 claim.lost_reason = reason
             self._lost.set()
+            self._changed()
         self.is_over = True
+
+
+def notice_seconds(lease_seconds: float) -> float:
+    """Returns the time from SIGTERM to SIGKILL for a process whose claim is lost."""
+    return min(_NOTICE_SECONDS, lease_seconds / 4)

@@ -30,7 +30,7 @@ def test_half_a_gpu_is_claimed_anywhere_shown_renewed_and_released_by_a_prefix(s
     assert "of away for 10m" in shoal(f"renew {prefix} --ttl 10m")[1]
     assert shoal(f"release {prefix}") == (0, f"{claim['claim_id']} released\n", "")
     assert shoal(f"release {claim['claim_id']}")[0] == 0
-    assert shoal("release never-there")[0] == 3
+    assert shoal("release never-there")[0] == 0
 
 
 def test_a_group_is_all_or_nothing_and_is_released_by_its_id(shoal, lab):

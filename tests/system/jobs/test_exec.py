@@ -85,7 +85,7 @@ def test_processes_that_the_command_leaves_end_before_its_claim(lab):
     ("node", "victim"), [("home", "exec"), ("home", "group of exec"), ("away", "group of exec"), ("away", "relay")]
 )
 def test_after_sigkill_the_command_ends_before_its_claim(lab, node, victim, eventually):
-    family = lab.family("--on", node, "--ttl", "6", stubborn=victim == "exec")
+    family = lab.family("--on", node, "--grace", "1", stubborn=victim == "exec")
     pid = {"exec": family.exec.pid, "group of exec": -family.exec.pid}.get(victim) or family.keeper.ppid()
     os.kill(pid, signal.SIGKILL)
     eventually(lambda: lab.claims() == [], "the release")
@@ -144,7 +144,7 @@ def test_without_its_agent_the_command_ends_within_the_lease(lab):
     finally:
         lab.home.send(signal.SIGCONT)
     assert family.exec.wait(45) == 75
-    assert b"did not renew it in time" in family.exec.stderr.read()
+    assert b"without a renewal" in family.exec.stderr.read()
     assert family.alive() == []
 
 

@@ -9,14 +9,14 @@ import os
 import sys
 import time
 
-from ....client.claim_ids import new_id as new_id  # noqa: PLC0414
+from ....client.claim import NotReserved
 from ....client.models import CONTEXT_HELP, MODEL_HELP, model_task
-from ....client.protocol import field
-from ....errors import BadRequirement, Cancelled, NoMatch, TryAgain, UnknownNode, Unreachable, UsageError
+from ....errors import BadRequirement, NoMatch, UnknownCall, UsageError
+from ....jobs.agent_client import JobClient, waiting
 from ... import output
 from ...command import present
-from ...demand import wait_option
-from ...output import Answer
+from ...demand import require_support, wait_option
+from ...output import Answer, TableRow
 from ...parser import option, positive
 
 TYPE_CHECKING = False
@@ -24,6 +24,7 @@ if TYPE_CHECKING:
     from collections.abc import Generator
 
     from ....client import Client
+    from ....client.hints import Answers
 
 
 def _strategy(text: str) -> str:
@@ -31,8 +32,8 @@ def _strategy(text: str) -> str:
     return text.lower().replace("-", "_")
 
 
-ANYWHERE = (
-    wait_option("wait in line while the nodes that could fit are busy"),
+WAIT = wait_option("wait in line while the nodes that could fit are busy")
+GROUP_AND_MODEL = (
     option(
         "--copies N", "take the amounts N times, all or nothing; copies may share a node [default: 1]", type=positive
     ),
@@ -45,8 +46,7 @@ ANYWHERE = (
     option("--model MODEL", MODEL_HELP),
     option("--context TOKENS", CONTEXT_HELP),
 )
-# Limit in seconds that a waiter waits for its own agent to come back, and the pause between two tries.
-_RESTART_SECONDS, _RETRY_SECONDS = 60.0, 0.2
+ANYWHERE = (WAIT, *GROUP_AND_MODEL)
 _ERASE_LINE = "\r\x1b[K"
 
 
@@ -63,44 +63,37 @@ def request_of(options: argparse.Namespace, demand: Answer) -> Answer:
     )
 
 
-def reserve(shoal: Client, request: Answer, until: float) -> tuple[Answer, Generator[Answer]]:
-    """Returns the answer of `reserve_held`, and its stream, which the caller must close.
-
-    `until`: the monotonic time up to which to wait. A waiter asks again after a restart of its agent.
-    """
-    began, heard = time.monotonic(), -math.inf
-    with contextlib.closing(_WaitNotice()) as line:
-        while True:
-            left = until - time.monotonic()
-            waiting = {"wait_s": True if left == math.inf else max(0.0, left), "waited_s": max(0.0, heard - began)}
-            stream = shoal.stream("reserve_held", request | waiting)
-            try:
-                while "waiting" in (answer := next(stream, Answer())):
-                    heard = time.monotonic()
-                    line.show(answer["waiting"]["text"], heard - began)
-            except BadRequirement as error:
-                raise output.with_caret(error, request.get("requirement", "")) from None
-            except (Unreachable, Cancelled, TryAgain, UnknownNode):  # a new agent knows no other node at first
-                if time.monotonic() > min(heard + _RESTART_SECONDS, until):
-                    raise
-                line.show("the agent of this node, which has stopped", time.monotonic() - began)
-                time.sleep(_RETRY_SECONDS)
-            except KeyboardInterrupt:
-                stream.close()
-                raise
-            else:
-                field(answer, "ok", bool)
-                line.close()
-                _warn_if_slow(answer.get("need"))
-                return answer, stream
+def reserve(shoal: Client, request: Answer, until: float) -> tuple[Answer, Answers | contextlib.ExitStack]:
+    """Returns the answer of `reserve_held`, and what the caller must close. `until`: the monotonic end of the wait."""
+    agent = JobClient(shoal.socket_path, shoal.timeout)
+    try:
+        with explained(agent, request, "--anywhere") as notice:
+            stream, answer = agent.wait_in_line(request | waiting(until - time.monotonic()), notice.show)
+    except NotReserved as refusal:
+        return refusal.answer, contextlib.ExitStack()
+    warn_if_slow(answer)
+    return answer, stream
 
 
-def _warn_if_slow(need: Answer | None) -> None:
-    if need is not None and need["way"] in ("offload", "cpu"):
+@contextlib.contextmanager
+def explained(agent: Client, request: TableRow, what: str) -> Generator[WaitNotice]:
+    """Yields the notice for a wait, and rewords the errors of a request. `what`: see `require_support`."""
+    try:
+        with contextlib.closing(WaitNotice()) as notice:
+            yield notice
+    except BadRequirement as error:
+        raise output.with_caret(error, request.get("requirement", "")) from None
+    except UnknownCall:
+        require_support(agent, what)
+        raise
+
+
+def warn_if_slow(answer: Answer) -> None:
+    if (need := answer.get("need")) is not None and need["way"] in ("offload", "cpu"):
         output.warn(f"the model {output.printable(need['text'])}")
 
 
-class _WaitNotice:
+class WaitNotice:
     """Tells what a waiter waits for. A terminal gets one line that is kept up to date; a log gets it once."""
 
     def __init__(self) -> None:
@@ -123,6 +116,7 @@ class _WaitNotice:
     def close(self) -> None:
         if self._is_live and _foreground_width() is not None:
             print(_ERASE_LINE, end="", file=sys.stderr, flush=True)
+        self._is_live = False
 
 
 def _foreground_width() -> int | None:

@@ -6,10 +6,10 @@ import sys
 
 import pytest
 from shoal.agent.cli.command import command_of
-from shoal.agent.cli.commands.resources.exec import split_command
+from shoal.agent.cli.commands.jobs.options import split_command
 from shoal.agent.errors import BadConfiguration
 from shoal.agent.jobs import ssh
-from shoal.agent.jobs.job import assigned_variables, merged, portable
+from shoal.agent.jobs.job import JobSpec, merged, portable
 
 
 @pytest.mark.parametrize(
@@ -18,9 +18,12 @@ from shoal.agent.jobs.job import assigned_variables, merged, portable
         ("--gpus 1 -- a --gpus 2 -- b", "--gpus 1", "a --gpus 2 -- b"),
         ("--gpus=1 python -o json", "--gpus=1", "python -o json"),
         ("--wait python x", "--wait", "python x"),
-        ("--wait 5x python", "--wait 5x", "python"),
+        ("--wait 5x python", "--wait=5x", "python"),
         ("--wait -- 7z x", "--wait", "7z x"),
         ("--name -- x", "--name", "x"),
+        ("--gpus 1 sh x -- y", "--gpus 1", "sh x -- y"),
+        ("--wait true -- x", "--wait true", "x"),
+        ("box --gpus 1 -- x", "box --gpus 1", "x"),
         ("-- --help", "", "--help"),
         ("--cpus", "--cpus", ""),
     ],
@@ -43,9 +46,11 @@ def test_only_a_plain_name_or_address_becomes_the_host(name, address, expected):
 
 
 def test_a_claim_sets_only_the_variables_of_devices():
-    claim = {"name": "n", "claim_id": "c", "env": {"CUDA_VISIBLE_DEVICES": "", "LD_PRELOAD": "/x"}}
-    expected = {b"CUDA_VISIBLE_DEVICES": b"", b"SHOAL_NODE": b"n", b"SHOAL_CLAIM": b"c"}
-    assert assigned_variables([claim], 0, is_group=False) == expected
+    claim = {"name": "n", "claim_id": "c", "node_id": "1", "fence": 1, "launch": {"socket": "s"}}
+    claim["env"] = {"CUDA_VISIBLE_DEVICES": "", "LD_PRELOAD": "/x", "OMP_NUM_THREADS": "8"}
+    spec = JobSpec(arguments=[b"x"], directory=b"/", variables={b"OMP_NUM_THREADS": b"1"}, request={})
+    expected = {b"CUDA_VISIBLE_DEVICES": b"", b"SHOAL_GPU_UUIDS": b"", b"SHOAL_NODE": b"n", b"SHOAL_CLAIM": b"c"}
+    assert spec.launch([claim], 0, "secret").assigned == expected
 
 
 def test_the_callers_variables_go_along_but_not_those_of_the_login():
@@ -63,7 +68,7 @@ def program(path):
 
 def launched(python, path="/usr/bin:/bin"):
     done = subprocess.run(
-        ["/bin/sh", "-c", ssh.COMMAND],
+        ["/bin/sh", "-c", ssh.command("--relay")],
         input=ssh.launch_lines(python),
         env={"PATH": path},
         capture_output=True,
@@ -94,8 +99,8 @@ def test_shoal_ssh_is_a_path_or_a_command_line(tmp_path, monkeypatch):
     path = program(tmp_path / "my ssh")
     for given, words in ((path, [path]), ("sh -c 'a b'", ["sh", "-c", "a b"])):
         monkeypatch.setenv("SHOAL_SSH", given)
-        assert ssh.program() == words
+        assert ssh.program(os.environb) == words
     for given in ("no-such-program", "sh '", " "):
         monkeypatch.setenv("SHOAL_SSH", given)
         with pytest.raises(BadConfiguration):
-            ssh.program()
+            ssh.program(os.environb)

@@ -8,16 +8,21 @@ import os
 import signal
 import termios
 
-from .. import forks
-from . import events
-from .events import Events, Message, in_thread
-from .job import ExecJob, merged
-from .keeper import LocalCopy
-from .link import GREETING, SshLink
+from ... import forks
+from .. import events
+from ..events import Events, in_thread
+from ..job import merged
+from ..keeper import KeeperSite
+from ..messages import CopyEnded, LinkAlive, LinkPing
+from ..ssh import GREETING
+from .link import RelayOrder, SshLink, Suspension, WindowSize
+from .local import LocalCopy
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
     from collections.abc import Iterator, Sequence
+
+    from ..values import JobMessage
 
 # The position of the output flags in the list of `termios.tcgetattr`.
 _OUTPUT_FLAGS = 1
@@ -32,12 +37,12 @@ def serve() -> int:
     events.write(1, GREETING)
     incoming = events.messages(0)
     order = next(incoming, None)
-    if order is not None:
+    if isinstance(order, RelayOrder):
         _Relay(order).run(incoming)
     return 0
 
 
-class _StandardStreams:
+class _StandardStreams(KeeperSite):
     """The standard streams of the command. `theirs`: its ends. `ours`: the other ends, by the number of the stream.
 
     `routes` names the stream for each standard descriptor; output and errors share one if they do so at the caller.
@@ -67,8 +72,7 @@ class _StandardStreams:
             termios.tcsetattr(slave, termios.TCSANOW, modes)
         return master, slave
 
-    def install(self) -> tuple[int, bool]:
-        """Makes the streams those of this process, which is the keeper; see `keeper.Setup`."""
+    def arrange(self) -> tuple[int, bool]:
         for descriptor, stream in enumerate(self._routes):
             os.dup2(self._theirs[stream], descriptor)
         self.close_theirs()
@@ -87,18 +91,18 @@ class _StandardStreams:
 
 
 class _Relay:
-    def __init__(self, order: Message) -> None:
-        self._patience: float = order["patience_s"]
+    def __init__(self, order: RelayOrder) -> None:
+        self._patience: float = order.patience_s
         self._inbox = Events()
-        self._streams = _StandardStreams(order["routes"], order["terminals"])
-        self._streams.resize(order["size"])
-        inherited = merged(os.environb, order["variables"])
-        self._copy = LocalCopy(ExecJob(**order["job"]), inherited, self._inbox, self._streams.install)
+        self._streams = _StandardStreams(order.routes, order.terminals)
+        self._streams.resize(order.size)
+        inherited = merged(os.environb, order.variables)
+        self._copy = LocalCopy(order.job, order.terms, inherited, self._inbox, self._streams)
         self._streams.close_theirs()
         self._link = SshLink(os.dup(1))
         self._has_ended = False
 
-    def run(self, incoming: Iterator[Message]) -> None:
+    def run(self, incoming: Iterator[JobMessage]) -> None:
         in_thread(lambda: self._listen(incoming))
         for stream in self._streams.ours:
             in_thread(lambda stream=stream: self._carry(stream))
@@ -108,10 +112,10 @@ class _Relay:
             if not self._has_ended:
                 self._copy.close()
 
-    def _listen(self, incoming: Iterator[Message]) -> None:
+    def _listen(self, incoming: Iterator[JobMessage]) -> None:
         for message in self._link.receive(incoming):
             self._inbox.post(self._link, message)
-        self._inbox.post(self._link, {"kind": "timeout"})
+        self._inbox.post(self._link, None)
 
     def _carry(self, stream: int) -> None:
         descriptor = self._streams.ours[stream]
@@ -127,21 +131,21 @@ class _Relay:
         patience: float | None = self._patience
         while True:
             source, message = self._inbox.take(patience)
-            if message["kind"] == "timeout":
+            if message is None:
                 return
             if source is self._copy:
                 self._report(message)
-            elif message["kind"] == "ping":
-                self._link.send({"kind": "alive"})
-            elif message["kind"] == "suspended":
-                patience = None if message["is_suspended"] else self._patience
-            elif message["kind"] == "size":
-                self._streams.resize(message["size"])
-            elif message["kind"] != "alive" and not self._has_ended:
+            elif isinstance(message, LinkPing):
+                self._link.send(LinkAlive())
+            elif isinstance(message, Suspension):
+                patience = None if message.is_suspended else self._patience
+            elif isinstance(message, WindowSize):
+                self._streams.resize(message.size)
+            elif not isinstance(message, LinkAlive) and not self._has_ended:
                 self._copy.send(message)
 
-    def _report(self, message: Message) -> None:
-        if message["kind"] == "ended":
+    def _report(self, message: JobMessage) -> None:
+        if isinstance(message, CopyEnded):
             self._has_ended = True
             self._copy.close()
         self._link.send(message)

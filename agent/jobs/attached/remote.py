@@ -10,18 +10,18 @@ import subprocess
 import threading
 import time
 
-from ..errors import ShoalError, Unreachable
-from . import events, ssh, terminal
-from .events import Events, Message, failed, in_thread
-from .job import portable
-from .link import BEATS, SshLink
+from ...errors import ShoalError, Unreachable
+from .. import RELAY_FLAG, events, ssh, terminal
+from ..events import Events, in_thread
+from ..job import portable
+from ..messages import CopyEnded, LinkAlive, LinkPing, PassSignal, StartCopy, failed
+from .link import BEATS, RelayOrder, SshLink, Suspension, WindowSize
+from .local import STANDARD, JobStreams
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
-    from collections.abc import Mapping
-    from typing import Any
-
-    from .job import ExecJob
+    from ..job import ClaimRow, JobSpec, Launch
+    from ..values import JobMessage
 
 # Limit in seconds for a login, without and with a user who may have to type a password.
 _LOGIN_SECONDS, _TYPING_SECONDS = 30.0, 120.0
@@ -34,17 +34,18 @@ _BACKGROUND_SECONDS = 0.2
 class RemoteCopy:
     """A copy on another node. It posts the keeper's messages to `inbox`, with itself as the source.
 
-    `has_input`: it gets standard input. `is_alone`: there is no other copy, so it may have the terminal.
+    `streams`: its standard descriptors. `is_alone`: there is no other copy, so it may have the terminal.
     """
 
-    def __init__(
-        self, job: ExecJob, claim: Mapping[str, Any], inbox: Events, *, has_input: bool, is_alone: bool
+    def __init__(  # noqa: PLR0913 - all of a copy
+        self, spec: JobSpec, launch: Launch, claim: ClaimRow, inbox: Events, *, streams: JobStreams, is_alone: bool
     ) -> None:
-        self._job, self._claim, self._inbox, self._has_input = job, claim, inbox, has_input
-        self._program = ssh.program()
+        self._spec, self._launch, self._claim, self._inbox, self._streams = spec, launch, claim, inbox, streams
+        ssh.program(spec.variables)  # raises here, where the caller sees it
+        is_alone = is_alone and streams == STANDARD
         self._may_ask = is_alone and terminal.foreground() == os.getpgrp()
         self._modes = terminal.Modes() if is_alone and terminal.is_interactive() else None
-        self._routes = [0, 1, 1 if os.path.sameopenfile(1, 2) else 2]
+        self._routes = [0, 1, 1 if os.path.sameopenfile(streams.output, streams.errors) else 2]
         self._lock = threading.Lock()
         self._ssh: ssh.Ssh | None = None
         self._link: SshLink | None = None
@@ -57,22 +58,30 @@ class RemoteCopy:
 
     def _run(self) -> None:
         why = "neither its name nor its address can be given to ssh"
+        caller = ssh.SshCaller(variables=self._spec.variables, directory=self._spec.directory)
         try:
             for host in ssh.hosts(self._claim):
                 with self._lock:
                     if self._has_ended:
                         return
-                    connection = self._ssh = ssh.Ssh(self._program, host, may_ask=self._may_ask)
+                    connection = self._ssh = ssh.Ssh(caller, host, RELAY_FLAG, may_ask=self._may_ask, show=self._show)
                 if (first := connection.greet(self._claim["launch"]["python"])) is not None:
-                    self._converse(connection, first)
-                    return
+                    if self._converse(connection, first):
+                        return
+                    why = "its name and its address lead to another machine"
+                    continue
                 events.close(connection.reading, connection.writing)
                 why = connection.failure()
                 if not connection.is_unresolved:
                     break
         except OSError as error:
-            why = f"{self._program[0]}: {error.strerror}"
+            why = f"{error.strerror}"
+        except (ShoalError, MemoryError) as error:
+            why = str(error) or "this process has no memory left"
         self._give_up(why)
+
+    def _show(self, line: bytes) -> None:
+        events.write(self._streams.errors, line)
 
     def _limit_login(self) -> None:
         limit = _TYPING_SECONDS if self._may_ask else _LOGIN_SECONDS
@@ -80,53 +89,59 @@ class RemoteCopy:
         if self._link is None:
             self._give_up(f"the login took more than {limit:.0f} s")
 
-    def _converse(self, connection: ssh.Ssh, first: bytes) -> None:
+    def _converse(self, connection: ssh.Ssh, first: bytes) -> bool:
+        """Carries the messages of one link to its end. Returns False if it has led to another machine."""
         link = self._link = SshLink(connection.writing)
-        outputs = sorted({*self._routes} - {0})
-        terminals = [stream for stream in outputs if os.isatty(stream)] + ([0] if self._modes else [])
-        link.send(
-            {
-                "kind": "job",
-                "job": vars(self._job),
-                "variables": portable(os.environb),
-                "routes": self._routes,
-                "terminals": terminals,
-                "size": terminal.size(),
-                "patience_s": self._claim["ttl_s"],
-            }
+        outputs = [stream for stream in sorted({*self._routes} - {0}) if os.isatty(self._streams.of(stream))]
+        order = RelayOrder(
+            job=self._launch,
+            terms=self._spec.terms,
+            variables=portable(self._spec.variables),
+            routes=self._routes,
+            terminals=outputs + ([0] if self._modes else []),
+            size=terminal.size(),
+            patience_s=self._claim["ttl_s"],
         )
-        self._outputs = [in_thread(lambda stream=stream: self._write_output(link, stream)) for stream in outputs]
+        link.send(order)
         in_thread(lambda: self._beat(link))
-        in_thread(lambda: self._watch(connection))
+        in_thread(lambda: self._watch(connection, link))
         for message in link.receive(events.messages(connection.reading, first)):
             self._unanswered = 0
-            if message["kind"] != "alive":
+            if isinstance(message, CopyEnded) and message.is_elsewhere:
+                self._link = None
+                link.close()
+                break
+            if not isinstance(message, LinkAlive):
                 self._post(message)
+        else:
+            self._give_up("the ssh connection has ended")
         events.close(connection.reading)
-        self._give_up("the ssh connection has ended")
+        return self._link is link
 
     def _beat(self, link: SshLink) -> None:
         """Sends heartbeats. It counts them instead of reading a clock, because this process may have been stopped."""
-        while self._unanswered < BEATS and not self._is_closed:
+        while self._unanswered < BEATS and not self._is_closed and self._link is link:
             self._unanswered += 1
-            link.send({"kind": "ping"})
+            link.send(LinkPing())
             time.sleep(self._claim["ttl_s"] / BEATS)
-        self._give_up(f"no answer for {self._claim['ttl_s']:g} s")
+        if self._link is link:
+            self._give_up(f"no answer for {self._claim['ttl_s']:g} s")
 
-    def _watch(self, connection: ssh.Ssh) -> None:
+    def _watch(self, connection: ssh.Ssh, link: SshLink) -> None:
         """Ends the link when ssh ends. The pipes alone do not tell that, if a child of ssh still has them."""
         connection.process.wait()
         time.sleep(_EXIT_SECONDS)
-        self._give_up("the ssh connection has ended")
+        if self._link is link:
+            self._give_up("the ssh connection has ended")
 
-    def _post(self, message: Message) -> None:
+    def _post(self, message: JobMessage) -> None:
         with self._lock:
             if not self._has_ended:
-                self._has_ended = message["kind"] == "ended"
+                self._has_ended = isinstance(message, CopyEnded)
                 self._inbox.post(self, message)
 
     def _give_up(self, why: str) -> None:
-        node = self._job.node
+        node = self._launch.node
         if self._has_started:
             self._post(failed(Unreachable(f"lost the connection to {node}, which ends the command: {why}")))
         else:
@@ -136,8 +151,8 @@ class RemoteCopy:
 
     def _write_output(self, link: SshLink, stream: int) -> None:
         try:
-            if not link.copy_to(stream, stream):
-                self._problem = Unreachable(f"lost the connection to {self._job.node}; the output is incomplete")
+            if not link.copy_to(stream, self._streams.of(stream)):
+                self._problem = Unreachable(f"lost the connection to {self._launch.node}; the output is incomplete")
         except BrokenPipeError:
             pass  # the command gets SIGPIPE, as it would here
         except OSError as error:
@@ -146,9 +161,9 @@ class RemoteCopy:
     def _read_input(self) -> bytes:
         """Reads standard input. In the background it waits, because the command may never want the terminal."""
         signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGTTIN])  # a read then fails, and does not stop the job
-        while self._has_input:
+        while self._streams.input is not None:
             try:
-                return events.read(0)
+                return events.read(self._streams.input)
             except OSError as error:
                 if error.errno != errno.EIO or not terminal.in_background():
                     raise
@@ -161,21 +176,24 @@ class RemoteCopy:
         if self._modes is not None and not self._is_closed:
             self._modes.raw()
         if self._link is not None:
-            self._link.send({"kind": "size", "size": terminal.size()})
+            self._link.send(WindowSize(size=terminal.size()))
 
-    def send(self, message: Message) -> None:
+    def send(self, message: JobMessage) -> None:
         link = self._link
         if link is None:
             self._give_up("it was not needed any more")
             return
-        if message["kind"] == "start":
-            self._has_started = True
+        if isinstance(message, StartCopy):
+            self._outputs = [
+                in_thread(lambda n=stream: self._write_output(link, n)) for stream in {*self._routes} - {0}
+            ]
             self._take_terminal()
             in_thread(lambda: link.copy_from(0, self._read_input))
-        elif message.get("name") in ("SIGCONT", "SIGWINCH"):
-            link.send({"kind": "suspended", "is_suspended": False})
+            self._has_started = True
+        elif isinstance(message, PassSignal) and message.name in ("SIGCONT", "SIGWINCH"):
+            link.send(Suspension(is_suspended=False))
             self._take_terminal()
-        elif message["kind"] == "suspended":
+        elif isinstance(message, Suspension):
             if self._modes is not None:
                 self._modes.restore()
             link.send(message)

@@ -13,15 +13,19 @@ import contextlib
 import threading
 from queue import SimpleQueue
 
-from . import events
-from .events import Message, in_thread
+from .. import events
+from ..job import JobTerms, Launch
+from ..messages import LinkAlive
+from ..values import JobMessage
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable, Iterator
+    from collections.abc import Callable, Iterable, Iterator, Sequence
 
-# The relay's first output. What comes before it is from the login. The number changes if the messages ever do.
-GREETING = b"\0shoal exec link 1\0"
+    from ..job import Variables
+
+    Chunk = bytes
+
 # Heartbeats in the time of one lease. Each side gives the link up after a whole lease of silence.
 BEATS = 6
 # Chunks of a stream that may be under way: 1 MiB, which fills 1 Gbit/s at a round trip of 8 ms.
@@ -29,52 +33,67 @@ _WINDOW = 16
 _STREAMS = range(3)
 
 
-class SshLink:
+class RelayOrder(JobMessage, kind="job"):
+    """The first message to a relay. `routes` and `terminals`: see the relay's `_StandardStreams`."""
+
+    job: Launch
+    terms: JobTerms = JobTerms()
+    variables: Variables
+    routes: Sequence[int]
+    terminals: Sequence[int]
+    size: Sequence[int]
+    patience_s: float
+
+
+class WindowSize(JobMessage, kind="size"):
+    """The rows and columns of the caller's terminal."""
+
+    size: Sequence[int]
+
+
+class Suspension(JobMessage, kind="suspended"):
+    """exec stops or goes on. While it is stopped, its silence means nothing."""
+
+    is_suspended: bool
+
+
+class _StreamData(JobMessage, kind="data"):
+    stream: int
+    bytes: Chunk
+
+
+class _StreamWritten(JobMessage, kind="written"):
+    stream: int
+
+
+class _StreamUnwanted(JobMessage, kind="unwanted"):
+    stream: int
+
+
+class SshLink(events.MessageWriter):
     """One end of a link. The streams are numbered like the standard descriptors. All methods are thread-safe."""
 
     def __init__(self, writing: int) -> None:
-        self._outbox: SimpleQueue[Message | threading.Event | None] = SimpleQueue()
+        super().__init__(writing)
         self._chunks: list[SimpleQueue[bytes | None]] = [SimpleQueue() for _ in _STREAMS]
         self._windows = [threading.Semaphore(_WINDOW) for _ in _STREAMS]
         self._unwanted: set[int] = set()
-        self._is_open = True
-        in_thread(lambda: self._write(writing))
 
-    def _write(self, descriptor: int) -> None:
-        while (message := self._outbox.get()) is not None:
-            if isinstance(message, threading.Event):
-                message.set()
-            else:
-                events.send(descriptor, message)
-        events.close(descriptor)
-
-    def send(self, message: Message) -> None:
-        """Queues a message. Never blocks, even if the cable is cut."""
-        if self._is_open:
-            self._outbox.put(message)
-
-    def flush(self, timeout: float) -> None:
-        """Waits until the queued messages are written."""
-        written = threading.Event()
-        self._outbox.put(written)
-        written.wait(timeout)
-
-    def receive(self, messages: Iterable[Message]) -> Iterator[Message]:
-        """Handles the messages about streams. Yields the others, and `alive` in place of those that it handled."""
+    def receive(self, messages: Iterable[JobMessage]) -> Iterator[JobMessage]:
+        """Handles the messages about streams. Yields the others, and `LinkAlive` in place of those that it handled."""
         for message in messages:
-            stream: int = message.get("stream", 0)
-            match message["kind"]:
-                case "data":
-                    self._chunks[stream].put(message["bytes"])
-                case "written":
+            match message:
+                case _StreamData(stream=stream):
+                    self._chunks[stream].put(message.bytes)
+                case _StreamWritten(stream=stream):
                     self._windows[stream].release()
-                case "unwanted":
+                case _StreamUnwanted(stream=stream):
                     self._unwanted.add(stream)
                     self._windows[stream].release()
                 case _:
                     yield message
                     continue
-            yield {"kind": "alive"}
+            yield LinkAlive()
 
     def copy_from(self, stream: int, read: Callable[[], bytes]) -> None:
         """Sends what `read` returns, until it ends or the other side cannot write it.
@@ -83,10 +102,10 @@ class SshLink:
         """
         with contextlib.suppress(OSError):  # the master of a pseudo-terminal ends with EIO
             while stream not in self._unwanted and (data := read()):
-                self.send({"kind": "data", "stream": stream, "bytes": data})
+                self.send(_StreamData(stream=stream, bytes=data))
                 if self._is_open:
                     self._windows[stream].acquire()
-        self.send({"kind": "data", "stream": stream, "bytes": b""})
+        self.send(_StreamData(stream=stream, bytes=b""))
 
     def copy_to(self, stream: int, descriptor: int) -> bool:
         """Writes a stream to a descriptor. Returns False if the link was closed before the stream's end.
@@ -98,15 +117,14 @@ class SshLink:
             try:
                 events.write(descriptor, data)
             except OSError:
-                self.send({"kind": "unwanted", "stream": stream})
+                self.send(_StreamUnwanted(stream=stream))
                 raise
-            self.send({"kind": "written", "stream": stream})
+            self.send(_StreamWritten(stream=stream))
         return data is not None
 
     def close(self) -> None:
         """Ends the link after the queued messages, and wakes the threads of the streams."""
-        self._is_open = False
-        self._outbox.put(None)
+        super().close()
         for stream in _STREAMS:
             self._chunks[stream].put(None)
             self._windows[stream].release()

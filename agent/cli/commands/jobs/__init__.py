@@ -1,0 +1,1 @@
+"""The commands that run jobs, and show and control them."""

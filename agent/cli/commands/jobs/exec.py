@@ -1,0 +1,103 @@
+"""The command `exec`: reserves a demand, and runs the user's command under the claim. `agent.jobs` does the running."""
+
+from __future__ import annotations
+
+import argparse
+import signal
+import sys
+import threading
+from collections.abc import Mapping, Sequence
+from importlib import import_module
+
+from ....client.claim import NotReserved
+from ....errors import ShoalError, from_wire
+from ....jobs import BRIDGE_FLAG, RELAY_FLAG, RUNNER_FLAG, terminal
+from ....jobs.agent_client import JobClient
+from ....jobs.attached.local import STANDARD
+from ....jobs.attached.run import JobRun, real_copies
+from ....jobs.attached.tries import JobObserver, JobTries
+from ....jobs.job import JobSpec
+from ....jobs.messages import CANCELLED, SIGNALLED, TIMED_OUT, TIMEOUT
+from ... import output
+from ...command import TIMEOUT_S, Subcommand
+from ...output import Answer
+from ..resources import texts
+from ..resources.reserving import WAIT, WaitNotice, explained, report_refusal, warn_if_slow
+from .options import JOB_OPTIONS, parse_job, spec_of
+
+# The far ends of ssh connections: the modules of `agent.jobs` whose `serve` they run.
+_FAR_ENDS = {RELAY_FLAG: "attached.relay", RUNNER_FLAG: "detached.runner", BRIDGE_FLAG: "queue.bridge"}
+# The stack of a thread. Each copy has several, and the default of 8 MiB would soon reach a limit of `ulimit -v`.
+_STACK_BYTES = 512 << 10
+
+
+class _Exec(Subcommand):
+    def main(self, name: str, words: Sequence[str]) -> int:
+        threading.stack_size(_STACK_BYTES)
+        if len(words) == 1 and words[0] in _FAR_ENDS:
+            return import_module(f"....jobs.{_FAR_ENDS[words[0]]}", __package__).serve()
+        return _exec(parse_job(self.parser(name), words))
+
+
+class _Teller(JobObserver):
+    """Tells the user on standard error."""
+
+    def __init__(self, notice: WaitNotice) -> None:
+        self._notice = notice
+        self.may_type = terminal.foreground() is not None
+
+    def waits(self, text: str, seconds: float) -> None:
+        self._notice.show(text, seconds)
+
+    def granted(self, answer: Mapping[str, object]) -> Mapping[bytes, bytes]:
+        granted: Answer = {**answer}
+        self._notice.close()
+        warn_if_slow(granted)
+        # A program gets only the command's own output.
+        for claim in granted["claims"] if sys.stderr.isatty() else ():
+            amounts = texts.holding(claim, identities=False)
+            print(f"shoal: on {output.printable(claim['name'])} with {amounts}", file=sys.stderr, flush=True)
+        return {}
+
+    def skipped(self, reason: str) -> None:
+        output.report(ShoalError(f"{reason}; the node is skipped"))
+
+    def warn(self, text: str) -> None:
+        output.warn(text)
+
+
+def _exec(options: argparse.Namespace) -> int:
+    spec, agent = spec_of(options), JobClient(options.socket or None, TIMEOUT_S)
+    try:
+        with explained(agent, spec.request, "shoal exec") as notice:
+            run = JobTries(agent, spec, options.wait, _Teller(notice)).run(real_copies(STANDARD))
+    except NotReserved as refusal:
+        return report_refusal(refusal.answer, options)
+    for rank, end in run.ends.items():
+        if end.problem is not None:
+            raise from_wire(end.problem)
+        if spec.name and end.wall_ms is not None and (why := agent.record_run(spec.name, run.claims[rank], end)):
+            output.warn(f"the run was not recorded: {why}")
+        if excess := end.gpu_excess(run.claims[rank]["gpu_memory_mb"]):
+            output.warn(excess)
+    if last_word := _last_word(spec, run):
+        output.report(ShoalError(last_word))
+    if run.code == SIGNALLED + signal.SIGINT and terminal.foreground() is not None:
+        raise KeyboardInterrupt  # the command got the Ctrl-C that was meant for this program too
+    return run.code
+
+
+def _last_word(spec: JobSpec, run: JobRun) -> str:
+    """Says why shoal ended the job, if it did."""
+    causes = {end.cause for end in run.ends.values()}
+    if TIMEOUT in causes or (run.is_late and run.code == TIMED_OUT):
+        return spec.terms.time_up_text
+    if CANCELLED in causes:
+        return "the job was cancelled"
+    failures = (
+        f"copy {rank} on {run.claims[rank]['name']} ended with {end.code}" for rank, end in run.ends.items() if end.code
+    )
+    return next((f"{failure}, so the other copies were ended" for failure in failures if len(run.claims) > 1), "")
+
+
+exec: Subcommand = _Exec(_exec, (*JOB_OPTIONS, WAIT))  # noqa: A001 - `command_of` finds it by this name

@@ -1,0 +1,109 @@
+"""The options that describe a job, and the split of a command line into them and the user's command."""
+
+from __future__ import annotations
+
+import argparse
+import math
+from collections.abc import Container, Sequence
+
+from ....jobs.job import JobSpec
+from ....jobs.specify import job_spec
+from ...command import present
+from ...demand import DEMAND, FOREVER, demand_arguments
+from ...parser import Parser, duration, flag, option, positional
+from ..resources.reserving import GROUP_AND_MODEL
+
+# Programs whose names are far more likely meant as the value of a switch: --wait true.
+_SWITCH_VALUES = ("true", "false", "yes")
+
+
+def _grace(text: str) -> float:
+    return 0.0 if text in ("0", "0s") else duration(text)
+
+
+JOB_OPTIONS = (
+    positional("command", "the program and its arguments, after --; no shell reads them", nargs="*", metavar="COMMAND"),
+    *DEMAND,
+    option("--require REQ", "requirement that the node and its GPUs must satisfy, such as 'gpu_vram_mb>=20GiB'"),
+    option("--on NODE", "run on this node [default: the best node]"),
+    option("--avoid NODE", "leave out these nodes; repeatable, or with commas", action="append"),
+    *GROUP_AND_MODEL,
+    flag("--distributed", "give the copies the variables of PyTorch's env:// and of torchrun"),
+    option("--time TIME", "end the job after this time, such as 90m or 1:30:00; it may start sooner", type=duration),
+    option("--grace TIME", "time from SIGTERM to SIGKILL when shoal ends the job [default: 30s]", type=_grace),
+    option("--name NAME", "name of this kind of job; its time and peak memory steer your later jobs of the name"),
+    option(
+        "--ttl TIME",
+        "the lease: how long the command survives without its agent, or without the link of exec [default: 60s]",
+        type=duration,
+        default=60.0,
+    ),
+)
+
+
+def parse_job(parser: Parser, words: Sequence[str]) -> argparse.Namespace:
+    """Keeps the user's command away from the parser, which would take its options."""
+    own, command = split_command(parser, words)
+    options = parser.parse(own)
+    if options.command:
+        hint = "write a value as one word, such as --wait=2h or --memory 512MB; a node is --on NODE"
+        parser.error(f"{options.command[0]!r} before -- is no option, nor the value of one\n  hint: {hint}")
+    options.command = command
+    return options
+
+
+def split_command(parser: Parser, words: Sequence[str]) -> tuple[list[str], list[str]]:
+    """Returns shoal's own options, and the command. It begins after `--`, or at the first word that is no option.
+
+    An optional value that follows its option is joined to it, so that a mistyped one is refused and not run.
+    """
+    actions, position = parser.options_by_word(), 0
+    end = words.index("--") if "--" in words else len(words)
+    own: list[str] = []
+    while position < end and (end < len(words) or words[position].startswith("-")):
+        word, following = words[position], words[position + 1 : min(position + 2, end)]
+        action = actions.get(word)
+        if action is None or action.nargs == 0 or not following:
+            taken = [word]
+        elif action.nargs != "?":
+            taken = [word, *following]
+        elif following[0][:1].isdigit() or following[0] == FOREVER:
+            taken, position = [f"{word}={following[0]}"], position + 1
+        else:
+            taken = [word]
+        if action is None and not word.startswith("-") and _is_program(word, words[position + 1 : end], actions):
+            break
+        own += taken
+        position += len(taken)
+    return own, [*words[position + (position == end) :]]
+
+
+def _is_program(word: str, following: Sequence[str], options: Container[str]) -> bool:
+    """Tells `cargo run -- x`, whose `--` is the command's own, from a stray word before shoal's `--`."""
+    import shutil
+
+    if following and not any(each.partition("=")[0] in options for each in following):
+        return True
+    return word not in _SWITCH_VALUES and ("/" in word or shutil.which(word) is not None)
+
+
+def spec_of(options: argparse.Namespace) -> JobSpec:
+    avoid = [name.strip() for names in options.avoid or () for name in names.split(",")]
+    request = demand_arguments(options) | present(
+        requirement=options.require,
+        node=options.on,
+        options={"avoid": avoid} if avoid else None,
+        copies=options.copies,
+        strategy=options.strategy,
+        ttl_s=math.ceil(options.ttl),
+    )
+    return job_spec(
+        options.command,
+        request,
+        name=options.name,
+        model=options.model,
+        context=options.context,
+        time_s=options.time,
+        grace_s=options.grace,
+        is_distributed=options.distributed,
+    )

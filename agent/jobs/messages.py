@@ -1,0 +1,103 @@
+"""What a keeper is told, and what it reports. Release 0.2 has the same kinds, with fewer fields.
+
+A keeper reports `CopyReady` when it holds its claim, `CopyStarted` after `StartCopy`, and exactly one `CopyEnded`.
+"""
+
+from __future__ import annotations
+
+from ..errors import Refused
+from .values import JobMessage
+
+TYPE_CHECKING = False
+if TYPE_CHECKING:
+    from typing import Any
+
+    from ..errors import ShoalError
+
+# Why shoal ended a command. Each is also the state of a task that ended so.
+TIMEOUT, CANCELLED, LOST = "timeout", "cancelled", "lost"
+# The exit codes of timeout(1), and of shells for signal N, which they add to this.
+TIMED_OUT, SIGNALLED = 124, 128
+
+
+class StartCopy(JobMessage, kind="start"):
+    """Starts the command. `measure`: sample its memory. `master_port`: that of copy 0, for a distributed job."""
+
+    measure: bool = False
+    master_port: int = 0
+
+
+class PassSignal(JobMessage, kind="signal"):
+    """A signal for this process, or for the command. It goes by name, because numbers differ between systems."""
+
+    name: str
+
+
+class EndCopy(JobMessage, kind="end"):
+    """Ends the command, with its grace. Without a `cause`, another copy has failed, or the caller is gone."""
+
+    cause: str = ""
+
+
+class CopyReady(JobMessage, kind="ready"):
+    """The keeper holds the claim. `master_port` is free on its node."""
+
+    master_port: int = 0
+    warning: str = ""
+
+
+class CopyStarted(JobMessage, kind="started"):
+    """The command starts now. `at`: by the node's wall clock."""
+
+    at: float
+
+
+class CopyStopped(JobMessage, kind="stopped"):
+    """The command was stopped by the signal `name`. `whole_job`: the caller's process group must stop too."""
+
+    name: str
+    whole_job: bool
+
+
+class CopyEnded(JobMessage, kind="ended"):
+    """No process of the command is left. `problem`: a failure of shoal, as on the wire. `cause`: why shoal ended it.
+
+    `skip`: nothing has run, and another node may do. `is_elsewhere`: ssh has led to another machine.
+    `wall_ms` is None if the command never started.
+    """
+
+    code: int
+    problem: dict[str, Any] | None = None
+    cause: str = ""
+    skip: bool = False
+    is_elsewhere: bool = False
+    wall_ms: int | None = None
+    peak_mb: int = 0
+    peak_gpu_mb: int | None = None
+
+    @property
+    def text(self) -> str:
+        return self.problem["msg"] if self.problem else ""
+
+    @property
+    def lacks_files(self) -> bool:
+        """True if the node has no directory or virtual environment for the job, which seldom changes by itself."""
+        return self.problem is not None and self.problem["kind"] == Refused.kind
+
+    def gpu_excess(self, claimed_mb: int) -> str:
+        """Returns a warning if the command took more memory of a GPU than its claim had; otherwise ""."""
+        if not 0 < claimed_mb < (self.peak_gpu_mb or 0):
+            return ""
+        return f"the job took {self.peak_gpu_mb}MiB of a GPU, but had claimed {claimed_mb}MiB; raise --gpu-memory"
+
+
+class LinkPing(JobMessage, kind="ping"):
+    """Asks the far end of a link for `LinkAlive`."""
+
+
+class LinkAlive(JobMessage, kind="alive"):
+    """The far end of a link still answers."""
+
+
+def failed(error: ShoalError, *, skip: bool = False) -> CopyEnded:
+    return CopyEnded(code=error.exit_code, problem=error.to_wire(), skip=skip)

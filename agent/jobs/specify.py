@@ -1,0 +1,74 @@
+"""Makes the `JobSpec` for a command as this process would run it. exec, submit and Python's `submit` share it."""
+
+from __future__ import annotations
+
+import os
+
+from ..client.models import model_task
+from ..errors import UsageError
+from . import surroundings
+from .job import JobSpec
+
+TYPE_CHECKING = False
+if TYPE_CHECKING:
+    from collections.abc import Mapping, Sequence
+    from typing import Any
+
+    from .job import Variables
+
+# Limit of a made-up note, which must fit a table.
+_NOTE_CHARACTERS = 32
+_AMOUNTS = ("cpus", "memory", "gpus", "gpu_memory")
+
+
+def job_spec(  # noqa: PLR0913 - the parts of a job
+    command: Sequence[str],
+    request: Mapping[str, Any],
+    *,
+    name: str | None = None,
+    model: str | None = None,
+    context: str | int | None = None,
+    time_s: float | None = None,
+    grace_s: float | None = None,
+    is_distributed: bool = False,
+    directory: bytes | None = None,
+    variables: Variables | None = None,
+) -> JobSpec:
+    """Returns the job. `request`: the demand and the choice of nodes, as arguments of `reserve`."""
+    if not command:
+        raise UsageError("no command was given", hint="put it after --: shoal exec --gpus 1 -- python train.py")
+    if context is not None and model is None:
+        raise UsageError("--context needs --model")
+    request, task = dict(request), model_task(model, context)
+    # A job without amounts still takes something, so that a loop of such jobs does not pile up on one node.
+    if not task and is_nothing(request):
+        request.setdefault("cpus", 1)
+    if name:
+        task = task | {"workload_class": name}
+    request |= {"note": name or _note(command)} | ({"task": task} if task else {})
+    arguments = [os.fsencode(word) for word in command]
+    directory = directory or surroundings.working_directory()
+    variables = dict(os.environb if variables is None else variables)
+    terms = surroundings.callers_terms(arguments[0], directory, variables).but(time_s=time_s)
+    return JobSpec(
+        arguments=arguments,
+        directory=directory,
+        variables=variables,
+        request=request,
+        terms=terms if grace_s is None else terms.but(grace_s=grace_s),
+        name=name or "",
+        is_distributed=is_distributed,
+    )
+
+
+def is_nothing(request: Mapping[str, Any]) -> bool:
+    """Returns True if no amount is above 0, as in `--gpus 0`."""
+    amounts = (*(request.get(name, 0) for name in _AMOUNTS), *request.get("resources", {}).values())
+    return set("123456789").isdisjoint("".join(map(str, amounts)))
+
+
+def _note(command: Sequence[str]) -> str:
+    """Returns the program and its script, such as `python train.py`. Other arguments may be secret."""
+    words = [command[0], *filter(os.path.isfile, command[1:2])]
+    note = " ".join(word.rpartition("/")[2] for word in words)[:_NOTE_CHARACTERS]
+    return "".join(c if c.isprintable() else "\N{REPLACEMENT CHARACTER}" for c in note)

@@ -1,0 +1,124 @@
+"""The surroundings of a command: read from the caller's process, then checked and set up on the claimed node."""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import resource
+import socket
+import sys
+import zlib
+
+from ..errors import Refused
+from .job import JobTerms
+
+TYPE_CHECKING = False
+if TYPE_CHECKING:
+    from collections.abc import Iterator
+
+    from .job import Launch, Variables
+
+_LIMITS = tuple(
+    f"RLIMIT_{name}" for name in ("AS", "CORE", "CPU", "DATA", "FSIZE", "MEMLOCK", "NOFILE", "NPROC", "STACK")
+)
+# Stands for no limit on the link; RLIM_INFINITY differs between systems.
+_UNLIMITED = -1
+# Ports for jobs. They lie below those that the kernel gives to outgoing connections, which could take one meanwhile.
+_PORTS = range(20000, 30000)
+# The step to the next port if one is in use. It has no factor in common with the number of ports.
+_PORT_STEP = 3001
+_HINT = "start in a directory that the node has too, or choose nodes with --on"
+
+
+def working_directory() -> bytes:
+    """Returns the working directory as the shell names it. Behind a symlink, other nodes may mount it elsewhere."""
+    named = os.environb.get(b"PWD", b"")
+    with contextlib.suppress(OSError):
+        if named.startswith(b"/") and os.path.samefile(named, b"."):
+            return named
+    try:
+        return os.getcwdb()
+    except FileNotFoundError:
+        raise Refused("the working directory has been deleted", hint="change to another directory") from None
+
+
+def callers_terms(program: bytes, directory: bytes, variables: Variables) -> JobTerms:
+    """Returns the terms under which this process would run the program itself."""
+    soft = {name: resource.getrlimit(getattr(resource, name))[0] for name in _LIMITS}
+    limits = {name: _UNLIMITED if limit == resource.RLIM_INFINITY else limit for name, limit in soft.items()}
+    active = variables.get(b"VIRTUAL_ENV") or variables.get(b"CONDA_PREFIX") or b""
+    places = [b""] if b"/" in program else variables.get(b"PATH", b"").split(b":")
+    paths = (os.path.normpath(os.path.join(directory, place, program)) for place in places)
+    root = os.path.dirname(os.path.dirname(next((path for path in paths if os.access(path, os.X_OK)), b"")))
+    is_venv = bool(root) and (root == active.rstrip(b"/") or os.path.exists(root + b"/pyvenv.cfg"))
+    return JobTerms(umask=_umask(), limits=limits, venv=root if is_venv else active, needs_venv=is_venv)
+
+
+def _umask() -> int:
+    with contextlib.suppress(OSError, StopIteration), open("/proc/self/status", "rb") as status:
+        return next(int(line.split()[1], 8) for line in status if line.startswith(b"Umask:"))
+    mask = os.umask(0o077)  # the only other way to read it; another thread's new file is then too private, not too open
+    os.umask(mask)
+    return mask
+
+
+def enter(launch: Launch, terms: JobTerms) -> str:
+    """Takes the job's directory and umask. Returns a warning, or "". Raises Refused if the node lacks what it needs."""
+    try:
+        os.chdir(launch.directory)
+    except OSError as error:
+        state = "is missing" if isinstance(error, FileNotFoundError) else f"cannot be used ({error.strerror})"
+        what = f"the working directory {os.fsdecode(launch.directory)} {state} on {launch.node}"
+        raise Refused(what, hint=_HINT) from None
+    if terms.umask is not None:
+        os.umask(terms.umask)
+    if not terms.venv or os.path.isdir(terms.venv):
+        return ""
+    what = f"the virtual environment {os.fsdecode(terms.venv)} is missing on {launch.node}"
+    if terms.needs_venv:
+        raise Refused(what, hint="put it on a file system that the nodes share, or choose nodes with --on")
+    return what
+
+
+def set_limits(terms: JobTerms) -> None:
+    """Sets the caller's soft limits, as far as the hard limits of this node allow."""
+    for name, wanted in (terms.limits or {}).items():
+        with contextlib.suppress(AttributeError, OSError, ValueError):
+            hard = resource.getrlimit(number := getattr(resource, name))[1]
+            is_above = wanted == _UNLIMITED or resource.RLIM_INFINITY != hard < wanted
+            resource.setrlimit(number, (hard if is_above else wanted, hard))
+
+
+def ports(launch: Launch, offset: int) -> Iterator[int]:
+    """Yields the ports to try. Fences count a node's grants, so jobs that start together begin at different ones."""
+    first = zlib.crc32(launch.claim["node"].encode()) + 2 * launch.claim["fence"] + offset
+    return (_PORTS[(first + tried * _PORT_STEP) % len(_PORTS)] for tried in range(len(_PORTS)))
+
+
+def free_port(launch: Launch, offset: int) -> int:
+    for port in ports(launch, offset):
+        with contextlib.suppress(OSError), socket.socket() as probe:
+            probe.bind(("", port))
+            return port
+    return 0
+
+
+def network_variables(launch: Launch, inherited: Variables, master_port: int) -> dict[bytes, bytes]:
+    """Returns the variables that only the claimed node can know."""
+    variables = {b"SHOAL_PORT": b"%d" % free_port(launch, 0)}
+    if launch.cluster_host:
+        variables |= dict.fromkeys((b"MASTER_PORT", b"PET_MASTER_PORT"), b"%d" % master_port)
+        # Otherwise gloo takes the address of the host name, which is 127.0.1.1 on Debian. To NCCL, `=` means exactly.
+        if interface := _interface_of(launch.cluster_host):
+            chosen = {b"GLOO_SOCKET_IFNAME": interface, b"NCCL_SOCKET_IFNAME": b"=" + interface}
+            variables |= {name: value for name, value in chosen.items() if name not in inherited}
+    return variables
+
+
+def _interface_of(host: str) -> bytes:
+    if sys.platform != "linux":
+        return b""
+    from ..net.interfaces import local_addresses
+
+    wanted = host.partition("%")[0]
+    return next((os.fsencode(each.interface) for each in local_addresses() if str(each.host) == wanted), b"")
