@@ -9,6 +9,8 @@ from fake_nvidia import gpu, uuid_of
 
 pytestmark = pytest.mark.big
 
+# The launcher removes CUDA_VISIBLE_DEVICES and counts the cards of the machine, which a PyTorch for CPUs cannot do.
+DEEPSPEED = "import torch; torch.cuda.device_count = lambda: 4; from deepspeed.launcher.runner import main; main()"
 WORKER = """
 import json, os, pathlib
 from shoal.agent.cli.gpu_runtime import ask
@@ -21,17 +23,17 @@ pathlib.Path(__file__).with_name(f"rank{rank}.json").write_text(json.dumps(ask("
 @pytest.mark.parametrize(
     ("package", "launcher"),
     [
-        ("deepspeed", ("-m", "deepspeed.launcher.runner", "--master_addr", "127.0.0.1", "--master_port")),
-        ("torch", ("-m", "torch.distributed.run", "--nproc-per-node=2", "--master-addr=127.0.0.1", "--master-port")),
+        ("deepspeed", ("-c", DEEPSPEED)),
+        ("torch", ("-m", "torch.distributed.run", "--nproc-per-node=2", "--master-addr=127.0.0.1")),
     ],
 )
-def test_a_launcher_starts_on_the_claimed_cards(machine, shoal, directory, free_port, package, launcher):
+def test_a_launcher_starts_on_the_claimed_cards(machine, shoal, directory, network, package, launcher):
     if importlib.util.find_spec(package) is None:
         pytest.skip(f"{package} is not installed: deploy/test --all")
     agent, driver = machine(*(gpu(number, bus=bus) for number, bus in enumerate((4, 1, 3, 2))))
     agent.call("claim", {"claim_id": "other", "gpus": [1, 3]})
     (directory / "worker.py").write_text(WORKER)
-    command = sys.executable, *launcher, free_port(), directory / "worker.py"
+    command = *network.host("alone").within, sys.executable, *launcher, directory / "worker.py"
     # With a PyTorch for CPUs, DeepSpeed must be told that this is a machine for CUDA.
     variables = {**driver.environment, "DS_ACCELERATOR": "cuda", "HOME": str(directory)}
     done = shoal("exec", "--gpus", "2", "--", *command, agent=agent, timeout=180, **variables)
