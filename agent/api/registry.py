@@ -201,6 +201,10 @@ class Api:
 
         return Coordinator(self.agent, self._run_step, self._run_later)
 
+    @property
+    def has_coordinator(self) -> bool:
+        return "coordinator" in vars(self)
+
     def _run_later(self, work: Callable[[], Awaitable[object]]) -> None:
         if self.background is not None and self.background.child_tasks:  # without any, it is closed
             self.background.start_soon(work)

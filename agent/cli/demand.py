@@ -92,6 +92,11 @@ def knows_demands(hello: Answer) -> bool:
     return "demand" in hello["features"]
 
 
+def knows_limits(hello: Answer) -> bool:
+    """Returns True if the agent has time limits and `cancel`, and folds waiters: from release 0.3 on."""
+    return "cancel" in hello["calls"]
+
+
 def require_support(shoal: Client, what: str) -> None:
     """Raises Refused if the agent predates demands; its own error would name an argument that the user never typed.
 

@@ -151,7 +151,7 @@ CLAIM_ANSWERS: dict[str, Check] = {
     ),
     "claims": Fields(
         {"node_id": TEXT, "name": TEXT, "reserved_mb": INT, "claims": many(_CLAIM)},
-        {"waiters": many(_WAITER), "unanswered": _REFUSALS, "launch": _LAUNCH},
+        {"waiters": many(_WAITER), "unanswered": _REFUSALS, "launch": _LAUNCH, "waiting": INT},
     ),
     "gpus": Fields({"gpus": many(_USED_GPU), "unanswered": _REFUSALS}),
     "capacity": Fields({"nodes": many(_CAPACITY)}),

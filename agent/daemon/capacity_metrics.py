@@ -13,13 +13,14 @@ import trio
 
 from ...placement.resources.demand import CPUS, GPUS, MEMORY, WHOLE, units
 from ...placement.resources.stock import GpuPool, Pool, Stock
+from ...placement.resources.usage import state_with
 from ..api.metrics.metric import Family, Metric, Reading, metric, one, read_all
 from ..cluster.doctor_facts import gpu_fault_in
 from ..node.gpus import Device
 from .parts import AgentParts
 
 _MIB = 1 << 20
-_GPU_STATES = ("free", "shared", "claimed", "busy", "reserved", "faulty")
+_GPU_STATES = ("free", "shared", "claimed", "kept", "busy", "reserved", "faulty")
 # Minimum of seconds between two measurements, so that the clients of an open port cannot keep a GPU driver busy.
 _MEASURE_SECONDS = 1.0
 
@@ -92,7 +93,7 @@ def _gpu_info(meter: CapacityMeter) -> Iterator[Reading]:
 
 
 def _gpu_states(meter: CapacityMeter) -> Iterator[Reading]:
-    states = Counter(gpu.state for gpu in meter.stock.gpus)
+    states = Counter(state_with(gpu, meter.parts.claims.usage.kept) for gpu in meter.stock.gpus)
     return (((state,), states[state]) for state in _GPU_STATES)
 
 
@@ -113,6 +114,17 @@ def _utilisation(meter: CapacityMeter, _gpu: GpuPool, device: Device) -> float |
     return None if percent is None else percent / 100
 
 
+def _idle(meter: CapacityMeter, _gpu: GpuPool, device: Device) -> float | None:
+    claims = meter.parts.claims
+    return claims.idleness.seconds(device, claims.ledger, claims.now())
+
+
+def _end(meter: CapacityMeter, _gpu: GpuPool, device: Device) -> float | None:
+    claims = meter.parts.claims
+    ends = [claim.to_map(claims.now())["ends_s"] for claim in claims.ledger if claim.holds(device)]
+    return None if None in ends else max(ends, default=None)
+
+
 def _longest_wait(meter: CapacityMeter) -> tuple[Reading]:
     claims = meter.parts.claims
     return one(round(max((claims.now() - ticket.since for ticket in claims.line), default=0), 3))
@@ -120,7 +132,7 @@ def _longest_wait(meter: CapacityMeter) -> tuple[Reading]:
 
 METRICS: tuple[Metric[CapacityMeter], ...] = (
     _of_pools("shoal_pool_size", "Size of each pool: cpus, memory in bytes, gpus, named counters.", lambda p: p.total),
-    _of_pools("shoal_pool_reserved", "Amount that is kept back from claims.", lambda pool: pool.reserved),
+    _of_pools("shoal_pool_reserved", "Amount that is set aside, and never granted.", lambda pool: pool.reserved),
     _of_pools("shoal_pool_claimed", "Amount that claims hold.", lambda pool: pool.claimed),
     _of_pools("shoal_pool_foreign", "Amount in use without a claim; for gpus, the busy ones.", lambda p: p.foreign),
     _of_pools("shoal_pool_available", "Amount that is left for new claims.", lambda pool: pool.available),
@@ -130,6 +142,8 @@ METRICS: tuple[Metric[CapacityMeter], ...] = (
     metric("shoal_gpu_info", "Identity and model of each GPU; always 1.", _gpu_info, "gpu", "id", "vendor", "model"),
     _of_gpus("shoal_gpu_claimed_ratio", "Claimed share of each GPU.", lambda _m, gpu, _d: units(gpu.claimed_milli)),
     _of_gpus("shoal_gpu_utilisation_ratio", "Share of the time in which a GPU computes, by its driver.", _utilisation),
+    _of_gpus("shoal_gpu_idle_seconds", "Time for which a claimed GPU has been idle; absent for all others.", _idle),
+    _of_gpus("shoal_gpu_claim_end_seconds", "Time until the last claim on a GPU ends; absent if that is open.", _end),
     _of_gpus("shoal_gpu_memory_bytes", "Memory of each GPU.", lambda _m, gpu, _d: gpu.memory_mb * _MIB),
     _of_gpus("shoal_gpu_memory_used_bytes", "GPU memory in use, as measured.", _used),
     _of_gpus("shoal_gpu_memory_claimed_bytes", "GPU memory that claims hold.", lambda _m, g, _d: g.claimed_mb * _MIB),
@@ -141,7 +155,7 @@ METRICS: tuple[Metric[CapacityMeter], ...] = (
     metric(
         "shoal_waiters",
         "Requests in the line of this node. One request can wait at several nodes.",
-        lambda meter: one(len(meter.parts.claims.line)),
+        lambda meter: one(meter.parts.claims.line.waiters),
     ),
     metric("shoal_longest_wait_seconds", "Waiting time of the oldest request in this node's line.", _longest_wait),
 )

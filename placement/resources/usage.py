@@ -6,13 +6,13 @@ free memory. So it changes only with claims and with the use of GPUs, and most i
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Container
 from typing import Any, NamedTuple
 
 from ...capabilities.values.checks import Check, flag, integer, list_of, row_of, text
 from .demand import CPUS, GPUS, MEMORY, WHOLE, Amounts
 from .links import MAX_LINKED
-from .stock import Holder
+from .stock import GpuPool, Holder
 
 # Limits of one node's lists. They keep a section small, and a forged one cheap to decode.
 MAX_GPUS = 512
@@ -71,6 +71,8 @@ class Usage(NamedTuple):
     links: str = ""
     held: tuple[tuple[str, Amounts], ...] = ()
     """What each user holds, for the fair order of the line."""
+    kept: tuple[int, ...] = ()
+    """The numbers of the GPUs whose free part is kept for a waiter."""
 
     @property
     def gpus_taken(self) -> tuple[int, ...]:
@@ -86,6 +88,11 @@ class Usage(NamedTuple):
 
 
 NO_USAGE = Usage()
+
+
+def state_with(gpu: GpuPool, kept: Container[int]) -> str:
+    """Returns the state of a GPU as users see it: one that is free may be kept for a waiter."""
+    return "kept" if gpu.state == "free" and gpu.number in kept else gpu.state
 
 
 def _code(pool: str) -> int | str:
@@ -160,5 +167,6 @@ usage_from_plain: Check = _row(
     counters=_AMOUNTS,
     links=text(MAX_LINKED * MAX_LINKED // 2, empty=True),
     held=list_of(_pair(_NAME, _AMOUNTS), max_items=MAX_USERS),
+    kept=list_of(_AMOUNT, max_items=MAX_GPUS),
 )
 """Checks the result of `Usage.to_plain`, and returns the `Usage`. Further fields of later versions are ignored."""

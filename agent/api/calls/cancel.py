@@ -8,10 +8,11 @@ from __future__ import annotations
 from ...errors import NoMatch, ShoalError, TryAgain
 from ..caller import Level
 from ..claims.owners import for_each
-from ..claims.survey import IdReading, find_claims, nodes_with_claims
+from ..claims.survey import IdReading, find_claims, is_same_user, nodes_to_search
+from ..claims.waiting_rows import request_of
 from ..node_maps import OPTIONAL_NODE
 from ..registry import Answer, Reach, Request, command
-from .claim_arguments import ANY_ID, FENCE_ARGUMENT, check_user, target, who
+from .claim_arguments import ANY_ID, FENCE_ARGUMENT, check_user, is_owner, target, who
 from .claims import tell_of_end
 
 
@@ -34,8 +35,8 @@ async def cancel(request: Request) -> Answer:
 async def _find_and_cancel(request: Request) -> Answer:
     agent, coordinator, wanted = request.agent, request.api.coordinator, request.arguments["claim_id"]
     await coordinator.settle()
-    others = nodes_with_claims(coordinator.owners) if request.arguments["node"] is None else ()
-    nodes = {node.node_id: node for node in (target(request), *others)}
+    named = [] if request.arguments["node"] is None else [target(request)]
+    nodes = {node.node_id: node for node in named or await nodes_to_search(coordinator.owners, request.caller)}
     found = await find_claims(coordinator.owners, list(nodes.values()), wanted, request.caller, IdReading.EXACT)
 
     async def end(row: Answer) -> Answer:
@@ -43,7 +44,7 @@ async def _find_and_cancel(request: Request) -> Answer:
         if node.is_before_0_3:
             await coordinator.owners.ask(node.node_id, "release", about, request.caller)
             return _answer(row["claim_id"], node.node_id, node.name, "claim")
-        step = request.api.request(cancel, about | {"fence": row.get("fence")}, request.caller)
+        step = request.api.request(cancel, about | ({"fence": row["fence"]} if "fence" in row else {}), request.caller)
         return await (_cancel_here(step) if node.node_id == agent.node_id else step.forward(node, "cancel"))
 
     # A group that still waits may have tentative claims. Its waiter gives them back.
@@ -65,6 +66,8 @@ async def _find_and_cancel(request: Request) -> Answer:
 async def _cancel_here(request: Request) -> Answer:
     agent, claim_id, claims = request.agent, request.arguments["claim_id"], request.agent.claims
     held, name = claims.ledger.get(claim_id), target(request).name
+    if request.arguments["fence"] is None and _cancel_waiter(request):
+        return _answer(claim_id, agent.node_id, name, "waiter")
     if held is None or request.arguments["fence"] != held.fence:
         raise _unknown(claim_id, has_ended=claim_id in claims.ended)
     check_user(request, held)
@@ -74,6 +77,20 @@ async def _cancel_here(request: Request) -> Answer:
         return _answer(claim_id, agent.node_id, name, "claim")
     marked = await claims.cancel(held)
     return _answer(claim_id, agent.node_id, name, "claim", marked.to_map(claims.now())["limit_s"])
+
+
+def _cancel_waiter(request: Request) -> bool:
+    """Ends the wait of one of this agent's callers. If several users wait with the id, the caller's own is meant."""
+    agent, waitlist = request.agent, request.api.coordinator.waitlist
+    waiters = (each for each in waitlist.waiting() if each.claim_id == request.arguments["claim_id"])
+    if not (asked := [(request_of(each, agent.node_id), each) for each in waiters]):
+        return False
+    wanted, waiter = max(
+        asked, key=lambda pair: (is_owner(request, pair[0]), is_same_user(agent, request.caller, pair[0].user))
+    )
+    check_user(request, wanted)
+    waitlist.cancel(waiter)
+    return True
 
 
 def _answer(claim_id: str, node_id: str, name: str, was: str, limit_s: float | None = None) -> Answer:

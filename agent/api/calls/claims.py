@@ -26,14 +26,14 @@ from ....placement.resources.demand import Demand
 from ....placement.resources.wording import TOO_OLD
 from ....placement.rules.filter import standing_against
 from ....placement.rules.situation import Situation
-from ...errors import BadFrame, Internal, Refused, ShoalError, TryAgain
+from ...errors import BadFrame, Internal, NoMatch, Refused, ShoalError, TryAgain
 from ...node.claims.claim import GROUP_TTL_SECONDS, LONGEST_TTL_SECONDS, Claim, ClaimRequest, Denied
 from ...node.claims.tickets import summary_from_plain
 from ..agent_handle import AgentHandle
 from ..arguments import Argument
 from ..caller import Level
 from ..claims.owners import MAX_BATCH, WITHDRAW_SECONDS, for_each
-from ..claims.survey import IdReading, MeantClaims, find_claims, nodes_with_claims
+from ..claims.survey import IdReading, MeantClaims, find_claims, nodes_to_search
 from ..demand_arguments import check_counters
 from ..node_maps import OPTIONAL_NODE, node_to_map
 from ..registry import Answer, Reach, Request, command
@@ -258,6 +258,11 @@ async def release(request: Request) -> Answer:
         "claim_ids": [],
     }
     if (found := await _look_up(request)) is not None:
+        for waiter in found.waiters:
+            with contextlib.suppress(NoMatch):  # it has just given up
+                about = {"claim_id": waiter["claim_id"]}
+                ended = await request.api.coordinator.owners.ask(waiter["node_id"], "cancel", about, request.caller)
+                return {name: ended[name] for name in answer.keys() & ended.keys()} | {"released": True, "known": True}
         answers = await _on_each(request, "release", found)
         ids = {"claim_ids": [row["claim_id"] for row in answers]}
         return answers[0] | ids if answers else answer | {"known": found.has_ended}
@@ -335,7 +340,7 @@ async def _look_up(request: Request) -> MeantClaims | None:
         if is_own or found.silent:  # otherwise the id may have been used again, on another node
             return found
     await coordinator.settle()
-    nodes = {node.node_id: node for node in (target(request), *known, *nodes_with_claims(coordinator.owners))}
+    nodes = {node.node_id: node for node in (*known, *await nodes_to_search(coordinator.owners, caller))}
     found = await find_claims(coordinator.owners, list(nodes.values()), wanted, caller, reading)
     return found._replace(silent=[])
 

@@ -7,8 +7,8 @@ The registry loads these calls through `table`.
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping
-from typing import Any
+from collections.abc import Callable, Mapping
+from typing import Any, NamedTuple
 
 import attrs
 
@@ -20,12 +20,15 @@ from ....placement.nodes.stocks import stock_of
 from ....placement.resources.binding import binding_of
 from ....placement.resources.demand import CPUS, MEMORY, WHOLE, units
 from ....placement.resources.stock import GpuPool, Pool, Stock
-from ....placement.resources.usage import MAX_GPUS
+from ....placement.resources.usage import MAX_GPUS, state_with
+from ...node.claims.claim import ClaimRequest
 from ...node.claims.ledger import MAX_CLAIMS
+from ...node.claims.plan import Ticket
 from ..answer_forms import Pages, in_pages
 from ..arguments import Argument
 from ..caller import Level
-from ..claims.survey import nodes_with_claims, survey
+from ..claims.survey import nodes_with_claims, survey, tickets_of_cluster
+from ..claims.waiting_rows import folded, folded_waiters, joined, request_of
 from ..node_maps import OPTIONAL_NODE, by_name
 from ..registry import Answer, Reach, Request, command, query
 from ..remote import first_part
@@ -35,6 +38,8 @@ from .claims import claim_map, completed, launch_of
 
 # Limit of the claims and of the processes that are listed for one GPU, so that its row fits into a message.
 _PER_GPU = 24
+# Limits of the waiters that one agent lists: of all, and of those whose id begins with a text.
+_MAX_LISTED, _MATCHES = 1024, 2
 _SINCE_0_3 = ("idle_s", "kept_for")
 _OF_CLAIM = ("claim_id", "user", "holder_name", "note", "since_s", "gpu_share", "gpu_memory_mb", "job", "ends_s")
 
@@ -44,6 +49,8 @@ _OF_CLAIM = ("claim_id", "user", "holder_name", "note", "since_s", "gpu_share", 
     Argument("after", FENCE, default=0),
     Argument("all", flag, default=False),
     Argument("waiters", flag, default=False),
+    Argument("own", flag, default=False),
+    Argument("fold", flag, default=False),
     attrs.evolve(ANY_ID, default=None),
     level=Level.READ,
     reach=Reach.CLUSTER,
@@ -53,20 +60,27 @@ async def claims(request: Request) -> Answer:
     """Lists the claims on a node, oldest first, and the total memory that they reserve.
 
     Each claim has a `fence`, a number that grows with each grant on that node. With `after`, only claims with a higher
-    fence are listed; with `claim_id`, only those whose id begins with it. `waiters` lists the node's line instead. With
-    `all`, the answer has the claims and `waiters` of all nodes, and names the nodes that are `unanswered`.
+    fence are listed; with `claim_id`, only those whose id begins with it. `waiters` lists the node's line instead, and
+    `own` the waiters among its own callers, whose tasks `waiting` counts.
+
+    With `all`, the answer has the claims and `waiters` of all nodes, and names the nodes that are `unanswered`. With
+    `fold`, equal waiters are one entry: that of the oldest, with their `count`.
     """
     node, agent, arguments = target(request), request.agent, request.arguments
     answer = {"node_id": node.node_id, "name": node.name, "reserved_mb": agent.claims.claimed_mb, **launch_of(agent)}
     if arguments["all"] and not request.caller.node:
         return answer | await _of_cluster(request)
     if node.node_id != agent.node_id:
-        answer = await _in_parts(request, node, "claims", "fence", MAX_CLAIMS)
+        answer = await _in_parts(request, node, _WAITERS if arguments["own"] else _CLAIMS)
         return answer | {"claims": [completed(agent, row) for row in answer["claims"]]}
+    answer["waiting"] = sum(waiter.tasks for waiter in request.api.coordinator.waitlist.waiting())
+    if arguments["own"]:
+        return {**answer, "claims": [], **_part(request, "waiters", _own_waiters(request, node)[arguments["after"] :])}
     if arguments["waiters"]:
-        return {**answer, "claims": [], "waiters": first_part(_waiters(request, node))}
+        return {**answer, "claims": [], "waiters": first_part(_ticket_row(request, each) for each in agent.claims.line)}
     if (wanted := arguments["claim_id"]) is not None:
         answer["has_ended"] = wanted in agent.claims.ended or f"{wanted}.0" in agent.claims.ended
+        answer["waiters"] = _own_waiters(request, node)
     active = (held for held in agent.claims.ledger if held.fence > arguments["after"] and agent.claims.left(held) > 0)
     rows = [claim_map(agent, node, held) for held in active if held.claim_id.startswith(wanted or "")]
     return answer | _part(request, "claims", rows)
@@ -78,49 +92,89 @@ def _part(request: Request, name: str, rows: list[Answer]) -> Answer:
     return {name: part, "more": len(part) < len(rows)} if request.caller.node else {name: rows}
 
 
-async def _in_parts(request: Request, node: NodeRecord, call: str, order: str, most: int) -> Answer:
-    """Forwards a call whose answer has a list of the same name, and joins its parts. `order` rises in it."""
+class _LongList(NamedTuple):
+    """A list in the answer of a call. `after` returns the argument that asks for what follows some rows."""
+
+    call: str
+    name: str
+    after: Callable[[list[Answer]], int]
+    most: int
+
+
+_CLAIMS = _LongList("claims", "claims", lambda rows: rows[-1]["fence"], MAX_CLAIMS)
+_WAITERS = _LongList("claims", "waiters", len, _MAX_LISTED)
+_GPUS = _LongList("gpus", "gpus", lambda rows: rows[-1]["index"], MAX_GPUS)
+
+
+async def _in_parts(request: Request, node: NodeRecord, long_list: _LongList) -> Answer:
+    """Forwards a call, and joins the parts of its list."""
+    call, name, after, most = long_list
     answer = await request.forward(node, call)
-    rows, more = answer[call], answer.pop("more", False)
+    rows, more = answer[name], answer.pop("more", False)
     while more is True and 0 < len(rows) < most:
-        part = await request.forward(node, call, after=rows[-1][order])
-        rows += part[call]
-        more = part.get("more") if part[call] else False
+        part = await request.forward(node, call, after=after(rows))
+        rows += part[name]
+        more = part.get("more") if part[name] else False
     return answer
 
 
-def _waiters(request: Request, node: NodeRecord) -> Iterator[Answer]:
-    for ticket in request.agent.claims.line:
-        asked = ticket.request
-        yield {
-            "claim_id": asked.claim_id,
-            "user": asked.user or str(asked.uid),
-            "holder_name": name_or_id(request.agent, asked.holder),
-            "note": asked.note,
-            "demand": str(asked.demand),
-            "copies": ticket.size,
-            "waited_s": round(request.agent.claims.now() - ticket.since, 1),
-            "nodes": [node.name],
-        }
+def _ticket_row(request: Request, ticket: Ticket) -> Answer:
+    asked, agent = ticket.request, request.agent
+    row = _waiter_row(request, asked, ticket.size, agent.claims.now() - ticket.since)
+    return row | {"count": max(1, ticket.tasks), "nodes": [name_or_id(agent, agent.node_id)]}
+
+
+def _waiter_row(request: Request, asked: ClaimRequest, copies: int, waited_s: float) -> Answer:
+    return {
+        "claim_id": asked.claim_id,
+        "user": asked.user or str(asked.uid),
+        "uid": asked.uid,
+        "holder": asked.holder,
+        "holder_name": name_or_id(request.agent, asked.holder),
+        "note": asked.note,
+        "job": asked.job or None,
+        "demand": str(asked.demand),
+        "copies": copies,
+        "waited_s": round(waited_s, 1),
+        "place": asked.ticket,
+    }
+
+
+def _own_waiters(request: Request, node: NodeRecord) -> list[Answer]:
+    """Returns the waiters among this agent's callers, oldest first."""
+    wanted, waiters = request.arguments["claim_id"] or "", request.api.coordinator.waitlist.waiting()
+    matching = (waiter for waiter in waiters if waiter.claim_id.startswith(wanted))
+    counted = folded_waiters(matching) if request.arguments["fold"] else [(each, each.tasks) for each in matching]
+    # An id that is asked for is never cut off.
+    counted.sort(key=lambda pair: (pair[0].claim_id != wanted, -pair[0].waited_s))
+    where: Answer = {"node_id": node.node_id, "name": node.name, "nodes": []}
+    return [
+        _waiter_row(request, request_of(waiter, node.node_id), waiter.copies, waiter.waited_s)
+        | where
+        | {"count": count}
+        for waiter, count in counted[: _MATCHES if wanted else _MAX_LISTED]
+    ]
 
 
 async def _of_cluster(request: Request) -> Answer:
     owners, caller = request.api.coordinator.owners, request.caller
     listed = await survey(owners, nodes_with_claims(owners), "claims", caller)
-    # The answers have brought the view up to date.
-    nodes = filter(None, (request.agent.view.get(answer["node_id"]) for answer in listed.answers))
-    lines = await survey(
-        owners, [node for node in nodes if node.usage and node.usage.waiters], "claims", caller, waiters=True
-    )
-    waiters: dict[tuple[str, ...], Answer] = {}
-    for row in (row for answer in lines.answers for row in answer.get("waiters", ())):
-        first = waiters.setdefault((row["claim_id"], row["user"], row["holder_name"]), {**row, "nodes": []})
-        first["nodes"] += row["nodes"]
+    lines = await tickets_of_cluster(owners, caller)  # the answers have brought the view up to date
+    tickets = [row for answer in lines.answers for row in answer.get("waiters", ())]
+    ids = {answer["node_id"] for answer in listed.answers if answer.get("waiting")}
+    ids |= {row["holder"] for row in tickets if "holder" in row} - {row["node_id"] for row in listed.unanswered}
+    holders = [node for node in map(request.agent.view.get, sorted(ids)) if node is not None and not node.is_before_0_3]
+    own = await survey(owners, holders, "claims", caller, own=True, fold=request.arguments["fold"])
+    names = {answer["name"] for answer in own.answers}
+    waiters = joined(tickets, (row for answer in own.answers for row in answer.get("waiters", ())), names)
+    unanswered = {row["node_id"]: row for row in (*own.unanswered, *lines.unanswered, *listed.unanswered)}
+    by_tickets = sum(row["count"] for row in waiters if row["holder_name"] not in names)
     return {
         "reserved_mb": sum(answer["reserved_mb"] for answer in listed.answers),
         "claims": [row for answer in listed.answers for row in answer["claims"]],
-        "waiters": sorted(waiters.values(), key=lambda row: -row["waited_s"]),
-        "unanswered": listed.unanswered + lines.unanswered,
+        "waiters": folded(waiters) if request.arguments["fold"] else waiters,
+        "waiting": by_tickets + sum(answer.get("waiting", 0) for answer in own.answers),
+        "unanswered": list(unanswered.values()),
     }
 
 
@@ -148,7 +202,7 @@ async def gpus(request: Request) -> Answer:
         rows = [row | {"claims": [_brief(claim) for claim in held if row["index"] in claim["gpus"]]} for row in rows]
         return {"node_id": node.node_id, "gpus": rows, "unanswered": []}
     if node.node_id != agent.node_id:
-        answer = await _in_parts(request, node, "gpus", "index", MAX_GPUS)
+        answer = await _in_parts(request, node, _GPUS)
         return answer | {"gpus": [dict.fromkeys(_SINCE_0_3) | row for row in answer["gpus"]]}
     rows = [row for row in await _own_gpus(request, node, wanted) if row["index"] > request.arguments["after"]]
     return {"node_id": node.node_id, "unanswered": [], **_part(request, "gpus", rows)}
@@ -174,6 +228,7 @@ async def _own_gpus(request: Request, node: NodeRecord, wanted: PlacementRequire
     await agent.claims.measure()
     books = agent.claims.books
     devices = {device.index: device for device in books.measured.devices}
+    node, kept = agent.view.get(node.node_id) or node, agent.claims.line.kept_gpus()
     rows = sorted(_gpu_rows(node, books.stock, wanted), key=lambda row: row["index"])
     for row in rows:
         device = devices[row["index"]]
@@ -184,6 +239,7 @@ async def _own_gpus(request: Request, node: NodeRecord, wanted: PlacementRequire
             "used_mb": device.used_mb,
             "claims": held[:_PER_GPU],
             "idle_s": agent.claims.idleness.seconds(device, agent.claims.ledger, agent.claims.now()),
+            "kept_for": _ticket_row(request, kept[device.index]) if device.index in kept else None,
         }
         if (active := activity.get(device.identity)) is not None:
             row |= {"utilisation": active.utilisation, "processes": [*map(attrs.asdict, active.processes[:_PER_GPU])]}
@@ -221,7 +277,7 @@ def _gpu_map(node: NodeRecord, stock: Stock, gpu: GpuPool) -> Answer:
         "foreign_mb": gpu.foreign_mb,
         "free_mb": stock.free_mb(gpu),
         "claimed_share": gpu.claimed_milli / WHOLE,
-        "state": gpu.state,
+        "state": state_with(gpu, () if node.usage is None else node.usage.kept),
         "fault": gpu.fault or None,
     }
 
@@ -230,7 +286,7 @@ def _gpu_map(node: NodeRecord, stock: Stock, gpu: GpuPool) -> Answer:
 def capacity(request: Request) -> Pages:
     """Lists for each node that satisfies the `requirement` its pools and GPUs: what it has, and what is free.
 
-    The answer comes from gossip, and asks nobody. In a pool, `reserved` is kept back for the system and the machine's
+    The answer comes from gossip, and asks nobody. In a pool, `reserved` is set aside for the system and the machine's
     owner, and `foreign` is in use without a claim.
     """
     view, wanted = request.agent.view, parse(request.arguments["requirement"])

@@ -52,6 +52,21 @@ def nodes_with_claims(owners: Owners) -> list[NodeRecord]:
     return sorted(nodes, key=lambda node: node.name)
 
 
+async def tickets_of_cluster(owners: Owners, caller: Caller) -> Survey:
+    """Asks the nodes at which the view shows waiters for their lines."""
+    nodes = [node for node in nodes_with_claims(owners) if node.usage and node.usage.waiters and not node.state.is_gone]
+    return await survey(owners, nodes, "claims", caller, waiters=True)
+
+
+async def nodes_to_search(owners: Owners, caller: Caller) -> list[NodeRecord]:
+    """Returns this node, and those that may have a claim, or the call of a waiter."""
+    view, ids = owners.agent.view, [owners.agent.node_id, *(node.node_id for node in nodes_with_claims(owners))]
+    if len(view) > _ALL_UP_TO:  # gossip does not show from where somebody waits
+        lines = await tickets_of_cluster(owners, caller)
+        ids += (row.get("holder", "") for answer in lines.answers for row in answer.get("waiters", ()))
+    return list(filter(None, map(view.get, dict.fromkeys(ids))))
+
+
 def _shows_claims(node: NodeRecord) -> bool:
     usage = node.usage
     return bool(node.reserved or node.gpus_taken if usage is None else usage.claims or usage.waiters)

@@ -1,15 +1,21 @@
-"""Metrics of the local API over all sockets: calls, errors, times and connections.
+"""Metrics of the local API over all sockets: calls, errors, times, connections, and callers that wait.
 
 `documents` adds them to `/metrics`.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections import defaultdict
+from collections.abc import Callable, Iterator
+from typing import TYPE_CHECKING
 
+from ....placement.resources.demand import units
 from ...errors import ShoalError
 from ..metrics.metric import Metric, MetricKind, Reading, by_key, one
 from ..registry import Api
+
+if TYPE_CHECKING:
+    from ..claims.waitlist import Waiting
 
 # Everything that `Api.count` counts besides calls and errors.
 INCIDENTS = (
@@ -31,7 +37,28 @@ def _incidents(api: Api) -> Iterator[Reading]:
     return by_key({name: api.counters[name] for name in {*INCIDENTS, *api.counters} - known})
 
 
+def _waiting(api: Api, amount: Callable[[Waiting], float]) -> Iterator[Reading]:
+    by_user: dict[str, float] = defaultdict(float)
+    for waiter in api.coordinator.waitlist.waiting() if api.has_coordinator else ():
+        by_user[waiter.caller.name or str(waiter.caller.uid)] += waiter.tasks * amount(waiter)
+    return by_key(by_user)
+
+
 METRICS: tuple[Metric[Api], ...] = (
+    Metric(
+        name="shoal_waiting_tasks",
+        kind=MetricKind.GAUGE,
+        help="Requests and tasks that were started on this node and wait in line. Each counts at one node only.",
+        labels=("user",),
+        read=lambda api: _waiting(api, lambda _waiter: 1),
+    ),
+    Metric(
+        name="shoal_waiting_gpus",
+        kind=MetricKind.GAUGE,
+        help="GPUs that these tasks ask for together. A share that is given as memory alone counts as 0.",
+        labels=("user",),
+        read=lambda api: _waiting(api, lambda waiter: waiter.copies * units(waiter.demand.gpu_milli)),
+    ),
     Metric(
         name="shoal_api_calls_total",
         kind=MetricKind.COUNTER,

@@ -16,7 +16,7 @@ from ...client.checked_client import CheckedClient
 from ...errors import BadRequirement, NoPermission, ShoalError, UsageError
 from ..columns import LIVING_STATES, column_named
 from ..command import client, command
-from ..demand import knows_demands
+from ..demand import knows_demands, knows_limits
 from ..output import TableRow, colours, with_caret, write_json
 from ..parser import option, seconds
 from ..top.frame import frame
@@ -135,8 +135,12 @@ def _ask_owners(shoal: CheckedClient, state: TopState) -> NoReturn:
         if not state.paused and time.monotonic() >= asked_at + pause:
             known, asked_at = books, time.monotonic()
             with contextlib.suppress(ShoalError):  # `_refresh` reports an agent that does not answer
-                state.take_claims(shoal.call("claims", {"all": True}) if books else {"claims": [], "waiters": []})
+                state.take_claims(_all_claims(shoal) if books else {"claims": [], "waiters": []})
         time.sleep(_OWNERS_S / 2)
+
+
+def _all_claims(shoal: CheckedClient) -> TableRow:
+    return shoal.call("claims", {"all": True, "fold": True} if knows_limits(shoal.hello()) else {"all": True})
 
 
 def _books(stock: TableRow) -> TableRow:

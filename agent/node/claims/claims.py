@@ -261,9 +261,9 @@ class Claims:
     def _recount(self, measured: Measured, now: float, asking: Key | None = None) -> None:
         is_new = self.books.update(list(self.ledger), measured)
         self._serve_line(now, asking)
-        waiters, held = self.line.waiters, self.line.held
-        if (waiters, held) != (self.usage.waiters, self.usage.held) or (is_new and self.books.differs_from(self.usage)):
-            self.usage = self.books.usage._replace(serial=self.usage.serial + 1, waiters=waiters, held=held)
+        of_line = {"waiters": self.line.waiters, "held": self.line.held, "kept": tuple(sorted(self.line.kept_gpus()))}
+        if self.usage._replace(**of_line) != self.usage or (is_new and self.books.differs_from(self.usage)):
+            self.usage = self.books.usage._replace(serial=self.usage.serial + 1, **of_line)
             self.changed(self.usage)
 
     def _serve_line(self, now: float, asking: Key | None = None) -> None:

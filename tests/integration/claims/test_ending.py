@@ -1,6 +1,7 @@
 """Which claim an id means, who may end it, and how `cancel` ends it."""
 
 import pytest
+import trio
 from shoal.agent.api.caller import Caller, Level
 from shoal.agent.client.claim_ids import new_id
 from shoal.agent.errors import NoMatch, NoPermission
@@ -88,3 +89,25 @@ async def test_a_cancelled_job_keeps_its_claim_for_its_grace_even_without_the_no
             told = await lab["box"]._next(answers, 30)
         assert "cancelled" in told["lost"]
         await lab.until_empty()
+
+
+@pytest.mark.parametrize("call", ["cancel", "release"])
+async def test_a_waiter_is_ended_from_a_third_node_by_its_user_alone(open_lab, call):
+    async def wait(claim_id):
+        outcomes[claim_id] = await call_as(lab, ANN, "alpha", "reserve", claim_id=claim_id, gpus=1, wait_s=True)
+
+    outcomes = {}
+    async with open_lab(alpha=0, beta=1, gamma=0, has_key=True) as lab, trio.open_nursery() as nursery:
+        await lab["beta"].claim("held", gpus=1)
+        for claim_id in ("first", "second"):
+            nursery.start_soon(wait, claim_id)
+        await lab.until(lambda: len(list(lab["alpha"]._agent.api.coordinator.waitlist.waiting())) == 2)
+        with pytest.raises(NoPermission):
+            await call_as(lab, BOB, "gamma", call, claim_id="second")
+        assert (await call_as(lab, 3001, "gamma", call, claim_id="second"))["claim_ids"] == ["second"]
+        await lab["beta"].release("held")
+    assert (outcomes["first"]["ok"], outcomes["second"]["ok"], outcomes["second"]["verdict"]) == (
+        True,
+        False,
+        "cancelled",
+    )

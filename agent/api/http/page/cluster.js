@@ -166,7 +166,7 @@ function askOwners(subjects, read, fewest = () => 0) {
 }
 
 async function readClaims(stocks) {
-  const found = stocks.length ? await ask("claims", { all: true }) : { claims: [], waiters: [], unanswered: [] };
+  const found = stocks.length ? await ask("claims", { all: true, fold: true }) : { claims: [], waiters: [], unanswered: [] };
   cluster.claims = grouped(found.claims, (claim) => claim.node_id);
   cluster.waiters = found.waiters;
   cluster.unanswered = found.unanswered.filter((n) => stocks.some((stock) => stock.node_id === n.node_id));

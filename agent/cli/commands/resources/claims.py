@@ -13,7 +13,7 @@ from ....client.claim_ids import new_id
 from ....errors import Refused, ShoalError, UsageError
 from ... import claim_texts, output
 from ...command import FORMATS, client, command, present
-from ...demand import DEMAND, demand_arguments, flags_of, memory_as_released, require_support
+from ...demand import DEMAND, demand_arguments, flags_of, knows_limits, memory_as_released, require_support
 from ...output import Answer, TableRow
 from ...parser import duration, flag, option, positional
 from . import texts
@@ -116,14 +116,9 @@ def _time_limit(shoal: Client, options: argparse.Namespace) -> Answer:
         return {}
     if not options.time:
         raise UsageError("--time must be more than 0", hint="leave it out for no limit")
-    if not _has_cancel(hello := shoal.hello()):
+    if not knows_limits(hello := shoal.hello()):
         raise Refused(f"the agent (version {hello['version']}) is too old for --time", hint="upgrade and restart it")
     return {"time_s": options.time}
-
-
-def _has_cancel(hello: Answer) -> bool:
-    """Returns True for an agent from release 0.3 on."""
-    return "cancel" in hello["calls"]
 
 
 @command(*_ID_AND_NODE, option("--ttl TIME", f"{_TTL} [default: the claim's current duration]", type=duration))
@@ -156,7 +151,7 @@ def release(options: argparse.Namespace) -> None:
 
 def _named(shoal: Client, options: argparse.Namespace) -> Answer:
     """Returns the arguments that name a claim. Older agents do not know `search`."""
-    return present(claim_id=options.id, node=options.node, search=_has_cancel(shoal.hello()) or None)
+    return present(claim_id=options.id, node=options.node, search=knows_limits(shoal.hello()) or None)
 
 
 @command(
@@ -169,7 +164,8 @@ def claims(options: argparse.Namespace) -> int:
         raise UsageError("give a node or --all, not both")
     shoal = client(options)
     require_support(shoal, "claims --all" if options.all else "")
-    answer = shoal.call("claims", present(node=options.node, all=options.all or None))
+    is_folded = options.all and options.output not in output.FOR_PROGRAMS and knows_limits(shoal.hello())
+    answer = shoal.call("claims", present(node=options.node, all=options.all or None, fold=is_folded or None))
     rows: list[Answer] = answer["claims"]
     if options.output == "name":
         rows = [{"name": row["claim_id"]} for row in rows]

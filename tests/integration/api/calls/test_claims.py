@@ -275,7 +275,7 @@ async def test_many_claims_are_told_to_another_node_in_parts(asked, answer, back
     monkeypatch.setattr(backend, "ask_node", ask)
     monkeypatch.setattr("shoal.agent.api.calls.usage.target", _other_for_users(make_node(2)))
     told = await answer("claims")
-    assert (told["claims"], set(told)) == (local, {"node_id", "name", "reserved_mb", "claims", "launch"})
+    assert (told["claims"], set(told)) == (local, {"node_id", "name", "reserved_mb", "claims", "launch", "waiting"})
     assert 1 < len(calls) < 10
 
 

@@ -1,0 +1,79 @@
+"""The rows that show who waits.
+
+A waiter's own agent knows it exactly. Owners know only one ticket for each place in line, and a few seconds late. So
+tickets give only the nodes of a place, and stand in for an agent that is older or does not answer.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Collection, Iterable
+
+from ...node.claims.claim import ClaimRequest
+from ..answer_forms import Answer
+from .waitlist import Waiting
+
+
+def request_of(waiter: Waiting, here: str) -> ClaimRequest:
+    return ClaimRequest(
+        claim_id=waiter.claim_id,
+        holder=here,
+        uid=waiter.caller.uid,
+        user=waiter.caller.name,
+        demand=waiter.demand,
+        ttl=0,
+        note=waiter.note,
+        job=waiter.job,
+        ticket=waiter.place_id,
+    )
+
+
+def folded_waiters(waiters: Iterable[Waiting]) -> list[tuple[Waiting, int]]:
+    """Returns the oldest waiter of each place and job, with the tasks of all. It spares `folded` thousands of rows."""
+    found: dict[object, tuple[Waiting, int]] = {}
+    for waiter in waiters:
+        oldest, count = found.get(key := (waiter.place_id, _array(waiter.job)), (waiter, 0))
+        found[key] = oldest, count + waiter.tasks
+    return list(found.values())
+
+
+def folded(rows: Iterable[Answer]) -> list[Answer]:
+    """Returns one row for equal waiters: that of the oldest, with the `count` of all. The oldest come first."""
+    return _merged(rows, _kind, lambda first, row: {"count": first["count"] + row["count"]})
+
+
+def joined(tickets: Iterable[Answer], waiters: Iterable[Answer], told: Collection[str]) -> list[Answer]:
+    """Returns the waiters with the nodes of their tickets. `told`: the names of the nodes that gave `waiters`."""
+    places = _merged(({"job": None, "count": 1, **row} for row in tickets), _place, lambda _first, _row: {})
+    nodes = {_place(row): row["nodes"] for row in places}
+    rows = [row | {"nodes": nodes.get(_place(row), [])} for row in waiters]
+    return _oldest_first([*rows, *(row for row in places if row["holder_name"] not in told)])
+
+
+def _merged(
+    rows: Iterable[Answer], key: Callable[[Answer], object], added: Callable[[Answer, Answer], Answer]
+) -> list[Answer]:
+    merged: dict[object, Answer] = {}
+    for row in _oldest_first(rows):
+        if (first := merged.get(key(row))) is None:
+            merged[key(row)] = dict(row)
+        else:
+            first |= added(first, row) | {"nodes": sorted({*first["nodes"], *row["nodes"]})}
+    return list(merged.values())
+
+
+def _oldest_first(rows: Iterable[Answer]) -> list[Answer]:
+    return sorted(rows, key=lambda row: -row["waited_s"])
+
+
+def _place(row: Answer) -> object:
+    """Before release 0.3, each waiter has a place of its own."""
+    return row["user"], row["holder_name"], row.get("place", row["claim_id"])
+
+
+def _kind(row: Answer) -> object:
+    """Two jobs keep a row each, so that the id of each is shown. The tasks of an array share one."""
+    return row["user"], row["holder_name"], row["demand"], row["copies"], _array(row["job"] or "")
+
+
+def _array(job: str) -> str:
+    return job.partition("_")[0]

@@ -1,0 +1,59 @@
+"""What `claims`, `gpus` and `capacity` tell about waiters, kept GPUs and the end of a claim."""
+
+import pytest
+import trio
+
+
+async def eventually(ask, holds):
+    while not holds(answer := await ask()):  # noqa: ASYNC110 - tickets and gossip have no event
+        await trio.sleep(0.02)
+    return answer
+
+
+async def test_equal_waiters_are_listed_singly_or_as_one_row_and_a_job_with_its_tasks(open_lab):
+    """So many rows need several messages between the nodes."""
+    async with open_lab(desk=0, box=1) as lab, trio.open_nursery() as nursery:
+        await lab["box"].claim("held", gpus=1, ttl_s=600)
+
+        async def wait(**asked):
+            await lab["desk"]._begin("reserve_held", {"gpus": 1, "wait_s": True, "progress": False, **asked})
+
+        async def wait_plainly(claim_id):
+            await lab.call("desk", "reserve", claim_id=claim_id, gpus=1, wait_s=True, note="n" * 250)
+
+        nursery.start_soon(lambda: wait(claim_id="queue", job="17_3", tasks=97))
+        for number in range(80):
+            nursery.start_soon(wait_plainly, f"w{number}")
+        singly = await eventually(
+            lambda: lab.call("box", "claims", all=True),
+            lambda answer: answer["waiting"] == 177 and answer["waiters"][0]["nodes"] == ["box"],
+        )
+        assert {row["claim_id"] for row in singly["waiters"]} == {"queue", *(f"w{number}" for number in range(80))}
+        rows = (await lab.call("box", "claims", all=True, fold=True))["waiters"]
+        assert {row["job"]: (row["count"], row["demand"]) for row in rows} == {
+            "17_3": (97, "1 GPU"),
+            None: (80, "1 GPU"),
+        }
+        nursery.cancel_scope.cancel()
+
+
+async def test_a_kept_gpu_is_shown_with_its_waiter_until_that_is_gone(open_lab):
+    async def states():
+        return [gpu["state"] for node in lab["desk"].capacity() for gpu in node["gpus"]]
+
+    async with open_lab(desk=0, box=2) as lab, trio.open_nursery() as nursery:
+        await lab["box"].claim("held", gpus=1, ttl_s=600)
+        nursery.start_soon(lambda: lab.call("desk", "reserve", claim_id="large", gpus=2, wait_s=True))
+        await eventually(states, ["claimed", "kept"].__eq__)
+        held, kept = await lab["desk"].gpus()
+        assert (held["kept_for"], kept["state"], kept["kept_for"]["demand"]) == (None, "kept", "2 GPUs")
+        await lab["box"].cancel("large")
+        await eventually(states, ["claimed", "free"].__eq__)
+
+
+async def test_the_end_of_a_claim_is_that_of_its_lease_only_if_nothing_renews_it(open_lab):
+    async with open_lab(desk=0, box=3) as lab:
+        await lab["desk"].claim("by-hand", node="box", gpus=1, ttl_s=600, time="2h")
+        async with lab["desk"].reserve(gpus=1), lab["desk"].hold("limited", node="box", gpus=1, time="1:30:00"):
+            ends = [gpu["claims"][0]["ends_s"] for gpu in await lab["desk"].gpus()]
+        assert ends == [pytest.approx(600, abs=50), None, pytest.approx(5400, abs=50)]
