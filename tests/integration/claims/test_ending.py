@@ -103,7 +103,7 @@ async def test_a_waiter_is_ended_from_a_third_node_by_its_user_alone(open_lab, c
             nursery.start_soon(wait, claim_id)
         await lab.until(lambda: len(list(lab["alpha"]._agent.api.coordinator.waitlist.waiting())) == 2)
         with pytest.raises(NoPermission):
-            await call_as(lab, BOB, "gamma", call, claim_id="second")
+            await call_as(lab, BOB, "gamma", call, claim_id="second", **({"search": True} if call == "release" else {}))
         assert (await call_as(lab, 3001, "gamma", call, claim_id="second"))["claim_ids"] == ["second"]
         await lab["beta"].release("held")
     assert (outcomes["first"]["ok"], outcomes["second"]["ok"], outcomes["second"]["verdict"]) == (

@@ -47,7 +47,7 @@ async def test_a_kept_gpu_is_shown_with_its_waiter_until_that_is_gone(open_lab):
         await eventually(states, ["claimed", "kept"].__eq__)
         held, kept = await lab["desk"].gpus()
         assert (held["kept_for"], kept["state"], kept["kept_for"]["demand"]) == (None, "kept", "2 GPUs")
-        await lab["box"].cancel("large")
+        await lab["desk"].cancel("large")
         await eventually(states, ["claimed", "free"].__eq__)
 
 
