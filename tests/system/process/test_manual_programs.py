@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 TREE = Path(__file__).parents[3]
-MANUAL = "\n".join(path.read_text(encoding="utf-8") for path in sorted(TREE.glob("docs/*.md")))
+MANUAL = "\n".join(path.read_text(encoding="utf-8") for path in (TREE / "README.md", *sorted(TREE.glob("docs/*.md"))))
 PROGRAMS = re.findall(r"^```python\n(.*?)^```$", MANUAL, re.MULTILINE | re.DOTALL)
 # The others need a cluster of Dask, Ray or Thespian, which tests/system/runtimes starts.
 WITHOUT_RUNTIMES = [program for program in PROGRAMS if "integrations" not in program]
