@@ -83,7 +83,7 @@ def grants(count):
 
 def gossip_bytes(client):
     with socket.socket(socket.AF_UNIX) as connection:
-        connection.connect(client.socket_path.replace(".sock", ".http.sock"))
+        connection.connect(client.socket_path.replace("api.sock", "http.sock"))
         connection.sendall(b"GET /metrics HTTP/1.1\r\nHost: localhost\r\nConnection: close\r\n\r\n")
         metrics = connection.makefile().read()
     return sum(map(float, re.findall(r"^shoal_traffic_bytes_total.* (\S+)$", metrics, re.MULTILINE)))

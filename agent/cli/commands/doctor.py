@@ -40,7 +40,7 @@ def doctor(options: argparse.Namespace) -> int:
 
 
 def _try_gpus(options: argparse.Namespace) -> int:
-    from ..gpu_trial import trial, write_report
+    from .resources.gpu_trial import trial, write_report
 
     shoal = client(options)
     require_support(shoal, "shoal doctor --gpus")

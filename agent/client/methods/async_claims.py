@@ -7,7 +7,7 @@ from abc import abstractmethod
 
 from ...errors import BadArgument, Refused, ShoalError
 from .. import requests
-from ..claim import AsyncClaim, Claim, ClaimList, GpuList, NotReserved
+from ..claim import AsyncClaim, Claim, ClaimList, GpuList, NotReserved, received
 from ..protocol import field
 from .async_streams import AsyncStreams
 from .holding import Lease, Reserving
@@ -68,7 +68,7 @@ class AsyncClaimCalls(AsyncStreams):
         self, args: dict[str, Any], on_wait: Callable[[str, float], object] | None
     ) -> AsyncGenerator[list[AsyncClaim]]:
         answers, answer = await self._granted(args, on_wait)
-        claims = [AsyncClaim(row) for row in answer["claims"]]
+        claims = [received(AsyncClaim(row)) for row in answer["claims"]]
         async with self._held(answers, Lease(claims, self._new_event())):
             yield claims
 
@@ -131,7 +131,7 @@ class AsyncClaimCalls(AsyncStreams):
             if error.details.get("path") != "renewals":
                 raise
             (answers, answer), is_told = await self._begin("claim_held", args), False
-        claim = AsyncClaim(answer)
+        claim = received(AsyncClaim(answer))
         if answer.get("granted") is True:
             async with self._held(answers, Lease([claim], self._new_event(), is_told=is_told)):
                 yield claim
@@ -150,7 +150,7 @@ class AsyncClaimCalls(AsyncStreams):
         Raises:
             NoPermission: `ttl_s` is over 3600, and the user is not an administrator. Renew the claim, or use `hold`.
         """
-        return Claim(await self._run_command("claim", requests.claim(claim_id, node, wanted)))
+        return received(Claim(await self._run_command("claim", requests.claim(claim_id, node, wanted))))
 
     async def renew(self, claim_id: str, *, node: AnyNode | None = None, ttl_s: int | None = None) -> Claim:
         """Extends a claim. Raises Refused when it has ended, NoPermission for a `ttl_s` that `claim` does not allow."""

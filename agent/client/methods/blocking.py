@@ -12,7 +12,7 @@ from operator import itemgetter
 
 from ...errors import AgentClosed, BadArgument, BadFrame, Cancelled, Refused, ShoalError, Unreachable
 from .. import requests
-from ..claim import Claim, ClaimList, GpuList, NotReserved
+from ..claim import Claim, ClaimList, GpuList, NotReserved, received
 from ..protocol import GRACE_S, field
 from .holding import RETRY_SECONDS, Holding, Lease, Reserving
 
@@ -316,7 +316,7 @@ class ClaimCalls(Streams):
     @contextlib.contextmanager
     def _reserved(self, args: dict[str, Any], on_wait: Callable[[str, float], object] | None) -> Generator[list[Claim]]:
         answers, answer = self._granted(args, on_wait)
-        claims = [Claim(row) for row in answer["claims"]]
+        claims = [received(Claim(row)) for row in answer["claims"]]
         with self._held(answers, Lease(claims, self._new_event())):
             yield claims
 
@@ -375,7 +375,7 @@ class ClaimCalls(Streams):
             if error.details.get("path") != "renewals":
                 raise
             (answers, answer), is_told = self._begin("claim_held", args), False
-        claim = Claim(answer)
+        claim = received(Claim(answer))
         if answer.get("granted") is True:
             with self._held(answers, Lease([claim], self._new_event(), is_told=is_told)):
                 yield claim
@@ -394,7 +394,7 @@ class ClaimCalls(Streams):
         Raises:
             NoPermission: `ttl_s` is over 3600, and the user is not an administrator. Renew the claim, or use `hold`.
         """
-        return Claim(self._run_command("claim", requests.claim(claim_id, node, wanted)))
+        return received(Claim(self._run_command("claim", requests.claim(claim_id, node, wanted))))
 
     def renew(self, claim_id: str, *, node: AnyNode | None = None, ttl_s: int | None = None) -> Claim:
         """Extends a claim. Raises Refused when it has ended, NoPermission for a `ttl_s` that `claim` does not allow."""

@@ -8,23 +8,24 @@ from typing import cast
 
 from ..access.findings import Condition, DetectedGpu
 from ..access.probe import ProbeRun
-from .nvml_optional import Ask
+from .nvml_optional import NvmlAsk
 from .nvml_values import field_of, numbers_of
 from .users import percent, users_of
 
 _RECOVERY_FIELD = 230
 # nvmlDeviceGpuRecoveryAction_t. Any other action but 0 is taken for a reset.
-_RECOVERY = {2: "needs a reboot", 3: "needs its peer-to-peer traffic drained", 7: "needs a reboot"}
+_RECOVERY = {1: "needs a reset", 2: "needs a reboot", 3: "needs its peer-to-peer traffic drained", 7: "needs a reboot"}
 _PROHIBITED_MODE, _EXCLUSIVE_MODES = 2, (1, 3)
 _UNCORRECTED, _VOLATILE = 1, 0
 
-PROHIBITED = "admits no process: its compute mode is prohibited"
+BROKEN = frozenset(_RECOVERY.values())
+"""The faults with which CUDA may not list a card."""
 
 
-def fault_of(ask: Ask, card: object) -> str:
+def fault_of(ask: NvmlAsk, card: object) -> str:
     """Returns why the hardware of a card should get no new work; empty if it is well."""
     if action := _recovery_action(ask("nvmlDeviceGetFieldValues", card, [_RECOVERY_FIELD])):
-        return _RECOVERY.get(action, "needs a reset")
+        return _RECOVERY.get(action, _RECOVERY[1])
     # The third number says that a remap is pending. Such a card works: the driver has taken the page out of use.
     if any(numbers_of(ask("nvmlDeviceGetRemappedRows", card))[3:4]):
         return "has bad memory that cannot be remapped"
@@ -45,19 +46,19 @@ def _recovery_action(fields: object) -> int:
     return action if field_of(field, "nvmlReturn") == 0 and type(action) is int else 0
 
 
-def condition_of(probe: ProbeRun, ask: Ask, gpu: DetectedGpu, handle: object, fault: str) -> Condition:
+def condition_of(probe: ProbeRun, ask: NvmlAsk, gpu: DetectedGpu, handle: object, fault: str) -> Condition:
     """Returns the condition of a card or a MIG instance. `fault`: that of the card."""
     mode = None if gpu.mig else ask("nvmlDeviceGetComputeMode", handle)
-    fault = fault or (PROHIBITED if mode == _PROHIBITED_MODE else "")
+    fault = fault or ("admits no process: its compute mode is prohibited" if mode == _PROHIBITED_MODE else "")
     computing, sizes = ({}, {}) if gpu.used_mb == 0 else processes(ask, handle)
     return Condition(fault, mode in _EXCLUSIVE_MODES, utilisation(ask, handle), users_of(probe, sizes, computing))
 
 
-def utilisation(ask: Ask, handle: object) -> int | None:
+def utilisation(ask: NvmlAsk, handle: object) -> int | None:
     return percent(field_of(ask("nvmlDeviceGetUtilizationRates", handle), "gpu"))
 
 
-def processes(ask: Ask, handle: object) -> tuple[dict[int, int | None], dict[int, int | None]]:
+def processes(ask: NvmlAsk, handle: object) -> tuple[dict[int, int | None], dict[int, int | None]]:
     """Returns the bytes by pid of the processes that compute, and of all, with those that only draw."""
     computing = _sizes(ask("nvmlDeviceGetComputeRunningProcesses", handle))
     return computing, _sizes(ask("nvmlDeviceGetGraphicsRunningProcesses", handle)) | computing

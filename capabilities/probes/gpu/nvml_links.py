@@ -8,7 +8,7 @@ from collections.abc import Sequence
 from itertools import combinations
 
 from ..access.findings import DetectedGpu
-from .nvml_optional import Ask
+from .nvml_optional import NvmlAsk
 from .nvml_values import address_of
 
 _NVLINK = 6
@@ -18,7 +18,7 @@ _P2P_NVLINK, _P2P_OK = 2, 0
 _PCIE = {0: 5, 10: 4, 20: 3, 30: 2, 40: 1}
 
 
-def links_of(ask: Ask, cards: Sequence[tuple[DetectedGpu, object]]) -> dict[str, dict[str, int]]:
+def links_of(ask: NvmlAsk, cards: Sequence[tuple[DetectedGpu, object]]) -> dict[str, dict[str, int]]:
     """Returns the score for each two of these cards, by their identities."""
     ends = {gpu.identity: _far_ends(ask, handle) for gpu, handle in cards}
     scores: dict[str, dict[str, int]] = {gpu.identity: {} for gpu, _ in cards}
@@ -33,7 +33,7 @@ def links_of(ask: Ask, cards: Sequence[tuple[DetectedGpu, object]]) -> dict[str,
     return scores
 
 
-def _far_ends(ask: Ask, card: object) -> Counter[str | None]:
+def _far_ends(ask: NvmlAsk, card: object) -> Counter[str | None]:
     """Counts the active NVLinks of a card by the PCI address at their other end."""
     active = (link for link in range(_MAX_LINKS) if ask("nvmlDeviceGetNvLinkState", card, link) == 1)
     return Counter(address_of(ask("nvmlDeviceGetNvLinkRemotePciInfo", card, link)) for link in active)

@@ -24,13 +24,13 @@ _ATTEMPTS = 3
 _hanging: dict[str, _thread.LockType] = {}
 
 
-class Ask(Protocol):
+class NvmlAsk(Protocol):
     """Calls a function of NVML, and returns None if there is no answer."""
 
     def __call__(self, name: str, *arguments: object) -> object | None: ...
 
 
-def optionally(nvml: Nvml, work: Callable[[Ask], Answer]) -> Answer | None:
+def optionally(nvml: Nvml, work: Callable[[NvmlAsk], Answer]) -> Answer | None:
     """Returns the result of `work` in an open session; None if too many of its calls hang. `work` may be repeated."""
     for _ in range(_ATTEMPTS):
         if not _hangs("") and (attempt := _Attempt(nvml, work)).wait():
@@ -43,7 +43,7 @@ def _hangs(name: str) -> bool:
 
 
 class _Attempt(Generic[Answer]):
-    def __init__(self, nvml: Nvml, work: Callable[[Ask], Answer]) -> None:
+    def __init__(self, nvml: Nvml, work: Callable[[NvmlAsk], Answer]) -> None:
         self._nvml, self._work = nvml, work
         self._ended = _thread.allocate_lock()
         self._call = 0, ""
@@ -57,7 +57,7 @@ class _Attempt(Generic[Answer]):
             _thread.start_new_thread(self._run, ())
         except RuntimeError:
             return True
-        seen = None
+        seen = -1, ""
         while not self._ended.acquire(timeout=CALL_SECONDS):
             if seen == self._call:
                 self._is_abandoned = True

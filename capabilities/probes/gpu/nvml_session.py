@@ -19,9 +19,9 @@ from ..access.probe import ProbeRun
 from ..access.reader import MIB
 from ..host.memory import machine_memory_mb
 from ..host.system import architecture
-from .nvml_health import PROHIBITED, condition_of, fault_of, processes, utilisation
+from .nvml_health import BROKEN, condition_of, fault_of, processes, utilisation
 from .nvml_links import links_of
-from .nvml_optional import Ask, optionally
+from .nvml_optional import NvmlAsk, optionally
 from .nvml_values import address_of, field_of, numbers_of, text_of
 from .pci import numa_node
 from .visibility import selected
@@ -71,7 +71,7 @@ def uses(probe: ProbeRun) -> list[tuple[str, int | None, dict[int, int | None]]]
     """Returns the identity of each device in an open session, its utilisation, and the bytes of each process."""
     usable = [pair for device in _queried(probe, _count(probe) or 0) for pair in device.usable]
 
-    def read(ask: Ask) -> list[tuple[str, int | None, dict[int, int | None]]]:
+    def read(ask: NvmlAsk) -> list[tuple[str, int | None, dict[int, int | None]]]:
         return [(gpu.identity, utilisation(ask, handle), processes(ask, handle)[1]) for gpu, handle in usable]
 
     return optionally(probe.facades.nvml, read) or []
@@ -81,16 +81,16 @@ def _with_conditions(probe: ProbeRun, devices: "Sequence[_PhysicalGpu]", *, link
     """Returns the usable devices, each with its condition, its number for CUDA, and if asked for, its links."""
     usable = [pair for device in devices for pair in device.usable]
 
-    def read(ask: Ask) -> list[Condition]:
+    def read(ask: NvmlAsk) -> list[Condition]:
         faults = {device.index: fault_of(ask, device.handle) for device in devices if device.usable}
         return [condition_of(probe, ask, gpu, handle, faults[gpu.number]) for gpu, handle in usable]
 
     conditions = optionally(probe.facades.nvml, read) or [Condition()] * len(usable)
     cards = [(gpu, handle) for gpu, handle in usable if not gpu.mig]
     scores = (optionally(probe.facades.nvml, partial(links_of, cards=cards)) or {}) if links else None
-    # CUDA may skip a card that is lost or faulty, and counts a divided one in its own way.
+    # CUDA may skip a card that is lost or needs a reset, and counts a divided one in its own way.
     addresses = sorted({gpu.address for gpu, _ in cards if gpu.address})
-    is_certain = len(addresses) == len(devices) and all(each.fault in ("", PROHIBITED) for each in conditions)
+    is_certain = len(addresses) == len(devices) and BROKEN.isdisjoint(each.fault for each in conditions)
     return [
         attrs.evolve(
             gpu,

@@ -7,7 +7,7 @@ import urllib.request
 
 import pytest
 from fake_nvidia import EXCLUSIVE, HANGS, LOST, NO_FUNCTION, PROHIBITED, VERSION, FakeDriver, gpu
-from shoal.agent.cli.gpu_trial import _ask_runtime, _judged
+from shoal.agent.cli.commands.resources.gpu_trial import _ask_runtime, _judged
 
 
 def rows(agent):

@@ -198,7 +198,8 @@ def on_the_bus(*buses, **files):
     [
         ({}, [1, 2, 0]),
         ({"nvml:nvmlDeviceGetComputeMode(0)": 2}, [1, 2, 0]),
-        ({"nvml:nvmlDeviceGetRetiredPagesPendingStatus(0)": 1}, [None] * 3),
+        ({"nvml:nvmlDeviceGetRetiredPagesPendingStatus(0)": 1}, [1, 2, 0]),
+        ({"nvml:nvmlDeviceGetFieldValues(0,[230])": [{"nvmlReturn": 0, "value": {"uiVal": 1}}]}, [None] * 3),
         ({"nvml:nvmlDeviceGetName(0)": {"nvml_error": 15}}, [None] * 2),
         (card("0000:01:00.0", "0x10de", "nvidia"), [None] * 3),
         (card("0000:01:00.0", "0x10de", "vfio-pci"), [1, 2, 0]),

@@ -11,9 +11,9 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
 
-from ..client.client import Client
-from . import output
-from .output import Answer, TableRow
+from ....client.client import Client
+from ... import output
+from ...output import Answer, TableRow
 
 # Limit in seconds for a runtime to start. Without the persistence daemon, that takes several seconds for each card.
 _RUNTIME_SECONDS = 60.0
@@ -33,7 +33,7 @@ def trial(shoal: Client) -> Answer:
     """Returns the facts of the machine, and a finding for each of its GPUs."""
     node = shoal.show()
     machine = {"shoal": shoal.status()["version"]} | {key: node.labels[key] for key in _LABELS if key in node.labels}
-    rows = [
+    rows: list[TableRow] = [
         {"index": gpu["index"], "id": gpu["id"], "model": gpu["model"], "variables": {}, **_tried(shoal, gpu)}
         for gpu in shoal.call("gpus", {"node": node.node_id})["gpus"]
     ]

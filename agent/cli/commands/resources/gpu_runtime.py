@@ -21,7 +21,7 @@ class _CallFailed(Exception):
     pass
 
 
-class _Runtime:
+class _GpuLibrary:
     """CUDA's driver API or HIP, which names most functions alike."""
 
     def __init__(self, library: ctypes.CDLL, prefix: str) -> None:
@@ -62,7 +62,7 @@ class _Runtime:
         return None
 
 
-def _devices(runtime: _Runtime) -> list[dict[str, str | None]]:
+def _devices(runtime: _GpuLibrary) -> list[dict[str, str | None]]:
     runtime.call("Init", 0)
     count = runtime.number("DeviceGetCount" if runtime.prefix == "cu" else "GetDeviceCount")
     devices = [runtime.number("DeviceGet", ordinal) for ordinal in range(count)]
@@ -79,7 +79,7 @@ def ask(vendor: str) -> dict[str, Any]:
     prefix, names = ("hip", _HIP) if vendor == "amd" else ("cu", ("libcuda.so.1",))
     for name in names:
         try:
-            return {"devices": _devices(_Runtime(ctypes.CDLL(name), prefix))}
+            return {"devices": _devices(_GpuLibrary(ctypes.CDLL(name), prefix))}
         except OSError:
             continue
         except _CallFailed as failure:
