@@ -61,7 +61,9 @@ def members(agent):
     return agent.call("members", {"labels": True})["nodes"]
 
 
-@pytest.mark.parametrize("name", HOSTILE)
+@pytest.mark.parametrize(
+    "name", [*HOSTILE[::2], *(pytest.param(name, marks=pytest.mark.big) for name in HOSTILE[1::2])]
+)
 def test_such_a_member_is_shown_by_its_id(met, shoal, name):
     seed, _, bad = met(name)
     assert sorted(row["name"] for row in members(seed)) == ["", "good-one", "good-two"]
