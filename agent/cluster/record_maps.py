@@ -18,6 +18,7 @@ import attrs
 from ...capabilities.record.record import NodeCapabilities
 from ...capabilities.values.devices import DeviceGroup
 from ...capabilities.values.engines import Engines, ResidentModel, ServedModel, Server, StoredModel
+from ...capabilities.values.model_shape import ModelShape
 from ...placement.nodes.node_record import NodeRecord, NodeState, NodeVitals, Schedulable, ScheduleNote
 from ...placement.nodes.runtimes import Runtime
 from ...placement.resources.usage import Usage, usage_from_plain
@@ -101,9 +102,14 @@ def _engines_map(engines: Engines) -> PlainMap:
     return {**_to_map(engines), "models": models, "stored": stored, "servers": servers}
 
 
+def _stored_of(plain: Mapping[str, Any]) -> StoredModel:
+    shape = plain.get("shape")
+    return _from_map(StoredModel, plain, shape=shape and ModelShape(*shape[: len(ModelShape._fields)]))
+
+
 def _engines_of(plain: Mapping[str, Any]) -> Engines:
     models = tuple(_from_map(ResidentModel, model) for model in plain["models"])
-    stored = tuple(_from_map(StoredModel, model) for model in plain.get("stored", ()))
+    stored = tuple(map(_stored_of, plain.get("stored", ())))
     servers = tuple(
         _from_map(Server, server, models=tuple(_from_map(ServedModel, model) for model in server["models"]))
         for server in plain.get("servers", ())

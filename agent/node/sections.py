@@ -18,6 +18,7 @@ from ...capabilities.values.checks import Check, flag, integer, list_of, maybe, 
 from ...capabilities.values.engines import FIGURE_LIMIT, NEVER, Engines, ResidentModel, StoredModel
 from ...capabilities.values.errors import CapabilityError, ValueRefused
 from ...capabilities.values.values import INT_MAX, INT_MIN, CapValue, check_value
+from ...capabilities.values.model_shape import MAX_SUM, ModelShape
 from ...placement.experience.history import History, HistoryRefused, history_from_plain, history_to_plain
 from ...placement.nodes.node_record import USUAL_WEIGHT, Schedulable
 from ..config.node_name import is_name, is_node_id
@@ -357,14 +358,19 @@ _SCHEDULE = row_of(
 )
 _MODEL = row_of({"name": _TEXT, "engine": _TEXT, "vram_mb": maybe(_NUMBER), "expires_at": maybe(_NUMBER)})
 _FIGURE = maybe(integer(1, FIGURE_LIMIT))
+_SHAPE = row_of(dict.fromkeys(ModelShape._fields, integer(0, MAX_SUM)))
 _STORED_FIELDS = {
     "name": _TEXT,
     "engine": _TEXT,
     "size_mb": maybe(integer(0, FIGURE_LIMIT)),
     "quantisation": maybe(_TEXT),
     **dict.fromkeys(("parameters", "layers", "heads", "kv_heads", "key_length", "value_length", "context"), _FIGURE),
+    "shape": maybe(Check(lambda value, path: ModelShape(**_SHAPE(value, path)))),
+    "default_context": _FIGURE,
+    "cache_type": maybe(_TEXT),
+    "parallel": _FIGURE,
 }
-_STORED = row_of(_STORED_FIELDS)
+_STORED = row_of(_STORED_FIELDS, required=list(_STORED_FIELDS).index("shape"))
 _ENGINES = row_of(
     {
         "ollama_running": maybe(flag),

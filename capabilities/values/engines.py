@@ -8,6 +8,7 @@ import re
 import attrs
 
 from .engine_commands import LLAMA_SERVER as LLAMA_SERVER  # noqa: PLC0414 - other folders take it from here
+from .model_shape import ModelShape
 
 # Seconds for which an engine keeps an unused model loaded by default. Warmth is the remaining time divided by this.
 KEEP_ALIVE_SECONDS = 300.0
@@ -59,6 +60,7 @@ class StoredModel:
     """A model on the disk of an engine, with the figures that decide how much memory it needs; None is unknown.
 
     `size_mb`: its files. `key_length`, `value_length`: of one attention head. `context`: the most tokens that it takes.
+    `default_context`, `cache_type`, `parallel`: what its Modelfile or the server's variables set.
     """
 
     name: str
@@ -72,6 +74,10 @@ class StoredModel:
     key_length: int | None = None
     value_length: int | None = None
     context: int | None = None
+    shape: ModelShape | None = None
+    default_context: int | None = None
+    cache_type: str | None = None
+    parallel: int | None = None
 
 
 @attrs.frozen(kw_only=True)

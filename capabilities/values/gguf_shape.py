@@ -1,98 +1,96 @@
 """Computes a `ModelShape` from the keys of a GGUF header, by the rules with which llama.cpp sizes its cache.
 
-The keys come from a file, or from ollama's `model_info`. They are not trusted: one of the wrong type counts as absent.
+The keys come from a file, or from ollama's `model_info`.
 """
 
-from collections.abc import Mapping
-from typing import cast
+from collections.abc import Iterator, Mapping
 
-from .model_shape import Layer, ModelShape, stacked
+from .model_shape import MAX_LAYERS, Figures, Layer, ModelShape, compressed_layers, mamba_state, stacked
 
-# Limits far above any model's figures. They keep the products below `FIGURE_LIMIT`.
-MAX_LAYERS = 1 << 10
-_MAX_FIGURE = 1 << 24
-_MAX_SUM = 1 << 48
-
-# Every nth layer of these architectures sees the whole context, and the others slide. Their files need not say so.
+# What llama.cpp knows by the name of an architecture, so that its files need not say it.
+# Every nth layer sees the whole context, and the others slide. With 0, all slide.
 _PERIODS = {
-    "gemma2": 2, "gemma3": 6, "gemma3n": 5, "gemma4": 6, "gemma-embedding": 6, "gpt-oss": 2, "gptoss": 2, "cohere2": 4,
-    "llama4": 4, "exaone4": 4, "exaone-moe": 4, "olmo2": 4, "olmo3": 4, "afmoe": 4, "plamo3": 8, "smallthinker": 4,
+    "afmoe": 4, "cohere2": 4, "deepseek4": 0, "exaone-moe": 4, "exaone4": 4, "gemma2": 2, "gemma3": 6, "gemma3n": 5,
+    "gemma4": 6, "gpt-oss": 2, "laguna": 4, "llama4": 4, "olmo2": 4, "plamo3": 8, "smallthinker": 4,
+    "gptoss": 2, "olmo3": 4,  # ollama's names
 }  # fmt: skip
-# The windows of architectures whose files need not give one.
 _WINDOWS = {"gemma2": 4096, "llama4": 8192}
+# Every nth layer has attention, and the others are recurrent.
+_INTERVALS = {"qwen3next": 4, "qwen35": 4, "qwen35moe": 4}
+# Each layer has both attention and a state.
+_PARALLEL_HYBRID = "falcon-h1"
+# Only this many layers have a cache, and the later ones use theirs.
+_CACHING_LAYERS = {"gemma3n": 20}
 
 
-class _Keys:
-    """The keys of one architecture, without its name in front."""
-
-    def __init__(self, header: Mapping[str, object]) -> None:
-        self._header = header
-        architecture = header.get("general.architecture")
-        self.architecture = architecture if isinstance(architecture, str) else ""
-
-    def has(self, key: str) -> bool:
-        return f"{self.architecture}.{key}" in self._header
-
-    def each(self, key: str) -> list[int]:
-        """Returns the value for each layer; empty unless the key has such a list."""
-        value = self._header.get(f"{self.architecture}.{key}")
-        items = cast("list[object]", value) if isinstance(value, (list, tuple)) else []
-        numbers = [int(item) for item in items if isinstance(item, int) and 0 <= item <= _MAX_FIGURE]
-        return numbers if len(numbers) == len(items) else []
-
-    def one(self, key: str, default: int = 0) -> int:
-        value = self._header.get(f"{self.architecture}.{key}")
-        return value if type(value) is int and 0 <= value <= _MAX_FIGURE else default
-
-    def by_layer(self, key: str, layers: int, default: int = 0) -> list[int]:
-        each = self.each(key)
-        return [each[at % len(each)] for at in range(layers)] if each else [self.one(key, default)] * layers
+def own_keys(header: Mapping[str, object]) -> Figures:
+    """Returns the keys of the model's architecture, without its name in front."""
+    prefix = f"{header.get('general.architecture')}."
+    return Figures({key.removeprefix(prefix): value for key, value in header.items() if key.startswith(prefix)})
 
 
 def shape_from_gguf(header: Mapping[str, object], vocabulary: int = 0) -> ModelShape | None:
-    """Returns the shape; None if the keys do not give it. `vocabulary`: the number of tokens, if the caller knows it."""
-    keys = _Keys(header)
+    """Returns the shape; None if the keys do not give it. `vocabulary`: the number of tokens, if known."""
+    keys, architecture = own_keys(header), str(header.get("general.architecture"))
     count, width = keys.one("block_count"), keys.one("embedding_length")
-    if not 0 < count <= MAX_LAYERS:
+    if keys.values.get("attention.causal") is False:
+        return ModelShape()
+    # ollama leaves out the items of a list. The heads of attention would be no substitute for them.
+    is_cut = "attention.head_count_kv" in keys.values and keys.values["attention.head_count_kv"] in (None, [])
+    if is_cut or not 0 < count <= MAX_LAYERS:
         return None
+    return stacked(
+        _layers(keys, architecture, count),
+        heads=max(keys.by_layer("attention.head_count", count)),
+        window=keys.one("attention.sliding_window", default=_WINDOWS.get(architecture, 0)),
+        width=width,
+        vocabulary=keys.one("vocab_size") or vocabulary,
+    )
+
+
+def _layers(keys: Figures, architecture: str, count: int) -> Iterator[Layer]:
     heads = max(keys.by_layer("attention.head_count", count))
-    window = keys.one("attention.sliding_window", _WINDOWS.get(keys.architecture, 0))
-    layers = _layers(keys, count, heads, width)
-    shape = stacked(layers, heads=heads, window=window, width=width, vocabulary=keys.one("vocab_size", vocabulary))
-    return shape if 0 < shape.keys + shape.window_keys + shape.state and max(shape) <= _MAX_SUM else None
-
-
-def _layers(keys: _Keys, count: int, heads: int, width: int) -> list[Layer]:
-    # ollama reports null for a long list. The heads of attention would be no substitute for it.
-    if keys.has("attention.head_count_kv") and not any(keys.by_layer("attention.head_count_kv", count, -1)[0] + 1 for _ in (0,)):
-        return []
     kv_heads = keys.by_layer("attention.head_count_kv", count, heads)
-    key = keys.one("attention.key_length") or (width // heads if heads else 0)
+    key = keys.one("attention.key_length") or (keys.one("embedding_length") // heads if heads else 0)
     value = keys.one("attention.value_length") or key
-    if keys.has("attention.key_length_mla"):
+    ratios, index = keys.each("attention.compress_ratios")[:count], keys.one("attention.indexer.key_length")
+    if ratios or keys.one("attention.key_length_mla"):  # the one latent vector of a token is cached as its key
         value = 0
-    state, interval = _state(keys), keys.one("full_attention_interval")
-    layers: list[Layer] = []
-    for at, slides in enumerate(_sliding(keys, count)):
-        cached = 0 if interval and (at + 1) % interval else kv_heads[at]
-        if not cached:
-            layers.append(Layer(state=state))
-        elif slides:
-            lengths = keys.one("attention.key_length_swa", key), keys.one("attention.value_length_swa", value)
-            layers.append(Layer(cached * lengths[0], cached * lengths[1], slides=True))
-        else:
-            layers.append(Layer(cached * key, cached * value))
-    return layers
+    yield from compressed_layers(ratios, key, index)
+    lengths = {
+        False: (key, value),
+        True: (keys.one("attention.key_length_swa") or key, keys.one("attention.value_length_swa") or value),
+    }
+    state, sliding = _state(keys, heads), _sliding(keys, architecture, count)
+    interval = keys.one("full_attention_interval") or _INTERVALS.get(architecture, 1)
+    # In Nemotron H, a layer with a feed-forward block has nothing else.
+    is_stateless = keys.by_layer("feed_forward_length", count) if architecture.startswith("nemotron_h") else [0] * count
+    own = count - keys.one("attention.shared_kv_layers") - keys.one("nextn_predict_layers")
+    for at in range(min(count, _CACHING_LAYERS.get(architecture, own))):
+        if kv_heads[at] and (at + 1) % interval == 0:
+            key, value = lengths[sliding[at]]
+            yield Layer(kv_heads[at] * key + (0 if ratios else index), kv_heads[at] * value, sliding[at])
+            if architecture == _PARALLEL_HYBRID:
+                yield Layer(state=state)
+        elif not is_stateless[at]:
+            yield Layer(state=state)
 
 
-def _sliding(keys: _Keys, count: int) -> list[bool]:
+def _sliding(keys: Figures, architecture: str, count: int) -> list[bool]:
     pattern = "attention.sliding_window_pattern"
     if keys.each(pattern):
         return [bool(slides) for slides in keys.by_layer(pattern, count)]
-    period = keys.one(pattern) or _PERIODS.get(keys.architecture, 1)
-    return [bool((at + 1) % period) for at in range(count)]
+    period = keys.one(pattern, default=_PERIODS.get(architecture, 1))
+    return [not period or (at + 1) % period > 0 for at in range(count)]
 
 
-def _state(keys: _Keys) -> int:
-    inner, size = keys.one("ssm.inner_size"), keys.one("ssm.state_size")
-    return size * inner + max(0, keys.one("ssm.conv_kernel") - 1) * (inner + 2 * keys.one("ssm.group_count") * size)
+def _state(keys: Figures, heads: int) -> int:
+    """Returns the state of one recurrent layer."""
+    width, kernel = keys.one("embedding_length"), keys.one("ssm.conv_kernel")
+    if size := keys.one("wkv.head_size"):
+        return width * (size + keys.one("token_shift_count", default=2))
+    if size := keys.one("shortconv.l_cache"):
+        return width * (size - 1)
+    if size := keys.one("kda.head_dim"):
+        return mamba_state(heads * size, size, heads, kernel)
+    return mamba_state(keys.one("ssm.inner_size"), keys.one("ssm.state_size"), keys.one("ssm.group_count"), kernel)

@@ -4,12 +4,17 @@ A model is a stack of layers of several kinds, and the shape has their sums. `gg
 client from `config.json`; `placement/models/need` computes the memory.
 """
 
-from collections.abc import Iterable
-from typing import NamedTuple
+from collections.abc import Iterable, Mapping
+from typing import NamedTuple, cast
+
+# Limits far above any model's figures. A larger one is damage, and counts as unknown.
+MAX_LAYERS = 1 << 10
+MAX_SUM = 1 << 48
+_MAX_DIMENSION = 1 << 24
 
 
 class ModelShape(NamedTuple):
-    """Each figure is an int from 0 to `FIGURE_LIMIT`, and 0 is none or unknown. Later releases may append fields.
+    """Each figure is from 0 to `MAX_SUM`, and 0 is none or unknown. Later releases may append fields.
 
     `keys`, `values`: the numbers that one token adds to the cache, in all layers that see the whole context.
     `window_keys`, `window_values`: the same in the layers that see only the last `window` tokens.
@@ -27,6 +32,11 @@ class ModelShape(NamedTuple):
     width: int = 0
     vocabulary: int = 0
 
+    @property
+    def has_cache(self) -> bool:
+        """False for a model that generates no text, such as one for images, speech or embeddings."""
+        return bool(self.keys or self.window_keys or self.state)
+
 
 class Layer(NamedTuple):
     """The numbers that one layer caches for each token, and for each sequence."""
@@ -37,12 +47,12 @@ class Layer(NamedTuple):
     state: int = 0
 
 
-def stacked(layers: Iterable[Layer], *, heads: int, window: int, width: int, vocabulary: int) -> ModelShape:
-    """Returns the shape of these layers. Without a `window`, those that slide see the whole context."""
+def stacked(layers: Iterable[Layer], *, heads: int, window: int, width: int, vocabulary: int) -> ModelShape | None:
+    """Returns the shape of these layers; None if they cache nothing or too much. Only with a `window` can any slide."""
     every = list(layers)
     sliding = [layer for layer in every if layer.slides and window]
     window_keys, window_values = sum(layer.keys for layer in sliding), sum(layer.values for layer in sliding)
-    return ModelShape(
+    shape = ModelShape(
         heads=heads,
         keys=sum(layer.keys for layer in every) - window_keys,
         values=sum(layer.values for layer in every) - window_values,
@@ -53,9 +63,51 @@ def stacked(layers: Iterable[Layer], *, heads: int, window: int, width: int, voc
         width=width,
         vocabulary=vocabulary,
     )
+    return shape if shape.has_cache and max(shape) <= MAX_SUM else None
 
 
 def uniform_shape(layers: int, heads: int, kv_heads: int, key_length: int = 128, value_length: int = 0) -> ModelShape:
     """Returns the shape of a model whose layers all see the whole context."""
     cached = layers * kv_heads
     return ModelShape(heads, cached * key_length, cached * (value_length or key_length))
+
+
+def compressed_layers(ratios: Iterable[int], length: int, index_length: int) -> list[Layer]:
+    """Returns the caches that DeepSeek V4 has beside its window: one entry for each `ratio` tokens of a layer."""
+    return [Layer((length + index_length * (ratio == 4)) // ratio) for ratio in ratios if ratio]
+
+
+def mamba_state(inner: int, size: int, groups: int, kernel: int) -> int:
+    """Returns the state of a layer of Mamba or of linear attention, with that of its convolution."""
+    return inner * size + max(0, kernel - 1) * (inner + 2 * groups * size)
+
+
+class Figures:
+    """Reads numbers from the keys of a file that is not trusted. A value of the wrong type counts as absent."""
+
+    def __init__(self, values: Mapping[str, object]) -> None:
+        self.values = values
+
+    def one(self, *keys: str, default: int = 0) -> int:
+        """Returns the number under the first key that has one."""
+        return next((number for key in keys if (number := _number(self.values.get(key))) is not None), default)
+
+    def items(self, key: str) -> list[object]:
+        """Returns the list under the key, up to `MAX_LAYERS` items; empty if there is none."""
+        value = self.values.get(key)
+        return list(cast("list[object]", value)[:MAX_LAYERS]) if isinstance(value, (list, tuple)) else []
+
+    def each(self, key: str) -> list[int]:
+        """Returns the numbers or flags under the key; empty unless it has a list of only those."""
+        numbers = [_number(int(item) if isinstance(item, bool) else item) for item in self.items(key)]
+        return [] if None in numbers else cast("list[int]", numbers)
+
+    def by_layer(self, key: str, layers: int, default: int = 0) -> list[int]:
+        """Returns a number for each layer, whether the key has one for all or a list."""
+        each = self.each(key) or [self.one(key, default=default)]
+        return [each[at % len(each)] for at in range(layers)]
+
+
+def _number(value: object) -> int | None:
+    is_number = isinstance(value, (int, float)) and not isinstance(value, bool)
+    return int(value) if is_number and 0 <= value <= _MAX_DIMENSION else None

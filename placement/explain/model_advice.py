@@ -10,20 +10,32 @@ from collections.abc import Iterable, Iterator, Sequence
 
 import attrs
 
-from ..models.model import Model, Tuning
-from ..models.need import BITS, USUAL_CONTEXT, assumptions, bits_of, need_of, parameters_of
+from ..models.defaults import VLLM_FRACTION, default_text, depends_on_node, how_to_set, shorter_contexts
+from ..models.model import Engine, Model, Tuning
+from ..models.need import (
+    BITS,
+    assumptions,
+    bits_of,
+    context_of,
+    has_cache,
+    need_of,
+    own_context,
+    parameters_of,
+    tokens_text,
+)
 from ..models.ways import Speed, Way, WayKind
 from ..nodes.facts import NodeFacts
 from ..request.task import Task
-from ..resources.demand import gib
+from ..resources.demand import gib, units
 from ..rules.filter import reasons_against
-from ..rules.running import Readiness, load_of, readiness, served_key, way_when_idle
+from ..rules.running import Readiness, load_of, readiness, served_key, way_on, way_when_idle
 from ..rules.select import Decision
 from .feasibility import can_pass
 from .wording import SIZE_ADVICE
 
 # The quantisations to suggest, largest first: those that most models are published in.
 _COMMON = ("Q8_0", "Q6_K", "Q5_K_M", "Q4_K_M", "Q3_K_M", "Q2_K")
+_COMMON_OF_VLLM = ("FP8", "AWQ")
 _LEAST_CONTEXT = 2048
 # Limit of the nodes on which smaller forms are tried. Those with the most room are taken.
 _MAX_TRIED = 16
@@ -41,11 +53,66 @@ def need_text(decision: Decision) -> str:
     model, node = decision.situation.task.model, decision.node
     if model is None or not model.has_size:
         return ""
-    text = f"needs {gib(need_of(model).total_mb)} ({assumptions(model)})"
-    if node is None or (way := decision.situation.way_on(node)) is None:
+    way = None if node is None else decision.situation.way_on(node)
+    text = f"needs {_amount(model, way)}"
+    if node is None or way is None:
         return text
     ready = _READY.get(readiness(node, served_key(model)), "")
-    return f"{text}; fits {_where(way)}{ready}{_only_busy(decision, way.kind.speed)}"
+    return "; ".join(
+        filter(None, (f"{text}; fits {_where(way)}{ready}{_only_busy(decision, way.kind.speed)}", advice(decision)))
+    )
+
+
+def as_run(model: Model, way: Way | None) -> Model:
+    """Returns the model with the context and the settings that its engine has on the way's node."""
+    return model if way is None or way.model is None else way.model
+
+
+def assumed(model: Model, running: Model) -> str:
+    return assumptions(running, default_text(model, context_of(running)))
+
+
+def _amount(model: Model, way: Way | None) -> str:
+    running = as_run(model, way)
+    return f"{gib(need_of(running).total_mb)} ({assumed(model, running)})"
+
+
+def advice(decision: Decision) -> str:
+    """Says how the engine must be started to run as chosen, or to run better; empty if its defaults will do."""
+    task, node = decision.situation.task, decision.node
+    way = None if node is None else decision.situation.way_on(node)
+    if task.model is None or task.model.engine is None or task.model.tuning or node is None or way is None:
+        return ""
+    parts = (_for_vllm(task.model, task, way), _shorter_context(task.model, task, node, way))
+    return "; ".join(filter(None, parts))
+
+
+def _for_vllm(model: Model, task: Task, way: Way) -> str:
+    if model.engine is not Engine.VLLM or way.kind is WayKind.CPU:
+        return ""
+    count = way.demand.gpu_count
+    if count > 1 and not (task.demand and task.demand.gpu_count):
+        # Tensor parallelism must divide the heads, which a power of two nearly always does.
+        return f"pass --{'pipeline' if count & (count - 1) else 'tensor'}-parallel-size {count}"
+    if way.demand.is_share and not model.gpu_fraction:
+        limit = f" {units(way.demand.gpu_milli)}" if way.demand.gpu_milli else ""
+        return f"vLLM takes {VLLM_FRACTION:.0%} of the GPU or more, unless you pass --gpu-memory-utilization{limit}"
+    return ""
+
+
+def _shorter_context(model: Model, task: Task, node: NodeFacts, way: Way) -> str:
+    """Names the longest context with which the node has a better way than with the engine's default."""
+    if model.context or way.kind in (WayKind.ONE_GPU, WayKind.UNIFIED) or not has_cache(model):
+        return ""
+    running = as_run(model, way)
+    for context in shorter_contexts(context_of(running), _LEAST_CONTEXT):
+        shorter = attrs.evolve(task, model=attrs.evolve(model, context=context))
+        load = load_of(shorter)
+        better = None if load is None else way_on(node, shorter, load)
+        if better is not None and better.kind.speed is Speed.GPU and better.kind is not way.kind:
+            setting = how_to_set(attrs.evolve(model, context=context))
+            return f"with {tokens_text(context)} context it would be {_where(better)}: {setting}"
+    return ""
 
 
 def _only_busy(decision: Decision, speed: Speed) -> str:
@@ -94,7 +161,7 @@ def model_hints(decision: Decision) -> Iterator[str]:
     model = task.model
     changes = [_methods(model)] if model.tuning else [_quantisations(model), _contexts(model), _flash(model)]
     hints = [hint for forms in changes if (hint := _first_that_fits(forms, task, nodes))]
-    if not hints and model.tuning is None:
+    if not hints and model.tuning is None and has_cache(model):
         hints = [_first_that_fits(_quantisations(attrs.evolve(model, context=_LEAST_CONTEXT)), task, nodes)]
     yield from filter(None, hints)
 
@@ -102,22 +169,23 @@ def model_hints(decision: Decision) -> Iterator[str]:
 def _first_that_fits(forms: Iterable[Model], task: Task, nodes: Sequence[NodeFacts]) -> str:
     for form in forms:
         load = load_of(attrs.evolve(task, model=form))
+        is_shortened = task.model is not None and form.context != task.model.context
+        setting = f"; {how_to_set(form)}" if form.engine and is_shortened else ""
         if ways := [(way, node) for node in nodes if load is not None and (way := way_when_idle(node, task, load))]:
             way, node = _best(ways)
-            return f"{node.name} could take {gib(need_of(form).total_mb)} ({assumptions(form)}), {_where(way)}"
+            return f"{node.name} could take {_amount(form, way)}, {_where(way)}{setting}"
     return ""
 
 
 def _quantisations(model: Model) -> Iterator[Model]:
-    for name in _COMMON:
+    for name in (_COMMON_OF_VLLM if model.engine is Engine.VLLM else _COMMON) if has_cache(model) else ():
         if BITS[name] < bits_of(model) and name != model.quantisation:
-            yield attrs.evolve(model, quantisation=name, weights_mb=0, parameters=parameters_of(model))
+            yield attrs.evolve(model, quantisation=name, bits=0, weights_mb=0, parameters=parameters_of(model))
 
 
 def _contexts(model: Model) -> Iterator[Model]:
-    context = 1 << ((model.context or USUAL_CONTEXT) - 1).bit_length()
-    while (context := context // 2) >= _LEAST_CONTEXT:
-        yield attrs.evolve(model, context=context)
+    longest = own_context(model) if depends_on_node(model) else context_of(model)
+    return (attrs.evolve(model, context=context) for context in shorter_contexts(longest, _LEAST_CONTEXT))
 
 
 def _flash(model: Model) -> Iterator[Model]:

@@ -7,20 +7,21 @@ Used by `placing`.
 
 from __future__ import annotations
 
+from collections import defaultdict
 from collections.abc import Iterator, Mapping, Sequence
 from functools import cached_property
 from typing import Any
 
 from ...capabilities.values.devices import DeviceGroup
 from ...capabilities.values.engines import StoredModel
-from ..models.ways import WayKind
+from ..models.ways import Load, WayKind
 from ..nodes.facts import NodeFacts
 from ..nodes.inventory import inventory_of
 from ..nodes.node_record import NodeRecord
 from ..resources.binding import binding_of, gpus_implied
 from ..rules.merit import Grade, NeedScorer
 from ..rules.rank_keys import RankKey
-from ..rules.running import ENGINES, Readiness, loaded_on, preferred_vendors, served_key, stored_on
+from ..rules.running import ENGINES, Readiness, as_configured, loaded_on, preferred_vendors, served_key, stored_on
 from ..rules.situation import Situation
 from .bits import grouped, mask_of, union
 from .candidates import Candidates
@@ -45,7 +46,23 @@ class Suited:
         self._grades: Mapping[Grade, int] = {}
         if situation.load is not None:
             self._special |= self._bound() | among & candidates.needing_less(situation.task)
-            self._grades = graded(index, candidates, situation.load, among)
+            self._grades = self._graded(situation.load)
+
+    def _graded(self, load: Load) -> Mapping[Grade, int]:
+        """Grades the nodes. Those whose ollama has settings for the model are graded with these."""
+        loads: defaultdict[Load, int] = defaultdict(int)
+        if load.model is not None:
+            for stored, nodes in _by_stored(self._index, self._key):
+                loads[as_configured(load, stored)] |= nodes & self._among
+        loads.pop(load, None)
+        if not loads:
+            return graded(self._index, self._candidates, load, self._among)
+        loads[load] = self._among & ~union(loads.values())
+        grades: defaultdict[Grade, int] = defaultdict(int)
+        for each, among in loads.items():
+            for grade, nodes in graded(self._index, self._candidates, each, among).items():
+                grades[grade] |= nodes & among
+        return grades
 
     def _with_model(self, how: Readiness) -> int:
         if not self._key:
@@ -157,10 +174,14 @@ def _hardware(record: NodeRecord) -> tuple[tuple[DeviceGroup, ...], int] | None:
 
 def stored_in(index: Index, key: str) -> Iterator[StoredModel]:
     """Yields the models with this `model_key` that living nodes have on disk."""
+    return (stored for stored, _ in _by_stored(index, key))
+
+
+def _by_stored(index: Index, key: str) -> Iterator[tuple[StoredModel, int]]:
     holders = index.where(index.present, "has_models", _has_models)
     for stored, nodes in index.grouped(holders, (StoredModel, key), lambda record: stored_on(record, key)).items():
         if stored is not None and nodes & holders:
-            yield stored
+            yield stored, nodes & holders
 
 
 def _has_models(record: NodeRecord) -> bool:

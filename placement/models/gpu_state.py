@@ -47,6 +47,15 @@ class GpuState:
         return len(self.usable) > 1 and not self.is_basic and len(kinds) == 1 and not kinds.pop()[1]
 
     @functools.cached_property
+    def memory_mb(self) -> int:
+        """The memory of all GPUs that run models."""
+        return sum(gpu.memory_mb for gpu in self.usable)
+
+    @functools.cached_property
+    def most_free_mb(self) -> int:
+        return max(map(_free_mb, self.usable), default=0)
+
+    @functools.cached_property
     def singles(self) -> tuple[tuple[int, GpuState], ...]:
         """The free MiB of each GPU and the state of it alone, in the order in which `fit` tries them for a share."""
         gpus = dict.fromkeys(gpu._replace(number=0) for gpu in sorted(self.usable, key=share_order))
@@ -55,7 +64,7 @@ class GpuState:
     @functools.cached_property
     def roomiest(self) -> GpuState:
         """The state of the GPUs that a model gets if none holds it alone: the free ones, or that with most room."""
-        least = stepped(max(map(_free_mb, self.usable)))
+        least = stepped(self.most_free_mb)
         return _numbered((gpu for gpu in self.usable if gpu.is_free or _free_mb(gpu) >= least > 0), self.is_basic)
 
 

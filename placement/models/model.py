@@ -12,6 +12,7 @@ from typing import NamedTuple
 import attrs
 
 from ...capabilities.values.engines import StoredModel
+from ...capabilities.values.model_shape import ModelShape
 
 _NOT_IN_KEY = re.compile(r"^.*/|:latest$|\.gguf$|[-_: ]")
 
@@ -39,8 +40,8 @@ CACHE_BITS = {
 """Bits of one number in each type of cache, with its share of the block's scale."""
 
 
-class ModelShape(NamedTuple):
-    """The dimensions of attention. They decide how much memory a token of context takes."""
+class Attention(NamedTuple):
+    """The dimensions of a model whose layers are all alike. A `ModelShape` says more, and wins."""
 
     layers: int
     heads: int
@@ -62,7 +63,12 @@ class Model:
     active_parameters: int = 0
     weights_mb: int = 0
     quantisation: str = ""
+    bits: float = 0.0
+    """For each weight on average, where only some of them are quantised."""
+    attention: Attention | None = None
     shape: ModelShape | None = None
+    max_context: int = 0
+    """The model's own context: the most that it was trained for."""
     context: int = 0
     tuning: Tuning | None = None
     is_given: bool = True
@@ -76,6 +82,8 @@ class Model:
     """The sequences that are served at once. In ollama each has the whole `context`; in other engines they share it."""
     gpu_fraction: float = 0.0
     """The part of each GPU to which vLLM is limited; 0 if its command sets none."""
+    replicas: int = 1
+    """The copies among which the task's GPUs are divided. Each needs all weights."""
 
     @property
     def has_size(self) -> bool:
@@ -84,22 +92,27 @@ class Model:
     def as_stored(self, stored: StoredModel) -> Model:
         """Returns the model with the figures that an engine reports of it."""
         dimensions = (stored.layers, stored.heads, stored.kv_heads, stored.key_length, stored.value_length)
-        return attrs.evolve(
+        shaped = attrs.evolve(
             self,
             parameters=stored.parameters or self.parameters,
-            weights_mb=stored.size_mb or 0,
-            quantisation=stored.quantisation or self.quantisation,
-            shape=shape_of(*dimensions),
+            attention=attention_of(*dimensions),
+            shape=stored.shape,
+            max_context=stored.context or 0,
+        )
+        if self.engine is Engine.VLLM:  # it loads other files of the same model
+            return shaped
+        return attrs.evolve(
+            shaped, weights_mb=stored.size_mb or 0, quantisation=stored.quantisation or self.quantisation
         )
 
 
-def shape_of(*dimensions: int | None) -> ModelShape | None:
-    """Returns the shape with these fields; None if layers, heads or KV heads are unknown."""
+def attention_of(*dimensions: int | None) -> Attention | None:
+    """Returns the attention with these fields; None if layers, heads or KV heads are unknown."""
     layers, heads, kv_heads, key_length, value_length = dimensions
     if not (layers and heads and kv_heads):
         return None
-    shape = ModelShape(layers, heads, kv_heads)
-    return shape._replace(key_length=key_length, value_length=value_length or key_length) if key_length else shape
+    usual = Attention(layers, heads, kv_heads)
+    return usual._replace(key_length=key_length, value_length=value_length or key_length) if key_length else usual
 
 
 def model_key(name: str) -> str:

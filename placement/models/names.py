@@ -1,6 +1,6 @@
 """Reads a model from its name (`llama3.3:70b-instruct-q8_0`).
 
-Only the conventions of names are known here, and no list of models: an engine that has the model gives better figures.
+Only the conventions of names are known here. An engine that has the model gives better figures.
 Used by `request/model_words` and `wire/model_fields`.
 """
 
@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import re
 
+from .families import family_of
 from .model import Model
 from .need import BILLION, BITS
 
@@ -24,6 +25,8 @@ _SCALES = {"m": 10**6, "b": BILLION, "t": 1000 * BILLION}
 _UNSHARED = 0.82
 # Llama 4 is named by its experts and its active parameters, from which the total does not follow.
 _TOTALS = {(16, 17 * BILLION): 109 * BILLION, (128, 17 * BILLION): 400 * BILLION}
+# Gemma's `e2b` and `e4b` leave out tables of embeddings of about this size.
+_UNCOUNTED = 3_500_000_000
 
 _QUANTISATION = re.compile(
     rf"(?<![a-z0-9])(i?q[1-8](?:_[a-z0-9]{{1,3}}){{0,2}}|(?:b?f|fp)(?:16|32)|(?:mx|nv)?fp[48]|awq|gptq|(?:int|nf)[48]"
@@ -46,7 +49,8 @@ def model_named(name: str) -> Model:
     parameters, active = _size(text)
     # A repository of Hugging Face has 16-bit weights unless its name says otherwise. A tag or GGUF file has not.
     is_repository = "/" in name and ":" not in name and "gguf" not in name.lower()
-    quantisation = quantisation_in(text) or ("BF16" if is_repository else "")
+    family = family_of(name, parameters / BILLION)
+    quantisation = quantisation_in(text) or family.quantisation or ("BF16" if is_repository else "")
     return Model(name=name, parameters=parameters, active_parameters=active, quantisation=quantisation)
 
 
@@ -61,6 +65,8 @@ def _size(name: str) -> tuple[int, int]:
     if experts := size[1] or next(iter(_EXPERTS.findall(name)), None):
         total = round(max(1, int(experts) * _UNSHARED) * parameters)
         return _TOTALS.get((int(experts), parameters), total), parameters
+    if size[0].startswith("e"):
+        return parameters + _UNCOUNTED, parameters
     active = _ACTIVE.search(name)
     return parameters, round(float(active[1]) * BILLION) if active else 0
 

@@ -1,6 +1,6 @@
 """The memory that a model needs: weights + KV cache + scratch, or the published need of fine-tuning.
 
-The formula is that of llama.cpp with a 16-bit cache. It errs on the high side for models with sliding-window attention.
+The formula is that of llama.cpp, summed over the kinds of layers.
 Used by `ways` and by explanations.
 """
 
@@ -10,14 +10,18 @@ import functools
 import math
 from typing import NamedTuple
 
-from .model import Model, ModelShape, Tuning
+from ...capabilities.values.model_shape import ModelShape, uniform_shape
+from .families import Family, family_of, usual_shape
+from .model import CACHE_BITS, Engine, Model, Tuning
 
 BILLION = 10**9
 _MIB = 1 << 20
 
-# The defaults of ollama.
+# What is assumed when no engine is named.
 USUAL_QUANTISATION = "Q4_K_M"
 USUAL_CONTEXT = 4096
+# Assumed where the model's own context is unknown. Few of today's models have less.
+_USUAL_OWN_CONTEXT = 32768
 
 BITS = {
     # Measured on Llama 3.1 8B, in the README of llama.cpp's quantize tool.
@@ -33,25 +37,16 @@ BITS = {
 }  # fmt: skip
 """Bits per weight of each quantisation."""
 
-# Usual shapes, each for models of up to this many billion parameters. They are those of the Llama, Qwen and Mistral
-# models of that size.
-_SHAPES = (
-    (2, ModelShape(16, 32, 8, 64, 64)),
-    (5, ModelShape(28, 24, 8)),
-    (10, ModelShape(32, 32, 8)),
-    (16, ModelShape(48, 40, 8)),
-    (25, ModelShape(40, 32, 8)),
-    (50, ModelShape(64, 40, 8)),
-    (100, ModelShape(80, 64, 8)),
-    (250, ModelShape(88, 96, 8)),
-    (math.inf, ModelShape(126, 128, 8)),
-)
-# Qwen's 7B, and the many models that are distilled into it, have less than half the cache of other models of that size.
-_QWEN_7B = ModelShape(28, 28, 4)
-
-# Tokens that are computed at once. Without flash attention, their scores against the whole context are kept.
+# Tokens that are computed at once, and the step in which a window's cache grows.
 _BATCH = 512
-_FLASH_SCRATCH_MB = 512
+_PADDING = 256
+# llama-server has this many slots unless it is told a number.
+_SLOTS = 4
+_USUAL_VOCABULARY = 128_000
+# An allowance for vLLM's larger batches and CUDA graphs. It measures them only when it starts.
+_VLLM_SCRATCH_MB = 1536
+# An allowance for a model without a cache, whose activations depend on its input: MiB, and a part of the weights.
+_OTHER_SCRATCH_MB, _OTHER_SCRATCH_PART = 512, 1 / 8
 
 # GB for fine-tuning Llama 3.1 8B and 70B, from Hugging Face's blog. Sizes between them are interpolated, and others
 # are in proportion to the nearer one.
@@ -82,32 +77,83 @@ def need_of(model: Model) -> Need:
     """Returns the need of a model that has a size."""
     if model.tuning is not None:
         return Need(_tuning_mb(parameters_of(model), model.tuning))
-    shape, context = model.shape or _usual_shape(model), model.context or USUAL_CONTEXT
-    cache = shape.layers * shape.kv_heads * (shape.key_length + shape.value_length) * context * 2
-    return Need(
-        model.weights_mb or _mebibytes(model.parameters * bits_of(model) / 8),
-        _mebibytes(cache),
-        min(_FLASH_SCRATCH_MB if model.flash_attention else 1 << 62, _mebibytes(context * _BATCH * shape.heads * 4)),
-    )
+    weights_mb, shape = model.weights_mb or _mebibytes(model.parameters * bits_of(model) / 8), _shape_of(model)
+    if not shape.has_cache:
+        return Need(weights_mb, 0, _OTHER_SCRATCH_MB + round(weights_mb * _OTHER_SCRATCH_PART))
+    return Need(weights_mb, _mebibytes(_cache(model, shape)), _scratch_mb(model, shape))
+
+
+def _cache(model: Model, shape: ModelShape) -> float:
+    """Returns the bytes of the cache."""
+    context, sequences = context_of(model), model.parallel or 1
+    if model.engine is Engine.OLLAMA:
+        context *= sequences
+    elif model.engine is Engine.LLAMA_CPP:
+        sequences = model.parallel or _SLOTS
+    else:  # vLLM starts if one sequence fits, and queues the others
+        sequences = 1
+    window = min(context, shape.window * sequences + _BATCH)
+    window += -window % _PADDING
+    keys = (shape.keys * context + shape.window_keys * window) * CACHE_BITS[model.key_type or "f16"]
+    values = (shape.values * context + shape.window_values * window) * CACHE_BITS[model.value_type or "f16"]
+    return (keys + values + shape.state * sequences * CACHE_BITS["f32"]) / 8
+
+
+def _scratch_mb(model: Model, shape: ModelShape) -> int:
+    if model.engine is Engine.VLLM:
+        return _VLLM_SCRATCH_MB
+    context, width = context_of(model), shape.width or shape.heads * 128
+    # The graph's peak, in 32-bit numbers for each token of a batch: the logits, or the mask in 32 and in 16 bits.
+    graph = max((shape.vocabulary or _USUAL_VOCABULARY) + 2 * width, 1.5 * context + 8 * width)
+    scores = 0 if model.flash_attention else context * shape.heads
+    # llama-fit-params counts the graph twice. On a GPU, the second stands for the memory of the driver's context.
+    return _mebibytes((2 * graph + scores) * _BATCH * 4)
+
+
+def context_of(model: Model) -> int:
+    """Returns the context in tokens. Where an engine chooses it by a node's memory, this is the least that it takes."""
+    if not model.context:
+        return own_context(model) if model.engine is Engine.VLLM else min(USUAL_CONTEXT, own_context(model))
+    return min(model.context, model.max_context or model.context) if model.engine is Engine.OLLAMA else model.context
+
+
+def max_context_of(model: Model) -> int:
+    """Returns the model's own context; 0 if it is unknown."""
+    return model.max_context or _family(model).max_context
+
+
+def own_context(model: Model) -> int:
+    return max_context_of(model) or _USUAL_OWN_CONTEXT
+
+
+def has_cache(model: Model) -> bool:
+    return model.shape is None or model.shape.has_cache
+
+
+def _family(model: Model) -> Family:
+    return family_of(model.name, parameters_of(model) / BILLION)
 
 
 def bits_of(model: Model) -> float:
     """Returns the bits per weight."""
     if model.weights_mb and model.parameters:
         return model.weights_mb * _MIB * 8 / model.parameters
-    return BITS.get(model.quantisation.upper(), BITS[USUAL_QUANTISATION])
+    family = family_of(model.name, model.parameters / BILLION)
+    published = family.bits if model.parameters and model.quantisation == family.quantisation else 0
+    return model.bits or published or BITS.get(model.quantisation.upper(), BITS[USUAL_QUANTISATION])
 
 
 def parameters_of(model: Model) -> int:
     return model.parameters or round(model.weights_mb * _MIB * 8 / bits_of(model))
 
 
-def _usual_shape(model: Model) -> ModelShape:
+def _shape_of(model: Model) -> ModelShape:
+    if model.shape is not None:
+        return model.shape
+    if model.attention is not None:
+        return uniform_shape(*model.attention)
     # The attention of a mixture of experts is about that of a dense model with its active parameters.
-    billions = (model.active_parameters or parameters_of(model)) / BILLION
-    if 6.5 < billions < 7.8 and "qwen" in model.name.lower():
-        return _QWEN_7B
-    return next(shape for most, shape in _SHAPES if billions <= most)
+    return _family(model).shape or usual_shape((model.active_parameters or parameters_of(model)) / BILLION)
 
 
 def _tuning_mb(parameters: int, tuning: Tuning) -> int:
@@ -121,24 +167,25 @@ def _mebibytes(size: float) -> int:
     return math.ceil(size / _MIB)
 
 
-def assumptions(model: Model) -> str:
-    """Returns what the need was computed from: `70B at Q4_K_M, 4k context`."""
+def assumptions(model: Model, origin: str = "") -> str:
+    """Returns what the need was computed from: `70B at Q4_K_M, 4k context`. `origin`: of the context, in words."""
     size = _count_text(parameters_of(model))
     if model.tuning is not None:
         return f"{size}, {_TUNING_NAMES[model.tuning]}"
     quantisation = model.quantisation or ("" if model.weights_mb else USUAL_QUANTISATION)
-    parts = [f"{size} at {quantisation}" if quantisation else size, f"{tokens_text(model.context)} context"]
-    if model.flash_attention:
-        parts.append("flash attention")
-    elif need_of(model).scratch_mb > 2 * _FLASH_SCRATCH_MB:
-        parts.append("no flash attention")
-    if model.weights_mb:
-        parts.append("by its files")
-    return ", ".join(parts)
+    # Without a quantisation, the size of the files says nothing of the parameters.
+    parts = [f"{size} at {quantisation}" if quantisation else size if model.parameters else ""]
+    if has_cache(model):
+        copies = f"{model.parallel} x " if model.engine is Engine.OLLAMA and model.parallel > 1 else ""
+        parts.append(f"{copies}{tokens_text(context_of(model))} context{origin}")
+        types = dict.fromkeys(kind or "f16" for kind in (model.key_type, model.value_type))
+        parts.append(f"{'/'.join(types)} cache" if model.key_type or model.value_type else "")
+        parts.append("" if model.flash_attention else "no flash attention")
+    parts.append("by its files" if model.weights_mb else "")
+    return ", ".join(filter(None, parts))
 
 
-def tokens_text(context: int) -> str:
-    tokens = context or USUAL_CONTEXT
+def tokens_text(tokens: int) -> str:
     return str(tokens) if tokens % 1024 else f"{tokens // 1024}k"
 
 

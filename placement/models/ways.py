@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import enum
 import functools
+import math
 from collections.abc import Callable, Iterator, Sequence
 from typing import NamedTuple
 
@@ -17,14 +18,16 @@ from ..resources.binding import Binding
 from ..resources.demand import MEMORY, WHOLE, Demand
 from ..resources.fit import Shortage, fit
 from ..resources.stock import GpuPool, Stock
+from .defaults import VLLM_FRACTION, depends_on_node, fitted_context, ollama_context, shorter_contexts
 from .gpu_state import MAX_STATES, GpuState, runs_models, state_of, stepped
-from .need import Need
+from .model import Engine, Model
+from .need import USUAL_CONTEXT, Need, need_of, own_context
 
 # Offload needs at least this part of the weights on the GPUs. Less is not worth taking a GPU for.
 _LEAST_OFFLOAD = 1 / 32
 # Limits of cached demands and loads.
 _CACHED = 4096
-_CACHED_LOADS = 64
+_CACHED_LOADS = 128
 
 
 class Speed(enum.IntEnum):
@@ -53,7 +56,7 @@ class Way(NamedTuple):
     """One way to run, with the demand that it claims.
 
     `host_mb`: the main memory that it takes in all. `free_mb` and `size_mb`: the free and the whole memory of its GPUs.
-    `vendor`: that of its GPUs; empty if unknown.
+    `vendor`: that of its GPUs; empty if unknown. `model`: as the engine runs it on this node, if that differs.
     """
 
     kind: WayKind
@@ -62,6 +65,7 @@ class Way(NamedTuple):
     free_mb: int = 0
     size_mb: int = 0
     vendor: str = ""
+    model: Model | None = None
 
 
 @attrs.frozen(kw_only=True, cache_hash=True)
@@ -70,6 +74,8 @@ class Load:
 
     `need`: None for work of unknown size, which takes whole GPUs. `own`: the caller's demand, which every way includes;
     if it has GPUs, they are the only way. `trains`: the work takes its GPUs whole, and cannot run outside them.
+    `gpu_part`: the part of each GPU that the engine takes whatever it needs, or 0. Such an engine runs only on GPUs.
+    `replicas`: the copies that share the GPUs of `own`. `model`: given if its need differs between nodes.
     """
 
     need: Need | None
@@ -77,13 +83,41 @@ class Load:
     trains: bool = False
     may_use_gpus: bool = True
     least_speed: Speed = Speed.CPU
+    gpu_part: float = 0.0
+    replicas: int = 1
+    model: Model | None = None
 
     @property
     def may_use_cpu(self) -> bool:
         """True if a part of the work may run in main memory."""
         if self.least_speed is Speed.GPU:
             return False
-        return not self.may_use_gpus or not (self.trains or self.own.gpu_count)
+        return not self.may_use_gpus or not (self.trains or self.own.gpu_count or self.gpu_part)
+
+    @property
+    def open_model(self) -> Model | None:
+        """The model, if its engine chooses the context by a node's memory. `need` then is the least."""
+        return self.model if self.model is not None and depends_on_node(self.model) else None
+
+    def of(self, model: Model) -> Load:
+        return attrs.evolve(self, need=need_of(model), model=model)
+
+    def on(self, state: GpuState) -> Load:
+        """Returns the load with the context that ollama takes on a node with these GPUs. Other loads stay."""
+        model = self.open_model
+        if model is None or model.engine is not Engine.OLLAMA:
+            return self
+        return _with_context(self, ollama_context(model, state.memory_mb))
+
+
+@functools.lru_cache(_CACHED)
+def _with_context(load: Load, context: int) -> Load:
+    return load if load.model is None else load.of(attrs.evolve(load.model, context=context))
+
+
+@functools.lru_cache(_CACHED)
+def _fitted(load: Load, free_mb: int) -> int:
+    return 0 if load.model is None else fitted_context(load.model, free_mb)
 
 
 def best_way(load: Load, stock: Stock, binding: Binding | None, state: GpuState | None = None) -> Way | None:
@@ -100,20 +134,30 @@ class WayTable(dict[GpuState, tuple[Way, ...]]):
     def __init__(self, load: Load) -> None:
         super().__init__()
         self._load = load
-        self._share_mb = 0 if load.need is None or load.own.gpu_count or load.trains else load.need.total_mb
+        model = load.open_model
+        self._is_by_size = model is not None and model.engine is Engine.OLLAMA
+        is_other = load.own.gpu_count or load.trains or load.gpu_part
+        self._share_mb = 0 if load.need is None or is_other else load.need.total_mb
         """The MiB of the share that is tried first; 0 if the load asks for GPUs in another way."""
 
     def __missing__(self, state: GpuState) -> tuple[Way, ...]:
         """Computes the ways. States with the same deciding GPUs get one object, so that the index can merge them."""
         if len(self) >= MAX_STATES:
             self.clear()
-        ways = self._of_deciding(state) if self._share_mb and state.is_plain else None
+        if self._is_by_size:
+            ways = ways_of(self._load.on(state))[state]
+        else:
+            ways = self._of_deciding(state) if self._share_mb and state.is_plain else None
         ways = self[state] = _ways(self._load, state, None) if ways is None else ways
         return ways
 
     def _of_deciding(self, state: GpuState) -> tuple[Way, ...] | None:
+        # llama.cpp gets the first GPU on which it has its longest context.
+        fits = self._load.open_model is not None
+        most = _fitted(self._load, stepped(state.most_free_mb)) if fits else 0
+        share_mb = _total_mb(_with_context(self._load, most)) if fits else self._share_mb
         for free_mb, alone in state.singles:
-            if free_mb >= self._share_mb:
+            if free_mb >= share_mb and (not fits or _fitted(self._load, stepped(free_mb)) == most):
                 ways = self[alone]
                 return ways if ways and ways[0].kind is WayKind.ONE_GPU else None  # its share may be too small
         return self[state.roomiest] if len(state.roomiest.gpus) < len(state.gpus) else None
@@ -122,7 +166,38 @@ class WayTable(dict[GpuState, tuple[Way, ...]]):
 ways_of: Callable[[Load], WayTable] = functools.lru_cache(_CACHED_LOADS)(WayTable)
 
 
+def _total_mb(load: Load) -> int:
+    return 0 if load.need is None else load.need.total_mb
+
+
 def _ways(load: Load, state: GpuState, binding: Binding | None) -> tuple[Way, ...]:
+    load = load.on(state)
+    model = load.open_model
+    return _fixed_ways(load, state, binding) if model is None else _lowering_ways(load, model, state, binding)
+
+
+def _lowering_ways(load: Load, model: Model, state: GpuState, binding: Binding | None) -> tuple[Way, ...]:
+    """Returns the ways of llama.cpp. It lowers its context as far as a way needs, and only then leaves the GPUs."""
+    least = _fixed_ways(_with_context(load, min(USUAL_CONTEXT, own_context(model))), state, binding)
+    stock = Stock({}, state.usable)
+    allowed = (gpu for gpu in stock.gpus if binding is None or binding.allows(gpu))
+    most_mb = load.own.gpu_memory_mb or max(map(stock.free_mb, allowed), default=0)
+    ways: list[Way] = []
+    for way in least:
+        if way.kind in (WayKind.ONE_GPU, WayKind.UNIFIED):
+            longest = _fitted(load, stepped(most_mb))
+        else:
+            longest = 0 if way.kind is WayKind.OFFLOAD else own_context(model)
+        for context in (longest, *shorter_contexts(longest, 2 * USUAL_CONTEXT)) if longest else ():
+            longer = _fixed_ways(_with_context(load, context), state, binding)
+            ways += [other for other in longer if other.kind is way.kind]
+            if ways and not ways[-1].host_mb:  # every node with these GPUs has room for it
+                return tuple(ways)
+        ways.append(way)
+    return tuple(ways)
+
+
+def _fixed_ways(load: Load, state: GpuState, binding: Binding | None) -> tuple[Way, ...]:
     ways: list[Way] = []
     for way in _gpu_ways(load, state, binding):
         if way.kind is WayKind.ONE_GPU:  # it takes no more memory than any other way
@@ -131,7 +206,7 @@ def _ways(load: Load, state: GpuState, binding: Binding | None) -> tuple[Way, ..
     ways.sort(key=lambda way: _ORDER[way.kind])
     if load.need is not None and load.may_use_cpu and load.least_speed is Speed.CPU:
         demand = _demand(load.own, load.own.gpu_milli, load.own.gpu_memory_mb, load.need.total_mb)
-        ways.append(Way(WayKind.CPU, demand, demand.memory_mb))
+        ways.append(Way(WayKind.CPU, demand, demand.memory_mb, model=load.model))
     return tuple(ways)
 
 
@@ -140,8 +215,10 @@ def _gpu_ways(load: Load, state: GpuState, binding: Binding | None) -> Iterator[
     if not stock.gpus or not load.may_use_gpus:
         return
     allowed = [gpu for gpu in stock.gpus if binding is None or binding.allows(gpu)]
-    for demand, is_offload in _demands(load, stock, allowed, whole=load.trains or state.is_basic):
-        way = _way(stock, demand, binding, is_offload=is_offload)
+    is_whole = load.trains or state.is_basic
+    demands = _part_demands if load.gpu_part and not load.own.gpu_memory_mb else _demands
+    for demand, is_offload in demands(load, stock, allowed, whole=is_whole):
+        way = _way(load, stock, demand, binding, is_offload=is_offload)
         if way is not None and state.is_basic:
             yield way._replace(demand=attrs.evolve(demand, gpu_memory_mb=0, memory_mb=way.host_mb))
         elif way is not None:
@@ -158,7 +235,7 @@ def _demands(load: Load, stock: Stock, gpus: Sequence[GpuPool], *, whole: bool) 
         yield (own if own.gpu_count else attrs.evolve(own, gpu_milli=WHOLE)), False
         return
     if own.gpu_count:
-        yield _demand(own, own.gpu_milli, _each_mb(need, own.gpu_count)), False
+        yield _demand(own, own.gpu_milli, _each_mb(need, max(1, own.gpu_count // load.replicas))), False
         return
     if any(stock.free_mb(gpu) >= need.total_mb for gpu in gpus):
         yield _demand(own, WHOLE * whole, need.total_mb), False
@@ -171,6 +248,26 @@ def _demands(load: Load, stock: Stock, gpus: Sequence[GpuPool], *, whole: bool) 
         elif load.may_use_cpu:
             most = 0 if whole else max(map(stock.free_mb, alike))
             yield from ((demand, True) for demand in _offloads(need, own, free, most))
+
+
+def _part_demands(load: Load, stock: Stock, gpus: Sequence[GpuPool], *, whole: bool) -> Iterator[tuple[Demand, bool]]:
+    """As `_demands`, for an engine that takes a fixed part of each GPU. The model must fit into that part."""
+    part, own = load.gpu_part, load.own
+    need = Need(*(math.ceil(mb / part) for mb in load.need or (0,)))
+    if own.gpu_count > 1:
+        yield _demand(own, own.gpu_milli, _each_mb(need, max(1, own.gpu_count // load.replicas))), False
+        return
+    is_share = not (whole or own.gpu_milli) and part < VLLM_FRACTION
+    for size, unified in sorted(
+        {(gpu.memory_mb, bool(gpu.group.unified)) for gpu in gpus}, key=lambda pair: pair[::-1]
+    ):
+        if size >= need.total_mb and is_share:
+            yield _demand(own, math.ceil(round(part * WHOLE, 3)), int(part * size)), False
+        elif size >= need.total_mb:
+            each_mb = int(part * size) if unified else _total_mb(load) if own.is_share else need.total_mb
+            yield _demand(own, own.gpu_milli or WHOLE, each_mb), False
+    if not own.gpu_count:
+        yield from _demands(attrs.evolve(load, need=need), stock, gpus, whole=True)
 
 
 def _each_mb(need: Need, count: int) -> int:
@@ -210,11 +307,13 @@ def _demand(own: Demand, milli: int, each_mb: int, memory_mb: int = 0) -> Demand
     return attrs.evolve(own, gpu_milli=milli, gpu_memory_mb=each_mb, memory_mb=max(own.memory_mb, memory_mb))
 
 
-def _way(stock: Stock, demand: Demand, binding: Binding | None, *, is_offload: bool) -> Way | None:
+def _way(load: Load, stock: Stock, demand: Demand, binding: Binding | None, *, is_offload: bool) -> Way | None:
     taken = fit(stock, attrs.evolve(demand, counters=()) if demand.counters else demand, binding)
     if isinstance(taken, Shortage):
         return None
     gpus = [gpu for gpu in stock.gpus if gpu.number in taken.gpus]
+    if demand.is_share and not load.own.gpu_count and 0 < load.gpu_part * gpus[0].memory_mb < _total_mb(load):
+        return None  # the share would be of a smaller GPU than was meant
     if is_offload:
         kind = WayKind.OFFLOAD
     elif gpus[0].group.unified:
@@ -222,7 +321,7 @@ def _way(stock: Stock, demand: Demand, binding: Binding | None, *, is_offload: b
     else:
         kind = WayKind.ONE_GPU if len(gpus) == 1 else WayKind.SEVERAL_GPUS
     free, size = sum(map(stock.free_mb, gpus)), sum(gpu.memory_mb for gpu in gpus)
-    return Way(kind, demand, dict(taken.sums).get(MEMORY, 0), free, size, gpus[0].group.vendor or "")
+    return Way(kind, demand, dict(taken.sums).get(MEMORY, 0), free, size, gpus[0].group.vendor or "", load.model)
 
 
 def without_loaded(stock: Stock, need: Need, vram_mb: int | None) -> Stock:
@@ -243,7 +342,11 @@ def without_loaded(stock: Stock, need: Need, vram_mb: int | None) -> Stock:
 def room_mb(load: Load, stock: Stock, binding: Binding | None) -> tuple[int, int]:
     """Returns the MiB on GPUs and in main memory that the work could use together, to say how much is missing."""
     gpus = [gpu for gpu in stock.gpus if runs_models(gpu.group) and (binding is None or binding.allows(gpu))]
-    usable = [gpu for gpu in gpus if load.may_use_gpus and (gpu.is_free or not load.trains)]
+    usable = [
+        gpu
+        for gpu in gpus
+        if load.may_use_gpus and (gpu.is_free or not (load.trains or load.gpu_part >= VLLM_FRACTION))
+    ]
     together: dict[str | None, list[int]] = {}
     for gpu in usable:
         if gpu.is_free and not gpu.group.mig and not gpu.group.unified:
@@ -252,4 +355,5 @@ def room_mb(load: Load, stock: Stock, binding: Binding | None) -> tuple[int, int
     # Unified memory is a part of the main memory, so it counts only for work that cannot use the rest.
     singles = (stock.free_mb(gpu) for gpu in usable if not (gpu.group.unified and load.may_use_cpu))
     memory = stock.pools.get(MEMORY)
-    return max((0, *sums, *singles)), memory.available if memory is not None and load.may_use_cpu else 0
+    gpus_mb = int(max((0, *sums, *singles)) * (load.gpu_part or 1)) // load.replicas
+    return gpus_mb, memory.available if memory is not None and load.may_use_cpu else 0

@@ -108,17 +108,17 @@ class Use(NamedTuple):
     def applied_to(self, model: Model) -> Model:
         fields = dict.fromkeys(("key_type", "value_type"), self.values.get("cache_type", ""))
         fields |= {name: self.values[name] for name in _OF_MODEL if name in self.values}
-        model = attrs.evolve(model, engine=self.engine, **fields)
+        model = attrs.evolve(model, engine=self.engine, replicas=self.values.get("data_parallel") or 1, **fields)
         # vLLM converts weights while it loads them, unless they are quantised already.
         converted = self.values.get("quantisation") or self.values.get("dtype")
         if not converted or (model.quantisation or "BF16") not in _UNQUANTISED:
             return model
         ratio = BITS[converted] / BITS[model.quantisation or "BF16"]
-        return attrs.evolve(model, quantisation=converted, weights_mb=math.ceil(model.weights_mb * ratio))
+        return attrs.evolve(model, quantisation=converted, bits=0, weights_mb=math.ceil(model.weights_mb * ratio))
 
     def unread_for(self, model: Model | None) -> tuple[str, ...]:
         """Returns `unread`, and a number of layers that leaves a part of this model in main memory."""
-        layers = _ALL_LAYERS if model is None or model.shape is None else min(_ALL_LAYERS, model.shape.layers)
+        layers = _ALL_LAYERS if model is None or model.attention is None else min(_ALL_LAYERS, model.attention.layers)
         offloaded = self.values.get("gpu_layers", 0)
         return (*self.unread, f"-ngl {offloaded}") if 0 < offloaded < layers else self.unread
 

@@ -14,7 +14,11 @@ from collections.abc import Callable, Sequence
 from functools import cached_property
 from typing import NamedTuple
 
+import attrs
+
 from ..models.gpu_state import runs_models
+from ..models.model import Engine
+from ..models.need import need_of, own_context
 from ..models.ways import Load, Way, WayKind
 from ..nodes.facts import NodeFacts, Resources
 from ..nodes.node_record import NodeRecord
@@ -190,5 +194,11 @@ def _times_the_need(load: Load, way: Way) -> float:
     if load.own.gpu_memory_mb:  # the caller has said what is enough
         return AMPLE
     need_mb = _USUAL_GPU_MB * load.own.gpu_count if load.need is None else load.need.total_mb
+    if (model := way.model) is not None:
+        # A context that llama.cpp has lowered always just fits. Its room shows beside the context that it wanted.
+        is_lowered = model.engine is Engine.LLAMA_CPP and load.open_model is not None
+        need_mb = need_of(attrs.evolve(model, context=own_context(model)) if is_lowered else model).total_mb
+    if load.need is not None and way.free_mb - need_mb >= _USUAL_GPU_MB / AMPLE:  # its context is in the need already
+        return AMPLE
     # A small model counts double, or it would go to the oldest card. Cards up to the usual size are not scarce.
     return min(AMPLE, way.free_mb / max(need_mb, min(2 * need_mb, _USUAL_GPU_MB / AMPLE)))

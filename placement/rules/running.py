@@ -13,8 +13,9 @@ from typing import NamedTuple
 import attrs
 
 from ...capabilities.values.engines import ResidentModel, StoredModel
+from ..models.defaults import VLLM_FRACTION, depends_on_node
 from ..models.gpu_state import GpuState, state_of
-from ..models.model import Model, model_key
+from ..models.model import CACHE_BITS, Engine, Model, model_key
 from ..models.need import need_of
 from ..models.ways import Load, Speed, Way, best_way, room_mb, without_loaded
 from ..nodes.facts import NodeFacts
@@ -71,7 +72,7 @@ def with_stored_figures(task: Task, possible: Model | None, stored: StoredLookup
     Nodes may have different files under one name. The largest counts, so that every node gives the same answer.
     """
     model = task.model or possible
-    if model is None or model.weights_mb or model.shape is not None:
+    if model is None or model.weights_mb or model.shape is not None or model.attention is not None:
         return task
     largest = max(stored(_key(model.name)), key=lambda found: (found.size_mb or 0, repr(found)), default=None)
     return task if largest is None else attrs.evolve(task, model=model.as_stored(largest))
@@ -119,8 +120,16 @@ def load_of(task: Task) -> Load | None:
     own, model = task.demand or Demand(), task.model
     if model is not None and model.has_size:
         trains, may_use_gpus = model.tuning is not None, task.wants_gpu is not False
+        engine = None if trains else model.engine
         return Load(
-            need=need_of(model), own=own, trains=trains, may_use_gpus=may_use_gpus, least_speed=task.least_speed
+            need=need_of(model),
+            own=own,
+            trains=trains,
+            may_use_gpus=may_use_gpus,
+            least_speed=task.least_speed,
+            gpu_part=(model.gpu_fraction or VLLM_FRACTION) if engine is Engine.VLLM else 0,
+            replicas=model.replicas,
+            model=model if engine is Engine.OLLAMA or depends_on_node(model) else None,
         )
     if own.gpu_count:
         return Load(need=None, own=own)
@@ -128,6 +137,40 @@ def load_of(task: Task) -> Load | None:
     if implied or task.wants_gpu or (task.wants_gpu is None and (model is not None or preferred_vendors(task))):
         return Load(need=None, own=Demand(gpu_milli=WHOLE * max(1, implied)))
     return None
+
+
+def as_configured(load: Load, stored: StoredModel | None, context: int | None = None) -> Load:
+    """Returns the load with the settings that a node's ollama has for its model. The task's own win.
+
+    `context`: the one with which the model is loaded.
+    """
+    model = load.model
+    if model is None or model.engine is not Engine.OLLAMA or stored is None:
+        return load
+    kind = stored.cache_type if stored.cache_type in CACHE_BITS else ""
+    configured = attrs.evolve(
+        model,
+        context=model.context or context or stored.default_context or 0,
+        key_type=model.key_type or kind,
+        value_type=model.value_type or kind,
+        parallel=model.parallel or stored.parallel or 0,
+    )
+    return load if configured == model else load.of(configured)
+
+
+def _load_on(node: NodeFacts, task: Task, load: Load) -> Load:
+    """Returns the work as this node would run it."""
+    record = node.record
+    if load.model is not None and record is not None and record.engines is not None:
+        key = served_key(task.model)
+        served = (
+            model for server in record.engines.servers if server.engine == Engine.OLLAMA for model in server.models
+        )
+        context = next((model.context for model in served if _key(model.name) == key), None)
+        load = as_configured(load, stored_on(record, key), context if loaded_on(record, key) else None)
+    if load.model is not None and record is not None:
+        load = load.on(gpu_state(record))
+    return apple_turboquant.load_on(node, task, load)
 
 
 def preferred_vendors(task: Task) -> frozenset[str]:
@@ -153,7 +196,7 @@ def way_on(node: NodeFacts, task: Task, load: Load) -> Way | None:
     record = node.record
     if record is None:
         return None
-    stock, binding, load = stock_of(record), _binding(record, task), apple_turboquant.load_on(node, task, load)
+    stock, binding, load = stock_of(record), _binding(record, task), _load_on(node, task, load)
     way = best_way(load, stock, binding, gpu_state(record))
     loaded = loaded_on(record, served_key(task.model))
     if loaded is None or load.need is None:
@@ -171,7 +214,7 @@ def way_when_idle(node: NodeFacts, task: Task, load: Load) -> Way | None:
     if record is None:
         return None
     stock, state = _idle(record)
-    return best_way(apple_turboquant.load_on(node, task, load), stock, _binding(record, task), state)
+    return best_way(_load_on(node, task, load), stock, _binding(record, task), state)
 
 
 def _idle(record: NodeRecord) -> tuple[Stock, GpuState]:
@@ -185,7 +228,7 @@ def _idle(record: NodeRecord) -> tuple[Stock, GpuState]:
 
 def no_room(node: NodeFacts, task: Task, load: Load) -> NoRoom:
     """Says what a node without a way lacks."""
-    need, record = apple_turboquant.load_on(node, task, load).need, node.record
+    need, record = _load_on(node, task, load).need, node.record
     is_lasting, room = way_when_idle(node, task, load) is None, (0, 0)
     if record is not None:
         room = room_mb(load, _idle(record)[0] if is_lasting else stock_of(record), _binding(record, task))

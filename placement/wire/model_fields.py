@@ -11,13 +11,23 @@ import attrs
 
 from ...capabilities.values.checks import Check, checked, either, fields, flag, integer, one_of, text
 from ...capabilities.values.errors import ValueRefused
-from ..models.model import Model, ModelShape, Tuning, shape_of
+from ...capabilities.values.model_shape import MAX_SUM, ModelShape
+from ..models.model import Attention, Model, Tuning, attention_of
 from ..models.names import model_named, quantisation_in, read_tokens
 from ..models.need import BITS
 
 _MAX_TOKENS = 1 << 32
 _TOKENS = integer(0, _MAX_TOKENS)
 _NAME = text().where(lambda name: name.strip() and name.isprintable(), "a name without control characters")
+
+
+@checked({"type": "number", "minimum": 1, "maximum": 64})
+def _bits(value: object, path: str) -> float:
+    if isinstance(value, bool) or not isinstance(value, (int, float)) or not 1 <= value <= 64:
+        raise ValueRefused(path, "a number from 1 to 64", value)
+    return float(value)
+
+
 _FIGURES = fields(
     {
         "name": _NAME,
@@ -25,7 +35,12 @@ _FIGURES = fields(
         "active_parameters": integer(0, 1 << 48),
         "weights_mb": integer(0, 1 << 32).described("size of the model's files in MiB"),
         "quantisation": _NAME,
-        **dict.fromkeys(ModelShape._fields, integer(1, 1 << 20)),
+        "bits": _bits.described("bits per weight, where only some weights are quantised"),
+        **dict.fromkeys(Attention._fields, integer(1, 1 << 20)),
+        "shape": fields(dict.fromkeys(ModelShape._fields, integer(0, MAX_SUM))).described(
+            "the sums over the layers, for a model whose layers differ"
+        ),
+        "max_context": _TOKENS.described("the model's own context in tokens"),
         "tuning": one_of(*Tuning).described("the method of fine-tuning; absent for inference"),
         "flash_attention": flag,
     }
@@ -44,7 +59,9 @@ def _from_figures(value: object, path: str) -> Model:
     """Returns the model of a map. Its name gives the figures that are missing."""
     given = _FIGURES(value, path)
     model = model_named(given.pop("name", ""))
-    shape = shape_of(*(given.pop(name, None) for name in ModelShape._fields))
+    given["attention"] = attention_of(*(given.pop(name, None) for name in Attention._fields))
+    if "shape" in given:
+        given["shape"] = ModelShape(**given["shape"])
     if "tuning" in given:
         given["tuning"] = Tuning(given["tuning"])
     if "quantisation" in given:
@@ -54,7 +71,7 @@ def _from_figures(value: object, path: str) -> Model:
         if known and given.get("weights_mb"):  # the files then say the size better than a name
             given.setdefault("parameters", 0)
         given["quantisation"] = known or given["quantisation"]
-    model = attrs.evolve(model, shape=shape, **given)
+    model = attrs.evolve(model, **given)
     if not model.name and not model.has_size:
         raise ValueRefused(path, "a name, parameters or weights_mb", value)
     return model
@@ -69,7 +86,9 @@ model_from_plain: Check = either(
 
 def model_map(model: Model) -> dict[str, Any]:
     """Returns the known figures in the form that `model_from_plain` takes."""
-    names = ("name", "parameters", "active_parameters", "weights_mb", "quantisation", "flash_attention")
-    figures = {name: getattr(model, name) for name in names}
-    figures |= {"tuning": model.tuning and model.tuning.value, **({} if model.shape is None else model.shape._asdict())}
-    return {name: value for name, value in figures.items() if value}
+    names = ("name", "parameters", "active_parameters", "weights_mb", "quantisation", "bits", "max_context")
+    figures = {name: getattr(model, name) for name in names} | {"tuning": model.tuning and model.tuning.value}
+    figures |= {} if model.attention is None else model.attention._asdict()
+    known = {name: value for name, value in figures.items() if value}
+    known |= {} if model.shape is None else {"shape": model.shape._asdict()}
+    return known if model.flash_attention else known | {"flash_attention": False}

@@ -13,11 +13,11 @@ from ..experience.failures import FailureRecord
 from ..experience.observations import Observation
 from ..explain.explanation import Eligible, Explanation, Total, WhyNot
 from ..explain.feasibility import Item, NearMiss, Relax, WouldFit
-from ..explain.model_advice import need_text
+from ..explain.model_advice import advice, as_run, assumed, need_text
 from ..explain.report import Line
 from ..explain.wording import reason_text
 from ..index.view import Ages
-from ..models.need import assumptions
+from ..models.need import context_of, has_cache, need_of
 from ..nodes.facts import NodeFacts
 from ..rules.filter import Reason
 from ..rules.select import Decision
@@ -53,10 +53,13 @@ def need_map(decision: Decision) -> Plain | None:
     if load is None or load.need is None or model is None:
         return None
     way = None if decision.node is None else decision.situation.way_on(decision.node)
+    running = as_run(model, way)
     return {
-        "total_mb": load.need.total_mb,
-        **load.need._asdict(),
-        "assumptions": assumptions(model),
+        "total_mb": need_of(running).total_mb,
+        **need_of(running)._asdict(),
+        "assumptions": assumed(model, running),
+        "context_tokens": context_of(running) if running.tuning is None and has_cache(running) else None,
+        "advice": advice(decision),
         "way": None if way is None else way.kind.value,
         "demand": None if way is None else demand_map(way.demand),
         "text": need_text(decision),

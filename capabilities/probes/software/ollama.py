@@ -13,6 +13,7 @@ import attrs
 
 from ...values.engine_commands import OLLAMA
 from ...values.engines import FIGURE_LIMIT, NEVER, ResidentModel, ServedModel, Server, StoredModel
+from ...values.gguf_shape import shape_from_gguf
 from ..access.machine import Process
 from ..access.probe import ProbeRun
 from . import servers
@@ -91,8 +92,17 @@ def model_store(probe: ProbeRun, before: ModelStore) -> ModelStore:
     for digest in sorted(names, key=shapes.__contains__):
         if shapes.get(digest) is None and time.monotonic() < deadline:
             shown = get_json(probe, f"{address}/api/show", {"model": names[digest]})
-            shapes[digest] = None if shown is None else _shape(field(shown, "model_info"))
-    return ModelStore(tuple(_stored(row, shapes.get(_digest(row))) for row in rows), shapes)
+            shapes[digest] = None if shown is None else _shape(shown)
+    settings = _settings(probe, address)
+    return ModelStore(tuple(_stored(row, shapes.get(_digest(row)), settings) for row in rows), shapes)
+
+
+def _settings(probe: ProbeRun, address: str) -> Mapping[str, str]:
+    """Returns what the variables of the server at this address set, as far as this user may read them."""
+    for process, command in engine_processes(probe, OLLAMA):
+        if address in _addresses(probe, [process]):
+            return command.settings
+    return {}
 
 
 def _name(row: object) -> object:
@@ -103,18 +113,30 @@ def _digest(row: object) -> str:
     return str(field(row, "digest") or _name(row))[:128]
 
 
-def _stored(row: object, shape: StoredModel | None) -> StoredModel:
+def _stored(row: object, shape: StoredModel | None, settings: Mapping[str, str]) -> StoredModel:
+    shape, cache_type = shape or _shape(None), settings.get("cache_type", "").lower()
     level = field(field(row, "details"), "quantization_level")
     return attrs.evolve(
-        shape or _shape(None),
+        shape,
+        default_context=shape.default_context or _count(settings.get("context", "")),
+        cache_type=cache_type if is_name(cache_type) else None,
+        parallel=_count(settings.get("parallel", "")),
         name=str(_name(row)),
         size_mb=mebibytes(field(row, "size")),
         quantisation=level if is_name(level) and level != "unknown" else None,
     )
 
 
-def _shape(info: object) -> StoredModel:
-    """Reads `model_info`, the keys of the GGUF header. ollama sends null for a value that differs by layer."""
+def _count(text: str) -> int | None:
+    return int(text) or None if re.fullmatch("[0-9]{1,9}", text) else None
+
+
+def _shape(shown: object) -> StoredModel:
+    """Reads an answer of `/api/show`: the keys of the GGUF header, and the parameters of the Modelfile."""
+    info, context = (
+        field(shown, "model_info"),
+        re.search(r"^num_ctx +(\S+)", str(field(shown, "parameters")), re.MULTILINE),
+    )
     keys = cast("Mapping[str, object]", info) if isinstance(info, Mapping) else dict[str, object]()
     architecture = keys.get("general.architecture")
 
@@ -133,6 +155,8 @@ def _shape(info: object) -> StoredModel:
         key_length=figure("attention.key_length", length),
         value_length=figure("attention.value_length", length),
         context=figure("context_length"),
+        shape=shape_from_gguf(keys),
+        default_context=_count(context[1]) if context else None,
     )
 
 

@@ -37,7 +37,7 @@ async def test_a_placement_is_read_at_a_glance(shoal, cluster, make_node):
     assert lines[1][0] == "n1"
     assert lines[1][-1] == "here"
     assert "asked for local-llm-inference; the model 7b; tools git, ollama; preferably with ollama" in out
-    assert "needs 4.7GiB (7B at Q4_K_M, 4k context); fits in main memory, on the CPU" in out
+    assert "needs 5GiB (7B at Q4_K_M, 4k context by ollama's default); fits in main memory, on the CPU" in out
     assert "2 nodes fit; runner-up n3 with" in out
     assert "decided by the fit score" in out
     assert "3 nodes known, data from 1.0 s ago" in out
@@ -62,7 +62,7 @@ async def test_a_placement_that_nearly_fits_says_what_to_change(shoal, cluster):
     code, out, err = await shoal("place", "--tool", "git", "run a 7b model with ollama", "--avoid", "n1")
     assert (code, out) == (3, "")
     assert err.startswith('shoal: no node fits now, but some may fit later (see "nearest")\n')
-    assert "n2  only problem: memory request: needs 4.7GiB, has 900MiB, 3.9GiB short" in err
+    assert "n2  only problem: memory request: needs 5GiB, has 900MiB, 4.1GiB short" in err
     assert "(wait until the node has more free memory" in err
     assert "install ollama on a node" not in err
     assert "n3  only problem: lacks ollama (install the tool on n3)" in err
@@ -97,7 +97,7 @@ async def test_memory_alone_is_a_demand(shoal, cluster, flags, is_demand):
 
 async def test_explain_takes_words_only_if_they_are_understood(shoal, cluster):
     code, out, _ = await shoal("explain", "run a 7b model", "n2")
-    assert (code, "needs 4.7GiB (7B at Q4_K_M, 4k context)" in out) == (6, True)
+    assert (code, "needs 5GiB (7B at Q4_K_M, 4k context" in out) == (6, True)
     assert (await shoal("explain", "water the plants"))[0] == 2
 
 

@@ -140,15 +140,15 @@ def test_a_guess_is_warned_of(ask):
 
 def test_the_answer_says_need_assumptions_and_way(ask):
     assert (
-        need_text(ask(HOME, "run llama3.3:70b")) == "needs 41.6GiB (70B at Q4_K_M, 4k context); fits in unified memory"
+        need_text(ask(HOME, "run llama3.3:70b")) == "needs 41.7GiB (70B at Q4_K_M, 4k context); fits in unified memory"
     )
 
 
 @pytest.mark.parametrize(
     ("machines", "words", "short", "hint"),
     [
-        ("gaming", "llama3.3:70b", "2.6GiB short", "70B at Q3_K_M"),
-        ("gaming", "qwen2.5 32b with 128k context", "21.2GiB short", "32k context"),
+        ("gaming", "llama3.3:70b", "2.7GiB short", "70B at Q3_K_M"),
+        ("gaming", "qwen2.5 32b with 128k context", "12.1GiB short", "64k context"),
         ("twin", "LoRA on a 70b model", "101GiB short", "QLoRA fine-tuning), on 2 GPUs"),
     ],
 )
@@ -178,7 +178,7 @@ def test_the_callers_amounts_join_the_way(ask):
         decision = ask("twin", attrs.evolve(task_from_map({"model": "70b"}), demand=Demand(**amounts)))
         return decision.ok and decision.demand_on(decision.node)
 
-    assert demand(cpus_milli=2000) == Demand(cpus_milli=2000, gpu_milli=2000, gpu_memory_mb=21555)
+    assert demand(cpus_milli=2000) == Demand(cpus_milli=2000, gpu_milli=2000, gpu_memory_mb=21607)
     assert demand(gpu_milli=1000) is False
     assert demand(gpu_memory_mb=GIB) == Demand(gpu_memory_mb=GIB)
 
@@ -218,7 +218,7 @@ def test_an_engine_gives_the_figures_to_all_nodes(ask, machine):
 def test_verified_turboquant_shrinks_the_cache(ask, machine):
     labels = {"turboquant": True, "turboquant_verified": True}
     machines = [machine("plain", "rtx"), machine("turbo", "rtx", labels=labels)]
-    assert way(ask(machines, "run an 8b model with 128k context")) == ("turbo", "one_gpu")
+    assert way(ask(machines, "run a 14b model with 128k context")) == ("turbo", "one_gpu")
 
 
 def test_only_free_usable_cores_count(ask, machine):

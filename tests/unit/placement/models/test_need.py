@@ -2,12 +2,12 @@
 
 import attrs
 import pytest
-from shoal.placement.models.model import Model, ModelShape, Tuning, model_key
+from shoal.placement.models.model import Attention, Model, Tuning, model_key
 from shoal.placement.models.names import model_named
 from shoal.placement.models.need import need_of
 from shoal.placement.request.model_words import model_in
 
-LARGE, QWEN_7B = ModelShape(80, 64, 8), ModelShape(28, 28, 4)
+LARGE, QWEN_7B = Attention(80, 64, 8), Attention(28, 28, 4)
 
 
 # From the README of gpustack/gguf-parser-go: without flash attention, in GiB.
@@ -22,9 +22,9 @@ LARGE, QWEN_7B = ModelShape(80, 64, 8), ModelShape(28, 28, 4)
     ],
 )
 def test_published_estimates(name, context, shape, weights, total):
-    by_file = Model(weights_mb=round(weights * 1024), shape=shape, context=context)
+    by_file = Model(weights_mb=round(weights * 1024), attention=shape, context=context, flash_attention=False)
     assert need_of(by_file).total_mb / 1024 == pytest.approx(total, rel=0.03)
-    by_name = attrs.evolve(model_named(name), context=context)
+    by_name = attrs.evolve(model_named(name), context=context, flash_attention=False)
     assert need_of(by_name).total_mb / 1024 == pytest.approx(total, rel=0.06)
 
 
@@ -35,9 +35,9 @@ def test_published_needs_of_fine_tuning(name, figures):
     assert [round(need * 2**20 / 1e9) for need in needs] == list(figures)
 
 
-def test_flash_attention_makes_the_scratch_constant():
+def test_without_flash_attention_the_scores_of_a_batch_are_kept():
     long = attrs.evolve(model_named("70b"), context=131072)
-    assert (need_of(long).scratch_mb, need_of(attrs.evolve(long, flash_attention=True)).scratch_mb) == (16384, 512)
+    assert need_of(attrs.evolve(long, flash_attention=False)).scratch_mb - need_of(long).scratch_mb == 16384
 
 
 def test_a_mixture_of_experts_has_the_cache_of_its_active_size():

@@ -5,6 +5,7 @@ from shoal.capabilities.probes.software.engines import joined_names
 from shoal.capabilities.probes.software.ollama import address_of
 from shoal.capabilities.survey import detect, sample_engines
 from shoal.capabilities.values.engines import StoredModel
+from shoal.capabilities.values.model_shape import ModelShape
 
 OLLAMA = "http:GET http://127.0.0.1:11434/api/version"
 PS = "http:GET http://127.0.0.1:11434/api/ps"
@@ -229,7 +230,9 @@ def test_the_shape_of_a_stored_model_is_asked_once_and_a_failure_again(pretend):
     whole, vague = ollama.stored({"a": INFO, "b": None})
     assert vague == StoredModel(name="b", engine="ollama", size_mb=40551, quantisation="Q4_K_M")
     shape = {"layers": 80, "heads": 64, "kv_heads": 8, "key_length": 128, "value_length": 128, "context": 131072}
-    assert whole == attrs.evolve(vague, name="a", parameters=70553706560, **shape)
+    assert whole == attrs.evolve(
+        vague, name="a", parameters=70553706560, **shape, shape=ModelShape(64, 81920, 81920, width=8192)
+    )
     assert [model.layers for model in ollama.stored({"a": INFO, "b": INFO, "c": INFO})] == [80] * 3
     ollama.stored({"a": INFO}, digest="new")
     assert ollama.asked == ["a", "b", "c", "b", "a"]

@@ -1,0 +1,77 @@
+"""The context that each engine takes when it is told none, and how it is told one.
+
+Used by `ways` and by explanations.
+"""
+
+from __future__ import annotations
+
+import bisect
+from collections.abc import Iterator
+
+import attrs
+
+from .model import Engine, Model
+from .need import USUAL_CONTEXT, has_cache, max_context_of, need_of, own_context
+
+# ollama's context from this many MiB of all GPUs of the machine on, used or not.
+_OLLAMA_CONTEXTS = ((47 << 10, 256 << 10), (23 << 10, 32 << 10), (0, USUAL_CONTEXT))
+# llama-server lowers its context in steps, until it leaves this many MiB of a GPU free.
+_MARGIN_MB = 1024
+_STEP = 1024
+
+VLLM_FRACTION = 0.9
+"""The least part of each GPU that vLLM takes unless it is limited; newer releases take more."""
+
+_NAMES = {Engine.OLLAMA: "ollama", Engine.LLAMA_CPP: "llama.cpp", Engine.VLLM: "vLLM"}
+_SETTINGS = {
+    Engine.OLLAMA: "set num_ctx, or OLLAMA_CONTEXT_LENGTH={} for the server",
+    Engine.LLAMA_CPP: "pass -c {}",
+    Engine.VLLM: "pass --max-model-len {}",
+}
+
+
+def depends_on_node(model: Model) -> bool:
+    """Returns True if the engine chooses the context by the memory that it finds."""
+    is_open = not model.context and model.tuning is None
+    return is_open and model.engine in (Engine.OLLAMA, Engine.LLAMA_CPP) and has_cache(model)
+
+
+def ollama_context(model: Model, gpus_mb: int) -> int:
+    """Returns ollama's context on a machine whose GPUs have this much memory together."""
+    context = next(context for least, context in _OLLAMA_CONTEXTS if gpus_mb >= least)
+    return min(context, own_context(model))
+
+
+def fitted_context(model: Model, free_mb: int) -> int:
+    """Returns the context that llama-server takes in this much memory: the model's own, or less, but at least 4k."""
+    own = own_context(model)
+    contexts = range(min(own, USUAL_CONTEXT), own, _STEP)
+
+    def total_mb(context: int) -> int:
+        return need_of(attrs.evolve(model, context=context)).total_mb
+
+    if not contexts or total_mb(own) <= free_mb - _MARGIN_MB:
+        return own
+    return contexts[max(0, bisect.bisect(contexts, free_mb - _MARGIN_MB, key=total_mb) - 1)]
+
+
+def shorter_contexts(context: int, least: int) -> Iterator[int]:
+    """Yields the powers of two below `context`, down to `least`."""
+    shorter = 1 << (context - 1).bit_length()
+    while (shorter := shorter // 2) >= least:
+        yield shorter
+
+
+def how_to_set(model: Model) -> str:
+    """Says how the model's engine is given the model's context; empty without an engine."""
+    return "" if model.engine is None else _SETTINGS[model.engine].format(model.context)
+
+
+def default_text(model: Model, context: int) -> str:
+    """Says where a context comes from that the caller did not give; empty if from no engine."""
+    if model.engine is None or model.context:
+        return ""
+    if context == own_context(model) and not max_context_of(model):
+        return " if that is the model's own"
+    is_lowered = model.engine is Engine.LLAMA_CPP and context < own_context(model)
+    return " as llama.cpp lowers it to fit" if is_lowered else f" by {_NAMES[model.engine]}'s default"

@@ -1,0 +1,90 @@
+"""What a name suggests of a model whose files are not at hand: its shape, its longest context, its bits per weight.
+
+Files, the hub and engines give better figures. Used by `need` and `defaults`.
+"""
+
+from __future__ import annotations
+
+import functools
+import math
+import re
+from typing import NamedTuple
+
+from ...capabilities.values.model_shape import ModelShape, uniform_shape
+from .model import model_key
+
+# Usual shapes, each for models of up to this many billion parameters. They are those of the Llama, Qwen and Mistral
+# models of that size.
+_USUAL = (
+    (2, uniform_shape(16, 32, 8, 64)),
+    (5, uniform_shape(28, 24, 8)),
+    (10, uniform_shape(32, 32, 8)),
+    (16, uniform_shape(48, 40, 8)),
+    (25, uniform_shape(40, 32, 8)),
+    (50, uniform_shape(64, 40, 8)),
+    (100, uniform_shape(80, 64, 8)),
+    (250, uniform_shape(88, 96, 8)),
+    (math.inf, uniform_shape(126, 128, 8)),
+)
+_CACHED = 256
+
+
+class Family(NamedTuple):
+    """Models whose `model_key` has the `pattern`, up to `billions` of parameters. A figure of 0 or None is unknown."""
+
+    pattern: str = ""
+    billions: float = math.inf
+    max_context: int = 0
+    shape: ModelShape | None = None
+    quantisation: str = ""
+    """The only one in which it is published."""
+    bits: float = 0
+    """With that quantisation, for each parameter in the name."""
+
+
+def _layers(heads: int, full: int, sliding: int = 0, window: int = 0) -> ModelShape:
+    """`full`, `sliding`: layers x KV heads x length."""
+    return ModelShape(heads, full, full, window, sliding, sliding)
+
+
+_K = 1024
+_QWEN_HYBRID = r"qwen3\.[5-9](?!b)|qwen3next"
+_QWEN_LONG = r"qwen3(?:coder|vl|.*2507)"
+# Only families that the usual shapes or the assumed context would miss by far. The first row that matches counts.
+_FAMILIES = (
+    Family("gptoss", 30, 128 * _K, _layers(64, 12 * 8 * 64, 12 * 8 * 64, 128), "MXFP4", 5.5),
+    Family("gptoss", 130, 128 * _K, _layers(64, 18 * 8 * 64, 18 * 8 * 64, 128), "MXFP4", 4.35),
+    Family("gemma3(?!n)", 2, 32 * _K, _layers(4, 4 * 256, 22 * 256, 512)),
+    Family("gemma3(?!n)", 5, 128 * _K, _layers(8, 5 * 4 * 256, 29 * 4 * 256, 1024)),
+    Family("gemma3(?!n)", 30, 128 * _K, _layers(32, 10 * 16 * 128, 52 * 16 * 128, 1024)),
+    Family("gemma4", 10, 128 * _K, _layers(8, 4 * 2 * 512, 20 * 2 * 256, 512)),
+    Family("gemma4", 28, 256 * _K, _layers(16, 5 * 2 * 512, 25 * 8 * 256, 1024)),
+    Family("gemma4", 35, 256 * _K, _layers(32, 10 * 4 * 512, 50 * 16 * 256, 1024)),
+    Family(_QWEN_HYBRID, 10, 256 * _K, _layers(16, 8 * 4 * 256)),
+    Family(_QWEN_HYBRID, 30, 256 * _K, _layers(24, 16 * 4 * 256)),
+    Family(_QWEN_HYBRID, 130, 256 * _K, _layers(32, 12 * 2 * 256)),
+    Family(_QWEN_HYBRID, math.inf, 256 * _K, _layers(32, 15 * 2 * 256)),
+    Family(f"(?={_QWEN_LONG}).*30b", 31, 256 * _K, _layers(32, 48 * 4 * 128)),
+    Family(_QWEN_LONG, math.inf, 256 * _K),
+    Family("^qwen330b", 31, 40 * _K, _layers(32, 48 * 4 * 128)),
+    Family("^qwen3[0-9]", math.inf, 40 * _K),
+    # Qwen's 7B, and the many models that are distilled into it, have less than half the usual cache.
+    Family("r1distillqwen7b|deepseekr17b", 8, 128 * _K, _layers(28, 28 * 4 * 128)),
+    Family("qwen.*7b", 7.8, 32 * _K, _layers(28, 28 * 4 * 128)),
+    Family("deepseekr1", 100, 128 * _K),
+    Family("deepseek(?:r1|v3)|kimik2", math.inf, 160 * _K, ModelShape(128, 61 * 576)),
+    Family("nemotron3", math.inf, 256 * _K, _layers(32, 8 * 2 * 128)),
+    Family(r"llama3\.[123](?!b)", math.inf, 128 * _K),
+    Family("llama3(?:8|70)b", math.inf, 8 * _K),
+    Family("llama4(?:scout|maverick|1)", math.inf, 1024 * _K, _layers(40, 12 * 8 * 128, 36 * 8 * 128, 8192)),
+)
+
+
+@functools.lru_cache(_CACHED)
+def family_of(name: str, billions: float) -> Family:
+    key = model_key(name)
+    return next((row for row in _FAMILIES if billions <= row.billions and re.search(row.pattern, key)), Family())
+
+
+def usual_shape(billions: float) -> ModelShape:
+    return next(shape for most, shape in _USUAL if billions <= most)
