@@ -17,6 +17,7 @@ from .experience.cluster_state import NO_STATE, ClusterState
 from .index.bits import mask_of, sampled
 from .index.candidates import Candidates
 from .index.preselect import preselected, with_demand_free, with_gpus_taken
+from .index.serving import with_served_model
 from .index.suited import Suited, devices_in, one_of_each_kind, stored_in
 from .index.view import View
 from .models.ways import WayKind
@@ -71,8 +72,10 @@ def place(  # noqa: PLR0913 - these are the independent inputs of a placement
 
 
 def as_meant(view: View, task: Task, policy: Policy) -> Task:
-    """Returns the task with the GPUs of this view that its words name. Only the order by need reads them."""
-    return with_named_gpus(task, partial(devices_in, view.index)) if policy.rank.is_by_need else task
+    """Returns the task with the GPUs and the served model that its words name in this view, for the order by need."""
+    if not policy.rank.is_by_need:
+        return task
+    return with_served_model(view, with_named_gpus(task, partial(devices_in, view.index)))
 
 
 class EligibleNodes(Sequence[NodeFacts]):

@@ -15,6 +15,7 @@ SECTIONS = {
         )
     },
     "See the cluster": {
+        "models": ("models", "list the models of ollama, llama-server and vLLM, and their URLs", "shoal models qwen"),
         "gpus": (
             "resources.gpus",
             "list the GPUs of the cluster, and who uses them",

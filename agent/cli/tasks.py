@@ -9,6 +9,7 @@ import argparse
 import os
 from collections.abc import Iterator
 
+from ..client.engine_jobs import described_files
 from ..client.models import CONTEXT_HELP, MODEL_HELP, model_task
 from ..errors import UsageError
 from .command import present, read_input, text_of
@@ -133,6 +134,8 @@ def task_arguments(options: argparse.Namespace) -> dict[str, Any]:
     task |= present(min_free_ram_mb=options.min_free_ram, requirement=options.require)
     task |= present(prefers_turboquant=options.turboquant or None) | model_task(options.model, options.context)
     _describe(task, options, [preference for preference in preferences if preference in BACKENDS])
+    if "model" not in task and task.get("infer", True) and isinstance(task.get("description"), str):
+        task |= described_files(task["description"])
     if not task and not demand:
         raise UsageError(
             "no task was given", hint="say what to run, in words or with flags: shoal place 'run a 7b model'"

@@ -21,6 +21,7 @@ from .shape_parts import (
     PEER,
     PLAIN,
     SCALAR,
+    SERVED,
     SOURCE,
     TASK,
     TEXT,
@@ -64,7 +65,13 @@ _PLACED = Fields(
         "decided_by": nullable(WORD),
         "runner_up": nullable(NAMED.also({"fit_score": INT})),
     },
-    {"fit_score": nullable(INT), "is_local": nullable(FLAG), "tool": nullable(TEXT), "need": nullable(NEED)},
+    {
+        "fit_score": nullable(INT),
+        "is_local": nullable(FLAG),
+        "tool": nullable(TEXT),
+        "need": nullable(NEED),
+        "served": nullable(SERVED),
+    },
 )
 _CHOSEN = _PLACED.also({"ok": FLAG.where(bool, "true")})
 _EXPLAINED = {"explanation": EXPLANATION}
@@ -161,6 +168,7 @@ _ANSWERS: dict[str, Check] = {
     "hello": Fields(
         {"protocol": many(INT), "features": TEXTS, "version": TEXT, "node_id": TEXT, "level": TEXT, "calls": TEXTS}
     ),
+    "models": Fields({"models": many(SERVED)}),
     "version": Fields({"version": TEXT, "protocol": many(INT), "python": TEXT}),
     "status": Fields(
         {"name": TEXT, "node_id": TEXT, "members": by_name(INT)},

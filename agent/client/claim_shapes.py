@@ -14,6 +14,7 @@ from .shape_parts import (
     NOTHING,
     NUMBER,
     SCALAR,
+    SERVED,
     TEXT,
     TEXTS,
     WORD,
@@ -85,7 +86,7 @@ _RESERVED = Fields(
         "explanation": nullable(EXPLANATION),
         "denied": _REFUSALS,
     },
-    {"need": nullable(NEED)},
+    {"need": nullable(NEED), "served": nullable(SERVED), "warnings": TEXTS},
 )
 _KEPT = (
     Fields({"renewed_s": NUMBER}, {"limit_s": nullable(NUMBER), "cancelled": FLAG}),

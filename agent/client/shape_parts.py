@@ -173,6 +173,15 @@ NEED = Fields(
         "demand": PLAIN,
     }
 )
+SERVED = Fields(
+    {
+        **dict.fromkeys(("model", "node", "node_id", "engine"), TEXT),
+        **dict.fromkeys(("loaded", "loopback_only"), FLAG),
+        **dict.fromkeys(("size_mb", "context", "max_context"), nullable(INT)),
+        **dict.fromkeys(("url", "listens"), nullable(TEXT)),
+        "aliases": TEXTS,
+    }
+)
 TASK = Fields(
     {},
     {

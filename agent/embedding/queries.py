@@ -28,6 +28,7 @@ from ...placement.request.task import Task
 from ...placement.resources.demand import Demand
 from ...placement.rules.select import Decision as Placed
 from ...placement.wire.replies import need_map
+from ...placement.wire.served import served_map
 from ..api.answer_forms import SEED_BITS
 from ..api.arguments import refuse
 from ..api.calls.snapshot import EXPLANATION_LIMIT, Snapshot, placement_options, with_default_pick
@@ -153,6 +154,7 @@ class ViewQueries(ABC):
             task=MappingProxyType(task_map(placed.first_task)),
             warnings=(*task_warnings(placed.situation), *unknown_nodes(snapshot.view, placed.situation.options)),
             need=None if (need := need_map(placed)) is None else MappingProxyType(need),
+            served=None if (served := served_map(snapshot.view, placed)) is None else MappingProxyType(served),
             explanation=None if reasons is None else Explanation.of(reasons, _picture(snapshot)),
         ).made_of(placed)
 

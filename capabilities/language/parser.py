@@ -5,6 +5,7 @@
     all         = term *(("," | "&&" | "and") term)
     term        = ("!" | "not") term | "(" either ")" | "has(" key ")" | "lacks(" key ")"
                 | "runtime(" name *("," ("actor" | "role") "=" name) ")"
+                | "model(" name ["," "loaded"] ")"
                 | key | key operator value | key ["="] value ".." value
                 | key ("in" | "not in" | "notin") "(" value *("," value) ")"
                 | kind "[" [all] ["," "same(" field ")"] "]" ["*" count]
@@ -26,6 +27,7 @@ import re
 
 from ..requirement import terms
 from ..requirement.format import definition_of, form_of
+from ..requirement.model_keys import LOADED, ModelTerm
 from ..requirement.patterns import Glob, has_wildcard
 from ..requirement.requirement import PlacementRequirement
 from ..requirement.runtime_keys import runtime_key
@@ -57,7 +59,7 @@ _SPLIT_NUMBERS = {
 _COUNT = re.compile(r"[0-9]+")
 _COUNT_DIGITS = len(str(MAX_COUNT))
 _FUNCTIONS = {"has": terms.HasLabel, "lacks": terms.LacksLabel}
-_RUNTIME = "runtime"
+_RUNTIME, _MODEL = "runtime", "model"
 _VERSIONS = {">=": MinVersion, ">": AboveVersion, "<=": MaxVersion, "<": BelowVersion}
 
 
@@ -134,9 +136,11 @@ class _RequirementParser(Scanner):
     def function(self, name: str, start: int) -> Constraint:
         if name == _RUNTIME and not self.in_device:
             return self.runtime()
+        if name == _MODEL and not self.in_device:
+            return self.model()
         if name not in _FUNCTIONS:
             name = name[:KEY_CHARACTERS]
-            meant = nearest(name, [*_FUNCTIONS, "same" if self.in_device else _RUNTIME])
+            meant = nearest(name, [*_FUNCTIONS, *(("same",) if self.in_device else (_RUNTIME, _MODEL))])
             self.fail(f"unknown function {name}", at=start, hint=function_hint(name, meant))
         with self.errors_at(self.skip()):
             return _FUNCTIONS[name](self.argument("a key"))
@@ -159,6 +163,16 @@ class _RequirementParser(Scanner):
             asked.append((kind, self.bare("a name")))
         self.expect(")", "',' or ')'")
         return terms.IsTrue(str(runtime_key(name, asked)))
+
+    def model(self) -> Constraint:
+        """Parses `model(name)` or `model(name, loaded)`."""
+        start = self.skip()
+        name = self.quoted() if self.peek() == '"' else self.bare("the name of a model")
+        if (is_loaded := bool(self.take(","))) and self.word(LOADED) != LOADED:
+            self.fail(f"only `{LOADED}` can follow the name", at=start, hint=f"write model(NAME, {LOADED})")
+        self.expect(")", "',' or ')'")
+        with self.errors_at(start):
+            return terms.IsTrue(ModelTerm(name, is_loaded).key)
 
     def devices(self, kind: str, start: int) -> Constraint:
         if self.in_device:

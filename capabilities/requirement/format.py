@@ -15,6 +15,7 @@ from ..values.labels import Form, LabelDefinition, form_for, lookup
 from ..values.quoting import quote
 from ..values.values import CapValue, Kind
 from . import terms
+from .model_keys import read_model_key
 from .patterns import Glob, has_wildcard
 from .runtime_keys import read_runtime_key
 from .terms import Compared, Constraint
@@ -63,8 +64,8 @@ def write_term(term: Constraint, *, in_device: bool = False) -> str:
 
 
 def _write_key(key: str) -> str:
-    runtime = read_runtime_key(key)
-    return key if runtime is None else runtime.text
+    asked = read_runtime_key(key) or read_model_key(key)
+    return key if asked is None else asked.text
 
 
 def _write_comparison(term: Comparison, *, in_device: bool) -> str:

@@ -11,6 +11,7 @@ from itertools import islice
 import attrs
 
 from ...capabilities.record.record import NodeCapabilities
+from ...capabilities.requirement.model_keys import read_model_key
 from ...capabilities.requirement.requirement import PlacementRequirement
 from ...capabilities.requirement.review import RequirementWarning, WarningKind, review
 from ...capabilities.values.labels import lookup, nearest
@@ -55,7 +56,8 @@ def task_warnings(situation: Situation) -> tuple[str, ...]:
     warnings = [] if read is None else list(_passed_over(read, "" if task.model is None else task.model.name))
     if task.demand or situation.observed or situation.lacks_size:
         return tuple(warnings)
-    if task.model is not None and not task.model.has_size:
+    is_served = task.requirement is not None and any(map(read_model_key, task.requirement.node_keys))
+    if task.model is not None and not task.model.has_size and not is_served:
         name = task.model.name
         warnings.append(f"the size of the model {name} is unknown, so its memory was not checked; {SIZE_ADVICE}")
     options = situation.options

@@ -1,6 +1,6 @@
 """The record against which a requirement is checked: the node's capabilities, plus node facts if it asks for them.
 
-`node.name`, `node.id`, `node.state`, `node.address`, `node.age` and published runtimes are not in the capability
+`node.name`, `node.id`, `node.state`, `node.address`, `node.age`, runtimes and models are not in the capability
 record, because each answering node has its own view of them. They are added only for a requirement that names one:
 copying sixty labels for each node costs more than checking the other terms. All rules, calls and preferences use this
 module, so a term has the same meaning in all of them.
@@ -17,6 +17,7 @@ from ..request.options import Preference
 from .facts import NodeFacts
 from .node_record import NodeRecord
 from .runtimes import matching_runtimes
+from .served import has_model
 
 _NO_LABELS = NodeCapabilities()
 
@@ -48,7 +49,7 @@ def preference_points(node: NodeRecord | NodeFacts, preferences: Iterable[Prefer
 
 
 def _node_facts(node: NodeRecord | NodeFacts, keys: Iterable[str], now: float) -> dict[str, CapValue]:
-    """Returns the known node facts (see `capabilities.values.labels.NODE_FACTS`), and the runtimes among `keys`."""
+    """Returns the known node facts (see `capabilities.values.labels.NODE_FACTS`), and the `keys` that hold."""
     record = node if isinstance(node, NodeRecord) else node.record
     facts: dict[str, CapValue] = {
         "node.name": node.name,
@@ -60,4 +61,6 @@ def _node_facts(node: NodeRecord | NodeFacts, keys: Iterable[str], now: float) -
         facts["node.age"] = max(0, int(now - node.vitals_at))
     if record is not None and record.runtimes:
         facts |= {key: True for key in keys if matching_runtimes(record.runtimes, key)}
+    if record is not None and record.engines is not None:
+        facts |= {key: True for key in keys if has_model(record, key)}
     return facts

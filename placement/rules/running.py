@@ -199,7 +199,7 @@ def way_on(node: NodeFacts, task: Task, load: Load) -> Way | None:
     stock, binding, load = stock_of(record), _binding(record, task), _load_on(node, task, load)
     way = best_way(load, stock, binding, gpu_state(record))
     loaded = loaded_on(record, served_key(task.model))
-    if loaded is None or load.need is None:
+    if loaded is None or load.need is None or (task.reading is not None and task.reading.starts_server):
         return way
     # The memory that the engine uses for this very model is no obstacle, and need not be claimed a second time.
     shared = best_way(load, without_loaded(stock, load.need, loaded.vram_mb), binding)

@@ -22,6 +22,7 @@ from ....placement.request.task import Task
 from ....placement.resources.demand import Demand
 from ....placement.rules.select import Decision
 from ....placement.wire.replies import decision_map
+from ....placement.wire.served import served_map
 from ..answer_forms import AT_ONCE_EACH, REVIEWED, Answer, Later, Pages, in_pages, now_or_later
 from ..arguments import Argument, refuse
 from ..demand_arguments import DEMAND, demand_in, task_in
@@ -212,6 +213,7 @@ class Placement(NamedTuple):
         answer: Answer = {
             **decision_map(decision),
             "nodes": [self.row(chosen.record, score(chosen)) for chosen in decision.chosen],
+            "served": served_map(snapshot.view, decision),
             "task": task_map(decision.first_task),
             "view": view_map(snapshot.view, snapshot.now, snapshot.token),
             "warnings": [*task_warnings(decision.situation), *self._warnings()],

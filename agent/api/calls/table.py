@@ -23,6 +23,7 @@ MODULES: dict[str, tuple[str, ...]] = {
     "claims": ("claim", "renew", "release"),
     "cancel": ("cancel",),
     "usage": ("claims", "gpus", "capacity"),
+    "models": ("models",),
     "reserve": ("reserve", "place_claim"),
     "held": ("claim_held", "reserve_held", "keep", "publish_runtime"),
     "history": ("observe", "observe_own", "fail", "override", "history"),

@@ -11,6 +11,7 @@ import sys
 from collections.abc import Sequence
 
 from ....capabilities.values.phrases import NOT_UNDERSTOOD
+from ...client.engine_jobs import served_text
 from ...client.models import model_task
 from ...errors import BadRequirement, NoMatch, UsageError
 from .. import output
@@ -105,7 +106,10 @@ def place(options: argparse.Namespace) -> int:
     if structured and (answer["ok"] or options.output == "json"):
         output.write_rows(answer, answer["nodes"], options.output, _CHOSEN)
     if not answer["ok"]:
-        return _report_no_fit(answer, args["options"], silent=options.output == "json", whole=whole)
+        code = _report_no_fit(answer, args["options"], silent=options.output == "json", whole=whole)
+        if answer.get("served") and options.output != "json":
+            print(output.printable(served_text(answer["served"])), file=sys.stderr)
+        return code
     if not structured:
         output.write_table(answer["nodes"], _CHOSEN_WIDE if options.output == "wide" else _CHOSEN)
         output.write(*_footer(answer, wide=options.output == "wide"))
@@ -204,6 +208,8 @@ def _footer(answer: Answer, *, wide: bool) -> list[str]:
         lines.append(f"asked for {asked}")
     if need := answer.get("need"):
         lines.append(output.printable(need["text"]))
+    if served := answer.get("served"):
+        lines.append(output.printable(served_text(served)))
     other = answer["runner_up"]
     if other is not None:
         by = f", decided by {ranked_by(answer['decided_by'])}" if answer["decided_by"] else ""

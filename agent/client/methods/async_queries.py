@@ -127,6 +127,14 @@ class AsyncQueries(ABC):
         """Returns each node's total, claimed and available amounts, as gossip has brought them."""
         return requests.read(itemgetter("nodes"), await self.call("capacity"))
 
+    async def models(self, name: str = "", requirement: object = "") -> list[dict[str, Any]]:
+        """Returns a row for each model and node, loaded ones first: `model`, `node`, `engine`, `loaded`, `url`, ...
+
+        `name`: a part of the model's name. `url` is None if this node cannot reach the server.
+        """
+        asked = {"name": name, "requirement": requests.requirement_text(requirement)}
+        return requests.read(itemgetter("models"), await self.call("models", asked))
+
     async def set_labels(self, labels: Mapping[str, Label]) -> None:
         """Sets labels of the agent's node, all or none, and publishes them. On return, the agent's view has them.
 

@@ -134,6 +134,14 @@ class Queries(ABC):
         """Returns each node's total, claimed and available amounts, as gossip has brought them."""
         return requests.read(itemgetter("nodes"), self.call("capacity"))
 
+    def models(self, name: str = "", requirement: object = "") -> list[dict[str, Any]]:
+        """Returns a row for each model and node, loaded ones first: `model`, `node`, `engine`, `loaded`, `url`, ...
+
+        `name`: a part of the model's name. `url` is None if this node cannot reach the server.
+        """
+        asked = {"name": name, "requirement": requests.requirement_text(requirement)}
+        return requests.read(itemgetter("models"), self.call("models", asked))
+
     def set_labels(self, labels: Mapping[str, Label]) -> None:
         """Sets labels of the agent's node, all or none, and publishes them. On return, the agent's view has them.
 

@@ -19,6 +19,8 @@ Label = bool | int | str
 _NO_LABELS: Mapping[str, Label] = MappingProxyType({})
 # The key in a pickled decision's `task` that holds the maps which older releases do not know.
 LATER_FIELDS = "later_fields"
+# The same for the maps that release 0.2.0 does not know. It passes all of `LATER_FIELDS` to its constructor.
+LATEST_FIELDS = "latest_fields"
 
 
 def reduce_fields(kind: type, fields: Mapping[str, Any]) -> tuple[Any, ...]:
@@ -28,7 +30,8 @@ def reduce_fields(kind: type, fields: Mapping[str, Any]) -> tuple[Any, ...]:
 
 
 def _restored(kind: Callable[..., Any], fields: dict[str, Any], maps: tuple[str, ...]) -> Any:
-    later: dict[str, Any] = fields["task"].pop(LATER_FIELDS, {}) if "task" in maps else {}
+    task: dict[str, Any] = fields["task"] if "task" in maps else {}
+    later: dict[str, Any] = task.pop(LATER_FIELDS, {}) | task.pop(LATEST_FIELDS, {})
     fields |= later
     return kind(**fields | {name: MappingProxyType(fields[name]) for name in (*maps, *later)})
 

@@ -12,7 +12,7 @@ from types import MappingProxyType
 from typing import Any, Never, overload
 
 from .explanation import Excluded, Explanation, Line
-from .node import LATER_FIELDS, Node, nodes_of, reduce_fields
+from .node import LATER_FIELDS, LATEST_FIELDS, Node, nodes_of, reduce_fields
 from .old_names import KeepsOrigin, WasPlacements, known
 from .picture import OfPicture, Picture
 
@@ -139,6 +139,7 @@ class Decision(OfPicture, WasPlacements):
     `node`: the best one. `seed`: decides between equal nodes; the same seed on the same view gives the same answer.
     `decided_by`: the rank key in which `node` differs from `runner_up`. `task`: the task, with its inferred fields.
     `need`: for a model, its `total_mb`, the `assumptions`, and the `way` to run it on `node` with that way's `demand`.
+    `served`: the best server that has the model, with its `url`, as a row of `models()`.
 
     After `place(..., claim=True)`, `ok` means that the node granted the `claim`, which has `claim_id`, `fence`,
     `memory_mb`, `gpus` and `expires_s`. `denied`: the nodes that refused before.
@@ -159,6 +160,7 @@ class Decision(OfPicture, WasPlacements):
     claim: Mapping[str, Any] | None = field(default=None, hash=False)
     denied: tuple[Excluded, ...] = ()
     need: Mapping[str, Any] | None = field(default=None, hash=False)
+    served: Mapping[str, Any] | None = field(default=None, hash=False)
 
     @property
     def node(self) -> Node | None:
@@ -177,8 +179,9 @@ class Decision(OfPicture, WasPlacements):
     def __reduce__(self) -> tuple[Any, ...]:
         # A constructor of release 0.1.0 would refuse `need`. So it travels in the task, and `_restored` takes it out.
         named = _as_map(self)
-        if (need := named.pop("need")) is not None:
-            named["task"] = MappingProxyType({**self.task, LATER_FIELDS: {"need": dict(need)}})
+        for key, name in ((LATER_FIELDS, "need"), (LATEST_FIELDS, "served")):
+            if (value := named.pop(name)) is not None:
+                named["task"] = MappingProxyType({**named["task"], key: {name: dict(value)}})
         return reduce_fields(Decision, named)
 
     def __bool__(self) -> bool:
@@ -202,6 +205,7 @@ class Decision(OfPicture, WasPlacements):
             runner_up=None if other is None else Node.of(other),
             claim=MappingProxyType(answer["claim"]) if answer.get("claim") else None,
             need=MappingProxyType(answer["need"]) if answer.get("need") else None,
+            served=MappingProxyType(answer["served"]) if answer.get("served") else None,
             denied=tuple(Excluded(Node.of(row), (Line("denied", row["reason"]),)) for row in answer.get("denied", ())),
             task=MappingProxyType(
                 {name: tuple(task[name]) if type(task[name]) is list else task[name] for name in task}

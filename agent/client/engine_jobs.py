@@ -1,0 +1,113 @@
+"""The model of a job or a question: what to ask the agent for a command, and what to tell the user of the answer.
+
+Used by `exec`, `submit`, `claim` and `place`. Every job passes here, so the tables of the engines are imported only for
+a command that mentions one.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import os
+
+from ..errors import BadArgument, UsageError
+from .models import model_task
+
+TYPE_CHECKING = False
+if TYPE_CHECKING:
+    from collections.abc import Callable, Mapping, Sequence
+    from typing import Any
+
+    from ...capabilities.values.engine_commands import EngineCommand
+
+_MENTIONS = ("llama", "vllm")
+_SLOW_WAYS = ("offload", "cpu")
+
+
+def job_task(
+    command: Sequence[str],
+    model: str | os.PathLike[str] | None,
+    context: int | str | None,
+    demand: Mapping[str, Any],
+    hello: Callable[[], Mapping[str, Any]],
+) -> dict[str, Any] | None:
+    """Returns the `task` of `reserve` for a job; None if it runs no model.
+
+    With GPUs in the `demand`, but no `model` or `context`, the user has said what the job needs, and its command is not
+    read. `hello` is called only for the command of an engine, which older agents do not take.
+
+    Raises:
+        UsageError: there is a context, but no model.
+        BadArgument: the files of `model` cannot be read.
+    """
+    task, found = model_task(model, context), None
+    is_told = not task and ("gpus" in demand or "gpu_memory" in demand)
+    if not is_told and any(name in word for word in command for name in _MENTIONS):
+        from ...capabilities.values.engine_commands import engine_command
+
+        found = engine_command(command, os.environ)
+    if found is not None and (found.model or model is not None) and "models" in hello()["calls"]:
+        # A word that is not UTF-8 cannot be sent.
+        task["command"] = [word.encode(errors="replace").decode() for word in found.words]
+        # The engine may read files that shoal cannot, and otherwise says itself what is wrong with them.
+        with contextlib.suppress(BadArgument):
+            task |= _files_of(found) if model is None else {}
+    elif context is not None and model is None:
+        raise UsageError("--context needs --model, or the command of an engine")
+    return task or None
+
+
+def described_files(description: str) -> dict[str, Any]:
+    """Returns the field `model` of a task if its description is the command of an engine, with files that are here.
+
+    Raises:
+        BadArgument: the files are damaged.
+    """
+    if not any(name in description for name in _MENTIONS):
+        return {}
+    from ...capabilities.values.engine_commands import command_in
+
+    found = command_in(description)
+    return {} if found is None else _files_of(found)
+
+
+def _files_of(command: EngineCommand) -> dict[str, Any]:
+    """Returns the figures of the command's model, if the caller has its files. Those of ollama are its server's."""
+    name = command.model
+    is_path = name.startswith(("/", ".", "~"))
+    is_elsewhere = is_path and not os.path.exists(os.path.expanduser(name))  # noqa: PTH110, PTH111 - pathlib is slow
+    # `hf:` would ask the hub, which only `--model` may do.
+    if command.engine == "ollama" or not name or is_elsewhere or name.startswith("hf:"):
+        return {}
+    task = model_task(name)
+    return {} if isinstance(task["model"], str) else task
+
+
+def served_text(row: Mapping[str, Any]) -> str:
+    """Says where the model of a row of `models` is served."""
+    what = f"{row['engine']} on {row['node']} {'serves' if row['loaded'] else 'would load'} {row['model']}"
+    if row["url"]:
+        return f"{what} at {row['url']}"
+    return f"{what}, but listens only on loopback, at {row['listens']}" if row["loopback_only"] else what
+
+
+def job_notes(answer: Mapping[str, Any]) -> list[str]:
+    """Returns the warnings for an answer of `reserve`. They hold texts of other nodes: escape them for a terminal."""
+    need, served, notes = answer.get("need"), answer.get("served"), [*answer.get("warnings", ())]
+    claims: Sequence[Mapping[str, Any]] = answer["claims"]
+    has_no_gpu = bool(claims) and not any(claim["gpus"] for claim in claims)
+    is_slow = need is not None and need["way"] in _SLOW_WAYS
+    if need is not None and is_slow:
+        notes.append(f"the model {need['text']}")
+    if served is not None and served["loaded"]:
+        notes.append(f"the model runs already: {served_text(served)}")
+        if has_no_gpu and not is_slow:
+            notes.append("no GPU is claimed, so use that server; to load a copy of your own, add --gpus 1")
+    elif has_no_gpu and need is None and notes:
+        notes.append("no GPU is claimed; to get one, add --gpus 1")
+    return notes
+
+
+def job_variables(answer: Mapping[str, Any]) -> dict[str, str]:
+    """Returns the variables that tell a job where its model is served; empty if it can reach no such server."""
+    served = answer.get("served")
+    return {"SHOAL_MODEL_URL": served["url"], "SHOAL_MODEL_NAME": served["model"]} if served and served["url"] else {}

@@ -1,0 +1,96 @@
+"""The models that the engines of a node offer, and the URLs at which another node reaches them.
+
+Used by `node_labels`, `index/serving` and `wire/served`.
+"""
+
+from __future__ import annotations
+
+import ipaddress
+from collections.abc import Iterator
+from typing import NamedTuple
+
+import attrs
+
+from ...capabilities.requirement.model_keys import read_model_key
+from ...capabilities.values.engine_commands import OLLAMA
+from ...capabilities.values.engines import LLAMA_CPP, LLAMA_SERVER, SERVER_URL, Engines, ServedModel
+from ..models.model import model_key
+from .node_record import NodeRecord
+
+
+class Offer(NamedTuple):
+    """A model in one engine of a node.
+
+    `listens`: the URL to which its server is bound; None if the node has not said it, as with an agent of release 0.2.
+    `max_context`: the longest context that the model allows. `keys`: the `model_key` of each of its names.
+    """
+
+    model: ServedModel
+    engine: str
+    listens: str | None
+    max_context: int | None
+    keys: frozenset[str]
+
+    @property
+    def is_loopback_only(self) -> bool:
+        found = SERVER_URL.fullmatch(self.listens or "")
+        return found is not None and _is_loopback(found[2])
+
+    def url(self, node: NodeRecord, client: str) -> str | None:
+        """Returns the URL for a program on the node with the id `client`; None if it has none."""
+        found, host = SERVER_URL.fullmatch(self.listens or ""), node.addr.rpartition(":")[0]
+        if found is None or (bound := _address(found[2])) is None:
+            return None
+        if not bound.is_unspecified:
+            # If a node itself is reached at loopback, then the whole cluster is on one machine.
+            return self.listens if not bound.is_loopback or client == node.node_id or _is_loopback(host) else None
+        own = _address(host)
+        if own is None or own.version > bound.version:  # `::` also takes IPv4, but `0.0.0.0` no IPv6
+            host = "127.0.0.1" if client == node.node_id else node.name
+        return f"{found[1]}{host}{found[3]}"
+
+
+def _address(host: str) -> ipaddress.IPv4Address | ipaddress.IPv6Address | None:
+    try:
+        return ipaddress.ip_address(host.strip("[]"))
+    except ValueError:
+        return None
+
+
+def _is_loopback(host: str) -> bool:
+    return (address := _address(host)) is not None and address.is_loopback
+
+
+def offers_of(node: NodeRecord) -> tuple[Offer, ...]:
+    if node.engines is None:
+        return ()
+    offers: tuple[Offer, ...] | None = node.derived.get(Offer)
+    if offers is None:
+        offers = node.derived[Offer] = tuple(_offers(node.engines))
+    return offers
+
+
+def _offers(engines: Engines) -> Iterator[Offer]:
+    stored = {model.name: model for model in engines.stored}
+    rows: list[tuple[ServedModel, str, str | None]]
+    rows = [(model, server.engine, server.url) for server in engines.servers for model in server.models]
+    for model in () if engines.servers else engines.models:
+        rows.append((ServedModel(name=model.name), LLAMA_SERVER if model.engine == LLAMA_CPP else model.engine, None))
+    loaded = {model.name for model, engine, _ in rows if engine == OLLAMA}
+    first = next((server.url for server in engines.servers if server.engine == OLLAMA), None)
+    rows += ((ServedModel(name=name, loaded=False), OLLAMA, first) for name in stored if name not in loaded)
+    for model, engine, url in rows:
+        on_disk = stored.get(model.name) if engine == OLLAMA else None
+        sized = model if on_disk is None else attrs.evolve(model, size_mb=on_disk.size_mb)
+        yield Offer(sized, engine, url, on_disk and on_disk.context, frozenset(map(model_key, model.names)))
+
+
+def offers_model(node: NodeRecord, key: str, *, loaded: bool) -> bool:
+    """Returns True if the node has the model with this `model_key`: loaded, or else at least on disk."""
+    return any(key in offer.keys and (offer.model.loaded or not loaded) for offer in offers_of(node))
+
+
+def has_model(node: NodeRecord, key: str) -> bool:
+    """Returns True if this key of a requirement asks for a model that the node has."""
+    term = read_model_key(key)
+    return term is not None and offers_model(node, model_key(term.name), loaded=term.loaded)
