@@ -3,6 +3,7 @@
 import itertools
 import json
 import random
+import shutil
 
 import pytest
 import trio
@@ -184,13 +185,15 @@ async def test_a_waiter_for_a_named_node_takes_no_other_and_is_told_what_it_wait
         ({"gpus": 4}, "no node can give 4 GPUs; two: not enough GPUs: 4 requested, 2 of 2 free, 2 short"),
         ({"gpus": 1, "copies": 4}, "the nodes have room for at most 3 of 4 copies (pack), even when idle"),
         ({"gpus": 1, "node": "none"}, "no node can give 1 GPU; none: the node has no GPUs"),
+        ({"gpus": 2, "options": {"avoid": ["two"]}}, None),
+        ({"gpus": 1, "node": "two", "options": {"avoid": ["two"]}}, None),
     ],
-    ids=["nearest", "group", "named"],
+    ids=["nearest", "group", "named", "avoided", "named and avoided"],
 )
 async def test_what_can_never_fit_fails_without_waiting(open_lab, wanted, reason):
     async with open_lab(none=0, one=1, two=2) as lab:
         answer = await lab.call("one", "reserve", claim_id="a", wait_s=True, **wanted)
-        assert (answer["ok"], answer["verdict"], answer["reason"]) == (False, "infeasible", reason)
+        assert (answer["ok"], answer["verdict"], answer["reason"]) == (False, "infeasible", reason or answer["reason"])
 
 
 @pytest.mark.parametrize(
@@ -308,3 +311,40 @@ async def test_waiting_over_http(open_lab, route):
             assert lab.held() == {"box": ["next"]}
         if route == "reserve-held":
             await lab.until_empty()
+
+
+async def test_a_short_job_uses_what_is_kept_although_equal_longer_ones_are_older(open_lab):
+    async with open_lab(desk=0, box=2) as lab, trio.open_nursery() as nursery:
+        answers = {}
+        await lab.call("box", "claim", claim_id="first", gpus=1, time_s=600)
+        await stand_in_line(lab, nursery, "desk", "large", answers, gpus=2)
+        await stand_in_line(lab, nursery, "desk", "endless", answers, gpus=1)
+        await stand_in_line(lab, nursery, "desk", "long", answers, gpus=1, time_s=400, grace_s=300)
+        await wait_for(lab, "desk", "short", answers, gpus=1, time_s=400)
+        assert (list(answers), len(lab.books("box").line)) == (["short"], 2)
+        nursery.cancel_scope.cancel()
+
+
+async def test_a_waiter_whose_id_a_node_refuses_does_not_stop_its_place(open_lab):
+    async with open_lab(desk=0, box=1) as lab, trio.open_nursery() as nursery:
+        answers = {}
+        await lab.call("box", "claim", claim_id="first", gpus=1)
+        await lab.call("desk", "claim", node="box", claim_id="used", cpus=1)
+        for claim_id in ("used", "next"):
+            await stand_in_line(lab, nursery, "desk", claim_id, answers, gpus=1)
+        await lab.call("box", "release", claim_id="first")
+        await lab.until(lambda: answers)
+        assert list(answers) == ["next"]
+        nursery.cancel_scope.cancel()
+
+
+async def test_a_waiter_follows_the_name_of_a_node_that_was_installed_anew(open_lab):
+    async with open_lab(desk=0, box=1) as lab, trio.open_nursery() as nursery:
+        answers = {}
+        await lab.call("box", "claim", claim_id="first", gpus=1)
+        await stand_in_line(lab, nursery, "desk", "next", answers, gpus=1, node="box")
+        await lab.stop("box")
+        shutil.rmtree(lab.folder / "box")
+        await lab.start("box")
+        await lab.until(lambda: answers)
+        assert lab.held() == {"box": ["next"]}

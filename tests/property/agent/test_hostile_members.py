@@ -76,6 +76,7 @@ CALLS = {
     "ticket": {
         "ticket": "t", "gpus": 2, "cpus": 1, "resources": {"matlab": 1}, "requirement": "gpu[vram_mb>=1]", "note": "n",
         "copies": 2, "keeps": True, "waited_ms": 5, "since_us": 5,
+        "place": ["a", 5, 5, 2, 2, 2, 1, 9, 5, ["gpus", 1, 2], 8000000],
     },
     "signal": {"claim_id": "a"},
     "gpus": {"requirement": "gpu_nvidia", "after": -1},

@@ -21,7 +21,7 @@ def dying(function, read):
         answer = await function(*args)
         call, given = read(*args)
         file = pathlib.Path(f"{sys.argv[-1]}.{call}")
-        if given.get("claim_id", given.get("ticket", "")).startswith("group") and file.exists():
+        if (given.get("claim_id") or given.get("place", [""])[0]).startswith("group") and file.exists():
             number = int(file.read_text())
             file.unlink()
             os.kill(os.getpid(), number)
