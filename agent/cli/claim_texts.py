@@ -6,6 +6,7 @@ from .output import TableRow, age
 
 # A GPU that rests for less than this is not called idle.
 _PAUSE_SECONDS = 60
+_TWO_UNITS = (86400, 3600, "h"), (3600, 60, "m")
 
 
 def share(claim: TableRow) -> str:
@@ -25,7 +26,12 @@ def wanted(waiter: TableRow) -> str:
 
 def end(claim: TableRow) -> str:
     """Returns the time until a claim ends, or `-` if its work decides that. Older agents know only the lease."""
-    return time_text(claim.get("ends_s", claim.get("expires_s")))
+    seconds = claim.get("ends_s", claim.get("expires_s"))
+    for unit, smaller, name in _TWO_UNITS:  # people plan by it, so 1h59m must not look like 1h
+        if seconds is not None and seconds >= unit:
+            rest = round(seconds) % unit // smaller
+            return time_text(seconds) + (f"{rest}{name}" if rest else "")
+    return time_text(seconds)
 
 
 def idle(row: TableRow) -> str:

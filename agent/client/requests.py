@@ -7,7 +7,7 @@ arguments are refused before anything is sent.
 from __future__ import annotations
 
 from ..errors import BadArgument, BadFrame
-from .claim_ids import new_id
+from .claim import new_id
 from .late_imports import imported
 from .protocol import LONGEST_SECONDS, field
 

@@ -208,7 +208,7 @@ class ReserveConfig:
         0,
         Setting(
             amounts.thousandths,
-            help="CPUs that are kept back from claims, such as 2 or 0.5",
+            help="CPUs that are set aside from claims, such as 2 or 0.5",
             flag="--reserve-cpus",
             to_file=lambda milli: milli / 1000 if milli % 1000 else milli // 1000,
         ),
@@ -217,7 +217,7 @@ class ReserveConfig:
         0,
         Setting(
             kinds.memory,
-            help="memory that is kept back from claims, such as 8GiB",
+            help="memory that is set aside from claims, such as 8GiB",
             flag="--reserve-memory",
             to_file=lambda mb: f"{mb}MiB" if mb % 1024 else f"{mb // 1024}GiB",
         ),

@@ -34,7 +34,7 @@ def busy_from_mb(memory_mb: int) -> int:
 
 
 class Pool(NamedTuple):
-    """An amount that only adds up. `reserved`: kept back for the system and the machine's owner."""
+    """An amount that only adds up. `reserved`: set aside for the system and the machine's owner."""
 
     total: int
     reserved: int = 0
@@ -50,7 +50,7 @@ class Pool(NamedTuple):
 class GpuPool(NamedTuple):
     """One GPU, with its own share and memory.
 
-    `number`: its driver's number. `group`: its hardware. `is_reserved`: kept back from claims. `name`: the driver's
+    `number`: its driver's number. `group`: its hardware. `is_reserved`: set aside from claims. `name`: the driver's
     name of the model, if the node has several models. `is_working`: work without a claim computes on it.
     `is_exclusive`: it admits one process only. `fault`: why it gets no work; it `is_reserved` then, which is all that
     older agents read. `links`: those of the whole node (see `links`).

@@ -20,7 +20,7 @@ _STATES = {
     "claimed": "claimed",
     "shared": "partly claimed",
     "busy": "in use without a claim",
-    "reserved": "kept back by the node's settings",
+    "reserved": "reserved by the node's settings",
     "faulty": "faulty",
 }
 
@@ -102,7 +102,7 @@ def _sum_text(shortage: Shortage, name: str) -> str:
         return f"has no resource {name}"
     show = {CPUS: units, MEMORY: gib}.get(name, int)
     wanted, available = amounts_short(shortage, name)
-    parts = {"claimed": pool.claimed, "in use without a claim": pool.foreign, "kept back": pool.reserved}
+    parts = {"claimed": pool.claimed, "in use without a claim": pool.foreign, "reserved": pool.reserved}
     rest = ", ".join(f"{show(amount)} {what}" for what, amount in parts.items() if amount)
     title = {CPUS: "CPUs", MEMORY: "memory request"}.get(name, name)
     needs, has = _apart(wanted, available) if name == MEMORY else (show(wanted), show(available))
@@ -137,7 +137,7 @@ def _named_text(shortage: Shortage, number: int | str, allowed: Sequence[GpuPool
         return f"GPU {number} {gpu.fault}"
     if gpu.is_reserved:
         return f"GPU {number} is {_STATES['reserved']}"
-    return f"GPU {number} is reserved by another claim" if gpu.claimed_milli and not shortage.demand.is_share else ""
+    return f"GPU {number} is held by another claim" if gpu.claimed_milli and not shortage.demand.is_share else ""
 
 
 def _whole_text(shortage: Shortage, gpus: Sequence[GpuPool]) -> str:

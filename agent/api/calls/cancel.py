@@ -5,10 +5,10 @@ The registry loads this call through `table`.
 
 from __future__ import annotations
 
-from ...errors import NoMatch, ShoalError, TryAgain
+from ...errors import NoMatch, Refused, ShoalError, TryAgain
 from ..caller import Level
 from ..claims.owners import for_each
-from ..claims.survey import IdReading, find_claims, is_same_user, nodes_to_search
+from ..claims.survey import IdReading, find_claims, is_same_user, nodes_to_search, tickets_of_cluster
 from ..claims.waiting_rows import request_of
 from ..node_maps import OPTIONAL_NODE
 from ..registry import Answer, Reach, Request, command
@@ -29,7 +29,22 @@ async def cancel(request: Request) -> Answer:
     try:
         return await _find_and_cancel(request)
     except NoMatch:  # a waiter may just have become a claim on another node
+        await _check_not_of_old_agent(request)
         return await _find_and_cancel(request)
+
+
+async def _check_not_of_old_agent(request: Request) -> None:
+    """Raises Refused for a waiter that is listed, but that only its own process can end."""
+    wanted, lines = (
+        request.arguments["claim_id"],
+        await tickets_of_cluster(request.api.coordinator.owners, request.caller),
+    )
+    for row in (row for answer in lines.answers for row in answer.get("waiters", ()) if row["claim_id"] == wanted):
+        if any(node.is_before_0_3 for node in request.agent.view.matching(row["holder_name"])):
+            raise Refused(
+                f"{wanted!r} waits through {row['holder_name']}, whose agent is too old to cancel it",
+                hint="end the process that waits there",
+            )
 
 
 async def _find_and_cancel(request: Request) -> Answer:

@@ -8,7 +8,7 @@ from collections.abc import Mapping
 from typing import Any, NamedTuple
 
 from ....placement.nodes.node_record import NodeRecord, NodeState
-from ...client.claim_ids import is_made_up
+from ...client.claim import is_made_up
 from ...errors import Refused, ShoalError, TryAgain
 from ..agent_handle import AgentHandle
 from ..answer_forms import Answer

@@ -24,7 +24,7 @@ from ..registry import Api, Command, Query, Request, Send, Stream, greeting
 from ..turns import SLICE_SECONDS
 from .base_connection import BaseConnection
 from .first_release import is_from_first_release, without_unknowns
-from .requests import CONTROLS, RequestId, RequestInFlight, reply_frame, request_id, scope, take_credit
+from .requests import RequestId, RequestInFlight, control_of, reply_frame, request_id, scope, take_credit
 
 log: structlog.typing.FilteringBoundLogger = structlog.get_logger("shoal.api")
 
@@ -118,7 +118,7 @@ class ServerConnection(BaseConnection):
         try:
             call_id = request_id(message)
             name, arguments = message.get("call"), message.get("args")
-            control = CONTROLS.get(name) if isinstance(name, str) else None
+            control = control_of(name, arguments)
             if control is not None:
                 self._put({"id": call_id, "ok": control(self._in_flight, arguments)})
                 return None

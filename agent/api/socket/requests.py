@@ -5,7 +5,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Mapping
+from collections.abc import Awaitable, Callable, Mapping
 from typing import Any
 
 import attrs
@@ -120,5 +120,15 @@ def cancel(in_flight: Mapping[RequestId, RequestInFlight], arguments: object) ->
     return {"found": running is not None}
 
 
-# Calls about other requests of the same connection, which the server answers itself.
 CONTROLS = {"credit": add_credit, "cancel": cancel}
+
+
+def control_of(
+    name: object, arguments: object
+) -> Callable[[Mapping[RequestId, RequestInFlight], object], Answer] | None:
+    """Returns the handler of a call about another request of the same connection, which the server answers itself.
+
+    With a `claim_id`, `cancel` is about a claim, and a call like any other.
+    """
+    is_about_claim = name == "cancel" and isinstance(arguments, dict) and "claim_id" in arguments
+    return CONTROLS.get(name) if isinstance(name, str) and not is_about_claim else None

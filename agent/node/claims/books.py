@@ -37,7 +37,7 @@ class Measured(NamedTuple):
 
 @attrs.frozen(kw_only=True)
 class Offer:
-    """The settings on what a node offers: its named counters, and what is kept back for its owner."""
+    """The settings on what a node offers: its named counters, and what is set aside for its owner."""
 
     counters: Amounts = ()
     reserved: Amounts = attrs.field(default=(), converter=amounts_of)
@@ -99,14 +99,14 @@ class Books:
         return {"cuda_numbers": numbers, "peak_gpu_memory_mb": self.owners.peak_mb(claim)}
 
     def _gpu(self, device: Device, record: NodeCapabilities) -> GpuUsage:
-        is_kept_back = any(map(device.is_called, self._offer.reserved_gpus))
+        is_set_aside = any(map(device.is_called, self._offer.reserved_gpus))
         return GpuUsage(
             number=device.index,
             group=_position(device.group, record.devices),
-            is_reserved=is_kept_back or bool(device.condition.fault),
+            is_reserved=is_set_aside or bool(device.condition.fault),
             name="" if device.name == record.get("gpu_name") else _short(device.name or ""),
             is_exclusive=device.condition.is_exclusive,
-            fault="" if is_kept_back else _short(device.condition.fault),
+            fault="" if is_set_aside else _short(device.condition.fault),
         )
 
     def _with_claims(self, gpu: GpuUsage, device: Device, claims: Sequence[Claim]) -> GpuUsage:

@@ -3,7 +3,7 @@
 import pytest
 import trio
 from shoal.agent.api.caller import Caller, Level
-from shoal.agent.client.claim_ids import new_id
+from shoal.agent.client.claim import new_id
 from shoal.agent.errors import NoMatch, NoPermission
 
 ANN, BOB = 2001, 2002

@@ -39,3 +39,15 @@ async def test_bad_terms_are_refused(open_lab, bad):
     async with open_lab(box=1) as lab:
         with pytest.raises(BadArgument, match=next(iter(bad))):
             await lab.call("box", "claim", claim_id="a", gpus=1, **bad)
+
+
+async def test_a_node_that_has_lost_its_claims_grants_nothing_for_a_while(open_lab):
+    async with open_lab(desk=0, box=1) as lab:
+        await lab.call("desk", "reserve", claim_id="old", gpus=1)
+        await lab.stop("box")
+        (lab.folder / "box" / "claims.json").write_text("{")
+        await lab.start("box")
+        refused = await lab.call("desk", "claim", claim_id="new", gpus=1, node="box")
+        assert "has lost stored claims" in refused["reason"]
+        lab.books("box").paused_until = 0.0
+        assert (await lab.call("desk", "reserve", claim_id="new", gpus=1, wait_s=30))["ok"]

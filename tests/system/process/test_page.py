@@ -102,6 +102,20 @@ def test_it_shows_who_holds_what_and_who_waits(page, cluster):
     shows(page, ".gpu.free", "24 GiB")
 
 
+def test_it_shows_the_end_of_a_job_what_is_kept_and_how_many_wait(page, cluster):
+    reserve(cluster[1], "first", gpus=1, job="16", time_s=7200, attached=True)
+    shows(page, ".gpu.claimed", "job 16\n2 h to go")
+    with cluster[1].client() as client:
+        asked = {"claim_id": "next", "gpus": 2, "wait_s": 600, "job": HOSTILE, "tasks": 98}
+        waiting = client.stream("reserve_held", asked)
+        assert "waiting" in next(waiting)
+        shows(page, ".gpu.kept", f"kept\nfor {USER}")
+        shows(page, "#totals", "24 GiB claimed · 24 GiB kept")
+        shows(page, "#waiters", f"job {HOSTILE}@vm")
+        shows(page, "#waiters", "98 waiting, each for 2 GPUs")
+        waiting.close()
+
+
 def test_a_gpu_in_use_without_a_claim_names_the_user_of_the_process(browser, agents, directory):
     busy = gpu("GPU-1", used=40_000, utilisation=97, processes=[[os.getpid(), 40_000]])
     driver = FakeDriver(directory / "driver", gpu("GPU-0"), busy)

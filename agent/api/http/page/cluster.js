@@ -254,7 +254,7 @@ function cpuParts(n) {
 const isOverloaded = (n) => loadOf(n) > 1.25 * (stockOf(n).pools.cpus?.total ?? Infinity);
 
 function gpuParts(gpu) {
-  if (!gpu.memory_mb || gpu.state === "kept") return { [gpu.state]: 1 };
+  if (!gpu.memory_mb || gpu.state === "kept") return { [gpu.state]: gpu.memory_mb || 1 };
   return poolParts({ total: gpu.memory_mb, claimed: gpu.claimed_mb, foreign: gpu.foreign_mb, available: gpu.free_mb });
 }
 

@@ -88,7 +88,7 @@ function drawTotals(all) {
         h(
           first ? "p.warn" : "p.soft",
           first
-            ? `${number(sum(cluster.waiters, (w) => w.count ?? 1))} waiting, up to ${time(sinceClaims(first.waited_s))}`
+            ? `${number(sum(cluster.waiters, (w) => w.count ?? 1))} waiting, up to ${time(sinceClaims(first.waited_s)).replace(" ", "\u00a0")}`
             : unnamedWaiters(nodes) || "nobody is waiting",
         ),
       ),

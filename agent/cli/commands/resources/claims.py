@@ -9,7 +9,7 @@ import time
 from collections.abc import Sequence
 
 from .....capabilities.values.phrases import short_id
-from ....client.claim_ids import new_id
+from ....client.claim import new_id
 from ....errors import Refused, ShoalError, UsageError
 from ... import claim_texts, output
 from ...command import FORMATS, client, command, present

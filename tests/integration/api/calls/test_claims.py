@@ -47,7 +47,7 @@ async def test_a_claim_takes_what_it_names_until_it_is_released(answer, gpus):
 @pytest.mark.parametrize(
     ("asked", "why"),
     [
-        ({"gpus": [0, 1]}, "GPU 0 is reserved by another claim"),
+        ({"gpus": [0, 1]}, "GPU 0 is held by another claim"),
         ({"gpus": 2}, "not enough GPUs: 2 requested, 1 of 2 free"),
         ({"gpus": [7]}, "there is no GPU 7: the node has 2"),
         ({"memory_mb": 900_000}, "memory request"),

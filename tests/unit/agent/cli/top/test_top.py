@@ -118,6 +118,23 @@ def test_g_shows_a_row_for_each_gpu(busy):
     assert any(line.split()[:2] == ["n1", "1"] for line in shown(busy, height=12))
 
 
+def test_it_shows_what_is_kept_idle_or_about_to_end_and_how_many_wait():
+    state, of_job = TopState(), {"job": "17_3", "holder_name": "desk"}
+    state.rows = [row("n1")]
+    state.stocks = {state.rows[0]["node_id"]: stock([gpu(0, "claimed", 1), gpu(1, "kept")])}
+    claim = held("n1", "ann", [0]) | of_job | {"ends_s": 7150, "idle_s": 2400}
+    state.take_claims({"claims": [claim], "waiters": [waiter("bob", 5, "2 GPUs") | of_job | {"count": 98}]})
+    state.press("g")
+    text = "\n".join(" ".join(line.split()) for line in shown(state, width=120))
+    for part in (
+        "0 of 2 free, 1 claimed, 1 kept",
+        "idle 40m: ann (job 17_3@desk, ends in 1h59m)",
+        "24.0G/24.0G kept for a waiter",
+        "WAITING: 98\n5s bob 2 GPUs job 17_3@desk and 97 more",
+    ):
+        assert part in text
+
+
 @given(st.dictionaries(st.sampled_from(list(COLOURS)), st.integers(0, 10**6)), st.integers(6, 40))
 def test_a_bar_has_its_width_and_hides_nothing_claimed_or_free(parts, width):
     drawn = bar(parts, width)

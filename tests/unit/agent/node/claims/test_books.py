@@ -47,7 +47,7 @@ async def test_the_owner_keeps_amounts_and_gpus_back(machine_with):
     offer = Offer(reserved={"cpus": 2000, "memory": 8 * GIB}, reserved_gpus=(0,))
     claims = Claims(None, Clock(), machine_with(2, {"cpu_count": 8, "ram_mb": 33 * GIB}), offer)
     for too_much in ({"cpus_milli": 6001}, {"memory_mb": 24 * GIB + 1}, {"gpu_milli": 2000}):
-        with pytest.raises(Denied, match="kept back"):
+        with pytest.raises(Denied, match="reserved"):
             await claim(claims, **too_much)
     granted = await claim(claims, cpus_milli=6000, memory_mb=24 * GIB, gpu_milli=1000)
     assert (granted.gpus, granted.env["CUDA_VISIBLE_DEVICES"], granted.env["OMP_NUM_THREADS"]) == ((1,), "1", "6")

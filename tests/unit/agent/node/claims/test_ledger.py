@@ -69,7 +69,7 @@ def test_what_is_granted_is_reserved_until_it_ends(ledger):
 @pytest.mark.parametrize(
     ("wanted", "why"),
     [
-        ({"gpus": (0,)}, "GPU 0 is reserved by another claim"),
+        ({"gpus": (0,)}, "GPU 0 is held by another claim"),
         ({"gpus": (2,)}, "there is no GPU 2: the node has 2"),
         ({"any_gpus": 2}, "not enough GPUs: 2 requested, 1 of 2 free"),
     ],
@@ -110,7 +110,7 @@ def test_a_gpu_that_has_another_index_by_now_is_the_same_by_its_uuid(ledger):
     # GPU 0 failed, and the agent was restarted, so the other GPUs have new indexes.
     after = cards(b=15360, c=24576)
     for same in (0, "GPU-b"):
-        with pytest.raises(Denied, match="GPU 0 is reserved"):
+        with pytest.raises(Denied, match="GPU 0 is held"):
             ledger.grant(asked("b", gpus=(same,)), after, 0.0)
     assert ledger.grant(asked("b", any_gpus=1), after, 0.0).uuids == ("GPU-c",)
     with pytest.raises(Denied, match="named twice"):
