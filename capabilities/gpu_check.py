@@ -54,12 +54,12 @@ def _measure(probe: ProbeRun, gpus: Sequence[DetectedGpu]) -> dict[str, Detected
     found = [amd.measured(probe, gpu) for gpu in gpus if gpu.vendor == "amd" and gpu.free_mb is not None]
     if any(gpu.free_mb is None for gpu in found):
         return None
-    if expected := {gpu.identity for gpu in gpus if gpu.source == "NVML"}:
-        from .probes.gpu.nvml_session import survey
+    if expected := [gpu for gpu in gpus if gpu.source == "NVML"]:
+        from .probes.gpu import nvml_session
 
         with contextlib.suppress(NvmlFault), nvidia.session(probe):
-            survey(probe, links=lacks_links(gpus))
-        if {gpu.identity for gpu in probe.gpus} != expected:
+            probe.gpus += nvml_session.measure(probe, expected, links=lacks_links(gpus))
+        if {gpu.identity for gpu in probe.gpus} != {gpu.identity for gpu in expected}:
             return None
     return {gpu.identity: gpu for gpu in (*found, *probe.gpus)}
 

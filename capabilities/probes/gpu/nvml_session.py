@@ -52,7 +52,7 @@ BRANDS = {
 }  # fmt: skip
 
 
-def survey(probe: ProbeRun, *, links: bool = False) -> int | None:
+def survey(probe: ProbeRun) -> int | None:
     """Detects driver and devices in an open session. Returns the number of devices; None if NVML does not report it."""
     count = _count(probe)
     if count is None:
@@ -63,8 +63,17 @@ def survey(probe: ProbeRun, *, links: bool = False) -> int | None:
     if count > 0:
         devices = _queried(probe, count)
         _summarise(probe, devices)
-        _add_visible(probe, devices, _with_conditions(probe, devices, links=links))
+        _add_visible(probe, devices, _with_conditions(probe, devices, links=False))
     return count
+
+
+def measure(probe: ProbeRun, known: Sequence[DetectedGpu], *, links: bool) -> list[DetectedGpu]:
+    """Returns the usable devices of an open session. Of a `known` whole card it reads only what can change."""
+    cards = {gpu.number: gpu for gpu in known if gpu.uuid is not None and not gpu.mig and not gpu.unified}
+    devices = [_PhysicalGpu(probe, index) for index in range(_count(probe) or 0)]
+    for device in devices:
+        device.query(cards.get(device.index))
+    return _with_conditions(probe, devices, links=links)
 
 
 def uses(probe: ProbeRun) -> list[tuple[str, int | None, dict[int, int | None]]]:
@@ -179,11 +188,11 @@ class _PhysicalGpu:
         self.ecc: bool | None = None
         self.brand: str | None = None
 
-    def query(self) -> None:
+    def query(self, known: DetectedGpu | None = None) -> None:
         """Asks NVML about the device. A device of another user does not count as failed."""
         try:
             self.handle = nvml_call(self._probe.facades.nvml, "nvmlDeviceGetHandleByIndex", self.index)
-            if self.handle is not None:
+            if self.handle is not None and not (known and self._read_again(self.handle, known)):
                 self._read(self.handle)
         except NvmlFault as fault:
             self.failed = fault.code != nvml.NO_PERMISSION
@@ -192,6 +201,15 @@ class _PhysicalGpu:
             else:
                 self._probe.gpu_fault(Fault.SILENT, self.index)
                 self._probe.warn(f"NVML device {self.index}", fault)
+
+    def _read_again(self, handle: object, known: DetectedGpu) -> bool:
+        """Reads only the memory. Returns False if this is no longer that whole card."""
+        is_same = self._ask_text("nvmlDeviceGetUUID", handle) == known.uuid
+        if not is_same or _is_enabled(self._ask("nvmlDeviceGetMigMode", handle)):
+            return False
+        free_mb = self._memory(handle).free
+        self.usable = [(known if free_mb == known.free_mb else attrs.evolve(known, free_mb=free_mb), handle)]
+        return True
 
     def _read(self, handle: object) -> None:
         """Reads all facts. Raises NvmlFault if an answer says that the device is lost, or if nothing is answered."""
