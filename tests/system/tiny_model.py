@@ -1,0 +1,54 @@
+"""Writes a GGUF file of 250 KB that real engines load, and that answers every prompt with ` hello`."""
+
+import struct
+
+WIDTH = 64
+TOKENS = ["<unk>", "<s>", "</s>", *(f"<0x{byte:02X}>" for byte in range(256)), "\u2581hello"]
+UNKNOWN, CONTROL, BYTE, NORMAL = 2, 3, 6, 1
+KEYS = {
+    "general.architecture": "llama",
+    "general.file_type": 0,
+    "llama.context_length": 2048,
+    "llama.embedding_length": WIDTH,
+    "llama.feed_forward_length": WIDTH,
+    "llama.block_count": 1,
+    "llama.attention.head_count": 1,
+    "llama.attention.head_count_kv": 1,
+    "llama.attention.layer_norm_rms_epsilon": 1e-5,
+    "tokenizer.ggml.model": "llama",
+    "tokenizer.ggml.tokens": TOKENS,
+    "tokenizer.ggml.scores": [0.0] * len(TOKENS),
+    "tokenizer.ggml.token_type": [UNKNOWN, CONTROL, CONTROL, *[BYTE] * 256, NORMAL],
+}
+# The one block adds nothing, and only the last token's row of the output matches the embeddings.
+MATRICES = ("attn_q", "attn_k", "attn_v", "attn_output", "ffn_gate", "ffn_up", "ffn_down")
+TENSORS = {
+    "token_embd": [1.0] * WIDTH * len(TOKENS),
+    "output": [0.0] * WIDTH * (len(TOKENS) - 1) + [1.0] * WIDTH,
+    **{name: [1.0] * WIDTH for name in ("output_norm", "blk.0.attn_norm", "blk.0.ffn_norm")},
+    **{f"blk.0.{name}": [0.0] * WIDTH * WIDTH for name in MATRICES},
+}
+UINT32, INT32, FLOAT32, STRING, ARRAY = 4, 5, 6, 8, 9
+
+
+def _encoded(value):
+    """Returns the type of a value, and its bytes."""
+    if isinstance(value, str):
+        return STRING, struct.pack("<Q", len(value.encode())) + value.encode()
+    if isinstance(value, list):
+        kind = INT32 if isinstance(value[0], int) else _encoded(value[0])[0]
+        return ARRAY, struct.pack("<IQ", kind, len(value)) + b"".join(_encoded(item)[1] for item in value)
+    return (FLOAT32, struct.pack("<f", value)) if isinstance(value, float) else (UINT32, struct.pack("<I", value))
+
+
+def write(path):
+    header, data = b"GGUF" + struct.pack("<IQQ", 3, len(TENSORS), len(KEYS)), b""
+    for key, value in KEYS.items():
+        kind, encoded = _encoded(value)
+        header += _encoded(key)[1] + struct.pack("<I", kind) + encoded
+    for name, numbers in TENSORS.items():
+        shape = [WIDTH] if len(numbers) == WIDTH else [WIDTH, len(numbers) // WIDTH]
+        header += _encoded(f"{name}.weight")[1] + struct.pack(f"<I{len(shape)}QIQ", len(shape), *shape, 0, len(data))
+        data += struct.pack(f"<{len(numbers)}f", *numbers)
+    path.write_bytes(header + bytes(-len(header) % 32) + data)
+    return path

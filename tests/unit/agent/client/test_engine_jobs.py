@@ -1,0 +1,58 @@
+import json
+import subprocess
+import sys
+
+import pytest
+from shoal.agent.client.engine_jobs import described_files, job_notes, job_task, job_variables
+from shoal.agent.errors import BadArgument, UsageError
+
+VLLM = ["vllm", "serve", "me/m-8b", "-tp", "2", "--api-key", "secret"]
+URL = "http://10.0.0.5:8000"
+SERVED = {"model": "m", "node": "box", "engine": "vllm", "loaded": True, "url": URL, "loopback_only": False}
+
+
+def task(command, model=None, context=None, calls=("models",), **demand):
+    return job_task(command, model, context, demand, lambda: {"calls": calls})
+
+
+def test_the_command_is_read_unless_the_user_gave_gpus_or_the_agent_is_older():
+    read = {"command": ["vllm", "serve", "--model=me/m-8b", "-tp=2"]}
+    assert task(VLLM) == task(VLLM, cpus="4") == read
+    assert task(VLLM, "other-8b", "8k", gpus=2) == read | {"model": "other-8b", "context_tokens": "8k"}
+    assert [task(VLLM, gpus=0), task(VLLM, gpu_memory="8G"), task(VLLM, calls=()), task(["ollama", "serve"])] == [
+        None
+    ] * 4
+    with pytest.raises(UsageError, match="--context"):
+        task(["make"], context="8k")
+
+
+def test_files_are_read_where_the_caller_has_them(tmp_path):
+    config = {"hidden_size": 64, "num_hidden_layers": 2, "num_attention_heads": 4}
+    (tmp_path / "config.json").write_text(json.dumps(config))
+    (tmp_path / "model.safetensors").write_bytes(bytes(2 << 20))
+    assert task(["vllm", "serve", str(tmp_path)])["model"] == described_files(f"vllm serve {tmp_path}")["model"]
+    assert described_files(f"vllm serve {tmp_path}/elsewhere") == described_files(f"ollama run {tmp_path}") == {}
+
+
+def test_a_damaged_file_is_an_error_for_a_question_but_stops_no_job(tmp_path):
+    (path := tmp_path / "m.gguf").write_bytes(b"GGUF")
+    assert list(task(["llama-server", "-m", str(path)])) == ["command"]
+    with pytest.raises(BadArgument, match=r"m\.gguf"):
+        described_files(f"llama-server -m {path}")
+
+
+def test_a_job_is_told_the_url_and_that_it_has_no_gpu():
+    answer = {"claims": [{"gpus": []}], "need": {"way": "one_gpu"}, "served": SERVED}
+    where, without = job_notes(answer)
+    assert (URL in where, "no GPU is claimed" in without) == (True, True)
+    assert job_notes(answer | {"claims": [{"gpus": [0]}]}) == [where]
+    assert job_variables(answer) == {"SHOAL_MODEL_URL": URL, "SHOAL_MODEL_NAME": "m"}
+    assert job_variables({"served": SERVED | {"url": None}}) == job_variables({}) == {}
+    assert job_notes({"claims": [{"gpus": []}]}) == []
+
+
+def test_another_command_loads_no_table_and_asks_no_agent():
+    program = "import sys, shoal.agent.client.engine_jobs as it\n"
+    program += "it.job_task(['make'], None, None, {}, None); print(*sys.modules)"
+    loaded = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, check=True).stdout
+    assert "engine_commands" not in loaded

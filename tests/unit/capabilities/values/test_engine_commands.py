@@ -1,0 +1,61 @@
+import shlex
+
+import pytest
+from shoal.capabilities.values.engine_commands import engine_command
+
+
+def read(line, **environ):
+    return engine_command(shlex.split(line), environ)
+
+
+@pytest.mark.parametrize(
+    "line",
+    [
+        "/opt/venv/bin/vllm serve m",
+        "A=1 env -u B C=/x/llama-server nice -n 5 vllm serve m",
+        "uv run --no-sync vllm serve --trust-remote-code m",
+        "python3.12 /opt/venv/bin/vllm serve m",
+        "conda run -n ml python -u -m vllm.entrypoints.openai.api_server --model=m",
+        "llama serve -m m",
+        "ollama run --keepalive 1h --think m why",
+    ],
+)
+def test_the_engine_is_found_behind_variables_and_wrappers(line):
+    assert read(line).model == "m"
+
+
+@pytest.mark.parametrize(
+    "line",
+    [
+        "",
+        "pkill llama-server",
+        "echo vllm serve m",
+        "python bench.py --backend llama-server -m m",
+        "uv run bench.py vllm serve m",
+        "ollama pull m",
+        "vllm bench serve --model m",
+    ],
+)
+def test_an_engine_as_an_argument_is_no_command(line):
+    assert read(line) is None
+
+
+def test_a_flag_wins_over_an_assignment_and_that_over_the_environment():
+    environ = dict.fromkeys(("LLAMA_ARG_CTX_SIZE", "LLAMA_ARG_PORT", "LLAMA_ARG_N_PARALLEL"), "1")
+    command = read("LLAMA_ARG_CTX_SIZE=2 LLAMA_ARG_PORT=2 llama-server -c 3", **environ)
+    assert command.settings == {"context": "3", "port": "2", "parallel": "1"}
+
+
+@pytest.mark.parametrize(
+    "line",
+    [
+        "HF_TOKEN=secret vllm serve m -tp 2 --api-key secret --new-flag=secret --max-model-len -1",
+        "llama-server -hf me/m -fa --api-key secret --new-flag secret",
+        "OLLAMA_NUM_PARALLEL=2 ollama run m secret --new-flag",
+    ],
+)
+def test_the_words_mean_the_same_but_hold_no_secret(line):
+    command = read(line)
+    again = engine_command(command.words)
+    assert (again.settings, again.unread) == (command.settings, ("--new-flag",))
+    assert "secret" not in str(command.words)

@@ -1,0 +1,126 @@
+"""Which URL an answer gives for a model, and what a task may assume of a loaded one."""
+
+import attrs
+import msgpack
+import pytest
+from shoal.agent.cluster.record_maps import record_of, record_to_map
+from shoal.agent.node.sections import ENGINES_BYTES, EnginesPayload
+from shoal.capabilities.language.parser import parse_requirement
+from shoal.capabilities.requirement.model_keys import with_plain_keys
+from shoal.capabilities.values.engines import Engines, ResidentModel, ServedModel, Server, StoredModel
+from shoal.capabilities.values.errors import RequirementSyntaxError
+from shoal.placement import View, find_suitable_nodes
+from shoal.placement.explain.warnings import task_warnings
+from shoal.placement.nodes.served import offers_of
+from shoal.placement.resources.usage import GpuUsage, Usage
+from shoal.placement.wire.served import served_map
+
+FULL = Usage(gpus=(GpuUsage(0, 0, foreign_mb=22 << 10),))
+ANYWHERE = "http://0.0.0.0:8000"
+
+
+def serving(name, url=ANYWHERE, engine="vllm", stored=()):
+    return Engines(
+        models=(ResidentModel(name=name, engine=engine),),
+        stored=tuple(StoredModel(name=each, engine="ollama", size_mb=5000, context=8192) for each in stored),
+        servers=(Server(engine=engine, url=url, models=(ServedModel(name=name),)),),
+    )
+
+
+@pytest.mark.parametrize(
+    ("bound", "addr", "from_others", "from_itself"),
+    [
+        ("0.0.0.0", "10.0.0.5", "10.0.0.5", "10.0.0.5"),
+        ("[::]", "10.0.0.5", "10.0.0.5", "10.0.0.5"),
+        ("[::]", "[fd00::5]", "[fd00::5]", "[fd00::5]"),
+        ("0.0.0.0", "[fd00::5]", "rtx", "127.0.0.1"),
+        ("192.168.1.5", "10.0.0.5", "192.168.1.5", "192.168.1.5"),
+        ("127.0.0.1", "10.0.0.5", None, "127.0.0.1"),
+        ("[::1]", "10.0.0.5", None, "[::1]"),
+        ("127.0.0.1", "127.0.0.1", "127.0.0.1", "127.0.0.1"),
+        ("999.0.0.1", "10.0.0.5", None, None),
+    ],
+)
+def test_the_url_is_one_that_the_client_can_reach(machine, bound, addr, from_others, from_itself):
+    node = machine("rtx", addr=f"{addr}:7931", engines=serving("m", f"http://{bound}:80/x"))
+    (offer,) = offers_of(node)
+    urls = [host and f"http://{host}:80/x" for host in (from_others, from_itself)]
+    assert [offer.url(node, client) for client in ("other", "rtx")] == urls
+
+
+def test_an_older_agent_has_its_models_listed_without_a_url(machine):
+    engines = attrs.evolve(serving("a", engine="ollama", stored="ab"), servers=())
+    found = [
+        (it.model.name, it.model.loaded, it.model.size_mb, it.listens)
+        for it in offers_of(machine("pi", engines=engines))
+    ]
+    assert found == [("a", True, 5000, None), ("b", False, 5000, None)]
+
+
+@pytest.mark.parametrize(
+    ("text", "names"),
+    [
+        ("model(qwen3:8b)", "rtx server"),
+        ("model(Qwen/Qwen3-8B, loaded)", "rtx"),
+        ('model("phi") | cpu_count<8', "pi server"),
+        ("not model(phi:latest)", "pi rtx"),
+        ("model(qwen3)", ""),
+    ],
+)
+def test_a_requirement_names_a_model(machine, text, names):
+    ollama = serving("phi:latest", engine="ollama", stored=["qwen3:8b"])
+    view = View.of([machine("pi"), machine("rtx", engines=serving("Qwen/Qwen3-8B")), machine("server", engines=ollama)])
+    wanted = parse_requirement(text)
+    assert sorted(node.name for node in find_suitable_nodes(view, wanted, now=1000).nodes) == names.split()
+    plain = with_plain_keys(str(wanted), wanted.node_keys)
+    assert parse_requirement(str(wanted)) == parse_requirement(plain) == wanted
+    assert "model(" not in plain
+
+
+@pytest.mark.parametrize("text", ["model()", "model(a, warm)", "model(a//b)", f"model({'a' * 200})", "gpu[model(a)]"])
+def test_a_bad_model_term_is_refused(text):
+    with pytest.raises(RequirementSyntaxError):
+        parse_requirement(text)
+
+
+def test_place_names_a_server_that_can_be_reached_also_on_another_node(ask, machine):
+    closed = machine("rtx", addr="10.0.0.1:1", engines=serving("qwen3:8b", "http://127.0.0.1:80"))
+    nodes = [closed, machine("studio", addr="10.0.0.2:1", engines=serving("qwen3:8b"))]
+    decision = ask(nodes, "run qwen3:8b")
+    urls = [served_map(View.of(nodes, here), decision)["url"] for here in ("studio", "rtx")]
+    assert (decision.node.name, urls) == ("rtx", ["http://10.0.0.2:8000", "http://127.0.0.1:80"])
+    assert served_map(View.of(nodes), ask(nodes, "fine-tune qwen3:8b")) is None
+
+
+@pytest.mark.parametrize("task", ["run our-chat", {"model": "our-chat"}])
+def test_an_alias_without_a_size_goes_to_its_server(ask, machine, task):
+    decision = ask([machine("dgx"), machine("pi", engines=serving("our-chat"))], task)
+    assert (decision.node.name, task_warnings(decision.situation)) == ("pi", ())
+
+
+def test_a_command_that_loads_its_own_copy_needs_room_for_it(ask, machine):
+    nodes = [machine("rtx", usage=FULL, engines=serving("qwen3-8b")), machine("mini")]
+    assert ask(nodes, "run qwen3-8b").node.name == "rtx"
+    assert ask(nodes, {"command": ["llama-server", "-m", "qwen3-8b.gguf", "-c", "4096"]}).node.name == "mini"
+
+
+def test_servers_reach_other_agents_and_replicas(machine):
+    model = ServedModel(name="a", aliases=("b",), loaded=False, size_mb=0, context=512)
+    engines = Engines(servers=(Server(engine="vllm", url=ANYWHERE, models=(model,)),))
+    assert EnginesPayload.decode(EnginesPayload(engines).encode()).engines == engines
+    plain = msgpack.unpackb(msgpack.packb(record_to_map(machine("pi", engines=engines), with_capabilities=True)))
+    assert record_of(plain, None).engines == engines
+
+
+def test_a_long_list_keeps_its_loaded_models_within_the_limit():
+    models = tuple(ServedModel(name=f"{number:0100}", loaded=number == 63) for number in range(64))
+    data = EnginesPayload(Engines(servers=(Server(engine="llama-server", url=ANYWHERE, models=models),))).encode()
+    assert len(data) <= ENGINES_BYTES + 16
+    assert EnginesPayload.decode(data).engines.servers[0].models[0] == models[63]
+
+
+@pytest.mark.parametrize(
+    "url", ["http://example.test:80", "file:///etc", "http://1.2.3.4:80/$(x)", "http://1.2.3.4:80\n"]
+)
+def test_a_server_with_another_kind_of_url_is_left_out(url):
+    assert EnginesPayload.decode(EnginesPayload(serving("m", url)).encode()).engines.servers == ()
