@@ -49,6 +49,7 @@ from .claim_arguments import (
     check_ttl,
     naming_demand,
 )
+from .models import about_model
 from .placement import Placement
 from .snapshot import Snapshot, placement_options, with_default_pick
 
@@ -115,6 +116,7 @@ async def reserved(request: Request, progress: Progress | None = None) -> Answer
     ]
     answer: Answer = {"ok": bool(claims), "claims": claims, "denied": denied}
     answer["need"] = need_map(outcome.decision) if claims and outcome.decision is not None else None
+    answer |= about_model(request.agent.view, outcome.decision, claims)
     if claims:
         return {**answer, "verdict": Verdict.FITS.value, "reason": None, "explanation": None}
     if outcome.is_cancelled:

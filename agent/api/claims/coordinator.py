@@ -73,20 +73,14 @@ class Coordinator:
         """Returns the claims for a request, or the refusals. The same request with the same id gets the same claims."""
         key, began = (request.caller.uid, request.claim_id), trio.current_time()
         async with self._running.setdefault(key, trio.Lock()):
-            since = max(began - patience.waited, min(began, self._oldest_since(request.caller.uid)))
-            # Only this agent's memory or its restart explains an age. Otherwise anybody could go to the front.
-            if since > began - patience.waited + _POLL_SECONDS and self._agent.clock() <= 4 * STARTING_SECONDS:
-                since = began - patience.waited
-                if key not in self._grants:
-                    await self._give_back_unanswered(request)
-            searching_since = trio.current_time() if patience.waited else began
+            waiter = Waiter(
+                request.claim_id, await self._since(request, began, patience), request.limit, patience.tasks
+            )
             try:
-                outcome = await self._get(
-                    request, patience, searching_since, Waiter(request.claim_id, since, request.limit, patience.tasks)
-                )
+                outcome = await self._get(request, patience, trio.current_time() if patience.waited else began, waiter)
             finally:
                 if patience.seconds:
-                    self._note_age(request.caller.uid, since)
+                    self._note_age(request.caller.uid, waiter.since)
             if outcome.claims:
                 self._grants[key] = request, outcome.parts
                 if len(self._grants) > _MAX_GRANTS:
@@ -95,11 +89,26 @@ class Coordinator:
                 self._agent.claims.ended.append(request.claim_id)
             return outcome
 
+    async def _since(self, request: ReserveRequest, began: float, patience: Patience) -> float:
+        """Returns when a wait began. Only this agent's memory or its restart explains an age: others would be tricks."""
+        if not patience.waited:
+            return began
+        told, uptime = began - patience.waited, self._agent.clock()
+        believed = max(told, min(began, self._oldest_since(request.caller.uid)))
+        is_of_this_run = patience.waited < uptime and believed < told + _POLL_SECONDS
+        if is_of_this_run or uptime > 4 * STARTING_SECONDS:
+            return believed
+        if (request.caller.uid, request.claim_id) not in self._grants:
+            await self._give_back_unanswered(request)
+        return told
+
     async def _get(self, request: ReserveRequest, patience: Patience, began: float, waiter: Waiter) -> Outcome:
         """Looks for room, and then waits. Behind equal waiters there is no room, so their search is not repeated."""
         may_wait = bool(patience.seconds) and (request.caller.uid, request.claim_id) not in self._grants
         kind = request.kind if may_wait else None
-        if not (may_wait and (kind in self.waitlist.places or (kind in self._searching and request.copies == 1))):
+        # Only a search says that a group can never fit, and how a model is to be run.
+        is_plain = request.copies == 1 and request.task.as_read().model is None
+        if not (may_wait and (kind in self.waitlist.places or (kind in self._searching and is_plain))):
             self._searching.add(kind)
             try:
                 outcome = await self._search(

@@ -9,6 +9,7 @@ from typing import Any, TypeVar
 import attrs
 import trio
 
+from ....capabilities.requirement.model_keys import with_plain_keys
 from ....capabilities.values.errors import ValueRefused
 from ....placement.claiming import Part
 from ....placement.nodes.node_record import NodeRecord
@@ -90,7 +91,7 @@ class Owners:
             return Standing()
         try:
             return (
-                _from_0_2(answer, arguments["copies"])
+                _from_0_2(answer, summary.keeps or 1)
                 if node.is_before_0_3
                 else standing_from_plain(answer.get("standing"), "standing")
             )
@@ -106,7 +107,8 @@ class Owners:
             arguments["gpu_memory"] = f"{arguments['gpu_memory']}MiB"
         if request.named_gpus:
             arguments["gpus"] = list(request.named_gpus)
-        return {**arguments, "requirement": "" if request.task.requirement is None else str(request.task.requirement)}
+        wanted = request.task.requirement
+        return {**arguments, "requirement": "" if wanted is None else with_plain_keys(str(wanted), wanted.node_keys)}
 
     async def give_back(self, claims: Iterable[Answer], caller: Caller) -> None:
         """Releases claims, also if the caller is cancelled. One whose node does not answer expires."""

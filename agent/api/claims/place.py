@@ -3,7 +3,7 @@
 The nodes keep the order (`node/claims/line`), and signal a turn. The place takes the turn for its oldest waiter that
 fits it (late binding). A group gets no turns: it starts when the room that its nodes name is enough.
 
-Pure: typed answers and the time go in, and `step` returns effects. `waitlist` runs it, and so does `tests/sim/line`.
+Pure: typed answers and the time go in, and `step` returns effects. `waitlist` runs it, and so does a simulator.
 """
 
 from __future__ import annotations
@@ -12,49 +12,17 @@ import math
 from collections.abc import Mapping, Sequence
 from typing import NamedTuple
 
-import attrs
-
 from ....placement.claiming import CandidateNode, Part, Strategy, lay_out
 from ...node.claims.fairness import ClusterShare
-from ...node.claims.line import TURN_SECONDS
-from ...node.claims.tickets import (
-    LONGEST_TICKET_SECONDS,
-    MAX_TURNS,
-    TICKET_SECONDS,
-    Blocker,
-    PlaceSummary,
-    Standing,
-    Start,
-)
+from ...node.claims.tickets import TICKET_SECONDS, Blocker, PlaceSummary, Standing, Start
 from .keeping import Keeping, Outlook
+from .node_line import LEASE_FACTOR, RENEW_SECONDS, NodeLine, Pace, Wanted
 from .waiters import Waiter, Waiters
 
-# A ticket lasts this many times the pause between its renewals, so that two may fail.
-_LEASE_FACTOR = 3.2
-RENEW_SECONDS = TICKET_SECONDS / _LEASE_FACTOR
-# Limits of an agent's renewals in a second: of the regular ones, and of those that bring news.
-_RENEWALS = 20
-_NEWS = 100
 # Seconds for which a place waits for the answer of one node, before it goes on with others.
 _ANSWER_SECONDS = 0.05
-# A node gets a pause after this many refusals in a row of what it has offered, for example because its disk is full.
-_REFUSALS = 3
 # A node of release 0.2 names no start. It is guessed to be this part of the time waited away.
 _OLD_START_PART = 0.25
-
-
-class Pace(NamedTuple):
-    """Seconds between two renewals of a ticket: without `news`, and with them."""
-
-    renew: float = RENEW_SECONDS
-    news: float = 0.0
-
-    @classmethod
-    def of(cls, tickets: int) -> Pace:
-        """Returns the pace of an agent with this many tickets in all."""
-        return cls(
-            min(max(RENEW_SECONDS, tickets / _RENEWALS), LONGEST_TICKET_SECONDS / _LEASE_FACTOR), tickets / _NEWS
-        )
 
 
 class Renew(NamedTuple):
@@ -83,38 +51,6 @@ class Acquire(NamedTuple):
 Effect = Renew | Withdraw | Acquire
 
 
-@attrs.define(eq=False)
-class _NodeLine:
-    """What the place knows of one node's line. `told`: the summary of its ticket there; None without a ticket."""
-
-    candidate: CandidateNode
-    serial: int
-    told: PlaceSummary | None = None
-    sent_at: float = -math.inf
-    renew_at: float = -math.inf
-    standing: Standing = attrs.field(factory=Standing)
-    outlook: Outlook | None = None
-    heard_at: float = -math.inf
-    is_asked: bool = False
-    """True while a renewal or a claim is on its way."""
-    is_signalled: bool = False
-    """True if a signal has come since then. It may be newer than the answer."""
-    refusals: int = 0
-    refusal: str = ""
-    paused_until: float = -math.inf
-
-    @property
-    def part(self) -> Part:
-        return self.candidate.part
-
-    @property
-    def node_id(self) -> str:
-        return self.candidate.part.node.node_id
-
-    def set_room(self, room: int) -> None:
-        self.standing = self.standing._replace(room=room)
-
-
 class Place:
     """A place whose waiters each need `size` copies. `to_unix`: the seconds to add to a time to get the wall clock."""
 
@@ -123,9 +59,9 @@ class Place:
         self.wake_at: float = math.inf
         """The time for the next `step`, if no input comes before."""
         self._size, self._strategy, self._to_unix = size, strategy, to_unix
-        self._lines: dict[str, _NodeLine] = {}
+        self._lines: dict[str, NodeLine] = {}
         self._keeping = Keeping(size, strategy)
-        self._acquiring: dict[Waiter, tuple[float, Sequence[_NodeLine]]] = {}
+        self._acquiring: dict[Waiter, tuple[float, Sequence[NodeLine]]] = {}
         self._withdrawn: list[Effect] = []
         self._serial = 0
         self._must_judge = False
@@ -138,6 +74,10 @@ class Place:
     def keeps_on(self) -> list[str]:
         return [*self._keeping.layout, *self._keeping.trial]
 
+    @property
+    def is_over(self) -> bool:
+        return self.waiters.first is None
+
     def leave(self, waiter: Waiter) -> None:
         """Removes a waiter that got nothing, also while it acquires."""
         self.refused(waiter, {}, -math.inf)
@@ -148,9 +88,8 @@ class Place:
         before, self._lines, self._must_judge = self._lines, {}, True
         for candidate in candidates:
             node = candidate.part.node
-            line = self._lines[node.node_id] = before.pop(node.node_id, None) or _NodeLine(
-                candidate, self._next_serial()
-            )
+            line = before.pop(node.node_id, None) or NodeLine(candidate, self._next_serial())
+            self._lines[node.node_id] = line
             old = line.candidate
             is_changed = (old.part.node.generation, old.part.demand) != (node.generation, candidate.part.demand)
             if is_changed or (candidate.room > old.room and not line.standing.room):
@@ -161,21 +100,18 @@ class Place:
         for line in before.values():
             self._withdraw(line)
 
-    def _go_by_view(self, line: _NodeLine, now: float) -> None:
+    def _go_by_view(self, line: NodeLine, now: float) -> None:
         line.standing = Standing(room=line.candidate.room)
-        starts = (
-            () if line.part.node.is_basic else (Start(now + self._old_start(now), line.part.copies, is_certain=False),)
-        )
-        line.outlook = Outlook(line.part, starts, keeps=0)
+        guess = Start(now + self._old_start(now), line.part.copies, is_certain=False)
+        line.outlook = Outlook(line.part, () if line.part.node.is_basic else (guess,), keeps=0)
 
     def _old_start(self, now: float) -> float:
         return 0.0 if self.waiters.first is None else _OLD_START_PART * (now - self.waiters.first.since)
 
-    def _needs_ticket(self, line: _NodeLine) -> bool:
+    def _needs_ticket(self, line: NodeLine) -> bool:
         """Release 0.1 has no line. Release 0.2 holds room for each ticket, so a group leaves only those that keep."""
-        node = line.part.node
-        is_spared = node.is_before_0_3 and self._size > 1 and not self._keeping.copies_on(node.node_id)
-        return not (node.is_basic or is_spared)
+        is_spared = line.is_old and self._size > 1 and not self._keeping.copies_on(line.node_id)
+        return not (line.part.node.is_basic or is_spared)
 
     def signalled(self, node_id: str, now: float) -> None:
         if (line := self._lines.get(node_id)) is None:
@@ -190,9 +126,9 @@ class Place:
     def answered(self, renew: Renew, standing: Standing, now: float) -> None:
         if (line := self._line_of(renew)) is None:
             return
-        later = self._old_start(now) if line.part.node.is_before_0_3 else 0.0
+        later = self._old_start(now) if line.is_old else 0.0
         starts = [start._replace(at=line.sent_at + later + start.at) for start in standing.starts]
-        if line.part.node.is_before_0_3 and starts and self._size > 1:  # it has answered only for the kept copies
+        if line.is_old and starts and self._size > 1:  # it has answered only for the kept copies
             starts.append(Start(line.sent_at + later, line.part.copies, is_certain=False))
         line.standing, line.outlook, line.heard_at = standing, Outlook(line.part, starts, renew.summary.keeps), now
         line.refusals = line.refusals if standing.room or not renew.summary.tasks else 0
@@ -208,11 +144,11 @@ class Place:
             line.outlook = None
         self._settle(line, now)
 
-    def _line_of(self, renew: Renew) -> _NodeLine | None:
+    def _line_of(self, renew: Renew) -> NodeLine | None:
         line = self._lines.get(renew.part.node.node_id)
         return line if line is not None and line.serial == renew.serial else None
 
-    def _settle(self, line: _NodeLine, now: float) -> None:
+    def _settle(self, line: NodeLine, now: float) -> None:
         was_signalled, line.is_asked, line.is_signalled = line.is_signalled, False, False
         if was_signalled:
             self.signalled(line.node_id, now)
@@ -224,7 +160,7 @@ class Place:
             line.set_room(0 if self._size > 1 else max(0, line.standing.room - 1))
             if line.told is not None:  # the node has counted the grant too
                 line.told = line.told._replace(tasks=max(0, line.told.tasks - 1))
-            if self._size > 1 or line.part.node.is_before_0_3:
+            if self._size > 1 or line.is_old:
                 line.renew_at = now
             self._settle(line, now)
         self.waiters.remove(waiter)
@@ -237,15 +173,14 @@ class Place:
             line.set_room(0)
             line.renew_at, line.is_asked, line.is_signalled = now, False, False
             if line.node_id in reasons:
-                line.refusals, line.refusal = line.refusals + 1, reasons[line.node_id]
-                line.paused_until = line.paused_until if line.refusals % _REFUSALS else now + RENEW_SECONDS
+                line.refuse(reasons[line.node_id], now)
 
     def step(self, now: float, share: ClusterShare, pace: Pace) -> list[Effect]:
-        """Returns what is to be done now. Without a `first` of its waiters, the place withdraws and is over."""
+        """Returns what is to be done now. If the place `is_over` then, `close` it."""
         self.waiters.expire(now)
         self.wake_at = self.waiters.expected_until
         if (first := self.waiters.first) is None:
-            return self.close()
+            return []
         self._judge(now)
         effects: list[Effect] = [*self._acquire(first, share, pace, now)]
         giving_way = self._giving_way()
@@ -253,11 +188,11 @@ class Place:
             if not self._needs_ticket(line):
                 self._withdraw(line)
             elif not line.is_asked:
-                keeps = 0 if line in giving_way else self._keeping.copies_on(line.node_id)
-                if self._is_due(self._due(line, keeps, share, pace, now), now):
-                    effects.append(
-                        self._renew(line, self._summary(line, first, share, pace, now)._replace(keeps=keeps), now)
-                    )
+                wanted = self._wanted(
+                    line, 0 if line in giving_way else self._keeping.copies_on(line.node_id), share, now
+                )
+                if self._is_due(line.due(wanted, pace, now), now):
+                    effects.append(self._renew(line, self._summary(line, first, wanted, pace, now), now))
         withdrawn, self._withdrawn = self._withdrawn, []
         return [*effects, *withdrawn]
 
@@ -273,7 +208,7 @@ class Place:
             self.wake_at = min(self.wake_at, time)
         return time <= now
 
-    def _awaits(self, line: _NodeLine, now: float) -> bool:
+    def _awaits(self, line: NodeLine, now: float) -> bool:
         return line.is_asked and not self._is_due(line.sent_at + _ANSWER_SECONDS, now)
 
     def _judge(self, now: float) -> None:
@@ -285,7 +220,7 @@ class Place:
         else:
             self._keeping.judge({line.node_id: line.outlook for line in lines if line.outlook is not None}, now)
 
-    def _giving_way(self) -> list[_NodeLine]:
+    def _giving_way(self) -> list[NodeLine]:
         """Returns the lines in which a group does not keep now, because another group is in its way on some node.
 
         Two nodes may order two groups differently, and each group would keep what the other needs. So a group keeps
@@ -302,7 +237,7 @@ class Place:
         return [
             line
             for line in kept
-            if not line.part.node.is_before_0_3
+            if not line.is_old
             and any(
                 it is not line and (it.node_id < line.node_id or it.standing.blocker is Blocker.OLD_TICKET)
                 for it in blocked
@@ -320,75 +255,57 @@ class Place:
         self._acquiring[waiter] = now, lines
         for line in lines:
             line.is_asked, line.sent_at = True, now
-            if line.told is not None and not line.part.node.is_before_0_3:
-                summary = self._summary(line, first, share, pace, now)._replace(keeps=line.told.keeps)
-                line.told = summaries[line.node_id] = summary
+            if line.told is not None and not line.is_old:
+                wanted = self._wanted(line, line.told.keeps, share, now)
+                line.told = summaries[line.node_id] = self._summary(line, first, wanted, pace, now)
         return [Acquire(waiter, tuple(parts), summaries)]
 
     def _turn(self, now: float) -> tuple[Waiter | None, list[Part]]:
         for line in self._lines.values():
             if line.candidate.room and line.outlook is None and self._awaits(line, now):
                 break  # a better node looks free, and is about to say so
-            if line.standing.room and not line.is_asked and now >= line.paused_until:
-                # The fault of one waiter, such as an id that is in use there, must not stop those behind it.
-                within, skip = line.standing.within - (now - line.heard_at), max(0, line.refusals - 1)
-                within = math.inf if line.standing.within == math.inf else within
-                if waiter := self.waiters.oldest(within, self._acquiring, skip):
-                    return waiter, [line.part._replace(copies=1)]
+            # The fault of one waiter, such as an id that is in use there, must not stop those behind it.
+            skip = max(0, line.refusals - 1)
+            if line.room(now) and (waiter := self.waiters.oldest(line.within(now), self._acquiring, skip)):
+                return waiter, [line.part._replace(copies=1)]
         return None, []
 
     def _room_for_group(self, now: float) -> tuple[Waiter | None, list[Part]]:
-        lines = [line for line in self._lines.values() if not line.is_asked and now >= line.paused_until]
-        room = [line.part._replace(copies=line.standing.room) for line in lines if line.standing.room]
+        room = [line.part._replace(copies=line.room(now)) for line in self._lines.values() if line.room(now)]
         parts = lay_out(room, self._size, self._strategy, now)
         if not parts or any(line.outlook is None and self._awaits(line, now) for line in self._lines.values()):
             return None, []
         lines = [self._lines[part.node.node_id] for part in parts]
-        within, refusals = min(line.standing.within for line in lines), max(line.refusals for line in lines)
+        within, refusals = min(line.within(now) for line in lines), max(line.refusals for line in lines)
         return self.waiters.oldest(within, (), max(0, refusals - 1)), parts
 
-    def _due(self, line: _NodeLine, keeps: int, share: ClusterShare, pace: Pace, now: float) -> float:
-        """Returns the time for the next renewal of a ticket."""
-        told, tasks = line.told, self._tasks(line, now)
-        if told is None or told.keeps != keeps or bool(told.tasks) != bool(tasks):
-            return now
-        limit, due = self.waiters.shortest_limit, min(line.renew_at, math.inf if tasks else line.paused_until)
-        if line.standing.room and self._size == 1:  # a turn that no waiter takes now holds others up
-            is_spare = tasks < min(told.tasks, line.standing.room) or limit != told.limit
-            due = now if is_spare else min(due, line.sent_at + TURN_SECONDS / _LEASE_FACTOR)
-        has_news = min(tasks, MAX_TURNS) > told.tasks or limit != told.limit
-        if has_news or share.seen_from(line.node_id) != told.share:
-            return due if line.part.node.is_before_0_3 else min(due, line.sent_at + pace.news)
-        return due
+    def _wanted(self, line: NodeLine, keeps: int, share: ClusterShare, now: float) -> Wanted:
+        tasks = 0 if now < line.paused_until and not line.is_old else self.waiters.tasks
+        return Wanted(tasks, keeps, self.waiters.shortest_limit, share.seen_from(line.node_id))
 
-    def _tasks(self, line: _NodeLine, now: float) -> int:
-        return 0 if now < line.paused_until and not line.part.node.is_before_0_3 else self.waiters.tasks
-
-    def _summary(self, line: _NodeLine, first: Waiter, share: ClusterShare, pace: Pace, now: float) -> PlaceSummary:
+    def _summary(self, line: NodeLine, first: Waiter, wanted: Wanted, pace: Pace, now: float) -> PlaceSummary:
         return PlaceSummary(
             claim_id=first.claim_id,
             waited=max(0.0, now - first.since),
             stamp=first.since + self._to_unix,
             waiters=len(self.waiters),
-            tasks=self._tasks(line, now),
             size=self._size,
-            limit=self.waiters.shortest_limit,
             others_start=self._others_start(line, now),
-            share=share.seen_from(line.node_id),
-            lease=TICKET_SECONDS if line.part.node.is_before_0_3 else _LEASE_FACTOR * pace.renew,
+            lease=TICKET_SECONDS if line.is_old else LEASE_FACTOR * pace.renew,
+            **wanted._asdict(),
         )
 
-    def _others_start(self, line: _NodeLine, now: float) -> float:
+    def _others_start(self, line: NodeLine, now: float) -> float:
         layout = self._keeping.layout
         others = (self._lines.get(node_id) for node_id in layout if node_id != line.node_id and line.node_id in layout)
         starts = (other.outlook.start_of(layout[other.node_id]) for other in others if other and other.outlook)
         return max([0.0, *(start.at - now for start in starts if start is not None)])
 
-    def _renew(self, line: _NodeLine, summary: PlaceSummary, now: float) -> Renew:
-        line.told, line.is_asked, line.sent_at, line.renew_at = summary, True, now, now + summary.lease / _LEASE_FACTOR
+    def _renew(self, line: NodeLine, summary: PlaceSummary, now: float) -> Renew:
+        line.told, line.is_asked, line.sent_at, line.renew_at = summary, True, now, now + summary.lease / LEASE_FACTOR
         return Renew(line.part, line.serial, summary)
 
-    def _withdraw(self, line: _NodeLine) -> None:
+    def _withdraw(self, line: NodeLine) -> None:
         if line.told is not None:
             self._withdrawn.append(Withdraw(line.part, line.serial))
             line.told, line.serial, line.is_asked, line.standing = None, self._next_serial(), False, Standing()

@@ -21,8 +21,9 @@ from ...errors import ShoalError
 from ...node.claims.fairness import share_in, user_key
 from ..caller import Caller
 from ..shares import Shares
+from .node_line import RENEW_SECONDS, Pace
 from .owners import WITHDRAW_SECONDS, Owners, for_each
-from .place import RENEW_SECONDS, Acquire, Effect, Pace, Place, Renew, Withdraw
+from .place import Acquire, Effect, Place, Renew, Withdraw
 from .request import Outcome, ReserveRequest
 from .search import Search
 from .signals import Signals
@@ -225,7 +226,7 @@ class _PlaceTask:
         else:
             self.place.leave(waiter)
         self._woken.set()
-        if self.place.waiters.first is None:
+        if self.place.is_over:
             self._retire()
             with trio.move_on_after(WITHDRAW_SECONDS / 2, shield=True):
                 await self._has_ended.wait()
@@ -266,21 +267,23 @@ class _PlaceTask:
 
     async def _serve(self, nursery: trio.Nursery) -> None:
         look_at = 0.0
-        while self.place.waiters.first is not None:
+        while True:
             self._woken = trio.Event()
-            if trio.current_time() >= look_at:
+            if trio.current_time() >= look_at and not self.place.is_over:
                 await self._look()
                 look_at = trio.current_time() + _LOOK_SECONDS * self._waitlist.pace.renew / RENEW_SECONDS
             share = share_in(self._agent.view, self._user, self.demand)
-            for effect in self.place.step(trio.current_time(), share, self._waitlist.pace):
+            effects = self.place.step(trio.current_time(), share, self._waitlist.pace)
+            if self.place.is_over:
+                return
+            for effect in effects:
                 if isinstance(effect, Acquire):
                     self.calls[effect.waiter].turn = effect
                     self.calls[effect.waiter].woken.set()
                 else:
                     nursery.start_soon(self._do, effect)
-            if self.place.waiters.first is not None:
-                with trio.move_on_at(min(look_at, self.place.wake_at)):
-                    await self._woken.wait()
+            with trio.move_on_at(min(look_at, self.place.wake_at)):
+                await self._woken.wait()
 
     async def _look(self) -> None:
         request, keeps_on = self.request, self.place.keeps_on

@@ -118,8 +118,8 @@ class WaitingLine:
     def _note(self, ticket: Ticket, summary: PlaceSummary, now: float) -> bool:
         """Takes the news of a place. Returns True if they can change the plan."""
         before, (pool, elsewhere, total) = ticket.summary, summary.share
-        is_new = summary._replace(waited=before.waited, lease=before.lease) != before
-        is_new |= self._elsewhere.get((ticket.user, pool)) != elsewhere
+        is_new = summary._replace(waited=before.waited, lease=before.lease, share=before.share) != before
+        is_new |= pool != before.share.pool or self._elsewhere.get((ticket.user, pool)) != elsewhere
         if summary.stamp != before.stamp:
             ticket.since = self._since(summary, now)
         ticket.summary, ticket.others_start, ticket.expires_at = (

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import enum
 import math
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, cast
 
 from ....capabilities.values.checks import Check, flag, integer, list_of, maybe, row_of, text
 from ....placement.request.options import MAX_COUNT
@@ -95,8 +95,7 @@ def _plain(value: Any) -> Any:
     if isinstance(value, float):
         return None if value == math.inf else round(1e6 * value)
     if isinstance(value, tuple):
-        items: Any = value
-        return [_plain(item) for item in items]
+        return [_plain(item) for item in cast("tuple[Any, ...]", value)]
     return int(value) if isinstance(value, Blocker) else value
 
 

@@ -8,7 +8,7 @@ import shutil
 import pytest
 import trio
 from shoal.agent import NotReserved
-from shoal.agent.api.claims import owners, place, waitlist
+from shoal.agent.api.claims import node_line, owners, place, waitlist
 from shoal.agent.errors import AgentClosed
 from shoal.agent.node.claims import line, tickets
 
@@ -25,9 +25,9 @@ async def stand_in_line(lab, nursery, asker, claim_id, answers, **wanted):
 @pytest.fixture
 def _only_signals(monkeypatch):
     """Stops all polling, so that a waiter is served by the node's signal or never. No test then needs a stopwatch."""
-    monkeypatch.setattr(waitlist.Waitlist, "pace", place.Pace(renew=19))
+    monkeypatch.setattr(waitlist.Waitlist, "pace", node_line.Pace(renew=19))
     monkeypatch.setattr(waitlist, "_LOOK_SECONDS", 3600)
-    monkeypatch.setattr(place, "_LEASE_FACTOR", 1e-3)
+    monkeypatch.setattr(place, "LEASE_FACTOR", 1e-3)
     monkeypatch.setattr(
         place.Place, "_summary", lambda *given, own=place.Place._summary: own(*given)._replace(lease=60.0)
     )

@@ -10,7 +10,8 @@ import random
 from collections import Counter
 
 import attrs
-from shoal.agent.api.claims.place import RENEW_SECONDS, Acquire, Pace, Place, Renew
+from shoal.agent.api.claims.node_line import RENEW_SECONDS, Pace
+from shoal.agent.api.claims.place import Acquire, Place, Renew
 from shoal.agent.api.claims.waiters import Waiter
 from shoal.agent.cluster.section_fields import usage_fields
 from shoal.agent.node.claims.books import Books, Measured, Offer
@@ -301,7 +302,9 @@ class PlaceTask:
                 self._acquire(effect, list(effect.parts), [])
             else:
                 self._ask(effect)
-        if self.place.waiters.first is None:
+        if self.place.is_over:
+            for effect in self.place.close():
+                self._ask(effect)
             del home.places[job.kind]
         else:
             self.wake(min(self._look_at, self.place.wake_at))
