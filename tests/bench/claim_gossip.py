@@ -32,6 +32,7 @@ def busy_usage(serial, chance):
         claims=16,
         shapes=tuple((Shape(chance.randrange(300, 1000), 6000, mb(), is_tied=False), 3) for _ in range(MAX_SHAPES)),
         holders=tuple(Holder(f"student{number}", ("cpus", "gpus", "memory")) for number in range(MAX_HOLDERS)),
+        held=tuple((f"student{number}", (("cpus", 32_000), ("gpus", 2000), ("memory", mb()))) for number in range(3)),
     )
 
 

@@ -90,7 +90,7 @@ class Coordinator:
             return outcome
 
     async def _since(self, request: ReserveRequest, began: float, patience: Patience) -> float:
-        """Returns when a wait began. Only this agent's memory or its restart explains an age: others would be tricks."""
+        """Returns when a wait began. An age counts only if this agent's memory or its restart explains it."""
         if not patience.waited:
             return began
         told, uptime = began - patience.waited, self._agent.clock()

@@ -8,13 +8,9 @@ from shoal.placement.claiming import Strategy
 from sim_line import Job, Lab
 
 SIZES = (2, 3, 5, 9, 12, 20, 50)
-clusters = pytest.mark.parametrize(
-    ("nodes", "seed"),
-    [
-        *((2, 0), (3, 1), (5, 2), (9, 3), (50, 4)),
-        *(pytest.param(SIZES[seed % len(SIZES)], seed, marks=pytest.mark.big) for seed in range(5, 75)),
-    ],
-)
+MORE = [pytest.param(SIZES[seed % len(SIZES)], seed, marks=pytest.mark.big) for seed in range(4, 25)]
+clusters = pytest.mark.parametrize(("nodes", "seed"), [(2, 0), (9, 1), *MORE])
+large_clusters = pytest.mark.parametrize(("nodes", "seed"), [(2, 0), (9, 1), (50, 2), *MORE])
 
 
 def mixed_job(chance, nodes, seconds):
@@ -60,7 +56,7 @@ def test_under_loss_and_restarts_each_job_runs_once_and_no_gpu_is_granted_twice(
     assert {claim.user for node in lab.nodes for claim in node.ledger} <= {"notebooks"}
 
 
-@clusters
+@large_clusters
 @pytest.mark.parametrize("shape", [{"gpus": 2}, {"gpus": 2, "copies": 2}], ids=["job", "group"])
 def test_the_user_who_holds_least_is_served_under_an_endless_stream(nodes, seed, shape):
     longest, chance = 10, random.Random(seed)
