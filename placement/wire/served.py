@@ -6,6 +6,7 @@ from typing import Any
 
 from ..index.serving import best_offer
 from ..index.view import View
+from ..models.model import Model
 from ..nodes.node_record import NodeRecord
 from ..nodes.served import Offer
 from ..rules.running import served_key
@@ -31,8 +32,12 @@ def offer_map(node: NodeRecord, offer: Offer, client: str) -> dict[str, Any]:
     }
 
 
-def served_map(view: View, decision: Decision, client: str | None = None) -> dict[str, Any] | None:
-    """Returns the row of the best server that has the task's model, or None. `client`: by default this node."""
-    key, client = served_key(decision.situation.task.model), view.here if client is None else client
-    found = key and best_offer(view, key, None if decision.node is None else decision.node.record, client)
+def served_map(view: View, decision: Decision) -> dict[str, Any] | None:
+    """Returns the row of the best server that has the model of a placement, for a program on this node; or None."""
+    chosen = None if decision.node is None else decision.node.record
+    return server_map(view, decision.situation.task.model, chosen, view.here)
+
+
+def server_map(view: View, model: Model | None, chosen: NodeRecord | None, client: str) -> dict[str, Any] | None:
+    found = (key := served_key(model)) and best_offer(view, key, chosen, client)
     return offer_map(*found, client) if found else None

@@ -6,15 +6,20 @@ The registry loads the call through `table`.
 from __future__ import annotations
 
 from collections.abc import Sequence
+from functools import partial
 
 from ....capabilities.values.checks import text
 from ....placement.explain.warnings import task_warnings
 from ....placement.find import nodes_that_satisfy
+from ....placement.index.suited import stored_in
 from ....placement.index.view import View
 from ....placement.models.model import model_key
 from ....placement.nodes.served import offers_of
+from ....placement.request.policy import Policy
+from ....placement.request.task import Task
 from ....placement.rules.select import Decision
-from ....placement.wire.served import offer_map, served_map
+from ....placement.rules.situation import Situation
+from ....placement.wire.served import offer_map, server_map
 from ..answer_forms import AT_ONCE_EACH, Later, Pages, in_pages
 from ..arguments import Argument
 from ..registry import Answer, Request, query
@@ -40,10 +45,17 @@ def models(request: Request) -> Pages | Later:
     return Later(work) if len(view) > AT_ONCE_EACH else work()
 
 
-def about_model(view: View, decision: Decision | None, claims: Sequence[Answer]) -> Answer:
-    """Returns the fields `served` and `warnings` of `reserve`. The URL is one for programs on the claimed nodes."""
-    if decision is None or decision.situation.task.model is None:
+def about_model(view: View, decision: Decision | None, claims: Sequence[Answer], task: Task | None = None) -> Answer:
+    """Returns the fields `served` and `warnings` of `reserve`. The URL is one for programs on the claimed nodes.
+
+    A grant from the line has no `decision`, so the `task` is read again.
+    """
+    if decision is not None:
+        situation = decision.situation
+    else:
+        situation = Situation(task or Task(), policy=Policy.agent, now=0.0, stored=partial(stored_in, view.index))
+    if situation.task.model is None:
         return {"served": None, "warnings": []}
-    nodes = {claim["node_id"] for claim in claims} or {view.here}
-    served = served_map(view, decision, nodes.pop() if len(nodes) == 1 else "")
-    return {"served": served, "warnings": list(task_warnings(decision.situation))}
+    first, *others = dict.fromkeys(claim["node_id"] for claim in claims) or [view.here]
+    served = server_map(view, situation.task.model, view.get(first) if claims else None, "" if others else first)
+    return {"served": served, "warnings": list(task_warnings(situation))}
