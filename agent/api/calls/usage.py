@@ -101,9 +101,13 @@ class _LongList(NamedTuple):
     most: int
 
 
-_CLAIMS = _LongList("claims", "claims", lambda rows: rows[-1]["fence"], MAX_CLAIMS)
+def _last(field: str) -> Callable[[list[Answer]], int]:
+    return lambda rows: rows[-1][field]
+
+
+_CLAIMS = _LongList("claims", "claims", _last("fence"), MAX_CLAIMS)
 _WAITERS = _LongList("claims", "waiters", len, _MAX_LISTED)
-_GPUS = _LongList("gpus", "gpus", lambda rows: rows[-1]["index"], MAX_GPUS)
+_GPUS = _LongList("gpus", "gpus", _last("index"), MAX_GPUS)
 
 
 async def _in_parts(request: Request, node: NodeRecord, long_list: _LongList) -> Answer:

@@ -17,7 +17,7 @@ from ...errors import BadRequirement, NoPermission, ShoalError, UsageError
 from ..columns import LIVING_STATES, column_named
 from ..command import client, command
 from ..demand import knows_demands, knows_limits
-from ..output import TableRow, colours, with_caret, write_json
+from ..output import Answer, TableRow, colours, with_caret, write_json
 from ..parser import option, seconds
 from ..top.frame import frame
 from ..top.screen import Screen
@@ -139,7 +139,7 @@ def _ask_owners(shoal: CheckedClient, state: TopState) -> NoReturn:
         time.sleep(_OWNERS_S / 2)
 
 
-def _all_claims(shoal: CheckedClient) -> TableRow:
+def _all_claims(shoal: CheckedClient) -> Answer:
     return shoal.call("claims", {"all": True, "fold": True} if knows_limits(shoal.hello()) else {"all": True})
 
 

@@ -91,8 +91,10 @@ async def test_a_cancelled_job_keeps_its_claim_for_its_grace_even_without_the_no
         await lab.until_empty()
 
 
-@pytest.mark.parametrize("call", ["cancel", "release"])
-async def test_a_waiter_is_ended_from_a_third_node_by_its_user_alone(open_lab, call):
+@pytest.mark.parametrize(("call", "all_asked_up_to"), [("cancel", 64), ("release", 64), ("cancel", 0)])
+async def test_a_waiter_is_ended_from_a_third_node_by_its_user_alone(open_lab, monkeypatch, call, all_asked_up_to):
+    monkeypatch.setattr("shoal.agent.api.claims.survey._ALL_UP_TO", all_asked_up_to)
+
     async def wait(claim_id):
         outcomes[claim_id] = await call_as(lab, ANN, "alpha", "reserve", claim_id=claim_id, gpus=1, wait_s=True)
 
@@ -102,6 +104,7 @@ async def test_a_waiter_is_ended_from_a_third_node_by_its_user_alone(open_lab, c
         for claim_id in ("first", "second"):
             nursery.start_soon(wait, claim_id)
         await lab.until(lambda: len(list(lab["alpha"]._agent.api.coordinator.waitlist.waiting())) == 2)
+        await lab.until(lambda: any(node.usage and node.usage.waiters for node in lab["gamma"].view))
         with pytest.raises(NoPermission):
             await call_as(lab, BOB, "gamma", call, claim_id="second", **({"search": True} if call == "release" else {}))
         assert (await call_as(lab, 3001, "gamma", call, claim_id="second"))["claim_ids"] == ["second"]
