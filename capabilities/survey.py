@@ -26,7 +26,7 @@ from .probes.vitals import readings as vitals
 from .probes.vitals.sampler import Sampler
 from .record.record import NodeCapabilities
 from .values.devices import MAX_GROUPS, group_devices
-from .values.engines import ResidentModel, Server
+from .values.engines import EngineServer, ResidentModel
 from .values.errors import RecordError
 from .values.values import CapValue
 
@@ -230,7 +230,7 @@ class EngineFacts:
     models: tuple[ResidentModel, ...]
     warnings: tuple[DetectWarning, ...]
     store: ollama.ModelStore = attrs.field(factory=ollama.ModelStore)
-    servers: tuple[Server, ...] = ()
+    servers: tuple[EngineServer, ...] = ()
 
 
 def sample_engines(

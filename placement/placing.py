@@ -17,7 +17,7 @@ from .experience.cluster_state import NO_STATE, ClusterState
 from .index.bits import mask_of, sampled
 from .index.candidates import Candidates
 from .index.preselect import preselected, with_demand_free, with_gpus_taken
-from .index.serving import with_served_model
+from .index.serving import is_only_served
 from .index.suited import Suited, devices_in, one_of_each_kind, stored_in
 from .index.view import View
 from .models.ways import WayKind
@@ -26,6 +26,7 @@ from .request.gpu_names import with_named_gpus
 from .request.options import NO_OPTIONS, Options
 from .request.policy import FilterPolicy, Policy, ScorePolicy
 from .request.task import Task
+from .rules.aliases import with_served_model
 from .rules.demand_keys import avoids_taken_gpus, is_sampled
 from .rules.filter import filter_candidates, reasons_against
 from .rules.hashing import mix
@@ -75,7 +76,9 @@ def as_meant(view: View, task: Task, policy: Policy) -> Task:
     """Returns the task with the GPUs and the served model that its words name in this view, for the order by need."""
     if not policy.rank.is_by_need:
         return task
-    return with_served_model(view, with_named_gpus(task, partial(devices_in, view.index)))
+    return with_served_model(
+        with_named_gpus(task, partial(devices_in, view.index)), partial(is_only_served, view.index)
+    )
 
 
 class EligibleNodes(Sequence[NodeFacts]):

@@ -9,8 +9,8 @@ import argparse
 import os
 from collections.abc import Iterator
 
-from ..client.engine_jobs import described_files
 from ..client.models import CONTEXT_HELP, MODEL_HELP, model_task
+from ..client.models.engine_jobs import described_files
 from ..errors import UsageError
 from .command import present, read_input, text_of
 from .demand import DEMAND, demand_arguments, memory_as_released

@@ -17,7 +17,7 @@ import attrs
 
 from ...capabilities.record.record import NodeCapabilities
 from ...capabilities.values.devices import DeviceGroup
-from ...capabilities.values.engines import Engines, ResidentModel, ServedModel, Server, StoredModel
+from ...capabilities.values.engines import Engines, EngineServer, ResidentModel, ServedModel, StoredModel
 from ...capabilities.values.model_shape import ModelShape
 from ...placement.nodes.node_record import NodeRecord, NodeState, NodeVitals, Schedulable, ScheduleNote
 from ...placement.nodes.runtimes import Runtime
@@ -111,7 +111,7 @@ def _engines_of(plain: Mapping[str, Any]) -> Engines:
     models = tuple(_from_map(ResidentModel, model) for model in plain["models"])
     stored = tuple(map(_stored_of, plain.get("stored", ())))
     servers = tuple(
-        _from_map(Server, server, models=tuple(_from_map(ServedModel, model) for model in server["models"]))
+        _from_map(EngineServer, server, models=tuple(_from_map(ServedModel, model) for model in server["models"]))
         for server in plain.get("servers", ())
     )
     return _from_map(Engines, plain, models=models, stored=stored, servers=servers)

@@ -5,7 +5,7 @@ from collections.abc import Callable, Iterable
 from typing import Any, cast
 
 from ...capabilities.values.checks import flag, integer, list_of, maybe, row_of, text
-from ...capabilities.values.engines import FIGURE_LIMIT, SERVER_URL, ServedModel, Server
+from ...capabilities.values.engines import FIGURE_LIMIT, SERVER_URL, EngineServer, ServedModel
 from ...capabilities.values.errors import ValueRefused
 
 # Limits that only a forged section exceeds: bytes of a name, and items of a list.
@@ -28,9 +28,9 @@ _SERVER = row_of(
 )
 
 
-def server_rows(servers: Iterable[Server], left: int, size: Callable[[object], int]) -> list[list[Any]]:
+def server_rows(servers: Iterable[EngineServer], left: int, size: Callable[[object], int]) -> list[list[Any]]:
     """Returns rows of at most `left` bytes. Loaded models come before those on disk, of which a router has many."""
-    rows: dict[Server, list[Any]] = {}
+    rows: dict[EngineServer, list[Any]] = {}
     for server in servers:
         row: list[Any] = [server.engine, server.url, []]
         if (left := left - size(row) - 2) >= 0:  # a long list has a longer header
@@ -43,11 +43,13 @@ def server_rows(servers: Iterable[Server], left: int, size: Callable[[object], i
     return list(rows.values())
 
 
-def servers_in(value: object) -> tuple[Server, ...]:
+def servers_in(value: object) -> tuple[EngineServer, ...]:
     """Decodes the rows. Skips invalid ones, so that the rest of the section stays known."""
-    servers: list[Server] = []
+    servers: list[EngineServer] = []
     for row in cast("list[object]", value) if type(value) is list else ():
         with contextlib.suppress(ValueRefused):
             fields = _SERVER(row, "servers")
-            servers.append(Server(**fields | {"models": tuple(ServedModel(**model) for model in fields["models"])}))
+            servers.append(
+                EngineServer(**fields | {"models": tuple(ServedModel(**model) for model in fields["models"])})
+            )
     return tuple(servers)

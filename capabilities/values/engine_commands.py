@@ -14,7 +14,7 @@ from typing import NamedTuple
 OLLAMA, LLAMA_SERVER, VLLM = "ollama", "llama-server", "vllm"
 
 
-class _Table(NamedTuple):
+class _Flags(NamedTuple):
     """The flags of an engine. Each text is a list of names, separated by blanks.
 
     `settings`: setting -> its flags, and its variables of the environment. `passed`: flags with a value that change no
@@ -27,7 +27,7 @@ class _Table(NamedTuple):
 
 
 TABLES = {
-    OLLAMA: _Table(
+    OLLAMA: _Flags(
         {
             "context": "OLLAMA_CONTEXT_LENGTH",
             "cache_type": "OLLAMA_KV_CACHE_TYPE",
@@ -37,7 +37,7 @@ TABLES = {
         passed="--format --keepalive --dimensions --width --height --steps --seed --negative",
         switches="--verbose --think --hidethinking --nowordwrap --insecure --truncate --experimental",
     ),
-    LLAMA_SERVER: _Table(
+    LLAMA_SERVER: _Flags(
         {
             "model": "-m --model LLAMA_ARG_MODEL",
             "repository": "-hf -hfr --hf-repo LLAMA_ARG_HF_REPO",
@@ -66,7 +66,7 @@ TABLES = {
         " --webui --no-webui --ui --no-ui --embedding --embeddings --rerank --reranking -cb --cont-batching -kvu"
         " --kv-unified --context-shift --no-context-shift --no-warmup --no-mmproj --offline --log-disable",
     ),
-    VLLM: _Table(
+    VLLM: _Flags(
         {
             "model": "--model",
             "context": "--max-model-len",
@@ -97,7 +97,7 @@ _SETTING_OF = {
     for engine, table in TABLES.items()
 }
 # The words with which a command begins -> its engine, and True if the model follows them.
-_BEGINNINGS = {
+_BEGINNINGS: Mapping[tuple[str, ...], tuple[str, bool]] = {
     ("ollama", "run"): (OLLAMA, True),
     ("ollama", "serve"): (OLLAMA, False),
     ("ollama", "start"): (OLLAMA, False),

@@ -21,7 +21,7 @@ FIGURE_LIMIT = 2**50
 LLAMA_CPP = "llama.cpp"
 
 SERVER_URL = re.compile(r"(https?://)([0-9.]{7,15}|\[[0-9a-f:.]{2,45}\])(:[0-9]{1,5}(?:/[A-Za-z0-9_./-]{1,64})?)")
-"""The URL of a `Server`, as scheme, host and the rest. It holds nothing that a shell or a terminal interprets."""
+"""The URL of a `EngineServer`, as scheme, host and the rest. It holds nothing that a shell or a terminal interprets."""
 
 
 @attrs.frozen(kw_only=True)
@@ -100,7 +100,7 @@ class ServedModel:
 
 
 @attrs.frozen(kw_only=True)
-class Server:
+class EngineServer:
     """A running engine. `url` has the address to which it is bound, which may be loopback or a wildcard.
 
     The first server of ollama also offers the `stored` models of its node.
@@ -120,4 +120,4 @@ class Engines:
     llama_server_port: int | None = None
     models: tuple[ResidentModel, ...] = ()
     stored: tuple[StoredModel, ...] = ()
-    servers: tuple[Server, ...] = ()
+    servers: tuple[EngineServer, ...] = ()

@@ -2,21 +2,12 @@
 
 from __future__ import annotations
 
-import contextlib
 from collections.abc import Iterator
 from functools import partial
 from itertools import islice
 
-import attrs
-
-from ...capabilities.requirement.model_keys import ModelTerm
-from ...capabilities.requirement.requirement import PlacementRequirement
-from ...capabilities.requirement.terms import IsTrue
-from ...capabilities.values.errors import ValueRefused
 from ..nodes.node_record import NodeRecord
-from ..nodes.served import Offer, offers_model, offers_of
-from ..request.task import Task
-from ..rules.running import served_key
+from ..nodes.served import ModelOffer, offers_model, offers_of
 from .index import Index
 from .suited import stored_in
 from .view import View
@@ -25,7 +16,7 @@ from .view import View
 _MAX_TRIED = 16
 
 
-def best_offer(view: View, key: str, chosen: NodeRecord | None, client: str) -> tuple[NodeRecord, Offer] | None:
+def best_offer(view: View, key: str, chosen: NodeRecord | None, client: str) -> tuple[NodeRecord, ModelOffer] | None:
     """Returns the server for the model with this `served_key`: one that has it loaded, else one on the chosen node.
 
     Those that a program on the node `client` can reach come first, and among them the chosen node.
@@ -39,7 +30,7 @@ def best_offer(view: View, key: str, chosen: NodeRecord | None, client: str) -> 
 
 def _having(index: Index, key: str, *, loaded: bool) -> int:
     holders = index.where(index.present, "has_engines", lambda node: node.engines is not None)
-    return holders and index.where(holders, (Offer, key, loaded), partial(offers_model, key=key, loaded=loaded))
+    return holders and index.where(holders, (ModelOffer, key, loaded), partial(offers_model, key=key, loaded=loaded))
 
 
 def _records(index: Index, mask: int) -> Iterator[NodeRecord]:
@@ -48,19 +39,6 @@ def _records(index: Index, mask: int) -> Iterator[NodeRecord]:
         mask &= mask - 1
 
 
-def with_served_model(view: View, task: Task) -> Task:
-    """Sends a task to the nodes that serve its model, if nothing else is known of that name, such as an alias."""
-    read = task.reading
-    model = task.model if read is None else read.model or read.possible_model
-    if model is None or model.has_size or (read is not None and read.starts_server):
-        return task
-    key, requirement = served_key(model), task.requirement or PlacementRequirement()
-    if (task.demand and task.demand.gpu_count) or any(stored_in(view.index, key)):
-        return task
-    with contextlib.suppress(ValueRefused):
-        if _having(view.index, key, loaded=False) and (term := ModelTerm(model.name).key) not in requirement.node_keys:
-            model = attrs.evolve(model, is_given=False)
-            read = read and attrs.evolve(read, model=model)
-            requirement = requirement.with_terms(IsTrue(term))
-            return attrs.evolve(task, model=task.model and model, reading=read, requirement=requirement)
-    return task
+def is_only_served(index: Index, key: str) -> bool:
+    """Returns True if a server has the model with this `served_key`, but no engine has told its figures."""
+    return not any(stored_in(index, key)) and bool(_having(index, key, loaded=False))

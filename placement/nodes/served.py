@@ -18,7 +18,7 @@ from ..models.model import model_key
 from .node_record import NodeRecord
 
 
-class Offer(NamedTuple):
+class ModelOffer(NamedTuple):
     """A model in one engine of a node.
 
     `listens`: the URL to which its server is bound; None if the node has not said it, as with an agent of release 0.2.
@@ -61,16 +61,16 @@ def _is_loopback(host: str) -> bool:
     return (address := _address(host)) is not None and address.is_loopback
 
 
-def offers_of(node: NodeRecord) -> tuple[Offer, ...]:
+def offers_of(node: NodeRecord) -> tuple[ModelOffer, ...]:
     if node.engines is None:
         return ()
-    offers: tuple[Offer, ...] | None = node.derived.get(Offer)
+    offers: tuple[ModelOffer, ...] | None = node.derived.get(ModelOffer)
     if offers is None:
-        offers = node.derived[Offer] = tuple(_offers(node.engines))
+        offers = node.derived[ModelOffer] = tuple(_offers(node.engines))
     return offers
 
 
-def _offers(engines: Engines) -> Iterator[Offer]:
+def _offers(engines: Engines) -> Iterator[ModelOffer]:
     stored = {model.name: model for model in engines.stored}
     rows: list[tuple[ServedModel, str, str | None]]
     rows = [(model, server.engine, server.url) for server in engines.servers for model in server.models]
@@ -82,7 +82,7 @@ def _offers(engines: Engines) -> Iterator[Offer]:
     for model, engine, url in rows:
         on_disk = stored.get(model.name) if engine == OLLAMA else None
         sized = model if on_disk is None else attrs.evolve(model, size_mb=on_disk.size_mb)
-        yield Offer(sized, engine, url, on_disk and on_disk.context, frozenset(map(model_key, model.names)))
+        yield ModelOffer(sized, engine, url, on_disk and on_disk.context, frozenset(map(model_key, model.names)))
 
 
 def offers_model(node: NodeRecord, key: str, *, loaded: bool) -> bool:

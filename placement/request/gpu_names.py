@@ -63,4 +63,4 @@ def _is_asked_for(before: str, word: str, after: str) -> bool:
 def _having(models: dict[str, list[str]], word: str) -> list[str]:
     """Returns the models with this word in their names, or else with its singular."""
     found = ([model for model, parts in models.items() if form in parts] for form in (word, word.removesuffix("s")))
-    return next(filter(None, found), [])
+    return next(filter(None, found), list[str]())

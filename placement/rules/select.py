@@ -14,6 +14,7 @@ from ..nodes.facts import NodeFacts
 from ..request.gpu_names import with_named_gpus
 from ..request.task import OLLAMA, Task
 from ..resources.demand import Demand
+from .aliases import is_only_served_among, with_served_model
 from .filter import Filtered, filter_candidates
 from .headroom import headroom, reserved_by_all
 from .pick import pick_nodes
@@ -141,7 +142,7 @@ def select_best_node(nodes: Iterable[NodeFacts], situation: Situation) -> Decisi
         task = with_named_gpus(
             situation.task, lambda: (group for have in records if have is not None for group in have.devices)
         )
-        situation = attrs.evolve(situation, task=task)
+        situation = attrs.evolve(situation, task=with_served_model(task, partial(is_only_served_among, everyone)))
     situation = attrs.evolve(situation.among(everyone), stored=partial(stored_among, everyone))
     return decide(
         situation, lambda asked: Decision(asked, filter_candidates(everyone, asked).eligible, lambda: everyone)

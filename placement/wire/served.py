@@ -8,12 +8,12 @@ from ..index.serving import best_offer
 from ..index.view import View
 from ..models.model import Model
 from ..nodes.node_record import NodeRecord
-from ..nodes.served import Offer
+from ..nodes.served import ModelOffer
 from ..rules.running import served_key
 from ..rules.select import Decision
 
 
-def offer_map(node: NodeRecord, offer: Offer, client: str) -> dict[str, Any]:
+def offer_map(node: NodeRecord, offer: ModelOffer, client: str) -> dict[str, Any]:
     """Returns a row of `models`, with the URL for a program on the node with the id `client`."""
     model = offer.model
     return {

@@ -1,28 +1,34 @@
-"""Calls that choose nodes: find, place, explain. Each reads one view and returns the age of its data.
+"""Calls that choose nodes: find, place, explain, models. Each reads one view and returns the age of its data.
 
-The registry loads these calls through `table`. `place_claim` reuses `Placement`.
+The registry loads these calls through `table`. `place_claim` reuses `Placement`, and `reserve` uses `about_model`.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Mapping, Sequence
+from functools import partial
 from typing import Any, NamedTuple
 
 import attrs
 
 from ....capabilities.requirement.requirement import PlacementRequirement
-from ....capabilities.values.checks import flag, integer
+from ....capabilities.values.checks import flag, integer, text
 from ....placement.explain.explanation import DEFAULT_CAP
 from ....placement.explain.warnings import likely_mistakes, task_warnings, unknown_nodes
-from ....placement.find import Found, find_suitable_nodes
+from ....placement.find import Found, find_suitable_nodes, nodes_that_satisfy
+from ....placement.index.suited import stored_in
+from ....placement.index.view import View
+from ....placement.models.model import model_key
 from ....placement.nodes.node_record import NodeRecord
+from ....placement.nodes.served import offers_of
 from ....placement.request.options import Options
 from ....placement.request.policy import Policy
 from ....placement.request.task import Task
 from ....placement.resources.demand import Demand
 from ....placement.rules.select import Decision
+from ....placement.rules.situation import Situation
 from ....placement.wire.replies import decision_map
-from ....placement.wire.served import served_map
+from ....placement.wire.served import offer_map, served_map, server_map
 from ..answer_forms import AT_ONCE_EACH, REVIEWED, Answer, Later, Pages, in_pages, now_or_later
 from ..arguments import Argument, refuse
 from ..demand_arguments import DEMAND, demand_in, task_in
@@ -37,7 +43,7 @@ from ..node_maps import (
     view_map,
     with_node_ids,
 )
-from ..registry import Request, query
+from ..registry import Answer, Request, query
 from ..task_arguments import (
     ALWAYS,
     EXPLAIN,
@@ -253,3 +259,38 @@ def _place(request: Request, when: str) -> Answer | Pages | Later:
         raise refuse("task", "a value is required", "give a task, or a demand such as gpus=1")
     asked = with_default_pick(arguments["options"], task, arguments["policy"])
     return now_or_later(Placement.of(request, task, placement_options(view, asked, request.agent.next_seed), when))
+
+
+@query(Argument("name", text(empty=True), default=""), REQUIREMENT)
+def models(request: Request) -> Pages | Later:
+    """Lists the models that the engines of living nodes have loaded or on disk, each with the URL that serves it.
+
+    `name` selects the models whose name contains it, and `requirement` the nodes. Loaded models come first. `url` is
+    null if a program on this node cannot reach the server, as with `loopback_only`. The answer comes from gossip.
+    """
+    view, now, wanted = request.agent.view, request.agent.now(), parse(request.arguments["requirement"])
+    part = model_key(request.arguments["name"])
+
+    def work() -> Pages:
+        nodes = (node for node in nodes_that_satisfy(view, wanted, now=now) if node.state.is_living)
+        found = [(node, offer) for node in nodes for offer in offers_of(node) if any(part in key for key in offer.keys)]
+        found.sort(key=lambda pair: (not pair[1].model.loaded, pair[1].model.name.lower(), pair[0].name))
+        return in_pages((offer_map(node, offer, view.here) for node, offer in found), {}, name="models")
+
+    return Later(work) if len(view) > AT_ONCE_EACH else work()
+
+
+def about_model(view: View, decision: Decision | None, claims: Sequence[Answer], task: Task | None = None) -> Answer:
+    """Returns the fields `served` and `warnings` of `reserve`. The URL is one for programs on the claimed nodes.
+
+    A grant from the line has no `decision`, so the `task` is read again.
+    """
+    if decision is not None:
+        situation = decision.situation
+    else:
+        situation = Situation(task or Task(), policy=Policy.agent, now=0.0, stored=partial(stored_in, view.index))
+    if situation.task.model is None:
+        return {"served": None, "warnings": []}
+    first, *others = dict.fromkeys(claim["node_id"] for claim in claims) or [view.here]
+    served = server_map(view, situation.task.model, view.get(first) if claims else None, "" if others else first)
+    return {"served": served, "warnings": list(task_warnings(situation))}

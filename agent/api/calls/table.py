@@ -15,7 +15,7 @@ from ..registry import Api, Call
 MODULES: dict[str, tuple[str, ...]] = {
     "nodes": ("hello", "version", "status", "members", "show"),
     "wait": ("wait",),
-    "placement": ("find", "place", "explain"),
+    "placement": ("find", "place", "explain", "models"),
     "watch": ("watch",),
     "replicate": ("replicate",),
     "labels": ("labels_list", "labels_set", "labels_unset", "reload"),
@@ -23,7 +23,6 @@ MODULES: dict[str, tuple[str, ...]] = {
     "claims": ("claim", "renew", "release"),
     "cancel": ("cancel",),
     "usage": ("claims", "gpus", "capacity"),
-    "models": ("models",),
     "reserve": ("reserve", "place_claim"),
     "held": ("claim_held", "reserve_held", "keep", "publish_runtime"),
     "history": ("observe", "observe_own", "fail", "override", "history"),

@@ -11,8 +11,8 @@ import sys
 from collections.abc import Sequence
 
 from ....capabilities.values.phrases import NOT_UNDERSTOOD
-from ...client.engine_jobs import served_text
 from ...client.models import model_task
+from ...client.models.engine_jobs import served_text
 from ...errors import BadRequirement, NoMatch, UsageError
 from .. import output
 from ..command import FORMATS, ask, client, command, present

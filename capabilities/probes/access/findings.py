@@ -10,7 +10,7 @@ from typing import NamedTuple
 import attrs
 
 from ...values.devices import DeviceGroup
-from ...values.engines import ResidentModel, Server
+from ...values.engines import EngineServer, ResidentModel
 from ...values.errors import ValueRefused
 from ...values.values import CapValue, check_int, check_str
 
@@ -166,7 +166,7 @@ class Findings:
     vitals: dict[str, CapValue] = attrs.field(init=False, factory=dict[str, CapValue])
     engines: dict[str, CapValue] = attrs.field(init=False, factory=dict[str, CapValue])
     models: list[ResidentModel] = attrs.field(init=False, factory=list[ResidentModel])
-    servers: list[Server] = attrs.field(init=False, factory=list[Server])
+    servers: list[EngineServer] = attrs.field(init=False, factory=list[EngineServer])
     warnings: list[DetectWarning] = attrs.field(init=False, factory=list[DetectWarning])
     gpu_faults: dict[tuple[str, int | None], Fault] = attrs.field(
         init=False, factory=dict[tuple[str, int | None], Fault]

@@ -12,7 +12,7 @@ from typing import cast
 import attrs
 
 from ...values.engine_commands import OLLAMA
-from ...values.engines import FIGURE_LIMIT, NEVER, ResidentModel, ServedModel, Server, StoredModel
+from ...values.engines import FIGURE_LIMIT, NEVER, EngineServer, ResidentModel, ServedModel, StoredModel
 from ...values.gguf_shape import shape_from_gguf
 from ..access.machine import Process
 from ..access.probe import ProbeRun
@@ -61,7 +61,7 @@ def _add_server(probe: ProbeRun, address: str, found: Sequence[Process]) -> bool
     asked, _, port = address.removeprefix("http://").rpartition(":")
     likely = next((host for process in found for host, own in process.addresses if own == int(port)), asked)
     if host := bound_host(probe, int(port), likely):
-        probe.servers.append(Server(engine=OLLAMA, url=f"http://{host}:{port}", models=tuple(served)))
+        probe.servers.append(EngineServer(engine=OLLAMA, url=f"http://{host}:{port}", models=tuple(served)))
     return True
 
 

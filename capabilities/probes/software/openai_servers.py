@@ -4,10 +4,10 @@ Used by `llama_cpp` and `vllm`.
 """
 
 import re
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 
 from ...values.engine_commands import LLAMA_SERVER, VLLM, EngineCommand
-from ...values.engines import SERVER_URL, ServedModel, Server
+from ...values.engines import SERVER_URL, EngineServer, ServedModel
 from ..access.probe import ProbeRun
 from .engine_processes import EngineProcess, bound_host, is_blob, outer_ports
 from .owners import is_trusted_server
@@ -15,7 +15,7 @@ from .processes import listeners, users_of
 from .servers import EVERYWHERE, MODELS, field, figure, get_json, is_name, items, mebibytes, port_number, status_of
 
 # llama.cpp has announced 9931 as its next default.
-DEFAULT_PORTS = {LLAMA_SERVER: (8080, 9931), VLLM: (8000,)}
+_DEFAULT_PORTS: Mapping[str, tuple[int, ...]] = {LLAMA_SERVER: (8080, 9931), VLLM: (8000,)}
 _DEFAULT_HOSTS = {LLAMA_SERVER: "127.0.0.1", VLLM: "0.0.0.0"}  # noqa: S104 - read, not bound
 _OWNERS = {LLAMA_SERVER: "llamacpp", VLLM: "vllm"}
 _UNAUTHORISED = 401
@@ -25,7 +25,7 @@ _MAX_ALIASES = 4
 def port_of(probe: ProbeRun, running: EngineProcess) -> int | None:
     """Returns the port on which a server listens; None if it cannot be told."""
     process, command = running
-    given, defaults = command.settings.get("port"), DEFAULT_PORTS[command.engine]
+    given, defaults = command.settings.get("port"), _DEFAULT_PORTS[command.engine]
     meant = defaults if given is None else (port_number(given),)
     if process.addresses:
         return min((port not in meant, port) for _, port in process.addresses)[1]
@@ -37,7 +37,7 @@ def port_of(probe: ProbeRun, running: EngineProcess) -> int | None:
     return next((port for port in defaults if port in of_user), None)
 
 
-def servers_of(probe: ProbeRun, running: EngineProcess) -> Iterator[Server]:
+def servers_of(probe: ProbeRun, running: EngineProcess) -> Iterator[EngineServer]:
     """Yields the server of a process, once it takes requests at an address of this machine."""
     (process, command), port = running, port_of(probe, running)
     if port is None:
@@ -49,13 +49,13 @@ def servers_of(probe: ProbeRun, running: EngineProcess) -> Iterator[Server]:
             yield server
 
 
-def hidden_servers(probe: ProbeRun, engine: str) -> list[Server]:
+def hidden_servers(probe: ProbeRun, engine: str) -> list[EngineServer]:
     """Returns the servers at the default ports. An agent in a container does not see their processes."""
-    found = (_server(probe, EngineCommand(engine, (), {}), "127.0.0.1", port) for port in DEFAULT_PORTS[engine])
+    found = (_server(probe, EngineCommand(engine, (), {}), "127.0.0.1", port) for port in _DEFAULT_PORTS[engine])
     return [server for server in found if server is not None]
 
 
-def _server(probe: ProbeRun, command: EngineCommand, likely: str, port: int) -> Server | None:
+def _server(probe: ProbeRun, command: EngineCommand, likely: str, port: int) -> EngineServer | None:
     host, is_tls = bound_host(probe, port, likely), "certificate" in command.settings
     place = f"{port}{command.settings.get('prefix', '').rstrip('/')}"
     url = f"{'https' if is_tls else 'http'}://{host}:{place}"
@@ -69,7 +69,7 @@ def _server(probe: ProbeRun, command: EngineCommand, likely: str, port: int) -> 
         models = [ServedModel(name=names[0], aliases=tuple(names[1 : _MAX_ALIASES + 1]))]
     if not models or not is_trusted_server(probe, asked, command.engine):
         return None
-    return Server(engine=command.engine, url=url, models=tuple(models[:MODELS]))
+    return EngineServer(engine=command.engine, url=url, models=tuple(models[:MODELS]))
 
 
 def _listed(row: object) -> Iterator[ServedModel]:
@@ -95,7 +95,7 @@ def command_names(command: EngineCommand) -> list[str]:
     return readable(map(str.strip, aliases.split(",")) if aliases else [file_stem(model) if is_file else model])
 
 
-def loaded_names(servers: Sequence[Server]) -> list[str]:
+def loaded_names(servers: Sequence[EngineServer]) -> list[str]:
     """Returns all names of the loaded models, with those of files shortened."""
     names = (name for server in servers for model in server.models if model.loaded for name in model.names)
     return readable(file_stem(name) if name.endswith(".gguf") else name for name in names)

@@ -3,7 +3,7 @@ import subprocess
 import sys
 
 import pytest
-from shoal.agent.client.engine_jobs import described_files, job_notes, job_task, job_variables
+from shoal.agent.client.models.engine_jobs import described_files, job_notes, job_task, job_variables
 from shoal.agent.errors import BadArgument, UsageError
 
 VLLM = ["vllm", "serve", "me/m-8b", "-tp", "2", "--api-key", "secret"]
@@ -52,7 +52,7 @@ def test_a_job_is_told_the_url_and_that_it_has_no_gpu():
 
 
 def test_another_command_loads_no_table_and_asks_no_agent():
-    program = "import sys, shoal.agent.client.engine_jobs as it\n"
+    program = "import sys, shoal.agent.client.models.engine_jobs as it\n"
     program += "it.job_task(['make'], None, None, {}, None); print(*sys.modules)"
     loaded = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, check=True).stdout
     assert "engine_commands" not in loaded

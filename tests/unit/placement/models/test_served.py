@@ -7,7 +7,7 @@ from shoal.agent.cluster.record_maps import record_of, record_to_map
 from shoal.agent.node.sections import ENGINES_BYTES, EnginesPayload
 from shoal.capabilities.language.parser import parse_requirement
 from shoal.capabilities.requirement.model_keys import with_plain_keys
-from shoal.capabilities.values.engines import Engines, ResidentModel, ServedModel, Server, StoredModel
+from shoal.capabilities.values.engines import Engines, EngineServer, ResidentModel, ServedModel, StoredModel
 from shoal.capabilities.values.errors import RequirementSyntaxError
 from shoal.placement import View, find_suitable_nodes
 from shoal.placement.explain.warnings import task_warnings
@@ -23,7 +23,7 @@ def serving(name, url=ANYWHERE, engine="vllm", stored=()):
     return Engines(
         models=(ResidentModel(name=name, engine=engine),),
         stored=tuple(StoredModel(name=each, engine="ollama", size_mb=5000, context=8192) for each in stored),
-        servers=(Server(engine=engine, url=url, models=(ServedModel(name=name),)),),
+        servers=(EngineServer(engine=engine, url=url, models=(ServedModel(name=name),)),),
     )
 
 
@@ -106,7 +106,7 @@ def test_a_command_that_loads_its_own_copy_needs_room_for_it(ask, machine):
 
 def test_servers_reach_other_agents_and_replicas(machine):
     model = ServedModel(name="a", aliases=("b",), loaded=False, size_mb=0, context=512)
-    engines = Engines(servers=(Server(engine="vllm", url=ANYWHERE, models=(model,)),))
+    engines = Engines(servers=(EngineServer(engine="vllm", url=ANYWHERE, models=(model,)),))
     assert EnginesPayload.decode(EnginesPayload(engines).encode()).engines == engines
     plain = msgpack.unpackb(msgpack.packb(record_to_map(machine("pi", engines=engines), with_capabilities=True)))
     assert record_of(plain, None).engines == engines
@@ -114,7 +114,7 @@ def test_servers_reach_other_agents_and_replicas(machine):
 
 def test_a_long_list_keeps_its_loaded_models_within_the_limit():
     models = tuple(ServedModel(name=f"{number:0100}", loaded=number == 63) for number in range(64))
-    data = EnginesPayload(Engines(servers=(Server(engine="llama-server", url=ANYWHERE, models=models),))).encode()
+    data = EnginesPayload(Engines(servers=(EngineServer(engine="llama-server", url=ANYWHERE, models=models),))).encode()
     assert len(data) <= ENGINES_BYTES + 16
     assert EnginesPayload.decode(data).engines.servers[0].models[0] == models[63]
 

@@ -8,7 +8,7 @@ import psutil
 import pytest
 from shoal.capabilities.probes.access.machine import Process, Uname, system_facades
 from shoal.capabilities.survey import sample_engines
-from shoal.capabilities.values.engines import ServedModel, Server
+from shoal.capabilities.values.engines import EngineServer, ServedModel
 
 ANY, LOOPBACK, LAN = "00000000", "0100007F", "0500000A"
 VLLM = {"id": "chat", "owned_by": "vllm", "root": "Qwen/Qwen3-8B", "max_model_len": 40960}
@@ -46,9 +46,9 @@ def test_each_server_of_a_node_has_the_address_to_which_it_is_bound(servers):
     given |= answering("10.0.0.5:8001", VLLM) | listening((ANY, 8000), (LAN, 8001), (LOOPBACK, 8080))
     small = ServedModel(name="a.gguf", aliases=("a",), size_mb=5120, context=512)
     assert servers(given) == (
-        Server(engine="llama-server", url="http://127.0.0.1:8080", models=(small,)),
-        Server(engine="vllm", url="http://0.0.0.0:8000", models=(SERVED,)),
-        Server(engine="vllm", url="http://10.0.0.5:8001", models=(SERVED,)),
+        EngineServer(engine="llama-server", url="http://127.0.0.1:8080", models=(small,)),
+        EngineServer(engine="vllm", url="http://0.0.0.0:8000", models=(SERVED,)),
+        EngineServer(engine="vllm", url="http://10.0.0.5:8001", models=(SERVED,)),
     )
 
 

@@ -9,15 +9,15 @@ from __future__ import annotations
 import contextlib
 import os
 
-from ..errors import BadArgument, UsageError
-from .models import model_task
+from ...errors import BadArgument, UsageError
+from . import model_task
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping, Sequence
     from typing import Any
 
-    from ...capabilities.values.engine_commands import EngineCommand
+    from ....capabilities.values.engine_commands import EngineCommand
 
 _MENTIONS = ("llama", "vllm")
 _SLOW_WAYS = ("offload", "cpu")
@@ -42,7 +42,7 @@ def job_task(
     task, found = model_task(model, context), None
     is_told = not task and ("gpus" in demand or "gpu_memory" in demand)
     if not is_told and any(name in word for word in command for name in _MENTIONS):
-        from ...capabilities.values.engine_commands import engine_command
+        from ....capabilities.values.engine_commands import engine_command
 
         found = engine_command(command, os.environ)
     if found is not None and (found.model or model is not None) and "models" in hello()["calls"]:
@@ -64,7 +64,7 @@ def described_files(description: str) -> dict[str, Any]:
     """
     if not any(name in description for name in _MENTIONS):
         return {}
-    from ...capabilities.values.engine_commands import command_in
+    from ....capabilities.values.engine_commands import command_in
 
     found = command_in(description)
     return {} if found is None else _files_of(found)
