@@ -43,7 +43,7 @@ from ..node_maps import (
     view_map,
     with_node_ids,
 )
-from ..registry import Answer, Request, query
+from ..registry import Request, query
 from ..task_arguments import (
     ALWAYS,
     EXPLAIN,

@@ -1,8 +1,11 @@
 """What a description or a command says of its work, and what is named as unread. The answers are model-labelled."""
 
+import random
+
 import attrs
 import pytest
 from shoal.placement.models.model import Engine, Tuning
+from shoal.placement.models.need import need_of
 from shoal.placement.wire.requests import task_from_map
 
 K = 1024
@@ -166,3 +169,56 @@ def test_what_is_not_used_is_named_and_changes_no_model(words, unread):
 def test_what_is_compiled_is_no_command():
     task = read("compile llama-server")
     assert (task.required_tools, task.wants_gpu) == ((), None)
+
+
+def test_any_mix_of_words_is_read_and_has_a_need():
+    parts = [
+        "vllm serve",
+        "llama-server",
+        "ollama run",
+        "-m",
+        "-c",
+        "-tp",
+        "-dp",
+        "-ts",
+        "-ngl",
+        "-q",
+        "--dtype",
+        "-fa",
+        "-ctk",
+        "--gpu-memory-utilization",
+        "--model",
+        "--max-model-len",
+        "OLLAMA_NUM_PARALLEL=0",
+        "0",
+        "-1",
+        "1e999",
+        "nan",
+        "999999999M",
+        "٣",
+        "auto",
+        "fp8",
+        "f32",
+        "8b.gguf",
+        "q:8b",
+        "'",
+        '"',
+        "=",
+        ",",
+        "(",
+        "not",
+        "without",
+        "a GPU",
+        "A100",
+        "40GB",
+        "32k",
+        "\\",
+        "/",
+        "-",
+        "--",
+    ]
+    chance = random.Random(1)
+    for _ in range(1500):
+        words = [chance.choice(parts[:4]), *chance.choices(parts, k=chance.randrange(9))]
+        for task in (read(" ".join(words)), task_from_map({"command": " ".join(words).split()}).as_read()):
+            assert task.model is None or not task.model.has_size or need_of(task.model).total_mb > 0
