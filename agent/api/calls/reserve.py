@@ -49,8 +49,7 @@ from .claim_arguments import (
     check_ttl,
     naming_demand,
 )
-from .models import about_model
-from .placement import Placement
+from .placement import Placement, about_model
 from .snapshot import Snapshot, placement_options, with_default_pick
 
 # MiB added to `min_free_ram_mb` to size the claim of `place_claim`, if its task has no memory request.
@@ -116,7 +115,7 @@ async def reserved(request: Request, progress: Progress | None = None) -> Answer
     ]
     answer: Answer = {"ok": bool(claims), "claims": claims, "denied": denied}
     answer["need"] = need_map(outcome.decision) if claims and outcome.decision is not None else None
-    answer |= about_model(request.agent.view, outcome.decision, claims)
+    answer |= about_model(request.agent.view, outcome.decision, claims, asked.task)
     if claims:
         return {**answer, "verdict": Verdict.FITS.value, "reason": None, "explanation": None}
     if outcome.is_cancelled:

@@ -299,7 +299,7 @@ class Place:
         layout = self._keeping.layout
         others = (self._lines.get(node_id) for node_id in layout if node_id != line.node_id and line.node_id in layout)
         starts = (other.outlook.start_of(layout[other.node_id]) for other in others if other and other.outlook)
-        return max([0.0, *(start.at - now for start in starts if start is not None)])
+        return max([0.0, *(start.at - now for start in starts if start is not None and start.is_certain)])
 
     def _renew(self, line: NodeLine, summary: PlaceSummary, now: float) -> Renew:
         line.told, line.is_asked, line.sent_at, line.renew_at = summary, True, now, now + summary.lease / LEASE_FACTOR

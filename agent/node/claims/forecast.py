@@ -12,6 +12,9 @@ from ....placement.resources.stock import Allocation, GpuPool, Stock
 from ..gpus import Device
 from .claim import Claim
 
+# Limit of the users whose last run time a node remembers.
+_MAX_USERS = 256
+
 
 class TimedAmounts(NamedTuple):
     """Amounts that become free, or are taken, `at` a time. It `is_certain` if time limits say so."""
@@ -21,13 +24,39 @@ class TimedAmounts(NamedTuple):
     amounts: Allocation
 
 
-def end_of(claim: Claim, devices: Sequence[Device], now: float) -> TimedAmounts:
-    """Returns the end of a claim: its time limit, or else the guess that it lasts as long again as it has lasted."""
+class RunTimes:
+    """The `claims` of a node, and how long the last one of each user has lasted.
+
+    By age alone, a node whose tasks have just begun looks best, although it is the worst if a sweep's tasks are alike.
+    """
+
+    def __init__(self) -> None:
+        self.claims: Sequence[Claim] = ()
+        self._lasted: dict[tuple[str, int], float] = {}
+
+    def update(self, claims: Sequence[Claim], now: float) -> None:
+        running = {claim.fence for claim in claims}
+        for claim in self.claims:
+            if claim.fence not in running and claim.granted_at is not None and not claim.is_held:
+                self._lasted.pop((claim.holder, claim.uid), None)
+                self._lasted[claim.holder, claim.uid] = now - claim.granted_at
+                if len(self._lasted) > _MAX_USERS:
+                    del self._lasted[next(iter(self._lasted))]
+        self.claims = claims
+
+    def last_like(self, claim: Claim) -> float:
+        return self._lasted.get((claim.holder, claim.uid), 0.0)
+
+
+def end_of(claim: Claim, devices: Sequence[Device], now: float, least: float = 0.0) -> TimedAmounts:
+    """Returns the end of a claim: its time limit, or a guess. That is twice its age, and at `least` these seconds."""
     gpus = tuple(device.index for device in devices if claim.holds(device)) if claim.gpus else ()
     amounts = Allocation(claim.sums, gpus, claim.gpu_milli, claim.gpu_memory_mb)
     if claim.limit_at is not None:
         return TimedAmounts(claim.limit_at, is_certain=True, amounts=amounts)
-    guess = claim.expires_at if claim.granted_at is None else 2 * now - claim.granted_at
+    guess = (
+        claim.expires_at if claim.granted_at is None else claim.granted_at + max(2 * (now - claim.granted_at), least)
+    )
     return TimedAmounts(guess, is_certain=False, amounts=amounts)
 
 

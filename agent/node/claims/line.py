@@ -17,6 +17,7 @@ from ....placement.resources.demand import Amounts
 from .books import Books
 from .claim import Claim, ClaimRequest, Denied
 from .fairness import Held, as_gossiped, held_by, user_key
+from .forecast import RunTimes
 from .ledger import Ledger, by_number
 from .plan import LinePlan, Ticket
 from .tickets import Blocker, PlaceSummary, Standing
@@ -55,7 +56,8 @@ class WaitingLine:
         self._ledger, self._books, self._by_name = ledger, books, by_name
         self._tickets: dict[Key, Ticket] = {}
         self._told: dict[Ticket, _Told] = {}
-        self._plan = LinePlan((), self._rank, books, (), 0.0)
+        self._running = RunTimes()
+        self._plan = LinePlan((), self._rank, books, self._running, 0.0)
         self._here: Held = {}
         self._published: Held = {}
         self._elsewhere: dict[tuple[str, str], int] = {}
@@ -152,7 +154,8 @@ class WaitingLine:
         self._released_at = {key: at for key, at in self._released_at.items() if key in waiting}
         self._elsewhere = {key: self._elsewhere[key] for key in waiting}
         self._totals = {pool: self._totals[pool] for _, pool in waiting}
-        self._plan = LinePlan(list(self), self._rank, self._books, claims, now)
+        self._running.update(claims, now)
+        self._plan = LinePlan(list(self), self._rank, self._books, self._running, now)
         # Between two tasks of a sweep, its user would seem to hold less, and other nodes would serve that user first.
         served = {ticket.user for ticket, room in self._plan.room.items() if room and not ticket.is_group}
         bridged = {key: amount for key, amount in self._published.items() if key[0] in served}

@@ -25,8 +25,8 @@ from ....placement.resources.fit import Shortage, copies_that_fit, fit
 from ....placement.resources.stock import Allocation, Stock
 from ....placement.resources.wording import shortage_text
 from .books import Books
-from .claim import Claim, ClaimRequest
-from .forecast import TimedAmounts, end_of, forecast, without_foreign_use
+from .claim import ClaimRequest
+from .forecast import RunTimes, TimedAmounts, end_of, forecast, without_foreign_use
 from .ledger import by_number
 from .tickets import MAX_TURNS, Blocker, PlaceSummary, Standing, Start
 
@@ -114,13 +114,11 @@ Order = Callable[[Ticket, int], tuple[float, ...]]
 class LinePlan:
     """The line of a node at one moment. `room`: by ticket, the copies that it would be granted."""
 
-    def __init__(
-        self, tickets: Sequence[Ticket], order: Order, books: Books, claims: Sequence[Claim], now: float
-    ) -> None:
+    def __init__(self, tickets: Sequence[Ticket], order: Order, books: Books, running: RunTimes, now: float) -> None:
         """`tickets`: oldest first."""
         self.now: float = now
         self.room: Counter[Ticket] = Counter()
-        self._stock, self._node, self._claims = books.stock, books.measured, claims
+        self._stock, self._node, self._running = books.stock, books.measured, running
         self._positions: dict[Ticket, Position] = {}
         self._last = Position(books.stock)
         self._given: Counter[tuple[str, str]] = Counter()
@@ -180,19 +178,21 @@ class LinePlan:
                 self._given[ticket.user, pool] += amount
 
     def _keep(self, ticket: Ticket, position: Position) -> None:
-        starts = self._starts(ticket, position, ticket.summary.keeps)
+        starts = self._starts(ticket, position, ticket.summary.keeps, self._ends)
         if len(starts) == ticket.summary.keeps:
             start, copies = max(starts[-1].at, ticket.others_start), tuple(start.amounts for start in starts)
             self._last = self._last._replace(kept=(*position.kept, _Kept(ticket, start, starts[-1].is_certain, copies)))
 
-    def _starts(self, ticket: Ticket, position: Position, most: int) -> list[TimedAmounts]:
-        """Returns the starts of up to `most` copies.
+    def _starts(
+        self, ticket: Ticket, position: Position, most: int, claims: Sequence[TimedAmounts]
+    ) -> list[TimedAmounts]:
+        """Returns the starts of up to `most` copies, if the `claims` end at these times.
 
         What is kept ahead counts as free again from its start on. So large waiters line up on the node that is empty
         soonest, and do not drain one node each.
         """
         (demand, binding), stock = self._wanted(ticket.request), position.stock_until(math.inf)
-        ends = [*self._ends, *(end for _, end in position.turns)]
+        ends = [*claims, *(end for _, end in position.turns)]
         ends += [TimedAmounts(kept.start, kept.is_certain, taken) for kept in position.kept for taken in kept.copies]
         starts = list(islice(forecast(stock, ends, demand, binding, self.now), most))
         if len(starts) >= (ticket.summary.keeps or 1):
@@ -203,7 +203,13 @@ class LinePlan:
 
     @cached_property
     def _ends(self) -> list[TimedAmounts]:
-        return sorted(end_of(claim, self._node.devices, self.now) for claim in self._claims)
+        return sorted(end_of(claim, self._node.devices, self.now) for claim in self._running.claims)
+
+    @cached_property
+    def _late_ends(self) -> list[TimedAmounts]:
+        """The ends by which a place chooses a node. Backfill does not go by them: a late guess would do harm."""
+        running = self._running
+        return sorted(end_of(claim, self._node.devices, self.now, running.last_like(claim)) for claim in running.claims)
 
     def _wanted(self, request: ClaimRequest) -> tuple[Demand, Binding | None]:
         return by_number(request.demand, self._node.devices), binding_of(request.requirement, self._node.record)
@@ -216,8 +222,8 @@ class LinePlan:
         """Returns the answer to a ticket, also to one for which the line had no entry left."""
         position = self.position(ticket)
         room = self._room(ticket, position)
-        starts, copies = list[Start](), 0
-        for (at, is_certain), same in groupby(self._starts(ticket, position, ticket.size), lambda start: start[:2]):
+        each, starts, copies = self._starts(ticket, position, ticket.size, self._late_ends), list[Start](), 0
+        for (at, is_certain), same in groupby(each, lambda start: start[:2]):
             copies += len(list(same))
             starts.append(Start(max(0.0, at - now), copies, is_certain))
         return Standing(

@@ -37,7 +37,7 @@ class PlaceSummary(NamedTuple):
 
     `tasks`: the turns that the place could use. `size`: the copies that one waiter needs on all nodes together.
     `keeps`: the copies for which this node keeps what becomes free. `limit`: the shortest time limit of a waiter.
-    `others_start`: the seconds until the other nodes of a group have room. `lease`: how long the ticket lasts.
+    `others_start`: the seconds until a group's other nodes have room by time limits. `lease`: the ticket's time.
     """
 
     claim_id: str = ""

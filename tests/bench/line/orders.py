@@ -1,7 +1,7 @@
 """Runs a workload through the real line, in the simulator, and through an ideal central scheduler. Compares the waits.
 
     orders.py [--days 10] [--seeds 1,2,3]                 an invented lab
-    orders.py --trace TASKS.csv [--nodes 5] [--days 10]   the last days of Alibaba's cluster-trace-gpu-v2023
+    orders.py --trace TASKS.csv [--nodes 2] [--days 10]   the last days of Alibaba's cluster-trace-gpu-v2023
 
 The lab has 8 nodes of 4 GPUs, at 80 % load. Two users submit sweeps of 20 to 200 jobs for one GPU, from any of three
 nodes. Eight light users submit single jobs for 1, 2 or 4 GPUs. Run times are log-normal, with a median of 874 s.
@@ -62,7 +62,12 @@ def trace_jobs(path, days):
         rows = [row for row in csv.DictReader(file) if row["scheduled_time"] and int(row["num_gpu"])]
     begin = max(int(row["creation_time"]) for row in rows) - days * DAY
     return [
-        Job(row["qos"], max(1, int(row["deletion_time"]) - int(row["scheduled_time"])), int(row["num_gpu"]), submitted=at)
+        Job(
+            row["qos"],
+            max(1, int(row["deletion_time"]) - int(row["scheduled_time"])),
+            int(row["num_gpu"]),
+            submitted=at,
+        )
         for row in rows
         if (at := int(row["creation_time"]) - begin) >= 0
     ]
@@ -144,7 +149,7 @@ def main():
     parser.add_argument("--days", type=float, default=10)
     parser.add_argument("--seeds", default="1,2,3")
     parser.add_argument("--trace")
-    parser.add_argument("--nodes", type=int, default=5, help="for the trace")
+    parser.add_argument("--nodes", type=int, default=2, help="for the trace")
     given = parser.parse_args()
     nodes, seeds = ([8] * given.nodes, [0]) if given.trace else ([4] * 8, list(map(int, given.seeds.split(","))))
     line, ideal = [], []

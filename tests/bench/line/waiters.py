@@ -3,7 +3,8 @@
     sudo waiters.py [--seconds 10]
 
 Three agents have two simulated GPUs each. Five users, for whom it needs root, wait at the first agent without asking
-for progress. `cpu_percent` is that agent's part of a core while they wait, and `status_ms` its slowest answer meanwhile.
+for progress: for the same, or for 250 different amounts. `cpu_percent` is that agent's part of a core while they wait,
+and `status_ms` its slowest answer meanwhile.
 
 `gap_ms` is the median time from a release at a GPU's node to the grant, for a queue that has one request open and asks
 again at once, as `shoal submit` does. `six_ms` is the time to the last grant if all GPUs are released. `floor_ms` is a
@@ -37,10 +38,21 @@ NUMBERS = itertools.count()
 def start_agent(directory, name, seed, stack):
     config = directory / "shoal.toml"
     config.write_text(f'[api]\ngroup = "{grp.getgrgid(os.getgid()).gr_name}"\n')
-    flags = ["--config", config, "--name", name, "--socket", directory / f"{name}.sock", "--state-dir", directory / name]
+    flags = [
+        "--config",
+        config,
+        "--name",
+        name,
+        "--socket",
+        directory / f"{name}.sock",
+        "--state-dir",
+        directory / name,
+    ]
     flags += [word for label in LABELS for word in ("--label", label)] + (["--join", seed] if seed else [])
     command = [sys.executable, "-m", "shoal.agent.cli", "run", "--until-eof", "--no-detect", "--bind", "127.0.0.1:0"]
-    process = stack.enter_context(subprocess.Popen([*command, *flags], stdin=subprocess.PIPE, stderr=subprocess.DEVNULL))
+    process = stack.enter_context(
+        subprocess.Popen([*command, *flags], stdin=subprocess.PIPE, stderr=subprocess.DEVNULL)
+    )
     client = stack.enter_context(Client(directory / f"{name}.sock"))
     for _ in range(600):
         with contextlib.suppress(ShoalError):
@@ -66,12 +78,12 @@ def ask(connection, **more):
     connection.sendall(encode({"id": number, "call": "reserve_held", "args": asked}, REQUEST_BYTES))
 
 
-def cost(path, count, agent, client, seconds):
+def cost(path, count, agent, client, seconds, *, are_equal=True):
     with contextlib.ExitStack() as stack:
         for uid in itertools.islice(itertools.cycle(USERS), count // PER_CONNECTION):
             connection = stack.enter_context(connect(path, uid))
-            for _ in range(PER_CONNECTION):
-                ask(connection)
+            for number in range(PER_CONNECTION):
+                ask(connection, **({} if are_equal else {"memory": 1024 + number}))
         while client.call("capacity")["nodes"][0]["waiters"] < count:
             time.sleep(0.5)
         began, used, answers = time.monotonic(), sum(agent.cpu_times()[:2]), []
@@ -137,6 +149,7 @@ def main():
         for node, claim_id in held:
             first.call("claim", {"claim_id": claim_id, "node": node, "gpus": 1, "ttl_s": 3600})
         figures = {count: cost(directory / "a.sock", count, agent, first, seconds) for count in (0, 500, 5000)}
+        figures["250 different"] = cost(directory / "a.sock", 250, agent, first, seconds, are_equal=False)
         print(json.dumps({"waiters": figures, **gaps(directory / "a.sock", clients, held)}))
 
 

@@ -7,6 +7,7 @@ import heapq
 import itertools
 import math
 import random
+import zlib
 from collections import Counter
 
 import attrs
@@ -55,6 +56,10 @@ class Job:
         return Demand(gpu_milli=round(1000 * self.gpus), cpus_milli=round(1000 * self.cpus))
 
     @property
+    def uid(self):
+        return zlib.crc32(self.user.encode())
+
+    @property
     def kind(self):
         return f"{self.user}/{self.gpus}/{self.cpus}/{self.copies}/{self.strategy}"
 
@@ -94,7 +99,9 @@ class Lab:
     def occupy(self, node, job):
         """Starts a job on a node at once, without the line."""
         terms = {"demand": job.demand, "time_s": job.seconds if job.is_limited else None, "ttl": LEASE}
-        request = ClaimRequest(claim_id=f"o{next(self._numbers)}", holder=node.node_id, uid=0, user=job.user, **terms)
+        request = ClaimRequest(
+            claim_id=f"o{next(self._numbers)}", holder=node.node_id, uid=job.uid, user=job.user, **terms
+        )
         self.start(job, [(node, claim) for claim in node.claim([request])])
 
     def call(self, caller, owner, work, answered=None, failed=None):
@@ -311,7 +318,9 @@ class PlaceTask:
 
     def _request(self, **more):
         job, holder = self.sample, self.home.node_id
-        return ClaimRequest(holder=holder, uid=0, user=job.user, demand=self.demand, ticket=job.kind, ttl=LEASE, **more)
+        return ClaimRequest(
+            holder=holder, uid=job.uid, user=job.user, demand=self.demand, ticket=job.kind, ttl=LEASE, **more
+        )
 
     def _ask(self, effect):
         owner, summary = self.lab.by_id[effect.part.node.node_id], getattr(effect, "summary", None)

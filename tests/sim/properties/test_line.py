@@ -133,6 +133,31 @@ def test_two_sweeps_share_the_cluster_and_a_newcomer_gets_the_next_gpu(nodes, se
     ]
 
 
+@pytest.mark.parametrize("shape", [{"gpus": 2}, {"copies": 2}], ids=["job", "group"])
+def test_a_waiter_moves_on_when_its_guess_proves_wrong(shape):
+    lab = Lab([2, 2])
+    for seconds in (6, 7):
+        lab.occupy(lab.nodes[1], Job("sweep", seconds))
+    lab.run(5)
+    lab.occupy(lab.nodes[0], Job("notebook", 1e9, gpus=2))
+    stream(lab, 6, lambda: Job("sweep", 5))
+    large = lab.submit(Job("light", 1, **shape))
+    lab.run(0.5)
+    assert [ticket.user for ticket in lab.nodes[0].line if ticket.summary.keeps and ticket.user == "light"]
+    assert lab.run(25, until=lambda: large.started)
+
+
+@pytest.mark.parametrize("seed", range(3))
+def test_a_waiter_does_not_wander_between_nodes_whose_tasks_are_alike(seed):
+    chance, lab = random.Random(seed), Lab([4] * 4, seed, slow=10)
+    for node in lab.nodes * 4:
+        lab.occupy(node, Job("earlier", chance.uniform(0, 300)))
+    stream(lab, 24, lambda: Job("sweep", 300))
+    lab.run(610)
+    large = lab.submit(Job("light", 1, gpus=4))
+    assert lab.run(300, until=lambda: large.started)
+
+
 def test_a_sweep_that_is_older_does_not_leave_a_node_idle_for_a_large_job():
     lab = Lab([4])
     for number in range(40):
