@@ -68,8 +68,9 @@ def environment(devices: Sequence[Device]) -> dict[str, str]:
     if not devices:
         return {"CUDA_VISIBLE_DEVICES": "", **no_amd, **no_intel, **_NO_VULKAN}
     selectors = ",".join(device.selector for device in devices)
-    # Programs that support both vendors take AMD's variables for a sign of AMD, or want them equal to CUDA's.
-    hidden = {"CUDA_VISIBLE_DEVICES": "", **(no_amd if "amd" in devices[0].machine else {}), **no_intel}
+    # Programs that support both vendors may compare HIP's variable with CUDA's, so it is set only where it is needed.
+    hidden = {"CUDA_VISIBLE_DEVICES": "", "ROCR_VISIBLE_DEVICES": "", **no_intel}
+    hidden |= no_amd if "amd" in devices[0].machine else {}
     match devices[0].group.vendor:
         case "nvidia" | None:
             own = hidden | {"CUDA_VISIBLE_DEVICES": selectors}

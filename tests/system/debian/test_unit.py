@@ -81,6 +81,16 @@ def test_the_hardened_unit_detects_what_the_machine_has_and_serves_by_levels(deb
     assert float(level.split(":")[1].split()[0]) <= 2.0
 
 
+def test_nvidia_s_device_files_are_made_outside_the_sandbox_and_a_failure_stops_nothing(debian):
+    program = debian.root / "usr/bin/nvidia-smi"
+    program.write_text("#!/bin/sh\nmknod /dev/nvidia0 c 1 3\necho ran >> /run/nvidia-smi\nexit 9\n")
+    program.chmod(0o755)
+    for _ in range(2):
+        debian.run("systemctl", "restart", "shoal")
+    assert debian.run("cat", "/run/nvidia-smi", "/dev/nvidia0") == "ran\n"
+    debian.run("rm", "/usr/bin/nvidia-smi", "/dev/nvidia0")
+
+
 def test_the_journal_shows_who_changed_what_and_the_events_of_a_node(debian):
     debian.run("systemctl", "start", "shoal")
     debian.shoal("labels", "set", "rack-row=9")

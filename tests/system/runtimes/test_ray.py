@@ -47,7 +47,7 @@ def end(name):
 
 
 @pytest.mark.big
-def test_an_actor_lives_under_its_claim(network, hosts, python, user, check_actors, monkeypatch, directory):
+def test_an_actor_lives_under_its_claim(network, hosts, python, user, check_actors, monkeypatch, directory, eventually):
     (directory / "training.py").write_text(TRAINING)
     monkeypatch.setenv("RAY_USAGE_STATS_ENABLED", "0")
     monkeypatch.setenv("RAY_AUTH_MODE", "disabled")
@@ -63,5 +63,8 @@ def test_an_actor_lives_under_its_claim(network, hosts, python, user, check_acto
 
     assert evaluate("join()") == evaluate("join()") == ["one", "two"]
     assert [runtime.slots for runtime in two.client().show().runtimes] == [1]
-    check_actors("ray", evaluate, one, two)
+    eventually(lambda: len(one.client().find("runtime(ray)")) == 2, "the runtime on both nodes")
     assert evaluate("ray.get((actor := create_actor(training.Trainer, gpus=2)).gpus.remote())") == "0,1"
+    assert evaluate("(actor := None)") is None
+    eventually(lambda: not two.client().claims(), "the end of its claim")
+    check_actors("ray", evaluate, one, two)

@@ -6,7 +6,7 @@ from shoal.capabilities import DeviceGroup
 NO_AMD = {"ROCR_VISIBLE_DEVICES": "", "HIP_VISIBLE_DEVICES": ""}
 NO_VULKAN = {"GGML_VK_VISIBLE_DEVICES": "", "OLLAMA_VULKAN": "0"}
 NO_INTEL = {"ZE_AFFINITY_MASK": "9999"}
-HIDDEN = {"CUDA_VISIBLE_DEVICES": "", **NO_INTEL}
+HIDDEN = {"CUDA_VISIBLE_DEVICES": "", "ROCR_VISIBLE_DEVICES": "", **NO_INTEL}
 
 
 def device(vendor, number, uuid=None, others=(), **more):
