@@ -65,11 +65,7 @@ class Suited:
         return grades
 
     def _with_model(self, how: Readiness) -> int:
-        if not self._key:
-            return 0
-        find, key = loaded_on if how is Readiness.LOADED else stored_on, self._key
-        holders = self._index.where(self._among, "has_models", _has_models)
-        return self._index.where(holders, (how, key), lambda record: find(record, key) is not None)
+        return with_model(self._index, self._among, how, self._key)
 
     def _bound(self) -> int:
         """Returns the nodes on which the requirement tells GPUs apart."""
@@ -182,6 +178,15 @@ def _by_stored(index: Index, key: str) -> Iterator[tuple[StoredModel, int]]:
     for stored, nodes in index.grouped(holders, (StoredModel, key), lambda record: stored_on(record, key)).items():
         if stored is not None and nodes & holders:
             yield stored, nodes & holders
+
+
+def with_model(index: Index, among: int, how: Readiness, key: str) -> int:
+    """Returns the nodes of `among` that have the model with this `served_key` loaded, or on disk."""
+    if not key:
+        return 0
+    find = loaded_on if how is Readiness.LOADED else stored_on
+    holders = index.where(among, "has_models", _has_models)
+    return index.where(holders, (how, key), lambda record: find(record, key) is not None)
 
 
 def _has_models(record: NodeRecord) -> bool:
