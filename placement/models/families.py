@@ -73,6 +73,7 @@ _FAMILIES = (
     Family("qwen.*7b", 7.8, 32 * _K, _layers(28, 28 * 4 * 128)),
     Family("deepseekr1", 100, 128 * _K),
     Family("deepseek(?:r1|v3)|kimik2", math.inf, 160 * _K, ModelShape(128, 61 * 576)),
+    Family("mistralsmall4", math.inf, 1024 * _K, ModelShape(32, 36 * 320), "FP8", 8.1),
     Family("nemotron3", math.inf, 256 * _K, _layers(32, 8 * 2 * 128)),
     Family(r"llama3\.[123](?!b)", math.inf, 128 * _K),
     Family("llama3(?:8|70)b", math.inf, 8 * _K),

@@ -31,11 +31,12 @@ BITS = {
     "Q6_K": 6.56, "Q8_0": 8.50,
     # The size of a block, with its scale.
     "Q4_0": 4.5, "Q4_1": 5.0, "Q5_0": 5.5, "Q5_1": 6.0, "MXFP4": 4.25, "NVFP4": 4.5,
-    # Half a bit is allowed for scales, and for the layers that these methods leave at 16 bits.
+    # Half a bit is allowed for scales, and for small layers that these methods leave at 16 bits.
     "AWQ": 4.5, "GPTQ": 4.5, "2BIT": 2.5, "3BIT": 3.5, "4BIT": 4.5, "5BIT": 5.5, "6BIT": 6.5, "8BIT": 8.5, "FP8": 8.5,
     "F16": 16.0, "BF16": 16.0, "F32": 32.0,
 }  # fmt: skip
 """Bits per weight of each quantisation."""
+_WITH_PLAIN_EMBEDDINGS = ("AWQ", "GPTQ", "4BIT")
 
 # Tokens that are computed at once, and the step in which a window's cache grows.
 _BATCH = 512
@@ -77,10 +78,19 @@ def need_of(model: Model) -> Need:
     """Returns the need of a model that has a size."""
     if model.tuning is not None:
         return Need(_tuning_mb(parameters_of(model), model.tuning))
-    weights_mb, shape = model.weights_mb or _mebibytes(model.parameters * bits_of(model) / 8), _shape_of(model)
+    shape = _shape_of(model)
+    weights_mb = model.weights_mb or _mebibytes(_weights(model, shape))
     if not shape.has_cache:
         return Need(weights_mb, 0, _OTHER_SCRATCH_MB + round(weights_mb * _OTHER_SCRATCH_PART))
     return Need(weights_mb, _mebibytes(_cache(model, shape)), _scratch_mb(model, shape))
+
+
+def _weights(model: Model, shape: ModelShape) -> float:
+    """Returns the bytes of weights whose files are unknown."""
+    bits, embeddings = bits_of(model), 0.0
+    if model.quantisation in _WITH_PLAIN_EMBEDDINGS and not model.bits:
+        embeddings = min(model.parameters / 5, 2 * _USUAL_VOCABULARY * shape.heads * 128)
+    return (model.parameters * bits + embeddings * (16 - bits)) / 8
 
 
 def _cache(model: Model, shape: ModelShape) -> float:

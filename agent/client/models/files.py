@@ -1,4 +1,4 @@
-"""Reads the figures of a model from its files: GGUF, or a Hugging Face folder with `config.json`.
+"""Reads the figures of a model from its files: GGUF, or a Hugging Face folder.
 
 The result is the `model` of a task as a map. A figure that the files lack is left out, and the agent assumes the usual
 one. Errors are OSError, or ValueError with the file's name and the cause.
@@ -6,190 +6,187 @@ one. Errors are OSError, or ValueError with the file's name and the cause.
 
 from __future__ import annotations
 
-import json
-import math
 import re
-import stat
-from collections.abc import Mapping
+from collections.abc import Iterator
 from pathlib import Path
-from typing import Any, cast
+from typing import Any
 
+from ....capabilities.values.gguf_shape import own_keys, shape_from_gguf
+from ....capabilities.values.model_shape import MAX_LAYERS, MAX_SUM, ModelShape
+from .config import Config, Kind
+from .folder import Folder, LocalFolder
 from .gguf import FILE_TYPES, GgufHeader, read_header
+from .parameters import mean_bits, parameters_of, quantisation_of
+from .weights import IncompleteError, is_weights, is_whole, weights_bytes
 
-Figures = dict[str, Any]
+Described = dict[str, Any]
 
-_CONFIG = "config.json"
-# Limit of config.json in bytes, so that a wrong file is not read whole. Lists of quantised layers reach 1 MiB.
-_CONFIG_BYTES = 16 << 20
-# Limit of one figure. A larger one is damage, and would not fit into a message.
-_MAX_FIGURE = 1 << 48
+# Mistral's own format has the second.
+_CONFIGS = ("config.json", "params.json")
 _NAME_CHARACTERS = 128
 _PART = re.compile(r"(.*)-[0-9]{5}-of-([0-9]{5})\.gguf")
-# Patterns of the files with weights, best first. A folder often has the same weights in several of these forms.
-_WEIGHTS = ("model*.safetensors", "*.safetensors", "pytorch_model*.bin", "*.pth")
-_DTYPES = {"float32": "F32", "float16": "F16", "bfloat16": "BF16"}
+# llama.cpp and ollama take this one of a repository's files.
+_USUAL_QUANTISATION = "Q4_K_M"
+_CHOICES_SHOWN = 12
+# A small model whose configuration names no type is from the time of 32-bit weights.
+_SMALL = 10**9
+# Limits of what an agent takes: the dimensions of attention, and a context.
+_MAX_DIMENSION, _MAX_CONTEXT = 1 << 20, 1 << 32
 
 
-def figures_of(given: str) -> Figures:
-    """Returns the figures of the model in a GGUF file, a folder, or the folder of a `config.json`."""
+class NoModelError(ValueError):
+    """The folder does not have the model that was asked for."""
+
+
+def figures_of(given: str) -> Described:
+    """Returns the figures of the model in a folder, a GGUF file, a file of weights, or the folder of a JSON file."""
     path = Path(given)
-    read = _configured if path.suffix.lower() == ".json" else _gguf
-    return {key: value for key, value in (_folder if path.is_dir() else read)(path).items() if value}
+    if path.is_dir():
+        return _of_folder(LocalFolder(path), _folder_name(path))
+    folder = LocalFolder(path.parent)
+    folder.open(path.name).close()
+    if path.suffix.lower() == ".json":
+        return _configured(folder, _folder_name(path.parent), path.name)
+    if is_weights(path.name) and not _is_gguf(folder, path.name):
+        is_whole(folder, path.name)
+        return _known(path.stem, ModelShape(), weights_mb=_mebibytes(folder.files[path.name]))
+    return _gguf(folder, path.name)
 
 
-def _folder(folder: Path) -> Figures:
-    # A projector for images lies beside its model, and is not one.
-    files = sorted(file for file in folder.glob("*.gguf") if "mmproj" not in file.name)
-    if (folder / _CONFIG).exists() and (not files or _weights_bytes(folder)):
-        return _configured(folder / _CONFIG)
-    models = {_parts(file)[0] for file in files}
-    if len(models) != 1:
-        what = f"{len(models)} GGUF models; name one file" if models else f"neither {_CONFIG} nor a GGUF file"
-        raise ValueError(f"the folder {folder} has {what}")
-    return _gguf(files[0])
+def repository_figures(folder: Folder, name: str, quantisation: str) -> Described:
+    """Returns the figures of a repository, at the hub or in its cache. An engine would fetch what the cache lacks."""
+    files = list(_gguf_models(folder))
+    if not quantisation and (not files or any(map(is_weights, folder.files))):
+        return _of_folder(folder, name, may_lack=True)
+    word = re.compile(rf"(?<![a-z0-9]){re.escape(quantisation or _USUAL_QUANTISATION)}(?![a-z0-9_])", re.IGNORECASE)
+    chosen = sorted((pair for pair in files if word.search(pair[1])), key=lambda pair: len(pair[1]))
+    if chosen or (len(files) == 1 and not quantisation):
+        return _gguf(*(chosen or files)[0]) | {"name": _name(f"{name}:{quantisation}".rstrip(":"))}
+    have = ", ".join(file for _, file in files[:_CHOICES_SHOWN]) + ", ..." * (len(files) > _CHOICES_SHOWN)
+    wanted = quantisation or f"{_USUAL_QUANTISATION}; name another as {name}:QUANT"
+    raise NoModelError(f"{folder.where()} has no GGUF file of {wanted}" + (f"; it has {have}" if have else ""))
 
 
-def _regular(path: Path) -> Path:
-    """Returns the path of a regular file. Opening a pipe could wait for ever."""
-    if not stat.S_ISREG(path.stat().st_mode):
-        raise ValueError(f"{path} is not a regular file")
-    return path
+def _of_folder(folder: Folder, name: str, *, may_lack: bool = False) -> Described:
+    files = _own_gguf_models(folder)
+    config = next((config for config in _CONFIGS if config in folder.files), "")
+    if not files or any(map(is_weights, folder.files)):
+        return _configured(folder, name, config, may_lack=may_lack)
+    if len(files) > 1:
+        raise ValueError(f"the folder {folder.where()} has {len(files)} GGUF models; name one file")
+    return _gguf(folder, files[0])
 
 
-def _parts(file: Path) -> list[Path]:
-    """Returns all files of a model that is split as `NAME-00001-of-00003.gguf`; otherwise the file itself."""
-    split = _PART.fullmatch(file.name)
+def _own_gguf_models(folder: Folder) -> list[str]:
+    """Returns the first file of each model. A projector for images and a calibration matrix are none."""
+    files = (name for name in folder.files if name.endswith(".gguf") and not re.search("mmproj|^imatrix", name))
+    return list(dict.fromkeys(next(_parts(name)) for name in files))
+
+
+def _gguf_models(folder: Folder) -> Iterator[tuple[Folder, str]]:
+    """Yields the models of a repository, which keeps large ones in a folder each."""
+    return ((each, name) for each in (folder, *folder.folders.values()) for name in _own_gguf_models(each))
+
+
+def _parts(name: str) -> Iterator[str]:
+    """Yields all files of a model that is split as `NAME-00001-of-00003.gguf`; otherwise the file itself."""
+    split = _PART.fullmatch(name)
     if split is None or not int(split[2]):
-        return [file]
-    return [file.with_name(f"{split[1]}-{part:05}-of-{split[2]}.gguf") for part in range(1, int(split[2]) + 1)]
+        return iter((name,))
+    return (f"{split[1]}-{part:05}-of-{split[2]}.gguf" for part in range(1, int(split[2]) + 1))
 
 
-def _header(path: Path) -> GgufHeader:
-    with _regular(path).open("rb") as file:
+def _is_gguf(folder: Folder, name: str) -> bool:
+    with folder.open(name) as file:
+        return file.read(4) == b"GGUF"
+
+
+def _header(folder: Folder, name: str) -> GgufHeader:
+    with folder.open(name) as file:
         try:
             return read_header(file)
         except ValueError as error:
-            raise ValueError(f"{path} is not a valid GGUF file: {error}") from None
+            raise ValueError(f"{folder.where(name)} is not a valid GGUF file: {error}") from None
 
 
-def _gguf(file: Path) -> Figures:
-    headers = [_header(part) for part in _parts(file)]
-    metadata, split = headers[0].metadata, _PART.fullmatch(file.name)
-    prefix = f"{metadata.get('general.architecture')}."
-    own = {key.removeprefix(prefix).removeprefix("attention."): value for key, value in metadata.items()}
-    heads = _figure(own, "head_count")
-    length = _figure(own, "embedding_length") // heads if heads else 0
-    parameters = sum(header.parameters for header in headers)
-    if parameters > _MAX_FIGURE:
-        raise ValueError(f"{file} is not a valid GGUF file: its tensors have {parameters} parameters")
-    return {
-        "name": _name(split[1] if split else file.name.removesuffix(".gguf")),
-        "weights_mb": _mebibytes(sum(header.size for header in headers)),
-        "parameters": parameters,
-        "quantisation": FILE_TYPES.get(metadata.get("general.file_type", -1)),
-        "layers": _figure(own, "block_count"),
-        "heads": heads,
-        "kv_heads": _figure(own, "head_count_kv") or heads,
-        "key_length": _figure(own, "key_length") or length,
-        "value_length": _figure(own, "value_length") or length,
-    }
-
-
-def _configured(file: Path) -> Figures:
-    whole = _json(file)
-    # A model that also reads images keeps the figures of its language model in `text_config`.
-    config = {**whole, **_table(whole, "text_config")}
-    shape, size = _shape(config), _weights_bytes(file.parent)
-    parameters = 0 if size else _parameters(config, shape)
-    if not size and not parameters:
-        raise ValueError(f"{file} gives no size of a language model, and its folder has no files with weights")
-    return {
-        "name": _name(_folder_name(file.absolute().parent)),
-        "weights_mb": _mebibytes(size),
-        "parameters": parameters,
-        "quantisation": _quantisation(config),
-        **shape,
-    }
-
-
-def _json(path: Path) -> Mapping[str, Any]:
-    with _regular(path).open("rb") as file:
-        data = file.read(_CONFIG_BYTES + 1)
-    if len(data) > _CONFIG_BYTES:
-        raise ValueError(f"{path} is larger than the limit of {_CONFIG_BYTES >> 20} MiB")
-    try:
-        config = json.loads(data)
-    except (ValueError, RecursionError) as error:
-        raise ValueError(f"{path} is not valid JSON: {error}") from None
-    if not hasattr(config, "keys"):
-        raise ValueError(f"{path} is not a model's configuration: expected a map, got {type(config).__name__}")
-    return config
-
-
-def _shape(config: Mapping[str, Any]) -> Figures:
-    heads = _figure(config, "num_attention_heads", "n_head", "num_heads")
-    kv_heads = _figure(config, "num_key_value_heads") or (1 if config.get("multi_query") else heads)
-    key = value = _figure(config, "head_dim") or (_width(config) // heads if heads else 0)
-    if rank := _figure(config, "kv_lora_rank"):  # latent attention caches one compressed head
-        kv_heads, key, value = 1, rank + _figure(config, "qk_rope_head_dim"), rank
-    layers = _figure(config, "num_hidden_layers", "n_layer", "num_layers")
-    return {"layers": layers, "heads": heads, "kv_heads": kv_heads, "key_length": key, "value_length": value}
-
-
-def _width(config: Mapping[str, Any]) -> int:
-    return _figure(config, "hidden_size", "n_embd", "d_model")
-
-
-def _parameters(config: Mapping[str, Any], shape: Figures) -> int:
-    """Estimates the parameters of a transformer from its configuration, for a folder without weights; 0 if unknown."""
-    width, dense = _width(config), _figure(config, "intermediate_size")
-    if not (width and shape["layers"] and shape["heads"]):
-        return 0
-    experts = _figure(config, "num_local_experts", "num_experts", "n_routed_experts")
-    inner = experts * (_figure(config, "moe_intermediate_size") or dense) or dense
-    # A gated feed-forward block has three matrices. The older kind has two, of four times the width.
-    feed_forward = 3 * width * inner if inner else 8 * width * width
-    length = _figure(config, "head_dim", "v_head_dim") or width // shape["heads"]
-    attention = 2 * width * length * (shape["heads"] + shape["kv_heads"])
-    embeddings = width * _figure(config, "vocab_size") * (1 if config.get("tie_word_embeddings", True) else 2)
-    return min(_MAX_FIGURE, shape["layers"] * (attention + feed_forward) + embeddings)
-
-
-def _quantisation(config: Mapping[str, Any]) -> str:
-    quantised = _table(config, "quantization_config") or _table(config, "quantization")
-    bits = _figure(quantised, "bits") or (
-        4 if quantised.get("load_in_4bit") else 8 * bool(quantised.get("load_in_8bit"))
+def _gguf(folder: Folder, name: str) -> Described:
+    headers = (_header(folder, part) for part in _parts(name))
+    metadata, parameters, size = next(headers)
+    for header in headers:
+        parameters, size = parameters + header.parameters, size + header.size
+    if parameters > MAX_SUM:
+        raise ValueError(f"{folder.where(name)} is not a valid GGUF file: its tensors have {parameters} parameters")
+    keys, split = own_keys(metadata), _PART.fullmatch(name)
+    layers = min(keys.one("block_count"), MAX_LAYERS) or 1
+    heads = max(keys.by_layer("attention.head_count", layers))
+    length = keys.one("embedding_length") // heads if heads else 0
+    tokens = metadata.get("tokenizer.ggml.tokens")
+    return _known(
+        split[1] if split else name.removesuffix(".gguf"),
+        shape_from_gguf(metadata, tokens if isinstance(tokens, int) and 0 < tokens < _MAX_CONTEXT else 0),
+        (
+            keys.one("block_count"),
+            heads,
+            -(-sum(keys.by_layer("attention.head_count_kv", layers, heads)) // layers),
+            keys.one("attention.key_length") or length,
+            keys.one("attention.value_length") or length,
+        ),
+        weights_mb=_mebibytes(size),
+        parameters=parameters,
+        quantisation=FILE_TYPES.get(metadata.get("general.file_type", -1)),
+        max_context=keys.one("context_length"),
     )
-    if bits:
-        return f"{bits}BIT"
-    if method := quantised.get("quant_method"):
-        return _name(str(method).upper())
-    return _DTYPES.get(str(config.get("dtype") or config.get("torch_dtype")), "BF16")
 
 
-def _weights_bytes(folder: Path) -> int:
-    sizes = (sum(file.stat().st_size for file in folder.glob(pattern)) for pattern in _WEIGHTS)
-    return next(filter(None, sizes), 0)
+def _configured(folder: Folder, name: str, file: str, *, may_lack: bool = False) -> Described:
+    """`file`: the configuration, or empty. `may_lack`: missing weights count with the size that they will have."""
+    config = Config(folder.json(file) if file else {})
+    try:
+        size = weights_bytes(folder)
+    except IncompleteError as error:
+        if not may_lack:
+            raise
+        size = error.size
+    parts = parameters_of(config)
+    parameters = 0 if size else min(MAX_SUM, sum(parts))
+    if not (size or parameters):
+        # Exports such as ONNX have a folder of their own. Folders with a configuration are other models.
+        others = (other for other in folder.folders.values() if not any(map(other.files.get, _CONFIGS)))
+        size = max(map(weights_bytes, others), default=0) if file else 0
+    if not (size or parameters):
+        if file:
+            raise NoModelError(f"{folder.where(file)} gives no size of a model, and its folder has no weights")
+        raise NoModelError(f"the folder {folder.where()} has neither config.json nor a GGUF file, and no other weights")
+    quantisation = quantisation_of(config, name)
+    if parameters and not quantisation:
+        quantisation = "F32" if parameters < _SMALL else "BF16"
+    kv_heads, key, value = config.attention(Kind.FULL)
+    return _known(
+        name,
+        config.shape,
+        (len(config.kinds), config.heads, kv_heads, key, value or config.one("kv_lora_rank")),
+        weights_mb=_mebibytes(size),
+        parameters=parameters,
+        quantisation=quantisation,
+        bits=parameters and mean_bits(config, parts, quantisation),
+        max_context=min(config.max_context, _MAX_CONTEXT),
+    )
 
 
-def _folder_name(folder: Path) -> str:
+def _known(name: str, shape: ModelShape | None, attention: tuple[int, ...] = (), **figures: object) -> Described:
+    """Returns the figures that are known. Agents of release 0.2 know no shape, and compute with `attention`."""
+    if max(attention, default=0) <= _MAX_DIMENSION:
+        figures |= zip(("layers", "heads", "kv_heads", "key_length", "value_length"), attention, strict=False)
+    known = {key: value for key, value in {"name": _name(name).strip(), **figures}.items() if value}
+    return (
+        known if shape is None else known | {"shape": {key: value for key, value in shape._asdict().items() if value}}
+    )
+
+
+def _folder_name(path: Path) -> str:
     """Returns the name of a model's folder. Hugging Face's cache has it as `models--OWNER--NAME/snapshots/COMMIT`."""
+    folder = path.absolute()
     return folder.parent.parent.name.rpartition("--")[2] if folder.parent.name == "snapshots" else folder.name
-
-
-def _table(config: Mapping[str, Any], key: str) -> Mapping[str, Any]:
-    value = config.get(key)
-    return cast("Mapping[str, Any]", value) if isinstance(value, dict) else {}
-
-
-def _figure(values: Mapping[str, Any], *keys: str) -> int:
-    """Returns the first positive number under these keys, or 0. A list has one for each layer, and gives its mean."""
-    for key in keys:
-        value = values.get(key)
-        each: list[Any] = cast("list[Any]", value) if isinstance(value, (list, tuple)) else [value]
-        if any(each) and all(type(item) in (int, float) and 0 <= item <= _MAX_FIGURE for item in each):
-            return math.ceil(sum(each) / len(each))
-    return 0
 
 
 def _name(text: str) -> str:

@@ -10,6 +10,8 @@ import os
 import struct
 from typing import Any, BinaryIO, NamedTuple
 
+from .folder import LFS_ADVICE, LFS_POINTER
+
 # Limits of a header, so that a damaged count is refused at once. The largest vocabularies have 262 144 tokens and about
 # twice as many merges, in 16 MiB. The largest models have a few thousand tensors.
 _MAX_BYTES = 128 << 20
@@ -19,11 +21,19 @@ _MAX_TENSORS = 1 << 17
 _MAX_DIMENSIONS = 8
 # Limit of the texts (bytes) and arrays (items) that are kept. Longer ones, such as the vocabulary, are skipped.
 _MAX_KEPT = 1024
+# Limit of the items that are kept of all arrays together.
+_MAX_KEPT_IN_ALL = 1 << 16
 
 _VERSIONS = (2, 3)
 _STRING, _ARRAY = 8, 9
 # GGUF's number types as codes of `struct`.
 _NUMBERS = {0: "B", 1: "b", 2: "H", 3: "h", 4: "I", 5: "i", 6: "f", 7: "?", 10: "Q", 11: "q", 12: "d"}
+
+# Bits of one weight in each type of tensor, with its share of the block's scales.
+_TENSOR_BITS = {
+    0: 32, 1: 16, 2: 4.5, 3: 5, 6: 5.5, 7: 6, 8: 8.5, 10: 2.625, 11: 3.4375, 12: 4.5, 13: 5.5, 14: 6.5625, 16: 2.0625,
+    17: 2.3125, 18: 3.0625, 19: 1.5625, 20: 4.5, 21: 3.4375, 22: 2.5625, 23: 4.25, 29: 1.75, 30: 16, 39: 4.25,
+}  # fmt: skip
 
 FILE_TYPES = {
     0: "F32", 1: "F16", 2: "Q4_0", 3: "Q4_1", 7: "Q8_0", 8: "Q5_0", 9: "Q5_1", 10: "Q2_K", 11: "Q3_K_S", 12: "Q3_K_M",
@@ -35,7 +45,7 @@ FILE_TYPES = {
 
 
 class GgufHeader(NamedTuple):
-    """The header of one file. `size`: bytes of the whole file."""
+    """The header of one file. `size`: bytes of the whole file. An array of texts has its length in `metadata`."""
 
     metadata: dict[str, Any]
     parameters: int
@@ -47,15 +57,16 @@ def read_header(file: BinaryIO) -> GgufHeader:
     cursor = _Cursor(file)
     tensors, keys = cursor.count(_MAX_TENSORS, "tensors"), cursor.count(_MAX_KEYS, "keys")
     metadata = {cursor.text(): cursor.value(cursor.number("I")) for _ in range(keys)}
-    parameters = last_offset = 0
+    parameters = end = 0
     for _ in range(tensors):
         cursor.text()
-        dimensions = cursor.count(_MAX_DIMENSIONS, "dimensions of a tensor", "I")
-        parameters += math.prod(cursor.numbers("Q", dimensions))
-        cursor.number("I")  # the tensor's type
-        last_offset = max(last_offset, cursor.number("Q"))
-    if cursor.at + last_offset > cursor.size:
-        raise ValueError(f"it has {cursor.size} bytes, but its tensors need over {last_offset}; download it again")
+        weights = math.prod(cursor.numbers("Q", cursor.count(_MAX_DIMENSIONS, "dimensions of a tensor", "I")))
+        bits, offset = _TENSOR_BITS.get(cursor.number("I"), 0), cursor.number("Q")
+        parameters += weights
+        if offset:  # the end of a later tensor covers the first
+            end = max(end, offset + int(weights * bits / 8))
+    if cursor.at + end > cursor.size:
+        raise ValueError(f"it has {cursor.size} bytes, but its tensors need {cursor.at + end}; download it again")
     return GgufHeader(metadata, parameters, cursor.size)
 
 
@@ -64,11 +75,12 @@ class _Cursor:
 
     def __init__(self, file: BinaryIO) -> None:
         self._file = file
-        self._strings = 0
-        self.size = os.fstat(file.fileno()).st_size
+        self._strings = self._kept = 0
+        self.size = file.seek(0, os.SEEK_END)
+        file.seek(0)
         start = file.read(8)
-        if start.startswith(b"version "):
-            raise ValueError("it looks like a Git LFS pointer; run git lfs pull")
+        if start == LFS_POINTER[:8]:
+            raise ValueError(LFS_ADVICE)
         if start[:4] != b"GGUF":
             raise ValueError("it does not begin with the letters GGUF")
         # A file has the byte order of the machine that it was made for, and only the version shows which.
@@ -121,14 +133,16 @@ class _Cursor:
             return self.text()
         return self._array() if kind == _ARRAY else self.number(_code(kind))
 
-    def _array(self) -> tuple[Any, ...] | None:
+    def _array(self) -> tuple[Any, ...] | int | None:
         """Returns a short array of numbers, such as the KV heads of each layer. Skips any other."""
         kind = self.number("I")
         if kind == _STRING:
-            self._skip_texts(self.count(_MAX_STRINGS - self._strings, "texts"))
-            return None
+            count = self.count(_MAX_STRINGS - self._strings, "texts")
+            self._skip_texts(count)
+            return count
         code, count = _code(kind), self.number("Q")
-        if count <= _MAX_KEPT:
+        if count <= min(_MAX_KEPT, _MAX_KEPT_IN_ALL - self._kept):
+            self._kept += count
             return self.numbers(code, count)
         self._skip(count * struct.calcsize(f"<{code}"))
         return None

@@ -1,0 +1,183 @@
+"""`Config`: the `config.json` of a Hugging Face model, read as transformers and vLLM read it. Used by `files`."""
+
+from __future__ import annotations
+
+import enum
+import functools
+from collections.abc import Iterator, Mapping
+from typing import Any
+
+from ....capabilities.values.model_shape import (
+    MAX_LAYERS,
+    Figures,
+    Layer,
+    ModelShape,
+    compressed_layers,
+    mamba_state,
+    stacked,
+)
+from .folder import table
+
+# A model that also reads images or sound keeps its language model under one of these keys.
+_NESTED = ("thinker_config", "language_config", "llm_config", "text_config")
+# A nested configuration leaves out what equals the defaults of its class in transformers.
+_DEFAULTS: Mapping[str, Mapping[str, int]] = {
+    "gemma3_text": {
+        "num_attention_heads": 8, "num_key_value_heads": 4, "head_dim": 256, "vocab_size": 262208,
+        "max_position_embeddings": 131072, "sliding_window_pattern": 6,
+    },
+    "llama": {"hidden_size": 4096, "num_hidden_layers": 32, "num_attention_heads": 32, "intermediate_size": 11008},
+    "gemma2": {"sliding_window_pattern": 2},
+    "cohere2": {"sliding_window_pattern": 4},
+    "llama4_text": {"sliding_window_pattern": 4},
+    "qwen3_next": {"full_attention_interval": 4},
+}  # fmt: skip
+_CONTEXTS = ("max_position_embeddings", "n_positions", "max_seq_len", "seq_length", "max_sequence_length")
+
+
+class Kind(enum.Enum):
+    """What a layer has to mix tokens."""
+
+    FULL = enum.auto()
+    SLIDING = enum.auto()
+    RECURRENT = enum.auto()
+    DENSE = enum.auto()
+    """Nothing but a feed-forward block."""
+    EXPERTS = enum.auto()
+    """Nothing but experts."""
+
+
+# Each key has an item for each layer. Any other item stands for full attention.
+_KINDS: Mapping[str, Mapping[str, Kind]] = {
+    **dict.fromkeys(
+        ("layer_types", "layers_block_type"),
+        dict.fromkeys(("sliding_attention", "chunked_attention"), Kind.SLIDING)
+        | dict.fromkeys(("linear_attention", "mamba", "conv", "recurrent"), Kind.RECURRENT)
+        | {"mlp": Kind.DENSE, "moe": Kind.EXPERTS},
+    ),
+    "hybrid_override_pattern": {"M": Kind.RECURRENT, "-": Kind.DENSE, "E": Kind.EXPERTS},
+    "hybrid_layer_pattern": {"1": Kind.SLIDING},
+    "attn_type_list": {"0": Kind.RECURRENT},
+    "sliding_window_pattern": {"L": Kind.SLIDING},
+}
+
+
+class Config(Figures):
+    """The figures of the language model. One that is absent is 0."""
+
+    values: Mapping[str, Any]
+
+    def __init__(self, whole: Mapping[str, Any]) -> None:
+        for key in _NESTED:
+            whole = {**whole, **{name: value for name, value in table(whole, key).items() if value is not None}}
+        super().__init__({**_DEFAULTS.get(str(whole.get("model_type")), {}), **whole})
+        self.width = self.one("hidden_size", "n_embd", "d_model", "dim")
+        self.heads = self.one("num_attention_heads", "n_head", "n_heads", "num_heads", "encoder_attention_heads")
+        self.vocabulary = self.one("vocab_size", "padded_vocab_size")
+        self.window = self.one("sliding_window", "sliding_window_size", "attention_chunk_size")
+
+    @functools.cached_property
+    def kinds(self) -> list[Kind]:
+        """The kind of each layer; empty if their number is unknown."""
+        count = self.one("num_hidden_layers", "n_layer", "n_layers", "num_layers")
+        if count > MAX_LAYERS:
+            return []
+        for key, kinds in _KINDS.items():
+            value = self.values.get(key)
+            if items := value[:MAX_LAYERS] if isinstance(value, str) and not value.isdecimal() else self.items(key):
+                return [kinds.get(str(items[at % len(items)]), Kind.FULL) for at in range(count or len(items))]
+        attending, sliding = self._attending(count), self._sliding(count)
+        return [
+            Kind.RECURRENT if at not in attending else Kind.SLIDING if at in sliding else Kind.FULL
+            for at in range(count)
+        ]
+
+    def _attending(self, count: int) -> set[int]:
+        """Returns the numbers of the layers with attention."""
+        from_one = Figures(table(self.values, "linear_attn_config")).each("full_attn_layers")
+        listed = self.each("attn_layer_indices") or self.each("full_attn_idxs") or [at - 1 for at in from_one]
+        period = self.one("full_attention_interval", "attn_layer_period", "layer_group_size") or 1
+        is_recurrent = not self.heads or self.values.get("model_type") == "mamba2"
+        return set(
+            listed or range(self.one("attn_layer_offset", default=period - 1), 0 if is_recurrent else count, period)
+        )
+
+    def _sliding(self, count: int) -> set[int]:
+        if period := self.one("sliding_window_pattern"):
+            return {at for at in range(count) if (at + 1) % period}
+        is_off = self.values.get("use_sliding_window") is False
+        return set(range(count if is_off else self.one("max_window_layers"), count))
+
+    def attention(self, kind: Kind) -> tuple[int, int, int]:
+        """Returns the KV heads of a layer, and the lengths of their keys and values."""
+        if rank := self.one("kv_lora_rank"):  # latent attention caches one compressed vector
+            return 1, rank + self.one("qk_rope_head_dim"), 0
+        own = "swa_" if kind is Kind.SLIDING else "global_"
+        names = ("num_key_value_heads", "n_kv_heads", "multi_query_group_num")
+        is_single = self.values.get("multi_query") and not self.values.get("new_decoder_architecture")
+        kv_heads = self.one(f"{own}num_key_value_heads", f"num_{own}key_value_heads", *names)
+        kv_heads = kv_heads or (1 if is_single else self.one("num_kv_heads") or self.heads)
+        key = self.one(f"{own}head_dim", "head_dim", "kv_channels", "d_kv") or self.width // (self.heads or 1)
+        value = 0 if self.each("compress_ratios") else self.one(f"{own}v_head_dim", "v_head_dim") or key
+        return kv_heads, key, value
+
+    @functools.cached_property
+    def mamba(self) -> tuple[int, int, int, int]:
+        """The inner width, state size, groups and kernel of a recurrent layer."""
+        if heads := self.one("linear_num_value_heads"):
+            sizes = (
+                self.one("linear_key_head_dim"),
+                self.one("linear_num_key_heads"),
+                self.one("linear_conv_kernel_dim"),
+            )
+            return heads * self.one("linear_value_head_dim"), *sizes
+        linear = Figures(table(self.values, "linear_attn_config"))
+        if size := linear.one("head_dim"):
+            return linear.one("num_heads") * size, size, linear.one("num_heads"), linear.one("short_conv_kernel_size")
+        inner = self.one("mamba_d_ssm") or self.one("mamba_num_heads") * self.one("mamba_head_dim")
+        size = self.one("ssm_state_size", "mamba_d_state", "state_size")
+        groups, kernel = self.one("mamba_n_groups", "n_groups"), self.one("conv_kernel", "mamba_d_conv", "conv_L_cache")
+        return inner or self.one("mamba_expand", "expand", default=1) * self.width, size, groups, kernel
+
+    @property
+    def is_generative(self) -> bool:
+        """False for a model without a cache that grows with a chat: one for speech, images or embeddings."""
+        kind = str(self.values.get("model_type"))
+        is_encoder = "bert" in kind or kind == "mpnet"
+        return not (self.values.get("is_encoder_decoder") or is_encoder) and bool(self.vocabulary or self.heads)
+
+    @property
+    def shape(self) -> ModelShape | None:
+        if not self.is_generative:
+            return ModelShape()
+        layers = self._layers()
+        return stacked(layers, heads=self.heads, window=self.window, width=self.width, vocabulary=self.vocabulary)
+
+    def _layers(self) -> Iterator[Layer]:
+        ratios, index = self.each("compress_ratios")[: len(self.kinds)], self.one("index_head_dim")
+        yield from compressed_layers(ratios, self.one("head_dim"), index)
+        blocks = self.items("block_configs")
+        for at, kind in enumerate(self.kinds[: len(self.kinds) - self.one("num_kv_shared_layers")]):
+            if kind is Kind.RECURRENT:
+                yield Layer(state=mamba_state(*self.mamba))
+            elif kind in (Kind.FULL, Kind.SLIDING):
+                kv_heads, key, value = self.attention(kind)
+                if at < len(blocks):  # a pruned model gives each layer its own heads, or none
+                    group = Figures(table(table({"": blocks[at]}, ""), "attention")).one("n_heads_in_group")
+                    kv_heads = self.heads // group if group else 0
+                # The keys of sparse attention's index have 8 bits.
+                yield Layer(kv_heads * key + (0 if ratios else index // 2), kv_heads * value, kind is Kind.SLIDING)
+
+    @property
+    def max_context(self) -> int:
+        """The context that vLLM derives."""
+        rope = table(self.values, "rope_scaling") or table(self.values, "rope_parameters")
+        kind, factor, context = (
+            rope.get("rope_type", rope.get("type")),
+            Figures(rope).one("factor"),
+            self.one(*_CONTEXTS),
+        )
+        if kind == "yarn" and factor:
+            return (Figures(rope).one("original_max_position_embeddings") or context) * factor
+        is_scaled = kind in ("linear", "dynamic") and "gemma3" not in str(self.values.get("model_type"))
+        return context * (factor or 1) if is_scaled else context

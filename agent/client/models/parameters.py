@@ -1,0 +1,100 @@
+"""Estimates the parameters and the bits per weight of a transformer from its configuration. Used by `files`."""
+
+from __future__ import annotations
+
+import re
+from typing import NamedTuple
+
+from ....capabilities.values.model_shape import Figures
+from .config import Config, Kind
+from .folder import table
+
+_DTYPES = {"float32": "F32", "float16": "F16", "bfloat16": "BF16"}
+# Bits of each quantised weight, with its share of the scales.
+_BITS = {"FP8": 8, "MXFP4": 4.25, "NVFP4": 4.5, **{f"{bits}BIT": bits + 0.25 for bits in (2, 3, 4, 5, 6, 8)}}
+_NAMED = re.compile(r"(?<![A-Z0-9])(?:NVFP4|MXFP4|FP8)(?![A-Z0-9])")
+# A feed-forward block with one of these has two matrices. Others have a third, as a gate.
+_UNGATED = ("gelu", "gelu_new", "relu", "relu2")
+
+
+class Parameters(NamedTuple):
+    """The parts that are quantised differently."""
+
+    embeddings: int = 0
+    experts: int = 0
+    other: int = 0
+
+
+def parameters_of(config: Config) -> Parameters:
+    """Returns the parameters; none if the configuration does not give them."""
+    if not (config.width and config.kinds and config.heads):
+        return Parameters()
+    width, kinds = config.width, config.kinds
+    dense = config.one("intermediate_size", "ffn_hidden_size", "hidden_dim", "d_ff", "decoder_ffn_dim", "n_inner")
+    activation = next(filter(None, map(config.values.get, ("hidden_act", "mlp_hidden_act", "activation_function"))), "")
+    inner = config.one("moe_intermediate_size") or dense
+    is_gated = inner and (activation not in _UNGATED or "gemma" in str(config.values.get("model_type")))
+    matrices = 3 if is_gated else 2
+    block = matrices * width * (config.one("intermediate_size_mlp") or dense or 4 * width)
+    routed = config.one("num_local_experts", "num_experts", "n_routed_experts", "moe_num_experts")
+    shared = config.one("shared_expert_intermediate_size", "moe_shared_expert_intermediate_size")
+    shared = matrices * width * (shared or config.one("n_shared_experts") * inner)
+    if Kind.DENSE in kinds or Kind.EXPERTS in kinds:  # each layer does one thing
+        sparse, plain = kinds.count(Kind.EXPERTS), kinds.count(Kind.DENSE)
+    else:
+        step = config.one("interleave_moe_layer_step", "expert_layer_period", "decoder_sparse_step") or 1
+        sparse = max(0, len(kinds) - config.one("first_k_dense_replace")) // step if routed else 0
+        plain = len(kinds) - sparse
+    other = sum(_mixer(config, kind) for kind in kinds) + plain * block + sparse * shared
+    if config.values.get("is_encoder_decoder"):  # a decoder's layer also attends to the encoder
+        decoders = config.one("decoder_layers", "num_decoder_layers") or len(kinds)
+        other += decoders * (2 * _mixer(config, Kind.FULL) + block)
+    tables = 1 if config.values.get("tie_word_embeddings", True) else 2
+    per_layer = config.one("vocab_size_per_layer_input") * config.one("hidden_size_per_layer_input") * len(kinds)
+    experts = sparse * routed * matrices * inner * (config.one("moe_latent_size") or width)
+    return Parameters(tables * width * config.vocabulary + per_layer, experts, other)
+
+
+def _mixer(config: Config, kind: Kind) -> int:
+    """Returns the parameters of a layer's attention, or of what stands in for it."""
+    width, heads = config.width, config.heads
+    if kind is Kind.RECURRENT:
+        inner, size, groups, _ = config.mamba
+        return width * (3 * inner + 2 * groups * size)
+    if kind in (Kind.DENSE, Kind.EXPERTS):
+        return 0
+    kv_heads, key, value = config.attention(kind)
+    if rank := config.one("kv_lora_rank"):
+        plain, value = config.one("qk_nope_head_dim"), config.one("v_head_dim")
+        queries = (config.one("q_lora_rank") or width) * heads * (plain + key - rank)
+        return queries + width * key + heads * (rank * (plain + value) + value * width)
+    return width * (heads + kv_heads) * (key + value)
+
+
+def quantisation_of(config: Config, name: str = "") -> str:
+    """Returns the quantisation of the weights, or their type; empty if it is unknown. `name`: that of the model."""
+    method = table(config.values, "quantization_config") or table(config.values, "quantization")
+    group = next(iter(table(method, "config_groups")), "")
+    weights = table(table(table(method, "config_groups"), group), "weights")
+    bits = Figures(weights).one("num_bits") or Figures(method).one("bits")
+    bits = bits or (4 if method.get("load_in_4bit") else 8 if method.get("load_in_8bit") else 0)
+    if bits:
+        return {4: "NVFP4", 8: "FP8"}.get(bits, "") if weights.get("type") == "float" else f"{bits}BIT"
+    # NVIDIA's checkpoints say it in a file of their own, and in their name.
+    if named := _NAMED.search(f"{method.get('quant_algo')} {method.get('quant_method')} {name}".upper()):
+        return named[0]
+    return "" if method else _DTYPES.get(str(config.values.get("dtype") or config.values.get("torch_dtype")), "")
+
+
+def mean_bits(config: Config, parameters: Parameters, quantisation: str) -> float:
+    """Returns the bits per weight of a quantised model; 0 for others. Embeddings, and often attention, keep 16."""
+    if quantisation not in _BITS:
+        return 0
+    method = table(config.values, "quantization_config")
+    left_out = method.get("modules_to_not_convert") or method.get("ignore")
+    is_experts_only = parameters.experts and re.search(r"\*\.?self_attn", str(left_out))
+    experts = _BITS["MXFP4" if config.values.get("expert_dtype") == "fp4" else quantisation]
+    other = 16 if is_experts_only else _BITS[quantisation]
+    return round(
+        (16 * parameters.embeddings + experts * parameters.experts + other * parameters.other) / sum(parameters), 2
+    )
