@@ -125,7 +125,8 @@ class Client(AsyncSocketCalls):
 
     async def _open_stream(self, call: str, args: Mapping[str, Any], timeout: float) -> AsyncStream:
         connection = await self._connected(asyncio.get_running_loop().time() + timeout, 0.0)
-        return AsyncStream(connection, call, args)
+        async with within(timeout + GRACE_S, connection.path):
+            return AsyncStream(connection, call, await connection.adapted(args, timeout))
 
     async def _sleep(self, seconds: float) -> None:
         await asyncio.sleep(seconds)

@@ -57,7 +57,7 @@ class AsyncConnection(asyncio.Protocol):
             return await self.ask(call, old.second_try(call, args, self.hello, error), timeout)
 
     async def _ask(self, call: str, args: Mapping[str, Any], timeout: float) -> dict[str, Any]:
-        pages = protocol.PageJoiner()
+        pages, args = protocol.PageJoiner(), await self.adapted(args, timeout)
         number, replies = self.send(call, args, deadline_ms=protocol.milliseconds(timeout))
         try:
             while not pages.add(protocol.with_age_named(await _next_reply(replies), self.hello, call, args)):
@@ -66,6 +66,12 @@ class AsyncConnection(asyncio.Protocol):
             return pages.answer
         finally:
             self.cancel(number)
+
+    async def adapted(self, args: Mapping[str, Any], timeout: float) -> Mapping[str, Any]:
+        """Returns the arguments as this agent takes them."""
+        if not protocol.has_later_figures(args):
+            return args
+        return protocol.for_agent(args, self.hello or await self._ask("hello", {}, timeout))
 
     def send(self, call: str, args: Mapping[str, Any], **fields: int) -> tuple[int, _Replies]:
         """Sends a request. Returns its id, and the queue for its replies."""

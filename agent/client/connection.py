@@ -100,6 +100,8 @@ class ClientConnection:
                 pass
 
     def _send(self, call: str, args: Mapping[str, Any], timeout: float, **fields: int) -> int:
+        if protocol.has_later_figures(args):
+            args = protocol.for_agent(args, self._hello or self._ask("hello", {}, timeout))
         frame, self._asked = self._request(call, args, **fields), (call, args)
         self._socket.settimeout(timeout + protocol.GRACE_S)
         self.is_idle = self._has_received = False

@@ -57,6 +57,8 @@ REPEATABLE = frozenset(
 # Calls and arguments that only agents with the feature "demand" know.
 _DEMAND_CALLS = ("reserve", "reserve_held", "keep", "gpus", "capacity")
 _DEMAND_ARGUMENTS = ("cpus", "memory", "gpus", "gpu_memory", "resources", "all", "drained")
+# Figures of a task's model that only agents with the call `models` take. The others are enough for older ones.
+_LATER_FIGURES = ("shape", "max_context", "bits")
 
 
 class Gone(Unreachable):
@@ -178,6 +180,21 @@ def with_age_named(
         return reply
     told = {"msg": f"the agent is of an older release, which does not know {lacking}", "hint": "upgrade the agent"}
     return {**reply, "err": {**reply["err"], **told}}
+
+
+def has_later_figures(args: Any) -> bool:
+    """Returns True if the arguments depend on the agent's release, so that they need `for_agent`."""
+    task: Any = args.get("task") if hasattr(args, "keys") else None
+    model: Any = task.get("model") if hasattr(task, "keys") else None
+    return hasattr(model, "keys") and any(name in model for name in _LATER_FIGURES)
+
+
+def for_agent(args: Mapping[str, Any], hello: Mapping[str, Any]) -> Mapping[str, Any]:
+    """Returns such arguments without the figures that the agent with this greeting would refuse."""
+    if "models" in hello.get("calls", ()):
+        return args
+    model = {name: value for name, value in args["task"]["model"].items() if name not in _LATER_FIGURES}
+    return {**args, "task": {**args["task"], "model": model}}
 
 
 def old_agents(hello: Mapping[str, Any]) -> Any:

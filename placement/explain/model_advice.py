@@ -18,6 +18,7 @@ from ..models.need import (
     bits_of,
     context_of,
     has_cache,
+    max_context_of,
     need_of,
     own_context,
     parameters_of,
@@ -26,7 +27,7 @@ from ..models.need import (
 from ..models.ways import Speed, Way, WayKind
 from ..nodes.facts import NodeFacts
 from ..request.task import Task
-from ..resources.demand import gib, units
+from ..resources.demand import WHOLE, gib, units
 from ..rules.filter import reasons_against
 from ..rules.running import Readiness, load_of, readiness, served_key, way_on, way_when_idle
 from ..rules.select import Decision
@@ -83,7 +84,11 @@ def advice(decision: Decision) -> str:
     way = None if node is None else decision.situation.way_on(node)
     if task.model is None or task.model.engine is None or task.model.tuning or node is None or way is None:
         return ""
-    parts = (_for_vllm(task.model, task, way), _shorter_context(task.model, task, node, way))
+    parts = (
+        _for_vllm(task.model, task, way),
+        _for_llama_cpp(task.model, way),
+        _shorter_context(task.model, task, node, way),
+    )
     return "; ".join(filter(None, parts))
 
 
@@ -100,9 +105,18 @@ def _for_vllm(model: Model, task: Task, way: Way) -> str:
     return ""
 
 
+def _for_llama_cpp(model: Model, way: Way) -> str:
+    """It fits its context to the memory that it finds free, and knows nothing of claims."""
+    running = as_run(model, way)
+    if model.engine is not Engine.LLAMA_CPP or not depends_on_node(model) or way.demand.gpu_milli >= WHOLE:
+        return ""
+    return "" if running.context == max_context_of(model) else f"{how_to_set(running)}, or it may take more"
+
+
 def _shorter_context(model: Model, task: Task, node: NodeFacts, way: Way) -> str:
     """Names the longest context with which the node has a better way than with the engine's default."""
-    if model.context or way.kind in (WayKind.ONE_GPU, WayKind.UNIFIED) or not has_cache(model):
+    is_best = way.kind in (WayKind.ONE_GPU, WayKind.UNIFIED)
+    if is_best or model.context or model.engine is Engine.LLAMA_CPP or not has_cache(model):
         return ""
     running = as_run(model, way)
     for context in shorter_contexts(context_of(running), _LEAST_CONTEXT):

@@ -266,8 +266,15 @@ def _part_demands(load: Load, stock: Stock, gpus: Sequence[GpuPool], *, whole: b
         elif size >= need.total_mb:
             each_mb = int(part * size) if unified else _total_mb(load) if own.is_share else need.total_mb
             yield _demand(own, own.gpu_milli or WHOLE, each_mb), False
-    if not own.gpu_count:
-        yield from _demands(attrs.evolve(load, need=need), stock, gpus, whole=True)
+    if own.gpu_count:
+        return
+    if is_share:  # for a node on which a share would be of the wrong GPU
+        yield _demand(own, WHOLE, need.total_mb), False
+    # It divides the model evenly.
+    free = sorted((stock.free_mb(gpu) for gpu in gpus if gpu.is_free and not gpu.group.unified), reverse=True)
+    count = next((count for count in range(2, len(free) + 1) if free[count - 1] >= _each_mb(need, count)), 0)
+    if count:
+        yield _demand(own, WHOLE * count, _each_mb(need, count)), False
 
 
 def _each_mb(need: Need, count: int) -> int:

@@ -11,6 +11,7 @@ import os
 import threading
 from collections.abc import Callable, Mapping
 from typing import Any, BinaryIO, TypeVar
+from urllib.parse import quote
 
 from ...errors import BadArgument, missing_extra
 from ..late_imports import imported
@@ -73,7 +74,7 @@ class _Hub:
         """Returns these bytes of a file."""
 
         def ask() -> bytes:
-            url = self._library.hf_hub_url(self.repository, path, revision=self._commit)
+            url = f"{self._api.endpoint}/{self.repository}/resolve/{self._commit or 'main'}/{quote(path)}"
             headers = {**imported("huggingface_hub.utils").build_hf_headers(), "Accept-Encoding": "identity"}
             headers["Range"] = f"bytes={start}-{start + size - 1}"
             session, data = self._library.get_session(), bytearray()

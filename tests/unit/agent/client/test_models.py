@@ -1,13 +1,21 @@
-"""Reading a model's figures from a GGUF file or a folder."""
+"""Reading a model's figures from a GGUF file, a folder, the Hugging Face cache, or a hub on loopback."""
 
+import http.server
 import json
 import os
 import random
+import re
+import socket
 import struct
+import threading
+import tracemalloc
+import urllib.parse
 
 import pytest
 from shoal.agent.client.models import model_task
-from shoal.agent.errors import BadArgument
+from shoal.agent.errors import BadArgument, BadConfiguration
+from shoal.placement.models.need import need_of
+from shoal.placement.wire.requests import task_from_map
 
 GIB = 1 << 30
 LLAMA_8B = {
@@ -21,6 +29,7 @@ LLAMA_8B = {
     "torch_dtype": "bfloat16",
 }
 SHAPE = {"layers": 32, "heads": 32, "kv_heads": 8, "key_length": 128, "value_length": 128}
+SUMS = {"heads": 32, "keys": 32768, "values": 32768, "width": 4096}
 
 
 def header(order="<", kv_heads=8, offset=0):
@@ -65,6 +74,37 @@ def refusal(model):
     return caught.value.message
 
 
+def tensors(size):
+    """Returns the header of a safetensors file with this many bytes behind it."""
+    text = json.dumps({"w": {"dtype": "U8", "shape": [size], "data_offsets": [0, size]}}).encode()
+    return struct.pack("<Q", len(text)) + text
+
+
+def make(folder, files):
+    """Writes files: a map as JSON, a number as weights of that many MiB, and bytes as they are."""
+    for name, content in files.items():
+        (folder / name).parent.mkdir(parents=True, exist_ok=True)
+        if isinstance(content, int):
+            write(folder / name, tensors((content << 20) - 1000), content << 20)
+        else:
+            write(folder / name, json.dumps(content).encode() if isinstance(content, dict) else content)
+    return folder
+
+
+def shards(count, stem="model", end="safetensors"):
+    return [f"{stem}-{number:05}-of-{count:05}.{end}" for number in range(1, count + 1)]
+
+
+def index(names, mb):
+    return {"metadata": {"total_size": mb << 20}, "weight_map": {f"t{at}": name for at, name in enumerate(names)}}
+
+
+@pytest.fixture(autouse=True)
+def cache(tmp_path, monkeypatch):
+    monkeypatch.setenv("HF_HUB_CACHE", str(tmp_path / "hub"))
+    return tmp_path / "hub"
+
+
 def test_a_name_and_a_context_pass_through():
     assert model_task("meta-llama/Llama-3.1-8B", "32k") == {"model": "meta-llama/Llama-3.1-8B", "context_tokens": "32k"}
     assert model_task(None, "8192") == {"context_tokens": 8192}
@@ -75,6 +115,7 @@ def test_a_name_and_a_context_pass_through():
 def test_the_figures_of_a_gguf_file(tmp_path, order):
     path = write(tmp_path / "m.gguf", header(order), 2 * GIB)
     expected = {"name": "m", "weights_mb": 2048, "parameters": 4 * 10**9, "quantisation": "Q4_K_M", **SHAPE}
+    expected["shape"] = {**SUMS, "vocabulary": 3}
     assert model_task(path) == model_task(str(tmp_path)) == {"model": expected}
 
 
@@ -131,7 +172,13 @@ def test_a_folder_counts_one_form_of_its_weights(tmp_path):
     write(tmp_path / "config.json", json.dumps({"text_config": LLAMA_8B}).encode("utf-16"))
     for name in ("model-1.safetensors", "model-2.safetensors", "consolidated.safetensors", "pytorch_model.bin"):
         write(tmp_path / name, size=GIB)
-    assert model_task(tmp_path)["model"] == {"name": tmp_path.name, "weights_mb": 2048, "quantisation": "BF16", **SHAPE}
+    assert model_task(tmp_path)["model"] == {
+        "name": tmp_path.name,
+        "weights_mb": 2048,
+        "quantisation": "BF16",
+        **SHAPE,
+        "shape": {**SUMS, "vocabulary": 128256},
+    }
 
 
 @pytest.mark.parametrize(
@@ -148,3 +195,227 @@ def test_a_configuration_alone_gives_the_parameters(tmp_path, changes, billions)
 def test_a_bad_configuration_is_refused(tmp_path, text, cause):
     write(tmp_path / "config.json", text.encode())
     assert cause in refusal(tmp_path)
+
+
+CONFIG = {"config.json": LLAMA_8B}
+INDEX = "model.safetensors.index.json"
+PIPELINE = {"unet": ["diffusers", "UNet"], "vae": ["diffusers", "VAE"], "safety_checker": [None, None]}
+
+
+@pytest.mark.parametrize(
+    ("files", "mb", "has_cache"),
+    [
+        ({**CONFIG, INDEX: index(shards(2), 6), **dict.fromkeys(shards(2) + shards(3), 3)}, 6, True),
+        ({**CONFIG, INDEX: index(shards(2), 12), **dict.fromkeys(shards(2), 3)}, 6, True),
+        ({**CONFIG, INDEX: index(shards(9), 90), "model.safetensors": 5}, 5, True),
+        ({**CONFIG, INDEX: index(shards(9), 90)}, 90, True),
+        ({**CONFIG, "pytorch_model.bin": 7, "optimizer.pt": 14, "._pytorch_model.bin": b"x"}, 7, True),
+        ({"config.json": {"is_encoder_decoder": True}, "model.safetensors": 4, "model.fp16.safetensors": 2}, 4, False),
+        ({"config.json": {"alignment_heads": []}, "model.bin": 3}, 3, False),
+        ({"config.json": {}, "onnx/model.onnx": 3}, 3, False),
+        ({"best.pt": 2}, 2, False),
+        (
+            {
+                "model_index.json": PIPELINE,
+                "all-in-one.safetensors": 9,
+                "unet/diffusion_pytorch_model.fp16.safetensors": 5,
+                "vae/diffusion_pytorch_model.bin": 1,
+                "vae/diffusion_pytorch_model.safetensors": 1,
+            },
+            6,
+            False,
+        ),
+    ],
+    ids=(
+        "old shards", "overstated index", "index of the original", "index alone", "checkpoint", "whisper",
+        "ctranslate2", "onnx", "no configuration", "diffusers",
+    ),
+)  # fmt: skip
+def test_a_folder_with_weights_has_a_size(tmp_path, files, mb, has_cache):
+    model = model_task(make(tmp_path, files))["model"]
+    assert (model["weights_mb"], bool(model["shape"])) == (mb, has_cache)
+
+
+@pytest.mark.parametrize(
+    ("files", "cause"),
+    [
+        (dict.fromkeys(shards(30)[:2], 1), "only 2 of the 30 files model-*-of-00030.safetensors"),
+        ({INDEX: index(shards(3), 3), shards(3)[0]: 1}, "lacks 2 of its 3 files with weights, such as 'model-00002"),
+        ({"model.safetensors": tensors(GIB)}, "model.safetensors is not a valid file of weights: it has 86 bytes"),
+        ({"model.safetensors": b"<html>Not found</html>"}, "does not begin with a safetensors header"),
+        ({"model.safetensors": b"version https://git-lfs.github.com/spec/v1"}, "git lfs pull"),
+        ({"pytorch_model.bin": b""}, "pytorch_model.bin is not a valid file of weights: it is empty"),
+        ({"pytorch_model.bin.index.json": index(["pytorch_model.bin"], 9), "pytorch_model.bin": 1}, "in their index"),
+        ({INDEX: b"{", "model.safetensors": 1}, f"{INDEX} is not valid JSON"),
+        ({"model_index.json": PIPELINE, "unet/config.json": {}, "vae/model.bin": 1}, "unet has no weights"),
+        ({"config.json": b"[" + b"[]," * (1 << 21) + b"0]"}, "config.json has more than the limit"),
+    ],
+    ids=range(10),
+)
+def test_incomplete_or_damaged_weights_are_refused(tmp_path, files, cause):
+    assert cause in refusal(make(tmp_path, CONFIG | files))
+
+
+def test_a_gguf_file_that_ends_in_its_last_tensor_is_refused(tmp_path):
+    assert "download it again" in refusal(write(tmp_path / "m.gguf", header(offset=GIB), 3 * GIB))
+    assert model_task(write(tmp_path / "m.gguf", header(offset=GIB), 4 * GIB))
+
+
+def test_the_arrays_of_a_header_do_not_fill_the_memory(tmp_path):
+    arrays = (struct.pack("<Q5sIIQ", 5, b"k%04d" % key, 9, 1, 1024) + b"\x90" * 1024 for key in range(1024))
+    path = write(tmp_path / "m.gguf", b"GGUF" + struct.pack("<IQQ", 3, 0, 1024) + b"".join(arrays))
+    model_task(write(tmp_path / "first.gguf", header()))
+    tracemalloc.start()
+    try:
+        model_task(path)
+        assert tracemalloc.get_traced_memory()[1] < 8 << 20
+    finally:
+        tracemalloc.stop()
+
+
+def test_no_value_in_a_configuration_gives_another_error(tmp_path):
+    chance, outcomes = random.Random(1), set()
+    keys = [*LLAMA_8B, "layer_types", "sliding_window", "sliding_window_pattern", "hybrid_override_pattern"]
+    keys += ["kv_lora_rank", "quantization_config", "text_config", "rope_scaling", "block_configs", "model_type"]
+    keys += ["compress_ratios", "attn_layer_period", "num_experts", "hidden_act", "max_position_embeddings"]
+    values = [None, 0, -1, 1, 2**24, 2**70, 1e400, float("nan"), True, "", "M", [], [0], [[]], [None], {}, {"bits": 4}]
+    for _ in range(300):
+        config = LLAMA_8B | {key: chance.choice(values) for key in chance.sample(keys, 3)}
+        try:
+            task = model_task(make(tmp_path, {"config.json": config}))
+        except BadArgument:
+            outcomes.add("refused")
+        else:
+            outcomes.add(need_of(task_from_map(task).model).total_mb > 0)
+    assert outcomes == {True, "refused"}
+
+
+def test_a_repository_is_first_looked_up_in_the_cache(cache):
+    home = cache / "models--me--mine"
+    make(home, {"refs/main": b"new", "snapshots/old/model.safetensors": 1, "blobs/abc": 3})
+    make(home / "snapshots/new", CONFIG).joinpath("model.safetensors").symlink_to("../../blobs/abc")
+    model = model_task("me/mine")["model"]
+    assert (model["name"], model["weights_mb"], model["layers"]) == ("me/mine", 3, 32)
+    assert model_task("me/other") == {"model": "me/other"}
+
+
+def test_what_the_cache_lacks_is_left_to_the_engine(cache):
+    make(cache / "models--me--half/snapshots/a", {**CONFIG, INDEX: index(shards(9), 90), shards(9)[0]: 10})
+    make(cache / "models--me--words/snapshots/a", {"tokenizer.json": {}})
+    assert model_task("me/half")["model"]["weights_mb"] == 90
+    assert model_task("me/words") == {"model": "me/words"}
+
+
+def test_a_quantisation_chooses_among_the_cached_files(cache):
+    folder = make(cache / "models--me--m-GGUF/snapshots/a", {"Q8_0/README.md": b""})
+    for name, gib in (
+        ("m-Q4_K_M.gguf", 2),
+        ("mmproj-Q8_0.gguf", 1),
+        *((n, 3) for n in shards(2, "Q8_0/m-Q8_0", "gguf")),
+    ):
+        write(folder / name, header(), gib * GIB)
+    assert model_task("me/m-GGUF")["model"]["weights_mb"] == 2048
+    assert model_task("hf.co/me/m-GGUF:q8_0")["model"]["weights_mb"] == 6144
+    assert model_task("me/m-GGUF:Q4_K") == {"model": "me/m-GGUF:Q4_K"}
+
+
+class Hub(http.server.BaseHTTPRequestHandler):
+    """Serves the folders below `server.root` as repositories. Like the real hub, it redirects to a file's store."""
+
+    def do_GET(self):
+        url, root = urllib.parse.urlsplit(self.path).path, self.server.root
+        name = url.removeprefix("/api/models/")
+        if (root / name.lstrip("/")).is_dir():
+            files = (file for file in (root / name).rglob("*") if file.is_file())
+            listed = [{"rfilename": str(file.relative_to(root / name)), "size": file.stat().st_size} for file in files]
+            self.answer(200, json.dumps({"id": name, "sha": "abc", "siblings": listed}).encode())
+        elif "/resolve/abc/" in url and "gated" not in url:
+            self.answer(302, Location="/store" + url.replace("/resolve/abc", ""))
+        elif url.startswith("/store/"):
+            first, last = map(int, self.headers["Range"].removeprefix("bytes=").split("-"))
+            with (root / url.removeprefix("/store/")).open("rb") as file:
+                file.seek(first)
+                self.answer(206, file.read(last + 1 - first))
+        else:
+            self.answer(401)
+
+    def answer(self, status, body=b"", **headers):
+        self.server.sent.append(len(body))
+        self.send_response(status)
+        for name, value in {**headers, "Content-Length": len(body)}.items():
+            self.send_header(name, value)
+        self.end_headers()
+        self.wfile.write(body)
+
+    def log_message(self, *_):
+        pass
+
+
+@pytest.fixture
+def hub(tmp_path, monkeypatch):
+    constants = pytest.importorskip("huggingface_hub.constants")
+    resolve = socket.getaddrinfo
+
+    def only_loopback(host, *rest, **named):
+        assert host == "127.0.0.1"
+        return resolve(host, *rest, **named)
+
+    monkeypatch.setattr(socket, "getaddrinfo", only_loopback)
+    monkeypatch.setenv("no_proxy", "127.0.0.1")
+    with http.server.HTTPServer(("127.0.0.1", 0), Hub) as server:
+        server.root, server.sent, url = tmp_path / "served", [], f"http://127.0.0.1:{server.server_port}"
+        monkeypatch.setattr(constants, "ENDPOINT", url)
+        monkeypatch.setattr(constants, "HF_HUB_OFFLINE", False)
+        monkeypatch.setattr(constants, "HF_HUB_DISABLE_IMPLICIT_TOKEN", True)
+        monkeypatch.setattr(constants, "HF_HUB_DISABLE_TELEMETRY", True)
+        threading.Thread(target=server.serve_forever, args=(0.01,), daemon=True).start()
+        yield server
+        server.shutdown()
+
+
+def test_the_hub_gives_what_the_files_would_without_sending_the_weights(hub, cache):
+    plain = make(hub.root / "me/plain", {**CONFIG, INDEX: index(shards(2), 60), **dict.fromkeys(shards(2), 30)})
+    gguf = write(make(hub.root / "me/m-GGUF", {"m-Q4_K_M.gguf": header()}) / "m-Q8_0.gguf", header(), 4 * GIB)
+    assert model_task("hf:me/plain")["model"] == model_task(plain)["model"] | {"name": "me/plain"}
+    assert model_task("hf:me/m-GGUF:Q8_0")["model"] == model_task(gguf)["model"] | {"name": "me/m-GGUF:Q8_0"}
+    assert sum(hub.sent) < 1 << 20
+    assert not cache.exists()
+
+
+def test_only_hf_asks_the_hub(hub):
+    make(hub.root / "me/plain", CONFIG)
+    assert [model_task(name)["model"] for name in ("me/plain", "hf.co/me/plain")] == ["me/plain", "hf.co/me/plain"]
+    assert hub.sent == []
+
+
+@pytest.mark.parametrize(
+    ("name", "cause"),
+    [
+        ("me/none", "has no model me/none"),
+        ("me/gated", "me/gated is gated"),
+        ("me/m:Q2_K", "hf:me/m has no GGUF file of Q2_K; it has m-Q8_0.gguf"),
+        ("me/m", "hf:me/m/m-Q8_0.gguf is not a valid GGUF file"),
+        ("llama", "expected hf:OWNER/NAME"),
+        ("../../api", "expected hf:OWNER/NAME"),
+    ],
+)
+def test_what_the_hub_refuses_is_named(hub, name, cause):
+    make(hub.root / "me", {"gated/config.json": LLAMA_8B, "m/m-Q8_0.gguf": b"<html>"})
+    assert cause in refusal(f"hf:{name}")
+
+
+def test_a_hub_that_is_down_or_silent_is_named(hub, monkeypatch):
+    monkeypatch.setattr("shoal.agent.client.models.hub.TIMEOUT_S", 0.1)
+    hub.shutdown()
+    assert re.search(r"the hub at http://127\S+ could not be asked about me/m: .*timed out", refusal("hf:me/m"))
+    hub.server_close()
+    assert "could not be asked" in refusal("hf:me/m")
+
+
+def test_without_the_library_the_error_names_it(monkeypatch):
+    def missing(name):
+        raise ImportError(name)
+
+    monkeypatch.setattr("shoal.agent.client.models.hub.imported", missing)
+    with pytest.raises(BadConfiguration, match="needs the huggingface_hub library"):
+        model_task("hf:me/m")

@@ -1,0 +1,129 @@
+"""What each engine takes when it is told nothing, and the advice that follows."""
+
+import attrs
+import pytest
+from shoal.capabilities.values.engines import Engines, ResidentModel, ServedModel, Server, StoredModel
+from shoal.placement import View, explain_decision
+from shoal.placement.explain.model_advice import advice, need_text
+from shoal.placement.resources.demand import Demand
+from shoal.placement.resources.usage import GpuUsage, Usage
+from shoal.placement.wire.requests import task_from_map
+
+GIB = 1024
+SMALL = "Qwen/Qwen2.5-7B-Instruct-AWQ"
+
+
+@pytest.fixture
+def on(ask, machine):
+    def on(kind, task, **fields):
+        return ask([machine(kind, labels={"tool_vllm": True, "tool_llama_server": True}, **fields)], task)
+
+    return on
+
+
+def demand(decision):
+    return decision.demand_on(decision.node)
+
+
+@pytest.mark.parametrize(
+    ("kind", "model", "context"),
+    [
+        ("server", "llama3.1:8b", "4k"),
+        ("gaming", "llama3.1:8b", "4k"),
+        ("rtx", "llama3.1:8b", "32k"),
+        ("twin", "llama3.1:8b", "128k"),
+        ("dgx", "qwen3.5:27b", "256k"),
+        ("dgx", "llama3:8b", "8k"),
+    ],
+)
+def test_ollamas_context_follows_all_gpus_of_the_node(on, kind, model, context):
+    assert f" {context} context by ollama's default" in need_text(on(kind, f"ollama run {model}"))
+
+
+def test_the_context_that_would_not_spill_is_named_and_does_not(on):
+    spilled = on("rtx", "ollama run qwen3:32b")
+    assert "only with offload" in need_text(spilled)
+    assert advice(spilled).endswith("OLLAMA_CONTEXT_LENGTH=16384 for the server")
+    told = on("rtx", {"description": "ollama run qwen3:32b", "context_tokens": 16384})
+    assert need_text(told).endswith("16k context); fits on one GPU")
+
+
+def test_an_unknown_own_context_is_said_to_be_assumed(on):
+    assert "32k context if that is the model's own" in need_text(on("dgx", "ollama run mine:13b"))
+
+
+@pytest.mark.parametrize(
+    ("settings", "assumed"), [({"default_context": 8192}, "8k context"), ({"cache_type": "q4_0"}, "q4_0 cache")]
+)
+def test_the_settings_of_a_nodes_ollama_count_only_there(ask, machine, settings, assumed):
+    stored = StoredModel(name="qwen3:32b", engine="ollama", size_mb=19261)
+    plain, set_up = (Engines(stored=(each,)) for each in (stored, attrs.evolve(stored, **settings)))
+    nodes = [machine(name, "rtx", engines=set_up if name == "b" else plain) for name in "abc"]
+    decision = ask(nodes, "ollama run qwen3:32b")
+    assert [decision.situation.way_on(node).kind for node in decision.eligible] == ["one_gpu", "offload", "offload"]
+    assert (decision.node.name, assumed in need_text(decision)) == ("b", True)
+
+
+def test_a_loaded_model_has_the_context_with_which_it_runs(on):
+    engines = Engines(
+        models=(ResidentModel(name="qwen3:32b", engine="ollama", vram_mb=20 * GIB),),
+        stored=(StoredModel(name="qwen3:32b", engine="ollama"),),
+        servers=(Server(engine="ollama", url="http://a:1", models=(ServedModel(name="qwen3:32b", context=4096),)),),
+    )
+    assert "fits on one GPU" in need_text(on("rtx", "ollama run qwen3:32b", engines=engines))
+
+
+@pytest.mark.parametrize(
+    ("kind", "model", "text"),
+    [
+        ("rtx", "Llama-3.1-8B", "128k context by llama.cpp's default); fits on one GPU"),
+        ("gaming", "Llama-3.1-8B", "15k context as llama.cpp lowers it to fit); fits on one GPU; pass -c 15360, or"),
+        ("twin", "Llama-3.3-70B", "16k context as llama.cpp lowers it to fit); fits on 2 GPUs"),
+        ("rtx", "Llama-3.3-70B", "4k context as llama.cpp lowers it to fit); fits only with offload"),
+        ("pi", "Llama-3.1-8B", "8k context as llama.cpp lowers it to fit); fits in main memory"),
+    ],
+)
+def test_llama_server_lowers_its_context_before_it_leaves_the_gpus(on, kind, model, text):
+    assert text in need_text(on(kind, f"llama-server -m {model}-Q4_K_M.gguf"))
+
+
+def test_llama_server_goes_where_it_keeps_more_context(ask, machine):
+    half = Usage(gpus=(GpuUsage(0, 0, 400, 10 * GIB),))
+    labels = {"tool_llama_server": True}
+    nodes = [machine("gaming", labels=labels), machine("rtx", usage=half, labels=labels)]
+    assert ask(nodes, "llama-server -m Llama-3.1-8B-Q4_K_M.gguf").node.name == "rtx"
+
+
+def test_vllm_takes_a_whole_gpu_unless_it_is_limited(on):
+    shared = Usage(gpus=(GpuUsage(0, 0, 500, 12 * GIB),))
+    assert demand(on("rtx", f"vllm serve {SMALL}")).gpu_milli == 1000
+    assert not on("rtx", f"vllm serve {SMALL}", usage=shared).ok
+    limited = on("rtx", f"vllm serve {SMALL} --gpu-memory-utilization 0.5", usage=shared)
+    assert demand(limited) == Demand(gpu_milli=500, gpu_memory_mb=12 * GIB)
+    assert not on("rtx", f"vllm serve {SMALL} --gpu-memory-utilization 0.2").ok
+
+
+def test_a_share_for_vllm_without_its_flag_gets_advice(on):
+    task = attrs.evolve(task_from_map({"description": f"vllm serve {SMALL}"}), demand=Demand(gpu_milli=500))
+    assert advice(on("rtx", task)).endswith("unless you pass --gpu-memory-utilization 0.5")
+
+
+def test_vllm_needs_room_for_the_models_own_context_on_equal_gpus(on):
+    words = "vllm serve meta-llama/Llama-3.1-8B-Instruct"
+    assert advice(on("twin", words)).startswith("pass --tensor-parallel-size 2; with 32k context")
+    for kind in ("rtx", "odd"):
+        refused = on(kind, words)
+        lines = explain_decision(refused, View.of(node.record for node in refused.nodes)).lines
+        assert not refused.ok
+        assert any(line.text.endswith("on one GPU; pass --max-model-len 32768") for line in lines)
+    assert not on("server", words).ok
+
+
+def test_each_replica_of_vllm_needs_all_weights(on):
+    assert on("twin", "vllm serve Qwen/Qwen3-14B -tp 2").ok
+    assert not on("twin", "vllm serve Qwen/Qwen3-14B -dp 2").ok
+
+
+def test_vllm_does_not_take_the_size_of_ollamas_copy(on):
+    engines = Engines(stored=(StoredModel(name="qwen3:14b", engine="ollama", size_mb=9000, quantisation="Q4_K_M"),))
+    assert "14B at BF16" in need_text(on("dgx", "vllm serve Qwen/Qwen3-14B", engines=engines))
