@@ -119,6 +119,11 @@ class Claim(dict[str, "Any"]):
         return self.get("resources") or {}
 
     @property
+    def served(self) -> dict[str, Any] | None:
+        """The row of `models()` of a server that has the reserved model. The claim may then have no GPU."""
+        return self.get("served")
+
+    @property
     def env(self) -> dict[str, str]:
         """The variables that confine a program to the claimed GPUs and number of threads."""
         return self.get("env") or {}

@@ -54,7 +54,9 @@ def task_warnings(situation: Situation) -> tuple[str, ...]:
     """Returns warnings if the answer is a guess, because words were not read or did not say what the task needs."""
     task, read = situation.task, situation.task.reading
     warnings = [] if read is None else list(_passed_over(read, "" if task.model is None else task.model.name))
-    if task.demand or situation.observed or situation.lacks_size:
+    # The CPUs of a job say nothing of the model in its command.
+    is_sized = task.demand and (not task.command or task.demand.gpu_count or task.demand.memory_mb)
+    if is_sized or situation.observed or situation.lacks_size:
         return tuple(warnings)
     is_served = task.requirement is not None and any(map(read_model_key, task.requirement.node_keys))
     if task.model is not None and not task.model.has_size and not is_served:

@@ -7,6 +7,7 @@ the rest is searched for patterns and keywords. Used by `wire/requests`.
 from __future__ import annotations
 
 import functools
+import math
 from typing import NamedTuple
 
 import attrs
@@ -154,12 +155,15 @@ def _with_command(read: Reading, given: Task, command: EngineCommand) -> Reading
     model = read.model and attrs.evolve(use.applied_to(read.model), context=context, tuning=None)
     # vLLM takes one GPU unless it is told otherwise. A job must fit that; a question is told how many it needs.
     gpus = use.gpus or int(bool(given.command) and use.engine is Engine.VLLM and "gpu_fraction" not in use.values)
+    # Without a size there is no way to choose, but the part that vLLM takes is known.
+    part = 0 if model is None or model.has_size else model.gpu_fraction
+    milli = WHOLE * gpus or math.ceil(round(WHOLE * part, 3))
     return attrs.evolve(
         read,
         model=model,
         context_tokens=context,
         wants_gpu=False if use.is_on_cpu else read.wants_gpu is not False,
-        demand=attrs.evolve(read.demand or Demand(), gpu_milli=WHOLE * gpus) if gpus else read.demand,
+        demand=attrs.evolve(read.demand or Demand(), gpu_milli=milli) if milli else read.demand,
         starts_server=use.engine is not Engine.OLLAMA,
         unread=(*use.unread_for(model), *(word for word in read.unread if word != command.model)),
         is_empty=False,

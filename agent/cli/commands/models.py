@@ -6,7 +6,7 @@ import argparse
 import sys
 from collections.abc import Sequence
 
-from ...errors import BadRequirement, NoMatch
+from ...errors import BadRequirement, NoMatch, Refused
 from .. import output
 from ..command import client, command
 from ..output import TableRow
@@ -22,8 +22,11 @@ _NONE_HINT = "agents look every 30 s, and believe only engines of root, of their
     formats=("table", "wide", "json", "jsonl"),
 )
 def models(options: argparse.Namespace) -> int:
+    shoal = client(options)
+    if "models" not in (hello := shoal.hello())["calls"]:
+        raise Refused(f"the agent (version {hello['version']}) is too old for shoal models", hint="upgrade the agent")
     try:
-        answer = client(options).call("models", {"name": options.name, "requirement": options.require or ""})
+        answer = shoal.call("models", {"name": options.name, "requirement": options.require or ""})
     except BadRequirement as error:
         raise output.with_caret(error, options.require) from None
     rows: list[TableRow] = answer["models"]

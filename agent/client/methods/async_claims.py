@@ -68,7 +68,8 @@ class AsyncClaimCalls(AsyncStreams):
         self, args: dict[str, Any], on_wait: Callable[[str, float], object] | None
     ) -> AsyncGenerator[list[AsyncClaim]]:
         answers, answer = await self._granted(args, on_wait)
-        claims = [received(AsyncClaim(row)) for row in answer["claims"]]
+        served = requests.given(served=answer.get("served"))
+        claims = [received(AsyncClaim(row | served)) for row in answer["claims"]]
         async with self._held(answers, Lease(claims, self._new_event())):
             yield claims
 

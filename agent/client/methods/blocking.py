@@ -324,7 +324,8 @@ class ClaimCalls(Streams):
     @contextlib.contextmanager
     def _reserved(self, args: dict[str, Any], on_wait: Callable[[str, float], object] | None) -> Generator[list[Claim]]:
         answers, answer = self._granted(args, on_wait)
-        claims = [received(Claim(row)) for row in answer["claims"]]
+        served = requests.given(served=answer.get("served"))
+        claims = [received(Claim(row | served)) for row in answer["claims"]]
         with self._held(answers, Lease(claims, self._new_event())):
             yield claims
 

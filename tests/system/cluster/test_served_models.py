@@ -105,6 +105,8 @@ def test_a_second_node_finds_the_urls_and_gets_answers(engines, network, agents,
     assert completion(engines, box.call("models", {"name": "mine"})["models"][0]) == "hello hello"
     assert f"serves warm:latest at {at}:11434" in shoal("place", "ollama run warm", agent=asker).stdout
 
+    with box.client() as client, client.reserve(model="chat") as claim:
+        assert completion(engines, claim.served) == "hello hello"
     program = 'echo "$SHOAL_MODEL_NAME $SHOAL_MODEL_URL"'
     job = shoal("exec", "--model", "warm", "--", "sh", "-c", program, agent=box)
     assert job.stdout.split() == ["warm:latest", f"{at}:11434"]

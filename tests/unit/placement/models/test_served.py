@@ -12,7 +12,9 @@ from shoal.capabilities.values.errors import RequirementSyntaxError
 from shoal.placement import View, find_suitable_nodes
 from shoal.placement.explain.warnings import task_warnings
 from shoal.placement.nodes.served import offers_of
+from shoal.placement.resources.demand import Demand
 from shoal.placement.resources.usage import GpuUsage, Usage
+from shoal.placement.wire.requests import task_from_map
 from shoal.placement.wire.served import served_map
 
 FULL = Usage(gpus=(GpuUsage(0, 0, foreign_mb=22 << 10),))
@@ -124,3 +126,10 @@ def test_a_long_list_keeps_its_loaded_models_within_the_limit():
 )
 def test_a_server_with_another_kind_of_url_is_left_out(url):
     assert EnginesPayload.decode(EnginesPayload(serving("m", url)).encode()).engines.servers == ()
+
+
+def test_a_job_whose_model_has_no_size_is_warned_or_gets_what_vllm_takes(ask):
+    job = attrs.evolve(task_from_map({"command": ["llama-server", "-m", "x.gguf"]}), demand=Demand(cpus_milli=1000))
+    assert "size of the model x.gguf" in task_warnings(ask("rtx", job).situation)[0]
+    decision = ask("rtx", {"command": ["vllm", "serve", "me/x", "--gpu-memory-utilization", "0.3"]})
+    assert decision.demand_on(decision.node) == Demand(gpu_milli=300)
