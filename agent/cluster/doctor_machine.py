@@ -68,6 +68,7 @@ def _remedy(fault: str) -> str:
     """Returns what mends a faulty card. It then gets work again by itself."""
     remedies = {
         "needs a reset": "when the GPU's jobs have ended, run nvidia-smi --gpu-reset -i NUMBER, or reboot",
+        "needs a reboot": "run shoal drain, and reboot the machine when its jobs have ended",
         "cannot be remapped": "have the card replaced; until then, list it in reserve.gpus",
         "prohibited": "run nvidia-smi --compute-mode DEFAULT -i NUMBER, or list the GPU in reserve.gpus",
     }

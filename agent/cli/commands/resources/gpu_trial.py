@@ -32,7 +32,7 @@ _COLUMNS: tuple[output.Column, ...] = (
 def trial(shoal: Client) -> Answer:
     """Returns the facts of the machine, and a finding for each of its GPUs."""
     node = shoal.show()
-    machine = {"shoal": shoal.status()["version"]} | {key: node.labels[key] for key in _LABELS if key in node.labels}
+    machine = {"shoal": shoal.status()["version"]} | {key: node.labels[key] for key in _LABELS if node.get(key)}
     rows: list[TableRow] = [
         {"index": gpu["index"], "id": gpu["id"], "model": gpu["model"], "variables": {}, **_tried(shoal, gpu)}
         for gpu in shoal.call("gpus", {"node": node.node_id})["gpus"]
