@@ -3,6 +3,7 @@
 - `Client` asks a running agent from any program, `aio.Client` from an asyncio program.
 - `open_agent` runs an agent inside a trio program, `run_agent` as a task in a nursery, `AgentThread` in a thread.
 - `open_local_agent` uses the machine's agent if there is one, otherwise starts one.
+- `submit` queues a command, and returns its `Job`.
 - `Config` holds the settings.
 
 Each name is imported at first use, so that client commands start fast.
@@ -23,6 +24,7 @@ if TYPE_CHECKING:
     from .embedding.embed import EmbeddedAgent, open_agent, open_local_agent, run_agent
     from .embedding.replica import AsyncReplica, Replica
     from .errors import ShoalError
+    from .jobs.submitting import Job, submit
 
 __version__ = "0.3.0"
 __all__ = [
@@ -38,6 +40,7 @@ __all__ = [
     "EmbeddedAgent",
     "Explanation",
     "Found",
+    "Job",
     "Node",
     "NotReserved",
     "Replica",
@@ -47,6 +50,7 @@ __all__ = [
     "open_agent",
     "open_local_agent",
     "run_agent",
+    "submit",
 ]
 
 _MODULES = {
@@ -70,6 +74,8 @@ _MODULES = {
     "open_agent": "embedding.embed",
     "open_local_agent": "embedding.embed",
     "run_agent": "embedding.embed",
+    "Job": "jobs.submitting",
+    "submit": "jobs.submitting",
 }
 
 

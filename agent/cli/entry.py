@@ -31,6 +31,8 @@ _SYNONYMS = {
     "monitor": ("watch",), "events": ("watch",), "start": ("run",), "agent": ("run",), "stop": ("leave",),
     "force-leave": ("forget",), "remove": ("forget",), "rm": ("forget",), "schedule": ("place",), "query": ("find",),
     "tags": ("labels",), "health": ("doctor",), "check": ("doctor",), "tag": ("labels set",),
+    "sbatch": ("submit",), "srun": ("exec",), "squeue": ("jobs",), "queue": ("jobs",), "scancel": ("cancel",),
+    "kill": ("cancel",),
 }  # fmt: skip
 # Options with a value that may come before the command.
 LEADING = ("--socket", "--output", "-o")
@@ -56,7 +58,7 @@ Examples:
 _CLOSED_PIPE = 128 + 13
 _INTERRUPTED = 128 + 2
 # Commands that wait as a step of a script. Ctrl-C must end the script too.
-_STEPS = ("exec", "claim", "wait", "drain")
+_STEPS = ("exec", "claim", "wait", "drain", "submit", "logs")
 
 
 def main(arguments: Sequence[str] | None = None) -> int:

@@ -12,7 +12,16 @@ SECTIONS = {
             "jobs.exec",
             "claim CPUs, memory or GPUs on the best node, and run a command there",
             "shoal exec --gpu-memory 20GiB --cpus 4 --wait -- python train.py",
-        )
+        ),
+        "submit": (
+            "jobs.submit",
+            "queue a command or a sweep that runs without you, and print its id",
+            "shoal submit --gpus 1 --array 0-99 --time 2h -- python train.py --seed {}",
+        ),
+        "jobs": ("jobs.listing", "list your submitted jobs, or the tasks of one", "shoal jobs 17"),
+        "logs": ("jobs.logs", "print the output of a submitted job", "shoal logs 17_3 --follow"),
+        "cancel": ("jobs.control", "end jobs, claims or waiters", "shoal cancel 17"),
+        "retry": ("jobs.control", "run the tasks of a job again that are not done", "shoal retry 17"),
     },
     "See the cluster": {
         "models": ("models", "list the models of ollama, llama-server and vLLM, and their URLs", "shoal models qwen"),
@@ -54,7 +63,7 @@ SECTIONS = {
         ),
         "wait": (
             "queries",
-            "wait until enough nodes are alive, or have given amounts free",
+            "wait until a job has ended, or enough nodes are alive or have amounts free",
             "shoal wait --members 3 --matching gpu_nvidia --timeout 2m",
         ),
     },

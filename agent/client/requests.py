@@ -204,18 +204,18 @@ def claim(claim_id: str, node: AnyNode | None, wanted: Mapping[str, Any]) -> dic
     """Returns the arguments of a claim. A `Node` adds its generation, so the node refuses if it was restarted since."""
     generation = getattr(node, "generation", None) or None
     sent = {"generation": generation, **wanted}
-    limit = _time_limit(sent.pop("time", None))
+    limit = given(time_s=duration(sent.pop("time", None), "time"))
     return given(claim_id=claim_id, node=node, **sent) | limit
 
 
-def _time_limit(time: Any) -> dict[str, float]:
-    """Returns the argument for the keyword `time`: seconds, a `timedelta`, or text such as `1h30m`."""
+def duration(time: Any, keyword: str) -> Any:
+    """Returns the seconds of a keyword that takes a number, a `timedelta`, or text such as `1h30m`."""
     if not isinstance(time, str):
-        return given(time_s=time.total_seconds() if hasattr(time, "total_seconds") else time)
+        return time.total_seconds() if hasattr(time, "total_seconds") else plain(time)
     try:
-        return {"time_s": imported("shoal.capabilities.values.durations").read_seconds(time, "time")}
+        return imported("shoal.capabilities.values.durations").read_seconds(time, keyword)
     except imported("shoal.capabilities.values.errors").ValueRefused as error:
-        raise BadArgument(f"argument {error}", path="time") from None
+        raise BadArgument(f"argument {error}", path=keyword) from None
 
 
 def place_claim(
@@ -240,7 +240,7 @@ def reserve(keywords: Mapping[str, Any]) -> dict[str, Any]:
     model, context = keywords.get("model"), keywords.get("context")
     sent = {name: value for name, value in keywords.items() if name not in _RESERVE_CONVERTED}
     args = {"claim_id": new_id(), **demand(sent, (*_DEMAND, *_RESERVE_SENT, *_RESERVE_CONVERTED))}
-    args |= _time_limit(keywords.get("time"))
+    args |= given(time_s=duration(keywords.get("time"), "time"))
     if require is not None:
         args["requirement"] = requirement_text(require)
     if wait is not None and wait is not False:

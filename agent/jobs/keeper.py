@@ -12,6 +12,7 @@ import os
 import signal
 import threading
 import time
+from abc import ABC, abstractmethod
 
 from .. import forks
 from ..client.claim import Claim
@@ -60,7 +61,7 @@ _LIMIT_MARGIN_SECONDS = 0.1
 _REQUESTS_TO_END = ("SIGINT", "SIGTERM", "SIGHUP", "SIGQUIT")
 
 
-class KeeperSite:
+class KeeperSite(ABC):
     """The part of a keeper that differs between exec, the relay and the runner. Its methods run in the keeper.
 
     `is_detached`: a started command outlives the keeper's parent.
@@ -68,14 +69,14 @@ class KeeperSite:
 
     is_detached: bool = False
 
+    @abstractmethod
     def arrange(self) -> tuple[int, bool]:
         """Sets up streams and process group. Returns the terminal's group, and whether to take it at once."""
-        raise NotImplementedError
 
-    def record(self, news: CopyStarted | CopyEnded) -> None:
+    def record(self, news: CopyStarted | CopyEnded) -> None:  # noqa: B027 - optional
         """Notes a start before it happens, or an end. An OSError prevents the start."""
 
-    def sync(self) -> None:
+    def sync(self) -> None:  # noqa: B027 - optional
         """Makes the noted end durable."""
 
 

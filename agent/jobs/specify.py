@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import os
 
-from ..client.models import model_task
+from ..client.models.engine_jobs import job_task
 from ..errors import UsageError
 from . import surroundings
 from .job import JobSpec
@@ -14,6 +14,7 @@ if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
     from typing import Any
 
+    from ..client.client import Client
     from .job import Variables
 
 # Limit of a made-up note, which must fit a table.
@@ -22,11 +23,12 @@ _AMOUNTS = ("cpus", "memory", "gpus", "gpu_memory")
 
 
 def job_spec(  # noqa: PLR0913 - the parts of a job
+    agent: Client,
     command: Sequence[str],
     request: Mapping[str, Any],
     *,
     name: str | None = None,
-    model: str | None = None,
+    model: str | os.PathLike[str] | None = None,
     context: str | int | None = None,
     time_s: float | None = None,
     grace_s: float | None = None,
@@ -36,12 +38,10 @@ def job_spec(  # noqa: PLR0913 - the parts of a job
 ) -> JobSpec:
     """Returns the job. `request`: the demand and the choice of nodes, as arguments of `reserve`."""
     if not command:
-        raise UsageError("no command was given", hint="put it after --: shoal exec --gpus 1 -- python train.py")
-    if context is not None and model is None:
-        raise UsageError("--context needs --model")
-    request, task = dict(request), model_task(model, context)
+        raise UsageError("no command was given", hint="put it after --, as in: --gpus 1 -- python train.py")
+    request, task = dict(request), job_task(command, model, context, request, agent.hello) or {}
     # A job without amounts still takes something, so that a loop of such jobs does not pile up on one node.
-    if not task and is_nothing(request):
+    if model is None and is_nothing(request):
         request.setdefault("cpus", 1)
     if name:
         task = task | {"workload_class": name}

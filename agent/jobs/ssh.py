@@ -65,6 +65,11 @@ def command(flag: str) -> str:
     return f"exec sh -c '{_FIND_SHOAL.replace('FLAG', flag)}'"
 
 
+def own_command(*words: str) -> list[str]:
+    """Returns the line that runs this very shoal. -P keeps the working directory out of the module path."""
+    return [sys.executable, "-P", "-m", "shoal.agent.cli", *words]
+
+
 def program(variables: Variables) -> list[str]:
     """Returns the words that start ssh. `SHOAL_SSH` is the path of a program, or a program with arguments."""
     given = os.fsdecode(variables.get(VARIABLE.encode()) or b"ssh")
@@ -102,7 +107,7 @@ class SshCaller(Plain):
 
 
 class Ssh:
-    """One run of ssh, as a process of `caller` with its variables. `flag`: see `command`.
+    """One run of ssh, as a process of `caller` with its variables. `flag`: see `command`. No `host` means here.
 
     `may_ask`: it shares the terminal, so that it can ask for a password or about a host key. `show` gets each line of
     its errors; without that, only the last one is kept for `failure`.
@@ -111,20 +116,25 @@ class Ssh:
     def __init__(
         self,
         caller: SshCaller,
-        host: str,
+        host: str | None,
         flag: str,
         *,
         may_ask: bool = False,
         show: Callable[[bytes], None] | None = None,
     ) -> None:
-        words = program(caller.variables)
+        if host is None:
+            line = own_command("exec", flag)
+        else:
+            words = program(caller.variables)
+            line = [*_IGNORING_KEYS, *words, *_OPTIONS] if may_ask else [*words, *_OPTIONS, "-oBatchMode=yes"]
+            line += [host, command(flag)]
+        self._is_login = host is not None
         (stdin, writing), (reading, stdout), (errors, stderr) = events.pipe(), events.pipe(), events.pipe()
         self.writing: int = writing
         self.reading: int = reading
-        line = [*_IGNORING_KEYS, *words, *_OPTIONS] if may_ask else [*words, *_OPTIONS, "-oBatchMode=yes"]
         try:
             self.process: subprocess.Popen[bytes] = subprocess.Popen(  # noqa: S603 - the user's own ssh
-                [*line, host, command(flag)],
+                line,
                 stdin=stdin,
                 stdout=stdout,
                 stderr=stderr,
@@ -158,7 +168,7 @@ class Ssh:
     def greet(self, python: str) -> bytes | None:
         """Starts the far end, and skips the login's output. Returns what follows the greeting; None if none came."""
         with contextlib.suppress(OSError):
-            events.write(self.writing, launch_lines(python))
+            events.write(self.writing, launch_lines(python) if self._is_login else b"")
         seen = b""
         while data := events.read(self.reading):
             seen = seen[-_NOISE_BYTES:] + data

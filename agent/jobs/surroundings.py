@@ -91,7 +91,7 @@ def set_limits(terms: JobTerms) -> None:
 
 def ports(launch: Launch, offset: int) -> Iterator[int]:
     """Yields the ports to try. Fences count a node's grants, so jobs that start together begin at different ones."""
-    first = zlib.crc32(launch.claim["node"].encode()) + 2 * launch.claim["fence"] + offset
+    first: int = zlib.crc32(launch.claim["node"].encode()) + 2 * launch.claim["fence"] + offset
     return (_PORTS[(first + tried * _PORT_STEP) % len(_PORTS)] for tried in range(len(_PORTS)))
 
 

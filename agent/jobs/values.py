@@ -23,7 +23,7 @@ _KINDS: dict[str, type[JobMessage]] = {}
 
 
 @dataclass_transform(kw_only_default=True, frozen_default=True)
-class Plain:
+class Plain:  # noqa: PLW1641 - its fields may be lists
     """A value whose annotations are its fields. Each is what msgpack can carry, or is annotated as another `Plain`."""
 
     _types: ClassVar[Mapping[str, str]] = {}
@@ -40,8 +40,6 @@ class Plain:
 
     def __eq__(self, other: object) -> bool:
         return type(other) is type(self) and self.to_map() == other.to_map()
-
-    __hash__ = None  # pyright: ignore[reportAssignmentType]
 
     def __repr__(self) -> str:
         return f"{type(self).__name__}({vars(self)})"

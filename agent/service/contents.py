@@ -14,6 +14,7 @@ from ..config.example import example
 
 # The start command in the shipped units, which searches PATH. An installed unit has the full path instead.
 _BY_PATH = "/usr/bin/env shoal "
+_QUEUE_UNIT = "shoal-queue.service"
 
 
 @attrs.frozen
@@ -21,6 +22,7 @@ class InstallPaths:
     """The directories of one kind of installation, relative to the root."""
 
     units: str
+    user_units: str
     sysusers: str
     tmpfiles: str
     share: str
@@ -39,6 +41,7 @@ class InstallPaths:
 # The paths of an installation by an administrator. These files have priority over those of a package.
 LOCAL = InstallPaths(
     units="etc/systemd/system",
+    user_units="etc/systemd/user",
     sysusers="etc/sysusers.d",
     tmpfiles="etc/tmpfiles.d",
     share="usr/local/share",
@@ -46,6 +49,7 @@ LOCAL = InstallPaths(
 )
 PACKAGE = InstallPaths(
     units="usr/lib/systemd/system",
+    user_units="usr/lib/systemd/user",
     sysusers="usr/lib/sysusers.d",
     tmpfiles="usr/lib/tmpfiles.d",
     share="usr/share",
@@ -72,6 +76,7 @@ def service_files(program: Path, documents: Mapping[str, str], paths: InstallPat
             File(f"{paths.units}/{unit}", _shipped(unit).replace(_BY_PATH, f"{program} "))
             for unit in ("shoal.service", "shoal-online.service", "shoal.socket")
         ),
+        File(f"{paths.user_units}/{_QUEUE_UNIT}", _shipped(_QUEUE_UNIT).replace(_BY_PATH, f"{program} ")),
         File(f"{paths.sysusers}/shoal.conf", _shipped("shoal.sysusers")),
         File(f"{paths.tmpfiles}/shoal.conf", _shipped("shoal.tmpfiles")),
         File("etc/shoal/shoal.toml", example(), is_config=True),

@@ -16,7 +16,7 @@ from ..command import FORMATS, client, command
 from ..demand import DEMAND, demand_arguments, demand_text, flags_of, require_support
 from ..listing import LIST_FORMATS, LISTING, Listing, repeat
 from ..output import Answer, escaped, with_caret
-from ..parser import option, positional, positive, seconds
+from ..parser import duration, option, positional, positive
 
 # Seconds between two tries while `wait` waits for an agent to start.
 _POLL_S = 0.05
@@ -109,9 +109,21 @@ def show(options: argparse.Namespace) -> None:
     option("--require REQ", "count only nodes that satisfy this requirement [default: all nodes]", default=""),
     option("--matching REQ", "the same as --require", default=""),
     *DEMAND,
-    option("--timeout TIME", "longest time to wait, such as 30s or 5m [default: 60s]", type=seconds, default=60.0),
+    option("--job JOB", "wait until this submitted job has ended; exit with 1 unless it is done", action="append"),
+    option("--timeout TIME", "longest time to wait, such as 30s or 5m [default: 60s; none with --job]", type=duration),
 )
-def wait(options: argparse.Namespace) -> None:
+def wait(options: argparse.Namespace) -> int | None:
+    if not options.job:
+        options.timeout = options.timeout or 60.0
+        return _wait_for_nodes(options)
+    if options.members or options.require or options.matching or demand_arguments(options):
+        raise UsageError("--job cannot be combined with nodes or amounts to wait for")
+    from .jobs.control import wait_for_jobs
+
+    return wait_for_jobs(options)
+
+
+def _wait_for_nodes(options: argparse.Namespace) -> None:
     """Waits until enough nodes are alive and have the demand free. It claims nothing.
 
     Also waits for the local agent, which a script may have just started.
@@ -159,7 +171,7 @@ def _awaited(options: argparse.Namespace, demand: Answer) -> Answer:
         raise UsageError("give --require or --matching, not both")
     options.matching = options.matching or options.require
     if not (options.members or options.matching or demand):
-        raise UsageError("nothing to wait for", hint="give --members, --require, or an amount such as --gpus 1")
+        raise UsageError("nothing to wait for", hint="give --job, --members, --require, or an amount such as --gpus 1")
     options.members = options.members or 1
     return {"members": options.members, "requirement": options.matching, **demand}
 

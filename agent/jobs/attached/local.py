@@ -24,7 +24,7 @@ class JobStreams(Plain):
     output: int = 1
     errors: int = 2
 
-    def of(self, stream: int) -> int:
+    def descriptor(self, stream: int) -> int:
         return self.output if stream == 1 else self.errors
 
 

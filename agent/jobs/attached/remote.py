@@ -9,6 +9,7 @@ import signal
 import subprocess
 import threading
 import time
+from functools import partial
 
 from ...errors import ShoalError, Unreachable
 from .. import RELAY_FLAG, events, ssh, terminal
@@ -57,28 +58,32 @@ class RemoteCopy:
         in_thread(self._limit_login)
 
     def _run(self) -> None:
-        why = "neither its name nor its address can be given to ssh"
-        caller = ssh.SshCaller(variables=self._spec.variables, directory=self._spec.directory)
         try:
-            for host in ssh.hosts(self._claim):
-                with self._lock:
-                    if self._has_ended:
-                        return
-                    connection = self._ssh = ssh.Ssh(caller, host, RELAY_FLAG, may_ask=self._may_ask, show=self._show)
-                if (first := connection.greet(self._claim["launch"]["python"])) is not None:
-                    if self._converse(connection, first):
-                        return
-                    why = "its name and its address lead to another machine"
-                    continue
-                events.close(connection.reading, connection.writing)
-                why = connection.failure()
-                if not connection.is_unresolved:
-                    break
+            why = self._try_hosts()
         except OSError as error:
             why = f"{error.strerror}"
         except (ShoalError, MemoryError) as error:
             why = str(error) or "this process has no memory left"
         self._give_up(why)
+
+    def _try_hosts(self) -> str:
+        """Returns when the link has ended, with the reason."""
+        why = "neither its name nor its address can be given to ssh"
+        caller = ssh.SshCaller(variables=self._spec.variables, directory=self._spec.directory)
+        for host in ssh.hosts(self._claim):
+            with self._lock:
+                if self._has_ended:
+                    break
+                connection = self._ssh = ssh.Ssh(caller, host, RELAY_FLAG, may_ask=self._may_ask, show=self._show)
+            if (first := connection.greet(self._claim["launch"]["python"])) is None:
+                events.close(connection.reading, connection.writing)
+                why, may_go_on = connection.failure(), connection.is_unresolved
+            else:
+                may_go_on = not self._converse(connection, first)
+                why = "it leads to another machine" if may_go_on else "the ssh connection has ended"
+            if not may_go_on:
+                break
+        return why
 
     def _show(self, line: bytes) -> None:
         events.write(self._streams.errors, line)
@@ -92,7 +97,7 @@ class RemoteCopy:
     def _converse(self, connection: ssh.Ssh, first: bytes) -> bool:
         """Carries the messages of one link to its end. Returns False if it has led to another machine."""
         link = self._link = SshLink(connection.writing)
-        outputs = [stream for stream in sorted({*self._routes} - {0}) if os.isatty(self._streams.of(stream))]
+        outputs = [stream for stream in sorted({*self._routes} - {0}) if os.isatty(self._streams.descriptor(stream))]
         order = RelayOrder(
             job=self._launch,
             terms=self._spec.terms,
@@ -113,8 +118,6 @@ class RemoteCopy:
                 break
             if not isinstance(message, LinkAlive):
                 self._post(message)
-        else:
-            self._give_up("the ssh connection has ended")
         events.close(connection.reading)
         return self._link is link
 
@@ -151,7 +154,7 @@ class RemoteCopy:
 
     def _write_output(self, link: SshLink, stream: int) -> None:
         try:
-            if not link.copy_to(stream, self._streams.of(stream)):
+            if not link.copy_to(stream, self._streams.descriptor(stream)):
                 self._problem = Unreachable(f"lost the connection to {self._launch.node}; the output is incomplete")
         except BrokenPipeError:
             pass  # the command gets SIGPIPE, as it would here
@@ -184,9 +187,7 @@ class RemoteCopy:
             self._give_up("it was not needed any more")
             return
         if isinstance(message, StartCopy):
-            self._outputs = [
-                in_thread(lambda n=stream: self._write_output(link, n)) for stream in {*self._routes} - {0}
-            ]
+            self._outputs = [in_thread(partial(self._write_output, link, stream)) for stream in {*self._routes} - {0}]
             self._take_terminal()
             in_thread(lambda: link.copy_from(0, self._read_input))
             self._has_started = True

@@ -5,10 +5,11 @@ from __future__ import annotations
 import contextlib
 import time
 
-from ...client.claim import NotReserved
-from ...client.claim_ids import new_id
+from ...client.claim import NotReserved, new_id
+from ...client.models.engine_jobs import job_variables
 from ...errors import NoMatch, Refused, TryAgain, UnknownNode
 from ..agent_client import job_request, waiting
+from ..job import as_bytes
 from ..left_out import LeftOut
 from ..messages import CopyEnded, failed
 from .run import JobRun
@@ -37,9 +38,8 @@ class JobObserver:
     def waits(self, text: str, seconds: float) -> None:
         """Called about once a second while the job waits."""
 
-    def granted(self, answer: Mapping[str, Any]) -> Mapping[bytes, bytes]:  # noqa: ARG002
-        """Gets the answer of `reserve`, and returns further variables for the command."""
-        return {}
+    def granted(self, answer: Mapping[str, Any]) -> None:
+        """Gets the answer of `reserve`."""
 
     def skipped(self, reason: str) -> None:
         """Called when a node is left out for a new reason."""
@@ -95,7 +95,8 @@ class JobTries:
             old = {rank: _TOO_OLD.format(claim["name"]) for rank, claim in enumerate(claims) if "launch" not in claim}
             ends = {rank: failed(TryAgain(text), skip=True) for rank, text in old.items()}
             if not ends:
-                spec = spec.but(variables={**spec.variables, **self._observer.granted(answer)})
+                self._observer.granted(answer)
+                spec = spec.but(variables={**spec.variables, **as_bytes(job_variables(answer))})
                 run = JobRun(spec, claims, request["handover"], make_copy)
                 run.run(warn=self._observer.warn, started=stream.close)
                 ends = {rank: end for rank, end in run.ends.items() if end.skip or end.lacks_files}

@@ -6,10 +6,11 @@ import argparse
 import signal
 import sys
 import threading
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
 from importlib import import_module
 
 from ....client.claim import NotReserved
+from ....client.models.engine_jobs import job_notes
 from ....errors import ShoalError, from_wire
 from ....jobs import BRIDGE_FLAG, RELAY_FLAG, RUNNER_FLAG, terminal
 from ....jobs.agent_client import JobClient
@@ -20,9 +21,9 @@ from ....jobs.job import JobSpec
 from ....jobs.messages import CANCELLED, SIGNALLED, TIMED_OUT, TIMEOUT
 from ... import output
 from ...command import TIMEOUT_S, Subcommand
-from ...output import Answer
+from ...output import TableRow
 from ..resources import texts
-from ..resources.reserving import WAIT, WaitNotice, explained, report_refusal, warn_if_slow
+from ..resources.reserving import WAIT, WaitNotice, explained, report_refusal
 from .options import JOB_OPTIONS, parse_job, spec_of
 
 # The far ends of ssh connections: the modules of `agent.jobs` whose `serve` they run.
@@ -49,15 +50,13 @@ class _Teller(JobObserver):
     def waits(self, text: str, seconds: float) -> None:
         self._notice.show(text, seconds)
 
-    def granted(self, answer: Mapping[str, object]) -> Mapping[bytes, bytes]:
-        granted: Answer = {**answer}
+    def granted(self, answer: TableRow) -> None:
         self._notice.close()
-        warn_if_slow(granted)
+        output.warn(*job_notes(answer))
         # A program gets only the command's own output.
-        for claim in granted["claims"] if sys.stderr.isatty() else ():
+        for claim in answer["claims"] if sys.stderr.isatty() else ():
             amounts = texts.holding(claim, identities=False)
             print(f"shoal: on {output.printable(claim['name'])} with {amounts}", file=sys.stderr, flush=True)
-        return {}
 
     def skipped(self, reason: str) -> None:
         output.report(ShoalError(f"{reason}; the node is skipped"))
@@ -67,7 +66,8 @@ class _Teller(JobObserver):
 
 
 def _exec(options: argparse.Namespace) -> int:
-    spec, agent = spec_of(options), JobClient(options.socket or None, TIMEOUT_S)
+    agent = JobClient(options.socket or None, TIMEOUT_S)
+    spec = spec_of(agent, options)
     try:
         with explained(agent, spec.request, "shoal exec") as notice:
             run = JobTries(agent, spec, options.wait, _Teller(notice)).run(real_copies(STANDARD))

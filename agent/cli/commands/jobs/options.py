@@ -6,6 +6,7 @@ import argparse
 import math
 from collections.abc import Container, Sequence
 
+from ....client.client import Client
 from ....jobs.job import JobSpec
 from ....jobs.specify import job_spec
 from ...command import present
@@ -87,7 +88,7 @@ def _is_program(word: str, following: Sequence[str], options: Container[str]) ->
     return word not in _SWITCH_VALUES and ("/" in word or shutil.which(word) is not None)
 
 
-def spec_of(options: argparse.Namespace) -> JobSpec:
+def spec_of(agent: Client, options: argparse.Namespace) -> JobSpec:
     avoid = [name.strip() for names in options.avoid or () for name in names.split(",")]
     request = demand_arguments(options) | present(
         requirement=options.require,
@@ -98,6 +99,7 @@ def spec_of(options: argparse.Namespace) -> JobSpec:
         ttl_s=math.ceil(options.ttl),
     )
     return job_spec(
+        agent,
         options.command,
         request,
         name=options.name,

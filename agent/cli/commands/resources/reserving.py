@@ -11,6 +11,7 @@ import time
 
 from ....client.claim import NotReserved
 from ....client.models import CONTEXT_HELP, MODEL_HELP, model_task
+from ....client.models.engine_jobs import job_notes
 from ....errors import BadRequirement, NoMatch, UnknownCall, UsageError
 from ....jobs.agent_client import JobClient, waiting
 from ... import output
@@ -71,7 +72,7 @@ def reserve(shoal: Client, request: Answer, until: float) -> tuple[Answer, Answe
             stream, answer = agent.wait_in_line(request | waiting(until - time.monotonic()), notice.show)
     except NotReserved as refusal:
         return refusal.answer, contextlib.ExitStack()
-    warn_if_slow(answer)
+    output.warn(*job_notes({**answer, "warnings": ()}))
     return answer, stream
 
 
@@ -88,35 +89,41 @@ def explained(agent: Client, request: TableRow, what: str) -> Generator[WaitNoti
         raise
 
 
-def warn_if_slow(answer: Answer) -> None:
-    if (need := answer.get("need")) is not None and need["way"] in ("offload", "cpu"):
-        output.warn(f"the model {output.printable(need['text'])}")
-
-
-class WaitNotice:
-    """Tells what a waiter waits for. A terminal gets one line that is kept up to date; a log gets it once."""
+class LiveLine:
+    """One line on a terminal that is kept up to date."""
 
     def __init__(self) -> None:
-        self._is_live = self._was_logged = False
+        self._is_live = False
 
-    def show(self, text: str, seconds: float) -> None:
-        text = output.escaped(text.removeprefix("waiting for "))
+    def draw(self, text: str) -> bool:
+        """Returns False if there is no terminal for it."""
         if (width := _foreground_width()) is not None:
-            minutes, rest = divmod(int(seconds), 60)
-            clock = f"{minutes // 60}:{minutes % 60:02}:{rest:02}" if minutes >= 60 else f"{minutes}:{rest:02}"
             # A line that wraps could not be erased.
-            print(
-                _ERASE_LINE + f"shoal: [{clock}] waiting for {text}"[: width - 1], end="", file=sys.stderr, flush=True
-            )
-            self._is_live = True
-        elif not self._was_logged:
-            print(f"shoal: waiting for {text}", file=sys.stderr, flush=True)
-            self._is_live, self._was_logged = False, True
+            print(_ERASE_LINE + output.escaped(text)[: width - 1], end="", file=sys.stderr, flush=True)
+        self._is_live = width is not None
+        return self._is_live
 
     def close(self) -> None:
         if self._is_live and _foreground_width() is not None:
             print(_ERASE_LINE, end="", file=sys.stderr, flush=True)
         self._is_live = False
+
+
+class WaitNotice(LiveLine):
+    """Tells what a waiter waits for. A log gets it once."""
+
+    _was_logged = False
+
+    def show(self, text: str, seconds: float) -> None:
+        text = output.escaped(text.removeprefix("waiting for "))
+        if not self.draw(f"shoal: [{clock_text(seconds)}] waiting for {text}") and not self._was_logged:
+            print(f"shoal: waiting for {text}", file=sys.stderr, flush=True)
+            self._was_logged = True
+
+
+def clock_text(seconds: float) -> str:
+    minutes, rest = divmod(int(seconds), 60)
+    return f"{minutes // 60}:{minutes % 60:02}:{rest:02}" if minutes >= 60 else f"{minutes}:{rest:02}"
 
 
 def _foreground_width() -> int | None:

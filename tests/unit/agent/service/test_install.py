@@ -143,6 +143,7 @@ def test_a_package_has_its_files_in_other_places_and_is_no_business_of_this_comm
         "usr/lib/systemd/system/shoal.service",
         "usr/lib/systemd/system/shoal-online.service",
         "usr/lib/systemd/system/shoal.socket",
+        "usr/lib/systemd/user/shoal-queue.service",
         "usr/lib/sysusers.d/shoal.conf",
         "usr/lib/tmpfiles.d/shoal.conf",
         "usr/share/man/man1/shoal.1",

@@ -1,0 +1,154 @@
+"""The command `jobs`: shows the user's submitted jobs. With a hidden flag, it is the queue itself."""
+
+from __future__ import annotations
+
+import argparse
+import contextlib
+import os
+import time
+from collections.abc import Iterator, Sequence
+
+from ....client.socket_path import client_path
+from ....errors import ShoalError, StateInUse, Unreachable
+from ....jobs import QUEUE_FLAG, events
+from ....jobs.agent_client import JobClient
+from ....jobs.queue.batch import MAX_TASKS, job_id
+from ....jobs.queue.calls import ListJobs, QueueAnswer
+from ....jobs.queue.client import AnyQueue, JobQueues, OwnQueue
+from ... import output
+from ...command import FORMATS, TIMEOUT_S, command
+from ...output import Answer, Column, TableRow
+from ...parser import flag, option, positional
+from ..resources.reserving import clock_text
+
+# Limit of finished jobs in the table, and of unfinished ones.
+_SHOWN_JOBS = 50
+_ORDER = ("done", "failed", "timeout", "cancelled", "lost", "unknown", "running", "waiting")
+
+
+def queues_of(options: argparse.Namespace) -> JobQueues:
+    return JobQueues(JobClient(options.socket or None, TIMEOUT_S))
+
+
+@command(
+    positional(
+        "jobs", "show the tasks of these jobs: 17, 17_3, 17@NODE; @NODE is that node's queue", nargs="*", metavar="JOB"
+    ),
+    flag("--all", f"show all jobs, not only the last {_SHOWN_JOBS} finished and the first {_SHOWN_JOBS} others"),
+    option(
+        f"{QUEUE_FLAG} NODE_ID",
+        "be the queue, as the unit shoal-queue does; job commands start it by themselves",
+        nargs="?",
+        const="",
+        type=str,
+    ),
+    formats=FORMATS,
+)
+def jobs(options: argparse.Namespace) -> int:
+    if options.run_queue is not None:
+        return _run_queue(options)
+    queues = queues_of(options)
+    whole_queue = next((word[1:] for word in options.jobs if word.startswith("@") and len(options.jobs) == 1), "")
+    queue, targets = queues.at(whole_queue), [] if whole_queue else [job_id(word) for word in options.jobs]
+    rows: list[Answer] = [task for target in targets for task in queues.at(target.node).tasks(target)]
+    if not targets and queue.exists:
+        rows = list(queue.tasks(None)) if options.output in ("json", "jsonl") else _summaries(queue, options)
+    if options.output == "name":
+        output.write(*(row["id"] for row in rows))
+    else:
+        columns = [*_task_columns(rows, wide=options.output == "wide")] if targets else _JOB_COLUMNS
+        output.write_rows({"jobs": rows}, rows, options.output, columns)
+    output.warn(*queues.own.warnings())
+    return 0
+
+
+def _summaries(queue: AnyQueue, options: argparse.Namespace) -> list[Answer]:
+    answer = queue.ask(ListJobs(limit=MAX_TASKS if options.all or options.output == "name" else _SHOWN_JOBS))
+    if hidden := answer["total"] - len(answer["jobs"]):
+        output.warn(f"{hidden} more jobs are not shown; add --all")
+    return [row | {"id": row["id"] + queue.suffix} for row in answer["jobs"]]
+
+
+def counts_text(summary: TableRow) -> str:
+    """Returns the state of a job, or the counts of an array: `57 done, 1 failed, 42 waiting`."""
+    counts = summary["counts"]
+    return ", ".join(
+        f"{counts[state]} {state}" if summary["is_array"] else state for state in _ORDER if state in counts
+    )
+
+
+def reason_text(summary: TableRow) -> str:
+    """Returns the reason of the task that says most about a job, with its id unless it only waits."""
+    shown = summary["shown"]
+    is_named = summary["is_array"] and shown["state"] != "waiting"
+    return (f"{shown['id']}: " * is_named + shown["reason"]) if shown["reason"] else ""
+
+
+def _clock(seconds: float | None) -> str:
+    return "-" if seconds is None else clock_text(seconds)
+
+
+def _peak(peak: int | None, claimed: int | None) -> str:
+    return output.amount(peak) + (f" of {output.amount(claimed)}" if claimed else "")
+
+
+def _of_single(row: TableRow, field: str) -> object:
+    return None if row["is_array"] else row["shown"][field]
+
+
+_JOB_COLUMNS: Sequence[Column] = (
+    ("ID", lambda row: row["id"]),
+    ("NAME", lambda row: row["shown"]["name"]),
+    ("STATE", counts_text),
+    ("NODE", lambda row: _of_single(row, "node") or "-"),
+    ("TIME", lambda row: "-" if row["is_array"] else _clock(row["shown"]["run_s"])),
+    ("AGE", lambda row: output.age(max(0, int((time.time() - row["shown"]["submitted_at"]) * 1000)))),
+    ("REASON", reason_text),
+)
+
+
+def _task_columns(rows: Sequence[Answer], *, wide: bool) -> Iterator[Column]:
+    yield "ID", lambda row: row["id"]
+    yield "STATE", lambda row: row["state"]
+    yield "NODE", lambda row: row["node"] or "-"
+    yield "EXIT", lambda row: "-" if row["exit_code"] is None else row["exit_code"]
+    yield "ATTEMPT", lambda row: row["attempt"] or "-"
+    yield "TIME", lambda row: _clock(row["run_s"])
+    yield "MEMORY", lambda row: _peak(row["peak_memory_mb"], row["memory_mb"])
+    if any(row["peak_gpu_memory_mb"] for row in rows):
+        yield "GPU-MEMORY", lambda row: _peak(row["peak_gpu_memory_mb"], row["gpu_memory_mb"])
+    if any(row["line"] for row in rows):
+        yield "LINE", lambda row: row["line"] or ""
+    if wide:
+        yield "LOG", lambda row: row["log"] or "-"
+    yield "REASON", lambda row: row["reason"] or ""
+
+
+def _run_queue(options: argparse.Namespace) -> int:
+    """A job command names the node, and reads the outcome of the start. The unit does neither."""
+    from ....jobs.queue.server import serve
+
+    if not options.run_queue:
+        own = _own_queue_when_the_agent_is_up(options)
+        with contextlib.suppress(StateInUse):
+            if own.exists:
+                serve(own.agent_socket, own.node_id, lambda: None)
+        return 0
+
+    def listening() -> None:
+        events.send(1, QueueAnswer())
+        os.dup2(2, 1)
+
+    try:
+        serve(client_path(options.socket), options.run_queue, listening)
+    except ShoalError as error:
+        events.send(1, QueueAnswer(error=error.to_wire()))
+        return error.exit_code
+    return 0
+
+
+def _own_queue_when_the_agent_is_up(options: argparse.Namespace) -> OwnQueue:
+    while True:
+        with contextlib.suppress(Unreachable):
+            return queues_of(options).own
+        time.sleep(1.0)

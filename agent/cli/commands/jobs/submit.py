@@ -1,0 +1,86 @@
+"""The command `submit`: puts a job into the user's queue, and prints its id."""
+
+from __future__ import annotations
+
+import argparse
+import os
+import sys
+from collections.abc import Sequence
+
+from ....client.claim import NotReserved
+from ....errors import UsageError
+from ....jobs.agent_client import JobClient
+from ....jobs.queue.batch import LINES_BYTES, Batch
+from ....jobs.queue.client import JobQueues
+from ....jobs.submitting import AGENT_SECONDS, enqueue, log_in, tasks_of
+from ... import output
+from ...command import Subcommand, read_input, text_of
+from ...parser import between, flag, option, positive
+from ..resources.reserving import explained, report_refusal
+from .options import JOB_OPTIONS, parse_job, spec_of
+
+_ARGUMENTS = (
+    *JOB_OPTIONS,
+    option(
+        "--array RANGE", "one task for each index, such as 0-99,200; {} in the command and SHOAL_TASK are the index"
+    ),
+    option("--each-line FILE", "one task for each line of the file, or of standard input for -; {} is the line"),
+    option("--max-running N", "let at most N tasks of the array run at a time [default: no limit]", type=positive),
+    option(
+        "--retries N",
+        "run a task again up to N times after it failed, timed out or was lost [default: 0]",
+        type=between(0, 1000),
+    ),
+    option("--after JOB", "start only when this job is done; repeatable, or with commas", action="append"),
+    option(
+        "--log PATTERN",
+        "file for the output, with {job}, {task}, {name}, {node}, {rank}, {attempt} [default: in ~/.local/state]",
+    ),
+    option("--error-log PATTERN", "file for the errors [default: the same as for the output]"),
+    flag("--wait", "does nothing, because a submitted job always waits in line; see shoal wait --job"),
+)
+
+
+class _Submit(Subcommand):
+    def main(self, name: str, words: Sequence[str]) -> int:
+        return _submit(parse_job(self.parser(name), words))
+
+
+def _submit(options: argparse.Namespace) -> int:
+    agent = JobClient(options.socket or None, AGENT_SECONDS)
+    batch = Batch(
+        spec=spec_of(agent, options),
+        max_running=options.max_running or 0,
+        retries=options.retries or 0,
+        after=[each for ids in options.after or () for each in ids.split(",")],
+        log=os.fsencode(os.path.expanduser(options.log or "")),  # noqa: PTH111 - pathlib is slow to import
+        error_log=os.fsencode(os.path.expanduser(options.error_log or "")),  # noqa: PTH111
+    )
+    lines = None if options.each_line is None else _lines(options.each_line)
+    tasks = tasks_of(
+        batch, options.array, lines, "standard input" if options.each_line == "-" else f"{options.each_line}"
+    )
+    queues = JobQueues(agent)
+    try:
+        with explained(agent, batch.spec.request, "shoal submit"):
+            job = enqueue(agent, queues, batch, tasks)
+    except NotReserved as refusal:
+        return report_refusal(refusal.answer, options)
+    output.write_outcome(options.output, {"id": str(job), "tasks": len(tasks or [0])}, str(job))
+    sys.stdout.flush()
+    output.warn(*log_in(agent, queues.own, batch.spec.request))
+    return 0
+
+
+def _lines(path: str) -> list[str]:
+    limit = 2 * LINES_BYTES  # UTF-16 has two bytes for most characters
+    if path == "-":
+        return read_input(limit).split("\n")
+    try:
+        with open(path, "rb") as file:  # noqa: PTH123
+            return text_of(file.read(limit + 1), limit, path).split("\n")
+    except OSError as error:
+        raise UsageError(f"cannot read the lines of {path}: {error.strerror}") from None
+
+
+submit: Subcommand = _Submit(_submit, _ARGUMENTS)

@@ -1,5 +1,0 @@
-"""Moved to `claim`."""
-
-from .claim import new_id
-
-__all__ = ["new_id"]

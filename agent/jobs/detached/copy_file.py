@@ -1,0 +1,120 @@
+"""`CopyFile`: the start and the end of one copy on disk. Its keeper holds the file's lock for as long as it lives.
+
+So any later runner can tell a copy that still runs, one that has ended, one that was killed, and one that never began.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import os
+
+from ...client.frames import FrameReader, encode
+from ...errors import BadFrame, Refused, TryAgain
+from .. import events
+from ..keeper import KeeperSite
+from ..messages import LOST, CopyEnded, CopyStarted, failed
+from .orders import CopyNews
+from .places import sync_directory, try_lock
+
+TYPE_CHECKING = False
+if TYPE_CHECKING:
+    from .orders import PrepareCopy
+
+# The size of the file. It is written in full before the start and then overwritten, so a full disk loses no result.
+_FILE_BYTES = 8192
+SUFFIXES = (".copy", ".script")
+
+
+class CopyFile(KeeperSite):
+    """A new file, locked. The parent of the keeper must `close` it after the fork. Raises OSError."""
+
+    is_detached: bool = True
+
+    def __init__(self, folder: str, order: PrepareCopy) -> None:
+        self._folder, self._order, self._path = folder, order, os.path.join(folder, order.key)
+        self.news: CopyNews = CopyNews(key=order.key, log=os.path.join(os.fsencode(folder), order.log))
+        self.script: bytes = os.fsencode(self._path + SUFFIXES[1])
+        if order.script:
+            with open(self.script, "xb", opener=lambda path, flags: os.open(path, flags, 0o700)) as script:
+                script.write(order.script)
+        self._descriptor = os.open(self._path + SUFFIXES[0], os.O_RDWR | os.O_CREAT | os.O_EXCL, 0o600)
+        try:
+            try_lock(self._descriptor)
+            self._write()
+        except OSError:
+            self.close()
+            raise
+
+    def close(self) -> None:
+        os.close(self._descriptor)
+
+    def _write(self) -> None:
+        os.lseek(self._descriptor, 0, os.SEEK_SET)
+        events.write(self._descriptor, encode(self.news.to_map(), 2 * _FILE_BYTES).ljust(_FILE_BYTES, b"\0"))
+
+    def arrange(self) -> tuple[int, bool]:
+        os.setsid()
+        os.dup2(os.open(os.devnull, os.O_RDONLY), 0)
+        os.dup2(self._open_log(self.news.log), 1)
+        os.dup2(self._open_log(self._order.error_log) if self._order.error_log else 1, 2)
+        return os.getpgrp(), False
+
+    def _open_log(self, path: bytes) -> int:
+        try:
+            os.makedirs(os.path.dirname(path), exist_ok=True)
+            return os.open(path, os.O_WRONLY | os.O_CREAT | os.O_APPEND | os.O_NOCTTY, 0o666)
+        except OSError as error:
+            what = f"the log {os.fsdecode(path)} cannot be written on {self._order.launch.node}: {error.strerror}"
+            raise (TryAgain if TryAgain("").because_of(error).is_temporary else Refused)(what) from None
+
+    def record(self, news: CopyStarted | CopyEnded) -> None:
+        if isinstance(news, CopyEnded):
+            self.news = self.news.but(ended=news)
+            self._write()
+            return
+        self.news = self.news.but(started=news, pid=os.getpid())
+        self._write()
+        self.sync()
+        sync_directory(self._folder)
+        with contextlib.suppress(OSError):
+            events.write(2, self._order.heading.encode())
+
+    def sync(self) -> None:
+        os.fsync(self._descriptor)
+
+
+def read_copy(folder: str, key: str) -> CopyNews:
+    """Returns what a copy's file says. It has an end as soon as no keeper is left. Raises OSError."""
+    try:
+        descriptor = os.open(os.path.join(folder, key + SUFFIXES[0]), os.O_RDWR)
+    except FileNotFoundError:
+        return _without_keeper(CopyNews(key=key))
+    try:
+        is_over = try_lock(descriptor)
+        reader = FrameReader(2 * _FILE_BYTES)
+        reader.feed(data := os.read(descriptor, 2 * _FILE_BYTES))
+    finally:
+        os.close(descriptor)
+    news = CopyNews(key=key)
+    try:
+        news = CopyNews.of(reader.next_message() or {})
+    except BadFrame:
+        if is_over and data.strip(b"\0"):  # damaged, so it may have begun
+            news = news.but(started=CopyStarted(at=0.0))
+    return _without_keeper(news) if is_over else news.but(ended=None)
+
+
+def remove_copy(folder: str, key: str) -> None:
+    for suffix in SUFFIXES:
+        with contextlib.suppress(OSError):
+            os.unlink(os.path.join(folder, key + suffix))
+
+
+def _without_keeper(news: CopyNews) -> CopyNews:
+    """Gives a copy whose keeper is gone its end."""
+    if news.ended is not None:
+        return news
+    if news.started is None:
+        return news.but(ended=CopyEnded(code=0))
+    lost = TryAgain("its node was restarted, or the process that held its claim was killed")
+    return news.but(ended=failed(lost).but(cause=LOST))

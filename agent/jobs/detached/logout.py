@@ -1,0 +1,52 @@
+"""Lets a process outlive the login that starts it, also where systemd ends a user's processes at logout.
+
+logind.conf(5): with KillUserProcesses, a session's scope ends with the session. The user's own systemd ends with the
+last session, unless the user lingers.
+"""
+
+from __future__ import annotations
+
+import os
+import pwd
+import re
+import shutil
+import subprocess
+
+_ASK_LOGIND = (
+    "busctl", "--timeout=2", "get-property", "org.freedesktop.login1", "/org/freedesktop/login1",
+    "org.freedesktop.login1.Manager", "KillUserProcesses",
+)  # fmt: skip
+_OWN_SCOPE = ("systemd-run", "--user", "--scope", "--quiet", "--collect")
+_ADVICE = "systemd ends your processes at logout; to keep them, run: loginctl enable-linger"
+
+
+def way_to_outlive() -> tuple[list[str], str]:
+    """Returns the words to put before a command so that it survives the logout, and a warning if it will not."""
+    try:
+        with open("/proc/self/cgroup", encoding="utf-8", errors="replace") as file:
+            cgroups = file.read()
+    except OSError:
+        return [], ""
+    is_doomed = bool(re.search(r"/session-\w+\.scope", cgroups)) and _says(*_ASK_LOGIND) == b"b true\n"
+    if not is_doomed and "/user@" not in cgroups:
+        return [], ""
+    if not _lingers():
+        return [], _ADVICE
+    if _says(*_OWN_SCOPE, "true") is None:
+        return [], "systemd ends your processes at logout, and systemd-run --user does not work" if is_doomed else ""
+    return [*_OWN_SCOPE], ""
+
+
+def _lingers() -> bool:
+    try:
+        return os.path.exists(f"/var/lib/systemd/linger/{pwd.getpwuid(os.getuid()).pw_name}")
+    except KeyError:
+        return False
+
+
+def _says(*words: str) -> bytes | None:
+    """Returns the output of a program; None if it is missing or fails."""
+    if shutil.which(words[0]) is None:
+        return None
+    done = subprocess.run(words, stdin=subprocess.DEVNULL, capture_output=True, check=False)  # noqa: S603 - constants
+    return None if done.returncode else done.stdout

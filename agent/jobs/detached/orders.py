@@ -1,0 +1,115 @@
+"""The messages between a queue and its runner on one node. A `key` names one copy of one attempt of a task."""
+
+from __future__ import annotations
+
+import os
+import stat
+
+from ..job import JobTerms, Launch
+from ..messages import CopyEnded, CopyReady, CopyStarted
+from ..values import JobMessage
+
+TYPE_CHECKING = False
+if TYPE_CHECKING:
+    from ..job import Variables
+
+_LOG_PART_BYTES = 1 << 20
+
+
+class OpenRunner(JobMessage, kind="open"):
+    """The first message. The runner checks that `socket` belongs to the agent of `node_id`."""
+
+    queue_id: str
+    node_id: str
+    socket: str
+
+
+class RunnerOpened(JobMessage, kind="opened"):
+    """The answer to `OpenRunner`. With a `problem`, the runner ends. `is_elsewhere`: it is on another machine."""
+
+    problem: str = ""
+    is_elsewhere: bool = False
+    warning: str = ""
+
+
+class PrepareCopy(JobMessage, kind="prepare"):
+    """Forks a keeper, which adopts the claim and waits for `StartKeeper`. A relative log is in the runner's folder.
+
+    `is_local`: `variables` are of this machine. `script` is saved as a file, whose path replaces an argument.
+    """
+
+    key: str
+    launch: Launch
+    terms: JobTerms
+    variables: Variables
+    is_local: bool
+    log: bytes
+    error_log: bytes = b""
+    heading: str = ""
+    script: bytes = b""
+    script_at: int = 0
+
+
+class StartKeeper(JobMessage, kind="start-copy"):
+    """Starts a prepared copy."""
+
+    key: str
+    master_port: int = 0
+
+
+class EndKeeper(JobMessage, kind="end-copy"):
+    """Cancels a copy."""
+
+    key: str
+
+
+class FollowCopy(JobMessage, kind="follow"):
+    """Asks for the news of a copy that an earlier runner may have started, now and until it has ended."""
+
+    key: str
+
+
+class ForgetCopy(JobMessage, kind="forget"):
+    """The queue has stored the end of this copy."""
+
+    key: str
+
+
+class CopyNews(JobMessage, kind="news"):
+    """All that is known of a copy. It is also the content of the copy's file, where `pid` is the keeper's."""
+
+    key: str
+    log: bytes = b""
+    pid: int = 0
+    ready: CopyReady | None = None
+    started: CopyStarted | None = None
+    ended: CopyEnded | None = None
+
+
+class ReadLog(JobMessage, kind="read-log"):
+    """Asks for the next part of a log."""
+
+    path: bytes
+    offset: int
+
+
+class LogPart(JobMessage, kind="log-part"):
+    """The answer to `ReadLog`. Without `data` and `problem`, the log ends at `offset`."""
+
+    path: bytes
+    offset: int
+    data: bytes = b""
+    problem: str = ""
+
+
+def log_part(order: ReadLog) -> LogPart:
+    """Reads the part of a log on this machine."""
+    part = LogPart(path=order.path, offset=order.offset)
+    try:
+        if not stat.S_ISREG(os.stat(order.path).st_mode):  # /dev/null, or a pipe whose reader would wait
+            return part
+        with open(order.path, "rb") as log:
+            log.seek(order.offset)
+            return part.but(data=log.read(_LOG_PART_BYTES))
+    except OSError as error:
+        return part.but(problem=f"{os.fsdecode(order.path)}: {error.strerror}")

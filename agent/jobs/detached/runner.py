@@ -1,0 +1,239 @@
+"""The runner: forks the keepers of one queue on this node, and reports on them over its standard input and output.
+
+It ends with its link. The keepers go on, and the next runner finds them by their files. It has no threads, because it
+forks.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import fcntl
+import os
+import re
+import select
+import signal
+import time
+
+from ... import forks
+from ...client.client import Client
+from ...client.frames import REPLY_BYTES, FrameReader
+from ...errors import BadFrame, ShoalError, TryAgain, Unreachable
+from .. import RUNNER_FLAG, events, processes
+from ..job import merged
+from ..keeper import CANCEL_SIGNAL, KeeperProcess
+from ..messages import CANCELLED, CopyEnded, CopyReady, CopyStarted, EndCopy, LinkAlive, LinkPing, StartCopy, failed
+from ..ssh import GREETING, own_command
+from . import logout, places
+from .copy_file import SUFFIXES, CopyFile, read_copy, remove_copy
+from .orders import (
+    CopyNews,
+    EndKeeper,
+    FollowCopy,
+    ForgetCopy,
+    OpenRunner,
+    PrepareCopy,
+    ReadLog,
+    RunnerOpened,
+    StartKeeper,
+    log_part,
+)
+
+TYPE_CHECKING = False
+if TYPE_CHECKING:
+    from ..values import JobMessage
+
+# Seconds between two looks at the files of keepers that an earlier runner has forked.
+_POLL_SECONDS = 0.2
+# Seconds of silence after which a runner without work ends. Its queue sends a ping every few seconds.
+_IDLE_SECONDS = 60.0
+# Marks a runner that has started itself again in a scope of the user's systemd.
+_IN_SCOPE = "SHOAL_IN_SCOPE"
+
+
+def serve() -> int:
+    """Serves the queue at the other end of standard input and output. Returns when the link has ended."""
+    prefix, warning = ([], "") if os.environ.pop(_IN_SCOPE, "") else logout.way_to_outlive()
+    if prefix:
+        os.execvpe(prefix[0], [*prefix, *own_command("exec", RUNNER_FLAG)], {**os.environ, _IN_SCOPE: "1"})  # noqa: S606
+    if (order := greet()) is None:
+        return 0
+    try:
+        runner = _RunnerLoop(_take_folder(order))
+    except (ShoalError, OSError) as error:
+        events.send(1, RunnerOpened(problem=str(error)))
+        return 0
+    events.send(1, RunnerOpened(warning=warning))
+    runner.run()
+    return 0
+
+
+def greet() -> OpenRunner | None:
+    """Returns the first message of a link. Returns None, after saying why, if this is not the node that it means."""
+    with contextlib.suppress(PermissionError):
+        os.setsid()
+    os.chdir("/")
+    for name in events.PASSED_ON:  # nohup, or a shell's `&`, must not reach the jobs
+        signal.signal(signal.Signals[name], signal.SIG_DFL)
+    events.write(1, GREETING)
+    if not isinstance(order := next(events.messages(0), None), OpenRunner):
+        return None
+    try:
+        with Client(order.socket) as agent:
+            if agent.hello()["node_id"] == order.node_id:
+                return order
+        events.send(1, RunnerOpened(problem="ssh leads to another machine", is_elsewhere=True))
+    except ShoalError as error:  # the agent has just answered the queue, so a missing socket means another machine too
+        events.send(1, RunnerOpened(problem=error.message, is_elsewhere=isinstance(error, Unreachable)))
+    return None
+
+
+def _take_folder(order: OpenRunner) -> str:
+    """Returns the queue's folder on this node, after the end of its last runner.
+
+    That one may have lost its link without knowing, and could still act on old orders.
+    """
+    folder = os.path.join(places.node_directory(order.node_id), _file_name(order.queue_id))
+    places.make_private(folder)
+    lock = forks.guard(os.open(os.path.join(folder, "runner.lock"), os.O_RDWR | os.O_CREAT, 0o600))
+    if not places.try_lock(lock):
+        time.sleep(_POLL_SECONDS)  # it may be ending, or about to write its pid
+        if not places.try_lock(lock) and (pid := os.read(lock, 32).strip()).isdigit():
+            processes.kill(int(pid), signal.SIGKILL)
+        fcntl.flock(lock, fcntl.LOCK_EX)
+    with contextlib.suppress(OSError):  # results must be delivered from a full disk too
+        os.ftruncate(lock, 0)
+        os.pwrite(lock, b"%d" % os.getpid(), 0)
+    _remove_old(folder)
+    return folder
+
+
+def _remove_old(folder: str) -> None:
+    """Removes old logs, and the files of copies that the queue has never asked for. A silent job keeps its log."""
+    oldest = time.time() - places.KEPT_SECONDS
+    with contextlib.suppress(OSError):
+        entries = list(os.scandir(folder))
+        keys = [entry.name.removesuffix(SUFFIXES[0]) for entry in entries if entry.name.endswith(SUFFIXES[0])]
+        running = [news for key in keys if (news := read_copy(folder, key)).ended is None]
+        used = {os.fsdecode(news.log) for news in running}
+        used |= {os.path.join(folder, news.key + suffix) for news in running for suffix in SUFFIXES}
+        for entry in entries:
+            if entry.name.endswith((".log", ".script")) and entry.path not in used and entry.stat().st_mtime < oldest:
+                os.unlink(entry.path)
+
+
+def _file_name(text: str) -> str:
+    if not re.fullmatch(r"\w[\w.]*", text):
+        raise BadFrame(f"{text!r} cannot be the name of a file")
+    return text
+
+
+class _Child:
+    """A keeper of this runner, and what it has reported."""
+
+    def __init__(self, keeper: KeeperProcess, news: CopyNews) -> None:
+        self.keeper, self.news, self.reader = keeper, news, FrameReader(REPLY_BYTES)
+
+
+class _RunnerLoop:
+    def __init__(self, folder: str) -> None:
+        self._folder = folder
+        self._children: dict[str, _Child] = {}
+        self._followed: dict[str, CopyNews | None] = {}
+        """The copies of earlier runners, with what was last reported."""
+        self._to_cancel: set[str] = set()
+        processes.adopt_orphans()
+
+    def run(self) -> None:
+        orders, heard = FrameReader(REPLY_BYTES), time.monotonic()
+        while self._children or self._followed or time.monotonic() < heard + _IDLE_SECONDS:
+            children = {child.keeper.reports: child for child in self._children.values()}
+            poll = select.poll()
+            for descriptor in (0, *children):
+                poll.register(descriptor, select.POLLIN)
+            readable = [pair[0] for pair in poll.poll(1000 * (_POLL_SECONDS if self._followed else _IDLE_SECONDS))]
+            for child in filter(None, map(children.get, readable)):
+                self._hear(child)
+            if 0 in readable:
+                if not (data := _read(0)):
+                    return
+                heard = time.monotonic()
+                orders.feed(data)
+                for order in events.complete(orders):
+                    self._obey(order)
+            for key in list(self._followed):
+                self._look(key)
+
+    def _obey(self, order: JobMessage) -> None:
+        match order:
+            case LinkPing():
+                events.send(1, LinkAlive())
+            case PrepareCopy():
+                self._prepare(order)
+            case StartKeeper(key=key) if key in self._children:
+                self._children[key].keeper.send(StartCopy(measure=True, master_port=order.master_port))
+            case EndKeeper(key=key) if key in self._children:
+                self._children[key].keeper.send(EndCopy(cause=CANCELLED))
+            case EndKeeper(key=key) if key in self._followed:
+                self._to_cancel.add(key)
+            case FollowCopy(key=key) if key in self._children:
+                events.send(1, self._children[key].news)
+            case FollowCopy(key=key):
+                self._followed[_file_name(key)] = None
+            case ForgetCopy(key=key):
+                remove_copy(self._folder, _file_name(key))
+            case ReadLog():
+                events.send(1, log_part(order))
+            case _:
+                pass
+
+    def _prepare(self, order: PrepareCopy) -> None:
+        launch, key = order.launch, _file_name(order.key)
+        inherited = order.variables if order.is_local else merged(os.environb, order.variables)
+        try:
+            with contextlib.closing(CopyFile(self._folder, order)) as file:
+                if order.script:
+                    arguments = [*launch.arguments]
+                    arguments[order.script_at] = file.script
+                    launch = launch.but(arguments=arguments)
+                self._children[key] = _Child(KeeperProcess(launch, order.terms, inherited, file), file.news)
+        except OSError as error:
+            problem = TryAgain(f"cannot start a job on {launch.node}: {self._folder}: {error.strerror}")
+            events.send(1, CopyNews(key=key, ended=failed(problem, skip=True)))
+
+    def _hear(self, child: _Child) -> None:
+        if data := _read(child.keeper.reports):
+            child.reader.feed(data)
+            for report in events.complete(child.reader):
+                field = {CopyReady: "ready", CopyStarted: "started", CopyEnded: "ended"}.get(type(report))  # pyright: ignore[reportArgumentType]
+                if field is not None:
+                    child.news = child.news.but(**{field: report})
+                    events.send(1, child.news)
+            return
+        del self._children[child.news.key]
+        events.close(child.keeper.reports)
+        child.keeper.close()
+        if child.news.ended is None:
+            processes.kill_orphans({other.keeper.pid for other in self._children.values()})
+            self._followed[child.news.key] = None
+
+    def _look(self, key: str) -> None:
+        try:
+            news = read_copy(self._folder, key)
+        except OSError:  # a file server may be away; a guess could start the job twice
+            return
+        if news != self._followed[key]:
+            self._followed[key] = news
+            events.send(1, news)
+        if news.ended is not None:
+            del self._followed[key]
+            self._to_cancel.discard(key)
+        elif key in self._to_cancel and news.pid:
+            self._to_cancel.remove(key)
+            processes.kill(news.pid, CANCEL_SIGNAL)
+
+
+def _read(descriptor: int) -> bytes:
+    try:
+        return events.read(descriptor)
+    except OSError:
+        return b""

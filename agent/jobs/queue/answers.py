@@ -1,0 +1,152 @@
+"""`QueueAnswers`: serves the requests of `calls`. One that must wait answers None, and is asked again at each turn."""
+
+from __future__ import annotations
+
+import math
+import time
+
+from ...errors import UnknownCall, Unreachable
+from ..detached.orders import ReadLog
+from .batch import JobId
+from .calls import AwaitJob, CancelJobs, FetchLog, ListJobs, ListTasks, OpenLinks, RetryJob, SubmitBatch
+from .reports import JobReports
+from .store import kind_of
+
+TYPE_CHECKING = False
+if TYPE_CHECKING:
+    from collections.abc import Callable
+    from typing import Any
+
+    from ..detached.orders import LogPart
+    from ..values import JobMessage
+    from .attempt import TaskAttempt
+    from .dispatch import Dispatcher
+    from .links import RunnerLinks
+    from .store import JobStore
+
+_PAGE_TASKS = 1000
+# Seconds for which a new queue delays a listing, so that it shows what has happened meanwhile.
+_CATCH_UP_SECONDS = 5.0
+# Limits in seconds for which `submit` waits for further logins after one has succeeded, and for any.
+_MORE_LOGINS_SECONDS, _LOGIN_SECONDS = 3.0, 15.0
+# Seconds after a failed login from which a user's command is a reason to try again.
+_RELOGIN_SECONDS = 5.0
+_LOG_SECONDS = 45.0
+
+
+class OpenRequest:
+    """A request until its answer. `reply` hands that to the client's thread."""
+
+    def __init__(self, request: JobMessage, reply: Callable[[JobMessage], None]) -> None:
+        self.request: JobMessage = request
+        self.reply: Callable[[JobMessage], None] = reply
+        self.began: float = time.monotonic()
+        self.awaited: list[str] | None = None
+        """The nodes that it waits for, once it has asked them."""
+        self.log_part: LogPart | None = None
+
+    @property
+    def due(self) -> float:
+        """The time by which it must be tried again, apart from the queue's ticks."""
+        seconds = self.request.seconds if isinstance(self.request, AwaitJob) else 0.0
+        return self.began + seconds if self.age < seconds else math.inf
+
+    @property
+    def changes_jobs(self) -> bool:
+        return isinstance(self.request, SubmitBatch | CancelJobs | RetryJob)
+
+    @property
+    def age(self) -> float:
+        return time.monotonic() - self.began
+
+
+class QueueAnswers:
+    """`cancel_claims` ends an attempt through the agents, whose gossip may reach a node that ssh does not."""
+
+    def __init__(
+        self, store: JobStore, dispatcher: Dispatcher, links: RunnerLinks, cancel_claims: Callable[[TaskAttempt], None]
+    ) -> None:
+        self._store, self._dispatcher, self._links, self._cancel_claims = store, dispatcher, links, cancel_claims
+        self._catch_up_until = time.monotonic() + _CATCH_UP_SECONDS
+
+    def answer(self, call: OpenRequest) -> dict[str, Any] | None:
+        """Returns the result; None if it is not there yet. Raises ShoalError."""
+        request = call.request
+        match request:
+            case SubmitBatch():
+                job = self._store.add(request.batch, request.tasks, request.token, time.time())
+                self._dispatcher.start_afresh(kind_of(request.batch))
+                return {"id": job}
+            case OpenLinks():
+                return self._open_links(call, request)
+            case FetchLog():
+                return self._fetch_log(call, request)
+            case _ if time.monotonic() < self._catch_up_until and self._dispatcher.is_catching_up:
+                return None
+            case CancelJobs():
+                return self._cancel(request)
+            case RetryJob(target=target):
+                count = self._store.retry(target, time.time())
+                self._dispatcher.start_afresh(self._store.job(target)["kind"])
+                return {"tasks": count, "request": self._store.batch(target.job).spec.request}
+            case _:
+                return self._list(call, JobReports(self._store, self._dispatcher, time.time()))
+
+    def _list(self, call: OpenRequest, reports: JobReports) -> dict[str, Any] | None:
+        match request := call.request:
+            case ListJobs():
+                rows, total = self._store.jobs(request.limit)
+                return {"jobs": [reports.summary(JobId(job=row["id"])) for row in rows], "total": total}
+            case AwaitJob():
+                is_due = call.age >= request.seconds or self._store.is_over(request.target)
+                return reports.summary(request.target) if is_due else None
+            case ListTasks():
+                if request.target is not None:
+                    self._store.job(request.target)
+                rows = self._store.tasks(request.target, _PAGE_TASKS, request.after)
+                following = [rows[-1]["job"], rows[-1]["number"]] if len(rows) == _PAGE_TASKS else None
+                return {"tasks": [reports.task(row) for row in rows], "next": following}
+            case _:
+                raise UnknownCall("your queue is of an earlier release", hint="it ends a minute after its last job")
+
+    def _cancel(self, request: CancelJobs) -> dict[str, Any]:
+        if request.target is not None:
+            self._store.job(request.target)
+        targets = (
+            [request.target] if request.target else [JobId(job=job) for job in self._store.unfinished(request.name)]
+        )
+        cancelled: dict[str, int] = {}
+        for target in reversed(targets):  # a job that waits for another is cancelled by its user, not by that one
+            cancelled[str(target)], unknown = self._dispatcher.cancel(target)
+            for attempt in unknown:
+                self._cancel_claims(attempt)
+        return {"cancelled": dict(reversed(cancelled.items()))}
+
+    def _open_links(self, call: OpenRequest, request: OpenLinks) -> dict[str, Any] | None:
+        links = self._links
+        if call.awaited is None:
+            is_any_up = any(map(links.is_up, request.nodes))
+            call.awaited = [node_id for node_id in request.nodes if not (is_any_up and links.problem(node_id))]
+            for node_id, name in request.nodes.items():
+                links.want(node_id, name, patience=_RELOGIN_SECONDS)
+        up = [node_id for node_id in request.nodes if links.is_up(node_id)]
+        if any(map(links.is_opening, call.awaited)) and call.age < (_MORE_LOGINS_SECONDS if up else _LOGIN_SECONDS):
+            return None
+        problems = [problem for node_id in request.nodes if (problem := links.problem(node_id))]
+        return {"open": len(up), "problems": problems, "warnings": [*filter(None, map(links.warning, up))]}
+
+    def _fetch_log(self, call: OpenRequest, request: FetchLog) -> dict[str, Any] | None:
+        links, node_id = self._links, request.node_id
+        if call.log_part is not None:
+            return {"data": call.log_part.data, "problem": call.log_part.problem}
+        if call.awaited is None:
+            call.awaited = []
+            links.want(node_id, request.node, patience=0.0)
+        if not links.is_up(node_id):
+            call.awaited = []
+        elif not call.awaited:
+            call.awaited = [node_id]
+            links.send(node_id, ReadLog(path=request.path, offset=request.offset))
+        if call.age > _LOG_SECONDS or not (links.is_up(node_id) or links.is_opening(node_id)):
+            raise Unreachable(links.problem(node_id) or f"{request.node} does not answer")
+        return None

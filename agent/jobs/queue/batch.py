@@ -1,0 +1,159 @@
+"""`Batch`: a submitted job with all that only a queue needs. Also the ids and the tasks of arrays. No I/O."""
+
+from __future__ import annotations
+
+import os
+import re
+
+from ...errors import BadArgument, UsageError
+from ..job import JobSpec
+from ..values import Plain
+
+TYPE_CHECKING = False
+if TYPE_CHECKING:
+    from collections.abc import Iterable, Mapping, Sequence
+
+# Limit of tasks in an array, and of unfinished ones in a queue.
+MAX_TASKS = 100_000
+# Limit in bytes of all lines of an array. They travel in one message.
+LINES_BYTES = 12 << 20
+_MAX_INDEX = (1 << 53) - 1
+# Linux takes no longer argument or variable (MAX_ARG_STRLEN), less some room for what surrounds the line.
+_LINE_BYTES = 120 << 10
+_ID = re.compile(r"([0-9]{1,15})(?:_([0-9]{1,16}))?(?:@(.+))?")
+_RANGE = re.compile(r"([0-9]{1,16})(?:\s*(?:-|\.\.|\N{EN DASH})\s*([0-9]{1,16})(?::([0-9]{1,16}))?)?")
+_PLACEHOLDER = re.compile(rb"\{\{\}\}|\{\}")
+_LOG_FIELD = re.compile(rb"\{\{|\}\}|\{(\w*)(?::0([1-9]))?\}")
+_LOG_FIELDS = ("job", "task", "name", "node", "rank", "attempt")
+_SHELLS = frozenset({b"sh", b"bash", b"dash", b"zsh", b"ksh", b"ash", b"fish", b"csh", b"tcsh"})
+
+WAITING, STARTING, RUNNING, DONE, FAILED, UNKNOWN = "waiting", "starting", "running", "done", "failed", "unknown"
+
+
+class JobId(Plain):
+    """`17`, `17_3` or `17@alpha`: a job or one of its tasks, in the queue of this node or of `node`."""
+
+    job: int
+    task: int | None = None
+    node: str = ""
+
+    def __str__(self) -> str:
+        return f"{self.job}{'' if self.task is None else f'_{self.task}'}{self.node and '@'}{self.node}"
+
+
+def job_id(text: object) -> JobId:
+    """Reads an id. Raises UsageError."""
+    if (found := _ID.fullmatch(str(text).strip())) is None:
+        raise UsageError(f"{str(text)!r} is no id of a job", hint="ids are 17, 17_3 or 17@NODE; shoal jobs lists them")
+    return JobId(job=int(found[1]), task=int(found[2]) if found[2] else None, node=found[3] or "")
+
+
+class Batch(Plain):
+    """A job for a queue. `log` and `error_log` are patterns; without `error_log`, errors go into the log.
+
+    `after`: ids of jobs that must be done first; `after_any`: that must have ended in any way. `task_variables`:
+    further names of `SHOAL_TASK`. `script`: the content of a file whose path becomes the argument `script_at`.
+    """
+
+    spec: JobSpec
+    is_array: bool = False
+    max_running: int = 0
+    retries: int = 0
+    after: Sequence[str] = ()
+    after_any: Sequence[str] = ()
+    log: bytes = b""
+    error_log: bytes = b""
+    task_variables: Sequence[bytes] = ()
+    script: bytes = b""
+    script_at: int = 0
+
+    def task_spec(self, job: int, number: int, line: bytes | None, attempt: int) -> tuple[JobSpec, dict[bytes, bytes]]:
+        """Returns the job of one attempt of a task, and the variables that say which it is."""
+        spec, named = self.spec, {b"SHOAL_JOB": b"%d" % job, b"SHOAL_ATTEMPT": b"%d" % attempt}
+        if not self.is_array:
+            return spec, named
+        value = b"%d" % number if line is None else line
+        arguments = [
+            _PLACEHOLDER.sub(lambda found: value if found[0] == b"{}" else b"{}", each) for each in spec.arguments
+        ]
+        return spec.but(arguments=arguments), named | dict.fromkeys((b"SHOAL_TASK", *self.task_variables), value)
+
+    def log_path(self, pattern: bytes, fields: Mapping[str, object]) -> bytes:
+        """Returns the absolute path that a pattern stands for. `fields`: the values of `_LOG_FIELDS`."""
+
+        def value(found: re.Match[bytes]) -> bytes:
+            if found[1] is None:
+                return found[0][:1]
+            text = str(fields[found[1].decode() or "task"]).replace("/", "_")
+            return os.fsencode(text.zfill(int(found[2] or 0)))
+
+        return os.path.join(self.spec.directory, _LOG_FIELD.sub(value, pattern))
+
+
+def check_log(pattern: bytes) -> bytes:
+    """Returns the pattern of a log. Raises BadArgument if it has an unknown field."""
+    for found in _LOG_FIELD.finditer(pattern):
+        if found[1] and found[1].decode() not in _LOG_FIELDS:
+            known = ", ".join(f"{{{name}}}" for name in _LOG_FIELDS)
+            raise BadArgument(
+                f"the pattern of the log has {found[0].decode()}", hint=f"it may have {known}", path="log"
+            )
+    if pattern.endswith(b"/"):
+        return pattern + b"{job}_{task}.{rank}.log"
+    return pattern
+
+
+def indices(given: str | Iterable[int]) -> list[int]:
+    """Returns the indices of an array, such as `0-99,200` or `0-99:10`, each once. Raises BadArgument."""
+    found: dict[int, None] = {}
+    for index in _ranges(given) if isinstance(given, str) else given:
+        if not hasattr(index, "__index__") or not 0 <= index <= _MAX_INDEX:
+            hint = "for other values, use each_line"
+            raise BadArgument(f"expected whole numbers from 0 as the array, got {index!r}", hint=hint, path="array")
+        found[int(index)] = None
+        if len(found) > MAX_TASKS:
+            raise BadArgument(f"the array has more than {MAX_TASKS} tasks, which is the limit", path="array")
+    if not found:
+        raise BadArgument("the array has no task", path="array")
+    return list(found)
+
+
+def _ranges(text: str) -> Iterable[int]:
+    for part in text.strip().removeprefix("[").removesuffix("]").rstrip(", ").split(","):
+        found = _RANGE.fullmatch(part.strip())
+        first, last, step = (int(found[1]), int(found[2] or found[1]), int(found[3] or 1)) if found else (1, 0, 0)
+        if last < first or not step:
+            hint = "for a limit on running tasks, use --max-running" if "%" in part else "write 0-99, 1,5,7 or 0-99:10"
+            raise BadArgument(f"{part.strip()!r} is no index of an array, nor a rising range", hint=hint, path="array")
+        yield from range(first, last + 1, step)
+
+
+def checked_lines(lines: Iterable[str], arguments: Sequence[bytes], where: str) -> list[bytes]:
+    """Returns the lines that are not blank. Raises BadArgument, also if a shell would run them as code."""
+    if _is_in_shell_script(arguments):
+        raise BadArgument(
+            "a shell would read {} in its script as code, whatever the line holds",
+            hint='write "$SHOAL_TASK" in its place, inside single quotes: sh -c \'echo "$SHOAL_TASK"\'',
+            path="each_line",
+        )
+    found: list[bytes] = []
+    for number, line in enumerate(lines, 1):
+        if len(data := os.fsencode(line)) > _LINE_BYTES or b"\0" in data:
+            what = "has a NUL character" if b"\0" in data else f"is longer than {_LINE_BYTES} bytes"
+            raise BadArgument(f"line {number} of {where} {what}, which no argument can be", path="each_line")
+        found += [data] * bool(line.strip())
+        if len(found) > MAX_TASKS:
+            raise BadArgument(f"{where} has more than {MAX_TASKS} lines, which is the limit", path="each_line")
+    if not found or sum(map(len, found)) > LINES_BYTES:
+        what = f"more than {LINES_BYTES} bytes, which is the limit" if found else "no line"
+        raise BadArgument(f"{where} has {what}", path="each_line")
+    return found
+
+
+def _is_in_shell_script(arguments: Sequence[bytes]) -> bool:
+    """Returns True if the script of a shell's `-c` has a placeholder. The shell may follow `env` or `nice`."""
+    shell = next((at for at, word in enumerate(arguments) if os.path.basename(word) in _SHELLS), len(arguments))
+    rest = arguments[shell + 1 :]
+    flag = next((at for at, word in enumerate(rest) if re.fullmatch(rb"-[a-zA-Z]*c[a-zA-Z]*", word)), len(rest))
+    script = next((word for word in rest[flag + 1 :] if not word.startswith(b"-")), b"")
+    return b"{}" in _PLACEHOLDER.findall(script)

@@ -1,0 +1,85 @@
+"""What a client asks its queue. A connection carries one `QueueCall` and one `QueueAnswer`.
+
+Each request may be repeated after a lost connection.
+"""
+
+from __future__ import annotations
+
+from ..ssh import SshCaller
+from ..values import JobMessage
+from .batch import Batch, JobId
+
+TYPE_CHECKING = False
+if TYPE_CHECKING:
+    from collections.abc import Mapping, Sequence
+    from typing import Any
+
+
+class QueueCall(JobMessage, kind="call"):
+    """A `request` as a map. The queue opens its next links with the `caller`'s ssh agent."""
+
+    request: Mapping[str, Any]
+    caller: SshCaller | None = None
+
+
+class QueueAnswer(JobMessage, kind="answer"):
+    """The `result` of a request, or an `error` as on the agent's socket."""
+
+    result: Mapping[str, Any] | None = None
+    error: Mapping[str, Any] | None = None
+
+
+class SubmitBatch(JobMessage, kind="submit"):
+    """Stores a job with its indices or lines. Answer: `id`."""
+
+    batch: Batch
+    tasks: Sequence[int] | Sequence[bytes]
+    token: str
+
+
+class OpenLinks(JobMessage, kind="open-links"):
+    """Logs in at nodes, given as names by id. Answer: `problems`, `warnings`, and the number of `open` links."""
+
+    nodes: Mapping[str, str]
+
+
+class ListJobs(JobMessage, kind="jobs"):
+    """Answer: `jobs`, with at most `limit` finished and as many unfinished ones; the `total` of all."""
+
+    limit: int
+
+
+class AwaitJob(JobMessage, kind="job"):
+    """Answer: the summary of a job or task, as soon as it is over, or else after `seconds`."""
+
+    target: JobId
+    seconds: float = 0.0
+
+
+class ListTasks(JobMessage, kind="tasks"):
+    """Answer: `tasks` of one id or of all jobs, and `next`, which is `after` for the next page, or None."""
+
+    target: JobId | None = None
+    after: Sequence[int] = (0, -1)
+
+
+class CancelJobs(JobMessage, kind="cancel"):
+    """Cancels one id, or all unfinished jobs, or those with a `name`. Answer: `cancelled`, the tasks by id."""
+
+    target: JobId | None = None
+    name: str | None = None
+
+
+class RetryJob(JobMessage, kind="retry"):
+    """Answer: the number of `tasks` that wait again, and the `request` of their job."""
+
+    target: JobId
+
+
+class FetchLog(JobMessage, kind="log"):
+    """Answer: the `data` of a log from `offset` on; none at its end."""
+
+    node_id: str
+    node: str
+    path: bytes
+    offset: int

@@ -1,0 +1,197 @@
+"""The clients of a queue: of this node's, which is started on demand, and of another node's, through ssh."""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import socket
+import subprocess
+import time
+from abc import ABC, abstractmethod
+
+from ...errors import Refused, StateInUse, Unreachable, from_wire
+from .. import BRIDGE_FLAG, QUEUE_FLAG, events
+from ..detached import logout, places
+from ..detached.orders import ReadLog, log_part
+from ..ssh import SshCaller, own_command
+from .calls import FetchLog, ListTasks, QueueAnswer, QueueCall
+from .files import LOG, STORE, other_stores, socket_address
+
+TYPE_CHECKING = False
+if TYPE_CHECKING:
+    from collections.abc import Iterator, Mapping
+    from typing import Any
+
+    from ...client.client import Client
+    from ..values import JobMessage
+    from .batch import JobId
+
+# Limit in seconds to reach a queue. One that is ending holds its lock for a moment, and a new one checks its store.
+_START_SECONDS = 30.0
+_PAUSE_SECONDS = 0.05
+# Limit in seconds for an answer, beyond what a request itself waits.
+_ANSWER_SECONDS = 120.0
+# Limit of queues that one request may see die.
+_MAX_CRASHES = 5
+
+
+class AnyQueue(ABC):
+    """A queue. `suffix`: what its ids end with for this caller."""
+
+    suffix: str = ""
+
+    @property
+    def exists(self) -> bool:
+        """False if the user has never submitted here, so that a listing need not start a queue."""
+        return True
+
+    def warnings(self) -> list[str]:
+        return []
+
+    def ask(self, request: JobMessage) -> Mapping[str, Any]:
+        """Returns the result of a request of `calls`. Raises ShoalError."""
+        answer = self.exchange(request.to_map())
+        if answer.error is not None:
+            raise from_wire(answer.error)
+        return answer.result or {}
+
+    @abstractmethod
+    def exchange(self, request: Mapping[str, Any]) -> QueueAnswer: ...
+
+    def tasks(self, target: JobId | None) -> Iterator[dict[str, Any]]:
+        """Yields the tasks of an id, or all, with their paths and lines as text."""
+        request = ListTasks(target=target)
+        while True:
+            page = self.ask(request)
+            yield from map(self._readable, page["tasks"])
+            if page["next"] is None:
+                return
+            request = request.but(after=page["next"])
+
+    def read_log(self, log: Mapping[str, str], offset: int = 0) -> Iterator[bytes]:
+        """Yields the rest of one of a task's `logs`. If its node is away, a shared file system may have it."""
+        request = FetchLog(node_id=log["node_id"], node=log["node"], path=os.fsencode(log["path"]), offset=offset)
+        while True:
+            try:
+                part = self.ask(request)
+            except Unreachable:
+                if (part := log_part(ReadLog(path=request.path, offset=request.offset)).to_map())["problem"]:
+                    raise
+            if part["problem"]:
+                raise Refused(f"{part['problem']} on {log['node']}")
+            if not part["data"]:
+                return
+            yield part["data"]
+            request = request.but(offset=request.offset + len(part["data"]))
+
+    def _readable(self, task: Mapping[str, Any]) -> dict[str, Any]:
+        texts = {name: task[name] and os.fsdecode(task[name]) for name in ("line", "log")}
+        logs = [{**log, "path": os.fsdecode(log["path"])} for log in task["logs"]]
+        return {**task, **texts, "logs": logs, "id": task["id"] + self.suffix}
+
+
+class OwnQueue(AnyQueue):
+    """This user's queue at the node of an agent."""
+
+    def __init__(self, agent_socket: str, node_id: str) -> None:
+        self.agent_socket: str = os.path.abspath(agent_socket)
+        self.node_id: str = node_id
+        self._directory = places.node_directory(node_id)
+
+    @property
+    def exists(self) -> bool:
+        return os.path.exists(os.path.join(self._directory, STORE))
+
+    def warnings(self) -> list[str]:
+        return list(other_stores(self._directory, self.agent_socket))
+
+    def exchange(self, request: Mapping[str, Any]) -> QueueAnswer:
+        directory = b"/"
+        with contextlib.suppress(OSError):
+            directory = os.getcwdb()
+        call = QueueCall(request=request, caller=SshCaller(variables=dict(os.environb), directory=directory))
+        for _ in range(_MAX_CRASHES):
+            with self._connect() as connection:
+                events.send(connection.fileno(), call)
+                connection.settimeout(_ANSWER_SECONDS + request.get("seconds", 0))
+                try:
+                    connection.recv(1, socket.MSG_PEEK)
+                except TimeoutError:
+                    raise Unreachable("your queue does not answer", hint=f"see {self._directory}/{LOG}") from None
+                except OSError:
+                    continue
+                if isinstance(answer := next(events.messages(connection.fileno()), None), QueueAnswer):
+                    return answer
+        raise Unreachable("your queue ends before it answers", hint=f"see {self._directory}/{LOG}")
+
+    def _connect(self) -> socket.socket:
+        give_up = time.monotonic() + _START_SECONDS
+        while True:
+            connection = socket.socket(socket.AF_UNIX)
+            try:
+                with socket_address(self._directory) as address:
+                    connection.connect(address)
+            except OSError as error:
+                connection.close()
+                if time.monotonic() > give_up:
+                    raise Unreachable(f"cannot reach your queue in {self._directory}: {error}") from None
+                self._start()
+            else:
+                return connection
+
+    def _start(self) -> None:
+        """Returns when the new queue listens, or has found another one. Raises its error."""
+        places.make_private(self._directory)
+        line = own_command("jobs", QUEUE_FLAG, self.node_id, "--socket", self.agent_socket)
+        with contextlib.ExitStack() as stack:
+            errors = subprocess.DEVNULL
+            with contextlib.suppress(OSError):
+                errors = os.open(os.path.join(self._directory, LOG), os.O_WRONLY | os.O_CREAT | os.O_APPEND, 0o600)
+                stack.callback(os.close, errors)
+            # The shell ends at once, so that the queue is no child of a program that would never reap it.
+            line = ["/bin/sh", "-c", '"$@" &', "sh", *logout.way_to_outlive()[0], *line]
+            process = stack.enter_context(
+                subprocess.Popen(  # noqa: S603 - this interpreter
+                    line, stdin=subprocess.DEVNULL, stdout=subprocess.PIPE, stderr=errors, start_new_session=True
+                )
+            )
+            told = next(events.messages(process.stdout.fileno()), None)  # pyright: ignore[reportOptionalMemberAccess]
+        if isinstance(told, QueueAnswer) and told.error is not None and told.error["kind"] != StateInUse.kind:
+            raise from_wire(told.error)
+        if not isinstance(told, QueueAnswer) or told.error is not None:
+            time.sleep(_PAUSE_SECONDS)
+
+
+class FarQueue(AnyQueue):
+    """This user's queue at another node."""
+
+    def __init__(self, agent: Client, node: str) -> None:
+        from .far_end import FarEnd
+
+        self.suffix: str = f"@{node}"
+        self._node, self._far_end = node, FarEnd(node)
+        self._far_end.open(agent, SshCaller(variables=dict(os.environb), directory=b"."), BRIDGE_FLAG)
+
+    def exchange(self, request: Mapping[str, Any]) -> QueueAnswer:
+        events.send(self._far_end.writing, QueueCall(request=request))
+        if not isinstance(answer := next(self._far_end.messages, None), QueueAnswer):
+            raise Unreachable(f"lost the connection to {self._node}")
+        return answer
+
+
+class JobQueues:
+    """The queues that ids name, for the user of an agent."""
+
+    def __init__(self, agent: Client) -> None:
+        self._agent, self._node_id = agent, agent.hello()["node_id"]
+        self._known: dict[str, AnyQueue] = {}
+        self.own: OwnQueue = OwnQueue(agent.socket_path, self._node_id)
+
+    def is_here(self, node: str) -> bool:
+        return not node or self._agent.call("show", {"node": node})["node"]["node_id"] == self._node_id
+
+    def at(self, node: str) -> AnyQueue:
+        """Returns the queue of a node; this one's for "". Raises ShoalError."""
+        if node not in self._known:
+            self._known[node] = self.own if self.is_here(node) else FarQueue(self._agent, node)
+        return self._known[node]

@@ -1,0 +1,69 @@
+"""The files in the directory of a queue, which its clients read too. This module does not import sqlite3."""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import socket
+import sys
+
+from ...client.socket_path import LONGEST_PATH_BYTES
+
+TYPE_CHECKING = False
+if TYPE_CHECKING:
+    from collections.abc import Generator, Iterator
+
+STORE, SOCKET, LOCK, LOG = "jobs.sqlite", "queue.sock", "queue.lock", "queue.log"
+DAMAGED = f"{STORE}.damaged-"
+_MACHINE = "machine"
+
+
+@contextlib.contextmanager
+def socket_address(directory: str) -> Generator[str]:
+    """Yields a path of the queue's socket that is short enough for an address."""
+    path = os.path.join(directory, SOCKET)
+    if len(os.fsencode(path)) <= LONGEST_PATH_BYTES or sys.platform != "linux":
+        yield path
+        return
+    descriptor = os.open(directory, os.O_RDONLY)
+    try:
+        yield f"/proc/self/fd/{descriptor}/{SOCKET}"
+    finally:
+        os.close(descriptor)
+
+
+def _machine(agent_socket: str) -> bytes:
+    return os.fsencode(f"{socket.gethostname()} {os.path.abspath(agent_socket)}\n")
+
+
+def mark_machine(directory: str, agent_socket: str) -> None:
+    """Notes whose directory this is, so that it is found when the node gets a new id."""
+    if _read(directory) != _machine(agent_socket):
+        with contextlib.suppress(OSError), open(os.path.join(directory, _MACHINE), "wb") as file:
+            file.write(_machine(agent_socket))
+
+
+def _read(directory: str) -> bytes:
+    with contextlib.suppress(OSError), open(os.path.join(directory, _MACHINE), "rb") as file:
+        return file.read()
+    return b""
+
+
+def other_stores(directory: str, agent_socket: str) -> Iterator[str]:
+    """Yields a warning for each store that is set aside, or belongs to an earlier id of this node."""
+    for name in _names(directory):
+        if name.startswith(DAMAGED) and not name.endswith("-wal"):
+            yield f"a damaged store of jobs was set aside as {directory}/{name}; its jobs are neither shown nor started"
+    parent = os.path.dirname(directory)
+    for other in (os.path.join(parent, name) for name in _names(parent)):
+        if other != directory and _read(other) == _machine(agent_socket) and os.path.exists(f"{other}/{STORE}"):
+            yield (
+                f"{other} has your jobs from an earlier id of this node; to go on with them, move its {STORE}* to"
+                f" {directory} while no queue runs, or else delete it"
+            )
+
+
+def _names(directory: str) -> list[str]:
+    with contextlib.suppress(OSError):
+        return sorted(os.listdir(directory))
+    return []

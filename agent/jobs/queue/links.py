@@ -1,0 +1,197 @@
+"""`RunnerLinks`: one kept link of a queue to its runner on each node. Threads only log in and read.
+
+A silent link is not closed, because the ssh agent that opened it may be gone. It is replaced when a new login succeeds.
+"""
+
+from __future__ import annotations
+
+import math
+import time
+
+from ...client.client import Client
+from ...errors import ShoalError, UnknownNode
+from .. import RUNNER_FLAG
+from ..detached.orders import RunnerOpened
+from ..events import Events, MessageWriter, in_thread
+from ..messages import LinkPing
+from ..values import JobMessage
+from .far_end import FarEnd
+
+TYPE_CHECKING = False
+if TYPE_CHECKING:
+    from collections.abc import Container
+
+    from ..ssh import SshCaller
+
+PING_SECONDS = 3.0
+# Pings without an answer after which a node counts as silent. They are counted, because this machine may sleep.
+_SILENT_PINGS = 3
+_LOGIN_SECONDS = 30.0
+# Seconds until the next login after a failure: at first, at most, and at most after a refused key. Many of those would
+# get this machine banned.
+_FIRST_PAUSE, _LONGEST_PAUSE, _LONGEST_DENIED_PAUSE = 1.0, 15.0, 600.0
+# Seconds after its start from which an agent knows all nodes that are not forgotten.
+_SETTLED_SECONDS = 30.0
+
+
+class LinkEnded(JobMessage):
+    """A link has ended, or a login has failed. `is_unknown`: the agent does not know the node, perhaps not yet."""
+
+    reason: str
+    is_unknown: bool = False
+    is_forgotten: bool = False
+
+
+class RunnerSession:
+    """One login, and then one link. It posts `RunnerOpened`, the runner's messages, and at last `LinkEnded`."""
+
+    def __init__(self, node_id: str, name: str) -> None:
+        self.node_id: str = node_id
+        self.began: float = time.monotonic()
+        self.writer: MessageWriter | None = None
+        self.far_end: FarEnd = FarEnd(node_id)
+        self._name = name
+
+    def run(self, inbox: Events, socket: str, caller: SshCaller, queue_id: str) -> None:
+        ended = LinkEnded(reason=f"the connection to {self._name} has ended")
+        try:
+            with Client(socket) as agent:
+                try:
+                    opened = self.far_end.open(agent, caller, RUNNER_FLAG, queue_id)
+                except UnknownNode:
+                    status = agent.status()
+                    is_missed = any(peer.get("node_id") == self.node_id for peer in status["missed"])
+                    is_sure = status["uptime_s"] > _SETTLED_SECONDS and not is_missed
+                    ended = LinkEnded(
+                        reason=f"{self._name} is not in the cluster", is_unknown=True, is_forgotten=is_sure
+                    )
+                    return
+            self.writer = MessageWriter(self.far_end.writing)
+            inbox.post(self, opened)
+            for message in self.far_end.messages:
+                inbox.post(self, message)
+            self.writer.close()
+        except ShoalError as error:
+            ended = LinkEnded(reason=error.message)
+        finally:
+            inbox.post(self, ended)
+
+
+class _NodeLink:
+    """The state of one node. `failure`: the last one, until a link is open again."""
+
+    def __init__(self, name: str) -> None:
+        self.name = name
+        self.open: RunnerSession | None = None
+        self.opening: RunnerSession | None = None
+        self.failure: LinkEnded | None = None
+        self.warning = ""
+        self.unanswered = 0
+        self.pause, self.tried_at = 0.0, -math.inf
+
+    @property
+    def is_down(self) -> bool:
+        return self.open is None or self.unanswered > _SILENT_PINGS
+
+
+class RunnerLinks:
+    """The links by node id. `caller`: the login whose ssh opens the next ones."""
+
+    def __init__(self, inbox: Events, socket: str, queue_id: str, caller: SshCaller) -> None:
+        self._inbox, self._socket, self._queue_id = inbox, socket, queue_id
+        self._nodes: dict[str, _NodeLink] = {}
+        self._ping_at = 0.0
+        self.caller: SshCaller = caller
+
+    def want(self, node_id: str, name: str, *, patience: float = math.inf) -> None:
+        """Opens a link, unless there is one. After a failure, it tries at once if that is `patience` seconds old."""
+        node = self._nodes.setdefault(node_id, _NodeLink(name))
+        if node.is_down and time.monotonic() >= node.tried_at + min(patience, node.pause):
+            self._open(node_id, node)
+
+    def _open(self, node_id: str, node: _NodeLink) -> None:
+        if node.opening is None:
+            session = node.opening = RunnerSession(node_id, node.name)
+            in_thread(lambda: session.run(self._inbox, self._socket, self.caller, self._queue_id))
+
+    def send(self, node_id: str, message: JobMessage) -> bool:
+        """Returns False if there is no link."""
+        node = self._nodes.get(node_id)
+        if node is None or node.open is None or node.open.writer is None:
+            return False
+        node.open.writer.send(message)
+        return True
+
+    def problem(self, node_id: str) -> str:
+        """Says why a node is not heard; "" if it is, or if the first login is under way."""
+        node = self._nodes.get(node_id)
+        if node is None or not node.is_down:
+            return ""
+        return node.failure.reason if node.failure else f"{node.name} does not answer" if node.open else ""
+
+    def problems(self) -> dict[str, str]:
+        """Returns the nodes that should get no job, with the reasons. The agent would refuse an unknown one's id."""
+        known = (node_id for node_id, node in self._nodes.items() if not (node.failure and node.failure.is_unknown))
+        return {node_id: problem for node_id in known if (problem := self.problem(node_id))}
+
+    def is_up(self, node_id: str) -> bool:
+        return node_id in self._nodes and not self._nodes[node_id].is_down
+
+    def is_opening(self, node_id: str | None = None) -> bool:
+        """Returns True during a login at this node, or at any."""
+        return any(node.opening for each, node in self._nodes.items() if node_id in (None, each))
+
+    def warning(self, node_id: str) -> str:
+        node = self._nodes[node_id]
+        return node.warning and f"on {node.name}, {node.warning}"
+
+    def take(self, session: RunnerSession, message: JobMessage) -> bool:
+        """Notes a message of a session. Returns False if it is of a link that was replaced, or changes nothing."""
+        node = self._nodes.get(session.node_id)
+        if node is None or session not in (node.open, node.opening):
+            return False
+        if isinstance(message, RunnerOpened):
+            if node.open is not None:
+                node.open.far_end.kill()
+            node.open, node.opening, node.failure, node.warning = session, None, None, message.warning
+        elif isinstance(message, LinkEnded):
+            return self._ended(node, session, message)
+        node.unanswered = 0
+        return True
+
+    def _ended(self, node: _NodeLink, session: RunnerSession, ended: LinkEnded) -> bool:
+        now = time.monotonic()
+        if session is node.open:
+            node.open = None
+            if now > session.began + _LONGEST_PAUSE:  # it has worked, so a new login is likely to
+                node.pause = 0.0
+                self._open(session.node_id, node)
+                return True
+        else:
+            node.opening = None
+        longest = _LONGEST_DENIED_PAUSE if "Permission denied" in ended.reason else _LONGEST_PAUSE
+        node.failure, node.tried_at, node.pause = ended, now, min(max(2 * node.pause, _FIRST_PAUSE), longest)
+        if ended.is_forgotten and node.is_down:
+            self._drop(session.node_id)
+        return node.is_down
+
+    def _drop(self, node_id: str) -> None:
+        node = self._nodes.pop(node_id)
+        for session in filter(None, (node.open, node.opening)):
+            session.far_end.kill()
+
+    def tick(self, needed: Container[str] | None) -> None:
+        """Sends pings, and logs in again where that is due. `needed`: the nodes to do that for; None for all."""
+        now = time.monotonic()
+        is_ping_due, self._ping_at = now >= self._ping_at, now + PING_SECONDS if now >= self._ping_at else self._ping_at
+        for node_id, node in self._nodes.items():
+            if is_ping_due and self.send(node_id, LinkPing()):
+                node.unanswered += 1
+            if node.opening is not None and now > node.opening.began + _LOGIN_SECONDS:
+                node.opening.far_end.kill()
+            if needed is None or node_id in needed:
+                self.want(node_id, node.name)
+
+    def close(self) -> None:
+        for node_id in list(self._nodes):
+            self._drop(node_id)

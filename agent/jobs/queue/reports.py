@@ -1,0 +1,101 @@
+"""The jobs and tasks of a queue as its clients see them. A node's silence turns stored states into `unknown`."""
+
+from __future__ import annotations
+
+from ...client.frames import decode
+from .attempt import TaskAttempt
+from .batch import DONE, FAILED, RUNNING, STARTING, UNKNOWN, WAITING, JobId
+from .database import STORED_STATES
+
+TYPE_CHECKING = False
+if TYPE_CHECKING:
+    import sqlite3
+    from typing import Any
+
+    from .dispatch import Dispatcher
+    from .store import JobStore
+
+
+class JobReports:
+    """The answers to one request. It remembers what the tasks of a job have in common."""
+
+    def __init__(self, store: JobStore, dispatcher: Dispatcher, now: float) -> None:
+        self._store, self._dispatcher, self._now = store, dispatcher, now
+        self._jobs: dict[int, tuple[sqlite3.Row, str]] = {}
+
+    def _job(self, job: int) -> tuple[sqlite3.Row, str]:
+        """Returns the row of a job, and what its tasks wait for."""
+        if job not in self._jobs:
+            row = self._store.job(JobId(job=job))
+            self._jobs[job] = row, self._dispatcher.why_waiting(row) if row[WAITING] else ""
+        return self._jobs[job]
+
+    def task(self, row: sqlite3.Row) -> dict[str, Any]:
+        job, why_waiting = self._job(row["job"])
+        state, reason = row["state"], row["reason"]
+        last = TaskAttempt.of(decode(row["run"])) if row["run"] else None
+        if state == WAITING:
+            reason = "; ".join(filter(None, (why_waiting, reason)))
+        elif state in (STARTING, RUNNING):
+            state, reason = self._active(self._dispatcher.attempts[row["claim_id"]])
+        run = last if row["state"] not in (WAITING, STARTING) else None
+        began = run.started_at if run else None
+        places = zip(last.node_ids, last.nodes, last.logs, strict=True) if last else ()
+        logs = [{"node_id": node_id, "node": node, "path": path} for node_id, node, path in places if path]
+        return {
+            "id": str(JobId(job=row["job"], task=row["number"] if job["is_array"] else None)),
+            "job": row["job"],
+            "task": row["number"] if job["is_array"] else None,
+            "line": row["line"],
+            "name": job["name"] or job["note"],
+            "state": state,
+            "node": ",".join(dict.fromkeys(run.nodes)) if run else None,
+            "exit_code": row["exit_code"],
+            "attempt": row["attempt"],
+            "reason": reason or None,
+            "log": logs[0]["path"] if logs else None,
+            "logs": logs,
+            "submitted_at": job["submitted_at"],
+            "started_at": began,
+            "ended_at": row["ended_at"],
+            "run_s": began and round(max(0.0, (row["ended_at"] or self._now) - began), 3),
+            "memory_mb": run.memory_mb if run else None,
+            "peak_memory_mb": (run and run.peak_mb) or None,
+            "gpu_memory_mb": run.gpu_memory_mb if run else None,
+            "peak_gpu_memory_mb": (run and run.peak_gpu_mb) or None,
+        }
+
+    def _active(self, attempt: TaskAttempt) -> tuple[str, str]:
+        if silence := self._dispatcher.silence(attempt):
+            return UNKNOWN, silence
+        if attempt.is_cancelled:
+            return RUNNING if attempt.has_begun else WAITING, "it is being cancelled"
+        if attempt.has_begun:
+            return RUNNING, self._dispatcher.disk_problem
+        return WAITING, f"starting on {', '.join(dict.fromkeys(attempt.nodes))}"
+
+    def summary(self, target: JobId) -> dict[str, Any]:
+        """Returns the `counts` of an id's tasks by state, and the task that says most about it."""
+        counts = self._store.counts(target) | {UNKNOWN: 0}
+        job, shown = self._job(target.job)[0], None
+        for attempt in self._dispatcher.attempts.values():
+            is_meant = attempt.job == target.job and target.task in (None, attempt.task)
+            if is_meant and self._dispatcher.silence(attempt) and self._store.is_current(attempt):
+                counts[RUNNING if attempt.has_begun else STARTING] -= 1
+                counts[UNKNOWN] += 1
+                shown = attempt.task
+        if target.task is not None or shown is not None:
+            row = self._store.tasks(JobId(job=target.job, task=target.task if shown is None else shown), 1)[0]
+        else:
+            order = (WAITING, STARTING, FAILED, *STORED_STATES[5:], RUNNING, DONE)
+            row = self._store.first(target.job, next(state for state in order if job[state]))
+        counts[WAITING] += counts.pop(STARTING)
+        is_over = not (counts[WAITING] or counts[RUNNING] or counts[UNKNOWN])
+        return {
+            "id": str(target),
+            "is_array": bool(job["is_array"]) and target.task is None,
+            "counts": {state: count for state, count in counts.items() if count},
+            "is_over": is_over,
+            "ended_at": job["ended_at"] if is_over else None,
+            "shown": self.task(row),
+        }

@@ -1,0 +1,263 @@
+"""`JobStore`: the jobs of a queue, and every change of their states. Each method that changes it is one transaction."""
+
+from __future__ import annotations
+
+import hashlib
+import os
+
+from ...client.frames import decode, pack_fields
+from ...errors import BadArgument, NoMatch, Refused
+from ..detached.places import KEPT_SECONDS
+from ..messages import CANCELLED
+from .attempt import TaskAttempt
+from .batch import DONE, MAX_TASKS, RUNNING, STARTING, WAITING, Batch, JobId, job_id
+from .database import STORED_STATES, UNFINISHED, open_database, transaction
+from .files import STORE
+
+TYPE_CHECKING = False
+if TYPE_CHECKING:
+    import sqlite3
+    from collections.abc import Sequence
+
+# ruff: noqa: S608 - only constants are put into the statements
+
+_ACTIVE = f"('{STARTING}', '{RUNNING}')"
+# The tasks that an id means, for the parameters `job` and `task`. A range lets SQLite use the key.
+_MEANT = "job = :job AND number BETWEEN coalesce(:task, 0) AND coalesce(:task, 1 << 62)"
+
+
+def kind_of(batch: Batch) -> str:
+    """Returns the same text for jobs that any of the same grants would serve. They share one request."""
+    spec = batch.spec
+    task = {name: value for name, value in spec.request.get("task", {}).items() if name != "workload_class"}
+    request = sorted({**spec.request, "note": "", "task": task}.items())
+    logs = [os.path.dirname(pattern) for pattern in (batch.log, batch.error_log)]
+    needs = [
+        request,
+        spec.terms.time_s,
+        spec.terms.grace_s,
+        spec.directory,
+        spec.terms.needs_venv and spec.terms.venv,
+        logs,
+    ]
+    return hashlib.sha256(pack_fields({"needs": needs})).hexdigest()[:16]
+
+
+def _meant(target: JobId) -> dict[str, int | None]:
+    return {"job": target.job, "task": target.task}
+
+
+class JobStore:
+    """The store in a directory. All times are of the wall clock. Each change may raise StoreUnwritable."""
+
+    def __init__(self, directory: str) -> None:
+        self._database, self._path = open_database(directory), os.path.join(directory, STORE)
+        self._run = self._database.execute
+        self.queue_id: str = self._run("SELECT id FROM queue").fetchone()[0]
+
+    def close(self) -> None:
+        self._database.close()
+
+    def job(self, target: JobId) -> sqlite3.Row:
+        """Returns the row of a job. Raises NoMatch if it does not exist, or lacks the task."""
+        row = self._run("SELECT * FROM jobs WHERE id = ?", (target.job,)).fetchone()
+        if row is None or (target.task is not None and not (row["is_array"] and self.tasks(target, 1))):
+            what = "job" if row is None else "task"
+            raise NoMatch(f"there is no {what} {target.but(node='')} of yours", hint="shoal jobs lists your jobs")
+        return row
+
+    def jobs(self, limit: int) -> tuple[list[sqlite3.Row], int]:
+        """Returns the newest jobs, the unfinished ones for choice, by id; and the number of all."""
+        rows = self._run(f"SELECT * FROM jobs WHERE {UNFINISHED} > 0 ORDER BY id LIMIT ?", (limit,)).fetchall()
+        rows += self._run(f"SELECT * FROM jobs WHERE {UNFINISHED} = 0 ORDER BY id DESC LIMIT ?", (limit,)).fetchall()
+        return sorted(rows, key=lambda row: row["id"]), self._run("SELECT count(*) FROM jobs").fetchone()[0]
+
+    def unfinished(self, name: str | None = None) -> list[int]:
+        query = f"SELECT id FROM jobs WHERE {UNFINISHED} > 0 AND name = coalesce(?, name)"
+        return [row[0] for row in self._run(query, (name,))]
+
+    def has_unfinished(self) -> bool:
+        return self._run(f"SELECT 1 FROM jobs WHERE {UNFINISHED} > 0 LIMIT 1").fetchone() is not None
+
+    def is_over(self, target: JobId) -> bool:
+        counts = self.counts(target)
+        return not (counts[WAITING] or counts[STARTING] or counts[RUNNING])
+
+    def is_current(self, attempt: TaskAttempt) -> bool:
+        """Returns False if the task was cancelled while the attempt's node was silent."""
+        rows = self.tasks(JobId(job=attempt.job, task=attempt.task), 1)
+        return any(row["claim_id"] == attempt.claim_id and row["state"] in (STARTING, RUNNING) for row in rows)
+
+    def name_of(self, job: int) -> str:
+        return next((row[0] for row in self._run("SELECT name FROM jobs WHERE id = ?", (job,))), "")
+
+    def counts(self, target: JobId) -> dict[str, int]:
+        """Returns the number of tasks in each stored state."""
+        if target.task is None:
+            row = self.job(target)
+            return {state: row[state] for state in STORED_STATES}
+        self.job(target)
+        return dict.fromkeys(STORED_STATES, 0) | {self.tasks(target, 1)[0]["state"]: 1}
+
+    def batch(self, job: int) -> Batch:
+        return Batch.of(decode(self._run("SELECT batch FROM definitions WHERE job = ?", (job,)).fetchone()[0]))
+
+    def tasks(self, target: JobId | None, limit: int, after: Sequence[int] = (0, -1)) -> list[sqlite3.Row]:
+        """Returns the tasks that an id means, or all, from the one that follows the job and number `after`."""
+        query = f"SELECT * FROM tasks WHERE {_MEANT if target else 1} AND (job, number) > (:a, :b) ORDER BY job, number"
+        given = {**(_meant(target) if target else {}), "a": after[0], "b": after[1], "limit": limit}
+        return self._run(f"{query} LIMIT :limit", given).fetchall()
+
+    def first(self, job: int, state: str) -> sqlite3.Row:
+        query = "SELECT * FROM tasks INDEXED BY by_state WHERE job = ? AND state = ? ORDER BY number LIMIT 1"
+        return self._run(query, (job, state)).fetchone()
+
+    def needed_by(self, job: int) -> list[JobId]:
+        rows = self._run("SELECT needed, task FROM needs WHERE job = ?", (job,))
+        return [JobId(job=needed, task=task) for needed, task in rows]
+
+    def ready_kinds(self, limit: int) -> list[sqlite3.Row]:
+        """Returns for each kind the oldest job that may start a task, and the number of tasks that could start."""
+        room = "coalesce(nullif(max_running, 0) - starting - running, waiting)"
+        return self._run(
+            f"""SELECT kind, min(id) AS id, is_array, submitted_at, sum(min(waiting, {room})) AS tasks
+            FROM jobs INDEXED BY unfinished WHERE {UNFINISHED} > 0 AND waiting > 0 AND {room} > 0
+            AND id NOT IN (SELECT job FROM needs) GROUP BY kind ORDER BY 2 LIMIT ?""",
+            (limit,),
+        ).fetchall()
+
+    def attempts(self) -> list[TaskAttempt]:
+        return [TaskAttempt.of(decode(row[0])) for row in self._run("SELECT attempt FROM attempts")]
+
+    def add(self, batch: Batch, tasks: Sequence[int] | Sequence[bytes], token: str, now: float) -> int:
+        """Stores a job, and returns its id. `tasks`: indices or lines. The same `token` again gives the same id."""
+        if (known := self._run("SELECT id FROM jobs WHERE token = ?", (token,)).fetchone()) is not None:
+            return known[0]
+        self._check_room(len(tasks))
+        needs = [(job_id(text), must) for must, ids in ((True, batch.after), (False, batch.after_any)) for text in ids]
+        for needed, _ in needs:
+            try:
+                self.job(needed)
+            except NoMatch as error:
+                raise BadArgument(f"cannot wait for {needed}: {error.message}", hint=error.hint, path="after") from None
+        names = (token, batch.spec.name, batch.spec.request.get("note", ""), kind_of(batch))
+        columns = "token, name, note, kind, is_array, max_running, submitted_at, waiting"
+        with transaction(self._database, self._path):
+            values = (*names, batch.is_array, batch.max_running, now, len(tasks))
+            job = self._run(f"INSERT INTO jobs ({columns}) VALUES (?, ?, ?, ?, ?, ?, ?, ?)", values).lastrowid or 0
+            self._run("INSERT INTO definitions VALUES (?, ?)", (job, pack_fields(batch.to_map())))
+            rows = ((job, each, None) if isinstance(each, int) else (job, at, each) for at, each in enumerate(tasks))
+            self._database.executemany("INSERT INTO tasks (job, number, line) VALUES (?, ?, ?)", rows)
+            for needed, must_succeed in needs:
+                self._run("INSERT INTO needs VALUES (?, ?, ?, ?)", (job, needed.job, needed.task, must_succeed))
+            self._settle([needed.job for needed, _ in needs], now)
+        return job
+
+    def _check_room(self, count: int) -> None:
+        unfinished = int(self._run(f"SELECT total({UNFINISHED}) FROM jobs WHERE {UNFINISHED} > 0").fetchone()[0])
+        if unfinished + count > MAX_TASKS:
+            raise Refused(
+                f"your queue has {unfinished} unfinished tasks, and {count} more would pass its limit of {MAX_TASKS}",
+                hint="wait for some to end, or cancel them",
+            )
+
+    def begin(self, attempt: TaskAttempt) -> None:
+        with transaction(self._database, self._path):
+            self._run("INSERT INTO attempts VALUES (?, ?)", (attempt.claim_id, pack_fields(attempt.to_map())))
+            query = f"UPDATE tasks SET state = '{STARTING}', claim_id = ? WHERE job = ? AND number = ?"
+            self._run(query, (attempt.claim_id, attempt.job, attempt.task))
+
+    def update(self, attempt: TaskAttempt, now: float) -> None:
+        """Stores the news of an attempt. If its last copy has ended, the task ends, or waits for the next attempt."""
+        record, own = pack_fields(attempt.to_map()), {"job": attempt.job, "task": attempt.task, "id": attempt.claim_id}
+        mine = f"{_MEANT} AND claim_id = :id AND state IN {_ACTIVE}"  # not after a cancel of an unknown task
+        with transaction(self._database, self._path):
+            if attempt.has_begun:
+                change = f"attempt = attempt + (state = '{STARTING}'), state = '{RUNNING}', run = :run, reason = ''"
+                self._run(f"UPDATE tasks SET {change}, exit_code = NULL WHERE {mine}", own | {"run": record})
+            if attempt.open_ranks:
+                self._run("UPDATE attempts SET attempt = ? WHERE claim_id = ?", (record, attempt.claim_id))
+                return
+            self._run("DELETE FROM attempts WHERE claim_id = ?", (attempt.claim_id,))
+            if (task := self._run(f"SELECT * FROM tasks WHERE {mine}", own).fetchone()) is not None:
+                self._end(task, attempt, now)
+
+    def _end(self, task: sqlite3.Row, attempt: TaskAttempt, now: float) -> None:
+        batch = self.batch(attempt.job)
+        state, code, reason = attempt.outcome(batch.spec.terms)
+        retried = task["retried"]
+        ended_at = attempt.started_at + attempt.wall_ms / 1000 if attempt.started_at and attempt.wall_ms else now
+        if state == WAITING:
+            reason = task["reason"]
+        elif state not in (DONE, CANCELLED) and retried < batch.retries:
+            state, retried, reason = WAITING, retried + 1, f"attempt {task['attempt']}: {reason}"
+        if state == WAITING:
+            code = ended_at = None
+        change = "state = ?, exit_code = ?, reason = ?, retried = ?, ended_at = ?"
+        values = (state, code, reason, retried, ended_at, attempt.job, attempt.task)
+        self._run(f"UPDATE tasks SET {change} WHERE job = ? AND number = ?", values)
+        self._settle([attempt.job], now)
+
+    def cancel(self, target: JobId, active: Sequence[TaskAttempt], unknown: Sequence[TaskAttempt], now: float) -> int:
+        """Cancels the waiting tasks, and returns their number. Marks `active` attempts; ends `unknown` tasks."""
+        with transaction(self._database, self._path):
+            count = self._give_up(target, CANCELLED, "cancelled by you", now)
+            for attempt in active:
+                marked = pack_fields(attempt.but(is_cancelled=True).to_map())
+                self._run("UPDATE attempts SET attempt = ? WHERE claim_id = ?", (marked, attempt.claim_id))
+            for attempt in unknown:
+                self._run(
+                    f"UPDATE tasks SET state = '{CANCELLED}', reason = ?, ended_at = ? WHERE job = ? AND number = ?",
+                    (
+                        "cancelled while its node was silent; it is ended when that is back",
+                        now,
+                        attempt.job,
+                        attempt.task,
+                    ),
+                )
+            self._settle([target.job], now)
+        return count
+
+    def give_up(self, job: int, state: str, reason: str, now: float) -> None:
+        """Ends the waiting tasks of a job."""
+        with transaction(self._database, self._path):
+            self._give_up(JobId(job=job), state, reason, now)
+            self._settle([job], now)
+
+    def _give_up(self, target: JobId, state: str, reason: str, now: float) -> int:
+        query = (
+            f"UPDATE tasks SET state = :state, reason = :why, ended_at = :now WHERE {_MEANT} AND state = '{WAITING}'"
+        )
+        return self._run(query, _meant(target) | {"state": state, "why": reason, "now": now}).rowcount
+
+    def retry(self, target: JobId, now: float) -> int:
+        """Lets the tasks that have ended, and are not done, wait again. Returns their number."""
+        again = tuple(state for state in STORED_STATES if state not in (WAITING, STARTING, RUNNING, DONE))
+        counts = self.counts(target)
+        self._check_room(count := sum(counts[state] for state in again))
+        with transaction(self._database, self._path):
+            change = f"state = '{WAITING}', retried = 0, reason = '', exit_code = NULL, ended_at = NULL"
+            self._run(f"UPDATE tasks SET {change} WHERE {_MEANT} AND state IN {again}", _meant(target))
+            self._settle([needed.job for needed in self.needed_by(target.job)], now)
+        return count
+
+    def _settle(self, jobs: list[int], now: float) -> None:
+        """Frees the jobs that have waited for these, or cancels them if these did not succeed."""
+        while jobs:
+            for need in self._run("SELECT rowid, * FROM needs WHERE needed = ?", (jobs.pop(),)).fetchall():
+                needed = JobId(job=need["needed"], task=need["task"])
+                if not self.is_over(needed):
+                    continue
+                counts = self.counts(needed)
+                if not need["must_succeed"] or counts[DONE] == sum(counts.values()):
+                    self._run("DELETE FROM needs WHERE rowid = ?", (need["rowid"],))
+                elif self._give_up(
+                    JobId(job=need["job"]), CANCELLED, f"job {needed}, which it needs, is not done", now
+                ):
+                    jobs.append(need["job"])
+
+    def remove_old(self, now: float) -> None:
+        """Removes the jobs that ended more than `KEPT_SECONDS` ago."""
+        with transaction(self._database, self._path):
+            self._run(f"DELETE FROM jobs WHERE {UNFINISHED} = 0 AND ended_at < ?", (now - KEPT_SECONDS,))
+            self._run("DELETE FROM needs WHERE needed NOT IN (SELECT id FROM jobs)")

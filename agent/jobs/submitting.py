@@ -1,0 +1,237 @@
+"""Python's `submit` and `Job`, and the steps that the command `shoal submit` shares with them."""
+
+from __future__ import annotations
+
+import contextlib
+import math
+import os
+import time as clock
+import warnings
+
+from ..client import requests
+from ..client.claim import NotReserved, new_id
+from ..errors import BadArgument, DeadlinePassed, NoMatch, ShoalError
+from .agent_client import JobClient, job_request, new_secret
+from .detached import logout
+from .job import as_bytes
+from .queue.batch import DONE, Batch, check_log, checked_lines, indices, job_id
+from .queue.calls import AwaitJob, CancelJobs, OpenLinks, RetryJob, SubmitBatch
+from .queue.client import JobQueues
+from .specify import is_nothing, job_spec
+
+TYPE_CHECKING = False
+if TYPE_CHECKING:
+    from collections.abc import Iterable, Mapping, Sequence
+    from datetime import timedelta
+    from typing import Any, Unpack
+
+    from ..client.hints import DemandKeywords, Strategy
+    from .queue.batch import JobId
+    from .queue.client import AnyQueue
+
+    AnyPath = str | os.PathLike[str]
+    AnyTime = str | float | timedelta
+
+# Limit of the nodes at which `submit` logs in at once. The queue logs in at any other when it is granted a claim there.
+_FIRST_LINKS = 32
+# Limit in seconds of one request of a long wait, and of the tries to reach an agent that is slow.
+_AWAIT_SECONDS, AGENT_SECONDS = 60.0, 60.0
+_NAMED_PROBLEMS = 3
+
+
+class Job:
+    """A submitted job, or one task of an array, by its id: `17`, `17_3` or `17@alpha`. It can be pickled.
+
+    Raises (each method):
+        NoMatch: the user has no such job.
+        ShoalError: the agent or the queue cannot be reached.
+    """
+
+    def __init__(self, id: str | int, socket_path: AnyPath | None = None) -> None:  # noqa: A002 - as its attribute
+        self._target, self._socket_path = job_id(id), socket_path and os.fspath(socket_path)
+        self._known: AnyQueue | None = None
+        self.id: str = str(self._target)
+
+    def __repr__(self) -> str:
+        return f"Job({self.id!r})"
+
+    def __str__(self) -> str:
+        return self.id
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        return Job, (self.id, self._socket_path)
+
+    @property
+    def _queue(self) -> AnyQueue:
+        if self._known is None:
+            with JobClient(self._socket_path) as agent:
+                self._known = JobQueues(agent).at(self._target.node)
+        return self._known
+
+    def wait(self, timeout: float | None = None) -> bool:
+        """Waits until all tasks have ended. Returns True if all are done. Raises DeadlinePassed after `timeout`."""
+        until = clock.monotonic() + (math.inf if timeout is None else timeout)
+        while True:
+            seconds = max(0.0, min(until - clock.monotonic(), _AWAIT_SECONDS))
+            if (summary := self._queue.ask(AwaitJob(target=self._target, seconds=seconds)))["is_over"]:
+                return summary["counts"].keys() == {DONE}
+            if clock.monotonic() >= until:
+                raise DeadlinePassed(f"job {self.id} has not ended after {timeout:g} s")
+
+    def tasks(self) -> list[dict[str, Any]]:
+        """Returns one map for each task, as `shoal jobs -o json` does."""
+        return list(self._queue.tasks(self._target))
+
+    def log(self, task: int | None = None) -> str:
+        """Returns the output so far of one task, or of all in their order."""
+        queue, target = self._queue, self._target if task is None else self._target.but(task=task)
+        parts = (part for each in queue.tasks(target) for log in each["logs"] for part in queue.read_log(log))
+        return b"".join(parts).decode(errors="replace")
+
+    def cancel(self) -> None:
+        """Cancels the tasks that have not ended. A running one gets its grace; `wait` waits for that."""
+        self._queue.ask(CancelJobs(target=self._target))
+
+    def retry(self) -> int:
+        """Runs again what has ended and is not done. Returns the number of those tasks."""
+        return self._queue.ask(RetryJob(target=self._target))["tasks"]
+
+
+def submit(  # noqa: PLR0913 - the options of the command
+    command: Sequence[AnyPath],
+    *,
+    array: str | Iterable[int] | None = None,
+    each_line: Iterable[str] | None = None,
+    max_running: int | None = None,
+    retries: int = 0,
+    after: Job | str | int | Iterable[Job | str | int] = (),
+    log: AnyPath | None = None,
+    error_log: AnyPath | None = None,
+    name: str | None = None,
+    require: object = None,
+    node: str | None = None,
+    avoid: str | Iterable[str] = (),
+    copies: int | None = None,
+    strategy: Strategy | None = None,
+    distributed: bool = False,
+    model: AnyPath | None = None,
+    context: int | str | None = None,
+    time: AnyTime | None = None,
+    grace: AnyTime | None = None,
+    cwd: AnyPath | None = None,
+    env: Mapping[str, str] | None = None,
+    socket_path: AnyPath | None = None,
+    **demand: Unpack[DemandKeywords],
+) -> Job:
+    """Puts a command into this user's queue, as `shoal submit` does with the options of the same names.
+
+    `each_line`: the lines themselves, such as an open file. `cwd` and `env`: as in `subprocess`.
+
+    Raises:
+        UsageError: an argument is wrong.
+        NotReserved: no node could ever fit.
+        ShoalError: the agent cannot be reached, or the job cannot be stored.
+    """
+    if isinstance(command, str | bytes) or isinstance(each_line, str | os.PathLike):
+        which = "each_line" if isinstance(each_line, str | os.PathLike) else "command"
+        raise BadArgument(f"argument {which}: expected a list of texts, got one text", path=which)
+    avoided = [avoid] if isinstance(avoid, str) else requests.plain(avoid)
+    request = requests.demand(demand) | requests.given(
+        requirement=None if require is None else requests.requirement_text(require),
+        node=node,
+        options={"avoid": avoided} if avoided else None,
+        copies=copies,
+        strategy=strategy,
+    )
+    with JobClient(socket_path, AGENT_SECONDS) as agent:
+        spec = job_spec(
+            agent,
+            [os.fspath(word) if isinstance(word, os.PathLike) else str(word) for word in command],
+            request,
+            name=name,
+            model=model,
+            context=context,
+            time_s=requests.duration(time, "time"),
+            grace_s=requests.duration(grace, "grace"),
+            is_distributed=distributed,
+            directory=os.fsencode(os.path.abspath(cwd)) if cwd else None,
+            variables=None if env is None else as_bytes(env),
+        )
+        needed = [after] if isinstance(after, Job | str | int) else after
+        batch = Batch(spec=spec, max_running=max_running or 0, retries=retries, after=[*map(str, needed)])
+        batch = batch.but(log=os.fsencode(log or ""), error_log=os.fsencode(error_log or ""))
+        lines = None if each_line is None else (str(line).removeprefix("\ufeff").rstrip("\r\n") for line in each_line)
+        queues = JobQueues(agent)
+        job = Job(enqueue(agent, queues, batch, tasks_of(batch, array, lines, "each_line")), socket_path)
+        job._known = queues.own  # noqa: SLF001 - so that it needs the agent no more  # pyright: ignore[reportPrivateUsage]
+        for warning in log_in(agent, queues.own, spec.request):
+            warnings.warn(warning, stacklevel=2)
+    return job
+
+
+def tasks_of(
+    batch: Batch, array: str | Iterable[int] | None, lines: Iterable[str] | None, where: str
+) -> Sequence[int] | Sequence[bytes] | None:
+    """Returns the indices or lines of an array; None for a single job. `where` names the lines. Raises BadArgument."""
+    if array is not None and lines is not None:
+        raise BadArgument("an array has indices or lines, not both", path="array")
+    if lines is not None:
+        return checked_lines(lines, batch.spec.arguments, where)
+    return None if array is None else indices(array)
+
+
+def enqueue(agent: JobClient, queues: JobQueues, batch: Batch, tasks: Sequence[int] | Sequence[bytes] | None) -> int:
+    """Checks a job, stores it, and returns its id. After an error, nothing is queued."""
+    for name in ("max_running", "retries"):
+        if type(value := getattr(batch, name)) is not int or not 0 <= value < 1 << 31:
+            raise BadArgument(f"argument {name}: expected a whole number from 0, got {value!r}", path=name)
+    if any(b"\0" in word for word in (*batch.spec.arguments, batch.log, batch.error_log)):
+        raise BadArgument("an argument has a NUL character, which no program can get", path="command")
+    for needed in map(job_id, (*batch.after, *batch.after_any)):
+        if not _is_own(queues, needed):
+            raise BadArgument(f"cannot wait for {needed}, which is in the queue of another node", path="after")
+    batch = batch.but(is_array=tasks is not None, log=check_log(batch.log), error_log=check_log(batch.error_log))
+    _check_request(agent, batch)
+    return queues.own.ask(SubmitBatch(batch=batch, tasks=tasks or [0], token=new_secret()))["id"]
+
+
+def _is_own(queues: JobQueues, needed: JobId) -> bool:
+    try:
+        return queues.is_here(needed.node)
+    except NoMatch:
+        return False
+
+
+def _check_request(agent: JobClient, batch: Batch) -> None:
+    """Makes the job's request once, without waiting, so that the agent finds every mistake now and not at night."""
+    try:
+        agent.wait_in_line(job_request(batch.spec, new_id(), []))[0].close()
+    except NotReserved as refusal:
+        if refusal.verdict == "infeasible":
+            raise
+
+
+def log_in(agent: JobClient, queue: AnyQueue, request: Mapping[str, Any]) -> list[str]:
+    """Lets the queue open its links while the user's ssh agent lives. Returns warnings."""
+    told = [*queue.warnings(), *filter(None, [logout.way_to_outlive()[1]])]
+    with contextlib.suppress(ShoalError):  # the job is stored, and the queue logs in by itself too
+        nodes = _nodes_for(agent, request)
+        links = queue.ask(OpenLinks(nodes=nodes))
+        problems = links["problems"]
+        told += [*links["warnings"], *problems[:_NAMED_PROBLEMS]]
+        if problems and not links["open"]:
+            told.append(
+                "no node lets you in without a prompt, so the job waits; `ssh -oBatchMode=yes NODE true` must work"
+            )
+    return told
+
+
+def _nodes_for(agent: JobClient, request: Mapping[str, Any]) -> dict[str, str]:
+    if "node" in request:
+        rows = [agent.call("show", {"node": request["node"]})["node"]]
+    else:
+        has_gpus = not is_nothing({name: request.get(name, 0) for name in ("gpus", "gpu_memory")})
+        terms = [f"({own})" for own in [request.get("requirement")] if own] + ["gpu_count>=1"] * has_gpus
+        asked = {"requirement": ", ".join(terms), "limit": _FIRST_LINKS, "labels": False}
+        rows = agent.call("find", asked | requests.given(options=request.get("options")))["nodes"]
+    return {row["node_id"]: row["name"] for row in rows}
