@@ -5,7 +5,7 @@ client from `config.json`; `placement/models/need` computes the memory.
 """
 
 from collections.abc import Iterable, Mapping
-from typing import NamedTuple, cast
+from typing import Any, NamedTuple, cast
 
 # Limits far above any model's figures. A larger one is damage, and counts as unknown.
 MAX_LAYERS = 1 << 10
@@ -86,7 +86,7 @@ class Figures:
     """Reads numbers from the keys of a file that is not trusted. A value of the wrong type counts as absent."""
 
     def __init__(self, values: Mapping[str, object]) -> None:
-        self.values = values
+        self.values: Mapping[str, Any] = values
 
     def one(self, *keys: str, default: int = 0) -> int:
         """Returns the number under the first key that has one."""
@@ -109,5 +109,6 @@ class Figures:
 
 
 def _number(value: object) -> int | None:
-    is_number = isinstance(value, (int, float)) and not isinstance(value, bool)
-    return int(value) if is_number and 0 <= value <= _MAX_DIMENSION else None
+    if isinstance(value, bool) or not isinstance(value, (int, float)):
+        return None
+    return int(value) if 0 <= value <= _MAX_DIMENSION else None

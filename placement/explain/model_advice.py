@@ -11,6 +11,7 @@ from collections.abc import Iterable, Iterator, Sequence
 import attrs
 
 from ..models.defaults import VLLM_FRACTION, default_text, depends_on_node, how_to_set, shorter_contexts
+from ..models.load import Speed
 from ..models.model import Engine, Model, Tuning
 from ..models.need import (
     BITS,
@@ -24,7 +25,7 @@ from ..models.need import (
     parameters_of,
     tokens_text,
 )
-from ..models.ways import Speed, Way, WayKind
+from ..models.ways import Way, WayKind
 from ..nodes.facts import NodeFacts
 from ..request.task import Task
 from ..resources.demand import WHOLE, gib, units
@@ -37,6 +38,7 @@ from .wording import SIZE_ADVICE
 # The quantisations to suggest, largest first: those that most models are published in.
 _COMMON = ("Q8_0", "Q6_K", "Q5_K_M", "Q4_K_M", "Q3_K_M", "Q2_K")
 _COMMON_OF_VLLM = ("FP8", "AWQ")
+_TENSOR_SIZES = (2, 4, 8, 16)
 _LEAST_CONTEXT = 2048
 # Limit of the nodes on which smaller forms are tried. Those with the most room are taken.
 _MAX_TRIED = 16
@@ -177,7 +179,20 @@ def model_hints(decision: Decision) -> Iterator[str]:
     hints = [hint for forms in changes if (hint := _first_that_fits(forms, task, nodes))]
     if not hints and model.tuning is None and has_cache(model):
         hints = [_first_that_fits(_quantisations(attrs.evolve(model, context=_LEAST_CONTEXT)), task, nodes)]
-    yield from filter(None, hints)
+    yield from filter(None, (*hints, _more_gpus(model, task, nodes)))
+
+
+def _more_gpus(model: Model, task: Task, nodes: Sequence[NodeFacts]) -> str:
+    """Names the number of GPUs with which vLLM would fit, if it was to have fewer."""
+    if model.engine is not Engine.VLLM or model.tuning or not task.demand or not task.demand.gpu_count:
+        return ""
+    for count in _TENSOR_SIZES:
+        demand = attrs.evolve(task.demand, gpu_milli=WHOLE * count * model.replicas)
+        if demand.gpu_count > task.demand.gpu_count and (
+            hint := _first_that_fits([model], attrs.evolve(task, demand=demand), nodes)
+        ):
+            return f"{hint}; pass --tensor-parallel-size {count}"
+    return ""
 
 
 def _first_that_fits(forms: Iterable[Model], task: Task, nodes: Sequence[NodeFacts]) -> str:

@@ -12,7 +12,8 @@ from collections import defaultdict
 from collections.abc import Mapping
 from functools import cache
 
-from ..models.ways import Load, Way, ways_of
+from ..models.load import Load
+from ..models.ways import Way, ways_of
 from ..nodes.node_record import NodeRecord
 from ..rules.merit import Grade, grade_of
 from ..rules.running import gpu_state

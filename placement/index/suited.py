@@ -14,7 +14,8 @@ from typing import Any
 
 from ...capabilities.values.devices import DeviceGroup
 from ...capabilities.values.engines import StoredModel
-from ..models.ways import Load, WayKind
+from ..models.load import Load
+from ..models.ways import WayKind
 from ..nodes.facts import NodeFacts
 from ..nodes.inventory import inventory_of
 from ..nodes.node_record import NodeRecord

@@ -8,34 +8,25 @@ from __future__ import annotations
 
 import enum
 import functools
-import math
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator
 from typing import NamedTuple
 
 import attrs
 
 from ..resources.binding import Binding
-from ..resources.demand import MEMORY, WHOLE, Demand
+from ..resources.demand import MEMORY, Demand
 from ..resources.fit import Shortage, fit
-from ..resources.stock import GpuPool, Stock
-from .defaults import VLLM_FRACTION, depends_on_node, fitted_context, ollama_context, shorter_contexts
+from ..resources.stock import Stock
+from .defaults import VLLM_FRACTION, fitted_context, shorter_contexts
+from .gpu_demands import demand_with, gpu_demands
 from .gpu_state import MAX_STATES, GpuState, runs_models, state_of, stepped
+from .load import Load, Speed, with_context
 from .model import Engine, Model
-from .need import USUAL_CONTEXT, Need, need_of, own_context
+from .need import USUAL_CONTEXT, Need, own_context
 
-# Offload needs at least this part of the weights on the GPUs. Less is not worth taking a GPU for.
-_LEAST_OFFLOAD = 1 / 32
 # Limits of cached demands and loads.
 _CACHED = 4096
 _CACHED_LOADS = 128
-
-
-class Speed(enum.IntEnum):
-    """The classes of ways; more is faster. It is worth waiting for a faster class, but not within one."""
-
-    CPU = 0
-    OFFLOAD = 1
-    GPU = 2
 
 
 class WayKind(enum.StrEnum):
@@ -68,53 +59,6 @@ class Way(NamedTuple):
     model: Model | None = None
 
 
-@attrs.frozen(kw_only=True, cache_hash=True)
-class Load:
-    """The work to find a way for.
-
-    `need`: None for work of unknown size, which takes whole GPUs. `own`: the caller's demand, which every way includes;
-    if it has GPUs, they are the only way. `trains`: the work takes its GPUs whole, and cannot run outside them.
-    `gpu_part`: the part of each GPU that the engine takes whatever it needs, or 0. Such an engine runs only on GPUs.
-    `replicas`: the copies that share the GPUs of `own`. `model`: given if its need differs between nodes.
-    """
-
-    need: Need | None
-    own: Demand = attrs.field(factory=Demand)
-    trains: bool = False
-    may_use_gpus: bool = True
-    least_speed: Speed = Speed.CPU
-    gpu_part: float = 0.0
-    replicas: int = 1
-    model: Model | None = None
-
-    @property
-    def may_use_cpu(self) -> bool:
-        """True if a part of the work may run in main memory."""
-        if self.least_speed is Speed.GPU:
-            return False
-        return not self.may_use_gpus or not (self.trains or self.own.gpu_count or self.gpu_part)
-
-    @property
-    def open_model(self) -> Model | None:
-        """The model, if its engine chooses the context by a node's memory. `need` then is the least."""
-        return self.model if self.model is not None and depends_on_node(self.model) else None
-
-    def of(self, model: Model) -> Load:
-        return attrs.evolve(self, need=need_of(model), model=model)
-
-    def on(self, state: GpuState) -> Load:
-        """Returns the load with the context that ollama takes on a node with these GPUs. Other loads stay."""
-        model = self.open_model
-        if model is None or model.engine is not Engine.OLLAMA:
-            return self
-        return _with_context(self, ollama_context(model, state.memory_mb))
-
-
-@functools.lru_cache(_CACHED)
-def _with_context(load: Load, context: int) -> Load:
-    return load if load.model is None else load.of(attrs.evolve(load.model, context=context))
-
-
 @functools.lru_cache(_CACHED)
 def _fitted(load: Load, free_mb: int) -> int:
     return 0 if load.model is None else fitted_context(load.model, free_mb)
@@ -134,40 +78,45 @@ class WayTable(dict[GpuState, tuple[Way, ...]]):
     def __init__(self, load: Load) -> None:
         super().__init__()
         self._load = load
-        model = load.open_model
-        self._is_by_size = model is not None and model.engine is Engine.OLLAMA
-        is_other = load.own.gpu_count or load.trains or load.gpu_part
-        self._share_mb = 0 if load.need is None or is_other else load.need.total_mb
+        self._engine = None if load.open_model is None else load.open_model.engine
+        """The engine, if it chooses the context."""
+        self._share_mb = 0 if load.own.gpu_count or load.trains or load.gpu_part else load.total_mb
         """The MiB of the share that is tried first; 0 if the load asks for GPUs in another way."""
+        self._by_memory: dict[int, WayTable] = {}
+        self._fitted: dict[int, int] = {}
 
     def __missing__(self, state: GpuState) -> tuple[Way, ...]:
         """Computes the ways. States with the same deciding GPUs get one object, so that the index can merge them."""
         if len(self) >= MAX_STATES:
             self.clear()
-        if self._is_by_size:
-            ways = ways_of(self._load.on(state))[state]
+        if self._engine is Engine.OLLAMA:
+            if state.memory_mb not in self._by_memory:
+                self._by_memory[state.memory_mb] = ways_of(self._load.on(state))
+            ways = self._by_memory[state.memory_mb][state]
         else:
             ways = self._of_deciding(state) if self._share_mb and state.is_plain else None
         ways = self[state] = _ways(self._load, state, None) if ways is None else ways
         return ways
 
     def _of_deciding(self, state: GpuState) -> tuple[Way, ...] | None:
-        # llama.cpp gets the first GPU on which it has its longest context.
-        fits = self._load.open_model is not None
-        most = _fitted(self._load, stepped(state.most_free_mb)) if fits else 0
-        share_mb = _total_mb(_with_context(self._load, most)) if fits else self._share_mb
+        share_mb = self._share_mb if self._engine is None else self._fitted_mb(stepped(state.most_free_mb))
         for free_mb, alone in state.singles:
-            if free_mb >= share_mb and (not fits or _fitted(self._load, stepped(free_mb)) == most):
+            if free_mb >= share_mb:
+                if self._engine is not None and self._fitted_mb(stepped(free_mb)) != share_mb:
+                    return None  # alone, this GPU would give a shorter context
                 ways = self[alone]
-                return ways if ways and ways[0].kind is WayKind.ONE_GPU else None  # its share may be too small
+                is_granted = ways and ways[0].kind is WayKind.ONE_GPU and ways[0].demand.gpu_memory_mb == share_mb
+                return ways if is_granted else None  # its share may be too small
         return self[state.roomiest] if len(state.roomiest.gpus) < len(state.gpus) else None
+
+    def _fitted_mb(self, free_mb: int) -> int:
+        """Returns what llama.cpp takes of a GPU with this much room."""
+        if free_mb not in self._fitted:
+            self._fitted[free_mb] = with_context(self._load, _fitted(self._load, free_mb)).total_mb
+        return self._fitted[free_mb]
 
 
 ways_of: Callable[[Load], WayTable] = functools.lru_cache(_CACHED_LOADS)(WayTable)
-
-
-def _total_mb(load: Load) -> int:
-    return 0 if load.need is None else load.need.total_mb
 
 
 def _ways(load: Load, state: GpuState, binding: Binding | None) -> tuple[Way, ...]:
@@ -178,23 +127,28 @@ def _ways(load: Load, state: GpuState, binding: Binding | None) -> tuple[Way, ..
 
 def _lowering_ways(load: Load, model: Model, state: GpuState, binding: Binding | None) -> tuple[Way, ...]:
     """Returns the ways of llama.cpp. It lowers its context as far as a way needs, and only then leaves the GPUs."""
-    least = _fixed_ways(_with_context(load, min(USUAL_CONTEXT, own_context(model))), state, binding)
+    least = _fixed_ways(with_context(load, min(USUAL_CONTEXT, own_context(model))), state, binding)
     stock = Stock({}, state.usable)
-    allowed = (gpu for gpu in stock.gpus if binding is None or binding.allows(gpu))
-    most_mb = load.own.gpu_memory_mb or max(map(stock.free_mb, allowed), default=0)
+    free = [stock.free_mb(gpu) for gpu in stock.gpus if binding is None or binding.allows(gpu)]
     ways: list[Way] = []
     for way in least:
-        if way.kind in (WayKind.ONE_GPU, WayKind.UNIFIED):
-            longest = _fitted(load, stepped(most_mb))
-        else:
-            longest = 0 if way.kind is WayKind.OFFLOAD else own_context(model)
-        for context in (longest, *shorter_contexts(longest, 2 * USUAL_CONTEXT)) if longest else ():
-            longer = _fixed_ways(_with_context(load, context), state, binding)
-            ways += [other for other in longer if other.kind is way.kind]
-            if ways and not ways[-1].host_mb:  # every node with these GPUs has room for it
-                return tuple(ways)
+        if way.kind is WayKind.CPU:
+            ways += map(_cpu_way, _longer(load, own_context(model)))
+        elif way.kind is not WayKind.OFFLOAD:
+            is_single = way.kind is not WayKind.SEVERAL_GPUS
+            longest = _fitted(load, stepped(load.own.gpu_memory_mb or max(free))) if is_single else own_context(model)
+            for longer in (each for each in _longer(load, longest) if each.total_mb <= sum(free)):
+                ways += (found := [other for other in _fixed_ways(longer, state, binding) if other.kind is way.kind])
+                if found and found[0].host_mb <= load.own.memory_mb:  # no later way takes less memory
+                    return tuple(ways)
         ways.append(way)
     return tuple(ways)
+
+
+@functools.lru_cache(_CACHED)
+def _longer(load: Load, longest: int) -> tuple[Load, ...]:
+    """Returns the load with this context, and with the powers of two between it and the least."""
+    return tuple(with_context(load, each) for each in (longest, *shorter_contexts(longest, 2 * USUAL_CONTEXT)))
 
 
 def _fixed_ways(load: Load, state: GpuState, binding: Binding | None) -> tuple[Way, ...]:
@@ -205,9 +159,14 @@ def _fixed_ways(load: Load, state: GpuState, binding: Binding | None) -> tuple[W
         ways.append(way)
     ways.sort(key=lambda way: _ORDER[way.kind])
     if load.need is not None and load.may_use_cpu and load.least_speed is Speed.CPU:
-        demand = _demand(load.own, load.own.gpu_milli, load.own.gpu_memory_mb, load.need.total_mb)
-        ways.append(Way(WayKind.CPU, demand, demand.memory_mb, model=load.model))
+        ways.append(_cpu_way(load))
     return tuple(ways)
+
+
+@functools.lru_cache(_CACHED)
+def _cpu_way(load: Load) -> Way:
+    demand = demand_with(load.own, load.own.gpu_milli, load.own.gpu_memory_mb, load.total_mb)
+    return Way(WayKind.CPU, demand, demand.memory_mb, model=load.model)
 
 
 def _gpu_ways(load: Load, state: GpuState, binding: Binding | None) -> Iterator[Way]:
@@ -216,8 +175,7 @@ def _gpu_ways(load: Load, state: GpuState, binding: Binding | None) -> Iterator[
         return
     allowed = [gpu for gpu in stock.gpus if binding is None or binding.allows(gpu)]
     is_whole = load.trains or state.is_basic
-    demands = _part_demands if load.gpu_part and not load.own.gpu_memory_mb else _demands
-    for demand, is_offload in demands(load, stock, allowed, whole=is_whole):
+    for demand, is_offload in gpu_demands(load, stock, allowed, whole=is_whole):
         way = _way(load, stock, demand, binding, is_offload=is_offload)
         if way is not None and state.is_basic:
             yield way._replace(demand=attrs.evolve(demand, gpu_memory_mb=0, memory_mb=way.host_mb))
@@ -228,98 +186,12 @@ def _gpu_ways(load: Load, state: GpuState, binding: Binding | None) -> Iterator[
 _ORDER = {kind: place for place, kind in enumerate(WayKind)}
 
 
-def _demands(load: Load, stock: Stock, gpus: Sequence[GpuPool], *, whole: bool) -> Iterator[tuple[Demand, bool]]:
-    """Yields the demands that are worth trying, each with True if it leaves a part of the model in main memory."""
-    need, own = load.need, load.own
-    if need is None or own.gpu_memory_mb:
-        yield (own if own.gpu_count else attrs.evolve(own, gpu_milli=WHOLE)), False
-        return
-    if own.gpu_count:
-        yield _demand(own, own.gpu_milli, _each_mb(need, max(1, own.gpu_count // load.replicas))), False
-        return
-    if any(stock.free_mb(gpu) >= need.total_mb for gpu in gpus):
-        yield _demand(own, WHOLE * whole, need.total_mb), False
-    discrete = [gpu for gpu in gpus if not gpu.group.unified]
-    for vendor in dict.fromkeys(gpu.group.vendor for gpu in discrete):
-        alike = [gpu for gpu in discrete if gpu.group.vendor == vendor]
-        free = sorted((stock.free_mb(gpu) for gpu in alike if gpu.is_free and not gpu.group.mig), reverse=True)
-        if several := _several(need, free):
-            yield _demand(own, WHOLE * several[0], several[1]), False
-        elif load.may_use_cpu:
-            most = 0 if whole else max(map(stock.free_mb, alike))
-            yield from ((demand, True) for demand in _offloads(need, own, free, most))
-
-
-def _part_demands(load: Load, stock: Stock, gpus: Sequence[GpuPool], *, whole: bool) -> Iterator[tuple[Demand, bool]]:
-    """As `_demands`, for an engine that takes a fixed part of each GPU. The model must fit into that part."""
-    part, own = load.gpu_part, load.own
-    need = Need(*(math.ceil(mb / part) for mb in load.need or (0,)))
-    if own.gpu_count > 1:
-        yield _demand(own, own.gpu_milli, _each_mb(need, max(1, own.gpu_count // load.replicas))), False
-        return
-    is_share = not (whole or own.gpu_milli) and part < VLLM_FRACTION
-    for size, unified in sorted(
-        {(gpu.memory_mb, bool(gpu.group.unified)) for gpu in gpus}, key=lambda pair: pair[::-1]
-    ):
-        if size >= need.total_mb and is_share:
-            yield _demand(own, math.ceil(round(part * WHOLE, 3)), int(part * size)), False
-        elif size >= need.total_mb:
-            each_mb = int(part * size) if unified else _total_mb(load) if own.is_share else need.total_mb
-            yield _demand(own, own.gpu_milli or WHOLE, each_mb), False
-    if own.gpu_count:
-        return
-    if is_share:  # for a node on which a share would be of the wrong GPU
-        yield _demand(own, WHOLE, need.total_mb), False
-    # It divides the model evenly.
-    free = sorted((stock.free_mb(gpu) for gpu in gpus if gpu.is_free and not gpu.group.unified), reverse=True)
-    count = next((count for count in range(2, len(free) + 1) if free[count - 1] >= _each_mb(need, count)), 0)
-    if count:
-        yield _demand(own, WHOLE * count, _each_mb(need, count)), False
-
-
-def _each_mb(need: Need, count: int) -> int:
-    return -(-(need.weights_mb + need.cache_mb) // count) + need.scratch_mb
-
-
-def _several(need: Need, free: Sequence[int]) -> tuple[int, int] | None:
-    """Returns the fewest GPUs that hold the model together, and the MiB that each must have. `free`: largest first."""
-    for count in range(2, len(free) + 1):
-        each = _each_mb(need, count)
-        if free[count - 1] >= each:
-            return count, each
-        # Engines split unevenly too. But the node may grant any GPUs above the least amount, so the smallest must do.
-        least = stepped(free[count - 1])
-        if least > need.scratch_mb and sum([mb for mb in free if mb >= least][-count:]) >= each * count:
-            return count, least
-    return None
-
-
-def _offloads(need: Need, own: Demand, free: Sequence[int], most_mb: int) -> Iterator[Demand]:
-    """Yields the demands that fill GPUs and put the rest into memory: all free GPUs, then what is left of one.
-
-    `most_mb`: the most that a share can get on one GPU.
-    """
-    least = stepped(free[-1]) if free else 0
-    whole = (WHOLE * len(free), least, sum(max(0, mb - need.scratch_mb) for mb in free))
-    share = (0, stepped(most_mb), stepped(most_mb) - need.scratch_mb)
-    for milli, each, held in sorted((whole, share), key=lambda option: -option[2]):
-        rest = need.weights_mb + need.cache_mb - held
-        if held >= need.weights_mb * _LEAST_OFFLOAD and each and rest > 0:
-            yield _demand(own, milli, each, rest)
-
-
-@functools.lru_cache(_CACHED)
-def _demand(own: Demand, milli: int, each_mb: int, memory_mb: int = 0) -> Demand:
-    """Returns the demand with these GPUs and at least this memory: the caller's amount includes the model."""
-    return attrs.evolve(own, gpu_milli=milli, gpu_memory_mb=each_mb, memory_mb=max(own.memory_mb, memory_mb))
-
-
 def _way(load: Load, stock: Stock, demand: Demand, binding: Binding | None, *, is_offload: bool) -> Way | None:
     taken = fit(stock, attrs.evolve(demand, counters=()) if demand.counters else demand, binding)
     if isinstance(taken, Shortage):
         return None
     gpus = [gpu for gpu in stock.gpus if gpu.number in taken.gpus]
-    if demand.is_share and not load.own.gpu_count and 0 < load.gpu_part * gpus[0].memory_mb < _total_mb(load):
+    if demand.is_share and not load.own.gpu_count and 0 < load.gpu_part * gpus[0].memory_mb < load.total_mb:
         return None  # the share would be of a smaller GPU than was meant
     if is_offload:
         kind = WayKind.OFFLOAD

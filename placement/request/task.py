@@ -11,8 +11,8 @@ from typing import TYPE_CHECKING
 import attrs
 
 from ...capabilities.values.engines import LLAMA_CPP, LLAMA_SERVER
+from ..models.load import Speed
 from ..models.model import Model
-from ..models.ways import Speed
 from ..resources.demand import Demand
 from .folding import folded
 

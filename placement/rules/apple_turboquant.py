@@ -13,7 +13,7 @@ from typing import NamedTuple
 
 import attrs
 
-from ..models.ways import Load
+from ..models.load import Load
 from ..nodes.facts import HardwareKind, NodeFacts
 from ..request.policy import ScorePolicy
 from ..request.task import APPLE_TOOL, LLAMA_CPP, LLAMA_SERVER, MLX, Task

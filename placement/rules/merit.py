@@ -11,15 +11,16 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable, Sequence
-from functools import cached_property
+from functools import cached_property, lru_cache
 from typing import NamedTuple
 
 import attrs
 
 from ..models.gpu_state import runs_models
-from ..models.model import Engine
+from ..models.load import Load
+from ..models.model import Engine, Model
 from ..models.need import need_of, own_context
-from ..models.ways import Load, Way, WayKind
+from ..models.ways import Way, WayKind
 from ..nodes.facts import NodeFacts, Resources
 from ..nodes.node_record import NodeRecord
 from ..request.policy import ScorePolicy
@@ -49,6 +50,8 @@ _USUAL_GPU_MB = 20 * 1024
 # Points by which the fastest recorded node leads the best guess for any recorded node. A node without a record then
 # wins only if it seems over eight times as fast. Without this limit, work would stay for ever where it first ran.
 RECORDED = 3 * DOUBLING + 1
+
+_CACHED_NEEDS = 4096
 
 Room = tuple[float, float, int]
 
@@ -190,14 +193,19 @@ class NeedScorer(Scorer):
         return max(map(self._idle_guess, timed), default=0), min(map(self.wall_ms, timed), default=1 << 62)
 
 
+@lru_cache(_CACHED_NEEDS)
+def _wanted_mb(model: Model, *, is_chosen: bool) -> int:
+    """A context that llama.cpp has chosen always just fits, so its room shows only beside the model's own context."""
+    is_lowered = is_chosen and model.engine is Engine.LLAMA_CPP
+    return need_of(attrs.evolve(model, context=own_context(model)) if is_lowered else model).total_mb
+
+
 def _times_the_need(load: Load, way: Way) -> float:
     if load.own.gpu_memory_mb:  # the caller has said what is enough
         return AMPLE
     need_mb = _USUAL_GPU_MB * load.own.gpu_count if load.need is None else load.need.total_mb
-    if (model := way.model) is not None:
-        # A context that llama.cpp has lowered always just fits. Its room shows beside the context that it wanted.
-        is_lowered = model.engine is Engine.LLAMA_CPP and load.open_model is not None
-        need_mb = need_of(attrs.evolve(model, context=own_context(model)) if is_lowered else model).total_mb
+    if way.model is not None:
+        need_mb = _wanted_mb(way.model, is_chosen=load.open_model is not None)
     if load.need is not None and way.free_mb - need_mb >= _USUAL_GPU_MB / AMPLE:  # its context is in the need already
         return AMPLE
     # A small model counts double, or it would go to the oldest card. Cards up to the usual size are not scarce.

@@ -15,9 +15,10 @@ import attrs
 from ...capabilities.values.engines import ResidentModel, StoredModel
 from ..models.defaults import VLLM_FRACTION, depends_on_node
 from ..models.gpu_state import GpuState, state_of
+from ..models.load import Load, Speed
 from ..models.model import CACHE_BITS, Engine, Model, model_key
 from ..models.need import need_of
-from ..models.ways import Load, Speed, Way, best_way, room_mb, without_loaded
+from ..models.ways import Way, best_way, room_mb, without_loaded
 from ..nodes.facts import NodeFacts
 from ..nodes.node_record import NodeRecord
 from ..nodes.stocks import stock_of

@@ -16,7 +16,8 @@ from ..experience.cluster_state import NO_STATE, ClusterState
 from ..experience.failures import DecidingFailures, FailureRecord
 from ..experience.observations import Observation, ObservationScope
 from ..experience.scopes import observation_scope_for_requirements, own_scope
-from ..models.ways import Load, Way
+from ..models.load import Load
+from ..models.ways import Way
 from ..nodes.facts import NodeFacts
 from ..nodes.naming import NodeNames
 from ..nodes.node_record import NodeRecord

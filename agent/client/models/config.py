@@ -65,16 +65,14 @@ _KINDS: Mapping[str, Mapping[str, Kind]] = {
 class Config(Figures):
     """The figures of the language model. One that is absent is 0."""
 
-    values: Mapping[str, Any]
-
     def __init__(self, whole: Mapping[str, Any]) -> None:
         for key in _NESTED:
             whole = {**whole, **{name: value for name, value in table(whole, key).items() if value is not None}}
         super().__init__({**_DEFAULTS.get(str(whole.get("model_type")), {}), **whole})
-        self.width = self.one("hidden_size", "n_embd", "d_model", "dim")
-        self.heads = self.one("num_attention_heads", "n_head", "n_heads", "num_heads", "encoder_attention_heads")
-        self.vocabulary = self.one("vocab_size", "padded_vocab_size")
-        self.window = self.one("sliding_window", "sliding_window_size", "attention_chunk_size")
+        self.width: int = self.one("hidden_size", "n_embd", "d_model", "dim")
+        self.heads: int = self.one("num_attention_heads", "n_head", "n_heads", "num_heads", "encoder_attention_heads")
+        self.vocabulary: int = self.one("vocab_size", "padded_vocab_size")
+        self.window: int = self.one("sliding_window", "sliding_window_size", "attention_chunk_size")
 
     @functools.cached_property
     def kinds(self) -> list[Kind]:

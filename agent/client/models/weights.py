@@ -99,8 +99,8 @@ def _index(folder: Folder, name: str) -> tuple[list[str], int]:
     """Returns the shards that an index lists, and their size; 0 if it gives none."""
     index = folder.json(name)
     total = table(index, "metadata").get("total_size")
-    is_size = isinstance(total, (int, float)) and 0 < total < _MAX_BYTES
-    return sorted({str(shard) for shard in table(index, "weight_map").values()}), int(total) if is_size else 0
+    size = int(total) if isinstance(total, (int, float)) and 0 < total < _MAX_BYTES else 0
+    return sorted({str(shard) for shard in table(index, "weight_map").values()}), size
 
 
 def is_whole(folder: Folder, name: str) -> bool:

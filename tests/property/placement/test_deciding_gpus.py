@@ -2,13 +2,15 @@
 
 import random
 
+import attrs
 import pytest
 from shoal.capabilities.values.devices import DeviceGroup
 from shoal.placement import Demand
 from shoal.placement.models.gpu_state import state_of
-from shoal.placement.models.need import need_of
-from shoal.placement.models.ways import Load, Speed, WayKind, WayTable, _ways
+from shoal.placement.models.load import Speed
+from shoal.placement.models.ways import WayKind, WayTable, _ways
 from shoal.placement.resources.stock import GpuPool, Stock
+from shoal.placement.rules.running import load_of
 from shoal.placement.wire.requests import task_from_map
 
 GROUPS = [DeviceGroup(kind="gpu", vendor="nvidia", vram_mb=size) for size in (8192, 24564, 81920)]
@@ -24,13 +26,13 @@ def gpu(chance, number, groups):
     return GpuPool(number, group, milli, claimed_mb, foreign_mb, is_reserved=chance.random() < 0.05)
 
 
-@pytest.mark.parametrize("seed", range(4))
-def test_the_deciding_gpus_have_the_ways_of_all(seed):
+@pytest.mark.parametrize(("seed", "words"), [(0, "run"), (1, "run"), (2, "ollama run"), (3, "llama-server -m")])
+def test_the_deciding_gpus_have_the_ways_of_all(seed, words):
     chance, kinds = random.Random(seed), set()
     for billions in (1, 8, 14, 32, 70, 235):
-        need = need_of(task_from_map({"description": f"run llama3:{billions}b"}).as_read().model)
+        task = task_from_map({"description": f"{words} llama3.1:{billions}b"}).as_read()
         own, speed = Demand(memory_mb=chance.choice((0, 9000))), chance.choice((Speed.CPU, *Speed))
-        load = Load(need=need, own=own, least_speed=speed)
+        load = load_of(attrs.evolve(task, demand=own, least_speed=speed))
         table = WayTable(load)
         for _ in range(200):
             groups = chance.sample(GROUPS, chance.choice((1, 1, 2))) + RARE * (chance.random() < 0.1)

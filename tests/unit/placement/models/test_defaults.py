@@ -2,7 +2,7 @@
 
 import attrs
 import pytest
-from shoal.capabilities.values.engines import Engines, ResidentModel, ServedModel, Server, StoredModel
+from shoal.capabilities.values.engines import Engines, EngineServer, ResidentModel, ServedModel, StoredModel
 from shoal.placement import View, explain_decision
 from shoal.placement.explain.model_advice import advice, need_text
 from shoal.placement.resources.demand import Demand
@@ -68,7 +68,9 @@ def test_a_loaded_model_has_the_context_with_which_it_runs(on):
     engines = Engines(
         models=(ResidentModel(name="qwen3:32b", engine="ollama", vram_mb=20 * GIB),),
         stored=(StoredModel(name="qwen3:32b", engine="ollama"),),
-        servers=(Server(engine="ollama", url="http://a:1", models=(ServedModel(name="qwen3:32b", context=4096),)),),
+        servers=(
+            EngineServer(engine="ollama", url="http://a:1", models=(ServedModel(name="qwen3:32b", context=4096),)),
+        ),
     )
     assert "fits on one GPU" in need_text(on("rtx", "ollama run qwen3:32b", engines=engines))
 
@@ -117,6 +119,12 @@ def test_vllm_needs_room_for_the_models_own_context_on_equal_gpus(on):
         assert not refused.ok
         assert any(line.text.endswith("on one GPU; pass --max-model-len 32768") for line in lines)
     assert not on("server", words).ok
+
+
+def test_a_job_of_vllm_that_needs_more_gpus_is_told_how_many(on):
+    refused = on("dgx", {"command": ["vllm", "serve", "meta-llama/Llama-3.3-70B-Instruct"]})
+    lines = explain_decision(refused, View.of(node.record for node in refused.nodes)).lines
+    assert any(line.text.endswith("on 4 GPUs; pass --tensor-parallel-size 4") for line in lines)
 
 
 def test_each_replica_of_vllm_needs_all_weights(on):

@@ -1,0 +1,111 @@
+"""The demands with which a model could run on a node's GPUs, best first. `ways` tries them."""
+
+from __future__ import annotations
+
+import functools
+import math
+from collections.abc import Iterator, Sequence
+
+import attrs
+
+from ..resources.demand import WHOLE, Demand
+from ..resources.stock import GpuPool, Stock
+from .defaults import VLLM_FRACTION
+from .gpu_state import stepped
+from .load import Load
+from .need import Need
+
+# Offload needs at least this part of the weights on the GPUs. Less is not worth taking a GPU for.
+_LEAST_OFFLOAD = 1 / 32
+_CACHED = 4096
+
+
+def gpu_demands(load: Load, stock: Stock, gpus: Sequence[GpuPool], *, whole: bool) -> Iterator[tuple[Demand, bool]]:
+    """Yields the demands that are worth trying, each with True if it leaves a part of the model in main memory."""
+    demands = _part_demands if load.gpu_part and not load.own.gpu_memory_mb else _demands
+    return demands(load, stock, gpus, whole=whole)
+
+
+def _demands(load: Load, stock: Stock, gpus: Sequence[GpuPool], *, whole: bool) -> Iterator[tuple[Demand, bool]]:
+    need, own = load.need, load.own
+    if need is None or own.gpu_memory_mb:
+        yield (own if own.gpu_count else attrs.evolve(own, gpu_milli=WHOLE)), False
+        return
+    if own.gpu_count:
+        yield demand_with(own, own.gpu_milli, _each_mb(need, max(1, own.gpu_count // load.replicas))), False
+        return
+    if any(stock.free_mb(gpu) >= need.total_mb for gpu in gpus):
+        yield demand_with(own, WHOLE * whole, need.total_mb), False
+    discrete = [gpu for gpu in gpus if not gpu.group.unified]
+    for vendor in dict.fromkeys(gpu.group.vendor for gpu in discrete):
+        alike = [gpu for gpu in discrete if gpu.group.vendor == vendor]
+        free = sorted((stock.free_mb(gpu) for gpu in alike if gpu.is_free and not gpu.group.mig), reverse=True)
+        if several := _several(need, free):
+            yield demand_with(own, WHOLE * several[0], several[1]), False
+        elif load.may_use_cpu:
+            most = 0 if whole else max(map(stock.free_mb, alike))
+            yield from ((demand, True) for demand in _offloads(need, own, free, most))
+
+
+def _part_demands(load: Load, stock: Stock, gpus: Sequence[GpuPool], *, whole: bool) -> Iterator[tuple[Demand, bool]]:
+    """For an engine that takes a fixed part of each GPU. The model must fit into that part."""
+    part, own = load.gpu_part, load.own
+    need = Need(*(math.ceil(mb / part) for mb in load.need or (0,)))
+    if own.gpu_count > 1:
+        yield demand_with(own, own.gpu_milli, _each_mb(need, max(1, own.gpu_count // load.replicas))), False
+        return
+    is_share = not (whole or own.gpu_milli) and part < VLLM_FRACTION
+    for size, unified in sorted(
+        {(gpu.memory_mb, bool(gpu.group.unified)) for gpu in gpus}, key=lambda pair: pair[::-1]
+    ):
+        if size >= need.total_mb and is_share:
+            yield demand_with(own, math.ceil(round(part * WHOLE, 3)), int(part * size)), False
+        elif size >= need.total_mb:
+            each_mb = int(part * size) if unified else load.total_mb if own.is_share else need.total_mb
+            yield demand_with(own, own.gpu_milli or WHOLE, each_mb), False
+    if own.gpu_count:
+        return
+    if is_share:  # for a node on which a share would be of the wrong GPU
+        yield demand_with(own, WHOLE, need.total_mb), False
+    # It divides the model evenly.
+    free = sorted((stock.free_mb(gpu) for gpu in gpus if gpu.is_free and not gpu.group.unified), reverse=True)
+    count = next((count for count in range(2, len(free) + 1) if free[count - 1] >= _each_mb(need, count)), 0)
+    if count:
+        yield demand_with(own, WHOLE * count, _each_mb(need, count)), False
+
+
+def _each_mb(need: Need, count: int) -> int:
+    return -(-(need.weights_mb + need.cache_mb) // count) + need.scratch_mb
+
+
+def _several(need: Need, free: Sequence[int]) -> tuple[int, int] | None:
+    """Returns the fewest GPUs that hold the model together, and the MiB that each must have. `free`: largest first."""
+    for count in range(2, len(free) + 1):
+        each = _each_mb(need, count)
+        if free[count - 1] >= each:
+            return count, each
+        # Engines split unevenly too. But the node may grant any GPUs above the least amount, so the smallest must do.
+        least = stepped(free[count - 1])
+        if least > need.scratch_mb and sum([mb for mb in free if mb >= least][-count:]) >= each * count:
+            return count, least
+    return None
+
+
+def _offloads(need: Need, own: Demand, free: Sequence[int], most_mb: int) -> Iterator[Demand]:
+    """Yields the demands that fill GPUs and put the rest into memory: all free GPUs, then what is left of one.
+
+    `most_mb`: the most that a share can get on one GPU.
+    """
+    least = stepped(free[-1]) if free else 0
+    whole = (WHOLE * len(free), least, sum(max(0, mb - need.scratch_mb) for mb in free))
+    share = (0, stepped(most_mb), stepped(most_mb) - need.scratch_mb)
+    for milli, each, held in sorted((whole, share), key=lambda option: -option[2]):
+        rest = need.weights_mb + need.cache_mb - held
+        if held >= need.weights_mb * _LEAST_OFFLOAD and each and rest > 0:
+            yield demand_with(own, milli, each, rest)
+
+
+@functools.lru_cache(_CACHED)
+def demand_with(own: Demand, milli: int, each_mb: int, memory_mb: int = 0) -> Demand:
+    """Returns the demand with these GPUs and at least this memory: the caller's amount includes the model."""
+    return attrs.evolve(own, gpu_milli=milli, gpu_memory_mb=each_mb, memory_mb=max(own.memory_mb, memory_mb))

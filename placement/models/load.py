@@ -1,0 +1,75 @@
+"""`Load`: the work for which `ways` finds a way on each node."""
+
+from __future__ import annotations
+
+import enum
+import functools
+
+import attrs
+
+from ..resources.demand import Demand
+from .defaults import depends_on_node, ollama_context
+from .gpu_state import GpuState
+from .model import Engine, Model
+from .need import Need, need_of
+
+_CACHED = 4096
+
+
+class Speed(enum.IntEnum):
+    """The classes of ways; more is faster. It is worth waiting for a faster class, but not within one."""
+
+    CPU = 0
+    OFFLOAD = 1
+    GPU = 2
+
+
+@attrs.frozen(kw_only=True, cache_hash=True)
+class Load:
+    """The work to find a way for.
+
+    `need`: None for work of unknown size, which takes whole GPUs. `own`: the caller's demand, which every way includes;
+    if it has GPUs, they are the only way. `trains`: the work takes its GPUs whole, and cannot run outside them.
+    `gpu_part`: the part of each GPU that the engine takes whatever it needs, or 0. Such an engine runs only on GPUs.
+    `replicas`: the copies that share the GPUs of `own`. `model`: given if its need differs between nodes.
+    """
+
+    need: Need | None
+    own: Demand = attrs.field(factory=Demand)
+    trains: bool = False
+    may_use_gpus: bool = True
+    least_speed: Speed = Speed.CPU
+    gpu_part: float = 0.0
+    replicas: int = 1
+    model: Model | None = None
+
+    @property
+    def total_mb(self) -> int:
+        return 0 if self.need is None else self.need.total_mb
+
+    @property
+    def may_use_cpu(self) -> bool:
+        """True if a part of the work may run in main memory."""
+        if self.least_speed is Speed.GPU:
+            return False
+        return not self.may_use_gpus or not (self.trains or self.own.gpu_count or self.gpu_part)
+
+    @property
+    def open_model(self) -> Model | None:
+        """The model, if its engine chooses the context by a node's memory. `need` then is the least."""
+        return self.model if self.model is not None and depends_on_node(self.model) else None
+
+    def of(self, model: Model) -> Load:
+        return attrs.evolve(self, need=need_of(model), model=model)
+
+    def on(self, state: GpuState) -> Load:
+        """Returns the load with the context that ollama takes on a node with these GPUs. Other loads stay."""
+        model = self.open_model
+        if model is None or model.engine is not Engine.OLLAMA:
+            return self
+        return with_context(self, ollama_context(model, state.memory_mb))
+
+
+@functools.lru_cache(_CACHED)
+def with_context(load: Load, context: int) -> Load:
+    return load if load.model is None else load.of(attrs.evolve(load.model, context=context))
