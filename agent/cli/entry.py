@@ -26,13 +26,14 @@ if TYPE_CHECKING:
 _DEFAULTS = {"labels": "list", "config": "show", "keys": "list"}
 # Names of commands in other programs -> the matching shoal commands, for hints.
 _SYNONYMS = {
-    "ls": ("members",), "list": ("members",), "nodes": ("members",), "ps": ("members",), "node": ("show",),
+    "ls": ("members",), "list": ("members",), "nodes": ("members",), "node": ("show",),
     "info": ("show", "status"), "describe": ("show",), "get": ("members", "show"), "inspect": ("show",),
-    "monitor": ("watch",), "events": ("watch",), "start": ("run",), "agent": ("run",), "stop": ("leave",),
-    "force-leave": ("forget",), "remove": ("forget",), "rm": ("forget",), "schedule": ("place",), "query": ("find",),
+    "monitor": ("watch",), "events": ("watch",), "start": ("run",), "agent": ("run",),
+    "force-leave": ("forget",), "schedule": ("place",), "query": ("find",),
     "tags": ("labels",), "health": ("doctor",), "check": ("doctor",), "tag": ("labels set",),
     "sbatch": ("submit",), "srun": ("exec",), "squeue": ("jobs",), "queue": ("jobs",), "scancel": ("cancel",),
-    "kill": ("cancel",),
+    "kill": ("cancel",), "ps": ("jobs", "members"), "stop": ("cancel JOB", "leave"),
+    "remove": ("cancel JOB", "forget NODE"), "rm": ("cancel JOB", "forget NODE"),
 }  # fmt: skip
 # Options with a value that may come before the command.
 LEADING = ("--socket", "--output", "-o")

@@ -22,8 +22,8 @@ REPLACED = {
 }
 # The fixture `agents` runs `shoal run`; `top` needs a terminal, and has its tests in tests/integration/cli/top.
 # `init` and `invite` use the files of the machine, so tests/system/network/test_init.py runs them in namespaces.
-# `exec` needs its scripts and ssh; the demo runs the lines that the README shows.
-ELSEWHERE = ("shoal exec", "shoal init", "shoal invite", "shoal run", "shoal top")
+# Jobs need their scripts and ssh; tests/system/jobs runs them.
+ELSEWHERE = tuple(f"shoal {name}" for name in ("exec", "submit", "jobs", "logs", "init", "invite", "run", "top"))
 # All other commands must end with 0.
 EXIT_CODES = {"shoal explain 'gpu_nvidia, gpu_count>=4' gpu-box": 6}
 COMMON = {"ram_mb": 128_000, "cpu_count": 32, "kernel": "6.1.0", "tool_git": True, "role": "web"}
