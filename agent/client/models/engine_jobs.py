@@ -98,6 +98,8 @@ def job_notes(answer: Mapping[str, Any]) -> list[str]:
     is_slow = need is not None and need["way"] in _SLOW_WAYS
     if need is not None and is_slow:
         notes.append(f"the model {need['text']}")
+    elif need is not None and need.get("advice"):
+        notes.append(need["advice"])
     if served is not None and served["loaded"]:
         notes.append(f"the model runs already: {served_text(served)}")
         if has_no_gpu and not is_slow:

@@ -49,6 +49,9 @@ def test_a_job_is_told_the_url_and_that_it_has_no_gpu():
     assert job_variables(answer) == {"SHOAL_MODEL_URL": URL, "SHOAL_MODEL_NAME": "m"}
     assert job_variables({"served": SERVED | {"url": None}}) == job_variables({}) == {}
     assert job_notes({"claims": [{"gpus": []}]}) == []
+    assert job_notes({"claims": [{"gpus": [0]}], "need": {"way": "one_gpu", "advice": "pass -c 8192"}}) == [
+        "pass -c 8192"
+    ]
 
 
 def test_another_command_loads_no_table_and_asks_no_agent():

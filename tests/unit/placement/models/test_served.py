@@ -1,8 +1,11 @@
 """Which URL an answer gives for a model, and what a task may assume of a loaded one."""
 
+import pickle
+
 import attrs
 import msgpack
 import pytest
+from shoal.agent.client.values import Decision
 from shoal.agent.cluster.record_maps import record_of, record_to_map
 from shoal.agent.node.sections import ENGINES_BYTES, EnginesPayload
 from shoal.capabilities.language.parser import parse_requirement
@@ -133,3 +136,10 @@ def test_a_job_whose_model_has_no_size_is_warned_or_gets_what_vllm_takes(ask):
     assert "size of the model x.gguf" in task_warnings(ask("rtx", job).situation)[0]
     decision = ask("rtx", {"command": ["vllm", "serve", "me/x", "--gpu-memory-utilization", "0.3"]})
     assert decision.demand_on(decision.node) == Demand(gpu_milli=300)
+
+
+def test_a_pickled_decision_keeps_its_server_out_of_the_way_of_older_releases():
+    decision = Decision(ok=False, nodes=(), eligible=0, seed=0, picture=None, need={"a": 1}, served={"url": ANYWHERE})
+    fields = decision.__reduce__()[1][1]
+    assert "served" not in {*fields, *fields["task"]["later_fields"]}
+    assert pickle.loads(pickle.dumps(decision)) == decision
