@@ -20,10 +20,12 @@ from importlib import import_module
 from multiprocessing.connection import Connection
 from typing import Any
 
-from .adoption import GRACE_SECONDS, ActorClaim
+from .adoption import ActorClaim
 
 # Comes with Dask. Unlike pickle, it can send the classes of a script or a notebook.
 cloudpickle: Any = import_module("cloudpickle")
+# Seconds that a dropped actor gets to end by itself. It holds its claim meanwhile.
+_EXIT_SECONDS = 10.0
 _PROGRAM = f"import sys; sys.path[:] = sys.argv[2:]; from {__name__} import serve; serve(int(sys.argv[1]))"
 
 
@@ -58,7 +60,7 @@ def _stop(process: subprocess.Popen[bytes], connection: Connection) -> None:
 
     def reap() -> None:
         try:
-            process.wait(GRACE_SECONDS)
+            process.wait(_EXIT_SECONDS)
         except subprocess.TimeoutExpired:
             process.kill()
             process.wait()

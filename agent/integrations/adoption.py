@@ -18,14 +18,13 @@ from typing import TYPE_CHECKING, NamedTuple
 from ..client.claim import Claim
 from ..client.client import Client
 from ..client.environment import environment_for
+from ..client.methods.holding import notice_seconds
 from ..client.requests import requirement_text
 from ..errors import TryAgain
 
 if TYPE_CHECKING:
     from ..client.hints import ReserveKeywords
 
-# Seconds between SIGTERM and SIGKILL for a process whose claim is lost.
-GRACE_SECONDS = 10.0
 # The blocks of this process's claims. They are never left: the agent releases a claim when its process has ended.
 _for_life = contextlib.ExitStack()
 
@@ -62,7 +61,7 @@ def _end_when_lost(claim: Claim) -> None:
     with contextlib.suppress(OSError):
         os.write(2, f"shoal: ending this actor, because its claim is lost: {claim.lost_reason}\n".encode())
     os.kill(os.getpid(), signal.SIGTERM)
-    time.sleep(GRACE_SECONDS)
+    time.sleep(notice_seconds(claim["ttl_s"]))
     os.kill(os.getpid(), signal.SIGKILL)
 
 

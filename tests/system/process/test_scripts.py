@@ -25,9 +25,13 @@ SMALL = {
     "client_start.py": ["1"],
     "cluster.py": [*SMALL_CLUSTER, "--profile", "local"],
     "detect.py": ["1"],
-    "exec_start.py": ["1"],
     "fleet.py": None,
     "gossip.py": ["--nodes", "4", "--rounds", "40"],
+    "gpus.py": ["3", "1"],
+    "jobs/exec_start.py": ["1"],
+    "jobs/sweep.py": ["--tasks", "6", "--backlog", "200", "--idle", "1"],
+    "line/orders.py": None,
+    "line/waiters.py": ["--seconds", "1"],
     "loop_delay.py": ["50", "0.5"],
     "measures.py": None,
     "packing.py": None,
@@ -60,7 +64,7 @@ def run(*arguments, **options):
 
 
 def test_every_bench_has_a_small_run():
-    assert sorted(path.name for path in BENCH.glob("*.py")) == sorted(SMALL)
+    assert sorted(str(path.relative_to(BENCH)) for path in BENCH.rglob("*.py")) == sorted(SMALL)
 
 
 @pytest.mark.parametrize("script", [name for name, arguments in SMALL.items() if arguments is not None])

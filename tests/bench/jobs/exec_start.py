@@ -1,6 +1,6 @@
 """Measures `shoal exec -- true` on the own node, compared with `shoal find`. Prints JSON.
 
-    python tests/bench/exec_start.py [runs]
+    python tests/bench/jobs/exec_start.py [runs]
 
 It starts one agent on loopback, with a state directory. `cpu_ms` is the time of the command and its children, without
 the agent's; unlike `wall_ms`, it changes little on a busy machine.
