@@ -5,6 +5,7 @@ Each node is a network namespace, so the engines reach nothing else.
 
 import contextlib
 import json
+import re
 import shutil
 import subprocess
 import sys
@@ -12,6 +13,7 @@ import sys
 import psutil
 import pytest
 import tiny_model
+from shoal.capabilities.values.engine_commands import TABLES
 
 pytestmark = [pytest.mark.big, pytest.mark.root]
 REQUEST = """
@@ -111,3 +113,16 @@ def test_a_second_node_finds_the_urls_and_gets_answers(engines, network, agents,
     job = shoal("exec", "--model", "warm", "--", "sh", "-c", program, agent=box)
     assert job.stdout.split() == ["warm:latest", f"{at}:11434"]
     assert f"{at}:11434" in job.stderr
+
+
+@pytest.mark.parametrize(
+    ("engine", "commands"),
+    [("ollama", ("ollama run", "ollama serve")), ("llama-server", ("llama-server", "llama-cli"))],
+)
+def test_the_engine_has_every_flag_of_its_table(network, engine, commands):
+    within, known = network.host("box").within, set()
+    for program, *words in map(str.split, commands):
+        line = [*within, shutil.which(program) or pytest.skip(f"needs {program}"), *words, "--help"]
+        known |= set(re.findall(r"[\w-]+", subprocess.run(line, capture_output=True, text=True, check=True).stdout))
+    table = TABLES[engine]
+    assert set(" ".join([*table.settings.values(), table.passed, table.switches]).split()) - known == set()
