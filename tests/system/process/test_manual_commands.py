@@ -25,7 +25,10 @@ REPLACED = {
 # Jobs need their scripts and ssh; tests/system/jobs runs them.
 ELSEWHERE = tuple(f"shoal {name}" for name in ("exec", "submit", "jobs", "logs", "init", "invite", "run", "top"))
 # All other commands must end with 0.
-EXIT_CODES = {"shoal explain 'gpu_nvidia, gpu_count>=4' gpu-box": 6}
+EXIT_CODES = {
+    "shoal explain 'gpu_nvidia, gpu_count>=4' gpu-box": 6,
+    "shoal doctor --gpus": 1,  # simulated GPUs have no driver
+}
 COMMON = {"ram_mb": 128_000, "cpu_count": 32, "kernel": "6.1.0", "tool_git": True, "role": "web"}
 GPUS = {"gpu_nvidia": True, "gpu_count": 2, "gpu_vram_mb": 24_564}
 NODES = {
