@@ -1,7 +1,7 @@
 """Runs a workload through the real line, in the simulator, and through an ideal central scheduler. Compares the waits.
 
     orders.py [--days 10] [--seeds 1,2,3]                 an invented lab
-    orders.py --trace TASKS.csv [--nodes 2] [--days 10]   the last days of Alibaba's cluster-trace-gpu-v2023
+    orders.py --trace TASKS.csv [--nodes 4] [--days 10]   the last days of Alibaba's cluster-trace-gpu-v2023
 
 The lab has 8 nodes of 4 GPUs, at 80 % load. Two users submit sweeps of 20 to 200 jobs for one GPU, from any of three
 nodes. Eight light users submit single jobs for 1, 2 or 4 GPUs. Run times are log-normal, with a median of 874 s.
@@ -149,7 +149,7 @@ def main():
     parser.add_argument("--days", type=float, default=10)
     parser.add_argument("--seeds", default="1,2,3")
     parser.add_argument("--trace")
-    parser.add_argument("--nodes", type=int, default=2, help="for the trace")
+    parser.add_argument("--nodes", type=int, default=4, help="for the trace")
     given = parser.parse_args()
     nodes, seeds = ([8] * given.nodes, [0]) if given.trace else ([4] * 8, list(map(int, given.seeds.split(","))))
     line, ideal = [], []
