@@ -228,7 +228,7 @@ def _reason(asked: ReserveRequest, outcome: Outcome, explanation: Answer, view: 
     """Returns the gist of an explanation in one line."""
     if outcome.reason:
         return outcome.reason
-    what = asked.task.demand or "what the task needs"
+    what = (asked.task.as_read().model is None and asked.task.demand) or "what the task needs"
     head = f"no node has {what} free now" if explanation["verdict"] == Verdict.BUSY else f"no node can give {what}"
     nearest = [f"{node.name}: {reason}" for node, reason in outcome.refusals]
     misses = sorted(explanation["near_misses"], key=lambda miss: miss["lasting"])

@@ -23,7 +23,7 @@ _SECTION = row_of({"taken": list_of(integer(0, _MAX_GPUS - 1), max_items=_MAX_GP
 # Every node relays every section several times, so the traffic of a node follows the rate of the whole cluster.
 # These keep it below 5 kB/s among 100 busy nodes (`tests/bench/claim_gossip.py`).
 _PAUSE_SECONDS = 0.2
-_SECONDS_A_SENDER = 1.1
+_SECONDS_A_SENDER = 1.35
 _FREE_SENDERS = 2
 
 
