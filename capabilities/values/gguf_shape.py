@@ -29,15 +29,40 @@ def own_keys(header: Mapping[str, object]) -> Figures:
     return Figures({key.removeprefix(prefix): value for key, value in header.items() if key.startswith(prefix)})
 
 
+def with_lists(header: Mapping[str, object], tensors: Mapping[str, object]) -> Mapping[str, object]:
+    """Returns the keys with the lists by layer that ollama leaves out, as far as the shapes of the tensors show them.
+
+    ollama sends them only together with the vocabulary, which has many MiB.
+    """
+    keys, shapes, lists = own_keys(header), Figures(tensors), dict[str, object]()
+    count, heads = min(keys.one("block_count"), MAX_LAYERS), keys.one("attention.head_count")
+
+    def outputs(tensor: str) -> list[int]:
+        return [(shapes.each(f"blk.{at}.{tensor}.weight") or [0])[-1] for at in range(count)]
+
+    usual = keys.one("attention.key_length") or keys.one("embedding_length") // (heads or 1)
+    lengths, short = [usual] * count, keys.one("attention.key_length_swa") or usual
+    if short != usual and short in (norms := outputs("attn_q_norm")):
+        lengths = [short if norm == short else usual for norm in norms]
+        lists["attention.sliding_window_pattern"] = [length == short for length in lengths]
+    widths = outputs("attn_kv_a_mqa" if keys.one("attention.key_length_mla") else "attn_k")
+    if usual and any(widths):
+        lists["attention.head_count_kv"] = [width // length for width, length in zip(widths, lengths, strict=True)]
+    prefix = header.get("general.architecture")
+    return {**header, **{f"{prefix}.{key}": each for key, each in lists.items() if _is_cut(keys, key)}}
+
+
+def _is_cut(keys: Figures, key: str) -> bool:
+    return key in keys.values and keys.values[key] in (None, [])
+
+
 def shape_from_gguf(header: Mapping[str, object], vocabulary: int = 0) -> ModelShape | None:
     """Returns the shape; None if the keys do not give it. `vocabulary`: the number of tokens, if known."""
     keys, architecture = own_keys(header), str(header.get("general.architecture"))
     count, width = keys.one("block_count"), keys.one("embedding_length")
     if keys.values.get("attention.causal") is False:
         return ModelShape()
-    # ollama leaves out the items of a list. The heads of attention would be no substitute for them.
-    is_cut = "attention.head_count_kv" in keys.values and keys.values["attention.head_count_kv"] in (None, [])
-    if is_cut or not 0 < count <= MAX_LAYERS:
+    if _is_cut(keys, "attention.head_count_kv") or not 0 < count <= MAX_LAYERS:
         return None
     return stacked(
         _layers(keys, architecture, count),

@@ -109,6 +109,8 @@ class Figures:
 
 
 def _number(value: object) -> int | None:
+    if isinstance(value, str) and value.isdecimal():
+        value = float(value)
     if isinstance(value, bool) or not isinstance(value, (int, float)):
         return None
     return int(value) if 0 <= value <= _MAX_DIMENSION else None

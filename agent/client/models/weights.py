@@ -73,9 +73,9 @@ def _form_bytes(folder: Folder, names: Sequence[str]) -> int:
     shard = next(filter(None, map(_SHARD.fullmatch, names)), None)
     index = f"{names[0] if shard is None else shard[1] + shard[4]}.index.json"
     indexes = (name for name in (index, f"model.{names[0].rpartition('.')[2]}.index.json") if name in folder.files)
-    listed, total = next((_index(folder, name) for name in indexes), ([], 0))
-    if set(listed).isdisjoint(names):  # converted models often keep the index of their original
-        listed, total = [], 0
+    # Converted models often keep the index of their original, which lists none of their files.
+    fitting = (found for name in indexes if not set((found := _index(folder, name))[0]).isdisjoint(names))
+    listed, total = next(fitting, (list[str](), 0))
     if missing := [name for name in listed if name not in folder.files]:
         lacks = f"lacks {len(missing)} of its {len(listed)} files with weights, such as {missing[0][:128]!r}"
         raise IncompleteError(f"{folder.where()} {lacks}", total)

@@ -13,7 +13,7 @@ import attrs
 
 from ...values.engine_commands import OLLAMA
 from ...values.engines import FIGURE_LIMIT, NEVER, EngineServer, ResidentModel, ServedModel, StoredModel
-from ...values.gguf_shape import shape_from_gguf
+from ...values.gguf_shape import shape_from_gguf, with_lists
 from ..access.machine import Process
 from ..access.probe import ProbeRun
 from . import servers
@@ -138,6 +138,7 @@ def _shape(shown: object) -> StoredModel:
         re.search(r"^num_ctx +(\S+)", str(field(shown, "parameters")), re.MULTILINE),
     )
     keys = cast("Mapping[str, object]", info) if isinstance(info, Mapping) else dict[str, object]()
+    tensors = {str(field(tensor, "name")): field(tensor, "shape") for tensor in items(shown, "tensors")}
     architecture = keys.get("general.architecture")
 
     def figure(key: str, default: int | None = None) -> int | None:
@@ -155,7 +156,7 @@ def _shape(shown: object) -> StoredModel:
         key_length=figure("attention.key_length", length),
         value_length=figure("attention.value_length", length),
         context=figure("context_length"),
-        shape=shape_from_gguf(keys),
+        shape=shape_from_gguf(with_lists(keys, tensors)),
         default_context=_count(context[1]) if context else None,
     )
 

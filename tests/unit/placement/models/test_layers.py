@@ -3,7 +3,7 @@
 import attrs
 import pytest
 from shoal.agent.client.models.config import Config
-from shoal.capabilities.values.gguf_shape import shape_from_gguf
+from shoal.capabilities.values.gguf_shape import shape_from_gguf, with_lists
 from shoal.capabilities.values.model_shape import ModelShape
 from shoal.placement.models.model import Engine, Model
 from shoal.placement.models.need import need_of
@@ -101,7 +101,18 @@ def test_a_configuration_gives_the_shape_of_its_gguf_file(values, keys):
     assert Config(values).shape == shape_from_gguf(keys)
 
 
-def test_keys_that_ollama_leaves_out_give_no_shape():
+def test_the_lists_that_ollama_leaves_out_follow_from_the_tensors():
+    whole = gguf("gemma4", 8, 2816, 16, [8, 8, 2, 8, 8, 2, 8, 2], 512, 9, GEMMA_4)
+    cut = {key: None if isinstance(value, list) else value for key, value in whole.items()}
+    tensors = {}
+    for at, kind in enumerate(TYPES):
+        heads, length = (2, 512) if kind == "full_attention" else (8, 256)
+        tensors |= {f"blk.{at}.attn_k.weight": [2816, heads * length], f"blk.{at}.attn_q_norm.weight": [length]}
+    assert with_lists(cut, tensors) == whole
+    assert with_lists(cut, {"blk.0.attn_k.weight": "?"}) == cut
+
+
+def test_keys_that_stay_unknown_give_no_shape():
     assert shape_from_gguf(QWEN_35 | {"qwen35.attention.head_count_kv": None}) is None
     assert shape_from_gguf({"general.architecture": [], "[].block_count": 2**70}) is None
 

@@ -210,12 +210,12 @@ class Ollama:
     """A server with models on its disk. `infos`: the `model_info` of each; None makes the question fail."""
 
     def __init__(self, pretend):
-        self._pretend, self._facts, self.asked = pretend, None, []
+        self._pretend, self._facts, self.asked, self.shown = pretend, None, [], {}
 
     def stored(self, infos, **more):
         def show(_url, body):
             self.asked.append(body["model"])
-            return HttpAnswer(200 if infos[body["model"]] else 500, {"model_info": infos[body["model"]]})
+            return HttpAnswer(200 if infos[body["model"]] else 500, {"model_info": infos[body["model"]], **self.shown})
 
         details = {"size": 40551 << 20, "details": {"quantization_level": "Q4_K_M"}}
         tags = {"models": [{"name": name, "digest": f"of {name}", **details, **more} for name in infos]}
@@ -242,6 +242,14 @@ def test_the_shape_of_a_stored_model_is_asked_once_and_a_failure_again(pretend):
 def test_a_figure_that_is_no_single_number(pretend, value, kv_heads):
     (model,) = Ollama(pretend).stored({"a": INFO | {"llama.attention.head_count_kv": value}})
     assert model.kv_heads == kv_heads
+
+
+def test_a_modelfile_gives_the_context_and_tensors_the_heads_of_each_layer(pretend):
+    ollama = Ollama(pretend)
+    ollama.shown["parameters"] = 'stop      "<end>"\nnum_ctx   16384'
+    ollama.shown["tensors"] = [{"name": f"blk.{at}.attn_k.weight", "shape": [8192, 256]} for at in (3, 7)]
+    (model,) = ollama.stored({"a": INFO | {"llama.attention.head_count_kv": None}})
+    assert (model.default_context, model.shape.keys) == (16384, 512)
 
 
 def test_stored_models_are_limited_and_cloud_models_left_out(pretend):
