@@ -135,14 +135,7 @@ def submit(  # noqa: PLR0913 - the options of the command
     if isinstance(command, str | bytes) or isinstance(each_line, str | os.PathLike):
         which = "each_line" if isinstance(each_line, str | os.PathLike) else "command"
         raise BadArgument(f"argument {which}: expected a list of texts, got one text", path=which)
-    avoided = [avoid] if isinstance(avoid, str) else requests.plain(avoid)
-    request = requests.demand(demand) | requests.given(
-        requirement=None if require is None else requests.requirement_text(require),
-        node=node,
-        options={"avoid": avoided} if avoided else None,
-        copies=copies,
-        strategy=strategy,
-    )
+    request = request_of(demand, require, node, avoid) | requests.given(copies=copies, strategy=strategy)
     with JobClient(socket_path, AGENT_SECONDS) as agent:
         spec = job_spec(
             agent,
@@ -161,11 +154,30 @@ def submit(  # noqa: PLR0913 - the options of the command
         batch = Batch(spec=spec, max_running=max_running or 0, retries=retries, after=[*map(str, needed)])
         batch = batch.but(log=os.fsencode(log or ""), error_log=os.fsencode(error_log or ""))
         lines = None if each_line is None else (str(line).removeprefix("\ufeff").rstrip("\r\n") for line in each_line)
-        queues = JobQueues(agent)
-        job = Job(enqueue(agent, queues, batch, tasks_of(batch, array, lines, "each_line")), socket_path)
-        job._known = queues.own  # noqa: SLF001 - so that it needs the agent no more  # pyright: ignore[reportPrivateUsage]
-        for warning in log_in(agent, queues.own, spec.request):
-            warnings.warn(warning, stacklevel=2)
+        return hand_in(agent, batch, tasks_of(batch, array, lines, "each_line"), socket_path)
+
+
+def request_of(
+    demand: Mapping[str, Any], require: object = None, node: str | None = None, avoid: str | Iterable[str] = ()
+) -> dict[str, Any]:
+    """Returns these keywords of `submit` as arguments of `reserve`."""
+    avoided = [avoid] if isinstance(avoid, str) else requests.plain(avoid)
+    return requests.demand(demand) | requests.given(
+        requirement=None if require is None else requests.requirement_text(require),
+        node=node,
+        options={"avoid": avoided} if avoided else None,
+    )
+
+
+def hand_in(
+    agent: JobClient, batch: Batch, tasks: Sequence[int] | Sequence[bytes] | None, socket_path: AnyPath | None = None
+) -> Job:
+    """Queues a job for a Python program, which gets the problems of the logins as warnings."""
+    queues = JobQueues(agent)
+    job = Job(enqueue(agent, queues, batch, tasks), socket_path)
+    job._known = queues.own  # noqa: SLF001 - so that it needs the agent no more  # pyright: ignore[reportPrivateUsage]
+    for warning in log_in(agent, queues.own, batch.spec.request):
+        warnings.warn(warning, stacklevel=3)
     return job
 
 
@@ -191,7 +203,7 @@ def enqueue(agent: JobClient, queues: JobQueues, batch: Batch, tasks: Sequence[i
         if not _is_own(queues, needed):
             raise BadArgument(f"cannot wait for {needed}, which is in the queue of another node", path="after")
     batch = batch.but(is_array=tasks is not None, log=check_log(batch.log), error_log=check_log(batch.error_log))
-    _check_request(agent, batch)
+    check_request(agent, batch)
     return queues.own.ask(SubmitBatch(batch=batch, tasks=tasks or [0], token=new_secret()))["id"]
 
 
@@ -202,7 +214,7 @@ def _is_own(queues: JobQueues, needed: JobId) -> bool:
         return False
 
 
-def _check_request(agent: JobClient, batch: Batch) -> None:
+def check_request(agent: JobClient, batch: Batch) -> None:
     """Makes the job's request once, without waiting, so that the agent finds every mistake now and not at night."""
     try:
         agent.wait_in_line(job_request(batch.spec, new_id(), []))[0].close()

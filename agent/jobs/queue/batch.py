@@ -7,6 +7,7 @@ import re
 
 from ...errors import BadArgument, UsageError
 from ..job import JobSpec
+from ..messages import CANCELLED
 from ..values import Plain
 
 TYPE_CHECKING = False
@@ -53,12 +54,14 @@ class Batch(Plain):
 
     `after`: ids of jobs that must be done first; `after_any`: that must have ended in any way. `task_variables`:
     further names of `SHOAL_TASK`. `script`: the content of a file whose path becomes the argument `script_at`.
+    Without `retries_failures`, the `retries` are only for a task that timed out or was lost.
     """
 
     spec: JobSpec
     is_array: bool = False
     max_running: int = 0
     retries: int = 0
+    retries_failures: bool = True
     after: Sequence[str] = ()
     after_any: Sequence[str] = ()
     log: bytes = b""
@@ -66,6 +69,10 @@ class Batch(Plain):
     task_variables: Sequence[bytes] = ()
     script: bytes = b""
     script_at: int = 0
+
+    def is_retried(self, state: str, retried: int) -> bool:
+        """Returns True if a task that has ended in this state, after that many retries, runs again."""
+        return retried < self.retries and state not in (DONE, CANCELLED) and (self.retries_failures or state != FAILED)
 
     def task_spec(self, job: int, number: int, line: bytes | None, attempt: int) -> tuple[JobSpec, dict[bytes, bytes]]:
         """Returns the job of one attempt of a task, and the variables that say which it is."""
