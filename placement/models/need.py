@@ -11,7 +11,7 @@ import math
 from typing import NamedTuple
 
 from ...capabilities.values.model_shape import ModelShape, uniform_shape
-from .families import Family, family_of, usual_shape
+from .families import ModelFamily, family_of, usual_shape
 from .model import CACHE_BITS, Engine, Model, Tuning
 
 BILLION = 10**9
@@ -140,7 +140,7 @@ def has_cache(model: Model) -> bool:
     return model.shape is None or model.shape.has_cache
 
 
-def _family(model: Model) -> Family:
+def _family(model: Model) -> ModelFamily:
     return family_of(model.name, parameters_of(model) / BILLION)
 
 

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import enum
 import functools
+import itertools
 from collections.abc import Callable, Iterator
 from typing import NamedTuple
 
@@ -128,21 +129,25 @@ def _ways(load: Load, state: GpuState, binding: Binding | None) -> tuple[Way, ..
 def _lowering_ways(load: Load, model: Model, state: GpuState, binding: Binding | None) -> tuple[Way, ...]:
     """Returns the ways of llama.cpp. It lowers its context as far as a way needs, and only then leaves the GPUs."""
     least = _fixed_ways(with_context(load, min(USUAL_CONTEXT, own_context(model))), state, binding)
-    stock = Stock({}, state.usable)
-    free = [stock.free_mb(gpu) for gpu in stock.gpus if binding is None or binding.allows(gpu)]
     ways: list[Way] = []
     for way in least:
-        if way.kind is WayKind.CPU:
-            ways += map(_cpu_way, _longer(load, own_context(model)))
-        elif way.kind is not WayKind.OFFLOAD:
-            is_single = way.kind is not WayKind.SEVERAL_GPUS
-            longest = _fitted(load, stepped(load.own.gpu_memory_mb or max(free))) if is_single else own_context(model)
-            for longer in (each for each in _longer(load, longest) if each.total_mb <= sum(free)):
-                ways += (found := [other for other in _fixed_ways(longer, state, binding) if other.kind is way.kind])
-                if found and found[0].host_mb <= load.own.memory_mb:  # no later way takes less memory
-                    return tuple(ways)
-        ways.append(way)
+        for each in itertools.chain(_longer_ways(load, model, way.kind, state, binding), (way,)):
+            ways.append(each)
+            if each.host_mb <= load.own.memory_mb:  # no later way takes less memory
+                return tuple(ways)
     return tuple(ways)
+
+
+def _longer_ways(load: Load, model: Model, kind: WayKind, state: GpuState, binding: Binding | None) -> Iterator[Way]:
+    """Yields the ways of one kind with more than the least context, longest first."""
+    if kind is WayKind.CPU:
+        yield from map(_cpu_way, _longer(load, own_context(model)))
+    elif kind is not WayKind.OFFLOAD:
+        free = [Stock({}).free_mb(gpu) for gpu in state.usable if binding is None or binding.allows(gpu)]
+        is_single = kind is not WayKind.SEVERAL_GPUS
+        longest = _fitted(load, stepped(load.own.gpu_memory_mb or max(free))) if is_single else own_context(model)
+        for longer in (each for each in _longer(load, longest) if each.total_mb <= sum(free)):
+            yield from (way for way in _fixed_ways(longer, state, binding) if way.kind is kind)
 
 
 @functools.lru_cache(_CACHED)

@@ -91,4 +91,4 @@ def model_map(model: Model) -> dict[str, Any]:
     figures |= {} if model.attention is None else model.attention._asdict()
     known = {name: value for name, value in figures.items() if value}
     known |= {} if model.shape is None else {"shape": model.shape._asdict()}
-    return known if model.flash_attention else known | {"flash_attention": False}
+    return known | {"flash_attention": model.flash_attention}

@@ -20,6 +20,7 @@ EXCEPTIONS = {
     "__init_subclass__": "registers each kind of error",
     "__spec__": "read by the import system",
     **dict.fromkeys(("completion", "exec"), "a command, found by its name in cli/table.py"),
+    **dict.fromkeys(("readinto", "seekable"), "io's buffered reader calls it"),
     "row_factory": "sqlite3 reads it",
     "maxlong": "reprlib reads it",
     "maxother": "reprlib reads it",

@@ -1,4 +1,4 @@
-"""`Config`: the `config.json` of a Hugging Face model, read as transformers and vLLM read it. Used by `files`."""
+"""`ModelConfig`: the `config.json` of a Hugging Face model, read as transformers and vLLM read it. Used by `files`."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ _DEFAULTS: Mapping[str, Mapping[str, int]] = {
 _CONTEXTS = ("max_position_embeddings", "n_positions", "max_seq_len", "seq_length", "max_sequence_length")
 
 
-class Kind(enum.Enum):
+class LayerKind(enum.Enum):
     """What a layer has to mix tokens."""
 
     FULL = enum.auto()
@@ -48,21 +48,21 @@ class Kind(enum.Enum):
 
 
 # Each key has an item for each layer. Any other item stands for full attention.
-_KINDS: Mapping[str, Mapping[str, Kind]] = {
+_KINDS: Mapping[str, Mapping[str, LayerKind]] = {
     **dict.fromkeys(
         ("layer_types", "layers_block_type"),
-        dict.fromkeys(("sliding_attention", "chunked_attention"), Kind.SLIDING)
-        | dict.fromkeys(("linear_attention", "mamba", "conv", "recurrent"), Kind.RECURRENT)
-        | {"mlp": Kind.DENSE, "moe": Kind.EXPERTS},
+        dict.fromkeys(("sliding_attention", "chunked_attention"), LayerKind.SLIDING)
+        | dict.fromkeys(("linear_attention", "mamba", "conv", "recurrent"), LayerKind.RECURRENT)
+        | {"mlp": LayerKind.DENSE, "moe": LayerKind.EXPERTS},
     ),
-    "hybrid_override_pattern": {"M": Kind.RECURRENT, "-": Kind.DENSE, "E": Kind.EXPERTS},
-    "hybrid_layer_pattern": {"1": Kind.SLIDING},
-    "attn_type_list": {"0": Kind.RECURRENT},
-    "sliding_window_pattern": {"L": Kind.SLIDING},
+    "hybrid_override_pattern": {"M": LayerKind.RECURRENT, "-": LayerKind.DENSE, "E": LayerKind.EXPERTS},
+    "hybrid_layer_pattern": {"1": LayerKind.SLIDING},
+    "attn_type_list": {"0": LayerKind.RECURRENT},
+    "sliding_window_pattern": {"L": LayerKind.SLIDING},
 }
 
 
-class Config(Figures):
+class ModelConfig(Figures):
     """The figures of the language model. One that is absent is 0."""
 
     def __init__(self, whole: Mapping[str, Any]) -> None:
@@ -75,7 +75,7 @@ class Config(Figures):
         self.window: int = self.one("sliding_window", "sliding_window_size", "attention_chunk_size")
 
     @functools.cached_property
-    def kinds(self) -> list[Kind]:
+    def kinds(self) -> list[LayerKind]:
         """The kind of each layer; empty if their number is unknown."""
         count = self.one("num_hidden_layers", "n_layer", "n_layers", "num_layers")
         if count > MAX_LAYERS:
@@ -83,10 +83,10 @@ class Config(Figures):
         for key, kinds in _KINDS.items():
             value = self.values.get(key)
             if items := value[:MAX_LAYERS] if isinstance(value, str) and not value.isdecimal() else self.items(key):
-                return [kinds.get(str(items[at % len(items)]), Kind.FULL) for at in range(count or len(items))]
+                return [kinds.get(str(items[at % len(items)]), LayerKind.FULL) for at in range(count or len(items))]
         attending, sliding = self._attending(count), self._sliding(count)
         return [
-            Kind.RECURRENT if at not in attending else Kind.SLIDING if at in sliding else Kind.FULL
+            LayerKind.RECURRENT if at not in attending else LayerKind.SLIDING if at in sliding else LayerKind.FULL
             for at in range(count)
         ]
 
@@ -106,11 +106,11 @@ class Config(Figures):
         is_off = self.values.get("use_sliding_window") is False
         return set(range(count if is_off else self.one("max_window_layers"), count))
 
-    def attention(self, kind: Kind) -> tuple[int, int, int]:
+    def attention(self, kind: LayerKind) -> tuple[int, int, int]:
         """Returns the KV heads of a layer, and the lengths of their keys and values."""
         if rank := self.one("kv_lora_rank"):  # latent attention caches one compressed vector
             return 1, rank + self.one("qk_rope_head_dim"), 0
-        own = "swa_" if kind is Kind.SLIDING else "global_"
+        own = "swa_" if kind is LayerKind.SLIDING else "global_"
         names = ("num_key_value_heads", "n_kv_heads", "multi_query_group_num")
         is_single = self.values.get("multi_query") and not self.values.get("new_decoder_architecture")
         kv_heads = self.one(f"{own}num_key_value_heads", f"num_{own}key_value_heads", *names)
@@ -156,15 +156,15 @@ class Config(Figures):
         yield from compressed_layers(ratios, self.one("head_dim"), index)
         blocks = self.items("block_configs")
         for at, kind in enumerate(self.kinds[: len(self.kinds) - self.one("num_kv_shared_layers")]):
-            if kind is Kind.RECURRENT:
+            if kind is LayerKind.RECURRENT:
                 yield Layer(state=mamba_state(*self.mamba))
-            elif kind in (Kind.FULL, Kind.SLIDING):
+            elif kind in (LayerKind.FULL, LayerKind.SLIDING):
                 kv_heads, key, value = self.attention(kind)
                 if at < len(blocks):  # a pruned model gives each layer its own heads, or none
                     group = Figures(table(table({"": blocks[at]}, ""), "attention")).one("n_heads_in_group")
                     kv_heads = self.heads // group if group else 0
                 # The keys of sparse attention's index have 8 bits.
-                yield Layer(kv_heads * key + (0 if ratios else index // 2), kv_heads * value, kind is Kind.SLIDING)
+                yield Layer(kv_heads * key + (0 if ratios else index // 2), kv_heads * value, kind is LayerKind.SLIDING)
 
     @property
     def max_context(self) -> int:

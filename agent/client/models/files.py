@@ -13,7 +13,7 @@ from typing import Any
 
 from ....capabilities.values.gguf_shape import own_keys, shape_from_gguf
 from ....capabilities.values.model_shape import MAX_LAYERS, MAX_SUM, ModelShape
-from .config import Config, Kind
+from .config import LayerKind, ModelConfig
 from .folder import Folder, LocalFolder
 from .gguf import FILE_TYPES, GgufHeader, read_header
 from .parameters import mean_bits, parameters_of, quantisation_of
@@ -49,7 +49,7 @@ def figures_of(given: str) -> Described:
         return _configured(folder, _folder_name(path.parent), path.name)
     if is_weights(path.name) and not _is_gguf(folder, path.name):
         is_whole(folder, path.name)
-        return _known(path.stem, ModelShape(), weights_mb=_mebibytes(folder.files[path.name]))
+        return _known(path.stem, ModelShape(), weights_mb=_mebibytes(path.stat().st_size))
     return _gguf(folder, path.name)
 
 
@@ -140,7 +140,7 @@ def _gguf(folder: Folder, name: str) -> Described:
 
 def _configured(folder: Folder, name: str, file: str, *, may_lack: bool = False) -> Described:
     """`file`: the configuration, or empty. `may_lack`: missing weights count with the size that they will have."""
-    config = Config(folder.json(file) if file else {})
+    config = ModelConfig(folder.json(file) if file else {})
     try:
         size = weights_bytes(folder)
     except IncompleteError as error:
@@ -160,7 +160,7 @@ def _configured(folder: Folder, name: str, file: str, *, may_lack: bool = False)
     quantisation = quantisation_of(config, name)
     if parameters and not quantisation:
         quantisation = "F32" if parameters < _SMALL else "BF16"
-    kv_heads, key, value = config.attention(Kind.FULL)
+    kv_heads, key, value = config.attention(LayerKind.FULL)
     return _known(
         name,
         config.shape,

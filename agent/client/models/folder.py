@@ -45,9 +45,9 @@ class Folder(abc.ABC):
         """Returns the map in a JSON file."""
         where = self.where(name)
         with self.open(name) as file:
-            if self.files.get(name, 0) > _JSON_BYTES:
+            if (size := size_of(file)) > _JSON_BYTES:
                 raise ValueError(f"{where} is larger than the limit of {_JSON_BYTES >> 20} MiB")
-            data = file.read(self.files.get(name, 0))
+            data = file.read(size)
         if sum(map(data.count, (b",", b"[", b"{"))) > _JSON_ITEMS:
             raise ValueError(f"{where} has more than the limit of {_JSON_ITEMS} items")
         if data.startswith(LFS_POINTER):
@@ -93,6 +93,13 @@ class LocalFolder(Folder):
         if not stat.S_ISREG(path.stat().st_mode):  # opening a pipe could wait for ever
             raise ValueError(f"{path} is not a regular file")
         return path.open("rb")
+
+
+def size_of(file: BinaryIO) -> int:
+    """Returns the bytes of a file that was just opened."""
+    size = file.seek(0, os.SEEK_END)
+    file.seek(0)
+    return size
 
 
 def table(values: Mapping[str, Any], key: str) -> Mapping[str, Any]:

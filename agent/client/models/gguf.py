@@ -6,11 +6,10 @@ The `gguf` package needs numpy and builds every token of the vocabulary, which a
 from __future__ import annotations
 
 import math
-import os
 import struct
 from typing import Any, BinaryIO, NamedTuple
 
-from .folder import LFS_ADVICE, LFS_POINTER
+from .folder import LFS_ADVICE, LFS_POINTER, size_of
 
 # Limits of a header, so that a damaged count is refused at once. The largest vocabularies have 262 144 tokens and about
 # twice as many merges, in 16 MiB. The largest models have a few thousand tensors.
@@ -76,8 +75,7 @@ class _Cursor:
     def __init__(self, file: BinaryIO) -> None:
         self._file = file
         self._strings = self._kept = 0
-        self.size = file.seek(0, os.SEEK_END)
-        file.seek(0)
+        self.size = size_of(file)
         start = file.read(8)
         if start == LFS_POINTER[:8]:
             raise ValueError(LFS_ADVICE)

@@ -6,7 +6,7 @@ import re
 from typing import NamedTuple
 
 from ....capabilities.values.model_shape import Figures
-from .config import Config, Kind
+from .config import LayerKind, ModelConfig
 from .folder import table
 
 _DTYPES = {"float32": "F32", "float16": "F16", "bfloat16": "BF16"}
@@ -25,7 +25,7 @@ class Parameters(NamedTuple):
     other: int = 0
 
 
-def parameters_of(config: Config) -> Parameters:
+def parameters_of(config: ModelConfig) -> Parameters:
     """Returns the parameters; none if the configuration does not give them."""
     if not (config.width and config.kinds and config.heads):
         return Parameters()
@@ -39,8 +39,8 @@ def parameters_of(config: Config) -> Parameters:
     routed = config.one("num_local_experts", "num_experts", "n_routed_experts", "moe_num_experts")
     shared = config.one("shared_expert_intermediate_size", "moe_shared_expert_intermediate_size")
     shared = matrices * width * (shared or config.one("n_shared_experts") * inner)
-    if Kind.DENSE in kinds or Kind.EXPERTS in kinds:  # each layer does one thing
-        sparse, plain = kinds.count(Kind.EXPERTS), kinds.count(Kind.DENSE)
+    if LayerKind.DENSE in kinds or LayerKind.EXPERTS in kinds:  # each layer does one thing
+        sparse, plain = kinds.count(LayerKind.EXPERTS), kinds.count(LayerKind.DENSE)
     else:
         step = config.one("interleave_moe_layer_step", "expert_layer_period", "decoder_sparse_step") or 1
         sparse = max(0, len(kinds) - config.one("first_k_dense_replace")) // step if routed else 0
@@ -48,20 +48,20 @@ def parameters_of(config: Config) -> Parameters:
     other = sum(_mixer(config, kind) for kind in kinds) + plain * block + sparse * shared
     if config.values.get("is_encoder_decoder"):  # a decoder's layer also attends to the encoder
         decoders = config.one("decoder_layers", "num_decoder_layers") or len(kinds)
-        other += decoders * (2 * _mixer(config, Kind.FULL) + block)
+        other += decoders * (2 * _mixer(config, LayerKind.FULL) + block)
     tables = 1 if config.values.get("tie_word_embeddings", True) else 2
     per_layer = config.one("vocab_size_per_layer_input") * config.one("hidden_size_per_layer_input") * len(kinds)
     experts = sparse * routed * matrices * inner * (config.one("moe_latent_size") or width)
     return Parameters(tables * width * config.vocabulary + per_layer, experts, other)
 
 
-def _mixer(config: Config, kind: Kind) -> int:
+def _mixer(config: ModelConfig, kind: LayerKind) -> int:
     """Returns the parameters of a layer's attention, or of what stands in for it."""
     width, heads = config.width, config.heads
-    if kind is Kind.RECURRENT:
+    if kind is LayerKind.RECURRENT:
         inner, size, groups, _ = config.mamba
         return width * (3 * inner + 2 * groups * size)
-    if kind in (Kind.DENSE, Kind.EXPERTS):
+    if kind in (LayerKind.DENSE, LayerKind.EXPERTS):
         return 0
     kv_heads, key, value = config.attention(kind)
     if rank := config.one("kv_lora_rank"):
@@ -71,7 +71,7 @@ def _mixer(config: Config, kind: Kind) -> int:
     return width * (heads + kv_heads) * (key + value)
 
 
-def quantisation_of(config: Config, name: str = "") -> str:
+def quantisation_of(config: ModelConfig, name: str = "") -> str:
     """Returns the quantisation of the weights, or their type; empty if it is unknown. `name`: that of the model."""
     method = table(config.values, "quantization_config") or table(config.values, "quantization")
     group = next(iter(table(method, "config_groups")), "")
@@ -86,7 +86,7 @@ def quantisation_of(config: Config, name: str = "") -> str:
     return "" if method else _DTYPES.get(str(config.values.get("dtype") or config.values.get("torch_dtype")), "")
 
 
-def mean_bits(config: Config, parameters: Parameters, quantisation: str) -> float:
+def mean_bits(config: ModelConfig, parameters: Parameters, quantisation: str) -> float:
     """Returns the bits per weight of a quantised model; 0 for others. Embeddings, and often attention, keep 16."""
     if quantisation not in _BITS:
         return 0

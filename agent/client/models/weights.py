@@ -6,7 +6,7 @@ import re
 from collections.abc import Sequence
 from fnmatch import fnmatchcase
 
-from .folder import LFS_ADVICE, LFS_POINTER, Folder, table
+from .folder import LFS_ADVICE, LFS_POINTER, Folder, size_of, table
 
 PIPELINE = "model_index.json"
 
@@ -105,9 +105,8 @@ def _index(folder: Folder, name: str) -> tuple[list[str], int]:
 
 def is_whole(folder: Folder, name: str) -> bool:
     """Returns True if the file's header shows that it is complete, False if that is unknown. Raises for damage."""
-    size, problem = folder.files[name], ""
     with folder.open(name) as file:
-        start = file.read(len(LFS_POINTER))
+        size, start = size_of(file), file.read(len(LFS_POINTER))
         length = int.from_bytes(start[:8], "little") if name.endswith(".safetensors") else 0
         if not size:
             problem = "it is empty"

@@ -34,6 +34,7 @@ GPUS = {"gpu_nvidia": True, "gpu_count": 2, "gpu_vram_mb": 24_564}
 NODES = {
     "gpu-box": GPUS | {"region": "us-east", "zone": "a"},
     "small-gpu": GPUS | {"region": "us", "zone": "b", "gpu_count": 1},
+    "dgx": GPUS | {"region": "eu", "zone": "c", "gpu_vram_mb": 81_920, "tool_vllm": True, "tool_llama_server": True},
     "cpu-box": {"region": "eu", "zone": "c"},
     "old-box": {"region": "eu", "zone": "c"},
 }

@@ -2,7 +2,7 @@
 
 import attrs
 import pytest
-from shoal.agent.client.models.config import Config
+from shoal.agent.client.models.config import ModelConfig
 from shoal.capabilities.values.gguf_shape import shape_from_gguf, with_lists
 from shoal.capabilities.values.model_shape import ModelShape
 from shoal.placement.models.model import Engine, Model
@@ -98,7 +98,7 @@ GLOBAL = {"global_head_dim": 512, "num_global_key_value_heads": 2, "num_kv_share
     ids=("gemma3", "qwen3.5", "gemma4", "nemotron", "deepseek", "qwen2"),
 )
 def test_a_configuration_gives_the_shape_of_its_gguf_file(values, keys):
-    assert Config(values).shape == shape_from_gguf(keys)
+    assert ModelConfig(values).shape == shape_from_gguf(keys)
 
 
 def test_the_lists_that_ollama_leaves_out_follow_from_the_tensors():
