@@ -12,9 +12,9 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import Any, BinaryIO, cast
 
-# Limits of a JSON file, so that a wrong one cannot fill the memory. The largest indexes of shards have 300 000 items.
+# Limits of a JSON file, so that a wrong one cannot fill the memory. An index of shards has one item for each tensor.
 _JSON_BYTES = 64 << 20
-_JSON_ITEMS = 1 << 21
+_JSON_ITEMS = 1 << 20
 
 LFS_POINTER = b"version https://git-lfs"
 LFS_ADVICE = "it looks like a Git LFS pointer; run git lfs pull"

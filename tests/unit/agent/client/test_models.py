@@ -248,7 +248,7 @@ def test_a_folder_with_weights_has_a_size(tmp_path, files, mb, has_cache):
         ({"pytorch_model.bin.index.json": index(["pytorch_model.bin"], 9), "pytorch_model.bin": 1}, "in their index"),
         ({INDEX: b"{", "model.safetensors": 1}, f"{INDEX} is not valid JSON"),
         ({"model_index.json": PIPELINE, "unet/config.json": {}, "vae/model.bin": 1}, "unet has no weights"),
-        ({"config.json": b"[" + b"[]," * (1 << 21) + b"0]"}, "config.json has more than the limit"),
+        ({"config.json": b"[" + b"[]," * (1 << 20) + b"0]"}, "config.json has more than the limit"),
     ],
     ids=range(10),
 )
