@@ -16,6 +16,8 @@ from .model import CACHE_BITS, Engine, Model, Tuning
 
 BILLION = 10**9
 _MIB = 1 << 20
+# Limit of one part of a need, so that absurd figures still give an amount that fits into a message.
+_MAX_MB = 1 << 48
 
 # What is assumed when no engine is named.
 USUAL_QUANTISATION = "Q4_K_M"
@@ -174,7 +176,7 @@ def _tuning_mb(parameters: int, tuning: Tuning) -> int:
 
 
 def _mebibytes(size: float) -> int:
-    return math.ceil(size / _MIB)
+    return min(math.ceil(size / _MIB), _MAX_MB)
 
 
 def assumptions(model: Model, origin: str = "") -> str:

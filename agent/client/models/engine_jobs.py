@@ -57,17 +57,23 @@ def job_task(
 
 
 def described_files(description: str) -> dict[str, Any]:
-    """Returns the field `model` of a task if its description is the command of an engine, with files that are here.
+    """Returns the field `model` of a task if its description names a model whose files are here.
+
+    That is the model of an engine's command, or else a repository in the Hugging Face cache.
 
     Raises:
         BadArgument: the files are damaged.
     """
-    if not any(name in description for name in _MENTIONS):
-        return {}
-    from ....capabilities.values.engine_commands import command_in
+    if any(name in description for name in _MENTIONS):
+        from ....capabilities.values.engine_commands import command_in
 
-    found = command_in(description)
-    return {} if found is None else _files_of(found)
+        if (found := command_in(description)) is not None:
+            return _files_of(found)
+    # Other words are no paths: a file that work mentions is seldom its model.
+    words = (word.strip(",;()").rstrip(".") for word in description.split())
+    names = (word for word in words if word.count("/") == 1 and word[0].isalnum() and ":" not in word)
+    tasks = (model_task(name) for name in names if not os.path.lexists(name))
+    return next((task for task in tasks if not isinstance(task["model"], str)), {})
 
 
 def _files_of(command: EngineCommand) -> dict[str, Any]:

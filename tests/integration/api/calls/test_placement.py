@@ -74,7 +74,7 @@ async def test_a_task_in_words_is_read_and_the_reading_is_shown(answer, backend,
         "description": words,
         "workload_class": "local-llm-inference",
         "required_tools": ["git"],
-        "model": {"name": "7b", "parameters": 7 * 10**9},
+        "model": {"name": "7b", "parameters": 7 * 10**9, "flash_attention": True},
     }
     assert (placed["need"]["way"], placed["need"]["demand"]) == ("cpu", {"memory": placed["need"]["total_mb"]})
     assert (await answer("place", task=words, policy={"rank": "banded"}))["task"]["min_free_ram_mb"] == 4096
