@@ -1,0 +1,51 @@
+"""Three machines with real sshd and two ordinary users, for submitted jobs (see `machines`)."""
+
+import contextlib
+import shutil
+import sys
+import tempfile
+from pathlib import Path
+
+import network_lab
+import pytest
+
+sys.path.insert(0, str(Path(__file__).parent))
+
+
+@contextlib.contextmanager
+def running_site(wait_until):
+    import machines
+
+    if why := network_lab.why_not() or (None if shutil.which(machines.SSHD) else "needs openssh-server"):
+        pytest.skip(why)
+    with contextlib.ExitStack() as stack:
+        directory = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="shoal-test-")))
+        site = machines.Site(directory, stack.enter_context(network_lab.Network()), wait_until)
+        for machine in site.machines:
+            stack.callback(machine.switch_off)
+            machine.boot()
+        site.await_cluster()
+        yield site
+
+
+@pytest.fixture(scope="module")
+def shared_site(system_helpers):
+    with running_site(system_helpers[2]) as site:
+        yield site
+
+
+@pytest.fixture
+def site(shared_site):
+    """The machines of a whole module, for tests that harm only the users' processes and files."""
+    yield shared_site
+    crashes = shared_site.crashes()
+    shared_site.reset()
+    assert not crashes
+
+
+@pytest.fixture
+def own_site(eventually):
+    """Machines for one test."""
+    with running_site(eventually) as site:
+        yield site
+        assert not site.crashes()

@@ -1,0 +1,237 @@
+"""Machines that can be switched off: each has its own network, processes, host name and local disk, sshd and an agent.
+
+The users ann and bob have one home on all of them. Every mount is private to its machine and ends with it.
+"""
+
+import contextlib
+import json
+import os
+import shlex
+import shutil
+import stat
+import subprocess
+import sys
+import uuid
+from pathlib import Path
+
+import psutil
+from shoal.agent.client.client import Client
+
+SSHD = "/usr/sbin/sshd"
+USERS = {"ann": 61001, "bob": 61002}
+GROUP = 61000
+PROGRAMS = Path(sys.executable).parent
+ROOT = Path(__file__).parents[3]
+PATH = f"{PROGRAMS}:/usr/sbin:/usr/bin:/sbin:/bin"
+LABELS = ("gpu_nvidia=true", "gpu_count=2", "gpu_vram_mb=24564", "cpu_count=16", "ram_mb=64000")
+# Seconds for one command on a loaded machine.
+PATIENCE = 120
+# The shell stays as process 1, and reaps orphans while it waits for `cat`. That ends with the test's process.
+BOOT = """
+hostname {name}
+mount --bind {own}/run /run; mkdir -p /run/sshd /run/shoal
+mount --bind {own}/disk {site}/local
+mount --bind {own}/boot_id /proc/sys/kernel/random/boot_id
+for file in passwd group hosts; do mount --bind {site}/$file /etc/$file; done
+{expose}
+{sshd} -f {site}/sshd_config -E {own}/sshd.log
+echo up; cat; exit
+"""
+
+
+def _exposing_mounts():
+    """Returns commands that let users reach Python and shoal where these lie below a private home directory."""
+    needed = {Path(each).resolve() for each in (sys.base_prefix, sys.prefix, ROOT)}
+    closed = {each: [up for up in each.parents if not up.stat().st_mode & stat.S_IXOTH] for each in needed}
+    hidden = sorted(each for each in needed if closed[each])
+    lines = [f"mkdir /run/{at}; mount --bind {shlex.quote(str(each))} /run/{at}" for at, each in enumerate(hidden)]
+    lines += [f"mount -t tmpfs -o mode=755 none {shlex.quote(str(up))}" for up in {closed[each][-1] for each in hidden}]
+    lines += [f"mount --bind -o X-mount.mkdir /run/{at} {shlex.quote(str(each))}" for at, each in enumerate(hidden)]
+    return "\n".join(lines)
+
+
+def _role(process):
+    words = process.cmdline()
+    if "--run-queue" in words and words[0] != "/bin/sh":
+        return "queue"
+    if "--runner" in words:  # a keeper is a fork of the runner that has left the link
+        return "keeper" if Path(f"/proc/{process.pid}/fd/0").readlink() == Path(os.devnull) else "runner"
+    return "agent" if "--no-detect" in words else process.name()
+
+
+class Machine:
+    """One machine. `disk`: where the test finds what the machine has in `Site.local`."""
+
+    def __init__(self, site, host):
+        self.name, self.host, self._site = host.name, host, site
+        self._own = site.directory / self.name
+        self.disk = self._own / "disk"
+        self.disk.mkdir(parents=True)
+        self.disk.chmod(0o777)
+        self._power = self._agent = self._first = None
+
+    def boot(self):
+        shutil.rmtree(self._own / "run", ignore_errors=True)
+        (self._own / "run").mkdir()
+        (self._own / "boot_id").write_text(f"{uuid.uuid4()}\n")
+        places = {"own": self._own, "site": self._site.directory}
+        script = BOOT.format(name=self.name, sshd=SSHD, expose=_exposing_mounts(), **places)
+        line = [*self.host.within, "unshare", "--pid", "--uts", "--kill-child", "--mount-proc", "sh", "-ec", script]
+        self._power = subprocess.Popen(line, stdin=subprocess.PIPE, stdout=subprocess.PIPE, env={"PATH": PATH})
+        assert self._power.stdout.readline() == b"up\n"
+        (self._first,) = psutil.Process(self._power.pid).children()
+        self._site.network.plug(self.host, connected=True)
+        self.start_agent()
+
+    def switch_off(self):
+        """Ends all processes at once. The cable goes first, because a machine without power closes no connection."""
+        if self._power is not None:
+            self._site.network.plug(self.host, connected=False)
+            with self._power:
+                self._first.kill()
+            self._agent.wait(PATIENCE)
+            self._power = None
+
+    @property
+    def is_on(self):
+        return self._power is not None
+
+    def start_agent(self):
+        site = self._site
+        words = ["shoal", "run", "--no-detect", "--config", site.directory / "empty.toml", "--name", self.name]
+        words += ["--bind", self.host.address, "--key-file", site.directory / "key", "--state-dir", self._own / "state"]
+        words += ["--socket", "/run/shoal/api.sock", "--group", "lab", *(f"--label={label}" for label in LABELS)]
+        words += [f"--join={host.address}" for host in site.network.hosts.values() if host is not self.host]
+        with (self._own / "agent.log").open("ab") as log:
+            self._agent = self.start("root", f"exec {shlex.join(map(str, words))}", stdout=log, stderr=log)
+
+    def kill_agent(self):
+        self._site.wait_until(lambda: self.kill("agent"), f"the agent of {self.name}")
+        self._agent.wait(PATIENCE)
+
+    def call(self, name, args=None):
+        with Client(str(self._own / "run/shoal/api.sock"), 5) as client:
+            return client.call(name, args)
+
+    def start(self, user, script, **streams):
+        """Starts a shell's script in the user's home."""
+        home = self._site.directory / "home" / user
+        become = ["setpriv", f"--reuid={user}", f"--regid={user}", "--init-groups"] * (user != "root")
+        line = ["nsenter", "-t", str(self._first.pid), "-n", "-m", "-p", "-u", *become, "sh", "-ec", f"cd; {script}"]
+        variables = {"PATH": PATH, "HOME": str(home), "USER": user, "LANG": "C.UTF-8"}
+        return subprocess.Popen(line, env=variables, stdin=subprocess.DEVNULL, text=True, **streams)
+
+    def run(self, script, user="ann", *, check=True):
+        process = self.start(user, script, stdout=subprocess.PIPE, stderr=subprocess.PIPE)
+        out, err = process.communicate(timeout=PATIENCE)
+        assert not check or process.returncode == 0, f"{user}@{self.name}$ {script}\n{out}{err}"
+        return subprocess.CompletedProcess(script, process.returncode, out, err)
+
+    def submit(self, words, user="ann"):
+        return self.run(f"shoal submit {words}", user).stdout.strip()
+
+    def tasks(self, job="", user="ann"):
+        return json.loads(self.run(f"shoal jobs -o json {job}", user).stdout)["jobs"]
+
+    def wait(self, job, user="ann"):
+        """Returns the tasks of a job after its end."""
+        self.run(f"shoal wait --job {job} --timeout {PATIENCE - 20} || [ $? = 1 ]", user)
+        return self.tasks(job, user)
+
+    def processes(self, role=None):
+        """Returns this machine's `queue`, `runner`, `keeper`, `agent` or `ssh` processes; by default all of users."""
+        namespace, found = Path(f"/proc/{self._first.pid}/ns/pid").readlink(), []
+        for process in map(_process, psutil.pids()):
+            with contextlib.suppress(psutil.Error, OSError):
+                is_here = process and Path(f"/proc/{process.pid}/ns/pid").readlink() == namespace
+                if is_here and (_role(process) == role if role else process.uids().real in USERS.values()):
+                    found.append(process)
+        return found
+
+    def kill(self, role=None, choose=list):
+        """Sends SIGKILL to the processes that `choose` takes from `processes`. Returns them."""
+        found = self.processes(role)
+        for process in (chosen := found and choose(found)):
+            with contextlib.suppress(psutil.NoSuchProcess):
+                process.kill()
+        return chosen
+
+    def logs(self):
+        return (self._own / "agent.log").read_text()
+
+
+def _process(pid):
+    with contextlib.suppress(psutil.NoSuchProcess):
+        return psutil.Process(pid)
+
+
+class Site:
+    """The machines alpha, beta and gamma. `local`: a directory that is on each machine's own disk."""
+
+    def __init__(self, directory, network, wait_until):
+        self.directory, self.network, self.wait_until = directory, network, wait_until
+        self.local = directory / "local"
+        self.local.mkdir()
+        directory.chmod(0o755)
+        self.machines = [Machine(self, network.host(name)) for name in ("alpha", "beta", "gamma")]
+        self.alpha, self.beta, self.gamma = self.machines
+        self._write_system_files()
+        (directory / "home/root").mkdir(parents=True)
+        for user in USERS:
+            self._make_home(user)
+
+    def _write_system_files(self):
+        directory = self.directory
+        accounts = "".join(f"{user}:*:{uid}:{uid}::{self.home(user)}:/bin/sh\n" for user, uid in USERS.items())
+        groups = "".join(f"{user}:*:{uid}:\n" for user, uid in USERS.items()) + f"lab:*:{GROUP}:{','.join(USERS)}\n"
+        files = {
+            "passwd": accounts + Path("/etc/passwd").read_text(),
+            "group": groups + Path("/etc/group").read_text(),
+            "hosts": "127.0.0.1 localhost\n" + "".join(f"{each.host.v4} {each.name}\n" for each in self.machines),
+            "sshd_config": f"HostKey {directory}/host\nStrictModes no\nPidFile none\nUsePAM no\n"
+            "PasswordAuthentication no\nKexAlgorithms curve25519-sha256\n",
+            "empty.toml": "",
+        }
+        for name, text in files.items():
+            (directory / name).write_text(text)
+        for key in ("host", *USERS):
+            subprocess.run(["ssh-keygen", "-q", "-t", "ed25519", "-N", "", "-f", directory / key], check=True)
+        subprocess.run([PROGRAMS / "shoal", "keys", "gen", "--out", directory / "key"], check=True, capture_output=True)
+
+    def _make_home(self, user):
+        keys = self.home(user) / ".ssh"
+        keys.mkdir(parents=True)
+        shutil.copy(self.directory / user, keys / "id_ed25519")
+        shutil.copy(self.directory / f"{user}.pub", keys / "authorized_keys")
+        (keys / "known_hosts").write_text(f"* {(self.directory / 'host.pub').read_text()}")
+        for path in (keys.parent, keys, *keys.iterdir()):
+            os.chown(path, USERS[user], USERS[user])
+
+    def home(self, user="ann"):
+        return self.directory / "home" / user
+
+    def state(self, machine, user="ann"):
+        """Returns the directory of a user's queue and runners on a machine."""
+        return self.home(user) / ".local/state/shoal/jobs" / machine.call("status")["node_id"]
+
+    def await_cluster(self):
+        def is_whole():
+            return all(len(each.call("find", {"gpus": 2})["nodes"]) == len(self.machines) for each in self.machines)
+
+        self.wait_until(is_whole, "a cluster of all machines", PATIENCE)
+
+    def claims(self):
+        return [claim for machine in self.machines for claim in machine.call("claims")["claims"]]
+
+    def crashes(self):
+        """Returns the logs of agents and queues that have a traceback."""
+        logs = [path.read_text() for path in self.directory.glob("home/*/.local/state/shoal/jobs/*/queue.log")]
+        return [log for log in (*logs, *(machine.logs() for machine in self.machines)) if "Traceback" in log]
+
+    def reset(self):
+        """Ends the users' processes, and gives them new homes."""
+        self.wait_until(lambda: not [each for each in self.machines if each.kill()], "the end of users' processes")
+        for user in USERS:
+            shutil.rmtree(self.home(user))
+            self._make_home(user)
+        self.wait_until(lambda: not self.claims(), "the release of all claims", PATIENCE)

@@ -1,0 +1,248 @@
+"""Sweeps of two users under seeded faults. The judge is what the commands write themselves, and the agents' claims.
+
+The seed fixes the jobs, the faults and the pauses between them, but not what a process is doing at that moment.
+`SHOAL_TEST_SEEDS=100-120` chooses the seeds of the long test.
+"""
+
+import collections
+import contextlib
+import itertools
+import math
+import os
+import random
+import threading
+import time
+from typing import NamedTuple
+
+import pytest
+from shoal.agent.errors import ShoalError
+
+pytestmark = pytest.mark.root
+
+# Writes its start, a line for each 50 ms of its life, and its exit code. Each seventh task fails.
+RECORDER = """
+name=$1 beats=$(($2 + ${SHOAL_TASK} % 5 * 2)) code=$((SHOAL_TASK % 7 == 3 ? 3 : 0))
+exec >>"$(mktemp "$HOME/records/XXXXXXXX")"
+echo "$name ${SHOAL_TASK} $SHOAL_ATTEMPT ${SHOAL_RANK-0} $SHOAL_NODE $CUDA_VISIBLE_DEVICES $SHOAL_CLAIM $EPOCHREALTIME"
+for ((; beats > 0; beats--)); do sleep 0.05; echo "$EPOCHREALTIME"; done
+echo "$EPOCHREALTIME $code"
+exit $code
+"""
+FAULTS = ("queue", "runner", "keeper", "agent", "ssh", "sshd", "reboot", "cut")
+# The faults that may cost a running command its life.
+DEADLY = ("keeper", "reboot")
+# Seconds by which a fault may miss the recorded life of a command, and still have hit its keeper.
+SLACK = 5.0
+FIRST, LAST = map(int, os.environ.get("SHOAL_TEST_SEEDS", "1-4").split("-"))
+
+
+class Sweep(NamedTuple):
+    name: str
+    user: str
+    machine: object
+    id: str
+    tasks: int
+    copies: int
+    retries: int
+
+
+class Run(NamedTuple):
+    """One start of a command. `code` is None if it was killed."""
+
+    name: str
+    task: int
+    attempt: int
+    rank: int
+    node: str
+    gpus: list
+    claim: str
+    began: float
+    ended: float
+    code: int | None
+
+
+class Fault(NamedTuple):
+    kind: str
+    node: str
+    at: float
+
+
+def read_runs(site):
+    for path in site.directory.glob("home/*/records/*"):
+        if lines := [line.split() for line in path.read_text().splitlines()]:
+            name, task, attempt, rank, node, gpus, claim, began = lines[0]
+            ended, *code = lines[-1] if len(lines) > 1 else [began]
+            numbers, times = map(int, (task, attempt, rank)), map(float, (began, ended))
+            yield Run(name, *numbers, node, gpus.split(","), claim, *times, int(code[0]) if code else None)
+
+
+@contextlib.contextmanager
+def polled_claims(site):
+    """Yields a growing list of a node, the times before and after a question, and the ids of its claims."""
+    polls, stop = [], threading.Event()
+
+    def poll():
+        while not stop.wait(0.2):
+            for machine in site.machines:
+                with contextlib.suppress(ShoalError):
+                    before, claims = time.time(), machine.call("claims")["claims"]
+                    polls.append((machine.name, before, time.time(), {claim["claim_id"] for claim in claims}))
+
+    thread = threading.Thread(target=poll)
+    thread.start()
+    try:
+        yield polls
+    finally:
+        stop.set()
+        thread.join()
+
+
+class Storm:
+    """Ann submits on alpha, and bob on beta. Each fault is over before the next, but shoal may not have recovered."""
+
+    def __init__(self, site, seed):
+        self._site, self._random = site, random.Random(seed)
+        self._submitters = {"ann": site.alpha, "bob": site.beta}
+        self.sweeps, self.faults = [], []
+        (site.directory / "recorder").write_text(RECORDER)
+        for user, machine in self._submitters.items():
+            machine.run("mkdir records", user)
+
+    def submit(self, user, tasks):
+        choice, machine, name = self._random.choice, self._submitters[user], f"sweep{len(self.sweeps)}"
+        gpus, copies, beats = choice([(1, 1, 1), (1, 1, 1), (1, 1, 20), (2, 1, 1), (1, 2, 4)])
+        retries, tasks = choice([0, 0, 1]), max(4, tasks // (gpus * copies * (4 if beats > 10 else 1)))
+        options = f"--gpus {gpus} --retries {retries} --array 0-{tasks - 1}" + f" --copies {copies}" * (copies > 1)
+        self._site.wait_until(lambda: machine.call("find", {"gpus": 2})["nodes"][1:], "two nodes that fit")
+        job = machine.submit(f"{options} -- bash {self._site.directory}/recorder {name} {beats}", user)
+        self.sweeps.append(Sweep(name, user, machine, job, tasks, copies, retries))
+
+    def blow(self, kinds):
+        for kind in self._random.sample(kinds, len(kinds)):
+            pause, machines = self._random.uniform(0, 1), self._random.sample(self._site.machines, 3)
+            self._keep_busy(random.Random(self._random.random()))
+            time.sleep(pause)
+            self._strike(kind, machines, random.Random(self._random.random()))
+
+    def _keep_busy(self, chance):
+        """A job command also brings a queue back."""
+        user, machine = chance.choice(list(self._submitters.items()))
+        self._site.wait_until(lambda: machine.call("status"), f"the agent of {machine.name}")
+        if sum(task["state"] == "waiting" for task in machine.tasks(user=user)) < 6:
+            self.submit(user, 24)
+
+    def _strike(self, kind, machines, chance):
+        machine = machines[0]
+        if kind == "reboot":
+            self._note(kind, machine)
+            machine.switch_off()
+            time.sleep(chance.uniform(0, 2))
+            machine.boot()
+        elif kind == "agent":
+            self._note(kind, machine)
+            machine.kill_agent()
+            machine.start_agent()
+        elif kind == "cut":
+            self._note(kind, machine)
+            self._site.network.cut([machine.name], [other.name for other in machines[1:]])
+            time.sleep(chance.choice(self.cut_seconds))
+            self._site.network.heal()
+        else:
+            self._kill(kind, machines, chance)
+
+    cut_seconds = (2,)
+
+    def _kill(self, role, machines, chance):
+        def choose(found):  # of sshd, only a user's end of a link
+            found = [each for each in found if role != "sshd" or each.uids().real]
+            return chance.sample(found, min(1, len(found)))
+
+        for machine in machines:
+            with contextlib.suppress(Exception):
+                if machine.kill(role, choose):
+                    self._note(role, machine)
+                    return
+
+    def _note(self, kind, machine):
+        self.faults.append(Fault(kind, machine.name, time.time()))
+
+    def may_have_killed(self, nodes, began, ended):
+        hits = (fault for fault in self.faults if fault.kind in DEADLY and fault.node in nodes)
+        return any(began - SLACK <= fault.at <= ended + SLACK for fault in hits)
+
+
+def check_task(storm, sweep, task, runs):
+    """Compares what `shoal jobs` says of a task with its `runs`."""
+    story = (task, runs, storm.faults)
+    starts = collections.Counter((run.attempt, run.rank) for run in runs)
+    assert max(starts.values(), default=1) == 1, ("an attempt started twice", story)
+    assert max((run.attempt for run in runs), default=1) <= task["attempt"] <= 1 + sweep.retries, story
+    for earlier, later in itertools.combinations(sorted(runs, key=lambda run: run.attempt), 2):
+        assert earlier.attempt == later.attempt or earlier.ended < later.began, ("two attempts at a time", story)
+    codes = [run.code for run in runs if run.attempt == task["attempt"]]
+    if task["state"] == "done":
+        assert codes == [0] * sweep.copies, story
+    else:
+        assert task["attempt"] == 1 + sweep.retries, story
+        assert (task["state"], task["exit_code"]) == ("lost", None) or (task["exit_code"] == 3 and 3 in codes), story
+        assert task["reason"], story
+    for attempt in range(1, task["attempt"] + 1):
+        own, is_last = [run for run in runs if run.attempt == attempt], attempt == task["attempt"]
+        was_lost = task["state"] == "lost" if is_last else all(run.code != 3 for run in own)
+        # A fault can also come between the note of a start and the command's first line, or between two copies' starts.
+        if was_lost and len(own) == sweep.copies:
+            life = min(run.began for run in own), max(run.ended for run in own)
+            assert storm.may_have_killed({run.node for run in own}, *life), ("lost without a cause", story)
+        elif was_lost and sweep.copies == 1 and is_last:
+            assert storm.may_have_killed([task["node"]], task["started_at"] or -math.inf, task["ended_at"]), story
+
+
+def check_claims(runs, polls):
+    by_gpu = collections.defaultdict(list)
+    for run in sorted(runs, key=lambda run: run.began):
+        for gpu in run.gpus:
+            by_gpu[run.node, gpu].append(run)
+    for users in by_gpu.values():
+        for earlier, later in itertools.pairwise(users):
+            assert earlier.ended < later.began, "a GPU was used twice"
+    seen = [
+        (run, run.claim in held)
+        for node, before, after, held in polls
+        for run in runs
+        if run.node == node and run.began < before and after < run.ended
+    ]
+    assert seen
+    assert [run for run, is_held in seen if not is_held] == [], "a command ran without its claim"
+
+
+def weather(site, storm, kinds):
+    with polled_claims(site) as polls:
+        for user in ("ann", "bob"):
+            storm.submit(user, 24)
+        storm.blow(kinds)
+        site.await_cluster()
+        for sweep in storm.sweeps[:2]:
+            sweep.machine.tasks(user=sweep.user)
+        ends = [(sweep, sweep.machine.wait(sweep.id, sweep.user)) for sweep in storm.sweeps]
+    runs = list(read_runs(site))
+    for sweep, tasks in ends:
+        assert [task["task"] for task in tasks] == list(range(sweep.tasks))
+        for task in tasks:
+            check_task(storm, sweep, task, [run for run in runs if (run.name, run.task) == (sweep.name, task["task"])])
+    check_claims(runs, polls)
+    assert len({fault.kind for fault in storm.faults}) > len(set(kinds)) / 2
+    site.wait_until(lambda: not site.claims(), "the release of all claims", 100)
+    states = collections.Counter(task["state"] for _, tasks in ends for task in tasks)
+    print(f"{len(runs)} runs, {dict(states)}, faults {dict(collections.Counter(each.kind for each in storm.faults))}")
+
+
+def test_each_kind_of_fault_once(own_site):
+    weather(own_site, Storm(own_site, 0), FAULTS)
+
+
+@pytest.mark.big
+@pytest.mark.parametrize("seed", range(FIRST, LAST + 1))
+def test_many_faults(own_site, seed):
+    storm = Storm(own_site, seed)
+    storm.cut_seconds = (1, 5, 20)
+    weather(own_site, storm, FAULTS * 2 + FAULTS[:5] * 2)

@@ -1,0 +1,262 @@
+"""Submitted jobs among real logins: other nodes and users, keys that go away, missing directories and full disks."""
+
+import contextlib
+import re
+
+import pytest
+
+pytestmark = [pytest.mark.root, pytest.mark.xdist_group("queue_scenes")]
+
+
+def held(name):
+    """Returns a command that notes each start in `NAME.began`, runs until `NAME.go` exists, and notes its end."""
+    return f"sh -c 'echo $SHOAL_NODE >>{name}.began; until [ -e {name}.go ]; do sleep 0.05; done; : >{name}.ended'"
+
+
+def began(site, name):
+    path = site.home() / f"{name}.began"
+    return path.read_text().split() if path.exists() else []
+
+
+def start(site, name, options):
+    """Submits `held(name)` on alpha, and returns its id when it runs."""
+    job = site.alpha.submit(f"--gpus 1 {options} -- {held(name)}")
+    until(site, job, state="running")
+    site.wait_until(lambda: began(site, name), "the command's start")
+    return job
+
+
+def finish(site, name):
+    (site.home() / f"{name}.go").touch()
+    site.wait_until((site.home() / f"{name}.ended").exists, "the command's end")
+
+
+def until(site, job, *, state, reason=""):
+    def task():
+        first = site.alpha.tasks(job)[0]
+        return first["state"] == state and re.search(reason, first["reason"] or "") and first
+
+    try:
+        return site.wait_until(task, f"the state {state} {reason}", 90)
+    except AssertionError as error:
+        raise AssertionError(site.alpha.tasks(job)) from error
+
+
+def outcomes(tasks):
+    return [(task["state"], task["node"], task["attempt"]) for task in tasks]
+
+
+@contextlib.contextmanager
+def small_disk(site, machine):
+    """Puts ann's state on this machine on a disk of its own. Yields the commands that fill and free it."""
+    state = site.state(machine)
+    machine.run(f"mkdir -p {state}")
+    machine.run(f"mount -t tmpfs -o size=2m,mode=700,uid=$(id -u ann) none {state}", "root")
+    try:
+        yield f"! cat /dev/zero >{state}/filler", f"rm {state}/filler"
+    finally:
+        machine.run(f"umount --lazy {state}", "root")
+
+
+def test_a_job_is_seen_and_cancelled_from_another_node(site):
+    job = site.alpha.submit("--on gamma -- sh -c 'echo on $SHOAL_NODE; exec sleep 300'") + "@alpha"
+    site.wait_until(lambda: site.beta.run(f"shoal logs {job}", check=False).stdout == "on gamma\n", "the log")
+    assert site.beta.tasks() == []
+    site.beta.run(f"shoal cancel {job}")
+    (task,) = site.beta.wait(job)
+    assert (task["id"], task["state"]) == (job, "cancelled")
+    assert not site.gamma.processes("sleep")
+
+
+def test_a_second_user_reaches_neither_the_queue_nor_its_files(site):
+    job = start(site, "a", "--on beta")
+    (task,), (claim,) = site.alpha.tasks(job), site.claims()
+    assert site.home().stat().st_mode & 0o005 == 0o005
+    queue = site.state(site.alpha)
+    connect = f"python -c 'import socket; socket.socket(socket.AF_UNIX).connect(\"{queue}/queue.sock\")'"
+    for script in (f"cat {queue}/jobs.sqlite", f"cat {task['log']}", connect):
+        assert "Permission denied" in site.alpha.run(script, "bob", check=False).stderr
+    assert site.alpha.tasks(user="bob") == []
+    for words in (f"cancel {job}", f"logs {job}", f"cancel {claim['claim_id']}"):
+        assert site.alpha.run(f"shoal {words}", "bob", check=False).returncode
+    assert site.alpha.submit("--on beta -- id -un", "bob") == job
+    assert site.alpha.run(f"shoal wait --job {job} >&2; shoal logs {job}", "bob").stdout == "bob\n"
+    finish(site, "a")
+    assert outcomes(site.alpha.wait(job)) == [("done", "beta", 1)]
+
+
+def move_key_to_gamma(site):
+    """Returns the start of a command for alpha, in a login that forwards an ssh agent which ends with it."""
+    site.gamma.run(f"mv .ssh/id_ed25519 {site.local}/key")
+    return f"ssh-agent -a {site.local}/agent$$ sh -c 'ssh-add -q {site.local}/key; \"$@\"; ssh-agent -k >&2' sh " + (
+        'ssh -A alpha PATH="$PATH"'
+    )
+
+
+def test_a_sweep_goes_on_after_the_end_of_a_forwarded_ssh_agent(site):
+    first = site.alpha.submit(f"--on alpha -- {held('a')}")
+    login = move_key_to_gamma(site)
+    options = f"--after {first} --avoid alpha --gpus 2 --array 1-6"
+    job = site.gamma.run(f"{login} shoal submit {options} -- sleep 0.2").stdout.strip()
+    assert site.alpha.run("ssh -oBatchMode=yes beta true", check=False).returncode
+    finish(site, "a")
+    assert set(outcomes(site.alpha.wait(job))) <= {("done", "beta", 1), ("done", "gamma", 1)}
+
+
+def test_a_job_waits_while_no_node_lets_the_user_in_and_starts_at_the_next_login_with_keys(site):
+    login = move_key_to_gamma(site)
+    submitted = site.alpha.run("shoal submit --avoid alpha --gpus 1 -- true")
+    assert "no node lets you in without a prompt" in submitted.stderr
+    job = submitted.stdout.strip()
+    assert until(site, job, state="waiting", reason="Permission denied")["attempt"] == 0
+    site.gamma.run(f"{login} shoal jobs")
+    assert site.alpha.wait(job)[0]["state"] == "done"
+
+
+def test_a_node_without_the_directory_uses_up_no_task(site):
+    for machine in (site.alpha, site.gamma):
+        machine.run(f"mkdir {site.local}/some")
+    job = site.alpha.run(f"cd {site.local}/some; shoal submit --gpus 1 --array 1-12 -- sleep 0.3").stdout.strip()
+    assert set(outcomes(site.alpha.wait(job))) == {("done", "alpha", 1), ("done", "gamma", 1)}
+
+
+def test_a_job_fails_if_all_nodes_lack_its_directory_and_runs_again_when_one_has_it(site):
+    script = f"mkdir {site.local}/own; cd {site.local}/own; shoal submit --avoid alpha --gpus 1 --array 1-3 -- true"
+    job = site.alpha.run(script).stdout.strip()
+    tasks = site.alpha.wait(job)
+    assert outcomes(tasks) == [("failed", None, 0)] * 3
+    assert all(f"{site.local}/own is missing on {node}" in tasks[0]["reason"] for node in ("beta", "gamma"))
+    site.beta.run(f"mkdir {site.local}/own; shoal retry {job}@alpha")
+    assert outcomes(site.alpha.wait(job)) == [("done", "beta", 1)] * 3
+
+
+def test_a_job_submits_the_next_and_the_new_queue_outlives_it(site):
+    (site.home() / "next").write_text(f"shoal submit --gpus 1 --on beta -- {held('a')}\n")
+    job = site.alpha.submit("--gpus 1 --on beta -- sh -c 'sh next; until [ -e a.began ]; do sleep 0.05; done'")
+    assert outcomes(site.alpha.wait(job)) == [("done", "beta", 1)]
+    assert site.beta.processes("queue")
+    finish(site, "a")
+    assert outcomes(site.alpha.wait("1@beta")) == [("done", "beta", 1)]
+
+
+def test_a_job_with_variables_of_its_own_is_found_again_by_the_next_queue(site):
+    """Were the runner started with the job's HOME, it would look for the start in another folder."""
+    program = f"""
+import shlex, shoal.agent
+shoal.agent.submit(shlex.split({held("a")!r}), node="alpha", env={{"HOME": {str(site.local)!r}}})
+"""
+    (site.home() / "program.py").write_text(program)
+    site.alpha.run("python program.py")
+    site.wait_until(lambda: began(site, "a"), "the command's start")
+    assert site.alpha.kill("queue")
+    assert outcomes(site.alpha.tasks("1")) == [("running", "alpha", 1)]
+    finish(site, "a")
+    assert outcomes(site.alpha.wait("1")) == [("done", "alpha", 1)]
+
+
+def test_a_full_disk_of_the_queue_refuses_a_submit_and_ends_no_job(site):
+    with small_disk(site, site.alpha) as (fill, free):
+        first, second = start(site, "a", "--on beta"), start(site, "b", "--on alpha")
+        third = site.alpha.submit(f"--after {first} -- true")
+        site.alpha.run(fill)
+        refused = site.alpha.run("shoal submit -- true", check=False)
+        assert (refused.returncode, refused.stdout) == (75, "")
+        assert "cannot be written" in refused.stderr
+        finish(site, "a")
+        until(site, first, state="running", reason="cannot be written")
+        assert site.alpha.kill("queue")
+        assert [task["state"] for task in site.alpha.tasks()] == ["running", "running", "waiting"]
+        finish(site, "b")
+        site.alpha.run(free)
+        assert [site.alpha.wait(job)[0]["state"] for job in (first, second, third)] == ["done"] * 3
+        assert (began(site, "a"), began(site, "b"), len(site.alpha.tasks())) == (["beta"], ["alpha"], 3)
+
+
+def test_the_job_that_fills_the_disk_of_the_queue_can_be_cancelled(site):
+    with small_disk(site, site.alpha) as (fill, free):
+        job = start(site, "a", "--on beta")
+        site.alpha.run(fill)
+        assert "cannot be written" in site.alpha.run(f"shoal cancel {job}", check=False).stderr
+        site.wait_until(lambda: not site.claims(), "the job's end")
+        site.alpha.run(free)
+        assert outcomes(site.alpha.wait(job)) == [("cancelled", "beta", 1)]
+
+
+def test_a_full_disk_of_a_node_loses_no_result_and_uses_up_no_job(site):
+    with small_disk(site, site.beta) as (fill, free):
+        first = start(site, "a", "--on beta")
+        site.beta.run(fill)
+        assert site.beta.kill("runner")
+        finish(site, "a")
+        assert outcomes(site.alpha.wait(first)) == [("done", "beta", 1)]
+        site.beta.run(fill.replace(">", ">>"))
+        second = site.alpha.submit("--on beta -- true")
+        until(site, second, state="waiting", reason="No space left on device")
+        site.beta.run(free)
+        assert outcomes(site.alpha.wait(second)) == [("done", "beta", 1)]
+
+
+@pytest.mark.big
+def test_a_silent_node_makes_a_job_unknown_which_runs_on_unless_it_is_cancelled(own_site):
+    site = own_site
+    kept, cancelled = start(site, "a", "--on beta --retries 1"), start(site, "b", "--on beta")
+    site.network.cut(["beta"], ["alpha", "gamma"])
+    until(site, kept, state="unknown", reason="beta")
+    assert "unknown" in site.alpha.run(f"shoal retry {kept}").stderr
+    site.alpha.run(f"shoal cancel {cancelled}")
+    assert [task["state"] for task in site.alpha.tasks()] == ["unknown", "cancelled"]
+    assert len(site.beta.processes("keeper")) == 2
+    finish(site, "a")
+    site.network.heal()
+    assert outcomes(site.alpha.wait(kept)) == [("done", "beta", 1)]
+    site.wait_until(lambda: not site.beta.processes("keeper") and not site.claims(), "the end of the cancelled job")
+    assert (began(site, "a"), site.alpha.tasks(cancelled)[0]["state"]) == (["beta"], "cancelled")
+
+
+@pytest.mark.big
+def test_the_job_of_a_forgotten_node_is_lost(own_site):
+    site = own_site
+    job = start(site, "a", "--on beta")
+    site.beta.switch_off()
+    until(site, job, state="unknown")
+    site.wait_until(lambda: not site.alpha.run("shoal forget beta", "root", check=False).returncode, "beta's death")
+    until(site, job, state="lost", reason="beta was forgotten")
+
+
+@pytest.mark.big
+def test_jobs_outlast_a_submitting_node_that_is_off_for_longer_than_their_lease(own_site, throughout):
+    site = own_site
+    jobs = [start(site, "a", "--on beta --ttl 10"), start(site, "b", "--on gamma --ttl 10")]
+    jobs += [start(site, "c", "--on alpha"), site.alpha.submit(f"--after {jobs[0]} --on gamma -- true")]
+    site.alpha.switch_off()
+    throughout(25, lambda: all(len(each.call("claims")["claims"]) == 1 for each in (site.beta, site.gamma)))
+    finish(site, "a")
+    site.alpha.boot()
+    site.wait_until(lambda: site.alpha.call("status"), "the agent")
+    until(site, jobs[1], state="running")
+    finish(site, "b")
+    expected = [("done", "beta", 1), ("done", "gamma", 1), ("lost", "alpha", 1), ("done", "gamma", 1)]
+    assert outcomes(site.alpha.wait(job)[0] for job in jobs) == expected
+
+
+@pytest.mark.big
+def test_a_job_ends_before_its_lease_if_its_agent_stays_away(own_site):
+    site = own_site
+    job = start(site, "a", "--on beta --ttl 10")
+    site.beta.kill_agent()
+    until(site, job, state="lost", reason="the claim on beta was lost")
+    assert not site.beta.processes("sleep")
+
+
+@pytest.mark.big
+def test_a_job_waits_for_the_only_node_with_its_directory_while_that_is_off(own_site, throughout):
+    site = own_site
+    for machine in (site.alpha, site.gamma):
+        machine.run(f"mkdir {site.local}/some")
+    site.gamma.switch_off()
+    site.wait_until(lambda: site.alpha.call("show", {"node": "gamma"})["node"]["state"] == "dead", "gamma's death")
+    job = site.alpha.run(f"cd {site.local}/some; shoal submit --avoid alpha --gpus 1 -- true").stdout.strip()
+    until(site, job, state="waiting", reason="is missing on beta")
+    throughout(5, lambda: site.alpha.tasks(job)[0]["state"] == "waiting")
+    site.gamma.boot()
+    assert outcomes(site.alpha.wait(job)) == [("done", "gamma", 1)]
