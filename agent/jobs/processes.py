@@ -8,7 +8,7 @@ import os
 import signal
 import sys
 
-from . import QUEUE_FLAG
+from . import QUEUE_FLAG, RUNNER_FLAG
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -61,6 +61,14 @@ def kill_orphans(keepers: Container[int] = ()) -> None:
         for pid in orphans:
             with contextlib.suppress(ChildProcessError):
                 os.waitpid(pid, 0)
+
+
+def kill_under_claim(claim_id: str) -> None:
+    """Kills the processes that have inherited this `SHOAL_CLAIM`, except a queue and what serves it."""
+    mark, spared = f"SHOAL_CLAIM={claim_id}".encode(), {QUEUE_FLAG.encode(), RUNNER_FLAG.encode()}
+    for name in filter(str.isdigit, os.listdir("/proc") if sys.platform == "linux" else ()):
+        if mark in _proc(name, "environ").split(b"\0") and spared.isdisjoint(_proc(name, "cmdline").split(b"\0")):
+            kill(int(name), signal.SIGKILL)
 
 
 def memory_mb(pids: Iterable[int]) -> int:

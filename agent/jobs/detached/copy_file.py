@@ -72,7 +72,7 @@ class CopyFile(KeeperSite):
             self.news = self.news.but(ended=news)
             self._write()
             return
-        self.news = self.news.but(started=news, pid=os.getpid())
+        self.news = self.news.but(started=news, pid=os.getpid(), claim=self._order.launch.claim["claim_id"])
         self._write()
         self.sync()
         sync_directory(self._folder)

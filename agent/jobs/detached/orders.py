@@ -79,6 +79,7 @@ class CopyNews(JobMessage, kind="news"):
     """All that is known of a copy. It is also the content of the copy's file, where `pid` is the keeper's."""
 
     key: str
+    claim: str = ""
     log: bytes = b""
     pid: int = 0
     ready: CopyReady | None = None

@@ -21,7 +21,18 @@ from ...errors import BadFrame, ShoalError, TryAgain, Unreachable
 from .. import RUNNER_FLAG, events, processes
 from ..job import merged
 from ..keeper import CANCEL_SIGNAL, KeeperProcess
-from ..messages import CANCELLED, CopyEnded, CopyReady, CopyStarted, EndCopy, LinkAlive, LinkPing, StartCopy, failed
+from ..messages import (
+    CANCELLED,
+    LOST,
+    CopyEnded,
+    CopyReady,
+    CopyStarted,
+    EndCopy,
+    LinkAlive,
+    LinkPing,
+    StartCopy,
+    failed,
+)
 from ..ssh import GREETING, own_command
 from . import logout, places
 from .copy_file import SUFFIXES, CopyFile, read_copy, remove_copy
@@ -100,15 +111,14 @@ def _take_folder(order: OpenRunner) -> str:
         if not places.try_lock(lock) and (pid := os.read(lock, 32).strip()).isdigit():
             processes.kill(int(pid), signal.SIGKILL)
         fcntl.flock(lock, fcntl.LOCK_EX)
-    with contextlib.suppress(OSError):  # results must be delivered from a full disk too
-        os.ftruncate(lock, 0)
-        os.pwrite(lock, b"%d" % os.getpid(), 0)
+    with contextlib.suppress(OSError):  # results must be delivered from a full disk too, so the block is never freed
+        os.pwrite(lock, b"%-10d" % os.getpid(), 0)
     _remove_old(folder)
     return folder
 
 
 def _remove_old(folder: str) -> None:
-    """Removes old logs, and the files of copies that the queue has never asked for. A silent job keeps its log."""
+    """Removes old logs and scripts. A silent job keeps them. Only the queue knows when a start may be forgotten."""
     oldest = time.time() - places.KEPT_SECONDS
     with contextlib.suppress(OSError):
         entries = list(os.scandir(folder))
@@ -221,6 +231,8 @@ class _RunnerLoop:
             news = read_copy(self._folder, key)
         except OSError:  # a file server may be away; a guess could start the job twice
             return
+        if news.claim and news.ended is not None and news.ended.cause == LOST:  # its orphans went to another parent
+            processes.kill_under_claim(news.claim)
         if news != self._followed[key]:
             self._followed[key] = news
             events.send(1, news)

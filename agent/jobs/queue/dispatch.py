@@ -274,7 +274,9 @@ class Dispatcher:
 
     def _get_ready(self, attempt: TaskAttempt, preparation: _Preparation, rank: int, news: CopyNews) -> None:
         preparation.ports[rank] = news.ready.master_port if news.ready else 0
-        if len(preparation.ports) == len(attempt.nodes) and not attempt.must_end:
+        # An end that the disk has refused would later send the task back to waiting, while it runs.
+        is_given_up = attempt.must_end or any(attempt.key(each) in self._unstored for each in attempt.open_ranks)
+        if len(preparation.ports) == len(attempt.nodes) and not is_given_up:
             del self._preparing[attempt.claim_id]
             for each, node_id in enumerate(attempt.node_ids):
                 self._links.send(node_id, StartKeeper(key=attempt.key(each), master_port=preparation.ports[0]))
@@ -338,7 +340,14 @@ class Dispatcher:
         meant = [each for each in self.attempts.values() if each.job == target.job and target.task in (None, each.task)]
         active = [each for each in meant if self._store.is_current(each)]
         unknown = [each for each in active if self.silence(each)]
-        count = self._store.cancel(target, active, unknown, self._clock())
+        try:
+            count = self._store.cancel(target, active, unknown, self._clock())
+        except StoreUnwritable as error:
+            if not active:
+                raise
+            for attempt in active:  # they may be what fills the disk
+                self._tell_to_end(attempt)
+            raise TryAgain(f"{error.message}; so only running tasks are cancelled", hint=error.hint) from None
         for attempt in active:
             self.attempts[attempt.claim_id] = attempt.but(is_cancelled=True)
             self._tell_to_end(attempt)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import itertools
+import os
 
 from ...errors import ShoalError, TryAgain, Unreachable
 from .. import events, ssh
@@ -39,6 +40,8 @@ class FarEnd:
             OpenRunner(queue_id=queue_id, node_id=node["node_id"], socket=launch["socket"]),
             "it has no address",
         )
+        if is_here:  # a runner with another HOME would not find the starts of the last one
+            caller = ssh.SshCaller(variables=dict(os.environb), directory=b"/")
         for host in [None] if is_here else ssh.hosts(node):
             try:
                 opened, may_go_on = self._log_in(ssh.Ssh(caller, host, flag), launch["python"], order)

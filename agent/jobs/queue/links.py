@@ -6,6 +6,7 @@ A silent link is not closed, because the ssh agent that opened it may be gone. I
 from __future__ import annotations
 
 import math
+import os
 import time
 
 from ...client.client import Client
@@ -21,6 +22,7 @@ TYPE_CHECKING = False
 if TYPE_CHECKING:
     from collections.abc import Container
 
+    from ..job import Variables
     from ..ssh import SshCaller
 
 PING_SECONDS = 3.0
@@ -32,6 +34,15 @@ _LOGIN_SECONDS = 30.0
 _FIRST_PAUSE, _LONGEST_PAUSE, _LONGEST_DENIED_PAUSE = 1.0, 15.0, 600.0
 # Seconds after its start from which an agent knows all nodes that are not forgotten.
 _SETTLED_SECONDS = 30.0
+KEYS_VARIABLE = b"SSH_AUTH_SOCK"
+
+
+def keys_since(variables: Variables) -> float:
+    """Returns the time at which a login got its ssh agent; 0 if it has none, or no more."""
+    try:
+        return os.stat(variables.get(KEYS_VARIABLE, b"")).st_mtime
+    except OSError:
+        return 0.0
 
 
 class LinkEnded(JobMessage):
@@ -101,7 +112,16 @@ class RunnerLinks:
         self._inbox, self._socket, self._queue_id = inbox, socket, queue_id
         self._nodes: dict[str, _NodeLink] = {}
         self._ping_at = 0.0
-        self.caller: SshCaller = caller
+        self._caller, self._newest_keys = caller, keys_since(caller.variables)
+
+    def take_login(self, caller: SshCaller) -> None:
+        """A caller without an ssh agent, such as a job or cron, does not displace one whose agent still lives."""
+        if (since := keys_since(caller.variables)) or not keys_since(self._caller.variables):
+            self._caller = caller
+        if since > self._newest_keys:  # the user may log out again before a long pause is over
+            self._newest_keys = since
+            for node in self._nodes.values():
+                node.pause = 0.0
 
     def want(self, node_id: str, name: str, *, patience: float = math.inf) -> None:
         """Opens a link, unless there is one. After a failure, it tries at once if that is `patience` seconds old."""
@@ -112,7 +132,7 @@ class RunnerLinks:
     def _open(self, node_id: str, node: _NodeLink) -> None:
         if node.opening is None:
             session = node.opening = RunnerSession(node_id, node.name)
-            in_thread(lambda: session.run(self._inbox, self._socket, self.caller, self._queue_id))
+            in_thread(lambda: session.run(self._inbox, self._socket, self._caller, self._queue_id))
 
     def send(self, node_id: str, message: JobMessage) -> bool:
         """Returns False if there is no link."""

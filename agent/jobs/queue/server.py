@@ -23,7 +23,7 @@ from .calls import FetchLog, QueueAnswer, QueueCall
 from .database import StoreUnwritable
 from .dispatch import Dispatcher
 from .files import LOCK, SOCKET, mark_machine, socket_address
-from .links import LinkEnded, RunnerLinks, RunnerSession
+from .links import KEYS_VARIABLE, LinkEnded, RunnerLinks, RunnerSession, keys_since
 from .store import JobStore
 from .waiters import ClaimsGranted, ClaimsRefused, QueueWaiter
 
@@ -37,7 +37,6 @@ _TICK_SECONDS = 1.0
 # Seconds without a job and without a request after which the queue ends.
 _IDLE_SECONDS = 60.0
 _PRUNE_SECONDS = 86400.0
-_AGENT_KEYS = b"SSH_AUTH_SOCK"
 
 
 def serve(agent_socket: str, node_id: str, listening: Callable[[], None]) -> None:
@@ -45,7 +44,6 @@ def serve(agent_socket: str, node_id: str, listening: Callable[[], None]) -> Non
     directory = places.node_directory(node_id)
     places.make_private(directory)
     os.umask(0o077)
-    caller = SshCaller(variables=dict(os.environb), directory=b"/")
     os.chdir("/")
     for limit in (resource.RLIMIT_NOFILE, resource.RLIMIT_AS, resource.RLIMIT_CPU, resource.RLIMIT_FSIZE):
         with contextlib.suppress(OSError, ValueError):  # the first caller's soft limits are meant for its own jobs
@@ -62,11 +60,17 @@ def serve(agent_socket: str, node_id: str, listening: Callable[[], None]) -> Non
         except OSError as error:
             raise StateUnusable(directory, f"{error.strerror}", error.errno) from None
         mark_machine(directory, agent_socket)
-        if unfinished := store.unfinished():  # after a reboot, ssh gets the settings that the user last had
-            spec = store.batch(unfinished[-1]).spec
-            caller = SshCaller(variables=spec.variables, directory=spec.directory)
         listening()
-        _QueueLoop(directory, agent_socket, store, caller).run(listener)
+        _QueueLoop(directory, agent_socket, store, _first_login(store)).run(listener)
+
+
+def _first_login(store: JobStore) -> SshCaller:
+    """After a reboot, ssh gets the settings that the user last had, but the ssh agent of today."""
+    if not (unfinished := store.unfinished()):
+        return SshCaller(variables=dict(os.environb), directory=b"/")
+    spec = store.batch(unfinished[-1]).spec
+    keys = {KEYS_VARIABLE: os.environb[KEYS_VARIABLE]} if keys_since(os.environb) else {}
+    return SshCaller(variables={**os.environb, **spec.variables, **keys}, directory=spec.directory)
 
 
 def _listen(directory: str) -> socket.socket:
@@ -132,7 +136,8 @@ class _QueueLoop:
         """Returns True if the tasks that may start, or the nodes for them, may have changed."""
         if isinstance(source, OpenRequest) and isinstance(message, QueueCall):
             self._busy_at = time.monotonic()
-            self._take_login(message.caller)
+            if message.caller is not None:
+                self._links.take_login(message.caller)
             self._open.append(source)
         elif isinstance(source, QueueWaiter) and isinstance(message, ClaimsGranted):
             self._dispatcher.granted(source, message.answer)
@@ -162,15 +167,6 @@ class _QueueLoop:
                 ):
                     call.log_part = message
         return isinstance(message, RunnerOpened | LinkEnded)
-
-    def _take_login(self, caller: SshCaller | None) -> None:
-        """A caller without an ssh agent, such as a job or cron, does not displace one whose agent still lives."""
-
-        def has_keys(login: SshCaller) -> bool:
-            return os.path.exists(login.variables.get(_AGENT_KEYS, b""))
-
-        if caller is not None and (has_keys(caller) or not has_keys(self._links.caller)):
-            self._links.caller = caller
 
     def _try(self, call: OpenRequest) -> bool:
         """Answers a request if it can. Returns True if it did."""

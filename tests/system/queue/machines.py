@@ -77,7 +77,8 @@ class Machine:
         places = {"own": self._own, "site": self._site.directory}
         script = BOOT.format(name=self.name, sshd=SSHD, expose=_exposing_mounts(), **places)
         line = [*self.host.within, "unshare", "--pid", "--uts", "--kill-child", "--mount-proc", "sh", "-ec", script]
-        self._power = subprocess.Popen(line, stdin=subprocess.PIPE, stdout=subprocess.PIPE, env={"PATH": PATH})
+        pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE, "stderr": subprocess.STDOUT}
+        self._power = subprocess.Popen(line, env={"PATH": PATH}, **pipes)
         assert self._power.stdout.readline() == b"up\n"
         (self._first,) = psutil.Process(self._power.pid).children()
         self._site.network.plug(self.host, connected=True)

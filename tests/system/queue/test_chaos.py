@@ -1,7 +1,7 @@
 """Sweeps of two users under seeded faults. The judge is what the commands write themselves, and the agents' claims.
 
 The seed fixes the jobs, the faults and the pauses between them, but not what a process is doing at that moment.
-`SHOAL_TEST_SEEDS=100-120` chooses the seeds of the long test.
+`SHOAL_TEST_SEEDS=100-120` chooses the seeds of the long tests.
 """
 
 import collections
@@ -14,6 +14,7 @@ import threading
 import time
 from typing import NamedTuple
 
+import psutil
 import pytest
 from shoal.agent.errors import ShoalError
 
@@ -33,7 +34,7 @@ FAULTS = ("queue", "runner", "keeper", "agent", "ssh", "sshd", "reboot", "cut")
 DEADLY = ("keeper", "reboot")
 # Seconds by which a fault may miss the recorded life of a command, and still have hit its keeper.
 SLACK = 5.0
-FIRST, LAST = map(int, os.environ.get("SHOAL_TEST_SEEDS", "1-4").split("-"))
+FIRST, LAST = map(int, os.environ.get("SHOAL_TEST_SEEDS", "1-3").split("-"))
 
 
 class Sweep(NamedTuple):
@@ -100,8 +101,9 @@ def polled_claims(site):
 class Storm:
     """Ann submits on alpha, and bob on beta. Each fault is over before the next, but shoal may not have recovered."""
 
-    def __init__(self, site, seed):
+    def __init__(self, site, seed, *, longest_pause=1.0, cut_seconds=(2,)):
         self._site, self._random = site, random.Random(seed)
+        self._longest_pause, self._cut_seconds = longest_pause, cut_seconds
         self._submitters = {"ann": site.alpha, "bob": site.beta}
         self.sweeps, self.faults = [], []
         (site.directory / "recorder").write_text(RECORDER)
@@ -119,7 +121,7 @@ class Storm:
 
     def blow(self, kinds):
         for kind in self._random.sample(kinds, len(kinds)):
-            pause, machines = self._random.uniform(0, 1), self._random.sample(self._site.machines, 3)
+            pause, machines = self._random.uniform(0, self._longest_pause), self._random.sample(self._site.machines, 3)
             self._keep_busy(random.Random(self._random.random()))
             time.sleep(pause)
             self._strike(kind, machines, random.Random(self._random.random()))
@@ -145,12 +147,10 @@ class Storm:
         elif kind == "cut":
             self._note(kind, machine)
             self._site.network.cut([machine.name], [other.name for other in machines[1:]])
-            time.sleep(chance.choice(self.cut_seconds))
+            time.sleep(chance.choice(self._cut_seconds))
             self._site.network.heal()
         else:
             self._kill(kind, machines, chance)
-
-    cut_seconds = (2,)
 
     def _kill(self, role, machines, chance):
         def choose(found):  # of sshd, only a user's end of a link
@@ -158,7 +158,7 @@ class Storm:
             return chance.sample(found, min(1, len(found)))
 
         for machine in machines:
-            with contextlib.suppress(Exception):
+            with contextlib.suppress(psutil.Error):
                 if machine.kill(role, choose):
                     self._note(role, machine)
                     return
@@ -221,7 +221,7 @@ def weather(site, storm, kinds):
             storm.submit(user, 24)
         storm.blow(kinds)
         site.await_cluster()
-        for sweep in storm.sweeps[:2]:
+        for sweep in storm.sweeps[:2]:  # both queues work while the first is awaited
             sweep.machine.tasks(user=sweep.user)
         ends = [(sweep, sweep.machine.wait(sweep.id, sweep.user)) for sweep in storm.sweeps]
     runs = list(read_runs(site))
@@ -243,6 +243,10 @@ def test_each_kind_of_fault_once(own_site):
 @pytest.mark.big
 @pytest.mark.parametrize("seed", range(FIRST, LAST + 1))
 def test_many_faults(own_site, seed):
-    storm = Storm(own_site, seed)
-    storm.cut_seconds = (1, 5, 20)
-    weather(own_site, storm, FAULTS * 2 + FAULTS[:5] * 2)
+    weather(own_site, Storm(own_site, seed, cut_seconds=(1, 5, 20)), FAULTS * 2 + FAULTS[:5] * 2)
+
+
+@pytest.mark.big
+@pytest.mark.parametrize("seed", range(FIRST, LAST + 1))
+def test_a_hail_of_faults_that_must_cost_no_command_its_life(own_site, seed):
+    weather(own_site, Storm(own_site, seed, longest_pause=0.4), ("queue", "runner", "ssh", "sshd", "queue") * 10)

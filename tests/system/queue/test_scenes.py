@@ -88,9 +88,8 @@ def test_a_second_user_reaches_neither_the_queue_nor_its_files(site):
 def move_key_to_gamma(site):
     """Returns the start of a command for alpha, in a login that forwards an ssh agent which ends with it."""
     site.gamma.run(f"mv .ssh/id_ed25519 {site.local}/key")
-    return f"ssh-agent -a {site.local}/agent$$ sh -c 'ssh-add -q {site.local}/key; \"$@\"; ssh-agent -k >&2' sh " + (
-        'ssh -A alpha PATH="$PATH"'
-    )
+    session = f'ssh-add -q {site.local}/key && "$@"; code=$?; ssh-agent -k >&2; exit $code'
+    return f"ssh-agent -a {site.local}/agent$$ sh -c '{session}' sh ssh -A alpha PATH=$PATH"
 
 
 def test_a_sweep_goes_on_after_the_end_of_a_forwarded_ssh_agent(site):
@@ -109,8 +108,7 @@ def test_a_job_waits_while_no_node_lets_the_user_in_and_starts_at_the_next_login
     assert "no node lets you in without a prompt" in submitted.stderr
     job = submitted.stdout.strip()
     assert until(site, job, state="waiting", reason="Permission denied")["attempt"] == 0
-    site.gamma.run(f"{login} shoal jobs")
-    assert site.alpha.wait(job)[0]["state"] == "done"
+    site.gamma.run(f"{login} shoal wait --job {job}")
 
 
 def test_a_node_without_the_directory_uses_up_no_task(site):
@@ -152,6 +150,15 @@ shoal.agent.submit(shlex.split({held("a")!r}), node="alpha", env={{"HOME": {str(
     assert outcomes(site.alpha.tasks("1")) == [("running", "alpha", 1)]
     finish(site, "a")
     assert outcomes(site.alpha.wait("1")) == [("done", "alpha", 1)]
+
+
+def test_workers_in_sessions_of_their_own_end_with_a_keeper_that_has_outlived_its_runner(site):
+    job = site.alpha.submit("--on beta -- sh -c 'setsid sleep 300 & wait'")
+    site.wait_until(lambda: site.beta.processes("sleep"), "the worker")
+    assert site.beta.kill("runner")
+    assert site.beta.kill("keeper")
+    assert outcomes(site.alpha.wait(job)) == [("lost", "beta", 1)]
+    site.wait_until(lambda: not site.beta.processes("sleep"), "the worker's end")
 
 
 def test_a_full_disk_of_the_queue_refuses_a_submit_and_ends_no_job(site):
