@@ -1,1 +1,1 @@
-"""Actors of Dask, Ray and Thespian on reserved nodes. Each module needs its library: the extra of the same name."""
+"""submitit, Hydra, Dask, Ray and Thespian on shoal. Each module needs its library: the extra of the same name."""

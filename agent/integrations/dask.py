@@ -1,4 +1,4 @@
-"""Dask: publishes workers, and creates actors on reserved nodes.
+"""Dask: publishes workers, creates actors on reserved nodes, and offers `ShoalCluster`.
 
 dask worker tcp://scheduler:8786 --preload shoal.agent.integrations.dask
 
@@ -11,18 +11,24 @@ import contextlib
 from collections.abc import Mapping, Sequence
 from typing import TYPE_CHECKING, Any, Unpack
 
-from distributed import Future, WorkerPlugin
-
 from ...capabilities.values.values import KEY_PATTERN
 from ..aio.client import Client as AsyncClient
 from ..client.client import Client
-from . import actor_process
 from .adoption import reserved
+from .extras import missing_library
+
+try:
+    from distributed import Future, WorkerPlugin
+except ModuleNotFoundError as error:
+    raise missing_library("shoal's part for Dask", "distributed") from error
+
+from . import actor_process
+from .dask_cluster import ShoalCluster
 
 if TYPE_CHECKING:
     from ..client.hints import ReserveKeywords
 
-__all__ = ["ShoalPlugin", "create_actor", "dask_setup", "end_actor"]
+__all__ = ["ShoalCluster", "ShoalPlugin", "create_actor", "dask_setup", "end_actor"]
 
 
 class ShoalPlugin(WorkerPlugin):

@@ -29,6 +29,23 @@ EXCEPTIONS = {
     "critical": "structlog calls it by name",
     **dict.fromkeys(("connection_made", "data_received", "connection_lost", "exc"), "asyncio calls it by name"),
     **dict.fromkeys(("idempotent", "teardown", "receiveMessage"), "Dask or Thespian uses it by name"),
+    **dict.fromkeys(
+        (
+            "ShoalLauncher",
+            "_EXECUTOR",
+            "_internal_process_submissions",
+            "_internal_update_parameters",
+            "_last_status_check",
+            "_num_calls",
+            "array_job_id",
+            "get_state",
+            "hostnames",
+            "is_retried",
+            "job_class",
+            "local_rank",
+        ),
+        "submitit or Hydra uses it by name",
+    ),
     # Public interface for users.
     "youngest_s": "field of a picture, for users",
     "on_change": "of an agent in a thread, for users",

@@ -1,4 +1,4 @@
-"""The wheel, built from the tracked files, contains the four packages and nothing else."""
+"""The wheel, built from the tracked files, contains the four packages, Hydra's launcher and nothing else."""
 
 import email
 import os
@@ -59,6 +59,7 @@ def test_it_holds_every_file_of_the_four_packages_and_nothing_else(wheel, tracke
         held = {name for name in archive.namelist() if not name.endswith("/")}
     wanted = {f"shoal/{name}" for name in tracked if name.partition("/")[0] in PACKAGES}
     assert {f"shoal/{package}/py.typed" for package in PACKAGES} <= wanted
+    wanted.add("hydra_plugins/shoal_launcher.py")  # Hydra looks nowhere else
     outside = {name for name in held if not name.startswith(dist_info(wheel))}
     assert sorted(outside - wanted) == [], "other top-level names could conflict with modules of users"
     assert sorted(wanted - outside) == [], "these were left out; a new package is listed in pyproject.toml"

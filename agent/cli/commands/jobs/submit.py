@@ -47,6 +47,12 @@ class _Submit(Subcommand):
 
 
 def _submit(options: argparse.Namespace) -> int:
+    script = None
+    if options.command and os.path.isfile(options.command[0]):  # noqa: PTH113
+        from .script import script_of
+
+        if script := script_of(options.command[0]):
+            script.fill_in(options)
     agent = JobClient(options.socket or None, AGENT_SECONDS)
     batch = Batch(
         spec=spec_of(agent, options),
@@ -56,6 +62,9 @@ def _submit(options: argparse.Namespace) -> int:
         log=os.fsencode(os.path.expanduser(options.log or "")),  # noqa: PTH111 - pathlib is slow to import
         error_log=os.fsencode(os.path.expanduser(options.error_log or "")),  # noqa: PTH111
     )
+    if script:
+        batch = script.completed(batch, options)
+        output.warn(*script.warnings)
     lines = None if options.each_line is None else _lines(options.each_line)
     tasks = tasks_of(
         batch, options.array, lines, "standard input" if options.each_line == "-" else f"{options.each_line}"

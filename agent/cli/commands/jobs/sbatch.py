@@ -1,0 +1,253 @@
+"""Reads the `#SBATCH` lines of a script, with the meanings of sbatch(1), as values for `submit`'s options. No I/O.
+
+A directive that shoal has no use for gives a warning. One that it cannot read, or whose loss would change the order of
+jobs, is an error. Both name the line.
+"""
+
+from __future__ import annotations
+
+import math
+import re
+import shlex
+
+from ....errors import ShoalError, UsageError
+from ....jobs.queue.batch import indices, job_id
+from ...parser import whole
+
+TYPE_CHECKING = False
+if TYPE_CHECKING:
+    from collections.abc import Callable, Container, Iterator
+    from typing import Any
+
+DIRECTIVE = re.compile(r"^[^\S\n]*#SBATCH(?!\w)", re.MULTILINE | re.IGNORECASE)
+
+_SHORT = {
+    "a": "array", "c": "cpus-per-task", "d": "dependency", "D": "chdir", "e": "error", "G": "gpus", "J": "job-name",
+    "n": "ntasks", "N": "nodes", "o": "output", "t": "time",
+}  # fmt: skip
+_INSTEAD = {
+    "--constraint": "--require", "-C": "--require", "--partition": "--require", "-p": "--require",
+    "--nodelist": "--on", "-w": "--on", "--exclude": "--avoid", "-x": "--avoid", "--requeue": "--retries",
+    "--signal": "--grace", "--licenses": "--resource", "-L": "--resource",
+}  # fmt: skip
+_OWN_VARIABLES = {
+    "SLURM_JOB_ID": "SHOAL_JOB", "SLURM_JOBID": "SHOAL_JOB", "SLURM_ARRAY_JOB_ID": "SHOAL_JOB",
+    "SLURM_NODELIST": "SHOAL_NODE", "SLURM_JOB_NODELIST": "SHOAL_NODE", "SLURMD_NODENAME": "SHOAL_NODE",
+}  # fmt: skip
+_TIME = re.compile(r"(?:([0-9]{1,6})-)?([0-9]{1,9}(?::[0-9]{1,9}){0,2})")
+_SIZE = re.compile(r"([0-9]{1,15}(?:\.[0-9]{1,9})?)(?:([KMGT])(?:I?B)?)?", re.IGNORECASE)
+_MEBIBYTES = {"K": 1 / 1024, "M": 1, "G": 1 << 10, "T": 1 << 20}
+_LONGEST_DAYS = 366
+_SRUN = re.compile(r"(?:^|[;&|(]|\b(?:then|do|time|exec)\s)\s*srun\s")
+# A use with a default, as in ${SLURM_NTASKS:-1}, needs no warning.
+_VARIABLE = re.compile(r"\$\{?(SLURMD?_\w++)(?!:?[-=+])")
+
+
+def _count(text: str) -> int:
+    if (number := whole(text)) is None:
+        raise ValueError("a whole number")
+    return number
+
+
+def _positive(text: str) -> int:
+    if not (number := whole(text)):
+        raise ValueError("a whole number from 1")
+    return number
+
+
+def _seconds(text: str) -> int | None:
+    if text.lower() in ("unlimited", "infinite", "-1"):
+        return None
+    if (found := _TIME.fullmatch(text)) is None:
+        raise ValueError("minutes, MM:SS, HH:MM:SS, D-HH, D-HH:MM or D-HH:MM:SS")
+    parts = found[2].split(":")
+    lengths = (3600, 60, 1) if found[1] or len(parts) == 3 else (60, 1)
+    seconds = int(found[1] or 0) * 86400 + sum(int(part) * length for part, length in zip(parts, lengths, strict=False))
+    if seconds > _LONGEST_DAYS * 86400:
+        raise ValueError(f"a time of up to {_LONGEST_DAYS} days")
+    return seconds or None
+
+
+def _mebibytes(text: str) -> int:
+    if (found := _SIZE.fullmatch(text)) is None:
+        raise ValueError("a size such as 4000 (MiB), 500M or 16G")
+    return math.ceil(float(found[1]) * _MEBIBYTES[(found[2] or "M").upper()])
+
+
+def _array(text: str) -> tuple[str, int | None]:
+    ranges, percent, limit = text.removeprefix("[").replace("]", "", 1).partition("%")
+    if percent and whole(limit) is None:
+        raise ValueError("a whole number after %")
+    indices(ranges)
+    return ranges, whole(limit)
+
+
+def _dependency(text: str) -> dict[str, list[str]]:
+    needed: dict[str, list[str]] = {"afterok": [], "afterany": []}
+    for part in text.split(","):
+        kind, *ids = (f"afterany:{part}" if part[:1].isdigit() else part).split(":")
+        if kind.lower() not in needed or not ids or "?" in part:
+            raise ValueError("afterok:JOB or afterany:JOB, the kinds that shoal has")
+        needed[kind.lower()] += (str(job_id(each)) for each in ids)
+    return needed
+
+
+def _gpus(text: str) -> tuple[int, list[str]]:
+    """Returns the number of GPUs in `[type:]number,...`, and what shoal leaves out."""
+    entries = [entry.rpartition(":") for entry in text.split(",")]
+    return sum(_count(number) for _, _, number in entries), [f"the GPU type {kind}" for kind, _, _ in entries if kind]
+
+
+def _gres(text: str) -> tuple[int, list[str]]:
+    """Reads `name[:type][:count],...` as `_gpus` does."""
+    total, left_out = 0, list[str]()
+    for entry in text.split(","):
+        name, *rest = entry.removeprefix("gres/").removeprefix("gres:").split(":")
+        if name.lower() == "gpu":
+            has_count = len(rest) > 1 or (rest and not re.search("[A-Za-z]", rest[0]))
+            count, kinds = _gpus(":".join(rest if has_count else [*rest, "1"]))
+            total, left_out = total + count, left_out + kinds
+        elif not re.fullmatch(r"[\w-]+", name):
+            raise ValueError("gpu, gpu:COUNT or gpu:TYPE:COUNT")
+        else:
+            left_out.append(entry)
+    return total, left_out
+
+
+_READERS: dict[str, Callable[[str], object]] = {
+    **dict.fromkeys(("cpus-per-task", "cpus-per-gpu", "ntasks", "ntasks-per-node"), _positive),
+    **dict.fromkeys(("mem", "mem-per-cpu", "mem-per-gpu"), _mebibytes),
+    **dict.fromkeys(("gpus", "gpus-per-node", "gpus-per-task"), _gpus),
+    **dict.fromkeys(("job-name", "output", "error", "chdir"), str),
+    "nodes": lambda text: _positive(text.partition("-")[0]),
+    "gres": _gres,
+    "time": _seconds,
+    "array": _array,
+    "dependency": _dependency,
+}
+
+
+class Directives:
+    """The directives of a script. `values`: by their long names; a later line wins. Raises UsageError."""
+
+    def __init__(self, text: str, path: str) -> None:
+        self.values: dict[str, Any] = {}
+        self.warnings: list[str] = []
+        self._path, self._lines = path, text.split("\n")
+        is_header = True
+        for number, line in enumerate(self._lines, 1):
+            if not DIRECTIVE.match(line):
+                is_header = is_header and line.lstrip()[:1] in ("", "#")
+            elif not is_header:
+                self._warn(number, "ignored, as by Slurm: #SBATCH after the first command")
+            elif not line.startswith("#SBATCH"):
+                self._warn(number, "ignored, as by Slurm: #SBATCH must begin the line, in capitals")
+            else:
+                self._read(number, line.removeprefix("#SBATCH"))
+
+    def _warn(self, number: int, text: str) -> None:
+        self.warnings.append(f"line {number} of {self._path}: {text}")
+
+    def _read(self, number: int, text: str) -> None:
+        try:
+            for option, value in _options(text):
+                self._take(number, option, value)
+        except ValueError as error:
+            raise UsageError(f"line {number} of {self._path}: {error}") from None
+        except ShoalError as error:
+            raise UsageError(f"line {number} of {self._path}: {error.message}", hint=error.hint) from None
+
+    def _take(self, number: int, option: str, text: str) -> None:
+        if (name := _long_name(option)) is None:
+            instead = f"; shoal submit has {_INSTEAD[option]}" if option in _INSTEAD else ""
+            self._warn(number, f"{option} is ignored{instead}")
+            return
+        if not text:
+            raise ValueError(f"{option} has no value")
+        try:
+            value: Any = _READERS[name](text)
+        except ValueError as error:
+            raise ValueError(f"{option}: expected {error}, got {text!r}") from None
+        if _READERS[name] in (_gpus, _gres):
+            value, left_out = value
+            for part in left_out:
+                self._warn(number, f"{part} is ignored; shoal submit has --require and --resource")
+        elif name == "nodes" and value > 1:
+            self._warn(number, "the script gets only one node; shoal submit has --copies and --distributed")
+        elif name.startswith("mem") and not value:
+            self._warn(number, f"{option}=0, all memory of a node, is ignored; name an amount")
+        self.values[name] = value
+
+    def demand(self, cpus: int | None, gpus: int | None) -> tuple[int, int, int]:
+        """Returns the CPUs, GPUs and MiB of the one node that runs the script. The arguments outrank the directives."""
+        get = self.values.get
+        nodes, tasks = get("nodes", 1), self.tasks
+        if gpus is None:
+            per_node = get("gres") or get("gpus-per-node") or get("gpus-per-task", 0) * tasks
+            gpus = int(per_node or math.ceil(get("gpus", 0) / nodes))
+        if cpus is None:
+            cpus = int(get("cpus-per-task", 0) * tasks or get("cpus-per-gpu", 0) * gpus or tasks)
+        return cpus, gpus, get("mem") or get("mem-per-cpu", 0) * cpus or get("mem-per-gpu", 0) * gpus
+
+    @property
+    def tasks(self) -> int:
+        """The number of Slurm's tasks on one node."""
+        get = self.values.get
+        return get("ntasks-per-node") or math.ceil(get("ntasks", 1) / get("nodes", 1))
+
+    def check_commands(self, variables: Container[bytes]) -> None:
+        """Warns of the first use of `srun`, and of each variable of Slurm's that is not among `variables`."""
+        found: dict[str, int] = {}
+        for number, line in enumerate(self._lines, 1):
+            if line.lstrip().startswith("#"):
+                continue
+            if _SRUN.search(line):
+                found.setdefault("shoal has no srun; write the command without it", number)
+            for name in _VARIABLE.findall(line):
+                if name.encode() not in variables:
+                    instead = f"; shoal sets {_OWN_VARIABLES[name]}" if name in _OWN_VARIABLES else ""
+                    found.setdefault(f"{name} will be empty{instead}", number)
+        for text, number in found.items():
+            self._warn(number, text)
+
+
+def _options(text: str) -> Iterator[tuple[str, str]]:
+    """Yields the options of one directive with their values. Raises ValueError."""
+    try:
+        words = shlex.split(text.replace("\N{NO-BREAK SPACE}", " "), comments=True)[::-1]
+    except ValueError:
+        raise ValueError("a quote is not closed, or the line ends with a backslash") from None
+    while words:
+        found = re.fullmatch(r"(--[A-Za-z][\w-]*(?==|$)|-[A-Za-z])=?(.*)", word := words.pop())
+        if found is None:
+            raise ValueError(f"expected an option such as --time=30, got {word!r}")
+        option, value = found.groups()
+        yield option, words.pop() if not value and words and not re.match("--?[A-Za-z]", words[-1]) else value
+
+
+def _long_name(option: str) -> str | None:
+    """Returns the name of an option that shoal reads. sbatch takes any unique beginning, such as `--depend`."""
+    if not option.startswith("--"):
+        return _SHORT.get(option[1])
+    name = option[2:].replace("_", "-")
+    name = "ntasks-per-node" if name == "tasks-per-node" else name
+    begun = [name] if name in _READERS else [each for each in _READERS if len(name) > 2 and each.startswith(name)]
+    return begun[0] if len(begun) == 1 and name != "node" else None
+
+
+def log_pattern(pattern: str, *, name: str, user: str, is_array: bool) -> str:
+    """Returns a file name pattern of Slurm's as one of `--log`. With a backslash, Slurm replaces nothing."""
+
+    def escaped(text: str) -> str:
+        return text.replace("{", "{{").replace("}", "}}")
+
+    def field(found: re.Match[str]) -> str:
+        width = f":0{min(int(found[1]), 9)}" if found[1].strip("0") else ""
+        job, task, rank = (f"{{{each}{width}}}" for each in ("job", "task", "rank"))
+        own = f"{job}_{{task}}" if is_array else job  # in Slurm, each task of an array has an id of its own
+        fields = {"A": job, "a": task, "j": own, "J": own, "t": rank, "n": rank, "N": "{node}", "s": "batch", "%": "%"}
+        return (fields | {"x": escaped(name.replace("/", "_")), "u": escaped(user)}).get(found[2], found[0])
+
+    if "\\" in pattern:
+        return escaped(pattern.replace("\\", ""))
+    return re.sub(r"%([0-9]{0,3})(.)", field, escaped(pattern))

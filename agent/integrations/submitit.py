@@ -1,0 +1,323 @@
+"""submitit: `AutoExecutor(folder, cluster="shoal")`. A map is an array in the user's queue.
+
+submitit imports this module by its entry points in each of its programs and jobs, so the queue's code is imported late.
+It is also the command of each job.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import signal
+import sys
+import time
+import uuid
+from pathlib import Path
+from typing import TYPE_CHECKING, Any, ClassVar
+
+from ..errors import BadArgument, NoMatch, ShoalError
+from .extras import missing_library
+
+try:
+    from submitit import helpers
+    from submitit.core import core, job_environment, logger, utils
+    from submitit.core.submission import process_job
+except ModuleNotFoundError as error:
+    raise missing_library("shoal's executor", "submitit") from error
+
+if TYPE_CHECKING:
+    from ..jobs.submitting import Job
+
+__all__ = ["ShoalExecutor"]
+
+# The interface of submitit for plug-ins consists of names with an underscore.
+# pyright: reportPrivateUsage=false
+# ruff: noqa: SLF001
+
+# The names of Slurm, which submitit and its users test for.
+_STATES = {
+    "waiting": "PENDING", "running": "RUNNING", "done": "COMPLETED", "failed": "FAILED", "timeout": "TIMEOUT",
+    "cancelled": "CANCELLED", "lost": "NODE_FAIL",
+}  # fmt: skip
+# No name here may be a parameter of submitit's own executors: AutoExecutor would pass it to shoal instead of to them.
+_PLACING = ("require", "node", "avoid")
+_AMOUNTS = ("gpus", "gpu_memory", "resources")
+_OTHERS = ("grace", "max_running")
+_SHARED = ("name", "timeout_min", "mem_gb", "nodes", "cpus_per_task", "gpus_per_node", "tasks_per_node")
+# The variable with the job's node of submission. It is part of each id, because two queues both have a job 1.
+_QUEUE = "SHOAL_SUBMITIT_QUEUE"
+
+
+def _job(job_id: str) -> Job:
+    from ..jobs.submitting import Job
+
+    return Job(job_id)
+
+
+def _whole(job_id: str) -> str:
+    """Returns `17@alpha` for `17_3@alpha`."""
+    number, _, node = job_id.partition("@")
+    return f"{number.partition('_')[0]}@{node}"
+
+
+class _QueueWatcher(core.InfoWatcher):
+    """Knows the states of all jobs of this program. It asks once for each array."""
+
+    def update(self) -> None:
+        for whole in {_whole(job_id) for job_id in self._registered - self._finished}:
+            try:
+                self.learn(whole)
+            except ShoalError as error:
+                logger.get_logger().warning("the state of job %s is not known: %s", whole, error)
+        self._num_calls += 1
+        self._last_status_check = time.time()
+
+    def learn(self, job_id: str, *, wait: bool = False) -> None:
+        """Notes the states of a job's tasks. A job that its queue has forgotten is not asked for again."""
+        job, node = _job(job_id), job_id.partition("@")[2]
+        try:
+            if wait:
+                job.wait()
+            tasks = job.tasks()
+        except NoMatch:
+            self._finished |= {each for each in self._registered if job_id in (each, _whole(each))}
+            return
+        for task in tasks:
+            own, state = f"{task['id'].partition('@')[0]}@{node}", _STATES.get(task["state"], "UNKNOWN")
+            about = {"JobID": own, "State": state, "NodeList": task["node"], "Reason": task["reason"]}
+            self._info_dict[own] = {name: value or "" for name, value in about.items()}
+            if state not in ("PENDING", "RUNNING", "UNKNOWN"):
+                self._finished.add(own)
+
+    def get_state(self, job_id: str, mode: str = "standard") -> str:
+        return self.get_info(job_id, mode).get("State", "UNKNOWN")
+
+    def is_done(self, job_id: str, mode: str = "standard") -> bool:
+        self.get_info(job_id, mode)
+        return job_id in self._finished
+
+
+_WATCHER = _QueueWatcher(delay_s=1)
+
+
+class ShoalJob(core.Job[Any]):
+    """A job or a task of an array. The queue says when it is over: a result file may be an earlier attempt's."""
+
+    watcher: core.InfoWatcher = _WATCHER
+
+    def done(self, force_check: bool = False) -> bool:  # noqa: FBT001, FBT002 - submitit's signature
+        if self.watcher.is_done(self.job_id, "force" if force_check else "standard"):
+            return True
+        return not self.get_info("cache") and super().done()  # without an agent, only the folder can tell
+
+    def wait(self) -> None:
+        try:
+            if not self.watcher.is_done(self.job_id, "cache"):
+                _WATCHER.learn(self.job_id, wait=True)
+        except ShoalError:
+            super().wait()
+
+    def cancel(self, check: bool = True) -> None:  # noqa: FBT001, FBT002 - submitit's signature
+        with contextlib.suppress(*() if check else (ShoalError,)):
+            _job(self.job_id).cancel()
+
+    def _get_outcome_and_result(self) -> tuple[str, Any]:
+        """Says at once why shoal or a crash has ended the job. submitit would wait 15 s for a result file."""
+        about = self.get_info("cache")
+        state = about.get("State")
+        if state in ("CANCELLED", "TIMEOUT", "NODE_FAIL") and not self.paths.result_pickle.exists():
+            raise utils.UncompletedJobError(f"Job {self.job_id} has no result (state: {state}): {about['Reason']}")
+        try:
+            return super()._get_outcome_and_result()
+        except utils.UncompletedJobError as error:
+            if state is None:
+                raise
+            told = f"{error}\nOn {about['NodeList']}: {about['Reason']}. All nodes must share {self.paths.folder}."
+            raise utils.UncompletedJobError(told) from None
+
+
+class ShoalExecutor(core.Executor):
+    """Runs functions as jobs. `max_num_timeout`: how often one with a `checkpoint` method goes on after its limit."""
+
+    job_class: type[core.Job[Any]] = ShoalJob
+
+    def __init__(self, folder: str | Path, max_num_timeout: int = 3, python: str | None = None) -> None:
+        super().__init__(folder)
+        self.max_num_timeout: int = max_num_timeout
+        self.python: str = python or sys.executable
+
+    @classmethod
+    def affinity(cls) -> int:
+        """Is 0, so that installing shoal does not move the jobs of a program that names no cluster."""
+        return 0
+
+    @classmethod
+    def _valid_parameters(cls) -> set[str]:
+        return {*_SHARED, "stderr_to_stdout", *_PLACING, *_AMOUNTS, *_OTHERS}
+
+    def _internal_update_parameters(self, **kwargs: Any) -> None:
+        if unknown := sorted(kwargs.keys() - self._valid_parameters()):
+            known = ", ".join(sorted(self._valid_parameters()))
+            raise BadArgument(f"shoal's executor has no parameter {unknown[0]}", hint=f"it has {known}")
+        self.parameters.update(kwargs)
+
+    def _internal_process_submissions(self, delayed_submissions: list[utils.DelayedSubmission]) -> list[core.Job[Any]]:
+        import shutil
+
+        can_go_on = any(_has_checkpoint(each.function) for each in delayed_submissions)
+        retries, count = self.max_num_timeout * can_go_on, len(delayed_submissions)
+        # The names of the pickles hold the job's id. So they wait here, and a job that starts at once finds its own.
+        staging = utils.JobPaths.get_first_id_independent_folder(self.folder) / f".shoal-{uuid.uuid4().hex}"
+        staging.mkdir(parents=True)
+        try:
+            for index, delayed in enumerate(delayed_submissions):
+                delayed.set_timeout(self.parameters.get("timeout_min") or 0, retries)
+                delayed.dump(staging / str(index))
+            number, node, copies = self._submit(staging, count, retries)
+        except BaseException:
+            shutil.rmtree(staging)
+            raise
+        ids = [f"{number}@{node}"] if count == 1 else [f"{number}_{index}@{node}" for index in range(count)]
+        jobs: list[core.Job[Any]] = [ShoalJob(self.folder, job_id, range(copies)) for job_id in ids]
+        for index, job in enumerate(jobs):
+            _unstage(staging / str(index), job.paths)
+        shutil.rmtree(staging, ignore_errors=True)
+        return jobs
+
+    def _submit(self, staging: Path, count: int, retries: int) -> tuple[str, str, int]:
+        """Returns the job's number, the node of its queue, and the number of copies of each task."""
+        from ..client.requests import duration
+        from ..jobs.agent_client import JobClient
+        from ..jobs.queue.batch import Batch
+        from ..jobs.specify import job_spec
+        from ..jobs.submitting import AGENT_SECONDS, hand_in
+
+        get, request = self.parameters.get, _request(self.parameters)
+        with JobClient(None, AGENT_SECONDS) as agent:
+            node = agent.show().name
+            # Not arguments, in which `{}` would stand for the index.
+            own = {"SUBMITIT_EXECUTOR": self.name(), "SUBMITIT_FOLDER": str(self.folder), _QUEUE: node}
+            spec = job_spec(
+                agent,
+                [self.python, "-u", "-m", __name__, staging.name],
+                request,
+                name=get("name") or "submitit",
+                time_s=(get("timeout_min") or 0) * 60 or None,
+                grace_s=duration(get("grace"), "grace"),
+                is_distributed="copies" in request,
+                variables={os.fsencode(name): os.fsencode(value) for name, value in (os.environ | own).items()},
+            )
+            job_id = f"{{job}}{'_{task}' * (count > 1)}@{_escaped(node)}"
+            paths = utils.JobPaths(_escaped(str(self.folder)), job_id, "{rank}")  # pyright: ignore[reportArgumentType]
+            batch = Batch(spec=spec, max_running=get("max_running") or 0, retries=retries, retries_failures=False)
+            errors = b"" if get("stderr_to_stdout") else os.fsencode(paths.stderr)
+            batch = batch.but(log=os.fsencode(paths.stdout), error_log=errors)
+            return hand_in(agent, batch, [*range(count)] if count > 1 else None).id, node, request.get("copies", 1)
+
+
+def _request(parameters: dict[str, Any]) -> dict[str, Any]:
+    """Returns the request for one copy. Each of submitit's tasks is a copy, with its part of a node's amounts."""
+    from ..jobs.submitting import request_of
+
+    get = parameters.get
+    nodes, tasks, gpus = get("nodes") or 1, get("tasks_per_node") or 1, get("gpus_per_node") or 0
+    if gpus > 1 and gpus % tasks:
+        raise BadArgument(f"{tasks} tasks_per_node cannot have equal parts of {gpus} gpus_per_node")
+    demand = {
+        "cpus": get("cpus_per_task"),
+        "memory": f"{round(get('mem_gb', 0) * 1024 / tasks)}MiB" if get("mem_gb") else None,
+        "gpus": gpus // tasks or (1000 * gpus // tasks) / 1000 or None,
+    }
+    demand |= {name: parameters[name] for name in _AMOUNTS if name in parameters}
+    request = request_of(demand, **{name: parameters[name] for name in _PLACING if name in parameters})
+    if nodes * tasks > 1:
+        strategy = "strict_pack" if nodes == 1 else "strict_spread" if tasks == 1 else "pack"
+        request |= {"copies": nodes * tasks, "strategy": strategy}
+    return request
+
+
+def _escaped(text: str) -> str:
+    return text.replace("{", "{{").replace("}", "}}")
+
+
+def _has_checkpoint(function: object) -> bool:
+    return hasattr(function, "checkpoint") or hasattr(function, "__submitit_checkpoint__")
+
+
+def _unstage(staged: Path, paths: utils.JobPaths) -> None:
+    """Gives a pickle its name. The submitter and the job both try, and one of them succeeds."""
+    paths.submitted_pickle.parent.mkdir(parents=True, exist_ok=True)
+    with contextlib.suppress(FileNotFoundError):
+        staged.replace(paths.submitted_pickle)
+
+
+class ShoalJobEnvironment(job_environment.JobEnvironment):
+    """The inside of a job. A copy sees only its own GPUs, so it counts as a node, and its local rank is 0."""
+
+    _env: ClassVar[dict[str, str]] = {
+        "job_id": "SHOAL_JOB",
+        "array_task_id": "SHOAL_TASK",
+        **dict.fromkeys(("num_tasks", "num_nodes"), "SHOAL_WORLD_SIZE"),
+        **dict.fromkeys(("node", "global_rank"), "SHOAL_RANK"),
+    }
+
+    @property
+    def job_id(self) -> str:
+        return f"{super().job_id}@{os.environ[_QUEUE]}"
+
+    @property
+    def array_job_id(self) -> str | None:
+        return self.array_task_id and self.raw_job_id
+
+    @property
+    def local_rank(self) -> int:
+        return 0
+
+    @property
+    def hostnames(self) -> list[str]:
+        return os.environ.get("SHOAL_ADDRESSES", self.hostname).split(",")
+
+    def _handle_signals(self, paths: utils.JobPaths, submission: utils.DelayedSubmission) -> None:
+        """Saves a checkpoint at SIGTERM, which comes at the time limit, at a cancel and at a node's shutdown."""
+        declined, pid = paths.submitted_pickle.with_suffix(".declined"), os.getpid()
+        if declined.exists():
+            if self.global_rank == 0:
+                declined.unlink()
+            raise utils.UncompletedJobError("Job not requeued: it timed out, and gave no checkpoint.")
+
+        def save_and_exit(number: int, _frame: object) -> None:
+            if os.getpid() != pid:  # a forked worker has inherited the handler
+                os._exit(128 + number)
+            if self.global_rank:  # the first copy may need the others for its checkpoint
+                return
+            signal.signal(number, signal.SIG_IGN)
+            left = submission._timeout_countdown
+            if job_environment._checkpoint(submission, paths.submitted_pickle, left - 1) and left > 0:
+                declined.touch()
+            sys.exit(128 + number)
+
+        if submission._timeout_countdown > 0:
+            signal.signal(signal.SIGTERM, save_and_exit)
+
+
+def _keep_claimed_gpus() -> None:
+    """Keeps submitit's helper for PyTorch from selecting the machine's GPU 0, which is right only in a cgroup."""
+    export = helpers.TorchDistributedEnvironment.export
+
+    def within_claim(self: Any, *_arguments: bool, **_keywords: bool) -> Any:
+        return export(self, set_cuda_visible_devices=False, overwrite=True)
+
+    helpers.TorchDistributedEnvironment.export = within_claim  # pyright: ignore[reportAttributeAccessIssue]
+
+
+def _run(staging: str) -> None:
+    folder, environment = os.environ["SUBMITIT_FOLDER"], ShoalJobEnvironment()
+    staged = utils.JobPaths.get_first_id_independent_folder(folder) / staging / (environment.array_task_id or "0")
+    _unstage(staged, environment.paths)
+    environment.paths.result_pickle.unlink(missing_ok=True)
+    _keep_claimed_gpus()
+    process_job(folder)
+
+
+if __name__ == "__main__":
+    _run(sys.argv[1])
