@@ -8,7 +8,9 @@ from pathlib import Path
 import pytest
 
 TREE = Path(__file__).parents[3]
-MANUAL = "\n".join(path.read_text(encoding="utf-8") for path in (TREE / "README.md", *sorted(TREE.glob("docs/*.md"))))
+# tests/system/jobs/tools runs the programs of tools.md.
+PAGES = [TREE / "README.md", *(path for path in sorted(TREE.glob("docs/*.md")) if path.name != "tools.md")]
+MANUAL = "\n".join(path.read_text(encoding="utf-8") for path in PAGES)
 PROGRAMS = re.findall(r"^```python\n(.*?)^```$", MANUAL, re.MULTILINE | re.DOTALL)
 # The others need a cluster of Dask, Ray or Thespian, which tests/system/runtimes starts.
 WITHOUT_RUNTIMES = [program for program in PROGRAMS if "integrations" not in program]
