@@ -73,7 +73,7 @@ def described_files(description: str) -> dict[str, Any]:
     words = (word.strip(",;()").rstrip(".") for word in description.split())
     names = (word for word in words if word.count("/") == 1 and word[0].isalnum() and ":" not in word)
     tasks = (model_task(name) for name in names if not os.path.lexists(name))
-    return next((task for task in tasks if not isinstance(task["model"], str)), {})
+    return next((task for task in tasks if not isinstance(task["model"], str)), None) or {}
 
 
 def _files_of(command: EngineCommand) -> dict[str, Any]:
