@@ -96,7 +96,8 @@ def test_every_command_of_the_manual_runs(place, variables):
 def test_every_watch_of_the_manual_shows_the_node_and_ends_with_ctrl_c(variables):
     assert WATCHES
     for line in WATCHES:
-        command = ["timeout", "60", *command_of(line)]
+        # Without --foreground, timeout passes a signal on twice, and the second one could end Python while it exits.
+        command = ["timeout", "--foreground", "60", *command_of(line)]
         with subprocess.Popen(command, env=variables, stdout=subprocess.PIPE, stderr=subprocess.STDOUT) as watch:
             assert any(b"gpu-box" in printed for printed in watch.stdout), line
             watch.send_signal(signal.SIGINT)
