@@ -16,7 +16,7 @@ from typing import NamedTuple
 
 import attrs
 
-from .explain.feasibility import can_pass
+from .explain.feasibility import can_pass, may_return
 from .index.bits import selectors
 from .index.preselect import preselected
 from .index.view import View
@@ -116,6 +116,12 @@ def room_if_idle(decision: Decision, view: View, copies: int) -> list[Part]:
     """Returns the nodes that could ever fit, each with the copies that it has room for when nothing runs on it."""
     parts = (*(part_on(decision, node) for node in decision.eligible), *looking_full(decision, view))
     return [_with_room(decision, part, copies, is_idle=True) for part in parts]
+
+
+def room_at_best(decision: Decision, copies: int) -> list[Part]:
+    """Returns the same as `room_if_idle`, if also the nodes that are cordoned or away took work again."""
+    nodes = (*decision.eligible, *may_return(decision.filtered.excluded, decision.situation))
+    return [_with_room(decision, part_on(decision, node), copies, is_idle=True) for node in nodes]
 
 
 def candidates_for(

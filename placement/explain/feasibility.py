@@ -95,6 +95,12 @@ def _node_verdict(node: NodeFacts, reasons: Iterable[Reason], situation: Situati
     return Verdict.BUSY if fresh else Verdict.UNKNOWN
 
 
+def may_return(excluded: Sequence[Excluded], situation: Situation) -> list[NodeFacts]:
+    """Returns the excluded nodes that may take the task later: busy, cordoned and gone ones, and unknown ones."""
+    living = [node for node, reasons in excluded if _node_verdict(node, reasons, situation) is not Verdict.INFEASIBLE]
+    return living + [fit.node for fit in would_fit(excluded)]
+
+
 def can_pass(node: NodeFacts, reason: Reason) -> bool:
     """Returns True if the reason is an amount that the node has when nothing runs on it."""
     is_amount = reason.shortage is not None or reason.no_room is not None or reason.kind in _AMOUNTS

@@ -16,6 +16,7 @@ from ....placement.claiming import (
     avoiding,
     lay_out,
     most_copies,
+    room_at_best,
     room_if_idle,
     room_now,
     whom_to_ask,
@@ -107,8 +108,7 @@ class Search:
                 break
             is_refreshed, idle = True, await self.room_if_idle()
             if (most := most_copies(idle, request.strategy)) < request.copies:
-                reason = f"the nodes have room for at most {most} of {whole}, even when idle"
-                return Outcome(reason=reason, is_infeasible=True) if most else Outcome()
+                return await self._too_few(most) if most else Outcome()
             await self.owners.refresh([part.node for part in idle[:_REFRESHED]], request.caller)
         else:
             return self.refused()
@@ -116,6 +116,15 @@ class Search:
         last = "".join(f"; {node.name}: {why}" for node, why in self.refusals.values())
         reason = f"there is room for {most} of {whole} now{last}"
         return self.refused()._replace(reason=reason)
+
+    async def _too_few(self, most: int) -> Outcome:
+        """Returns the outcome for a group of which the nodes that take work now can hold only `most` copies."""
+        copies, strategy = self.request.copies, self.request.strategy
+        at_best = most_copies(await self.decide(lambda decision, _: room_at_best(decision, copies)), strategy)
+        room = f"have room for at most {most} of {copies} copies ({strategy}), even when idle"
+        if at_best < copies:
+            return Outcome(reason=f"the nodes {room}", is_infeasible=True)
+        return Outcome(reason=f"the nodes that are open for work {room}")
 
     async def _room(self, options: Options, limits: Mapping[str, int]) -> list[Part]:
         return await self.decide(lambda decision, _: room_now(decision, self.request.copies, limits), options)

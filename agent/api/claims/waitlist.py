@@ -160,7 +160,8 @@ class _PlaceTask:
         demand, copies = self.demand or "a node", self.request.copies
         what = f"{demand}" if copies == 1 else f"{copies} x ({demand})"
         if (nearest := self.place.nearest()) is None:
-            return f"{what}; no node that could take it is open for work"
+            closed = "no node that could take it is" if copies == 1 else "too few nodes that could take it are"
+            return f"{what}; {closed} open for work"
         self._ranks = self._ranks or {each: rank for rank, each in enumerate(self.place.waiters)}
         part, ahead, reason = nearest
         ahead += self._ranks.get(waiter, len(self.calls) - 1)
@@ -243,18 +244,15 @@ class _PlaceTask:
                 async with trio.open_nursery() as nursery:
                     await self._serve(nursery)
                     self._retire()
-                    await self._withdraw_all()
+                    await for_each(self.place.close(), self._do)
                     nursery.cancel_scope.cancel()
         except Exception as error:  # noqa: BLE001 - the calls of its waiters report it, and the agent goes on
             self._stop_all(error)
         finally:
             self._retire()
-            await self._withdraw_all()
-
-    async def _withdraw_all(self) -> None:
-        with trio.move_on_after(WITHDRAW_SECONDS, shield=True):
-            await for_each(self.place.close(), self._do)
-        self._has_ended.set()
+            with trio.move_on_after(WITHDRAW_SECONDS, shield=True):
+                await for_each(self.place.close(), self._do)
+            self._has_ended.set()
 
     def _stop_all(self, end: Outcome | Exception) -> None:
         self._has_looked.set()

@@ -218,8 +218,8 @@ class Claims:
         """Removes a ticket. `is_final`: a renewal that is still on its way does not bring it back."""
         if is_final and request.attempt:
             self._attempts.withdraw(None, request.attempt)
-        self.line.remove(key_of(request), request.attempt)
-        self.refresh()
+        if self.line.remove(key_of(request), request.attempt):
+            self.refresh()
 
     @trio.lowlevel.enable_ki_protection
     async def run(self) -> None:

@@ -133,18 +133,31 @@ class WaitingLine:
         self._told[ticket].turn_since = math.inf
         return is_new
 
-    def remove(self, key: Key, attempt: str = "") -> None:
-        """Removes a ticket. With `attempt`, a later ticket of the same place stays."""
-        if key in self._tickets and attempt in ("", self._tickets[key].request.attempt):
-            del self._told[self._tickets.pop(key)]
+    def remove(self, key: Key, attempt: str = "") -> bool:
+        """Removes a ticket; with `attempt`, not a later one of its place. Returns False if the next plan can wait."""
+        ticket = self._tickets.get(key)
+        if ticket is None or attempt not in ("", ticket.request.attempt):
+            return False
+        del self._told[self._tickets.pop(key)]
+        return not self._tickets or self._plan.is_in_the_way(ticket)
 
     def update(self, now: float, asking: Key | None = None) -> list[Key]:
         """Plans anew. Returns the tickets whose agents need a signal. The one that is `asking` gets an answer."""
+        missed = {
+            key: since
+            for key, ticket in self._tickets.items()
+            if (since := self._told[ticket].turn_since) + TURN_SECONDS <= now
+        }
+        # Each ticket of an agent that has died would leave the room idle for a turn of its own.
+        silent = {key[0] for key, since in missed.items() if self._heard_at(key[0]) <= since}
         for key, ticket in list(self._tickets.items()):
-            if min(ticket.expires_at, self._told[ticket].turn_since + TURN_SECONDS) <= now:
+            if ticket.expires_at <= now or key in missed or key[0] in silent:
                 self.remove(key)
         self._replan(now)
         return [key for key, ticket in self._tickets.items() if key != asking and self._has_news(ticket, now)]
+
+    def _heard_at(self, holder: str) -> float:
+        return max(it.expires_at - it.summary.lease for it in self._tickets.values() if it.request.holder == holder)
 
     def _replan(self, now: float) -> None:
         claims, before = list(self._ledger), self._here

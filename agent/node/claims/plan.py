@@ -257,9 +257,14 @@ class LinePlan:
         yield from (kept.ticket for kept in position.kept)
         yield from (other for other, _ in position.turns)
 
+    def is_in_the_way(self, ticket: Ticket) -> bool:
+        return ticket in self._in_the_way(None)
+
     def blocker(self, ticket: Ticket) -> Blocker:
-        others = [other for other in self._in_the_way(ticket) if other.is_group or other.is_old]
-        if not (ticket.is_group and others):
+        others = (
+            [other for other in self._in_the_way(ticket) if other.is_group or other.is_old] if ticket.is_group else []
+        )
+        if not others:
             return Blocker.NONE
         if copies_that_fit(self._stock, *self._wanted(ticket.request), ticket.size)[0] <= self.room[ticket]:
             return Blocker.NONE

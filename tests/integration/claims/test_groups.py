@@ -117,3 +117,15 @@ async def test_the_release_of_a_group_says_that_a_node_did_not_answer(open_lab):
         await lab.start("b")
         assert (await lab.call("a", "release", claim_id="g"))["released"]
         assert lab.held() == {}
+
+
+async def test_a_group_waits_for_a_node_that_is_only_cordoned(open_lab):
+    async with open_lab(a=1, b=1) as lab, trio.open_nursery() as nursery:
+        await lab.call("b", "cordon")
+        await lab.until(lambda: sum(node.takes_work for node in lab["a"].view) == 1)
+        refused = await lab.call("a", "reserve", claim_id="g", gpus=1, copies=2)
+        assert (refused["verdict"], "open for work" in refused["reason"]) == ("busy", True)
+        nursery.start_soon(lambda: lab.call("a", "reserve", claim_id="g", gpus=1, copies=2, wait_s=True))
+        await lab.until(lambda: list(lab["a"]._agent.api.coordinator.waitlist.waiting()))
+        await lab.call("b", "uncordon")
+        await lab.until(lambda: len(lab.held()) == 2)

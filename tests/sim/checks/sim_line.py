@@ -141,11 +141,11 @@ class Lab:
                 self.in_use[node, gpu] += claim.gpu_milli
                 assert self.in_use[node, gpu] <= 1000, f"GPU {gpu} of {node.node_id} is granted twice"
         ends = [self.now + job.seconds, *(claim.limit_at for _, claim in claims if claim.limit_at is not None)]
-        self.after(max(0.0, min(ends) - self.now), self._end, job)
+        self.after(max(0.0, min(ends) - self.now), self.end, job)
         if job.on_start:
             job.on_start(job)
 
-    def _end(self, job):
+    def end(self, job):
         for node, claim in job.claims:
             self.in_use.subtract({(node, gpu): claim.gpu_milli for gpu in claim.gpus})
         for node, claim in job.claims:
@@ -215,8 +215,8 @@ class Node:
 
     def withdraw(self, request):
         self._withdrawn.add(request.attempt)
-        self.line.remove(key_of(request), request.attempt)
-        self.refresh()
+        if self.line.remove(key_of(request), request.attempt):
+            self.refresh()
 
     def claim(self, requests):
         """Returns the claims, or the reason why there are none."""

@@ -4,7 +4,7 @@ import random
 from collections import Counter
 
 import pytest
-from shoal.placement.claiming import Strategy
+from shoal.placement.claiming import MAX_LINES, Strategy
 from sim_line import Job, Lab
 
 SIZES = (2, 3, 5, 9, 12, 20, 50)
@@ -165,6 +165,20 @@ def test_a_sweep_that_is_older_does_not_leave_a_node_idle_for_a_large_job():
     lab.run(1)
     large = lab.submit(Job("light", 1, gpus=4))
     assert lab.run(13, until=lambda: large.started)
+
+
+def test_tickets_follow_the_room_among_more_nodes_than_a_place_has_tickets():
+    lab = Lab([1] * (MAX_LINES + 6))
+    running = {node: Job("others", 1e9) for node in lab.nodes}
+    for node, other in running.items():
+        lab.occupy(node, other)
+    lab.run(1)
+    job = lab.submit(Job("light", 1))
+    lab.run(1)
+    without = [node for node in lab.nodes if not node.line]
+    assert len(without) == 6
+    lab.end(running[without[-1]])
+    assert lab.run(3, until=lambda: job.started)
 
 
 def test_a_seed_decides_a_run():

@@ -197,9 +197,9 @@ def test_work_without_a_claim_ends_the_keeping_after_a_while():
     assert box.turns() == {"small": 1}
 
 
-def test_a_turn_is_signalled_again_and_then_goes_to_the_next():
+def test_a_turn_is_signalled_again_and_then_goes_to_the_next_agent():
     box = Box(1)
-    assert (box.wait("a", age=9), box.wait("b")) == (["a"], [])
+    assert (box.wait("a", age=9), box.wait("a-too", age=8), box.wait("b", holder="alive")) == (["a"], [], [])
     box.now += PLAN_SECONDS
     assert box.signals() == ["a"]
     box.now += TURN_SECONDS
