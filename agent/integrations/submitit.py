@@ -7,15 +7,17 @@ It is also the command of each job.
 from __future__ import annotations
 
 import contextlib
+import functools
 import os
 import signal
 import sys
+import threading
 import time
 import uuid
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, ClassVar
 
-from ..errors import BadArgument, NoMatch, ShoalError
+from ..errors import BadArgument, NoMatch, ShoalError, Unreachable
 from .extras import missing_library
 
 try:
@@ -26,6 +28,9 @@ except ModuleNotFoundError as error:
     raise missing_library("shoal's executor", "submitit") from error
 
 if TYPE_CHECKING:
+    from collections.abc import Generator
+
+    from ..jobs.queue.client import AnyQueue
     from ..jobs.submitting import Job
 
 __all__ = ["ShoalExecutor"]
@@ -48,10 +53,27 @@ _SHARED = ("name", "timeout_min", "mem_gb", "nodes", "cpus_per_task", "gpus_per_
 _QUEUE = "SHOAL_SUBMITIT_QUEUE"
 
 
-def _job(job_id: str) -> Job:
+@functools.cache
+def _queue(node: str, _thread: int) -> AnyQueue:
+    """The queue of another node is an ssh connection. So the jobs of a thread share it."""
+    from ..jobs.agent_client import JobClient
+    from ..jobs.queue.client import JobQueues
+
+    with JobClient(None) as agent:
+        return JobQueues(agent).at(node)
+
+
+@contextlib.contextmanager
+def _job(job_id: str) -> Generator[Job]:
     from ..jobs.submitting import Job
 
-    return Job(job_id)
+    job = Job(job_id)
+    job._known = _queue(job_id.partition("@")[2], threading.get_ident())
+    try:
+        yield job
+    except (Unreachable, KeyboardInterrupt):  # the connection is lost, or in the middle of an answer
+        _queue.cache_clear()
+        raise
 
 
 def _whole(job_id: str) -> str:
@@ -74,18 +96,20 @@ class _QueueWatcher(core.InfoWatcher):
 
     def learn(self, job_id: str, *, wait: bool = False) -> None:
         """Notes the states of a job's tasks. A job that its queue has forgotten is not asked for again."""
-        job, node = _job(job_id), job_id.partition("@")[2]
+        node = job_id.partition("@")[2]
         try:
-            if wait:
-                job.wait()
-            tasks = job.tasks()
+            with _job(job_id) as job:
+                if wait:
+                    job.wait()
+                tasks = job.tasks()
         except NoMatch:
             self._finished |= {each for each in self._registered if job_id in (each, _whole(each))}
             return
         for task in tasks:
             own, state = f"{task['id'].partition('@')[0]}@{node}", _STATES.get(task["state"], "UNKNOWN")
             about = {"JobID": own, "State": state, "NodeList": task["node"], "Reason": task["reason"]}
-            self._info_dict[own] = {name: value or "" for name, value in about.items()}
+            about["NTasks"] = len(task["logs"])
+            self._info_dict[own] = {name: str(value or "") for name, value in about.items()}
             if state not in ("PENDING", "RUNNING", "UNKNOWN"):
                 self._finished.add(own)
 
@@ -118,22 +142,35 @@ class ShoalJob(core.Job[Any]):
             super().wait()
 
     def cancel(self, check: bool = True) -> None:  # noqa: FBT001, FBT002 - submitit's signature
-        with contextlib.suppress(*() if check else (ShoalError,)):
-            _job(self.job_id).cancel()
+        with contextlib.suppress(*() if check else (ShoalError,)), _job(self.job_id) as job:
+            job.cancel()
 
     def _get_outcome_and_result(self) -> tuple[str, Any]:
         """Says at once why shoal or a crash has ended the job. submitit would wait 15 s for a result file."""
         about = self.get_info("cache")
         state = about.get("State")
-        if state in ("CANCELLED", "TIMEOUT", "NODE_FAIL") and not self.paths.result_pickle.exists():
-            raise utils.UncompletedJobError(f"Job {self.job_id} has no result (state: {state}): {about['Reason']}")
+        if state not in (None, "COMPLETED") and not self.paths.result_pickle.exists():
+            if state != "FAILED":
+                raise utils.UncompletedJobError(f"Job {self.job_id} has no result (state: {state}): {about['Reason']}")
+            if trace := self._trace_of_any_copy(int(about["NTasks"] or 0)):
+                return "error", trace
         try:
             return super()._get_outcome_and_result()
         except utils.UncompletedJobError as error:
             if state is None:
                 raise
-            told = f"{error}\nOn {about['NodeList']}: {about['Reason']}. All nodes must share {self.paths.folder}."
+            told = f"{error}\nOn {about['NodeList'] or 'no node'}: {about['Reason'] or 'done'}"
+            told += "" if self.paths.stdout.exists() else f"; all nodes must share {self.paths.folder}"
             raise utils.UncompletedJobError(told) from None
+
+    def _trace_of_any_copy(self, copies: int) -> str:
+        """Returns the error of the copy that has failed, for those that shoal has ended because of it."""
+        for rank in range(copies):
+            with contextlib.suppress(FileNotFoundError):
+                outcome, trace = utils.pickle_load(utils.JobPaths(self.paths._folder, self.job_id, rank).result_pickle)
+                if outcome == "error":
+                    return f"(in task {rank})\n{trace}"
+        return ""
 
 
 class ShoalExecutor(core.Executor):
@@ -296,7 +333,7 @@ class ShoalJobEnvironment(job_environment.JobEnvironment):
                 declined.touch()
             sys.exit(128 + number)
 
-        if submission._timeout_countdown > 0:
+        if submission._timeout_countdown > 0 or _has_checkpoint(submission.function):
             signal.signal(signal.SIGTERM, save_and_exit)
 
 

@@ -52,6 +52,16 @@ def start_agents(stack):
     shoal("wait", "--members", str(len(NODES)), "--gpus", "2")
 
 
+def enter_lab(stack):
+    """Makes this process a user of the first agent, in a temporary directory."""
+    directory = stack.enter_context(tempfile.TemporaryDirectory())
+    stack.enter_context(contextlib.chdir(directory))
+    Path("ssh").write_text('for word; do last=$word; done; exec sh -c "$last"\n')
+    os.environ.pop("PYTHONDONTWRITEBYTECODE", None)
+    os.environ.update(SHOAL_API_SOCKET=f"{directory}/a.sock", SHOAL_SSH=f"sh {directory}/ssh", XDG_STATE_HOME=directory)
+    start_agents(stack)
+
+
 def cpu_seconds(processes):
     return sum(sum(process.cpu_times()[:4]) for process in processes)
 
@@ -109,13 +119,8 @@ def main():
     for name, default in (("--tasks", 120), ("--backlog", 100_000), ("--idle", 20)):
         parser.add_argument(name, type=int, default=default)
     options = parser.parse_args()
-    with tempfile.TemporaryDirectory() as directory, contextlib.chdir(directory), contextlib.ExitStack() as stack:
-        Path("ssh").write_text('for word; do last=$word; done; exec sh -c "$last"\n')
-        os.environ.pop("PYTHONDONTWRITEBYTECODE", None)
-        os.environ.update(
-            SHOAL_API_SOCKET=f"{directory}/a.sock", SHOAL_SSH=f"sh {directory}/ssh", XDG_STATE_HOME=directory
-        )
-        start_agents(stack)
+    with contextlib.ExitStack() as stack:
+        enter_lab(stack)
         result = {"tasks": options.tasks, "sweep": sweep(options.tasks)}
         for name in NODES:
             shoal("claim", name, "--gpus", "2", "--ttl", "1h")

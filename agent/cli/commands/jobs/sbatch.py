@@ -183,8 +183,8 @@ class Directives:
         get = self.values.get
         nodes, tasks = get("nodes", 1), self.tasks
         if gpus is None:
-            per_node = get("gres") or get("gpus-per-node") or get("gpus-per-task", 0) * tasks
-            gpus = int(per_node or math.ceil(get("gpus", 0) / nodes))
+            per_node: int = get("gres", 0) or get("gpus-per-node", 0) or get("gpus-per-task", 0) * tasks
+            gpus = per_node or math.ceil(int(get("gpus", 0)) / int(nodes))
         if cpus is None:
             cpus = int(get("cpus-per-task", 0) * tasks or get("cpus-per-gpu", 0) * gpus or tasks)
         return cpus, gpus, get("mem") or get("mem-per-cpu", 0) * cpus or get("mem-per-gpu", 0) * gpus

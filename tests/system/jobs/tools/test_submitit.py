@@ -1,0 +1,205 @@
+"""submitit and Hydra, with the real libraries, on two nodes."""
+
+import json
+
+import pytest
+
+pytest.importorskip("submitit", reason="submitit is not installed")
+
+BEGINNING = """
+import json, os, pathlib, time
+import submitit
+
+def executor(folder="logs/%j", **parameters):
+    made = submitit.AutoExecutor(folder, cluster="shoal", shoal_max_num_timeout=2)
+    made.update_parameters(**{"gpus_per_node": 1, "shoal_node": "away"} | parameters)
+    return made
+
+def error_of(job):
+    return f"{type(job.exception()).__name__}: {job.exception()}"
+
+def until_exists(name):
+    while not os.path.exists(name):
+        time.sleep(0.05)
+"""
+TRAIN = """
+import os, time, hydra
+
+@hydra.main(version_base=None, config_path=".", config_name="config")
+def main(config):
+    if config.lr == 0:
+        raise ValueError("the rate is zero")
+    with open(f"result{config.lr}", "w") as result:
+        result.write(f"{config.lr} {os.environ['SHOAL_NODE']} {len(os.environ['CUDA_VISIBLE_DEVICES'])}")
+    time.sleep(300 * (config.lr == 9))
+
+main()
+"""
+
+
+def test_a_map_is_an_array_whose_results_logs_and_errors_come_back(user):
+    program = """
+from shoal.agent import Client
+
+def work(number):
+    print("out", number)
+    (claim,) = (each for each in Client().claims() if each.claim_id == os.environ["SHOAL_CLAIM"])
+    amounts = [claim.cpus, claim.memory_mb, len(claim["gpus"]), round(claim["limit_s"] / 600)]
+    return [12 // number, os.environ["SHOAL_NODE"], submitit.JobEnvironment().job_id, amounts]
+
+jobs = executor("{odd} logs/%j", cpus_per_task=3, mem_gb=1.5, timeout_min=60).map_array(work, [4, 0])
+print(json.dumps([jobs[0].result(), error_of(jobs[1]), [[job.job_id, job.state, job.stdout()] for job in jobs]]))
+"""
+    result, error, (first, second) = user.python(BEGINNING + program)
+    assert result == [3, "away", first[0], [3, 1536, 1, 6]]
+    assert error.startswith("FailedJobError")
+    assert "ZeroDivisionError" in error
+    assert (first[1], second[1]) == ("COMPLETED", "FAILED")
+    assert "out 4\n" in first[2]
+    assert [(task["task"], task["attempt"]) for task in user.tasks(second[0])] == [(1, 1)]
+
+
+def test_a_cancel_ends_running_and_waiting_jobs(user):
+    program = """
+def work():
+    pathlib.Path("began").touch()
+    time.sleep(300)
+
+jobs = executor(gpus_per_node=2).submit_array([work, work])
+until_exists("began")
+states = [job.get_info()["State"] for job in jobs], [job.done() for job in jobs]
+for job in reversed(jobs):
+    job.cancel()
+print(json.dumps([*states, [error_of(job) for job in jobs]]))
+"""
+    states, are_done, errors = user.python(BEGINNING + program)
+    assert (states, are_done) == (["RUNNING", "PENDING"], [False, False])
+    assert all("UncompletedJobError" in error and "(state: CANCELLED): cancelled by you" in error for error in errors)
+    assert user.lab.claims() == []
+
+
+@pytest.mark.big
+def test_only_a_checkpoint_goes_on_after_the_time_limit(user):
+    program = """
+class Training(submitit.helpers.Checkpointable):
+    def __init__(self, rounds, then=lambda: None):
+        self.rounds, self.then, self.begun = rounds, then, 0
+
+    def __call__(self):
+        self.begun += 1
+        self.then()
+        time.sleep(300 * (self.begun < self.rounds))
+        return self.begun
+
+class Declining(Training):
+    def checkpoint(self):
+        return None
+
+made = executor(shoal_timeout_min=0.2, gpus_per_node=0)
+jobs = [made.submit(each) for each in (Training(2), Training(9), Declining(9), Training(1, lambda: 1 / 0))]
+jobs.append(made.submit(time.sleep, 300))
+print(json.dumps([jobs[0].result(), [error_of(job) for job in jobs[1:]], [job.job_id for job in jobs]]))
+"""
+    result, (endless, declined, failed, plain), ids = user.python(BEGINNING + program)
+    assert result == 2
+    assert all("(state: TIMEOUT): the job reached its time limit of 12s" in error for error in (endless, plain))
+    assert "gave no checkpoint" in declined
+    assert "ZeroDivisionError" in failed
+    assert [user.tasks(job)[0]["attempt"] for job in ids] == [2, 3, 2, 1, 1]
+
+
+@pytest.mark.big
+def test_nodes_and_tasks_are_copies_that_keep_their_own_gpus(user):
+    program = """
+def work():
+    torch = submitit.helpers.TorchDistributedEnvironment().export()
+    meeting = f"{torch.master_addr}:{torch.master_port}"
+    place = map(os.getenv, ("SHOAL_NODE", "CUDA_VISIBLE_DEVICES"))
+    return [torch.rank, torch.world_size, torch.local_rank, meeting, *place]
+
+shapes = [{"nodes": 2}, {"nodes": 2, "tasks_per_node": 2, "gpus_per_node": 2}]
+print(json.dumps([executor(shoal_node=None, **shape).submit(work).results() for shape in shapes]))
+"""
+    two, four = user.python(BEGINNING + program)
+    assert sorted(copy[4] for copy in two) == ["away", "home"]
+    assert [copy[:4] for copy in four] == [[rank, 4, 0, four[0][3]] for rank in range(4)]
+    assert sorted(copy[4:] for copy in four) == [[node, gpu] for node in ("away", "home") for gpu in "01"]
+
+
+@pytest.mark.big
+def test_the_error_of_one_copy_is_that_of_the_job(user):
+    program = """
+job = executor(shoal_node=None, nodes=2).submit(lambda: time.sleep(300 / (1 - submitit.JobEnvironment().global_rank)))
+print(json.dumps(error_of(job)))
+"""
+    error = user.python(BEGINNING + program)
+    assert "(in task 1)" in error
+    assert "ZeroDivisionError" in error
+
+
+@pytest.mark.big
+def test_a_crash_names_its_node_and_a_job_is_found_again_from_another_node(user):
+    user.python(BEGINNING + "import pickle; pickle.dump(executor().submit(os._exit, 3), open('job', 'wb')); print(0)")
+    elsewhere = f"import pickle; os.environ['SHOAL_API_SOCKET'] = '{user.lab.away.socket}'\n"
+    error = user.python(BEGINNING + elsewhere + "print(json.dumps(error_of(pickle.load(open('job', 'rb')))))")
+    assert "On away: exit code 3" in error
+
+
+def test_what_cannot_run_is_refused_at_submit_and_other_programs_stay_as_they_are(user):
+    program = """
+told = [submitit.AutoExecutor.which(), submitit.AutoExecutor("logs", cluster="local")._deprecated_args["time"]]
+for parameters in ({"gpus_per_node": 64}, {"gpus_per_node": 3, "tasks_per_node": 2}):
+    try:
+        executor(**parameters).submit(print)
+    except Exception as error:
+        told.append(type(error).__name__)
+print(json.dumps([*told, os.listdir("logs")]))
+"""
+    cluster, *told = user.python(BEGINNING + program)
+    assert cluster != "shoal"
+    assert told == ["slurm_time", "NotReserved", "BadArgument", []]
+
+
+@pytest.mark.big
+def test_the_example_of_submitit(user):
+    with user.only_away():
+        assert user.python(*user.examples("submitit")) == [4, 9, 16]
+
+
+@pytest.fixture
+def train(user):
+    pytest.importorskip("hydra_plugins.hydra_submitit_launcher", reason="hydra-submitit-launcher is not installed")
+    user.write("train.py", TRAIN)
+    user.write("config.yaml", "lr: 1\n")
+    return user.examples("Hydra")[0]
+
+
+def test_the_example_of_hydra(user, train):
+    with user.only_away():
+        user.run(train)
+    assert user.read("result*") == ["1 away 1", "2 away 1", "3 away 1"]
+
+
+@pytest.mark.big
+def test_hydra_raises_the_error_of_a_task_and_of_a_cancel(user, train):
+    assert "ValueError: the rate is zero" in user.run(train.replace("1,2,3", "1,0"), fails=True)[1]
+    sweep = user.start(train.replace("1,2,3", "9"))
+    user.eventually(lambda: user.read("result9"), "the task")
+    user.run("shoal cancel --name train")
+    assert "cancelled by you" in sweep.communicate(timeout=60)[1]
+    assert user.lab.claims() == []
+
+
+@pytest.mark.parametrize(
+    ("library", "line"),
+    [
+        ("submitit", "import shoal.agent.integrations.submitit"),
+        ("distributed", "import shoal.agent.integrations.dask"),
+        ("hydra_plugins.hydra_submitit_launcher", "import hydra_plugins.shoal_launcher as it; it.ShoalLauncher()"),
+        ("ray", "import runpy; runpy.run_module('shoal.agent.integrations.ray_cluster', run_name='__main__')"),
+    ],
+)
+def test_a_missing_library_is_named(user, library, line):
+    user.write("program.py", f"import sys; sys.modules[{json.dumps(library)}] = None; {line}")
+    package = library.rpartition(".")[2].replace("_", "-")
+    assert user.run("python program.py", fails=True)[1].endswith(f" install {package}\n")

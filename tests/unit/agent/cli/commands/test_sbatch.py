@@ -1,0 +1,182 @@
+"""The `#SBATCH` lines of a script become the options of `submit`, as sbatch(1) defines them."""
+
+import contextlib
+import random
+
+import pytest
+from shoal.agent.cli.commands.jobs.options import parse_job
+from shoal.agent.cli.commands.jobs.sbatch import Directives, log_pattern
+from shoal.agent.cli.commands.jobs.script import script_of
+from shoal.agent.cli.commands.jobs.submit import submit
+from shoal.agent.errors import UsageError
+from shoal.agent.jobs.job import JobSpec
+from shoal.agent.jobs.queue.batch import Batch, check_log
+
+SCRIPT = "#!/bin/bash -l\n# caf\u00e9\n#SBATCH -t 30\n\n#SBATCH --mem=1G\necho done\n"
+
+
+@pytest.fixture
+def read(tmp_path, monkeypatch):
+    """Returns the options, the job and the warnings of a script."""
+    monkeypatch.chdir(tmp_path)
+
+    def read(content, *flags):
+        (tmp_path / "job.sh").write_bytes(content if isinstance(content, bytes) else content.encode())
+        options, script = parse_job(submit.parser("submit"), [*flags, "job.sh", "x"]), script_of("job.sh")
+        script.fill_in(options)
+        spec = JobSpec(arguments=[], directory=b"/data", variables={b"SLURM_JOB_ID": b"5"}, request={})
+        return options, script.completed(Batch(spec=spec, after=options.after or ()), options), script.warnings
+
+    return read
+
+
+def script(*directives):
+    return "#!/bin/sh\n" + "".join(f"#SBATCH {line}\n" for line in directives)
+
+
+@pytest.mark.parametrize(
+    ("line", "expected"),
+    [
+        ("--time=30", {"time": 1800}),
+        ("-t 10:00", {"time": 600}),
+        ("-t1:02:03", {"time": 3723}),
+        ("--time 1-12", {"time": 36 * 3600}),
+        ("--time=1-0:30", {"time": 86400 + 1800}),
+        ("--time=2-00:00:01  # two days, or -t 5", {"time": 2 * 86400 + 1}),
+        ("--time=0", {"time": None}),
+        ("--time=UNLIMITED", {"time": None}),
+        ("--gres=gpu", {"gpus": "1", "cpus": "1", "memory": None}),
+        ("--gres=gpu:2", {"gpus": "2"}),
+        ("--gres=gpu:0", {"gpus": None}),
+        ("--gres=gpu:a100", {"gpus": "1"}),
+        ("--gres=gpu:2080ti", {"gpus": "1"}),
+        ("--gres=gpu:3090:2,scratch:10G", {"gpus": "2"}),
+        ("-G volta:3,kepler:1", {"gpus": "4"}),
+        ("-N 2 --gpus=8 -n 4 -c 3", {"gpus": "4", "cpus": "6"}),
+        ("--ntasks-per-node=2 --gpus-per-task=2 --cpus-per-gpu=3", {"gpus": "4", "cpus": "12"}),
+        ("--gpus-per-node=2 --mem-per-gpu=10g", {"gpus": "2", "memory": "20480MiB"}),
+        ("-c4 --mem-per-cpu=500", {"cpus": "4", "memory": "2000MiB"}),
+        ("--mem=16GB", {"memory": "16384MiB"}),
+        ("--mem=100K", {"memory": "1MiB"}),
+        ("--mem=0", {"memory": None}),
+        ("-J 'my job' --mem\u00a04G", {"name": "my job", "memory": "4096MiB"}),
+        ('--job=a --job-name="b#1"', {"name": "b#1"}),
+        ("--array=0-15:4%2", {"array": "0-15:4", "max_running": 2}),
+        (
+            "-a [1,3]%1 -o %x-%j.out -e %A_%3a.err",
+            {"log": "job.sh-{job}_{task}.out", "error_log": "{job}_{task:03}.err"},
+        ),
+        ("--exclusive -p gpu --time-min=5 -c 2", {"cpus": "2", "time": None}),
+    ],
+)
+def test_a_directive_sets_options(read, line, expected):
+    options = read(script(line))[0]
+    assert {name: getattr(options, name) for name in expected} == expected
+
+
+def test_flags_outrank_directives_also_in_what_follows_from_them(read):
+    content = script("-c 2 --mem-per-cpu=1G -t 5 -a 0-3 -d afterany:4 -J a -o %x.out -G 1")
+    flags = ("--cpus", "8", "--time", "30", "--each-line", "f", "--after", "9", "--name", "b", "--gpus", "0")
+    options, batch, _ = read(content, *flags)
+    assert (options.memory, options.time, options.array, options.log, options.gpus) == (
+        "8192MiB",
+        30,
+        None,
+        "b.out",
+        "0",
+    )
+    assert (batch.after, batch.after_any) == (["9"], ())
+    assert batch.spec.variables == {b"SLURM_SUBMIT_DIR": b"/data", b"SLURM_CPUS_PER_TASK": b"8"}
+
+
+def test_dependencies_and_the_directory(read):
+    batch = read(script("--depend=afterok:1:2_3,afterany:4,5", "--chdir ../runs"))[1]
+    assert (batch.after, batch.after_any, batch.spec.directory) == (["1", "2_3"], ["4", "5"], b"/runs")
+
+
+@pytest.mark.parametrize(
+    "line",
+    [
+        "--time=2h", "--time=1:2:3:4", "--time=999-0", "--time", "--mem = 4G", "--mem=4,5G", "--mem=$MEM", "-c 0",
+        "-c four", "--gres=gpu:", "--gres=gpu=2", "--gres=gpu:a100:x", "--gpus=0.5", "--array=5-1", "--array=0-9%",
+        "--array=0-999999999", "-d singleton", "-d afternotok:3", "-d afterok:1?afterok:2", "-d afterok:$JOB",
+        "-J 'open", "-J two words", "\u2013mem=4G", "time=30",
+    ],
+)  # fmt: skip
+def test_what_cannot_be_read_is_refused_with_its_line(read, line):
+    with pytest.raises(UsageError, match=r"^line 3 of job\.sh: "):
+        read(script("-c 1", line))
+
+
+def test_what_is_left_out_is_named_with_its_line(read):
+    lines = [
+        script("-p gpu", "--gres=gpu:a100:1", "--nodes=2").strip(),
+        "##SBATCH --commented-out",
+        " #SBATCH -c 2",
+        "srun train --id $SLURM_JOB_ID ${SLURM_NTASKS:-1} $SLURM_SUBMIT_DIR # once",
+        "#SBATCH -t 5",
+        "echo ${SLURM_JOB_ID} $SLURM_ARRAY_TASK_ID",
+    ]
+    options, _, warnings = read("\n".join(lines))
+    expected = {
+        "-p is": 2, "a100": 3, "one node": 4, "begin the line": 6, "no srun": 7, "SHOAL_JOB": 7, "first command": 8,
+        "SLURM_ARRAY_TASK_ID": 9,
+    }  # fmt: skip
+    assert {word: int(text.split()[1]) for text in warnings for word in expected if word in text} == expected
+    assert (len(warnings), options.cpus, options.time) == (len(expected), "1", None)
+
+
+@pytest.mark.parametrize(
+    "content",
+    [
+        SCRIPT.encode(),
+        SCRIPT.replace("\n", "\r\n").encode("utf-8-sig"),
+        SCRIPT.replace("\n", "\r\n").encode("utf-16"),
+        SCRIPT.replace("\n", "\r").encode(),
+        SCRIPT.replace("30\n", "30\r\n").encode(),
+    ],
+)
+def test_a_script_is_read_as_it_was_saved(read, content):
+    options, batch, warnings = read(content)
+    assert (options.command, options.time, options.memory) == (["/bin/bash", "-l", "job.sh", "x"], 1800, "1024MiB")
+    assert (batch.script, batch.script_at, warnings) == (SCRIPT.encode(), 2, [])
+
+
+@pytest.mark.parametrize("content", [SCRIPT.encode("latin-1"), SCRIPT.encode() + b"exit\n\x1f\x8b\0\r\n\xff"])
+def test_other_bytes_stay(read, content):
+    assert read(content)[1].script == content
+
+
+@pytest.mark.parametrize(("content", "error"), [("#SBATCH -c 1\n", "line 1 "), (SCRIPT + "#" * (1 << 20), "limit")])
+def test_a_script_without_an_interpreter_or_past_the_limit_is_refused(read, content, error):
+    with pytest.raises(UsageError, match=error):
+        read(content)
+
+
+@pytest.mark.parametrize("content", [b"#!/bin/sh\ntrue\n", b"\x7fELF\0\n#SBATCH -c 1\n"])
+def test_a_program_without_directives_runs_in_its_place(tmp_path, content):
+    (path := tmp_path / "run.sh").write_bytes(content)
+    path.chmod(0o755)
+    assert script_of(str(path)) is None
+
+
+@pytest.mark.parametrize(
+    ("pattern", "path"),
+    [("%u/%x.%4j.%N", b"/ann/a_{b}.0017.n"), ("{}%%j%z", b"/{}%j%z"), ("\\%j", b"/%j"), ("100%", b"/100%")],
+)
+def test_a_pattern_of_slurm_gives_its_file(pattern, path):
+    converted = check_log(log_pattern(pattern, name="a/{b}", user="ann", is_array=False).encode())
+    batch = Batch(spec=JobSpec(directory=b"/"))
+    assert batch.log_path(converted, {"job": 17, "node": "n"}) == path
+
+
+def test_any_directive_is_read_or_refused():
+    chance, read = random.Random(41), 0
+    options = ["-t", "-a", "-d", "-N", "-n", "-G", "--gres=gpu", "--gres", "--mem", "--mem-per-cpu", "--x", "-"]
+    for _ in range(3000):
+        pieces = chance.choices([*"012:-,%=G. '\\#\u0663", "afterok:", "9" * 30], k=chance.randrange(5))
+        with contextlib.suppress(UsageError):
+            amounts = Directives(script(chance.choice(options) + "".join(pieces)), "f").demand(None, None)
+            assert all(type(amount) is int and amount >= 0 for amount in amounts)
+            read += 1
+    assert read > 100
