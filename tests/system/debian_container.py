@@ -30,10 +30,10 @@ def why_not():
     return ""
 
 
-def make_tree(tree):
-    """Writes a Debian to `tree`. Returns the reason of a failure, or ""."""
+def make_tree(tree, *more):
+    """Writes a Debian with `more` packages to `tree`. Returns the reason of a failure, or ""."""
     # The tree need not survive a power loss, so dpkg does not wait for the disk.
-    options = ["--variant=minbase", f"--include={PACKAGES}", "--dpkgopt=force-unsafe-io"]
+    options = ["--variant=minbase", f"--include={','.join((PACKAGES, *more))}", "--dpkgopt=force-unsafe-io"]
     command = ["mmdebstrap", "-q", *options, RELEASE, str(tree)]
     done = subprocess.run(command, capture_output=True, text=True, check=False, timeout=600)
     return f"no Debian can be made here: {done.stderr.strip()[-200:]}" if done.returncode else ""
