@@ -58,6 +58,10 @@ echo "job $1 runs on $SHOAL_NODE with CUDA_VISIBLE_DEVICES=$CUDA_VISIBLE_DEVICES
 cat >/dev/null
 echo "job $1 is done"
 """
+_TASK = """\
+echo "seed $1 on $SHOAL_NODE, attempt $SHOAL_ATTEMPT"
+if [ "$1" = 3 ] && [ "$SHOAL_ATTEMPT" = 1 ]; then echo "loss is NaN" >&2; exit 1; fi
+"""
 POLL_SECONDS = 0.02
 WAIT_SECONDS = 20.0
 # The exit code that shells use for Ctrl-C.
@@ -163,6 +167,7 @@ def _show(cluster: DemoCluster) -> None:
     _wait("the GPUs to be known again", lambda: bool(cluster.client(own).call("find", {"gpus": 2})["nodes"]))
     _claim_half(cluster, own)
     _run_jobs(cluster, own)
+    _sweep(cluster, own)
 
 
 def _fail_and_return(cluster: DemoCluster, own: str) -> None:
@@ -238,10 +243,22 @@ def _run_jobs(cluster: DemoCluster, own: str) -> None:
         raise DemoFailed(f"a job ended with {codes[0]}")
 
 
-def _run(cluster: DemoCluster, name: str, *arguments: str) -> None:
-    """Runs a `shoal` command against the agent `name`, and prints the command line and its output."""
+def _sweep(cluster: DemoCluster, own: str) -> None:
+    _print("A sweep of six seeds, which needs no terminal. Seed 3 fails at its first attempt ...\n")
+    (cluster.directory / "seed.sh").write_text(_TASK, encoding="utf-8")
+    _run(cluster, own, "submit", "--gpus", "1", "--array", "1-6", "--", "sh", "seed.sh", "{}")
+    for line in ("wait --job 1", "jobs", "logs 1_3", "retry 1"):
+        _run(cluster, own, *line.split())
+    if code := _run(cluster, own, "wait", "--job", "1"):
+        raise DemoFailed(f"the wait for the sweep ended with {code}")
+    _run(cluster, own, "jobs", "1")
+
+
+def _run(cluster: DemoCluster, name: str, *arguments: str) -> int:
+    """Runs a `shoal` command against the agent `name`, and prints its line and its output. Returns its exit code."""
     _print(f"$ shoal {shlex.join(arguments)}")
-    _print(cluster.finish(cluster.ask(name, *arguments)))
+    _print(cluster.finish(process := cluster.ask(name, *arguments)))
+    return process.returncode
 
 
 def _knows_all(client: Client) -> bool:

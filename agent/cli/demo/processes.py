@@ -7,6 +7,7 @@ import contextlib
 import json
 import os
 import shlex
+import shutil
 import subprocess
 import sys
 import time
@@ -16,6 +17,7 @@ from pathlib import Path
 
 from ...client.client import Client
 from ...errors import ShoalError
+from ...jobs.detached.places import try_lock
 
 # Limit in seconds for the start of an agent. It is generous, because five agents start at once on one machine.
 START_SECONDS = 20.0
@@ -23,6 +25,8 @@ START_SECONDS = 20.0
 STOP_SECONDS = 6.0
 # Stands in for ssh, which is called as `PROGRAM [OPTIONS] HOST COMMAND`: all nodes of the demo are on this machine.
 _SSH = 'while [ $# -gt 1 ]; do shift; done; exec sh -c "$1"\n'
+# The folder for submitted jobs, so that the user's own are not touched.
+_JOBS = "user-state"
 
 
 class DemoFailed(Exception):
@@ -65,7 +69,8 @@ class DemoCluster:
         script = self.directory / "ssh"
         if not script.exists():
             script.write_text(_SSH, encoding="utf-8")
-        return {"SHOAL_API_SOCKET": self.socket(name), "SHOAL_SSH": shlex.join(["sh", str(script)])}
+        reaching = {"SHOAL_API_SOCKET": self.socket(name), "SHOAL_SSH": shlex.join(["sh", str(script)])}
+        return reaching | {"XDG_STATE_HOME": str(self.directory / _JOBS)}
 
     def ask(self, name: str, *arguments: str) -> "subprocess.Popen[str]":
         """Starts a `shoal` command against the agent `name`, in the demo's directory. `stop` ends it if necessary."""
@@ -127,6 +132,7 @@ class DemoCluster:
             with contextlib.suppress(subprocess.TimeoutExpired):
                 command.wait(STOP_SECONDS)
             command.kill()
+        self._end_queues()
         for client in self._clients.values():
             client.close()
         for process in self._processes.values():
@@ -139,6 +145,15 @@ class DemoCluster:
                 process.kill()
                 process.wait()
             self._close_stdin(process)
+
+    def _end_queues(self) -> None:
+        """A queue ends when its directory is gone, and its runners with it. Each holds a lock until then."""
+        with contextlib.ExitStack() as stack:
+            locks = [stack.enter_context(path.open("rb+")) for path in (self.directory / _JOBS).rglob("*.lock")]
+            shutil.rmtree(self.directory / _JOBS, ignore_errors=True)
+            until = time.monotonic() + STOP_SECONDS
+            while not all(try_lock(lock.fileno()) for lock in locks) and time.monotonic() < until:
+                time.sleep(0.02)
 
     def detach(self) -> None:
         """Lets the agents keep running after the demo exits."""

@@ -189,7 +189,7 @@ class JobStore:
         ended_at = attempt.started_at + attempt.wall_ms / 1000 if attempt.started_at and attempt.wall_ms else now
         if state == WAITING:
             reason = task["reason"]
-        elif state not in (DONE, CANCELLED) and retried < batch.retries:
+        elif batch.is_retried(state, retried):
             state, retried, reason = WAITING, retried + 1, f"attempt {task['attempt']}: {reason}"
         if state == WAITING:
             code = ended_at = None

@@ -93,6 +93,9 @@ def test_the_demo_shows_what_it_promises_and_leaves_nothing(demo, directory, tmp
         "job 1 is done",
         "job 3 runs on gpu-box",
         "job 3 is done",
+        "5 done, 1 failed",
+        "loss is NaN",
+        "1: 6 done",
     ]
     assert sorted(order, key=out.index) == order
     assert nothing_left(directory)
