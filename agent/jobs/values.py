@@ -73,8 +73,8 @@ class JobMessage(Plain):
     def __init_subclass__(cls, kind: str = "") -> None:
         super().__init_subclass__()
         cls._kind = kind
-        if kind:
-            _KINDS[kind] = cls
+        if kind and _KINDS.setdefault(kind, cls) is not cls:
+            raise TypeError(f"two messages have the kind {kind!r}")
 
     def to_map(self) -> dict[str, Any]:
         return {**super().to_map(), "kind": self._kind}

@@ -49,7 +49,7 @@ class ListJobs(JobMessage, kind="jobs"):
     limit: int
 
 
-class AwaitJob(JobMessage, kind="job"):
+class AwaitJob(JobMessage, kind="await"):
     """Answer: the summary of a job or task, as soon as it is over, or else after `seconds`."""
 
     target: JobId

@@ -7,9 +7,10 @@ import os
 import socket
 import subprocess
 import time
+import weakref
 from abc import ABC, abstractmethod
 
-from ...errors import Refused, StateInUse, Unreachable, from_wire
+from ...errors import Refused, ShoalError, StateInUse, Unreachable, from_wire
 from .. import BRIDGE_FLAG, QUEUE_FLAG, events
 from ..detached import logout, places
 from ..detached.orders import ReadLog, log_part
@@ -171,12 +172,20 @@ class FarQueue(AnyQueue):
         self.suffix: str = f"@{node}"
         self._node, self._far_end = node, FarEnd(node)
         self._far_end.open(agent, SshCaller(variables=dict(os.environb), directory=b"."), BRIDGE_FLAG)
+        weakref.finalize(self, _hang_up, self._far_end.writing, self._far_end.messages)
 
     def exchange(self, request: Mapping[str, Any]) -> QueueAnswer:
         events.send(self._far_end.writing, QueueCall(request=request))
         if not isinstance(answer := next(self._far_end.messages, None), QueueAnswer):
             raise Unreachable(f"lost the connection to {self._node}")
         return answer
+
+
+def _hang_up(writing: int, messages: Iterator[JobMessage]) -> None:
+    """The bridge ends with its input, and ssh with the bridge. A cut link must not hold up the caller."""
+    events.close(writing)
+    with contextlib.suppress(ShoalError, RuntimeError):  # no thread starts while Python ends
+        events.in_thread(lambda: list(messages))
 
 
 class JobQueues:

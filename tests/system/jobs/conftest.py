@@ -23,7 +23,7 @@ while [ $# -gt 2 ]; do shift; done
 [ "$1" != "${UNREACHABLE-}" ] || { echo "ssh: connect to host $1 port 22: No route to host" >&2; exit 255; }
 echo "Welcome to $1"
 cd /
-exec env -i PATH=/usr/bin:/bin HOME=/nowhere sh -c "$2"
+exec env -i PATH=/usr/bin:/bin HOME=/nowhere XDG_STATE_HOME="${XDG_STATE_HOME-}" sh -c "$2"
 """
 # A command with a child in its process group and one in a new session, as torchrun makes. It prints their pids.
 FAMILY = """
@@ -69,11 +69,11 @@ class Lab:
         self.variables = variables | {"SHOAL_API_SOCKET": str(home.socket)}
         self._started, self._families = [], []
 
-    def start(self, *words, variables=None, **how):
-        """Starts `shoal exec` without a terminal, with pipes for its streams."""
+    def start(self, *words, command="exec", variables=None, **how):
+        """Starts a command of shoal without a terminal, with pipes for its streams."""
         pipes = dict.fromkeys(("stdin", "stdout", "stderr"), subprocess.PIPE)
         process = subprocess.Popen(
-            [*self.home.within, sys.executable, "-m", "shoal.agent.cli", "exec", *words],
+            [*self.home.within, sys.executable, "-m", "shoal.agent.cli", command, *words],
             env=self.variables | (variables or {}),
             **{"cwd": self.directory, "start_new_session": True} | pipes | how,
         )
@@ -124,7 +124,9 @@ def make_lab(system_helpers, free_port):
             wait_until(lambda: len(agents[0].call("find", {"gpus": 2})["nodes"]) == 2, "two nodes with their GPUs")
             (directory / "ssh").write_text(SSH)
             os.chmod(directory / "ssh", 0o755)  # noqa: PTH101
-            lab = Lab(directory, *agents, environment(SHOAL_SSH=str(directory / "ssh")))
+            lab = Lab(
+                directory, *agents, environment(SHOAL_SSH=str(directory / "ssh"), XDG_STATE_HOME=f"{directory}/state")
+            )
             stack.callback(lab.clean)
             yield lab
 

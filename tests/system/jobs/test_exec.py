@@ -210,3 +210,32 @@ def test_a_node_of_an_older_release_runs_no_job_and_its_agent_says_why(agents, s
         done = shoal("exec", "--gpus", "1", "true", agent=asked, SHOAL_SSH="false")
         assert (done.returncode, "upgrade" in done.stderr) == (code, True), done.stderr
     assert old.call("claims")["claims"] == []
+
+
+def test_a_checkpoint_behind_a_script_gets_the_grace_and_no_second_signal(lab):
+    trainer = "trap 'trap - TERM; sleep 1.5; echo saved; exit' TERM; echo up; while :; do sleep 0.05; done 2>/dev/null"
+    process = lab.start("--on", "home", "sh", "-c", 'sh -c "$0"; echo never', trainer)
+    assert process.stdout.readline() == b"up\n"
+    process.terminate()
+    assert (process.stdout.read(), process.wait(45)) == (b"saved\n", 128 + signal.SIGTERM)
+
+
+def test_a_waiter_that_is_stopped_at_its_turn_keeps_nobody_out_and_runs_later(lab, eventually):
+    lab.home.call("claim", {"claim_id": "first", "gpus": 2})
+    stopped = lab.start("--on", "home", "--gpus", "2", "--wait", "--ttl", "2", "echo", "late")
+    assert stopped.stderr.readline().startswith(b"shoal: waiting for ")
+    stopped.send_signal(signal.SIGSTOP)
+    lab.home.call("release", {"claim_id": "first"})
+    assert lab.run("--on", "home", "--gpus", "1", "--wait", "true")[0] == 0
+    stopped.send_signal(signal.SIGCONT)
+    assert stopped.communicate(timeout=45)[0] == b"late\n"
+
+
+def test_a_virtual_environment_that_the_node_lacks_is_named(lab):
+    code, out, err = lab.run("--on", "away", "echo", "ran", variables={"VIRTUAL_ENV": "/no/venv"})
+    assert (code, out, err) == (0, b"ran\n", b"warning: the virtual environment /no/venv is missing on away\n")
+
+
+@pytest.mark.parametrize("words", ["--wait true", "--wait 2 hours", "--wait 0:02", "--memory 512 MB", "away --gpus 1"])
+def test_a_stray_word_among_the_options_is_refused_and_not_run(lab, words):
+    assert lab.run(*words.split(), "--", "echo", "ran")[:2] == (2, b"")

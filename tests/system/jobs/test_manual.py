@@ -15,10 +15,12 @@ def blocks(page, language):
 
 
 def run_script(script, directory, variables):
-    """Runs the script with `sh -e`; `shoal` is this tree's, and `python` does nothing. Returns its output."""
+    """Runs the script with `sh -e`, and returns its output. Its programs, but for `shoal`, only say that they ran."""
     programs = directory / "bin"
     programs.mkdir()
-    for name, text in (("shoal", f'exec "{sys.executable}" -m shoal.agent.cli "$@"'), ("python", "echo ran")):
+    others = {name: f'echo {name} "$@"' for name in ("python", "torchrun", "docker")}
+    others["jupyter"] = 'echo jupyter "$@"; exec sleep 300'
+    for name, text in ({"shoal": f'exec "{sys.executable}" -m shoal.agent.cli "$@"'} | others).items():
         (programs / name).write_text(f"#!/bin/sh\n{text}\n")
         (programs / name).chmod(0o755)
     with (directory / "output").open("w") as output:
@@ -53,6 +55,24 @@ def test_the_tutorial_prints_what_it_shows(directory, clean_environment, free_po
         assert block.strip() in printed
 
 
-def test_the_examples_of_jobs_run(lab, directory):
-    script = "\n".join(blocks("jobs.md", "")).replace("gpu-box", "away")
-    assert run_script(script, directory, lab.variables).count("ran\n") == 1 + 1 + 4 + 2 + 1
+def test_the_recipes_of_jobs_run(lab, directory):
+    (directory / "configs").mkdir()
+    (directory / "configs/a b.yaml").touch()
+    (directory / "sweep.py").write_text(blocks("jobs.md", "python")[0])
+    script = "\n".join(blocks("jobs.md", "sh")).replace("gpu-box", "away")
+    script = re.sub(
+        r"(shoal logs \$job) --follow +# the tunnel.*", r"until \1 | grep jupyter; do sleep 0.1; done", script
+    )
+    script += f"\n{sys.executable} sweep.py\nfor job in 3 4 5 6; do shoal logs $job --follow; done"
+    printed = run_script(script, directory, lab.variables | {"XDG_STATE_HOME": str(directory / "state")})
+    for line, count in (
+        ("2: 10 done", 1),
+        ("python train.py --seed 3", 2),
+        ("python plot.py", 1),
+        ("python train.py --config configs/a b.yaml", 1),
+        ("torchrun train.py", 2),
+        ("jupyter lab --no-browser --port 2", 1),
+        ("7 cancelled", 1),
+        ('docker run --rm --init --gpus "device=', 1),
+    ):
+        assert printed.count(line) == count, printed

@@ -40,8 +40,10 @@ class Server:
             (f"Host away\nHostName {self._host.v4}\n" if alias else "")
             + f"Host *\nPort {PORT}\nIdentityFile {self.home}/user\nIdentitiesOnly yes\nIdentityAgent none\n"
             f"UserKnownHostsFile {self.home}/known_hosts\nStrictHostKeyChecking yes\n"
-            "RequestTTY force\nRemoteCommand tmux attach\n"
+            "RequestTTY force\nRemoteCommand tmux attach\nLogLevel QUIET\n"
         )
+        sharing = f"ControlMaster auto\nControlPath {self.home}/shared-%h\n"
+        (self.home / "sharing_config").write_text(sharing + self._config.read_text())
 
     @contextlib.contextmanager
     def running(self):
@@ -87,6 +89,23 @@ def test_any_login_shell_may_print_a_banner_and_sees_no_argument(lab, site, logi
     script = 'printf "%s|" "$@" "$HOME" "$(cat)"; echo error >&2; exit 255'
     result = lab.run("--on", "away", "--", "sh", "-c", script, "sh", *odd, data=b"in")
     assert result == (255, "|".join([*odd, str(server.home), "in", ""]).encode(), b"error\n")
+
+
+def test_a_job_is_never_the_master_of_a_shared_connection(lab):
+    sharing = {"SHOAL_SSH": lab.variables["SHOAL_SSH"].replace("ssh_config", "sharing_config")}
+    process = lab.start("--on", "away", "sh", "-c", "echo up; cat", variables=sharing)
+    assert (process.stdout.readline(), list(lab.directory.glob("login/shared-*"))) == (b"up\n", [])
+
+
+def test_a_name_that_leads_to_another_machine_gives_way_to_the_address(lab, site):
+    """By its name, the node `away` is a machine on which the same path is the socket of `home`."""
+    script = lab.directory / "astray"
+    script.write_text(
+        f"""for word; do host=$last; last=$word; done; [ "$host" = away ] || exec {lab.variables["SHOAL_SSH"]} "$@"
+        exec unshare -m sh -c 'mount --bind {lab.home.socket} {lab.away.socket} && exec sh -c "$0"' "$last"\n"""
+    )
+    result = lab.run("--on", "away", "sh", "-c", "echo $SSH_CONNECTION", variables={"SHOAL_SSH": f"sh {script}"})
+    assert (result[0], site[2].hosts["away"].v4.encode() in result[1]) == (0, True)
 
 
 def test_a_name_that_does_not_resolve_gives_way_to_the_address(lab, site):

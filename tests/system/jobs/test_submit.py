@@ -1,0 +1,184 @@
+"""The job commands and Python's `submit`, on two nodes of one machine. `tests/system/queue` has the faults."""
+
+import json
+import os
+import pickle
+import resource
+import stat
+import sys
+from pathlib import Path
+
+import pytest
+from shoal.agent import Job, NotReserved, submit
+from shoal.agent.cli import main
+from shoal.agent.errors import BadArgument, DeadlinePassed
+
+# Runs until a signal, and says when that comes.
+PATIENT = "trap 'echo saving; sleep 0.3; echo saved; exit' TERM; echo up; while :; do sleep 0.05; done 2>/dev/null"
+
+
+@pytest.fixture
+def shoal(lab, monkeypatch, capfd):
+    """Runs a command in this process, as the user of the lab. Returns its exit code, output and errors."""
+    for name in ("SHOAL_API_SOCKET", "SHOAL_SSH", "XDG_STATE_HOME"):
+        monkeypatch.setenv(name, lab.variables[name])
+    monkeypatch.chdir(lab.directory)
+
+    def shoal(line, *more):
+        try:
+            code = main([*line.split(), *more])
+        except SystemExit as refusal:
+            code = refusal.code
+        return code, *capfd.readouterr()
+
+    yield shoal
+    shoal("cancel --all")
+
+
+def submitted(shoal, line, *more):
+    code, out, err = shoal(f"submit {line}", *more)
+    assert (code, err) == (0, "")
+    return Job(out)
+
+
+def states(job):
+    return [task["state"] for task in job.tasks()]
+
+
+def test_a_sweep_is_shown_its_failed_task_is_named_and_retry_runs_only_that(shoal):
+    script = 'echo "$SHOAL_JOB $SHOAL_TASK {} {{}} $SHOAL_ATTEMPT"; [ {}$SHOAL_ATTEMPT != 21 ]'
+    job = submitted(shoal, "--gpus 1 --memory 1GiB --array 0-4,9 --name sweep -- sh -c", script)
+    assert shoal(f"wait --job {job}")[:2] == (1, f"{job}: 5 done, 1 failed; {job}_2: exit code 1\n")
+    assert f"{job}_2: exit code 1" in shoal("jobs")[1].splitlines()[-1]
+    tasks = json.loads(shoal(f"jobs {job} -o json")[1])["jobs"]
+    assert [(task["id"], task["exit_code"]) for task in tasks] == [
+        (f"{job}_{n}", int(n == 2)) for n in (0, 1, 2, 3, 4, 9)
+    ]
+    assert all(task["submitted_at"] <= task["started_at"] <= task["ended_at"] for task in tasks)
+    assert {(task["name"], task["memory_mb"], task["peak_memory_mb"] > 0) for task in tasks} == {("sweep", 1024, True)}
+    assert shoal(f"logs {job}_9")[1] == Path(tasks[-1]["log"]).read_text() == f"{job} 9 9 {{}} 1\n"
+    assert shoal(f"retry {job}")[1] == f"{job}: 1 task will run again\n"
+    assert shoal(f"wait --job {job}")[0] == 0
+    assert [task["attempt"] for task in job.tasks()] == [1, 1, 2, 1, 1, 1]
+
+
+def test_lines_are_read_as_people_save_them_and_stay_one_argument(shoal, lab):
+    lines = ["a b", "$(touch pwned); 'x'", "-n {}", "ü"]
+    (lab.directory / "lines").write_bytes(("\ufeff" + "\r\n\r\n".join(lines) + "\r\n  \r\n").encode())
+    job = submitted(shoal, "--on away --each-line lines -- printf [%s] {}")
+    assert (job.wait(45), job.log()) == (True, "".join(f"[{line}]" for line in lines))
+    assert [task["line"] for task in job.tasks()] == lines
+
+
+@pytest.mark.parametrize(
+    ("line", "code", "word"),
+    [
+        ("--each-line missing -- true", 2, "missing: No such file"),
+        ("--each-line ssh -- sh -ec echo{}", 2, '"$SHOAL_TASK"'),
+        ("--array 5-1 -- true", 2, "'5-1'"),
+        ("--array 0-99999999999 -- true", 2, "more than 100000 tasks"),
+        ("--array 1 --each-line ssh -- true", 2, "not both"),
+        ("--after 999999 -- true", 2, "no job 999999"),
+        ("--after soon -- true", 2, "'soon' is no id"),
+        ("--log {jbo}.log -- true", 2, "{job}"),
+        ("--gpus 1.5 -- true", 2, "1.5"),
+        ("--gpus 3 -- true", 3, "no node can give"),
+        ("--on nowhere -- true", 3, "nowhere"),
+    ],
+)
+def test_a_job_that_cannot_be_meant_is_refused_and_nothing_is_queued(shoal, line, code, word):
+    before = shoal("jobs -o name")[1]
+    result = shoal(f"submit {line}")
+    assert (*result[:2], word in result[2], shoal("jobs -o name")[1]) == (code, "", True, before), result[2]
+
+
+def test_a_cancel_gives_the_grace_and_ends_what_waits_and_what_depends_on_it(shoal, lab, eventually):
+    job = submitted(shoal, "--on away --gpus 2 --array 1-3 --name long -- sh -c", PATIENT)
+    later = submitted(shoal, f"--after {job} -- true")
+    eventually(lambda: job.log(1) == "up\n" and "2 GPUs" in job.tasks()[1]["reason"], "a running and a waiting task")
+    assert later.tasks()[0]["reason"] == f"waiting for job {job}"
+    assert f"{job}_2@home" in shoal("claims --all")[1]
+    assert shoal("cancel --name long")[1].startswith(f"{job} cancelled: 3 tasks")
+    assert shoal(f"logs {job}_1 --follow")[1] == "up\nsaving\nsaved\n"
+    assert (job.wait(45), states(job), states(later), lab.claims()) == (False, ["cancelled"] * 3, ["cancelled"], [])
+    assert shoal(f"cancel {job}")[:2] == (0, f"{job} has already ended\n")
+    assert shoal("cancel 999999")[0] == shoal("cancel no-such-claim")[0] == 3
+
+
+def test_cancel_takes_the_claim_of_an_exec_which_then_gets_its_grace(shoal, lab):
+    process = lab.start("--on", "away", "sh", "-c", PATIENT)
+    assert process.stdout.readline() == b"up\n"
+    assert shoal("cancel", lab.claims()[0]["claim_id"])[0] == 0
+    assert process.communicate(timeout=45) == (b"saving\nsaved\n", b"shoal: the job was cancelled\n")
+    assert process.returncode != 0
+
+
+def test_a_time_limit_ends_each_attempt(shoal, lab):
+    job = submitted(shoal, "--time 0.5s --grace 5 --retries 1 -- sleep 300")
+    assert lab.run("--on", "away", "--time", "0.5s", "sleep", "300") == (
+        124, b"", b"shoal: the job reached its time limit of 0.5s\n"
+    )  # fmt: skip
+    job.wait(45)
+    assert [(task["state"], task["exit_code"], task["attempt"]) for task in job.tasks()] == [("timeout", 124, 2)]
+
+
+def test_max_running_and_after_keep_the_order(shoal, lab):
+    script = "mkdir alone && echo {} >>order && rmdir alone"
+    first = submitted(shoal, "--array 1-4 --max-running 1 -- sh -c", script)
+    last = submitted(shoal, f"--after {first} -- cat order")
+    assert (last.wait(45), last.log()) == (True, "1\n2\n3\n4\n")
+
+
+def test_copies_have_a_log_each_and_one_that_fails_ends_the_others(shoal):
+    script = (
+        'echo "$RANK/$WORLD_SIZE $MASTER_PORT"; [ $RANK = 0 ] && exec sleep 300; until [ -s 0.out ]; do :; done; exit 9'
+    )
+    job = submitted(shoal, "--gpus 2 --copies 2 --distributed --log {rank}.out -- sh -c", script)
+    job.wait(45)
+    (task,) = job.tasks()
+    assert (task["state"], task["exit_code"], task["reason"][:10]) == ("failed", 9, "copy 1 on ")
+    first, second = (Path(f"{rank}.out").read_text().split() for rank in range(2))
+    assert (first[0], second[0], first[1]) == ("0/2", "1/2", second[1])
+
+
+def test_a_job_on_another_node_has_the_callers_umask_limits_and_threads(lab):
+    report = "umask; ulimit -S -n; echo $OMP_NUM_THREADS $((SHOAL_PORT > 1024))"
+    how = {"variables": {"OMP_NUM_THREADS": "1"}, "umask": 0o007}
+    soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
+    resource.setrlimit(resource.RLIMIT_NOFILE, (777, hard))
+    try:
+        process = lab.start("--on", "away", "--cpus", "8", "sh", "-c", report, **how)
+    finally:
+        resource.setrlimit(resource.RLIMIT_NOFILE, (soft, hard))
+    assert process.communicate(timeout=45)[0] == b"0007\n777\n1 1\n"
+
+
+def test_python_submits_waits_reads_and_cancels(shoal, lab):
+    program = "import os, sys; print(sys.argv[1], os.environ['LR'])"
+    job = submit(
+        [sys.executable, "-Sc", program, "{}"], array=range(4), gpus=1, time="2h", env={**os.environ, "LR": "3"}
+    )
+    assert (job.wait(45), pickle.loads(pickle.dumps(job)).log(3)) == (True, "3 3\n")
+    endless = submit(["sleep", 300], after=job)
+    with pytest.raises(DeadlinePassed):
+        endless.wait(0.1)
+    endless.cancel()
+    assert (endless.wait(45), states(endless)) == (False, ["cancelled"])
+    with pytest.raises(NotReserved):
+        submit(["true"], gpus=3)
+    with pytest.raises(BadArgument, match="list of texts"):
+        submit("python train.py")
+    private = [path for path in Path(lab.variables["XDG_STATE_HOME"]).glob("shoal/jobs/*/*") if path.is_file()]
+    assert {stat.S_IMODE(path.stat().st_mode) & 0o077 for path in private} == {0}
+
+
+def test_a_damaged_store_is_reported_and_kept_and_that_of_an_earlier_id_is_named(shoal, lab, monkeypatch, tmp_path):
+    monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path))
+    own = tmp_path / "shoal/jobs" / lab.home.call("hello")["node_id"]
+    own.mkdir(parents=True)
+    (own / "jobs.sqlite").write_bytes(b"precious")
+    code, _, err = shoal("jobs")
+    assert (code, "a damaged store of jobs was set aside" in err) == (0, True)
+    assert [path.read_bytes() for path in own.glob("jobs.sqlite.damaged-*")] == [b"precious"]
+    own.rename(own.with_name("earlier"))
+    assert "earlier has your jobs from an earlier id of this node" in shoal("jobs")[2]

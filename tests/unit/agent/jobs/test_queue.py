@@ -1,0 +1,240 @@
+"""The dispatcher on a real store, with fake waiters and links: what each piece of news does to a task."""
+
+import contextlib
+import sqlite3
+from pathlib import Path
+
+import pytest
+from shoal.agent.errors import Refused
+from shoal.agent.jobs.detached.orders import CopyNews, EndKeeper, FollowCopy, ForgetCopy, PrepareCopy, StartKeeper
+from shoal.agent.jobs.messages import CopyEnded, CopyReady, CopyStarted, failed
+from shoal.agent.jobs.queue.batch import Batch, JobId
+from shoal.agent.jobs.queue.database import StoreUnwritable
+from shoal.agent.jobs.queue.dispatch import Dispatcher
+from shoal.agent.jobs.queue.reports import JobReports
+from shoal.agent.jobs.queue.store import JobStore
+from shoal.agent.jobs.queue.waiters import ClaimsRefused
+
+FIRST = JobId(job=1)
+DAY = 86400
+
+
+class Waiter:
+    text, is_closed = "waiting", False
+
+    def __init__(self, args):
+        self.args = args
+
+    def close(self):
+        self.is_closed = True
+
+
+class Links:
+    def __init__(self):
+        self.sent, self.down = [], {}
+
+    def want(self, *_node, **_how):
+        pass
+
+    def send(self, node_id, message):
+        self.sent += [message] * (node_id not in self.down)
+        return node_id not in self.down
+
+    def problem(self, node_id):
+        return self.down.get(node_id, "")
+
+    def problems(self):
+        return dict(self.down)
+
+    def is_opening(self, _node_id):
+        return False
+
+    def last(self, kind):
+        return next(message for message in reversed(self.sent) if isinstance(message, kind))
+
+
+class Queue:
+    def __init__(self, directory, spec, grant):
+        self.directory, self._spec, self._grant, self.now, self.store = str(directory), spec, grant, 1000.0, None
+        self.restart()
+
+    def restart(self):
+        if self.store is not None:
+            self.store.close()
+        self.store, self.links, self.waiters = JobStore(self.directory), Links(), []
+        self.dispatcher = Dispatcher(self.store, self.links, self._ask, lambda: self.now)
+
+    def _ask(self, args):
+        self.waiters.append(Waiter(args))
+        return self.waiters[-1]
+
+    def submit(self, tasks=1, **how):
+        batch = Batch(spec=self._spec, is_array=tasks > 1, **how)
+        job = self.store.add(batch, range(tasks), f"token {self.now}", self.now)
+        self.now += 5
+        self.dispatcher.plan()
+        return job
+
+    def prepare(self, node="a"):
+        self.dispatcher.granted(self.waiters[-1], self._grant(node))
+        self.dispatcher.plan()
+        return self.links.last(PrepareCopy).key
+
+    def start(self, node="a"):
+        key = self.prepare(node)
+        self.hear(key, node, ready=CopyReady())
+        self.hear(key, node, started=CopyStarted(at=self.now))
+        return key
+
+    def hear(self, key, node="a", **news):
+        self.dispatcher.heard(node, CopyNews(key=key, log=b"/log", **news))
+        self.dispatcher.plan()
+
+    def end(self, key, code):
+        self.hear(key, started=CopyStarted(at=self.now), ended=CopyEnded(code=code, wall_ms=5))
+
+    def tasks(self, *fields):
+        reports = JobReports(self.store, self.dispatcher, self.now)
+        return [tuple(reports.task(row)[field] for field in fields) for row in self.store.tasks(None, 99)]
+
+    def states(self):
+        return [state for (state,) in self.tasks("state")]
+
+
+@pytest.fixture
+def queue(tmp_path, spec, grant):
+    queue = Queue(tmp_path, spec, grant)
+    yield queue
+    queue.store.close()
+
+
+def test_equal_jobs_share_one_request_which_names_the_next_task_and_their_number(queue):
+    queue.submit(3)
+    queue.submit(2, max_running=1)
+    assert [(each.args["job"], each.args["tasks"]) for each in queue.waiters if not each.is_closed] == [("1_0", 4)]
+    queue.start()
+    assert (queue.waiters[-1].args["job"], queue.waiters[-1].args["waited_s"]) == ("1_1", 0)
+
+
+def test_a_failed_task_runs_again_only_as_often_as_it_may(queue):
+    queue.submit(retries=1)
+    queue.end(queue.start(), 7)
+    assert queue.tasks("state", "reason") == [("waiting", "waiting; attempt 1: exit code 7")]
+    queue.end(queue.start(), 8)
+    assert queue.tasks("state", "attempt", "exit_code") == [("failed", 2, 8)]
+
+
+def test_a_link_that_ends_before_the_order_to_start_costs_neither_an_attempt_nor_the_place(queue):
+    queue.submit()
+    key = queue.prepare()
+    queue.dispatcher.link_ended("a")
+    queue.hear(key, ready=CopyReady())
+    assert (queue.tasks("state", "attempt"), queue.waiters[-1].args["waited_s"]) == ([("waiting", 0)], 5)
+    assert (queue.links.sent[-1], any(isinstance(each, StartKeeper) for each in queue.links.sent)) == (
+        EndKeeper(key=key),
+        False,
+    )
+
+
+@pytest.mark.parametrize(("has_begun", "expected"), [(True, ("done", 1)), (False, ("waiting", 0))])
+def test_after_a_crash_only_the_node_says_whether_an_attempt_began(queue, has_begun, expected):
+    queue.submit(retries=5)
+    queue.hear(key := queue.prepare(), ready=CopyReady())
+    queue.restart()
+    queue.links.down["a"] = "a is dead"
+    queue.dispatcher.link_ended("a")
+    queue.dispatcher.tick()
+    assert (queue.tasks("state", "reason"), queue.waiters, queue.store.retry(FIRST, 0)) == (
+        [("unknown", "a is dead")],
+        [],
+        0,
+    )
+    queue.links.down.clear()
+    queue.dispatcher.link_opened("a")
+    assert queue.links.sent == [FollowCopy(key=key)]
+    queue.end(key, 0) if has_begun else queue.hear(key, ended=CopyEnded(code=0))
+    assert (queue.tasks("state", "attempt"), queue.links.sent[-1]) == ([expected], ForgetCopy(key=key))
+
+
+def test_the_late_end_of_a_cancelled_unknown_task_does_not_touch_its_next_attempt(queue):
+    queue.submit()
+    old = queue.start()
+    queue.links.down["a"] = "silent"
+    queue.dispatcher.cancel(FIRST)
+    assert (queue.states(), queue.store.retry(FIRST, 0)) == (["cancelled"], 1)
+    queue.dispatcher.plan()
+    queue.start("b")
+    queue.links.down.clear()
+    queue.dispatcher.link_opened("a")
+    assert queue.links.sent[-1] == EndKeeper(key=old)
+    queue.end(old, 143)
+    assert queue.tasks("state", "node", "attempt") == [("running", "b", 2)]
+
+
+def test_a_job_fails_when_no_node_is_left_that_might_have_its_directory(queue):
+    queue.submit(2)
+    queue.dispatcher.refused(queue.waiters[-1], ClaimsRefused(verdict="infeasible", reason="the nodes are away"))
+    assert queue.tasks("state", "reason") == [("waiting", "the nodes are away")] * 2
+    queue.now += 5
+    queue.dispatcher.plan()
+    queue.hear(queue.prepare(), ended=failed(Refused("no directory")))
+    assert queue.waiters[-1].args["options"] == {"avoid": ["a"]}
+    queue.dispatcher.refused(queue.waiters[-1], ClaimsRefused(verdict="infeasible", reason=""))
+    assert queue.tasks("state", "reason", "attempt") == [("failed", "no directory", 0)] * 2
+
+
+def test_a_failure_cancels_the_chain_behind_it_but_frees_a_job_that_takes_any_end(queue):
+    queue.submit()
+    for how in ({"after": ["1"]}, {"after": ["2"]}, {"after_any": ["3"]}):
+        queue.submit(**how)
+    queue.end(queue.start(), 1)
+    assert (queue.states(), queue.waiters[-1].args["job"]) == (["failed", "cancelled", "cancelled", "waiting"], "4")
+
+
+def test_an_end_that_the_disk_refuses_is_not_acknowledged_and_is_stored_later(queue):
+    queue.submit()
+    key = queue.start()
+    queue.store._database.execute("PRAGMA query_only = ON")
+    queue.end(key, 0)
+    with pytest.raises(StoreUnwritable):
+        queue.submit()
+    assert (queue.states(), ForgetCopy(key=key) in queue.links.sent) == (["running"], False)
+    queue.store._database.execute("PRAGMA query_only = OFF")
+    queue.dispatcher.tick()
+    assert (queue.states(), queue.links.sent[-1]) == (["done"], ForgetCopy(key=key))
+
+
+def test_a_repeated_submit_is_stored_once_and_a_full_queue_refuses(queue, spec):
+    assert [queue.store.add(Batch(spec=spec), [0], "same", 0) for _ in range(2)] == [1, 1]
+    with pytest.raises(Refused, match="limit of 100000"):
+        queue.submit(100_000)
+
+
+def test_finished_jobs_are_kept_for_30_days_and_their_ids_for_ever(queue):
+    queue.submit()
+    queue.end(queue.start(), 0)
+    for days, expected in ((29, ["done"]), (31, [])):
+        queue.store.remove_old(days * DAY)
+        assert queue.states() == expected
+    assert queue.submit() == 2
+
+
+@pytest.mark.parametrize(
+    "damage", [lambda _: b"", lambda data: data[:5000], lambda data: data[:4096] + data[4096:][::-1]]
+)
+def test_a_damaged_store_is_set_aside_as_it_is(queue, damage):
+    queue.submit(500)
+    queue.store.close()
+    path = Path(queue.directory, "jobs.sqlite")
+    path.write_bytes(damaged := damage(path.read_bytes()))
+    queue.restart()
+    assert (queue.states(), [each.read_bytes() for each in path.parent.glob("*.damaged-*")]) == ([], [damaged])
+
+
+def test_the_store_of_a_later_release_is_left_alone(queue):
+    queue.store.close()
+    with contextlib.closing(sqlite3.connect(f"{queue.directory}/jobs.sqlite")) as database:
+        database.execute("PRAGMA user_version = 2")
+    with pytest.raises(Refused, match="format 2"):
+        queue.restart()
+    assert list(Path(queue.directory).glob("*.damaged-*")) == []
