@@ -156,7 +156,7 @@ class _CommandKeeper:
         """Two machines can have one name, and the agent of the wrong one would forward each renewal."""
         node = self._launch.node
         try:
-            if self._agent.hello()["node_id"] == self._claim.node_id:
+            if self._agent.call("hello", {}, _ADOPT_SECONDS)["node_id"] == self._claim.node_id:
                 return None
         except ShoalError as error:
             return failed(TryAgain(f"cannot take over the claim on {node}: {error.message}"), skip=True)
