@@ -12,11 +12,13 @@ from __future__ import annotations
 import contextlib
 import os
 import shutil
+import signal
 import socket
 import subprocess
 import sys
 import tempfile
 import time
+from collections.abc import Callable
 from importlib.util import find_spec
 
 from ..client.client import Client
@@ -62,6 +64,12 @@ def _start_node(host: str, folder: str, *role: str) -> None:
             )
 
 
+def _at_request_to_end(action: Callable[[int], None]) -> None:
+    """The command gets these signals too. This process outlives it, because Ray's nodes would use up the grace."""
+    for number in (signal.SIGINT, signal.SIGTERM):
+        signal.signal(number, lambda received, _frame: action(received))
+
+
 def _lead(meeting: tuple[str, int], others: int, folder: str, command: list[str]) -> int:
     host, port = meeting[0], os.environ["SHOAL_PORT"]
     address = f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
@@ -75,6 +83,7 @@ def _lead(meeting: tuple[str, int], others: int, folder: str, command: list[str]
             copy.sendall(f"{address}\n".encode())
         if not all(copy.recv(1) for copy in copies):
             raise Unreachable("a node of the Ray cluster did not start")
+        _at_request_to_end(lambda _number: None)
         code = subprocess.call(command, env=os.environ | {"RAY_ADDRESS": address})  # noqa: S603 - the user's command
     return code if code >= 0 else SIGNALLED - code
 
@@ -83,6 +92,7 @@ def _follow(meeting: tuple[str, int], host: str, folder: str) -> int:
     with _connect(meeting) as head, head.makefile() as lines, contextlib.suppress(ConnectionError):
         if address := lines.readline().strip():
             _start_node(host, folder, f"--address={address}")
+            _at_request_to_end(lambda _number: None)
             head.settimeout(None)
             head.sendall(b"\n")
             lines.read()
@@ -110,13 +120,14 @@ def _run(command: list[str]) -> int:
     for name in (*_OF_TORCH, "RAY_ADDRESS", *["OMP_NUM_THREADS"] * has_claims_threads):
         os.environ.pop(name, None)
     processes.adopt_orphans()
+    _at_request_to_end(lambda number: sys.exit(SIGNALLED + number))
     # In Ray's usual folder, each later `ray.init()` on this machine would find the address of this cluster.
     folder = tempfile.mkdtemp(prefix="ray-", dir=os.environ.get("RAY_TMPDIR"))
     try:
         code = _follow(meeting, hosts[rank], folder) if rank else _lead(meeting, len(hosts) - 1, folder, command)
     finally:
         processes.kill_orphans()
-    if code == 0:
+    if code == 0 or code > SIGNALLED:
         shutil.rmtree(folder, ignore_errors=True)
     else:
         sys.stderr.write(f"shoal: the logs of Ray's head are in {folder} on {os.environ['SHOAL_NODE']}\n")

@@ -108,7 +108,7 @@ class _QueueWatcher(core.InfoWatcher):
         for task in tasks:
             own, state = f"{task['id'].partition('@')[0]}@{node}", _STATES.get(task["state"], "UNKNOWN")
             about = {"JobID": own, "State": state, "NodeList": task["node"], "Reason": task["reason"]}
-            about["NTasks"] = len(task["logs"])
+            about |= {"NTasks": len(task["logs"]), "ExitCode": task["exit_code"]}
             self._info_dict[own] = {name: str(value or "") for name, value in about.items()}
             if state not in ("PENDING", "RUNNING", "UNKNOWN"):
                 self._finished.add(own)
@@ -154,6 +154,8 @@ class ShoalJob(core.Job[Any]):
                 raise utils.UncompletedJobError(f"Job {self.job_id} has no result (state: {state}): {about['Reason']}")
             if trace := self._trace_of_any_copy(int(about["NTasks"] or 0)):
                 return "error", trace
+            if about["ExitCode"] != "1":  # no exception, so no file is on its way through a file server
+                self._results_timeout_s = 0
         try:
             return super()._get_outcome_and_result()
         except utils.UncompletedJobError as error:

@@ -85,7 +85,6 @@ class User:
             pytest.fail("the test has left claims")
 
 
-@contextlib.contextmanager
 def _with_queue(lab):
     home, ssh = lab.directory / "login", lab.directory / "ssh-with-home"
     home.mkdir(exist_ok=True)
@@ -94,13 +93,13 @@ def _with_queue(lab):
     path = f"{Path(sys.executable).parent}:{lab.variables['PATH']}"
     own = {"HOME": str(home), "TMPDIR": str(home), "XDG_STATE_HOME": str(home / ".local/state")}
     lab.variables |= own | {"SHOAL_SSH": str(ssh), "PATH": path}
-    yield lab
+    return lab
 
 
 @pytest.fixture(scope="package")
 def loopback_lab(make_lab):
-    with make_lab() as lab, _with_queue(lab):
-        yield lab
+    with make_lab() as lab:
+        yield _with_queue(lab)
 
 
 @pytest.fixture(scope="package")
@@ -109,8 +108,7 @@ def closed_lab(make_lab):
     if why := network_lab.why_not():
         pytest.skip(why)
     with network_lab.Network() as network, make_lab([network.host("home"), network.host("away")]) as lab:
-        with _with_queue(lab):
-            yield lab
+        yield _with_queue(lab)
 
 
 @pytest.fixture
