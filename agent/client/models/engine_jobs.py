@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import contextlib
 import os
+import re
 
 from ...errors import BadArgument, UsageError
 from . import model_task
@@ -20,6 +21,8 @@ if TYPE_CHECKING:
     from ....capabilities.values.engine_commands import EngineCommand
 
 _MENTIONS = ("llama", "vllm")
+# A quantisation beside a name means other files than those in the cache.
+_QUANTISED = r"(?i)(?<!\S)(?:[2-8][- ]?bits?|i?q[1-8]\w*|(?:int|nf|fp)[48]|awq|gptq)\b"
 _SLOW_WAYS = ("offload", "cpu")
 
 
@@ -69,6 +72,8 @@ def described_files(description: str) -> dict[str, Any]:
 
         if (found := command_in(description)) is not None:
             return _files_of(found)
+    if "/" not in description or re.search(_QUANTISED, description):
+        return {}
     # Other words are no paths: a file that work mentions is seldom its model.
     words = (word.strip(",;()").rstrip(".") for word in description.split())
     names = (word for word in words if word.count("/") == 1 and word[0].isalnum() and ":" not in word)

@@ -298,6 +298,7 @@ def test_a_repository_is_first_looked_up_in_the_cache(cache):
     model = model_task("me/mine")["model"]
     assert (model["name"], model["weights_mb"], model["layers"]) == ("me/mine", 3, 32)
     assert described_files("train in/out with me/mine, please") == {"model": model}
+    assert described_files("run me/mine in 4-bit") == {}
     assert model_task("me/other") == {"model": "me/other"}
 
 
