@@ -152,11 +152,6 @@ class Stock(NamedTuple):
         gpus = tuple(_with_claim(gpu, taken) if gpu.number in taken.gpus else gpu for gpu in self.gpus)
         return Stock(pools, gpus, self.holders, self.is_basic)
 
-    def unclaimed(self) -> Stock:
-        """Returns the stock after all claims have ended. Foreign use stays."""
-        pools = {name: pool._replace(claimed=0) for name, pool in self.pools.items()}
-        return Stock(pools, tuple(gpu._replace(claimed_milli=0, claimed_mb=0) for gpu in self.gpus), (), self.is_basic)
-
     def idle(self) -> Stock:
         """Returns the stock when nothing runs on the node: the most that it can ever grant."""
         pools = {name: Pool(pool.total, pool.reserved) for name, pool in self.pools.items()}

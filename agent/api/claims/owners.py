@@ -127,7 +127,8 @@ class Owners:
             yield claims
             await trio.lowlevel.checkpoint_if_cancelled()
         except BaseException:
-            await self.give_back(claims, caller)
+            if claims:  # thousands of waiters may be cancelled at once
+                await self.give_back(claims, caller)
             raise
 
     async def refresh(self, nodes: Iterable[NodeRecord], caller: Caller) -> None:

@@ -4,7 +4,7 @@
 
 Three agents have two simulated GPUs each. Five users, for whom it needs root, wait at the first agent without asking
 for progress: for the same, or for 250 different amounts. `cpu_percent` is that agent's part of a core while they wait,
-and `status_ms` its slowest answer meanwhile.
+and `status_ms` its slowest answer meanwhile. `leave_cpu_s` is its time for all of them going at once.
 
 `gap_ms` is the median time from a release at a GPU's node to the grant, for a queue that has one request open and asks
 again at once, as `shoal submit` does. `six_ms` is the time to the last grant if all GPUs are released. `floor_ms` is a
@@ -53,7 +53,7 @@ def start_agent(directory, name, seed, stack):
     process = stack.enter_context(
         subprocess.Popen([*command, *flags], stdin=subprocess.PIPE, stderr=subprocess.DEVNULL)
     )
-    client = stack.enter_context(Client(directory / f"{name}.sock"))
+    client = stack.enter_context(Client(directory / f"{name}.sock", timeout=60))
     for _ in range(600):
         with contextlib.suppress(ShoalError):
             client.status()
@@ -93,9 +93,15 @@ def cost(path, count, agent, client, seconds, *, are_equal=True):
             time.sleep(0.5)
         percent = 100 * (sum(agent.cpu_times()[:2]) - used) / (time.monotonic() - began)
         megabytes = agent.memory_info().rss >> 20
+        used = sum(agent.cpu_times()[:2])
     while any(node["waiters"] for node in client.call("capacity")["nodes"]):
         time.sleep(0.5)
-    return {"cpu_percent": round(percent, 1), "status_ms": round(1000 * max(answers), 1), "memory_mb": megabytes}
+    leaving = {"leave_cpu_s": round(sum(agent.cpu_times()[:2]) - used, 1)}
+    return leaving | {
+        "cpu_percent": round(percent, 1),
+        "status_ms": round(1000 * max(answers), 1),
+        "memory_mb": megabytes,
+    }
 
 
 def gaps(path, clients, held):
