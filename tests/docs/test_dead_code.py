@@ -36,6 +36,7 @@ EXCEPTIONS = {
             "_internal_update_parameters",
             "_last_status_check",
             "_num_calls",
+            "_results_timeout_s",
             "array_job_id",
             "get_state",
             "hostnames",

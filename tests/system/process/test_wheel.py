@@ -50,6 +50,11 @@ def unpacked(wheel, tmp_path):
     return tmp_path
 
 
+def in_wheel(name):
+    """Returns the path of a tracked file. Hydra looks for launchers only in a namespace of its own."""
+    return f"shoal/{name}".replace("shoal/agent/integrations/hydra_plugins/", "hydra_plugins/")
+
+
 def dist_info(wheel):
     return f"{'-'.join(wheel.name.split('-')[:2])}.dist-info/"
 
@@ -57,9 +62,8 @@ def dist_info(wheel):
 def test_it_holds_every_file_of_the_four_packages_and_nothing_else(wheel, tracked):
     with zipfile.ZipFile(wheel) as archive:
         held = {name for name in archive.namelist() if not name.endswith("/")}
-    wanted = {f"shoal/{name}" for name in tracked if name.partition("/")[0] in PACKAGES}
+    wanted = {in_wheel(name) for name in tracked if name.partition("/")[0] in PACKAGES}
     assert {f"shoal/{package}/py.typed" for package in PACKAGES} <= wanted
-    wanted.add("hydra_plugins/shoal_launcher.py")  # Hydra looks nowhere else
     outside = {name for name in held if not name.startswith(dist_info(wheel))}
     assert sorted(outside - wanted) == [], "other top-level names could conflict with modules of users"
     assert sorted(wanted - outside) == [], "these were left out; a new package is listed in pyproject.toml"
@@ -68,7 +72,7 @@ def test_it_holds_every_file_of_the_four_packages_and_nothing_else(wheel, tracke
 def test_what_it_holds_is_what_is_tracked(unpacked, wheel, tracked):
     for name in tracked:
         if name.partition("/")[0] in PACKAGES:
-            assert (unpacked / "shoal" / name).read_bytes() == (wheel.parent / "tree" / name).read_bytes(), name
+            assert (unpacked / in_wheel(name)).read_bytes() == (wheel.parent / "tree" / name).read_bytes(), name
 
 
 def test_it_runs_by_itself_and_says_its_version(unpacked, wheel):
