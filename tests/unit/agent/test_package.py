@@ -30,4 +30,4 @@ def test_every_package_of_the_tree_is_in_the_wheel():
     folders = ("agent", "gossip", "capabilities", "placement")
     there = [init.parent for folder in folders for init in (tree / folder).rglob("__init__.py")]
     found = {".".join(("shoal", *path.relative_to(tree).parts)) for path in there}
-    assert found == set(listed)
+    assert found | {"hydra_plugins"} == set(listed)
