@@ -29,6 +29,7 @@ SMALL = {
     "gossip.py": ["--nodes", "4", "--rounds", "40"],
     "gpus.py": ["3", "1"],
     "jobs/exec_start.py": ["1"],
+    "jobs/submitit_map.py": ["--calls", "2"],
     "jobs/sweep.py": ["--tasks", "6", "--backlog", "200", "--idle", "1"],
     "line/orders.py": None,
     "line/waiters.py": ["--seconds", "1"],
