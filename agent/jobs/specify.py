@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import os
 
 from ..client.models.engine_jobs import job_task
@@ -19,6 +20,8 @@ if TYPE_CHECKING:
 
 # Limit of a made-up note, which must fit a table.
 _NOTE_CHARACTERS = 32
+# Bytes at the beginning of a script in which its first `#SBATCH` line is expected.
+_HEAD_BYTES = 4096
 _AMOUNTS = ("cpus", "memory", "gpus", "gpu_memory")
 
 
@@ -59,6 +62,20 @@ def job_spec(  # noqa: PLR0913 - the parts of a job
         name=name or "",
         is_distributed=is_distributed,
     )
+
+
+def unread_directives(spec: JobSpec) -> list[str]:
+    """Returns a warning if the command, or its first argument, is a script for Slurm. It would run without its GPUs."""
+    for word in spec.arguments[:2]:
+        with contextlib.suppress(OSError, ValueError):
+            path = os.path.join(spec.directory, word)
+            if os.path.isfile(path):
+                with open(path, "rb") as file:
+                    head = file.read(_HEAD_BYTES)
+                if b"\n#SBATCH" in b"\n" + head:
+                    name = os.fsdecode(word)
+                    return [f"the #SBATCH lines of {name} are not read here; only this reads them: shoal submit {name}"]
+    return []
 
 
 def is_nothing(request: Mapping[str, Any]) -> bool:

@@ -14,10 +14,11 @@ from ..errors import BadArgument, DeadlinePassed, NoMatch, ShoalError
 from .agent_client import JobClient, job_request, new_secret
 from .detached import logout
 from .job import as_bytes
+from .messages import CANCELLED
 from .queue.batch import DONE, Batch, check_log, checked_lines, indices, job_id
 from .queue.calls import AwaitJob, CancelJobs, OpenLinks, RetryJob, SubmitBatch
 from .queue.client import JobQueues
-from .specify import is_nothing, job_spec
+from .specify import is_nothing, job_spec, unread_directives
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -176,7 +177,8 @@ def hand_in(
     queues = JobQueues(agent)
     job = Job(enqueue(agent, queues, batch, tasks), socket_path)
     job._known = queues.own  # noqa: SLF001 - so that it needs the agent no more  # pyright: ignore[reportPrivateUsage]
-    for warning in log_in(agent, queues.own, batch.spec.request):
+    told = [*unread_directives(batch.spec), *ended_at_once(queues.own, batch, int(job.id))]
+    for warning in (*told, *log_in(agent, queues.own, batch.spec.request)):
         warnings.warn(warning, stacklevel=3)
     return job
 
@@ -221,6 +223,12 @@ def check_request(agent: JobClient, batch: Batch) -> None:
     except NotReserved as refusal:
         if refusal.verdict == "infeasible":
             raise
+
+
+def ended_at_once(queue: AnyQueue, batch: Batch, job: int) -> list[str]:
+    """Returns a warning if a job that the new one needs has failed already."""
+    task = queue.ask(AwaitJob(target=job_id(job)))["shown"] if batch.after else None
+    return [f"job {job} is cancelled: {task['reason']}"] if task and task["state"] == CANCELLED else []
 
 
 def log_in(agent: JobClient, queue: AnyQueue, request: Mapping[str, Any]) -> list[str]:

@@ -86,7 +86,7 @@ class QueueAnswers:
             case CancelJobs():
                 return self._cancel(request)
             case RetryJob(target=target):
-                count = self._store.retry(target, time.time())
+                count = self._store.retry(target)
                 self._dispatcher.start_afresh(self._store.job(target)["kind"])
                 return {"tasks": count, "request": self._store.batch(target.job).spec.request}
             case _:

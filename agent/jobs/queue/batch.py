@@ -145,7 +145,7 @@ def checked_lines(lines: Iterable[str], arguments: Sequence[bytes], where: str) 
         )
     found: list[bytes] = []
     for number, line in enumerate(lines, 1):
-        if len(data := os.fsencode(line)) > _LINE_BYTES or b"\0" in data:
+        if len(data := line.encode(errors="surrogateescape")) > _LINE_BYTES or b"\0" in data:
             what = "has a NUL character" if b"\0" in data else f"is longer than {_LINE_BYTES} bytes"
             raise BadArgument(f"line {number} of {where} {what}, which no argument can be", path="each_line")
         found += [data] * bool(line.strip())

@@ -230,15 +230,16 @@ class JobStore:
         )
         return self._run(query, _meant(target) | {"state": state, "why": reason, "now": now}).rowcount
 
-    def retry(self, target: JobId, now: float) -> int:
+    def retry(self, target: JobId) -> int:
         """Lets the tasks that have ended, and are not done, wait again. Returns their number."""
         again = tuple(state for state in STORED_STATES if state not in (WAITING, STARTING, RUNNING, DONE))
         counts = self.counts(target)
+        if failed := next(filter(self.is_over, self.needed_by(target.job)), None):
+            raise Refused(f"job {target.job} needs {failed}, which is not done", hint=f"shoal retry {failed} {target}")
         self._check_room(count := sum(counts[state] for state in again))
         with transaction(self._database, self._path):
             change = f"state = '{WAITING}', retried = 0, reason = '', exit_code = NULL, ended_at = NULL"
             self._run(f"UPDATE tasks SET {change} WHERE {_MEANT} AND state IN {again}", _meant(target))
-            self._settle([needed.job for needed in self.needed_by(target.job)], now)
         return count
 
     def _settle(self, jobs: list[int], now: float) -> None:

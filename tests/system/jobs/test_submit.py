@@ -92,6 +92,14 @@ def test_a_job_that_cannot_be_meant_is_refused_and_nothing_is_queued(shoal, line
     assert (*result[:2], word in result[2], shoal("jobs -o name")[1]) == (code, "", True, before), result[2]
 
 
+def test_what_a_user_of_slurm_would_misread_gets_a_warning(shoal, lab):
+    (lab.directory / "slurm.sh").write_text("#!/bin/sh\n#SBATCH --gpus=1\nexit 1\n")
+    _, out, err = shoal("submit --time 30 -- sh slurm.sh")
+    assert ("30 means seconds" in err, "only this reads them: shoal submit slurm.sh" in err) == (True, True)
+    Job(out).wait(45)
+    assert f"is cancelled: job {Job(out)}, which it needs" in shoal(f"submit --after {out} -- true")[2]
+
+
 def test_a_cancel_gives_the_grace_and_ends_what_waits_and_what_depends_on_it(shoal, lab, eventually):
     job = submitted(shoal, "--on away --gpus 2 --array 1-3 --name long -- sh -c", PATIENT)
     later = submitted(shoal, f"--after {job} -- true")

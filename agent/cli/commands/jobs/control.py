@@ -96,18 +96,21 @@ def _cancelled_text(row: TableRow) -> str:
     return output.escaped(f"{row['id']} cancelled{tasks}{'; what still runs gets its grace' * row['is_ending']}")
 
 
-@command(positional("job", "a job, or a task of an array such as 17_3", metavar="JOB"))
+@command(positional("ids", "jobs, or tasks of an array such as 17_3", nargs="+", metavar="JOB"))
 def retry(options: argparse.Namespace) -> None:
-    target, agent = job_id(options.job), JobClient(options.socket or None, TIMEOUT_S)
-    queue = JobQueues(agent).at(target.node)
-    answer = queue.ask(RetryJob(target=target))
-    count = answer["tasks"]
-    text = f"{target}: {counted(count, 'task')} will run again" if count else f"{target} has no task to run again"
-    output.write_outcome(options.output, {"id": str(target), "tasks": count}, text)
-    if unknown := queue.ask(AwaitJob(target=target))["counts"].get("unknown"):
-        output.warn(f"the state of {counted(unknown, 'task')} is unknown; to run such a task again, cancel it first")
-    if count:
-        output.warn(*log_in(agent, queue, answer["request"]))
+    agent = JobClient(options.socket or None, TIMEOUT_S)
+    queues, rows = JobQueues(agent), list[Answer]()
+    for target in sorted(map(job_id, options.ids), key=lambda each: each.job):  # a job needs only older ones
+        queue = queues.at(target.node)
+        answer = queue.ask(RetryJob(target=target))
+        rows.append({"id": str(target), "tasks": (count := answer["tasks"])})
+        if options.output != "json":
+            output.write(f"{target}: {counted(count, 'task') if count else 'no task'} will run again")
+        if unknown := queue.ask(AwaitJob(target=target))["counts"].get("unknown"):
+            output.warn(f"the state of {counted(unknown, 'task')} is unknown; cancel such a task before you retry it")
+        if count:
+            output.warn(*log_in(agent, queue, answer["request"]))
+    output.write_outcome(options.output, {"retried": rows})
 
 
 def wait_for_jobs(options: argparse.Namespace) -> int:

@@ -19,6 +19,7 @@ from ....jobs.attached.run import JobRun, real_copies
 from ....jobs.attached.tries import JobObserver, JobTries
 from ....jobs.job import JobSpec
 from ....jobs.messages import CANCELLED, SIGNALLED, TIMED_OUT, TIMEOUT
+from ....jobs.specify import unread_directives
 from ... import output
 from ...command import TIMEOUT_S, Subcommand
 from ...output import TableRow
@@ -68,6 +69,7 @@ class _Teller(JobObserver):
 def _exec(options: argparse.Namespace) -> int:
     agent = JobClient(options.socket or None, TIMEOUT_S)
     spec = spec_of(agent, options)
+    output.warn(*unread_directives(spec))
     try:
         with explained(agent, spec.request, "shoal exec") as notice:
             run = JobTries(agent, spec, options.wait, _Teller(notice)).run(real_copies(STANDARD))

@@ -9,6 +9,7 @@ from collections.abc import Container, Sequence
 from ....client.client import Client
 from ....jobs.job import JobSpec
 from ....jobs.specify import job_spec
+from ... import output
 from ...command import present
 from ...demand import DEMAND, FOREVER, demand_arguments
 from ...parser import Parser, duration, flag, option, positional
@@ -16,6 +17,12 @@ from ..resources.reserving import GROUP_AND_MODEL
 
 # Programs whose names are far more likely meant as the value of a switch: --wait true.
 _SWITCH_VALUES = ("true", "false", "yes")
+
+
+def _time_limit(text: str) -> float:
+    if text.strip().isdecimal():
+        output.warn(f"--time {text} means seconds, not minutes as in Slurm; write {text}s, {text}m or {text}h")
+    return duration(text)
 
 
 def _grace(text: str) -> float:
@@ -30,7 +37,7 @@ JOB_OPTIONS = (
     option("--avoid NODE", "leave out these nodes; repeatable, or with commas", action="append"),
     *GROUP_AND_MODEL,
     flag("--distributed", "give the copies the variables of PyTorch's env:// and of torchrun"),
-    option("--time TIME", "end the job after this time, such as 90m or 1:30:00; it may start sooner", type=duration),
+    option("--time TIME", "end the job after this time, such as 90m or 1:30:00; it may start sooner", type=_time_limit),
     option("--grace TIME", "time from SIGTERM to SIGKILL when shoal ends the job [default: 30s]", type=_grace),
     option("--name NAME", "name of this kind of job; its time and peak memory steer your later jobs of the name"),
     option(

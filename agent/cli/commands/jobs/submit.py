@@ -12,7 +12,8 @@ from ....errors import UsageError
 from ....jobs.agent_client import JobClient
 from ....jobs.queue.batch import LINES_BYTES, Batch
 from ....jobs.queue.client import JobQueues
-from ....jobs.submitting import AGENT_SECONDS, enqueue, log_in, tasks_of
+from ....jobs.specify import unread_directives
+from ....jobs.submitting import AGENT_SECONDS, ended_at_once, enqueue, log_in, tasks_of
 from ... import output
 from ...command import Subcommand, read_input, text_of
 from ...parser import between, flag, option, positive
@@ -64,7 +65,7 @@ def _submit(options: argparse.Namespace) -> int:
     )
     if script:
         batch = script.completed(batch, options)
-        output.warn(*script.warnings)
+    output.warn(*(script.warnings if script else unread_directives(batch.spec)))
     lines = None if options.each_line is None else _lines(options.each_line)
     tasks = tasks_of(
         batch, options.array, lines, "standard input" if options.each_line == "-" else f"{options.each_line}"
@@ -77,7 +78,7 @@ def _submit(options: argparse.Namespace) -> int:
         return report_refusal(refusal.answer, options)
     output.write_outcome(options.output, {"id": str(job), "tasks": len(tasks or [0])}, str(job))
     sys.stdout.flush()
-    output.warn(*log_in(agent, queues.own, batch.spec.request))
+    output.warn(*ended_at_once(queues.own, batch, job), *log_in(agent, queues.own, batch.spec.request))
     return 0
 
 

@@ -144,7 +144,7 @@ def test_after_a_crash_only_the_node_says_whether_an_attempt_began(queue, has_be
     queue.links.down["a"] = "a is dead"
     queue.dispatcher.link_ended("a")
     queue.dispatcher.tick()
-    assert (queue.tasks("state", "reason"), queue.waiters, queue.store.retry(FIRST, 0)) == (
+    assert (queue.tasks("state", "reason"), queue.waiters, queue.store.retry(FIRST)) == (
         [("unknown", "a is dead")],
         [],
         0,
@@ -161,7 +161,7 @@ def test_the_late_end_of_a_cancelled_unknown_task_does_not_touch_its_next_attemp
     old = queue.start()
     queue.links.down["a"] = "silent"
     queue.dispatcher.cancel(FIRST)
-    assert (queue.states(), queue.store.retry(FIRST, 0)) == (["cancelled"], 1)
+    assert (queue.states(), queue.store.retry(FIRST)) == (["cancelled"], 1)
     queue.dispatcher.plan()
     queue.start("b")
     queue.links.down.clear()
@@ -189,6 +189,9 @@ def test_a_failure_cancels_the_chain_behind_it_but_frees_a_job_that_takes_any_en
         queue.submit(**how)
     queue.end(queue.start(), 1)
     assert (queue.states(), queue.waiters[-1].args["job"]) == (["failed", "cancelled", "cancelled", "waiting"], "4")
+    with pytest.raises(Refused, match="job 2 needs 1"):
+        queue.store.retry(JobId(job=2))
+    assert [queue.store.retry(JobId(job=job)) for job in (1, 2, 3)] == [1, 1, 1]
 
 
 def test_an_end_that_the_disk_refuses_is_not_acknowledged_and_is_stored_later(queue):
