@@ -40,7 +40,7 @@ def site(shared_site):
     yield shared_site
     crashes = shared_site.crashes()
     shared_site.reset()
-    assert not crashes
+    assert not crashes, crashes
 
 
 @pytest.fixture
@@ -48,4 +48,4 @@ def own_site(eventually):
     """Machines for one test."""
     with running_site(eventually) as site:
         yield site
-        assert not site.crashes()
+        assert not site.crashes(), site.crashes()

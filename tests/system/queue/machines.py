@@ -225,9 +225,10 @@ class Site:
         return [claim for machine in self.machines for claim in machine.call("claims")["claims"]]
 
     def crashes(self):
-        """Returns the logs of agents and queues that have a traceback."""
+        """Returns the first traceback of each log of an agent or a queue."""
         logs = [path.read_text() for path in self.directory.glob("home/*/.local/state/shoal/jobs/*/queue.log")]
-        return [log for log in (*logs, *(machine.logs() for machine in self.machines)) if "Traceback" in log]
+        logs += [machine.logs() for machine in self.machines]
+        return "\n".join(log[max(0, at - 500) : at + 5000] for log in logs if (at := log.find("Traceback")) >= 0)
 
     def reset(self):
         """Ends the users' processes, and gives them new homes."""
