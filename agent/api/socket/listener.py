@@ -191,7 +191,7 @@ def _listen(path: str, group: int | None, lock: int, missing_group: str) -> List
     try:
         sock.setblocking(False)
         sock.bind(str(temporary))
-        if group is not None:
+        if group is not None and temporary.stat().st_gid != group:  # the service's sandbox refuses every chown
             try:
                 os.chown(temporary, -1, group)
             except PermissionError:

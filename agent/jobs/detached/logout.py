@@ -12,11 +12,19 @@ import re
 import shutil
 import subprocess
 
+from .. import processes
+
 _ASK_LOGIND = (
     "busctl", "--timeout=2", "get-property", "org.freedesktop.login1", "/org/freedesktop/login1",
     "org.freedesktop.login1.Manager", "KillUserProcesses",
 )  # fmt: skip
 _OWN_SCOPE = ("systemd-run", "--user", "--scope", "--quiet", "--collect")
+_NEW_SCOPE = (
+    "busctl", "--user", "--timeout=2", "call", "org.freedesktop.systemd1", "/org/freedesktop/systemd1",
+    "org.freedesktop.systemd1.Manager", "StartTransientUnit", "ssa(sv)a(sa(sv))",
+)  # fmt: skip
+# systemd refuses the whole list if one of the processes has just ended.
+_MOVE_TRIES = 3
 _ADVICE = "systemd ends your processes at logout; to keep them, run: loginctl enable-linger"
 
 
@@ -35,6 +43,25 @@ def way_to_outlive() -> tuple[list[str], str]:
     if _says(*_OWN_SCOPE, "true") is None:
         return [], "systemd ends your processes at logout, and systemd-run --user does not work" if is_doomed else ""
     return [*_OWN_SCOPE], ""
+
+
+class LateEscape:
+    """Moves a process that was warned, and its descendants, out of the session once the user has taken the advice."""
+
+    def __init__(self, warning: str) -> None:
+        self._is_waiting = warning == _ADVICE
+
+    def attempt(self) -> bool:
+        """Returns True if they were moved now."""
+        if not (self._is_waiting and _lingers()):
+            return False
+        self._is_waiting = False
+        return any(_move_to_new_scope() for _ in range(_MOVE_TRIES))
+
+
+def _move_to_new_scope() -> bool:
+    name, pids = f"shoal-{os.urandom(8).hex()}.scope", [os.getpid(), *processes.descendants()]
+    return _says(*_NEW_SCOPE, name, "fail", "1", "PIDs", "au", *map(str, (len(pids), *pids)), "0") is not None
 
 
 def _lingers() -> bool:

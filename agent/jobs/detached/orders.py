@@ -32,6 +32,10 @@ class RunnerOpened(JobMessage, kind="opened"):
     warning: str = ""
 
 
+class WarningOver(JobMessage, kind="warning-over"):
+    """The warning of `RunnerOpened` holds no more."""
+
+
 class PrepareCopy(JobMessage, kind="prepare"):
     """Forks a keeper, which adopts the claim and waits for `StartKeeper`. A relative log is in the runner's folder.
 

@@ -46,6 +46,7 @@ from .orders import (
     ReadLog,
     RunnerOpened,
     StartKeeper,
+    WarningOver,
     log_part,
 )
 
@@ -69,7 +70,7 @@ def serve() -> int:
     if (order := greet()) is None:
         return 0
     try:
-        runner = _RunnerLoop(_take_folder(order))
+        runner = _RunnerLoop(_take_folder(order), logout.LateEscape(warning))
     except (ShoalError, OSError) as error:
         events.send(1, RunnerOpened(problem=str(error)))
         return 0
@@ -145,8 +146,8 @@ class _Child:
 
 
 class _RunnerLoop:
-    def __init__(self, folder: str) -> None:
-        self._folder = folder
+    def __init__(self, folder: str, escape: logout.LateEscape) -> None:
+        self._folder, self._escape = folder, escape
         self._children: dict[str, _Child] = {}
         self._followed: dict[str, CopyNews | None] = {}
         """The copies of earlier runners, with what was last reported."""
@@ -176,7 +177,7 @@ class _RunnerLoop:
     def _obey(self, order: JobMessage) -> None:
         match order:
             case LinkPing():
-                events.send(1, LinkAlive())
+                events.send(1, WarningOver() if self._escape.attempt() else LinkAlive())
             case PrepareCopy():
                 self._prepare(order)
             case StartKeeper(key=key) if key in self._children:

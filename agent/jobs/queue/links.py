@@ -12,7 +12,7 @@ import time
 from ...client.client import Client
 from ...errors import ShoalError, UnknownNode
 from .. import RUNNER_FLAG
-from ..detached.orders import RunnerOpened
+from ..detached.orders import RunnerOpened, WarningOver
 from ..events import Events, MessageWriter, in_thread
 from ..messages import LinkPing
 from ..values import JobMessage
@@ -174,6 +174,8 @@ class RunnerLinks:
             if node.open is not None:
                 node.open.far_end.kill()
             node.open, node.opening, node.failure, node.warning = session, None, None, message.warning
+        elif isinstance(message, WarningOver):
+            node.warning = ""
         elif isinstance(message, LinkEnded):
             return self._ended(node, session, message)
         node.unanswered = 0

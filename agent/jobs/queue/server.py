@@ -12,7 +12,7 @@ from queue import SimpleQueue
 from ...errors import ShoalError, StateInUse, StateUnusable
 from .. import events
 from ..agent_client import JobClient
-from ..detached import places
+from ..detached import logout, places
 from ..detached.orders import CopyNews, LogPart, RunnerOpened
 from ..events import Events, in_thread
 from ..messages import PassSignal
@@ -91,6 +91,7 @@ class _QueueLoop:
         )
         self._answers = QueueAnswers(store, self._dispatcher, self._links, self._cancel_claims)
         self._open: list[OpenRequest] = []
+        self._escape = logout.LateEscape(logout.way_to_outlive()[1])
         self._busy_at = time.monotonic()
         self._tick_at = self._prune_at = 0.0
 
@@ -121,6 +122,7 @@ class _QueueLoop:
         attempts, has_tasks = self._dispatcher.attempts.values(), self._store.has_unfinished()
         self._links.tick(None if self._dispatcher.is_asking else {node for each in attempts for node in each.node_ids})
         self._dispatcher.tick()
+        self._escape.attempt()
         if attempts or has_tasks or self._open:
             self._busy_at = now
         return now < self._busy_at + _IDLE_SECONDS and not self._is_deleted()

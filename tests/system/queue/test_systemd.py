@@ -4,12 +4,14 @@ import contextlib
 import json
 import shutil
 import subprocess
+import uuid
 
 import debian_container
 import pytest
 
 pytestmark = [pytest.mark.root, pytest.mark.big]
 
+PACKAGES = ("libpam-systemd", "dbus-user-session", "polkitd", "openssh-server")
 SETUP = """
 dpkg --install /shoal.deb
 rm /etc/hostname
@@ -31,7 +33,7 @@ HELD = "sh -c 'echo $SHOAL_JOB >>began; until [ -e go ]; do sleep 0.1; done'"
 @pytest.fixture(scope="module")
 def image(debian_package, tmp_path_factory):
     tree = tmp_path_factory.mktemp("logins") / "tree"
-    if why := debian_container.why_not() or debian_container.make_tree(tree, "libpam-systemd", "openssh-server"):
+    if why := debian_container.why_not() or debian_container.make_tree(tree, *PACKAGES):
         pytest.skip(why)
     shutil.copy(debian_package, tree / "shoal.deb")
     done = subprocess.run(["chroot", tree, "sh", "-ec", SETUP], capture_output=True, text=True, check=False)
@@ -51,6 +53,7 @@ def boot(image, network, tmp_path):
     @contextlib.contextmanager
     def boot(name):
         options = [f"--hostname={name}", f"--network-namespace-path=/run/netns/{network.hosts[name].namespace}"]
+        options += [f"--uuid={uuid.uuid5(uuid.NAMESPACE_DNS, name)}"]
         options += [f"--bind={tmp_path / name / path}:/{path}" for path in KEPT]
         with debian_container.booted(image, tmp_path / f"{name}.log", *options) as machine:
             yield machine
@@ -84,10 +87,25 @@ def test_without_linger_submit_warns_and_the_state_stays_true(boot):
         started = "until [ -e began ]; do sleep 0.1; done"
         here, there = (f"shoal submit --on {node} -- {HELD}" for node in ("alpha", "beta"))
         output = log_in(alpha, f"{here}; {started}; {there}; ssh beta '{started}'")
-        assert "shoal: systemd ends your processes at logout; to keep them, run: loginctl enable-linger" in output
+        assert "warning: systemd ends your processes at logout; to keep them, run: loginctl enable-linger" in output
         assert "on beta, systemd ends your processes at logout" in output
         beta.eventually(lambda: not sessions(beta), "the end of the runner's session")
         assert states(alpha) == ["lost", "lost"]
+
+
+def test_a_user_who_takes_the_advice_after_the_submit_keeps_the_jobs(boot):
+    with boot("alpha") as alpha, boot("beta") as beta:
+        alpha.shoal("wait", "--members", "2")
+        script = [f"shoal submit --on {node} -- {HELD}" for node in ("alpha", "beta")]
+        script += ["loginctl enable-linger", "ssh beta loginctl enable-linger"]
+        script += ["while shoal submit -- true 2>&1 | grep -q warning; do sleep 1; done"]
+        log_in(alpha, "; ".join(script))
+        link = sessions(beta)
+        beta.run("loginctl", "terminate-session", *link)
+        beta.eventually(lambda: not link & sessions(beta), "the end of the link's session")
+        for machine in (alpha, beta):
+            machine.run("touch", "/home/ann/go")
+        assert log_in(alpha, "shoal wait --job 1,2") == "1: done\n2: done\n"
 
 
 def test_with_linger_jobs_outlive_the_logout_and_the_user_unit_goes_on_after_a_reboot(boot):
