@@ -131,7 +131,7 @@ class _CommandKeeper:
         self._lease = Lease([self._claim], threading.Event(), handover=launch.handover, changed=self._wake)
         self._command: RunningCommand | None = None
         self._is_ready = self._is_ending = False
-        self._cause = self._problem = self._warning = ""
+        self._cause = self._problem = self._warning = self._shutdown = ""
         self._passed = (0, -math.inf)
         """The last signal that asked the command to end, and its time."""
         self._start_by = time.monotonic() + _START_SECONDS if site.is_detached else math.inf
@@ -150,7 +150,18 @@ class _CommandKeeper:
             in_thread(lambda: self._agent.maintain(self._lease))
             while not self._step():
                 pass
+            self._look_for_shutdown()
             return self._finish()
+
+    def _look_for_shutdown(self) -> None:
+        """At a shutdown or a logout, systemd signals all processes, and the command may die before the keeper knows."""
+        code = self._command and self._command.code
+        if self._site.is_detached and not self._cause and code == SIGNALLED + signal.SIGTERM:
+            until = time.monotonic() + _LINGER_SECONDS
+            while not self._shutdown and time.monotonic() < until:
+                source, message = self._inbox.take(until - time.monotonic())
+                self._handle(message, is_order=source is self)
+            self._cause, self._problem = LOST if self._shutdown else "", self._shutdown
 
     def _check_machine(self) -> CopyEnded | None:
         """Two machines can have one name, and the agent of the wrong one would forward each renewal."""
@@ -209,9 +220,11 @@ class _CommandKeeper:
                 self._start(message)
             case PassSignal(name="SIGCHLD"):
                 pass
+            case PassSignal(name=CANCEL_SIGNAL.name) if self._site.is_detached and not is_order:
+                self._end(CANCELLED)
             case PassSignal(name=name) if self._site.is_detached and not is_order:
-                shutdown = f"its keeper on {self._launch.node} got {name}, as at a shutdown"
-                self._end(*((CANCELLED, "") if name == CANCEL_SIGNAL.name else (LOST, shutdown)))
+                self._shutdown = f"its keeper on {self._launch.node} got {name}, as at a shutdown"
+                self._end(LOST, self._shutdown)
             case PassSignal(name=name) if self._command is not None:
                 self._command.signal(signal.Signals[name])
                 if name in _REQUESTS_TO_END:

@@ -81,6 +81,12 @@ def test_the_hardened_unit_detects_what_the_machine_has_and_serves_by_levels(deb
     assert float(level.split(":")[1].split()[0]) <= 2.0
 
 
+def test_a_member_of_the_group_may_write_although_the_sandbox_refuses_chown(debian):
+    debian.run("systemctl", "start", "shoal")
+    member = ["setpriv", "--reuid=1000", "--regid=1000", "--groups=shoal"]
+    assert debian.run(*member, "shoal", "exec", "--", "echo", "ran") == "ran\n"
+
+
 def test_nvidia_s_device_files_are_made_outside_the_sandbox_and_a_failure_stops_nothing(debian):
     program = debian.root / "usr/bin/nvidia-smi"
     program.write_text("#!/bin/sh\nmknod /dev/nvidia0 c 1 3\necho ran >> /run/nvidia-smi\nexit 9\n")

@@ -161,6 +161,19 @@ def test_workers_in_sessions_of_their_own_end_with_a_keeper_that_has_outlived_it
     site.wait_until(lambda: not site.beta.processes("sleep"), "the worker's end")
 
 
+def test_a_shutdown_that_reaches_the_command_before_its_keeper_is_no_failure_of_the_job(site):
+    job = site.alpha.submit("--on beta -- sleep 300")
+    (command,) = site.wait_until(lambda: site.beta.processes("sleep"), "the command")
+    keeper = command.parent()
+    keeper.suspend()
+    command.terminate()
+    site.wait_until(lambda: command.status() == "zombie", "the command's end")
+    keeper.terminate()
+    keeper.resume()
+    (task,) = site.alpha.wait(job)
+    assert (task["state"], "as at a shutdown" in task["reason"]) == ("lost", True)
+
+
 def test_a_full_disk_of_the_queue_refuses_a_submit_and_ends_no_job(site):
     with small_disk(site, site.alpha) as (fill, free):
         first, second = start(site, "a", "--on beta"), start(site, "b", "--on alpha")
