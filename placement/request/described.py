@@ -179,7 +179,7 @@ def _guessed_context(guessed: Task, stated: Stated, text: str) -> int:
 
 def _used(model: Model, given: Task, context: int, parts: _Parts) -> Model:
     sentence, is_given = parts.text.lower(), model is given.model
-    if is_given and not model.weights_mb:
+    if is_given:
         model = quantised_as_in(model, _beside(parts))
     has_flash = model.flash_attention and _NO_FLASH.isdisjoint(parts.negated)
     model = used_as_in(sentence, model, None if parts.command is None else ENGINES[parts.command.engine])

@@ -11,7 +11,7 @@ import attrs
 
 from ..models.model import Engine, Model, Tuning
 from ..models.names import NUMBER, SIZE, TOKENS, model_named, quantisation_in, read_tokens
-from ..models.need import USUAL_QUANTISATION
+from ..models.need import BITS, USUAL_QUANTISATION, parameters_of
 from .folding import words_of
 from .unread import NOT_OF_WEIGHTS
 
@@ -90,12 +90,22 @@ def _has_size(word: str, after: str) -> bool:
 
 
 def quantised_as_in(model: Model, sentence: str) -> Model:
-    """Applies a quantisation that stands beside the name. The name then shows it, as it is another file."""
+    """Applies a quantisation that stands beside the name. The name then shows it, as it is another file.
+
+    Of other files that were read, the parameters and the layers still count.
+    """
     quantisation = quantisation_in(NOT_OF_WEIGHTS.sub(" ", sentence.replace(model.name.lower(), " ")))
-    if not quantisation:
+    if not quantisation or (model.weights_mb and _describes(quantisation, model.quantisation.upper())):
         return model
     name = model.name if quantisation == USUAL_QUANTISATION else f"{model.name}-{quantisation.lower()}"
-    return attrs.evolve(model, name=name, quantisation=quantisation)
+    return attrs.evolve(
+        model, name=name, quantisation=quantisation, parameters=parameters_of(model), weights_mb=0, bits=0
+    )
+
+
+def _describes(said: str, of_files: str) -> bool:
+    """Returns True if the words mean the files' own quantisation, as `4bit` does for Q4_K_M or AWQ."""
+    return said == of_files or (said.endswith("BIT") and int(BITS[said]) == int(BITS.get(of_files, 0)))
 
 
 def used_as_in(sentence: str, model: Model, engine: Engine | None = None) -> Model:

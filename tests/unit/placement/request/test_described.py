@@ -222,3 +222,22 @@ def test_any_mix_of_words_is_read_and_has_a_need():
         words = [chance.choice(parts[:4]), *chance.choices(parts, k=chance.randrange(9))]
         for task in (read(" ".join(words)), task_from_map({"command": " ".join(words).split()}).as_read()):
             assert task.model is None or not task.model.has_size or need_of(task.model).total_mb > 0
+
+
+@pytest.mark.parametrize(
+    ("of_files", "words", "gib"),
+    [
+        ("BF16", "run it in q8_0", 8),
+        ("Q4_K_M", "run it in fp16", 15),
+        ("Q4_K_M", "run it in q4_k_m", 5),
+        ("Q4_K_M", "run it in 4bit", 5),
+        ("BF16", "run it with -ctk q4_0", 16),
+        ("BF16", "run it", 16),
+    ],
+)
+def test_another_quantisation_in_the_words_replaces_the_size_of_the_files(of_files, words, gib):
+    weights_mb = {"BF16": 16 * K, "Q4_K_M": 5 * K}[of_files]
+    files = {"name": "mine", "parameters": 8 * 10**9, "quantisation": of_files, "weights_mb": weights_mb}
+    model = read(words, model=files).model
+    assert round(need_of(model).weights_mb / K) == gib
+    assert bool(model.weights_mb) == (gib * K == weights_mb)
