@@ -56,6 +56,8 @@ _UID_LIMIT = 1 << 32
 # Limit of the rows in one answer, in bytes. It leaves 2 KiB of the body for the answer's other fields.
 _PART_BYTES = BODY_BYTES - 2048
 
+Heard = Callable[[NodeRecord, bytes], None]
+
 
 @attrs.frozen(kw_only=True)
 class Question:
@@ -72,6 +74,8 @@ class Question:
     attempt: str = ""
     """Id of a forwarded claim (see `Caller`). Not in `arguments`, because older agents refuse unknown arguments."""
     user: str = ""
+    books: tuple[int, bytes] | None = None
+    """The caller's own generation and claims section. Older agents pass over it."""
 
     def encode(self) -> bytes:
         """Encodes the call as one frame. Raises Refused if it exceeds `BODY_BYTES`."""
@@ -86,6 +90,7 @@ class Question:
                 "clock": self.clock,
                 "attempt": self.attempt,
                 "user": self.user,
+                **({} if self.books is None else {"books": list(self.books)}),
             },
             BODY_BYTES,
         )
@@ -94,10 +99,12 @@ class Question:
 class RemoteCalls:
     """The calling side: sends calls to the agents of other nodes. The function `answer` is the called side."""
 
-    def __init__(self, driver: Driver, heard: Callable[[NodeRecord, bytes], None]) -> None:
+    def __init__(self, driver: Driver, heard: Heard) -> None:
         """`heard` gets the claims section that comes with an answer, because it is newer than the gossiped one."""
         self._driver = driver
         self._heard = heard
+        self.sender: AgentHandle | None = None
+        """The agent whose books go with each signal. A claim's holder then sees a release that its job has made."""
 
     async def ask(self, node: NodeRecord, call: str, arguments: Mapping[str, Any], caller: Caller) -> Answer:
         """Forwards a call of `caller` to the agent of `node`. Raises that agent's error, or TryAgain for no answer."""
@@ -116,6 +123,7 @@ class RemoteCalls:
             clock=self._clock_of(node),
             attempt=caller.attempt,
             user=caller.name,
+            books=_books_of(self.sender) if call == "signal" and self.sender is not None else None,
         )
         body = await self._exchange(node, question)
         if (clock := _reported_clock(body)) is not None:
@@ -148,6 +156,11 @@ class RemoteCalls:
             return await self._driver.call(bytes.fromhex(node.node_id), body, ANSWER_SECONDS, keep=not node.is_basic)
         except (UnknownNode, OSError):  # the sockets are closed while a call of an embedded agent cleans up
             return None
+
+
+def _books_of(agent: AgentHandle) -> tuple[int, bytes] | None:
+    section = encode_usage(agent.claims.usage)
+    return (agent.generation, section) if len(section) <= _PART_BYTES else None
 
 
 def answer_of(body: bytes, question: Question) -> Answer:
@@ -205,11 +218,20 @@ def first_part(rows: Iterable[Answer]) -> list[Answer]:
     return part
 
 
-async def answer(api: Api, sender: bytes, body: bytes) -> bytes:
-    """Runs a call from the agent with the node id `sender`, and returns the encoded answer or error."""
+async def answer(api: Api, sender: bytes, body: bytes, heard: Heard | None = None) -> bytes:
+    """Runs a call from the agent with the node id `sender`, and returns the encoded answer or error.
+
+    `heard` gets the sender's claims section, if an accepted call has one.
+    """
     node = sender.hex()
     try:
-        return _with_claims(api.agent, {"ok": await _run(api, node, _message(body))})
+        result = await _run(api, node, message := _message(body))
+        match message.get("books"), api.agent.view.get(node):
+            case [int(generation), bytes(section)], NodeRecord() as record if heard and generation == record.generation:
+                heard(record, section)
+            case _:
+                pass
+        return _with_claims(api.agent, {"ok": result})
     except _Late as error:
         refusal = {"err": error.to_wire(), "clock": api.agent.clock()}
     except ShoalError as error:

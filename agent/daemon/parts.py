@@ -167,7 +167,8 @@ class AgentParts:
 
     def connect_api(self, api: Api) -> None:
         """Passes the calls of other nodes to the API. This is a second step, because the API is built on the parts."""
-        self.driver.answer_call = partial(remote.answer, api)
+        self.driver.answer_call = partial(remote.answer, api, heard=self.roster.section_heard)
+        self.remote.sender = api.agent
 
     def tasks(self, config: Config) -> Iterator[Callable[[], Awaitable[object]]]:
         """Yields the tasks that start after gossip, in any order, and run until the agent stops."""

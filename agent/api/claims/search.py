@@ -33,7 +33,7 @@ from .request import Outcome, Refusal, ReserveRequest
 # Limit of nodes for a placement in the event loop. Larger placements would delay gossip, and run in a thread.
 _AT_ONCE = 200
 # Limit of nodes that look full and are asked what they have, before a request is refused.
-_REFRESHED = 64
+REFRESHED = 64
 # Longest pause in seconds of a group that gave its parts back. Chance keeps two groups from colliding again.
 _BACKOFF_SECONDS = 0.05
 
@@ -76,7 +76,7 @@ class Search:
         is_refreshed, asked = False, list[str]()
 
         def whom(decision: Decision, view: View) -> tuple[Decision, list[Part]]:
-            return decision, list(islice(whom_to_ask(decision, view), _REFRESHED))
+            return decision, list(islice(whom_to_ask(decision, view), REFRESHED))
 
         while len(asked) < TRIES:
             decision, parts = await self.decide(whom, after_refusals(options, asked))
@@ -109,7 +109,7 @@ class Search:
             is_refreshed, idle = True, await self.room_if_idle()
             if (most := most_copies(idle, request.strategy)) < request.copies:
                 return await self._too_few(most) if most else Outcome()
-            await self.owners.refresh([part.node for part in idle[:_REFRESHED]], request.caller)
+            await self.owners.refresh([part.node for part in idle[:REFRESHED]], request.caller)
         else:
             return self.refused()
         most = most_copies(room, request.strategy)
