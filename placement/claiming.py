@@ -20,6 +20,7 @@ from .explain.feasibility import can_pass, may_return
 from .index.bits import selectors
 from .index.preselect import preselected
 from .index.view import View
+from .models.ways import Way
 from .nodes.facts import NodeFacts
 from .nodes.node_record import NodeRecord, Tier
 from .nodes.stocks import stock_of
@@ -51,11 +52,12 @@ class Strategy(enum.StrEnum):
 
 
 class Part(NamedTuple):
-    """The copies of a demand that one node is asked for."""
+    """The copies of a demand that one node is asked for. `way`: how a model runs with that demand."""
 
     node: NodeRecord
     demand: Demand
     copies: int = 1
+    way: Way | None = None
 
 
 class CandidateNode(NamedTuple):
@@ -83,7 +85,8 @@ def after_refusals(options: Options, refused: Collection[str]) -> Options:
 
 def part_on(decision: Decision, node: NodeFacts) -> Part:
     assert node.record is not None  # noqa: S101 - the facts of a view are made of its records
-    return Part(node.record, decision.demand_on(node) or Demand())
+    way = decision.situation.way_to_claim(node)
+    return Part(node.record, (decision.situation.task.demand or Demand()) if way is None else way.demand, way=way)
 
 
 def whom_to_ask(decision: Decision, view: View) -> Iterator[Part]:

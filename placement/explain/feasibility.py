@@ -89,7 +89,7 @@ def _node_verdict(node: NodeFacts, reasons: Iterable[Reason], situation: Situati
         return Verdict.INFEASIBLE
     if node.status != Status.COMPLETE:
         return Verdict.UNKNOWN
-    if any(reason.kind in _NEVER or exceeds_capacity(node, reason) for reason in reasons):
+    if any(is_lasting(node, reason) for reason in reasons):
         return Verdict.INFEASIBLE
     fresh = node.vitals_at is None or node.tier(situation.now) is not Tier.STALE
     return Verdict.BUSY if fresh else Verdict.UNKNOWN
@@ -105,6 +105,19 @@ def can_pass(node: NodeFacts, reason: Reason) -> bool:
     """Returns True if the reason is an amount that the node has when nothing runs on it."""
     is_amount = reason.shortage is not None or reason.no_room is not None or reason.kind in _AMOUNTS
     return is_amount and not exceeds_capacity(node, reason)
+
+
+def is_lasting(node: NodeFacts, reason: Reason) -> bool:
+    """Returns True if waiting cannot end the reason."""
+    return reason.kind in _NEVER or exceeds_capacity(node, reason)
+
+
+def lasting_first(excluded: Excluded) -> Excluded:
+    """Orders a node's reasons for a reader, who may see only the first. Of a node with unknown facts, that says so."""
+    node, reasons = excluded
+    if len(reasons) == 1 or node.status != Status.COMPLETE:
+        return excluded
+    return node, tuple(sorted(reasons, key=lambda reason: not is_lasting(node, reason)))
 
 
 def exceeds_capacity(node: NodeFacts, reason: Reason) -> bool:
@@ -217,7 +230,7 @@ class NearMiss:
     @property
     def is_lasting(self) -> bool:
         """True if waiting cannot make the node fit."""
-        return self.reason.kind in _NEVER or exceeds_capacity(self.node, self.reason)
+        return is_lasting(self.node, self.reason)
 
     @property
     def text(self) -> str:

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import heapq
 from collections.abc import Iterable, Iterator, Sequence
+from typing import NamedTuple
 
 import attrs
 
@@ -51,19 +52,29 @@ _WHERE = {
 _READY = {Readiness.LOADED: "; the model is loaded there", Readiness.ON_DISK: "; the model is on its disk"}
 
 
-def need_text(decision: Decision) -> str:
+class ChosenWay(NamedTuple):
+    """A node, and the way in which it runs the model. That of a grant may differ from what the view offers now."""
+
+    node: NodeFacts
+    way: Way
+
+
+def chosen_way(decision: Decision) -> ChosenWay | None:
+    way = None if decision.node is None else decision.situation.way_on(decision.node)
+    return None if decision.node is None or way is None else ChosenWay(decision.node, way)
+
+
+def need_text(decision: Decision, granted: ChosenWay | None = None) -> str:
     """Returns `needs 41.6GiB (70B at Q4_K_M, 4k context); fits in unified memory`; empty without a model's size."""
-    model, node = decision.situation.task.model, decision.node
+    model = decision.situation.task.model
     if model is None or not model.has_size:
         return ""
-    way = None if node is None else decision.situation.way_on(node)
-    text = f"needs {_amount(model, way)}"
-    if node is None or way is None:
-        return text
+    if (chosen := granted or chosen_way(decision)) is None:
+        return f"needs {_amount(model, None)}"
+    node, way = chosen
     ready = _READY.get(readiness(node, served_key(model)), "")
-    return "; ".join(
-        filter(None, (f"{text}; fits {_where(way)}{ready}{_only_busy(decision, way.kind.speed)}", advice(decision)))
-    )
+    text = f"needs {_amount(model, way)}; fits {_where(way)}{ready}{_only_busy(decision, way.kind.speed)}"
+    return "; ".join(filter(None, (text, advice(decision, chosen))))
 
 
 def as_run(model: Model, way: Way | None) -> Model:
@@ -80,16 +91,16 @@ def _amount(model: Model, way: Way | None) -> str:
     return f"{gib(need_of(running).total_mb)} ({assumed(model, running)})"
 
 
-def advice(decision: Decision) -> str:
+def advice(decision: Decision, granted: ChosenWay | None = None) -> str:
     """Says how the engine must be started to run as chosen, or to run better; empty if its defaults will do."""
-    task, node = decision.situation.task, decision.node
-    way = None if node is None else decision.situation.way_on(node)
-    if task.model is None or task.model.engine is None or task.model.tuning or node is None or way is None:
+    task, chosen = decision.situation.task, granted or chosen_way(decision)
+    if task.model is None or task.model.engine is None or task.model.tuning or chosen is None:
         return ""
+    node, way = chosen
     parts = (
         _for_vllm(task.model, task, way),
         _for_llama_cpp(task.model, way),
-        _shorter_context(task.model, task, node, way),
+        _shorter_context(task.model, task, node, way, was_awaited=way != decision.situation.way_on(node)),
     )
     return "; ".join(filter(None, parts))
 
@@ -115,7 +126,7 @@ def _for_llama_cpp(model: Model, way: Way) -> str:
     return "" if running.context == max_context_of(model) else f"{how_to_set(running)}, or it may take more"
 
 
-def _shorter_context(model: Model, task: Task, node: NodeFacts, way: Way) -> str:
+def _shorter_context(model: Model, task: Task, node: NodeFacts, way: Way, *, was_awaited: bool) -> str:
     """Names the longest context with which the node has a better way than with the engine's default."""
     is_best = way.kind in (WayKind.ONE_GPU, WayKind.UNIFIED)
     if is_best or model.context or model.engine is Engine.LLAMA_CPP or not has_cache(model):
@@ -124,7 +135,7 @@ def _shorter_context(model: Model, task: Task, node: NodeFacts, way: Way) -> str
     for context in shorter_contexts(context_of(running), _LEAST_CONTEXT):
         shorter = attrs.evolve(task, model=attrs.evolve(model, context=context))
         load = load_of(shorter)
-        better = None if load is None else way_on(node, shorter, load)
+        better = None if load is None else (way_when_idle if was_awaited else way_on)(node, shorter, load)
         if better is not None and better.kind.speed is Speed.GPU and better.kind is not way.kind:
             setting = how_to_set(attrs.evolve(model, context=context))
             return f"with {tokens_text(context)} context it would be {_where(better)}: {setting}"

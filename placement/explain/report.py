@@ -25,6 +25,7 @@ from ..rules.filter import Reason, ReasonKind
 from ..rules.rank_keys import resident
 from ..rules.score import score_word
 from ..rules.select import Decision
+from .feasibility import lasting_first
 from .model_advice import model_hints, need_text
 from .wording import reason_text, status_text
 
@@ -200,7 +201,7 @@ def _failure(decision: Decision) -> Iterator[Line]:
     if decision.filtered.eligible:
         yield Line("too_few", f"the request needs a group of {counted(wanted, 'node')}, and no valid group was found")
     yield from _about_task(decision)
-    for node, reasons in excluded:
+    for node, reasons in map(lasting_first, excluded):
         yield from _node_lines(node, reasons)
 
 

@@ -71,8 +71,11 @@ def packing_text(stock: Stock, taken: Allocation, others: Iterable[tuple[str, St
 
 
 def shortage_text(shortage: Shortage) -> str:
-    """Returns a sentence for each pool that is short."""
-    return "; ".join(_text(shortage._replace(pools=(name,)), name) for name in shortage.pools)
+    """Returns a sentence for each pool that is short; first for those that waiting cannot fill."""
+    singles = [shortage._replace(pools=(name,)) for name in shortage.pools]
+    if len(singles) > 1:
+        singles.sort(key=lambda single: not single.is_lasting)
+    return "; ".join(_text(single, single.pools[0]) for single in singles)
 
 
 def amounts_short(shortage: Shortage, pool: str) -> tuple[int, int]:
@@ -92,6 +95,9 @@ def _text(shortage: Shortage, pool: str) -> str:
     if pool == VERSION:
         return TOO_OLD
     text = _gpus_text(shortage) if pool == GPUS else _sum_text(shortage, pool)
+    if pool == GPUS and shortage.is_lasting:  # the claims of the moment are not the cause
+        idle = _gpus_text(shortage._replace(stock=shortage.stock.idle()))
+        return text if idle == text else f"even when idle, {idle}"
     holders = shortage.stock.holders_of(pool)
     return f"{text}, held by {', '.join(holders)}" if holders and not shortage.is_lasting else text
 

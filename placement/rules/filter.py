@@ -24,7 +24,7 @@ from ..resources.fit import VERSION, Shortage
 from ..resources.wording import amounts_short
 from . import apple_turboquant
 from .headroom import min_free_ram_for_node
-from .running import NoRoom, no_room
+from .running import NoRoom, no_room, way_when_idle
 from .situation import Situation
 
 if TYPE_CHECKING:
@@ -150,10 +150,14 @@ def reasons_against(node: NodeFacts, situation: Situation) -> tuple[Reason, ...]
 
 
 def _amount_reasons(node: NodeFacts, situation: Situation) -> list[Reason]:
-    """Returns the reasons against the task's demand, or else against its model."""
+    """Returns the reasons against the task's demand, or else against its model. A passing one hides no lasting one."""
     task, load = situation.task, situation.sized_load
     if task.demand and (reasons := shortage_reasons(node.record, task.demand, task.requirement)):
-        return reasons
+        if load is None or way_when_idle(node, task, load) is not None:
+            return reasons
+        if any(reason.shortage is not None and reason.shortage.is_lasting for reason in reasons):
+            return reasons
+        return [_model_reason(no_room(node, task, load))]
     if situation.lacks_size:
         return [Reason(ReasonKind.MODEL_UNKNOWN, None if task.model is None else task.model.name)]
     if load is None or situation.way_on(node) is not None:
@@ -162,7 +166,11 @@ def _amount_reasons(node: NodeFacts, situation: Situation) -> list[Reason]:
     # A waiter needs to know which pools it waits for.
     awaited = None if room.is_lasting else situation.demand_on(node)
     shortages = shortage_reasons(node.record, awaited, task.requirement) if awaited else []
-    return shortages or [Reason(ReasonKind.MODEL, room.need_mb, room.has_mb, no_room=room)]
+    return shortages or [_model_reason(room)]
+
+
+def _model_reason(room: NoRoom) -> Reason:
+    return Reason(ReasonKind.MODEL, room.need_mb, room.has_mb, no_room=room)
 
 
 def shortage_reasons(

@@ -153,10 +153,14 @@ class Situation:
             self._ways[node.key] = way_on(node, self.task, self.load)
         return self._ways[node.key]
 
-    def demand_on(self, node: NodeFacts) -> Demand | None:
-        """Returns the amounts that the task takes on this node: for a model, its way now, or the one to wait for."""
+    def way_to_claim(self, node: NodeFacts) -> Way | None:
+        """Returns the way of a model of known size on this node now, or else the one to wait for."""
         load = self.sized_load
-        way = None if load is None else self.way_on(node) or way_when_idle(node, self.task, load)
+        return None if load is None else self.way_on(node) or way_when_idle(node, self.task, load)
+
+    def demand_on(self, node: NodeFacts) -> Demand | None:
+        """Returns the amounts that the task takes on this node: for a model, those of `way_to_claim`."""
+        way = self.way_to_claim(node)
         return self.task.demand if way is None else way.demand
 
     def observation(self, node: NodeFacts) -> Observation | None:

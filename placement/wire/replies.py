@@ -13,7 +13,7 @@ from ..experience.failures import FailureRecord
 from ..experience.observations import Observation
 from ..explain.explanation import Eligible, Explanation, Total, WhyNot
 from ..explain.feasibility import Item, NearMiss, Relax, WouldFit
-from ..explain.model_advice import advice, as_run, assumed, need_text
+from ..explain.model_advice import ChosenWay, advice, as_run, assumed, chosen_way, need_text
 from ..explain.report import Line
 from ..explain.wording import reason_text
 from ..index.view import Ages
@@ -47,22 +47,23 @@ def decision_map(decision: Decision) -> Plain:
     }
 
 
-def need_map(decision: Decision) -> Plain | None:
+def need_map(decision: Decision, granted: ChosenWay | None = None) -> Plain | None:
     """Returns the memory that the task's model needs, and its way on the chosen node; None without a model's size."""
     load, model = decision.situation.sized_load, decision.situation.task.model
     if load is None or load.need is None or model is None:
         return None
-    way = None if decision.node is None else decision.situation.way_on(decision.node)
+    chosen = granted or chosen_way(decision)
+    way = None if chosen is None else chosen.way
     running = as_run(model, way)
     return {
         "total_mb": need_of(running).total_mb,
         **need_of(running)._asdict(),
         "assumptions": assumed(model, running),
         "context_tokens": context_of(running) if running.tuning is None and has_cache(running) else None,
-        "advice": advice(decision),
+        "advice": advice(decision, chosen),
         "way": None if way is None else way.kind.value,
         "demand": None if way is None else demand_map(way.demand),
-        "text": need_text(decision),
+        "text": need_text(decision, chosen),
     }
 
 

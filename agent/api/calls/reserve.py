@@ -15,6 +15,7 @@ from ....capabilities.values.checks import checked, integer, one_of
 from ....capabilities.values.errors import ValueRefused
 from ....placement.claiming import Strategy
 from ....placement.explain.feasibility import Verdict
+from ....placement.explain.model_advice import ChosenWay
 from ....placement.index.view import View
 from ....placement.nodes.derive import facts_of
 from ....placement.nodes.node_record import NodeRecord
@@ -114,7 +115,8 @@ async def reserved(request: Request, progress: Progress | None = None) -> Answer
         for claim in outcome.claims
     ]
     answer: Answer = {"ok": bool(claims), "claims": claims, "denied": denied}
-    answer["need"] = need_map(outcome.decision) if claims and outcome.decision is not None else None
+    search = Search(coordinator.owners, asked)
+    answer["need"] = await _need_of_grant(search, outcome)
     answer |= about_model(request.agent.view, outcome.decision, claims, asked.task)
     if claims:
         return {**answer, "verdict": Verdict.FITS.value, "reason": None, "explanation": None}
@@ -125,13 +127,25 @@ async def reserved(request: Request, progress: Progress | None = None) -> Answer
     def explain(decision: Decision, view: View) -> Answer:
         found = Verdict.INFEASIBLE if outcome.is_infeasible else verdict(decision)
         explanation = _with_refusals(snapshot._replace(view=view).explain_decision(decision), outcome, found)
-        reason = _reason(asked, outcome, explanation, view)
+        reason = _reason(decision.situation.task, outcome, explanation, view)
         return {"verdict": found.value, "reason": reason, "explanation": explanation}
 
-    search = Search(coordinator.owners, asked)
     if arguments["handover"] and (reason := await _only_too_old(search)):
         outcome = outcome._replace(reason=reason)
     return answer | await search.decide(explain)
+
+
+async def _need_of_grant(search: Search, outcome: Outcome) -> Answer | None:
+    """Returns the need of a model with the slowest way that was claimed, also after a wait and for a group."""
+    here = search.owners.agent.node_id
+    ways = [ChosenWay(facts_of(part.node, here), part.way) for part in outcome.parts if part.way is not None]
+    if not ways:
+        return None
+    slowest = min(ways, key=lambda chosen: chosen.way.kind.speed)
+    if outcome.decision is not None:
+        return need_map(outcome.decision, slowest)
+    with trio.CancelScope(shield=True):  # nobody would give the claims back
+        return await search.decide(lambda decision, _: need_map(decision, slowest))
 
 
 async def _outcome(request: Request, progress: Progress | None) -> tuple[ReserveRequest, Outcome]:
@@ -224,11 +238,11 @@ def _with_refusals(explanation: Answer, outcome: Outcome, found: Verdict) -> Ans
     return {**explanation, "verdict": found.value, "chosen": [], "lines": lines}
 
 
-def _reason(asked: ReserveRequest, outcome: Outcome, explanation: Answer, view: View) -> str:
+def _reason(task: Task, outcome: Outcome, explanation: Answer, view: View) -> str:
     """Returns the gist of an explanation in one line."""
     if outcome.reason:
         return outcome.reason
-    what = (asked.task.as_read().model is None and asked.task.demand) or "what the task needs"
+    what = (task.model is None and task.demand) or "what the task needs"
     head = f"no node has {what} free now" if explanation["verdict"] == Verdict.BUSY else f"no node can give {what}"
     nearest = [f"{node.name}: {reason}" for node, reason in outcome.refusals]
     misses = sorted(explanation["near_misses"], key=lambda miss: miss["lasting"])
@@ -237,7 +251,7 @@ def _reason(asked: ReserveRequest, outcome: Outcome, explanation: Answer, view: 
     def distance(row: Answer) -> tuple[bool, bool, int, int]:
         """A node that the requirement excludes is further from fitting than one that lacks an amount."""
         node, is_unwanted = view.get(row["node_id"]), any(why["terms"] for why in row["reasons"])
-        lacks_gpus = bool(asked.task.demand and asked.task.demand.gpu_count) and not (node and node.has_gpus)
+        lacks_gpus = bool(task.demand and task.demand.gpu_count) and not (node and node.has_gpus)
         return is_unwanted, lacks_gpus, ranks.get(row["node_id"], len(ranks)), len(row["reasons"])
 
     nearest += [f"{row['name']}: {row['reasons'][0]['text']}" for row in sorted(explanation["excluded"], key=distance)]

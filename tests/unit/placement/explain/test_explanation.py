@@ -169,7 +169,7 @@ def test_a_failed_placement_reports_every_reason_of_every_node(node, now):
     lines = [(line.kind, line.text) for line in decision_lines(place(view, task, now=now))]
     assert [kind for kind, _ in lines] == [
         "none_qualify",
-        *("node:memory_request", "node:min_free_ram", "node:missing_tools"),
+        *("node:missing_tools", "node:memory_request", "node:min_free_ram"),
         *("node:status", "node:memory_request", "node:min_free_ram", "node:missing_tools"),
         "hint_small_models",
     ]

@@ -99,8 +99,8 @@ def test_unified_memory_counts_once_against_both_pools():
 def test_a_shortage_names_each_amount_by_how_much_and_who_holds_it():
     stock = node(cpus=Pool(8000, 1000, 6500), matlab=Pool(2, 0, 2))._replace(holders=(Holder("ann", ("cpus",)),))
     assert granted(stock, Demand(cpus_milli=2000, counters={"matlab": 1, "fpga": 1})).split("; ") == [
-        "CPUs: needs 2, has 0.5, 1.5 short (of 8: 6.5 claimed, 1 reserved), held by ann",
         "has no resource fpga",
+        "CPUs: needs 2, has 0.5, 1.5 short (of 8: 6.5 claimed, 1 reserved), held by ann",
         "matlab: needs 1, has 0, 1 short (of 2: 2 claimed)",
     ]
 
