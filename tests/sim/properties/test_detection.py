@@ -39,7 +39,7 @@ def test_p2_a_crashed_one_is_probed_or_known_by_all_within_two_rounds(seed):
     assert max(cluster.first_seen(ChangeKind.FAILED, 3).values()) - at <= 2 * count - 1
 
 
-@pytest.mark.parametrize("seed", checks.seeds(2, big=6))
+@pytest.mark.parametrize("seed", checks.seeds(1, big=6))
 def test_p14_45_of_50_dead_at_once_are_all_declared(seed):
     checks.crash_is_noticed(seed, count=50, victims=45, within=65.0)
 

@@ -29,7 +29,7 @@ def test_p8_a_quarter_of_400_for_five_minutes(noticed):
     checks.stalls_make_no_node_dead(1, count=400, stalled=100, seconds=300.0, noticed=noticed)
 
 
-@pytest.mark.parametrize("seed", checks.seeds(2, big=4))
+@pytest.mark.parametrize("seed", checks.seeds(1, big=4))
 def test_p9_clock_steps_drift_suspend_and_freeze(seed):
     checks.pauses_and_wrong_clocks_are_harmless(seed)
 

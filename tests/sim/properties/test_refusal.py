@@ -27,7 +27,7 @@ def test_a_machine_that_sends_nothing_is_dead_only_after_the_normal_suspicion(se
     refusal.silent_machine_gets_the_full_suspicion(seed)
 
 
-@pytest.mark.parametrize("seed", checks.seeds(2, big=4))
+@pytest.mark.parametrize("seed", checks.seeds(1, big=4))
 @pytest.mark.parametrize("away", [0.3, 1.0, 2.0])
 def test_p15_an_agent_that_is_back_within_2_s_is_never_shown_dead(seed, away):
     refusal.restarted_agent_is_never_dead(seed, away=away)

@@ -34,7 +34,7 @@ def test_a_section_too_large_for_a_packet_spreads_by_pulls(count, seconds, seed)
     assert cluster.run_until(lambda: len(cluster.first_seen(ChangeKind.SECTION, 7)) == count, seconds)
 
 
-@pytest.mark.parametrize("seed", checks.seeds(10, big=30))
+@pytest.mark.parametrize("seed", checks.seeds(4, big=30))
 def test_p4_and_p7_no_hole_stays_and_no_claim_falls_after_random_faults(seed):
     checks.tables_become_equal(seed)
 

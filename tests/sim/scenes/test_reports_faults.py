@@ -19,7 +19,7 @@ def test_consul_1212_alertmanager_1909_four_of_64_stall(seed, noticed):
     checks.stalls_make_no_node_dead(seed, count=64, stalled=4, seconds=90.0, noticed=noticed)
 
 
-@pytest.mark.parametrize("seed", checks.seeds(2, big=4))
+@pytest.mark.parametrize("seed", checks.seeds(1, big=4))
 def test_serf_216_udp_to_one_is_blocked(seed):
     cluster = checks.rest(12, seed)
     cluster.run(5.0)
@@ -39,12 +39,12 @@ def test_serf_216_udp_to_one_is_blocked(seed):
     assert not any(m.udp_broken for machine in cluster.machines for m in machine.node.members())
 
 
-@pytest.mark.parametrize("seed", checks.seeds(2, big=4))
+@pytest.mark.parametrize("seed", checks.seeds(1, big=4))
 def test_consul_733_killed_and_back_at_once_on_a_new_address(seed):
     assert scenes.restart_is_one_replacement(seed, count=64) <= 1.2
 
 
-@pytest.mark.parametrize("seed", checks.seeds(2, big=6))
+@pytest.mark.parametrize("seed", checks.seeds(1, big=6))
 def test_antrea_4491_one_node_cut_off_for_60_s(seed):
     cluster = checks.rest(16, seed)
     cluster.run(5.0)
@@ -153,7 +153,7 @@ def test_foca_31_many_restarts_of_one_node_are_one_row(restarts):
     assert checks.meshed(cluster)
 
 
-@pytest.mark.parametrize("seed", checks.seeds(2, big=4))
+@pytest.mark.parametrize("seed", checks.seeds(1, big=4))
 @pytest.mark.parametrize("stop", ["freeze", "suspend"])
 def test_akka_30335_frozen_for_30_s(seed, stop):
     cluster = checks.rest(16, seed)
@@ -167,7 +167,7 @@ def test_akka_30335_frozen_for_30_s(seed, stop):
     assert not [h for h in cluster.of(ChangeKind.SUSPECTED, ChangeKind.FAILED) if h.observer == 6]
 
 
-@pytest.mark.parametrize("seed", checks.seeds(2, big=4))
+@pytest.mark.parametrize("seed", checks.seeds(1, big=4))
 def test_serf_64_started_at_once_under_loss(seed):
     cluster = checks.Cluster(64, Settings.lan(), seed=seed, network=Network(loss=0.1))
     cluster.start(within=0.2)

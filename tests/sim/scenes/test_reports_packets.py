@@ -170,7 +170,7 @@ def test_daos_15894_the_dead_are_not_believed(seed):
     scenes.claims_of_dead_nodes_are_ignored(seed)
 
 
-@pytest.mark.parametrize("seed", checks.seeds(2, big=6))
+@pytest.mark.parametrize("seed", checks.seeds(1, big=6))
 def test_a_copied_state_directory(seed):
     scenes.duplicate_takes_a_new_id(seed)
 

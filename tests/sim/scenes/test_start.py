@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import pytest
+import sim_checks as checks
 from shoal.gossip import SectionKind, Settings, State
 from shoal.gossip.simulator.cluster import Cluster, Network
 
@@ -19,14 +20,14 @@ def records(cluster: Cluster) -> int:
     return sum(SectionKind.RECORD in m.sections for machine in cluster.machines for m in machine.node.members())
 
 
-@pytest.mark.parametrize("seed", range(10))
+@pytest.mark.parametrize("seed", checks.seeds(3, big=10))
 def test_64_at_once_are_complete_within_three_seconds(seed):
     cluster = started(64, seed)
     assert cluster.run_until(cluster.complete, 3.5), f"seed {seed}: {[m.node.alive for m in cluster.machines]}"
     assert cluster.run_until(lambda: records(cluster) == 64 * 64, 3.5 - cluster.now + 1.0), f"seed {seed}"
 
 
-@pytest.mark.parametrize("seed", range(3))
+@pytest.mark.parametrize("seed", checks.seeds(1, big=3))
 def test_128_at_once_are_complete_within_ten_seconds_under_loss(seed):
     cluster = started(128, seed, loss=0.05)
     assert cluster.run_until(cluster.complete, 10.5), f"seed {seed}: {[m.node.alive for m in cluster.machines]}"
