@@ -24,7 +24,20 @@ ARGUMENTS = {
     "gpus": "", "models": "", "top": "", "leave": "",
 }  # fmt: skip
 # Commands that never end, or need a dead node or several steps. `keys rotate` answers as `keys list` does.
-UNTRIED = {"forget", "keys use", "keys rotate", "watch", "exec", "submit", "jobs", "cancel", "retry", "init", "invite"}
+UNTRIED = {
+    "forget",
+    "keys use",
+    "keys rotate",
+    "watch",
+    "exec",
+    "submit",
+    "jobs",
+    "logs",
+    "cancel",
+    "retry",
+    "init",
+    "invite",
+}
 # The answer repeats the task as it was given, so it has no fixed fields.
 OPEN = {"/task"}
 JSON_TYPES = {dict: "object", list: "array", str: "string", bool: "boolean", int: "integer", float: "number"}
