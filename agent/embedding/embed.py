@@ -157,6 +157,7 @@ def _import_calls() -> None:
         "client.answer_shapes",
         "cluster.doctor",
         "daemon.examine",
+        "node.claims.claims",
         *(f"api.calls.{module}" for module in MODULES),
     ):
         import_module(f"..{name}", __package__)
