@@ -6,6 +6,7 @@ Used by `ways` and by explanations.
 from __future__ import annotations
 
 import bisect
+import functools
 from collections.abc import Iterator
 
 import attrs
@@ -18,6 +19,7 @@ _OLLAMA_CONTEXTS = ((47 << 10, 256 << 10), (23 << 10, 32 << 10), (0, USUAL_CONTE
 # llama-server lowers its context in steps, until it leaves this many MiB of a GPU free.
 _MARGIN_MB = 1024
 _STEP = 1024
+_CACHED = 4096
 
 VLLM_FRACTION = 0.9
 """The least part of each GPU that vLLM takes unless it is limited; newer releases take more."""
@@ -46,13 +48,16 @@ def fitted_context(model: Model, free_mb: int) -> int:
     """Returns the context that llama-server takes in this much memory: the model's own, or less, but at least 4k."""
     own = own_context(model)
     contexts = range(min(own, USUAL_CONTEXT), own, _STEP)
-
-    def total_mb(context: int) -> int:
-        return need_of(attrs.evolve(model, context=context)).total_mb
-
+    total_mb = functools.partial(_total_mb, model)
     if not contexts or total_mb(own) <= free_mb - _MARGIN_MB:
         return own
     return contexts[max(0, bisect.bisect(contexts, free_mb - _MARGIN_MB, key=total_mb) - 1)]
+
+
+@functools.lru_cache(_CACHED)
+def _total_mb(model: Model, context: int) -> int:
+    """The searches for all amounts of free memory meet the same few contexts."""
+    return need_of(attrs.evolve(model, context=context)).total_mb
 
 
 def shorter_contexts(context: int, least: int) -> Iterator[int]:

@@ -143,10 +143,11 @@ def _longer_ways(load: Load, model: Model, kind: WayKind, state: GpuState, bindi
     if kind is WayKind.CPU:
         yield from map(_cpu_way, _longer(load, own_context(model)))
     elif kind is not WayKind.OFFLOAD:
-        free = [Stock({}).free_mb(gpu) for gpu in state.usable if binding is None or binding.allows(gpu)]
+        free = list(map(Stock({}).free_mb, state.usable if binding is None else filter(binding.allows, state.usable)))
         is_single = kind is not WayKind.SEVERAL_GPUS
         longest = _fitted(load, stepped(load.own.gpu_memory_mb or max(free))) if is_single else own_context(model)
-        for longer in (each for each in _longer(load, longest) if each.total_mb <= sum(free)):
+        most_mb = sum(free)
+        for longer in (each for each in _longer(load, longest) if each.total_mb <= most_mb):
             yield from (way for way in _fixed_ways(longer, state, binding) if way.kind is kind)
 
 
