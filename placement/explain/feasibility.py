@@ -263,6 +263,8 @@ def near_misses(failing: Iterable[Excluded], limit: int) -> tuple[NearMiss, ...]
 
 
 def _missed_by(reason: Reason) -> float:
+    if reason.kind is ReasonKind.GPUS and (short := reason.shortage) and len(short.stock.gpus) < short.demand.gpu_count:
+        return _shortfall(short.demand.gpu_count, len(short.stock.gpus))  # busy or not
     if not reason.terms:
         return _shortfall(reason.wanted, reason.actual)
     asked, actual = reason.terms[0].constraint, reason.terms[0].actual

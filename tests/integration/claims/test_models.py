@@ -48,6 +48,13 @@ async def test_what_no_idle_node_holds_is_refused_at_once_among_busy_gpus(open_l
         assert denied["reason"].startswith("even when idle, GPU memory: needs 40GiB")
 
 
+async def test_the_nearest_node_of_a_lasting_refusal_is_the_largest_also_when_busy(open_lab):
+    async with open_lab(small=1, box=2) as lab:
+        await lab.call("box", "claim", claim_id="first", gpus=2)
+        answer = await lab.call("box", "reserve", claim_id="four", gpus=4)
+        assert "; box: even when idle, not enough GPUs: 4 requested, 2 of 2 free" in answer["reason"]
+
+
 async def test_a_grant_after_a_wait_is_the_one_of_an_idle_node(open_lab):
     cases = [
         vllm("Qwen/Qwen3-14B", "-tp", "2", "--max-model-len", "8192", "--no-such-flag"),
