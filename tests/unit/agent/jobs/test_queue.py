@@ -207,6 +207,17 @@ def test_an_end_that_the_disk_refuses_is_not_acknowledged_and_is_stored_later(qu
     assert (queue.states(), queue.links.sent[-1]) == (["done"], ForgetCopy(key=key))
 
 
+def test_a_start_that_was_given_up_while_the_disk_was_full_is_not_made_after_all(queue):
+    queue.submit()
+    key = queue.prepare()
+    queue.store._database.execute("PRAGMA query_only = ON")
+    queue.dispatcher.link_ended("a")
+    queue.hear(key, ready=CopyReady())
+    queue.store._database.execute("PRAGMA query_only = OFF")
+    queue.dispatcher.tick()
+    assert (queue.states(), any(isinstance(each, StartKeeper) for each in queue.links.sent)) == (["waiting"], False)
+
+
 def test_a_repeated_submit_is_stored_once_and_a_full_queue_refuses(queue, spec):
     assert [queue.store.add(Batch(spec=spec), [0], "same", 0) for _ in range(2)] == [1, 1]
     with pytest.raises(Refused, match="limit of 100000"):
