@@ -19,8 +19,8 @@ from .extras import missing_library
 
 try:
     from distributed import Future, WorkerPlugin
-except ModuleNotFoundError as error:
-    raise missing_library("shoal's part for Dask", "distributed") from error
+except ModuleNotFoundError as _error:
+    raise missing_library("shoal's part for Dask", "distributed") from _error
 
 from . import actor_process
 from .dask_cluster import ShoalCluster

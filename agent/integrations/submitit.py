@@ -24,8 +24,8 @@ try:
     from submitit import helpers
     from submitit.core import core, job_environment, logger, utils
     from submitit.core.submission import process_job
-except ModuleNotFoundError as error:
-    raise missing_library("shoal's executor", "submitit") from error
+except ModuleNotFoundError as _error:
+    raise missing_library("shoal's executor", "submitit") from _error
 
 if TYPE_CHECKING:
     from collections.abc import Generator
