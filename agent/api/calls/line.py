@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from ....capabilities.values.checks import flag, integer
 from ....placement.request.options import MAX_COUNT
-from ...node.claims.claim import ClaimRequest
+from ...node.claims.claim import ClaimRequest, Denied
 from ...node.claims.fairness import share_in
 from ...node.claims.tickets import PlaceSummary, Standing
 from ..arguments import Argument
@@ -57,7 +57,10 @@ async def ticket(request: Request) -> Answer:
         claims.leave_line(asked, is_final=False)
         standing = Standing(reason=why)
     else:
-        standing = claims.wait(asked, summary)
+        try:
+            standing = claims.wait(asked, summary)
+        except Denied as denied:  # the withdrawal travels on another connection, and can overtake a renewal
+            standing = Standing(reason=str(denied))
     if asked.place is not None:
         return {**answer, "standing": standing.to_plain()}
     is_servable = any(start.copies >= summary.size for start in standing.starts)

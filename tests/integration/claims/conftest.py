@@ -108,7 +108,8 @@ def open_lab(tmp_path):
 
     @contextlib.asynccontextmanager
     async def open_lab(*, has_key=False, **nodes):
-        with structlog.testing.capture_logs() as log, trio.fail_after(PATIENCE):
+        with_traceback = [structlog.processors.format_exc_info]
+        with structlog.testing.capture_logs(with_traceback) as log, trio.fail_after(PATIENCE):
             async with trio.open_nursery() as nursery:
                 lab = Lab(nursery, tmp_path, has_key=has_key)
                 for name, gpus in nodes.items():
@@ -116,6 +117,7 @@ def open_lab(tmp_path):
                 yield lab
                 for name in list(lab._agents):
                     nursery.start_soon(functools.partial(lab.stop, name))
-        assert [entry for entry in log if entry["log_level"] == "error"] == []
+        errors = [entry for entry in log if entry["log_level"] == "error"]
+        assert not errors, "\n".join(entry.get("exception", str(entry)) for entry in errors)
 
     return open_lab

@@ -101,6 +101,25 @@ async def test_a_signal_that_overtakes_the_answer_to_a_ticket_is_not_lost(open_l
         assert (await lab.call("desk", "reserve", claim_id="next", gpus=1, wait_s=True))["ok"]
 
 
+@pytest.mark.parametrize("asker", ["desk", "box"])
+async def test_a_renewal_that_its_withdrawal_has_overtaken_is_refused_quietly(open_lab, monkeypatch, asker):
+    async with open_lab(desk=0, box=1) as lab, trio.open_nursery() as nursery:
+        await lab.call("box", "claim", claim_id="first", gpus=1)
+        ask, sent = owners.Owners.ticket, []
+
+        async def noted(*arguments):
+            sent.append(arguments)
+            return await ask(*arguments)
+
+        monkeypatch.setattr(owners.Owners, "ticket", noted)
+        await stand_in_line(lab, nursery, asker, "next", {}, gpus=1)
+        await lab.call("box", "release", claim_id="first")
+        await lab.until(lambda: lab.books("box")._attempts._withdrawn)
+        standing = await ask(*sent[0])
+        assert (standing.room, standing.reason) == (0, "the caller has cancelled this claim")
+        assert not lab.waiting()
+
+
 async def test_a_waiter_for_a_model_gets_the_gpu_that_holds_it(open_lab):
     async with open_lab(box=1) as lab, trio.open_nursery() as nursery:
         answers, task = {}, {"model": "qwen2.5:14b"}
