@@ -1,7 +1,6 @@
 """The fair order between users, on real agents with a key."""
 
 import itertools
-import statistics
 
 import attrs
 import pytest
@@ -41,32 +40,36 @@ class Users:
 
 async def test_two_sweeps_share_the_gpus_whatever_their_jobs_last_and_a_newcomer_is_next(open_lab):
     async with open_lab(has_key=True, **dict.fromkeys(NODES, 2)) as lab, trio.open_nursery() as sweeps:
-        users, held, running, may_end = Users(lab), [], [], trio.Event()
+        users, turns, free_since, ends, last_jobs = Users(lab), [], {}, [], []
 
         async def sweep(user, node, seconds):
             while True:
-                running.append(job := (user, node, await users.reserve(user, node)))
+                claim = await users.reserve(user, node)
                 await trio.sleep(seconds)
-                held.extend([users.holds("ada")] * (user == "ada"))
-                if len(held) >= 16:
-                    await may_end.wait()
-                await users.release(*job)
-                running.remove(job)
+                # A turn begins when the GPU's last job ends. Under load, the handover is as long as a job.
+                gpu, now = (claim["node_id"], *claim["gpus"]), trio.current_time()
+                turns.append((user, free_since.get(gpu, 0), now))
+                free_since[gpu] = now
+                ends.extend([now] * (user == "ada"))
+                if len(ends) >= 16:
+                    last_jobs.append((user, node, claim))
+                    return
+                await users.release(user, node, claim)
 
         for node in NODES * 4:  # ada has long jobs, submits from all nodes, and is first
             sweeps.start_soon(sweep, "ada", node, 0.5)
         await lab.until(lambda: users.holds("ada") == 6)
         for _ in range(7):
             sweeps.start_soon(sweep, "bob", "a", 0.05)
-        await lab.until(lambda: len(held) >= 16)
-        assert statistics.mean(held[6:16]) == pytest.approx(3, abs=1)
+        await lab.until(lambda: len(last_jobs) == 6)
+        begin, end = ends[5], ends[15]
+        seconds = sum(max(0, min(end, to) - max(begin, since)) for user, since, to in turns if user == "ada")
+        assert seconds / (end - begin) == pytest.approx(3, abs=1)
 
-        await trio.sleep(0.1)
-        await lab.until(lambda: len(running) == 6)
         async with trio.open_nursery() as newcomer:
             newcomer.start_soon(users.reserve, "eve", "c")
             await lab.until(lambda: all(any(it.user == "eve" for it in lab.books(node).line) for node in NODES))
-            await users.release(*running[0])
+            await users.release(*last_jobs[0])
             await lab.until(lambda: sum(map(users.holds, NAMES)) == 6)
             assert users.holds("eve") == 1
         sweeps.cancel_scope.cancel()
