@@ -134,11 +134,11 @@ class Client(AsyncSocketCalls):
     def _new_event(self) -> asyncio.Event:
         return asyncio.Event()
 
-    def _start_background(self, work: Callable[[], Awaitable[None]]) -> _KeeperTask:
-        return _KeeperTask(work)
+    def _start_background(self, work: Callable[[], Awaitable[None]]) -> _BackgroundTask:
+        return _BackgroundTask(work)
 
 
-class _KeeperTask:
+class _BackgroundTask:
     def __init__(self, work: Callable[[], Awaitable[None]]) -> None:
         self._task = asyncio.ensure_future(work())
 

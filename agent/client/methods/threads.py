@@ -24,12 +24,12 @@ class InThreads:
         return imported("threading").Event()
 
     def _start_background(self, work: Callable[[], None]) -> Background:
-        return _KeeperThread(work)
+        return _BackgroundThread(work)
 
 
-class _KeeperThread:
+class _BackgroundThread:
     def __init__(self, work: Callable[[], None]) -> None:
-        self._thread = imported("threading").Thread(target=work, name="shoal-keeper", daemon=True)
+        self._thread = imported("threading").Thread(target=work, name="shoal-background", daemon=True)
         self._thread.start()
 
     def join(self, timeout: float) -> None:
