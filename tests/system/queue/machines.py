@@ -114,6 +114,10 @@ class Machine:
         with Client(str(self._own / "run/shoal/api.sock"), 5) as client:
             return client.call(name, args)
 
+    def known_nodes(self):
+        """Returns the number of living nodes whose GPUs the agent knows of, claimed or not."""
+        return len(self.call("find", {"requirement": "gpu_count=2"})["nodes"])
+
     def start(self, user, script, **streams):
         """Starts a shell's script in the user's home."""
         home = self._site.directory / "home" / user
@@ -217,7 +221,7 @@ class Site:
 
     def await_cluster(self):
         def is_whole():
-            return all(len(each.call("find", {"gpus": 2})["nodes"]) == len(self.machines) for each in self.machines)
+            return all(each.known_nodes() == len(self.machines) for each in self.machines)
 
         self.wait_until(is_whole, "a cluster of all machines", PATIENCE)
 

@@ -115,7 +115,7 @@ class Storm:
         gpus, copies, beats = choice([(1, 1, 1), (1, 1, 1), (1, 1, 20), (2, 1, 1), (1, 2, 4)])
         retries, tasks = choice([0, 0, 1]), max(4, tasks // (gpus * copies * (4 if beats > 10 else 1)))
         options = f"--gpus {gpus} --retries {retries} --array 0-{tasks - 1}" + f" --copies {copies}" * (copies > 1)
-        self._site.wait_until(lambda: machine.call("find", {"gpus": 2})["nodes"][1:], "two nodes that fit")
+        self._site.wait_until(lambda: machine.known_nodes() > 1, "two nodes that fit")
         job = machine.submit(f"{options} -- bash {self._site.directory}/recorder {name} {beats}", user)
         self.sweeps.append(Sweep(name, user, machine, job, tasks, copies, retries))
 
