@@ -32,7 +32,7 @@ from ...node.claims.tickets import summary_from_plain
 from ..agent_handle import AgentHandle
 from ..arguments import Argument
 from ..caller import Level
-from ..claims.owners import MAX_BATCH, WITHDRAW_SECONDS, for_each
+from ..claims.owners import MAX_BATCH, WITHDRAW_SECONDS, for_each, insist
 from ..claims.survey import IdReading, MeantClaims, find_claims, nodes_to_search
 from ..demand_arguments import check_counters
 from ..node_maps import OPTIONAL_NODE, node_to_map
@@ -172,13 +172,19 @@ async def _forward_claim(request: Request, node: NodeRecord, demand: Demand) -> 
         }
         given |= {"memory_mb": demand.memory_mb, "gpus": list(demand.named_gpus) or demand.gpu_count}
     caller = attrs.evolve(request.caller, attempt=secrets.token_hex(ATTEMPT_LENGTH // 2))
+
+    async def withdraw() -> None:
+        for claim_id in ids:
+            about = {"claim_id": claim_id, "attempt": caller.attempt}
+            await request.agent.ask_node(node, "release", about, request.caller)
+
     try:
         return completed(request.agent, await attrs.evolve(request, caller=caller, given=given).forward(node, "claim"))
     except (trio.Cancelled, TryAgain, BadFrame, Internal):
-        with trio.move_on_after(WITHDRAW_SECONDS, shield=True), contextlib.suppress(ShoalError):
-            for claim_id in ids:
-                about = {"claim_id": claim_id, "attempt": caller.attempt}
-                await request.agent.ask_node(node, "release", about, request.caller)
+        with trio.move_on_after(WITHDRAW_SECONDS, shield=True) as patience, contextlib.suppress(ShoalError):
+            await withdraw()
+        if patience.cancelled_caught:
+            request.api.coordinator.owners.later(lambda: insist(withdraw))
         raise
 
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 from collections.abc import AsyncGenerator, Awaitable, Callable, Iterable, Mapping, Sequence
+from functools import partial
 from typing import Any, TypeVar
 
 import attrs
@@ -25,8 +26,12 @@ from .request import ReserveRequest
 # Limit in seconds for the answer of one node, so that there is time to ask others after one or two that do not answer.
 # A grant takes one write to disk.
 NODE_SECONDS = 3.0
+_NO_ANSWER = f"no answer within {NODE_SECONDS:.0f} s"
 # Limit in seconds to give a claim or a ticket back. The caller waits for it even if it has cancelled.
 WITHDRAW_SECONDS = 1.0
+# Seconds for which that is tried again in the background, and between two tries. After them, the claim expires.
+_INSIST_SECONDS = 20.0
+_RETRY_SECONDS = 0.2
 # Limit of copies in one call, so that its answer fits into a message between agents.
 MAX_BATCH = 16
 # Limit of calls that one request makes at the same time, because each needs a connection.
@@ -49,17 +54,25 @@ class Owners:
         """The node id and claim id of each release that is still tried. A new request for that claim ends the tries."""
         self.agent: AgentHandle = agent
         self._run = run
+        self._giving_back: dict[tuple[str, str], trio.Event] = {}
 
     async def ask(self, node_id: str, call: str, arguments: Mapping[str, Any], caller: Caller) -> Answer:
         """Returns the answer of a node's agent. Raises its error, or TryAgain after `NODE_SECONDS`."""
         with trio.move_on_after(NODE_SECONDS):
             return await self._run(call, {**arguments, "node": node_id}, caller)
-        raise TryAgain(f"no answer within {NODE_SECONDS:.0f} s")
+        raise TryAgain(_NO_ANSWER)
 
     async def claim(
         self, request: ReserveRequest, part: Part, ids: Sequence[str], *, hold: bool = False
     ) -> list[Answer] | str:
         """Asks a node for a claim under each id. Returns the claims, or the reason for a refusal or an error."""
+        # The node would take the request for a repetition, and answer with the claim that is about to be released.
+        for claim_id in ids:
+            if (given_back := self._giving_back.get((part.node.node_id, claim_id))) is not None:
+                with trio.move_on_after(NODE_SECONDS):
+                    await given_back.wait()
+                if not given_back.is_set():
+                    return _NO_ANSWER
         arguments = {**self.demand_arguments(request, part), **request.terms, "claim_id": ids[0]}
         arguments |= {"generation": part.node.generation, **({"hold": True} if hold else {})}
         if part.node.is_basic:
@@ -111,13 +124,24 @@ class Owners:
         return {**arguments, "requirement": "" if wanted is None else with_plain_keys(str(wanted), wanted.node_keys)}
 
     async def give_back(self, claims: Iterable[Answer], caller: Caller) -> None:
-        """Releases claims, also if the caller is cancelled. One whose node does not answer expires."""
+        """Releases claims, also if the caller is cancelled. A node that is slow is asked again in the background."""
+        left = {(claim["node_id"], claim["claim_id"]): claim for claim in claims}
 
-        async def release(claim: Answer) -> Answer:
-            return await self.ask(claim["node_id"], "release", {"claim_id": claim["claim_id"]}, caller)
+        async def release(key: tuple[str, str], **only: Any) -> None:
+            await self.ask(key[0], "release", {"claim_id": key[1], **only}, caller)
+            del left[key]
+
+        async def release_later(key: tuple[str, str]) -> None:
+            await insist(partial(release, key, fence=left[key]["fence"]))
+            self._giving_back.pop(key).set()
 
         with trio.move_on_after(WITHDRAW_SECONDS, shield=True):
-            await for_each(claims, release)
+            await for_each(list(left), release)
+        for key in left.keys() - self._giving_back.keys():
+            # Release 0.1 takes no fence, so a late try there could end a new claim with the same id.
+            if (node := self.agent.view.get(key[0])) is not None and not node.is_basic:
+                self._giving_back[key] = trio.Event()
+                self.later(partial(release_later, key))
 
     @contextlib.asynccontextmanager
     async def unless_delivered(self, caller: Caller) -> AsyncGenerator[list[Answer]]:
@@ -139,6 +163,17 @@ class Owners:
 
         with trio.move_on_after(WITHDRAW_SECONDS):
             await for_each([node for node in nodes if not node.is_basic], measure)
+
+
+@trio.lowlevel.enable_ki_protection
+async def insist(undo: Callable[[], Awaitable[object]]) -> None:
+    """Repeats a call that undoes a claim until its node answers. Otherwise the room would idle until the lease ends."""
+    with trio.move_on_after(_INSIST_SECONDS), contextlib.suppress(ShoalError):
+        while True:
+            with contextlib.suppress(TryAgain):
+                await undo()
+                return
+            await trio.sleep(_RETRY_SECONDS)
 
 
 def _as_in_0_2(summary: PlaceSummary) -> dict[str, Any]:

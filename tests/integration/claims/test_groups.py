@@ -4,6 +4,7 @@ from collections import Counter
 
 import pytest
 import trio
+from shoal.agent.api import remote
 from shoal.agent.errors import TryAgain
 from shoal.agent.node.claims import line
 from shoal.placement.claiming import Strategy
@@ -89,6 +90,28 @@ async def test_a_group_whose_last_node_does_not_answer_claims_nothing(open_lab):
         assert (answer["ok"], [row["name"] for row in answer["denied"]]) == (False, [last])
         assert f"; {last}: " in answer["reason"]
         assert lab.held() == {}
+
+
+@pytest.mark.parametrize(("copies", "last_call"), [(1, "claim"), (2, "renew")])
+async def test_claims_of_a_cancelled_request_end_although_their_node_is_slow(open_lab, monkeypatch, copies, last_call):
+    async with open_lab(desk=0, a=1, b=1) as lab:
+        ask, answers_again = remote.RemoteCalls.ask, trio.Event()
+
+        async def slow(self, node, call, *arguments):
+            if call == "release":
+                await answers_again.wait()
+            answer = await ask(self, node, call, *arguments)
+            if call == last_call:
+                request.cancel()
+                await trio.lowlevel.checkpoint()
+            return answer
+
+        monkeypatch.setattr(remote.RemoteCalls, "ask", slow)
+        with trio.CancelScope() as request:
+            await lab.call("desk", "reserve", claim_id="g", gpus=1, copies=copies)
+        assert len(lab.held()) == copies
+        answers_again.set()
+        await lab.until_empty()
 
 
 async def test_a_repeated_group_gets_its_claims_and_many_copies_take_several_calls(open_lab):
