@@ -32,7 +32,7 @@ from ..node_maps import NODE, find_node
 from ..registry import Answer, Api, Request, Send, stream
 from .claim_arguments import ANY_ID, FENCE, HANDOVER
 from .claims import CLAIM_ARGUMENTS, claim
-from .reserve import RESERVE_ARGUMENTS, reserved
+from .reserve import RESERVE_ARGUMENTS, answer_to_reserve
 
 _ENDED = "the process that opened this connection has ended"
 _MAX_TASKS = 1_000_000
@@ -119,7 +119,9 @@ async def _reserve_with_news(request: Request, send: Send, granted: list[Answer]
         nursery.start_soon(_cancel_with_process, request, nursery.cancel_scope)
         nursery.start_soon(news.run)
         try:
-            outcomes.append(answer := await reserved(request, waiting if request.arguments["progress"] else None))
+            outcomes.append(
+                answer := await answer_to_reserve(request, waiting if request.arguments["progress"] else None)
+            )
             granted += answer["claims"]
         except ShoalError as error:  # the nursery would wrap it
             outcomes.append(error)

@@ -102,11 +102,10 @@ async def reserve(request: Request) -> Answer:
     `time_s` and `grace_s`: as in `claim`. With `handover` and `adopt_s`, a claim ends if nobody has adopted it that
     many seconds after the grant.
     """
-    return await reserved(request)
+    return await answer_to_reserve(request)
 
 
-async def reserved(request: Request, progress: Progress | None = None) -> Answer:
-    """Returns the answer of `reserve`."""
+async def answer_to_reserve(request: Request, progress: Progress | None = None) -> Answer:
     arguments, coordinator = request.arguments, request.api.coordinator
     asked, outcome = await _outcome(request, progress)
     denied = [{"name": node.name, "node_id": node.node_id, "reason": reason} for node, reason in outcome.refusals]
