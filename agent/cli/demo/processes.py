@@ -156,7 +156,8 @@ class DemoCluster:
                 time.sleep(0.02)
 
     def detach(self) -> None:
-        """Lets the agents keep running after the demo exits."""
+        """Lets the agents keep running after the demo exits. The demo's own jobs are removed."""
+        self._end_queues()
         for process in self._processes.values():
             self._close_stdin(process, b"stay")
 

@@ -220,7 +220,8 @@ def test_a_node_that_was_down_during_a_rotation_joins_while_its_old_key_is_insta
     sealed, eventually, shoal, key_file
 ):
     agents = one, two, three, _, sleeper = sealed("one", "two", "three", "four", "sleeper")
-    eventually((sleeper.state / "peers.json").exists, "the addresses of the others on disk")
+    peers = sleeper.state / "peers.json"  # at first it has only the seed
+    eventually(lambda: peers.exists() and two.address in peers.read_text(), "the addresses of the others on disk")
     sleeper.kill()
     eventually(lambda: one.states()["sleeper"] == "dead", "two to show the stopped node as dead")
     load = Load(agents[:4])

@@ -35,7 +35,8 @@ def test_a_unit_file_is_accepted(unit):
     assert done.returncode == 0
 
 
-@pytest.mark.parametrize("unit", SERVICES, ids=lambda unit: unit.name)
+# The queue is a user's unit, and its jobs would inherit any sandbox.
+@pytest.mark.parametrize("unit", [unit for unit in SERVICES if unit.stem != "shoal-queue"], ids=lambda unit: unit.name)
 def test_the_unit_has_a_good_security_score(unit):
     analyze = shutil.which("systemd-analyze")
     if analyze is None:
