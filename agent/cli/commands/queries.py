@@ -8,6 +8,7 @@ import time
 from collections.abc import Iterator
 
 from ....capabilities.values.phrases import by_count, counted
+from ...client.protocol import LONGEST_SECONDS
 from ...config.label_text import label_text
 from ...errors import BadRequirement, DeadlinePassed, TryAgain, UnknownNode, Unreachable, UsageError
 from .. import output
@@ -115,6 +116,8 @@ def show(options: argparse.Namespace) -> None:
 def wait(options: argparse.Namespace) -> int | None:
     if not options.job:
         options.timeout = options.timeout or 60.0
+        if options.timeout > LONGEST_SECONDS:
+            raise UsageError("--timeout may be at most 24h, except with --job")
         return _wait_for_nodes(options)
     if options.members or options.require or options.matching or demand_arguments(options):
         raise UsageError("--job cannot be combined with nodes or amounts to wait for")

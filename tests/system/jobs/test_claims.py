@@ -55,6 +55,7 @@ def test_a_group_is_all_or_nothing_and_is_released_by_its_id(shoal, lab):
         ("claim away --anywhere --gpus 1", "not both"),
         ("exec --gpus 1", "no command"),
         ("wait", "nothing to wait for"),
+        ("wait --members 1 --timeout 2d", "at most 24h"),
     ],
 )
 def test_a_request_that_cannot_be_meant_changes_nothing(shoal, lab, line, word):
