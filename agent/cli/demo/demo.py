@@ -66,6 +66,7 @@ POLL_SECONDS = 0.02
 WAIT_SECONDS = 20.0
 # The exit code that shells use for Ctrl-C.
 INTERRUPTED = 128 + 2
+_STOPPING = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
 
 
 def main(*, keep: bool = False) -> int:
@@ -111,7 +112,7 @@ class Interrupts:
     def __init__(self) -> None:
         self._holding = 1
         self._pending = False
-        for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP):
+        for number in _STOPPING:
             signal.signal(number, self._arrived)
 
     def _arrived(self, _number: int, _frame: object) -> None:
@@ -136,6 +137,8 @@ class Interrupts:
     def over(self) -> None:
         """Ignores further signals, so that a second Ctrl-C does not interrupt the cleanup."""
         self._holding += 1
+        for number in _STOPPING:  # at its exit, Python would put the default in the place of a handler
+            signal.signal(number, signal.SIG_IGN)
 
 
 def _show(cluster: DemoCluster) -> None:
