@@ -65,6 +65,6 @@ def test_a_cancelled_hold_releases_its_claim(python):
 def test_the_binding_of_nvml_has_every_function_that_the_probes_call(python):
     """Without a GPU the demo calls none of them."""
     sources = "".join(path.read_text() for path in (TREE / "capabilities" / "probes").rglob("*.py"))
-    called = set(re.findall(r'"(nvml[A-Z]\w+)"', sources))
+    called = set(re.findall(r'"(nvml[A-Z]\w+)"', sources)) - {"nvmlReturn"}  # a member of a field's value
     assert called
     assert called - set(python("-c", "import pynvml; print(*dir(pynvml))").split()) == set()
