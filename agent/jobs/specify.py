@@ -38,11 +38,18 @@ def job_spec(  # noqa: PLR0913 - the parts of a job
     is_distributed: bool = False,
     directory: bytes | None = None,
     variables: Variables | None = None,
+    reads_command: bool = True,
 ) -> JobSpec:
-    """Returns the job. `request`: the demand and the choice of nodes, as arguments of `reserve`."""
+    """Returns the job. `request`: the demand and the choice of nodes, as arguments of `reserve`.
+
+    `reads_command`: the command of an engine tells what the job needs.
+    """
     if not command:
         raise UsageError("no command was given", hint="put it after --, as in: --gpus 1 -- python train.py")
-    request, task = dict(request), job_task(command, model, context, request, agent.hello) or {}
+    request, task = (
+        dict(request),
+        job_task(command if reads_command else (), model, context, request, agent.hello) or {},
+    )
     # A job without amounts still takes something, so that a loop of such jobs does not pile up on one node.
     if model is None and is_nothing(request):
         request.setdefault("cpus", 1)
@@ -62,6 +69,24 @@ def job_spec(  # noqa: PLR0913 - the parts of a job
         name=name or "",
         is_distributed=is_distributed,
     )
+
+
+def may_run_unread(agent: Client, spec: JobSpec) -> bool:
+    """Returns True if the job is an engine's command that may work although no node has what was read from it.
+
+    ollama may ask a server elsewhere, and llama.cpp maps a file that exceeds the memory. vLLM needs its GPUs, except on
+    nodes that have none, where it is a build for the CPU.
+    """
+    words = spec.request.get("task", {}).get("command")
+    if words is None:
+        return False
+    from ...capabilities.values.engine_commands import VLLM, engine_command
+
+    if (found := engine_command(words)) is None or found.engine != VLLM:
+        return True
+    node = spec.request.get("node")
+    nodes = [agent.show(node)] if node else agent.members(spec.request.get("requirement", ""), labels=["gpu_count"])
+    return not any(each.get("gpu_count") for each in nodes)
 
 
 def unread_directives(spec: JobSpec) -> list[str]:

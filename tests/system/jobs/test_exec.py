@@ -239,3 +239,31 @@ def test_a_virtual_environment_that_the_node_lacks_is_named(lab):
 @pytest.mark.parametrize("words", ["--wait true", "--wait 2 hours", "--wait 0:02", "--memory 512 MB", "away --gpus 1"])
 def test_a_stray_word_among_the_options_is_refused_and_not_run(lab, words):
     assert lab.run(*words.split(), "--", "echo", "ran")[:2] == (2, b"")
+
+
+def engine(directory, name):
+    (path := directory / name).write_text('#!/bin/sh\necho "GPUs: $CUDA_VISIBLE_DEVICES"\n')
+    path.chmod(0o755)
+    return str(path)
+
+
+def test_an_engine_whose_model_fits_nowhere_runs_with_a_warning_as_in_0_2_0(lab):
+    ollama = (engine(lab.directory, "ollama"), "run", "llama3.1:405b")
+    code, out, err = lab.run(*ollama)
+    assert (code, out, b"is not claimed" in err, b"short" in err) == (0, b"GPUs: \n", True, True)
+    for words in (("--model", "llama3.1:405b"), ("--context", "8k"), ("--require", "cpu_count>99")):
+        code, out, err = lab.run(*words, "--", *ollama)
+        assert (code, out, b"all the same" in err) == (3, b"", False)
+
+
+def test_vllm_starts_without_a_gpu_only_where_there_is_none(lab, system_helpers):
+    vllm = (engine(lab.directory, "vllm"), "serve", "meta-llama/Llama-3.1-405B")
+    assert lab.run(*vllm)[:2] == (3, b"")
+    gossip = {"bind": "127.0.0.1:0"}
+    alone = system_helpers[0](lab.directory, "no-gpu", {"gossip": gossip, "labels": {"gpu_count": 0}})
+    alone.start()
+    try:
+        code, out, err = lab.run(*vllm, variables={"SHOAL_API_SOCKET": str(alone.ready().socket)})
+    finally:
+        alone.kill()
+    assert (code, out, b"the node has no GPUs" in err) == (0, b"GPUs: \n", True)

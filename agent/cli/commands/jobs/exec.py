@@ -19,7 +19,7 @@ from ....jobs.attached.run import JobRun, real_copies
 from ....jobs.attached.tries import JobObserver, JobTries
 from ....jobs.job import JobSpec
 from ....jobs.messages import CANCELLED, SIGNALLED, TIMED_OUT, TIMEOUT
-from ....jobs.specify import unread_directives
+from ....jobs.specify import may_run_unread, unread_directives
 from ... import output
 from ...command import TIMEOUT_S, Subcommand
 from ...output import TableRow
@@ -42,10 +42,10 @@ class _Exec(Subcommand):
 
 
 class _Teller(JobObserver):
-    """Tells the user on standard error."""
+    """Tells the user on standard error. `notes` are told at the grant."""
 
-    def __init__(self, notice: WaitNotice) -> None:
-        self._notice = notice
+    def __init__(self, notice: WaitNotice, notes: Sequence[str]) -> None:
+        self._notice, self._notes = notice, notes
         self.may_type = terminal.foreground() is not None
 
     def waits(self, text: str, seconds: float) -> None:
@@ -53,7 +53,7 @@ class _Teller(JobObserver):
 
     def granted(self, answer: TableRow) -> None:
         self._notice.close()
-        output.warn(*job_notes(answer))
+        output.warn(*self._notes, *job_notes(answer))
         # A program gets only the command's own output.
         for claim in answer["claims"] if sys.stderr.isatty() else ():
             amounts = texts.holding(claim, identities=False)
@@ -71,8 +71,7 @@ def _exec(options: argparse.Namespace) -> int:
     spec = spec_of(agent, options)
     output.warn(*unread_directives(spec))
     try:
-        with explained(agent, spec.request, "shoal exec") as notice:
-            run = JobTries(agent, spec, options.wait, _Teller(notice)).run(real_copies(STANDARD))
+        run = _started(agent, spec, options)
     except NotReserved as refusal:
         return report_refusal(refusal.answer, options)
     for rank, end in run.ends.items():
@@ -87,6 +86,19 @@ def _exec(options: argparse.Namespace) -> int:
     if run.code == SIGNALLED + signal.SIGINT and terminal.foreground() is not None:
         raise KeyboardInterrupt  # the command got the Ctrl-C that was meant for this program too
     return run.code
+
+
+def _started(agent: JobClient, spec: JobSpec, options: argparse.Namespace, *notes: str) -> JobRun:
+    try:
+        with explained(agent, spec.request, "shoal exec") as notice:
+            return JobTries(agent, spec, options.wait, _Teller(notice, notes)).run(real_copies(STANDARD))
+    except NotReserved as refusal:
+        # Release 0.2.0 did not read commands. An estimate that nobody asked for must not stop its scripts.
+        is_asked_for = options.context is not None and options.model is None
+        if refusal.verdict != "infeasible" or is_asked_for or not may_run_unread(agent, spec):
+            raise
+        note = f"what the command seems to need is not claimed, and it runs all the same: {refusal.answer['reason']}"
+    return _started(agent, spec_of(agent, options, reads_command=False), options, note)
 
 
 def _last_word(spec: JobSpec, run: JobRun) -> str:

@@ -95,7 +95,7 @@ def _is_program(word: str, following: Sequence[str], options: Container[str]) ->
     return word not in _SWITCH_VALUES and ("/" in word or shutil.which(word) is not None)
 
 
-def spec_of(agent: Client, options: argparse.Namespace) -> JobSpec:
+def spec_of(agent: Client, options: argparse.Namespace, *, reads_command: bool = True) -> JobSpec:
     avoid = [name.strip() for names in options.avoid or () for name in names.split(",")]
     request = demand_arguments(options) | present(
         requirement=options.require,
@@ -115,4 +115,5 @@ def spec_of(agent: Client, options: argparse.Namespace) -> JobSpec:
         time_s=options.time,
         grace_s=options.grace,
         is_distributed=options.distributed,
+        reads_command=reads_command,
     )
