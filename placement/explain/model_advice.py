@@ -29,9 +29,9 @@ from ..models.need import (
 from ..models.ways import Way, WayKind
 from ..nodes.facts import NodeFacts
 from ..request.task import Task
-from ..resources.demand import WHOLE, gib, units
+from ..resources.demand import WHOLE, Demand, gib, units
 from ..rules.filter import reasons_against
-from ..rules.running import Readiness, load_of, readiness, served_key, way_on, way_when_idle
+from ..rules.running import Readiness, load_of, readiness, ready_key, way_on, way_when_idle
 from ..rules.select import Decision
 from .feasibility import can_pass
 from .wording import SIZE_ADVICE
@@ -49,6 +49,7 @@ _WHERE = {
     WayKind.UNIFIED: "in unified memory",
     WayKind.CPU: "in main memory, on the CPU",
 }
+_UNPIN = "leave out -ngl, or llama.cpp puts all layers on the GPUs and runs out of memory"
 _READY = {Readiness.LOADED: "; the model is loaded there", Readiness.ON_DISK: "; the model is on its disk"}
 
 
@@ -72,7 +73,7 @@ def need_text(decision: Decision, granted: ChosenWay | None = None) -> str:
     if (chosen := granted or chosen_way(decision)) is None:
         return f"needs {_amount(model, None)}"
     node, way = chosen
-    ready = _READY.get(readiness(node, served_key(model)), "")
+    ready = _READY.get(readiness(node, ready_key(model)), "")
     text = f"needs {_amount(model, way)}; fits {_where(way)}{ready}{_only_busy(decision, way.kind.speed)}"
     return "; ".join(filter(None, (text, advice(decision, chosen))))
 
@@ -100,6 +101,7 @@ def advice(decision: Decision, granted: ChosenWay | None = None) -> str:
     parts = (
         _for_vllm(task.model, task, way),
         _for_llama_cpp(task.model, way),
+        _UNPIN if task.model.pins_layers and way.kind is WayKind.OFFLOAD else "",
         _shorter_context(task.model, task, node, way, was_awaited=way != decision.situation.way_on(node)),
     )
     return "; ".join(filter(None, parts))
@@ -129,7 +131,8 @@ def _for_llama_cpp(model: Model, way: Way) -> str:
 def _shorter_context(model: Model, task: Task, node: NodeFacts, way: Way, *, was_awaited: bool) -> str:
     """Names the longest context with which the node has a better way than with the engine's default."""
     is_best = way.kind in (WayKind.ONE_GPU, WayKind.UNIFIED)
-    if is_best or model.context or model.engine is Engine.LLAMA_CPP or not has_cache(model):
+    is_lowered = model.engine is Engine.LLAMA_CPP and not model.keeps_context
+    if is_best or model.context or is_lowered or not has_cache(model):
         return ""
     running = as_run(model, way)
     for context in shorter_contexts(context_of(running), _LEAST_CONTEXT):
@@ -195,11 +198,12 @@ def model_hints(decision: Decision) -> Iterator[str]:
 
 def _more_gpus(model: Model, task: Task, nodes: Sequence[NodeFacts]) -> str:
     """Names the number of GPUs with which vLLM would fit, if it was to have fewer."""
-    if model.engine is not Engine.VLLM or model.tuning or not task.demand or not task.demand.gpu_count:
+    own = task.demand or Demand()
+    if model.engine is not Engine.VLLM or model.tuning or (model.may_split and not own.gpu_count):
         return ""
     for count in _TENSOR_SIZES:
-        demand = attrs.evolve(task.demand, gpu_milli=WHOLE * count * model.replicas)
-        if demand.gpu_count > task.demand.gpu_count and (
+        demand = attrs.evolve(own, gpu_milli=WHOLE * count * model.replicas)
+        if demand.gpu_count > own.gpu_count and (
             hint := _first_that_fits([model], attrs.evolve(task, demand=demand), nodes)
         ):
             return f"{hint}; pass --tensor-parallel-size {count}"

@@ -22,7 +22,7 @@ from ..nodes.node_record import NodeRecord
 from ..resources.binding import binding_of, gpus_implied
 from ..rules.merit import Grade, NeedScorer
 from ..rules.rank_keys import RankKey
-from ..rules.running import ENGINES, Readiness, as_configured, loaded_on, preferred_vendors, served_key, stored_on
+from ..rules.running import ENGINES, Readiness, as_configured, loaded_on, preferred_vendors, ready_key, stored_on
 from ..rules.situation import Situation
 from .bits import grouped, mask_of, union
 from .candidates import Candidates
@@ -41,7 +41,7 @@ class Suited:
         self._candidates = candidates
         self._situation = situation
         self._among = among
-        self._key = served_key(situation.task.model)
+        self._key = ready_key(situation.task.model)
         self._special = self._with_model(Readiness.LOADED)
         """Nodes whose way does not follow from the state of their GPUs."""
         self._grades: Mapping[Grade, int] = {}
@@ -182,7 +182,7 @@ def _by_stored(index: Index, key: str) -> Iterator[tuple[StoredModel, int]]:
 
 
 def with_model(index: Index, among: int, how: Readiness, key: str) -> int:
-    """Returns the nodes of `among` that have the model with this `served_key` loaded, or on disk."""
+    """Returns the nodes of `among` that have the model with this `served_key` or `ready_key` loaded, or on disk."""
     if not key:
         return 0
     find = loaded_on if how is Readiness.LOADED else stored_on

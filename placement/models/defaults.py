@@ -34,7 +34,7 @@ _SETTINGS = {
 
 def depends_on_node(model: Model) -> bool:
     """Returns True if the engine chooses the context by the memory that it finds."""
-    is_open = not model.context and model.tuning is None
+    is_open = not (model.context or model.keeps_context) and model.tuning is None
     return is_open and model.engine in (Engine.OLLAMA, Engine.LLAMA_CPP) and has_cache(model)
 
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import functools
 import math
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 
 import attrs
 
@@ -33,14 +33,14 @@ def _demands(load: Load, stock: Stock, gpus: Sequence[GpuPool], *, whole: bool) 
         return
     if own.gpu_count:
         yield demand_with(own, own.gpu_milli, _each_mb(need, max(1, own.gpu_count // load.replicas))), False
-        return
-    if any(stock.free_mb(gpu) >= need.total_mb for gpu in gpus):
+    elif any(stock.free_mb(gpu) >= need.total_mb for gpu in gpus):
         yield demand_with(own, WHOLE * whole, need.total_mb), False
     discrete = [gpu for gpu in gpus if not gpu.group.unified]
     for vendor in dict.fromkeys(gpu.group.vendor for gpu in discrete):
         alike = [gpu for gpu in discrete if gpu.group.vendor == vendor]
         free = sorted((stock.free_mb(gpu) for gpu in alike if gpu.is_free and not gpu.group.mig), reverse=True)
-        if several := _several(need, free):
+        counts = (count for count in range(2, len(free) + 1) if own.gpu_count in (0, count))
+        if several := _several(need, free, counts):
             yield demand_with(own, WHOLE * several[0], several[1]), False
         elif load.may_use_cpu:
             most = 0 if whole else max(map(stock.free_mb, alike))
@@ -67,6 +67,8 @@ def _part_demands(load: Load, stock: Stock, gpus: Sequence[GpuPool], *, whole: b
         return
     if is_share:  # for a node on which a share would be of the wrong GPU
         yield demand_with(own, WHOLE, need.total_mb), False
+    if not load.may_split:
+        return
     # It divides the model evenly.
     free = sorted((stock.free_mb(gpu) for gpu in gpus if gpu.is_free and not gpu.group.unified), reverse=True)
     count = next((count for count in range(2, len(free) + 1) if free[count - 1] >= _each_mb(need, count)), 0)
@@ -78,9 +80,9 @@ def _each_mb(need: Need, count: int) -> int:
     return -(-(need.weights_mb + need.cache_mb) // count) + need.scratch_mb
 
 
-def _several(need: Need, free: Sequence[int]) -> tuple[int, int] | None:
-    """Returns the fewest GPUs that hold the model together, and the MiB that each must have. `free`: largest first."""
-    for count in range(2, len(free) + 1):
+def _several(need: Need, free: Sequence[int], counts: Iterable[int]) -> tuple[int, int] | None:
+    """Returns the first count of GPUs that hold the model, and the MiB that each must have. `free`: largest first."""
+    for count in counts:
         each = _each_mb(need, count)
         if free[count - 1] >= each:
             return count, each

@@ -31,7 +31,8 @@ class Load:
     `need`: None for work of unknown size, which takes whole GPUs. `own`: the caller's demand, which every way includes;
     if it has GPUs, they are the only way. `trains`: the work takes its GPUs whole, and cannot run outside them.
     `gpu_part`: the part of each GPU that the engine takes whatever it needs, or 0. Such an engine runs only on GPUs.
-    `replicas`: the copies that share the GPUs of `own`. `model`: given if its need differs between nodes.
+    `replicas`: the copies that share the GPUs of `own`. `may_split`: False if such an engine uses only one GPU.
+    `model`: given if its need differs between nodes.
     """
 
     need: Need | None
@@ -41,6 +42,7 @@ class Load:
     least_speed: Speed = Speed.CPU
     gpu_part: float = 0.0
     replicas: int = 1
+    may_split: bool = True
     model: Model | None = None
 
     @property

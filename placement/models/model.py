@@ -84,6 +84,12 @@ class Model:
     """The part of each GPU to which vLLM is limited; 0 if its command sets none."""
     replicas: int = 1
     """The copies among which the task's GPUs are divided. Each needs all weights."""
+    may_split: bool = True
+    """False if vLLM's command uses one GPU, however large the model is."""
+    keeps_context: bool = False
+    """True if llama.cpp is told to take the model's own context, and so does not lower it."""
+    pins_layers: bool = False
+    """True if llama.cpp is told to put all layers on GPUs, and so does not offload."""
 
     @property
     def has_size(self) -> bool:

@@ -42,13 +42,13 @@ TOKENS = r"([0-9]{1,3}(?:,[0-9]{3}){1,2}|[0-9]{1,9}) ?([km]?)"
 _TOKEN_SCALES = {"": 1, "k": 1 << 10, "m": 1 << 20}
 
 
-def model_named(name: str) -> Model:
+def model_named(name: str, *, is_gguf: bool = False) -> Model:
     """Returns what a name says of its model. It may give no size, as `mistral:latest` does."""
     # Folders above a file say nothing of it.
     text = name.lower().rstrip("/").rpartition("/")[2]
     parameters, active = _size(text)
     # A repository of Hugging Face has 16-bit weights unless its name says otherwise. A tag or GGUF file has not.
-    is_repository = "/" in name and ":" not in name and "gguf" not in name.lower()
+    is_repository = "/" in name and ":" not in name and "gguf" not in name.lower() and not is_gguf
     family = family_of(name, parameters / BILLION)
     quantisation = quantisation_in(text) or family.quantisation or ("BF16" if is_repository else "")
     return Model(name=name, parameters=parameters, active_parameters=active, quantisation=quantisation)

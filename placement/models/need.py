@@ -125,7 +125,8 @@ def _scratch_mb(model: Model, shape: ModelShape) -> int:
 def context_of(model: Model) -> int:
     """Returns the context in tokens. Where an engine chooses it by a node's memory, this is the least that it takes."""
     if not model.context:
-        return own_context(model) if model.engine is Engine.VLLM else min(USUAL_CONTEXT, own_context(model))
+        is_own = model.engine is Engine.VLLM or model.keeps_context
+        return own_context(model) if is_own else min(USUAL_CONTEXT, own_context(model))
     return min(model.context, model.max_context or model.context) if model.engine is Engine.OLLAMA else model.context
 
 

@@ -236,7 +236,8 @@ def room_mb(load: Load, stock: Stock, binding: Binding | None) -> tuple[int, int
     for gpu in usable:
         if gpu.is_free and not gpu.group.mig and not gpu.group.unified:
             together.setdefault(gpu.group.vendor, []).append(stock.free_mb(gpu))
-    sums = (sum(sorted(free, reverse=True)[: load.own.gpu_count or None]) for free in together.values())
+    most = load.own.gpu_count or (None if load.may_split else 1)
+    sums = (sum(sorted(free, reverse=True)[:most]) for free in together.values())
     # Unified memory is a part of the main memory, so it counts only for work that cannot use the rest.
     singles = (stock.free_mb(gpu) for gpu in usable if not (gpu.group.unified and load.may_use_cpu))
     memory = stock.pools.get(MEMORY)

@@ -35,6 +35,10 @@ _DTYPES = {"auto": "", "half": "F16", "float16": "F16", "bfloat16": "BF16", "flo
 _UNQUANTISED = ("F16", "BF16", "F32")
 # People write `-ngl 99` for all layers.
 _ALL_LAYERS = 99
+# These keep a part of the model in main memory, whatever `-ngl` says.
+_OFFLOADING = frozenset(
+    ("-cmoe", "--cpu-moe", "-ncmoe", "--n-cpu-moe", "-ot", "--override-tensor", "-nkvo", "--no-kv-offload")
+)
 
 
 def _tokens(text: str) -> int:
@@ -73,7 +77,7 @@ _MEANINGS: Mapping[str, Callable[[str], Any]] = {
     "flash_attention": lambda text: _SWITCH[text.lower()],
     **dict.fromkeys(("parallel", "tensor_parallel", "pipeline_parallel", "data_parallel"), _count),
     "gpu_fraction": _fraction,
-    "gpu_layers": lambda text: _ALL_LAYERS if text in ("all", "auto", "-1") else _count(text),
+    "gpu_layers": lambda text: _ALL_LAYERS if text == "all" else None if text in ("auto", "-1") else _count(text),
     "devices": lambda text: 0 if text == "none" else len(text.split(",")),
     "split": lambda text: sum(float(part) > 0 for part in re.split("[,/]", text)),
     "quantisation": lambda text: "4BIT" if text == "bitsandbytes" else quantisation_in(text.lower()),
@@ -108,7 +112,14 @@ class Use(NamedTuple):
     def applied_to(self, model: Model) -> Model:
         fields = dict.fromkeys(("key_type", "value_type"), self.values.get("cache_type", ""))
         fields |= {name: self.values[name] for name in _OF_MODEL if name in self.values}
-        model = attrs.evolve(model, engine=self.engine, replicas=self.values.get("data_parallel") or 1, **fields)
+        model = attrs.evolve(
+            model,
+            engine=self.engine,
+            replicas=self.values.get("data_parallel") or 1,
+            keeps_context=self.engine is Engine.LLAMA_CPP and self.values.get("context") == 0,
+            pins_layers=self._gpu_layers >= _layers_of(model) and _OFFLOADING.isdisjoint(self.unread),
+            **fields,
+        )
         # vLLM converts weights while it loads them, unless they are quantised already.
         converted = self.values.get("quantisation") or self.values.get("dtype")
         if not converted or (model.quantisation or "BF16") not in _UNQUANTISED:
@@ -118,9 +129,15 @@ class Use(NamedTuple):
 
     def unread_for(self, model: Model | None) -> tuple[str, ...]:
         """Returns `unread`, and a number of layers that leaves a part of this model in main memory."""
-        layers = _ALL_LAYERS if model is None or model.attention is None else min(_ALL_LAYERS, model.attention.layers)
-        offloaded = self.values.get("gpu_layers", 0)
-        return (*self.unread, f"-ngl {offloaded}") if 0 < offloaded < layers else self.unread
+        return (*self.unread, f"-ngl {self._gpu_layers}") if 0 < self._gpu_layers < _layers_of(model) else self.unread
+
+    @property
+    def _gpu_layers(self) -> int:
+        return self.values.get("gpu_layers") or 0
+
+
+def _layers_of(model: Model | None) -> int:
+    return _ALL_LAYERS if model is None or model.attention is None else min(_ALL_LAYERS, model.attention.layers)
 
 
 def use_of(command: EngineCommand) -> Use:

@@ -13,6 +13,7 @@ from typing import NamedTuple
 import attrs
 
 from ...capabilities.values.engine_commands import EngineCommand, command_in, engine_command
+from ..models.defaults import VLLM_FRACTION
 from ..models.model import Engine, Model
 from ..models.names import model_named
 from ..resources.demand import WHOLE, Demand
@@ -136,7 +137,7 @@ def _model(stated: Stated, parts: _Parts) -> Model | None:
     """Returns the model of the command, unless only the words have a size: `vllm serve a 70b model`."""
     if parts.command is None or not parts.command.model:
         return stated.model
-    model = model_named(parts.command.model)
+    model = model_named(parts.command.model, is_gguf=ENGINES[parts.command.engine] is not Engine.VLLM)
     if model.has_size or model_in(_beside(parts)) is None:
         return quantised_as_in(model, _beside(parts))
     return stated.model
@@ -154,10 +155,11 @@ def _with_command(read: Reading, given: Task, command: EngineCommand) -> Reading
     context = given.context_tokens or use.context or read.context_tokens
     model = read.model and attrs.evolve(use.applied_to(read.model), context=context, tuning=None)
     # vLLM takes one GPU unless it is told otherwise. A job must fit that; a question is told how many it needs.
-    gpus = use.gpus or int(bool(given.command) and use.engine is Engine.VLLM and "gpu_fraction" not in use.values)
-    # Without a size there is no way to choose, but the part that vLLM takes is known.
-    part = 0 if model is None or model.has_size else model.gpu_fraction
-    milli = WHOLE * gpus or math.ceil(round(WHOLE * part, 3))
+    milli = WHOLE * (use.gpus or int(bool(given.command) and use.engine is Engine.VLLM))
+    if model is not None and milli <= WHOLE and 0 < model.gpu_fraction < VLLM_FRACTION:
+        model = attrs.evolve(model, may_split=not milli)
+        # Without a size there is no way to choose, but the part that vLLM takes is known.
+        milli = 0 if model.has_size else math.ceil(round(WHOLE * model.gpu_fraction, 3))
     return attrs.evolve(
         read,
         model=model,

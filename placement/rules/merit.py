@@ -25,7 +25,7 @@ from ..nodes.facts import NodeFacts, Resources
 from ..nodes.node_record import NodeRecord
 from ..request.policy import ScorePolicy
 from ..resources.demand import CPUS, WHOLE
-from .running import Readiness, gpu_state, preferred_vendors, readiness, served_key, way_when_idle
+from .running import Readiness, gpu_state, preferred_vendors, readiness, ready_key, way_when_idle
 from .score import SOFT_FAILURE, Scorer, clamped, psi_penalty, weighted
 from .situation import Situation
 
@@ -118,7 +118,7 @@ class NeedScorer(Scorer):
         self._recorded = recorded
         self._cores: dict[str, int] = {}
         self._vendors = preferred_vendors(situation.task)
-        self.model_key: str = served_key(situation.task.model)
+        self.model_key: str = ready_key(situation.task.model)
 
     def score(self, node: NodeFacts) -> int:
         return clamped(self.points(node))

@@ -12,7 +12,7 @@ from typing import NamedTuple
 
 import attrs
 
-from ...capabilities.values.engines import ResidentModel, StoredModel
+from ...capabilities.values.engines import LLAMA_SERVER, ResidentModel, StoredModel
 from ..models.defaults import VLLM_FRACTION, depends_on_node
 from ..models.gpu_state import GpuState, state_of
 from ..models.load import Load, Speed
@@ -94,10 +94,16 @@ def _models_of(record: NodeRecord | None) -> tuple[Mapping[str, StoredModel], Ma
     if models is None:
         stored, loaded = record.engines.stored, record.engines.models
         models = record.derived[StoredModel] = (
-            {_key(model.name): model for model in stored},
-            {_key(model.name): model for model in loaded},
+            {key: model for model in stored for key in _keys(model)},
+            {key: model for model in loaded for key in _keys(model)},
         )
     return models
+
+
+def _keys(model: StoredModel | ResidentModel) -> tuple[str, str]:
+    """Returns the keys by which `ready_key` finds the model."""
+    engine = Engine.LLAMA_CPP if model.engine == LLAMA_SERVER else model.engine
+    return _key(model.name), f"{engine}:{_key(model.name)}"
 
 
 def served_key(model: Model | None) -> str:
@@ -105,8 +111,14 @@ def served_key(model: Model | None) -> str:
     return "" if model is None or model.tuning is not None else _key(model.name)
 
 
+def ready_key(model: Model | None) -> str:
+    """Returns the `served_key`, narrowed to the task's engine if it names one: that cannot use another's copy."""
+    key = served_key(model)
+    return f"{model.engine}:{key}" if key and model is not None and model.engine is not None else key
+
+
 def readiness(node: NodeFacts, key: str) -> Readiness:
-    """Returns how ready the node is for the model with this `served_key`."""
+    """Returns how ready the node is for the model with this `ready_key`."""
     if not key:
         return Readiness.NOTHING
     if loaded_on(node.record, key) is not None:
@@ -130,6 +142,7 @@ def load_of(task: Task) -> Load | None:
             least_speed=task.least_speed,
             gpu_part=(model.gpu_fraction or VLLM_FRACTION) if engine is Engine.VLLM else 0,
             replicas=model.replicas,
+            may_split=model.may_split,
             model=model if engine is Engine.OLLAMA or depends_on_node(model) else None,
         )
     if own.gpu_count:
@@ -199,7 +212,7 @@ def way_on(node: NodeFacts, task: Task, load: Load) -> Way | None:
         return None
     stock, binding, load = stock_of(record), _binding(record, task), _load_on(node, task, load)
     way = best_way(load, stock, binding, gpu_state(record))
-    loaded = loaded_on(record, served_key(task.model))
+    loaded = loaded_on(record, ready_key(task.model))
     if loaded is None or load.need is None or (task.reading is not None and task.reading.starts_server):
         return way
     # The memory that the engine uses for this very model is no obstacle, and need not be claimed a second time.

@@ -86,7 +86,8 @@ class Decision:
         node, task = self.node, self.situation.task
         if node is None:
             return ""
-        return selected_tool(node, task) or (OLLAMA if served_key(task.model) and node.ollama_usable else "")
+        may_be_ollama = task.model is not None and served_key(task.model) and task.model.engine in (None, OLLAMA)
+        return selected_tool(node, task) or (OLLAMA if may_be_ollama and node.ollama_usable else "")
 
     @cached_property
     def nodes(self) -> tuple[NodeFacts, ...]:

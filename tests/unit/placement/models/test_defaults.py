@@ -4,7 +4,7 @@ import attrs
 import pytest
 from shoal.capabilities.values.engines import Engines, EngineServer, ResidentModel, ServedModel, StoredModel
 from shoal.placement import View, explain_decision
-from shoal.placement.explain.model_advice import advice, need_text
+from shoal.placement.explain.model_advice import advice, model_hints, need_text
 from shoal.placement.resources.demand import Demand
 from shoal.placement.resources.usage import GpuUsage, Usage
 from shoal.placement.wire.requests import task_from_map
@@ -135,3 +135,47 @@ def test_each_replica_of_vllm_needs_all_weights(on):
 def test_vllm_does_not_take_the_size_of_ollamas_copy(on):
     engines = Engines(stored=(StoredModel(name="qwen3:14b", engine="ollama", size_mb=9000, quantisation="Q4_K_M"),))
     assert "14B at BF16" in need_text(on("dgx", "vllm serve Qwen/Qwen3-14B", engines=engines))
+
+
+def job(line):
+    return {"command": line.split()}
+
+
+@pytest.mark.parametrize(("fraction", "advised"), [("0.95", 4), ("0.5", 8)])
+def test_a_limit_on_vllms_memory_gives_a_job_no_gpus_that_it_would_not_use(on, fraction, advised):
+    refused = on("dgx", job(f"vllm serve meta-llama/Llama-3.3-70B-Instruct --gpu-memory-utilization {fraction}"))
+    assert not refused.ok
+    assert any(hint.endswith(f"pass --tensor-parallel-size {advised}") for hint in model_hints(refused))
+
+
+@pytest.mark.parametrize("flags", ["", "-tp 1"])
+def test_a_job_of_vllm_on_one_gpu_gets_the_share_that_it_names(on, flags):
+    decision = on("rtx", job(f"vllm serve {SMALL} {flags} --gpu-memory-utilization 0.5"))
+    assert demand(decision) == Demand(gpu_milli=500, gpu_memory_mb=12 * GIB)
+
+
+def test_llama_server_does_not_lower_a_context_of_zero(on):
+    text = need_text(on("rtx", job("llama-server -m Llama-3.1-8B-Q8_0.gguf -c 0")))
+    assert ("128k context" in text, "only with offload" in text, text.endswith("pass -c 65536")) == (True,) * 3
+
+
+@pytest.mark.parametrize(
+    ("flags", "is_told"), [("-ngl 99", True), ("-ngl all", True), ("-ngl auto", False), ("-ngl 99 --cpu-moe", False)]
+)
+def test_llama_server_offloads_nothing_if_all_layers_are_put_on_gpus(on, flags, is_told):
+    assert ("leave out -ngl" in advice(on("rtx", job(f"llama-server -m Llama-3.3-70B.gguf {flags}")))) == is_told
+    assert "-ngl" not in advice(on("dgx", job(f"llama-server -m Llama-3.3-70B.gguf {flags}")))
+
+
+def test_llama_server_splits_a_model_over_unequal_gpus(on):
+    assert demand(on("odd", job("llama-server -m Qwen3-32B-Q6_K.gguf -ts 2,1 -c 4096"))).gpu_count == 2
+    assert not on("odd", job("llama-server -m Llama-3.3-70B-Q4_K_M.gguf -ts 2,1 -c 4096")).ok
+
+
+@pytest.mark.parametrize("line", ["ollama run someone/tuned-14b", "llama-server -hf someone/tuned-14b"])
+def test_an_owner_in_the_name_means_16_bits_only_for_vllm(on, line):
+    assert "14B at Q4_K_M" in need_text(on("dgx", line))
+
+
+def test_ollama_is_not_the_tool_of_another_engine(on):
+    assert (on("rtx", job(f"vllm serve {SMALL}")).tool, on("rtx", job("ollama run qwen3:8b")).tool) == ("", "ollama")

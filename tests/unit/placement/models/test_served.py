@@ -13,6 +13,7 @@ from shoal.capabilities.requirement.model_keys import with_plain_keys
 from shoal.capabilities.values.engines import Engines, EngineServer, ResidentModel, ServedModel, StoredModel
 from shoal.capabilities.values.errors import RequirementSyntaxError
 from shoal.placement import View, find_suitable_nodes
+from shoal.placement.explain.model_advice import need_text
 from shoal.placement.explain.warnings import task_warnings
 from shoal.placement.nodes.served import offers_of
 from shoal.placement.resources.demand import Demand
@@ -143,3 +144,11 @@ def test_a_pickled_decision_keeps_its_server_out_of_the_way_of_older_releases():
     fields = decision.__reduce__()[1][1]
     assert "served" not in {*fields, *fields["task"]["later_fields"]}
     assert pickle.loads(pickle.dumps(decision)) == decision
+
+
+def test_the_copy_of_another_engine_is_of_no_use_to_a_command(ask, machine):
+    in_vllm = [machine("rtx", usage=FULL, engines=serving("Qwen/Qwen3-8B")), machine("mini")]
+    assert ask(in_vllm, {"command": ["ollama", "run", "qwen3:8b"]}).node.name == "mini"
+    in_ollama = [machine("dgx", engines=serving("qwen3:8b", engine="ollama", stored=["qwen3:8b"]))]
+    assert need_text(ask(in_ollama, {"command": ["vllm", "serve", "Qwen/Qwen3-8B"]})).endswith("fits on one GPU")
+    assert need_text(ask(in_ollama, "ollama run qwen3:8b")).endswith("the model is loaded there")
