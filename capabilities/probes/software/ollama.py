@@ -11,7 +11,7 @@ from typing import cast
 
 import attrs
 
-from ...values.engine_commands import OLLAMA
+from ...values.engine_commands import OLLAMA, TABLES
 from ...values.engines import FIGURE_LIMIT, NEVER, EngineServer, ResidentModel, ServedModel, StoredModel
 from ...values.gguf_shape import shape_from_gguf, with_lists
 from ..access.machine import Process
@@ -98,11 +98,15 @@ def model_store(probe: ProbeRun, before: ModelStore) -> ModelStore:
 
 
 def _settings(probe: ProbeRun, address: str) -> Mapping[str, str]:
-    """Returns what the variables of the server at this address set, as far as this user may read them."""
+    """Returns what the variables of the server at this address set.
+
+    Those of another user's process are hidden. That is the usual case, and then ollama's unit has them.
+    """
     for process, command in engine_processes(probe, OLLAMA):
-        if address in _addresses(probe, [process]):
+        if process.environ and address in _addresses(probe, [process]):
             return command.settings
-    return {}
+    unit = _variables_of_unit(probe)
+    return {setting: unit[name] for setting, name in TABLES[OLLAMA].settings.items() if name in unit}
 
 
 def _name(row: object) -> object:
@@ -196,7 +200,7 @@ def _address(probe: ProbeRun) -> str:
 
 def _addresses(probe: ProbeRun, found: Sequence[Process]) -> list[str]:
     """Returns the addresses by OLLAMA_HOST of this process, of ollama's processes, or of its systemd unit."""
-    own, usual = probe.facades.environment("OLLAMA_HOST"), _host_of_unit(probe) or ""
+    own, usual = probe.facades.environment("OLLAMA_HOST"), _variables_of_unit(probe).get("OLLAMA_HOST", "")
     hosts = [own] * bool(own) + [process.environ.get("OLLAMA_HOST") or usual for process in found]
     return list(dict.fromkeys(address_of(host or usual) for host in hosts or [usual]))
 
@@ -214,11 +218,9 @@ def address_of(value: str) -> str:
     return f"http://{EVERYWHERE.get(host, host)}:{port_number(port) or SCHEME_PORTS.get(scheme, PORT)}"
 
 
-def _host_of_unit(probe: ProbeRun) -> str | None:
-    """Returns the address from ollama's unit. The last setting wins; drop-ins override the unit."""
+def _variables_of_unit(probe: ProbeRun) -> dict[str, str]:
+    """Returns ollama's variables in its unit. The last setting wins; drop-ins override the unit."""
     drop_ins = [f"{UNITS[0]}/{name}" for name in probe.listing(UNITS[0]) or () if name.endswith(".conf")]
-    for path in (*reversed(drop_ins), *(f"{directory}/ollama.service" for directory in UNITS[1:])):
-        values = re.findall(r"^Environment=.*?\bOLLAMA_HOST=([^\s\"']+)", probe.text(path) or "", re.MULTILINE)
-        if values:
-            return values[-1]
-    return None
+    paths = (*(f"{directory}/ollama.service" for directory in reversed(UNITS[1:])), *drop_ins)
+    lines = (line for path in paths for line in re.findall(r"^Environment=.*", probe.text(path) or "", re.MULTILINE))
+    return dict(pair for line in lines for pair in re.findall(r"\b(OLLAMA_\w+)=[\"']?([^\s\"']+)", line))

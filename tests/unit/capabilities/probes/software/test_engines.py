@@ -210,7 +210,7 @@ class Ollama:
     """A server with models on its disk. `infos`: the `model_info` of each; None makes the question fail."""
 
     def __init__(self, pretend):
-        self._pretend, self._facts, self.asked, self.shown = pretend, None, [], {}
+        self._pretend, self._facts, self.asked, self.shown, self.files = pretend, None, [], {}, {}
 
     def stored(self, infos, **more):
         def show(_url, body):
@@ -220,7 +220,7 @@ class Ollama:
         details = {"size": 40551 << 20, "details": {"quantization_level": "Q4_K_M"}}
         tags = {"models": [{"name": name, "digest": f"of {name}", **details, **more} for name in infos]}
         answers = {OLLAMA: {"version": "0.24.0"}, PS: {"models": [{"name": "z"}]}, PS.replace("/ps", "/tags"): tags}
-        machine = self._pretend({url: {"status": 200, "json": body} for url, body in answers.items()})
+        machine = self._pretend(self.files | {url: {"status": 200, "json": body} for url, body in answers.items()})
         self._facts = sample_engines(machine.reader, attrs.evolve(machine.facades, http_post=show), self._facts)
         return self._facts.store.models
 
@@ -257,3 +257,17 @@ def test_stored_models_are_limited_and_cloud_models_left_out(pretend):
     assert (ollama.stored({"a": INFO}, remote_host="https://cloud.example"), ollama.asked) == ((), [])
     models = ollama.stored(dict.fromkeys([*map(str, range(99)), "z"], INFO))
     assert (len(models), models[0].name) == (64, "z")
+
+
+@pytest.mark.parametrize(
+    ("environ", "settings"), [({"errno": "EACCES"}, (16384, "q8_0")), ("OLLAMA_CONTEXT_LENGTH=512\0", (512, None))]
+)
+def test_the_unit_tells_the_settings_of_a_server_whose_variables_are_hidden(pretend, environ, settings):
+    ollama = Ollama(pretend)
+    ollama.files = process(7, "ollama", "serve") | {
+        "/proc/7/environ": environ,
+        "/etc/systemd/system/ollama.service": "Environment=OLLAMA_CONTEXT_LENGTH=1 OLLAMA_KV_CACHE_TYPE=q8_0\n",
+        "/etc/systemd/system/ollama.service.d/override.conf": 'Environment="OLLAMA_CONTEXT_LENGTH=16384"\n',
+    }
+    (model,) = ollama.stored({"a": INFO})
+    assert (model.default_context, model.cache_type) == settings
