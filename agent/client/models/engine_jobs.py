@@ -26,17 +26,21 @@ _QUANTISED = r"(?i)(?<!\S)(?:[2-8][- ]?bits?|i?q[1-8]\w*|(?:int|nf|fp)[48]|awq|g
 _SLOW_WAYS = ("offload", "cpu")
 
 
-def job_task(
+def job_task(  # noqa: PLR0913 - the parts of a job
     command: Sequence[str],
     model: str | os.PathLike[str] | None,
     context: int | str | None,
     demand: Mapping[str, Any],
     hello: Callable[[], Mapping[str, Any]],
+    *,
+    directory: bytes | None = None,
+    variables: Mapping[bytes, bytes] | None = None,
 ) -> dict[str, Any] | None:
     """Returns the `task` of `reserve` for a job; None if it runs no model.
 
     With GPUs in the `demand`, but no `model` or `context`, the user has said what the job needs, and its command is not
-    read. `hello` is called only for the command of an engine, which older agents do not take.
+    read. `hello` is called only for the command of an engine, which older agents do not take. `directory`, `variables`:
+    those of the job, if they are not this process's.
 
     Raises:
         UsageError: there is a context, but no model.
@@ -47,13 +51,14 @@ def job_task(
     if not is_told and any(name in word for word in command for name in _MENTIONS):
         from ....capabilities.values.engine_commands import engine_command
 
-        found = engine_command(command, os.environ)
+        pairs = (os.environb if variables is None else variables).items()
+        found = engine_command(command, {os.fsdecode(name): os.fsdecode(value) for name, value in pairs})
     if found is not None and (found.model or model is not None) and "models" in hello()["calls"]:
         # A word that is not UTF-8 cannot be sent.
         task["command"] = [word.encode(errors="replace").decode() for word in found.words]
         # The engine may read files that shoal cannot, and otherwise says itself what is wrong with them.
         with contextlib.suppress(BadArgument):
-            task |= _files_of(found) if model is None else {}
+            task |= _files_of(found, os.fsdecode(directory or "")) if model is None else {}
     elif context is not None and model is None:
         raise UsageError("--context needs --model, or the command of an engine")
     return task or None
@@ -81,15 +86,15 @@ def described_files(description: str) -> dict[str, Any]:
     return next((task for task in tasks if not isinstance(task["model"], str)), None) or {}
 
 
-def _files_of(command: EngineCommand) -> dict[str, Any]:
+def _files_of(command: EngineCommand, directory: str = "") -> dict[str, Any]:
     """Returns the figures of the command's model, if the caller has its files. Those of ollama are its server's."""
     name = command.model
-    is_path = name.startswith(("/", ".", "~"))
-    is_elsewhere = is_path and not os.path.exists(os.path.expanduser(name))  # noqa: PTH110, PTH111 - pathlib is slow
+    path = os.path.join(directory, os.path.expanduser(name))  # noqa: PTH111, PTH118 - pathlib is slow
+    is_here = os.path.exists(path)  # noqa: PTH110
     # `hf:` would ask the hub, which only `--model` may do.
-    if command.engine == "ollama" or not name or is_elsewhere or name.startswith("hf:"):
+    if command.engine == "ollama" or not name or (not is_here and name.startswith(("/", ".", "~", "hf:"))):
         return {}
-    task = model_task(name)
+    task = model_task(path if is_here else name)
     return {} if isinstance(task["model"], str) else task
 
 

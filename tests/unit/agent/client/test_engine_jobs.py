@@ -59,3 +59,15 @@ def test_another_command_loads_no_table_and_asks_no_agent():
     program += "it.job_task(['make'], None, None, {}, None); print(*sys.modules)"
     loaded = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, check=True).stdout
     assert "engine_commands" not in loaded
+
+
+def test_a_command_is_read_with_the_directory_and_the_variables_of_its_job(tmp_path, monkeypatch):
+    monkeypatch.setenv("LLAMA_ARG_CTX_SIZE", "512")
+    (tmp_path / "mine").mkdir()
+    (tmp_path / "mine/model.safetensors").write_bytes(bytes(2 << 20))
+    own = {"directory": bytes(tmp_path), "variables": {b"LLAMA_ARG_N_PARALLEL": b"2"}}
+    vllm, llama = (
+        job_task(command, None, None, {}, lambda: {"calls": ["models"]}, **own)
+        for command in (["vllm", "serve", "./mine"], ["llama-server", "-m", "a.gguf"])
+    )
+    assert (vllm["model"]["weights_mb"], llama["command"]) == (2, ["llama-server", "-np=2", "-m=a.gguf"])
