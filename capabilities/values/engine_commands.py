@@ -18,7 +18,8 @@ class _Flags(NamedTuple):
     """The flags of an engine. Each text is a list of names, separated by blanks.
 
     `settings`: setting -> its flags, and its variables of the environment. `passed`: flags with a value that change no
-    need. `switches`: the same without a value. Any other flag may change the need, and is reported as unread.
+    need. `switches`: flags without a value; one that is a setting has the value `on`. Any other flag may change the
+    need, and is reported as unread.
     """
 
     settings: Mapping[str, str]
@@ -77,6 +78,7 @@ TABLES = {
             "tensor_parallel": "-tp --tensor-parallel-size",
             "pipeline_parallel": "-pp --pipeline-parallel-size",
             "data_parallel": "-dp --data-parallel-size",
+            "expert_parallel": "-ep --enable-expert-parallel",
             "gpu_fraction": "--gpu-memory-utilization --device-memory-utilization",
             "alias": "--served-model-name",
             "host": "--host",
@@ -218,8 +220,9 @@ def _options(words: Sequence[str], known: Mapping[str, str], switches: Sequence[
             continue
         flag, equals, value = word.partition("=")
         flag = flag.replace("_", "-")  # llama.cpp and vLLM take both
-        if not equals and known.get(flag) == "flash_attention" and following not in _FLASH_VALUES:
+        is_bare_flash = known.get(flag) == "flash_attention" and following not in _FLASH_VALUES
+        if not equals and (is_bare_flash or flag in switches):
             value = "on"
-        elif not equals and flag not in switches and not _FLAG.fullmatch(following):
+        elif not equals and not _FLAG.fullmatch(following):
             value, at = following, at + 1
         yield flag, value

@@ -74,7 +74,7 @@ def _cache_type(text: str) -> str:
 _MEANINGS: Mapping[str, Callable[[str], Any]] = {
     "context": _tokens,
     **dict.fromkeys(("cache_type", "key_type", "value_type"), _cache_type),
-    "flash_attention": lambda text: _SWITCH[text.lower()],
+    **dict.fromkeys(("flash_attention", "expert_parallel"), lambda text: _SWITCH[text.lower()]),
     **dict.fromkeys(("parallel", "tensor_parallel", "pipeline_parallel", "data_parallel"), _count),
     "gpu_fraction": _fraction,
     "gpu_layers": lambda text: _ALL_LAYERS if text == "all" else None if text in ("auto", "-1") else _count(text),
@@ -115,7 +115,8 @@ class Use(NamedTuple):
         model = attrs.evolve(
             model,
             engine=self.engine,
-            replicas=self.values.get("data_parallel") or 1,
+            # Experts are nearly all of the weights.
+            replicas=1 if self.values.get("expert_parallel") else self.values.get("data_parallel") or 1,
             keeps_context=self.engine is Engine.LLAMA_CPP and self.values.get("context") == 0,
             pins_layers=self._gpu_layers >= _layers_of(model) and _OFFLOADING.isdisjoint(self.unread),
             **fields,

@@ -54,8 +54,7 @@ RANK_KEY_MEANINGS = {
     "fit_score": "has the higher fit score",
     "run_time": "ran this work faster; with `pack` and `spread` this key comes before theirs",
     "gpu_room": (
-        "has more free GPU memory, up to twice the need (four times, within 20 GiB); "
-        "then emptier GPUs; then smaller ones"
+        "has more free GPU memory, up to four times the need or 10 GiB beyond it; then emptier GPUs; then smaller ones"
     ),
     "free_cores": "has more points for free cores",
     "locality": "is the local node; then one behind a fast link; then one in the same network",

@@ -2,6 +2,7 @@
 
 import attrs
 import pytest
+from shoal.capabilities.values.engine_commands import engine_command
 from shoal.capabilities.values.engines import Engines, EngineServer, ResidentModel, ServedModel, StoredModel
 from shoal.placement import View, explain_decision
 from shoal.placement.explain.model_advice import advice, model_hints, need_text
@@ -130,6 +131,12 @@ def test_a_job_of_vllm_that_needs_more_gpus_is_told_how_many(on):
 def test_each_replica_of_vllm_needs_all_weights(on):
     assert on("twin", "vllm serve Qwen/Qwen3-14B -tp 2").ok
     assert not on("twin", "vllm serve Qwen/Qwen3-14B -dp 2").ok
+
+
+@pytest.mark.parametrize("flag", ["-ep", "--enable-expert-parallel"])
+def test_replicas_of_vllm_divide_the_experts(on, flag):
+    words = engine_command(["vllm", "serve", flag, "Qwen/Qwen3-235B-A22B", "-dp", "8"]).words
+    assert need_text(on("dgx", {"command": words})).endswith("fits on 8 GPUs")
 
 
 def test_vllm_does_not_take_the_size_of_ollamas_copy(on):
