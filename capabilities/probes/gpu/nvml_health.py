@@ -7,6 +7,7 @@ from collections.abc import Iterable
 from typing import cast
 
 from ..access.findings import Condition, DetectedGpu
+from ..access.nvml import GPU_IS_LOST, RESET_REQUIRED, NvmlFault
 from ..access.probe import ProbeRun
 from .nvml_optional import NvmlAsk
 from .nvml_values import field_of, numbers_of
@@ -15,6 +16,8 @@ from .users import percent, users_of
 _RECOVERY_FIELD = 230
 # nvmlDeviceGpuRecoveryAction_t. Any other action but 0 is taken for a reset.
 _RECOVERY = {1: "needs a reset", 2: "needs a reboot", 3: "needs its peer-to-peer traffic drained", 7: "needs a reboot"}
+# A broken card can still tell its name and memory, and fail only the calls that reach its hardware.
+_FATAL_ERRORS = {RESET_REQUIRED: _RECOVERY[1], GPU_IS_LOST: _RECOVERY[2]}
 _PROHIBITED_MODE, _EXCLUSIVE_MODES = 2, (1, 3)
 _UNCORRECTED, _VOLATILE = 1, 0
 
@@ -24,17 +27,22 @@ BROKEN = frozenset(_RECOVERY.values())
 
 def fault_of(ask: NvmlAsk, card: object) -> str:
     """Returns why the hardware of a card should get no new work; empty if it is well."""
-    if action := _recovery_action(ask("nvmlDeviceGetFieldValues", card, [_RECOVERY_FIELD])):
+    if action := _recovery_action(fields := ask("nvmlDeviceGetFieldValues", card, [_RECOVERY_FIELD])):
         return _RECOVERY.get(action, _RECOVERY[1])
     # The third number says that a remap is pending. Such a card works: the driver has taken the page out of use.
-    if any(numbers_of(ask("nvmlDeviceGetRemappedRows", card))[3:4]):
+    if any(numbers_of(rows := ask("nvmlDeviceGetRemappedRows", card))[3:4]):
         return "has bad memory that cannot be remapped"
     errors = ask("nvmlDeviceGetTotalEccErrors", card, _UNCORRECTED, _VOLATILE)
     if type(errors) is int and 0 < errors < 2**63:
         return "has uncorrected memory errors and needs a reset"
-    if ask("nvmlDeviceGetRetiredPagesPendingStatus", card) == 1:
+    if (retiring := ask("nvmlDeviceGetRetiredPagesPendingStatus", card)) == 1:
         return "has bad memory pages and needs a reset"
-    return ""
+    return _fault_in(fields, rows, errors, retiring)
+
+
+def _fault_in(*answers: object) -> str:
+    codes = (answer.code for answer in answers if isinstance(answer, NvmlFault))
+    return next((_FATAL_ERRORS[code] for code in codes if code in _FATAL_ERRORS), "")
 
 
 def _recovery_action(fields: object) -> int:
@@ -49,13 +57,19 @@ def _recovery_action(fields: object) -> int:
 def condition_of(probe: ProbeRun, ask: NvmlAsk, gpu: DetectedGpu, handle: object, fault: str) -> Condition:
     """Returns the condition of a card or a MIG instance. `fault`: that of the card."""
     mode = None if gpu.mig else ask("nvmlDeviceGetComputeMode", handle)
+    rates = ask("nvmlDeviceGetUtilizationRates", handle)
+    fault = fault or _fault_in(mode, rates)
     fault = fault or ("admits no process: its compute mode is prohibited" if mode == _PROHIBITED_MODE else "")
     computing, sizes = ({}, {}) if gpu.used_mb == 0 else processes(ask, handle)
-    return Condition(fault, mode in _EXCLUSIVE_MODES, utilisation(ask, handle), users_of(probe, sizes, computing))
+    return Condition(fault, mode in _EXCLUSIVE_MODES, _load(rates), users_of(probe, sizes, computing))
 
 
 def utilisation(ask: NvmlAsk, handle: object) -> int | None:
-    return percent(field_of(ask("nvmlDeviceGetUtilizationRates", handle), "gpu"))
+    return _load(ask("nvmlDeviceGetUtilizationRates", handle))
+
+
+def _load(rates: object) -> int | None:
+    return percent(field_of(rates, "gpu"))
 
 
 def processes(ask: NvmlAsk, handle: object) -> tuple[dict[int, int | None], dict[int, int | None]]:

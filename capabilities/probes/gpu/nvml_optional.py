@@ -25,7 +25,7 @@ _hanging: dict[str, _thread.LockType] = {}
 
 
 class NvmlAsk(Protocol):
-    """Calls a function of NVML, and returns None if there is no answer."""
+    """Calls a function of NVML. Returns its `NvmlFault` if it fails, and None if it hangs."""
 
     def __call__(self, name: str, *arguments: object) -> object | None: ...
 
@@ -84,7 +84,7 @@ class _Attempt(Generic[Answer]):
         self._call = self._call[0] + 1, name
         try:
             return nvml_call(self._nvml, name, *arguments)
-        except NvmlFault:
-            return None
+        except NvmlFault as fault:
+            return fault
         finally:
             self._call = self._call[0], ""
