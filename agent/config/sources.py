@@ -34,7 +34,10 @@ _SERVICE_LINK = re.compile(r"SHOAL_(.*_)?(SERVICE_HOST|SERVICE_PORT(_.*)?|PORT(_
 # The path of the configuration. The command line reads this variable itself.
 CONFIG_VARIABLE = "SHOAL_CONFIG"
 # Variables that are no settings: commands read them, or `shoal exec` sets them for a job, which may start an agent.
-_OTHER_VARIABLE = re.compile(r"SHOAL_(CONFIG|TOKEN|SSH|NODE|CLAIM|RANK|WORLD_SIZE|HOSTS|ADDRESSES)")
+_OTHER_VARIABLE = re.compile(
+    r"SHOAL_(CONFIG|TOKEN|SSH|NODE|CLAIM|RANK|WORLD_SIZE|HOSTS|ADDRESSES|JOB|TASK|ATTEMPT|GPU_UUIDS|THREADS"
+    r"|MODEL_URL|MODEL_NAME|IN_SCOPE|SUBMITIT_QUEUE)"
+)
 _SECTION = re.compile(r"\s*+\[([^\[\]]++)\]\s*+(#.*)?")
 _KEY = re.compile(r"""\s*((?:[A-Za-z0-9_-]+|"[^"]*"|'[^']*')(?:\s*\.\s*(?:[A-Za-z0-9_-]+|"[^"]*"|'[^']*'))*)\s*=""")
 _PART = re.compile(r"""[A-Za-z0-9_-]+|"[^"]*"|'[^']*'""")

@@ -4,6 +4,7 @@ import re
 from pathlib import Path
 
 import pytest
+from shoal import agent
 from shoal.agent.cli.tasks import task_from
 from shoal.agent.config.config import LABELS, load
 from shoal.agent.config.key_file import read_lines
@@ -151,5 +152,8 @@ def test_a_wrong_file_does_not_list_all_its_keys(save):
 
 
 def test_the_variables_of_a_job_are_no_settings(tmp_path):
-    environ = {"SHOAL_NODE": "a", "SHOAL_WORLD_SIZE": "2", "SHOAL_TOKEN": "x"}
+    sources = (file.read_text() for file in Path(agent.__file__).parent.rglob("*.py"))
+    names = {name for text in sources for name in re.findall(r'"(SHOAL_[A-Z_]+)"', text)} - {"SHOAL_SECTION_KEY"}
+    assert {"SHOAL_NODE", "SHOAL_JOB", "SHOAL_GPU_UUIDS"} < names
+    environ = dict.fromkeys(names, "x")
     assert load(str(tmp_path), environ=environ).warnings == ()
