@@ -59,6 +59,16 @@ class Device:
         """Returns True if the given number, uuid or identity names this device."""
         return name == self.index if isinstance(name, int) else name in (self.uuid, self.identity)
 
+    def is_among(self, names: Sequence[int | str]) -> bool:
+        """Returns True if one of the names means this device, or the card of this slice.
+
+        As in CUDA_VISIBLE_DEVICES, the beginning of a uuid is enough.
+        """
+        texts = (str(name).upper() for name in names)
+        uuids = tuple(text for text in texts if text.startswith(("GPU-", "MIG-")))
+        is_begun = any(own.upper().startswith(uuids) for own in (self.uuid, self.parent) if own)
+        return is_begun or self.parent in names or any(map(self.is_called, names))
+
 
 def environment(devices: Sequence[Device]) -> dict[str, str]:
     """Returns the variables that show a program these devices, which are of one vendor, and hide other GPUs."""

@@ -71,6 +71,8 @@ class OwnRecord:
         self._signs_of_gpus: object = None
         self.disk_free_mb: Mapping[str, int | None] = {}
         self.read_clock: Callable[[], ClockReading | None] = lambda: None
+        self.reserved_gpus: Sequence[int | str] = ()
+        """The setting `reserve.gpus`. These GPUs are out of service, so their faults give no warning."""
         self.may_override: Callable[[int], bool] = lambda _uid: True
         """Returns True if a user may override detected and configured labels."""
         self.gpus_changed: Callable[[], None] = lambda: None
@@ -140,7 +142,9 @@ class OwnRecord:
         flapping = "the GPU has failed repeatedly, and gets no work until it stays well; shoal reload ends the wait"
         waiting = (DetectWarning("gpus", identity, flapping) for identity in self._layers.inventory.on_probation)
         faulty = (
-            DetectWarning("gpus", f"GPU {gpu.index}", gpu.condition.fault) for gpu in self.gpus if gpu.condition.fault
+            DetectWarning("gpus", f"GPU {gpu.index}", gpu.condition.fault)
+            for gpu in self.gpus
+            if gpu.condition.fault and not gpu.is_among(self.reserved_gpus)
         )
         own = (*self._layers.hardware.warnings, *faulty, *waiting, *omitted)
         return survey.distinct((*own, *disk_warnings(self.disk_free_mb)))

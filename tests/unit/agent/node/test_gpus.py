@@ -68,3 +68,18 @@ def test_vulkan_sees_no_gpu_of_another_claim(devices, variables):
 def test_a_simulated_node_has_the_gpu_of_its_labels(labels, facts):
     (device,) = devices_in(simulated_gpus(labels))
     assert device.group.facts == facts
+
+
+@pytest.mark.parametrize(
+    ("names", "is_meant"),
+    [
+        ([3], True),
+        (["MIG-9c2e"], True),
+        (["mig-9C"], True),
+        ([0, "GPU-5f"], True),
+        ([0, "GPU-6", "M"], False),
+        ([], False),
+    ],
+)
+def test_a_slice_is_named_by_its_number_or_by_the_beginning_of_its_or_its_card_s_uuid(names, is_meant):
+    assert device("nvidia", 3, "MIG-9c2e", parent="GPU-5f3c").is_among(names) is is_meant
