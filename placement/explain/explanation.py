@@ -202,7 +202,7 @@ def _explanation(answer: _Answer, view: View, node: str | None, cap: int) -> Exp
         excluded_count=len(excluded),
         totals=tuple(Total(item, len(names), tuple(names[:_NAMES_PER_TOTAL])) for item, names in names_by_item(living)),
         near_misses=near_misses(misses, cap),
-        would_fit=would_fit(excluded)[:cap] if is_anyone_gone else (),
+        would_fit=would_fit(excluded, situation)[:cap] if is_anyone_gone else (),
         places={label: _places(answer.filtered.eligible, label)[:cap] for label in situation.options.labels_needed},
         relax=relax_hints(misses)[:cap],
         hints=answer.warnings

@@ -17,8 +17,10 @@ from ...capabilities.requirement.terms import Devices, MaxInt, MinInt
 from ...capabilities.values.phrases import counted
 from ..nodes.facts import NodeFacts, Status, allocatable_if_idle
 from ..nodes.node_record import Tier
+from ..nodes.served import offers_model
 from ..rules.apple_turboquant import REFUSALS
-from ..rules.filter import Reason, ReasonKind
+from ..rules.filter import Reason, ReasonKind, shortage_reasons
+from ..rules.running import served_key, way_when_idle
 from ..rules.situation import Situation
 from ..rules.spread import take
 from .wording import reason_text, term_text
@@ -79,7 +81,7 @@ def verdict_of(
     # Nodes without a record have unknown labels. So only the number of nodes is checked, not spread or anti-affinity.
     if nodes[Verdict.UNKNOWN] and len(capable) >= situation.options.count:
         return Verdict.UNKNOWN
-    gone = [fit.node for fit in would_fit(excluded)]
+    gone = [fit.node for fit in would_fit(excluded, situation)]
     return Verdict.GONE if gone and take([*capable, *gone], situation) else Verdict.INFEASIBLE
 
 
@@ -98,7 +100,7 @@ def _node_verdict(node: NodeFacts, reasons: Iterable[Reason], situation: Situati
 def may_return(excluded: Sequence[Excluded], situation: Situation) -> list[NodeFacts]:
     """Returns the excluded nodes that may take the task later: busy, cordoned and gone ones, and unknown ones."""
     living = [node for node, reasons in excluded if _node_verdict(node, reasons, situation) is not Verdict.INFEASIBLE]
-    return living + [fit.node for fit in would_fit(excluded)]
+    return living + [fit.node for fit in would_fit(excluded, situation)]
 
 
 def can_pass(node: NodeFacts, reason: Reason) -> bool:
@@ -140,15 +142,26 @@ class WouldFit:
     reason: Reason
 
 
-def would_fit(excluded: Iterable[Excluded]) -> tuple[WouldFit, ...]:
-    """Returns the dead and left nodes that would fit. Those without a record cannot be checked."""
+def would_fit(excluded: Iterable[Excluded], situation: Situation) -> tuple[WouldFit, ...]:
+    """Returns the dead and left nodes that would fit when open and idle. Those without a record cannot be checked."""
     return tuple(
         WouldFit(node, reasons[0])
         for node, reasons in excluded
         if node.state.is_gone
         and node.capabilities is not None
-        and [reason.kind for reason in reasons] == [ReasonKind.STATUS]
+        and not any(is_lasting(node, reason) for reason in reasons)
+        and _has_amounts(node, situation)
     )
+
+
+def _has_amounts(node: NodeFacts, situation: Situation) -> bool:
+    """The filter checks the amounts of living nodes only."""
+    task, load = situation.task, situation.sized_load
+    if situation.lacks_size:  # only the node's engines could tell it
+        return node.record is not None and offers_model(node.record, served_key(task.model), loaded=False)
+    short = shortage_reasons(node.record, task.demand, task.requirement) if task.demand else ()
+    is_too_small = any(exceeds_capacity(node, reason) for reason in short)
+    return not is_too_small and (load is None or way_when_idle(node, task, load) is not None)
 
 
 @attrs.frozen(order=True)

@@ -26,7 +26,9 @@ from shoal.placement import (
     recording_scope,
 )
 from shoal.placement.explain.report import decision_lines
+from shoal.placement.resources.demand import Demand
 from shoal.placement.wire.replies import decision_map, explanation_map
+from shoal.placement.wire.requests import task_from_map
 
 GPU = parse_requirement("gpu_nvidia, gpu_vram_mb>=22888")
 
@@ -239,6 +241,23 @@ def test_a_dead_node_that_would_fit_is_named(cluster, now):
     assert (told.verdict, [gone.node.name for gone in told.would_fit]) == (Verdict.GONE, ["gone"])
     assert explanation_map(told)["would_fit"][0]["text"] == "dead"
     assert explain_find(cluster, parse_requirement("gpu_vram_mb>=80000"), now=now).would_fit == ()
+
+
+@pytest.mark.parametrize("closed", [{}, {"schedulable": Schedulable.DRAINING}, {"weight": 0}, {"unreachable": True}])
+@pytest.mark.parametrize(
+    ("task", "verdict"),
+    [
+        (Task(demand=Demand(gpu_milli=1000)), Verdict.GONE),
+        (Task(demand=Demand(gpu_milli=8000)), Verdict.INFEASIBLE),
+        (task_from_map({"model": "llama3.1:8b"}), Verdict.GONE),
+        (task_from_map({"model": "llama3.1:405b"}), Verdict.INFEASIBLE),
+        (task_from_map({"model": "mine"}), Verdict.INFEASIBLE),
+    ],
+)
+def test_a_dead_node_is_judged_as_if_it_were_open_and_idle(node, now, closed, task, verdict):
+    card = DeviceGroup(kind="gpu", vendor="nvidia", vram_mb=24564)
+    dead = node("a", {}, devices=[card], state=NodeState.DEAD, gpus_taken=(0,), **closed)
+    assert explain_placement(View.of([dead]), task, policy=Policy.agent, now=now).verdict is verdict
 
 
 def test_the_places_of_a_set_are_counted(node, now):
