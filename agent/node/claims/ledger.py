@@ -192,14 +192,18 @@ class Ledger:
         return existing is not None and existing.fence == claim.fence
 
     def take_back(self, claim: Claim, before: Claim | None) -> bool:
-        """Rolls an active claim back to `before`; None removes the claim. Returns True if the ledger changed."""
-        if not self.has(claim) or self._claims[claim.claim_id] is before:
+        """Gives an active claim the lease of `before`; None removes the claim. Returns True if the ledger changed.
+
+        A cancellation or an adoption that has come meanwhile stays.
+        """
+        if not self.has(claim) or (current := self._claims[claim.claim_id]) is before:
             return False
         if before is None:
             del self._claims[claim.claim_id]
-        else:
-            self._claims[before.claim_id] = before
-        return True
+            return True
+        restored = attrs.evolve(current, ttl=before.ttl, expires_at=before.expires_at, is_held=before.is_held)
+        self._claims[claim.claim_id] = restored
+        return restored != current
 
 
 def _asked(demand: Demand) -> tuple[int, ...]:

@@ -304,6 +304,17 @@ async def test_a_cancelled_renewal_does_not_revive_a_released_claim(claims, slow
     assert [claim.claim_id for claim in claims.ledger if claim.gpus] == ["b"]
 
 
+@pytest.mark.parametrize("is_answered", [True, False])
+async def test_a_renewal_that_waits_for_the_disk_does_not_undo_a_cancellation(claims, slow_disk, is_answered):
+    await claims.one(asked(grace_s=30.0))
+    async with slow_disk() as others, trio.open_nursery() as killed:
+        await begin(others if is_answered else killed, claims.renew, "a", 100.0)
+        await begin(others, claims.cancel, claims.ledger.get("a"))
+        killed.cancel_scope.cancel()
+    claim = claims.ledger.get("a")
+    assert (claim.is_cancelled, claims.left(claim), claim.ttl) == (True, 30.0, 100.0 if is_answered else 60.0)
+
+
 @pytest.mark.parametrize("stored", [*itertools.product([False, True], repeat=3)], ids=str)
 @pytest.mark.parametrize("calls", [*itertools.product(["claim", "renew"], repeat=2)], ids="-".join)
 async def test_of_overlapping_calls_the_last_answer_holds(claims, state, monkeypatch, calls, stored):
