@@ -133,13 +133,17 @@ class Coordinator:
 
     def _oldest_since(self, uid: int) -> float:
         """Returns the begin of the user's oldest wait that goes on, or has ended lately."""
-        ages = self._ages.get(uid, deque[tuple[float, float]]())
-        while ages and ages[0][1] < trio.current_time() - _AGE_SECONDS:
-            ages.popleft()
+        ages = self._recent_ages(uid)
         return min(ages[0][0] if ages else math.inf, self.waitlist.oldest_since(uid))
 
-    def _note_age(self, uid: int, since: float) -> None:
+    def _recent_ages(self, uid: int) -> deque[tuple[float, float]]:
         ages = self._ages.setdefault(uid, deque())
+        while ages and ages[0][1] < trio.current_time() - _AGE_SECONDS:
+            ages.popleft()
+        return ages
+
+    def _note_age(self, uid: int, since: float) -> None:
+        ages = self._recent_ages(uid)
         while ages and ages[-1][0] >= since:
             ages.pop()
         ages.append((since, trio.current_time()))

@@ -8,7 +8,7 @@ import shutil
 import pytest
 import trio
 from shoal.agent import NotReserved
-from shoal.agent.api.claims import node_line, owners, place, waitlist
+from shoal.agent.api.claims import coordinator, node_line, owners, place, waitlist
 from shoal.agent.errors import AgentClosed
 from shoal.agent.node.claims import line, tickets
 
@@ -301,6 +301,14 @@ async def test_an_embedded_agent_that_ends_under_a_waiter_raises_in_its_block(op
         nursery.start_soon(wait, lab["desk"])
         await lab.until(lab.waiting)
         await lab.stop("desk")
+
+
+async def test_the_ages_of_waits_that_have_ended_do_not_pile_up(open_lab, monkeypatch):
+    monkeypatch.setattr(coordinator, "_AGE_SECONDS", 0.0)
+    async with open_lab(box=0) as lab:
+        for claim_id in "abc":
+            assert (await lab.call("box", "reserve", claim_id=claim_id, cpus=1, wait_s=True))["ok"]
+        assert [*map(len, lab["box"]._agent.api.coordinator._ages.values())] == [1]
 
 
 async def post(lab, route, **arguments):
