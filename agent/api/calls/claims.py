@@ -391,9 +391,8 @@ def _denied(agent: AgentHandle, node: NodeRecord, why: str) -> Answer:
 def claim_map(agent: AgentHandle, node: NodeRecord, held: Claim) -> dict[str, Any]:
     claims, now = agent.claims, agent.claims.now()
     idle = [claims.idleness.seconds(gpu, (held,), now) for gpu in claims.books.measured.devices if held.holds(gpu)]
-    measured = claims.books.gpu_facts(held) | {
-        "idle_s": None if None in idle else min(filter(None, idle), default=None)
-    }
+    known = [seconds for seconds in idle if seconds is not None]
+    measured = claims.books.gpu_facts(held) | {"idle_s": min(known, default=None) if known == idle else None}
     return {**_node_fields(node), **held.to_map(now), **measured, "holder_name": name_or_id(agent, held.holder)}
 
 

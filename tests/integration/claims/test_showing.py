@@ -57,3 +57,10 @@ async def test_the_end_of_a_claim_is_that_of_its_lease_only_if_nothing_renews_it
         async with lab["desk"].reserve(gpus=1), lab["desk"].hold("limited", node="box", gpus=1, time="1:30:00"):
             ends = [gpu["claims"][0]["ends_s"] for gpu in await lab["desk"].gpus()]
         assert ends == [pytest.approx(600, abs=50), None, pytest.approx(5400, abs=50)]
+
+
+@pytest.mark.parametrize(("each", "idle"), [((3600.0, 70.0), 70.0), ((3600.0, 0.0), 0.0), ((3600.0, None), None)])
+async def test_a_claim_is_idle_for_as_long_as_all_its_gpus(open_lab, monkeypatch, each, idle):
+    async with open_lab(box=2) as lab:
+        monkeypatch.setattr(lab.books("box").idleness, "seconds", lambda gpu, *_: each[gpu.index])
+        assert (await lab.call("box", "claim", claim_id="a", gpus=2))["idle_s"] == idle
