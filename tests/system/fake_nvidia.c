@@ -195,7 +195,7 @@ int cuDeviceGetUuid_v2(unsigned char *to, int device) {
     return 0;
 }
 
-int hipInit(unsigned flags) { return select_by("ROCR_VISIBLE_DEVICES", "PCI_BUS_ID"); }
+int hipInit(unsigned flags) { return puts("a warning"), select_by("ROCR_VISIBLE_DEVICES", "PCI_BUS_ID"); }
 int hipGetDeviceCount(int *to) { return cuDeviceGetCount(to); }
 int hipDeviceGet(int *to, int ordinal) { return cuDeviceGet(to, ordinal); }
 int hipDeviceGetPCIBusId(char *to, int size, int device) { return cuDeviceGetPCIBusId(to, size, device); }

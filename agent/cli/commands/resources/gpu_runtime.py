@@ -9,6 +9,7 @@ from __future__ import annotations
 import contextlib
 import ctypes
 import json
+import os
 import sys
 import uuid
 from typing import Any
@@ -88,4 +89,7 @@ def ask(vendor: str) -> dict[str, Any]:
 
 
 if __name__ == "__main__":
-    print(json.dumps(ask(sys.argv[1])))
+    # What a runtime prints stays in C's buffer until the exit, and would then follow the answer.
+    with os.fdopen(os.dup(1), "w") as answer:
+        os.dup2(2, 1)
+        json.dump(ask(sys.argv[1]), answer)

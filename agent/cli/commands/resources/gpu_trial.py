@@ -73,10 +73,10 @@ def _ask_runtime(vendor: str, environment: Mapping[str, str]) -> Answer:
     )
     try:
         said, _ = child.communicate(timeout=_RUNTIME_SECONDS)
-        return json.loads(said.splitlines()[-1])  # a runtime may print warnings
+        return json.loads(said)
     except subprocess.TimeoutExpired:
         return {"error": f"no answer within {_RUNTIME_SECONDS:.0f} s"}
-    except (IndexError, ValueError):
+    except ValueError:
         return {"error": f"it crashed with status {child.returncode}"}
     finally:
         child.kill()  # without waiting: a process that hangs in a driver may never end
