@@ -7,13 +7,13 @@ from __future__ import annotations
 
 from ...errors import NoMatch, Refused, ShoalError, TryAgain
 from ..caller import Level
+from ..claim_arguments import ANY_ID, FENCE_ARGUMENT, check_user, is_owner, target, who
 from ..claims.owners import for_each
 from ..claims.survey import IdReading, find_claims, is_same_user, nodes_to_search, tickets_of_cluster
 from ..claims.waiting_rows import request_of
 from ..node_maps import OPTIONAL_NODE
 from ..registry import Answer, Reach, Request, command
-from .claim_arguments import ANY_ID, FENCE_ARGUMENT, check_user, is_owner, target, who
-from .claims import tell_of_end
+from .leases import tell_of_end
 
 
 @command(OPTIONAL_NODE, ANY_ID, FENCE_ARGUMENT, level=Level.WRITE, reach=Reach.CLUSTER)

@@ -26,11 +26,11 @@ from ...node.runtimes import FIELDS
 from ..agent_handle import AgentHandle
 from ..arguments import Argument
 from ..caller import Caller, Level
+from ..claim_arguments import ANY_ID, FENCE, HANDOVER
 from ..claims.owners import WITHDRAW_SECONDS
 from ..claims.renewer import Loss, Renewer
 from ..node_maps import NODE, find_node
 from ..registry import Answer, Api, Request, Send, stream
-from .claim_arguments import ANY_ID, FENCE, HANDOVER
 from .claims import CLAIM_ARGUMENTS, claim
 from .reserve import RESERVE_ARGUMENTS, answer_to_reserve
 

@@ -12,10 +12,10 @@ from ...node.claims.fairness import share_in
 from ...node.claims.tickets import PlaceSummary, Standing
 from ..arguments import Argument
 from ..caller import Level
+from ..claim_arguments import ANY_ID, JOB, NAMING_DEMAND, NOTE, target
 from ..node_maps import OPTIONAL_NODE
 from ..registry import Answer, Reach, Request, command
 from ..task_arguments import REQUIREMENT
-from .claim_arguments import ANY_ID, JOB, NAMING_DEMAND, NOTE, target
 from .claims import PLACE, TICKET, claim_request, reason_to_deny
 
 

@@ -29,16 +29,7 @@ from ....placement.wire.replies import need_map
 from ...errors import BadArgument
 from ..arguments import Argument, refuse
 from ..caller import Level
-from ..claims.coordinator import Patience, verdict
-from ..claims.fastest import at_best_speed
-from ..claims.request import Outcome, ReserveRequest
-from ..claims.search import Search
-from ..claims.waitlist import Progress
-from ..demand_arguments import DEMAND, check_counters
-from ..node_maps import NO_LABELS, OPTIONAL_NODE, find_node
-from ..registry import Answer, Request, command
-from ..task_arguments import ALWAYS, EXPLAIN, NEVER, OPTIONAL_TASK, OPTIONS, POLICY, REQUIREMENT, TASK, parse, user_of
-from .claim_arguments import (
+from ..claim_arguments import (
     CLAIM_ID,
     HANDOVER,
     HOLD,
@@ -50,6 +41,15 @@ from .claim_arguments import (
     check_ttl,
     naming_demand,
 )
+from ..claims.coordinator import Patience, verdict
+from ..claims.fastest import at_best_speed
+from ..claims.request import Outcome, ReserveRequest
+from ..claims.search import Search
+from ..claims.waitlist import Progress
+from ..demand_arguments import DEMAND, check_counters
+from ..node_maps import NO_LABELS, OPTIONAL_NODE, find_node
+from ..registry import Answer, Request, command
+from ..task_arguments import ALWAYS, EXPLAIN, NEVER, OPTIONAL_TASK, OPTIONS, POLICY, REQUIREMENT, TASK, parse, user_of
 from .placement import Placement, about_model
 from .snapshot import Snapshot, placement_options, with_default_pick
 

@@ -27,13 +27,13 @@ from ...node.claims.plan import Ticket
 from ..answer_forms import Pages, in_pages
 from ..arguments import Argument
 from ..caller import Level
+from ..claim_arguments import ANY_ID, FENCE, name_or_id, target
 from ..claims.survey import nodes_with_claims, survey, tickets_of_cluster
 from ..claims.waiting_rows import folded, folded_waiters, joined, request_of
 from ..node_maps import OPTIONAL_NODE, by_name
 from ..registry import Answer, Reach, Request, command, query
 from ..remote import first_part
 from ..task_arguments import REQUIREMENT, parse
-from .claim_arguments import ANY_ID, FENCE, name_or_id, target
 from .claims import claim_map, completed, launch_of
 
 # Limit of the claims and of the processes that are listed for one GPU, so that its row fits into a message.

@@ -2,7 +2,7 @@
 
 It joins the pure parts (`ledger`, `books`, `line`) with the measurements, the clock and the `store`.
 
-`daemon/parts` runs it, and `api/calls/claims` uses it.
+`daemon/parts` runs it, and `api/calls` uses it.
 """
 
 from __future__ import annotations

@@ -95,6 +95,6 @@ def declared_in(name):
 
 
 def test_the_table_names_every_call_of_every_module():
-    modules = {each.name for each in pkgutil.iter_modules(calls.__path__)} - {"table", "snapshot", "claim_arguments"}
+    modules = {each.name for each in pkgutil.iter_modules(calls.__path__)} - {"table", "snapshot"}
     in_table = {module: sorted(names) for module, names in MODULES.items()} | {"line": ["signal", "ticket"]}
     assert {module: declared_in(module) for module in modules} == in_table, "enter the call in api/calls/table.py"

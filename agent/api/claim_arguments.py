@@ -8,20 +8,20 @@ from typing import Any
 
 import attrs
 
-from ....capabilities.values.checks import Check, checked, flag, integer, list_of, text
-from ....capabilities.values.errors import ValueRefused
-from ....placement.nodes.node_record import NodeRecord
-from ....placement.resources.demand import WHOLE, Demand
-from ....placement.wire.demands import FIELDS, demand_of
-from ...errors import NoPermission
-from ...node.claims.claim import GROUP_TTL_SECONDS, LONGEST_TTL_SECONDS, Claim, ClaimRequest
-from ..agent_handle import AgentHandle
-from ..arguments import Argument, refuse
-from ..caller import Level
-from ..claims.survey import is_same_user
-from ..demand_arguments import DEMAND
-from ..node_maps import find_node
-from ..registry import Request
+from ...capabilities.values.checks import Check, checked, flag, integer, list_of, text
+from ...capabilities.values.errors import ValueRefused
+from ...placement.nodes.node_record import NodeRecord
+from ...placement.resources.demand import WHOLE, Demand
+from ...placement.wire.demands import FIELDS, demand_of
+from ..errors import NoPermission
+from ..node.claims.claim import GROUP_TTL_SECONDS, LONGEST_TTL_SECONDS, Claim, ClaimRequest
+from .agent_handle import AgentHandle
+from .arguments import Argument, refuse
+from .caller import Level
+from .claims.survey import is_same_user
+from .demand_arguments import DEMAND
+from .node_maps import find_node
+from .registry import Request
 
 Holding = Claim | ClaimRequest
 """A claim, or the request of a waiter."""

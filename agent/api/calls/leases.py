@@ -1,0 +1,213 @@
+"""Calls about a claim that was granted: renew, release. They find the claim by its id, and are forwarded to its node.
+
+The registry loads these calls through `table`.
+"""
+
+from __future__ import annotations
+
+import contextlib
+
+import attrs
+
+from ....capabilities.values.checks import flag, text
+from ....placement.nodes.node_record import NodeRecord
+from ...errors import NoMatch, Refused, ShoalError, TryAgain
+from ...node.claims.claim import GROUP_TTL_SECONDS, LONGEST_TTL_SECONDS, Claim
+from ..arguments import Argument
+from ..caller import Level
+from ..claim_arguments import (
+    ANY_ID,
+    FENCE_ARGUMENT,
+    HANDOVER,
+    TTL,
+    check_owner,
+    check_ttl,
+    check_user,
+    is_owner,
+    target,
+    who,
+)
+from ..claims.owners import for_each
+from ..claims.survey import IdReading, MeantClaims, find_claims, nodes_to_search
+from ..node_maps import OPTIONAL_NODE
+from ..registry import Answer, Reach, Request, command
+from ..remote import ATTEMPT_LENGTH
+from .claims import claim_map, completed, note_process
+
+_LOOKING = Argument("prefix", flag, default=False), Argument("search", flag, default=False)
+
+
+@command(
+    OPTIONAL_NODE, ANY_ID, attrs.evolve(TTL, default=None), *_LOOKING, HANDOVER, level=Level.WRITE, reach=Reach.CLUSTER
+)
+async def renew(request: Request) -> Answer:
+    """Keeps a claim from expiring: it then ends `ttl_s` seconds from now.
+
+    Without `ttl_s`, the claim's previous duration is used again. A `ttl_s` over 3600 needs admin permission. A claim
+    that has ended cannot be renewed: the call fails with `refused`. The claim is found as by `release`.
+    """
+    await _until_node_is_known(request)
+    check_ttl(request, target(request))
+    if (found := await _look_up(request)) is not None:
+        if not (renewed := await _on_each(request, "renew", found)):
+            raise _no_claim("no node has a", request)
+        return renewed[0]
+    node, agent, claim_id, ttl = (
+        target(request),
+        request.agent,
+        request.arguments["claim_id"],
+        request.arguments["ttl_s"],
+    )
+    if node.node_id != agent.node_id:
+        return completed(agent, await _forward(request, node, "renew"))
+    if request.arguments["handover"] and not request.caller.node:
+        agent.claims.adopt(claim_id, request.arguments["handover"], request.caller.uid)
+    check_owner(request, agent.claims.ledger.get(claim_id))
+    longest = LONGEST_TTL_SECONDS if request.caller.level is Level.ADMIN else GROUP_TTL_SECONDS
+    held = await agent.claims.renew(claim_id, None if ttl is None else float(ttl), longest)
+    if held is None and (why := agent.claims.why_ended(claim_id)):
+        raise Refused(f"the claim {claim_id!r} {why}")
+    if held is None:
+        raise _no_claim(f"{node.name} has no", request)
+    note_process(request, held)
+    return claim_map(agent, node, held)
+
+
+def _no_claim(head: str, request: Request) -> Refused:
+    return Refused(
+        f"{head} claim {request.arguments['claim_id']!r}; it may have expired or been released, or lost its GPU",
+        hint="shoal claims --all lists the claims that exist",
+    )
+
+
+@command(
+    OPTIONAL_NODE,
+    ANY_ID,
+    *_LOOKING,
+    Argument("attempt", text(ATTEMPT_LENGTH), default=None),
+    FENCE_ARGUMENT,
+    Argument("unless_adopted", flag, default=False),
+    level=Level.WRITE,
+    reach=Reach.CLUSTER,
+)
+async def release(request: Request) -> Answer:
+    """Ends a claim, so that its amounts are free again.
+
+    Without `node`, the agent finds the claim's node. The id of a group means all its copies, and an id that shoal made
+    up may be shortened; with `search`, also on a named node. With `prefix`, any id may. A waiter is cancelled.
+
+    If the claim has already ended, `released` is false; if no node knows the id, `known` is false too. With `fence`,
+    only that grant is released. Clients omit `attempt` and `unless_adopted`, which agents use.
+    """
+    await _until_node_is_known(request)
+    node, agent, claim_id = target(request), request.agent, request.arguments["claim_id"]
+    answer: Answer = {
+        "claim_id": claim_id,
+        "node_id": node.node_id,
+        "name": node.name,
+        "released": False,
+        "claim_ids": [],
+    }
+    if (found := await _look_up(request)) is not None:
+        for waiter in found.waiters:
+            with contextlib.suppress(NoMatch):  # it has just given up
+                about = {"claim_id": waiter["claim_id"]}
+                ended = await request.api.coordinator.owners.ask(waiter["node_id"], "cancel", about, request.caller)
+                return {name: ended[name] for name in answer.keys() & ended.keys()} | {"released": True, "known": True}
+        answers = await _on_each(request, "release", found)
+        ids = {"claim_ids": [row["claim_id"] for row in answers]}
+        return answers[0] | ids if answers else answer | {"known": found.has_ended}
+    if node.node_id != agent.node_id:
+        answer = await _forward(request, node, "release")
+        request.api.coordinator.signals.send(claim_id, node.node_id)
+    else:
+        ended = await _release_here(request)
+        answer |= {"released": ended is not None, "known": claim_id in agent.claims.ended}
+        answer["peak_gpu_memory_mb"] = ended and agent.claims.books.owners.peak_mb(ended)
+    return answer | {"claim_ids": [claim_id] if answer["released"] else []}
+
+
+async def _release_here(request: Request) -> Claim | None:
+    claims, arguments = request.agent.claims, request.arguments
+    claim_id, held = arguments["claim_id"], claims.ledger.get(arguments["claim_id"])
+    is_spared = held is not None and (
+        arguments["fence"] not in (None, held.fence) or (arguments["unless_adopted"] and held.adopted_by is not None)
+    )
+    if attempt := arguments["attempt"]:
+        ended = await claims.withdraw(claim_id, attempt)  # only the owner's agent knows the attempt
+    elif held is None or is_spared:
+        return None
+    else:
+        check_user(request, held)
+        ended = await claims.release(claim_id, "" if is_owner(request, held) else f"was released by {who(request)}")
+    if ended is not None:
+        tell_of_end(request, ended)
+    return ended
+
+
+def tell_of_end(request: Request, ended: Claim) -> None:
+    """Tells those who hold or watch a claim of this node that the caller has ended it."""
+    if not is_owner(request, ended):
+        request.agent.claims.report_lost(ended.claim_id, ended.fence)
+    request.api.coordinator.signals.send(ended.claim_id, request.agent.node_id)
+    if ended.holder not in (request.caller.node, request.agent.node_id):
+        request.agent.claims.notify(ended.holder, ended.claim_id)
+
+
+async def _forward(request: Request, node: NodeRecord, call: str) -> Answer:
+    return await attrs.evolve(request, given=_as_found(request)).forward(node, call)
+
+
+def _as_found(request: Request) -> Answer:
+    return {name: value for name, value in request.given.items() if all(name != way.name for way in _LOOKING)}
+
+
+async def _until_node_is_known(request: Request) -> None:
+    if (name := request.arguments["node"]) is not None and not request.caller.node:
+        await request.api.coordinator.settle(lambda: request.agent.view.matching(name))
+
+
+async def _look_up(request: Request) -> MeantClaims | None:
+    """Finds the claims that a caller's id means. Returns None if the call is about that very id on its target.
+
+    `silent` has only nodes that are known to have granted some of them.
+    """
+    arguments, agent, caller = request.arguments, request.agent, request.caller
+    wanted, is_named = arguments["claim_id"], arguments["node"] is not None
+    reading = (
+        IdReading.PREFIX if arguments["prefix"] else IdReading.TYPED if arguments["search"] else IdReading.OF_PROGRAM
+    )
+    if caller.node or arguments.get("attempt") or (is_named and reading is IdReading.OF_PROGRAM):
+        return None
+    held = agent.claims.ledger.get(wanted) if target(request).node_id == agent.node_id else None
+    if held is not None and (is_named or arguments.get("handover") or is_owner(request, held)):
+        return None
+    coordinator = request.api.coordinator
+    if is_named:
+        return await find_claims(coordinator.owners, [target(request)], wanted, caller, reading)
+    if known := list(filter(None, map(agent.view.get, coordinator.nodes_of(caller.uid, wanted)))):
+        found = await find_claims(coordinator.owners, known, wanted, caller, IdReading.OF_PROGRAM)
+        is_own = any((row["holder"], row["uid"]) == (agent.node_id, caller.uid) for row in found.claims)
+        if is_own or found.silent:  # otherwise the id may have been used again, on another node
+            return found
+    await coordinator.settle()
+    nodes = {node.node_id: node for node in (*known, *await nodes_to_search(coordinator.owners, caller))}
+    found = await find_claims(coordinator.owners, list(nodes.values()), wanted, caller, reading)
+    return found._replace(silent=[])
+
+
+async def _on_each(request: Request, call: str, found: MeantClaims) -> list[Answer]:
+    """Repeats the call for each claim on its node. Raises an error only after all that can be reached are done."""
+
+    async def ask(row: Answer) -> Answer:
+        about = {**_as_found(request), "claim_id": row["claim_id"]}
+        return await request.api.coordinator.owners.ask(row["node_id"], call, about, request.caller)
+
+    answers: list[Answer] = []
+    for answer in await for_each(found.claims, ask):
+        if isinstance(answer, ShoalError):
+            raise answer
+        answers.append(answer)
+    if found.silent:
+        raise TryAgain(f"{', '.join(found.silent)} did not answer, and has copies of {request.arguments['claim_id']!r}")
+    return answers
