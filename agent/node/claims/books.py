@@ -99,7 +99,7 @@ class Books:
         return {"cuda_numbers": numbers, "peak_gpu_memory_mb": self.owners.peak_mb(claim)}
 
     def _gpu(self, device: Device, record: NodeCapabilities) -> GpuUsage:
-        is_set_aside = any(map(device.is_called, self._offer.reserved_gpus))
+        is_set_aside = device.is_among(self._offer.reserved_gpus)
         return GpuUsage(
             number=device.index,
             group=_position(device.group, record.devices),
