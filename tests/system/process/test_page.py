@@ -122,7 +122,7 @@ def test_a_gpu_in_use_without_a_claim_names_the_user_of_the_process(browser, age
     agent = agents("real", api={"http": "127.0.0.1:0"}, detect={"enabled": True}).start(**driver.environment).ready()
     browser.open(f"http://{agent.status()['http'][1]}/")
     shows(browser, ".gpu.busy", f"97%\n{USER}\nno claim")
-    shows(browser, "#totals", "1 without a claim")
+    shows(browser, "#totals", "1 without a claim · 1 faulty")
     shows(browser, ".gpu.faulty", "faulty\nneeds a reset")
     open_details(browser)
     shows(browser, "#facts", f"pid {os.getpid()}")

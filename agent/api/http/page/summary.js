@@ -21,7 +21,7 @@ function drawHeader(nodes) {
 
 // Adds up the parts of bars. `of` returns those of one node. What is free on a closed node counts as reserved.
 function added(nodes, of) {
-  const all = { claimed: 0, foreign: 0, kept: 0, free: 0, reserved: 0 };
+  const all = { claimed: 0, foreign: 0, kept: 0, free: 0, reserved: 0, faulty: 0 };
   for (const n of nodes) {
     for (const [kind, amount] of of(n).flatMap(Object.entries))
       all[kind === "free" && !isOpen(n) ? "reserved" : kind] += amount;
@@ -45,13 +45,14 @@ function total(title, parts, text, whole = sum(Object.values(parts), (amount) =>
           parts.foreign
             ? `${text(parts.foreign)} without a claim`
             : parts.reserved && `${text(parts.reserved)} reserved`,
+          parts.faulty && `${text(parts.faulty)} faulty`,
         ]),
       ),
     )
   );
 }
 
-const KIND_OF_GPU = { shared: "claimed", busy: "foreign", faulty: "reserved" };
+const KIND_OF_GPU = { shared: "claimed", busy: "foreign" };
 const gpuCounts = (gpus) => gpus.map((gpu) => ({ [KIND_OF_GPU[gpu.state] ?? gpu.state]: 1 }));
 
 function drawTotals(all) {
