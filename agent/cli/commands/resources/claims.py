@@ -172,7 +172,7 @@ def claims(options: argparse.Namespace) -> int:
     elif not options.all:  # in the rows of one node, `name` has always been the claim's id
         rows = [{**row, "name": row["claim_id"]} for row in rows]
     wide = options.output == "wide"
-    columns = [*_ALL_COLUMNS, *_needed(rows, _OF_JOBS)] if options.all else _columns(answer["claims"], wide=wide)
+    columns = (_columns_of_all if options.all else _columns)(answer["claims"], wide=wide)
     output.write_rows(answer, rows, options.output, columns)
     if not options.all:
         return 0
@@ -193,7 +193,11 @@ def _columns(rows: Sequence[TableRow], *, wide: bool) -> Sequence[output.Column]
     """Returns the columns for one node."""
     has_names = all(row.get("holder_name") for row in rows)  # agents of release 0.1 send only the ids
     who = _IDS if wide or not has_names else (("USER", texts.user),)
-    return [*_COLUMNS, *who, _NOTE, *_needed(rows, (*_LATER_COLUMNS, *_OF_JOBS))]
+    return [*_COLUMNS, *who, _NOTE, *_needed(rows, (*_LATER_COLUMNS, *([_GPU_IDS] if wide else []), *_OF_JOBS))]
+
+
+def _columns_of_all(rows: Sequence[TableRow], *, wide: bool) -> Sequence[output.Column]:
+    return [*_ALL_COLUMNS, ("HOLDS", lambda row: texts.holding(row, identities=wide)), *_needed(rows, _OF_JOBS)]
 
 
 def _needed(rows: Sequence[TableRow], later: Sequence[output.Column]) -> Sequence[output.Column]:
@@ -215,8 +219,8 @@ _LATER_COLUMNS: Sequence[output.Column] = (
     ("CPUS", lambda row: row.get("cpus") and f"{row['cpus']:g}"),
     ("SHARE", claim_texts.share),
     ("RESOURCES", texts.counters),
-    ("GPU-IDS", texts.gpu_ids),
 )
+_GPU_IDS: output.Column = ("GPU-IDS", texts.gpu_ids)
 _OF_JOBS: Sequence[output.Column] = (("JOB", claim_texts.job), ("IDLE", claim_texts.idle))
 _ALL_COLUMNS: Sequence[output.Column] = (
     ("CLAIM", lambda row: row["claim_id"]),
@@ -225,7 +229,6 @@ _ALL_COLUMNS: Sequence[output.Column] = (
     ("SINCE", lambda row: claim_texts.time_text(row.get("since_s"))),
     ("ENDS", claim_texts.end),
     ("NOTE", lambda row: row["note"] or "-"),
-    ("HOLDS", texts.holding),
 )
 _WAITER_COLUMNS: Sequence[output.Column] = (
     ("WAITER", lambda row: row["claim_id"]),
