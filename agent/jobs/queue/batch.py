@@ -159,8 +159,18 @@ def checked_lines(lines: Iterable[str], arguments: Sequence[bytes], where: str) 
 
 def _is_in_shell_script(arguments: Sequence[bytes]) -> bool:
     """Returns True if the script of a shell's `-c` has a placeholder. The shell may follow `env` or `nice`."""
-    shell = next((at for at, word in enumerate(arguments) if os.path.basename(word) in _SHELLS), len(arguments))
-    rest = arguments[shell + 1 :]
-    flag = next((at for at, word in enumerate(rest) if re.fullmatch(rb"-[a-zA-Z]*c[a-zA-Z]*", word)), len(rest))
-    script = next((word for word in rest[flag + 1 :] if not word.startswith(b"-")), b"")
-    return b"{}" in _PLACEHOLDER.findall(script)
+    shells = (at for at, word in enumerate(arguments) if os.path.basename(word) in _SHELLS)
+    return any(b"{}" in _PLACEHOLDER.findall(_script_in(arguments[at + 1 :])) for at in shells)
+
+
+def _script_in(arguments: Sequence[bytes]) -> bytes:
+    """Returns the script among a shell's arguments. A `-c` after the name of a file is an option of that file."""
+    has_script, words = False, iter(arguments)
+    for word in words:
+        if not word.startswith((b"-", b"+")):
+            return word if has_script else b""
+        letters = word[1:] if word[1:].isalpha() else b""
+        has_script = has_script or b"c" in letters
+        if b"o" in letters.lower() or word in (b"--rcfile", b"--init-file"):
+            next(words, None)  # its value
+    return b""

@@ -69,6 +69,9 @@ def test_only_an_array_has_placeholders_and_a_line_is_never_read_as_one(spec):
     [
         ("sh -c {}", True),
         ("env A=1 /bin/bash -lc x{}", True),
+        ("bash --login -eo pipefail +O extglob -c -- {}", True),
+        ("bash run.sh sh -c {}", True),
+        ("bash -e train.sh -c {}", False),
         ("sh -c $1 sh {}", False),
         ("sh run.sh {}", False),
         ("sh -c {{}}", False),
