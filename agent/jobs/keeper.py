@@ -40,6 +40,7 @@ from .values import JobMessage
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
+    from collections.abc import Generator
     from typing import NoReturn
 
     from .job import JobTerms, Launch, Variables
@@ -141,8 +142,9 @@ class _CommandKeeper:
         """Returns the end, after the last process has ended and the claim is released."""
         if (problem := self._check_machine()) is not None:
             return problem
-        self._warning = surroundings.enter(self._launch, self._terms)
-        self._terminal = self._site.arrange()
+        with self._unless_files_hang():
+            self._warning = surroundings.enter(self._launch, self._terms)
+            self._terminal = self._site.arrange()
         processes.adopt_orphans()
         signal.signal(signal.SIGCHLD, signal.SIG_DFL)
         with self._inbox.signals((*events.ENDING, "SIGCHLD")):
@@ -152,6 +154,24 @@ class _CommandKeeper:
                 pass
             self._look_for_shutdown()
             return self._finish()
+
+    @contextlib.contextmanager
+    def _unless_files_hang(self) -> Generator[None]:
+        """Ends this process if the block takes too long. A node with a dead mount would collect task after task."""
+
+        def watch() -> None:
+            if not is_over.wait(_ADOPT_SECONDS):
+                what = f"the working directory, virtual environment or log does not answer on {self._launch.node}"
+                events.send(self._reports, failed(TryAgain(what), skip=True))
+                os._exit(0)
+
+        is_over = threading.Event()
+        watcher = in_thread(watch)
+        try:
+            yield
+        finally:
+            is_over.set()
+            watcher.join()
 
     def _look_for_shutdown(self) -> None:
         """At a shutdown or a logout, systemd signals all processes, and the command may die before the keeper knows."""

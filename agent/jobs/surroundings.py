@@ -9,7 +9,7 @@ import socket
 import sys
 import zlib
 
-from ..errors import Refused
+from ..errors import Refused, ShoalError, TryAgain
 from .job import JobTerms
 
 TYPE_CHECKING = False
@@ -28,6 +28,7 @@ _PORTS = range(20000, 30000)
 # The step to the next port if one is in use. It has no factor in common with the number of ports.
 _PORT_STEP = 3001
 _HINT = "start in a directory that the node has too, or choose nodes with --on"
+_VENV_HINT = "put it on a file system that the nodes share, or choose nodes with --on"
 
 
 def working_directory() -> bytes:
@@ -63,21 +64,32 @@ def _umask() -> int:
 
 
 def enter(launch: Launch, terms: JobTerms) -> str:
-    """Takes the job's directory and umask. Returns a warning, or "". Raises Refused if the node lacks what it needs."""
+    """Takes the job's directory and umask. Returns a warning, or "". Raises the error of `file_fault`."""
     try:
         os.chdir(launch.directory)
     except OSError as error:
-        state = "is missing" if isinstance(error, FileNotFoundError) else f"cannot be used ({error.strerror})"
-        what = f"the working directory {os.fsdecode(launch.directory)} {state} on {launch.node}"
-        raise Refused(what, hint=_HINT) from None
+        what = f"the working directory {os.fsdecode(launch.directory)} {_state(error)} on {launch.node}"
+        raise file_fault(what, error, _HINT) from None
     if terms.umask is not None:
         os.umask(terms.umask)
-    if not terms.venv or os.path.isdir(terms.venv):
-        return ""
-    what = f"the virtual environment {os.fsdecode(terms.venv)} is missing on {launch.node}"
-    if terms.needs_venv:
-        raise Refused(what, hint="put it on a file system that the nodes share, or choose nodes with --on")
-    return what
+    try:
+        if terms.venv:
+            os.stat(terms.venv)
+    except OSError as error:
+        what = f"the virtual environment {os.fsdecode(terms.venv)} {_state(error)} on {launch.node}"
+        if terms.needs_venv:
+            raise file_fault(what, error, _VENV_HINT) from None
+        return what
+    return ""
+
+
+def _state(error: OSError) -> str:
+    return "is missing" if isinstance(error, FileNotFoundError) else f"cannot be used ({error.strerror})"
+
+
+def file_fault(what: str, error: OSError, hint: str | None = None) -> ShoalError:
+    """Returns TryAgain if the cause can pass, as with a file server that is away. Only Refused can end a job."""
+    return TryAgain(what) if ShoalError(what).because_of(error).is_temporary else Refused(what, hint=hint)
 
 
 def set_limits(terms: JobTerms) -> None:

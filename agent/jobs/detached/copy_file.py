@@ -9,10 +9,11 @@ import contextlib
 import os
 
 from ...client.frames import FrameReader, encode
-from ...errors import BadFrame, Refused, TryAgain
+from ...errors import BadFrame, TryAgain
 from .. import events
 from ..keeper import KeeperSite
 from ..messages import LOST, CopyEnded, CopyStarted, failed
+from ..surroundings import file_fault
 from .orders import CopyNews
 from .places import sync_directory, try_lock
 
@@ -65,7 +66,7 @@ class CopyFile(KeeperSite):
             return os.open(path, os.O_WRONLY | os.O_CREAT | os.O_APPEND | os.O_NOCTTY, 0o666)
         except OSError as error:
             what = f"the log {os.fsdecode(path)} cannot be written on {self._order.launch.node}: {error.strerror}"
-            raise (TryAgain if TryAgain("").because_of(error).is_temporary else Refused)(what) from None
+            raise file_fault(what, error) from None
 
     def record(self, news: CopyStarted | CopyEnded) -> None:
         if isinstance(news, CopyEnded):

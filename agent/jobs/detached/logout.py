@@ -23,6 +23,9 @@ _NEW_SCOPE = (
     "busctl", "--user", "--timeout=2", "call", "org.freedesktop.systemd1", "/org/freedesktop/systemd1",
     "org.freedesktop.systemd1.Manager", "StartTransientUnit", "ssa(sv)a(sa(sv))",
 )  # fmt: skip
+# By default, systemd stops a scope when the kernel kills one of its processes for want of memory, and so all other jobs
+# in it (systemd.scope(5)). An older systemd does not, and refuses the property.
+_OOM_POLICY, _GO_ON = "OOMPolicy", "continue"
 # systemd refuses the whole list if one of the processes has just ended.
 _MOVE_TRIES = 3
 _ADVICE = "systemd ends your processes at logout; to keep them, run: loginctl enable-linger"
@@ -40,9 +43,14 @@ def way_to_outlive() -> tuple[list[str], str]:
         return [], ""
     if not _lingers():
         return [], _ADVICE
-    if _says(*_OWN_SCOPE, "true") is None:
+    if not (words := _own_scope()):
         return [], "systemd ends your processes at logout, and systemd-run --user does not work" if is_doomed else ""
-    return [*_OWN_SCOPE], ""
+    return words, ""
+
+
+def _own_scope() -> list[str]:
+    ways = ([*_OWN_SCOPE, f"--property={_OOM_POLICY}={_GO_ON}"], [*_OWN_SCOPE])
+    return next((words for words in ways if _says(*words, "true") is not None), list[str]())
 
 
 class LateEscape:
@@ -61,7 +69,9 @@ class LateEscape:
 
 def _move_to_new_scope() -> bool:
     name, pids = f"shoal-{os.urandom(8).hex()}.scope", [os.getpid(), *processes.descendants()]
-    return _says(*_NEW_SCOPE, name, "fail", "1", "PIDs", "au", *map(str, (len(pids), *pids)), "0") is not None
+    members = ("PIDs", "au", *map(str, (len(pids), *pids)))
+    ways = (("2", *members, _OOM_POLICY, "s", _GO_ON), ("1", *members))
+    return any(_says(*_NEW_SCOPE, name, "fail", *properties, "0") is not None for properties in ways)
 
 
 def _lingers() -> bool:

@@ -1,0 +1,43 @@
+"""What may pass by itself must not end jobs: a file server's fault, or another job's want of memory."""
+
+import errno
+import os
+
+import pytest
+from shoal.agent.errors import Refused, TryAgain
+from shoal.agent.jobs import surroundings
+from shoal.agent.jobs.detached import logout
+from shoal.agent.jobs.job import JobTerms
+
+
+@pytest.mark.parametrize("call", ["chdir", "stat"])
+@pytest.mark.parametrize(
+    ("number", "expected"), [(errno.ESTALE, TryAgain), (errno.EIO, TryAgain), (errno.ENOENT, Refused)]
+)
+def test_a_file_server_that_is_away_is_no_missing_directory(spec, grant, monkeypatch, call, number, expected):
+    def fail(*_path, **_how):
+        raise OSError(number, os.strerror(number))
+
+    launch = spec.launch(grant("a")["claims"], 0, "")
+    with monkeypatch.context() as patch:
+        patch.setattr(os, "chdir", lambda _path: None)
+        patch.setattr(os, call, fail)
+        with pytest.raises((TryAgain, Refused)) as raised:
+            surroundings.enter(launch, JobTerms(venv=b"/venv", needs_venv=True))
+    assert raised.type is expected
+
+
+@pytest.mark.parametrize("has_policy", [True, False])
+def test_a_scope_outlasts_a_kill_for_want_of_memory_where_systemd_has_that_policy(monkeypatch, has_policy):
+    made = []
+
+    def systemd(*words):
+        if "OOMPolicy" in " ".join(words) and not has_policy:
+            return None
+        made.append(" ".join(words))
+        return b""
+
+    monkeypatch.setattr(logout, "_says", systemd)
+    assert " ".join((*logout._own_scope(), "true")) == made[0]
+    assert logout._move_to_new_scope()
+    assert ["OOMPolicy" in line for line in made] == [has_policy] * 2
