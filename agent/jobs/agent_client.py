@@ -2,16 +2,18 @@
 
 from __future__ import annotations
 
+import contextlib
 import math
 import os
 
-from ..client.client import Client
+from ..client.checked_client import CheckedClient
+from ..client.claim import NotReserved
 from ..client.requests import given
-from ..errors import BadArgument, ShoalError
+from ..errors import BadArgument, ShoalError, UnknownNode, UsageError
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
-    from collections.abc import Callable, Mapping
+    from collections.abc import Callable, Container, Mapping, Sequence
     from typing import Any
 
     from ..client.hints import Answers
@@ -21,6 +23,10 @@ if TYPE_CHECKING:
 
 # Arguments that an agent of release 0.2 refuses. A job runs without them, because its keeper watches the time too.
 _NEWER = ("time_s", "grace_s", "adopt_s", "job", "tasks")
+# Limit of the nodes that a text names.
+_NAMED = 3
+ANY_PEAK = {"policy": {"without": ["empirical_peak"]}}
+"""The argument with which the peak memory of earlier runs excludes no node."""
 
 
 def new_secret() -> str:
@@ -36,18 +42,47 @@ def job_request(spec: JobSpec, claim_id: str, avoid: list[str]) -> dict[str, Any
     return {**spec.request, **limit, "claim_id": claim_id, "handover": new_secret()}
 
 
+def avoided(request: Mapping[str, Any]) -> list[str]:
+    return request.get("options", {}).get("avoid", [])
+
+
+def not_avoiding(request: Mapping[str, Any], nodes: Container[str]) -> dict[str, Any]:
+    """Returns the request without these among the nodes that it avoids."""
+    rest = [node for node in avoided(request) if node not in nodes]
+    return {**request, "options": {**request["options"], "avoid": rest}} if avoided(request) else {**request}
+
+
+def missed_text(names: Sequence[str]) -> str:
+    listed = ", ".join(names[:_NAMED]) + ", ..." * (len(names) > _NAMED)
+    return f"{listed} {'has' if len(names) == 1 else 'have'} not been seen since this node's agent started"
+
+
 def waiting(seconds: float, waited: float = 0.0) -> dict[str, Any]:
     """Returns the arguments with which a request waits that long. `waited` keeps its place in line."""
     return {"wait_s": True if seconds == math.inf else seconds, "waited_s": waited} if seconds > 0 else {}
 
 
-class JobClient(Client):
+class JobClient(CheckedClient):
     """A client for the processes of jobs."""
 
     def wait_in_line(
         self, args: Mapping[str, Any], on_wait: Callable[[str, float], object] | None = None
     ) -> tuple[Answers, dict[str, Any]]:
         """Returns the stream that holds the claims until the caller closes it, and the answer. Raises NotReserved."""
+        try:
+            stream, answer = self._granted_by_any_release(args, on_wait)
+        except NotReserved as refusal:
+            self._check("reserve", args, refusal.answer)
+            raise
+        with contextlib.ExitStack() as unless_sound:
+            unless_sound.callback(stream.close)
+            self._check("reserve", args, answer)
+            unless_sound.pop_all()
+        return stream, answer
+
+    def _granted_by_any_release(
+        self, args: Mapping[str, Any], on_wait: Callable[[str, float], object] | None
+    ) -> tuple[Answers, dict[str, Any]]:
         try:
             return self._granted(dict(args), on_wait)
         except BadArgument as error:
@@ -57,6 +92,18 @@ class JobClient(Client):
 
     def _is_older(self) -> bool:
         return self.version().startswith("0.2.")
+
+    def knows(self, node: str) -> bool:
+        try:
+            with contextlib.suppress(UsageError):  # several nodes have the name
+                self.call("show", {"node": node})
+        except UnknownNode:
+            return False
+        return True
+
+    def missed_nodes(self) -> list[str]:
+        """Returns the names of the nodes that have been down since the agent started. It knows nothing else of them."""
+        return [peer.get("name") or peer["address"] for peer in self.call("status").get("missed", ())]
 
     def maintain(self, lease: Lease) -> None:
         """Takes the claims up, and holds them until they are lost."""

@@ -11,7 +11,7 @@ import warnings
 from ..client import requests
 from ..client.claim import NotReserved, new_id
 from ..errors import BadArgument, DeadlinePassed, NoMatch, ShoalError
-from .agent_client import JobClient, job_request, new_secret
+from .agent_client import ANY_PEAK, JobClient, avoided, job_request, missed_text, new_secret, not_avoiding
 from .detached import logout
 from .job import as_bytes
 from .messages import CANCELLED
@@ -86,7 +86,8 @@ class Job:
     def log(self, task: int | None = None) -> str:
         """Returns the output so far of one task, or of all in their order."""
         queue, target = self._queue, self._target if task is None else self._target.but(task=task)
-        parts = (part for each in queue.tasks(target) for log in each["logs"] for part in queue.read_log(log))
+        logs = {(log["node_id"], log["path"]): log for each in queue.tasks(target) for log in each["logs"]}
+        parts = (part for log in logs.values() for part in queue.read_log(log))
         return b"".join(parts).decode(errors="replace")
 
     def cancel(self) -> None:
@@ -162,11 +163,11 @@ def request_of(
     demand: Mapping[str, Any], require: object = None, node: str | None = None, avoid: str | Iterable[str] = ()
 ) -> dict[str, Any]:
     """Returns these keywords of `submit` as arguments of `reserve`."""
-    avoided = [avoid] if isinstance(avoid, str) else requests.plain(avoid)
+    names = [avoid] if isinstance(avoid, str) else requests.plain(avoid)
     return requests.demand(demand) | requests.given(
         requirement=None if require is None else requests.requirement_text(require),
         node=node,
-        options={"avoid": avoided} if avoided else None,
+        options={"avoid": names} if names else None,
     )
 
 
@@ -218,11 +219,22 @@ def _is_own(queues: JobQueues, needed: JobId) -> bool:
 
 def check_request(agent: JobClient, batch: Batch) -> None:
     """Makes the job's request once, without waiting, so that the agent finds every mistake now and not at night."""
+    request = _without_missed(agent, job_request(batch.spec, new_id(), []) | (ANY_PEAK if batch.spec.name else {}))
     try:
-        agent.wait_in_line(job_request(batch.spec, new_id(), []))[0].close()
+        agent.wait_in_line(request)[0].close()
     except NotReserved as refusal:
-        if refusal.verdict == "infeasible":
+        if refusal.verdict != "infeasible" or request.get("node") != batch.spec.request.get("node"):
+            return
+        if "node" in request or not (missed := agent.missed_nodes()):
             raise
+        reason = f"{refusal.answer['reason']}\n  {missed_text(missed)}; to wait for such a node, name it with --on"
+        raise NotReserved.of(refusal.answer | {"reason": reason}) from None
+
+
+def _without_missed(agent: JobClient, request: Mapping[str, Any]) -> dict[str, Any]:
+    """Returns the request without the names of nodes that are down, and that the agent would take for mistakes."""
+    missed = agent.missed_nodes() if "node" in request or avoided(request) else []
+    return {name: each for name, each in not_avoiding(request, missed).items() if name != "node" or each not in missed}
 
 
 def ended_at_once(queue: AnyQueue, batch: Batch, job: int) -> list[str]:
@@ -235,8 +247,10 @@ def log_in(agent: JobClient, queue: AnyQueue, request: Mapping[str, Any]) -> lis
     """Lets the queue open its links while the user's ssh agent lives. Returns warnings."""
     told = [*queue.warnings(), *filter(None, [logout.way_to_outlive()[1]])]
     with contextlib.suppress(ShoalError):  # the job is stored, and the queue logs in by itself too
-        nodes = _nodes_for(agent, request)
-        links = queue.ask(OpenLinks(nodes=nodes))
+        known = _without_missed(agent, request)
+        if known.get("node") != request.get("node"):
+            return [*told, f"{missed_text([request['node']])}, so the job waits"]
+        links = queue.ask(OpenLinks(nodes=_nodes_for(agent, known)))
         problems = links["problems"]
         told += [*links["warnings"], *problems[:_NAMED_PROBLEMS]]
         if problems and not links["open"]:

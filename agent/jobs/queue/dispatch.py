@@ -10,7 +10,7 @@ import math
 
 from ...client.models.engine_jobs import job_notes, job_variables
 from ...errors import TryAgain
-from ..agent_client import job_request, new_secret, waiting
+from ..agent_client import ANY_PEAK, job_request, new_secret, waiting
 from ..detached.orders import CopyNews, EndKeeper, FollowCopy, ForgetCopy, PrepareCopy, StartKeeper
 from ..job import as_bytes, portable
 from ..left_out import LeftOut
@@ -36,6 +36,9 @@ MAX_KINDS = 64
 _PAUSE_SECONDS = 2.0
 # Seconds for which claims are held for an attempt whose keepers do not adopt them: a login, and an adoption.
 _ADOPT_SECONDS = 60.0
+# Seconds without a grant after which a kind no longer heeds the peak memory of earlier runs. One task that has filled a
+# node's memory would keep the rest of its sweep from that node for a week.
+_PEAK_SECONDS = 300.0
 
 
 class _NextTask(Plain):
@@ -45,6 +48,7 @@ class _NextTask(Plain):
     task: int
     avoid: Sequence[str]
     tasks: int
+    heeds_peaks: bool = False
 
 
 class _KindInLine:
@@ -57,6 +61,8 @@ class _KindInLine:
         self.asked_at = self.paused_until = -math.inf
         self.keeps_place = True
         """The next request takes over the age of its job. That after a grant has a turn of its own."""
+        self.peaks_until = math.inf
+        """The time from which earlier peaks exclude no node. Only a grant before it puts it off."""
         self.refusal = ""
         self.left_out = LeftOut()
 
@@ -121,8 +127,13 @@ class Dispatcher:
 
     def _plan_kind(self, kind: _KindInLine, job: sqlite3.Row, now: float) -> None:
         avoid = sorted({*kind.left_out.at(now), *self._links.problems()})
+        kind.peaks_until = min(kind.peaks_until, now + _PEAK_SECONDS)
         wanted = _NextTask(
-            job=job["id"], task=self._store.first(job["id"], WAITING)["number"], avoid=avoid, tasks=job["tasks"]
+            job=job["id"],
+            task=self._store.first(job["id"], WAITING)["number"],
+            avoid=avoid,
+            tasks=job["tasks"],
+            heeds_peaks=bool(job["name"]) and now < kind.peaks_until,
         )
         is_same = wanted.but(tasks=0) == kind.asked.but(tasks=0)
         if kind.waiter is None and is_same and now < kind.paused_until:
@@ -134,6 +145,7 @@ class Dispatcher:
         shown = JobId(job=wanted.job, task=wanted.task if job["is_array"] else None)
         args |= waiting(math.inf, max(0.0, now - job["submitted_at"]) * kind.keeps_place)
         args |= {"job": str(shown), "tasks": wanted.tasks, "adopt_s": _ADOPT_SECONDS}
+        args |= ANY_PEAK if job["name"] and not wanted.heeds_peaks else {}
         kind.withdraw()
         kind.waiter, kind.asked, kind.args, kind.asked_at, kind.keeps_place = self._ask(args), wanted, args, now, True
         kind.paused_until = -math.inf
@@ -160,6 +172,8 @@ class Dispatcher:
         try:
             if refusal.verdict == CANCELLED:
                 self._store.give_up(kind.asked.job, CANCELLED, "its place in line was cancelled", now)
+            elif refusal.verdict == "infeasible" and kind.asked.heeds_peaks:
+                kind.peaks_until = -math.inf
             elif refusal.verdict == "infeasible" and lacking and self._are_all_that_fit(kind, lacking):
                 self._store.give_up(kind.asked.job, FAILED, "; ".join(faults[each].reason for each in lacking), now)
                 kind.left_out = LeftOut()
@@ -177,6 +191,8 @@ class Dispatcher:
             return
         claims, asked = answer["claims"], kind.asked
         kind.waiter, kind.refusal, kind.keeps_place = None, "", False
+        if self._clock() < kind.peaks_until:
+            kind.peaks_until = math.inf
         attempt = TaskAttempt(
             claim_id=kind.args["claim_id"],
             job=asked.job,

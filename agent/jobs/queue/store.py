@@ -120,7 +120,7 @@ class JobStore:
         """Returns for each kind the oldest job that may start a task, and the number of tasks that could start."""
         room = "coalesce(nullif(max_running, 0) - starting - running, waiting)"
         return self._run(
-            f"""SELECT kind, min(id) AS id, is_array, submitted_at, sum(min(waiting, {room})) AS tasks
+            f"""SELECT kind, min(id) AS id, name, is_array, submitted_at, sum(min(waiting, {room})) AS tasks
             FROM jobs INDEXED BY unfinished WHERE {UNFINISHED} > 0 AND waiting > 0 AND {room} > 0
             AND id NOT IN (SELECT job FROM needs) GROUP BY kind ORDER BY 2 LIMIT ?""",
             (limit,),

@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
+import contextlib
 import threading
 
 from ...client.claim import NotReserved
-from ...errors import AgentClosed, ShoalError
-from ..agent_client import JobClient
+from ...errors import AgentClosed, ShoalError, TryAgain, UnknownNode
+from ..agent_client import JobClient, avoided, missed_text, not_avoiding
 from ..events import Events, in_thread
 from ..values import JobMessage
 
@@ -14,6 +15,8 @@ TYPE_CHECKING = False
 if TYPE_CHECKING:
     from collections.abc import Mapping
     from typing import Any
+
+    from ...client.hints import Answers
 
 
 class ClaimsGranted(JobMessage):
@@ -40,9 +43,9 @@ class QueueWaiter:
     def _wait(self, inbox: Events, args: Mapping[str, Any]) -> None:
         with self._agent:
             try:
-                stream, answer = self._agent.wait_in_line(args, self._hear)
+                stream, answer = self._granted(args)
             except NotReserved as refusal:
-                inbox.post(self, ClaimsRefused(verdict=refusal.verdict, reason=refusal.message.partition("\n")[0]))
+                inbox.post(self, self._judged(refusal, args))
             except ShoalError as error:
                 if not isinstance(error, AgentClosed):
                     inbox.post(self, ClaimsRefused(verdict="", reason=error.message))
@@ -50,6 +53,32 @@ class QueueWaiter:
                 inbox.post(self, ClaimsGranted(answer=answer))
                 self._closed.wait()
                 stream.close()
+
+    def _granted(self, args: Mapping[str, Any]) -> tuple[Answers, dict[str, Any]]:
+        """The agent refuses to avoid a node that it does not know. The job must not wait for that node's return."""
+        try:
+            return self._agent.wait_in_line(args, self._hear)
+        except UnknownNode:
+            if "node" in args and not self._agent.knows(args["node"]):
+                raise TryAgain(f"waiting for {args['node']}, which is not in the cluster now") from None
+            if not (unknown := [node for node in avoided(args) if not self._agent.knows(node)]):
+                raise
+        stream, answer = self._agent.wait_in_line(not_avoiding(args, unknown), self._hear)
+        with contextlib.ExitStack() as unless_safe:
+            unless_safe.callback(stream.close)
+            if any(map(self._agent.knows, unknown)):
+                raise TryAgain("a node that the job avoids has come back")
+            unless_safe.pop_all()
+        return stream, answer
+
+    def _judged(self, refusal: NotReserved, args: Mapping[str, Any]) -> ClaimsRefused:
+        """After a power failure, the only node that fits may be the last to boot."""
+        refused = ClaimsRefused(verdict=refusal.verdict, reason=refusal.message.partition("\n")[0])
+        try:
+            missed = self._agent.missed_nodes() if refused.verdict == "infeasible" and "node" not in args else ()
+        except ShoalError:
+            return refused.but(verdict="")
+        return ClaimsRefused(verdict="gone", reason=f"{refused.reason}; {missed_text(missed)}") if missed else refused
 
     def _hear(self, text: str, _seconds: float) -> None:
         self.text = text

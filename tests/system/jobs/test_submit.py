@@ -149,6 +149,24 @@ def test_copies_have_a_log_each_and_one_that_fails_ends_the_others(shoal):
     assert (first[0], second[0], first[1]) == ("0/2", "1/2", second[1])
 
 
+def test_the_log_that_tasks_share_is_read_once(shoal):
+    job = submitted(shoal, "--on home --array 1-2 --max-running 1 --log shared.log -- echo {}")
+    assert (job.wait(45), job.log(), shoal(f"logs {job}")[1].count("2\n")) == (True, "1\n2\n", 1)
+
+
+def test_a_job_runs_although_an_earlier_run_of_its_name_took_more_memory_than_its_node_has(shoal, lab):
+    lab.home.call("observe_own", {"node": "home", "task": {"workload_class": "leaky"}, "peak_ram_mb": 64_000})
+    assert submitted(shoal, "--on home --name leaky -- true").wait(45)
+
+
+@pytest.mark.big
+def test_a_node_whose_file_system_hangs_keeps_no_task(shoal, lab):
+    os.mkfifo(lab.directory / "hangs.away")
+    job = submitted(shoal, "--gpus 2 --array 1-3 --log hangs.{node} -- sleep 1")
+    assert job.wait(90)
+    assert {(task["node"], task["attempt"]) for task in job.tasks()} == {("home", 1)}
+
+
 def test_a_job_on_another_node_has_the_callers_umask_limits_and_threads(lab):
     report = "umask; ulimit -S -n; echo $OMP_NUM_THREADS $((SHOAL_PORT > 1024))"
     how = {"variables": {"OMP_NUM_THREADS": "1"}, "umask": 0o007}

@@ -68,8 +68,8 @@ class Queue:
         self.waiters.append(Waiter(args))
         return self.waiters[-1]
 
-    def submit(self, tasks=1, **how):
-        batch = Batch(spec=self._spec, is_array=tasks > 1, **how)
+    def submit(self, tasks=1, name="", **how):
+        batch = Batch(spec=self._spec.but(name=name), is_array=tasks > 1, **how)
         job = self.store.add(batch, range(tasks), f"token {self.now}", self.now)
         self.now += 5
         self.dispatcher.plan()
@@ -181,6 +181,22 @@ def test_a_job_fails_when_no_node_is_left_that_might_have_its_directory(queue):
     assert queue.waiters[-1].args["options"] == {"avoid": ["a"]}
     queue.dispatcher.refused(queue.waiters[-1], ClaimsRefused(verdict="infeasible", reason=""))
     assert queue.tasks("state", "reason", "attempt") == [("failed", "no directory", 0)] * 2
+
+
+@pytest.mark.parametrize("is_refused", [False, True])
+def test_the_peak_memory_of_an_earlier_run_holds_a_sweep_up_only_for_minutes(queue, is_refused):
+    queue.submit(3, name="sweep")
+    queue.end(queue.start(), 137)
+    queue.now += 60
+    queue.dispatcher.tick()
+    assert "policy" not in queue.waiters[-1].args
+    if is_refused:
+        queue.dispatcher.refused(queue.waiters[-1], ClaimsRefused(verdict="infeasible", reason=""))
+    else:
+        queue.now += 300
+    queue.dispatcher.tick()
+    queue.start()
+    assert [each.args.get("policy") for each in queue.waiters[-2:]] == [{"without": ["empirical_peak"]}] * 2
 
 
 def test_a_failure_cancels_the_chain_behind_it_but_frees_a_job_that_takes_any_end(queue):

@@ -1,0 +1,92 @@
+"""An agent that has restarted knows no node that is down. A job must outlast that, and a node that is forgotten."""
+
+import contextlib
+
+import pytest
+from shoal.agent.client.claim import NotReserved
+from shoal.agent.errors import BadFrame, UnknownNode
+from shoal.agent.jobs.agent_client import JobClient
+from shoal.agent.jobs.events import Events
+from shoal.agent.jobs.queue.batch import Batch
+from shoal.agent.jobs.queue.waiters import ClaimsGranted, ClaimsRefused, QueueWaiter
+from shoal.agent.jobs.submitting import check_request
+
+
+class Agent:
+    """Knows the node a, which has one GPU, and misses b. `joining`: nodes that come while a request waits."""
+
+    def __init__(self):
+        self.known, self.missed, self.joining, self.asked = {"a"}, ["b"], set(), []
+
+    def call(self, name, args=None, _timeout=None):
+        if name == "status":
+            return {"missed": [{"name": each, "node_id": each * 4, "address": "10.0.0.2:1"} for each in self.missed]}
+        if args["node"] not in self.known:
+            raise UnknownNode(f"no node is called {args['node']!r}")
+        return {}
+
+    def wait_in_line(self, args, _on_wait=None):
+        for node in (args.get("node", "a"), *args.get("options", {}).get("avoid", ())):
+            self.call("show", {"node": node})
+        if args.get("gpus", 1) > 1:
+            raise NotReserved.of({"verdict": "infeasible", "reason": "no node can give it"})
+        self.asked.append(args)
+        self.known |= self.joining
+        return contextlib.ExitStack(), {}
+
+
+@pytest.fixture
+def agent(monkeypatch):
+    agent = Agent()
+    monkeypatch.setattr(JobClient, "call", agent.call)
+    monkeypatch.setattr(JobClient, "wait_in_line", agent.wait_in_line)
+    return agent
+
+
+def outcome(**args):
+    with contextlib.closing(QueueWaiter("/nowhere", inbox := Events(), args)):
+        return inbox.take(45)[1]
+
+
+def test_a_job_runs_although_a_node_that_it_avoids_is_gone(agent):
+    agent.known.add("c")
+    assert isinstance(outcome(options={"avoid": ["c", "forgotten"]}), ClaimsGranted)
+    assert agent.asked == [{"options": {"avoid": ["c"]}}]
+
+
+def test_a_grant_is_given_back_if_an_avoided_node_has_returned_meanwhile(agent):
+    agent.joining = {"b"}
+    assert isinstance(outcome(options={"avoid": ["b"]}), ClaimsRefused)
+
+
+def test_no_refusal_is_final_while_a_missed_node_might_fit(agent):
+    refusal = outcome(gpus=2)
+    assert (refusal.verdict, "b has not been seen" in refusal.reason) == ("gone", True)
+    assert outcome(gpus=2, node="a").verdict == "infeasible"
+    assert outcome(node="b") == ClaimsRefused(verdict="", reason="waiting for b, which is not in the cluster now")
+    agent.missed = []
+    assert outcome(gpus=2).verdict == "infeasible"
+
+
+def test_submit_takes_the_name_of_a_missed_node_and_offers_it_in_a_refusal(agent, spec):
+    def check(**request):
+        check_request(JobClient("/nowhere"), Batch(spec=spec.but(request=request)))
+
+    check(gpus=2, node="b")
+    check(options={"avoid": ["b"]})
+    with pytest.raises(UnknownNode):
+        check(node="typo")
+    with pytest.raises(NotReserved, match=r"b has not been seen .* --on"):
+        check(gpus=2)
+
+
+@pytest.mark.parametrize("answer", [{"ok": True, "claims": [{}]}, {"ok": False}])
+def test_an_answer_of_another_program_is_named(monkeypatch, answer):
+    def granted(*_request):
+        if not answer["ok"]:
+            raise NotReserved.of(answer)
+        return contextlib.ExitStack(), answer
+
+    monkeypatch.setattr(JobClient, "_granted", granted)
+    with pytest.raises(BadFrame, match="is not an agent of this version"):
+        JobClient("/nowhere").wait_in_line({})
