@@ -46,10 +46,8 @@ def job_spec(  # noqa: PLR0913 - the parts of a job
     """
     if not command:
         raise UsageError("no command was given", hint="put it after --, as in: --gpus 1 -- python train.py")
-    request, task = (
-        dict(request),
-        job_task(command if reads_command else (), model, context, request, agent.hello) or {},
-    )
+    request, words = dict(request), command if reads_command else ()
+    task = job_task(words, model, context, request, agent.hello, directory=directory, variables=variables) or {}
     # A job without amounts still takes something, so that a loop of such jobs does not pile up on one node.
     if model is None and is_nothing(request):
         request.setdefault("cpus", 1)
