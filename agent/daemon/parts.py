@@ -93,6 +93,7 @@ class AgentParts:
         # The sections that this node publishes.
         publish = {kind: partial(self.driver.publish, kind) for kind in SectionKind}
         self.own_record: OwnRecord = OwnRecord(self.name, config.detect, config.labels, state, self._send_record)
+        self.own_record.reserved_gpus = config.reserve.gpus
         self.schedule: Schedule = Schedule(state, publish[SectionKind.SCHEDULE], self.clock)
         self.histories: Histories = Histories(
             state, publish[SectionKind.HISTORY], lambda: self.roster.histories, self.clock
