@@ -6,7 +6,7 @@ import sys
 import urllib.request
 
 import pytest
-from fake_nvidia import EXCLUSIVE, HANGS, LOST, NO_FUNCTION, PROHIBITED, VERSION, FakeDriver, gpu
+from fake_nvidia import EXCLUSIVE, HANGS, LOST, NEEDS_RESET, NO_FUNCTION, PROHIBITED, VERSION, FakeDriver, gpu, uuid_of
 from shoal.agent.cli.commands.resources.gpu_trial import _ask_runtime, _judged
 
 
@@ -53,6 +53,20 @@ def test_a_faulty_card_gets_no_work_is_shown_everywhere_and_returns_by_itself(ma
 
     driver.set(*well)
     eventually(lambda: claim(agent, "d", gpus=4)["gpus"] == [1, 2, 3, 4], "the repaired cards")
+
+
+def test_a_card_that_only_some_calls_find_broken_is_faulty(machine, eventually):
+    agent, driver = machine(gpu(0), nvmlDeviceGetUtilizationRates=NEEDS_RESET)
+    assert "GPU 0 needs a reset" in claim(agent, "a", gpus=1)["reason"]
+    driver.set(gpu(0), nvmlDeviceGetRemappedRows=LOST)
+    eventually(lambda: rows(agent)[0]["fault"] == "needs a reboot", "the other error")
+
+
+def test_a_reserved_card_is_out_of_service_with_its_slices_and_without_a_warning(machine):
+    divided = gpu(1, remap_failed=1, mig=[gpu("MIG-a", 40192), gpu("MIG-b", 40192)])
+    agent, _ = machine(gpu(0, remap_failed=1), divided, gpu(2), reserve={"gpus": [0, uuid_of(1)]})
+    assert [row["state"] for row in rows(agent)] == ["reserved", "reserved", "free", "reserved"]
+    assert [each["level"] for each in agent.call("doctor")["findings"] if each["check"] == "gpus"] == ["ok"]
 
 
 def test_the_best_cards_are_granted_and_other_nodes_know_why(machine, agents, eventually, shoal):
