@@ -7,6 +7,7 @@ of its own node. From then on the claim lasts as long as that process, whatever 
 from __future__ import annotations
 
 import contextlib
+import math
 import os
 import secrets
 import signal
@@ -27,6 +28,8 @@ if TYPE_CHECKING:
 
 # The blocks of this process's claims. They are never left: the agent releases a claim when its process has ended.
 _for_life = contextlib.ExitStack()
+# Seconds before the owner ends a claim by which its actor must be dead.
+_LIMIT_MARGIN_SECONDS = 0.1
 
 
 class ActorClaim(NamedTuple):
@@ -49,19 +52,29 @@ class ActorClaim(NamedTuple):
         os.environ.update(environment, SHOAL_NODE=self.claim.node, SHOAL_CLAIM=self.claim.claim_id)
 
     def adopt(self, *, keeps_threads: bool = False) -> None:
-        """Holds the claim until this process ends, and selects its GPUs. Ends the process if the claim is lost."""
+        """Holds the claim until this process ends, and selects its GPUs. Ends the process with the claim."""
         shoal = _for_life.enter_context(Client(self.claim["launch"]["socket"]))
+        dead_by = self._limit(shoal) - _LIMIT_MARGIN_SECONDS
         (claim,) = _for_life.enter_context(shoal.keep([self.claim], handover=self.secret))
         self.select(keeps_threads=keeps_threads)
-        threading.Thread(target=_end_when_lost, args=(claim,), name="shoal-claim", daemon=True).start()
+        threading.Thread(target=_end_with, args=(claim, dead_by), name="shoal-claim", daemon=True).start()
+
+    def _limit(self, shoal: Client) -> float:
+        """Returns the monotonic time of the claim's limit. The agent is asked, because the way here has used some."""
+        now, claims = time.monotonic(), shoal.claims() if self.claim.get("limit_s") else ()
+        seconds = next((each.get("limit_s") for each in claims if each.claim_id == self.claim.claim_id), None)
+        return math.inf if seconds is None else now + seconds
 
 
-def _end_when_lost(claim: Claim) -> None:
-    claim.lost.wait()
+def _end_with(claim: Claim, dead_by: float) -> None:
+    """Ends this process when the claim is lost, and before its time limit, at which the next waiter gets the GPUs."""
+    notice = notice_seconds(min(claim["ttl_s"], claim.get("limit_s") or math.inf))
+    is_lost = claim.lost.wait(None if dead_by == math.inf else dead_by - notice - time.monotonic())
+    why = f"is lost: {claim.lost_reason}" if is_lost else "reaches its time limit"
     with contextlib.suppress(OSError):
-        os.write(2, f"shoal: ending this actor, because its claim is lost: {claim.lost_reason}\n".encode())
+        os.write(2, f"shoal: ending this actor, because its claim {why}\n".encode())
     os.kill(os.getpid(), signal.SIGTERM)
-    time.sleep(notice_seconds(claim["ttl_s"]))
+    time.sleep(max(0.0, min(notice, dead_by - time.monotonic())))
     os.kill(os.getpid(), signal.SIGKILL)
 
 

@@ -1,0 +1,27 @@
+"""The part that the actors of all runtimes share: a process that has adopted a claim."""
+
+import signal
+
+import pytest
+
+ACTOR = """
+import signal, time
+from shoal.agent import Client
+from shoal.agent.integrations.adoption import reserved
+
+def stay(_number, _frame):
+    print(len(Client().claims()), flush=True)
+
+signal.signal(signal.SIGTERM, stay)
+with Client() as shoal, shoal.published("troupe", "main", "here"):
+    with reserved(shoal, "troupe", None, {"cpus": 1, "time": "20s"}) as (claim, _):
+        claim.adopt()
+time.sleep(300)
+"""
+
+
+@pytest.mark.big
+def test_an_actor_is_ended_before_its_time_limit(agents, python):
+    actor = python(ACTOR, on=agents("one").start().ready())
+    assert actor.wait(120) == -signal.SIGKILL
+    assert actor.stdout.read() == "1\n", "at SIGTERM, the claim must still keep other work away"
