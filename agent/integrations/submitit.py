@@ -109,7 +109,7 @@ class _QueueWatcher(core.InfoWatcher):
             own, state = f"{task['id'].partition('@')[0]}@{node}", _STATES.get(task["state"], "UNKNOWN")
             about = {"JobID": own, "State": state, "NodeList": task["node"], "Reason": task["reason"]}
             about |= {"NTasks": len(task["logs"]), "ExitCode": task["exit_code"]}
-            self._info_dict[own] = {name: str(value or "") for name, value in about.items()}
+            self._info_dict[own] = {name: "" if value is None else str(value) for name, value in about.items()}
             if state not in ("PENDING", "RUNNING", "UNKNOWN"):
                 self._finished.add(own)
 
@@ -327,6 +327,8 @@ class ShoalJobEnvironment(job_environment.JobEnvironment):
         def save_and_exit(number: int, _frame: object) -> None:
             if os.getpid() != pid:  # a forked worker has inherited the handler
                 os._exit(128 + number)
+            # The workers of a DataLoader have got the signal too, and PyTorch's handler would raise an error here.
+            signal.signal(signal.SIGCHLD, lambda _number, _frame: None)
             if self.global_rank:  # the first copy may need the others for its checkpoint
                 return
             signal.signal(number, signal.SIG_IGN)

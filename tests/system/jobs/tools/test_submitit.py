@@ -49,6 +49,7 @@ def work(number):
 
 jobs = executor("{odd} logs/%j", cpus_per_task=3, mem_gb=1.5, timeout_min=60).map_array(work, [4, 0])
 print(json.dumps([jobs[0].result(), error_of(jobs[1]), [[job.job_id, job.state, job.stdout()] for job in jobs]]))
+assert [job.get_info()["ExitCode"] for job in jobs] == ["0", "1"]
 """
     result, error, (first, second) = user.python(BEGINNING + program)
     assert result == [3, "away", first[0], [3, 1536, 1, 6]]
@@ -106,6 +107,41 @@ print(json.dumps([jobs[0].result(), [error_of(job) for job in jobs[1:]], [job.jo
     assert "gave no checkpoint" in declined
     assert "ZeroDivisionError" in failed
     assert [user.tasks(job)[0]["attempt"] for job in ids] == [2, 3, 2, 1, 1]
+
+
+@pytest.mark.big
+def test_a_checkpoint_outlasts_the_end_of_data_loaders_and_a_retry_goes_on_from_it(user):
+    program = """
+import signal, subprocess
+
+class Training(submitit.helpers.Checkpointable):
+    step = 0
+
+    def __call__(self):
+        def as_pytorch(_number, _frame):
+            raise RuntimeError("DataLoader worker is killed by signal: Terminated")
+
+        if not self.step:
+            self.step = 7
+            signal.signal(signal.SIGCHLD, as_pytorch)
+            subprocess.Popen(["sh", "-c", "trap 'sleep 1; exit 1' TERM; touch began; sleep 300 & wait"])
+            time.sleep(300)
+        return self.step
+
+    def checkpoint(self):
+        time.sleep(3)
+        os.remove("began")
+        return super().checkpoint()
+
+job = executor().submit(Training())
+until_exists("began")
+job.cancel()
+print(json.dumps([job.job_id, error_of(job)]))
+"""
+    job, error = user.python(BEGINNING + program)
+    assert "(state: CANCELLED)" in error
+    user.run(f"shoal retry {job}; shoal wait --job {job}")
+    assert user.read("began") == [], "the second attempt has begun anew"
 
 
 @pytest.mark.big
