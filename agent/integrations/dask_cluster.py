@@ -128,6 +128,7 @@ class ShoalCluster(SpecCluster):
         options: dict[str, Any] = {
             "nthreads": max(1, thousandths(spec.request.get("cpus", 1)) // 1000),
             "death_timeout": _DEATH_SECONDS,
+            "dashboard_address": "127.0.0.1:0",  # plain HTTP, by default on all interfaces
             **({"memory_limit": mebibytes(spec.request["memory"]) << 20} if "memory" in spec.request else {}),
             **(worker_options or {}),
         }

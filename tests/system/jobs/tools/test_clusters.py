@@ -66,6 +66,7 @@ with ShoalCluster(1, gpus=1, cpus=2, memory="1GiB", node="away") as cluster, dis
     workers = client.scheduler_info()["workers"]
     told = [sorted(client.run(place).values()), [[each["nthreads"], each["memory_limit"]] for each in workers.values()]]
     told += [[address[:4] for address in workers], repr(client.submit(divmod, 1, 0).exception())]
+    assert set(client.run(lambda dask_worker: dask_worker.http_server.address).values()) == {"127.0.0.1"}
     cluster.adapt(maximum=1, interval="100ms")
     until(lambda: claims() == 0)
     told.append(client.submit(place).result()[0])
