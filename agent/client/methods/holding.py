@@ -200,6 +200,8 @@ class Lease(Holding):
         is_unwelcome = isinstance(error, NoPermission) and "handover" in self.args and not self.is_renewed
         if isinstance(error, (AgentClosed, UsageError)) or is_unwelcome:
             self.lose(f"the claim is no longer renewed: {error.message}")
+        elif now >= self._ends >= self.limit - _LAST_READ_SECONDS:  # the owner's word comes a moment later
+            self.lose("the claim was cancelled" if self.is_cancelled else "the claim has reached its time limit")
         elif now >= self._ends:
             self.lose(f"the lease ended without a renewal: {error.message}")
         return min(super().interrupted(error), self._ends - now)

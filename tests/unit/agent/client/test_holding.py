@@ -178,6 +178,13 @@ def test_a_claim_is_lost_when_its_lease_ends_without_a_renewal(agent, enter, fau
     block.leave().result(PATIENCE)
 
 
+def test_the_end_of_the_time_is_not_blamed_on_the_agent(agent, enter):
+    block = enter("reserve", gpus=1, time=0.05)
+    agent.asked("reserve_held").send(**GRANTED).send(renewed_s=0.05, limit_s=0.05)
+    assert lost(block.value) == "the claim has reached its time limit"
+    block.leave().result(PATIENCE)
+
+
 def test_a_block_that_ends_while_the_agent_is_away_releases_when_it_is_back(agent, enter):
     block = enter("hold", "a", gpus=1)
     agent.asked("claim_held").send(granted=True, **CLAIM).drop()
