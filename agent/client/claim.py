@@ -205,7 +205,7 @@ class NotReserved(NoMatch):
 
     @property
     def verdict(self) -> str:
-        """The kind of refusal: busy (waiting can help), infeasible, gone or unknown."""
+        """The kind of refusal: busy (waiting can help), infeasible, gone, unknown or cancelled."""
         return self.answer["verdict"]
 
     @property

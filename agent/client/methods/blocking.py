@@ -435,7 +435,7 @@ class ClaimCalls(Streams):
         """Chooses a node for the task and claims it: `ok`, `node`, `claim`, and the refusals in `denied`.
 
         A node that does not answer within 3 s is skipped, and the whole call takes at most 9 s.
-        Takes the arguments of `claim`, and `options`, `policy` and `key` of `place`.
+        Takes the arguments of `claim` except `time`, and `options`, `policy` and `key` of `place`.
         """
         return self._run_command("place_claim", requests.place_claim(task, claim_id, **more))
 
