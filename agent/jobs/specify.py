@@ -69,11 +69,11 @@ def job_spec(  # noqa: PLR0913 - the parts of a job
     )
 
 
-def may_run_unread(agent: Client, spec: JobSpec) -> bool:
+def may_run_unread(agent: Client, spec: JobSpec, *, has_model: bool) -> bool:
     """Returns True if the job is an engine's command that may work although no node has what was read from it.
 
     ollama may ask a server elsewhere, and llama.cpp maps a file that exceeds the memory. vLLM needs its GPUs, except on
-    nodes that have none, where it is a build for the CPU.
+    nodes that have none, where it is a build for the CPU, or if it offloads a model that the user has named.
     """
     words = spec.request.get("task", {}).get("command")
     if words is None:
@@ -81,6 +81,8 @@ def may_run_unread(agent: Client, spec: JobSpec) -> bool:
     from ...capabilities.values.engine_commands import VLLM, engine_command
 
     if (found := engine_command(words)) is None or found.engine != VLLM:
+        return True
+    if has_model and "--cpu-offload-gb" in found.unread:
         return True
     node = spec.request.get("node")
     nodes = [agent.show(node)] if node else agent.members(spec.request.get("requirement", ""), labels=["gpu_count"])

@@ -256,6 +256,13 @@ def test_an_engine_whose_model_fits_nowhere_runs_with_a_warning_as_in_0_2_0(lab)
         assert (code, out, b"all the same" in err) == (3, b"", False)
 
 
+def test_vllm_that_offloads_the_named_model_gets_its_gpus_as_in_0_2_0(lab):
+    vllm = (engine(lab.directory, "vllm"), "serve", "Qwen/Qwen3-14B", "--cpu-offload-gb", "12")
+    assert lab.run(*vllm)[:2] == (3, b"")
+    code, out, _ = lab.run("--model", "Qwen/Qwen3-14B", "--", *vllm)
+    assert (code, b"0" in out) == (0, True)
+
+
 def test_vllm_starts_without_a_gpu_only_where_there_is_none(lab, system_helpers):
     vllm = (engine(lab.directory, "vllm"), "serve", "meta-llama/Llama-3.1-405B")
     assert lab.run(*vllm)[:2] == (3, b"")

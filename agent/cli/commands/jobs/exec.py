@@ -94,8 +94,9 @@ def _started(agent: JobClient, spec: JobSpec, options: argparse.Namespace, *note
             return JobTries(agent, spec, options.wait, _Teller(notice, notes)).run(real_copies(STANDARD))
     except NotReserved as refusal:
         # Release 0.2.0 did not read commands. An estimate that nobody asked for must not stop its scripts.
-        is_asked_for = options.context is not None and options.model is None
-        if refusal.verdict != "infeasible" or is_asked_for or not may_run_unread(agent, spec):
+        has_model = options.model is not None
+        is_asked_for = options.context is not None and not has_model
+        if refusal.verdict != "infeasible" or is_asked_for or not may_run_unread(agent, spec, has_model=has_model):
             raise
         note = f"what the command seems to need is not claimed, and it runs all the same: {refusal.answer['reason']}"
     return _started(agent, spec_of(agent, options, reads_command=False), options, note)
