@@ -104,7 +104,7 @@ def test_it_shows_who_holds_what_and_who_waits(page, cluster):
 
 def test_it_shows_the_end_of_a_job_what_is_kept_and_how_many_wait(page, cluster):
     reserve(cluster[1], "first", gpus=1, job="16", time_s=7200, attached=True)
-    shows(page, ".gpu.claimed", "job 16\n2 h to go")
+    shows(page, ".gpu.claimed", "job 16\n2 h left")
     with cluster[1].client() as client:
         asked = {"claim_id": "next", "gpus": 2, "wait_s": 600, "job": HOSTILE, "tasks": 98}
         waiting = client.stream("reserve_held", asked)

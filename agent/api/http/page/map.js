@@ -48,7 +48,7 @@ function gpuCell(n, gpu) {
     h("span.what", what[gpu.state] || "\u00a0"),
     idle
       ? h("span.what.warn", idle)
-      : ends.length > 0 && !ends.some((end) => end == null) && h("span.what", `${time(Math.max(...ends))} to go`),
+      : ends.length > 0 && !ends.some((end) => end == null) && h("span.what", `${time(Math.max(...ends))} left`),
     bar(gpuParts(gpu)),
   );
 }
