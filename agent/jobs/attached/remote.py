@@ -194,6 +194,8 @@ class RemoteCopy:
         elif isinstance(message, PassSignal) and message.name in ("SIGCONT", "SIGWINCH"):
             link.send(Suspension(is_suspended=False))
             self._take_terminal()
+            if message.name == "SIGWINCH" and self._modes is not None:
+                return  # the command's own terminal signals the new size
         elif isinstance(message, Suspension):
             if self._modes is not None:
                 self._modes.restore()

@@ -4,17 +4,41 @@ import shlex
 import sys
 import termios
 
+# Prints its terminal's size at each SIGWINCH, and each line of input. It is no shell script, because dash hangs if
+# Ctrl-Z stops its child between vfork and exec, and can miss a trap that comes just before `read`.
+ECHO = """
+import os, signal, sys, threading
+def sizes():
+    while True:
+        os.write(1, b"[%d %d]\\n" % os.get_terminal_size()[::-1])
+        signal.sigwait([signal.SIGWINCH])
+signal.signal(signal.SIGINT, signal.SIG_DFL)
+signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGWINCH])
+threading.Thread(target=sizes).start()
+for line in sys.stdin.buffer:
+    os.write(1, b"<%s>\\n" % line.strip())
+"""
 
-def test_a_command_has_the_terminal_and_can_be_stopped_and_continued(shell, node):
+
+def start_echo(shell, lab, node):
+    (lab.directory / "echo.py").write_text(ECHO)
+    return shell.type(f"shoal exec --on {node} --gpus 1 -- {sys.executable} echo.py\n", r"\[30 200\]")
+
+
+def test_a_new_size_is_signalled_once(shell, lab, node):
+    start_echo(shell, lab, node)
+    for rows in range(31, 61):
+        termios.tcsetwinsize(shell.master, (rows, 201))
+        assert "[" not in shell.expect(rf"\[{rows} 201\]").removesuffix(f"[{rows} 201]")
+        assert "[" not in shell.type("line\n", "<line>")
+
+
+def test_a_command_has_the_terminal_and_can_be_stopped_and_continued(shell, lab, node):
     modes = termios.tcgetattr(shell.master)
-    script = 'trap "stty size" WINCH; stty size; while :; do read -r line && echo "<$line>"; done'
-    before = shell.type(f"shoal exec --on {node} --gpus 1 -- sh -c '{script}'\n", "30 200")
-    assert f"shoal: on {node} with " in before
+    assert f"shoal: on {node} with " in start_echo(shell, lab, node)
     shell.type("one\n", "<one>")
-    termios.tcsetwinsize(shell.master, (31, 201))
-    shell.expect("31 201")
     shell.type("\x1a", f"Stopped(?s:.*){shell.PROMPT}")
-    shell.type("fg\n", "done'\r\n")
+    shell.type("fg\n", "echo.py\r\n")
     shell.type("two\n", "<two>")
     shell.type("\x03", shell.PROMPT)
     shell.type("echo code=$?\n", "code=130")
