@@ -118,14 +118,6 @@ def test_a_job_s_memory_is_its_own_and_its_peak_is_told(machine, eventually):
     assert agent.call("release", {"claim_id": "greedy"})["peak_gpu_memory_mb"] == 14240
 
 
-def test_only_a_wide_table_of_claims_has_the_uuids(machine, shoal):
-    agent, _ = machine(gpu("GPU-1234"))
-    claim(agent, "a", gpus=1)
-    for which in ((), ("--all",)):
-        tables = (shoal("claims", *which, "-o", form, agent=agent).stdout for form in ("table", "wide"))
-        assert ["GPU-1234" in table for table in tables] == [False, True]
-
-
 def test_the_doctor_tries_each_free_card_as_a_job_would(machine, shoal):
     cards = gpu(0, bus=3), gpu(1, bus=1), gpu(2, bus=2, context_error=46), gpu(3, context_error=-1), gpu(4)
     agent, driver = machine(*cards)

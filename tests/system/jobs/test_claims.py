@@ -25,8 +25,7 @@ def test_half_a_gpu_is_claimed_anywhere_shown_renewed_and_released_by_a_prefix(s
     rows = [line for line in shoal("gpus")[1].splitlines() if "book" in line]
     assert [row.split()[:3] for row in rows] == [["away", str(gpu), claim["gpu_ids"][0]]]
     assert len(json.loads(shoal("gpus node.name=away -o json")[1])["gpus"]) == 2
-    assert f"0.5 of GPU {gpu} (12.0G)" in shoal("claims --all")[1]
-    assert f"0.5 of GPU {gpu} (12.0G, {claim['gpu_ids'][0]})" in shoal("claims --all -o wide")[1]
+    assert f"0.5 of GPU {gpu} (12.0G, {claim['gpu_ids'][0]})" in shoal("claims --all")[1]
     assert shoal("claims --all -o name")[1] == claim["claim_id"] + "\n"
     assert "of away for 10m" in shoal(f"renew {prefix} --ttl 10m")[1]
     assert shoal(f"release {prefix}") == (0, f"{claim['claim_id']} released\n", "")

@@ -80,3 +80,11 @@ def test_a_waiter_shows_what_it_waits_for_and_for_how_long(shell, lab, eventuall
     shell.type("\x03", shell.PROMPT)
     eventually(lambda: lab.home.call("claims", {"all": True})["waiters"] == [], "an empty line")
     assert len(lab.claims()) == 1
+
+
+def test_a_table_of_claims_has_the_uuids_for_scripts_and_on_a_screen_only_if_it_is_wide(shell, lab):
+    claim = lab.home.call("claim", {"claim_id": "a", "gpus": 1})
+    for command in ("shoal claims", "shoal claims --all"):
+        tables = (shell.type(f"{command} {more}\n", shell.PROMPT) for more in ("", "-o wide", "| cat"))
+        assert [claim["gpu_ids"][0] in table for table in tables] == [False, True, True]
+    lab.home.call("release", {"claim_id": "a"})

@@ -5,6 +5,7 @@ from __future__ import annotations
 import argparse
 import contextlib
 import math
+import sys
 import time
 from collections.abc import Sequence
 
@@ -193,11 +194,18 @@ def _columns(rows: Sequence[TableRow], *, wide: bool) -> Sequence[output.Column]
     """Returns the columns for one node."""
     has_names = all(row.get("holder_name") for row in rows)  # agents of release 0.1 send only the ids
     who = _IDS if wide or not has_names else (("USER", texts.user),)
-    return [*_COLUMNS, *who, _NOTE, *_needed(rows, (*_LATER_COLUMNS, *([_GPU_IDS] if wide else []), *_OF_JOBS))]
+    uuids = [_GPU_IDS] if _shows_uuids(wide=wide) else []
+    return [*_COLUMNS, *who, _NOTE, *_needed(rows, (*_LATER_COLUMNS, *uuids, *_OF_JOBS))]
 
 
 def _columns_of_all(rows: Sequence[TableRow], *, wide: bool) -> Sequence[output.Column]:
-    return [*_ALL_COLUMNS, ("HOLDS", lambda row: texts.holding(row, identities=wide)), *_needed(rows, _OF_JOBS)]
+    uuids = _shows_uuids(wide=wide)
+    return [*_ALL_COLUMNS, ("HOLDS", lambda row: texts.holding(row, identities=uuids)), *_needed(rows, _OF_JOBS)]
+
+
+def _shows_uuids(*, wide: bool) -> bool:
+    """The uuids of eight GPUs fill several lines of a screen, but scripts of release 0.2 read them."""
+    return wide or not sys.stdout.isatty()
 
 
 def _needed(rows: Sequence[TableRow], later: Sequence[output.Column]) -> Sequence[output.Column]:
