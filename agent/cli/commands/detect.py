@@ -37,7 +37,7 @@ GROUPS = (
 @command(
     flag("--explain", "show where each fact comes from"),
     option("--as", "print the facts in the format of another system; some data is lost", dest="form", choices=EXPORTS),
-    option("--config PATH", "the agent's configuration [SHOAL_CONFIG; default: /etc/shoal]"),
+    option("--config PATH", "the agent's configuration [SHOAL_CONFIG; default: ~/.config/shoal, else /etc/shoal]"),
     formats=FORMATS,
     asks_agent=False,
 )
@@ -88,12 +88,12 @@ def _configuration(path: str | None) -> Config:
     """
     from ...config.config import Config, load
     from ...config.sources import configuration_path
+    from ..init.places import path_to_read
 
-    chosen = configuration_path(path)
     try:
-        return load(chosen)
+        return load(path_to_read(path))
     except BadConfiguration as error:
-        if chosen is not None:
+        if configuration_path(path) is not None:
             raise
         for line in error.message.splitlines():
             output.warn(f"the configuration is ignored: {line}")

@@ -133,3 +133,13 @@ def test_a_bad_configuration_is_an_error_only_when_it_was_named(asked, tmp_path,
     out, err = capsys.readouterr()
     assert "cpu_count" in out
     assert "the configuration is ignored" in err
+
+
+def test_a_user_s_own_configuration_is_read_as_the_agent_reads_it(asked, tmp_path, monkeypatch, capsys):
+    (tmp_path / "shoal").mkdir()
+    (tmp_path / "shoal/shoal.toml").write_text("[labels]\nrack = 9\n")
+    monkeypatch.setenv("XDG_CONFIG_HOME", str(tmp_path))
+    monkeypatch.delenv("SHOAL_CONFIG", raising=False)
+    monkeypatch.setattr("os.geteuid", lambda: 1000)
+    assert cli.main(["detect", "-o", "json"]) == 0
+    assert json.loads(capsys.readouterr().out)["labels"]["rack"] == 9
