@@ -8,6 +8,8 @@ from collections.abc import Sequence
 
 # Hex digits of a node id in tables and logs, as in short ids of containers. Each command accepts them as a prefix.
 SHORT_ID = 12
+# Characters of a GPU's uuid in tables: `GPU-` and eight digits. A claim accepts them too.
+SHORT_UUID = 12
 # The beginning of the warning for a task whose words mean nothing to shoal.
 NOT_UNDERSTOOD = "nothing in the task was understood"
 

@@ -20,7 +20,7 @@ from ....placement.resources.demand import CPUS, MEMORY, WHOLE, Demand, amounts_
 from ....placement.resources.fit import Shortage, fit
 from ....placement.resources.stock import Allocation, Holder, Stock
 from ....placement.resources.wording import shortage_text
-from ..gpus import Device, environment
+from ..gpus import Device, environment, is_one_of
 from .books import Measured, pools_of
 from .claim import HOLD_SECONDS, LONGEST_TTL_SECONDS, Claim, ClaimConflict, ClaimRequest, Denied, digest, fields_of_sums
 
@@ -78,7 +78,7 @@ class Ledger:
         if (existing.holder, existing.uid, sums) != (request.holder, request.uid, amounts_of(demand.sums)):
             raise ClaimConflict("this claim id is used for another claim; choose a new id")
         names = {*existing.gpus, *existing.uuids, *existing.gpu_ids}
-        if existing.asked != _asked(demand) or not names.issuperset(demand.named_gpus):
+        if existing.asked != _asked(demand) or not all(is_one_of(name, names) for name in demand.named_gpus):
             raise ClaimConflict("this claim id is used for a claim on other GPUs; choose a new id")
         return existing
 
@@ -214,10 +214,16 @@ def by_number(demand: Demand, devices: Sequence[Device]) -> Demand:
     """Replaces the identities among the named GPUs by numbers. Raises Denied if two names mean one GPU."""
     if not demand.named_gpus:
         return demand
-    numbers = [next((device.index for device in devices if device.is_called(name)), name) for name in demand.named_gpus]
+    numbers = [_number(name, devices) for name in demand.named_gpus]
     if len(set(numbers)) < len(numbers):
         raise Denied("one GPU is named twice, by its index and by its uuid; name each GPU once")
     return attrs.evolve(demand, named_gpus=numbers)
+
+
+def _number(name: int | str, devices: Sequence[Device]) -> int | str:
+    """Returns the number of the one device with this name; otherwise the name, which then fits nothing."""
+    meant = [device.index for device in devices if device.is_called(name)]
+    return meant[0] if len(meant) == 1 else name
 
 
 def _described(claim: Claim) -> str:

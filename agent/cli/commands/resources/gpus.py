@@ -6,6 +6,7 @@ import argparse
 import sys
 from collections.abc import Sequence
 
+from .....capabilities.values.phrases import SHORT_UUID
 from ....errors import BadRequirement
 from ... import claim_texts, output
 from ...command import client, command
@@ -13,9 +14,6 @@ from ...demand import require_support
 from ...output import Answer, TableRow
 from ...parser import positional
 from . import texts
-
-# Characters of a uuid in the narrow table: `GPU-` and eight digits.
-_SHORT_UUID = 12
 
 
 @command(
@@ -73,7 +71,7 @@ def _marks(node: TableRow) -> str:
 
 
 def _identity(text: str, *, wide: bool) -> str:
-    return text[:_SHORT_UUID] if text.startswith(("GPU-", "MIG-")) and not wide else text
+    return text[:SHORT_UUID] if text.startswith(("GPU-", "MIG-")) and not wide else text
 
 
 def _who_or_why(row: TableRow) -> str:

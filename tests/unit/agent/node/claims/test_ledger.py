@@ -117,6 +117,15 @@ def test_a_gpu_that_has_another_index_by_now_is_the_same_by_its_uuid(ledger):
         ledger.grant(asked("c", gpus=(0, "GPU-a")), MIXED, 0.0)
 
 
+def test_a_gpu_can_be_named_by_its_uuid_as_tables_shorten_it(ledger):
+    machine = cards(**{"0123abcd-1111": 24576, "0123abcd-3333": 24576, "0123abce-2222": 24576})
+    request = asked("a", gpus=("GPU-0123abce",))
+    claim = ledger.grant(request, machine, 0.0)
+    assert (claim.uuids, ledger.known(request)) == (("GPU-0123abce-2222",), claim)
+    with pytest.raises(Denied, match="there is no GPU"):  # two cards begin so
+        ledger.grant(asked("b", gpus=("GPU-0123abcd",)), machine, 0.0)
+
+
 def test_the_same_again_is_the_same_and_another_thing_a_conflict(ledger):
     claim = ledger.grant(asked("a", memory_mb=100, any_gpus=1), gpus(2), 0.0)
     assert ledger.known(asked("a", memory_mb=100, any_gpus=1)) == claim
