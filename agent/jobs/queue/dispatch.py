@@ -286,7 +286,16 @@ class Dispatcher:
         if preparation is not None and news.ready is not None and news.ended is None:
             self._get_ready(attempt, preparation, rank, news)
         if (changed := attempt.after(rank, news)) != attempt:
-            self._change(changed, rank, news)
+            self._change(changed if attempt.started_at else self._with_possible_start(changed), rank, news)
+
+    def _with_possible_start(self, attempt: TaskAttempt) -> TaskAttempt:
+        """Replaces a start that shows its node's clock to be wrong. By a slow clock, the job would soon be removed."""
+        if attempt.started_at is None or not self._store.is_current(attempt):
+            return attempt
+        now = self._clock()
+        if self._store.job(JobId(job=attempt.job))["submitted_at"] <= attempt.started_at <= now:
+            return attempt
+        return attempt.but(started_at=now - attempt.wall_ms / 1000)
 
     def _get_ready(self, attempt: TaskAttempt, preparation: _Preparation, rank: int, news: CopyNews) -> None:
         preparation.ports[rank] = news.ready.master_port if news.ready else 0

@@ -124,6 +124,31 @@ def test_a_failed_task_runs_again_only_as_often_as_it_may(queue):
     assert queue.tasks("state", "attempt", "exit_code") == [("failed", 2, 8)]
 
 
+@pytest.mark.parametrize("is_heard_late", [False, True])
+@pytest.mark.parametrize("ahead", [-400 * DAY, 400 * DAY])
+def test_the_wrong_clock_of_a_node_neither_dates_its_task_nor_removes_the_job(queue, ahead, is_heard_late):
+    queue.now = 1000.0 * DAY
+    queue.submit()
+    queue.hear(key := queue.prepare(), ready=CopyReady())
+    began, started = queue.now, CopyStarted(at=queue.now + ahead)
+    if not is_heard_late:
+        queue.hear(key, started=started)
+    queue.now += 60
+    assert is_heard_late or queue.tasks("run_s") == [(60,)]
+    queue.hear(key, started=started, ended=CopyEnded(code=0, wall_ms=60_000))
+    queue.store.remove_old(queue.now)
+    assert queue.tasks("state", "started_at", "ended_at") == [("done", began, began + 60)]
+
+
+def test_a_start_that_is_heard_late_keeps_its_time(queue):
+    queue.submit()
+    queue.hear(key := queue.prepare(), ready=CopyReady())
+    began = queue.now
+    queue.now += DAY
+    queue.hear(key, started=CopyStarted(at=began))
+    assert queue.tasks("started_at", "run_s") == [(began, DAY)]
+
+
 def test_a_link_that_ends_before_the_order_to_start_costs_neither_an_attempt_nor_the_place(queue):
     queue.submit()
     key = queue.prepare()
