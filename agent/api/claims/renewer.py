@@ -101,25 +101,21 @@ class Renewer:
     async def _keep(self, claim: Mapping[str, Any], renewed: Callable[[], None], all_claims: trio.CancelScope) -> None:
         claim_id, signalled = claim["claim_id"], trio.Semaphore(0)
         reason, longest = "the lease ended before a renewal was answered", _RENEW_SECONDS
-        with (
-            self._signals.listening(claim_id, lambda _: signalled.release()),
-            trio.move_on_at(self._ends[claim_id]) as lease,
-        ):
-            while True:
-                with trio.move_on_after(
-                    max(_RETRY_SECONDS[0], min((lease.deadline - trio.current_time()) / 3, longest))
-                ):
-                    await signalled.acquire()
+        with self._signals.listening(claim_id, lambda _: signalled.release()):
+            # A scope for each renewal: one that is answered at the last moment must outlive the old deadline.
+            while (left := self._ends[claim_id] - trio.current_time()) > 0:
                 try:
-                    await self._renew(claim)
+                    with trio.move_on_at(self._ends[claim_id]):
+                        with trio.move_on_after(max(_RETRY_SECONDS[0], min(left / 3, longest))):
+                            await signalled.acquire()
+                        await self._renew(claim)
+                        longest = _RENEW_SECONDS
+                        renewed()
                 except ShoalError as error:
                     if _is_final(error):
                         reason = error.message
                         break
                     longest = _RETRY_SECONDS[1]
-                else:
-                    lease.deadline, longest = self._ends[claim_id], _RENEW_SECONDS
-                    renewed()
         if self._limits.get(claim_id, math.inf) <= trio.current_time():
             reason = "the claim was cancelled" if self._is_cancelled else "the claim has reached its time limit"
         self._loss = self._loss or self._lose(claim, reason)

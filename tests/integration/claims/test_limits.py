@@ -2,6 +2,7 @@
 
 import pytest
 import trio
+from shoal.agent.api.claims.renewer import Renewer
 from shoal.agent.errors import BadArgument
 
 
@@ -24,6 +25,20 @@ async def test_a_held_claim_is_lost_at_its_limit(open_lab):
             assert answer["renewed_s"] == pytest.approx(answer["limit_s"], abs=0.1)
         assert "time limit" in answer["lost"]
         await lab.until_empty()
+
+
+async def test_a_renewal_that_is_answered_as_the_lease_seems_to_end_counts(open_lab, monkeypatch):
+    renew = Renewer._renew
+
+    async def renew_and_stall(self, claim):
+        ends = self._ends[claim["claim_id"]]
+        await renew(self, claim)
+        monkeypatch.undo()
+        with trio.CancelScope(shield=True):  # as if the answer and the deadline came in one turn of the loop
+            await trio.sleep_until(ends + 0.01)
+
+    monkeypatch.setattr(Renewer, "_renew", renew_and_stall)
+    await test_a_held_claim_is_lost_at_its_limit(open_lab)
 
 
 async def test_a_claim_that_nobody_adopts_ends(open_lab):
