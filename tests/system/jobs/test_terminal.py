@@ -31,6 +31,7 @@ def test_a_new_size_is_signalled_once(shell, lab, node):
         termios.tcsetwinsize(shell.master, (rows, 201))
         assert "[" not in shell.expect(rf"\[{rows} 201\]").removesuffix(f"[{rows} 201]")
         assert "[" not in shell.type("line\n", "<line>")
+    shell.type("\x03", shell.PROMPT)
 
 
 def test_a_command_has_the_terminal_and_can_be_stopped_and_continued(shell, lab, node):
