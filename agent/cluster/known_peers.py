@@ -1,7 +1,8 @@
 """Stores the addresses of members, so that a cluster that went down completely starts again without seeds.
 
 It also reports nodes that answered in the agent's previous run and have not been seen since. Gossip cannot do that:
-after a power failure of all machines, a node that does not return is in no member table.
+after a power failure of all machines, a node that does not return is in no member table. And a node of which others
+tell only that it is gone is no member here.
 
 `daemon/parts` runs it; the doctor and the `forget` call use its list of missing nodes.
 """
@@ -92,8 +93,15 @@ class PeerMemory:
         """Returns the nodes that answered in an earlier run of this agent and are not members now, at any address."""
         view = self._view()
         addresses = map(address_text, self._node.missing_addresses())
-        peers = (self._before.get(address, KnownPeer(address)) for address in addresses)
+        peers = dict.fromkeys([*(self._before.get(each, KnownPeer(each)) for each in addresses), *self._heard_gone()])
         return tuple(peer for peer in peers if not peer.node_id or view.get(peer.node_id) is None)
+
+    def _heard_gone(self) -> list[KnownPeer]:
+        """Returns the earlier peers of which others say that they are gone, unless a member has their address now."""
+        gone = {node_id.hex() for node_id in self._node.heard_gone()}
+        peers = [peer for peer in self._before.values() if peer.node_id in gone] if gone else []
+        taken = {record.addr for record in self._view().records} if peers else ()
+        return [peer for peer in peers if peer.address not in taken]
 
     def forget(self, wanted: str) -> KnownPeer | None:
         """Stops looking for the missing node with this name, address or id prefix. Returns None when there is none."""
@@ -101,6 +109,7 @@ class PeerMemory:
             if is_id_prefix(wanted, peer.node_id) or wanted in {peer.address, peer.name}:
                 for address in _addresses([peer.address]):
                     self._node.forget_address(address)
+                self._before.pop(peer.address, None)
                 self.holders.forget(peer.node_id)
                 self._save(self._rows())
                 return peer
@@ -127,7 +136,8 @@ class PeerMemory:
 
     def _rows(self) -> list[object]:
         """Returns the content of the peers file: the addresses, the node at each address, and the nodes' key ids."""
-        addresses = sorted(address_text(address) for address in self._node.snapshot() if address != self._here)
+        answered = (address_text(address) for address in self._node.snapshot() if address != self._here)
+        addresses = sorted({*answered, *(peer.address for peer in self._heard_gone())})
         by_address = {record.addr: record for record in self._view().records}
         names: dict[str, list[str]] = {}
         for address in addresses:

@@ -233,7 +233,10 @@ class RunningAgent:
         return self._parts.own_record.unset_labels(keys)
 
     def forget_missed(self, wanted: str) -> KnownPeer | None:
-        return None if self._parts.peers is None else self._parts.peers.forget(wanted)
+        peer = None if self._parts.peers is None else self._parts.peers.forget(wanted)
+        if peer is not None and any(peer.node_id == gone.hex() for gone in self._parts.node.heard_gone()):
+            self.forget(peer.node_id)  # other nodes still list it
+        return peer
 
     def forget(self, node_id: str) -> None:
         self._parts.driver.forget(bytes.fromhex(node_id))

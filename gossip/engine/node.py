@@ -174,6 +174,11 @@ class Node:
         """Returns the addresses that answered in an earlier run and belong to no known member now."""
         return tuple(self._parts.joiner.missing_addresses())
 
+    def heard_gone(self) -> set[bytes]:
+        """Returns the ids of nodes that had died or left when this node first heard of them, and are not forgotten."""
+        table = self._core.table
+        return {entry.node_id for entry in table.entries(table.gone) if entry.is_tombstone and not entry.reaped}
+
     def forget_address(self, address: Address) -> bool:
         """Stops contacting an address remembered from an earlier run. Returns False if it was not remembered."""
         return self._parts.joiner.forget((canonical(address[0]), address[1]))

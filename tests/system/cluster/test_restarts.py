@@ -196,3 +196,23 @@ def test_a_node_that_does_not_come_back_after_a_power_loss_is_missed_until_it_is
     eventually(
         lambda: two.states().get("n02") == "alive" and two.status()["missed"] == [], "the return of the lost node"
     )
+
+
+@pytest.mark.parametrize("end", ["dead", "left"])
+def test_a_node_that_went_while_this_agent_was_down_is_missed_although_others_tell_of_its_end(many, eventually, end):
+    """The queue would take it for forgotten, and run its jobs a second time."""
+    one, two, lost = agents = many(3, "local")
+    eventually(lambda: all(agent.states() == alive(agents) for agent in agents), "three members")
+    eventually(lambda: (file := one.state / "peers.json").exists() and lost.address in file.read_text(), "its address")
+    one.kill()
+    lost.kill() if end == "dead" else lost.call("leave")
+    eventually(lambda: two.states()[lost.name] == end, "the end of the lost node")
+    for _ in range(2):
+        one.start().ready()
+        eventually(lambda: one.states() == alive((one, two)), "the other node")
+        assert [peer["name"] for peer in one.status()["missed"]] == [lost.name]
+        one.stop()
+    one.start().ready()
+    eventually(lambda: one.states() == alive((one, two)), "the other node")
+    (one if end == "dead" else two).call("forget", {"node": lost.name})
+    eventually(lambda: one.status()["missed"] == [] and lost.name not in two.states(), "that both have forgotten it")

@@ -25,13 +25,16 @@ class Gossip:
     """Stands for the gossip core: provides the addresses that it knows."""
 
     def __init__(self, live):
-        self.live, self.silent = live, []
+        self.live, self.silent, self.gone = live, [], set()
 
     def snapshot(self):
         return (*self.live, *self.silent)
 
     def missing_addresses(self):
         return tuple(self.silent)
+
+    def heard_gone(self):
+        return self.gone
 
     def forget_address(self, address):
         self.silent.remove(address)
@@ -192,6 +195,13 @@ def test_its_name_is_kept_until_it_answers(state, later, gossip, view):
 
 def test_a_node_that_returned_at_another_address_is_not_missed(later, view):
     view[0] = View.of([NodeRecord(node_id=N3.node_id, name="n3", addr="10.0.0.77:7931")])
+    assert later.missed() == ()
+
+
+def test_a_node_of_whose_end_others_tell_is_missed_until_another_has_its_address(later, gossip, view):
+    gossip.silent, gossip.gone = [], {bytes.fromhex(N3.node_id), b"a stranger"}
+    assert [peer.name for peer in later.missed()] == ["n3"]
+    view[0] = View.of([NodeRecord(node_id="4" * 32, name="n3", addr=N3.addr)])
     assert later.missed() == ()
 
 
