@@ -25,6 +25,8 @@ def test_half_a_gpu_is_claimed_anywhere_shown_renewed_and_released_by_a_prefix(s
     rows = [line for line in shoal("gpus")[1].splitlines() if "book" in line]
     assert [row.split()[:3] for row in rows] == [["away", str(gpu), claim["gpu_ids"][0]]]
     assert len(json.loads(shoal("gpus node.name=away -o json")[1])["gpus"]) == 2
+    assert [row.split()[0] for row in shoal("gpus away")[1].splitlines()] == ["NODE", "away", "away"]
+    assert "gpu_nvidia" in shoal("gpus gpu_nvida")[2]
     assert f"0.5 of GPU {gpu} (12.0G, {claim['gpu_ids'][0]})" in shoal("claims --all")[1]
     assert shoal("claims --all -o name")[1] == claim["claim_id"] + "\n"
     assert "of away for 10m" in shoal(f"renew {prefix} --ttl 10m")[1]

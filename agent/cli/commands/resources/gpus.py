@@ -15,9 +15,13 @@ from ...output import Answer, TableRow
 from ...parser import positional
 from . import texts
 
+TYPE_CHECKING = False
+if TYPE_CHECKING:
+    from ....client import Client
+
 
 @command(
-    positional("requirement", "only the GPUs that satisfy this requirement [default: all]", nargs="?", default=""),
+    positional("requirement", "only the GPUs that satisfy it, or of this node [default: all]", nargs="?", default=""),
     formats=("table", "wide", "json", "jsonl"),
 )
 def gpus(options: argparse.Namespace) -> int:
@@ -27,6 +31,8 @@ def gpus(options: argparse.Namespace) -> int:
         answer = shoal.call("gpus", {"requirement": options.requirement})
     except BadRequirement as error:
         raise output.with_caret(error, options.requirement) from None
+    if options.requirement and not (answer["gpus"] or answer["unanswered"]):
+        answer = _as_meant(shoal, options.requirement, answer)
     output.warn_of(answer)
     if answer["gpus"] or options.output in output.FOR_PROGRAMS:
         nodes = () if options.output in output.FOR_PROGRAMS else shoal.call("members", {"labels": False})["nodes"]
@@ -36,6 +42,15 @@ def gpus(options: argparse.Namespace) -> int:
     elif not answer["unanswered"]:
         print("no GPU satisfies the requirement" if options.requirement else "no node has a GPU", file=sys.stderr)
     return texts.report_unanswered(answer, "a state with ? is the last one known")
+
+
+def _as_meant(shoal: Client, typed: str, empty: Answer) -> Answer:
+    """Reads a requirement that no GPU satisfies as the name of a node. If there is none, adds its likely mistakes."""
+    if any(node["name"] == typed for node in shoal.call("members", {"labels": False})["nodes"]):
+        return shoal.call("gpus", {"requirement": f'node.name="{typed}"'})
+    found = shoal.call("find", {"requirement": typed, "labels": False, "limit": 1, "review": True})
+    output.warn(*found["warnings"])
+    return empty
 
 
 def _columns(answer: Answer, nodes: Sequence[TableRow], *, wide: bool) -> Sequence[output.Column]:
