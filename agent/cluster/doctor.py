@@ -27,7 +27,7 @@ REFUSED_SECONDS = 150.0
 MANY_SECONDS = 10
 # Local health score (0 to 8) from which the doctor warns. Deadlines are then five times as long.
 LATE_HEALTH = 4
-_NEW_KEY = "run shoal keys install --here FILE with a new key on each node, then shoal keys rotate --to ID"
+_NEW_KEY = "run shoal keys install --here < FILE with a new key on each node, then shoal keys rotate --to ID"
 
 
 @attrs.frozen(kw_only=True)

@@ -223,7 +223,8 @@ def _unit_warnings(term: Constraint, key: str, *, in_device: bool = False) -> It
     """Yields a warning about a lower bound such as `ram_mb>=4`, which is 4 MiB. A bound of 1 means "any amount"."""
     if isinstance(term, MinInt) and form_for(term.key) is Form.MEBIBYTES and 1 < term.bound < BARE_MB:
         written = write_term(term, in_device=in_device)
-        text = f"{written} means {term.bound} MiB; write {term.key}>={term.bound}GiB for GiB"
+        # Not GiB: a card that is sold as 24 GB has a little less than 24 GiB.
+        text = f"{written} means {term.bound} MiB; write {term.key}>={term.bound}GB for GB"
         yield RequirementWarning(WarningKind.NO_UNIT, key, text)
 
 

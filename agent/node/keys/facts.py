@@ -11,7 +11,7 @@ import attrs
 
 from ....gossip.wire.keyring import KeyRing
 
-REPLACE = "other users may know the keys: run shoal keys gen --out new.key, then shoal keys rotate new.key"
+REPLACE = "other users may know the keys: run shoal keys gen --out new.key, then shoal keys rotate - < new.key"
 """Advice after other users could read the keys."""
 
 

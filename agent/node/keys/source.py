@@ -37,7 +37,8 @@ def ring_of(path: str, state: StateDirectory | None, environ: Mapping[str, str],
     except BadConfiguration as error:
         if not where:
             raise
-        refused = BadConfiguration(f"{where}: gossip.key_file: {error.message}", hint=error.hint)
+        head = ": ".join(dict.fromkeys((where, "gossip.key_file")))  # `Config.of` has no place but the setting
+        refused = BadConfiguration(f"{head}: {error.message}", hint=error.hint)
         refused.is_temporary = error.is_temporary
         raise refused from error
 
