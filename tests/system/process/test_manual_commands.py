@@ -85,9 +85,9 @@ def test_every_command_of_the_manual_runs(place, variables):
     assert set(EXIT_CODES) <= set(COMMANDS)
     failed = []
     for line in COMMANDS:
-        done = subprocess.run(
-            command_of(line), cwd=place, env=variables, capture_output=True, text=True, check=False, timeout=120
-        )
+        command, _, source = line.partition(" < ")
+        how = {"cwd": place, "env": variables, "input": (place / source).read_text() if source else ""}
+        done = subprocess.run(command_of(command), **how, capture_output=True, text=True, check=False, timeout=120)
         if done.returncode != EXIT_CODES.get(line, 0) or "Traceback" in done.stderr:
             failed.append(f"{line} ended with {done.returncode}\n{done.stdout}{done.stderr}")
     assert not failed, "\n".join(failed)
