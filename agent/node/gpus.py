@@ -7,13 +7,12 @@ A node's record lists groups of identical devices, which is enough to match requ
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterable, Sequence
+from collections.abc import Iterable, Sequence
 
 import attrs
 
 from ...capabilities.gpu_check import Condition
 from ...capabilities.values.devices import DeviceGroup
-from ...capabilities.values.phrases import SHORT_UUID
 
 # Level Zero reads an empty mask as "all devices", and skips numbers that no device has.
 _NO_INTEL_DEVICE = "9999"
@@ -58,23 +57,18 @@ class Device:
 
     def is_called(self, name: int | str) -> bool:
         """Returns True if the given number, uuid or identity names this device."""
-        return name == self.index if isinstance(name, int) else is_one_of(name, (self.uuid, self.identity))
+        return name == self.index if isinstance(name, int) else name in (self.uuid, self.identity)
 
     def is_among(self, names: Sequence[int | str]) -> bool:
-        """Returns True if one of the names means this device, or the card of this slice.
-
-        As in CUDA_VISIBLE_DEVICES, the beginning of a uuid is enough.
-        """
-        texts = (str(name).upper() for name in names)
-        uuids = tuple(text for text in texts if text.startswith(("GPU-", "MIG-")))
-        is_begun = any(own.upper().startswith(uuids) for own in (self.uuid, self.parent) if own)
+        """Returns True if one of the names means this device, or the card of this slice. A uuid may be shortened."""
+        is_begun = any(begins_uuid(name, (self.uuid, self.parent)) for name in names)
         return is_begun or self.parent in names or any(map(self.is_called, names))
 
 
-def is_one_of(name: int | str, names: Collection[int | str | None]) -> bool:
-    """Returns True if a GPU's name is among these, or is one of their uuids as tables shorten it."""
-    is_short = isinstance(name, str) and len(name) == SHORT_UUID and name.startswith(("GPU-", "MIG-"))
-    return name in names or (is_short and any(str(each)[:SHORT_UUID] == name for each in names))
+def begins_uuid(name: int | str, uuids: Iterable[str | None]) -> bool:
+    """Returns True if the name is the beginning of one of these uuids, as CUDA_VISIBLE_DEVICES allows."""
+    text = str(name).upper()
+    return text.startswith(("GPU-", "MIG-")) and any(uuid.upper().startswith(text) for uuid in uuids if uuid)
 
 
 def environment(devices: Sequence[Device]) -> dict[str, str]:

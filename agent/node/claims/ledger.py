@@ -15,12 +15,13 @@ from collections.abc import Iterable, Iterator, Sequence
 
 import attrs
 
+from ....capabilities.values.phrases import SHORT_UUID
 from ....placement.resources.binding import binding_of, gpus_implied
 from ....placement.resources.demand import CPUS, MEMORY, WHOLE, Demand, amounts_of
 from ....placement.resources.fit import Shortage, fit
 from ....placement.resources.stock import Allocation, Holder, Stock
 from ....placement.resources.wording import shortage_text
-from ..gpus import Device, environment, is_one_of
+from ..gpus import Device, begins_uuid, environment
 from .books import Measured, pools_of
 from .claim import HOLD_SECONDS, LONGEST_TTL_SECONDS, Claim, ClaimConflict, ClaimRequest, Denied, digest, fields_of_sums
 
@@ -78,7 +79,8 @@ class Ledger:
         if (existing.holder, existing.uid, sums) != (request.holder, request.uid, amounts_of(demand.sums)):
             raise ClaimConflict("this claim id is used for another claim; choose a new id")
         names = {*existing.gpus, *existing.uuids, *existing.gpu_ids}
-        if existing.asked != _asked(demand) or not all(is_one_of(name, names) for name in demand.named_gpus):
+        has_named = all(name in names or _shortens(name, existing.uuids) for name in demand.named_gpus)
+        if existing.asked != _asked(demand) or not has_named:
             raise ClaimConflict("this claim id is used for a claim on other GPUs; choose a new id")
         return existing
 
@@ -222,8 +224,13 @@ def by_number(demand: Demand, devices: Sequence[Device]) -> Demand:
 
 def _number(name: int | str, devices: Sequence[Device]) -> int | str:
     """Returns the number of the one device with this name; otherwise the name, which then fits nothing."""
-    meant = [device.index for device in devices if device.is_called(name)]
+    meant = [device.index for device in devices if device.is_called(name) or _shortens(name, [device.uuid])]
     return meant[0] if len(meant) == 1 else name
+
+
+def _shortens(name: int | str, uuids: Iterable[str | None]) -> bool:
+    """Fewer digits than tables show are not enough: `GPU-1` would be taken for a uuid, where the GPU 1 is meant."""
+    return len(str(name)) >= SHORT_UUID and begins_uuid(name, uuids)
 
 
 def _described(claim: Claim) -> str:

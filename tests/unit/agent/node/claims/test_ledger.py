@@ -124,6 +124,9 @@ def test_a_gpu_can_be_named_by_its_uuid_as_tables_shorten_it(ledger):
     assert (claim.uuids, ledger.known(request)) == (("GPU-0123abce-2222",), claim)
     with pytest.raises(Denied, match="there is no GPU"):  # two cards begin so
         ledger.grant(asked("b", gpus=("GPU-0123abcd",)), machine, 0.0)
+    assert ledger.grant(asked("b", gpus=("GPU-0123abcd-3",)), machine, 0.0).gpus == (1,)
+    with pytest.raises(Denied, match="there is no GPU"):
+        ledger.grant(asked("c", gpus=("GPU-0",)), machine[:1], 0.0)
 
 
 def test_the_same_again_is_the_same_and_another_thing_a_conflict(ledger):
