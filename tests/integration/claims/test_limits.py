@@ -33,7 +33,7 @@ async def test_a_renewal_that_is_answered_as_the_lease_seems_to_end_counts(open_
     async def renew_and_stall(self, claim):
         ends = self._ends[claim["claim_id"]]
         await renew(self, claim)
-        monkeypatch.undo()
+        monkeypatch.setattr(Renewer, "_renew", renew)
         with trio.CancelScope(shield=True):  # as if the answer and the deadline came in one turn of the loop
             await trio.sleep_until(ends + 0.01)
 

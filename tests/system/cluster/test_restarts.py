@@ -201,18 +201,21 @@ def test_a_node_that_does_not_come_back_after_a_power_loss_is_missed_until_it_is
 @pytest.mark.parametrize("end", ["dead", "left"])
 def test_a_node_that_went_while_this_agent_was_down_is_missed_although_others_tell_of_its_end(many, eventually, end):
     """The queue would take it for forgotten, and run its jobs a second time."""
-    one, two, lost = agents = many(3, "local")
+    two, one, lost = agents = many(3, "local")  # the seed itself would count as joined before any sync
     eventually(lambda: all(agent.states() == alive(agents) for agent in agents), "three members")
     eventually(lambda: (file := one.state / "peers.json").exists() and lost.address in file.read_text(), "its address")
     one.kill()
     lost.kill() if end == "dead" else lost.call("leave")
     eventually(lambda: two.states()[lost.name] == end, "the end of the lost node")
-    for _ in range(2):
+
+    def start_and_sync():
         one.start().ready()
-        eventually(lambda: one.states() == alive((one, two)), "the other node")
+        eventually(lambda: one.status()["joined"] and one.states() == alive((one, two)), "the other node's table")
+
+    for _ in range(2):
+        start_and_sync()
         assert [peer["name"] for peer in one.status()["missed"]] == [lost.name]
         one.stop()
-    one.start().ready()
-    eventually(lambda: one.states() == alive((one, two)), "the other node")
+    start_and_sync()
     (one if end == "dead" else two).call("forget", {"node": lost.name})
     eventually(lambda: one.status()["missed"] == [] and lost.name not in two.states(), "that both have forgotten it")
