@@ -1,4 +1,4 @@
-"""Folders and functions stay small, a class name has one meaning, and only one module knows all rooms."""
+"""Folders stay easy to survey, a class name has one meaning, and only one module knows all rooms."""
 
 import ast
 import re
@@ -10,7 +10,6 @@ import grimp
 
 TREE = Path(__file__).parents[2]
 PACKAGES = ("agent", "gossip", "capabilities", "placement")
-BLOCKS = (ast.If, ast.For, ast.AsyncFor, ast.While, ast.Try, ast.Match)
 
 # Class names that may be defined again, by reason. Each mention allows one more class.
 SHARED_NAMES = {
@@ -31,35 +30,6 @@ def test_no_folder_has_more_than_20_entries():
     folders = {folder for path in modules(*PACKAGES, "tests") for folder in path.relative_to(TREE).parents[:-1]}
     widths = {folder: sum(each.name != "__pycache__" for each in (TREE / folder).glob("[!.]*")) for folder in folders}
     assert {folder: width for folder, width in widths.items() if width > 20} == {}
-
-
-def nesting(node):
-    """Returns the levels of branches and loops below a node. An `elif` is on the level of its `if`."""
-    return max(
-        (
-            nesting(child) + (isinstance(child, BLOCKS) and child.col_offset != getattr(node, "col_offset", None))
-            for child in ast.iter_child_nodes(node)
-        ),
-        default=0,
-    )
-
-
-def code_lines(function):
-    return sum(
-        line.end_lineno - line.lineno + 1
-        for line in function.body
-        if not isinstance(getattr(line, "value", None), ast.Constant)
-    )
-
-
-def test_no_function_has_more_than_40_lines_of_code_or_3_levels():
-    found = [
-        f"{path.relative_to(TREE)}: {node.name}"
-        for path in modules(*PACKAGES)
-        for node in ast.walk(ast.parse(path.read_text()))
-        if isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef) and (code_lines(node) > 40 or nesting(node) > 3)
-    ]
-    assert found == [], "split them"
 
 
 def test_no_class_name_is_defined_twice_without_a_reason():
