@@ -26,7 +26,7 @@ if TYPE_CHECKING:
     from .errors import ShoalError
     from .jobs.submitting import Job, submit
 
-__version__ = "0.3.0"
+__version__ = "0.4.0"
 __all__ = [
     "AgentThread",
     "AnyClient",
