@@ -1,4 +1,4 @@
-"""shoal.gossip: SWIM membership as a sans-IO core. `Node` is the class to use; docs/protocol.md has the rules."""
+"""shoal.gossip: SWIM membership as a sans-IO core. Use `Node`; docs/internals/protocol.md has the rules."""
 
 from .engine.node import Node
 from .values.effects import (

@@ -1,4 +1,4 @@
-"""The shape of each call's answer. The OpenAPI document and the table in docs/http.md are generated from it.
+"""The shape of each call's answer. The OpenAPI document and the table in docs/reference/http.md are generated from it.
 
 Another program may be behind the socket, so CLI commands check each answer before they read it.
 """

@@ -18,7 +18,7 @@ from ..errors import StateUnusable
 from .state.directory import StateDirectory, load_checked
 
 IDENTITY = "identity"
-# Largest generation (63 bits). At this value the node takes a new id (docs/protocol.md, "Identity and claims").
+# Largest generation (63 bits). At this value the node takes a new id (docs/internals/protocol.md).
 GENERATION_CAP = 2**63 - 1
 MACHINE_ID_FILES = ("/etc/machine-id", "/var/lib/dbus/machine-id")
 

@@ -14,7 +14,7 @@ from tests.system.conftest import PATIENCE, environment
 
 # (the release of the commands, of the client, of the agent)
 MIXES = [(old, *pair) for old in RELEASES for pair in ((TODAY, TODAY), (old, TODAY), (TODAY, old))]
-# Beginnings of the JSON fields in which the next release contradicts a release. docs/upgrading.md names them.
+# Beginnings of the JSON fields in which the next release contradicts a release. docs/internals/upgrading.md names them.
 CONTRADICTED = {"d138bc4": ("labels .",), "1004c0c": (), "78ccd073": ()}
 
 

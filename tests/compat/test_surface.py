@@ -19,7 +19,7 @@ EXCEPTED = {
         *(f"call shoal.gossip.{name}(" for name in ("Node", "Seal", "Vitals", "WireError")),
         "call shoal.agent.EmbeddedAgent.explain(",
         "call shoal.placement.history_to_plain(",
-        # The first argument is `kind` now. Only `review` makes warnings; docs/upgrading.md says it.
+        # The first argument is `kind` now. Only `review` makes warnings; docs/internals/upgrading.md says it.
         "call shoal.capabilities.RequirementWarning(",
     ),
     "1004c0c": (),

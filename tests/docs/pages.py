@@ -4,7 +4,7 @@ from collections.abc import Iterable, Sequence
 from pathlib import Path
 
 TREE = Path(__file__).parents[2]
-_PATTERNS = ("README.md", "[a-z]*/README.md", "docs/*.md")
+_PATTERNS = ("README.md", "[a-z]*/README.md", "docs/**/*.md")
 PAGES = sorted(path.relative_to(TREE).as_posix() for pattern in _PATTERNS for path in TREE.glob(pattern))
 
 

@@ -1,4 +1,4 @@
-"""The reference of docs/python.md, from the signatures and docstrings of the clients."""
+"""The reference of docs/reference/python.md, from the signatures and docstrings of the clients."""
 
 import inspect
 

@@ -55,7 +55,7 @@ def test_the_table_of_exit_codes_is_complete():
     from shoal.agent.errors import ShoalError
 
     codes = {0, placement._NODE_UNFIT_CODE, *(kind.exit_code for kind in ShoalError.by_kind.values())}
-    assert first_column("docs/command-line.md", "| exit code |") == set(map(str, codes))
+    assert first_column("docs/reference/commands.md", "| exit code |") == set(map(str, codes))
 
 
 def test_the_table_of_state_files_is_complete():
@@ -66,7 +66,7 @@ def test_the_table_of_state_files_is_complete():
         for name in re.findall(r"load_checked\([\w.]+, (\w+),", path.read_text())
     }
     expected = {"lock", "claims.changes", *(f"{name}.json" for name in files)}
-    assert first_column("docs/configuration.md", "| file | holds |") == expected
+    assert first_column("docs/reference/settings.md", "| file | holds |") == expected
 
 
 def test_every_module_and_folder_that_a_page_names_exists():
@@ -78,7 +78,7 @@ def test_every_module_and_folder_that_a_page_names_exists():
 
 
 def test_every_function_on_the_ways_through_the_agent_is_in_its_module():
-    text = pages.read("docs/architecture.md")
+    text = pages.read("docs/internals/architecture.md")
     steps = re.findall(r"^([a-z_]+/[a-z_/]+) +([\w.]+)  ", text, re.MULTILINE)
     assert len(steps) > 20
     for module, name in steps:

@@ -1,4 +1,4 @@
-"""Rows of the tables in `docs/protocol.md` that give the byte layout, read from `gossip/wire/`.
+"""Rows of the tables in `docs/internals/protocol.md` that give the byte layout, read from `gossip/wire/`.
 
 Numbers, widths and the order of fields come from the code. The names of the fields are in the comment behind each
 `struct.Struct`. A new type of message or item raises KeyError until it is described here.

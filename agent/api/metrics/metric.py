@@ -1,7 +1,7 @@
 """The declaration of a metric, and its values at one time.
 
 A metric is declared once, with name, kind, help, labels, and a function that reads its values. So tests can compare the
-table in `docs/monitoring.md`, the alert rules and the dashboard with the declarations. Names follow the conventions of
+table in `docs/reference/metrics.md`, the alert rules and the dashboard with the declarations. Names follow those of
 Prometheus: base units, the unit as a suffix, `_total` for counters. A counter has all its series from the start,
 because Prometheus computes an increase between two samples, and would miss the events before the first one.
 

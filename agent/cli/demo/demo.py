@@ -99,7 +99,7 @@ def main(*, keep: bool = False) -> int:
             finally:
                 shutil.rmtree(directory, ignore_errors=True)
     if not kept:
-        _print("All agents are stopped and their files removed. Next: docs/tutorial.md, or docs/install.md.")
+        _print("All agents are stopped and their files removed. Next: docs/start/tutorial.md.")
     return 0
 
 

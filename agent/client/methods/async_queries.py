@@ -31,7 +31,7 @@ class AsyncQueries(ABC):
     async def call(
         self, call: str, args: Mapping[str, Any] | None = None, timeout: float | None = None
     ) -> dict[str, Any]:
-        """Returns the answer to one call as a plain map (see the table of calls in docs/http.md)."""
+        """Returns the answer to one call as a plain map (see the table of calls in docs/reference/http.md)."""
 
     async def _ask(self, question: Question) -> Any:
         call, args, make = question

@@ -1,4 +1,4 @@
-"""Checks of the properties in docs/protocol.md: each runs a scenario and raises `Broken` with the reason.
+"""Checks of the properties in docs/internals/protocol.md: each runs a scenario and raises `Broken` with the reason.
 
 The property tests run them on the real core, the mutation tests on cores with a deliberate fault.
 """

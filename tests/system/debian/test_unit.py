@@ -1,4 +1,4 @@
-"""The systemd unit in a Debian container, with shoal installed as docs/install.md says.
+"""The systemd unit in a Debian container, with shoal installed as docs/start/install.md says.
 
 Takes about a minute.
 """
@@ -20,7 +20,7 @@ pytestmark = pytest.mark.root
 
 
 def install(debian):
-    """Installs shoal as docs/install.md describes for systems without a package."""
+    """Installs shoal as docs/start/install.md describes for systems without a package."""
     for command in (
         "python3 -m venv /opt/shoal",
         "/opt/shoal/bin/pip install -q --no-index --find-links /wheels shoal",

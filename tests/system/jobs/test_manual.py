@@ -1,4 +1,4 @@
-"""Runs the commands of docs/tutorial.md and docs/jobs.md."""
+"""Runs the commands of docs/start/tutorial.md and docs/guides/jobs.md."""
 
 import os
 import re
@@ -44,22 +44,24 @@ def run_script(script, directory, variables):
 
 
 def test_the_tutorial_prints_what_it_shows(directory, clean_environment, free_port):
-    script = "\n".join(blocks("tutorial.md", "sh")).replace("7941", str(free_port())).replace("7942", str(free_port()))
+    script = (
+        "\n".join(blocks("start/tutorial.md", "sh")).replace("7941", str(free_port())).replace("7942", str(free_port()))
+    )
     # A slow machine must not change what happens: the jobs of a loop run until one of them has had to wait.
     script = script.replace("sleep 2", '[ $1 = 1 ] || until grep -q "waiting for" output; do sleep 0.05; done')
     script = script.replace("sleep 1; ", "")
     variables = clean_environment(SHOAL_CONFIG=os.devnull, CUDA_VISIBLE_DEVICES="")
     printed = run_script(script, directory, variables)
     assert sorted(re.findall(r"job (\d) on gpu-box", printed)) == list("123456")
-    for block in blocks("tutorial.md", "text"):
+    for block in blocks("start/tutorial.md", "text"):
         assert block.strip() in printed
 
 
 def test_the_recipes_of_jobs_run(lab, directory):
     (directory / "configs").mkdir()
     (directory / "configs/a b.yaml").touch()
-    (directory / "sweep.py").write_text(blocks("jobs.md", "python")[0])
-    script = "\n".join(blocks("jobs.md", "sh")).replace("gpu-box", "away")
+    (directory / "sweep.py").write_text(blocks("guides/jobs.md", "python")[0])
+    script = "\n".join(blocks("guides/jobs.md", "sh")).replace("gpu-box", "away")
     script = re.sub(
         r"(shoal logs \$job) --follow +# the tunnel.*", r"until \1 | grep jupyter; do sleep 0.1; done", script
     )

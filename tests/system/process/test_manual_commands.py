@@ -12,7 +12,7 @@ import pytest
 _ROOT = Path(__file__).parents[3]
 # These pages need a cluster of their own kind.
 OTHER_PAGES = ("jobs.md", "queue.md", "tools.md", "tutorial.md")
-_PAGES = [_ROOT / "README.md", *(path for path in sorted(_ROOT.glob("docs/*.md")) if path.name not in OTHER_PAGES)]
+_PAGES = [_ROOT / "README.md", *(path for path in sorted(_ROOT.glob("docs/*/*.md")) if path.name not in OTHER_PAGES)]
 MANUAL = "\n".join(path.read_text(encoding="utf-8") for path in _PAGES)
 # Commands that take long are shortened. This machine must not be changed.
 REPLACED = {

@@ -9,7 +9,7 @@ import pytest
 
 TREE = Path(__file__).parents[3]
 # tests/system/jobs runs the programs of jobs.md and tools.md.
-PAGES = [TREE / "README.md", *(path for path in sorted(TREE.glob("docs/*.md")) if path.stem not in ("jobs", "tools"))]
+PAGES = [TREE / "README.md", *(path for path in sorted(TREE.glob("docs/*/*.md")) if path.stem not in ("jobs", "tools"))]
 MANUAL = "\n".join(path.read_text(encoding="utf-8") for path in PAGES)
 PROGRAMS = re.findall(r"^```python\n(.*?)^```$", MANUAL, re.MULTILINE | re.DOTALL)
 # The others need a cluster of Dask, Ray or Thespian, which tests/system/runtimes starts.

@@ -176,7 +176,7 @@ def test_the_lock_script_writes_both_lock_files(clone):
 
 @pytest.mark.big
 def test_the_table_script_renews_a_stale_table(clone):
-    page = clone / "docs/protocol.md"
+    page = clone / "docs/internals/protocol.md"
     fresh = page.read_text(encoding="utf-8")
     page.write_text(fresh.replace("| `fanout` |", "| `stale` |"), encoding="utf-8")
     assert page.read_text(encoding="utf-8") != fresh

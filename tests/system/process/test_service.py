@@ -58,7 +58,7 @@ def test_the_unit_keeps_state_and_socket_where_systemd_makes_the_directories():
 
 
 def test_what_the_manual_installs_is_what_the_unit_starts():
-    lines = [line.partition("#")[0].strip() for line in (ROOT / "docs/install.md").read_text().splitlines()]
+    lines = [line.partition("#")[0].strip() for line in (ROOT / "docs/start/install.md").read_text().splitlines()]
     directory = INSTALLED.removesuffix("/bin/shoal")
     unit = UNIT.read_text()
     for line in (

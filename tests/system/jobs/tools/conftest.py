@@ -1,4 +1,4 @@
-"""A user's shell on the node `home` of a lab, with a queue of its own, and the examples of docs/tools.md."""
+"""A user's shell on the node `home` of a lab, with a queue of its own, and the examples of docs/guides/tools.md."""
 
 import contextlib
 import json
@@ -13,7 +13,7 @@ from pathlib import Path
 import network_lab
 import pytest
 
-MANUAL = (Path(__file__).parents[4] / "docs/tools.md").read_text()
+MANUAL = (Path(__file__).parents[4] / "docs/guides/tools.md").read_text()
 # A replacement of ssh that runs COMMAND on the host of `away`.
 SSH = """#!/bin/sh
 while [ $# -gt 2 ]; do shift; done

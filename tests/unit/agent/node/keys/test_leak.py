@@ -1,4 +1,4 @@
-"""An attacker with the leaked key talks to single nodes, while the operator follows docs/security.md."""
+"""An attacker with the leaked key talks to single nodes, while the operator follows docs/behaviour/security.md."""
 
 import pytest
 from shoal.agent.node.keys.authority import prove
