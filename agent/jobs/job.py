@@ -38,6 +38,8 @@ class JobTerms(Plain):
     """How each copy of a command runs. `limits`: the caller's soft limits, by their names in `resource`.
 
     `venv`: the caller's virtual environment. `needs_venv`: the command lies in it.
+    `warning_signal`: the name of a signal, such as SIGUSR1, that comes `warning_s` before the time limit. It goes to
+    what `srun` started, or with `warns_shell` to the command's first process alone.
     """
 
     time_s: float | None = None
@@ -46,6 +48,9 @@ class JobTerms(Plain):
     limits: Mapping[str, int] | None = None
     venv: bytes = b""
     needs_venv: bool = False
+    warning_signal: str = ""
+    warning_s: float = 0.0
+    warns_shell: bool = False
 
     @property
     def time_up_text(self) -> str:

@@ -1,13 +1,30 @@
 """The keeper: a forked process that holds a claim for exactly as long as any process of its command exists.
 
-It has a process group of its own, so Ctrl-Z and signals for the caller's job do not stop it. It ends the command at the
-time limit, at a cancel, and when the claim is lost. `KeeperProcess` is the parent's handle of a keeper.
+Theory of operation
+-------------------
+
+A claim and a command must begin and end together, although every process around them can die. So one small process
+owns both. It adopts the claim, is the parent of the command and of all its orphans, and releases the claim only when
+none of them is left. It has a process group of its own, so Ctrl-Z and signals for the caller's job do not stop it.
+
+    parent                  keeper
+      | fork                  checks the machine, enters the directory, adopts the claim
+      |<-- CopyReady          nothing has run yet, so the parent can wait for the other copies, or give up
+      |--- StartCopy -->      notes the start with its `KeeperSite`, and only then forks the command
+      |<-- CopyStarted
+      |--- PassSignal, EndCopy -->
+      |<-- CopyEnded          exactly once, after the last process has ended and the claim is released
+
+The keeper has one loop. Threads only wait, for orders, signals and the agent's renewals, and post to its inbox. Each
+turn hands the news to `Deadlines` as facts, and carries out the steps that are due. All decisions about time are made
+there, and none here; `RunningCommand` knows which processes a step reaches.
+
+`KeeperProcess` is the parent's handle of a keeper.
 """
 
 from __future__ import annotations
 
 import contextlib
-import math
 import os
 import signal
 import threading
@@ -21,6 +38,7 @@ from ..errors import Internal, Refused, ShoalError, TryAgain
 from . import events, processes, surroundings
 from .agent_client import JobClient
 from .command import RunningCommand
+from .deadlines import Deadlines, Step
 from .events import Events, in_thread
 from .messages import (
     CANCELLED,
@@ -47,19 +65,8 @@ if TYPE_CHECKING:
 
 # The signal that cancels a detached keeper, whose parent may be gone.
 CANCEL_SIGNAL = signal.SIGUSR1
-# Seconds that processes get to finish after the command itself has ended, such as a `tee` that still writes its log.
-_LINGER_SECONDS = 1.0
-# Seconds between two looks at processes that are being ended. A process may fork while it is killed.
-_POLL_SECONDS = 0.05
-# Seconds between two measurements of memory. The kernel's own peak covers only the largest single process.
-_MEASURE_SECONDS = 2.0
 # Limits in seconds for one answer of the agent, and for the adoption of the claim.
 _ANSWER_SECONDS, _ADOPT_SECONDS = 5.0, 15.0
-# Limit in seconds for which a detached keeper holds its claim without the order to start. Its link may be cut.
-_START_SECONDS = 60.0
-# Seconds before the owner ends a claim by which its command must be dead.
-_LIMIT_MARGIN_SECONDS = 0.1
-_REQUESTS_TO_END = ("SIGINT", "SIGTERM", "SIGHUP", "SIGQUIT")
 
 
 class KeeperSite(ABC):
@@ -123,7 +130,7 @@ class _ParentGone(JobMessage):
 
 
 class _CommandKeeper:
-    """The keeper's loop. All times are of `time.monotonic`; infinity stands for never."""
+    """The keeper's loop."""
 
     def __init__(self, launch: Launch, terms: JobTerms, inherited: Variables, site: KeeperSite, reports: int) -> None:
         self._launch, self._terms, self._inherited, self._site, self._reports = launch, terms, inherited, site, reports
@@ -131,12 +138,9 @@ class _CommandKeeper:
         self._claim = Claim(launch.claim, node_id=launch.claim["node"], expires_s=_ADOPT_SECONDS)
         self._lease = Lease([self._claim], threading.Event(), handover=launch.handover, changed=self._wake)
         self._command: RunningCommand | None = None
-        self._is_ready = self._is_ending = False
-        self._cause = self._problem = self._warning = self._shutdown = ""
-        self._passed = (0, -math.inf)
-        """The last signal that asked the command to end, and its time."""
-        self._start_by = time.monotonic() + _START_SECONDS if site.is_detached else math.inf
-        self._time_up = self._term_at = self._kill_at = self._measure_at = math.inf
+        self._deadlines = Deadlines(terms, time.monotonic(), is_detached=site.is_detached)
+        self._is_ready = False
+        self._warning = ""
 
     def run(self, orders: int) -> CopyEnded:
         """Returns the end, after the last process has ended and the claim is released."""
@@ -150,9 +154,8 @@ class _CommandKeeper:
         with self._inbox.signals((*events.ENDING, "SIGCHLD")):
             in_thread(lambda: self._read(orders))
             in_thread(lambda: self._agent.maintain(self._lease))
-            while not self._step():
+            while not self._turn():
                 pass
-            self._look_for_shutdown()
             return self._finish()
 
     @contextlib.contextmanager
@@ -173,16 +176,6 @@ class _CommandKeeper:
             is_over.set()
             watcher.join()
 
-    def _look_for_shutdown(self) -> None:
-        """At a shutdown or a logout, systemd signals all processes, and the command may die before the keeper knows."""
-        code = self._command and self._command.code
-        if self._site.is_detached and not self._cause and code == SIGNALLED + signal.SIGTERM:
-            until = time.monotonic() + _LINGER_SECONDS
-            while not self._shutdown and time.monotonic() < until:
-                source, message = self._inbox.take(until - time.monotonic())
-                self._handle(message, is_order=source is self)
-            self._cause, self._problem = LOST if self._shutdown else "", self._shutdown
-
     def _check_machine(self) -> CopyEnded | None:
         """Two machines can have one name, and the agent of the wrong one would forward each renewal."""
         node = self._launch.node
@@ -201,58 +194,57 @@ class _CommandKeeper:
             self._inbox.post(self, message)
         self._inbox.post(self, _ParentGone())
 
-    def _step(self) -> bool:
+    def _turn(self) -> bool:
         """Handles one event, and all that is due. Returns True at the end."""
-        due = min(self._start_by, self._time_up, self._term_at, self._kill_at, self._measure_at)
-        source, message = self._inbox.take(due - time.monotonic())
+        source, message = self._inbox.take(self._deadlines.next_at() - time.monotonic())
         self._follow_lease(time.monotonic())
-        self._handle(message, is_order=source is self)
-        if (command := self._command) is None:
-            return self._is_ending or time.monotonic() >= self._start_by
-        for stopped in command.reap():
-            events.send(self._reports, stopped)
-        if command.is_gone():
-            return True
-        self._act(command, time.monotonic())
-        return False
+        self._handle(message, time.monotonic(), is_order=source is self)
+        if self._command is not None:
+            self._follow_command(self._command)
+        steps = self._deadlines.take_due(time.monotonic())
+        if self._command is not None:
+            for step in steps:
+                self._carry_out(step, self._command)
+        return Step.FINISH in steps
 
     def _follow_lease(self, now: float) -> None:
-        lease = self._lease
+        lease, deadlines = self._lease, self._deadlines
+        deadlines.claim_limit = lease.limit
         if lease.is_cancelled:
-            self._end(CANCELLED)
+            deadlines.end(now, CANCELLED)
         if self._claim.lost.is_set():
-            self._end(LOST, f"{self._claim.lost_reason}")
-            self._kill_at = min(self._kill_at, now + lease.notice_seconds)
-        elif lease.is_renewed and not (self._is_ready or self._is_ending):
+            deadlines.lost(now, f"{self._claim.lost_reason}", lease.notice_seconds)
+        elif lease.is_renewed and not (self._is_ready or deadlines.is_ending):
             self._is_ready = True
             port = surroundings.free_port(self._launch, 1) if self._launch.cluster_host else 0
             events.send(self._reports, CopyReady(master_port=port, warning=self._warning))
-        if self._command is not None:
-            # The owner counts from the grant, so the way here has used a little of the time.
-            last_moment = lease.limit - _LIMIT_MARGIN_SECONDS
-            self._kill_at = min(self._kill_at, max(last_moment, now + _POLL_SECONDS))
-            if not self._is_ending:
-                self._time_up = min(self._time_up, last_moment - self._terms.grace_s)
 
-    def _handle(self, message: JobMessage | None, *, is_order: bool) -> None:
+    def _follow_command(self, command: RunningCommand) -> None:
+        for stopped in command.reap():
+            events.send(self._reports, stopped)
+        if command.code is not None:
+            self._deadlines.exited(time.monotonic(), command.code)
+        if command.is_gone():
+            self._deadlines.gone(time.monotonic())
+
+    def _handle(self, message: JobMessage | None, now: float, *, is_order: bool) -> None:
+        deadlines = self._deadlines
         match message:
-            case StartCopy() if not self._is_ending and self._command is None:
+            case StartCopy() if not deadlines.is_ending and self._command is None:
                 self._start(message)
             case PassSignal(name="SIGCHLD"):
                 pass
             case PassSignal(name=CANCEL_SIGNAL.name) if self._site.is_detached and not is_order:
-                self._end(CANCELLED)
+                deadlines.end(now, CANCELLED)
             case PassSignal(name=name) if self._site.is_detached and not is_order:
-                self._shutdown = f"its keeper on {self._launch.node} got {name}, as at a shutdown"
-                self._end(LOST, self._shutdown)
+                deadlines.shut_down(now, f"its keeper on {self._launch.node} got {name}, as at a shutdown")
             case PassSignal(name=name) if self._command is not None:
                 self._command.signal(signal.Signals[name])
-                if name in _REQUESTS_TO_END:
-                    self._passed = signal.Signals[name], time.monotonic()
+                deadlines.passed(now, signal.Signals[name])
             case EndCopy():
-                self._end(message.cause)
+                deadlines.end(now, message.cause)
             case _ParentGone() if self._command is None or not self._site.is_detached:
-                self._end()
+                deadlines.end(now)
             case _:
                 pass
 
@@ -264,46 +256,27 @@ class _CommandKeeper:
             environment = launch.environment(self._inherited) | network
             self._command = RunningCommand(launch, self._terms, environment, caller=caller, foreground=foreground)
         except OSError as error:
-            self._end(LOST, f"{error.strerror}")
+            self._deadlines.end(time.monotonic(), LOST, f"{error.strerror}")
             return
         events.send(self._reports, started)
-        now = time.monotonic()
-        self._start_by, self._time_up = math.inf, now + (self._terms.time_s or math.inf)
-        self._measure_at = now + _MEASURE_SECONDS if order.measure else math.inf
-        self._follow_lease(now)
+        self._deadlines.started(time.monotonic(), measure=order.measure)
 
-    def _end(self, cause: str = "", problem: str = "") -> None:
-        """Begins the grace. Only the first cause counts, and none after the command has ended by itself."""
-        if self._is_ending:
-            return
-        now, command = time.monotonic(), self._command
-        self._is_ending, self._time_up, self._term_at = True, math.inf, math.inf
-        if command is None or command.code is None:
-            self._cause, self._problem = cause, problem
-        if command is None:
-            return
-        self._kill_at = min(self._kill_at, now + self._terms.grace_s)
-        passed, passed_at = self._passed
-        if not cause and command.code == SIGNALLED + signal.SIGINT:  # Ctrl-C goes from the terminal to the command
-            passed, passed_at = signal.SIGINT, now
-        if not cause and now < passed_at + self._terms.grace_s:
-            command.terminate_others(passed)
-        else:
-            command.signal_all(signal.SIGTERM)
-        command.signal_all(signal.SIGCONT)
-
-    def _act(self, command: RunningCommand, now: float) -> None:
-        if command.code is not None and not self._is_ending:
-            self._term_at = min(self._term_at, now + _LINGER_SECONDS)
-        if now >= min(self._time_up, self._term_at):
-            self._end(TIMEOUT if now >= self._time_up else "")
-        if now >= self._kill_at:
-            self._kill_at = now + _POLL_SECONDS
-            command.signal_all(signal.SIGKILL)
-        if now >= self._measure_at:
-            command.measure()
-            # Reading the page tables of a large job takes long; spend at most 1 % of the time on it.
-            self._measure_at = now + max(_MEASURE_SECONDS, (time.monotonic() - now) * 100)
+    def _carry_out(self, step: Step, command: RunningCommand) -> None:
+        match step:
+            case Step.TERMINATE:
+                command.signal_all(signal.SIGTERM)
+                command.signal_all(signal.SIGCONT)
+            case Step.TERMINATE_OTHERS:
+                command.terminate_others(self._deadlines.passed_signal)
+                command.signal_all(signal.SIGCONT)
+            case Step.KILL:
+                command.signal_all(signal.SIGKILL)
+            case Step.MEASURE:
+                began = time.monotonic()
+                command.measure()
+                self._deadlines.measured(began, time.monotonic())
+            case Step.FINISH:
+                pass
 
     def _finish(self) -> CopyEnded:
         """Releases the claim now, so that the caller's next command finds it free. The agent may be slow to answer."""
@@ -319,14 +292,14 @@ class _CommandKeeper:
         return end
 
     def _outcome(self) -> CopyEnded:
-        command, node, cause = self._command, self._launch.node, self._cause
+        command, node, cause = self._command, self._launch.node, self._deadlines.cause
         if command is None:
             if cause == LOST:
-                return failed(TryAgain(f"cannot start under the claim on {node}: {self._problem}"), skip=True)
+                return failed(TryAgain(f"cannot start under the claim on {node}: {self._deadlines.problem}"), skip=True)
             return CopyEnded(code=SIGNALLED + signal.SIGTERM if cause else 0, cause=cause)
         end = CopyEnded(code=command.code or 0)
         if cause == LOST:
-            end = failed(TryAgain(f"the claim on {node} was lost, so the command was ended: {self._problem}"))
+            end = failed(TryAgain(f"the claim on {node} was lost, so the command was ended: {self._deadlines.problem}"))
         elif cause:
             end = CopyEnded(code=TIMED_OUT if cause == TIMEOUT else end.code or SIGNALLED + signal.SIGTERM)
         return end.but(cause=cause, wall_ms=command.wall_ms, peak_mb=command.peak_mb)

@@ -1,0 +1,191 @@
+"""`Deadlines`: decides when a keeper signals its command, when it is done, and what it then calls the cause.
+
+Theory of operation
+-------------------
+
+Nothing here reads a clock or sends a signal. The keeper reports facts, each with its time: the command has started,
+its first process has exited, the claim is lost. Then it asks for the steps that are due, and sleeps until `next_at`.
+
+A deadline is never stored. Each is computed from the facts, so a fact that changes moves all that depends on it, and
+no timer has to be cancelled.
+
+    waiting --started--> running --exited--> lingering --(1 s)--+
+       |                    |                    |              |
+       |                    +--(time is up)------+--end---------+--> ending: TERMINATE, and after the grace KILL
+       |                                                               |
+       +--end, or no order to start--> FINISH <--gone (from any phase)-+
+
+Three rules hold on every path:
+
+1. The command is dead before its claim ends, because the next job gets the GPU then. So the claim's limit brings
+   TERMINATE forward by the grace, and cuts a grace short that has begun. A claim that is lost cuts it short too.
+2. TERMINATE comes once, and before any KILL. A second SIGTERM could end a program that writes its checkpoint.
+3. The first cause counts, and none after the command has exited by itself. The one exception is a shutdown: systemd
+   signals all processes at once, so the command may die of SIGTERM before its keeper hears of it.
+"""
+
+from __future__ import annotations
+
+import enum
+import math
+import signal
+
+from .messages import LOST, SIGNALLED, TIMEOUT
+
+TYPE_CHECKING = False
+if TYPE_CHECKING:
+    from .job import JobTerms
+
+NEVER = math.inf
+# Limit in seconds for which a detached keeper holds its claim without the order to start. Its link may be cut.
+START_SECONDS = 60.0
+# Seconds that processes get to finish after the command itself has ended, such as a `tee` that still writes its log.
+LINGER_SECONDS = 1.0
+# Seconds between two rounds of SIGKILL. A process may fork while it is killed.
+KILL_SECONDS = 0.05
+# Seconds between two measurements of memory. The kernel's own peak covers only the largest single process.
+MEASURE_SECONDS = 2.0
+# Seconds before the owner ends a claim by which its command must be dead.
+MARGIN_SECONDS = 0.1
+_REQUESTS_TO_END = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP, signal.SIGQUIT)
+
+
+class Step(enum.Enum):
+    """Something that the keeper must do now."""
+
+    TERMINATE = "send SIGTERM to the command"
+    TERMINATE_OTHERS = "send SIGTERM only to the processes that `Deadlines.passed_signal` has missed"
+    KILL = "send SIGKILL to all processes"
+    MEASURE = "measure the memory, and report `measured`"
+    FINISH = "release the claim and report the end"
+
+
+class Deadlines:
+    """The facts of one command's life. Times are seconds of one monotonic clock.
+
+    `cause` and `problem`: why shoal ends the command. `time_s`: its time limit, counted from its start.
+    `claim_limit`: the time at which the claim's owner ends the claim. The keeper may set these two at any time.
+    """
+
+    def __init__(self, terms: JobTerms, now: float, *, is_detached: bool) -> None:
+        self.time_s: float = terms.time_s or NEVER
+        self.claim_limit: float = NEVER
+        self.cause: str = ""
+        self.problem: str = ""
+        self.passed_signal: int = 0
+        self._terms, self._is_detached, self._made_at = terms, is_detached, now
+        self._code: int | None = None
+        self._shutdown = ""
+        self._passed_at = -NEVER
+        self._started_at = self._exited_at = self._ending_at = self._gone_at = NEVER
+        self._terminated_at = self._killed_at = self._lost_by = self._measure_at = NEVER
+
+    @property
+    def is_ending(self) -> bool:
+        return self._ending_at != NEVER
+
+    def started(self, now: float, *, measure: bool) -> None:
+        self._started_at = now
+        if measure:
+            self._measure_at = now + MEASURE_SECONDS
+
+    def measured(self, began: float, now: float) -> None:
+        """Notes a measurement. Reading the page tables of a large job takes long; it gets at most 1 % of the time."""
+        self._measure_at = began + max(MEASURE_SECONDS, (now - began) * 100)
+
+    def passed(self, now: float, number: int) -> None:
+        """Notes that a signal of the caller went to the command's process group."""
+        if number in _REQUESTS_TO_END:
+            self.passed_signal, self._passed_at = number, now
+
+    def exited(self, now: float, code: int) -> None:
+        """Notes the end of the command's first process. Only the first call counts."""
+        if self._code is None:
+            self._code, self._exited_at = code, now
+
+    def gone(self, now: float) -> None:
+        """Notes that no process of the command is left."""
+        self._gone_at = min(self._gone_at, now)
+
+    def end(self, now: float, cause: str = "", problem: str = "") -> None:
+        """Begins to end the command. Without a `cause`, another copy has failed, or the caller is gone."""
+        if self.is_ending:
+            return
+        self._ending_at = now
+        if self._code is None:
+            self.cause, self.problem = cause, problem
+
+    def lost(self, now: float, problem: str, notice_s: float) -> None:
+        """Notes that the claim is lost. The command must be dead after `notice_s`, whatever its grace."""
+        self.end(now, LOST, problem)
+        self._lost_by = min(self._lost_by, now + notice_s)
+
+    def shut_down(self, now: float, problem: str) -> None:
+        """Notes that the keeper itself was asked to end."""
+        self._shutdown = problem
+        self.end(now, LOST, problem)
+
+    def next_at(self) -> float:
+        """Returns the time at which `take_due` has a step, unless a new fact comes first."""
+        if self._started_at == NEVER or self._gone_at != NEVER:
+            return self._finish_at()
+        return min(self._end_at(), self._terminate_at(), self._kill_at(), self._measure_at)
+
+    def take_due(self, now: float) -> list[Step]:
+        """Returns the steps that are due, in their order, and counts them as done."""
+        if self._started_at == NEVER or self._gone_at != NEVER:
+            if now < self._finish_at():
+                return []
+            if self._shutdown and self._may_be_shutdown():
+                self.cause, self.problem = LOST, self._shutdown
+            return [Step.FINISH]
+        steps: list[Step] = []
+        if now >= self._end_at():
+            self.end(now, TIMEOUT if now >= self._time_up_at() else "")
+        if now >= self._terminate_at():
+            self._terminated_at = now
+            steps.append(self._way_to_terminate(now))
+        if now >= self._kill_at():
+            self._killed_at = now
+            steps.append(Step.KILL)
+        if now >= self._measure_at:
+            self._measure_at = NEVER
+            steps.append(Step.MEASURE)
+        return steps
+
+    def _way_to_terminate(self, now: float) -> Step:
+        if self._code == SIGNALLED + signal.SIGINT:  # Ctrl-C goes from the terminal to the command, past the keeper
+            self.passed(now, signal.SIGINT)
+        was_asked = not self.cause and now < self._passed_at + self._terms.grace_s
+        return Step.TERMINATE_OTHERS if was_asked else Step.TERMINATE
+
+    def _last_moment(self) -> float:
+        return self.claim_limit - MARGIN_SECONDS
+
+    def _time_up_at(self) -> float:
+        """The claim's owner counts from the grant, so the way to the start has used a little of the time."""
+        return min(self._started_at + self.time_s, self._last_moment() - self._terms.grace_s)
+
+    def _end_at(self) -> float:
+        return NEVER if self.is_ending else min(self._time_up_at(), self._exited_at + LINGER_SECONDS)
+
+    def _terminate_at(self) -> float:
+        return self._ending_at if self._terminated_at == NEVER else NEVER
+
+    def _kill_at(self) -> float:
+        if self._terminated_at == NEVER:
+            return NEVER
+        if self._killed_at != NEVER:
+            return self._killed_at + KILL_SECONDS
+        claim_ends = max(self._last_moment(), self._terminated_at + KILL_SECONDS)
+        return min(self._terminated_at + self._terms.grace_s, claim_ends, self._lost_by)
+
+    def _finish_at(self) -> float:
+        if self._started_at == NEVER:
+            return min(self._ending_at, self._made_at + START_SECONDS if self._is_detached else NEVER)
+        if self._may_be_shutdown() and not self._shutdown:
+            return self._gone_at + LINGER_SECONDS
+        return self._gone_at
+
+    def _may_be_shutdown(self) -> bool:
+        return self._is_detached and not self.cause and self._code == SIGNALLED + signal.SIGTERM

@@ -1,0 +1,151 @@
+"""The keeper's deadlines, in virtual time."""
+
+import random
+import signal
+
+import pytest
+from shoal.agent.jobs.deadlines import NEVER, Deadlines, Step
+from shoal.agent.jobs.job import JobTerms
+from shoal.agent.jobs.messages import CANCELLED, LOST, TIMEOUT
+
+OF_SIGTERM, OF_SIGINT = 128 + signal.SIGTERM, 128 + signal.SIGINT
+
+
+def running(*, is_detached=True, measure=False, **terms):
+    deadlines = Deadlines(JobTerms(**terms), 0, is_detached=is_detached)
+    deadlines.started(0, measure=measure)
+    return deadlines
+
+
+def next_steps(deadlines):
+    """Sleeps as the keeper does, and returns the time and what is then due."""
+    now = deadlines.next_at()
+    return pytest.approx(now), deadlines.take_due(now)
+
+
+def test_a_command_without_a_limit_never_wakes_its_keeper():
+    assert running().next_at() == NEVER
+
+
+def test_only_a_detached_keeper_gives_up_waiting_for_the_order_to_start():
+    assert Deadlines(JobTerms(), 5, is_detached=False).next_at() == NEVER
+    assert next_steps(Deadlines(JobTerms(time_s=1), 5, is_detached=True)) == (65, [Step.FINISH])
+
+
+def test_an_end_before_the_start_signals_nothing():
+    deadlines = Deadlines(JobTerms(), 0, is_detached=False)
+    deadlines.end(3, CANCELLED)
+    assert (next_steps(deadlines), deadlines.cause) == ((3, [Step.FINISH]), CANCELLED)
+
+
+def test_the_time_limit_brings_sigterm_and_after_the_grace_sigkill_until_all_are_gone():
+    deadlines = running(time_s=100, grace_s=30)
+    assert deadlines.take_due(99.9) == []
+    assert [next_steps(deadlines) for _ in range(3)] == [
+        (100, [Step.TERMINATE]),
+        (130, [Step.KILL]),
+        (130.05, [Step.KILL]),
+    ]
+    deadlines.gone(130.06)
+    assert (next_steps(deadlines), deadlines.cause) == ((130.06, [Step.FINISH]), TIMEOUT)
+
+
+def test_the_limit_of_the_claim_leaves_the_whole_grace():
+    deadlines = running(time_s=100, grace_s=30)
+    deadlines.claim_limit = 128
+    assert [next_steps(deadlines), next_steps(deadlines)] == [(97.9, [Step.TERMINATE]), (127.9, [Step.KILL])]
+
+
+def test_a_limit_that_moves_takes_the_deadlines_along():
+    deadlines = running(time_s=100, grace_s=30)
+    deadlines.claim_limit = 131
+    assert deadlines.take_due(90) == []
+    deadlines.time_s, deadlines.claim_limit = 200, 231
+    assert next_steps(deadlines) == (200, [Step.TERMINATE])
+
+
+def test_a_lost_claim_cuts_a_grace_short_and_changes_no_cause():
+    deadlines = running(grace_s=30)
+    deadlines.end(10, CANCELLED)
+    assert deadlines.take_due(10) == [Step.TERMINATE]
+    deadlines.lost(12, "no renewal", 5)
+    deadlines.lost(16, "no renewal", 5)
+    assert (next_steps(deadlines), deadlines.cause) == ((17, [Step.KILL]), CANCELLED)
+
+
+def test_what_a_command_leaves_behind_gets_a_second_and_the_command_keeps_its_own_result():
+    deadlines = running(time_s=10.5)
+    deadlines.exited(5, 0)
+    assert next_steps(deadlines) == (6, [Step.TERMINATE])
+    late = running(time_s=10.5)
+    late.exited(10, 0)
+    assert (next_steps(late), late.cause, deadlines.cause) == ((10.5, [Step.TERMINATE]), "", "")
+
+
+@pytest.mark.parametrize(
+    ("number", "ends_at", "cause", "step"),
+    [
+        (signal.SIGTERM, 2, "", Step.TERMINATE_OTHERS),
+        (signal.SIGTERM, 40, "", Step.TERMINATE),
+        (signal.SIGTERM, 2, CANCELLED, Step.TERMINATE),
+        (signal.SIGWINCH, 2, "", Step.TERMINATE),
+    ],
+)
+def test_a_request_to_end_that_was_just_passed_on_is_not_repeated(number, ends_at, cause, step):
+    deadlines = running(is_detached=False, grace_s=30)
+    deadlines.passed(1, number)
+    deadlines.end(ends_at, cause)
+    assert deadlines.take_due(ends_at) == [step]
+
+
+def test_ctrl_c_counts_as_passed_on():
+    deadlines = running(is_detached=False)
+    deadlines.exited(4, OF_SIGINT)
+    assert (next_steps(deadlines), deadlines.passed_signal) == ((5, [Step.TERMINATE_OTHERS]), signal.SIGINT)
+
+
+@pytest.mark.parametrize(("shutdown_at", "finish_at", "cause"), [(7.5, 7, LOST), (None, 8, "")])
+def test_after_a_death_by_sigterm_the_keeper_waits_a_second_for_a_shutdown(shutdown_at, finish_at, cause):
+    deadlines = running()
+    deadlines.exited(7, OF_SIGTERM)
+    deadlines.gone(7)
+    assert deadlines.take_due(7) == []
+    if shutdown_at:
+        deadlines.shut_down(shutdown_at, "a shutdown")
+    assert (next_steps(deadlines), deadlines.cause) == ((finish_at, [Step.FINISH]), cause)
+
+
+def test_measuring_takes_at_most_a_hundredth_of_the_time():
+    deadlines = running(measure=True)
+    assert next_steps(deadlines) == (2, [Step.MEASURE])
+    deadlines.measured(2, 2.001)
+    assert next_steps(deadlines) == (4, [Step.MEASURE])
+    deadlines.measured(4, 4.5)
+    assert next_steps(deadlines) == (54, [Step.MEASURE])
+
+
+def test_whatever_happens_sigterm_comes_once_and_sigkill_before_the_claim_ends():
+    for seed in range(500):
+        chance = random.Random(seed)
+        deadlines = running(time_s=chance.choice([None, 20, 500]), grace_s=chance.choice([0, 3, 30]))
+        deadlines.claim_limit = 100
+        facts = [
+            ("end", CANCELLED),
+            ("end",),
+            ("lost", "", 5),
+            ("exited", chance.choice([0, OF_SIGINT, OF_SIGTERM])),
+            ("passed", signal.SIGINT),
+            ("shut_down", "a shutdown"),
+        ]
+        coming = sorted((chance.uniform(0, 110), fact) for fact in chance.sample(facts, chance.randrange(5)))
+        now, steps = 0, []
+        while Step.KILL not in steps:
+            if coming and coming[0][0] < deadlines.next_at():
+                now, (name, *arguments) = coming.pop(0)
+                getattr(deadlines, name)(now, *arguments)
+            else:
+                now = max(now, deadlines.next_at())
+            steps += deadlines.take_due(now)
+            assert deadlines.next_at() > now, seed
+        assert steps in ([Step.TERMINATE, Step.KILL], [Step.TERMINATE_OTHERS, Step.KILL]), seed
+        assert now < 100, seed
