@@ -13,6 +13,7 @@ import shlex
 import shutil
 import subprocess
 import sys
+import threading
 
 from ..errors import BadConfiguration
 from . import events
@@ -21,7 +22,7 @@ from .values import Plain
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
-    from collections.abc import Callable, Mapping
+    from collections.abc import Callable, Iterator, Mapping, Sequence
     from typing import Any
 
     from .job import Variables
@@ -29,6 +30,8 @@ if TYPE_CHECKING:
 VARIABLE = "SHOAL_SSH"
 # The first output of the far end. What comes before it is from the login.
 GREETING = b"\0shoal exec link 1\0"
+# Limit in seconds of a login at which nobody types.
+LOGIN_SECONDS = 30.0
 # Each option is one word, so that a simple replacement of ssh can skip them. Like scp, exec switches off the parts of
 # the user's configuration that are meant for logins. It may use a shared connection but never offers one,
 # which would end with this job. And it needs ssh's errors, which `LogLevel QUIET` hides.
@@ -183,3 +186,46 @@ class Ssh:
         """Says why no greeting came."""
         last = self._noise.decode(errors="replace").strip().rpartition("\n")[2]
         return f"ssh ended with {self.process.returncode}" + (f": {last}" if last else "")
+
+
+class Login:
+    """The way to shoal on one node, for exec and for the queue. The arguments are those of `Ssh`.
+
+    A node has up to two hosts: its name and its address. The second is tried only if the first cannot be resolved, or
+    leads to another machine. Any other failure would repeat itself, and each refused key counts towards a ban.
+
+    `failure`: why no host has led to the node.
+    """
+
+    def __init__(self, *, may_ask: bool = False, show: Callable[[bytes], None] | None = None) -> None:
+        self._may_ask, self._show = may_ask, show
+        self._lock, self._is_stopped = threading.Lock(), False
+        self._current: Ssh | None = None
+        self.failure: str = "neither its name nor its address can be given to ssh"
+
+    def greeted(self, caller: SshCaller, hosts: Sequence[str | None], flag: str, python: str) -> Iterator[tuple[Ssh, bytes]]:
+        """Yields a connection on which shoal has greeted, and what followed the greeting. Raises OSError.
+
+        The caller closes that connection, and asks for the next one only if it has reached another machine.
+        """
+        for host in hosts:
+            with self._lock:
+                if self._is_stopped:
+                    break
+                connection = self._current = Ssh(caller, host, flag, may_ask=self._may_ask, show=self._show)
+            if (first := connection.greet(python)) is not None:
+                self.failure = "it leads to another machine"
+                yield connection, first
+                continue
+            events.close(connection.reading, connection.writing)
+            self.failure = connection.failure()
+            if not connection.is_unresolved:
+                break
+        if self._is_stopped:
+            self.failure = "the login took too long"
+
+    def stop(self) -> Ssh | None:
+        """Lets no further ssh start, from any thread. Returns the last one, for the caller to end."""
+        with self._lock:
+            self._is_stopped = True
+            return self._current

@@ -24,8 +24,8 @@ if TYPE_CHECKING:
     from ..job import ClaimRow, JobSpec, Launch
     from ..values import JobMessage
 
-# Limit in seconds for a login, without and with a user who may have to type a password.
-_LOGIN_SECONDS, _TYPING_SECONDS = 30.0, 120.0
+# Limit in seconds for a login at which the user may have to type a password.
+_TYPING_SECONDS = 120.0
 # Seconds that ssh gets to end by itself, and that its last output gets to arrive.
 _EXIT_SECONDS = 1.0
 # Seconds between two looks whether a job in the background has got the terminal.
@@ -48,7 +48,7 @@ class RemoteCopy:
         self._modes = terminal.Modes() if is_alone and terminal.is_interactive() else None
         self._routes = [0, 1, 1 if os.path.sameopenfile(streams.output, streams.errors) else 2]
         self._lock = threading.Lock()
-        self._ssh: ssh.Ssh | None = None
+        self._login = ssh.Login(may_ask=self._may_ask, show=self._show)
         self._link: SshLink | None = None
         self._outputs: list[threading.Thread] = []
         self._problem: ShoalError | None = None
@@ -68,28 +68,18 @@ class RemoteCopy:
 
     def _try_hosts(self) -> str:
         """Returns when the link has ended, with the reason."""
-        why = "neither its name nor its address can be given to ssh"
         caller = ssh.SshCaller(variables=self._spec.variables, directory=self._spec.directory)
-        for host in ssh.hosts(self._claim):
-            with self._lock:
-                if self._has_ended:
-                    break
-                connection = self._ssh = ssh.Ssh(caller, host, RELAY_FLAG, may_ask=self._may_ask, show=self._show)
-            if (first := connection.greet(self._claim["launch"]["python"])) is None:
-                events.close(connection.reading, connection.writing)
-                why, may_go_on = connection.failure(), connection.is_unresolved
-            else:
-                may_go_on = not self._converse(connection, first)
-                why = "it leads to another machine" if may_go_on else "the ssh connection has ended"
-            if not may_go_on:
-                break
-        return why
+        hosts, python = ssh.hosts(self._claim), self._claim["launch"]["python"]
+        for connection, first in self._login.greeted(caller, hosts, RELAY_FLAG, python):
+            if self._converse(connection, first):
+                return "the ssh connection has ended"
+        return self._login.failure
 
     def _show(self, line: bytes) -> None:
         events.write(self._streams.errors, line)
 
     def _limit_login(self) -> None:
-        limit = _TYPING_SECONDS if self._may_ask else _LOGIN_SECONDS
+        limit = _TYPING_SECONDS if self._may_ask else ssh.LOGIN_SECONDS
         time.sleep(limit)
         if self._link is None:
             self._give_up(f"the login took more than {limit:.0f} s")
@@ -144,6 +134,7 @@ class RemoteCopy:
                 self._inbox.post(self, message)
 
     def _give_up(self, why: str) -> None:
+        self._login.stop()
         node = self._launch.node
         if self._has_started:
             self._post(failed(Unreachable(f"lost the connection to {node}, which ends the command: {why}")))
@@ -219,9 +210,9 @@ class RemoteCopy:
             raise self._problem
 
     def _end_ssh(self) -> None:
-        if self._ssh is None:
+        if (connection := self._login.stop()) is None:
             return
-        process = self._ssh.process
+        process = connection.process
         with contextlib.suppress(subprocess.TimeoutExpired):
             process.wait(0 if self._link is None else _EXIT_SECONDS)
         process.terminate()  # at a password prompt, SIGTERM lets ssh switch the terminal's echo on again

@@ -7,7 +7,7 @@ import re
 
 from ...errors import BadArgument, UsageError
 from ..job import JobSpec
-from ..messages import CANCELLED
+from ..messages import CANCELLED, LOST
 from ..values import Plain
 
 TYPE_CHECKING = False
@@ -21,6 +21,8 @@ LINES_BYTES = 12 << 20
 _MAX_INDEX = (1 << 53) - 1
 # Linux takes no longer argument or variable (MAX_ARG_STRLEN), less some room for what surrounds the line.
 _LINE_BYTES = 120 << 10
+# PATH_MAX of Linux, which counts the closing NUL.
+_PATH_BYTES = 4096
 _ID = re.compile(r"([0-9]{1,15})(?:_([0-9]{1,16}))?(?:@(.+))?")
 _RANGE = re.compile(r"([0-9]{1,16})(?:\s*(?:-|\.\.|\N{EN DASH})\s*([0-9]{1,16})(?::([0-9]{1,16}))?)?")
 _PLACEHOLDER = re.compile(rb"\{\{\}\}|\{\}")
@@ -54,7 +56,8 @@ class Batch(Plain):
 
     `after`: ids of jobs that must be done first; `after_any`: that must have ended in any way. `task_variables`:
     further names of `SHOAL_TASK`. `script`: the content of a file whose path becomes the argument `script_at`.
-    Without `retries_failures`, the `retries` are only for a task that timed out or was lost.
+    Without `retries_failures`, the `retries` are only for a task that timed out or was lost. `requeues`: further
+    retries, for a task that was lost and no other.
     """
 
     spec: JobSpec
@@ -62,6 +65,7 @@ class Batch(Plain):
     max_running: int = 0
     retries: int = 0
     retries_failures: bool = True
+    requeues: int = 0
     after: Sequence[str] = ()
     after_any: Sequence[str] = ()
     log: bytes = b""
@@ -72,6 +76,8 @@ class Batch(Plain):
 
     def is_retried(self, state: str, retried: int) -> bool:
         """Returns True if a task that has ended in this state, after that many retries, runs again."""
+        if state == LOST:
+            return retried < self.retries + self.requeues
         return retried < self.retries and state not in (DONE, CANCELLED) and (self.retries_failures or state != FAILED)
 
     def task_spec(self, job: int, number: int, line: bytes | None, attempt: int) -> tuple[JobSpec, dict[bytes, bytes]]:
@@ -98,7 +104,9 @@ class Batch(Plain):
 
 
 def check_log(pattern: bytes) -> bytes:
-    """Returns the pattern of a log. Raises BadArgument if it has an unknown field."""
+    """Returns the pattern of a log. Raises BadArgument if it has an unknown field, or is longer than any path."""
+    if len(pattern) >= _PATH_BYTES:
+        raise BadArgument(f"the path of the log has {len(pattern)} bytes; the limit is {_PATH_BYTES - 1}", path="log")
     for found in _LOG_FIELD.finditer(pattern):
         if found[1] and found[1].decode() not in _LOG_FIELDS:
             known = ", ".join(f"{{{name}}}" for name in _LOG_FIELDS)

@@ -6,7 +6,7 @@ import contextlib
 import itertools
 import os
 
-from ...errors import ShoalError, TryAgain, Unreachable
+from ...errors import TryAgain, Unreachable
 from .. import events, ssh
 from ..detached.orders import OpenRunner, RunnerOpened
 
@@ -22,56 +22,44 @@ class FarEnd:
     """A process on the node `wanted`. After `open`, it takes messages on `writing`, and answers in `messages`."""
 
     def __init__(self, wanted: str) -> None:
-        self._wanted = wanted
-        self._ssh: ssh.Ssh | None = None
-        self._is_killed = False
+        self._wanted, self._login = wanted, ssh.Login()
         self.writing: int = -1
         self.messages: Iterator[JobMessage] = iter(())
 
     def open(self, agent: Client, caller: ssh.SshCaller, flag: str, queue_id: str = "") -> RunnerOpened:
-        """Logs in by the node's name, or else by its address. Raises ShoalError, also UnknownNode."""
+        """Logs in, and returns the far end's answer. Raises ShoalError, also UnknownNode."""
         node = agent.call("show", {"node": self._wanted})["node"]
         name, is_here = node["name"], node["here"]
         if node["state"] in ("dead", "left"):
             raise Unreachable(f"{name} {'is dead' if node['state'] == 'dead' else 'has left'}")
         if (launch := agent.call("claims", {"node": node["node_id"]}).get("launch")) is None:
             raise TryAgain(f"the agent of {name} cannot run submitted jobs until it is upgraded")
-        order, why = (
-            OpenRunner(queue_id=queue_id, node_id=node["node_id"], socket=launch["socket"]),
-            "it has no address",
-        )
+        order = OpenRunner(queue_id=queue_id, node_id=node["node_id"], socket=launch["socket"])
         if is_here:  # a runner with another HOME would not find the starts of the last one
             caller = ssh.SshCaller(variables=dict(os.environb), directory=b"/")
-        for host in [None] if is_here else ssh.hosts(node):
-            try:
-                opened, may_go_on = self._log_in(ssh.Ssh(caller, host, flag), launch["python"], order)
-            except OSError as error:
-                raise Unreachable(f"cannot start shoal on {name}: {error.strerror}") from None
-            if not opened.problem:
-                return opened
-            why = opened.problem
-            if not may_go_on:
-                break
-        raise Unreachable(f"cannot start shoal on {name}: {why}")
+        hosts = [None] if is_here else ssh.hosts(node)
+        try:
+            for connection, first in self._login.greeted(caller, hosts, flag, launch["python"]):
+                opened = self._introduce(connection, first, order)
+                if not opened.problem:
+                    return opened
+                self._login.failure = opened.problem
+                if not opened.is_elsewhere:
+                    break
+        except OSError as error:
+            self._login.failure = f"{error.strerror}"
+        raise Unreachable(f"cannot start shoal on {name}: {self._login.failure}")
 
-    def _log_in(self, connection: ssh.Ssh, python: str, order: OpenRunner) -> tuple[RunnerOpened, bool]:
-        """Returns the far end's answer, and whether another host is worth a try after a problem."""
-        self._ssh = connection
-        if self._is_killed:
-            self.kill()
-        opened = None
-        if (first := connection.greet(python)) is not None:
-            events.send(connection.writing, order)
-            messages = events.messages(connection.reading, first)
-            if isinstance(opened := next(messages, None), RunnerOpened) and not opened.problem:
-                self.writing, self.messages = connection.writing, itertools.chain(messages, self._finish(connection))
-                return opened, False
+    def _introduce(self, connection: ssh.Ssh, first: bytes, order: OpenRunner) -> RunnerOpened:
+        """Returns the far end's answer to the order. After a problem, the connection is closed."""
+        events.send(connection.writing, order)
+        messages = events.messages(connection.reading, first)
+        if isinstance(opened := next(messages, None), RunnerOpened) and not opened.problem:
+            self.writing, self.messages = connection.writing, itertools.chain(messages, self._finish(connection))
+            return opened
         events.close(connection.writing)
         list(self._finish(connection))
-        if isinstance(opened, RunnerOpened):
-            return opened, opened.is_elsewhere
-        why = "the login took too long" if self._is_killed else connection.failure()
-        return RunnerOpened(problem=why), connection.is_unresolved
+        return opened if isinstance(opened, RunnerOpened) else RunnerOpened(problem=connection.failure())
 
     def _finish(self, connection: ssh.Ssh) -> Iterator[JobMessage]:
         events.close(connection.reading)
@@ -81,7 +69,6 @@ class FarEnd:
 
     def kill(self) -> None:
         """Ends the connection, from any thread."""
-        self._is_killed = True
-        if self._ssh is not None:
-            with contextlib.suppress(OSError, ShoalError):
-                self._ssh.process.kill()
+        if (connection := self._login.stop()) is not None:
+            with contextlib.suppress(OSError):
+                connection.process.kill()
