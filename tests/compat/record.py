@@ -12,6 +12,7 @@ import tempfile
 from pathlib import Path
 
 import scene
+import stored_jobs
 from releases import python
 
 from tests.system.conftest import AgentProcess
@@ -39,6 +40,8 @@ def record(release, agents, directory):
         assert not any(outcome["code"] for outcome in outcomes), outcomes
     shutil.rmtree(folder / "state", ignore_errors=True)
     shutil.copytree(agent.state, folder / "state", ignore=shutil.ignore_patterns("lock"))
+    if "command submit" in scene.lines_of(release, "surface.txt"):
+        stored_jobs.record(release, agents("worker", labels=scene.GPU_BOX).of_release(release).start().ready())
 
 
 def main(release):

@@ -9,12 +9,13 @@ from shoal.agent.cli import main
 
 
 def outcome(words):
-    with contextlib.redirect_stdout(io.StringIO()) as out, contextlib.redirect_stderr(io.StringIO()) as err:
+    out = io.TextIOWrapper(io.BytesIO(), write_through=True)  # `logs` writes bytes
+    with contextlib.redirect_stdout(out), contextlib.redirect_stderr(io.StringIO()) as err:
         try:
             code = main(words)
         except SystemExit as stop:
             code = stop.code
-    return {"code": code, "out": out.getvalue(), "err": err.getvalue()}
+    return {"code": code, "out": out.buffer.getvalue().decode(), "err": err.getvalue()}
 
 
 if __name__ == "__main__":

@@ -6,6 +6,7 @@ import re
 import shlex
 import subprocess
 import sys
+import tempfile
 from pathlib import Path
 
 HERE = Path(__file__).parent
@@ -61,7 +62,7 @@ def lines_of(release, name):
 
 def commands_of(release):
     """Returns the exit code and the text of each command of a release."""
-    return [(int(line[0]), line[2:]) for line in lines_of(release, "commands.txt")]
+    return [(int(code), text) for code, text in (line.split(" ", 1) for line in lines_of(release, "commands.txt"))]
 
 
 def run(release, agent, commands, form="json"):
@@ -74,16 +75,18 @@ def run(release, agent, commands, form="json"):
         each if each.startswith(plain) else re.sub("(?= -- )|$", f" -o {form}", each, count=1) for each in commands
     ]
     words = [shlex.split(command) for command in formatted]
-    done = subprocess.run(
-        [*python(release), HERE / "run_commands.py"],
-        input=json.dumps(words),
-        cwd=agent.socket.parent,
-        env=environment(SHOAL_API_SOCKET=str(agent.socket)),
-        capture_output=True,
-        text=True,
-        timeout=3 * PATIENCE,
-        check=False,
-    )
+    # Each run has its own queue, whose first job is 1, and which ends with its directory.
+    with tempfile.TemporaryDirectory(ignore_cleanup_errors=True) as home:
+        done = subprocess.run(
+            [*python(release), HERE / "run_commands.py"],
+            input=json.dumps(words),
+            cwd=agent.socket.parent,
+            env=environment(SHOAL_API_SOCKET=str(agent.socket), XDG_STATE_HOME=home),
+            capture_output=True,
+            text=True,
+            timeout=3 * PATIENCE,
+            check=False,
+        )
     assert done.returncode == 0, done.stderr
     return json.loads(done.stdout)
 

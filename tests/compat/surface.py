@@ -6,15 +6,20 @@ error NoMatch no_match 3                              an error's kind and exit c
 flag place --rank=  |  choice place --rank exact      the command line; `=` marks a value
 argument find limit  |  required show node            the calls of the socket
 route GET /v1/members  |  setting gossip.bind
+parameter submitit max_running                        what a plug-in lets its user set
 """
 
 import dis
 import enum
 import importlib
+import importlib.util
 import inspect
 import re
+import runpy
+import sys
 from inspect import Parameter
 from pathlib import Path
+from unittest import mock
 
 import shoal.agent
 from shoal.agent import errors
@@ -23,12 +28,39 @@ from shoal.agent import errors
 IS_FLAT = not Path(shoal.agent.__file__).with_name("api").is_dir()
 MODULES = ("agent", "agent.client", "capabilities", "gossip", "placement")
 LATER_MODULES = ("agent.aio", "agent.client.values", "agent.cli")
+INTEGRATIONS = tuple(f"agent.integrations.{name}" for name in ("dask", "ray", "submitit", "thespian"))
+# The first two releases have no integrations, and the third has no plug-ins.
+HAS_PLUGINS = Path(shoal.agent.__file__).with_name("integrations").joinpath("submitit.py").exists()
+
+
+def load(name):
+    """Imports a module. Ray is too large to be installed for this, so its integration gets a stand-in."""
+    if name != "shoal.agent.integrations.ray" or name in sys.modules:
+        return importlib.import_module(name)
+    spec = importlib.util.find_spec(name)
+    module = importlib.util.module_from_spec(spec)
+    importlib.import_module("shoal.agent.integrations.adoption")  # `patch.dict` drops what is imported under it
+    with mock.patch.dict(sys.modules, dict.fromkeys(("ray", "ray.util.scheduling_strategies"), mock.MagicMock())):
+        spec.loader.exec_module(module)
+    return module
+
+
+def plugin_facts():
+    if not HAS_PLUGINS:
+        return
+    executor = load("shoal.agent.integrations.submitit").ShoalExecutor
+    yield from (f"parameter submitit {name}" for name in sorted(executor._valid_parameters()))
+    folder = Path(shoal.agent.__file__).with_name("integrations")
+    launcher = runpy.run_path(str(folder / "hydra_plugins" / "shoal_launcher.py"))
+    yield from (f"parameter hydra {name}" for name in launcher["_DEFAULTS"])
+    if (folder / "ray_cluster.py").exists():
+        yield "program shoal.agent.integrations.ray_cluster"
 
 
 def python_facts():
     seen = set()
-    for name in MODULES if IS_FLAT else MODULES + LATER_MODULES:
-        module = importlib.import_module(f"shoal.{name}")
+    for name in MODULES if IS_FLAT else MODULES + LATER_MODULES + (INTEGRATIONS if HAS_PLUGINS else ()):
+        module = load(f"shoal.{name}")
         for member in module.__all__:
             yield from _facts_of(f"shoal.{name}.{member}", getattr(module, member), seen)
     if IS_FLAT:  # `open_agent` returns it
@@ -130,4 +162,4 @@ def api_facts():
 
 
 if __name__ == "__main__":
-    print(*dict.fromkeys((*python_facts(), *error_facts(), *command_facts(), *api_facts())), sep="\n")
+    print(*dict.fromkeys((*python_facts(), *error_facts(), *command_facts(), *api_facts(), *plugin_facts())), sep="\n")

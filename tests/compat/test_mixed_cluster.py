@@ -4,6 +4,9 @@ import pytest
 import scene
 from releases import RELEASES, TODAY
 
+# The releases between the first with claims and the last one mostly repeat these two.
+WITH_CLAIMS = [RELEASES[1], *(pytest.param(each, marks=pytest.mark.big) for each in RELEASES[2:-1]), RELEASES[-1]]
+
 
 def test_all_releases_share_members_labels_history_and_keys(agents, directory, eventually):
     made = scene.start(agents, directory, **{release: (release, scene.GPU_BOX) for release in (*RELEASES, TODAY)})
@@ -28,8 +31,10 @@ def test_all_releases_share_members_labels_history_and_keys(agents, directory, e
     eventually(lambda: all(agent.states()[TODAY] == "left" for agent in made[:-1]), "the leave")
 
 
-@pytest.mark.parametrize(("asking", "owning"), [pair for old in RELEASES[1:] for pair in ((old, TODAY), (TODAY, old))])
-def test_claims_across_releases(agents, directory, eventually, asking, owning):
+@pytest.mark.parametrize("release", WITH_CLAIMS)
+@pytest.mark.parametrize("today_asks", [False, True])
+def test_claims_across_releases(agents, directory, eventually, release, today_asks):
+    asking, owning = (TODAY, release) if today_asks else (release, TODAY)
     asker, owner = scene.start(agents, directory, asker=(asking, scene.PLAIN), owner=(owning, scene.GPU_BOX))
 
     def call(name, claim_id, **more):
@@ -79,7 +84,7 @@ def test_reserve_on_a_node_of_the_second_release(agents, directory, eventually):
         assert "older" in refused["reason"]
 
 
-@pytest.mark.parametrize("release", RELEASES[1:])
+@pytest.mark.parametrize("release", WITH_CLAIMS)
 def test_an_upgrade_in_place_keeps_the_node_and_its_claims(agents, directory, eventually, release):
     asker, owner = scene.start(agents, directory, asker=(release, scene.PLAIN), owner=(release, scene.GPU_BOX))
     wanted = {"claim_id": "job", "node": "owner"}

@@ -68,7 +68,7 @@ def test_the_state_of_a_release_opens_whole(agents, directory, release):
     assert row["generation"] > identity["generation"]
     assert (row["labels"]["rack"], row["labels"]["burst"]) == (7, True)
     assert {key["id"] for key in agent.call("keys_list")["keys"]} == {"29a4e8b3", "958d4b85"}
-    history = {row["what"]: row for row in agent.call("history")["history"]}
+    history = {row["what"]: row for row in agent.call("history")["history"] if row["workload_class"] != "sweep"}
     assert (history["run"]["workload_class"], history["run"]["peak_ram_mb"]) == ("local-llm-inference", 6144)
     assert (history["failure"]["failure_class"], history["failure"]["active"]) == ("exec-crash", True)
     assert list(agent.state.glob("*.damaged")) == []
@@ -79,7 +79,7 @@ def test_the_state_of_a_release_opens_whole(agents, directory, release):
 
     first = 2
     if release != "1004c0c":
-        first, share = 6, agent.call("claims")["claims"][-1]
+        first, share = {"78ccd073": 6, "9aaedb20": 17}[release], agent.call("claims")["claims"][-1]
         assert (share["claim_id"], share["cpus"], share["gpus"], share["gpu_share"]) == ("share", 2, [0], 0.25)
         assert agent.call("release", {"claim_id": "share"})["released"]
     assert row["weight"] == 50

@@ -24,13 +24,14 @@ EXCEPTED = {
     ),
     "1004c0c": (),
     "78ccd073": (),
+    "9aaedb20": (),
 }
 _VARIABLE = (Parameter.VAR_POSITIONAL, Parameter.VAR_KEYWORD)
 
 
 @functools.cache
 def todays_facts():
-    return frozenset((*surface.error_facts(), *surface.command_facts(), *surface.api_facts()))
+    return frozenset((*surface.error_facts(), *surface.command_facts(), *surface.api_facts(), *surface.plugin_facts()))
 
 
 def resolve(path):
@@ -38,7 +39,7 @@ def resolve(path):
     value = pkgutil.resolve_name(f"shoal.{package}")
     for name in names:
         if inspect.ismodule(value) and not hasattr(value, name) and hasattr(value, "__path__"):
-            value = pkgutil.resolve_name(f"{value.__name__}.{name}")
+            value = surface.load(f"{value.__name__}.{name}")
         else:
             value = getattr(value, name)
     return value
@@ -103,6 +104,8 @@ def test_no_released_call_has_a_new_required_argument(release):
         "call shoal.agent.Client.find(self, requirement=, limit=, labels=)",
         "call shoal.agent.Client.forget(self)",
         "call shoal.agent.Client.forget(self, node, *, gone=)",
+        "call shoal.agent.integrations.ray.join(address)",
+        "parameter hydra partition",
         "flag find --strict=",
         "choice place --rank random",
         "route PUT /v1/members",

@@ -17,7 +17,7 @@ import pytest
 
 ROOT = Path(__file__).parents[2]
 # The commits of the releases, oldest first.
-RELEASES = ("d138bc4", "1004c0c", "78ccd073")
+RELEASES = ("d138bc4", "1004c0c", "78ccd073", "9aaedb20")
 TODAY = "today"
 PACKAGES = ("agent", "capabilities", "gossip", "placement")
 
@@ -26,11 +26,11 @@ def python(release):
     """Returns the command of an interpreter in which `shoal` is this release."""
     if release == TODAY:
         return (sys.executable,)
-    return ("env", f"PYTHONPATH={_unpacked(release)}", sys.executable)
+    return ("env", f"PYTHONPATH={unpacked(release)}", sys.executable)
 
 
 @functools.cache
-def _unpacked(release):
+def unpacked(release):
     """Returns a folder with the release's package. It stays in the environment, so that it is compiled only once."""
     folder = Path(sys.prefix, "shoal-releases", release)
     if folder.exists():

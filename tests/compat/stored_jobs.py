@@ -1,0 +1,117 @@
+"""A store of jobs in every state: how a release writes it for the record, and how a test installs it again."""
+
+import contextlib
+import json
+import os
+import shutil
+import signal
+import sqlite3
+import subprocess
+import sys
+import tempfile
+import time
+from pathlib import Path
+
+import psutil
+import scene
+from releases import TODAY, unpacked
+
+from tests.system.conftest import PATIENCE, wait_until
+
+# The store names its home. All homes have paths of one length, so that one can replace the other in a binary file.
+_PREFIX = "shoal-jobs-"
+_UNTIL = 'echo "$SHOAL_JOB" >>ran; echo begun; while [ ! -e {} ]; do sleep 0.1; done'
+_RUN = 'echo "$SHOAL_JOB.$SHOAL_TASK.$MINE" >>ran'
+# The arguments of `submit` for jobs 1 to 8, and the state of each when the queue is killed.
+JOBS = (
+    (("--name", "first", "--array", "0-1", "--", "echo", "task {}"), "done"),
+    (("--", "sh", "-c", "exit 7"), "failed"),
+    (("--gpus", "1", "--", "sh", "-c", _UNTIL.format("go")), "running"),  # it ends while no queue runs
+    (("--gpus", "1", "--time", "1h", "--", "sh", "-c", _UNTIL.format("never")), "running"),  # its machine loses power
+    (("--gpus", "1", "--array", "3-5", "--max-running", "1", "--retries", "1", "--", "sh", "-c", _RUN), "waiting"),
+    (("--after", "5", "--log", "after-{job}.log", "--", "sh", "-c", _RUN + "; echo after"), "waiting"),
+    (("--gpus", "2", "--each-line", "lines", "--", "sh", "-c", _RUN), "waiting"),
+    (("--gpus", "2", "--", "sh", "-c", _RUN), "cancelled"),
+)
+
+
+@contextlib.contextmanager
+def new_home():
+    with tempfile.TemporaryDirectory(prefix=_PREFIX, dir="/tmp", ignore_cleanup_errors=True) as home:
+        yield Path(home)
+
+
+def shoal(release, agent, home, *words):
+    """Runs a job command with few variables, since a job stores them all. Returns its output."""
+    site = {} if release == TODAY else {"PYTHONPATH": str(home / "site")}
+    done = subprocess.run(
+        [sys.executable, "-m", "shoal.agent.cli", "--socket", agent.socket, *words],
+        env={"PATH": os.defpath, "XDG_STATE_HOME": str(home), "MINE": "mine", **site},
+        cwd=home,
+        capture_output=True,
+        text=True,
+        timeout=2 * PATIENCE,
+        check=False,
+    )
+    assert done.returncode == 0, done.stdout + done.stderr
+    return done.stdout
+
+
+def tasks(release, agent, home):
+    return {task["id"]: task for task in json.loads(shoal(release, agent, home, "jobs", "-o", "json"))["jobs"]}
+
+
+def _processes_of(home):
+    found = psutil.process_iter(["environ", "cmdline"])
+    return [each for each in found if (each.info["environ"] or {}).get("XDG_STATE_HOME") == str(home)]
+
+
+def record(release, agent):
+    """Writes the folder `jobs` of a release. `agent`: one of that release with two free GPUs."""
+    with new_home() as home:
+        (home / "site").symlink_to(unpacked(release))
+        (home / "lines").write_text("a b\nc\n")
+        for number, (words, state) in enumerate(JOBS, 1):
+            shoal(release, agent, home, "submit", *words)
+            if state == "cancelled":
+                shoal(release, agent, home, "cancel", str(number))
+
+            def has_state(number=number, state=state):
+                found = tasks(release, agent, home).items()
+                return {task["state"] for name, task in found if name.partition("_")[0] == str(number)} == {state}
+
+            wait_until(has_state, f"job {number} to be {state}")
+        for queue in _processes_of(home):
+            if "--run-queue" in queue.info["cmdline"]:
+                queue.kill()
+        (home / "go").touch()
+        wait_until(lambda: len(agent.call("claims")["claims"]) == 1, "the end of job 3")
+        for number in (signal.SIGSTOP, signal.SIGKILL):
+            for process in _processes_of(home):
+                with contextlib.suppress(psutil.NoSuchProcess):
+                    process.send_signal(number)
+
+        written, folder = home / "shoal" / "jobs" / agent.node_id, scene.HERE / release / "jobs"
+        with contextlib.closing(sqlite3.connect(written / "jobs.sqlite")) as store:
+            store.execute("PRAGMA wal_checkpoint(TRUNCATE)")  # a write-ahead log has checksums, which forbid changes
+        shutil.rmtree(folder, ignore_errors=True)
+        shutil.copytree(written, folder, ignore=shutil.ignore_patterns("queue.*", "machine", "*.lock"))
+        origin = {"home": str(home), "node_id": agent.node_id, "at": int(time.time())}
+        folder.with_suffix(".json").write_text(json.dumps(origin) + "\n")
+
+
+def install(release, agent, home):
+    """Copies the folder `jobs` of a release, as if it was just written in this home on the agent's node."""
+    folder, node_id = scene.HERE / release / "jobs", agent.node_id
+    origin = json.loads(folder.with_suffix(".json").read_text())
+    target = home / "shoal" / "jobs" / node_id
+    for file in filter(Path.is_file, folder.rglob("*")):
+        copy = target / file.relative_to(folder)
+        copy.parent.mkdir(0o700, parents=True, exist_ok=True)
+        data = file.read_bytes().replace(origin["home"].encode(), bytes(home))
+        copy.write_bytes(data.replace(origin["node_id"].encode(), node_id.encode()))
+    with contextlib.closing(sqlite3.connect(target / "jobs.sqlite")) as store, store:
+        # A queue removes the jobs that ended a month ago.
+        later = {"by": time.time() - origin["at"]}
+        store.execute("UPDATE jobs SET submitted_at = submitted_at + :by, ended_at = ended_at + :by", later)
+        store.execute("UPDATE tasks SET ended_at = ended_at + :by", later)

@@ -1,0 +1,34 @@
+"""The store of jobs that each release wrote (see `stored_jobs.py`) opens whole, and its waiting jobs run."""
+
+import pytest
+import scene
+import stored_jobs
+from releases import RELEASES, TODAY
+
+
+@pytest.mark.parametrize("release", RELEASES[3:])
+def test_the_jobs_of_a_release_go_on(agents, directory, eventually, release):
+    agent = scene.make(agents, directory, "worker", TODAY, scene.GPU_BOX).start().ready()
+    with stored_jobs.new_home() as home:
+        stored_jobs.install(release, agent, home)
+
+        def ended():
+            tasks = stored_jobs.tasks(TODAY, agent, home)
+            return all(task["state"] in ("done", "failed", "lost", "cancelled") for task in tasks.values()) and tasks
+
+        tasks = eventually(ended, "the end of all jobs", 90)
+        assert {name: (task["state"], task["exit_code"]) for name, task in tasks.items()} == {
+            **dict.fromkeys(("1_0", "1_1", "3", "5_3", "5_4", "5_5", "6", "7_0", "7_1"), ("done", 0)),
+            "2": ("failed", 7),
+            "4": ("lost", None),
+            "8": ("cancelled", None),
+        }
+        ran = (home / "ran").read_text().splitlines()
+        assert sorted(ran) == ["5.3.mine", "5.4.mine", "5.5.mine", "6..mine", "7.a b.mine", "7.c.mine"]
+        assert ran.index("6..mine") > ran.index("5.5.mine")
+        assert "after\n" in (home / "after-6.log").read_text()
+        assert (tasks["1_0"]["name"], tasks["7_0"]["line"]) == ("first", "a b")
+        for job, text in (("1_1", "task 1\n"), ("3", "begun\n"), ("4", "begun\n")):
+            assert text in stored_jobs.shoal(TODAY, agent, home, "logs", job)
+        assert stored_jobs.shoal(TODAY, agent, home, "submit", "--", "true") == "9\n"
+        assert not list(home.rglob("*damaged*"))
