@@ -16,7 +16,7 @@ from .index.bits import mask_of
 from .index.facets import Preselection
 from .index.index import Index
 from .index.orders import IndexedNode, load_eighths
-from .index.preselect import preselected, satisfying, with_demand_free, with_gpus_taken
+from .index.preselect import may_satisfy, preselected, satisfying, with_demand_free, with_gpus_taken
 from .index.view import View
 from .nodes.node_labels import meets, preference_points
 from .nodes.node_record import NodeRecord
@@ -142,9 +142,10 @@ def nodes_that_satisfy(view: View, requirement: PlacementRequirement, *, now: fl
     """
     if requirement.is_empty():
         return list(view)
-    answer = satisfying(view.index.facets, requirement)
-    records = view if answer.mask < 0 else (node.record for node in view.index.indexed_nodes.chosen(answer.mask))
-    return [record for record in records if answer.is_exact or meets(record, requirement, now)]
+    mask, is_exact = may_satisfy(view.index, requirement)
+    nodes = view.index.indexed_nodes
+    records = (node.record for node in nodes.chosen(mask & (1 << nodes.size) - 1))
+    return [record for record in records if is_exact or meets(record, requirement, now)]
 
 
 def suitable_in_order(view: View, situation: Situation) -> tuple[NodeRecord, ...]:

@@ -11,12 +11,14 @@ from typing import TYPE_CHECKING, Any, Literal, NamedTuple
 import attrs
 
 from ...capabilities.record.record import NodeCapabilities
+from ...capabilities.requirement.runtime_keys import check_name
 from ...capabilities.values.checks import either, flag, list_of, text
 from ...capabilities.values.devices import DeviceGroup
 from ...capabilities.values.engines import Engines
 from ...capabilities.values.errors import nearest
 from ...capabilities.values.values import CapValue
 from ...placement.index.view import View, ages_of
+from ...placement.index.workers import Worker, listing_of
 from ...placement.nodes.naming import ID_PREFIX
 from ...placement.nodes.node_record import NodeRecord, NodeVitals
 from ...placement.nodes.runtimes import Runtime
@@ -29,6 +31,8 @@ if TYPE_CHECKING:
     from ...placement.request.options import Options
 
 _MAX_KEYS = 256
+# Limit in bytes of the key of a worker. It is only hashed, so it may be as long as a URL or the start of a prompt.
+_KEY_BYTES = 4096
 
 _VITALS = tuple(field.name for field in attrs.fields(NodeVitals))
 _ENGINES = ("ollama_running", "llama_server_running", "llama_server_port")
@@ -41,6 +45,8 @@ NO_LABELS = attrs.evolve(LABELS, default=False)
 # A node by name, id or id prefix.
 NODE = Argument("node", text())
 OPTIONAL_NODE = Argument("node", NODE.check, default=None)
+WORKER_NAME = Argument("name", check_name, default=None)
+WORKER_KEY = Argument("key", text(_KEY_BYTES), default=None)
 # Largest value of an argument that counts nodes, such as `limit`. It is above the size of any cluster.
 MAX_NODES = 1_000_000
 
@@ -145,6 +151,10 @@ def _runtime_map(runtime: Runtime) -> dict[str, Any]:
     }
 
 
+def worker_map(worker: Worker) -> dict[str, Any]:
+    return worker._asdict() | {"labels": dict(worker.labels)}
+
+
 def _labels(
     capabilities: NodeCapabilities | None, keys: Literal[True] | tuple[str, ...]
 ) -> dict[str, dict[str, CapValue] | None]:
@@ -165,6 +175,7 @@ def detailed_node_map(record: NodeRecord, *, now: float, here: str) -> dict[str,
         "network_class": record.network_class,
         "fast_link": record.fast_link,
         "engines": None if engines is None else _engines(engines, now),
+        "workers": list(map(worker_map, listing_of([record], None, now).workers)),
     }
 
 

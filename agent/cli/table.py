@@ -25,6 +25,11 @@ SECTIONS = {
     },
     "See the cluster": {
         "models": ("models", "list the models of ollama, llama-server and vLLM, and their URLs", "shoal models qwen"),
+        "workers": (
+            "workers",
+            "list the published workers, and their addresses",
+            "shoal workers embed --key user-42",
+        ),
         "gpus": (
             "resources.gpus",
             "list the GPUs of the cluster, and who uses them",

@@ -29,6 +29,7 @@ from .shape_parts import (
     VIEW,
     WHOLE_NODE,
     WORD,
+    WORKER,
     Fields,
     by_name,
     many,
@@ -186,6 +187,9 @@ _ANSWERS: dict[str, Check] = {
     ),
     "members": Fields({"nodes": many(NODE), "isolated": FLAG, "warnings": TEXTS}, {"view": VIEW}),
     "show": Fields({"node": WHOLE_NODE}, {"view": VIEW}),
+    "workers": Fields(
+        {"workers": many(WORKER), "supervisors": many(WORKER), "changes_s": nullable(NUMBER), "view": VIEW}
+    ),
     "find": _FOUND,
     "place": _PLACED,
     "explain": Fields({"explanation": EXPLANATION, "view": VIEW}),
@@ -210,7 +214,7 @@ _ANSWERS: dict[str, Check] = {
     "drain": _SCHEDULED,
     "weight": _SCHEDULED,
     **CLAIM_ANSWERS,
-    "publish_runtime": Fields({"published": FLAG, "node_id": TEXT, "generation": INT}),
+    "publish_runtime": Fields({"published": FLAG, "node_id": TEXT, "generation": INT}, {"user": TEXT}),
     "place_claim": _PLACED.also(
         {
             "node": nullable(NAMED),
@@ -246,6 +250,7 @@ _ANSWERS: dict[str, Check] = {
 NAMED_SHAPES: dict[str, Check] = {
     "Node": NODE,
     "WholeNode": WHOLE_NODE,
+    "Worker": WORKER,
     "View": VIEW,
     "Explanation": EXPLANATION,
     "Task": TASK,

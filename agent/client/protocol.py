@@ -51,7 +51,7 @@ ENDING_SECONDS = 4.0
 REPEATABLE = frozenset(
     {
         "hello", "version", "status", "members", "show", "find", "place", "explain", "history", "wait", "labels_list",
-        "doctor", "keys_list", "claim", "renew", "release", "claims", "gpus", "capacity", "models",
+        "doctor", "keys_list", "claim", "renew", "release", "claims", "gpus", "capacity", "models", "workers",
     }
 )  # fmt: skip
 # Calls and arguments that only agents with the feature "demand" know.

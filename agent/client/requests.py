@@ -186,6 +186,10 @@ def query(call: str, *, key: object = None, seed: object = None, **arguments: An
     return call, given(**arguments), imported(_OUTCOME).READERS[call]
 
 
+def workers(name: str | None, key: str | None) -> Question:
+    return "workers", given(name=name, key=key), imported(_OUTCOME).READERS["workers"]
+
+
 def place(claim: Any, **arguments: Any) -> Question:
     """Returns a `place` query, or `place_claim` if `claim` is True or a map of the claim's arguments."""
     call, args, make = query("place", **arguments)

@@ -131,6 +131,15 @@ NODE = Fields(
     },
     {"labels": nullable(by_name(SCALAR)), "unreachable": FLAG},
 )
+WORKER = Fields(
+    {
+        **dict.fromkeys(("name", "instance", "handle", "node", "node_id", "state"), TEXT),
+        **dict.fromkeys(("user", "claim_id"), nullable(TEXT)),
+        "labels": by_name(SCALAR),
+        "started": nullable(INT),
+        "draining": FLAG,
+    }
+)
 WHOLE_NODE = NODE.also(
     {
         "labels": nullable(by_name(SCALAR)),
@@ -140,7 +149,8 @@ WHOLE_NODE = NODE.also(
         "engines": nullable(Fields({"models": many(by_name(PLAIN))})),
         "warnings": nullable(TEXTS),
         "label_sources": by_name(SOURCE),
-    }
+    },
+    {"workers": many(WORKER)},
 )
 VIEW = Fields({"known": INT, "isolated": FLAG, "youngest_s": AGE, "oldest_s": AGE, "stale": INT, "unknown": INT}).where(
     lambda view: (view["youngest_s"] is None) == (view["oldest_s"] is None),

@@ -123,13 +123,14 @@ class _Conversion:
     from_plain: Callable[[Any], object]
 
 
+_RUNTIMES = _Conversion(lambda values: list(map(_runtime_map, values)), lambda rows: tuple(map(_runtime_of, rows)))
 # The fields of a record that are not plain values, apart from its capabilities.
 _NESTED = {
     "state": _Conversion(str, NodeState),
     "schedulable": _Conversion(str, Schedulable),
     "vitals": _Conversion(_to_map, lambda plain: _from_map(NodeVitals, plain)),
     "schedule_note": _Conversion(_to_map, lambda plain: _from_map(ScheduleNote, plain)),
-    "runtimes": _Conversion(lambda values: list(map(_runtime_map, values)), lambda rows: tuple(map(_runtime_of, rows))),
+    **dict.fromkeys(("runtimes", "starting", "supervisors"), _RUNTIMES),
     "usage": _Conversion(Usage.to_plain, usage_from_plain),
     "engines": _Conversion(_engines_map, _engines_of),
 }

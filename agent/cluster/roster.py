@@ -314,6 +314,7 @@ class Roster:
             generation=member.generation,
             udp_broken=member.udp_broken,
             unreachable=member.unreachable,
+            refused=member.refused,
             **self._link_to(node_id, member),
             **volatile_fields(member),
             **fields,

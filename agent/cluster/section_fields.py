@@ -17,11 +17,12 @@ from ...capabilities.values.engines import LLAMA_CPP, LLAMA_SERVER, Engines
 from ...gossip.values.member import Member, SectionKind
 from ...placement.experience.history import History
 from ...placement.nodes.node_record import NO_NOTE, Schedulable, ScheduleNote
+from ...placement.nodes.runtimes import Runtime
 from ...placement.resources.demand import MEMORY
 from ...placement.resources.usage import Usage
 from ..node.claims.section import decode_usage
 from ..node.clock import ClockReading, shift
-from ..node.runtimes import RuntimesPayload
+from ..node.runtime_section import RuntimesPayload
 from ..node.sections import EnginesPayload, HistoryPayload, LabelSource, PayloadError, RecordPayload, SchedulePayload
 from ..node.vitals import node_vitals
 
@@ -102,7 +103,8 @@ class NodeSections:
         """Returns the fields of all sections.
 
         From an earlier run of the node, only the record is used, until the new record arrives. Other sections, such as
-        a cordon, are valid only if the current run publishes them.
+        a cordon, are valid only if the current run publishes them. Runtimes outlive their agent, so they stay for the
+        moment in which the new run's section is on its way.
         """
         fields: dict[str, Any] = {}
         for kind, section in member.sections.items():
@@ -117,6 +119,11 @@ class NodeSections:
                 if bad_name := cached[1].pop("bad_name", ""):
                     self._on_bad_name(bad_name)
             fields |= cached[1]
+        if "runtimes" not in fields and SectionKind.RUNTIMES in self._decoded:
+            if SectionKind.RUNTIMES in member.awaited:
+                fields |= {name: _unconfirmed(rows) for name, rows in self._decoded[SectionKind.RUNTIMES][1].items()}
+            else:  # a later run must not bring them back
+                del self._decoded[SectionKind.RUNTIMES]
         return fields
 
 
@@ -186,11 +193,20 @@ def _claims_fields(payload: bytes) -> dict[str, Any]:
         return {}
 
 
-def _optional(field: str, decode: Callable[[bytes], object]) -> Callable[[bytes], dict[str, Any]]:
-    """Returns the decoder of a section with one field, which keeps its default if the section cannot be decoded.
+def _runtimes_fields(payload: bytes) -> dict[str, Any]:
+    """Decodes the runtimes. If that fails, the node has none, so no client is sent to an unknown one."""
+    try:
+        return attrs.asdict(RuntimesPayload.decode(payload), recurse=False)
+    except PayloadError:
+        return {}
 
-    This is safe: no client is sent to an unknown runtime.
-    """
+
+def _unconfirmed(runtimes: tuple[Runtime, ...]) -> tuple[Runtime, ...]:
+    return tuple(attrs.evolve(runtime, is_unconfirmed=True) for runtime in runtimes)
+
+
+def _optional(field: str, decode: Callable[[bytes], object]) -> Callable[[bytes], dict[str, Any]]:
+    """Returns the decoder of a section with one field, which keeps its default if the section cannot be decoded."""
 
     def fields(payload: bytes) -> dict[str, Any]:
         try:
@@ -228,7 +244,7 @@ def _local_engines(engines: Engines, epoch: float) -> Engines:
 DECODERS: dict[int, Callable[[bytes], dict[str, Any]]] = {
     SectionKind.RECORD: _record_fields,
     SectionKind.SCHEDULE: _schedule_fields,
-    SectionKind.RUNTIMES: _optional("runtimes", lambda payload: RuntimesPayload.decode(payload).runtimes),
+    SectionKind.RUNTIMES: _runtimes_fields,
     SectionKind.CLAIMS: _claims_fields,
     SectionKind.ENGINES: _optional("engines", lambda payload: EnginesPayload.decode(payload).engines),
     SectionKind.HISTORY: _optional("history", lambda payload: HistoryPayload.decode(payload).history),

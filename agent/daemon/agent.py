@@ -143,6 +143,7 @@ class Agent:
             await self._stopping.wait()
             await self._save_and_leave()
             self.handle.is_stopping = True
+            self.parts.runtimes.close()
             nursery.cancel_scope.cancel()
 
     async def _start(self, nursery: trio.Nursery) -> None:
@@ -183,6 +184,7 @@ class Agent:
         parts.refresh_claims()
         parts.usage.flush()
         parts.histories.announce()
+        parts.runtimes.announce()
         if self._metrics_address is not None:
             parts.driver.publish(SectionKind.METRICS, encode_target(self._metrics_address))
         if parts.keys is not None:

@@ -99,7 +99,7 @@ class AgentParts:
             state, publish[SectionKind.HISTORY], lambda: self.roster.histories, self.clock
         )
         self.usage: Publisher = Publisher(publish[SectionKind.CLAIMS], self.roster.claim_senders)
-        self.runtimes: Runtimes = Runtimes(publish[SectionKind.RUNTIMES])
+        self.runtimes: Runtimes = Runtimes(publish[SectionKind.RUNTIMES], state, self.clock)
 
         self._config = config
         self._claims: Claims | None = None
@@ -126,6 +126,7 @@ class AgentParts:
         claims = self._claims = Claims(self.state, self.clock, self.own_record, offer, by_name=self.keys is not None)
         claims.changed = self.usage_changed
         claims.lost = lambda claim_id: self.roster.claim_lost(claim_id, self.roster.view.here)
+        claims.ending = self.runtimes.claim_ends
         self.has_claims.set()
         return claims
 
@@ -174,7 +175,7 @@ class AgentParts:
     def tasks(self, config: Config) -> Iterator[Callable[[], Awaitable[object]]]:
         """Yields the tasks that start after gossip, in any order, and run until the agent stops."""
         yield from (self.own_record.watch, self.histories.run, self._run_claims, self.usage.run, self.roster.log.run)
-        yield self.own_record.watch_gpus
+        yield from (self.own_record.watch_gpus, self.runtimes.run)
         yield partial(sample_periodically, self._sample, self.driver.timers.near)
         yield partial(self.links.watch, self.roster.links_changed)
         if config.detect.enabled:

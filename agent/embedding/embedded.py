@@ -169,7 +169,7 @@ class EmbeddedAgent(ViewQueries, Queries, AsyncClaimCalls):
         self._must_run()
         publication = self._in_loop(publish_here, self._agent.api, given, self._caller)
         try:
-            yield published_answer(self._handle)
+            yield published_answer(self._handle, self._caller)
         finally:
             # An ending agent withdraws all of its sections. In a forked child, the runtime belongs to the parent.
             if self._is_running:

@@ -20,6 +20,7 @@ from ...placement.explain.explanation import DEFAULT_CAP
 from ...placement.explain.warnings import task_warnings, unknown_nodes
 from ...placement.find import find_suitable_nodes
 from ...placement.index.view import ages_of
+from ...placement.index.workers import workers_of
 from ...placement.nodes.facts import NodeFacts
 from ...placement.request.errors import OptionRefused
 from ...placement.request.options import NO_OPTIONS, Options
@@ -32,7 +33,7 @@ from ...placement.wire.served import served_map
 from ..api.answer_forms import SEED_BITS
 from ..api.arguments import refuse
 from ..api.calls.snapshot import EXPLANATION_LIMIT, Snapshot, placement_options, with_default_pick
-from ..api.node_maps import NODE, with_node_ids
+from ..api.node_maps import NODE, WORKER_KEY, WORKER_NAME, with_node_ids
 from ..api.task_arguments import (
     EXPLAIN,
     NEVER,
@@ -44,7 +45,7 @@ from ..api.task_arguments import (
     user_of,
 )
 from ..client import requests
-from ..client.values import Decision, Explanation, Found, Node, Picture
+from ..client.values import Decision, Explanation, Found, Node, Picture, Worker, Workers
 from ..client.values.old_names import origin_of
 from .arguments import call_options, demand_on, find_options, label_selection, policy_of, requirement_of
 from .node_values import node_values
@@ -60,7 +61,7 @@ import_module("shoal.capabilities.requirement.format")
 
 
 class ViewQueries(ABC):
-    """Implements `find`, `place` and `explain` of `Queries` from memory.
+    """Implements `find`, `place`, `explain` and `workers` of `Queries` from memory.
 
     They also accept objects instead of text and maps: `PlacementRequirement`, `Task`, `Options`, `Policy`.
     """
@@ -188,6 +189,22 @@ class ViewQueries(ABC):
             placed = self._decide(snapshot, _task(task, amounts), asked, Policy.agent)
             reasons = snapshot.explain_decision(placed, node_id, cap)
         return Explanation.of(reasons, _picture(snapshot))
+
+    def workers(self, name: str | None = None, *, key: str | None = None) -> Workers:
+        """Returns the workers of a name, or all workers, in the order in which to try them (see `Queries.workers`)."""
+        snapshot = self._snapshot()
+        listing = workers_of(
+            snapshot.view, None if name is None else WORKER_NAME.parse(requests.plain(name)), snapshot.now
+        )
+        values: list[tuple[Worker, ...]] | None = listing.derived.get(Worker)
+        if values is None:
+            values = [tuple(map(Worker._make, rows)) for rows in (listing.workers, listing.supervisors)]
+            listing.derived[Worker] = values
+        workers, supervisors = values
+        ordered = (
+            workers if key is None else map(workers.__getitem__, listing.order(WORKER_KEY.parse(requests.plain(key))))
+        )
+        return Workers(ordered, supervisors, listing.seconds_left(snapshot.now), lambda: _picture(snapshot))
 
     def _decide(self, snapshot: Snapshot, task: Task, asked: CallOptions, policy: Policy) -> Placed:
         task = attrs.evolve(task, user=user_of(os.geteuid()))

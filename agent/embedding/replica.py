@@ -4,9 +4,9 @@
         for node in shoal.find("gpu_nvidia, gpu_vram_mb>=8000", limit=3):
             print(node.name, node.addr)
 
-`find`, `place` and `explain` are answered from memory in microseconds, even while the agent restarts. Each answer has
-the resume token and age of the copy, and `picture.cut_off_s`: the seconds without contact to the agent. All other
-methods ask the agent, as in any client.
+`find`, `place`, `explain` and `workers` are answered from memory in microseconds, even while the agent restarts. Each
+answer has the resume token and age of the copy, and `picture.cut_off_s`: the seconds without contact to the agent. All
+other methods ask the agent, as in any client.
 """
 
 from __future__ import annotations
@@ -31,7 +31,7 @@ if TYPE_CHECKING:
 
     from ..client.requests import Question
 
-_IN_MEMORY = frozenset({"find", "place", "explain"})
+_IN_MEMORY = frozenset({"find", "place", "explain", "workers"})
 # Limit in seconds for which a query waits for the update of an old copy, after a fork or in a new event loop.
 # After that, the query uses the old copy, so that it is answered even if the agent is down.
 _CATCH_UP_SECONDS = 1.0

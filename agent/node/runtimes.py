@@ -1,160 +1,209 @@
 """The runtimes published on this node. Each stays published while its connection to the agent is open.
 
-When a runtime's process ends, the kernel closes its connection, and the runtime is withdrawn at once. Nothing is
-stored: after a restart of the agent, runtimes publish themselves again.
+When a runtime's process ends, the kernel closes its connection, and the runtime is withdrawn at once. One with a claim
+is also withdrawn when that claim ends.
 
-`api/calls/held` publishes them, and `cluster/section_fields` decodes those of all nodes.
+A restart of the agent closes the connections too, while the runtimes serve on. Their clients publish them again, but
+until then other nodes would take them for dead. So the state directory has them, and the next run begins with them,
+marked as unconfirmed.
+
+`api/calls/held` publishes them, and `runtime_section` encodes them.
 """
 
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Callable, Mapping
-from types import MappingProxyType
+import enum
+from collections.abc import Callable, Iterable, Sequence
 from typing import Any
 
 import attrs
 import structlog
+import trio
 
-from ...capabilities.requirement.runtime_keys import check_name
-from ...capabilities.values.checks import Check, checked, integer, list_of, map_of, maybe, row_of
-from ...capabilities.values.errors import ValueRefused
-from ...capabilities.values.values import CapValue, check_key, check_value
-from ...placement.nodes.runtimes import Runtime
-from ..errors import Refused
-from .sections import packed, unpacked
+from ...gossip.values.member import SECTION_LIMIT
+from ...placement.nodes.runtimes import RESTART_SECONDS, Runtime
+from ..errors import Refused, StateUnusable
+from .clock import Clock
+from .runtime_section import RuntimesPayload, described_bytes, runtime_of_row, runtime_row
+from .state.directory import StateDirectory, load_checked
 
 log: structlog.typing.FilteringBoundLogger = structlog.get_logger("shoal.runtimes")
 
-# Limit of the section in bytes, because it is sent to every node after each change.
+# Limit of the bytes that describe the runtimes, because the section is sent to every node after each change.
 SECTION_BYTES = 8 << 10
 MAX_RUNTIMES = 64
 # One ordinary user may take three quarters of both limits. The rest stays free for other users.
 _USER_BYTES = SECTION_BYTES * 3 // 4
 _USER_RUNTIMES = MAX_RUNTIMES * 3 // 4
-_HANDLE_CHARACTERS = 256
-_MAX_NAMES = 256
-_MAX_LABELS = 32
-# Limit of rows to decode, so that a forged section costs little time. A node publishes at most `MAX_RUNTIMES`.
-_MAX_ROWS = 256
+# Bytes by which the headers of the arrays can grow when rows move between them.
+_HEADER_BYTES = 4
+_FILE = "runtimes"
+
+
+class Stage(enum.StrEnum):
+    """The `state` of a publication. A ready one covers the starting one of the same name, instance and user.
+
+    So a program holds two publications, and needs no call that changes one. Such a call would have to be repeated, in
+    the right order, after each restart of the agent.
+    """
+
+    READY = "ready"
+    STARTING = "starting"
+    SUPERVISING = "supervising"
+
+
+@attrs.frozen(eq=False)
+class _Entry:
+    runtime: Runtime
+    stage: Stage
+    uid: int | None
+    """None for administrators."""
+
+    @property
+    def key(self) -> tuple[str, str]:
+        return self.runtime.name, self.runtime.instance
 
 
 class Runtimes:
     """The runtimes on this node. `publish` is called with the encoded gossip section after each change."""
 
-    def __init__(self, publish: Callable[[bytes], None]) -> None:
+    def __init__(
+        self, publish: Callable[[bytes], None], state: StateDirectory | None = None, clock: Clock | None = None
+    ) -> None:
         self._publish = publish
-        self._entries: list[tuple[Runtime, int | None]] = []
-        """Each runtime with the uid of its user, oldest first."""
+        self._state = state
+        self._clock = Clock() if clock is None else clock
+        self._entries: list[_Entry] = load_checked(state, _FILE, self._restored) or []
+        """Oldest first."""
+        self._changed = trio.Event()
+        self._is_closed = False
 
     @property
     def current(self) -> tuple[Runtime, ...]:
-        return tuple(runtime for runtime, _uid in self._entries)
+        """The runtimes that serve."""
+        return _payload(self._entries).runtimes
 
-    def published(self, runtime: Runtime, uid: int | None = None) -> contextlib.ExitStack:
+    def announce(self) -> None:
+        """Publishes the runtimes of the last run, at the start."""
+        if self._entries:
+            self._publish(_payload(self._entries).encode())
+
+    def published(self, runtime: Runtime, uid: int | None = None, stage: Stage = Stage.READY) -> contextlib.ExitStack:
         """Publishes the runtime until the end of the returned block. `uid`: its user; None for administrators.
 
         Raises:
             Refused: this instance is already published, or a limit of the node or of the user would be exceeded.
         """
-        if any((other.name, other.instance) == (runtime.name, runtime.instance) for other in self.current):
+        same = [entry for entry in self._entries if entry.key == (runtime.name, runtime.instance)]
+        if any(entry.uid != uid or (entry.stage is stage and not entry.runtime.is_unconfirmed) for entry in same):
             raise Refused(
                 f"the runtime {runtime.name}/{runtime.instance} is already published",
                 hint="withdraw the published instance first",
             )
-        if len(self._entries) >= MAX_RUNTIMES:
-            raise Refused(f"a node can have at most {MAX_RUNTIMES} runtimes", hint="withdraw another runtime first")
-        if uid is not None:
-            self._check_share(runtime, uid)
-        payload = RuntimesPayload((*self.current, runtime)).encode()
-        if len(payload) > SECTION_BYTES:
-            hint = "publish fewer actor types, or use shorter names"
-            raise Refused(
-                f"the runtimes of this node would take {len(payload)} bytes; the limit is {SECTION_BYTES}", hint=hint
-            )
-        self._entries.append((runtime, uid))
-        self._publish(payload)
-        log.info("runtime.published", runtime=runtime.name, instance=runtime.instance, handle=runtime.handle)
+        started = same[0].runtime.started if same else int(1000 * (self._clock.unix() + self._clock.step))
+        new = _Entry(attrs.evolve(runtime, started=started), stage, uid)
+        entries = [*(entry for entry in self._entries if entry not in same or entry.stage is not stage), new]
+        _check_limits(entries, uid)
+        self._set(entries)
+        log.info("runtime.published", **_log_fields(new), handle=runtime.handle)
         # Not @contextmanager: its generator would also withdraw the runtime when garbage-collected, in any thread or in
         # a forked child.
         block = contextlib.ExitStack()
-        block.callback(self._withdraw, runtime, uid)
+        block.callback(self._withdraw, lambda entry: entry is new)
         return block
 
-    def _withdraw(self, runtime: Runtime, uid: int | None) -> None:
-        self._entries.remove((runtime, uid))
-        log.info("runtime.withdrawn", runtime=runtime.name, instance=runtime.instance)
-        self._publish(RuntimesPayload(self.current).encode())
+    def claim_ends(self, claim_id: str) -> None:
+        """Withdraws the runtimes of a claim that has ended or was cancelled."""
+        self._withdraw(lambda entry: entry.runtime.claim_id == claim_id)
 
-    def _check_share(self, runtime: Runtime, uid: int) -> None:
-        own = (*(other for other, owner in self._entries if owner == uid), runtime)
-        if len(own) > _USER_RUNTIMES or len(RuntimesPayload(own).encode()) > _USER_BYTES:
-            raise Refused(
-                f"one user may publish at most {_USER_RUNTIMES} runtimes on this node,"
-                f" with {_USER_BYTES} bytes in total",
-                hint="withdraw another runtime first; this limit does not apply to root and the agent's user",
-            )
+    def close(self) -> None:
+        """Ignores later withdrawals. A stopping agent closes all connections, but the runtimes have not ended."""
+        self._is_closed = True
 
+    @trio.lowlevel.enable_ki_protection
+    async def run(self) -> None:
+        """Stores each change, and withdraws the runtimes of the last run that nobody has published again."""
+        with trio.move_on_after(RESTART_SECONDS if self._entries else 0):
+            await self._store_changes()
+        self._withdraw(lambda entry: entry.runtime.is_unconfirmed)
+        await self._store_changes()
 
-@checked({"type": "string", "minLength": 1, "maxLength": _HANDLE_CHARACTERS})
-def _handle(value: object, path: str) -> str:
-    """Checks the address or id of a runtime."""
-    if type(value) is not str or not value.isprintable() or not 0 < len(value) <= _HANDLE_CHARACTERS:
-        raise ValueRefused(path, f"printable text of 1 to {_HANDLE_CHARACTERS} characters", value)
-    return value
+    async def _store_changes(self) -> None:
+        try:
+            while True:
+                await self._changed.wait()
+                with trio.CancelScope(shield=True):
+                    self._changed = trio.Event()
+                    await trio.to_thread.run_sync(self._store, self._entries)
+        finally:
+            if self._is_closed and self._changed.is_set():
+                self._store(self._entries)
 
+    def _store(self, entries: Sequence[_Entry]) -> None:
+        if self._state is None:
+            return
+        rows = [[entry.stage.value, entry.uid, runtime_row(entry.runtime)] for entry in entries]
+        value = {"boot": self._clock.boot, "entries": rows}
+        try:
+            self._state.save(_FILE, value)
+        except StateUnusable:
+            self._state.keep(_FILE, value)
 
-_names = list_of(check_name, max_items=_MAX_NAMES)
-_value = Check(check_value, {"type": ["string", "integer", "boolean"]})
-_pairs = map_of(Check(check_key, {"type": "string"}), _value, max_items=_MAX_LABELS)
+    def _restored(self, value: Any) -> list[_Entry]:
+        if value["boot"] != self._clock.boot:  # no process outlives a reboot
+            return []
+        return [
+            _Entry(attrs.evolve(runtime_of_row(row, "entries"), is_unconfirmed=True), Stage(stage), uid)
+            for stage, uid, row, *_later in value["entries"]
+        ]
 
+    def _withdraw(self, is_meant: Callable[[_Entry], bool]) -> None:
+        ended = [] if self._is_closed else list(filter(is_meant, self._entries))
+        for entry in ended:
+            log.info("runtime.withdrawn", **_log_fields(entry))
+        if ended:
+            self._set([entry for entry in self._entries if entry not in ended])
 
-@checked(_pairs.schema)
-def _labels(value: object, path: str) -> Mapping[str, CapValue]:
-    return MappingProxyType(_pairs(value, path))
-
-
-# The checks for the fields of a `Runtime`, in the order of a row.
-FIELDS: Mapping[str, Check] = {
-    "name": check_name,
-    "instance": check_name,
-    "handle": _handle,
-    "roles": _names,
-    "actors": _names,
-    "labels": _labels,
-    "slots": maybe(integer(0, (1 << 31) - 1)),
-}
-
-
-@attrs.frozen
-class RuntimesPayload:
-    """The section with the runtimes of one node: a msgpack array of rows.
-
-    `decode` leaves out invalid rows, and ignores additional fields of later versions.
-    """
-
-    runtimes: tuple[Runtime, ...] = ()
-
-    def encode(self) -> bytes:
-        return packed([[_row(runtime) for runtime in self.runtimes]])
-
-    @classmethod
-    def decode(cls, data: bytes) -> RuntimesPayload:
-        """Decodes the section. Raises PayloadError when it is not an array of rows."""
-        rows = unpacked(_RUNTIMES, data, "runtimes")["runtimes"]
-        return cls(tuple(runtime for runtime in rows if runtime is not None))
+    def _set(self, entries: list[_Entry]) -> None:
+        self._entries = entries
+        self._publish(_payload(entries).encode())
+        if self._state is not None:
+            self._changed.set()
 
 
-def _row(runtime: Runtime) -> list[Any]:
-    return [dict(runtime.labels) if name == "labels" else getattr(runtime, name) for name in FIELDS]
+def _payload(entries: Sequence[_Entry]) -> RuntimesPayload:
+    ready = {entry.key for entry in entries if entry.stage is Stage.READY}
+    return RuntimesPayload(
+        tuple(entry.runtime for entry in entries if entry.stage is Stage.READY),
+        tuple(entry.runtime for entry in entries if entry.stage is Stage.STARTING and entry.key not in ready),
+        tuple(entry.runtime for entry in entries if entry.stage is Stage.SUPERVISING),
+    )
 
 
-def _runtime(row: object, path: str) -> Runtime | None:
-    try:
-        return Runtime(**_ROW(row, path))
-    except ValueRefused:
-        return None
+def _check_limits(entries: Sequence[_Entry], uid: int | None) -> None:
+    """Raises Refused if the section could get too large, whichever of these entries are withdrawn later."""
+    runtimes = _largest(entries)
+    if len(runtimes) > MAX_RUNTIMES:
+        raise Refused(f"a node can have at most {MAX_RUNTIMES} runtimes", hint="withdraw another runtime first")
+    own = [] if uid is None else _largest(entry for entry in entries if entry.uid == uid)
+    if len(own) > _USER_RUNTIMES or described_bytes(own) > _USER_BYTES:
+        raise Refused(
+            f"one user may publish at most {_USER_RUNTIMES} runtimes on this node, with {_USER_BYTES} bytes in total",
+            hint="withdraw another runtime first; this limit does not apply to root and the agent's user",
+        )
+    whole = len(RuntimesPayload(tuple(entry.runtime for entry in entries)).encode())
+    for size, limit in ((described_bytes(runtimes), SECTION_BYTES), (whole, SECTION_LIMIT - _HEADER_BYTES)):
+        if size > limit:
+            hint = "publish fewer actor types, or use shorter names"
+            raise Refused(f"the runtimes of this node would take {size} bytes; the limit is {limit}", hint=hint)
 
 
-_ROW = row_of(FIELDS)
-_RUNTIMES = row_of({"runtimes": list_of(Check(_runtime), max_items=_MAX_ROWS)})
+def _largest(entries: Iterable[_Entry]) -> list[Runtime]:
+    """Returns one runtime for each row that these entries can have in the section: the largest that may be shown."""
+    by_size = sorted(entries, key=lambda entry: described_bytes([entry.runtime]))
+    return list({(entry.key, entry.stage is Stage.SUPERVISING): entry.runtime for entry in by_size}.values())
+
+
+def _log_fields(entry: _Entry) -> dict[str, str]:
+    return {"runtime": entry.runtime.name, "instance": entry.runtime.instance, "state": entry.stage.value}

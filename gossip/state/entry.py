@@ -123,6 +123,13 @@ class Entry:
             began_at=self.began_at,
             udp_broken=self.udp_broken,
             accusers=claim.accusers,
+            refused=self.shown is State.DEAD and self.refused_at is not None,
+            awaited=tuple(
+                kind
+                for kind, section in self.sections.items()
+                # The first packet of a run may bring only its claim. Its row names at least the record.
+                if section.generation < claim.generation and (not self.row.heads or self.head(kind) is not None)
+            ),
         )
 
 

@@ -140,6 +140,10 @@ class Member:
     """True if the member answers pings over TCP, but not over UDP."""
     accusers: tuple[bytes, ...] = ()
     """Id prefixes of the nodes whose own probe failed, `ACCUSER_BYTES` each, while the member is suspect."""
+    refused: bool = False
+    """True if the member is dead, and its machine had refused a connection: the machine was up, but no agent ran."""
+    awaited: tuple[int, ...] = ()
+    """The kinds of those `sections` that are of an earlier run, and that the current run may still replace."""
 
     @property
     def unreachable(self) -> bool:

@@ -33,6 +33,7 @@ from .bits import mask_where, with_bit
 from .facets import Facets
 from .ledgers import Key, Ledgers
 from .orders import IndexedNode, KeyOrders, indexed
+from .publishers import Publishers, publishers_after, publishers_of
 from .slots import Slots, in_slots
 from .sorted_blocks import Order
 
@@ -93,6 +94,8 @@ class Index:
     by_load: Order
     by_age: Order
     facets: Facets
+    publishers: Mapping[str, Publishers]
+    """The nodes that publish a runtime, by its name."""
     _candidates: LatestCandidates = attrs.field(factory=LatestCandidates, alias="candidates", repr=False)
     _key_orders: KeyOrders = attrs.field(factory=KeyOrders, alias="key_orders", repr=False)
     _ledgers: Ledgers = attrs.field(factory=Ledgers, alias="ledgers", repr=False)
@@ -109,6 +112,7 @@ class Index:
             by_load=Order.of(node.load for node in nodes),
             by_age=Order.of(node.age for node in nodes if node.age is not None),
             facets=Facets(indexed_nodes, mask_where(node.record.capabilities is not None for node in nodes)),
+            publishers=publishers_of(nodes),
             **masks,
         )
 
@@ -200,6 +204,7 @@ class Index:
                 None if old is None else old.record.capabilities,
                 None if record is None else record.capabilities,
             ),
+            publishers=publishers_after(self.publishers, slot, None if old is None else old.record, record),
             candidates=self._candidates,
             ledgers=self._ledgers,
             key_orders=self._key_orders if keeps_keys else KeyOrders(),

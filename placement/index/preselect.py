@@ -11,9 +11,11 @@ from collections.abc import Iterable
 from functools import partial
 
 from ...capabilities.record.record import NodeCapabilities
-from ...capabilities.requirement.requirement import PlacementRequirement
-from ...capabilities.requirement.terms import AnyOf, Constraint, Devices
+from ...capabilities.requirement.requirement import PlacementRequirement, all_terms
+from ...capabilities.requirement.runtime_keys import read_runtime_key
+from ...capabilities.requirement.terms import AnyOf, Constraint, Devices, HasLabel, IsFalse, IsTrue, LacksLabel
 from ...capabilities.values.labels import is_node_key
+from ..nodes.runtimes import matching_runtimes
 from ..nodes.stocks import fits_on, has_gpus_free
 from ..resources.binding import gpus_implied
 from ..resources.demand import Demand
@@ -30,16 +32,43 @@ def preselected(index: Index, requirement: PlacementRequirement | None) -> tuple
     """Returns the nodes that take work and may satisfy the requirement, and True if all certainly do."""
     if requirement is None or not requirement.constraints:
         return index.present & index.schedulable, True
+    mask, is_exact = may_satisfy(index, requirement)
+    return index.present & index.schedulable & mask, is_exact
+
+
+def may_satisfy(index: Index, requirement: PlacementRequirement) -> tuple[int, bool]:
+    """Returns the nodes of any state that may satisfy the requirement, and True if all certainly do.
+
+    The mask can be negative, as that of `satisfying`.
+    """
     answer = satisfying(index.facets, requirement)
-    return index.present & index.schedulable & answer.mask, answer.is_exact
+    mask, is_exact = answer.mask, answer.is_exact
+    for term in requirement.constraints if requirement.node_keys else ():
+        if isinstance(term, IsTrue | HasLabel) and (having := _with_runtime(index, term.key)) is not None:
+            mask &= having
+        elif isinstance(term, IsFalse | LacksLabel) and (having := _with_runtime(index, term.key)) is not None:
+            mask &= ~having
+        elif any(is_node_key(part.key) for part in all_terms((term,))):
+            is_exact = False
+    return mask, is_exact
+
+
+def _with_runtime(index: Index, key: str) -> int | None:
+    """Returns the nodes for which a key such as `runtime/ray` holds; None for a key of another kind."""
+    asked = read_runtime_key(key)
+    if asked is None:
+        return None
+    publishers = index.publishers.get(asked.name)
+    mask = 0 if publishers is None else publishers.mask
+    return index.where(mask, asked, lambda record: bool(matching_runtimes(record.runtimes, key)))
 
 
 def satisfying(facets: Facets, requirement: PlacementRequirement) -> Preselection:
-    """Returns the nodes that may satisfy the requirement.
+    """Returns the nodes that may satisfy the requirement, apart from its node facts, which are not in the record.
 
-    Unless it is exact, each node has to be checked. Node facts are not in the record, and alternatives that combine
-    labels and devices are not resolved here. For a requirement with only node facts the mask is -1 (all ones),
-    because nodes without a record can match too.
+    Unless it is exact, each node has to be checked, because alternatives that combine labels and devices are not
+    resolved here. For a requirement with only node facts the mask is -1 (all ones), because nodes without a record can
+    match too.
     """
     known = facets.answers.get(requirement)
     if known is None:
@@ -51,13 +80,13 @@ def satisfying(facets: Facets, requirement: PlacementRequirement) -> Preselectio
 
 def _satisfying(facets: Facets, requirement: PlacementRequirement) -> tuple[int, bool]:
     if requirement.node_keys and not requirement.label_keys:
-        return -1, False
+        return -1, True
     mask = _all_of(facets, requirement.plain)
     devices = tuple(term for term in requirement.joint if isinstance(term, Devices))
     if devices and mask:
         wanted, kinds = PlacementRequirement(devices), facets.by_devices().items()
         mask &= union(slots for groups, slots in kinds if wanted.satisfied_by(NodeCapabilities(devices=groups)))
-    return mask, not requirement.node_keys and len(devices) == len(requirement.joint)
+    return mask, len(devices) == len(requirement.joint)
 
 
 def _all_of(facets: Facets, terms: Iterable[Constraint]) -> int:

@@ -125,6 +125,9 @@ class NodeRecord:
     """Share of the work, relative to other nodes. The default is 100; a node with 0 gets no work."""
     schedule_note: ScheduleNote = NO_NOTE
     runtimes: tuple[Runtime, ...] = ()
+    """The published instances that serve. Requirements see only these."""
+    starting: tuple[Runtime, ...] = ()
+    supervisors: tuple[Runtime, ...] = ()
     engines: Engines | None = None
     reserved_mb: int | None = None
     gpus_taken: tuple[int, ...] = ()
@@ -139,6 +142,8 @@ class NodeRecord:
     fast_link: bool = False
     udp_broken: bool = False
     unreachable: bool = False
+    refused: bool = False
+    """True if the node was declared dead after its port refused a connection, so its machine was still up."""
     since: float | None = None
     """Time at which the local agent saw the node enter its current `state`, on the clock of `now`."""
     derived: dict[object, Any] = attrs.field(factory=dict[object, Any], init=False, eq=False, repr=False)

@@ -13,6 +13,9 @@ import attrs
 from ...capabilities.requirement.runtime_keys import read_runtime_key
 from ...capabilities.values.values import CapValue
 
+# Seconds that an agent gets for a restart before its workers count as gone, and that they get to publish again.
+RESTART_SECONDS = 10.0
+
 _NO_LABELS: Mapping[str, CapValue] = MappingProxyType({})
 
 
@@ -20,7 +23,8 @@ _NO_LABELS: Mapping[str, CapValue] = MappingProxyType({})
 class Runtime:
     """One instance of an actor runtime. `handle` is the address or id by which its clients reach it.
 
-    `slots`: the number of actors that it accepts, or None when unknown.
+    `slots`: the number of actors that it accepts, or None when unknown. `started`: the stamp of its first publication,
+    in Unix milliseconds of its node. Nodes of release 0.3 and older tell neither that nor the `user`.
     """
 
     name: str
@@ -30,6 +34,11 @@ class Runtime:
     actors: tuple[str, ...] = ()
     labels: Mapping[str, CapValue] = attrs.field(default=_NO_LABELS, hash=False)
     slots: int | None = None
+    user: str | None = None
+    claim_id: str | None = None
+    started: int | None = None
+    is_unconfirmed: bool = False
+    """True if an earlier run of the node's agent published it, and its process has not been heard since."""
 
 
 def matching_runtimes(runtimes: Iterable[Runtime], key: str) -> tuple[Runtime, ...]:

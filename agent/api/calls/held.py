@@ -17,16 +17,17 @@ from typing import Any
 import attrs
 import trio
 
-from ....capabilities.values.checks import fields, flag, integer, list_of
+from ....capabilities.values.checks import fields, flag, integer, list_of, one_of
 from ....placement.nodes.runtimes import Runtime
 from ....placement.request.options import MAX_COUNT
 from ... import forks
 from ...errors import Cancelled, ShoalError, TryAgain
-from ...node.runtimes import FIELDS
+from ...node.runtime_section import FIELDS, ROW_FIELDS
+from ...node.runtimes import Stage
 from ..agent_handle import AgentHandle
-from ..arguments import Argument
+from ..arguments import Argument, refuse
 from ..caller import Caller, Level
-from ..claim_arguments import ANY_ID, FENCE, HANDOVER
+from ..claim_arguments import ANY_ID, FENCE, HANDOVER, check_user
 from ..claims.owners import WITHDRAW_SECONDS
 from ..claims.renewer import Loss, Renewer
 from ..node_maps import NODE, find_node
@@ -190,19 +191,22 @@ class _News:
     Argument("actors", FIELDS["actors"], default=()),
     Argument("labels", FIELDS["labels"], default={}),
     Argument("slots", FIELDS["slots"], default=None),
+    Argument("claim_id", ROW_FIELDS["claim_id"], default=None),
+    Argument("state", one_of(*(stage.value for stage in Stage)), default=Stage.READY.value),
     level=Level.WRITE,
 )
 async def publish_runtime(request: Request, send: Send) -> None:
-    """Tells the cluster that an actor runtime, such as Ray or Dask, runs on this node.
+    """Tells the cluster that a worker or an actor runtime, such as Ray or Dask, runs on this node.
 
     The agent answers once. It withdraws the runtime when the caller cancels, disconnects or exits. Other programs find
     the node with the requirement `runtime(name, actor=..., role=...)`. The nodes that they get include the `handle`,
     which says how to reach the runtime.
+
+    With `claim_id`, it is also withdrawn when that claim of this node ends or is cancelled. In the `state` starting,
+    only `workers` lists it; a ready publication of the same instance covers it. Supervisors use `supervising`.
     """
-    agent, caller = request.agent, request.caller
-    uid = None if caller.level is Level.ADMIN else caller.uid
-    with agent.runtimes.published(_runtime_of(request.arguments), uid):
-        await send(published_answer(agent))
+    with _published(request):
+        await send(published_answer(request.agent, request.caller))
         await process_ended(request)
     raise Cancelled(_ENDED)
 
@@ -210,16 +214,29 @@ async def publish_runtime(request: Request, send: Send) -> None:
 def publish_here(api: Api, given: Mapping[str, Any], caller: Caller) -> contextlib.ExitStack:
     """Publishes a runtime of the program that embeds the agent. Closing the result withdraws the runtime."""
     with api.audit.around(publish_runtime, given, caller):
-        return api.agent.runtimes.published(_runtime_of(api.request(publish_runtime, given, caller).arguments))
+        return _published(api.request(publish_runtime, given, caller))
 
 
-def published_answer(agent: AgentHandle) -> Answer:
-    return {"published": True, "node_id": agent.node_id, "generation": agent.generation}
+def published_answer(agent: AgentHandle, caller: Caller) -> Answer:
+    user = caller.name or str(caller.uid)
+    return {"published": True, "node_id": agent.node_id, "generation": agent.generation, "user": user}
 
 
-def _runtime_of(given: Mapping[str, Any]) -> Runtime:
-    """Returns the runtime for checked arguments."""
-    return Runtime(name=given["runtime"], **{name: given[name] for name in FIELDS if name != "name"})
+def _published(request: Request) -> contextlib.ExitStack:
+    given, caller = request.arguments, request.caller
+    user = caller.name or str(caller.uid)
+    if (claim_id := given["claim_id"]) is not None:
+        request.agent.claims.refresh()
+        held = request.agent.claims.ledger.get(claim_id)
+        if held is None or held.is_cancelled:
+            problem = f"this node has no claim {claim_id!r}" if held is None else f"{claim_id!r} was cancelled"
+            raise refuse("claim_id", problem, "publish a worker on the node of its claim, while the claim lasts")
+        check_user(request, held)
+        user = held.user or str(held.uid)
+    described = {name: given[name] for name in FIELDS if name != "name"}
+    runtime = Runtime(name=given["runtime"], **described, user=user, claim_id=claim_id)
+    uid = None if caller.level is Level.ADMIN else caller.uid
+    return request.agent.runtimes.published(runtime, uid, Stage(given["state"]))
 
 
 @trio.lowlevel.enable_ki_protection

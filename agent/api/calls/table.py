@@ -16,6 +16,7 @@ MODULES: dict[str, tuple[str, ...]] = {
     "nodes": ("hello", "version", "status", "members", "show"),
     "wait": ("wait",),
     "placement": ("find", "place", "explain", "models"),
+    "workers": ("workers",),
     "watch": ("watch",),
     "replicate": ("replicate",),
     "labels": ("labels_list", "labels_set", "labels_unset", "reload"),

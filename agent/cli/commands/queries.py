@@ -247,13 +247,18 @@ def _summary(node: Answer) -> Iterator[tuple[str, object]]:
 
 
 def _details(node: Answer) -> Iterator[tuple[str, Answer]]:
-    """Yields labels, vitals, devices, engines and models of a node, each with its title."""
+    """Yields workers, labels, vitals, devices, engines and models of a node, each with its title."""
+    yield "workers", {f"{row['name']}/{row['instance']}": _worker(row) for row in node.get("workers", ())}
     yield "labels", _labels(node)
     yield f"vitals, {output.age(node['vitals_age_ms'])} old", node["vitals"] or {}
     yield from ((f"device {position}", device) for position, device in enumerate(node["devices"] or [], 1))
     if engines := node["engines"]:
         yield "engines", {key: value for key, value in engines.items() if key != "models"}
         yield from ((f"model {position}", model) for position, model in enumerate(engines["models"], 1))
+
+
+def _worker(row: Answer) -> str:
+    return f"{row['state']} at {row['handle']}" + (f", of {row['user']}" if row["user"] else "")
 
 
 def _write_node(node: Answer) -> None:

@@ -14,7 +14,7 @@ if TYPE_CHECKING:
 
     from ..hints import DemandKeywords
     from ..requests import AnyNode, LabelSelection, Question
-    from ..values import Decision, Explanation, Found, Label, Members, Node, ShownNode
+    from ..values import Decision, Explanation, Found, Label, Members, Node, ShownNode, Workers
 
 
 class AsyncQueries(ABC):
@@ -122,6 +122,14 @@ class AsyncQueries(ABC):
     async def show(self, node: AnyNode | None = None) -> ShownNode:
         """Returns one node by name, id or id prefix; by default the agent's own."""
         return await self._ask(requests.query("show", node=node))
+
+    async def workers(self, name: str | None = None, *, key: str | None = None) -> Workers:
+        """Returns the workers of a name, or all workers: first the ready ones, then draining, suspect and starting.
+
+        `key`: the identity of a request, such as a user's id. It orders the workers of each state in the same way on
+        every node, and gives each worker an equal part of the keys. If a worker goes, only its own keys move.
+        """
+        return await self._ask(requests.workers(name, key))
 
     async def capacity(self) -> list[dict[str, Any]]:
         """Returns each node's total, claimed and available amounts, as gossip has brought them."""

@@ -35,10 +35,11 @@ class AsyncSocketCalls(AsyncQueries, AsyncClaimCalls):
 
     @contextlib.asynccontextmanager
     async def published(self, runtime: str, instance: str, handle: str, **more: Any) -> AsyncGenerator[dict[str, Any]]:
-        """Publishes a runtime during the block, also over restarts of the agent.
+        """Publishes a worker or a runtime during the block, also over restarts of the agent.
 
-        Requirements name it with `runtime(name, actor=...)`. `more`: `roles`, `actors` (types it can run), `labels`,
-        `slots`.
+        `workers` lists it, and requirements name it with `runtime(name, actor=...)`. `more`: `roles`, `actors` (types
+        it can run), `labels`, `slots`; `claim_id`, a claim on this node with which it ends; and `state="starting"` for
+        a worker that does not serve until an inner block publishes the same instance without `state`.
         """
         holding = Holding("publish_runtime", requests.given(runtime=runtime, instance=instance, handle=handle, **more))
         answers, answer = await self._begin(holding.call, holding.args)

@@ -23,7 +23,7 @@ if TYPE_CHECKING:
 
     from ..hints import Answers, Background, ClaimKeywords, DemandKeywords, Event, ReserveKeywords, Strategy
     from ..requests import AnyAddress, AnyNode, LabelSelection, Question
-    from ..values import Change, Decision, Explanation, Found, Label, Members, Node, ShownNode
+    from ..values import Change, Decision, Explanation, Found, Label, Members, Node, ShownNode, Workers
 
 
 class Queries(ABC):
@@ -129,6 +129,14 @@ class Queries(ABC):
     def show(self, node: AnyNode | None = None) -> ShownNode:
         """Returns one node by name, id or id prefix; by default the agent's own."""
         return self._ask(requests.query("show", node=node))
+
+    def workers(self, name: str | None = None, *, key: str | None = None) -> Workers:
+        """Returns the workers of a name, or all workers: first the ready ones, then draining, suspect and starting.
+
+        `key`: the identity of a request, such as a user's id. It orders the workers of each state in the same way on
+        every node, and gives each worker an equal part of the keys. If a worker goes, only its own keys move.
+        """
+        return self._ask(requests.workers(name, key))
 
     def capacity(self) -> list[dict[str, Any]]:
         """Returns each node's total, claimed and available amounts, as gossip has brought them."""
@@ -479,10 +487,11 @@ class SocketCalls(Queries, ClaimCalls):
 
     @contextlib.contextmanager
     def published(self, runtime: str, instance: str, handle: str, **more: Any) -> Generator[dict[str, Any]]:
-        """Publishes a runtime during the block, also over restarts of the agent.
+        """Publishes a worker or a runtime during the block, also over restarts of the agent.
 
-        Requirements name it with `runtime(name, actor=...)`. `more`: `roles`, `actors` (types it can run), `labels`,
-        `slots`.
+        `workers` lists it, and requirements name it with `runtime(name, actor=...)`. `more`: `roles`, `actors` (types
+        it can run), `labels`, `slots`; `claim_id`, a claim on this node with which it ends; and `state="starting"` for
+        a worker that does not serve until an inner block publishes the same instance without `state`.
         """
         holding = Holding("publish_runtime", requests.given(runtime=runtime, instance=instance, handle=handle, **more))
         answers, answer = self._begin(holding.call, holding.args)

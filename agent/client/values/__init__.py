@@ -13,6 +13,7 @@ from .explanation import Excluded, Explanation, Line, NearMiss, Total
 from .node import Label, Node, Runtime, Vitals, nodes_of
 from .outcome import Decision, Found, Members, ShownNode
 from .picture import Picture
+from .worker import Worker, Workers
 
 __all__ = [
     "Change",
@@ -30,6 +31,8 @@ __all__ = [
     "ShownNode",
     "Total",
     "Vitals",
+    "Worker",
+    "Workers",
     "nodes_of",
 ]
 

@@ -15,6 +15,7 @@ from .explanation import Excluded, Explanation, Line
 from .node import LATER_FIELDS, LATEST_FIELDS, Node, nodes_of, reduce_fields
 from .old_names import KeepsOrigin, WasPlacements, known
 from .picture import OfPicture, Picture
+from .worker import Workers
 
 
 def _picture_of(answer: Mapping[str, Any]) -> Picture:
@@ -222,4 +223,5 @@ READERS: Mapping[str, Callable[[Mapping[str, Any]], object]] = {
     "explain": lambda answer: Explanation.of(answer["explanation"], _picture_of(answer)),
     "members": Members.of,
     "show": ShownNode.of_answer,
+    "workers": Workers.of,
 }

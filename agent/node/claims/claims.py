@@ -90,6 +90,8 @@ class Claims:
         self.idleness: Idleness = Idleness()
         self.changed: Callable[[Usage], None] = lambda _usage: None
         self.lost: Callable[[str], None] = lambda _claim_id: None
+        self.ending: Callable[[str], None] = lambda _claim_id: None
+        """Called when a claim is cancelled, and when it ends."""
         self._notify, notices = trio.open_memory_channel[tuple[str, str]](MAX_CLAIMS)
         self.notices: trio.MemoryReceiveChannel[tuple[str, str]] = notices
         self.outcomes: Counter[str] = Counter[str]()
@@ -172,6 +174,7 @@ class Claims:
         """Asks the job of a claim to end, and leaves it the claim for its grace."""
         marked = self.ledger.cancel(claim, self.now())
         log.info("claim.cancelled", **_log_fields(claim))
+        self.ending(claim.claim_id)
         self.notify(claim.holder, claim.claim_id)
         self._plan_check()
         self.refresh()
@@ -280,6 +283,7 @@ class Claims:
     def _note_end(self, claim: Claim, outcome: str, why: str) -> None:
         self.outcomes[outcome] += 1
         self._endings.append((claim.claim_id, why))
+        self.ending(claim.claim_id)
         self.ended.append(claim.claim_id)
 
     def notify(self, holder: str, claim_id: str) -> None:

@@ -1,6 +1,6 @@
 import pytest
 import trio
-from shoal.agent.node.runtimes import RuntimesPayload
+from shoal.agent.node.runtime_section import RuntimesPayload
 
 
 @pytest.fixture

@@ -4,7 +4,7 @@ import pytest
 import structlog
 from shoal.agent.cluster.roster import Roster
 from shoal.agent.node.clock import ClockReading
-from shoal.agent.node.runtimes import RuntimesPayload
+from shoal.agent.node.runtime_section import RuntimesPayload
 from shoal.agent.node.sections import EnginesPayload, HistoryPayload, RecordPayload, SchedulePayload
 from shoal.agent.node.vitals import node_vitals
 from shoal.capabilities import NodeCapabilities, parse_requirement

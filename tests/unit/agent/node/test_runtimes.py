@@ -1,11 +1,13 @@
 import contextlib
 
+import attrs
 import msgpack
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 from shoal.agent.errors import Refused
-from shoal.agent.node.runtimes import MAX_RUNTIMES, Runtimes, RuntimesPayload
+from shoal.agent.node.runtime_section import RuntimesPayload
+from shoal.agent.node.runtimes import MAX_RUNTIMES, Runtimes
 from shoal.agent.node.sections import PayloadError
 from shoal.placement.nodes.runtimes import Runtime
 
@@ -24,8 +26,9 @@ def runtimes(told):
 
 def test_a_runtime_is_shown_while_it_is_held(runtimes, told):
     with runtimes.published(RAY):
-        assert (runtimes.current, told) == ((RAY,), [(RAY,)])
-    assert (runtimes.current, told) == ((), [(RAY,), ()])
+        (shown,) = runtimes.current
+        assert (attrs.evolve(shown, started=None), told) == (RAY, [(shown,)])
+    assert (runtimes.current, told) == ((), [(shown,), ()])
 
 
 def test_one_instance_is_published_once_and_all_fit_the_section(runtimes, told):
@@ -55,11 +58,11 @@ def test_one_user_cannot_block_the_runtimes_of_others(runtimes, actors):
                 runtime = Runtime(name="r", instance=str(number), handle="h", actors=actors)
                 held.enter_context(runtimes.published(runtime, 1001))
         with runtimes.published(RAY, 1002):
-            assert runtimes.current[-1] == RAY
+            assert runtimes.current[-1].name == "ray"
 
 
 def test_rows_that_make_no_sense_are_left_out():
-    good = ["ray", "1", "h", [], ["A"], {"zone": "a"}, None, "of a later version"]
+    good = ["ray", "1", "h", [], ["A"], {"zone": "a"}, None, "ann", None, 7, False, "of a later version"]
     bad = [
         7, [], ["ray"], ["bad name!", "1", "h", [], [], {}, None], ["ray", "1", "\x1b[31m", [], [], {}, None],
         ["ray", "1", "h", "roles", [], {}, None], ["ray", "1", "h", [], [], {"": 1}, None],

@@ -1,0 +1,88 @@
+"""A worker, and the answer of `workers`, as values."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Mapping
+from functools import partial
+from types import MappingProxyType
+from typing import Any, NamedTuple, Never, Self
+
+from .node import Label, reduce_fields
+from .picture import OfPicture, Picture
+
+
+class Worker(NamedTuple):
+    """One published instance of a name. `handle` says how to reach it, and `node` is the name of its node.
+
+    `state`: ready, draining, suspect or starting. `user`: the user of its claim, or else the one who published it.
+    `started`: Unix milliseconds by its node's clock, when it was first published. `draining`: its node drains, whatever
+    the `state`. `claim_id` is None without a claim; so are `user` and `started` on a node of release 0.3 or older.
+    """
+
+    name: str
+    instance: str
+    handle: str
+    node: str = ""
+    state: str = "ready"
+    user: str | None = None
+    claim_id: str | None = None
+    labels: Mapping[str, Label] = MappingProxyType({})
+    node_id: str = ""
+    started: int | None = None
+    draining: bool = False
+
+    def __hash__(self) -> int:
+        return hash((self.name, self.instance, self.node_id))
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        return reduce_fields(Worker, self._asdict())
+
+    def __repr__(self) -> str:
+        return f"Worker({self.name!r}, {self.instance!r}, {self.handle!r}, node={self.node!r}, state={self.state!r})"
+
+    @classmethod
+    def of(cls, row: Mapping[str, Any]) -> Worker:
+        """Reads one row of the `workers` call."""
+        fields = {name: row[name] for name in cls._fields if name in row}
+        fields["labels"] = MappingProxyType(row.get("labels") or {})
+        return cls(**fields)
+
+
+class Workers(tuple[Worker, ...], OfPicture):  # noqa: SLOT001 - a tuple cannot have a slot
+    """The workers, as a tuple in the order in which to try them.
+
+    `supervisors`: the running supervisors of these workers, each with its `count` in `labels`. `changes_s`: seconds
+    until this answer changes without a change of the cluster, because a node did not come back; otherwise None.
+    """
+
+    supervisors: tuple[Worker, ...]
+    changes_s: float | None
+    _picture: Callable[[], Picture]
+
+    def __new__(
+        cls,
+        workers: Iterable[Worker] = (),
+        supervisors: tuple[Worker, ...] = (),
+        changes_s: float | None = None,
+        picture: Callable[[], Picture] = Picture,
+    ) -> Self:
+        answer = super().__new__(cls, workers)
+        vars(answer).update(supervisors=supervisors, changes_s=changes_s, _picture=picture)
+        return answer
+
+    def __setattr__(self, name: str, value: Never) -> None:
+        raise AttributeError(f"cannot set {name!r}: the workers are immutable")
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        return Workers, (tuple(self), self.supervisors, self.changes_s, partial(Picture, *self.picture))
+
+    @property
+    def picture(self) -> Picture:
+        return self._picture()
+
+    @classmethod
+    def of(cls, answer: Mapping[str, Any]) -> Workers:
+        """Reads the answer of the `workers` call."""
+        supervisors = tuple(map(Worker.of, answer.get("supervisors") or ()))
+        picture = partial(Picture.of, answer.get("view") or {})
+        return cls(map(Worker.of, answer["workers"]), supervisors, answer.get("changes_s"), picture)

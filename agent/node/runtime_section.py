@@ -1,0 +1,109 @@
+"""The section of gossip with the runtimes of one node.
+
+It has three arrays of rows: the runtimes that serve, those that are starting, and supervisors. Releases up to 0.3 read
+only the first array, and the first seven fields of a row. So they never send a caller to a worker that does not serve.
+
+`runtimes` encodes it, and `cluster/section_fields` decodes those of all nodes.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping
+from types import MappingProxyType
+from typing import Any
+
+import attrs
+
+from ...capabilities.requirement.runtime_keys import check_name
+from ...capabilities.values.checks import Check, checked, flag, integer, list_of, map_of, maybe, row_of
+from ...capabilities.values.errors import ValueRefused
+from ...capabilities.values.values import INT_MAX, CapValue, check_key, check_value
+from ...placement.nodes.runtimes import Runtime
+from .sections import packed, unpacked
+
+_TEXT_CHARACTERS = 256
+_MAX_NAMES = 256
+_MAX_LABELS = 32
+# Limit of rows to decode, so that a forged section costs little time. A node publishes far fewer.
+_MAX_ROWS = 256
+
+
+@checked({"type": "string", "minLength": 1, "maxLength": _TEXT_CHARACTERS})
+def _printable(value: object, path: str) -> str:
+    if type(value) is not str or not value.isprintable() or not 0 < len(value) <= _TEXT_CHARACTERS:
+        raise ValueRefused(path, f"printable text of 1 to {_TEXT_CHARACTERS} characters", value)
+    return value
+
+
+_names = list_of(check_name, max_items=_MAX_NAMES)
+_value = Check(check_value, {"type": ["string", "integer", "boolean"]})
+_pairs = map_of(Check(check_key, {"type": "string"}), _value, max_items=_MAX_LABELS)
+
+
+@checked(_pairs.schema)
+def _labels(value: object, path: str) -> Mapping[str, CapValue]:
+    return MappingProxyType(_pairs(value, path))
+
+
+# The checks for the fields of a `Runtime` that describe it, in the order of a row.
+FIELDS: Mapping[str, Check] = {
+    "name": check_name,
+    "instance": check_name,
+    "handle": _printable,
+    "roles": _names,
+    "actors": _names,
+    "labels": _labels,
+    "slots": maybe(integer(0, (1 << 31) - 1)),
+}
+# All fields of a row. The agent adds those after `FIELDS`.
+ROW_FIELDS: Mapping[str, Check] = {
+    **FIELDS,
+    "user": maybe(_printable),
+    "claim_id": maybe(_printable),
+    "started": maybe(integer(-INT_MAX, INT_MAX)),
+    "is_unconfirmed": flag,
+}
+_ROW = row_of(ROW_FIELDS, required=len(FIELDS))
+
+
+@attrs.frozen
+class RuntimesPayload:
+    """The decoded section. `decode` leaves out invalid rows, and ignores additional fields of later versions."""
+
+    runtimes: tuple[Runtime, ...] = ()
+    starting: tuple[Runtime, ...] = ()
+    supervisors: tuple[Runtime, ...] = ()
+
+    def encode(self) -> bytes:
+        return packed([list(map(runtime_row, rows)) for rows in (self.runtimes, self.starting, self.supervisors)])
+
+    @classmethod
+    def decode(cls, data: bytes) -> RuntimesPayload:
+        """Decodes the section. Raises PayloadError when it does not hold arrays of rows."""
+        arrays: Mapping[str, Iterable[Runtime | None]] = unpacked(_SECTION, data, "runtimes")
+        return cls(**{name: tuple(filter(None, rows)) for name, rows in arrays.items()})
+
+
+def described_bytes(runtimes: Iterable[Runtime]) -> int:
+    """Returns the bytes that these runtimes take in the section, without the fields that the agent adds."""
+    return len(packed([[runtime_row(runtime)[: len(FIELDS)] for runtime in runtimes]]))
+
+
+def runtime_row(runtime: Runtime) -> list[Any]:
+    return [dict(runtime.labels) if name == "labels" else getattr(runtime, name) for name in ROW_FIELDS]
+
+
+def runtime_of_row(row: object, path: str) -> Runtime:
+    """Reads the result of `runtime_row`. Raises ValueRefused."""
+    return Runtime(**_ROW(row, path))
+
+
+def _runtime_or_none(row: object, path: str) -> Runtime | None:
+    try:
+        return runtime_of_row(row, path)
+    except ValueRefused:
+        return None
+
+
+_ROWS = list_of(Check(_runtime_or_none), max_items=_MAX_ROWS)
+_SECTION = row_of(dict.fromkeys(attrs.fields_dict(RuntimesPayload), _ROWS), required=1)

@@ -1,0 +1,142 @@
+"""The workers of a view: the published instances of a name, each with a state, in the order in which to try them.
+
+A key orders the workers of one state by rendezvous hashing (see `orders`). The hash is of the worker, not of its node:
+otherwise two workers on one node would get the keys of one. It ignores the node's weight, which is about new work.
+
+Used by the agent's call `workers`, and by embedded agents and replicas.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Iterable, Mapping, Sequence
+from typing import Any, NamedTuple
+
+import attrs
+
+from ...capabilities.values.values import CapValue
+from ..nodes.node_record import NodeRecord, NodeState, Schedulable
+from ..nodes.runtimes import RESTART_SECONDS, Runtime
+from ..rules.hashing import mix, text_hash
+from .bits import union
+from .view import View
+
+STATES = READY, DRAINING, SUSPECT, STARTING = "ready", "draining", "suspect", "starting"
+"""The states of a worker, in the order of an answer."""
+
+
+class Worker(NamedTuple):
+    """One published instance. `client.values.Worker` has the same fields, and describes them."""
+
+    name: str
+    instance: str
+    handle: str
+    node: str
+    state: str
+    user: str | None
+    claim_id: str | None
+    labels: Mapping[str, CapValue]
+    node_id: str
+    started: int | None
+    draining: bool
+
+
+@attrs.frozen(eq=False)
+class Listing:
+    """Workers and their supervisors, each sorted by state, name, node and instance.
+
+    `until`: the time at which the listing changes even if the view does not; infinite if there is none.
+    """
+
+    workers: tuple[Worker, ...] = ()
+    supervisors: tuple[Worker, ...] = ()
+    until: float = math.inf
+    derived: dict[object, Any] = attrs.field(factory=dict[object, Any], init=False, repr=False)
+    """A cache for values computed from this listing. Each caller uses its own keys."""
+
+    def order(self, key: str) -> list[int]:
+        """Returns the positions of `workers` in the order for this key. It is the same on every node."""
+        hashed: Sequence[tuple[int, int]] | None = self.derived.get(Listing)
+        if hashed is None:
+            hashed = self.derived[Listing] = [
+                (STATES.index(worker.state) << 64, text_hash(f"{worker.node_id}/{worker.instance}"))
+                for worker in self.workers
+            ]
+        seed = text_hash(key)
+        scores = [rank | mix(seed, number) for rank, number in hashed]
+        return sorted(range(len(scores)), key=scores.__getitem__)
+
+    def seconds_left(self, now: float) -> float | None:
+        """Returns the seconds until `until`; None if it never comes."""
+        return None if self.until == math.inf else self.until - now
+
+
+_NONE = Listing()
+
+
+def workers_of(view: View, name: str | None, now: float) -> Listing:
+    """Returns the workers of a name, or of all names for None. `now` is a time of the clock of `NodeRecord.since`."""
+    index = view.index
+    if name is None:
+        nodes = index.indexed_nodes.chosen(union(each.mask for each in index.publishers.values()))
+        return listing_of((node.record for node in nodes), None, now)
+    publishers = index.publishers.get(name)
+    if publishers is None:
+        return _NONE
+    cached: tuple[float, Listing] | None = publishers.derived.get(Listing)
+    if cached is None or not cached[0] <= now < cached[1].until:
+        records = (node.record for node in index.indexed_nodes.chosen(publishers.mask))
+        cached = publishers.derived[Listing] = now, listing_of(records, name, now)
+    return cached[1]
+
+
+def listing_of(records: Iterable[NodeRecord], name: str | None, now: float) -> Listing:
+    """Returns the workers of a name on these nodes, or of all names for None."""
+    workers: list[Worker] = []
+    supervisors: list[Worker] = []
+    until = math.inf
+    for record in records:
+        if now >= (hidden_at := _hidden_at(record)):
+            continue
+        until = min(until, hidden_at)
+        serving = DRAINING if record.schedulable is Schedulable.DRAINING else READY
+        for runtimes, state, found in (
+            (record.runtimes, serving, workers),
+            (record.starting, STARTING, workers),
+            (record.supervisors, serving, supervisors),
+        ):
+            found.extend(_worker(record, runtime, state) for runtime in runtimes if name in (None, runtime.name))
+    return Listing(_sorted(workers), _sorted(supervisors), until)
+
+
+def _hidden_at(record: NodeRecord) -> float:
+    """Returns the time from which the node's workers are left out.
+
+    A node that fell silent may have lost its power. But one that left, or whose port refused, was still up: its agent
+    may be restarting while its workers serve on.
+    """
+    if record.state.is_living:
+        return math.inf
+    if record.since is not None and (record.state is NodeState.LEFT or record.refused):
+        return record.since + RESTART_SECONDS
+    return -math.inf
+
+
+def _worker(record: NodeRecord, runtime: Runtime, state: str) -> Worker:
+    return Worker(
+        name=runtime.name,
+        instance=runtime.instance,
+        handle=runtime.handle,
+        node=record.name,
+        state=SUSPECT if runtime.is_unconfirmed or record.state is not NodeState.ALIVE else state,
+        user=runtime.user,
+        claim_id=runtime.claim_id,
+        labels=runtime.labels,
+        node_id=record.node_id,
+        started=runtime.started,
+        draining=record.schedulable is Schedulable.DRAINING,
+    )
+
+
+def _sorted(workers: Iterable[Worker]) -> tuple[Worker, ...]:
+    return tuple(sorted(workers, key=lambda w: (STATES.index(w.state), w.name, w.node, w.node_id, w.instance)))
