@@ -1,0 +1,181 @@
+"""Gives a shell script Slurm's variables and `srun`, in a way that the programs which it starts cannot see. No I/O.
+
+Lightning and JAX take an exported SLURM_NTASKS or SLURM_JOB_ID for a Slurm cluster, and submitit an `srun` on the PATH.
+So the variables are the shell's own, and `srun` is a shell function. Their definitions travel in the variable
+SHOAL_SLURM, which the copy of the script evaluates at the start of its second line. That keeps its line numbers, and
+needs nothing of the node's release. A bash that the script starts evaluates them too, through BASH_ENV.
+"""
+
+from __future__ import annotations
+
+import itertools
+import os
+import shlex
+
+TYPE_CHECKING = False
+if TYPE_CHECKING:
+    from collections.abc import Mapping, Sequence
+
+    from .sbatch import Directives
+
+# ruff: noqa: PTH119 - pathlib is slow to import
+
+PROLOGUE = 'eval "$SHOAL_SLURM"; '
+_SHELLS = frozenset({"sh", "bash", "dash", "zsh", "ksh", "ash"})
+# Digits that an array's index takes in SLURM_JOB_ID. Six keep the id below 2**32 for 4000 jobs, as a seed must be.
+_INDEX_DIGITS, _LARGE_INDEX_DIGITS = 6, 16
+
+# A step may run in a subshell, whose exit would not end the script. So it sends SIGSYS, which no script uses.
+_SETUP = r"""
+if [ -z "${SHOAL_SCRIPT_PID-}" ]; then
+    SHOAL_TMPDIR=${SHOAL_TMPDIR:-$(mktemp -d)} && mkdir -p "$SHOAL_TMPDIR/tmp" || exit
+    export SHOAL_TMPDIR SHOAL_SCRIPT_PID=$$
+    printf "[ ! -r '%s' ] || . '%s'\n" "${BASH_ENV-}" "${BASH_ENV-}" >"$SHOAL_TMPDIR/env"
+    echo '{ eval "${SHOAL_SLURM-}"; } 2>/dev/null' >>"$SHOAL_TMPDIR/env"
+    export BASH_ENV="$SHOAL_TMPDIR/env"
+fi
+[ "$SHOAL_SCRIPT_PID" != $$ ] || trap 'exit 2' SYS
+"""
+
+# In `srun ... &`, `$!` is a subshell. It passes signals on, as Slurm's srun does.
+_FUNCTIONS = r"""
+srun() {
+    if [ "$(exec /bin/sh -c 'echo $PPID')" = $$ ]; then
+        (shoal_step "$@")
+        return
+    fi
+    { shoal_step "$@" <&9 9<&- & } 9<&0
+    shoal_pid=$! shoal_woken=1
+    for shoal_signal in HUP TERM USR1 USR2; do
+        trap "shoal_woken=1; kill -s $shoal_signal $shoal_pid 2>/dev/null || :" $shoal_signal
+    done
+    while [ -n "$shoal_woken" ]; do
+        shoal_woken= shoal_code=0
+        wait $shoal_pid || shoal_code=$?
+    done
+    trap - HUP TERM USR1 USR2
+    return $shoal_code
+}
+shoal_refuse() {
+    echo "shoal: $*" >&2
+    kill -s SYS "$SHOAL_SCRIPT_PID"
+    exit 2
+}
+shoal_step() {
+    while :; do
+        shoal_option=${1-} shoal_value=
+        case $shoal_option in
+            --) shift; break ;;
+            --*=*) shoal_option=${1%%=*} shoal_value=${1#*=} ;;
+            --bcast|--compress|--contiguous|--disable-status|--exact|--exclusive|--immediate|--kill-on-bad-exit) ;;
+            --label|--multi-prog|--nice|--no-*|--overcommit|--overlap|--oversubscribe|--preserve-env|--propagate) ;;
+            --pty|--quiet|--quit-on-interrupt|--resv-ports|--spread-job|--unbuffered|--verbose|--whole|--x11) ;;
+            -[EHIKOQXZklsuv]*) ;;
+            --*|-?) [ $# -gt 1 ] || shoal_refuse "srun $1 needs a value"; shoal_value=$2; shift ;;
+            -?*) shoal_value=${1#-?}; shoal_option=${1%"$shoal_value"} ;;
+            *) break ;;
+        esac
+        shift
+        case $shoal_option in
+            -n|--ntasks) shoal_tasks=$shoal_value ;;
+            -N|--nodes) shoal_nodes=${shoal_value%%-*} ;;
+            --ntasks-per-node|--tasks-per-node) shoal_each=$shoal_value ;;
+            -D|--chdir) cd "$shoal_value" || exit ;;
+            -i|--input) [ "$shoal_value" = all ] || [ "$shoal_value" = none ] || exec <"$shoal_value" ;;
+            -o|--output|-e|--error)
+                case $shoal_option:$shoal_value in
+                    *%*) echo "shoal: srun writes into the job's log, not into $shoal_value" >&2 ;;
+                    -o:*|--output:*) exec >"$shoal_value" ;;
+                    *) exec 2>"$shoal_value" ;;
+                esac ;;
+            --export)
+                shoal_value=$shoal_value,
+                while [ -n "$shoal_value" ]; do
+                    case ${shoal_value%%,*} in *=*) export "${shoal_value%%,*}" ;; esac
+                    shoal_value=${shoal_value#*,}
+                done ;;
+            --multi-prog|--container|--container-image) shoal_refuse "shoal has no srun $shoal_option" ;;
+        esac
+    done
+    [ $# -gt 0 ] || shoal_refuse "srun got no command"
+    shoal_tasks=${shoal_tasks:-$((shoal_each * shoal_nodes))}
+    [ "$shoal_tasks" -le "$SLURM_NNODES" ] || shoal_refuse "srun would start $shoal_tasks tasks of $1. @SEVERAL@"
+    export SHOAL_STEP=1
+    exec "$@"
+}
+scontrol() {
+    case "${1-} ${2-}" in
+        "show hostname"*) echo "${3:-$SLURM_JOB_NODELIST}" | tr , '\n' ;;
+        *) echo "shoal: there is no scontrol $*" >&2; return 127 ;;
+    esac
+}
+"""
+SEVERAL_TASKS = (
+    "shoal starts one for each copy. For one process a GPU, use torchrun with --ntasks=1; "
+    "for several nodes, add --copies N --distributed to shoal submit"
+)
+
+
+def is_shell(interpreter: Sequence[str]) -> bool:
+    """Returns True if the words of a `#!` line name a shell with the syntax of sh, also behind `env`."""
+    return any(os.path.basename(word) in _SHELLS for word in " ".join(interpreter).split())
+
+
+def with_prologue(text: str) -> str:
+    first, line_end, rest = text.lstrip().partition("\n")
+    return f"{text[: len(text) - len(text.lstrip())]}{first}{line_end}{PROLOGUE if line_end else ''}{rest}"
+
+
+def definitions(variables: Mapping[str, str], directives: Directives, gpus: int) -> str:
+    """Returns the value of SHOAL_SLURM. The values of `variables` are words of the shell."""
+    tasks, nodes, each = directives.steps(gpus)
+    assignments = "".join(f"{name}={value}\n" for name, value in variables.items())
+    assignments += f"shoal_tasks={tasks or ''} shoal_nodes={nodes} shoal_each={each}"
+    return _SETUP + assignments + _FUNCTIONS.replace("@SEVERAL@", SEVERAL_TASKS)
+
+
+def job_variables(directives: Directives, name: str, user: str, amounts: tuple[int, int, int]) -> dict[str, str]:
+    """Returns Slurm's variables as words of the shell. They say what the job has: CPUs, GPUs and MiB on each node."""
+    cpus, gpus, memory = amounts
+    nodes, rank, tasks = "${SHOAL_WORLD_SIZE:-1}", "${SHOAL_RANK:-0}", directives.tasks
+    variables = {
+        **dict.fromkeys(("SLURM_JOB_ID", "SLURM_JOBID"), "$SHOAL_JOB"),
+        **dict.fromkeys(("SLURM_JOB_NODELIST", "SLURM_NODELIST"), "${SHOAL_HOSTS:-$SHOAL_NODE}"),
+        **dict.fromkeys(("SLURM_JOB_NUM_NODES", "SLURM_NNODES"), nodes),
+        **dict.fromkeys(("SLURM_NTASKS", "SLURM_NPROCS"), f"$(({tasks} * {nodes}))"),
+        **dict.fromkeys(("SLURM_NTASKS_PER_NODE", "SLURM_TASKS_PER_NODE"), str(tasks)),
+        **dict.fromkeys(("SLURM_CPUS_ON_NODE", "SLURM_JOB_CPUS_PER_NODE"), str(cpus)),
+        **dict.fromkeys(("SLURM_PROCID", "SLURM_NODEID"), rank),
+        "SLURM_LOCALID": "0",
+        "SLURMD_NODENAME": "$SHOAL_NODE",
+        "SLURM_JOB_NAME": shlex.quote(name),
+        "SLURM_JOB_USER": shlex.quote(user),
+        "SLURM_SUBMIT_HOST": shlex.quote(os.uname().nodename),
+        "SLURM_RESTART_COUNT": "$((SHOAL_ATTEMPT - 1))",
+        "SLURM_TMPDIR": "$SHOAL_TMPDIR/tmp",
+    }
+    if memory:
+        variables["SLURM_MEM_PER_NODE"] = str(memory)
+    if gpus:
+        variables |= dict.fromkeys(("SLURM_GPUS_ON_NODE", "SLURM_GPUS_PER_NODE"), str(gpus))
+        variables["SLURM_GPUS"] = f"$(({gpus} * {nodes}))"
+        variables["SLURM_JOB_GPUS"] = "${CUDA_VISIBLE_DEVICES:-${ROCR_VISIBLE_DEVICES-}}"
+    for directive in ("mem-per-cpu", "mem-per-gpu", "cpus-per-gpu", "gpus-per-task"):
+        if directive in directives.values:
+            variables[f"SLURM_{directive.upper().replace('-', '_')}"] = str(directives.values[directive])
+    return variables
+
+
+def array_variables(numbers: Sequence[int], number: str) -> dict[str, str]:
+    """Returns those of an array with these task numbers. `number`: the word of the shell for the running one."""
+    digits = _INDEX_DIGITS if max(numbers) < 10**_INDEX_DIGITS else _LARGE_INDEX_DIGITS
+    steps = {later - earlier for earlier, later in itertools.pairwise(sorted(numbers))}
+    return {
+        "SLURM_JOB_ID": f"$SHOAL_JOB$(printf %0{digits}d {number})",
+        "SLURM_JOBID": "$SLURM_JOB_ID",
+        "SLURM_ARRAY_JOB_ID": "$SHOAL_JOB",
+        "SLURM_ARRAY_TASK_COUNT": str(len(numbers)),
+        "SLURM_ARRAY_TASK_MIN": str(min(numbers)),
+        "SLURM_ARRAY_TASK_MAX": str(max(numbers)),
+        "SLURM_ARRAY_TASK_STEP": str(steps.pop() if len(steps) == 1 else 1),
+    }

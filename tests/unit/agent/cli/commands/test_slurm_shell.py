@@ -1,0 +1,104 @@
+"""Real shells run the copy of a Slurm script, as a keeper would start it."""
+
+import os
+import shutil
+import subprocess
+
+import pytest
+from shoal.agent.cli.commands.jobs.options import parse_job
+from shoal.agent.cli.commands.jobs.script import script_of
+from shoal.agent.cli.commands.jobs.submit import submit
+from shoal.agent.jobs.job import JobSpec
+from shoal.agent.jobs.queue.batch import Batch
+
+
+@pytest.fixture(params=["bash", "dash", "zsh"])
+def run(request, tmp_path, monkeypatch):
+    """Returns the exit code, the lines and the errors of one task of a script, which is job 17 on the node alpha."""
+    if (shell := shutil.which(request.param)) is None:
+        pytest.skip(f"needs {request.param}")
+    monkeypatch.chdir(tmp_path)
+
+    def run(directives, body, tasks=None, task=0, **variables):
+        (tmp_path / "job.sh").write_text(f"#!{shell} -eu\n#SBATCH {directives}\n{body}\n")
+        options, script = parse_job(submit.parser("submit"), ["job.sh"]), script_of("job.sh")
+        script.fill_in(options)
+        spec = JobSpec(arguments=[], directory=bytes(tmp_path), variables={}, request={}, name=options.name or "")
+        batch = script.completed(Batch(spec=spec, is_array=tasks is not None), tasks)
+        line = tasks[task] if tasks and isinstance(tasks[0], bytes) else None
+        named = batch.task_spec(17, task, line, 1)[1]
+        (tmp_path / "copy").write_bytes(batch.script)
+        given = {"PATH": os.environ["PATH"], "TMPDIR": str(tmp_path), "SHOAL_NODE": "alpha", **variables}
+        done = subprocess.run(
+            [shell, "-eu", "copy"],
+            env=given | batch.spec.variables | named,
+            input="in\n",
+            capture_output=True,
+            text=True,
+            timeout=60,
+            check=False,
+        )
+        return done.returncode, done.stdout.splitlines(), done.stderr
+
+    return run
+
+
+def test_the_script_sees_true_values_and_its_programs_do_not(run):
+    body = """echo $SLURM_JOB_ID $SLURM_JOB_NODELIST $SLURM_NTASKS $SLURM_CPUS_ON_NODE $SLURM_GPUS $SLURM_MEM_PER_NODE
+        echo "$SLURM_JOB_NAME"; touch "$SLURM_TMPDIR/file"; scontrol show hostnames "$SLURM_JOB_NODELIST"
+        srun printenv SLURM_NTASKS SLURM_JOB_ID SLURM_JOB_NAME SLURM_CPUS_PER_TASK || :
+        /bin/sh -c 'command -v srun' || :"""
+    code, lines, err = run("""-c 4 -G 2 --mem 1G -J 'a $(id) "b"'""", body)
+    assert (code, lines, err) == (0, ["17 alpha 1 4 2 1024", 'a $(id) "b"', "alpha", "4"], "")
+
+
+def test_each_task_of_an_array_has_a_number_of_its_own_as_its_id(run):
+    body = "echo $SLURM_JOB_ID $SLURM_ARRAY_JOB_ID $SLURM_ARRAY_TASK_COUNT $SLURM_ARRAY_TASK_MIN $SLURM_ARRAY_TASK_MAX"
+    assert run("-c 1", body, [2, 8, 14], task=8)[1] == ["17000008 17 3 2 14"]
+    assert run("-c 1", body, [b"../a", b"../a"], task=1)[1] == ["17000001 17 2 0 1"]
+
+
+def test_a_bash_that_the_script_starts_has_the_variables_and_srun(run, tmp_path):
+    (tmp_path / "site.sh").write_text("SITE=yes")
+    body = """srun bash -c 'srun echo $SLURM_JOB_ID $SITE'"""
+    assert run("-c 1", body, BASH_ENV=str(tmp_path / "site.sh"))[:2] == (0, ["17 yes"])
+
+
+def test_srun_runs_its_command_with_the_streams_and_returns_its_code(run):
+    body = """A=1 srun -u --cpu-bind cores -n1 --exclusive -N 1 --export=ALL,B=2 -c2 printenv A B SHOAL_STEP
+        srun cat | tr i o
+        mkdir sub; srun -D sub --output=file -- pwd; basename "$(cat sub/file)"
+        srun sh -c 'exit 3' & wait $! || echo $?
+        srun sh -c 'exit 4'"""
+    assert run("-c 1", body) == (4, ["1", "2", "1", "on", "sub", "3"], "")
+
+
+def test_srun_in_the_background_passes_a_signal_on(run):
+    body = """mkfifo ready
+        srun sh -c 'trap "echo saved; kill \\$!; exit 5" USR1; sleep 50 & echo >ready; wait' &
+        read -r _ <ready; sleep 0.2; kill -s USR1 $!; wait $! || echo $?"""
+    assert run("-c 1", body)[:2] == (0, ["saved", "5"])
+
+
+@pytest.mark.parametrize(
+    ("directives", "line"),
+    [
+        ("-n 4", "srun touch ran || :"),
+        ("-N 2", "srun touch ran | cat"),
+        ("-G 2 --ntasks-per-gpu 1", "srun touch ran & wait"),
+        ("-c 1", "set +e; srun --ntasks-per-node 2 touch ran"),
+    ],
+)
+def test_srun_of_several_tasks_fails_the_job(run, tmp_path, directives, line):
+    code, lines, err = run(directives, f"{line}\necho finished")
+    assert (code, lines, "--copies N" in err, (tmp_path / "ran").exists()) == (2, [], True, False)
+
+
+def test_with_a_copy_on_each_node_srun_starts_that_node_s_task(run):
+    group = {"SHOAL_WORLD_SIZE": "2", "SHOAL_RANK": "1", "SHOAL_HOSTS": "beta,alpha"}
+    body = "srun echo $SLURM_NODEID $SLURM_NNODES $(scontrol show hostnames $SLURM_JOB_NODELIST | head -n 1)"
+    assert run("-N 2 --ntasks-per-node=1", body, **group)[:2] == (0, ["1 2 beta"])
+
+
+def test_an_error_has_the_number_of_its_line(run):
+    assert "3: " in run("-c 1", "no-such-program")[2].replace(":3: ", " 3: ")

@@ -1,0 +1,73 @@
+"""Command lines of `submit` as people type them are read as meant, or refused with the right form."""
+
+import shlex
+
+import pytest
+from shoal.agent.cli.commands.jobs.options import parse_job
+from shoal.agent.cli.commands.jobs.submit import submit
+from shoal.agent.jobs.job import JobSpec
+from shoal.agent.jobs.queue.batch import array_parts, check_log
+from shoal.agent.jobs.specify import missing_program, unread_directives
+
+
+def parsed(line):
+    return parse_job(submit.parser("submit"), shlex.split(line))
+
+
+@pytest.mark.parametrize(
+    ("line", "expected"),
+    [
+        ("--array 1 2 3 -- true", {"array": "1,2,3", "command": ["true"]}),
+        ("--array 1 2 --gpus 1 job.sh 4", {"array": "1,2", "command": ["job.sh", "4"]}),
+        ("--array 1 -- 2", {"array": "1", "command": ["2"]}),
+        ("--time 1-12 true", {"time": 36 * 3600}),
+        ("--time 2-00:30 true", {"time": 2 * 86400 + 1800}),
+        ("-o json -ojson --output=json true -t 5", {"output": "json", "command": ["true", "-t", "5"]}),
+    ],
+)
+def test_a_line_is_read_as_meant(line, expected):
+    options = parsed(line)
+    assert {name: getattr(options, name) for name in expected} == expected
+
+
+@pytest.mark.parametrize(
+    ("line", "hint"),
+    [
+        ("--time 10:00 true", "10h00m or 10m00s"),
+        ("--gres=gpu:1 job.sh", "--gpus N"),
+        ("-t 1:00:00 job.sh", "--time"),
+        ("-N2 job.sh", "--copies"),
+        ("--output=out.log job.sh", "--log FILE"),
+        ("-o out.log job.sh", "--log FILE"),
+        ("--dependency=afterany:1 job.sh", "--after-any"),
+        ("\N{EN DASH}-cpus 1 -- true", "write --cpus"),
+        ("--each-line a.yaml b.yaml -- true {}", "--each-line -"),
+    ],
+)
+def test_a_slip_is_refused_with_the_right_form(line, hint, capsys, tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    (tmp_path / "b.yaml").touch()
+    with pytest.raises(SystemExit):
+        parsed(line)
+    assert hint in capsys.readouterr().err
+
+
+def test_the_forms_of_slurm_and_python_in_an_array_and_a_log():
+    assert (array_parts("0-9%2"), array_parts("0-9")) == (("0-9", 2), ("0-9", None))
+    assert check_log(b"{task:03d}.log") == b"{task:03}.log"
+
+
+@pytest.mark.parametrize(
+    ("program", "advice"),
+    [(b"sh", None), (b"./run", None), (b"run-{}", None), (b"run", "./run"), (b"A=1", "env A=1"), (b"nope", "its node")],
+)
+def test_a_program_that_is_not_here_gets_a_warning(tmp_path, program, advice):
+    (tmp_path / "run").touch()
+    spec = JobSpec(arguments=[program], directory=bytes(tmp_path), variables={b"PATH": b"/bin"})
+    assert [advice in each for each in missing_program(spec)] == ([True] if advice else [])
+
+
+def test_a_script_without_directives_that_needs_slurm_gets_a_warning(tmp_path):
+    (tmp_path / "run").write_text("#!/bin/sh\n# srun is old\necho ${SLURM_NTASKS:-1}\nrm -r s/$SLURM_JOB_ID\n")
+    (warning,) = unread_directives(JobSpec(arguments=[b"./run"], directory=bytes(tmp_path)))
+    assert "uses SLURM_JOB_ID" in warning
