@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import os
+import re
 
 from ..client.models.engine_jobs import job_task
 from ..errors import UsageError
@@ -22,6 +23,9 @@ if TYPE_CHECKING:
 _NOTE_CHARACTERS = 32
 # Bytes at the beginning of a script in which its first `#SBATCH` line is expected.
 _HEAD_BYTES = 4096
+# A job that a Slurm script submits must not take that script's definitions for its own.
+_OF_SLURM_SCRIPTS = (b"SHOAL_SLURM", b"SHOAL_SCRIPT_PID")
+_OF_SLURM = re.compile(rb"^[^#\n]*?(?:(?<![\w.-])(srun)\s|\$\{?(SLURM_\w++)(?!:?[-=+]))", re.MULTILINE)
 _AMOUNTS = ("cpus", "memory", "gpus", "gpu_memory")
 
 
@@ -56,7 +60,8 @@ def job_spec(  # noqa: PLR0913 - the parts of a job
     request |= {"note": name or _note(command)} | ({"task": task} if task else {})
     arguments = [os.fsencode(word) for word in command]
     directory = directory or surroundings.working_directory()
-    variables = dict(os.environb if variables is None else variables)
+    given = os.environb if variables is None else variables
+    variables = {key: value for key, value in given.items() if key not in _OF_SLURM_SCRIPTS}
     terms = surroundings.callers_terms(arguments[0], directory, variables).but(time_s=time_s)
     return JobSpec(
         arguments=arguments,
@@ -100,7 +105,28 @@ def unread_directives(spec: JobSpec) -> list[str]:
                 if b"\n#SBATCH" in b"\n" + head:
                     name = os.fsdecode(word)
                     return [f"the #SBATCH lines of {name} are not read here; only this reads them: shoal submit {name}"]
+                if head.startswith(b"#!") and (used := _OF_SLURM.search(head)):
+                    name, what = os.fsdecode(word), os.fsdecode(used[1] or used[2])
+                    return [f"{name} uses {what}, which only a script with an #SBATCH line gets"]
     return []
+
+
+def missing_program(spec: JobSpec) -> list[str]:
+    """Returns a warning if the command's program is not on this machine. The job's node may have it."""
+    program = spec.arguments[0]
+    folders = [b""] if b"/" in program else spec.variables.get(b"PATH", os.fsencode(os.defpath)).split(b":")
+    if b"{}" in program or any(os.path.isfile(os.path.join(spec.directory, each, program)) for each in folders):
+        return []
+    name = os.fsdecode(program)
+    if b" " in program:
+        advice = "give each word as an argument of its own, or use sh -c '...'"
+    elif b"=" in program:
+        advice = f"to set a variable, write: env {name} ..."
+    elif os.path.isfile(os.path.join(spec.directory, program)):
+        advice = f"write ./{name}, or name its interpreter"
+    else:
+        advice = "the job fails unless its node has it"
+    return [f"the program {name!r} is not found on this machine; {advice}"]
 
 
 def is_nothing(request: Mapping[str, Any]) -> bool:

@@ -20,6 +20,8 @@ _MILLISECONDS = {unit: length for length, units in _SPELLINGS.items() for unit i
 _PART = re.compile(rf"({NUMBER})\s*([A-Za-z]*)\s*")
 # The form of a clock, and of Slurm's --time: [DAYS-]HOURS:MINUTES:SECONDS.
 _CLOCK = re.compile(r"(?:([0-9]+)-)?([0-9]+):([0-5][0-9]):([0-5][0-9])")
+# Slurm's DAYS-HOURS[:MINUTES]. Without days, two numbers could be hours or minutes first.
+_DAYS = re.compile(r"([0-9]+)-([0-9]{1,2})(?::([0-5]?[0-9]))?")
 _SHORT_CLOCK = re.compile(r"([0-9]+):([0-5][0-9])")
 _WANTED = "a time such as 30s, 5m, 1h30m or 2d"
 
@@ -35,6 +37,8 @@ def read_seconds(given: str, path: str = "") -> float:
         raise ValueRefused(path, _WANTED, given)
     if clock := _CLOCK.fullmatch(text):
         text = "{}d{}h{}m{}s".format(*clock.groups("0"))
+    elif clock := _DAYS.fullmatch(text):
+        text = "{}d{}h{}m".format(*clock.groups("0"))
     elif clock := _SHORT_CLOCK.fullmatch(text):
         raise ValueRefused(path, _WANTED, given, "write {0}h{1}m or {0}m{1}s".format(*clock.groups()))
     total, position = 0.0, 0

@@ -89,6 +89,7 @@ class Batch(Plain):
         arguments = [
             _PLACEHOLDER.sub(lambda found: value if found[0] == b"{}" else b"{}", each) for each in spec.arguments
         ]
+        named[b"SHOAL_TASK_NUMBER"] = b"%d" % number
         return spec.but(arguments=arguments), named | dict.fromkeys((b"SHOAL_TASK", *self.task_variables), value)
 
     def log_path(self, pattern: bytes, fields: Mapping[str, object]) -> bytes:
@@ -107,6 +108,7 @@ def check_log(pattern: bytes) -> bytes:
     """Returns the pattern of a log. Raises BadArgument if it has an unknown field, or is longer than any path."""
     if len(pattern) >= _PATH_BYTES:
         raise BadArgument(f"the path of the log has {len(pattern)} bytes; the limit is {_PATH_BYTES - 1}", path="log")
+    pattern = re.sub(rb"(\{\w*:0[1-9])d\}", rb"\1}", pattern)  # as in Python's format
     for found in _LOG_FIELD.finditer(pattern):
         if found[1] and found[1].decode() not in _LOG_FIELDS:
             known = ", ".join(f"{{{name}}}" for name in _LOG_FIELDS)
@@ -131,6 +133,15 @@ def indices(given: str | Iterable[int]) -> list[int]:
     if not found:
         raise BadArgument("the array has no task", path="array")
     return list(found)
+
+
+def array_parts(text: str) -> tuple[str, int | None]:
+    """Splits `0-99%4` into the indices and the limit of running tasks, if it has one. Raises BadArgument."""
+    ranges, percent, limit = text.strip().removeprefix("[").replace("]", "", 1).partition("%")
+    if percent and not re.fullmatch("[0-9]{1,9}", limit):
+        raise BadArgument(f"expected a whole number after % in the array, got {limit!r}", path="array")
+    indices(ranges)
+    return ranges, int(limit) if percent else None
 
 
 def _ranges(text: str) -> Iterable[int]:

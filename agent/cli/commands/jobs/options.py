@@ -3,7 +3,10 @@
 from __future__ import annotations
 
 import argparse
+import itertools
 import math
+import os
+import re
 from collections.abc import Container, Sequence
 
 from ....client.client import Client
@@ -17,6 +20,23 @@ from ..resources.reserving import GROUP_AND_MODEL
 
 # Programs whose names are far more likely meant as the value of a switch: --wait true.
 _SWITCH_VALUES = ("true", "false", "yes")
+_SLURM_FLAGS = {
+    **dict.fromkeys(("--gres", "-G", "--gpus-per-node", "--gpus-per-task"), "--gpus N"),
+    **dict.fromkeys(("--output", "-o"), "--log FILE, with {job} and {task} in its name; -o selects json or table"),
+    **dict.fromkeys(("--error", "-e"), "--error-log FILE"),
+    **dict.fromkeys(("--dependency", "-d"), "--after JOB for afterok, or --after-any JOB"),
+    **dict.fromkeys(("--cpus-per-task", "-c"), "--cpus N"),
+    **dict.fromkeys(("--mem", "--mem-per-cpu", "--mem-per-gpu"), "--memory SIZE, for the whole job"),
+    **dict.fromkeys(("--nodes", "-N", "--ntasks", "-n"), "--copies N, with --distributed for PyTorch"),
+    **dict.fromkeys(("--partition", "-p", "--constraint", "-C"), "--require REQUIREMENT"),
+    **dict.fromkeys(("--nodelist", "-w"), "--on NODE"),
+    **dict.fromkeys(("--exclude", "-x"), "--avoid NODE"),
+    **dict.fromkeys(("--job-name", "-J"), "--name NAME"),
+    "-t": "--time TIME, such as 90m or 1:30:00",
+    "-a": "--array RANGE",
+    "--requeue": "--retries N",
+    "--wrap": "--gpus N -- sh -c 'COMMAND'",
+}
 
 
 def _time_limit(text: str) -> float:
@@ -52,12 +72,31 @@ JOB_OPTIONS = (
 def parse_job(parser: Parser, words: Sequence[str]) -> argparse.Namespace:
     """Keeps the user's command away from the parser, which would take its options."""
     own, command = split_command(parser, words)
+    _check_habits(parser, own, command)
     options = parser.parse(own)
     if options.command:
         hint = "write a value as one word, such as --wait=2h or --memory 512MB; a node is --on NODE"
         parser.error(f"{options.command[0]!r} before -- is no option, nor the value of one\n  hint: {hint}")
     options.command = command
     return options
+
+
+def _check_habits(parser: Parser, own: Sequence[str], command: Sequence[str]) -> None:
+    """Refuses flags of Slurm's with shoal's as the hint, and an option whose dash a word processor has replaced."""
+    known = parser.options_by_word()
+    for word, following in zip(own, (*own[1:], ""), strict=False):
+        name, _, value = word.partition("=")
+        if re.fullmatch(r"-[A-Za-z].+", word):
+            name, value = word[:2], word[2:].removeprefix("=")
+        if name in _SLURM_FLAGS and (name not in known or (value or following) not in (known[name].choices or ())):
+            instead = _SLURM_FLAGS[name]
+            if instead.split()[0] in known:
+                parser.error(f"{name} is a flag of Slurm's\n  hint: write {instead}")
+    if len(arrays := [word for word in own if re.fullmatch("--array=[0-9]+", word)]) > 1:
+        output.warn(f"only {arrays[-1]} counts; for a range, write --array FIRST-LAST")
+    if command and command[0].startswith(("\N{EN DASH}", "\N{EM DASH}")):
+        meant = "--" + command[0][1:].lstrip("-")
+        parser.error(f"{command[0]!r} begins with a long dash\n  hint: write {meant}")
 
 
 def split_command(parser: Parser, words: Sequence[str]) -> tuple[list[str], list[str]]:
@@ -73,17 +112,32 @@ def split_command(parser: Parser, words: Sequence[str]) -> tuple[list[str], list
         action = actions.get(word)
         if action is None or action.nargs == 0 or not following:
             taken = [word]
+        elif word == "--array":  # the shell has made several words of {1..3}
+            indices = [following[0], *itertools.takewhile(str.isdecimal, words[position + 2 : end])]
+            taken, position = [word, ",".join(indices)], position + len(indices) - 1
         elif action.nargs != "?":
             taken = [word, *following]
         elif following[0][:1].isdigit() or following[0] == FOREVER:
             taken, position = [f"{word}={following[0]}"], position + 1
         else:
             taken = [word]
+        if own[-2:-1] == ["--each-line"] and end < len(words) and _is_alike(word, own[-1]):
+            hint = "to run a task for each file, pipe their names in: ls FILES | shoal submit --each-line - -- ..."
+            parser.error(f"--each-line takes one file, but {word!r} follows before --\n  hint: {hint}")
         if action is None and not word.startswith("-") and _is_program(word, words[position + 1 : end], actions):
             break
         own += taken
         position += len(taken)
     return own, [*words[position + (position == end) :]]
+
+
+def _is_alike(word: str, file: str) -> bool:
+    """Returns True if the shell may have made both of one pattern."""
+    return os.path.splitext(word)[1] == os.path.splitext(file)[1] and os.path.exists(word) and not _may_run(word)  # noqa: PTH110, PTH122
+
+
+def _may_run(path: str) -> bool:
+    return os.access(path, os.X_OK) and os.path.isfile(path)  # noqa: PTH113
 
 
 def _is_program(word: str, following: Sequence[str], options: Container[str]) -> bool:

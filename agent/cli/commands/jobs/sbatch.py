@@ -1,7 +1,7 @@
 """Reads the `#SBATCH` lines of a script, with the meanings of sbatch(1), as values for `submit`'s options. No I/O.
 
-A directive that shoal has no use for gives a warning. One that it cannot read, or whose loss would change the order of
-jobs, is an error. Both name the line.
+The directives that mean nothing without Slurm share one warning. One whose loss may change the result gets its own. One
+that shoal cannot read, or whose loss would change the order of jobs, is an error.
 """
 
 from __future__ import annotations
@@ -9,38 +9,39 @@ from __future__ import annotations
 import math
 import re
 import shlex
+import signal
 
 from ....errors import ShoalError, UsageError
-from ....jobs.queue.batch import indices, job_id
+from ....jobs.queue.batch import array_parts, job_id
 from ...parser import whole
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
-    from collections.abc import Callable, Container, Iterator
+    from collections.abc import Callable, Iterator
     from typing import Any
 
 DIRECTIVE = re.compile(r"^[^\S\n]*#SBATCH(?!\w)", re.MULTILINE | re.IGNORECASE)
 
 _SHORT = {
     "a": "array", "c": "cpus-per-task", "d": "dependency", "D": "chdir", "e": "error", "G": "gpus", "J": "job-name",
-    "n": "ntasks", "N": "nodes", "o": "output", "t": "time",
+    "n": "ntasks", "N": "nodes", "o": "output", "t": "time", "w": "nodelist", "x": "exclude",
 }  # fmt: skip
+# Directives whose loss may change a job's result, and what shoal has for them.
 _INSTEAD = {
-    "--constraint": "--require", "-C": "--require", "--partition": "--require", "-p": "--require",
-    "--nodelist": "--on", "-w": "--on", "--exclude": "--avoid", "-x": "--avoid", "--requeue": "--retries",
-    "--signal": "--grace", "--licenses": "--resource", "-L": "--resource",
-}  # fmt: skip
-_OWN_VARIABLES = {
-    "SLURM_JOB_ID": "SHOAL_JOB", "SLURM_JOBID": "SHOAL_JOB", "SLURM_ARRAY_JOB_ID": "SHOAL_JOB",
-    "SLURM_NODELIST": "SHOAL_NODE", "SLURM_JOB_NODELIST": "SHOAL_NODE", "SLURMD_NODENAME": "SHOAL_NODE",
-}  # fmt: skip
+    **dict.fromkeys(("--constraint", "-C"), "shoal submit has --require"),
+    **dict.fromkeys(("--licenses", "-L"), "shoal submit has --resource"),
+    **dict.fromkeys(("--begin", "-b", "--hold", "-H"), "the job starts as soon as it can"),
+    **dict.fromkeys(("--input", "-i"), "redirect the input in the script"),
+    "--exclusive": "ask for all CPUs or GPUs of a node",
+}
 _TIME = re.compile(r"(?:([0-9]{1,6})-)?([0-9]{1,9}(?::[0-9]{1,9}){0,2})")
 _SIZE = re.compile(r"([0-9]{1,15}(?:\.[0-9]{1,9})?)(?:([KMGT])(?:I?B)?)?", re.IGNORECASE)
 _MEBIBYTES = {"K": 1 / 1024, "M": 1, "G": 1 << 10, "T": 1 << 20}
 _LONGEST_DAYS = 366
-_SRUN = re.compile(r"(?:^|[;&|(]|\b(?:then|do|time|exec)\s)\s*srun\s")
-# A use with a default, as in ${SLURM_NTASKS:-1}, needs no warning.
-_VARIABLE = re.compile(r"\$\{?(SLURMD?_\w++)(?!:?[-=+])")
+_SIGNAL = re.compile(r"(?:([RB]{1,2}):)?(?:SIG)?(\w{1,12})(?:@([0-9]{1,5}))?", re.IGNORECASE)
+_SIGNAL_SECONDS = 60
+_HOST = re.compile(r"([^\s,\[\]]*)(?:\[([0-9,-]+)\]([^\s,\[\]]*))?[\s,]*")
+_MAX_HOSTS = 10_000
 
 
 def _count(text: str) -> int:
@@ -68,18 +69,41 @@ def _seconds(text: str) -> int | None:
     return seconds or None
 
 
-def _mebibytes(text: str) -> int:
+def mebibytes(text: str) -> int:
     if (found := _SIZE.fullmatch(text)) is None:
         raise ValueError("a size such as 4000 (MiB), 500M or 16G")
     return math.ceil(float(found[1]) * _MEBIBYTES[(found[2] or "M").upper()])
 
 
-def _array(text: str) -> tuple[str, int | None]:
-    ranges, percent, limit = text.removeprefix("[").replace("]", "", 1).partition("%")
-    if percent and whole(limit) is None:
-        raise ValueError("a whole number after %")
-    indices(ranges)
-    return ranges, whole(limit)
+def _signal(text: str) -> tuple[str, int, bool]:
+    """Returns the name of the signal, its seconds before the time limit, and True if it is for the shell alone."""
+    found = _SIGNAL.fullmatch(text)
+    names = {word: each.name for each in signal.Signals for word in (str(each.value), each.name.removeprefix("SIG"))}
+    if found is None or found[2].upper() not in names:
+        raise ValueError("a signal such as USR1@120 or B:USR1@120")
+    return names[found[2].upper()], int(found[3] or _SIGNAL_SECONDS), "B" in (found[1] or "").upper()
+
+
+def _hosts(text: str) -> list[str]:
+    """Returns the names in a list such as `login,gpu[01-03,7]`."""
+    names: list[str] = []
+    for found in _HOST.finditer(text):
+        if not found[0] and found.start() < len(text):
+            raise ValueError("names such as gpu1,gpu[02-04]")
+        if found[2] is None:
+            names += filter(None, [found[1]])
+            continue
+        for part in found[2].split(","):
+            first, _, last = part.partition("-")
+            numbers = range(_count(first), _count(last or first) + 1)
+            if numbers.stop - numbers.start > _MAX_HOSTS - len(names):
+                raise ValueError(f"at most {_MAX_HOSTS} names")
+            names += (f"{found[1]}{number:0{len(first)}}{found[3]}" for number in numbers)
+    return names
+
+
+def _exports(text: str) -> dict[str, str]:
+    return dict(part.split("=", 1) for part in text.split(",") if "=" in part[1:])
 
 
 def _dependency(text: str) -> dict[str, list[str]]:
@@ -115,16 +139,21 @@ def _gres(text: str) -> tuple[int, list[str]]:
 
 
 _READERS: dict[str, Callable[[str], object]] = {
-    **dict.fromkeys(("cpus-per-task", "cpus-per-gpu", "ntasks", "ntasks-per-node"), _positive),
-    **dict.fromkeys(("mem", "mem-per-cpu", "mem-per-gpu"), _mebibytes),
+    **dict.fromkeys(("cpus-per-task", "cpus-per-gpu", "ntasks", "ntasks-per-node", "ntasks-per-gpu"), _positive),
+    **dict.fromkeys(("mem", "mem-per-cpu", "mem-per-gpu"), mebibytes),
     **dict.fromkeys(("gpus", "gpus-per-node", "gpus-per-task"), _gpus),
     **dict.fromkeys(("job-name", "output", "error", "chdir"), str),
     "nodes": lambda text: _positive(text.partition("-")[0]),
     "gres": _gres,
     "time": _seconds,
-    "array": _array,
+    "array": array_parts,
+    "signal": _signal,
+    "export": _exports,
+    **dict.fromkeys(("nodelist", "exclude"), _hosts),
     "dependency": _dependency,
 }
+# A script runs without these, so one that cannot be read gives only a warning.
+_OPTIONAL = ("signal", "export", "nodelist", "exclude", "ntasks-per-gpu")
 
 
 class Directives:
@@ -133,19 +162,27 @@ class Directives:
     def __init__(self, text: str, path: str) -> None:
         self.values: dict[str, Any] = {}
         self.warnings: list[str] = []
-        self._path, self._lines = path, text.split("\n")
+        self._path = path
+        self._numbers: dict[str, int] = {}
+        self._harmless: list[str] = []
         is_header = True
-        for number, line in enumerate(self._lines, 1):
+        for number, line in enumerate(text.split("\n"), 1):
             if not DIRECTIVE.match(line):
                 is_header = is_header and line.lstrip()[:1] in ("", "#")
             elif not is_header:
-                self._warn(number, "ignored, as by Slurm: #SBATCH after the first command")
+                self.warn(number, "ignored, as by Slurm: #SBATCH after the first command")
             elif not line.startswith("#SBATCH"):
-                self._warn(number, "ignored, as by Slurm: #SBATCH must begin the line, in capitals")
+                self.warn(number, "ignored, as by Slurm: #SBATCH must begin the line, in capitals")
             else:
                 self._read(number, line.removeprefix("#SBATCH"))
+        if self._harmless:
+            self.warnings.append(f"{path}: ignored: {', '.join(dict.fromkeys(self._harmless))}")
 
-    def _warn(self, number: int, text: str) -> None:
+    def warn_of(self, name: str, text: str) -> None:
+        """Adds a warning about the directive with this long name."""
+        self.warn(self._numbers[name], text)
+
+    def warn(self, number: int, text: str) -> None:
         self.warnings.append(f"line {number} of {self._path}: {text}")
 
     def _read(self, number: int, text: str) -> None:
@@ -158,25 +195,31 @@ class Directives:
             raise UsageError(f"line {number} of {self._path}: {error.message}", hint=error.hint) from None
 
     def _take(self, number: int, option: str, text: str) -> None:
-        if (name := _long_name(option)) is None:
-            instead = f"; shoal submit has {_INSTEAD[option]}" if option in _INSTEAD else ""
-            self._warn(number, f"{option} is ignored{instead}")
+        if option in ("--requeue", "--no-requeue"):
+            self.values["requeue"] = option == "--requeue"
             return
-        if not text:
-            raise ValueError(f"{option} has no value")
+        if (name := _long_name(option)) is None:
+            if option in _INSTEAD:
+                self.warn(number, f"{option} is ignored; {_INSTEAD[option]}")
+            else:
+                self._harmless.append(option)
+            return
         try:
-            value: Any = _READERS[name](text)
+            value: Any = _value(name, option, text)
         except ValueError as error:
-            raise ValueError(f"{option}: expected {error}, got {text!r}") from None
+            if name not in _OPTIONAL:
+                raise
+            self.warn(number, f"{error}; it is ignored")
+            return
         if _READERS[name] in (_gpus, _gres):
             value, left_out = value
             for part in left_out:
-                self._warn(number, f"{part} is ignored; shoal submit has --require and --resource")
+                self.warn(number, f"{part} is ignored; shoal submit has --require and --resource")
         elif name == "nodes" and value > 1:
-            self._warn(number, "the script gets only one node; shoal submit has --copies and --distributed")
+            self.warn(number, "the script gets only one node; shoal submit has --copies and --distributed")
         elif name.startswith("mem") and not value:
-            self._warn(number, f"{option}=0, all memory of a node, is ignored; name an amount")
-        self.values[name] = value
+            self.warn(number, f"{option}=0, all memory of a node, is ignored; name an amount")
+        self.values[name], self._numbers[name] = value, number
 
     def demand(self, cpus: int | None, gpus: int | None) -> tuple[int, int, int]:
         """Returns the CPUs, GPUs and MiB of the one node that runs the script. The arguments outrank the directives."""
@@ -195,20 +238,19 @@ class Directives:
         get = self.values.get
         return get("ntasks-per-node") or math.ceil(get("ntasks", 1) / get("nodes", 1))
 
-    def check_commands(self, variables: Container[bytes]) -> None:
-        """Warns of the first use of `srun`, and of each variable of Slurm's that is not among `variables`."""
-        found: dict[str, int] = {}
-        for number, line in enumerate(self._lines, 1):
-            if line.lstrip().startswith("#"):
-                continue
-            if _SRUN.search(line):
-                found.setdefault("shoal has no srun; write the command without it", number)
-            for name in _VARIABLE.findall(line):
-                if name.encode() not in variables:
-                    instead = f"; shoal sets {_OWN_VARIABLES[name]}" if name in _OWN_VARIABLES else ""
-                    found.setdefault(f"{name} will be empty{instead}", number)
-        for text, number in found.items():
-            self._warn(number, text)
+    def steps(self, gpus: int) -> tuple[int | None, int, int]:
+        """Returns what `srun` starts by default: the tasks if they are given, else the nodes and the tasks on each."""
+        get = self.values.get
+        return get("ntasks"), get("nodes", 1), get("ntasks-per-node") or get("ntasks-per-gpu", 0) * gpus or 1
+
+
+def _value(name: str, option: str, text: str) -> object:
+    if not text:
+        raise ValueError(f"{option} has no value")
+    try:
+        return _READERS[name](text)
+    except ValueError as error:
+        raise ValueError(f"{option}: expected {error}, got {text!r}") from None
 
 
 def _options(text: str) -> Iterator[tuple[str, str]]:

@@ -3,19 +3,25 @@
 from __future__ import annotations
 
 import argparse
+import contextlib
 import os
+from collections.abc import Sequence
 
 from ....errors import UsageError
+from ....jobs.agent_client import JobClient
 from ....jobs.job import as_bytes
 from ....jobs.queue.batch import Batch
 from ...parser import whole
-from .sbatch import DIRECTIVE, Directives, log_pattern
+from . import slurm_check, slurm_shell
+from .sbatch import DIRECTIVE, Directives, log_pattern, mebibytes
 
 # ruff: noqa: PTH111, PTH118, PTH119, PTH123 - pathlib is slow to import
 
 # Limit of a script. It is stored with the job, and sent with each task.
 _SCRIPT_BYTES = 1 << 20
-_TASK_VARIABLE = b"SLURM_ARRAY_TASK_ID"
+_TASK_VARIABLE = "SLURM_ARRAY_TASK_ID"
+# Limit of the times that `--requeue` runs a lost task again, so that a task which crashes its nodes comes to an end.
+_REQUEUES = 5
 
 
 class JobScript:
@@ -25,7 +31,9 @@ class JobScript:
         first = text.lstrip().partition("\n")[0]
         if not first.startswith("#!") or not first[2:].strip():
             raise UsageError(f"line 1 of {path}: expected the program that runs the script, such as #!/bin/bash")
+        text = text.replace(slurm_shell.PROLOGUE, "", 1)  # a job may submit its own copy
         self._path, self._text, self._directives = path, text, Directives(text, path)
+        self._amounts = (1, 0, 0)
         # As in Linux, all that follows the program is one argument.
         self._interpreter = first[2:].strip().split(None, 1)
 
@@ -37,6 +45,11 @@ class JobScript:
         """Sets the options that no flag has set, and makes the interpreter the command."""
         values = self._directives.values
         cpus, gpus, memory = self._directives.demand(whole(options.cpus or ""), whole(options.gpus or ""))
+        if options.memory:
+            memory = 0
+            with contextlib.suppress(ValueError):  # the agent judges the flag; this is only for SLURM_MEM_PER_NODE
+                memory = mebibytes(options.memory)
+        self._amounts = cpus, gpus, memory
         array, max_running = values.get("array", (None, None))
         given: dict[str, object] = {
             "cpus": str(cpus),
@@ -54,27 +67,76 @@ class JobScript:
             _set_defaults(options, {option: log_pattern(values.get(name, ""), **about, is_array=is_array)})
         options.command = [*self._interpreter, *options.command]
 
-    def completed(self, batch: Batch, options: argparse.Namespace) -> Batch:
-        """Returns the job of the filled-in options with the copy of the script, its variables and dependencies."""
+    def choose_nodes(self, agent: JobClient, options: argparse.Namespace) -> None:
+        """Adds `--nodelist` and `--exclude` to the options, as far as they name nodes of this cluster."""
+        values = self._directives.values
+        if not values.keys() & {"nodelist", "exclude"}:
+            return
+        known = {node.name for node in agent.members(labels=False)} | set(agent.missed_nodes())
+        named: dict[str, list[str]] = {"nodelist": [], "exclude": []}
+        for directive, flag in (("nodelist", "--on"), ("exclude", "--avoid")):
+            named[directive] = [name for name in values.get(directive, ()) if name in known]
+            if unknown := [name for name in values.get(directive, ()) if name not in known]:
+                shown = ", ".join(unknown[:3]) + (", ..." if len(unknown) > 3 else "")
+                text = f"--{directive} is ignored for {shown}, which this cluster lacks; shoal submit has {flag}"
+                self._directives.warn_of(directive, text)
+        if options.on is not None:
+            return
+        _set_defaults(options, {"avoid": named["exclude"]})
+        if len(named["nodelist"]) == 1:
+            options.on = named["nodelist"][0]
+        elif named["nodelist"]:
+            listed = "node.name in ({})".format(", ".join(f'"{name}"' for name in named["nodelist"]))
+            options.require = f"({options.require}), {listed}" if options.require else listed
+
+    def completed(self, batch: Batch, tasks: Sequence[int] | Sequence[bytes] | None) -> Batch:
+        """Returns the job of the filled-in options with the copy of the script, and all that no option expresses."""
         values, spec = self._directives.values, batch.spec
+        directory = os.path.join(spec.directory, os.fsencode(os.path.expanduser(values.get("chdir", ""))))
+        exported = {"SLURM_SUBMIT_DIR": os.fsdecode(spec.directory), **values.get("export", {})}
+        if "cpus-per-task" in values:
+            exported["SLURM_CPUS_PER_TASK"] = str(max(1, self._amounts[0] // self._directives.tasks))
+        visible = [*exported] if tasks is None else [*exported, _TASK_VARIABLE]
+
+        text, terms = self._text, spec.terms
+        if slurm_shell.is_shell(self._interpreter):
+            own = self._shell_variables(spec.name, tasks)
+            exported["SHOAL_SLURM"] = slurm_shell.definitions(own, self._directives, self._amounts[1])
+            steps, nodes, each = self._directives.steps(self._amounts[1])
+            has_several = (steps or nodes * each) > spec.request.get("copies", 1)
+            found = slurm_check.of_shell(text, visible, own, os.fsdecode(directory), has_several_tasks=has_several)
+            text, terms = slurm_shell.with_prologue(text), terms.but(has_tmpdir=True)
+        else:
+            found = slurm_check.of_program(text, visible)
+        for warning, number in found.items():
+            self._directives.warn(number, warning)
+        if "signal" in values:
+            name, seconds, is_for_shell = values["signal"]
+            terms = terms.but(warning_signal=name, warning_s=seconds, warns_shell=is_for_shell)
+            if terms.time_s is None:
+                self._directives.warn_of("signal", "--signal never comes, because the job has no --time")
+
         # Those of a surrounding allocation would make Lightning and others take shoal for Slurm.
         variables = {name: value for name, value in spec.variables.items() if not name.startswith(b"SLURM")}
-        variables[b"SLURM_SUBMIT_DIR"] = spec.directory
-        if "cpus-per-task" in values:
-            cpus = max(1, (whole(options.cpus) or 1) // self._directives.tasks)
-            variables |= as_bytes({"SLURM_CPUS_PER_TASK": str(cpus)})
-        is_array = options.array is not None or options.each_line is not None
-        self._directives.check_commands({*variables, *[_TASK_VARIABLE] * is_array})
-        directory = os.path.join(spec.directory, os.fsencode(os.path.expanduser(values.get("chdir", ""))))
-        needed: dict[str, list[str]] = {} if batch.after else values.get("dependency", {})
+        needed: dict[str, Sequence[str]] = {} if batch.after or batch.after_any else values.get("dependency", {})
         return batch.but(
-            spec=spec.but(variables=variables, directory=os.path.normpath(directory)),
-            script=self._text.encode(errors="surrogateescape"),
+            spec=spec.but(variables=variables | as_bytes(exported), directory=os.path.normpath(directory), terms=terms),
+            script=text.encode(errors="surrogateescape"),
             script_at=len(self._interpreter),
-            task_variables=[_TASK_VARIABLE],
+            task_variables=[_TASK_VARIABLE.encode()],
+            requeues=_REQUEUES if values.get("requeue") else 0,
             after=needed.get("afterok", batch.after),
-            after_any=needed.get("afterany", ()),
+            after_any=needed.get("afterany", batch.after_any),
         )
+
+    def _shell_variables(self, name: str, tasks: Sequence[int] | Sequence[bytes] | None) -> dict[str, str]:
+        name = name or os.path.basename(self._path)
+        variables = slurm_shell.job_variables(self._directives, name, _user(), self._amounts)
+        if tasks is None:
+            return variables
+        if indices := [each for each in tasks if isinstance(each, int)]:
+            return variables | slurm_shell.array_variables(indices, '"$SHOAL_TASK"')
+        return variables | slurm_shell.array_variables(range(len(tasks)), '"${SHOAL_TASK_NUMBER:-0}"')
 
 
 def script_of(path: str) -> JobScript | None:
@@ -85,10 +147,13 @@ def script_of(path: str) -> JobScript | None:
     except OSError:
         return None
     text = _text_of(data)
-    if "\0" in text.partition("\n")[0]:
+    first = text.partition("\n")[0]
+    if "\0" in first:
         return None
     is_script = text.lstrip().startswith("#!") or path.endswith(".sh")
-    if not (DIRECTIVE.search(text) or (is_script and not _is_program(path))):
+    # Linux cannot run a script whose first line has what Windows adds.
+    is_from_windows = text.startswith("#!") and not data.startswith(first.encode(errors="surrogateescape") + b"\n")
+    if not (DIRECTIVE.search(text) or (is_script and (is_from_windows or not _is_program(path)))):
         return None
     if len(data) > _SCRIPT_BYTES:
         raise UsageError(f"{path} is larger than the limit of {_SCRIPT_BYTES} bytes for a script")

@@ -4,15 +4,16 @@ from __future__ import annotations
 
 import argparse
 import os
+import re
 import sys
 from collections.abc import Sequence
 
 from ....client.claim import NotReserved
 from ....errors import UsageError
 from ....jobs.agent_client import JobClient
-from ....jobs.queue.batch import LINES_BYTES, Batch
+from ....jobs.queue.batch import LINES_BYTES, Batch, array_parts
 from ....jobs.queue.client import JobQueues
-from ....jobs.specify import unread_directives
+from ....jobs.specify import missing_program, unread_directives
 from ....jobs.submitting import AGENT_SECONDS, ended_at_once, enqueue, log_in, tasks_of
 from ... import output
 from ...command import Subcommand, read_input, text_of
@@ -20,10 +21,12 @@ from ...parser import between, flag, option, positive
 from ..resources.reserving import explained, report_refusal
 from .options import JOB_OPTIONS, parse_job, spec_of
 
+_SLURM_FIELD = re.compile(r"%[0-9]*[AajJx]")
 _ARGUMENTS = (
     *JOB_OPTIONS,
     option(
-        "--array RANGE", "one task for each index, such as 0-99,200; {} in the command and SHOAL_TASK are the index"
+        "--array RANGE",
+        "one task for each index, such as 0-99,200 or 0-99%4; {} in the command and SHOAL_TASK are the index",
     ),
     option("--each-line FILE", "one task for each line of the file, or of standard input for -; {} is the line"),
     option("--max-running N", "let at most N tasks of the array run at a time [default: no limit]", type=positive),
@@ -48,6 +51,12 @@ class _Submit(Subcommand):
 
 
 def _submit(options: argparse.Namespace) -> int:
+    if options.array is not None:
+        options.array, limit = array_parts(options.array)
+        options.max_running = options.max_running or limit
+    for pattern in (options.log, options.error_log):
+        if found := _SLURM_FIELD.search(pattern or ""):
+            output.warn(f"{found[0]} in {pattern} is not replaced; write {{job}}, {{task}} or {{name}}")
     script = None
     if options.command and os.path.isfile(options.command[0]):  # noqa: PTH113
         from .script import script_of
@@ -55,6 +64,8 @@ def _submit(options: argparse.Namespace) -> int:
         if script := script_of(options.command[0]):
             script.fill_in(options)
     agent = JobClient(options.socket or None, AGENT_SECONDS)
+    if script:
+        script.choose_nodes(agent, options)
     batch = Batch(
         spec=spec_of(agent, options),
         max_running=options.max_running or 0,
@@ -63,13 +74,13 @@ def _submit(options: argparse.Namespace) -> int:
         log=os.fsencode(os.path.expanduser(options.log or "")),  # noqa: PTH111 - pathlib is slow to import
         error_log=os.fsencode(os.path.expanduser(options.error_log or "")),  # noqa: PTH111
     )
-    if script:
-        batch = script.completed(batch, options)
-    output.warn(*(script.warnings if script else unread_directives(batch.spec)))
     lines = None if options.each_line is None else _lines(options.each_line)
     tasks = tasks_of(
         batch, options.array, lines, "standard input" if options.each_line == "-" else f"{options.each_line}"
     )
+    if script:
+        batch = script.completed(batch, tasks)
+    output.warn(*(script.warnings if script else unread_directives(batch.spec)), *missing_program(batch.spec))
     queues = JobQueues(agent)
     try:
         with explained(agent, batch.spec.request, "shoal submit"):

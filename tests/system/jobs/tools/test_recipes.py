@@ -76,7 +76,7 @@ def test_a_slurm_script_from_windows_fails_waits_for_another_and_is_cancelled(us
     ]
     user.write("job.py", "\r\n".join(lines))
     out, err = user.run("mkdir work; SLURM_NTASKS=4 shoal submit --on away job.py --gpus 9")
-    assert "line 2 of job.py: --mail-type is ignored" in err
+    assert "job.py: ignored: --mail-type" in err
     user.eventually(lambda: user.read("began"), "the first job")
     assert user.tasks(out.strip())[0]["state"] == "waiting"
     user.run(f"shoal cancel {first}; shoal wait --job {out}", fails=True)

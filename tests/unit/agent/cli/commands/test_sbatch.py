@@ -2,17 +2,31 @@
 
 import contextlib
 import random
+from types import SimpleNamespace
 
 import pytest
 from shoal.agent.cli.commands.jobs.options import parse_job
 from shoal.agent.cli.commands.jobs.sbatch import Directives, log_pattern
 from shoal.agent.cli.commands.jobs.script import script_of
+from shoal.agent.cli.commands.jobs.slurm_shell import PROLOGUE
 from shoal.agent.cli.commands.jobs.submit import submit
 from shoal.agent.errors import UsageError
-from shoal.agent.jobs.job import JobSpec
+from shoal.agent.jobs.job import JobSpec, JobTerms
 from shoal.agent.jobs.queue.batch import Batch, check_log
 
 SCRIPT = "#!/bin/bash -l\n# caf\u00e9\n#SBATCH -t 30\n\n#SBATCH --mem=1G\necho done\n"
+
+
+class Cluster:
+    def members(self, labels):
+        return [SimpleNamespace(name=name) for name in ("gpu01", "gpu02", "login")]
+
+    def missed_nodes(self):
+        return ["gpu03"]
+
+
+def copied(batch):
+    return batch.script.replace(PROLOGUE.encode(), b"", 1)
 
 
 @pytest.fixture
@@ -24,8 +38,10 @@ def read(tmp_path, monkeypatch):
         (tmp_path / "job.sh").write_bytes(content if isinstance(content, bytes) else content.encode())
         options, script = parse_job(submit.parser("submit"), [*flags, "job.sh", "x"]), script_of("job.sh")
         script.fill_in(options)
-        spec = JobSpec(arguments=[], directory=b"/data", variables={b"SLURM_JOB_ID": b"5"}, request={})
-        return options, script.completed(Batch(spec=spec, after=options.after or ()), options), script.warnings
+        script.choose_nodes(Cluster(), options)
+        terms = JobTerms(time_s=options.time)
+        spec = JobSpec(arguments=[], directory=b"/data", variables={b"SLURM_JOB_ID": b"5"}, request={}, terms=terms)
+        return options, script.completed(Batch(spec=spec, after=options.after or ()), None), script.warnings
 
     return read
 
@@ -66,6 +82,10 @@ def script(*directives):
             "-a [1,3]%1 -o %x-%j.out -e %A_%3a.err",
             {"log": "job.sh-{job}_{task}.out", "error_log": "{job}_{task:03}.err"},
         ),
+        ("-w gpu01, -x gpu[02-03,9],login", {"on": "gpu01", "avoid": ["gpu02", "gpu03", "login"]}),
+        ("--nodelist=gpu[01-02]", {"on": None, "require": 'node.name in ("gpu01", "gpu02")'}),
+        ("--nodelist=elsewhere --exclude=", {"on": None, "require": None, "avoid": None}),
+        ("--exclude=n[1-99999999999999999999]", {"avoid": None}),
         ("--exclusive -p gpu --time-min=5 -c 2", {"cpus": "2", "time": None}),
     ],
 )
@@ -86,7 +106,8 @@ def test_flags_outrank_directives_also_in_what_follows_from_them(read):
         "0",
     )
     assert (batch.after, batch.after_any) == (["9"], ())
-    assert batch.spec.variables == {b"SLURM_SUBMIT_DIR": b"/data", b"SLURM_CPUS_PER_TASK": b"8"}
+    exported = {name: value for name, value in batch.spec.variables.items() if name.startswith(b"SLURM")}
+    assert exported == {b"SLURM_SUBMIT_DIR": b"/data", b"SLURM_CPUS_PER_TASK": b"8"}
 
 
 def test_dependencies_and_the_directory(read):
@@ -110,20 +131,80 @@ def test_what_cannot_be_read_is_refused_with_its_line(read, line):
 
 def test_what_is_left_out_is_named_with_its_line(read):
     lines = [
-        script("-p gpu", "--gres=gpu:a100:1", "--nodes=2").strip(),
+        script("-C fast", "--gres=gpu:a100:1", "--nodes=2", "-x gpu01,n[1-9]", "--signal=USR1").strip(),
         "##SBATCH --commented-out",
         " #SBATCH -c 2",
-        "srun train --id $SLURM_JOB_ID ${SLURM_NTASKS:-1} $SLURM_SUBMIT_DIR # once",
+        "true",
         "#SBATCH -t 5",
-        "echo ${SLURM_JOB_ID} $SLURM_ARRAY_TASK_ID",
     ]
     options, _, warnings = read("\n".join(lines))
     expected = {
-        "-p is": 2, "a100": 3, "one node": 4, "begin the line": 6, "no srun": 7, "SHOAL_JOB": 7, "first command": 8,
-        "SLURM_ARRAY_TASK_ID": 9,
+        "-C is": 2, "a100": 3, "one node": 4, "for n1, n2, n3, ...": 5, "no --time": 6, "begin the line": 8,
+        "first command": 10,
     }  # fmt: skip
     assert {word: int(text.split()[1]) for text in warnings for word in expected if word in text} == expected
     assert (len(warnings), options.cpus, options.time) == (len(expected), "1", None)
+
+
+def test_harmless_directives_share_one_line(read):
+    warnings = read(script("-p gpu -A lab", "--mail-type=END", "--mail-type=FAIL", "--no-requeue", "--export=ALL"))[2]
+    assert warnings == ["job.sh: ignored: -p, -A, --mail-type"]
+
+
+@pytest.mark.parametrize(
+    ("text", "expected"),
+    [("USR1", ("SIGUSR1", 60, False)), ("B:SIGTERM@90", ("SIGTERM", 90, True)), ("R:2@5", ("SIGINT", 5, False))],
+)
+def test_a_signal_before_the_time_limit(read, text, expected):
+    terms = read(script(f"--signal={text} -t 5"))[1].spec.terms
+    assert (terms.warning_signal, terms.warning_s, terms.warns_shell) == expected
+
+
+def test_requeue_runs_only_a_lost_task_again(read):
+    batch = read(script("--requeue --export=ALL,MODE=a=b"))[1]
+    assert [batch.is_retried(state, 0) for state in ("lost", "failed", "timeout")] == [True, False, False]
+    assert batch.spec.variables[b"MODE"] == b"a=b"
+
+
+@pytest.mark.parametrize(
+    ("line", "word"),
+    [
+        ("A=1 srun train $SLURM_JOB_ID ${SLURM_X:-1} $SLURM_SUBMIT_DIR", None),
+        ("time srun -n1 bash -c 'echo $SLURM_PROCID' # env", None),
+        ("srun env A=1 timeout 5 train", None),
+        ("HOST=$(scontrol show hostnames $SLURM_JOB_NODELIST)", None),
+        ("export SLURM_JOB_ID; python -c 'os.environ[\"SLURM_JOB_ID\"]'", None),
+        ("bash inner.sh; . inner.sh", None),
+        ("echo $SLURM_ARRAY_TASK_ID", "SLURM_ARRAY_TASK_ID will be empty"),
+        ("timeout 1h \\\n  srun train", "behind timeout"),
+        ("exec srun train", "behind exec"),
+        ("/usr/bin/srun train", "behind a path"),
+        ("srun sh -c 'rm -rf s/$SLURM_JOB_ID'", "add: export SLURM_JOB_ID"),
+        ("export RUN=$SLURM_JOB_ID; python train.py", "train.py: SLURM_JOB_ID will not be set"),
+        ("sh inner.sh", "inner.sh: SLURM_JOB_ID will not be set"),
+        ("trap 'scontrol requeue $SLURM_JOB_ID' USR1", "--retries"),
+        ("srun -n1 --gpus=1 train &", "sees all GPUs"),
+    ],
+)
+def test_what_the_shell_cannot_reach_gets_a_warning(read, tmp_path, line, word):
+    (tmp_path / "train.py").write_text("os.environ.get('SLURM_NTASKS'); os.environ['SLURM_JOB_ID']")
+    (tmp_path / "inner.sh").write_text("rm -rf scratch/$SLURM_JOB_ID")
+    warnings = read(script(f"-D {tmp_path}") + line)[2]
+    assert [word in each and each.startswith("line 3 ") for each in warnings] == ([True] if word else [])
+
+
+def test_a_script_that_is_not_shell_and_several_tasks_get_a_warning(read):
+    program = "#!/usr/bin/env python3\n#SBATCH -c 1\nos.system('srun train ' + os.environ['SLURM_JOB_ID'])\n"
+    _, batch, warnings = read(program)
+    assert (batch.script, len(warnings)) == (program.encode(), 2)
+    assert "several tasks" in read(script("-n 4") + "srun train")[2][0]
+    assert read(script("-n 4") + "srun -n 1 train")[2] == []
+
+
+def test_a_job_can_submit_its_own_copy(read):
+    first = read(SCRIPT)[1]
+    options, again, warnings = read(first.script)
+    assert (options.time, again.script, warnings) == (1800, first.script, [])
 
 
 @pytest.mark.parametrize(
@@ -139,12 +220,12 @@ def test_what_is_left_out_is_named_with_its_line(read):
 def test_a_script_is_read_as_it_was_saved(read, content):
     options, batch, warnings = read(content)
     assert (options.command, options.time, options.memory) == (["/bin/bash", "-l", "job.sh", "x"], 1800, "1024MiB")
-    assert (batch.script, batch.script_at, warnings) == (SCRIPT.encode(), 2, [])
+    assert (copied(batch), batch.script_at, warnings) == (SCRIPT.encode(), 2, [])
 
 
 @pytest.mark.parametrize("content", [SCRIPT.encode("latin-1"), SCRIPT.encode() + b"exit\n\x1f\x8b\0\r\n\xff"])
 def test_other_bytes_stay(read, content):
-    assert read(content)[1].script == content
+    assert copied(read(content)[1]) == content
 
 
 @pytest.mark.parametrize(("content", "error"), [("#SBATCH -c 1\n", "line 1 "), (SCRIPT + "#" * (1 << 20), "limit")])
@@ -160,6 +241,13 @@ def test_a_program_without_directives_runs_in_its_place(tmp_path, content):
     assert script_of(str(path)) is None
 
 
+@pytest.mark.parametrize("content", [b"#!/bin/sh\r\ntrue\r\n", b"\xef\xbb\xbf#!/bin/sh\ntrue\n"])
+def test_an_executable_script_from_windows_is_copied(tmp_path, content):
+    (path := tmp_path / "run").write_bytes(content)
+    path.chmod(0o755)
+    assert script_of(str(path)) is not None
+
+
 @pytest.mark.parametrize(
     ("pattern", "path"),
     [("%u/%x.%4j.%N", b"/ann/a_{b}.0017.n"), ("{}%%j%z", b"/{}%j%z"), ("\\%j", b"/%j"), ("100%", b"/100%")],
@@ -172,7 +260,22 @@ def test_a_pattern_of_slurm_gives_its_file(pattern, path):
 
 def test_any_directive_is_read_or_refused():
     chance, read = random.Random(41), 0
-    options = ["-t", "-a", "-d", "-N", "-n", "-G", "--gres=gpu", "--gres", "--mem", "--mem-per-cpu", "--x", "-"]
+    options = [
+        "-t",
+        "-a",
+        "-d",
+        "-N",
+        "-n",
+        "-G",
+        "--gres=gpu",
+        "--gres",
+        "--mem",
+        "--mem-per-cpu",
+        "-x",
+        "--signal",
+        "--x",
+        "-",
+    ]
     for _ in range(3000):
         pieces = chance.choices([*"012:-,%=G. '\\#\u0663", "afterok:", "9" * 30], k=chance.randrange(5))
         with contextlib.suppress(UsageError):
