@@ -4,20 +4,17 @@
 true if one instance of the runtime has all listed actors and roles. A key needs no new kind of term: it can be negated,
 used in alternatives, and written back as text.
 
-Used by the parser, `format`, `agent/node/runtimes` and `placement/nodes/runtimes`.
+Used by the parser, `format`, `placement/index/preselect` and `placement/nodes/runtimes`.
 """
 
-import re
 from collections.abc import Iterable
 
 import attrs
 
-from ..values.checks import checked
 from ..values.errors import ValueRefused
 from ..values.labels import RUNTIME_PREFIX
+from ..values.runtime_names import check_name
 
-# A name that can be part of a key: letters, digits, `_`, `.` and `-`.
-NAME = re.compile(r"[A-Za-z0-9][A-Za-z0-9_.-]{0,63}")
 ACTOR, ROLE = "actor", "role"
 
 
@@ -68,11 +65,3 @@ def read_runtime_key(key: str) -> RuntimeKey | None:
         return runtime_key(name, zip(words[::2], words[1::2], strict=True))
     except ValueRefused:
         return None
-
-
-@checked({"type": "string", "minLength": 1, "maxLength": 64})
-def check_name(value: object, path: str) -> str:
-    """Checks the name of a runtime, instance, actor or role."""
-    if type(value) is not str or NAME.fullmatch(value) is None:
-        raise ValueRefused(path, "at most 64 letters, digits, '_', '.' or '-', beginning with a letter or digit", value)
-    return value
