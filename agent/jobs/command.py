@@ -13,7 +13,8 @@ import signal
 import sys
 import time
 
-from . import processes, surroundings, terminal
+from ..client import claim_marks
+from . import family, processes, surroundings, terminal
 from .messages import SIGNALLED, CopyStopped
 
 TYPE_CHECKING = False
@@ -44,6 +45,8 @@ class RunningCommand:
         self.wall_ms: int = 0
         self._caller, self._wants_terminal = caller, foreground
         self._has_children = self._has_group = True
+        self._spared: dict[int, int] = {}
+        """The workers that have not got SIGTERM yet, each with its program."""
         self._started = time.monotonic()
         switch = processes.DeadMansSwitch()
         self._pid = os.fork()
@@ -64,6 +67,7 @@ class RunningCommand:
             for number in (signal.SIGPIPE, signal.SIGXFSZ):  # Python ignores them, and a program would inherit that
                 signal.signal(number, signal.SIG_DFL)
             surroundings.set_limits(terms)
+            claim_marks.mark_this_process(launch.socket, launch.claim["claim_id"])
             _execute(launch.arguments, environment)
         except (OSError, ValueError) as error:
             if isinstance(error, FileNotFoundError | ValueError):  # ValueError: an empty name
@@ -85,15 +89,45 @@ class RunningCommand:
 
     def signal_all(self, number: int) -> None:
         """Sends a signal to the process group, and to each descendant that has left it."""
-        others = [pid for pid, group in processes.descendants().items() if group != self._pid]
+        others = [pid for pid, process in processes.descendants().items() if process.group != self._pid]
         self.signal(number)
         for pid in others:
             processes.kill(pid, number)
 
+    def terminate(self) -> None:
+        """Sends SIGTERM to all processes but the workers of a program that handles it (see `family`)."""
+        found = processes.descendants()
+        self._spared = family.spared_workers(found)
+        if not self._spared:
+            self.signal_all(signal.SIGTERM)
+            return
+        for pid in found:
+            if pid not in self._spared:
+                processes.kill(pid, signal.SIGTERM)
+
+    @property
+    def has_spared(self) -> bool:
+        return bool(self._spared)
+
+    def terminate_spared(self) -> None:
+        """Sends SIGTERM to the spared workers whose program has ended."""
+        living = {pid for pid, process in processes.descendants().items() if not process.is_zombie}
+        for pid, program in list(self._spared.items()):
+            if pid not in living:
+                del self._spared[pid]
+            elif program not in living:
+                del self._spared[pid]
+                processes.kill(pid, signal.SIGTERM)
+
+    def warn(self, number: int, *, shell_only: bool) -> None:
+        """Sends a signal as Slurm's `--signal` does: to the first process alone, or to the commands of `srun`."""
+        for pid in [self._pid] if shell_only else family.steps(processes.descendants()):
+            processes.kill(pid, number)
+
     def terminate_others(self, passed: int) -> None:
         """Sends SIGTERM to the processes that the signal `passed` has missed. A second one could end a checkpoint."""
-        for pid, group in processes.descendants().items():
-            if group != self._pid or processes.ignores(pid, passed):
+        for pid, process in processes.descendants().items():
+            if process.group != self._pid or processes.ignores(pid, passed):
                 processes.kill(pid, signal.SIGTERM)
 
     def measure(self) -> None:

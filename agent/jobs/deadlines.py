@@ -43,6 +43,8 @@ START_SECONDS = 60.0
 LINGER_SECONDS = 1.0
 # Seconds between two rounds of SIGKILL. A process may fork while it is killed.
 KILL_SECONDS = 0.05
+# Seconds between two looks at a program whose workers were spared. It need not be a child, so no signal tells its end.
+SPARED_SECONDS = 0.2
 # Seconds between two measurements of memory. The kernel's own peak covers only the largest single process.
 MEASURE_SECONDS = 2.0
 # Seconds before the owner ends a claim by which its command must be dead.
@@ -53,7 +55,9 @@ _REQUESTS_TO_END = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP, signal.SIGQUIT
 class Step(enum.Enum):
     """Something that the keeper must do now."""
 
-    TERMINATE = "send SIGTERM to the command"
+    WARN = "send the signal that announces the time limit"
+    TERMINATE = "send SIGTERM to the command, and report `spared` if workers were left out"
+    TERMINATE_SPARED = "send SIGTERM to the workers whose program has ended, and report `spared` if others remain"
     TERMINATE_OTHERS = "send SIGTERM only to the processes that `Deadlines.passed_signal` has missed"
     KILL = "send SIGKILL to all processes"
     MEASURE = "measure the memory, and report `measured`"
@@ -76,9 +80,9 @@ class Deadlines:
         self._terms, self._is_detached, self._made_at = terms, is_detached, now
         self._code: int | None = None
         self._shutdown = ""
-        self._passed_at = -NEVER
+        self._passed_at = self._warned_at = -NEVER
         self._started_at = self._exited_at = self._ending_at = self._gone_at = NEVER
-        self._terminated_at = self._killed_at = self._lost_by = self._measure_at = NEVER
+        self._terminated_at = self._killed_at = self._lost_by = self._measure_at = self._spared_at = NEVER
 
     @property
     def is_ending(self) -> bool:
@@ -92,6 +96,10 @@ class Deadlines:
     def measured(self, began: float, now: float) -> None:
         """Notes a measurement. Reading the page tables of a large job takes long; it gets at most 1 % of the time."""
         self._measure_at = began + max(MEASURE_SECONDS, (now - began) * 100)
+
+    def spared(self, now: float) -> None:
+        """Notes that some workers have not got SIGTERM yet."""
+        self._spared_at = now
 
     def passed(self, now: float, number: int) -> None:
         """Notes that a signal of the caller went to the command's process group."""
@@ -129,7 +137,8 @@ class Deadlines:
         """Returns the time at which `take_due` has a step, unless a new fact comes first."""
         if self._started_at == NEVER or self._gone_at != NEVER:
             return self._finish_at()
-        return min(self._end_at(), self._terminate_at(), self._kill_at(), self._measure_at)
+        signals = self._warn_at(), self._terminate_at(), self._spared_at + SPARED_SECONDS, self._kill_at()
+        return min(self._end_at(), *signals, self._measure_at)
 
     def take_due(self, now: float) -> list[Step]:
         """Returns the steps that are due, in their order, and counts them as done."""
@@ -140,11 +149,17 @@ class Deadlines:
                 self.cause, self.problem = LOST, self._shutdown
             return [Step.FINISH]
         steps: list[Step] = []
+        if now >= self._warn_at():
+            self._warned_at = now
+            steps.append(Step.WARN)
         if now >= self._end_at():
             self.end(now, TIMEOUT if now >= self._time_up_at() else "")
         if now >= self._terminate_at():
             self._terminated_at = now
             steps.append(self._way_to_terminate(now))
+        if now >= self._spared_at + SPARED_SECONDS:
+            self._spared_at = NEVER
+            steps.append(Step.TERMINATE_SPARED)
         if now >= self._kill_at():
             self._killed_at = now
             steps.append(Step.KILL)
@@ -165,6 +180,15 @@ class Deadlines:
     def _time_up_at(self) -> float:
         """The claim's owner counts from the grant, so the way to the start has used a little of the time."""
         return min(self._started_at + self.time_s, self._last_moment() - self._terms.grace_s)
+
+    def _warn_at(self) -> float:
+        if not self._terms.warning_signal or self.time_s == NEVER or self.is_ending or self._code is not None:
+            return NEVER
+        # At its very start, a command has no handler yet and would die of the signal.
+        ahead = self._terms.warning_s if self._terms.warning_s < self.time_s else self.time_s / 2
+        at = self._time_up_at() - ahead
+        # A limit that was extended is announced again. One that wavers with each renewal of the claim is not.
+        return at if at > self._warned_at + LINGER_SECONDS else NEVER
 
     def _end_at(self) -> float:
         return NEVER if self.is_ending else min(self._time_up_at(), self._exited_at + LINGER_SECONDS)

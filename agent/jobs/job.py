@@ -22,7 +22,8 @@ if TYPE_CHECKING:
 GRACE_SECONDS = 30.0
 # Variables that a command never inherits: they are about the job from which it was started.
 _STALE = frozenset(
-    b"SHOAL_" + name for name in (b"RANK", b"WORLD_SIZE", b"HOSTS", b"ADDRESSES", b"JOB", b"TASK", b"ATTEMPT")
+    b"SHOAL_" + name
+    for name in (b"RANK", b"WORLD_SIZE", b"HOSTS", b"ADDRESSES", b"JOB", b"TASK", b"ATTEMPT", b"STEP", b"TMPDIR")
 )
 # Variables that describe the caller's machine or login. On another node, the values of the login there apply.
 _OF_LOGINS = frozenset(
@@ -40,6 +41,7 @@ class JobTerms(Plain):
     `venv`: the caller's virtual environment. `needs_venv`: the command lies in it.
     `warning_signal`: the name of a signal, such as SIGUSR1, that comes `warning_s` before the time limit. It goes to
     what `srun` started, or with `warns_shell` to the command's first process alone.
+    `has_tmpdir`: the command gets a private directory as `SHOAL_TMPDIR`, which is removed after its end.
     """
 
     time_s: float | None = None
@@ -51,6 +53,7 @@ class JobTerms(Plain):
     warning_signal: str = ""
     warning_s: float = 0.0
     warns_shell: bool = False
+    has_tmpdir: bool = False
 
     @property
     def time_up_text(self) -> str:

@@ -34,7 +34,7 @@ from abc import ABC, abstractmethod
 from .. import forks
 from ..client.claim import Claim
 from ..client.methods.holding import Lease
-from ..errors import Internal, Refused, ShoalError, TryAgain
+from ..errors import Internal, Refused, ShoalError, TryAgain, Unreachable
 from . import events, processes, surroundings
 from .agent_client import JobClient
 from .command import RunningCommand
@@ -58,15 +58,19 @@ from .values import JobMessage
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
-    from collections.abc import Generator
-    from typing import NoReturn
+    from collections.abc import Callable, Generator, Mapping
+    from typing import Any, NoReturn
 
+    from ..client.connection import ClientStream
     from .job import JobTerms, Launch, Variables
+    from .messages import LogSpan
 
 # The signal that cancels a detached keeper, whose parent may be gone.
 CANCEL_SIGNAL = signal.SIGUSR1
 # Limits in seconds for one answer of the agent, and for the adoption of the claim.
 _ANSWER_SECONDS, _ADOPT_SECONDS = 5.0, 15.0
+# Seconds between two tries to note an end that could not be written, and the limit of all tries.
+_REWRITE_SECONDS, _GIVE_UP_SECONDS = 1.0, 7 * 86400.0
 
 
 class KeeperSite(ABC):
@@ -82,7 +86,10 @@ class KeeperSite(ABC):
         """Sets up streams and process group. Returns the terminal's group, and whether to take it at once."""
 
     def record(self, news: CopyStarted | CopyEnded) -> None:  # noqa: B027 - optional
-        """Notes a start before it happens, or an end. An OSError prevents the start."""
+        """Notes a start before it happens, or an end. An OSError prevents the start. An end is tried again."""
+
+    def log_span(self) -> LogSpan | None:  # noqa: B027 - optional
+        """Returns the part of the log from the first call until now; None if the site has no log."""
 
     def sync(self) -> None:  # noqa: B027 - optional
         """Makes the noted end durable."""
@@ -116,7 +123,7 @@ def _keep(keeper: _CommandKeeper, orders: int, reports: int, node: str) -> NoRet
     """Runs the keeper in a forked child, which must never return into its parent's code."""
     try:
         signal.set_wakeup_fd(-1)  # the parent's, which is closed here
-        events.send(reports, keeper.run(orders))
+        keeper.run(orders)
     except ShoalError as error:
         events.send(reports, failed(error, skip=not isinstance(error, Refused)))
     except Exception as error:  # noqa: BLE001 - reported to the user
@@ -129,23 +136,39 @@ class _ParentGone(JobMessage):
     pass
 
 
+class _KeepersClient(JobClient):
+    """Checks after each break that the agent is still that of the claim's node, and calls `replaced` if it is not."""
+
+    def __init__(self, launch: Launch, replaced: Callable[[], None]) -> None:
+        super().__init__(launch.socket, _ANSWER_SECONDS)
+        self._node_id, self._replaced, self._is_first = launch.claim["node"], replaced, True
+
+    def _open_stream(self, call: str, args: Mapping[str, Any], timeout: float) -> ClientStream:
+        until, is_first, self._is_first = time.monotonic() + timeout, self._is_first, False
+        if not is_first and self.call("hello", {}, timeout)["node_id"] != self._node_id:
+            self._replaced()
+            raise Unreachable("the agent has another id")
+        return super()._open_stream(call, args, max(0.01, until - time.monotonic()))
+
+
 class _CommandKeeper:
     """The keeper's loop."""
 
     def __init__(self, launch: Launch, terms: JobTerms, inherited: Variables, site: KeeperSite, reports: int) -> None:
         self._launch, self._terms, self._inherited, self._site, self._reports = launch, terms, inherited, site, reports
-        self._inbox, self._agent = Events(), JobClient(launch.socket, _ANSWER_SECONDS)
+        self._inbox, self._agent = Events(), _KeepersClient(launch, self._agent_replaced)
         self._claim = Claim(launch.claim, node_id=launch.claim["node"], expires_s=_ADOPT_SECONDS)
         self._lease = Lease([self._claim], threading.Event(), handover=launch.handover, changed=self._wake)
         self._command: RunningCommand | None = None
         self._deadlines = Deadlines(terms, time.monotonic(), is_detached=site.is_detached)
-        self._is_ready = False
-        self._warning = ""
+        self._is_ready = self._has_other_agent = False
+        self._warning, self._tmpdir = "", b""
 
-    def run(self, orders: int) -> CopyEnded:
-        """Returns the end, after the last process has ended and the claim is released."""
+    def run(self, orders: int) -> None:
+        """Reports the end after the last process has ended and the claim is released."""
         if (problem := self._check_machine()) is not None:
-            return problem
+            events.send(self._reports, problem)
+            return
         with self._unless_files_hang():
             self._warning = surroundings.enter(self._launch, self._terms)
             self._terminal = self._site.arrange()
@@ -156,7 +179,7 @@ class _CommandKeeper:
             in_thread(lambda: self._agent.maintain(self._lease))
             while not self._turn():
                 pass
-            return self._finish()
+            self._finish()
 
     @contextlib.contextmanager
     def _unless_files_hang(self) -> Generator[None]:
@@ -185,6 +208,11 @@ class _CommandKeeper:
         except ShoalError as error:
             return failed(TryAgain(f"cannot take over the claim on {node}: {error.message}"), skip=True)
         return failed(TryAgain(f"ssh to {node} leads to another machine"), skip=True).but(is_elsewhere=True)
+
+    def _agent_replaced(self) -> None:
+        """The new agent knows nothing of the claim, and holds its grants back only until the command is dead."""
+        self._has_other_agent, self._lease.notice_seconds = True, 0.0
+        self._lease.lose("its agent has come back without its state")
 
     def _wake(self) -> None:
         self._inbox.post(None, None)
@@ -252,8 +280,13 @@ class _CommandKeeper:
         launch, (caller, foreground) = self._launch, self._terminal
         network = surroundings.network_variables(launch, self._inherited, order.master_port)
         try:
-            self._site.record(started := CopyStarted(at=time.time()))
             environment = launch.environment(self._inherited) | network
+            if self._site.is_detached:  # Python would hold its output back from a file, and lose it at a signal
+                environment.setdefault(b"PYTHONUNBUFFERED", b"1")
+            if self._terms.has_tmpdir:
+                environment[b"SHOAL_TMPDIR"] = self._tmpdir = surroundings.make_tmpdir(environment)
+            started = CopyStarted(at=time.time(), keeper=processes.fingerprint(os.getpid()), log=self._site.log_span())
+            self._site.record(started)
             self._command = RunningCommand(launch, self._terms, environment, caller=caller, foreground=foreground)
         except OSError as error:
             self._deadlines.end(time.monotonic(), LOST, f"{error.strerror}")
@@ -263,9 +296,14 @@ class _CommandKeeper:
 
     def _carry_out(self, step: Step, command: RunningCommand) -> None:
         match step:
+            case Step.WARN:
+                if (number := getattr(signal, self._terms.warning_signal, None)) is not None:
+                    command.warn(number, shell_only=self._terms.warns_shell)
             case Step.TERMINATE:
-                command.signal_all(signal.SIGTERM)
+                command.terminate()
                 command.signal_all(signal.SIGCONT)
+            case Step.TERMINATE_SPARED:
+                command.terminate_spared()
             case Step.TERMINATE_OTHERS:
                 command.terminate_others(self._deadlines.passed_signal)
                 command.signal_all(signal.SIGCONT)
@@ -277,19 +315,36 @@ class _CommandKeeper:
                 self._deadlines.measured(began, time.monotonic())
             case Step.FINISH:
                 pass
+        if step in (Step.TERMINATE, Step.TERMINATE_SPARED) and command.has_spared:
+            self._deadlines.spared(time.monotonic())
 
-    def _finish(self) -> CopyEnded:
+    def _finish(self) -> None:
         """Releases the claim now, so that the caller's next command finds it free. The agent may be slow to answer."""
-        end = self._outcome()
+        end = self._outcome().but(log=self._site.log_span())
         with contextlib.suppress(OSError):
             self._site.record(end)
-        with contextlib.suppress(ShoalError):  # the lease then runs out
-            about = {"claim_id": self._claim.claim_id, "node": self._claim.node_id, "fence": self._claim.fence}
-            end = end.but(peak_gpu_mb=self._agent.call("release", about).get("peak_gpu_memory_mb"))
-        with contextlib.suppress(OSError):
+        if not self._has_other_agent:
+            with contextlib.suppress(ShoalError):  # the lease then runs out
+                about = {"claim_id": self._claim.claim_id, "node": self._claim.node_id, "fence": self._claim.fence}
+                end = end.but(peak_gpu_mb=self._agent.call("release", about).get("peak_gpu_memory_mb"))
+        is_stored = self._store(end)
+        if self._tmpdir:
+            surroundings.remove_tmpdir(self._tmpdir)
+        events.send(self._reports, end)
+        # The parent may be gone. As long as this process lives, the next runner waits for the result.
+        give_up = time.monotonic() + _GIVE_UP_SECONDS
+        while not is_stored and time.monotonic() < give_up:
+            if self._inbox.take(_REWRITE_SECONDS)[1] == PassSignal(name="SIGTERM"):
+                give_up = 0.0
+            is_stored = self._store(end)
+
+    def _store(self, end: CopyEnded) -> bool:
+        try:
             self._site.record(end)
             self._site.sync()
-        return end
+        except OSError:
+            return False
+        return True
 
     def _outcome(self) -> CopyEnded:
         command, node, cause = self._command, self._launch.node, self._deadlines.cause

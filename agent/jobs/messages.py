@@ -6,7 +6,7 @@ A keeper reports `CopyReady` when it holds its claim, `CopyStarted` after `Start
 from __future__ import annotations
 
 from ..errors import Refused
-from .values import JobMessage
+from .values import JobMessage, Plain
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -18,6 +18,17 @@ if TYPE_CHECKING:
 TIMEOUT, CANCELLED, LOST = "timeout", "cancelled", "lost"
 # The exit codes of timeout(1), and of shells for signal N, which they add to this.
 TIMED_OUT, SIGNALLED = 124, 128
+
+
+class LogSpan(Plain):
+    """The bytes of a log that were written while one command ran. `end` is None as long as it runs.
+
+    `is_mixed`: some of them did not come through the command's output.
+    """
+
+    start: int = 0
+    end: int | None = None
+    is_mixed: bool = False
 
 
 class StartCopy(JobMessage, kind="start"):
@@ -47,9 +58,11 @@ class CopyReady(JobMessage, kind="ready"):
 
 
 class CopyStarted(JobMessage, kind="started"):
-    """The command starts now. `at`: by the node's wall clock."""
+    """The command starts now. `at`: by the node's wall clock. `keeper`: the `fingerprint` of that process."""
 
     at: float
+    keeper: str = ""
+    log: LogSpan | None = None
 
 
 class CopyStopped(JobMessage, kind="stopped"):
@@ -74,6 +87,7 @@ class CopyEnded(JobMessage, kind="ended"):
     wall_ms: int | None = None
     peak_mb: int = 0
     peak_gpu_mb: int | None = None
+    log: LogSpan | None = None
 
     @property
     def text(self) -> str:

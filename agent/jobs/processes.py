@@ -8,6 +8,7 @@ import os
 import signal
 import sys
 
+from ..client import claim_marks
 from . import QUEUE_FLAG, RUNNER_FLAG
 
 TYPE_CHECKING = False
@@ -15,6 +16,36 @@ if TYPE_CHECKING:
     from collections.abc import Container, Iterable
 
 _PR_SET_CHILD_SUBREAPER = 36
+# Among the flags in /proc/PID/stat: the process was forked, and has executed no program since (linux/sched.h).
+_PF_FORKNOEXEC = 0x40
+
+
+class ProcessEntry:
+    """A process as /proc/PID/stat shows it. `born`: its start, in ticks since the boot."""
+
+    def __init__(self, fields: list[bytes]) -> None:
+        self.is_zombie: bool = fields[0] == b"Z"
+        self.parent: int = int(fields[1])
+        self.group: int = int(fields[2])
+        self.is_fork: bool = bool(int(fields[6]) & _PF_FORKNOEXEC)
+        self.born: int = int(fields[19])
+
+
+def _entry(pid: int) -> ProcessEntry | None:
+    fields = proc_file(pid, "stat").rpartition(b")")[2].split()  # the program's name, in brackets, can be anything
+    return ProcessEntry(fields) if fields else None
+
+
+def _all_pids() -> list[int]:
+    return [int(name) for name in os.listdir("/proc") if name.isdigit()] if sys.platform == "linux" else []
+
+
+def fingerprint(pid: int) -> str:
+    """Returns a text that no other process of this machine has had, also before a reboot; "" if the process is dead."""
+    entry = _entry(pid)
+    if entry is None or entry.is_zombie:
+        return ""
+    return f"{proc_file('sys', 'kernel/random/boot_id').decode().strip()} {pid} {entry.born}"
 
 
 def adopt_orphans() -> None:
@@ -29,16 +60,15 @@ def adopt_orphans() -> None:
             ctypes.CDLL(None).prctl(_PR_SET_CHILD_SUBREAPER, *map(ctypes.c_ulong, (1, 0, 0, 0)))
 
 
-def descendants(without: Container[int] = ()) -> dict[int, int]:
-    """Returns the process group of each descendant of this process, by pid, but none below the children `without`.
+def descendants(without: Container[int] = ()) -> dict[int, ProcessEntry]:
+    """Returns the descendants of this process by pid, parents first, but none below the children `without`.
 
     A queue is left out too. A job that submits the next one may have started it, and it must outlive that job.
     """
-    children: dict[int, list[tuple[int, int]]] = {}
-    for name in filter(str.isdigit, os.listdir("/proc") if sys.platform == "linux" else ()):
-        # The program's name, in brackets, can contain anything.
-        if fields := _proc(name, "stat").rpartition(b")")[2].split():
-            children.setdefault(int(fields[1]), []).append((int(name), int(fields[2])))
+    children: dict[int, list[tuple[int, ProcessEntry]]] = {}
+    for pid in _all_pids():
+        if (entry := _entry(pid)) is not None:
+            children.setdefault(entry.parent, []).append((pid, entry))
     found = [child for child in children.pop(os.getpid(), ()) if child[0] not in without and not _is_queue(child[0])]
     for pid, _ in found:
         found.extend(children.pop(pid, ()))  # a breadth-first walk
@@ -46,12 +76,20 @@ def descendants(without: Container[int] = ()) -> dict[int, int]:
 
 
 def _is_queue(pid: int) -> bool:
-    return f"\0jobs\0{QUEUE_FLAG}\0".encode() in _proc(str(pid), "cmdline")
+    return f"\0jobs\0{QUEUE_FLAG}\0".encode() in proc_file(pid, "cmdline")
 
 
 def ignores(pid: int, number: int) -> bool:
     """Returns True if a process ignores the signal, as the background jobs of a script do with SIGINT."""
-    masks = (line.split()[1] for line in _proc(str(pid), "status").splitlines() if line.startswith(b"SigIgn:"))
+    return _is_in_mask(pid, b"SigIgn:", number)
+
+
+def handles(pid: int, number: int) -> bool:
+    return _is_in_mask(pid, b"SigCgt:", number)
+
+
+def _is_in_mask(pid: int, label: bytes, number: int) -> bool:
+    masks = (line.split()[1] for line in proc_file(pid, "status").splitlines() if line.startswith(label))
     return bool(int(next(masks, b"0"), 16) >> (number - 1) & 1)
 
 
@@ -64,20 +102,23 @@ def kill_orphans(keepers: Container[int] = ()) -> None:
 
 
 def kill_under_claim(claim_id: str) -> None:
-    """Kills the processes that have inherited this `SHOAL_CLAIM`, except a queue and what serves it."""
-    mark, spared = f"SHOAL_CLAIM={claim_id}".encode(), {QUEUE_FLAG.encode(), RUNNER_FLAG.encode()}
-    for name in filter(str.isdigit, os.listdir("/proc") if sys.platform == "linux" else ()):
-        if mark in _proc(name, "environ").split(b"\0") and spared.isdisjoint(_proc(name, "cmdline").split(b"\0")):
-            kill(int(name), signal.SIGKILL)
+    """Kills the processes that have the claim's mark or its `SHOAL_CLAIM`, except a queue and what serves it."""
+    variable, spared = f"SHOAL_CLAIM={claim_id}".encode(), {QUEUE_FLAG.encode(), RUNNER_FLAG.encode()}
+    marked = set(claim_marks.under_claim(claim_id, os.getuid()))
+    for pid in _all_pids():
+        is_under = pid in marked or variable in proc_file(pid, "environ").split(b"\0")
+        if is_under and spared.isdisjoint(proc_file(pid, "cmdline").split(b"\0")):
+            kill(pid, signal.SIGKILL)
 
 
 def memory_mb(pids: Iterable[int]) -> int:
     """Returns the memory that these processes use together. Pages that they share count once."""
-    lines = (line for pid in pids for line in _proc(str(pid), "smaps_rollup").splitlines())
+    lines = (line for pid in pids for line in proc_file(pid, "smaps_rollup").splitlines())
     return sum(int(line.split()[1]) for line in lines if line.startswith(b"Pss:")) >> 10
 
 
-def _proc(pid: str, name: str) -> bytes:
+def proc_file(pid: int | str, name: str) -> bytes:
+    """Returns a file of /proc/PID; nothing if the process has ended, or is another user's."""
     try:
         with open(f"/proc/{pid}/{name}", "rb") as file:
             return file.read()

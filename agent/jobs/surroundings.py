@@ -101,6 +101,26 @@ def set_limits(terms: JobTerms) -> None:
             resource.setrlimit(number, (hard if is_above else wanted, hard))
 
 
+def make_tmpdir(environment: Variables) -> bytes:
+    """Makes a private directory in the job's TMPDIR, or in /tmp if this node lacks that. Raises OSError."""
+    name, given = b"shoal-job-" + os.urandom(8).hex().encode(), environment.get(b"TMPDIR", b"")
+    is_usable = os.path.isabs(given) and os.access(given, os.W_OK | os.X_OK)
+    os.mkdir(path := os.path.join(given if is_usable else b"/tmp", name), 0o700)
+    return path
+
+
+def remove_tmpdir(path: bytes) -> None:
+    """Removes also what a job has made read-only, as copies of a data set often are."""
+    for directory, inner, _ in os.walk(path):
+        for each in (os.path.join(directory, name) for name in inner):
+            if not os.path.islink(each):
+                with contextlib.suppress(OSError):
+                    os.chmod(each, 0o700)
+    import shutil  # slow to import, and only scripts for Slurm need it
+
+    shutil.rmtree(path, ignore_errors=True)
+
+
 def ports(launch: Launch, offset: int) -> Iterator[int]:
     """Yields the ports to try. Fences count a node's grants, so jobs that start together begin at different ones."""
     first: int = zlib.crc32(launch.claim["node"].encode()) + 2 * launch.claim["fence"] + offset

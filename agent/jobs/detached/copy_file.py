@@ -1,18 +1,21 @@
 """`CopyFile`: the start and the end of one copy on disk. Its keeper holds the file's lock for as long as it lives.
 
 So any later runner can tell a copy that still runs, one that has ended, one that was killed, and one that never began.
+A lock is lost when its file system is mounted again, so the file also says which process the keeper is.
 """
 
 from __future__ import annotations
 
 import contextlib
 import os
+import stat
+import time
 
 from ...client.frames import FrameReader, encode
 from ...errors import BadFrame, TryAgain
-from .. import events
+from .. import events, processes
 from ..keeper import KeeperSite
-from ..messages import LOST, CopyEnded, CopyStarted, failed
+from ..messages import LOST, CopyEnded, CopyStarted, LogSpan, failed
 from ..surroundings import file_fault
 from .orders import CopyNews
 from .places import sync_directory, try_lock
@@ -23,6 +26,8 @@ if TYPE_CHECKING:
 
 # The size of the file. It is written in full before the start and then overwritten, so a full disk loses no result.
 _FILE_BYTES = 8192
+# Seconds between two looks for other writers of a log that the user has named.
+_WATCH_SECONDS = 1.0
 SUFFIXES = (".copy", ".script")
 
 
@@ -35,6 +40,7 @@ class CopyFile(KeeperSite):
         self._folder, self._order, self._path = folder, order, os.path.join(folder, order.key)
         self.news: CopyNews = CopyNews(key=order.key, log=os.path.join(os.fsencode(folder), order.log))
         self.script: bytes = os.fsencode(self._path + SUFFIXES[1])
+        self._span: LogSpan | None = None
         if order.script:
             with open(self.script, "xb", opener=lambda path, flags: os.open(path, flags, 0o700)) as script:
                 script.write(order.script)
@@ -57,7 +63,8 @@ class CopyFile(KeeperSite):
         os.setsid()
         os.dup2(os.open(os.devnull, os.O_RDONLY), 0)
         os.dup2(self._open_log(self.news.log), 1)
-        os.dup2(self._open_log(self._order.error_log) if self._order.error_log else 1, 2)
+        is_apart = self._order.error_log not in (b"", self.news.log)
+        os.dup2(self._open_log(self._order.error_log) if is_apart else 1, 2)
         return os.getpgrp(), False
 
     def _open_log(self, path: bytes) -> int:
@@ -68,10 +75,39 @@ class CopyFile(KeeperSite):
             what = f"the log {os.fsdecode(path)} cannot be written on {self._order.launch.node}: {error.strerror}"
             raise file_fault(what, error) from None
 
+    def log_span(self) -> LogSpan | None:
+        if (size := _size_of(1)) is None:
+            return None
+        if self._span is None:
+            self._span = LogSpan(start=size)
+            if os.path.isabs(self._order.log):  # otherwise it is the task's own file
+                events.in_thread(self._watch_log)
+            return self._span
+        return self._look_at_log(self._span).but(end=size)
+
+    def _watch_log(self) -> None:
+        """Runs in a thread, because a file server that hangs must not hold up the time limit."""
+        while self._span is not None:
+            time.sleep(_WATCH_SECONDS)
+            self._span = self._look_at_log(self._span)
+
+    def _look_at_log(self, span: LogSpan) -> LogSpan:
+        """The command shares this descriptor, whose offset is the end of its last write. More is somebody else's."""
+        with contextlib.suppress(OSError):
+            size = os.fstat(1).st_size
+            if size < span.start:  # the file was emptied
+                return span.but(start=0)
+            if os.path.isabs(self._order.log) and size > max(span.start, os.lseek(1, 0, os.SEEK_CUR)):
+                return span.but(is_mixed=True)
+        return span
+
     def record(self, news: CopyStarted | CopyEnded) -> None:
         if isinstance(news, CopyEnded):
             self.news = self.news.but(ended=news)
-            self._write()
+            try:
+                self._write()
+            except OSError:
+                self._write_anew()
             return
         self.news = self.news.but(started=news, pid=os.getpid(), claim=self._order.launch.claim["claim_id"])
         self._write()
@@ -80,18 +116,55 @@ class CopyFile(KeeperSite):
         with contextlib.suppress(OSError):
             events.write(2, self._order.heading.encode())
 
+    def _write_anew(self) -> None:
+        """Opens the file again: a descriptor stays broken after its file system has come back."""
+        try:
+            descriptor = os.open(self._path + SUFFIXES[0], os.O_RDWR)
+        except FileNotFoundError:
+            os.stat(self._folder)  # if that is there, the queue has the result already, and has had the file removed
+            return
+        self._descriptor, broken = descriptor, self._descriptor
+        with contextlib.suppress(OSError):
+            os.close(broken)
+        try_lock(descriptor)
+        self._write()
+        os.fsync(descriptor)
+
     def sync(self) -> None:
-        os.fsync(self._descriptor)
+        try:
+            os.fsync(self._descriptor)
+        except OSError:
+            if self.news.ended is None:
+                raise
+            self._write_anew()
+
+
+def _size_of(log: int | bytes) -> int | None:
+    """Returns None for what has no size, such as /dev/null or a pipe."""
+    try:
+        status = os.stat(log)
+    except OSError:
+        return None
+    return status.st_size if stat.S_ISREG(status.st_mode) else None
 
 
 def read_copy(folder: str, key: str) -> CopyNews:
     """Returns what a copy's file says. It has an end as soon as no keeper is left. Raises OSError."""
     try:
-        descriptor = os.open(os.path.join(folder, key + SUFFIXES[0]), os.O_RDWR)
+        news, is_over = _read(folder, key)
+        if is_over and news.ended is None and news.started is not None and news.started.keeper:
+            is_over = processes.fingerprint(news.pid) != news.started.keeper
+            news = _read(folder, key)[0]  # it may have ended just now
     except FileNotFoundError:
         return _without_keeper(CopyNews(key=key))
+    return _without_keeper(news) if is_over else news.but(ended=None)
+
+
+def _read(folder: str, key: str) -> tuple[CopyNews, bool]:
+    """Returns the content of a copy's file, and True if nobody has its lock."""
+    descriptor = os.open(os.path.join(folder, key + SUFFIXES[0]), os.O_RDWR)
     try:
-        is_over = try_lock(descriptor)
+        is_free = try_lock(descriptor)
         reader = FrameReader(2 * _FILE_BYTES)
         reader.feed(data := os.read(descriptor, 2 * _FILE_BYTES))
     finally:
@@ -100,9 +173,9 @@ def read_copy(folder: str, key: str) -> CopyNews:
     try:
         news = CopyNews.of(reader.next_message() or {})
     except BadFrame:
-        if is_over and data.strip(b"\0"):  # damaged, so it may have begun
+        if is_free and data.strip(b"\0"):  # damaged, so it may have begun
             news = news.but(started=CopyStarted(at=0.0))
-    return _without_keeper(news) if is_over else news.but(ended=None)
+    return news, is_free
 
 
 def remove_copy(folder: str, key: str) -> None:
@@ -118,4 +191,5 @@ def _without_keeper(news: CopyNews) -> CopyNews:
     if news.started is None:
         return news.but(ended=CopyEnded(code=0))
     lost = TryAgain("its node was restarted, or the process that held its claim was killed")
-    return news.but(ended=failed(lost).but(cause=LOST))
+    span = news.started.log and news.started.log.but(end=_size_of(news.log))
+    return news.but(ended=failed(lost).but(cause=LOST, log=span))

@@ -124,6 +124,28 @@ def test_measuring_takes_at_most_a_hundredth_of_the_time():
     assert next_steps(deadlines) == (54, [Step.MEASURE])
 
 
+def test_the_warning_comes_once_before_the_limit_and_again_before_an_extended_one():
+    deadlines = running(time_s=100, grace_s=0, warning_signal="SIGUSR1", warning_s=30)
+    deadlines.claim_limit = 100
+    assert next_steps(deadlines) == (69.9, [Step.WARN])
+    deadlines.claim_limit = 100.02
+    assert deadlines.next_at() == pytest.approx(99.92)
+    deadlines.time_s, deadlines.claim_limit = 200, 201
+    assert [next_steps(deadlines) for _ in range(2)] == [(170, [Step.WARN]), (200, [Step.TERMINATE, Step.KILL])]
+
+
+def test_a_warning_needs_a_limit_and_never_comes_at_the_start():
+    assert running(warning_signal="SIGUSR1", warning_s=60).next_at() == NEVER
+    assert next_steps(running(time_s=60, warning_signal="SIGUSR1", warning_s=90)) == (30, [Step.WARN])
+
+
+def test_spared_workers_are_looked_after_only_while_there_are_any():
+    deadlines = running(time_s=10, grace_s=30)
+    assert next_steps(deadlines) == (10, [Step.TERMINATE])
+    deadlines.spared(10)
+    assert [next_steps(deadlines) for _ in range(2)] == [(10.2, [Step.TERMINATE_SPARED]), (40, [Step.KILL])]
+
+
 def test_whatever_happens_sigterm_comes_once_and_sigkill_before_the_claim_ends():
     for seed in range(500):
         chance = random.Random(seed)

@@ -1,0 +1,118 @@
+"""Which processes of a job get SIGTERM when, and which get the warning before a time limit."""
+
+import json
+import sys
+from pathlib import Path
+
+import pytest
+from shoal.agent.jobs.agent_client import JobClient
+from shoal.agent.jobs.queue.batch import Batch
+from shoal.agent.jobs.specify import job_spec
+from shoal.agent.jobs.submitting import hand_in
+
+pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="elsewhere only the process group is known")
+
+# At SIGTERM, it waits for the other program's end, says which workers are alive, and leaves them behind.
+TRAINER = """
+import json, multiprocessing, os, signal, subprocess, sys, time
+
+def work(ready):
+    signal.signal(signal.SIGTERM, signal.SIG_DFL)
+    ready.set()
+    time.sleep(300)
+
+if __name__ == "__main__":
+    signal.signal(signal.SIGTERM, lambda *_: None)
+    workers = {}
+    for method in ("fork", "spawn", "forkserver"):
+        context = multiprocessing.get_context(method)
+        ready = context.Event()
+        workers[method] = context.Process(target=work, args=[ready])
+        workers[method].start()
+        ready.wait()
+    other = subprocess.Popen(["sleep", "300"])
+    print(os.environ["SHOAL_CLAIM"], flush=True)
+    code = other.wait()
+    time.sleep(0.3)
+    print(json.dumps([code, [method for method, worker in workers.items() if worker.is_alive()]]), flush=True)
+    os._exit(0)
+"""
+# Notes each SIGUSR1. With a number above 0, it has a child that does the same.
+LISTENER = """
+import os, signal, subprocess, sys, time
+name, children = sys.argv[1], int(sys.argv[2])
+signal.signal(signal.SIGUSR1, lambda *_: os.write(1, f"{name}\\n".encode()))
+if children:
+    subprocess.Popen([sys.executable, "-S", sys.argv[0], "child", "0"])
+time.sleep(300)
+"""
+
+
+def cancelled_when_up(lab, *command):
+    """Cancels a command that has printed its claim. Returns its further output. The grace outlasts the test."""
+    process = lab.start("--on", "home", "--grace", "10m", "--", *command)
+    lab.home.call("cancel", {"claim_id": process.stdout.readline().decode().strip()})
+    return process.communicate(timeout=45)[0]
+
+
+def test_the_workers_of_a_program_that_handles_sigterm_get_it_only_after_that_program(lab, tmp_path):
+    (tmp_path / "trainer.py").write_text(TRAINER)
+    # The script lives on, so the trainer is no child of the keeper, and its end is not the command's.
+    script = f"trap : TERM; {sys.executable} -S {tmp_path}/trainer.py | (trap '' TERM; cat)"
+    assert json.loads(cancelled_when_up(lab, "sh", "-c", script)) == [-15, ["fork", "spawn", "forkserver"]]
+
+
+def test_the_fork_of_a_shell_is_no_worker_and_starts_no_next_run(lab):
+    script = "trap 'echo over; exit' TERM; (echo $SHOAL_CLAIM; while :; do sleep 300; echo next; done)"
+    assert cancelled_when_up(lab, "bash", "-c", script) == b"over\n"
+
+
+def test_the_forks_of_a_program_without_a_handler_get_sigterm_at_once(lab):
+    program = (
+        "import os, signal, time\n"
+        "signal.signal(signal.SIGTERM, signal.SIG_IGN)\n"
+        "if os.fork() == 0:\n"
+        "    signal.signal(signal.SIGTERM, signal.SIG_DFL)\n"
+        "    print(os.environ['SHOAL_CLAIM'], flush=True)\n"
+        "    time.sleep(300)\n"
+        "print(os.wait()[1])"
+    )
+    assert cancelled_when_up(lab, sys.executable, "-Sc", program) == b"15\n"
+
+
+@pytest.fixture
+def submit(lab, monkeypatch):
+    """Submits a script of bash with terms that only `#SBATCH` lines give."""
+    monkeypatch.setenv("XDG_STATE_HOME", lab.variables["XDG_STATE_HOME"])
+
+    def submit(script, **terms):
+        with JobClient(lab.home.socket) as agent:
+            spec = job_spec(agent, ["bash", "-c", script], {"node": "home"})
+            return hand_in(agent, Batch(spec=spec.but(terms=spec.terms.but(**terms))), None, lab.home.socket)
+
+    return submit
+
+
+def test_the_warning_goes_to_what_srun_started_or_to_the_shell_alone(submit, tmp_path, monkeypatch, eventually):
+    monkeypatch.setenv("SHOAL_STEP", "1")  # as if a step had submitted the job
+    (tmp_path / "listener.py").write_text(LISTENER)
+    listen = f"{sys.executable} -S {tmp_path}/listener.py"
+    script = f"trap 'echo shell' USR1; SHOAL_STEP=1 {listen} step 1 & {listen} other 0 & while :; do wait; done"
+    terms = {"time_s": 600, "warning_signal": "SIGUSR1", "warning_s": 596}
+    jobs = submit(script, **terms), submit(script, **terms, warns_shell=True)
+    eventually(lambda: all(job.log() for job in jobs), "the warnings")
+    for job in jobs:
+        job.cancel()
+        job.wait(45)
+    assert [job.log() for job in jobs] == ["step\n", "shell\n"]
+
+
+def test_a_temporary_directory_is_private_and_goes_with_all_that_is_in_it(submit, tmp_path, monkeypatch):
+    monkeypatch.setenv("TMPDIR", str(tmp_path))
+    (tmp_path / "data").mkdir(0o500)
+    script = f'cd "$SHOAL_TMPDIR"; stat -c %a .; pwd; mkdir in; : >in/file; chmod 500 in; ln -s {tmp_path}/data link'
+    job = submit(script, has_tmpdir=True)
+    assert job.wait(45)
+    mode, path = job.log().split()
+    assert (mode, Path(path).parent) == ("700", tmp_path)
+    assert [(each.name, each.stat().st_mode & 0o777) for each in tmp_path.iterdir()] == [("data", 0o500)]
