@@ -11,11 +11,11 @@ import contextlib
 import gc
 import os
 import sys
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 
 from ..errors import ShoalError, TryAgain, UsageError
 from .output import aligned, report
-from .table import COMMANDS, SECTIONS
+from .table import COMMANDS, EVERYDAY, SECTIONS
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -31,8 +31,11 @@ _SYNONYMS = {
     "monitor": ("watch",), "events": ("watch",), "start": ("run",), "agent": ("run",),
     "force-leave": ("forget",), "schedule": ("place",), "query": ("find",),
     "tags": ("labels",), "health": ("doctor",), "check": ("doctor",), "tag": ("labels set",),
-    "sbatch": ("submit",), "srun": ("exec",), "squeue": ("jobs",), "queue": ("jobs",), "scancel": ("cancel",),
-    "kill": ("cancel",), "ps": ("jobs", "members"), "stop": ("cancel JOB", "leave"),
+    "sbatch": ("submit",), "srun": ("exec",), "squeue": ("jobs", "jobs --everyone"), "queue": ("jobs",),
+    "scancel": ("cancel",), "log": ("logs",), "serve": ("supervise",), "services": ("workers",),
+    "sinfo": ("members", "gpus"), "sacct": ("jobs --all",), "scontrol": ("jobs JOB", "show NODE"),
+    "salloc": ("exec",), "tail": ("logs --follow",), "kill": ("cancel",),
+    "ps": ("jobs", "members"), "stop": ("cancel JOB", "leave"),
     "remove": ("cancel JOB", "forget NODE"), "rm": ("cancel JOB", "forget NODE"),
 }  # fmt: skip
 # Options with a value that may come before the command.
@@ -42,16 +45,16 @@ LEADING = ("--socket", "--output", "-o")
 _SETS_SOCKET = ("run", "config check", "config show")
 _HELP = ("-h", "--help")
 _SEE_HELP = "shoal --help lists the commands"
-_SHOWN_EXAMPLES = ("init", "exec", "gpus", "members", "find")
+_SHOWN_EXAMPLES = ("find", "exec", "init")
 _USAGE = """\
 usage: shoal [--socket PATH] [-o FORMAT] COMMAND ...
 
-Knows the hardware of a cluster without a server, chooses the best machines for work, and runs jobs there.
+Knows the hardware of a cluster without a server, and runs workers and jobs on the machines that suit them.
 
 {commands}
 
-Commands reach the agent at --socket, else at SHOAL_API_SOCKET, else at the user's own socket or
-/run/shoal/api.sock. Help for one command: shoal COMMAND --help.
+All commands: shoal --help --all. Help for one: shoal COMMAND --help.
+Commands reach the agent at --socket, else at SHOAL_API_SOCKET, else at your own socket or /run/shoal/api.sock.
 
 Examples:
 {examples}"""
@@ -149,8 +152,8 @@ def run(arguments: list[str]) -> int:
         return _without_command(arguments, leading)
     if rest[0] == "help":
         rest = [*rest[1:], "--help"]
-    if rest[0] in _HELP:
-        print(usage())
+    if rest[0] in _HELP or (rest[0] == "--all" and set(rest) & set(_HELP)):
+        print(usage(SECTIONS if "--all" in rest else EVERYDAY))
         return 0
     if rest[1:2] and rest[1] in _HELP and actions_of(rest[0]):
         print(group_usage(rest[0]))
@@ -171,7 +174,7 @@ def _without_command(arguments: list[str], leading: list[str]) -> int:
         raise UsageError(f"the {arguments[-1]} option needs a value", hint=_SEE_HELP)
     if leading:
         raise UsageError("a command is missing", hint=_SEE_HELP)
-    print(usage(), file=sys.stderr)
+    print(usage(EVERYDAY), file=sys.stderr)
     return UsageError.exit_code
 
 
@@ -195,9 +198,11 @@ def _without_socket(name: str, leading: list[str]) -> list[str]:
     return others
 
 
-def usage() -> str:
-    lines = dict(zip(COMMANDS, _summaries(COMMANDS).splitlines(), strict=True))
-    sections = ("\n".join([f"{title}:", *(lines[name] for name in names)]) for title, names in SECTIONS.items())
+def usage(headings: Mapping[str, Iterable[str]]) -> str:
+    headings = {title: [name for name in names if name in COMMANDS] for title, names in headings.items()}
+    shown = [name for names in headings.values() for name in names]
+    lines = dict(zip(shown, _summaries(shown).splitlines(), strict=True))
+    sections = ("\n".join([f"{title}:", *(lines[name] for name in names)]) for title, names in headings.items())
     return _USAGE.format(
         commands="\n\n".join(sections), examples="\n".join(f"  {COMMANDS[name][2]}" for name in _SHOWN_EXAMPLES)
     )

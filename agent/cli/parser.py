@@ -11,7 +11,7 @@ import sys
 from collections.abc import Callable, Iterable, Iterator, Sequence
 
 from ..errors import ShoalError, UsageError
-from .table import COMMANDS
+from .table import COMMANDS, EVERYDAY_OPTIONS
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -51,11 +51,12 @@ class Parser(argparse.ArgumentParser):
             allow_abbrev=False,
             formatter_class=_formatter,
         )
+        self._everyday = EVERYDAY_OPTIONS.get(name, "").split()
         for add_to in arguments:
             add_to(self)
 
     def add(self, *names: str, offer: Iterable[str] = (), ask: tuple[str, str, str] | None = None, **how: Any) -> None:
-        """Adds an argument as `add_argument` does. The help of an option with a value always names a default.
+        """Adds an argument as `add_argument` does.
 
         `offer`: words for shell completion. Unlike `choices`, it lets other words pass, so that a later error can
         suggest the nearest one. `ask` gets the words from the agent: it names the call, the list in the answer, and the
@@ -63,8 +64,8 @@ class Parser(argparse.ArgumentParser):
         """
         action: Any = self.add_argument(*names, **how)
         action.values, action.ask = tuple(offer), ask
-        if action.option_strings and action.nargs != 0 and "default" not in action.help:
-            action.help += " [required]" if action.required else " [default: none]"
+        if action.option_strings and action.required:
+            action.help += " [required]"
 
     def parse(self, arguments: Sequence[str]) -> argparse.Namespace:
         self._arguments = arguments = [*self._with_defaults(arguments)]
@@ -109,13 +110,35 @@ class Parser(argparse.ArgumentParser):
         """Returns the positional arguments in order."""
         return [action for action in self._actions if not action.option_strings]
 
+    def shown_options(self) -> list[argparse.Action]:
+        """Returns the options that are for users, the everyday ones first."""
+        first = [self._option_string_actions[word] for word in self._everyday]
+        others = [action for action in self._actions if action.option_strings and action.help != argparse.SUPPRESS]
+        return sorted(dict.fromkeys([*first, *others]), key=lambda action: action.dest == "help")
+
+    def format_help(self) -> str:
+        """Has one line of usage, because argparse's would repeat every option."""
+        options, words = self.shown_options(), self._get_formatter()
+        words.add_usage(None, [*(action for action in options if action.required), *self.positionals()], [], "")
+        arguments = " ".join(words.format_help().split()).removeprefix(self.prog)
+        formatter = self._get_formatter()
+        formatter.add_text(f"usage: {self.prog} [OPTIONS]{arguments}")
+        formatter.add_text(self.description)
+        count = len(self._everyday) or len(options)
+        groups = {"arguments": self.positionals(), "options": options[:count], "more options": options[count:]}
+        formatter.add_text(self.epilog)
+        for heading, actions in groups.items():
+            formatter.start_section(heading)
+            formatter.add_arguments(actions)
+            formatter.end_section()
+        return formatter.format_help()
+
     def error(self, message: str) -> NoReturn:
-        """Prints the error before the usage, which can be long."""
+        """Prints the error, its hint, and where the help is."""
         if wants_json(getattr(self, "_arguments", ())):
             what, _, hint = message.partition(_HINT)
             write_json_error(UsageError(what, hint=hint or None))
-        self._print_message(f"{self.prog}: {message}\n", sys.stderr)
-        self.print_usage(sys.stderr)
+        self._print_message(f"{self.prog}: {message}\n  help: {self.prog} --help\n", sys.stderr)
         self.exit(2)
 
     def _nearest(self, word: str) -> str:

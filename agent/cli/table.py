@@ -4,7 +4,7 @@ A command has one entry here, and a function of the same name with `@command` in
 no command.
 """
 
-# Heading in the help, everyday ones first -> command -> its module in `commands/`, its line in the help, and an example
+# Heading in the full help -> command -> its module in `commands/`, its line in the help, and an example
 # for the end of its own help.
 SECTIONS = {
     "Run jobs": {
@@ -171,3 +171,28 @@ SECTIONS = {
     },
 }
 COMMANDS = {name: entry for section in SECTIONS.values() for name, entry in section.items()}
+
+# The commands that `shoal --help` shows, under their headings. `shoal --help --all` shows SECTIONS.
+EVERYDAY = {
+    "Find nodes": ("find", "explain", "members", "show", "gpus", "top"),
+    "Keep workers running": ("supervise", "workers", "models"),
+    "Run jobs": ("exec", "submit", "jobs", "logs", "cancel", "retry", "extend"),
+    "Set up and operate": ("demo", "detect", "init", "doctor", "drain"),
+}
+# The options that come first in the help of a command that has many. The others follow under their own heading.
+_JOB = "--gpus --gpu-memory --cpus --memory --require --on"
+EVERYDAY_OPTIONS = {
+    "exec": f"{_JOB} --time --wait",
+    "submit": f"{_JOB} --time --array --each-line --retries --after --name --log",
+    "supervise": f"--count --health {_JOB}",
+    "claim": "--gpus --gpu-memory --cpus --memory --anywhere --wait --ttl --note",
+    "find": "--gpus --gpu-memory --cpus --memory --limit --key --columns --quiet",
+    "place": "--gpus --gpu-memory --cpus --memory --model --require --count --explain",
+    "explain": "--gpus --gpu-memory --cpus --memory --model",
+    "members": "--state --sort --columns --quiet --watch",
+    "wait": "--job --members --matching --timeout",
+    "init": "--join --bind --name",
+    "run": "--config --name --bind --join --key-file --state-dir --label",
+    "config check": "--config",
+    "config show": "--config --origin",
+}

@@ -39,7 +39,8 @@ def _settings(parser: Parser) -> None:
     for section, keys in SETTINGS.items():
         for key, setting in keys.items():
             name, path = flag_of(section, key), f"{section}.{key}"
-            about = f"{setting.help} [SHOAL_{section.upper()}_{key.upper()}; default: {_default(section, key)}]"
+            default = _default(section, key)
+            about = f"{setting.help} [SHOAL_{section.upper()}_{key.upper()}{default and f'; default: {default}'}]"
             about = about.replace("%", "%%")
             if name == "--join":
                 parser.add(name, action="append", metavar="ADDRESS", help=about)
@@ -48,14 +49,14 @@ def _settings(parser: Parser) -> None:
             else:
                 words = GROUP_CALLS if path == "api.group_calls" else setting.choices
                 parser.add(name, dest=path, metavar=key.upper(), help=about, offer=words)
-    about = "a counter that claims can take, such as matlab=4; may be repeated [SHOAL_RESOURCES_NAME; default: none]"
+    about = "a counter that claims can take, such as matlab=4; may be repeated [SHOAL_RESOURCES_NAME]"
     parser.add("--resource", action="append", type=pair, metavar="NAME=N", help=about)
-    about = "a label of this node; may be repeated [SHOAL_LABELS_KEY; default: none]"
+    about = "a label of this node; may be repeated [SHOAL_LABELS_KEY]"
     parser.add("--label", action="append", type=pair, metavar="KEY=VALUE", help=about)
 
 
 def _default(section: str, key: str) -> str:
-    """Returns the default of a setting for its help."""
+    """Returns the default of a setting for its help; empty if it has none."""
     from ...config.config import Config
     from ...config.values import plain_value
 
@@ -67,7 +68,7 @@ def _default(section: str, key: str) -> str:
     if isinstance(value, bool):
         return "yes" if value else "no"
     text = str(value) if type(value).__name__ != "list" else ", ".join(map(str, value))
-    return text if text not in ("", "None") else "none"
+    return "" if text == "None" else text
 
 
 def _run_settings(parser: Parser) -> None:
@@ -80,10 +81,8 @@ def _run_settings(parser: Parser) -> None:
 
 @command(
     _run_settings,
-    flag(
-        "--until-eof",
-        "stop when standard input closes, for example when the parent dies; after any input, keep running instead",
-    ),
+    # For the demo's agents: stop when standard input closes, as when the parent dies. After any input, keep running.
+    flag("--until-eof", argparse.SUPPRESS),
     prints_text=True,
     asks_agent=False,
 )

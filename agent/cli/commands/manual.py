@@ -116,7 +116,7 @@ def _command(name: str) -> str:
     parser = command_of(name).parser(name)
     usage = " ".join(parser.format_usage().removeprefix("usage: ").split())
     lines = [f".SS {_roff(name)}", _text(str(parser.description)), ".PP", f".B {_roff(usage)}"]
-    options = [*parser.positionals(), *dict.fromkeys(parser.options_by_word().values())]
+    options = [*parser.positionals(), *parser.shown_options()]
     lines += [_option(action) for action in options if action.dest != "help" and action.help != argparse.SUPPRESS]
     return "\n".join([*lines, ".PP", f"Example: \\fB{_roff(COMMANDS[name][2])}\\fR"])
 

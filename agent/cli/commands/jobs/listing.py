@@ -37,7 +37,7 @@ def queues_of(options: argparse.Namespace) -> JobQueues:
     flag("--all", f"show all jobs, not only the last {_SHOWN_JOBS} finished and the first {_SHOWN_JOBS} others"),
     option(
         f"{QUEUE_FLAG} NODE_ID",
-        "be the queue, as the unit shoal-queue does; job commands start it by themselves",
+        argparse.SUPPRESS,  # be the queue, as the unit shoal-queue and the job commands ask
         nargs="?",
         const="",
         type=str,

@@ -26,7 +26,7 @@ _ARGUMENTS = (
     *JOB_OPTIONS,
     option(
         "--array RANGE",
-        "one task for each index, such as 0-99,200 or 0-99%4; {} in the command and SHOAL_TASK are the index",
+        "one task for each index, such as 0-99,200 or 0-99%%4; {} in the command and SHOAL_TASK are the index",
     ),
     option("--each-line FILE", "one task for each line of the file, or of standard input for -; {} is the line"),
     option("--max-running N", "let at most N tasks of the array run at a time [default: no limit]", type=positive),

@@ -47,8 +47,18 @@ def test_without_a_command_the_commands_are_listed(shoal):
     assert "find" in err
     code, out, err = shoal("--help")
     assert (code, err) == (0, "")
-    for name in cli.COMMANDS:
-        assert name in out
+    listed = re.findall(r"^  ([a-z]+)  ", out, re.MULTILINE)
+    assert (listed[0], 15 < len(listed) < 25, "shoal --help --all" in out) == ("find", True, True)
+    for words in (("--help", "--all"), ("help", "--all")):
+        out = shoal(*words)[1]
+        assert [name for name in cli.COMMANDS if f"\n  {name}  " not in out] == []
+
+
+def test_the_help_of_a_command_has_the_everyday_options_first_and_nothing_that_is_not_for_users(shoal):
+    everyday, _, others = shoal("submit", "--help")[1].partition("more options:")
+    assert ("--array" in everyday, "--ttl" in everyday, "--ttl" in others) == (True, False, True)
+    texts = " ".join(word for name in cli.COMMANDS for word in shoal(*name.split(), "--help")[1].split())
+    assert [each for each in ("default: none", "--run-queue", "--until-eof", "SUPPRESS") if each in texts] == []
 
 
 @pytest.mark.parametrize(
@@ -58,6 +68,10 @@ def test_without_a_command_the_commands_are_listed(shoal):
         (["label"], "did you mean shoal labels?"),
         (["labels", "sett"], "did you mean shoal labels set?"),
         (["config", "cheek"], "did you mean shoal config check?"),
+        (["sinfo"], "shoal members or shoal gpus?"),
+        (["squeue"], "shoal jobs"),
+        (["sacct"], "shoal jobs --all?"),
+        (["tail"], "shoal logs --follow?"),
         (["xyzzy"], "shoal --help lists the commands"),
         (["--sokcet", "x", "members"], "shoal --help lists the commands"),
     ],
@@ -105,17 +119,15 @@ def test_the_forms_that_a_command_takes_are_those_of_its_help(shoal, name, monke
 
 
 @pytest.mark.parametrize("name", cli.COMMANDS)
-def test_help_names_default_variable_and_closed_values_of_each_option(name):
+def test_help_names_the_variable_and_closed_values_of_each_option(name):
     parser = command_of(name).parser(name)
     helps = {word: action for word, action in parser.options_by_word().items() if action.help != argparse.SUPPRESS}
     for word, action in helps.items():
-        if action.nargs != 0:
-            assert re.search(r"\[(SHOAL_[A-Z_]+; )?default(:| [A-Z]+:) .|\[required\]", action.help), word
         for value in getattr(action, "values", None) or ():
             assert value in action.help, f"{word} takes {value}"
         setting = {flag_of(*path.split(".")): path for path in SETTING_PATHS}.get(word)
         if setting and name in ("run", "config check", "config show"):
-            assert f"[SHOAL_{setting.replace('.', '_').upper()}; " in action.help
+            assert f"[SHOAL_{setting.replace('.', '_').upper()}" in action.help
 
 
 def test_two_values_of_a_label_are_refused(shoal):
@@ -298,11 +310,11 @@ def test_a_file_that_stands_where_an_option_is_meant_is_refused_with_the_way(sho
 
 
 @pytest.mark.parametrize("command", [["members", "--staet", "dead"], ["join"], ["find", "a", "b"]])
-def test_the_error_comes_before_the_usage(shoal, command):
+def test_a_slip_gets_its_error_and_one_more_line(shoal, command):
     code, out, err = shoal(*command)
     assert (code, out) == (2, "")
     assert err.startswith(f"shoal {command[0]}: ")
-    assert "\nusage: shoal " in err
+    assert [line for line in err.splitlines()[1:] if "hint: " not in line] == [f"  help: shoal {command[0]} --help"]
 
 
 def test_wait_says_at_once_what_it_waits_for(shoal, tmp_path):
@@ -490,25 +502,9 @@ def test_the_help_of_an_option_names_its_variable_and_its_default(shoal, monkeyp
     told = " ".join(shoal("run", "--help")[1].split())
     for section, keys in SETTINGS.items():
         for key in keys:
-            assert f"[SHOAL_{section.upper()}_{key.upper()}; default: " in told
+            assert f"[SHOAL_{section.upper()}_{key.upper()}" in told
     assert "[SHOAL_GOSSIP_PROFILE; default: lan]" in told
     assert "[SHOAL_API_SOCKET; default: " in shoal("members", "--help")[1]
-
-
-# Options without a default: they have an effect only when they are given.
-NO_DEFAULT = {
-    "--anti-affinity", "--as", "--context", "--file", "--memory", "--out", "--peak-ram", "--peak-vram", "--require",
-    "--prefer-local", "--key", "--selector", "--took", "--why-not", "--filter", "--since", "--reason", "--deadline",
-}  # fmt: skip
-
-
-@pytest.mark.parametrize("name", cli.COMMANDS)
-def test_an_option_with_a_value_says_what_holds_without_it(name):
-    options = command_of(name).parser(name).options_by_word()
-    one_value = {action for action in options.values() if type(action).__name__ == "_StoreAction"}
-    silent = [action.option_strings[-1] for action in one_value if "default" not in (action.help or "")]
-    required = {action.option_strings[-1] for action in one_value if action.required}
-    assert set(silent) <= NO_DEFAULT | required
 
 
 @pytest.mark.parametrize("words", [("members", "-o", "json"), ("-ojson", "show", "n1"), ("--output=jsonl", "members")])
