@@ -6,7 +6,7 @@ Each request may be repeated after a lost connection.
 from __future__ import annotations
 
 from ..ssh import SshCaller
-from ..values import JobMessage
+from ..values import JobMessage, Plain
 from .batch import Batch, JobId
 
 TYPE_CHECKING = False
@@ -15,11 +15,27 @@ if TYPE_CHECKING:
     from typing import Any
 
 
+class Inheritance(Plain):
+    """What a process passes on and cannot undo. `hard_limits`: by their names in `resource`."""
+
+    hard_limits: Mapping[str, int]
+    niceness: int
+
+    def is_within(self, other: Inheritance) -> bool:
+        """Returns True if the other process may do all that this one may."""
+        limits = (limit <= other.hard_limits.get(name, limit) for name, limit in self.hard_limits.items())
+        return self.niceness >= other.niceness and all(limits)
+
+
 class QueueCall(JobMessage, kind="call"):
-    """A `request` as a map. The queue opens its next links with the `caller`'s ssh agent."""
+    """A `request` as a map. The queue opens its next links with the `caller`'s ssh agent.
+
+    `inheritance`: what a queue would have if this caller started it. A queue that has less ends without an answer.
+    """
 
     request: Mapping[str, Any]
     caller: SshCaller | None = None
+    inheritance: Inheritance | None = None
 
 
 class QueueAnswer(JobMessage, kind="answer"):

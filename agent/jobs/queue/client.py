@@ -5,18 +5,19 @@ from __future__ import annotations
 import contextlib
 import os
 import socket
-import subprocess
 import time
 import weakref
 from abc import ABC, abstractmethod
 
-from ...errors import Refused, ShoalError, StateInUse, Unreachable, from_wire
-from .. import BRIDGE_FLAG, QUEUE_FLAG, events
-from ..detached import logout, places
+from ...errors import Refused, ShoalError, Unreachable, from_wire
+from .. import BRIDGE_FLAG, events
+from ..detached import places
 from ..detached.orders import ReadLog, log_part
-from ..ssh import SshCaller, own_command
+from ..ssh import SshCaller
 from .calls import FetchLog, ListTasks, QueueAnswer, QueueCall
-from .files import LOG, STORE, other_stores, socket_address
+from .files import LOG, STORE, connect, other_stores
+from .process.inheritance import own_inheritance
+from .process.launch import QueueDied, launch
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -34,6 +35,10 @@ _PAUSE_SECONDS = 0.05
 _ANSWER_SECONDS = 120.0
 # Limit of queues that one request may see die.
 _MAX_CRASHES = 5
+# Limit of queues that may die at their start. One alone may have been killed.
+_MAX_DEATHS = 3
+# Limit of queues that may give way to one `submit`, and the seconds for which other clients let it start the next.
+_MAX_SUCCESSORS, _SUCCESSOR_SECONDS = 2, 0.5
 
 
 class AnyQueue(ABC):
@@ -111,7 +116,11 @@ class OwnQueue(AnyQueue):
         with contextlib.suppress(OSError):
             directory = os.getcwdb()
         call = QueueCall(request=request, caller=SshCaller(variables=dict(os.environb), directory=directory))
-        for _ in range(_MAX_CRASHES):
+        for tried in range(_MAX_CRASHES):
+            if request.get("kind") == "submit":
+                call = call.but(inheritance=own_inheritance() if tried < _MAX_SUCCESSORS else None)
+            elif tried:
+                time.sleep(_SUCCESSOR_SECONDS)
             with self._connect() as connection:
                 events.send(connection.fileno(), call)
                 connection.settimeout(_ANSWER_SECONDS + request.get("seconds", 0))
@@ -126,41 +135,21 @@ class OwnQueue(AnyQueue):
         raise Unreachable("your queue ends before it answers", hint=f"see {self._directory}/{LOG}")
 
     def _connect(self) -> socket.socket:
-        give_up = time.monotonic() + _START_SECONDS
+        give_up, deaths = time.monotonic() + _START_SECONDS, 0
         while True:
-            connection = socket.socket(socket.AF_UNIX)
             try:
-                with socket_address(self._directory) as address:
-                    connection.connect(address)
+                return connect(self._directory)
             except OSError as error:
-                connection.close()
                 if time.monotonic() > give_up:
-                    raise Unreachable(f"cannot reach your queue in {self._directory}: {error}") from None
-                self._start()
-            else:
-                return connection
-
-    def _start(self) -> None:
-        """Returns when the new queue listens, or has found another one. Raises its error."""
-        places.make_private(self._directory)
-        line = own_command("jobs", QUEUE_FLAG, self.node_id, "--socket", self.agent_socket)
-        with contextlib.ExitStack() as stack:
-            errors = subprocess.DEVNULL
-            with contextlib.suppress(OSError):
-                errors = os.open(os.path.join(self._directory, LOG), os.O_WRONLY | os.O_CREAT | os.O_APPEND, 0o600)
-                stack.callback(os.close, errors)
-            # The shell ends at once, so that the queue is no child of a program that would never reap it.
-            line = ["/bin/sh", "-c", '"$@" &', "sh", *logout.way_to_outlive()[0], *line]
-            process = stack.enter_context(
-                subprocess.Popen(  # noqa: S603 - this interpreter
-                    line, stdin=subprocess.DEVNULL, stdout=subprocess.PIPE, stderr=errors, start_new_session=True
-                )
-            )
-            told = next(events.messages(process.stdout.fileno()), None)  # pyright: ignore[reportOptionalMemberAccess]
-        if isinstance(told, QueueAnswer) and told.error is not None and told.error["kind"] != StateInUse.kind:
-            raise from_wire(told.error)
-        if not isinstance(told, QueueAnswer) or told.error is not None:
-            time.sleep(_PAUSE_SECONDS)
+                    what = f"cannot reach your queue in {self._directory}: {error}"
+                    raise Unreachable(what, hint=f"see {self._directory}/{LOG}") from None
+            places.make_private(self._directory)
+            try:
+                if not launch(self._directory, self.agent_socket):
+                    time.sleep(_PAUSE_SECONDS)
+            except QueueDied:
+                if (deaths := deaths + 1) == _MAX_DEATHS:
+                    raise
 
 
 class FarQueue(AnyQueue):

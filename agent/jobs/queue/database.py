@@ -1,10 +1,17 @@
-"""The SQLite file of a queue: its format, and what happens when it is damaged or cannot be written."""
+"""The SQLite file of a queue: its format, and what happens when it is damaged, unreadable or cannot be written.
+
+Homes are on file servers, so an I/O error says nothing about the file, and may leave a descriptor useless for good.
+`Database` therefore opens the file again after each one. Its user sees a hard mount: a read waits until it succeeds,
+and a transaction is either stored or raises `StoreUnwritable`. A file is damaged only if a whole copy of it is.
+"""
 
 from __future__ import annotations
 
 import contextlib
 import os
+import shutil
 import sqlite3
+import tempfile
 import time
 
 from ...errors import Refused, TryAgain
@@ -13,7 +20,10 @@ from .files import DAMAGED, STORE
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
-    from collections.abc import Generator
+    from collections.abc import Callable, Generator, Iterable, Mapping, Sequence
+    from typing import Any
+
+    Values = Sequence[object] | Mapping[str, object]
 
 FORMAT = 1
 STORED_STATES = ("waiting", "starting", "running", "done", "failed", "timeout", "cancelled", "lost")
@@ -46,20 +56,145 @@ CREATE TRIGGER counted AFTER UPDATE OF state ON tasks WHEN old.state != new.stat
 END;
 PRAGMA user_version = {FORMAT};
 """  # noqa: S608 - made of constants
+# The errors of SQLite that a file server can cause. It reports EIO on a read as a corrupt file.
+_FAULTS = (sqlite3.SQLITE_IOERR, sqlite3.SQLITE_CORRUPT, sqlite3.SQLITE_NOTADB, sqlite3.SQLITE_CANTOPEN)
+# Limit of the tries to read or copy a store that can be opened.
+_TRIES = 3
+# The header of the write-ahead log changes whenever SQLite begins that log anew.
+_LOG_HEADER_BYTES = 32
 
 
 class StoreUnwritable(TryAgain):
     """A change was not stored, as on a full disk. The store is as it was."""
 
-    def __init__(self, path: str, error: Exception) -> None:
+    def __init__(self, path: str, error: Exception, verb: str = "written") -> None:
         super().__init__(
-            f"the store of jobs {path} cannot be written: {getattr(error, 'strerror', None) or error}",
-            hint="free up space on its disk, and try again",
+            f"the store of jobs {path} cannot be {verb}: {getattr(error, 'strerror', None) or error}",
+            hint="check that its disk works and has free space, and try again",
             retry_ms=5000,
         )
 
 
-def open_database(directory: str) -> sqlite3.Connection:
+class StoreChanged(BaseException):
+    """The store is no longer as this process left it. Only a new queue can go on, so nothing may catch this."""
+
+
+class StoredRows(list[sqlite3.Row]):
+    """The whole result of a statement, so that no read can fail later. It is used like a cursor."""
+
+    def __init__(self, cursor: sqlite3.Cursor) -> None:
+        super().__init__(cursor)
+        self.rowcount: int = cursor.rowcount
+        self.lastrowid: int | None = cursor.lastrowid
+
+    def fetchone(self) -> Any:
+        return self[0] if self else None
+
+    def fetchall(self) -> list[sqlite3.Row]:
+        return self
+
+
+class Database:
+    """An open store.
+
+    `regain` is called before each try to open it again, with the problem of the last try or "". It pauses, and takes
+    the queue's lock again; it raises OSError if that is not possible yet. Without it, there is only one try.
+    `has_lock` is asked before each transaction.
+    """
+
+    def __init__(self, path: str, connection: sqlite3.Connection) -> None:
+        self._path, self._connection, self._is_changing = path, connection, False
+        self._mark = _mark_of(connection)
+        self.regain: Callable[[str], None] | None = None
+        self.has_lock: Callable[[], bool] = lambda: True
+
+    def close(self) -> None:
+        with contextlib.suppress(sqlite3.Error):
+            self._connection.close()
+
+    def execute(self, statement: str, values: Values = ()) -> StoredRows:
+        tries = 0
+        while True:
+            try:
+                return StoredRows(self._connection.execute(statement, values))
+            except sqlite3.DatabaseError as error:
+                if self._is_changing or _code(error) not in _FAULTS:
+                    raise
+                if (tries := tries + 1) == _TRIES:
+                    raise StoreUnwritable(self._path, error, "read") from None
+                self.reopen(checks=_code(error) != sqlite3.SQLITE_IOERR)
+
+    def executemany(self, statement: str, rows: Iterable[Values]) -> None:
+        self._connection.executemany(statement, rows)
+
+    @contextlib.contextmanager
+    def transaction(self) -> Generator[None]:
+        """Stores all changes of the block durably, or none. Raises StoreUnwritable.
+
+        A commit that reports an error may have reached the disk. So each one leaves a random mark in the file's header,
+        which tells afterwards.
+        """
+        if not self.has_lock():
+            self.reopen()
+        connection, mark, self._is_changing = self._connection, self._mark, True
+        try:
+            with connection:
+                connection.execute("BEGIN")
+                changes = connection.total_changes
+                yield
+                if connection.total_changes != changes:
+                    mark = int.from_bytes(os.urandom(4)) >> 1
+                    connection.execute(f"PRAGMA application_id = {mark}")
+            self._mark = mark
+        except sqlite3.DatabaseError as error:
+            if _code(error) in _FAULTS:
+                if self.reopen(checks=_code(error) != sqlite3.SQLITE_IOERR, pending=mark):
+                    return
+            elif not isinstance(error, sqlite3.OperationalError):
+                raise
+            raise StoreUnwritable(self._path, error) from None
+        finally:
+            self._is_changing = False
+
+    def reopen(self, *, checks: bool = False, pending: int | None = None) -> bool:
+        """Waits until the store is open again. Returns True if it has the transaction with the mark `pending`.
+
+        Raises:
+            StoreChanged: another queue has written the store, or it is damaged.
+        """
+        problem = ""
+        while True:
+            try:
+                if self.regain is not None:
+                    self.regain(problem)
+                self.close()  # only with the lock, because this may write
+                if (connection := _open_whole(self._path, checks=checks)) is None:
+                    raise StoreChanged
+                self._connection, mark = connection, _mark_of(connection)
+                if mark == self._mark:
+                    return False
+                if mark != pending:
+                    raise StoreChanged
+                connection.execute("PRAGMA wal_checkpoint(TRUNCATE)")  # so far it may be in a cache only
+            except (OSError, sqlite3.DatabaseError) as error:
+                failure = StoreUnwritable(self._path, error, "opened")
+                if self.regain is None:
+                    raise failure from None
+                problem = failure.message
+            else:
+                self._mark = mark
+                return True
+
+
+def _code(error: sqlite3.Error) -> int:
+    return getattr(error, "sqlite_errorcode", 0) & 0xFF
+
+
+def _mark_of(connection: sqlite3.Connection) -> int:
+    return connection.execute("PRAGMA application_id").fetchone()[0]
+
+
+def open_database(directory: str) -> Database:
     """Opens the store, or makes a new one. A damaged one is renamed first. The caller must hold the queue's lock.
 
     Raises:
@@ -68,33 +203,113 @@ def open_database(directory: str) -> sqlite3.Connection:
     """
     path = os.path.join(directory, STORE)
     try:
-        if os.path.exists(path):
-            if (database := _open_whole(path)) is not None:
-                return database
+        if _exists(path):
+            if (connection := _open_whole(path)) is not None:
+                return Database(path, connection)
             _set_aside(directory)
         _create(path)
-        return _connect(path)
-    except (sqlite3.OperationalError, OSError) as error:
-        raise StoreUnwritable(path, error) from None
+        return Database(path, _connect(path))
+    except (sqlite3.DatabaseError, OSError) as error:
+        raise StoreUnwritable(path, error, "opened") from None
 
 
-def _open_whole(path: str) -> sqlite3.Connection | None:
-    """Returns None if the store is damaged."""
-    with open(path, "rb") as file:
+def read_database(directory: str) -> Database:
+    """Opens the store of another queue as it is now, for reading. It takes no lock, and changes no file.
+
+    Raises:
+        StoreUnwritable: it cannot be read.
+        Refused: a later release has written it.
+    """
+    path = os.path.join(directory, STORE)
+    try:
+        if _exists(f"{path}-wal"):
+            with _copied(path) as copy:
+                connection = _connect(copy)
+                connection.execute("PRAGMA query_only = ON")
+        else:  # it was closed in order, and a queue that opens it now writes to the log first
+            escaped = "".join(f"%{byte:02x}" for byte in os.fsencode(path))
+            connection = sqlite3.connect(f"file:{escaped}?immutable=1", uri=True, isolation_level=None)
+            connection.row_factory = sqlite3.Row
+        _format_of(connection, path)
+        return Database(path, connection)
+    except (sqlite3.DatabaseError, OSError) as error:
+        raise StoreUnwritable(path, error, "read") from None
+
+
+def _exists(path: str) -> bool:
+    """Raises OSError where `os.path.exists` would say no, and so would let a new store replace a sound one."""
+    try:
+        os.stat(path)
+    except FileNotFoundError:
+        return False
+    return True
+
+
+def _open_whole(path: str, *, checks: bool = True) -> sqlite3.Connection | None:
+    """Returns None if the store is damaged. Raises OSError or a DatabaseError if it cannot be read."""
+    for _ in range(_TRIES):
+        if (connection := _open_if_sound(path, checks=checks)) is not None:
+            return connection
+        with _copied(path) as copy:
+            if (connection := _open_if_sound(copy, checks=True)) is None:
+                return None
+            connection.close()
+    raise sqlite3.OperationalError("disk I/O error")
+
+
+def _open_if_sound(path: str, *, checks: bool) -> sqlite3.Connection | None:
+    with open(path, "r+b") as file:  # SQLite would open a file that it cannot write for reading, and stay so
         if not file.read(100).startswith(b"SQLite format 3\0"):  # SQLite would take an empty file for a new store
             return None
-    database = sqlite3.connect(path, isolation_level=None)
-    try:
-        database.execute("PRAGMA locking_mode = EXCLUSIVE")
-        if (version := database.execute("PRAGMA user_version").fetchone()[0]) > FORMAT:
-            raise Refused(f"the store of jobs {path} has format {version}, of a later release", hint="upgrade shoal")
-        if version and database.execute("PRAGMA quick_check(1)").fetchone()[0] == "ok":
-            return _prepared(database)
-    except sqlite3.DatabaseError as error:
-        if error.sqlite_errorcode & 0xFF not in (sqlite3.SQLITE_CORRUPT, sqlite3.SQLITE_NOTADB, sqlite3.SQLITE_ERROR):
-            raise
-    database.close()
-    return None
+    with contextlib.ExitStack() as unless_sound:
+        connection = unless_sound.enter_context(contextlib.closing(sqlite3.connect(path, isolation_level=None)))
+        try:
+            connection.execute("PRAGMA locking_mode = EXCLUSIVE")
+            if not _format_of(connection, path):
+                return None
+            if checks and connection.execute("PRAGMA quick_check(1)").fetchone()[0] != "ok":
+                return None
+            _prepared(connection)
+        except sqlite3.DatabaseError as error:
+            if _code(error) not in (sqlite3.SQLITE_CORRUPT, sqlite3.SQLITE_NOTADB, sqlite3.SQLITE_ERROR):
+                raise
+            return None
+        unless_sound.pop_all()
+    return connection
+
+
+def _format_of(connection: sqlite3.Connection, path: str) -> int:
+    if (version := connection.execute("PRAGMA user_version").fetchone()[0]) > FORMAT:
+        raise Refused(f"the store of jobs {path} has format {version}, of a later release", hint="upgrade shoal")
+    return version
+
+
+@contextlib.contextmanager
+def _copied(path: str) -> Generator[str]:
+    """Yields the path of a private copy of a store, whose queue may be running. Raises OSError.
+
+    The log is copied last, so it has each page that changed in the file meanwhile, unless it was begun anew.
+    """
+    with tempfile.TemporaryDirectory(prefix="shoal-store-") as folder:
+        copy = os.path.join(folder, STORE)
+        for _ in range(_TRIES):
+            header = _log_header(path)
+            shutil.copyfile(path, copy)
+            try:
+                shutil.copyfile(f"{path}-wal", f"{copy}-wal")
+            except FileNotFoundError:
+                with contextlib.suppress(FileNotFoundError):  # of the last try
+                    os.unlink(f"{copy}-wal")
+            if _log_header(path) == header:
+                yield copy
+                return
+    raise OSError("it changes too fast")
+
+
+def _log_header(path: str) -> bytes:
+    with contextlib.suppress(FileNotFoundError), open(f"{path}-wal", "rb") as log:
+        return log.read(_LOG_HEADER_BYTES)
+    return b""
 
 
 def _set_aside(directory: str) -> None:
@@ -132,12 +347,5 @@ def _prepared(database: sqlite3.Connection) -> sqlite3.Connection:
     return database
 
 
-@contextlib.contextmanager
-def transaction(database: sqlite3.Connection, path: str) -> Generator[None]:
-    """Stores all changes of the block durably, or none. Raises StoreUnwritable."""
-    try:
-        with database:
-            database.execute("BEGIN")
-            yield
-    except sqlite3.OperationalError as error:
-        raise StoreUnwritable(path, error) from None
+def transaction(database: Database, _path: str) -> contextlib.AbstractContextManager[None]:
+    return database.transaction()

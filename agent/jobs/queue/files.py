@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import contextlib
+import errno
 import os
 import socket
+import stat
 import sys
 
 from ...client.socket_path import LONGEST_PATH_BYTES
@@ -20,16 +22,54 @@ _MACHINE = "machine"
 
 @contextlib.contextmanager
 def socket_address(directory: str) -> Generator[str]:
-    """Yields a path of the queue's socket that is short enough for an address."""
+    """Yields a path of the queue's socket that is short enough for an address. Raises OSError.
+
+    In a home that can hold no socket, `SOCKET` is a link to one on a local disk, or else a file with its path.
+    """
     path = os.path.join(directory, SOCKET)
-    if len(os.fsencode(path)) <= LONGEST_PATH_BYTES or sys.platform != "linux":
+    if elsewhere := _socket_elsewhere(path):
+        if os.stat(elsewhere).st_uid != os.getuid():  # after a reboot, anybody can make that path
+            raise PermissionError(errno.EACCES, f"{elsewhere} belongs to another user")
+        yield elsewhere
+    elif len(os.fsencode(path)) <= LONGEST_PATH_BYTES or sys.platform != "linux":
         yield path
-        return
-    descriptor = os.open(directory, os.O_RDONLY)
+    else:
+        descriptor = os.open(directory, os.O_RDONLY)
+        try:
+            yield f"/proc/self/fd/{descriptor}/{SOCKET}"
+        finally:
+            os.close(descriptor)
+
+
+def _socket_elsewhere(path: str) -> str:
+    with contextlib.suppress(FileNotFoundError):
+        if stat.S_ISLNK(mode := os.lstat(path).st_mode):
+            return os.readlink(path)
+        if stat.S_ISREG(mode):
+            with open(path, "rb") as file:
+                return os.fsdecode(file.read())
+    return ""
+
+
+def connect(directory: str) -> socket.socket:
+    """Connects to the queue of a directory. Raises OSError if none listens on this machine."""
+    with contextlib.ExitStack() as unless_connected, socket_address(directory) as address:
+        connection = unless_connected.enter_context(socket.socket(socket.AF_UNIX))
+        connection.connect(address)
+        unless_connected.pop_all()
+    return connection
+
+
+def is_listening(directory: str) -> bool:
     try:
-        yield f"/proc/self/fd/{descriptor}/{SOCKET}"
-    finally:
-        os.close(descriptor)
+        connect(directory).close()
+    except OSError:
+        return False
+    return True
+
+
+def open_log(directory: str) -> int:
+    return os.open(os.path.join(directory, LOG), os.O_WRONLY | os.O_CREAT | os.O_APPEND, 0o600)
 
 
 def _machine(agent_socket: str) -> bytes:

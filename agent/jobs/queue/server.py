@@ -4,64 +4,83 @@ from __future__ import annotations
 
 import contextlib
 import os
-import resource
-import socket
+import signal
 import time
 from queue import SimpleQueue
 
-from ...errors import ShoalError, StateInUse, StateUnusable
+from ...errors import ShoalError, StateInUse, StateUnusable, TryAgain
 from .. import events
 from ..agent_client import JobClient
-from ..detached import logout, places
+from ..detached import logout
 from ..detached.orders import CopyNews, LogPart, RunnerOpened
 from ..events import Events, in_thread
-from ..messages import PassSignal
 from ..ssh import SshCaller
 from ..values import JobMessage, read_message
 from .answers import OpenRequest, QueueAnswers
 from .calls import FetchLog, QueueAnswer, QueueCall
-from .database import StoreUnwritable
+from .database import Database, StoreChanged, StoreUnwritable, open_database
 from .dispatch import Dispatcher
-from .files import LOCK, SOCKET, mark_machine, socket_address
+from .files import mark_machine, open_log
 from .links import KEYS_VARIABLE, LinkEnded, RunnerLinks, RunnerSession, keys_since
+from .process.inheritance import own_inheritance, shed, should_give_way
+from .process.listener import QueueListener
+from .process.lock import QueueLock, is_gone
 from .store import JobStore
 from .waiters import ClaimsGranted, ClaimsRefused, QueueWaiter
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
+    import socket
     from collections.abc import Callable
 
     from .attempt import TaskAttempt
+    from .process.watcher import QueueWatcher
 
 _TICK_SECONDS = 1.0
 # Seconds without a job and without a request after which the queue ends.
 _IDLE_SECONDS = 60.0
 _PRUNE_SECONDS = 86400.0
+# Seconds for which a request waits for a store that is away, before it is refused.
+_OUTAGE_SECONDS = 10.0
+# Seconds for which the watcher leaves it to a client to start the next queue.
+_SUCCESSOR_SECONDS = 10
 
 
-def serve(agent_socket: str, node_id: str, listening: Callable[[], None]) -> None:
-    """Runs the queue until it has had nothing to do for a minute. Raises StateInUse if it runs already."""
-    directory = places.node_directory(node_id)
-    places.make_private(directory)
-    os.umask(0o077)
-    os.chdir("/")
-    for limit in (resource.RLIMIT_NOFILE, resource.RLIMIT_AS, resource.RLIMIT_CPU, resource.RLIMIT_FSIZE):
-        with contextlib.suppress(OSError, ValueError):  # the first caller's soft limits are meant for its own jobs
-            hard = resource.getrlimit(limit)[1]
-            resource.setrlimit(limit, (hard, hard))
+class _QueueEnds(BaseException):
+    """Ends the queue from anywhere in its loop. `comes_back`: its watcher is to start another."""
+
+    def __init__(self, *, comes_back: bool) -> None:
+        self.comes_back = comes_back
+
+
+def serve(agent_socket: str, directory: str, listening: Callable[[], None], watcher: QueueWatcher | None) -> None:
+    """Runs the queue until it has had nothing to do for a minute. Raises StateInUse if it runs already.
+
+    Without a `watcher`, systemd starts it again after a failure.
+    """
+    shed()
     with contextlib.ExitStack() as stack:
         try:
-            lock = os.open(os.path.join(directory, LOCK), os.O_RDWR | os.O_CREAT)
-            stack.callback(os.close, lock)
-            if not places.try_lock(lock):
-                raise StateInUse(directory)
-            store = stack.enter_context(contextlib.closing(JobStore(directory)))
-            listener = stack.enter_context(_listen(directory))
+            lock = stack.enter_context(contextlib.closing(QueueLock(directory)))
+            lock.take()
+            database = stack.enter_context(contextlib.closing(open_database(directory)))
+            loop = stack.enter_context(contextlib.closing(_QueueLoop(directory, agent_socket, lock, database, watcher)))
+            loop.listen()
         except OSError as error:
             raise StateUnusable(directory, f"{error.strerror}", error.errno) from None
         mark_machine(directory, agent_socket)
         listening()
-        _QueueLoop(directory, agent_socket, store, _first_login(store)).run(listener)
+        if watcher is not None and watcher.has_revived and not loop.has_work:
+            watcher.dismiss()
+            return
+        try:
+            loop.run()
+        except (_QueueEnds, StoreChanged) as end:
+            comes_back = not isinstance(end, _QueueEnds) or end.comes_back
+            if watcher is not None and not comes_back:
+                watcher.dismiss()
+            loop.close()
+            os._exit(comes_back)  # closing the store would write to it, and it may be another queue's by now
 
 
 def _first_login(store: JobStore) -> SshCaller:
@@ -73,16 +92,14 @@ def _first_login(store: JobStore) -> SshCaller:
     return SshCaller(variables={**os.environb, **spec.variables, **keys}, directory=spec.directory)
 
 
-def _listen(directory: str) -> socket.socket:
-    with contextlib.suppress(FileNotFoundError):
-        os.unlink(os.path.join(directory, SOCKET))
-    with socket_address(directory) as address:
-        return socket.create_server(address, family=socket.AF_UNIX, backlog=socket.SOMAXCONN)
-
-
 class _QueueLoop:
-    def __init__(self, directory: str, agent_socket: str, store: JobStore, caller: SshCaller) -> None:
-        self._socket_path, self._store, self._inbox = os.path.join(directory, SOCKET), store, Events()
+    def __init__(
+        self, directory: str, agent_socket: str, lock: QueueLock, database: Database, watcher: QueueWatcher | None
+    ) -> None:
+        self._directory, self._lock, self._database, self._watcher = directory, lock, database, watcher
+        self._listener, self._inbox = QueueListener(directory, self._converse), Events()
+        store = self._store = JobStore(directory, database)
+        caller = _first_login(store)
         self._agent = JobClient(agent_socket)
         self._chores: SimpleQueue[Callable[[], object]] = SimpleQueue()
         self._links = RunnerLinks(self._inbox, agent_socket, store.queue_id, caller)
@@ -94,20 +111,62 @@ class _QueueLoop:
         self._escape = logout.LateEscape(logout.way_to_outlive()[1])
         self._busy_at = time.monotonic()
         self._tick_at = self._prune_at = 0.0
+        self._is_ending, self._has_had_keys = False, KEYS_VARIABLE in os.environb
+        self._outage = ""
+        """Why the store is away, while the loop waits for it."""
 
-    def run(self, listener: socket.socket) -> None:
-        in_thread(lambda: self._accept(listener))
+    def listen(self) -> None:
+        self._listener.listen()
+        self._is_watched()
+
+    @property
+    def has_work(self) -> bool:
+        return bool(self._dispatcher.attempts) or self._store.has_unfinished()
+
+    def close(self) -> None:
+        self._listener.close()
+        self._links.close()
+
+    def run(self) -> None:
+        self._database.regain, self._database.has_lock = self._regain, lambda: self._lock.is_intact
         in_thread(self._do_chores)
-        with self._inbox.signals(("SIGTERM", "SIGINT")), contextlib.closing(self._links):
-            while self._tick():
+        with self._inbox.signals(("SIGTERM", "SIGINT")):
+            for number in (signal.SIGTERM, signal.SIGINT):  # they must also end the wait for the store
+                signal.signal(number, self._end)
+            while not self._is_ending and self._tick():
+                self._outage = ""
                 due = min((self._tick_at, *(call.due for call in self._open)))
                 source, message = self._inbox.take(due - time.monotonic())
-                if isinstance(message, PassSignal):
-                    return
                 must_plan = message is not None and self._handle(source, message)
                 if must_plan:
                     self._dispatcher.plan()
                 self._open = [call for call in self._open if not self._try(call)]
+            if self._watcher is not None:
+                self._watcher.dismiss()
+            if not self._lock.is_intact:
+                raise _QueueEnds(comes_back=False)
+
+    def _end(self, _number: int, _frame: object) -> None:
+        self._is_ending = True
+
+    def _regain(self, problem: str) -> None:
+        """Makes the directory this queue's again, before the store is opened anew. Raises OSError."""
+        if problem:
+            self._outage = problem
+            time.sleep(_TICK_SECONDS)
+        if self._is_ending or not self._is_watched() or is_gone(self._directory, self._lock.descriptor):
+            raise _QueueEnds(comes_back=False)
+        try:
+            self._lock.take()
+        except StateInUse:  # by another queue, by a takeover, or by a file server that has not let go yet
+            raise _QueueEnds(comes_back=True) from None
+        with contextlib.suppress(OSError):
+            if self._watcher is not None:
+                os.dup2(log := open_log(self._directory), 2)
+                os.close(log)
+
+    def _is_watched(self) -> bool:
+        return self._watcher is None or self._watcher.tend()
 
     def _tick(self) -> bool:
         """Does what is due. Returns False when the queue should end."""
@@ -115,30 +174,31 @@ class _QueueLoop:
         if now < self._tick_at:
             return True
         self._tick_at = now + _TICK_SECONDS
+        if not self._is_watched():
+            return False
+        if not self._lock.is_intact:
+            self._database.reopen()
+        if not self._listener.is_intact:
+            with contextlib.suppress(OSError):
+                self._listener.listen()
         if now >= self._prune_at:
             self._prune_at = now + _PRUNE_SECONDS
             with contextlib.suppress(StoreUnwritable):
                 self._store.remove_old(time.time())
-        attempts, has_tasks = self._dispatcher.attempts.values(), self._store.has_unfinished()
+        attempts = self._dispatcher.attempts.values()
         self._links.tick(None if self._dispatcher.is_asking else {node for each in attempts for node in each.node_ids})
         self._dispatcher.tick()
         self._escape.attempt()
-        if attempts or has_tasks or self._open:
+        if self.has_work or self._open:
             self._busy_at = now
-        return now < self._busy_at + _IDLE_SECONDS and not self._is_deleted()
-
-    def _is_deleted(self) -> bool:
-        try:
-            os.stat(self._socket_path)
-        except OSError as error:
-            return isinstance(error, FileNotFoundError)
-        return False
+        return now < self._busy_at + _IDLE_SECONDS
 
     def _handle(self, source: object, message: JobMessage) -> bool:
         """Returns True if the tasks that may start, or the nodes for them, may have changed."""
         if isinstance(source, OpenRequest) and isinstance(message, QueueCall):
             self._busy_at = time.monotonic()
             if message.caller is not None:
+                self._give_way_to_freer(message, message.caller)
                 self._links.take_login(message.caller)
             self._open.append(source)
         elif isinstance(source, QueueWaiter) and isinstance(message, ClaimsGranted):
@@ -150,6 +210,14 @@ class _QueueLoop:
         elif isinstance(source, RunnerSession) and self._links.take(source, message):
             return self._hear(source.node_id, message)
         return False
+
+    def _give_way_to_freer(self, call: QueueCall, caller: SshCaller) -> None:
+        """Ends this queue if the caller can start a freer one, which can also open the links again."""
+        self._has_had_keys |= KEYS_VARIABLE in caller.variables
+        can_log_in = keys_since(caller.variables) or not self._has_had_keys
+        if call.inheritance and self._watcher and can_log_in and should_give_way(own_inheritance(), call.inheritance):
+            self._watcher.set_pause(_SUCCESSOR_SECONDS)
+            raise _QueueEnds(comes_back=True)
 
     def _hear(self, node_id: str, message: JobMessage) -> bool:
         if isinstance(message, RunnerOpened):
@@ -173,7 +241,11 @@ class _QueueLoop:
     def _try(self, call: OpenRequest) -> bool:
         """Answers a request if it can. Returns True if it did."""
         try:
-            if (result := self._answers.answer(call)) is None:
+            try:
+                result = self._answers.answer(call)
+            except StoreUnwritable:  # the store was opened again, so a passing fault is over
+                result = self._answers.answer(call)
+            if result is None:
                 return False
             call.reply(QueueAnswer(result=result))
         except ShoalError as error:
@@ -182,17 +254,15 @@ class _QueueLoop:
             self._dispatcher.plan()
         return True
 
-    def _accept(self, listener: socket.socket) -> None:
-        while True:
-            try:
-                connection = listener.accept()[0]
-                in_thread(lambda connection=connection: self._converse(connection))
-            except (OSError, ShoalError):  # no descriptor or thread is left; the client tries again
-                time.sleep(_TICK_SECONDS)
-
     def _converse(self, connection: socket.socket) -> None:
         with connection, contextlib.suppress(ShoalError):
             if isinstance(message := next(events.messages(connection.fileno()), None), QueueCall):
+                until = time.monotonic() + _OUTAGE_SECONDS
+                while (outage := self._outage) and time.monotonic() < until:
+                    time.sleep(_TICK_SECONDS / 10)
+                if outage:
+                    events.send(connection.fileno(), QueueAnswer(error=TryAgain(outage).to_wire()))
+                    return
                 answers: SimpleQueue[JobMessage] = SimpleQueue()
                 self._inbox.post(OpenRequest(read_message(message.request), answers.put), message)
                 events.send(connection.fileno(), answers.get())

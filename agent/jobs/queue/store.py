@@ -11,7 +11,7 @@ from ..detached.places import KEPT_SECONDS
 from ..messages import CANCELLED
 from .attempt import TaskAttempt
 from .batch import DONE, MAX_TASKS, RUNNING, STARTING, WAITING, Batch, JobId, job_id
-from .database import STORED_STATES, UNFINISHED, open_database, transaction
+from .database import STORED_STATES, UNFINISHED, Database, open_database, transaction
 from .files import STORE
 
 TYPE_CHECKING = False
@@ -50,8 +50,8 @@ def _meant(target: JobId) -> dict[str, int | None]:
 class JobStore:
     """The store in a directory. All times are of the wall clock. Each change may raise StoreUnwritable."""
 
-    def __init__(self, directory: str) -> None:
-        self._database, self._path = open_database(directory), os.path.join(directory, STORE)
+    def __init__(self, directory: str, database: Database | None = None) -> None:
+        self._database, self._path = database or open_database(directory), os.path.join(directory, STORE)
         self._run = self._database.execute
         self.queue_id: str = self._run("SELECT id FROM queue").fetchone()[0]
 

@@ -3,18 +3,14 @@
 from __future__ import annotations
 
 import argparse
-import contextlib
-import os
 import time
 from collections.abc import Iterator, Sequence
 
-from ....client.socket_path import client_path
-from ....errors import ShoalError, StateInUse, Unreachable
-from ....jobs import QUEUE_FLAG, events
+from ....jobs import QUEUE_FLAG
 from ....jobs.agent_client import JobClient
 from ....jobs.queue.batch import MAX_TASKS, job_id
-from ....jobs.queue.calls import ListJobs, QueueAnswer
-from ....jobs.queue.client import AnyQueue, JobQueues, OwnQueue
+from ....jobs.queue.calls import ListJobs
+from ....jobs.queue.client import AnyQueue, JobQueues
 from ... import output
 from ...command import FORMATS, TIMEOUT_S, command
 from ...output import Answer, Column, TableRow
@@ -46,7 +42,9 @@ def queues_of(options: argparse.Namespace) -> JobQueues:
 )
 def jobs(options: argparse.Namespace) -> int:
     if options.run_queue is not None:
-        return _run_queue(options)
+        from .run_queue import run_queue
+
+        return run_queue(options)
     queues = queues_of(options)
     whole_queue = next((word[1:] for word in options.jobs if word.startswith("@") and len(options.jobs) == 1), "")
     queue, targets = queues.at(whole_queue), [] if whole_queue else [job_id(word) for word in options.jobs]
@@ -122,33 +120,3 @@ def _task_columns(rows: Sequence[Answer], *, wide: bool) -> Iterator[Column]:
     if wide:
         yield "LOG", lambda row: row["log"] or "-"
     yield "REASON", lambda row: row["reason"] or ""
-
-
-def _run_queue(options: argparse.Namespace) -> int:
-    """A job command names the node, and reads the outcome of the start. The unit does neither."""
-    from ....jobs.queue.server import serve
-
-    if not options.run_queue:
-        own = _own_queue_when_the_agent_is_up(options)
-        with contextlib.suppress(StateInUse):
-            if own.exists:
-                serve(own.agent_socket, own.node_id, lambda: None)
-        return 0
-
-    def listening() -> None:
-        events.send(1, QueueAnswer())
-        os.dup2(2, 1)
-
-    try:
-        serve(client_path(options.socket), options.run_queue, listening)
-    except ShoalError as error:
-        events.send(1, QueueAnswer(error=error.to_wire()))
-        return error.exit_code
-    return 0
-
-
-def _own_queue_when_the_agent_is_up(options: argparse.Namespace) -> OwnQueue:
-    while True:
-        with contextlib.suppress(Unreachable):
-            return queues_of(options).own
-        time.sleep(1.0)

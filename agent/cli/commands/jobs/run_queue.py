@@ -1,0 +1,69 @@
+"""`shoal jobs --run-queue`: the queue itself, as a job command, its watcher or the unit shoal-queue starts it."""
+
+from __future__ import annotations
+
+import argparse
+import contextlib
+import os
+import time
+
+from ....client.socket_path import client_path
+from ....errors import ShoalError, StateInUse, Unreachable
+from ....jobs import events
+from ....jobs.agent_client import JobClient
+from ....jobs.detached import places
+from ....jobs.queue.calls import QueueAnswer
+from ....jobs.queue.client import JobQueues
+from ....jobs.queue.files import is_listening, open_log
+from ....jobs.queue.process.launch import queue_arguments
+from ....jobs.queue.process.lock import is_gone
+from ....jobs.queue.process.watcher import PAUSE_VARIABLE, QueueWatcher
+from ....jobs.queue.server import serve
+from ...command import TIMEOUT_S
+
+
+def run_queue(options: argparse.Namespace) -> int:
+    """A job command and the watcher name the directory, and read the outcome of the start. The unit does neither."""
+    if not options.run_queue:
+        return _as_unit(options)
+    directory, agent_socket = places.node_directory(options.run_queue), client_path(options.socket)
+    waited = int(os.environ.pop(PAUSE_VARIABLE, 0))
+    watcher = QueueWatcher(queue_arguments(directory, agent_socket), waited)
+    if waited:
+        _for_watcher(directory, agent_socket, watcher)
+        return 0
+    try:
+        serve(agent_socket, directory, _tell_of_start, watcher)
+    except ShoalError as error:
+        events.send(1, QueueAnswer(error=error.to_wire()))
+        if not isinstance(error, StateInUse):
+            raise
+    return 0
+
+
+def _tell_of_start() -> None:
+    events.send(1, QueueAnswer())
+    os.dup2(2, 1)
+
+
+def _for_watcher(directory: str, agent_socket: str, watcher: QueueWatcher) -> None:
+    """Any output tells the last watcher that it is needed no more. After an error it tries again."""
+    if is_gone(directory, 2) or is_listening(directory):
+        _tell_of_start()
+        return
+    with contextlib.suppress(OSError):  # the home may have been mounted again
+        os.dup2(open_log(directory), 2)
+    serve(agent_socket, directory, _tell_of_start, watcher)
+
+
+def _as_unit(options: argparse.Namespace) -> int:
+    while True:
+        try:
+            own = JobQueues(JobClient(options.socket or None, TIMEOUT_S)).own
+            break
+        except Unreachable:
+            time.sleep(1.0)
+    with contextlib.suppress(StateInUse):
+        if own.exists:
+            serve(own.agent_socket, places.node_directory(own.node_id), lambda: None, None)
+    return 0

@@ -1,0 +1,88 @@
+"""What a queue inherits from the command that happens to start it, and how it gets rid of that.
+
+The jobs on the queue's own node descend from it. Variables, cores and soft limits can be put right. Hard limits and
+niceness cannot, without privilege. So a queue gives way to a new one when a `submit` comes from a freer process.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import resource
+import shutil
+import signal
+import site
+import subprocess
+import sys
+from importlib.util import find_spec
+
+from ..calls import Inheritance
+
+# Python's variables that say where its installation is, and where it may write. The others are meant for one program.
+_OF_INSTALLATION = frozenset(
+    b"PYTHON" + name
+    for name in (b"HOME", b"PLATLIBDIR", b"USERBASE", b"NOUSERSITE", b"DONTWRITEBYTECODE", b"PYCACHEPREFIX")
+)
+# A job may start a queue, which must not count among the processes of that job.
+_OF_JOB = (b"SHOAL_CLAIM", b"SHOAL_JOB")
+# The packages that the queue, a runner or a keeper imports.
+_NEEDED = ("shoal", "msgpack", "psutil")
+_RAISED = ("NOFILE", "AS", "CPU", "FSIZE", "DATA", "NPROC")
+_NO_LIMIT = (1 << 63) - 1
+
+
+def own_inheritance() -> Inheritance:
+    hard = {name: resource.getrlimit(number)[1] for name, number in vars(resource).items() if name[:7] == "RLIMIT_"}
+    return Inheritance(
+        hard_limits={name: _NO_LIMIT if limit == resource.RLIM_INFINITY else limit for name, limit in hard.items()},
+        niceness=max(0, os.getpriority(os.PRIO_PROCESS, 0)),
+    )
+
+
+def should_give_way(queue: Inheritance, caller: Inheritance) -> bool:
+    """Returns True if a queue that the caller starts would be freer in some way, and less free in none."""
+    return queue.is_within(caller) and not caller.is_within(queue)
+
+
+def queue_variables() -> dict[bytes, bytes]:
+    """Returns this process's variables for a queue. PYTHONPATH keeps only what leads to shoal's own packages."""
+    variables = {
+        name: value
+        for name, value in os.environb.items()
+        if name not in _OF_JOB and (not name.startswith(b"PYTHON") or name in _OF_INSTALLATION)
+    }
+    homes = {
+        os.path.dirname(os.path.abspath(location))
+        for spec in filter(None, map(find_spec, _NEEDED))
+        for location in spec.submodule_search_locations or ()
+    }
+    homes -= {*site.getsitepackages(), site.getusersitepackages()}
+    if needed := [entry for entry in dict.fromkeys(map(os.path.abspath, sys.path)) if entry in homes]:
+        variables[b"PYTHONPATH"] = os.fsencode(os.pathsep.join(needed))
+    return variables
+
+
+def shed() -> None:
+    """Puts right all that this process can. Call it before the first thread, because Linux has some of it by thread."""
+    variables = queue_variables()
+    os.environb.clear()
+    os.environb.update(variables)
+    os.umask(0o077)
+    os.chdir("/")
+    signal.pthread_sigmask(signal.SIG_SETMASK, ())
+    for number in (signal.SIGTERM, signal.SIGCHLD):
+        signal.signal(number, signal.SIG_DFL)
+    for limit in (getattr(resource, f"RLIMIT_{name}") for name in _RAISED):
+        with contextlib.suppress(OSError, ValueError):
+            hard = resource.getrlimit(limit)[1]
+            resource.setrlimit(limit, (hard, hard))
+    with contextlib.suppress(OSError):
+        os.setpriority(os.PRIO_PROCESS, 0, 0)
+    if sys.platform == "linux":
+        with contextlib.suppress(OSError):
+            os.sched_setscheduler(0, os.SCHED_OTHER, os.sched_param(0))
+        with contextlib.suppress(OSError):  # the cores of init leave out those that the administrator has isolated
+            os.sched_setaffinity(0, os.sched_getaffinity(1) | os.sched_getaffinity(0))
+        if ionice := shutil.which("ionice", path=os.defpath):  # Python has no call for it
+            line = [ionice, "-c", "0", "-p", str(os.getpid())]
+            subprocess.run(line, capture_output=True, check=False)  # noqa: S603 - constants

@@ -1,0 +1,62 @@
+"""Starts a queue for a job command, and tells why if that fails."""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import subprocess
+
+from ....errors import StateInUse, Unreachable, from_wire
+from ... import QUEUE_FLAG, events
+from ...detached import logout
+from ...ssh import own_command
+from ..calls import QueueAnswer
+from ..files import LOG, open_log
+from .inheritance import queue_variables
+
+# Bytes at the end of the queue's log in which the last line of an error is expected.
+_TAIL_BYTES = 2000
+
+
+class QueueDied(Unreachable):
+    """A new queue has ended before it could answer."""
+
+
+def queue_arguments(directory: str, agent_socket: str) -> list[str]:
+    return ["jobs", QUEUE_FLAG, os.path.basename(directory), "--socket", agent_socket]
+
+
+def launch(directory: str, agent_socket: str) -> bool:
+    """Returns True when the new queue listens, and False if another process has its lock. Raises its error."""
+    with contextlib.ExitStack() as stack:
+        errors, logged = subprocess.DEVNULL, 0
+        with contextlib.suppress(OSError):
+            stack.callback(os.close, errors := open_log(directory))
+            logged = os.fstat(errors).st_size
+        # The shell ends at once, so that the queue is no child of a program that would never reap it.
+        line = ["/bin/sh", "-c", '"$@" &', "sh", *logout.way_to_outlive()[0]]
+        process = stack.enter_context(
+            subprocess.Popen(  # noqa: S603 - this interpreter
+                [*line, *own_command(*queue_arguments(directory, agent_socket))],
+                stdin=subprocess.DEVNULL,
+                stdout=subprocess.PIPE,
+                stderr=errors,
+                env=queue_variables(),
+                cwd="/",
+                start_new_session=True,
+            )
+        )
+        told = next(events.messages(process.stdout.fileno()), None)  # pyright: ignore[reportOptionalMemberAccess]
+    if not isinstance(told, QueueAnswer):
+        log = os.path.join(directory, LOG)
+        raise QueueDied(f"your queue cannot start: {_last_line(log, logged) or 'it ends at once'}", hint=f"see {log}")
+    if told.error is not None and told.error["kind"] != StateInUse.kind:
+        raise from_wire(told.error)
+    return told.error is None
+
+
+def _last_line(path: str, start: int) -> str:
+    with contextlib.suppress(OSError), open(path, "rb") as log:
+        log.seek(max(start, log.seek(0, os.SEEK_END) - _TAIL_BYTES))
+        return log.read().decode(errors="replace").strip().rpartition("\n")[2]
+    return ""

@@ -1,0 +1,61 @@
+"""`QueueLock`: the right to write the store of a directory.
+
+A file server can drop a lock, a home can be mounted again, and a takeover renames the directory. So a lock counts only
+while its path still leads to the locked file.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import os
+
+from ....errors import StateInUse
+from ...detached.places import try_lock
+from ..files import LOCK, STORE
+
+
+class QueueLock:
+    """The lock of a directory; not taken yet."""
+
+    def __init__(self, directory: str) -> None:
+        self._directory, self._path = directory, os.path.join(directory, LOCK)
+        self.descriptor: int = -1
+
+    def take(self) -> None:
+        """Takes the lock, or takes it anew. Raises StateInUse or OSError."""
+        descriptor = os.open(self._path, os.O_RDWR | os.O_CREAT, 0o600)
+        self.close()
+        self.descriptor = descriptor
+        if not (try_lock(descriptor) and self._is_at_its_path()):
+            raise StateInUse(self._directory)
+
+    @property
+    def is_intact(self) -> bool:
+        try:
+            return self._is_at_its_path()
+        except OSError:
+            return False
+
+    def _is_at_its_path(self) -> bool:
+        return os.path.samestat(os.fstat(self.descriptor), os.stat(self._path))
+
+    def close(self) -> None:
+        if self.descriptor >= 0:
+            with contextlib.suppress(OSError):  # the descriptor is closed in any case
+                os.close(self.descriptor)
+        self.descriptor = -1
+
+
+def is_gone(directory: str, descriptor: int) -> bool:
+    """Returns True if the store was moved or deleted. Raises OSError if the home is away, so that nobody can tell.
+
+    A home that is not mounted lacks the store too, but also the directory above. If that is missing, a file of the
+    directory that is still open as `descriptor` shows whether all was deleted.
+    """
+    try:
+        os.stat(os.path.join(directory, STORE))
+    except FileNotFoundError:
+        if os.path.isdir(os.path.dirname(directory)) or os.fstat(descriptor).st_nlink == 0:
+            return True
+        raise
+    return False

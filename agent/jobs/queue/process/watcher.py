@@ -1,0 +1,89 @@
+"""`QueueWatcher`: a shell that starts the queue again when that has crashed or was killed.
+
+It sleeps on a pipe from the queue, and so costs a fraction of a second Python. It is the queue's child: a keeper spares
+only a queue and its descendants, when a job has started one. Its command line has nothing of the queue's, so that a
+`pkill -9 -f` of that leaves it alive. SIGTERM to either of the two ends both.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import shlex
+import signal
+import subprocess
+import time
+
+from ...ssh import own_command
+
+TYPE_CHECKING = False
+if TYPE_CHECKING:
+    from collections.abc import Sequence
+
+# Marks a queue that a watcher has started, with the seconds for which that has waited.
+PAUSE_VARIABLE = "SHOAL_QUEUE_PAUSE"
+# Seconds until a queue starts again: at first, and at most, if it crashes again and again or cannot start.
+_FIRST_PAUSE, _LONGEST_PAUSE = 1, 30
+# Seconds of life after which a crash counts as a first one.
+_STEADY_SECONDS = 30.0
+# Limit of the tries, which last about a day.
+_TRIES = 3000
+# Each line from the queue is the next pause, or `end`. The new queue writes to its output as soon as it runs or is not
+# needed. If the virtual environment of the first command is gone, any shoal on the PATH will do.
+_SCRIPT = f"""while read -r line; do pause=$line; done
+[ "${{pause:=end}}" = end ] && exit
+tries=0
+while [ $((tries += 1)) -le {_TRIES} ]; do
+  command -p sleep "$pause" || exit
+  export {PAUSE_VARIABLE}="$pause"
+  for program in "$SHOAL_QUEUE_PROGRAM" shoal; do
+    [ -n "$(eval "exec $program $SHOAL_QUEUE_ARGUMENTS" </dev/null &)" ] && exit
+  done
+  pause=$((pause * 2 < {_LONGEST_PAUSE} ? pause * 2 : {_LONGEST_PAUSE}))
+done"""
+
+
+class QueueWatcher:
+    """`arguments`: those of `shoal` that start this queue. `waited`: the pause of the watcher that has started it."""
+
+    def __init__(self, arguments: Sequence[str], waited: int) -> None:
+        self._variables = {
+            "SHOAL_QUEUE_WATCHER": _SCRIPT,
+            "SHOAL_QUEUE_PROGRAM": shlex.join(own_command()),
+            "SHOAL_QUEUE_ARGUMENTS": shlex.join(arguments),
+        }
+        self.has_revived: bool = waited > 0
+        self._pause = min(max(2 * waited, _FIRST_PAUSE), _LONGEST_PAUSE)
+        self._steady_at = time.monotonic() + _STEADY_SECONDS
+        self._shell: subprocess.Popen[bytes] | None = None
+
+    def tend(self) -> bool:
+        """Starts the shell, unless it runs. Returns False if it was ended by SIGTERM."""
+        if self._shell is not None and self._shell.poll() == -signal.SIGTERM:
+            return False
+        if self._shell is None or self._shell.returncode is not None:
+            with contextlib.suppress(OSError):  # no process is left; the next tick tries again
+                self._shell = subprocess.Popen(
+                    ["/bin/sh", "-c", 'eval "$SHOAL_QUEUE_WATCHER"', "shoal-queue-watcher"],
+                    bufsize=0,
+                    stdin=subprocess.PIPE,
+                    stdout=subprocess.DEVNULL,
+                    env=os.environ | self._variables,
+                )
+            self.set_pause(self._pause)
+        if self._pause > _FIRST_PAUSE and time.monotonic() > self._steady_at:
+            self.set_pause(_FIRST_PAUSE)
+        return True
+
+    def set_pause(self, seconds: int) -> None:
+        self._pause = seconds
+        self._tell(str(seconds))
+
+    def dismiss(self) -> None:
+        """Lets the shell end with this process."""
+        self._tell("end")
+
+    def _tell(self, line: str) -> None:
+        if self._shell is not None and self._shell.stdin is not None:
+            with contextlib.suppress(OSError):
+                self._shell.stdin.write(f"{line}\n".encode())
