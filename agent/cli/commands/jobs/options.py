@@ -88,10 +88,9 @@ def _check_habits(parser: Parser, own: Sequence[str], command: Sequence[str]) ->
         name, _, value = word.partition("=")
         if re.fullmatch(r"-[A-Za-z].+", word):
             name, value = word[:2], word[2:].removeprefix("=")
-        if name in _SLURM_FLAGS and (name not in known or (value or following) not in (known[name].choices or ())):
-            instead = _SLURM_FLAGS[name]
-            if instead.split()[0] in known:
-                parser.error(f"{name} is a flag of Slurm's\n  hint: write {instead}")
+        is_foreign = name not in known or re.search("[./%]", value or following)  # shoal's own -o takes no file
+        if name in _SLURM_FLAGS and is_foreign and _SLURM_FLAGS[name].split()[0] in known:
+            parser.error(f"{name} is a flag of Slurm's\n  hint: write {_SLURM_FLAGS[name]}")
     if len(arrays := [word for word in own if re.fullmatch("--array=[0-9]+", word)]) > 1:
         output.warn(f"only {arrays[-1]} counts; for a range, write --array FIRST-LAST")
     if command and command[0].startswith(("\N{EN DASH}", "\N{EM DASH}")):
